@@ -9,6 +9,7 @@ mod access;
 pub mod backup;
 mod check;
 mod console;
+mod keys;
 mod manual;
 pub mod member;
 pub mod plugin;
@@ -72,6 +73,8 @@ enum Cli {
     /// Take, list, verify, copy and restore backups.
     #[command(subcommand)]
     Backup(Box<backup::BackupCommand>),
+    /// Read keys as they were, and undo a mistake while the cluster serves.
+    Keys(Box<keys::KeysArgs>),
     /// Replace a member, or repair one that is stopped.
     #[command(subcommand)]
     Member(member::MemberCommand),
@@ -151,7 +154,10 @@ fn parse(name: &str, arguments: Vec<OsString>) -> (String, Result<Cli>) {
         command = subcommand;
         path = format!("{path} {}", command.get_name());
     }
-    let parsed = tree.try_get_matches_from(arguments).and_then(|matches| Cli::from_arg_matches(&matches));
+    let mut parsed = tree.try_get_matches_from(&arguments).and_then(|matches| Cli::from_arg_matches(&matches));
+    if let Ok(Cli::Keys(keys)) = &mut parsed {
+        keys.words = arguments;
+    }
     (path, parsed.map_err(|error| if error.use_stderr() { UsageError::from(error).into() } else { error.into() }))
 }
 
@@ -166,6 +172,7 @@ fn execute(cli: Cli, environment: impl Iterator<Item = (String, String)>) -> Res
         Cli::Quota(arguments) => quota::execute(*arguments)?,
         Cli::Snapshot(command) => snapshot::execute(*command)?,
         Cli::Backup(command) => backup::execute(*command)?,
+        Cli::Keys(arguments) => return keys::execute(*arguments),
         Cli::Member(command) => member::execute(command, environment)?,
         Cli::Upgrade(arguments) => upgrade::execute(*arguments)?,
         Cli::Version => print(&crate::config::version_text())?,

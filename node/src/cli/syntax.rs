@@ -3,7 +3,7 @@
 //! A flag takes the next argument as its value, whatever that looks like. A boolean flag takes a value only after `=`. Flags
 //! may precede the subcommand. `snapshot` and `backup` follow etcd's tools: they have short flags, and the last of a repeated
 //! flag wins. `plugin`, `quota` and `upgrade` refuse a repeated flag, and read `-x` and `--` as positional arguments,
-//! unless the subcommand has that short flag.
+//! unless the subcommand has that short flag. `keys` has short flags and `--`, and refuses a flag with two different values.
 
 use std::any::TypeId;
 use std::ffi::OsString;
@@ -49,11 +49,14 @@ pub(super) fn normalize(tree: &Command, name: &str, arguments: Vec<OsString>) ->
     let Some(group) = tree.find_subcommand(name).filter(|group| group.has_subcommands()) else {
         return Ok([vec![name.into()], arguments].concat());
     };
-    let is_etcd_style = matches!(name, "snapshot" | "backup");
+    let is_etcd_style = matches!(name, "snapshot" | "backup" | "keys");
     let is_plugin_style = matches!(name, "plugin" | "quota" | "upgrade");
-    // These commands print their paths as JSON.
-    if is_plugin_style && let Some(index) = arguments.iter().position(|argument| argument.to_str().is_none()) {
-        return Err(UsageError(format!("argument {} is not UTF-8", index + 1)));
+    // These commands print their arguments, as JSON or in further commands.
+    if (is_plugin_style || name == "keys")
+        && let Some(index) = arguments.iter().position(|argument| argument.to_str().is_none())
+    {
+        let advice = if name == "keys" { ": write the bytes of a key as hex:00ff" } else { "" };
+        return Err(UsageError(format!("argument {} is not UTF-8{advice}", index + 1)));
     }
     let is_help = |argument: &OsString| ["-h", "--help", "help"].iter().any(|help| argument == help);
     let has_server_flags = name == "member" && arguments.first().is_some_and(|first| first == "rebuild");
@@ -104,7 +107,9 @@ fn split(group: &Command, arguments: &[OsString], is_etcd_style: bool) -> (Vec<O
                 flag.push("=");
                 flag.push(value);
             }
-            if is_etcd_style && known.is_some_and(|flag| matches!(flag.get_action(), ArgAction::Set)) {
+            if group.get_name() == "keys" {
+                flags.retain(|(_, earlier)| *earlier != flag);
+            } else if is_etcd_style && known.is_some_and(|flag| matches!(flag.get_action(), ArgAction::Set)) {
                 flags.retain(|(earlier, _)| earlier.map(Arg::get_id) != known.map(Arg::get_id));
             }
             flags.push((known, flag));

@@ -1,0 +1,88 @@
+//! `kuorum keys`: reads keys as they were, and writes them back while the cluster serves.
+//!
+//! ```text
+//! live history, backups or a snapshot --copy--> spool --merge with the live keys--> plan --compare-and-swap--> cluster
+//! ```
+//!
+//! It is an ordinary client, so permissions, policies, the quota and the audit log apply. A command runs on a worker thread and
+//! blocks. The main thread drives the connections, and handles the signals.
+
+mod archive;
+mod arguments;
+mod backups_hint;
+mod cluster;
+mod command;
+mod cursor;
+mod deletions;
+mod interrupt;
+mod kubernetes;
+mod log;
+mod origin;
+mod plan;
+mod printer;
+mod report;
+mod restore;
+mod resume;
+mod show;
+mod source;
+mod spool;
+mod write;
+
+use std::ffi::OsString;
+
+use anyhow::Result;
+use clap::{Args, Subcommand};
+use tokio::runtime::Handle;
+
+use self::command::CommandLine;
+use self::interrupt::Interrupt;
+
+#[derive(Args, Debug)]
+pub(super) struct KeysArgs {
+    #[command(subcommand)]
+    command: KeysCommand,
+    /// The normalized command line, from which further commands are derived.
+    #[arg(skip)]
+    pub(super) words: Vec<OsString>,
+}
+
+#[derive(Subcommand, Debug)]
+enum KeysCommand {
+    /// List the keys of a prefix, now or at an earlier moment.
+    List(show::ListArgs),
+    /// Print values, now or at an earlier moment.
+    Get(show::GetArgs),
+    /// List the keys that were deleted, changed or created since a moment.
+    Diff(show::DiffArgs),
+    /// Show when the keys of a prefix were written or deleted.
+    Log(log::LogArgs),
+    /// Write keys back as they were. Prints the plan, and writes only with --yes.
+    ///
+    /// By default it creates only the keys that are missing. It skips keys with a lease, and never overwrites a write that came
+    /// after its plan. The restore as a whole is not atomic: run it again to continue. The exit code is 1 if a key had a
+    /// conflict or was refused.
+    Restore(restore::RestoreArgs),
+}
+
+/// The surroundings of a running command.
+struct Invocation {
+    runtime: Handle,
+    line: CommandLine,
+    interrupt: Interrupt,
+}
+
+/// Returns false if the command has failed and has already printed why.
+pub(super) fn execute(KeysArgs { command, words }: KeysArgs) -> Result<bool> {
+    let line = CommandLine::of(&words);
+    interrupt::run_on_worker(move |runtime, interrupt| {
+        let invocation = Invocation { runtime, line, interrupt };
+        match command {
+            KeysCommand::List(arguments) => show::list(&arguments, &invocation)?,
+            KeysCommand::Get(arguments) => show::get(&arguments, &invocation)?,
+            KeysCommand::Diff(arguments) => show::diff(&arguments, &invocation)?,
+            KeysCommand::Log(arguments) => log::execute(&arguments, &invocation)?,
+            KeysCommand::Restore(arguments) => return restore::execute(&arguments, &invocation),
+        }
+        Ok(true)
+    })
+}

@@ -1,0 +1,143 @@
+//! Commands for the user to run next. Each is the present command line with some flags changed, so it reaches the same cluster.
+
+use std::ffi::OsString;
+use std::fmt;
+
+use kuorum_api::service::monitor::shell_word;
+use kuorum_base::hex;
+use kuorum_base::logging::escaped;
+
+/// The flags whose value is a key.
+const KEY_FLAGS: [&str; 3] = ["--prefix", "--to-prefix", "--kubernetes-prefix"];
+
+#[derive(Clone, Debug)]
+pub(super) struct CommandLine {
+    subcommand: String,
+    /// Each is `--name` or `--name=value`.
+    flags: Vec<String>,
+    key: Option<String>,
+}
+
+impl CommandLine {
+    /// Reads a normalized command line: `keys SUBCOMMAND --flag=value... -- [KEY]`.
+    pub(super) fn of(words: &[OsString]) -> Self {
+        let mut words = words.iter().skip(1).map(|word| word.to_string_lossy().into_owned());
+        let subcommand = words.next().unwrap_or_default();
+        let flag = |flag: String| match flag.split_once('=') {
+            Some((name, key)) if KEY_FLAGS.contains(&name) => format!("{name}={}", printable_key(key)),
+            Some(("-o", format)) => format!("--output={format}"),
+            Some(_) | None => flag,
+        };
+        let flags = words.by_ref().take_while(|word| word != "--").map(flag).collect();
+        Self { subcommand, flags, key: words.next().as_deref().map(printable_key) }
+    }
+
+    /// The same flags for another subcommand.
+    pub(super) fn renamed(&self, subcommand: &str) -> Self {
+        Self { subcommand: subcommand.to_owned(), ..self.clone() }
+    }
+
+    pub(super) fn without(&self, names: &[&str]) -> Self {
+        let flags = self.flags.iter().filter(|flag| !names.contains(&name_of(flag))).cloned().collect();
+        Self { flags, ..self.clone() }
+    }
+
+    /// Keeps only the keys, and the flags that reach the cluster.
+    pub(super) fn keys_and_connection(&self) -> Self {
+        const KEPT: [&str; 9] = [
+            "--prefix",
+            "--all",
+            "--endpoints",
+            "--timeout",
+            "--cacert",
+            "--cert",
+            "--key",
+            "--insecure-skip-tls-verify",
+            "--insecure-transport",
+        ];
+        let flags = self.flags.iter().filter(|flag| KEPT.contains(&name_of(flag))).cloned().collect();
+        Self { flags, ..self.clone() }
+    }
+
+    /// Sets a flag, in place of an earlier value.
+    pub(super) fn with(&self, name: &str, value: impl fmt::Display) -> Self {
+        let mut line = self.without(&[name]);
+        line.flags.push(format!("{name}={value}"));
+        line
+    }
+
+    pub(super) fn with_switch(&self, name: &str) -> Self {
+        let mut line = self.without(&[name]);
+        line.flags.push(name.to_owned());
+        line
+    }
+
+    /// Appends words as a shell would pass them: flags, each followed by its value.
+    pub(super) fn with_words(&self, words: &[String]) -> Self {
+        let mut line = self.clone();
+        for word in words {
+            match line.flags.last_mut().filter(|_| !word.starts_with("--")) {
+                Some(flag) => *flag = format!("{flag}={word}"),
+                None => line.flags.push(word.clone()),
+            }
+        }
+        line
+    }
+
+    /// A text that is equal for command lines that differ only in the order of their flags.
+    pub(super) fn canonical(&self) -> String {
+        let mut line = self.clone();
+        line.flags.sort();
+        line.to_string()
+    }
+}
+
+impl fmt::Display for CommandLine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "kuorum keys {}", self.subcommand)?;
+        if let Some(key) = &self.key {
+            write!(f, " {}", shell_word(key))?;
+        }
+        self.flags.iter().try_for_each(|flag| match flag.split_once('=') {
+            // A switch takes its value only after `=`.
+            Some((name, value)) if kuorum_config::boolean(value).is_none() => {
+                write!(f, " {name} {}", shell_word(value))
+            }
+            Some(_) | None => write!(f, " {flag}"),
+        })
+    }
+}
+
+fn name_of(flag: &str) -> &str {
+    flag.split_once('=').map_or(flag, |(name, _)| name)
+}
+
+/// Spells a key argument in hex if a terminal would not show it as it is, or if it could be taken for a flag.
+fn printable_key(argument: &str) -> String {
+    match escaped(argument) == argument && !argument.starts_with('-') {
+        true => argument.to_owned(),
+        false => format!("hex:{}", hex(argument.as_bytes())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn line(words: &[&str]) -> CommandLine {
+        CommandLine::of(&words.iter().map(OsString::from).collect::<Vec<_>>())
+    }
+
+    #[test]
+    fn a_derived_command_is_quoted_and_printable() {
+        let typed = line(&["keys", "restore", "--prefix=/it's a/", "--time=5m ago", "--overwrite=false", "--"]);
+        let next = typed.without(&["--time"]).with("--revision", 70).with_switch("--yes");
+        assert_eq!(
+            next.to_string(),
+            r"kuorum keys restore --prefix '/it'\''s a/' --overwrite=false --revision 70 --yes"
+        );
+        let typed = line(&["keys", "get", "--to-prefix=\u{1b}[", "--", "-a"]);
+        let next = typed.with_words(&["--from".to_owned(), "/my backups".to_owned()]);
+        assert_eq!(next.to_string(), "kuorum keys get hex:2d61 --to-prefix hex:1b5b --from '/my backups'");
+    }
+}

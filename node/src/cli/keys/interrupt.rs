@@ -1,0 +1,62 @@
+//! SIGINT and SIGTERM. They end a command at once and remove its scratch data, unless it is writing: then it stops by itself.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::{panic, thread};
+
+use anyhow::{Context as _, Result, bail};
+use tokio::runtime::Handle;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::oneshot;
+
+use crate::client::{block_on, output, scratch_dir};
+
+#[derive(Clone, Default)]
+pub(super) struct Interrupt(Arc<Flags>);
+
+#[derive(Default)]
+struct Flags {
+    is_deferred: AtomicBool,
+    is_requested: AtomicBool,
+}
+
+impl Interrupt {
+    /// From now on, the first signal only makes [`Self::check`] fail.
+    pub(super) fn defer(&self) {
+        self.0.is_deferred.store(true, Ordering::SeqCst);
+    }
+
+    pub(super) fn check(&self) -> Result<()> {
+        if self.0.is_requested.load(Ordering::SeqCst) {
+            bail!("interrupted");
+        }
+        Ok(())
+    }
+}
+
+/// Runs a command on a thread of its own, while this thread drives the runtime.
+pub(super) fn run_on_worker(command: impl FnOnce(Handle, Interrupt) -> Result<bool> + Send + 'static) -> Result<bool> {
+    block_on(async {
+        let (mut sigint, mut sigterm) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        let (interrupt, (running, mut ended)) = (Interrupt::default(), oneshot::channel::<()>());
+        let (runtime, shared) = (Handle::current(), interrupt.clone());
+        let work = move || {
+            let _running = running;
+            command(runtime, shared)
+        };
+        let worker = thread::Builder::new().name("keys".to_owned()).spawn(work).context("a thread can't be started")?;
+        loop {
+            tokio::select! {
+                _ = &mut ended => return worker.join().unwrap_or_else(|payload| panic::resume_unwind(payload)),
+                _ = sigint.recv() => {}
+                _ = sigterm.recv() => {}
+            }
+            let is_repeated = interrupt.0.is_requested.swap(true, Ordering::SeqCst);
+            if is_repeated || !interrupt.0.is_deferred.load(Ordering::SeqCst) {
+                // The worker may be minutes from its next check, and would panic without the runtime.
+                output::say("kuorum keys: interrupted");
+                scratch_dir::remove_all_and_exit(1);
+            }
+        }
+    })
+}

@@ -1,0 +1,319 @@
+//! The plan of a restore: for each key, a pure decision from its past and its live version.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use anyhow::Result;
+use bytes::Bytes;
+use kuorum_base::progress::Progress;
+use kuorum_proto::mvccpb::KeyValue;
+use serde::Serialize;
+
+use super::cursor::{Cursor, Keyed, first_key};
+use super::show::pair_bytes;
+use super::spool::{Placed, Spool, SpoolWriter};
+
+/// Deletes come last, so that a restore that stops has removed nothing.
+pub(super) const DELETE_STAGE: u32 = u32::MAX;
+
+/// The writes that a restore may make, beyond creating missing keys.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Mode {
+    pub(super) overwrites: bool,
+    pub(super) deletes_new: bool,
+}
+
+impl Mode {
+    pub(super) fn only_creates(self) -> bool {
+        !self.overwrites && !self.deletes_new
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, prost::Enumeration)]
+#[repr(i32)]
+pub(super) enum Verdict {
+    Create = 0,
+    Overwrite = 1,
+    Delete = 2,
+    /// The key was written after the plan.
+    Conflict = 3,
+    Unchanged = 4,
+    /// The key has another value, and stays.
+    Differing = 5,
+    /// The key did not exist then, and stays.
+    Newer = 6,
+    Leased = 7,
+    /// The key is of an object that must not return.
+    LeftOut = 8,
+}
+
+impl Verdict {
+    pub(super) fn is_write(self) -> bool {
+        matches!(self, Self::Create | Self::Overwrite | Self::Delete)
+    }
+}
+
+/// Decides about a key that exists in the past or live, or both. `is_deleted` says that it was deleted after `planned_at`.
+pub(super) fn decide(mode: Mode, key: Versions<'_>, planned_at: i64, is_deleted: bool) -> Verdict {
+    let Versions { past, live } = key;
+    let unless_written =
+        |live: &KeyValue, write| if live.mod_revision > planned_at { Verdict::Conflict } else { write };
+    match (past, live) {
+        // A restored lock would never expire, and a live one has a holder.
+        (Some(past), _) if past.lease != 0 => Verdict::Leased,
+        (Some(past), Some(live)) if past.value == live.value => Verdict::Unchanged,
+        (None, Some(live)) if !mode.deletes_new || live.create_revision > planned_at => Verdict::Newer,
+        (_, Some(live)) if live.lease != 0 => Verdict::Leased,
+        (None, Some(live)) => unless_written(live, Verdict::Delete),
+        (Some(_), Some(live)) if mode.overwrites => unless_written(live, Verdict::Overwrite),
+        (Some(_), Some(live)) if live.create_revision > planned_at => Verdict::Conflict,
+        (Some(_), Some(_)) => Verdict::Differing,
+        (Some(_), None) if is_deleted => Verdict::Conflict,
+        (Some(_), None) => Verdict::Create,
+        (None, None) => Verdict::Unchanged,
+    }
+}
+
+/// Decides how to take back what the restore that was planned at `planned_at` has done to a key. `before` is the key at that
+/// revision. Without `--overwrite` and `--delete-new` it may be compacted. The key's create revision then stands in for it.
+pub(super) fn decide_reverse(mode: Mode, key: Versions<'_>, before: Option<&KeyValue>, planned_at: i64) -> Verdict {
+    let Versions { past, live } = key;
+    let before = before.or(live.filter(|live| live.create_revision <= planned_at));
+    let is_restored = |live: &KeyValue| live.lease == 0 && past.is_some_and(|past| past.value == live.value);
+    let is_as_before = |live: &KeyValue| before.is_some_and(|before| before.value == live.value);
+    match (decide(mode, Versions { past, live: before }, i64::MAX, false), live) {
+        (Verdict::Create, Some(live)) if is_restored(live) && live.version == 1 => Verdict::Delete,
+        (Verdict::Create, None) => Verdict::Unchanged,
+        (Verdict::Overwrite, Some(live)) if is_restored(live) => Verdict::Overwrite,
+        (Verdict::Delete, None) => Verdict::Create,
+        (Verdict::Overwrite | Verdict::Delete, Some(live)) if is_as_before(live) => Verdict::Unchanged,
+        (forward, _) if forward.is_write() => Verdict::Conflict,
+        (_, _) => Verdict::Unchanged,
+    }
+}
+
+/// A key in the source and in the cluster.
+#[derive(Clone, Copy)]
+pub(super) struct Versions<'a> {
+    pub(super) past: Option<&'a KeyValue>,
+    pub(super) live: Option<&'a KeyValue>,
+}
+
+/// A write of the plan, or a conflict.
+#[derive(Clone, prost::Message)]
+pub(super) struct Step {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub(super) key: Bytes,
+    #[prost(enumeration = "Verdict", tag = "2")]
+    pub(super) verdict: i32,
+    /// The mod revision that the key must still have. 0 if it must be missing.
+    #[prost(int64, tag = "3")]
+    pub(super) mod_revision: i64,
+    /// The place of the value in [`Plan::values`].
+    #[prost(uint64, tag = "4")]
+    pub(super) value_offset: u64,
+    #[prost(uint32, tag = "5")]
+    pub(super) stage: u32,
+}
+
+#[derive(Clone, Copy, Default, Debug, Serialize)]
+pub(super) struct PlanCounts {
+    pub(super) create: u64,
+    pub(super) overwrite: u64,
+    pub(super) delete: u64,
+    pub(super) conflicts: u64,
+    pub(super) unchanged: u64,
+    pub(super) differing: u64,
+    pub(super) newer: u64,
+    pub(super) leased: u64,
+    pub(super) left_out: u64,
+    /// The size of the keys and values to write.
+    pub(super) bytes: u64,
+}
+
+impl PlanCounts {
+    pub(super) fn writes(&self) -> u64 {
+        self.create + self.overwrite + self.delete
+    }
+
+    fn add(&mut self, verdict: Verdict) {
+        *match verdict {
+            Verdict::Create => &mut self.create,
+            Verdict::Overwrite => &mut self.overwrite,
+            Verdict::Delete => &mut self.delete,
+            Verdict::Conflict => &mut self.conflicts,
+            Verdict::Unchanged => &mut self.unchanged,
+            Verdict::Differing => &mut self.differing,
+            Verdict::Newer => &mut self.newer,
+            Verdict::Leased => &mut self.leased,
+            Verdict::LeftOut => &mut self.left_out,
+        } += 1;
+    }
+}
+
+pub(super) struct Plan {
+    /// In key order.
+    pub(super) steps: Spool<Step>,
+    pub(super) values: Spool,
+    pub(super) stages: BTreeSet<u32>,
+    pub(super) counts: PlanCounts,
+}
+
+impl Keyed for Placed {
+    fn key(&self) -> &Bytes {
+        &self.record.key
+    }
+}
+
+/// The verdict on a key, and the stage in which it is written.
+pub(super) struct Decision {
+    pub(super) verdict: Verdict,
+    pub(super) stage: u32,
+}
+
+/// The sorted streams that a plan is made from. `past` has the keys under their new names.
+pub(super) struct Streams<'a> {
+    pub(super) past: Cursor<'a, Placed>,
+    pub(super) live: Cursor<'a, KeyValue>,
+    /// For `--reverse`: the keys before the restore. The plan then writes their values.
+    pub(super) before: Option<Cursor<'a, KeyValue>>,
+}
+
+impl Plan {
+    /// Makes a plan in a scratch directory. `copy` is the file that `streams.past` reads. `decide` gets a key's version from
+    /// `streams.before` too.
+    pub(super) fn make(
+        mut streams: Streams<'_>,
+        copy: &Spool,
+        dir: &Path,
+        mut decide: impl FnMut(&Bytes, Versions<'_>, Option<&KeyValue>) -> Result<Decision>,
+    ) -> Result<Self> {
+        let mut steps = SpoolWriter::create(dir.join("plan"))?;
+        let mut earlier_values =
+            streams.before.as_ref().map(|_| SpoolWriter::create(dir.join("before"))).transpose()?;
+        let (mut stages, mut counts) = (BTreeSet::new(), PlanCounts::default());
+        let mut progress = Progress::new("comparing with the live keys", copy.bytes());
+        while let Some(key) =
+            first_key([streams.past.key(), streams.live.key(), streams.before.as_ref().and_then(Cursor::key)])
+        {
+            let (past, live) = (streams.past.take(&key)?, streams.live.take(&key)?);
+            let before = streams.before.as_mut().map(|before| before.take(&key)).transpose()?.flatten();
+            past.iter().for_each(|past| progress.set(past.offset));
+            let versions = Versions { past: past.as_ref().map(|past| &past.record), live: live.as_ref() };
+            let Decision { verdict, stage } = decide(&key, versions, before.as_ref())?;
+            counts.add(verdict);
+            let mut value_offset = 0;
+            match (verdict, earlier_values.as_mut().zip(before), past) {
+                (Verdict::Create | Verdict::Overwrite, Some((values, before)), _) => {
+                    (value_offset, counts.bytes) = (values.offset(), counts.bytes + pair_bytes(&before));
+                    values.push(&before)?;
+                }
+                (Verdict::Create | Verdict::Overwrite, None, past) => {
+                    let past = past.expect("a key that is put has a value");
+                    (value_offset, counts.bytes) = (past.offset, counts.bytes + pair_bytes(&past.record));
+                }
+                (Verdict::Delete, ..) => counts.bytes += key.len() as u64,
+                (Verdict::Conflict, ..) => {}
+                (_, _, _) => continue,
+            }
+            let stage = if verdict == Verdict::Delete { DELETE_STAGE } else { stage };
+            stages.extend(verdict.is_write().then_some(stage));
+            let mod_revision = live.map_or(0, |live| live.mod_revision);
+            steps.push(&Step { key, verdict: verdict.into(), mod_revision, value_offset, stage })?;
+        }
+        let values = earlier_values.map_or_else(|| copy.reopen(), SpoolWriter::finish)?;
+        Ok(Self { steps: steps.finish()?, values, stages, counts })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::prelude::*;
+
+    use super::*;
+
+    /// One key of a cluster.
+    #[derive(Clone, Default)]
+    struct Model {
+        kv: Option<KeyValue>,
+        revision: i64,
+        deleted_at: i64,
+    }
+
+    impl Model {
+        fn write(&mut self, value: Option<Bytes>, lease: i64) {
+            self.revision += 1;
+            let (create_revision, version) =
+                self.kv.as_ref().map_or((self.revision, 1), |kv| (kv.create_revision, kv.version + 1));
+            if value.is_none() && self.kv.is_some() {
+                self.deleted_at = self.revision;
+            }
+            let (key, mod_revision) = (Bytes::from("k"), self.revision);
+            self.kv = value.map(|value| KeyValue { key, create_revision, mod_revision, version, value, lease });
+        }
+
+        /// Makes up to two writes with values of their own. Returns whether the key has changed.
+        fn churn(&mut self, random: &mut StdRng) -> bool {
+            let since = self.revision;
+            for _ in 0..random.random_range(0..3) {
+                let value = random.random_bool(0.6).then(|| self.revision.to_string().into());
+                self.write(value, random.random_bool(0.15).into());
+            }
+            self.deleted_at > since || self.kv.as_ref().is_some_and(|kv| kv.mod_revision > since)
+        }
+
+        fn value(&self) -> Option<Bytes> {
+            self.kv.as_ref().map(|kv| kv.value.clone())
+        }
+
+        fn is_leased(&self) -> bool {
+            self.kv.as_ref().is_some_and(|kv| kv.lease != 0)
+        }
+    }
+
+    #[test]
+    fn no_later_write_is_overwritten_and_the_reverse_takes_back_only_the_restore() {
+        let (mut random, mut reversed) = (StdRng::seed_from_u64(kuorum_base::seed::one(1)), 0);
+        for _ in 0..20_000 {
+            let mode = Mode { overwrites: random.random(), deletes_new: random.random() };
+            let mut key = Model::default();
+            key.churn(&mut random);
+            let past = key.clone();
+            key.churn(&mut random);
+            let (before, planned_at) = (key.clone(), key.revision);
+            let is_raced = key.churn(&mut random);
+            let forward = |key: &Model| {
+                let versions = Versions { past: past.kv.as_ref(), live: key.kv.as_ref() };
+                decide(mode, versions, planned_at, key.deleted_at > planned_at)
+            };
+            let verdict = forward(&key);
+            let is_allowed = match (&past.kv, &before.kv) {
+                (Some(_), Some(_)) => mode.overwrites,
+                (None, Some(_)) => mode.deletes_new,
+                (_, None) => true,
+            };
+            let is_due = is_allowed && past.value() != before.value() && !past.is_leased() && !before.is_leased();
+            assert_eq!(verdict.is_write(), is_due && !is_raced, "{verdict:?}");
+            assert!(is_raced || verdict != Verdict::Conflict);
+            if !verdict.is_write() {
+                continue;
+            }
+            key.write(past.value(), 0);
+            assert_eq!(forward(&key), Verdict::Unchanged, "a rerun");
+            let is_written_since = key.churn(&mut random);
+            let known = before.kv.as_ref().filter(|_| mode.overwrites || mode.deletes_new);
+            let reverse = |key: &Model| {
+                decide_reverse(mode, Versions { past: past.kv.as_ref(), live: key.kv.as_ref() }, known, planned_at)
+            };
+            // A key that is missing again looks as the restore has left it.
+            let is_as_restored = !is_written_since || (past.kv.is_none() && key.kv.is_none());
+            assert_eq!(reverse(&key).is_write(), is_as_restored);
+            if is_as_restored {
+                key.write(before.value(), 0);
+                assert_eq!(reverse(&key), Verdict::Unchanged, "a rerun");
+                reversed += 1;
+            }
+        }
+        assert!(reversed > 500, "{reversed}");
+    }
+}

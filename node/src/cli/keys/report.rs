@@ -1,0 +1,170 @@
+//! The output of `kuorum keys restore`: the plan, and then the outcome.
+
+use anyhow::Result;
+use serde_json::json;
+
+use super::plan::{Plan, PlanCounts, Verdict};
+use super::printer::{Printer, keys_text};
+use super::source::Source;
+use super::write::{Outcome, Problem, Written};
+use crate::client::output::{self, OutputFormat, key_text};
+use crate::client::units::size_text;
+
+pub(super) struct Report<'a> {
+    pub(super) format: OutputFormat,
+    /// The most keys of the plan that are shown.
+    pub(super) keys_max: usize,
+    pub(super) source: &'a Source<'a>,
+    pub(super) plan: &'a Plan,
+    pub(super) planned_at: i64,
+    pub(super) is_reverse: bool,
+    pub(super) summary: Vec<String>,
+    pub(super) warnings: Vec<String>,
+    /// The command that carries out this plan, or continues it.
+    pub(super) command: String,
+    /// The command that takes the writes back.
+    pub(super) reverse: Option<String>,
+}
+
+impl Report<'_> {
+    /// Prints the plan of a command without `--yes`.
+    pub(super) fn print_plan(&self) -> Result<()> {
+        if self.format == OutputFormat::Json {
+            return self.print_json(None);
+        }
+        let mut printer = self.plan_lines()?;
+        if self.plan.counts.writes() == 0 {
+            printer.line("There is nothing to write.");
+        } else {
+            printer.line("Nothing was written. To carry out this plan:");
+            printer.line(&format!("  {}", self.command));
+        }
+        printer.flush()
+    }
+
+    /// Prints what the user needs if the command is killed.
+    pub(super) fn print_start(&self) -> Result<()> {
+        let mut lines = Vec::new();
+        if self.plan.counts.writes() > 0 {
+            lines.push("Writing in batches. The whole is not atomic. If it is interrupted, continue with:".to_owned());
+            lines.push(format!("  {}", self.command));
+            lines.extend(self.reverse.iter().flat_map(|line| ["To reverse it:".to_owned(), format!("  {line}")]));
+        }
+        if self.format == OutputFormat::Json {
+            output::warn(&self.warnings);
+            lines.iter().for_each(|line| output::say(line));
+            return Ok(());
+        }
+        let mut printer = self.plan_lines()?;
+        lines.iter().for_each(|line| printer.line(line));
+        printer.flush()
+    }
+
+    pub(super) fn print_outcome(&self, outcome: &Outcome) -> Result<()> {
+        if self.format == OutputFormat::Json {
+            return self.print_json(Some(outcome));
+        }
+        let (mut printer, mut refused) = (Printer::new(), 0);
+        for problem in outcome.problems.iter() {
+            let Problem { key, refusal } = problem?;
+            refused += usize::from(refusal.is_some());
+            match refusal {
+                None => printer.line(&format!("conflict   {}", key_text(&key))),
+                Some(why) if refused <= self.keys_max => printer.line(&format!("refused    {}: {why}", key_text(&key))),
+                Some(_) => {}
+            }
+        }
+        if refused > self.keys_max {
+            printer.line(&format!("... and {} more refused", refused - self.keys_max));
+        }
+        let Written { created, overwritten, deleted } = outcome.written;
+        let state = if outcome.failure.is_some() { "Not finished" } else { "Done" };
+        printer.line(&format!(
+            "{state}: {created} created, {overwritten} overwritten, {deleted} deleted, {} with a conflict, {} refused.",
+            outcome.conflicts, outcome.refused
+        ));
+        printer.flush()
+    }
+
+    fn plan_lines(&self) -> Result<Printer> {
+        let (mut printer, counts) = (Printer::new(), self.plan.counts);
+        printer.line(&match self.is_reverse {
+            true => format!("Reversing the restore of {}, planned at revision {}:", self.source, self.planned_at),
+            false => format!("Restoring {}, planned at revision {}:", self.source, self.planned_at),
+        });
+        for step in self.plan.steps.iter().take(self.keys_max) {
+            let step = step?;
+            printer.line(&format!("  {:9}  {}", action(step.verdict()), key_text(&step.key)));
+        }
+        let hidden = (counts.writes() + counts.conflicts).saturating_sub(self.keys_max as u64);
+        if hidden > 0 {
+            printer.line(&format!("  ... and {hidden} more; --limit 0 lists all"));
+        }
+        self.summary.iter().chain(&count_lines(counts)).for_each(|line| printer.line(line));
+        printer.flush()?;
+        output::warn(&self.warnings);
+        Ok(printer)
+    }
+
+    fn print_json(&self, outcome: Option<&Outcome>) -> Result<()> {
+        let mut printer = Printer::new();
+        printer.fields(&self.source.json());
+        printer.fields(&json!({
+            "planned_at": self.planned_at,
+            "plan": self.plan.counts,
+            "summary": self.summary,
+            "warnings": self.warnings,
+            "command": self.command,
+            "reverse": self.reverse,
+        }));
+        printer.open_array("keys");
+        for step in self.plan.steps.iter().take(self.keys_max) {
+            let step = step?;
+            printer.item(&json!({ "key": key_text(&step.key), "action": action(step.verdict()) }));
+        }
+        printer.close_array();
+        if let Some(outcome) = outcome {
+            for (name, lists_refused) in [("conflicts", false), ("refused", true)] {
+                printer.open_array(name);
+                for problem in outcome.problems.iter() {
+                    match problem? {
+                        Problem { refusal, .. } if refusal.is_some() != lists_refused => {}
+                        Problem { key, refusal: None } => printer.item(&json!({ "key": key_text(&key) })),
+                        Problem { key, refusal } => printer.item(&json!({ "key": key_text(&key), "reason": refusal })),
+                    }
+                }
+                printer.close_array();
+            }
+            let error = outcome.failure.as_ref().map(|error| format!("{error:#}"));
+            printer.fields(&json!({ "written": outcome.written, "finished": error.is_none(), "error": error }));
+        }
+        printer.close_object();
+        printer.flush()
+    }
+}
+
+fn action(verdict: Verdict) -> &'static str {
+    match verdict {
+        Verdict::Create => "create",
+        Verdict::Overwrite => "overwrite",
+        Verdict::Delete => "delete",
+        Verdict::Conflict => "conflict",
+        other => unreachable!("{other:?} is no step of a plan"),
+    }
+}
+
+fn count_lines(counts: PlanCounts) -> Vec<String> {
+    let PlanCounts { create, overwrite, delete, conflicts, unchanged, differing, newer, leased, left_out, bytes } =
+        counts;
+    let untouched = [
+        (conflicts, "written after the plan: a conflict"),
+        (unchanged, "with no need for a write"),
+        (differing, "with another value now, which --overwrite would replace"),
+        (newer, "created since"),
+        (leased, "with a lease"),
+        (left_out, "of objects that must not return"),
+    ];
+    let line = |(count, why): (u64, &str)| (count > 0).then(|| format!("Skipped: {} {why}.", keys_text(count)));
+    let plan = format!("Plan: create {create}, overwrite {overwrite}, delete {delete} ({}).", size_text(bytes));
+    std::iter::once(plan).chain(untouched.into_iter().filter_map(line)).collect()
+}

@@ -1,0 +1,118 @@
+//! The copy of the past keys in a scratch directory, where no compaction reaches them.
+//!
+//! A copy of the live history may become the only one while a restore runs. So it outlasts a run that is killed, or that fails
+//! when the history is at risk. A later run reads it only if the history is compacted.
+
+use anyhow::{Result, bail};
+use kuorum_base::progress::Progress;
+
+use super::Restore;
+use super::flags::Subject;
+use crate::cli::keys::cluster::Fields;
+use crate::cli::keys::kubernetes;
+use crate::cli::keys::show::pair_bytes;
+use crate::cli::keys::source::{self, Source};
+use crate::cli::keys::spool::{Spool, SpoolWriter};
+use crate::client::output;
+use crate::client::scratch_dir::{KEPT_DAYS_MAX, ScratchDir};
+
+const FILE: &str = "keys";
+
+pub(super) struct PastCopy {
+    pub(super) keys: Spool,
+    dir: ScratchDir,
+    /// Names the cluster, the revision and the keys. `None` for a copy of backups or a snapshot, which is never kept.
+    label: Option<String>,
+    /// The copy that an earlier run has kept, if this run has read its own.
+    earlier: Option<ScratchDir>,
+    /// True with `--work-dir`.
+    is_always_kept: bool,
+}
+
+/// How a run has ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Ending {
+    Finished,
+    /// A rerun can read the source again.
+    Failed,
+    /// The history is compacted, or will be to free space, or the cluster does not say.
+    HistoryAtRisk,
+}
+
+impl PastCopy {
+    pub(super) fn make(restore: &Restore<'_>, source: &Source<'_>) -> Result<Self> {
+        let keys = match &restore.subject {
+            Subject::Keys { from, .. } => format!("{from:?}"),
+            Subject::Namespace(namespace) => format!("{namespace:?}"),
+        };
+        // The number is that of the file format.
+        let label = format!("keys 1, cluster {:x}, revision {}, {keys}", restore.cluster.id(), source.revision());
+        let (parent, is_always_kept) = (restore.arguments.work_dir(), restore.arguments.past.work_dir.is_some());
+        let (earlier, dir) = (ScratchDir::kept(&parent, &label), ScratchDir::within(&parent)?);
+        let label = source.origin().is_none().then_some(label);
+        match (read(restore, source, SpoolWriter::create(dir.0.join(FILE))?), earlier) {
+            (Ok(keys), earlier) => {
+                let mut copy = Self { keys, dir, label, earlier, is_always_kept };
+                if is_always_kept {
+                    copy.keep()?;
+                    copy.say_kept();
+                }
+                Ok(copy)
+            }
+            (Err(error), Some(dir)) if source::is_too_old(&error) => {
+                output::say(&format!("The history is compacted. Reading the copy in {}.", dir.0.display()));
+                Ok(Self { keys: Spool::open(dir.0.join(FILE))?, dir, label, earlier: None, is_always_kept })
+            }
+            (Err(error), _) => Err(error),
+        }
+    }
+
+    /// Lets a copy of the history outlast the command, in place of an earlier one.
+    pub(super) fn keep(&mut self) -> Result<()> {
+        let Some(label) = &self.label else { return Ok(()) };
+        self.dir.keep(label)?;
+        self.earlier.take().into_iter().for_each(|mut earlier| earlier.discard());
+        Ok(())
+    }
+
+    /// Removes the copy, unless a rerun may need it.
+    pub(super) fn release(mut self, ending: Ending) {
+        match ending {
+            _ if self.is_always_kept => {}
+            Ending::HistoryAtRisk => self.say_kept(),
+            Ending::Failed => self.dir.discard(),
+            Ending::Finished => self.earlier.iter_mut().chain([&mut self.dir]).for_each(ScratchDir::discard),
+        }
+    }
+
+    fn say_kept(&self) {
+        if self.label.is_some() {
+            let dir = self.dir.0.display();
+            output::say(&format!(
+                "A copy of the past keys stays in {dir} for up to {KEPT_DAYS_MAX} days, so that no compaction stops a rerun."
+            ));
+        }
+    }
+}
+
+fn read(restore: &Restore<'_>, source: &Source<'_>, mut copy: SpoolWriter) -> Result<Spool> {
+    let from = match &restore.subject {
+        Subject::Keys { from, .. } => from,
+        Subject::Namespace(namespace) => {
+            kubernetes::copy(source, namespace, &mut copy)?;
+            return copy.finish();
+        }
+    };
+    let mut progress = Progress::new("reading the past keys", 0);
+    for kv in source.scan(from.range(), Fields::All) {
+        let kv = kv?;
+        progress.add(pair_bytes(&kv));
+        copy.push(&kv)?;
+    }
+    let copy = copy.finish()?;
+    if copy.is_empty() && !restore.arguments.delete_new {
+        let log = restore.invocation.line.keys_and_connection().renamed("log");
+        bail!("{}. To see when keys were deleted: {log}", from.none_at(source.revision()));
+    }
+    Ok(copy)
+}

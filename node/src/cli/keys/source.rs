@@ -1,0 +1,273 @@
+//! The keys at one earlier revision: in the cluster's history, or in a store that was built from backups or a snapshot.
+
+use std::fmt;
+use std::ops::ControlFlow;
+
+use anyhow::{Result, anyhow, bail};
+use bytes::Bytes;
+use kuorum_base::clock::{date, unix_ms};
+use kuorum_proto::kuorum::v1::keys_client::KeysClient;
+use kuorum_proto::kuorum::v1::{HistoryRequest, MomentRequest, MomentResponse};
+use kuorum_proto::mvccpb::{Event, KeyValue};
+use kuorum_store::mvcc::key_range::KeyRange;
+use kuorum_store::mvcc::query::RangeQuery;
+use kuorum_store::mvcc::revision::Revision;
+use kuorum_store::mvcc::sink::{KeyValueRef, RangeSink};
+use kuorum_store::mvcc::{ReadBudget, Store};
+use serde_json::{Value, json};
+use tonic::Code;
+
+use super::archive::{Archive, Origin};
+use super::arguments::{Moment, PastFlags};
+use super::backups_hint::{self, BackupsHint};
+use super::cluster::{self, Cluster, Fields, ReadAt};
+use super::command::CommandLine;
+use crate::client::output;
+use crate::client::units::time_text;
+
+const VERSIONS_MAX: u32 = 1_000;
+/// A page of a scratch store ends at either bound.
+const PAGE_KEYS_MAX: usize = 4_096;
+const PAGE_BYTES_MAX: usize = 1 << 20;
+/// Clocks that differ by less are not worth a word.
+const CLOCK_SKEW_MS_MAX: u64 = 5_000;
+
+pub(super) struct Source<'a> {
+    keys: Keys<'a>,
+    revision: i64,
+    /// The time of the revision, if it is known.
+    at_ms: Option<u64>,
+    /// For people.
+    name: String,
+}
+
+enum Keys<'a> {
+    History(&'a Cluster),
+    Archive(Box<Archive>),
+}
+
+/// The error for a time before the first one that the history knows.
+#[derive(Debug)]
+struct BeforeHistory;
+
+impl fmt::Display for BeforeHistory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the history does not reach back to that time")
+    }
+}
+
+impl std::error::Error for BeforeHistory {}
+
+impl<'a> Source<'a> {
+    /// Opens what the flags name. Only `--from` does without a cluster.
+    pub(super) fn open(flags: &PastFlags, moment: Moment, cluster: Option<&'a Cluster>) -> Result<Self> {
+        let archive = Archive::open(&flags.archive, moment, flags.work_dir.as_deref(), cluster.map(Cluster::id))?;
+        let Some((archive, from)) = archive.zip(flags.archive.from.as_ref()) else {
+            return Self::history(cluster.expect("a command without --from has connected"), moment);
+        };
+        let (revision, at_ms) = (archive.revision, archive.at_ms);
+        Ok(Self { keys: Keys::Archive(Box::new(archive)), revision, at_ms, name: from.display().to_string() })
+    }
+
+    fn history(cluster: &'a Cluster, moment: Moment) -> Result<Self> {
+        let (revision, at_ms) = match moment {
+            Moment::Time(at_ms) => revision_at(cluster, at_ms).map(|found| (found.revision, found.at_ms))?,
+            Moment::Newest | Moment::Revision(_) => {
+                let current = cluster.revision()?;
+                let revision = if let Moment::Revision(revision) = moment { revision } else { current };
+                if revision > current {
+                    bail!("revision {revision} is in the future: the cluster is at revision {current}");
+                }
+                match find_moment(cluster, MomentRequest { at_ms: 0, revision }) {
+                    Ok(found) => (revision, found.map_or(0, |found| found.at_ms)),
+                    // A kept copy may still have the keys.
+                    Err(error) if is_too_old(&error) => (revision, 0),
+                    Err(error) => return Err(error),
+                }
+            }
+        };
+        let at_ms = Some(at_ms).filter(|at_ms| *at_ms > 0);
+        Ok(Self { keys: Keys::History(cluster), revision, at_ms, name: "the live history".to_owned() })
+    }
+
+    pub(super) fn revision(&self) -> i64 {
+        self.revision
+    }
+
+    /// The cluster that backups or a snapshot are of. `None` for the live history.
+    pub(super) fn origin(&self) -> Option<&Origin> {
+        match &self.keys {
+            Keys::History(_) => None,
+            Keys::Archive(archive) => Some(&archive.origin),
+        }
+    }
+
+    pub(super) fn scan(&self, range: KeyRange<'_>, fields: Fields) -> Box<dyn Iterator<Item = Result<KeyValue>> + '_> {
+        match &self.keys {
+            Keys::History(cluster) => Box::new(cluster.scan(range, ReadAt::Revision(self.revision), fields)),
+            Keys::Archive(archive) => Box::new(scan_store(&archive.store, range, self.revision, fields)),
+        }
+    }
+
+    /// The puts and deletes of a key up to the source's revision, the newest first. Early ones may be missing.
+    pub(super) fn versions(&self, key: &[u8]) -> Result<Vec<Event>> {
+        match &self.keys {
+            Keys::History(cluster) => {
+                let (key, revision) = (Bytes::copy_from_slice(key), self.revision);
+                let request = HistoryRequest { key, revision, limit: VERSIONS_MAX };
+                let client = |service| KeysClient::new(service).max_decoding_message_size(usize::MAX);
+                Ok(cluster.call(async |service| client(service).history(request.clone()).await)?.events)
+            }
+            Keys::Archive(archive) => {
+                let versions = archive.store.versions(key, Some(Revision(self.revision)), VERSIONS_MAX as usize);
+                Ok(versions.map_err(|error| anyhow!("{error}"))?.events)
+            }
+        }
+    }
+
+    /// The fields that every command's JSON begins with.
+    pub(super) fn json(&self) -> Value {
+        let from = self.origin().map(|_| &self.name);
+        json!({ "revision": self.revision, "time": self.at_ms.map(date::exact), "from": from })
+    }
+}
+
+impl fmt::Display for Source<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let time = self.at_ms.map_or_else(|| "time unknown".to_owned(), date::exact);
+        write!(f, "revision {} ({time}) of {}", self.revision, self.name)
+    }
+}
+
+/// Returns `None` if the member is of an older build.
+fn find_moment(cluster: &Cluster, request: MomentRequest) -> Result<Option<MomentResponse>> {
+    match cluster.call(async |service| KeysClient::new(service).moment(request).await) {
+        Err(error) if cluster::refusal(&error).is_some_and(|status| status.code() == Code::Unimplemented) => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+/// Finds the newest revision that is known to have existed at a time.
+pub(super) fn revision_at(cluster: &Cluster, at_ms: u64) -> Result<MomentResponse> {
+    let Some(found) = find_moment(cluster, MomentRequest { at_ms: at_ms.max(1), revision: 0 })? else {
+        bail!(
+            "the member is of an older release, which can't find the revision of a time: upgrade it, or use --revision"
+        );
+    };
+    let skew_ms = found.now_ms.abs_diff(unix_ms());
+    if skew_ms > CLOCK_SKEW_MS_MAX {
+        output::warn(&[format!("the member's clock differs from this machine's by {}", time_text(skew_ms / 1_000))]);
+    }
+    if at_ms > found.now_ms + CLOCK_SKEW_MS_MAX {
+        bail!("{} is in the future: the member's clock is at {}", date::exact(at_ms), date::text(found.now_ms));
+    }
+    if found.revision == 0 {
+        return Err(BeforeHistory.into());
+    }
+    if found.uncertain_revision > found.revision.max(found.compact_revision) {
+        output::warn(&[format!(
+            "the member does not know the exact times of revisions {} to {}, and some may be older than {}; \
+             see kuorum keys log",
+            found.revision + 1,
+            found.uncertain_revision,
+            date::exact(at_ms)
+        )]);
+    }
+    Ok(found)
+}
+
+/// Whether the live history does not reach back to the moment.
+pub(super) fn is_too_old(error: &anyhow::Error) -> bool {
+    error.is::<BeforeHistory>() || cluster::refusal(error).is_some_and(cluster::is_compacted)
+}
+
+/// Turns an error for which [`is_too_old`] holds into one with the command that reads the backups.
+pub(super) fn point_to_backups(
+    error: anyhow::Error,
+    cluster: &Cluster,
+    moment: Moment,
+    line: &CommandLine,
+) -> anyhow::Error {
+    if !is_too_old(&error) {
+        return error;
+    }
+    let (problem, line) = match moment {
+        Moment::Revision(revision) => {
+            (format!("revision {revision} is compacted"), line.without(&["--time"]).with("--revision", revision))
+        }
+        Moment::Time(at_ms) => {
+            let time = date::exact(at_ms);
+            (format!("the history at {time} is compacted or unknown"), line.with("--time", time))
+        }
+        Moment::Newest => return anyhow!("a compaction has overtaken the read: run the command again"),
+    };
+    let begins = match find_moment(cluster, MomentRequest::default()).ok().flatten() {
+        Some(MomentResponse { compact_revision, oldest_ms, .. }) if oldest_ms > 0 => {
+            format!(
+                " The history has revision {} on, and times from {}.",
+                compact_revision.max(1),
+                date::exact(oldest_ms)
+            )
+        }
+        Some(found) => format!(" The history has revision {} on.", found.compact_revision.max(1)),
+        None => String::new(),
+    };
+    // The user has not seen a plan from that source.
+    let line = line.without(&["--yes"]);
+    let advice = match backups_hint::backup_flags(cluster) {
+        BackupsHint::Flags(words) => {
+            format!("Read the backups{}: {}", backups_hint::placeholders_text(&words), line.with_words(&words))
+        }
+        BackupsHint::Unknown => format!("Read the backups: {}", line.with("--from", "BACKUPS")),
+        BackupsHint::NoBackups => {
+            format!("The cluster takes no backups. If you have a snapshot or backups: {}", line.with("--from", "FILE"))
+        }
+    };
+    anyhow!("{problem}.{begins} {advice}")
+}
+
+fn scan_store<'a>(
+    store: &'a Store,
+    range: KeyRange<'_>,
+    revision: i64,
+    fields: Fields,
+) -> impl Iterator<Item = Result<KeyValue>> + use<'a> {
+    let (wire, keys_only) = (cluster::range_request(range), fields == Fields::KeysOnly);
+    let (key, range_end, limit) = (wire.key, wire.range_end, PAGE_KEYS_MAX as i64);
+    let mut rest = Some(RangeQuery { key, range_end, limit, revision, keys_only, ..RangeQuery::default() });
+    let pages = std::iter::from_fn(move || {
+        let (query, mut page) = (rest.take()?, Page::default());
+        if let Err(error) = store.visit_uncounted(&query, &mut ReadBudget::UNBOUNDED.clone(), &mut page) {
+            return Some(vec![Err(anyhow!("the scratch store: {error}"))]);
+        }
+        if let Some(last) = page.keys.last().filter(|_| page.is_full() && !query.range_end.is_empty()) {
+            rest = Some(RangeQuery { key: [&last.key[..], &[0]].concat().into(), ..query });
+        }
+        Some(page.keys.into_iter().map(Ok).collect())
+    });
+    pages.flatten()
+}
+
+#[derive(Default)]
+struct Page {
+    keys: Vec<KeyValue>,
+    bytes: usize,
+}
+
+impl Page {
+    fn is_full(&self) -> bool {
+        self.keys.len() >= PAGE_KEYS_MAX || self.bytes >= PAGE_BYTES_MAX
+    }
+}
+
+impl RangeSink for Page {
+    fn restart(&mut self) {
+        *self = Self::default();
+    }
+
+    fn push(&mut self, found: KeyValueRef<'_>) -> ControlFlow<()> {
+        self.bytes += found.key.len() + found.value.len();
+        self.keys.push(found.to_owned());
+        if self.is_full() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    }
+}

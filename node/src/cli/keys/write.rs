@@ -1,0 +1,291 @@
+//! Carries out a plan, in transactions that compare each key's mod revision.
+//!
+//! A batch is safe to repeat: once it is applied, its compares fail. A batch that is refused is split, so that one key does not
+//! hold back the others.
+
+use std::iter::Peekable;
+use std::path::Path;
+use std::thread;
+
+use anyhow::{Result, bail};
+use bytes::Bytes;
+use kuorum_base::progress::Progress;
+use kuorum_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use kuorum_proto::etcdserverpb::request_op::Request;
+use kuorum_proto::etcdserverpb::response_op::Response;
+use kuorum_proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use parking_lot::Mutex;
+use serde::Serialize;
+use tonic::{Code, Status};
+
+use super::cluster::{self, Cluster, Retry};
+use super::deletions::Deletions;
+use super::interrupt::Interrupt;
+use super::plan::{DELETE_STAGE, Plan, Step, Verdict};
+use super::spool::{Spool, SpoolWriter};
+
+/// The default of `--max-txn-ops`.
+const BATCH_KEYS_MAX: usize = 128;
+/// Two thirds of the default of `--max-request-bytes`. A larger value gets a batch of its own.
+const BATCH_BYTES_MAX: usize = 1 << 20;
+/// Enough to overlap the members' fsyncs, and few enough to leave room for other clients.
+const BATCHES_IN_FLIGHT_MAX: usize = 4;
+/// A run stops after this many refused keys. Each costs about two requests.
+const REFUSED_KEYS_MAX: u64 = 1_000;
+
+#[derive(Clone, Copy, Default, Debug, Serialize)]
+pub(super) struct Written {
+    pub(super) created: u64,
+    pub(super) overwritten: u64,
+    pub(super) deleted: u64,
+}
+
+/// A key that was not written.
+#[derive(Clone, prost::Message)]
+pub(super) struct Problem {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub(super) key: Bytes,
+    /// The member's words. `None` for a conflict.
+    #[prost(string, optional, tag = "2")]
+    pub(super) refusal: Option<String>,
+}
+
+pub(super) struct Outcome {
+    pub(super) written: Written,
+    pub(super) conflicts: u64,
+    pub(super) refused: u64,
+    pub(super) problems: Spool<Problem>,
+    /// The reason why the run has stopped early. `None` if each key is written or has a conflict.
+    pub(super) failure: Option<anyhow::Error>,
+}
+
+struct Write {
+    step: Step,
+    /// `None` for a delete.
+    value: Option<Bytes>,
+}
+
+struct Writer<'a> {
+    cluster: &'a Cluster,
+    interrupt: &'a Interrupt,
+    // Locks, because each batch in flight has a thread.
+    deletions: Mutex<Option<Deletions<'a>>>,
+    tally: Mutex<Tally>,
+}
+
+struct Tally {
+    written: Written,
+    conflicts: u64,
+    refused: u64,
+    problems: SpoolWriter<Problem>,
+    failure: Option<anyhow::Error>,
+    progress: Progress,
+}
+
+/// Writes the stages of a plan in order. `dir` is a scratch directory.
+pub(super) fn carry_out<'a>(
+    plan: &Plan,
+    (cluster, interrupt): (&'a Cluster, &'a Interrupt),
+    deletions: Deletions<'a>,
+    dir: &Path,
+) -> Result<Outcome> {
+    let (problems, progress) =
+        (SpoolWriter::create(dir.join("problems"))?, Progress::new("writing", plan.counts.bytes));
+    let tally = Tally { written: Written::default(), conflicts: 0, refused: 0, problems, failure: None, progress };
+    let writer = Writer { cluster, interrupt, deletions: Mutex::new(Some(deletions)), tally: Mutex::new(tally) };
+    if plan.counts.conflicts > 0 {
+        for step in plan.steps.iter() {
+            Some(step?).filter(|step| !step.verdict().is_write()).map_or(Ok(()), |step| writer.skip(step, None))?;
+        }
+    }
+    let failure = plan.stages.iter().try_for_each(|stage| writer.write_stage(plan, *stage)).err();
+    let Tally { written, conflicts, refused, problems, .. } = writer.tally.into_inner();
+    Ok(Outcome { written, conflicts, refused, problems: problems.finish()?, failure })
+}
+
+impl Writer<'_> {
+    fn write_stage(&self, plan: &Plan, stage: u32) -> Result<()> {
+        if stage == DELETE_STAGE {
+            // Compares protect these keys, and the watcher would only collect the run's own deletes.
+            *self.deletions.lock() = None;
+        }
+        let is_wanted = |step: &Step| step.stage == stage && step.verdict().is_write();
+        let load = |step: Step| {
+            let has_value = step.verdict() != Verdict::Delete;
+            let value = has_value.then(|| plan.values.read_at(step.value_offset)).transpose()?.map(|kv| kv.value);
+            Ok(Write { step, value })
+        };
+        let steps = plan.steps.iter().filter(|step| step.as_ref().map_or(true, is_wanted));
+        let writes = Mutex::new(steps.map(|step| load(step?)).peekable());
+        let work = || {
+            while self.tally.lock().failure.is_none() {
+                let batch = next_batch(&mut writes.lock())?;
+                if batch.is_empty() {
+                    break;
+                }
+                self.write(batch)?;
+            }
+            Ok(())
+        };
+        thread::scope(|scope| {
+            for _ in 0..BATCHES_IN_FLIGHT_MAX {
+                scope.spawn(|| {
+                    if let Err(error) = work() {
+                        self.tally.lock().failure.get_or_insert(error);
+                    }
+                });
+            }
+        });
+        let mut tally = self.tally.lock();
+        tally.failure.take().map_or(Ok(()), Err)?;
+        if tally.refused > 0 {
+            bail!("the cluster has refused keys");
+        }
+        Ok(())
+    }
+
+    fn write(&self, mut batch: Vec<Write>) -> Result<()> {
+        let mut retry = Retry::default();
+        loop {
+            self.interrupt.check()?;
+            self.skip_deleted(&mut batch)?;
+            if batch.is_empty() {
+                return Ok(());
+            }
+            let link = self.cluster.link();
+            match self.cluster.wait(cluster::kv(link.service()).txn(txn(&batch))) {
+                Ok(response) if response.get_ref().succeeded => {
+                    self.count(&batch);
+                    return Ok(());
+                }
+                Ok(_) => {
+                    let keys = batch.len();
+                    batch = self.without_changed(batch)?;
+                    if batch.len() == keys {
+                        // A key was created, and is deleted again.
+                        return self.split(batch, None);
+                    }
+                }
+                Err(status) if is_about_keys(&status) => return self.split(batch, Some(status.message())),
+                Err(status) => self.cluster.recover(&link, status, &mut retry)?,
+            }
+        }
+    }
+
+    /// Writes the halves of a batch that has failed. A single key is given up.
+    fn split(&self, mut batch: Vec<Write>, refusal: Option<&str>) -> Result<()> {
+        if batch.len() == 1 {
+            return self.skip(batch.remove(0).step, refusal);
+        }
+        let second = batch.split_off(batch.len() / 2);
+        self.write(batch).and_then(|()| self.write(second))
+    }
+
+    fn skip_deleted(&self, batch: &mut Vec<Write>) -> Result<()> {
+        let mut deletions = self.deletions.lock();
+        let Some(deletions) = deletions.as_mut() else { return Ok(()) };
+        deletions.update()?;
+        let deleted: Vec<Write> = batch.extract_if(.., |write| deletions.contains(&write.step.key)).collect();
+        deleted.into_iter().try_for_each(|write| self.skip(write.step, None))
+    }
+
+    /// Finds the keys whose compares have failed. One that is as planned is done: an earlier attempt may have been applied.
+    fn without_changed(&self, batch: Vec<Write>) -> Result<Vec<Write>> {
+        let read = |write: &Write| {
+            let range = RangeRequest { key: write.step.key.clone(), keys_only: true, ..RangeRequest::default() };
+            RequestOp { request: Some(Request::RequestRange(range)) }
+        };
+        let request = TxnRequest { success: batch.iter().map(read).collect(), ..TxnRequest::default() };
+        let found = self.cluster.call(async |service| cluster::kv(service).txn(request.clone()).await)?.responses;
+        assert_eq!(found.len(), batch.len(), "a transaction answers each of its requests");
+        let mut unchanged = Vec::new();
+        for (write, found) in batch.into_iter().zip(found) {
+            let Some(Response::ResponseRange(range)) = found.response else { bail!("a read was not answered") };
+            if range.kvs.first().map_or(0, |kv| kv.mod_revision) == write.step.mod_revision {
+                unchanged.push(write);
+                continue;
+            }
+            let live = self.cluster.get(&write.step.key)?;
+            match live.as_ref().is_none_or(|live| live.lease == 0) && live.map(|live| live.value) == write.value {
+                true => self.count(&[write]),
+                false => self.skip(write.step, None)?,
+            }
+        }
+        Ok(unchanged)
+    }
+
+    fn count(&self, batch: &[Write]) {
+        let mut tally = self.tally.lock();
+        for write in batch {
+            match (&write.value, write.step.mod_revision) {
+                (Some(_), 0) => tally.written.created += 1,
+                (Some(_), _) => tally.written.overwritten += 1,
+                (None, _) => tally.written.deleted += 1,
+            }
+        }
+        tally.progress.add(batch.iter().map(|write| write.step.key.len() + write.value_bytes()).sum::<usize>() as u64);
+    }
+
+    /// Records a conflict, or a refusal.
+    fn skip(&self, step: Step, refusal: Option<&str>) -> Result<()> {
+        let mut tally = self.tally.lock();
+        tally.problems.push(&Problem { key: step.key, refusal: refusal.map(str::to_owned) })?;
+        *if refusal.is_some() { &mut tally.refused } else { &mut tally.conflicts } += 1;
+        if tally.refused >= REFUSED_KEYS_MAX {
+            bail!("the cluster has refused {REFUSED_KEYS_MAX} keys, so the rest was not tried");
+        }
+        Ok(())
+    }
+}
+
+impl Write {
+    fn value_bytes(&self) -> usize {
+        self.value.as_ref().map_or(0, Bytes::len)
+    }
+
+    /// The key is in the compare too.
+    fn request_bytes(&self) -> usize {
+        2 * self.step.key.len() + self.value_bytes()
+    }
+}
+
+fn next_batch(writes: &mut Peekable<impl Iterator<Item = Result<Write>>>) -> Result<Vec<Write>> {
+    let (mut batch, mut bytes) = (Vec::new(), 0);
+    while batch.len() < BATCH_KEYS_MAX {
+        let fits = |write: &Write| batch.is_empty() || bytes + write.request_bytes() <= BATCH_BYTES_MAX;
+        let Some(write) = writes.next_if(|write| write.as_ref().map_or(true, fits)).transpose()? else { break };
+        bytes += write.request_bytes();
+        batch.push(write);
+    }
+    Ok(batch)
+}
+
+fn txn(batch: &[Write]) -> TxnRequest {
+    let compare = |Write { step, .. }: &Write| Compare {
+        result: CompareResult::Equal.into(),
+        target: CompareTarget::Mod.into(),
+        key: step.key.clone(),
+        target_union: Some(TargetUnion::ModRevision(step.mod_revision)),
+        range_end: Bytes::new(),
+    };
+    let operation = |Write { step, value }: &Write| {
+        let key = step.key.clone();
+        let request = match value.clone() {
+            Some(value) => Request::RequestPut(PutRequest { key, value, ..PutRequest::default() }),
+            None => Request::RequestDeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() }),
+        };
+        RequestOp { request: Some(request) }
+    };
+    let (compare, success) = (batch.iter().map(compare).collect(), batch.iter().map(operation).collect());
+    TxnRequest { compare, success, failure: Vec::new() }
+}
+
+/// Whether a batch with other or fewer keys may be accepted. Permissions, policies and limits refuse with these codes.
+fn is_about_keys(status: &Status) -> bool {
+    let codes = [Code::PermissionDenied, Code::InvalidArgument, Code::FailedPrecondition, Code::ResourceExhausted];
+    codes.contains(&status.code()) && !cluster::is_transient(status) && !is_quota_full(status)
+}
+
+pub(super) fn is_quota_full(status: &Status) -> bool {
+    status.message() == "etcdserver: mvcc: database space exceeded"
+}

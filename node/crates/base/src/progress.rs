@@ -36,12 +36,19 @@ pub fn show(lines: Option<LineOutput>) {
     *SCHEDULE.lock() = lines.map(|lines| Schedule { lines, started: Stopwatch::start(), next_line: FIRST_LINE_AFTER });
 }
 
-/// One step that works through bytes. Its bar is cleared when it is dropped.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Unit {
+    Bytes,
+    Items,
+}
+
+/// One step that works through bytes, or through other items. Its bar is cleared when it is dropped.
 pub struct Progress {
     step: &'static str,
+    unit: Unit,
     /// An upper bound, or 0 if none is known.
-    total_bytes: u64,
-    done_bytes: u64,
+    total: u64,
+    done: u64,
     schedule: Option<Schedule>,
     is_terminal: bool,
     bar: Option<ProgressBar>,
@@ -49,19 +56,25 @@ pub struct Progress {
 
 impl Progress {
     pub fn new(step: &'static str, total_bytes: u64) -> Self {
-        Self { step, total_bytes, done_bytes: 0, schedule: *SCHEDULE.lock(), is_terminal: draws_bars(), bar: None }
+        let (unit, total) = (Unit::Bytes, total_bytes);
+        Self { step, unit, total, done: 0, schedule: *SCHEDULE.lock(), is_terminal: draws_bars(), bar: None }
+    }
+
+    /// A step that counts the items that its name says, in place of bytes.
+    pub fn of_items(step: &'static str, total: u64) -> Self {
+        Self { unit: Unit::Items, ..Self::new(step, total) }
     }
 
     pub fn add(&mut self, bytes: u64) {
-        self.set(self.done_bytes.saturating_add(bytes));
+        self.set(self.done.saturating_add(bytes));
     }
 
-    pub fn set(&mut self, done_bytes: u64) {
-        self.done_bytes = done_bytes;
+    pub fn set(&mut self, done: u64) {
+        self.done = done;
         let Some(schedule) = &mut self.schedule else { return };
-        let (step, total_bytes, elapsed) = (self.step, self.total_bytes, schedule.started.elapsed());
+        let (step, unit, total, elapsed) = (self.step, self.unit, self.total, schedule.started.elapsed());
         if self.is_terminal && elapsed >= BAR_AFTER {
-            self.bar.get_or_insert_with(|| bar(step, total_bytes, done_bytes)).set_position(done_bytes);
+            self.bar.get_or_insert_with(|| bar(step, unit, total, done)).set_position(done);
         }
         if elapsed < schedule.next_line {
             return;
@@ -72,20 +85,23 @@ impl Progress {
             LineOutput::Stderr if self.is_terminal => {}
             LineOutput::Stderr => drop(writeln!(io::stderr(), "{}", self.line())),
             LineOutput::Log => {
-                let at_most = total_bytes.max(done_bytes);
-                let log = || {
-                    crate::info!("restoring a snapshot", step = step, done_bytes = done_bytes, bytes_at_most = at_most)
-                };
+                let at_most = total.max(done);
+                let log =
+                    || crate::info!("restoring a snapshot", step = step, done_bytes = done, bytes_at_most = at_most);
                 self.bar.as_ref().map_or_else(log, |bar| bar.suspend(|| (log(), crate::logging::flush()).0));
             }
         }
     }
 
     fn line(&self) -> String {
-        let Self { step, total_bytes, done_bytes, .. } = *self;
-        match total_bytes {
-            0 => format!("{step}: {}", HumanBytes(done_bytes)),
-            _ => format!("{step}: {} of {}", HumanBytes(done_bytes), HumanBytes(total_bytes.max(done_bytes))),
+        let Self { step, unit, total, done, .. } = *self;
+        let text = |amount: u64| match unit {
+            Unit::Bytes => HumanBytes(amount).to_string(),
+            Unit::Items => amount.to_string(),
+        };
+        match total {
+            0 => format!("{step}: {}", text(done)),
+            _ => format!("{step}: {} of {}", text(done), text(total.max(done))),
         }
     }
 }
@@ -95,13 +111,15 @@ fn draws_bars() -> bool {
     io::stderr().is_terminal() && std::env::var_os("TERM").is_some_and(|term| term != "dumb")
 }
 
-fn bar(step: &'static str, total_bytes: u64, done_bytes: u64) -> ProgressBar {
-    let template = match total_bytes {
-        0 => "{msg} {spinner} {bytes}, {elapsed}",
-        _ => "{msg} [{wide_bar}] {bytes} of {total_bytes}, {eta} left",
+fn bar(step: &'static str, unit: Unit, total: u64, done: u64) -> ProgressBar {
+    let template = match (unit, total) {
+        (Unit::Items, 0) => "{msg} {spinner} {pos}, {elapsed}",
+        (Unit::Items, _) => "{msg} [{wide_bar}] {pos} of {len}, {eta} left",
+        (Unit::Bytes, 0) => "{msg} {spinner} {bytes}, {elapsed}",
+        (Unit::Bytes, _) => "{msg} [{wide_bar}] {bytes} of {total_bytes}, {eta} left",
     };
     let style = ProgressStyle::with_template(template).expect("the template is valid").progress_chars("=> ");
-    let bar = ProgressBar::new(total_bytes).with_style(style).with_message(step).with_position(done_bytes);
+    let bar = ProgressBar::new(total).with_style(style).with_message(step).with_position(done);
     bar.reset_eta();
     bar.with_finish(ProgressFinish::AndClear)
 }
@@ -112,13 +130,14 @@ mod tests {
 
     #[test]
     fn a_line_never_shows_more_than_the_total() {
-        let line = |total_bytes| {
-            let mut progress = Progress::new("saving", total_bytes);
+        let line = |total| {
+            let mut progress = Progress::new("saving", total);
             (0..3).for_each(|_| progress.add(1 << 20));
             progress.line()
         };
         assert_eq!(line(1 << 30), "saving: 3.00 MiB of 1.00 GiB");
         assert_eq!(line(1 << 20), "saving: 3.00 MiB of 3.00 MiB");
         assert_eq!(line(0), "saving: 3.00 MiB");
+        assert_eq!(Progress::of_items("reading revisions", 2_048).line(), "reading revisions: 0 of 2048");
     }
 }

@@ -1,0 +1,145 @@
+//! `--from`: the past as backups or a snapshot have it.
+//!
+//! The source is only read. It is restored into a scratch store, since an incremental backup holds requests, and only a replay
+//! tells their results.
+
+mod backups;
+mod scratch_store;
+mod snapshot;
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, anyhow, bail};
+use clap::Args;
+use kuorum_backup::snapshot::RestoreError;
+use kuorum_base::logging;
+use kuorum_lifecycle::restore::{is_backups, is_plugin};
+use kuorum_store::mvcc::Store;
+use kuorum_store::storage::StorageError;
+use rustix::io::Errno;
+
+use self::scratch_store::{ScratchStore, Workspace};
+use super::arguments::Moment;
+use crate::cli::UsageError;
+use crate::cli::plugin::arguments::PluginSetup;
+use crate::cli::plugin::local_target;
+use crate::client::scratch_dir::ScratchDir;
+use crate::policy_file::builtin;
+
+#[derive(Args, Debug)]
+pub(super) struct ArchiveFlags {
+    /// Read backups or a snapshot, and not the cluster's history.
+    ///
+    /// DIR is a directory of backups, a backup-target plugin such as builtin:backup-s3, a snapshot of Kuorum or etcd, or the data
+    /// directory of a stopped etcd. It is restored into a temporary directory, which needs as much space as the store.
+    #[arg(long, value_name = "DIR")]
+    pub(super) from: Option<PathBuf>,
+    /// The cluster to read, if several share the backups. See `kuorum backup list`.
+    #[arg(long, value_name = "ID", value_parser = cluster_id)]
+    pub(super) cluster: Option<u64>,
+    /// The age secret key, for encrypted backups.
+    #[arg(long, value_name = "FILE")]
+    pub(super) identity: Option<PathBuf>,
+    /// Accept a snapshot without a hash at its end, such as a copy of member/snap/db.
+    #[arg(long)]
+    pub(super) skip_hash_check: bool,
+    #[command(flatten, next_help_heading = local_target::HEADING)]
+    pub(super) plugin: PluginSetup,
+}
+
+fn cluster_id(text: &str) -> Result<u64, &'static str> {
+    u64::from_str_radix(text, 16).map_err(|_| "expected a cluster id, such as cdf818194e3a8c32")
+}
+
+/// The cluster that an archive is of.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum Origin {
+    Cluster(u64),
+    /// A snapshot names only its members.
+    Members(Vec<u64>),
+    Unknown,
+}
+
+pub(super) struct Archive {
+    pub(super) store: Store,
+    /// The revision to read. The store may have later ones.
+    pub(super) revision: i64,
+    /// A Unix time at which the cluster had that revision. Only backups record it.
+    pub(super) at_ms: Option<u64>,
+    pub(super) origin: Origin,
+    /// Comes last, so that the store is closed before its files are removed.
+    _dir: ScratchDir,
+}
+
+/// The arguments of [`Archive::open`].
+#[derive(Clone, Copy)]
+struct ArchiveRequest<'a> {
+    from: &'a Path,
+    flags: &'a ArchiveFlags,
+    moment: Moment,
+    workspace: &'a Workspace,
+    live_cluster: Option<u64>,
+}
+
+impl Archive {
+    /// `None` without `--from`. Of backups that several clusters share, those of `live_cluster` are preferred.
+    pub(super) fn open(
+        flags: &ArchiveFlags,
+        moment: Moment,
+        work_dir: Option<&Path>,
+        live_cluster: Option<u64>,
+    ) -> Result<Option<Self>> {
+        let Some(from) = &flags.from else { return flags.refuse_without_source().map(|()| None) };
+        let is_plugin = is_plugin(from);
+        if !is_plugin {
+            if let Err(error) = fs::metadata(from) {
+                bail!(
+                    "--from {}{}: {error}; name a directory of backups, a backup-target plugin or a snapshot",
+                    from.display(),
+                    builtin::hint(from)
+                );
+            }
+            local_target::refuse_flags(from, &flags.plugin)?;
+        }
+        logging::use_plain_lines();
+        let workspace = Workspace::new(work_dir);
+        let request = ArchiveRequest { from, flags, moment, workspace: &workspace, live_cluster };
+        let opened = if is_plugin || is_backups(from) { backups::open(request) } else { snapshot::open(request) };
+        opened.map(Some).map_err(|error| match is_disk_full(&error) {
+            true => anyhow!(
+                "{} has no space to restore {}: name a directory on a larger disk by --work-dir",
+                workspace.parent().display(),
+                from.display()
+            ),
+            false => error,
+        })
+    }
+
+    fn new(ScratchStore { store, dir, .. }: ScratchStore, revision: i64, at_ms: Option<u64>, origin: Origin) -> Self {
+        Self { store, revision, at_ms, origin, _dir: dir }
+    }
+}
+
+impl ArchiveFlags {
+    fn refuse_without_source(&self) -> Result<()> {
+        let given = [
+            ("--cluster needs", self.cluster.is_some()),
+            ("--identity needs", self.identity.is_some()),
+            ("--skip-hash-check needs", self.skip_hash_check),
+            ("the flags of a backup-target plugin need", self.plugin != PluginSetup::default()),
+        ];
+        match given.into_iter().find(|(_, is_given)| *is_given) {
+            Some((words, _)) => bail!(UsageError(format!("{words} --from"))),
+            None => Ok(()),
+        }
+    }
+}
+
+/// A download and a replay report the error of the OS only as text.
+fn is_disk_full(error: &anyhow::Error) -> bool {
+    let text = format!("{error:#}");
+    matches!(error.downcast_ref(), Some(RestoreError::Storage(StorageError::NoSpace { .. })))
+        || [Errno::NOSPC, Errno::DQUOT].into_iter().any(|errno| text.contains(&io::Error::from(errno).to_string()))
+}

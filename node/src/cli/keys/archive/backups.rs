@@ -1,0 +1,278 @@
+//! Reads the backups in a directory, or behind a backup-target plugin.
+//!
+//! Each command lists the target and chooses its chain anew. Only then does it look for a kept store, so newer backups never
+//! lead to a stale answer.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use kuorum_backup::backup::{self, CopyForm, Inventory, ListedObject, RestorePoint};
+use kuorum_backup::encryption::DecryptionKeys;
+use kuorum_lifecycle::restore::{RestoreInput, is_plugin};
+use kuorum_state::policy::backup::ExistingBackup;
+use kuorum_store::mvcc::revision::Revision;
+
+use super::scratch_store::{Label, ResolvedTime, ScratchStore};
+use super::{Archive, ArchiveRequest, Origin, is_disk_full};
+use crate::cli::UsageError;
+use crate::cli::keys::arguments::Moment;
+use crate::cli::plugin::local_target::LocalTarget;
+use crate::client::output;
+
+/// A running cluster removes the pieces of its tail, and old backups, also while they are read. The command then starts over.
+const ATTEMPTS_MAX: usize = 3;
+
+pub(super) fn open(request: ArchiveRequest<'_>) -> Result<Archive> {
+    let ArchiveRequest { from, flags, moment, .. } = request;
+    if flags.skip_hash_check {
+        bail!(UsageError(format!("--skip-hash-check is for a snapshot, and {} has backups", from.display())));
+    }
+    let plugin = is_plugin(from).then(|| LocalTarget::open(from, &flags.plugin)).transpose()?;
+    let mut reader = BackupReader { request, plugin };
+    let mut listing = reader.list()?;
+    let failure = match reader.read_chain_with_retries(&mut listing) {
+        Ok(archive) => return Ok(archive),
+        Err(failure) => failure,
+    };
+    let Moment::Revision(revision) = moment else { return Err(failure) };
+    let Some(full) = listing.inventory.full_after(revision).filter(|_| !is_disk_full(&failure)) else {
+        return Err(failure);
+    };
+    let has_chain = listing.inventory.chain_to(point_of(moment)).is_ok();
+    match reader.read_history_of(&listing, full, revision) {
+        Ok(archive) if has_chain => {
+            output::warn(&[format!("{failure:#}; the history in backup {} is read instead", full.id)]);
+            Ok(archive)
+        }
+        Ok(archive) => Ok(archive),
+        Err(error) if has_chain && !is_disk_full(&error) => Err(failure),
+        Err(error) => Err(error.context(format!("{failure:#}"))),
+    }
+}
+
+fn point_of(moment: Moment) -> RestorePoint {
+    match moment {
+        Moment::Newest => RestorePoint::Newest,
+        Moment::Revision(revision) => RestorePoint::Revision(Revision(revision)),
+        Moment::Time(at_ms) => RestorePoint::Time(at_ms),
+    }
+}
+
+struct BackupReader<'a> {
+    request: ArchiveRequest<'a>,
+    /// `None` for a directory.
+    plugin: Option<LocalTarget>,
+}
+
+impl BackupReader<'_> {
+    fn list(&mut self) -> Result<Listing> {
+        let ArchiveRequest { from, flags, live_cluster, .. } = self.request;
+        let objects = self.plugin.as_mut().map(|plugin| plugin.target().list()).transpose();
+        let objects = objects.with_context(|| from.display().to_string())?;
+        let inventory_of = |cluster| match &objects {
+            Some(objects) => Ok(backup::inventory_of(objects, cluster)),
+            None => backup::inventory(from, cluster),
+        };
+        let all = inventory_of(None)?;
+        let clusters = all.cluster_names().into_iter().map(|(history, name)| ClusterName { history, name }).collect();
+        let has_backups = |cluster: &u64| all.items.iter().any(|item| item.cluster == Some(*cluster));
+        let cluster = flags.cluster.or(live_cluster.filter(has_backups));
+        let inventory = if cluster.is_some() { inventory_of(cluster)? } else { all };
+        Ok(Listing { inventory, clusters, cluster, objects: objects.unwrap_or_default() })
+    }
+
+    fn read_chain_with_retries(&mut self, listing: &mut Listing) -> Result<Archive> {
+        let ArchiveRequest { from, moment, .. } = self.request;
+        let mut attempts = 0;
+        loop {
+            let chain = listing.chain_to(moment).map_err(|refusal| anyhow!("{}: {refusal}", from.display()))?;
+            let failure = match self.read_chain(listing, &chain) {
+                Ok(archive) => return Ok(archive),
+                Err(failure) => failure,
+            };
+            attempts += 1;
+            let may_retry = attempts < ATTEMPTS_MAX && !is_disk_full(&failure);
+            // If the target can't be listed, the first failure is the one to report.
+            match may_retry.then(|| self.list()) {
+                Some(Ok(newer)) if !newer.has_all(&chain) => *listing = newer,
+                Some(Ok(_) | Err(_)) | None => return Err(failure),
+            }
+            output::say("A backup was removed while it was read. Starting over.");
+        }
+    }
+
+    /// Replays a chain up to the moment, unless that store is kept.
+    fn read_chain(&mut self, listing: &Listing, chain: &[&ExistingBackup]) -> Result<Archive> {
+        let ArchiveRequest { flags, moment, workspace, .. } = self.request;
+        let (full, last) = (chain[0], chain[chain.len() - 1]);
+        let time_label = |at_ms: u64| Label::new("time", &(self.label(full, last.revision), &last.id, at_ms));
+        let (time_label, known) = match moment {
+            Moment::Newest => (None, Some(ResolvedTime { revision: last.revision, at_ms: Some(last.taken_ms) })),
+            Moment::Revision(revision) => (None, Some(ResolvedTime { revision, at_ms: None })),
+            Moment::Time(at_ms) => (Some(time_label(at_ms)), workspace.kept_time(&time_label(at_ms))),
+        };
+        let (built, at_ms) = match known.and_then(|known| workspace.kept(&self.label(full, known.revision))) {
+            Some(kept) => (kept, known.and_then(|known| known.at_ms)),
+            None => {
+                let mut built = self.build(listing, chain, point_of(moment), None)?;
+                let resolved = ResolvedTime { revision: built.store.revision().0, at_ms: built.facts.at_ms };
+                workspace.keep(&mut built, &self.label(full, resolved.revision));
+                time_label.iter().for_each(|label| workspace.keep_time(label, resolved));
+                (built, None)
+            }
+        };
+        let (revision, at_ms) = (built.store.revision().0, at_ms.or(built.facts.at_ms));
+        let mut warnings = listing.warnings(full, flags.cluster);
+        if built.facts.is_partial {
+            warnings.push(format!(
+                "the backups right after revision {revision} are missing or corrupt; the keys at that revision are complete"
+            ));
+        }
+        output::warn(&warnings);
+        Ok(Archive::new(built, revision, at_ms, listing.origin_of(full)))
+    }
+
+    /// Reads a revision from the MVCC history in a later full backup.
+    fn read_history_of(&mut self, listing: &Listing, full: &ExistingBackup, revision: i64) -> Result<Archive> {
+        let ArchiveRequest { flags, workspace, .. } = self.request;
+        // A chain that ends at the same revision may have compacted more.
+        let label = Label::new("history", &self.label(full, full.revision));
+        let built = match workspace.kept(&label) {
+            Some(kept) => kept,
+            None => {
+                let mut built = self.build(listing, &[full], RestorePoint::Newest, Some(revision))?;
+                workspace.keep(&mut built, &label);
+                built
+            }
+        };
+        check_not_compacted(built.store.compacted(), revision)?;
+        output::warn(&listing.warnings(full, flags.cluster));
+        Ok(Archive::new(built, revision, None, listing.origin_of(full)))
+    }
+
+    /// Names the state at a revision. One history has only one, whichever increments or pieces lead there.
+    fn label(&self, full: &ExistingBackup, revision: i64) -> Label {
+        let ExistingBackup { id, history, index, bytes, .. } = full;
+        Label::new("backups", &(id, history, index, bytes, revision, &self.request.flags.identity))
+    }
+
+    /// Fails early if the full backup has compacted the revision `needed`. The downloads are removed on return.
+    fn build(
+        &mut self,
+        listing: &Listing,
+        chain: &[&ExistingBackup],
+        point: RestorePoint,
+        needed: Option<i64>,
+    ) -> Result<ScratchStore> {
+        let ArchiveRequest { from, flags, workspace, .. } = self.request;
+        let name = || from.display().to_string();
+        let keys = DecryptionKeys::read(flags.identity.as_deref()).map_err(anyhow::Error::msg)?;
+        let download = |plugin: &mut LocalTarget| -> Result<_> {
+            let dir = workspace.new_dir()?;
+            backup::fetch_chosen(plugin.target(), &listing.objects, chain, (&dir.0, CopyForm::Compressed(&keys)))
+                .map_err(|error| anyhow!("{}: {error}", name()))?;
+            Ok(dir)
+        };
+        let downloads = self.plugin.as_mut().map(download).transpose()?;
+        let dir = downloads.as_ref().map_or(from, |downloads| &downloads.0);
+        let source = backup::open_chosen(dir, (&listing.inventory, chain), point, keys).with_context(name)?;
+        if let Some(revision) = needed {
+            check_not_compacted(source.compacted().with_context(name)?, revision)?;
+        }
+        workspace.build(RestoreInput { incoming: source.without_policy(), name: from, bump_revision: 0 })
+    }
+}
+
+fn check_not_compacted(compacted: Revision, revision: i64) -> Result<()> {
+    ensure!(compacted.0 <= revision, "the history in the next full backup begins with revision {compacted}");
+    Ok(())
+}
+
+/// A history in the target, and its value for `--cluster`.
+struct ClusterName {
+    history: u64,
+    name: u64,
+}
+
+/// The backups in the target at one moment.
+struct Listing {
+    /// Only those of `cluster`, if that is set.
+    inventory: Inventory,
+    cluster: Option<u64>,
+    /// All histories, those of other clusters too.
+    clusters: Vec<ClusterName>,
+    /// A plugin's listing. Empty for a directory.
+    objects: Vec<ListedObject>,
+}
+
+impl Listing {
+    /// Refuses a moment after the newest backup too. The error is a message for the user.
+    fn chain_to(&self, moment: Moment) -> Result<Vec<&ExistingBackup>, String> {
+        let mut refusal = match (self.inventory.chain_to(point_of(moment)), self.cluster) {
+            (Ok(chain), _) => return Ok(chain),
+            (Err(_), Some(cluster)) if self.inventory.items.is_empty() => {
+                format!("no backup is of cluster {cluster:x}")
+            }
+            (Err(refusal), _) if self.ends_before(moment) => {
+                format!("{refusal}; name that revision, or leave out --from to read the cluster's history")
+            }
+            (Err(refusal), _) => refusal,
+        };
+        let listed = self.inventory.cluster_names();
+        let others = self.names(|history| !listed.contains_key(&history));
+        if !others.is_empty() {
+            refusal = format!("{refusal}; for the backups of another cluster, give --cluster {others}");
+        }
+        Err(refusal)
+    }
+
+    fn backups_and_pieces(&self) -> impl Iterator<Item = &ExistingBackup> {
+        let Inventory { items, tails, .. } = &self.inventory;
+        items.iter().map(|item| &item.backup).chain(tails.iter().flat_map(|tail| &tail.pieces))
+    }
+
+    /// Whether the backups are sound, and all older than the moment.
+    fn ends_before(&self, moment: Moment) -> bool {
+        let is_earlier = |backup: &ExistingBackup| match moment {
+            Moment::Newest => false,
+            Moment::Revision(revision) => backup.revision < revision,
+            Moment::Time(at_ms) => backup.taken_ms < at_ms,
+        };
+        self.inventory.newest().is_ok() && self.backups_and_pieces().all(is_earlier)
+    }
+
+    fn has_all(&self, chain: &[&ExistingBackup]) -> bool {
+        let ids: BTreeSet<&str> = self.backups_and_pieces().map(|backup| backup.id.as_str()).collect();
+        chain.iter().all(|backup| ids.contains(backup.id.as_str()))
+    }
+
+    fn origin_of(&self, full: &ExistingBackup) -> Origin {
+        let item = self.inventory.items.iter().find(|item| item.backup.id == full.id);
+        item.and_then(|item| item.cluster).map_or(Origin::Unknown, Origin::Cluster)
+    }
+
+    /// The values of `--cluster` for some histories, as text.
+    fn names(&self, is_wanted: impl Fn(u64) -> bool) -> String {
+        let wanted = self.clusters.iter().filter(|cluster| is_wanted(cluster.history));
+        wanted.map(|cluster| format!("{:x}", cluster.name)).collect::<Vec<_>>().join(" or ")
+    }
+
+    /// Says which backups are lost, and which cluster `full` is of, unless the user has `named` it.
+    fn warnings(&self, full: &ExistingBackup, named: Option<u64>) -> Vec<String> {
+        let mut warnings = Vec::new();
+        let others = self.names(|history| history != full.history);
+        if named.is_none() && !others.is_empty() {
+            let chosen = self.names(|history| history == full.history);
+            warnings.push(format!(
+                "there are backups of several clusters, and those of {chosen} are read; for another, give --cluster {others}"
+            ));
+        }
+        if let Some(fault) = self.inventory.items.iter().rev().find_map(|item| item.fault.as_ref()) {
+            warnings.push(format!("backup {fault}, so some moments can't be read; `kuorum backup list` shows which"));
+        }
+        if let Some(tail) = self.inventory.tails.iter().find(|tail| tail.hole.is_some()) {
+            warnings.push(format!("the piece of the tail after revision {} is lost", tail.end().revision));
+        }
+        warnings
+    }
+}

@@ -1,0 +1,105 @@
+//! Reads a snapshot, a copied database, or the data directory of a stopped etcd.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use kuorum_config::{RestoreConfig, RestoreMoment};
+use kuorum_lifecycle::restore;
+
+use super::scratch_store::{Label, ScratchStore};
+use super::{Archive, ArchiveRequest, Origin};
+use crate::cli::UsageError;
+use crate::cli::keys::arguments::Moment;
+
+/// The directories of an etcd data directory that a restore reads.
+const ETCD_DIRS: [&str; 2] = ["member/snap", "member/wal"];
+
+pub(super) fn open(request: ArchiveRequest<'_>) -> Result<Archive> {
+    let name = request.from.display();
+    let wanted = match request.moment {
+        Moment::Newest => None,
+        Moment::Revision(revision) => Some(revision),
+        Moment::Time(_) => bail!(
+            "{name} is a snapshot, which records no times: give --revision N instead of --time; `kuorum keys list` without either \
+             prints its last revision"
+        ),
+    };
+    if request.flags.cluster.is_some() {
+        bail!(UsageError(format!("--cluster is for backups, and {name} is a snapshot")));
+    }
+    let built = kept_or_built(request)?;
+    let (first, last) = (built.store.compacted().0.max(1), built.store.revision().0);
+    let revision = wanted.unwrap_or(last);
+    ensure!(
+        (first..=last).contains(&revision),
+        "{name} has only revisions {first} to {last}: name one of those, or {} snapshot for revision {revision}",
+        if revision < first { "an earlier" } else { "a later" }
+    );
+    let members = built.facts.members.clone();
+    let origin = if members.is_empty() { Origin::Unknown } else { Origin::Members(members) };
+    Ok(Archive::new(built, revision, None, origin))
+}
+
+fn kept_or_built(request: ArchiveRequest<'_>) -> Result<ScratchStore> {
+    let ArchiveRequest { from, flags, workspace, .. } = request;
+    let current_label = || -> Result<Label> {
+        let files = file_identities(from).with_context(|| from.display().to_string())?;
+        Ok(Label::new("snapshot", &(files, flags.skip_hash_check, &flags.identity)))
+    };
+    let label = current_label()?;
+    if let Some(kept) = workspace.kept(&label) {
+        return Ok(kept);
+    }
+    let config = RestoreConfig {
+        file: from.to_owned(),
+        moment: RestoreMoment::Newest,
+        cluster: None,
+        skip_hash_check: flags.skip_hash_check,
+        identity: flags.identity.clone(),
+        bump_revision: 0,
+        without_policy: true,
+    };
+    let built = restore::open_snapshot(&config).and_then(|source| workspace.build(source));
+    // This also explains any error of the restore.
+    ensure!(
+        current_label()? == label,
+        "{} changed while it was read: try again when nothing writes to it; of a running etcd, save a snapshot",
+        from.display()
+    );
+    let mut built = built?;
+    workspace.keep(&mut built, &label);
+    Ok(built)
+}
+
+/// Changes whenever a file is written or replaced. No program can set the ctime back.
+#[derive(Hash)]
+struct FileIdentity {
+    device: u64,
+    inode: u64,
+    bytes: u64,
+    ctime_seconds: i64,
+    ctime_ns: i64,
+}
+
+fn file_identities(source: &Path) -> io::Result<Vec<FileIdentity>> {
+    let mut paths: Vec<PathBuf> = Vec::new();
+    if source.is_dir() {
+        // The restore says which directory is missing.
+        for entry in ETCD_DIRS.iter().filter_map(|dir| fs::read_dir(source.join(dir)).ok()).flatten() {
+            paths.push(entry?.path());
+        }
+        paths.sort();
+    } else {
+        paths.push(source.to_owned());
+    }
+    let identity = |file: fs::Metadata| FileIdentity {
+        device: file.dev(),
+        inode: file.ino(),
+        bytes: file.len(),
+        ctime_seconds: file.ctime(),
+        ctime_ns: file.ctime_nsec(),
+    };
+    paths.iter().map(|path| fs::metadata(path).map(identity)).collect()
+}

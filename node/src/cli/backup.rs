@@ -1,7 +1,7 @@
 //! `kuorum backup`: takes, lists, verifies, copies and restores backups.
 
 mod copy;
-mod member;
+pub(super) mod member;
 mod show;
 
 use std::collections::BTreeSet;

@@ -18,11 +18,11 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for calls to the other members.
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) struct MemberBackupLists {
+pub(in crate::cli) struct MemberBackupLists {
     /// The response of the member that the command has connected to.
-    pub(super) own: BackupListResponse,
+    pub(in crate::cli) own: BackupListResponse,
     /// The names of the others, each with its response or error.
-    pub(super) others: Vec<(String, Result<BackupListResponse>)>,
+    pub(in crate::cli) others: Vec<(String, Result<BackupListResponse>)>,
 }
 
 /// Has the member take a backup. Shows progress on standard error.
@@ -52,7 +52,7 @@ pub(super) fn take(members: &ClusterEndpoints, request: BackupTakeRequest) -> Re
 }
 
 /// Calls the member and the others of its cluster: any of them may be the one that takes the backups.
-pub(super) fn list(members: &ClusterEndpoints) -> Result<MemberBackupLists> {
+pub(in crate::cli) fn list(members: &ClusterEndpoints) -> Result<MemberBackupLists> {
     block_on(async {
         let connection = MemberConnection::open(members).await?;
         // The others come first, so that this member's list includes the backups that they add.

@@ -14,6 +14,7 @@ mod corruption;
 mod damaged_files;
 mod histories;
 mod interrupted;
+mod keys_from;
 mod kill;
 mod large_values;
 mod quota;

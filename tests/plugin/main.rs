@@ -57,6 +57,7 @@ mod golden;
 mod guide;
 mod hostile;
 mod joining;
+mod keys_from;
 mod languages;
 mod lifecycle;
 mod locks;

@@ -69,12 +69,17 @@ fn run(command: &str, words: &[&str]) -> Printed {
 
 /// Runs `kuorum` with these arguments and environment variables.
 pub fn run_with(variables: &[(&str, &str)], words: &[&str]) -> Printed {
+    printed_by(isolated(Subject::kuorum().binary).envs(variables.iter().copied()).args(words))
+}
+
+fn printed_by(command: &mut Command) -> Printed {
     // No test fills the user's cache of compiled code, or depends on it.
     let cache = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
     let cache = cache.expect("the temporary directory is writable");
-    let mut command = isolated(Subject::kuorum().binary);
-    command.env("XDG_CACHE_HOME", cache.path());
-    let output = command.envs(variables.iter().copied()).args(words).stdin(Stdio::null()).output();
+    if !command.get_envs().any(|(name, _)| name == "XDG_CACHE_HOME") {
+        command.env("XDG_CACHE_HOME", cache.path());
+    }
+    let output = command.stdin(Stdio::null()).output();
     let output = output.expect("the binary runs");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     Printed {
@@ -82,6 +87,13 @@ pub fn run_with(variables: &[(&str, &str)], words: &[&str]) -> Printed {
         out: text(&output.stdout),
         err: text(&output.stderr),
     }
+}
+
+/// Has a shell run the `kuorum keys` command that ends the error of a command.
+pub fn run_printed_keys_command(refused: &Printed) -> Printed {
+    let (_, rest) = refused.refusal().rsplit_once(": kuorum keys ").unwrap_or_else(|| panic!("{refused:?}"));
+    let mut shell = isolated("sh");
+    printed_by(shell.args(["-c", &format!("exec \"$0\" keys {rest}")]).arg(Subject::kuorum().binary))
 }
 
 /// Runs `kuorum plugin` against one member, with JSON output.

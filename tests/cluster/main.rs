@@ -14,6 +14,7 @@
 //! `waiting` has the status of members that wait, or whose histories differ.
 //! `start_scripts` has the command lines that scripts pass, and the log lines that they wait for.
 //! `drills` provokes each problem of `status`, and follows its remedy.
+//! `undo` has `kuorum keys` on the live history.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -28,6 +29,7 @@ mod drills;
 mod faults;
 mod follow;
 mod greedy;
+mod key_history;
 mod leases;
 mod loss;
 mod membership;
@@ -40,6 +42,7 @@ mod second_cluster;
 mod secured;
 mod start_scripts;
 mod takeover;
+mod undo;
 mod unknown_peers;
 mod upgrade;
 mod users;

@@ -1,0 +1,212 @@
+//! `kuorum keys restore`: its plan, its modes, and the commands that it prints.
+
+use kuorum_proto::etcdserverpb as pb;
+use kuorum_tests::plugin_command::Printed;
+use kuorum_tests::random::Random;
+use kuorum_tests::{eventually, kv};
+use serde_json::json;
+
+use super::gate::{Call, Gate, Hold, Stage};
+use super::{Pairs, Shell, compact, content, delete, keys_in, pairs, replace_all, report, revision, start};
+
+/// The commands in a table, in their order.
+fn commands(printed: &Printed) -> Vec<&str> {
+    printed.out.lines().map(str::trim_start).filter(|line| line.starts_with("kuorum keys ")).collect()
+}
+
+#[tokio::test]
+async fn each_mode_writes_its_plan_only_with_yes_and_is_reversed() {
+    let (_member, client, shell) = start(&[]).await;
+    let then = replace_all(&client, &pairs("/a", "/changed=old /gone=old /same=1 0=old =old")).await;
+    let live = pairs("/a", "/changed=new /new=1 /same=1 0=new");
+    let modes = [
+        ("--prefix /a/", [1, 0, 0], "/changed=new /gone=old /new=1 /same=1 0=new"),
+        ("--prefix /a/ --overwrite", [1, 1, 0], "/changed=old /gone=old /new=1 /same=1 0=new"),
+        ("--prefix /a/ --delete-new", [1, 0, 1], "/changed=new /gone=old /same=1 0=new"),
+        ("--prefix /a/ --overwrite --delete-new", [1, 1, 1], "/changed=old /gone=old /same=1 0=new"),
+        ("--all --overwrite --delete-new", [2, 2, 1], "/changed=old /gone=old /same=1 0=old =old"),
+        ("/a --delete-new", [1, 0, 0], "/changed=new /new=1 /same=1 0=new =old"),
+    ];
+    replace_all(&client, &live).await;
+    for (flags, counts, expected) in modes {
+        let (line, before) = (format!("restore {flags} --revision {then} -o json"), revision(&client).await);
+        let plan = shell.keys(&line).await.json();
+        assert_eq!(["create", "overwrite", "delete"].map(|count| &plan["plan"][count]), counts, "{flags}");
+        assert_eq!((revision(&client).await, &plan["planned_at"]), (before, &json!(before)), "{flags}");
+
+        let done = shell.keys(&format!("{line} --yes")).await.json();
+        assert_eq!(["created", "overwritten", "deleted"].map(|count| &done["written"][count]), counts, "{flags}");
+        assert_eq!(content(&client).await, pairs("/a", expected), "{flags}");
+        let after = revision(&client).await;
+        shell.run(done["command"].as_str().unwrap()).await.json();
+        assert_eq!(revision(&client).await, after, "{flags}: a second run writes nothing");
+
+        shell.run(done["reverse"].as_str().unwrap()).await.json();
+        assert_eq!(content(&client).await, live, "{flags}");
+    }
+    shell.assert_no_unfinished_run();
+}
+
+#[tokio::test]
+async fn keys_are_copied_to_another_prefix_even_if_the_two_overlap() {
+    let (_member, client, shell) = start(&[]).await;
+    let then = replace_all(&client, &pairs("/a/", "k=1 b/k=2")).await;
+    let live = pairs("/a/", "k=3 b/k=4");
+    let copies = [
+        ("--prefix /a/ --to-prefix /c/", "/a/k=3 /a/b/k=4 /c/k=1 /c/b/k=2"),
+        ("--prefix /a/ --to-prefix /a/b/", "/a/k=3 /a/b/k=4 /a/b/b/k=2"),
+        ("--prefix /a/ --to-prefix /a/b/ --overwrite", "/a/k=3 /a/b/k=1 /a/b/b/k=2"),
+        ("--prefix /a/b/ --to-prefix /a/ --overwrite", "/a/k=2 /a/b/k=4"),
+        ("--all --to-prefix /c", "/a/k=3 /a/b/k=4 /c/a/k=1 /c/a/b/k=2"),
+    ];
+    replace_all(&client, &live).await;
+    for (flags, expected) in copies {
+        let done = shell.keys(&format!("restore {flags} --revision {then} --yes -o json")).await.json();
+        assert_eq!(content(&client).await, pairs("", expected), "{flags}");
+        shell.run(done["reverse"].as_str().unwrap()).await.json();
+        assert_eq!(content(&client).await, live, "{flags}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn printed_commands_run_as_printed_whatever_the_prefix() {
+    let (_member, client, shell) = start(&[]).await;
+    let prefixes: [(&str, &[u8]); 7] = [
+        (r#"'/it'\''s "a" $HOME `b` \ *;/'"#, br#"/it's "a" $HOME `b` \ *;/"#),
+        ("'~a=b #é'", "~a=b #é".as_bytes()),
+        ("'two\nlines\x1b'", b"two\nlines\x1b"),
+        ("--yes", b"--yes"),
+        ("true", b"true"),
+        ("hex:ffff", b"\xff\xff"),
+        ("hex:6865783a", b"hex:"),
+    ];
+    for (typed, prefix) in prefixes {
+        let past = pairs(prefix, "=1 k=2");
+        let then = replace_all(&client, &past).await;
+        replace_all(&client, &Pairs::new()).await;
+        let plan = shell.keys(&format!("restore --prefix={typed} --revision {then}")).await;
+        let [command] = commands(&plan)[..] else { panic!("{plan:?}") };
+        let done = shell.run(command).await;
+        assert_eq!((done.code, content(&client).await), (0, past), "{done:?}");
+        let [_, reverse] = commands(&done)[..] else { panic!("{done:?}") };
+        let reversed = shell.run(reverse).await;
+        assert_eq!((reversed.code, content(&client).await), (0, Pairs::new()), "{reversed:?}");
+    }
+}
+
+#[tokio::test]
+async fn writes_after_the_plan_are_conflicts_for_the_restore_and_for_its_reverse() {
+    let (_member, client, shell) = start(&[]).await;
+    let past = "gone1=old gone2=old gone3=old gone4=old changed1=old changed2=old changed3=old changed4=old";
+    let then = replace_all(&client, &pairs("/", past)).await;
+    replace_all(&client, &pairs("/", "changed1=new changed2=new changed3=new changed4=new new1=new new2=new new3=new"))
+        .await;
+    let plan = shell.keys(&format!("restore --prefix / --revision {then} --overwrite --delete-new")).await;
+    for key in ["/gone1", "/gone2", "/changed1", "/new1", "/later"] {
+        client.put(key, "theirs").await.unwrap();
+    }
+    client.commit([delete("/gone2", ""), delete("/changed2", "")]).await;
+
+    let done = shell.run(commands(&plan)[0]).await;
+    let listed: Vec<&str> = done.out.lines().filter_map(|line| Some(line.strip_prefix("conflict ")?.trim())).collect();
+    assert_eq!((done.code, listed), (1, vec!["/changed1", "/changed2", "/gone1", "/gone2", "/new1"]), "{done:?}");
+    let theirs = "gone1=theirs changed1=theirs new1=theirs later=theirs";
+    assert_eq!(content(&client).await, pairs("/", &format!("{theirs} gone3=old gone4=old changed3=old changed4=old")));
+
+    for key in ["/gone3", "/changed3", "/new2"] {
+        client.put(key, "theirs").await.unwrap();
+    }
+    let reversed = shell.run(&format!("{} -o json", commands(&done)[1])).await;
+    let listed = report(&reversed);
+    assert!(["/changed3", "/gone3", "/new2"].iter().all(|key| keys_in(&listed["conflicts"]).contains(key)), "{listed}");
+    let expected = format!("{theirs} gone3=theirs changed3=theirs new2=theirs changed4=new new3=new");
+    assert_eq!((reversed.code, content(&client).await), (1, pairs("/", &expected)));
+}
+
+#[tokio::test]
+async fn the_reverse_deletes_only_keys_that_the_restore_has_created_and_outlasts_a_compaction() {
+    let (_member, client, shell) = start(&[]).await;
+    let then = replace_all(&client, &pairs("/", "gone=old kept=old")).await;
+    client.commit([delete("/gone", "")]).await;
+    let line = format!("restore --all --revision {then} --work-dir work --yes -o json");
+    let done = shell.keys(&line).await.json();
+    // Its owner replaces a key that the restore has not touched.
+    client.commit([delete("/kept", "")]).await;
+    client.put("/kept", "old").await.unwrap();
+    shell.run(done["reverse"].as_str().unwrap()).await.json();
+    assert_eq!(content(&client).await, pairs("/", "kept=old"));
+
+    let done = shell.keys(&line).await.json();
+    assert_eq!(content(&client).await, pairs("/", "gone=old kept=old"));
+    compact(&client).await;
+    shell.run(done["reverse"].as_str().unwrap()).await.json();
+    assert_eq!(content(&client).await, pairs("/", "kept=old"));
+}
+
+#[tokio::test]
+async fn keys_with_a_lease_then_or_now_are_skipped_and_counted() {
+    let (_member, mut client, shell) = start(&[]).await;
+    client.lease.lease_grant(pb::LeaseGrantRequest { ttl: 3_600, id: 7 }).await.unwrap();
+    let leased = |key: &'static str| pb::PutRequest { lease: 7, ..kv::put(key, "leased") };
+    replace_all(&client, &pairs("/", "plain=old taken=old")).await;
+    client.kv.put(leased("/lock")).await.unwrap();
+    let then = revision(&client).await;
+    replace_all(&client, &Pairs::new()).await;
+    for key in ["/taken", "/new"] {
+        client.kv.put(leased(key)).await.unwrap();
+    }
+
+    let line = format!("restore --prefix / --revision {then} --overwrite --delete-new");
+    assert!(shell.keys(&line).await.out.contains("3 keys with a lease"));
+    assert_eq!(shell.keys(&format!("{line} --yes -o json")).await.json()["plan"]["leased"], 3);
+    assert_eq!(content(&client).await, pairs("/", "plain=old taken=leased new=leased"));
+    client.lease.lease_revoke(pb::LeaseRevokeRequest { id: 7 }).await.unwrap();
+    assert_eq!(content(&client).await, pairs("/", "plain=old"));
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn batches_fit_small_limits_and_the_largest_values() {
+    let mut random = Random::new(1);
+    // The first is 1.5 MiB less the room for a request's other fields.
+    let sizes = [(3 << 19) - 200, 700_000, 700_000];
+    for (flag, sizes) in
+        [("--max-txn-ops=128", &sizes[..]), ("--max-txn-ops=3", &[9; 20]), ("--max-request-bytes=9000", &[4_000; 9])]
+    {
+        let (_member, client, shell) = start(&[flag]).await;
+        let pair = |(number, size): (usize, &usize)| (format!("/{number}").into(), random.bytes(*size).into());
+        let past: Pairs = sizes.iter().enumerate().map(pair).collect();
+        let then = replace_all(&client, &past).await;
+        replace_all(&client, &Pairs::new()).await;
+        let done = shell.keys(&format!("restore --all --revision {then} --yes -o json")).await.json();
+        assert!(done["written"]["created"] == past.len() && content(&client).await == past, "{flag}: {done}");
+    }
+}
+
+#[tokio::test]
+async fn a_command_that_is_stopped_or_overtaken_while_it_reads_leaves_nothing() {
+    let (member, client, _) = start(&[]).await;
+    let then = replace_all(&client, &pairs("/", "k=old")).await;
+    let now = replace_all(&client, &Pairs::new()).await;
+    let gate = Gate::before(std::slice::from_ref(&member)).await;
+    let shell = Shell::new(gate.endpoints.join(","));
+    for (signal, expected) in [(Some("INT"), "interrupted"), (Some("TERM"), "interrupted"), (None, "is compacted")] {
+        gate.close_at(Hold { call: Call::Scan, after: 0, stage: Stage::Request });
+        let command = shell.start(&shell.line(&format!("restore --all --revision {then} --yes --timeout 10m")));
+        eventually!(gate.is_closed(), "the command does not read: {:?}", shell.output());
+        shell.assert_private_scratch();
+        match signal {
+            Some(signal) => kuorum_tests::process::signal(command.0.id(), signal),
+            None => {
+                compact(&client).await;
+                gate.open();
+            }
+        }
+        let printed = shell.wait(command).await;
+        assert!(printed.refusal().contains(expected), "{printed:?}");
+        shell.assert_no_scratch();
+    }
+    assert_eq!(revision(&client).await, now);
+    shell.assert_no_unfinished_run();
+}

@@ -8,6 +8,7 @@
 //!   [`large_values`] has values of the size of Kubernetes' pods, and [`disk`] measures what they cost on disk.
 //!   [`browse`] has the console's calls, and [`lag`] the lag of watchers and the traffic of Kubernetes.
 //!   [`restore`] has the time from a snapshot to the first get, and [`tail`] the cost of backups within seconds.
+//!   [`undo`] has the time in which deleted keys return from the history.
 //! - [`workloads`], [`watchers`] and [`traffic`] make the requests of the clients, and [`events`] reads their events.
 //! - [`servers`] starts the servers, and [`load`] is the light client.
 //! - [`profile`] draws the flame graph of a server, and [`report`] makes the table.
@@ -27,6 +28,7 @@ mod servers;
 mod stages;
 mod tail;
 mod traffic;
+mod undo;
 mod upkeep;
 mod watchers;
 mod workloads;

@@ -128,6 +128,7 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
     plugins::run(plan, report)?;
     upkeep::run(plan, report)?;
     super::restore::run(plan, report)?;
+    super::undo::run(plan, report)?;
     super::browse::run(plan, report)?;
     upkeep::run_backup(plan, report)
 }

@@ -15,6 +15,7 @@ mod damaged_files;
 mod histories;
 mod interrupted;
 mod keys_from;
+mod keys_namespace;
 mod kill;
 mod large_values;
 mod quota;

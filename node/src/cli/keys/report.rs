@@ -18,6 +18,7 @@ pub(super) struct Report<'a> {
     pub(super) plan: &'a Plan,
     pub(super) planned_at: i64,
     pub(super) is_reverse: bool,
+    pub(super) takes_overwrite: bool,
     pub(super) summary: Vec<String>,
     pub(super) warnings: Vec<String>,
     /// The command that carries out this plan, or continues it.
@@ -100,7 +101,10 @@ impl Report<'_> {
         if hidden > 0 {
             printer.line(&format!("  ... and {hidden} more; --limit 0 lists all"));
         }
-        self.summary.iter().chain(&count_lines(counts)).for_each(|line| printer.line(line));
+        self.summary
+            .iter()
+            .chain(&count_lines(counts, self.takes_overwrite.then_some("--overwrite")))
+            .for_each(|line| printer.line(line));
         printer.flush()?;
         output::warn(&self.warnings);
         Ok(printer)
@@ -153,13 +157,15 @@ fn action(verdict: Verdict) -> &'static str {
     }
 }
 
-fn count_lines(counts: PlanCounts) -> Vec<String> {
+/// `overwrite_flag` is `None` if the command has none.
+fn count_lines(counts: PlanCounts, overwrite_flag: Option<&str>) -> Vec<String> {
+    let remedy = overwrite_flag.map(|flag| format!(", which {flag} would replace")).unwrap_or_default();
     let PlanCounts { create, overwrite, delete, conflicts, unchanged, differing, newer, leased, left_out, bytes } =
         counts;
     let untouched = [
         (conflicts, "written after the plan: a conflict"),
         (unchanged, "with no need for a write"),
-        (differing, "with another value now, which --overwrite would replace"),
+        (differing, &format!("with another value now{remedy}")),
         (newer, "created since"),
         (leased, "with a lease"),
         (left_out, "of objects that must not return"),

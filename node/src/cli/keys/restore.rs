@@ -76,7 +76,8 @@ impl Restore<'_> {
         let planner = Planner { restore: self, survey, deletions: &deletions, planned_at };
         let plan = planner.plan(&copy.keys, &ranges, current, &work)?;
         let line = line.without(&["--time"]).with("--revision", source.revision()).with("--planned-at", planned_at);
-        warnings.extend(survey.filter(|_| !arguments.reverse).map(Survey::warnings).unwrap_or_default());
+        let forward = survey.filter(|_| !arguments.reverse);
+        warnings.extend(forward.iter().flat_map(|survey| &survey.warnings).cloned());
         let report = Report {
             format: arguments.past.output,
             keys_max: if arguments.limit == 0 { usize::MAX } else { arguments.limit },
@@ -84,7 +85,8 @@ impl Restore<'_> {
             plan: &plan,
             planned_at,
             is_reverse: arguments.reverse,
-            summary: survey.map(Survey::summary).unwrap_or_default(),
+            summary: forward.map(|survey| survey.summary.clone()).unwrap_or_default(),
+            takes_overwrite: survey.is_none(),
             warnings,
             command: line.with_switch("--yes").to_string(),
             reverse: self.reverse_command(&line, survey),
@@ -99,8 +101,12 @@ impl Restore<'_> {
             resume::save(run, &self.invocation.line);
         }
         copy.keep()?;
-        let outcome = write::carry_out(&plan, (cluster, &self.invocation.interrupt), deletions, &work.0)?;
-        self.conclude(run, outcome, &report, copy)
+        let order = forward.map(|survey| &survey.order);
+        let outcome = write::carry_out(&plan, order, (cluster, &self.invocation.interrupt), deletions, &work.0)?;
+        let is_whole = self.conclude(run, outcome, &report, copy)?;
+        let complaint = forward.map(|survey| survey.check_outcome(cluster)).transpose()?.flatten();
+        complaint.iter().for_each(|complaint| output::say(&format!("kuorum keys restore: {complaint}")));
+        Ok(is_whole && complaint.is_none())
     }
 
     /// Refuses to write from another cluster without a confirmation. Returns the command line that has it, and the warnings.
@@ -129,7 +135,7 @@ impl Restore<'_> {
         match &self.subject {
             _ if self.arguments.reverse => None,
             // Controllers rewrite the objects at once, and must clean up after them.
-            Subject::Namespace(Namespace { name, .. }) if survey.is_some_and(Survey::is_namespace_missing) => {
+            Subject::Namespace(Namespace { name, .. }) if survey.is_some_and(|survey| survey.is_namespace_missing) => {
                 Some(format!("kubectl delete namespace {name}"))
             }
             Subject::Namespace(_) | Subject::Keys { .. } => {

@@ -5,10 +5,12 @@
 
 use std::iter::Peekable;
 use std::path::Path;
-use std::thread;
+use std::time::Duration;
+use std::{mem, thread};
 
 use anyhow::{Result, bail};
 use bytes::Bytes;
+use kuorum_base::clock::Stopwatch;
 use kuorum_base::progress::Progress;
 use kuorum_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kuorum_proto::etcdserverpb::request_op::Request;
@@ -21,8 +23,10 @@ use tonic::{Code, Status};
 use super::cluster::{self, Cluster, Retry};
 use super::deletions::Deletions;
 use super::interrupt::Interrupt;
+use super::kubernetes::Order;
 use super::plan::{DELETE_STAGE, Plan, Step, Verdict};
 use super::spool::{Spool, SpoolWriter};
+use crate::client::output;
 
 /// The default of `--max-txn-ops`.
 const BATCH_KEYS_MAX: usize = 128;
@@ -32,6 +36,10 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 const BATCHES_IN_FLIGHT_MAX: usize = 4;
 /// A run stops after this many refused keys. Each costs about two requests.
 const REFUSED_KEYS_MAX: u64 = 1_000;
+/// A longer pause is announced.
+const LONG_PAUSE: Duration = Duration::from_secs(5);
+/// How often a pause looks for a signal.
+const PAUSE_STEP: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, Default, Debug, Serialize)]
 pub(super) struct Written {
@@ -68,6 +76,8 @@ struct Write {
 struct Writer<'a> {
     cluster: &'a Cluster,
     interrupt: &'a Interrupt,
+    /// Whether later keys depend on earlier ones, so that a refused key ends the run.
+    is_ordered: bool,
     // Locks, because each batch in flight has a thread.
     deletions: Mutex<Option<Deletions<'a>>>,
     tally: Mutex<Tally>,
@@ -82,9 +92,11 @@ struct Tally {
     progress: Progress,
 }
 
-/// Writes the stages of a plan in order. `dir` is a scratch directory.
+/// Writes the stages of a plan in order. Without `order`, the keys of a stage are written in any order.
+/// `dir` is a scratch directory.
 pub(super) fn carry_out<'a>(
     plan: &Plan,
+    order: Option<&Order>,
     (cluster, interrupt): (&'a Cluster, &'a Interrupt),
     deletions: Deletions<'a>,
     dir: &Path,
@@ -92,13 +104,17 @@ pub(super) fn carry_out<'a>(
     let (problems, progress) =
         (SpoolWriter::create(dir.join("problems"))?, Progress::new("writing", plan.counts.bytes));
     let tally = Tally { written: Written::default(), conflicts: 0, refused: 0, problems, failure: None, progress };
-    let writer = Writer { cluster, interrupt, deletions: Mutex::new(Some(deletions)), tally: Mutex::new(tally) };
+    let (deletions, tally) = (Mutex::new(Some(deletions)), Mutex::new(tally));
+    let writer = Writer { cluster, interrupt, is_ordered: order.is_some(), deletions, tally };
     if plan.counts.conflicts > 0 {
         for step in plan.steps.iter() {
             Some(step?).filter(|step| !step.verdict().is_write()).map_or(Ok(()), |step| writer.skip(step, None))?;
         }
     }
-    let failure = plan.stages.iter().try_for_each(|stage| writer.write_stage(plan, *stage)).err();
+    let failure = match order {
+        Some(order) => writer.write_in_order(plan, order).err(),
+        None => plan.stages.iter().try_for_each(|stage| writer.write_stage(plan, *stage)).err(),
+    };
     let Tally { written, conflicts, refused, problems, .. } = writer.tally.into_inner();
     Ok(Outcome { written, conflicts, refused, problems: problems.finish()?, failure })
 }
@@ -110,13 +126,8 @@ impl Writer<'_> {
             *self.deletions.lock() = None;
         }
         let is_wanted = |step: &Step| step.stage == stage && step.verdict().is_write();
-        let load = |step: Step| {
-            let has_value = step.verdict() != Verdict::Delete;
-            let value = has_value.then(|| plan.values.read_at(step.value_offset)).transpose()?.map(|kv| kv.value);
-            Ok(Write { step, value })
-        };
         let steps = plan.steps.iter().filter(|step| step.as_ref().map_or(true, is_wanted));
-        let writes = Mutex::new(steps.map(|step| load(step?)).peekable());
+        let writes = Mutex::new(steps.map(|step| Write::load(plan, step?)).peekable());
         let work = || {
             while self.tally.lock().failure.is_none() {
                 let batch = next_batch(&mut writes.lock())?;
@@ -140,6 +151,46 @@ impl Writer<'_> {
         tally.failure.take().map_or(Ok(()), Err)?;
         if tally.refused > 0 {
             bail!("the cluster has refused keys");
+        }
+        Ok(())
+    }
+
+    /// Writes one batch at a time. A group is split only if it does not fit into a batch.
+    fn write_in_order(&self, plan: &Plan, order: &Order) -> Result<()> {
+        let mut steps = plan.steps.iter().collect::<Result<Vec<Step>>>()?;
+        steps.retain(|step| step.verdict().is_write());
+        steps.sort_by_cached_key(|step| order.slot(&step.key));
+        let group_of = |step: &Step| order.slot(&step.key).map(|slot| slot.group);
+        let mut earlier = None;
+        for stage in steps.chunk_by(|a, b| a.stage == b.stage) {
+            if let Some(earlier) = earlier.replace(stage[0].stage) {
+                self.pause(order.pause(earlier, stage[0].stage))?;
+            }
+            let mut batch: Vec<Write> = Vec::new();
+            for group in stage.chunk_by(|a, b| group_of(a) == group_of(b)) {
+                let mut writes = group.iter().map(|step| Write::load(plan, step.clone())).peekable();
+                while writes.peek().is_some() {
+                    let part = next_batch(&mut writes)?;
+                    let bytes: usize = batch.iter().chain(&part).map(Write::request_bytes).sum();
+                    if batch.len() + part.len() > BATCH_KEYS_MAX || bytes > BATCH_BYTES_MAX {
+                        self.write(mem::take(&mut batch))?;
+                    }
+                    batch.extend(part);
+                }
+            }
+            self.write(batch)?;
+        }
+        Ok(())
+    }
+
+    fn pause(&self, time: Duration) -> Result<()> {
+        if time > LONG_PAUSE {
+            output::say(&format!("Waiting {} s for Kubernetes' controllers to see the new objects.", time.as_secs()));
+        }
+        let stopwatch = Stopwatch::start();
+        while stopwatch.elapsed() < time {
+            self.interrupt.check()?;
+            thread::sleep(PAUSE_STEP);
         }
         Ok(())
     }
@@ -231,6 +282,9 @@ impl Writer<'_> {
         let mut tally = self.tally.lock();
         tally.problems.push(&Problem { key: step.key, refusal: refusal.map(str::to_owned) })?;
         *if refusal.is_some() { &mut tally.refused } else { &mut tally.conflicts } += 1;
+        if self.is_ordered && refusal.is_some() {
+            bail!("the cluster has refused a key, and later ones may depend on it");
+        }
         if tally.refused >= REFUSED_KEYS_MAX {
             bail!("the cluster has refused {REFUSED_KEYS_MAX} keys, so the rest was not tried");
         }
@@ -239,6 +293,12 @@ impl Writer<'_> {
 }
 
 impl Write {
+    fn load(plan: &Plan, step: Step) -> Result<Self> {
+        let has_value = step.verdict() != Verdict::Delete;
+        let value = has_value.then(|| plan.values.read_at(step.value_offset)).transpose()?.map(|kv| kv.value);
+        Ok(Self { step, value })
+    }
+
     fn value_bytes(&self) -> usize {
         self.value.as_ref().map_or(0, Bytes::len)
     }

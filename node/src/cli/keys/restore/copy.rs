@@ -99,6 +99,7 @@ fn read(restore: &Restore<'_>, source: &Source<'_>, mut copy: SpoolWriter) -> Re
     let from = match &restore.subject {
         Subject::Keys { from, .. } => from,
         Subject::Namespace(namespace) => {
+            kubernetes::check_moment(source, namespace, restore.cluster, &restore.invocation.line)?;
             kubernetes::copy(source, namespace, &mut copy)?;
             return copy.finish();
         }

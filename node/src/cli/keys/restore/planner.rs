@@ -76,7 +76,7 @@ impl Planner<'_> {
             Verdict::Create | Verdict::Delete | Verdict::Conflict if stage.is_none() => Verdict::LeftOut,
             verdict => verdict,
         };
-        Ok(Decision { verdict, stage: stage.unwrap_or_default().into() })
+        Ok(Decision { verdict, stage: stage.unwrap_or_default() })
     }
 
     /// Whether an earlier run has created the key, and its owner has updated it since. That is no conflict.

@@ -1,0 +1,272 @@
+//! Decodes the few fields of Kubernetes objects that a restore needs, from protobuf or JSON.
+//!
+//! Each message has the names of the JSON form and the field numbers of the protobuf form. A value in another encoding,
+//! such as CBOR, or an encrypted one decodes to `None`.
+
+use std::collections::BTreeMap;
+
+use kuorum_base::clock::date;
+use prost::Message;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+/// The beginning of a value that the API server stores as protobuf.
+const MAGIC: &[u8] = b"k8s\0";
+/// The beginning of an encrypted value. The provider, its version and the key's name follow, each with a colon.
+const ENCRYPTED: &[u8] = b"k8s:enc:";
+/// The annotations that tie a token's Secret to a ServiceAccount. Kubernetes deletes the Secret if that is missing.
+const ACCOUNT_NAME: &str = "kubernetes.io/service-account.name";
+const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
+
+/// The identity of an object, and its owners.
+pub(super) struct Object {
+    pub(super) api_version: String,
+    pub(super) kind: String,
+    pub(super) namespace: String,
+    pub(super) uid: String,
+    /// The deletionTimestamp, in milliseconds since 1970.
+    pub(super) deletion_ms: Option<u64>,
+    pub(super) owners: Vec<OwnerReference>,
+}
+
+impl Object {
+    pub(super) fn decode(value: &[u8]) -> Option<Self> {
+        let TypeMeta { api_version, kind } = match value.strip_prefix(MAGIC) {
+            Some(envelope) => Envelope::decode(envelope).ok()?.type_meta?,
+            None => serde_json::from_slice(value).ok()?,
+        };
+        let Metadata { namespace, uid, deletion_timestamp, mut annotations, owner_references: mut owners } =
+            decode::<WithMetadata>(value)?.metadata?;
+        if kind == "Secret"
+            && let (Some(name), Some(uid)) = (annotations.remove(ACCOUNT_NAME), annotations.remove(ACCOUNT_UID))
+        {
+            owners.push(OwnerReference { kind: "ServiceAccount".to_owned(), name, uid, controller: false });
+        }
+        let deletion_ms = deletion_timestamp.map(|time| time.seconds.saturating_mul(1_000));
+        (!kind.is_empty() && !uid.is_empty()).then_some(Self { api_version, kind, namespace, uid, deletion_ms, owners })
+    }
+}
+
+/// The provider and the key of an encrypted value, as in `aescbc:v1:key1`.
+pub(super) fn encryption_key(value: &[u8]) -> Option<String> {
+    let parts = value.strip_prefix(ENCRYPTED)?.split(|byte| *byte == b':').take(3);
+    let names = parts.map_while(|part| str::from_utf8(part).ok().filter(|name| name.len() <= 64));
+    Some(names.collect::<Vec<_>>().join(":"))
+}
+
+/// The addresses that the API server has allocated for a Service.
+#[derive(Default)]
+pub(super) struct Service {
+    pub(super) cluster_ips: Vec<String>,
+    pub(super) node_ports: Vec<i32>,
+    pub(super) is_load_balancer: bool,
+}
+
+impl Service {
+    pub(super) fn decode(value: &[u8]) -> Option<Self> {
+        let spec = decode::<WithServiceSpec>(value)?.spec?;
+        let mut cluster_ips = if spec.cluster_ips.is_empty() { vec![spec.cluster_ip] } else { spec.cluster_ips };
+        cluster_ips.retain(|ip| !matches!(ip.as_str(), "" | "None"));
+        let ports = spec.ports.iter().map(|port| port.node_port).chain([spec.health_check_node_port]);
+        let node_ports = ports.filter(|port| *port != 0).collect();
+        Some(Self { cluster_ips, node_ports, is_load_balancer: spec.r#type == "LoadBalancer" })
+    }
+}
+
+/// The name of the PersistentVolume to which a claim is bound.
+pub(super) fn claimed_volume(value: &[u8]) -> Option<String> {
+    Some(decode::<WithClaimSpec>(value)?.spec?.volume_name).filter(|name| !name.is_empty())
+}
+
+/// The binding of a PersistentVolume.
+pub(super) struct Volume {
+    /// Empty if no claim holds it.
+    pub(super) claim_uid: String,
+    /// Whether Kubernetes is deleting the volume or its contents, or has scrubbed it.
+    pub(super) is_reclaimed: bool,
+}
+
+impl Volume {
+    pub(super) fn decode(value: &[u8]) -> Option<Self> {
+        let WithVolumeSpec { metadata, spec, status } = decode(value)?;
+        let spec = spec?;
+        let is_bound = status.is_some_and(|status| status.phase == "Bound");
+        let is_kept = is_bound || spec.persistent_volume_reclaim_policy == "Retain";
+        let is_reclaimed = !is_kept || metadata?.deletion_timestamp.is_some();
+        Some(Self { claim_uid: spec.claim_ref.map(|claim| claim.uid).unwrap_or_default(), is_reclaimed })
+    }
+}
+
+/// The versions that a CustomResourceDefinition defines.
+pub(super) fn defined_versions(value: &[u8]) -> Option<Vec<String>> {
+    let versions = decode::<WithDefinitionSpec>(value)?.spec?.versions;
+    Some(versions.into_iter().map(|version| version.name).collect()).filter(|names: &Vec<_>| !names.is_empty())
+}
+
+fn decode<T: Message + Default + DeserializeOwned>(value: &[u8]) -> Option<T> {
+    match value.strip_prefix(MAGIC) {
+        Some(envelope) => T::decode(&Envelope::decode(envelope).ok()?.raw[..]).ok(),
+        None => serde_json::from_slice(value).ok(),
+    }
+}
+
+#[derive(Message)]
+struct Envelope {
+    #[prost(message, optional, tag = "1")]
+    type_meta: Option<TypeMeta>,
+    #[prost(bytes = "vec", tag = "2")]
+    raw: Vec<u8>,
+}
+
+#[derive(Message, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct TypeMeta {
+    #[prost(string, tag = "1")]
+    api_version: String,
+    #[prost(string, tag = "2")]
+    kind: String,
+}
+
+#[derive(Message, Deserialize)]
+struct WithMetadata {
+    #[prost(message, optional, tag = "1")]
+    metadata: Option<Metadata>,
+}
+
+#[derive(Message, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Metadata {
+    #[prost(string, tag = "3")]
+    namespace: String,
+    #[prost(string, tag = "5")]
+    uid: String,
+    #[prost(message, optional, tag = "9")]
+    deletion_timestamp: Option<Time>,
+    #[prost(btree_map = "string, string", tag = "12")]
+    annotations: BTreeMap<String, String>,
+    #[prost(message, repeated, tag = "13")]
+    owner_references: Vec<OwnerReference>,
+}
+
+#[derive(Message, Deserialize)]
+#[serde(try_from = "String")]
+struct Time {
+    #[prost(uint64, tag = "1")]
+    seconds: u64,
+}
+
+impl TryFrom<String> for Time {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        date::parse(&text, 0).map(|unix_ms| Self { seconds: unix_ms / 1_000 })
+    }
+}
+
+#[derive(Clone, Message, Deserialize)]
+#[serde(default)]
+pub(super) struct OwnerReference {
+    #[prost(string, tag = "1")]
+    pub(super) kind: String,
+    #[prost(string, tag = "3")]
+    pub(super) name: String,
+    #[prost(string, tag = "4")]
+    pub(super) uid: String,
+    #[prost(bool, tag = "6")]
+    pub(super) controller: bool,
+}
+
+#[derive(Message, Deserialize)]
+struct WithServiceSpec {
+    #[prost(message, optional, tag = "2")]
+    spec: Option<ServiceSpec>,
+}
+
+#[derive(Message, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ServiceSpec {
+    #[prost(message, repeated, tag = "1")]
+    ports: Vec<ServicePort>,
+    #[prost(string, tag = "3")]
+    #[serde(rename = "clusterIP")]
+    cluster_ip: String,
+    #[prost(string, tag = "4")]
+    r#type: String,
+    #[prost(int32, tag = "12")]
+    health_check_node_port: i32,
+    #[prost(string, repeated, tag = "18")]
+    #[serde(rename = "clusterIPs")]
+    cluster_ips: Vec<String>,
+}
+
+#[derive(Message, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ServicePort {
+    #[prost(int32, tag = "5")]
+    node_port: i32,
+}
+
+#[derive(Message, Deserialize)]
+struct WithClaimSpec {
+    #[prost(message, optional, tag = "2")]
+    spec: Option<ClaimSpec>,
+}
+
+#[derive(Message, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ClaimSpec {
+    #[prost(string, tag = "3")]
+    volume_name: String,
+}
+
+#[derive(Message, Deserialize)]
+struct WithVolumeSpec {
+    #[prost(message, optional, tag = "1")]
+    metadata: Option<Metadata>,
+    #[prost(message, optional, tag = "2")]
+    spec: Option<VolumeSpec>,
+    #[prost(message, optional, tag = "3")]
+    status: Option<VolumeStatus>,
+}
+
+#[derive(Message, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct VolumeSpec {
+    #[prost(message, optional, tag = "4")]
+    claim_ref: Option<ClaimReference>,
+    #[prost(string, tag = "5")]
+    persistent_volume_reclaim_policy: String,
+}
+
+#[derive(Message, Deserialize)]
+#[serde(default)]
+struct ClaimReference {
+    #[prost(string, tag = "4")]
+    uid: String,
+}
+
+#[derive(Message, Deserialize)]
+#[serde(default)]
+struct VolumeStatus {
+    #[prost(string, tag = "1")]
+    phase: String,
+}
+
+#[derive(Message, Deserialize)]
+struct WithDefinitionSpec {
+    #[prost(message, optional, tag = "2")]
+    spec: Option<DefinitionSpec>,
+}
+
+#[derive(Message, Deserialize)]
+#[serde(default)]
+struct DefinitionSpec {
+    #[prost(message, repeated, tag = "7")]
+    versions: Vec<DefinitionVersion>,
+}
+
+#[derive(Message, Deserialize)]
+struct DefinitionVersion {
+    #[prost(string, tag = "1")]
+    name: String,
+}

@@ -1,0 +1,296 @@
+//! Reads the copy of a namespace, and compares it with the live cluster. It keeps the metadata, and no value.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::thread;
+
+use anyhow::{Result, bail};
+use bytes::Bytes;
+use kuorum_proto::mvccpb::KeyValue;
+use kuorum_store::mvcc::key_range::KeyRange;
+use kuorum_store::mvcc::key_ranges::KeyRanges;
+
+use super::graph::{self, Entry, Live, Omission, Owner};
+use super::object::{self, Object, Service, Volume};
+use super::order::{Order, PAUSE};
+use super::warnings::{Findings, VolumeFate, labels};
+use super::{DEFINITIONS, NAMESPACES, Namespace, SERVICES};
+use crate::cli::keys::arguments::Selection;
+use crate::cli::keys::cluster::{Cluster, Fields, ReadAt};
+use crate::cli::keys::spool::Spool;
+use crate::client::output::key_text;
+
+pub(in crate::cli::keys) struct Survey {
+    /// In key order.
+    entries: Vec<Entry>,
+    ranges: KeyRanges,
+    pub(in crate::cli::keys) order: Order,
+    /// Says what is left out, and what can't return.
+    pub(in crate::cli::keys) warnings: Vec<String>,
+    /// Lines for the plan.
+    pub(in crate::cli::keys) summary: Vec<String>,
+    pub(in crate::cli::keys) is_namespace_missing: bool,
+}
+
+impl Survey {
+    /// Fails if Kubernetes would delete the namespace again.
+    pub(in crate::cli::keys) fn of(namespace: &Namespace, copy: &Spool, cluster: &Cluster) -> Result<Self> {
+        let mut surveyor = Surveyor::read(namespace, copy, cluster)?;
+        surveyor.read_live()?;
+        graph::link(&mut surveyor.entries);
+        surveyor.find_outside_owners()?;
+        surveyor.omit_taken_addresses()?;
+        graph::omit_disposed(&mut surveyor.entries);
+        graph::omit_ownerless(&mut surveyor.entries);
+        // This needs the fate of the definitions, and may leave further objects without an owner.
+        surveyor.omit_undefined();
+        graph::omit_ownerless(&mut surveyor.entries);
+        let is_namespace_missing = surveyor.check_namespace()?.returns();
+        let volumes = surveyor.volume_fates()?;
+        let Surveyor { entries, ranges, services, encryption_keys, .. } = surveyor;
+        let findings = Findings { entries: &entries, services, volumes, encryption_keys };
+        let (warnings, summary, order) = (findings.warnings(), findings.summary(), Order::of(namespace, &entries));
+        Ok(Self { entries, ranges, order, warnings, summary, is_namespace_missing })
+    }
+
+    /// The ranges that cover the keys of the copy.
+    pub(in crate::cli::keys) fn ranges(&self) -> KeyRanges {
+        let mut ranges = KeyRanges::default();
+        self.ranges.iter().for_each(|range| ranges.insert(range));
+        ranges
+    }
+
+    /// The stage in which a key of the copy is written. `None` if it is left out.
+    pub(in crate::cli::keys) fn stage(&self, key: &[u8]) -> Option<u32> {
+        self.order.slot(key).map(|slot| slot.stage)
+    }
+
+    /// Waits for the controllers after a restore. Returns a complaint if they have deleted objects that it has brought back.
+    pub(in crate::cli::keys) fn check_outcome(&self, cluster: &Cluster) -> Result<Option<String>> {
+        let expected = || self.entries.iter().filter(|entry| entry.returns() && !entry.is_disposable());
+        if expected().next().is_none() {
+            return Ok(None);
+        }
+        thread::sleep(PAUSE);
+        let live = self.ranges.iter().flat_map(|range| cluster.scan(range, ReadAt::Now, Fields::KeysOnly));
+        let live: HashSet<Bytes> = live.map(|kv| kv.map(|kv| kv.key)).collect::<Result<_>>()?;
+        let mut lost = expected().filter(|entry| !live.contains(&entry.key)).peekable();
+        Ok(lost.peek().is_some().then(|| {
+            format!(
+                "missing again after the restore: {}. If the garbage collector has deleted them, restart \
+                 kube-controller-manager, which remembers deleted owners, and restore again without --planned-at",
+                labels(lost)
+            )
+        }))
+    }
+}
+
+struct Surveyor<'a> {
+    namespace: &'a Namespace,
+    cluster: &'a Cluster,
+    entries: Vec<Entry>,
+    ranges: KeyRanges,
+    // These three are by the index of the entry.
+    services: BTreeMap<usize, Service>,
+    claimed_volumes: BTreeMap<usize, String>,
+    /// The versions that a definition has now.
+    defined_versions: HashMap<usize, Vec<String>>,
+    encryption_keys: BTreeSet<String>,
+}
+
+impl<'a> Surveyor<'a> {
+    fn read(namespace: &'a Namespace, copy: &Spool, cluster: &'a Cluster) -> Result<Self> {
+        let (mut entries, mut ranges) = (Vec::new(), KeyRanges::default());
+        let (mut services, mut claimed_volumes, mut encryption_keys) =
+            (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
+        for (index, kv) in copy.iter().enumerate() {
+            let kv = kv?;
+            let entry = Entry::of(namespace, &kv);
+            match entry.resource.as_str() {
+                NAMESPACES | DEFINITIONS => ranges.insert(KeyRange::One(&kv.key)),
+                resource if !ranges.contains(&kv.key) => ranges.insert(namespace.own(resource).range()),
+                _ => {}
+            }
+            match entry.resource.as_str() {
+                SERVICES => services.extend(Service::decode(&kv.value).map(|service| (index, service))),
+                "persistentvolumeclaims" => {
+                    claimed_volumes.extend(object::claimed_volume(&kv.value).map(|name| (index, name)))
+                }
+                _ => {}
+            }
+            encryption_keys.extend(object::encryption_key(&kv.value));
+            entries.push(entry);
+        }
+        let defined_versions = HashMap::new();
+        Ok(Self { namespace, cluster, entries, ranges, services, claimed_volumes, defined_versions, encryption_keys })
+    }
+
+    fn index_of(&self, key: &Bytes) -> Option<usize> {
+        self.entries.binary_search_by(|entry| entry.key.cmp(key)).ok()
+    }
+
+    fn read_live(&mut self) -> Result<()> {
+        for kv in self.ranges.iter().flat_map(|range| self.cluster.scan(range, ReadAt::Now, Fields::All)) {
+            let kv = kv?;
+            let Some(index) = self.index_of(&kv.key) else { continue };
+            let entry = &mut self.entries[index];
+            (entry.live, entry.omission) = (Some(Live::of(&kv)), None);
+            if entry.resource == DEFINITIONS {
+                self.defined_versions.extend(object::defined_versions(&kv.value).map(|versions| (index, versions)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Looks for the missing owners among the cluster-scoped objects. A reference has no resource, so all keys are searched.
+    fn find_outside_owners(&mut self) -> Result<()> {
+        let returning = self.entries.iter().filter(|entry| entry.returns());
+        let owners = returning.flat_map(|entry| entry.references().iter().zip(&entry.owners));
+        let missing = owners.filter(|(_, owner)| matches!(owner, Owner::Missing));
+        let mut namesakes: HashMap<String, Vec<Namesake>> =
+            missing.map(|(reference, _)| (reference.name.clone(), Vec::new())).collect();
+        if namesakes.is_empty() {
+            return Ok(());
+        }
+        let all = Selection::prefix(self.namespace.root.clone());
+        let mut keys: Vec<Vec<u8>> = Vec::new();
+        for kv in self.cluster.scan(all.range(), ReadAt::Now, Fields::KeysOnly) {
+            let key = kv?.key;
+            let path = self.namespace.path(&key).filter(|path| path.namespace.is_none());
+            keys.extend(path.filter(|path| namesakes.contains_key(path.name)).map(|_| key.to_vec()));
+        }
+        for key in keys {
+            if let Some((kv, path)) = self.cluster.get(&key)?.zip(self.namespace.path(&key)) {
+                let namesake = Namesake { resource: path.resource.to_owned(), live: Live::of(&kv) };
+                namesakes.entry(path.name.to_owned()).or_default().push(namesake);
+            }
+        }
+        for Entry { object, owners, .. } in &mut self.entries {
+            let references = object.iter().flat_map(|object| &object.owners);
+            for (reference, owner) in references.zip(owners).filter(|(_, owner)| matches!(owner, Owner::Missing)) {
+                let is_owner = |Namesake { resource, live }: &&Namesake| match &live.uid {
+                    Some(uid) => *uid == reference.uid,
+                    None => graph::may_store(resource, &reference.kind),
+                };
+                if let Some(found) = namesakes.get(&reference.name).into_iter().flatten().find(is_owner) {
+                    *owner = Owner::Outside(found.live.clone());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Leaves out the Services whose cluster IP or node port another Service has now. They would take that one's traffic.
+    fn omit_taken_addresses(&mut self) -> Result<()> {
+        if !self.services.keys().any(|index| self.entries[*index].returns()) {
+            return Ok(());
+        }
+        let (mut ips, mut ports) = (HashSet::new(), HashSet::new());
+        for kv in self.cluster.scan(self.namespace.all_of(SERVICES).range(), ReadAt::Now, Fields::All) {
+            let live = Service::decode(&kv?.value).unwrap_or_default();
+            ips.extend(live.cluster_ips);
+            ports.extend(live.node_ports);
+        }
+        for (index, Service { cluster_ips, node_ports, .. }) in &self.services {
+            if cluster_ips.iter().any(|ip| ips.contains(ip)) || node_ports.iter().any(|port| ports.contains(port)) {
+                self.entries[*index].omit(Omission::AddressTaken);
+            }
+        }
+        Ok(())
+    }
+
+    /// Leaves out the custom resources that the API server could not serve. One of an unknown version fails every list.
+    fn omit_undefined(&mut self) {
+        for index in 0..self.entries.len() {
+            let entry = &self.entries[index];
+            let key = self.namespace.definition_key(&entry.resource);
+            let Some(defined_at) = key.and_then(|key| self.index_of(&key)) else { continue };
+            let definition = &self.entries[defined_at];
+            let version = entry.object.as_ref().and_then(|object| object.api_version.rsplit('/').next());
+            let versions = self.defined_versions.get(&defined_at);
+            let is_dropped = version.zip(versions).is_some_and(|(version, all)| !all.iter().any(|one| one == version));
+            if is_dropped
+                || definition.omission.is_some()
+                || definition.live.as_ref().is_some_and(|live| live.is_terminating)
+            {
+                self.entries[index].omit(Omission::Undefined);
+            }
+        }
+    }
+
+    fn check_namespace(&self) -> Result<&Entry> {
+        let (name, key) = (&self.namespace.name, self.namespace.key());
+        let Some(entry) = self.index_of(&key).map(|index| &self.entries[index]) else {
+            bail!("{} holds no Namespace: check --kubernetes-prefix", key_text(&key));
+        };
+        if entry.live.as_ref().is_some_and(|live| live.is_terminating) {
+            bail!(
+                "the namespace {name} is still being deleted, and Kubernetes would delete what returns: wait until it is gone. \
+                 `kubectl describe namespace {name}` shows what it waits for"
+            );
+        }
+        match (entry.omission, entry.references().first()) {
+            (None, _) => Ok(entry),
+            (Some(Omission::Ownerless), Some(owner)) => bail!(
+                "the owner of the namespace {name}, {} {}, is gone, and Kubernetes would delete the namespace again: \
+                 first restore the owner's key, with `kuorum keys restore KEY`",
+                owner.kind,
+                owner.name
+            ),
+            (Some(_), _) => {
+                bail!("{} has a lease, so it is no key of Kubernetes: check --kubernetes-prefix", key_text(&key))
+            }
+        }
+    }
+
+    /// The fate of each volume whose claim returns, by the index of the claim.
+    fn volume_fates(&self) -> Result<BTreeMap<usize, VolumeFate>> {
+        let mut fates = BTreeMap::new();
+        for (index, name) in self.claimed_volumes.iter().filter(|(index, _)| self.entries[**index].returns()) {
+            let claim_uid = self.entries[*index].object.as_ref().map_or("", |claim| &claim.uid);
+            let live = self.cluster.get(&self.namespace.key_of("persistentvolumes", name))?;
+            let fate = match live.map(|kv| Volume::decode(&kv.value)) {
+                None => VolumeFate::Deleted,
+                Some(None) => VolumeFate::Unknown,
+                Some(Some(volume)) if !["", claim_uid].contains(&volume.claim_uid.as_str()) => VolumeFate::Taken,
+                Some(Some(volume)) if volume.is_reclaimed => VolumeFate::Deleted,
+                Some(Some(_)) => VolumeFate::Retained,
+            };
+            fates.insert(*index, fate);
+        }
+        Ok(fates)
+    }
+}
+
+/// A cluster-scoped object that has the name of an owner.
+struct Namesake {
+    resource: String,
+    live: Live,
+}
+
+impl Entry {
+    /// Reads a key of the copy, as if it were missing now.
+    pub(super) fn of(namespace: &Namespace, kv: &KeyValue) -> Self {
+        let path = namespace.path(&kv.key).expect("only the keys of objects are copied");
+        let object = Object::decode(&kv.value);
+        let is_terminating = object.as_ref().is_some_and(|object| object.deletion_ms.is_some());
+        Self {
+            // The key shares its buffer with the value.
+            key: Bytes::copy_from_slice(&kv.key),
+            resource: path.resource.to_owned(),
+            name: path.name.to_owned(),
+            object,
+            mod_revision: kv.mod_revision,
+            live: None,
+            owners: Vec::new(),
+            omission: (kv.lease != 0).then_some(Omission::Leased).or(is_terminating.then_some(Omission::Terminating)),
+        }
+    }
+}
+
+impl Live {
+    fn of(kv: &KeyValue) -> Self {
+        let object = Object::decode(&kv.value);
+        let is_terminating = object.as_ref().is_some_and(|object| object.deletion_ms.is_some());
+        Self { uid: object.map(|object| object.uid), is_terminating, create_revision: kv.create_revision }
+    }
+}

@@ -1,0 +1,187 @@
+//! The words of a namespace's plan: what returns, what is left out, and what no restore can bring back.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::NAMESPACES;
+use super::graph::{Entry, Omission};
+use super::object::Service;
+
+/// The most objects that one line names.
+const NAMES_MAX: usize = 10;
+
+/// The state of the PersistentVolume of a claim that returns.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum VolumeFate {
+    /// It binds again by itself, since the claim has its old UID.
+    Retained,
+    Deleted,
+    /// Another claim has it.
+    Taken,
+    /// Its value can't be decoded.
+    Unknown,
+}
+
+pub(super) struct Findings<'a> {
+    pub(super) entries: &'a [Entry],
+    // These two are by the index of the entry.
+    pub(super) services: BTreeMap<usize, Service>,
+    pub(super) volumes: BTreeMap<usize, VolumeFate>,
+    pub(super) encryption_keys: BTreeSet<String>,
+}
+
+impl Findings<'_> {
+    pub(super) fn summary(&self) -> Vec<String> {
+        let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+        self.returning().for_each(|entry| *counts.entry(entry.kind()).or_default() += 1);
+        let counts: Vec<String> = counts.iter().map(|(kind, count)| format!("{count} {kind}")).collect();
+        let is_missing = self.returning().any(|entry| entry.resource == NAMESPACES);
+        let lines = [
+            (!counts.is_empty()).then(|| format!("Objects that return with their UIDs: {}.", counts.join(", "))),
+            is_missing
+                .then(|| "The Namespace is written last. Until then, controllers can create nothing in it.".to_owned()),
+            about(self.claims(VolumeFate::Retained), |names| format!("These get their volumes back: {names}.")),
+        ];
+        lines.into_iter().flatten().collect()
+    }
+
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let omissions: BTreeSet<Omission> = self.entries.iter().filter_map(|entry| entry.omission).collect();
+        let omitted = omissions.into_iter().map(|omission| self.omitted(omission));
+        let others = [self.of_live_objects(), self.of_undecoded_objects(), self.of_volumes(), self.of_workloads()];
+        omitted.chain(others.into_iter().flatten().flatten()).collect()
+    }
+
+    fn omitted(&self, omission: Omission) -> String {
+        let entries = || self.entries.iter().filter(|entry| entry.omission == Some(omission));
+        let names = labels(entries());
+        match omission {
+            Omission::Terminating => {
+                format!("left out, because they were being deleted at that moment: {names}. An earlier moment has them")
+            }
+            Omission::AddressTaken => format!(
+                "left out, because another Service has their cluster IP or node port now: {names}. Apply their manifests again"
+            ),
+            Omission::Undefined => format!(
+                "left out, because their CustomResourceDefinition is left out, is being deleted, or lacks their version: {names}"
+            ),
+            Omission::Ownerless => {
+                let owned = |entry: &Entry| match entry.references().first() {
+                    Some(owner) => format!("{} (of {} {})", label(entry), owner.kind, owner.name),
+                    None => label(entry),
+                };
+                format!(
+                    "left out, because their owners are gone, are left out, or have another UID now: {}",
+                    list(entries().map(owned))
+                )
+            }
+            Omission::Disposed => format!("left out, because their controller still exists and manages them: {names}"),
+            Omission::Leased => {
+                let kinds: BTreeSet<&str> = entries().map(Entry::kind).collect();
+                let counted = |kind: &str| format!("{} {kind}", entries().filter(|entry| entry.kind() == kind).count());
+                format!("left out, because they have a lease: {}", list(kinds.into_iter().map(counted)))
+            }
+        }
+    }
+
+    fn of_live_objects(&self) -> Vec<Option<String>> {
+        let namespaces = || self.entries.iter().filter(|entry| entry.resource == NAMESPACES);
+        let replaced = self.entries.iter().filter(|entry| entry.is_replaced());
+        let terminating =
+            self.entries.iter().filter(|entry| entry.live.as_ref().is_some_and(|live| live.is_terminating));
+        let is_raced = self.returning().next().is_some();
+        vec![
+            about(replaced, |names| format!("created anew, and kept with the new UID and contents: {names}")),
+            about(terminating, |names| format!("being deleted now: {names}. Restore again once they are gone")),
+            about(namespaces().filter(|entry| entry.live.is_some() && is_raced), |name| {
+                format!("the {name} exists, so a controller may create an object before the old one is back")
+            }),
+        ]
+    }
+
+    fn of_undecoded_objects(&self) -> Vec<Option<String>> {
+        let undecoded = || self.returning().filter(|entry| entry.object.is_none());
+        let has_keys = !self.encryption_keys.is_empty() && undecoded().next().is_some();
+        vec![
+            about(undecoded(), |names| {
+                format!(
+                    "encrypted, or neither protobuf nor JSON: {names}. They return as they are, and late. \
+                     It is unknown who owns them, and whether they were being deleted"
+                )
+            }),
+            has_keys.then(|| {
+                format!(
+                    "the API server's encryption configuration must still have {}. \
+                     Otherwise it can't list these resources, in any namespace",
+                    list(self.encryption_keys.iter().cloned())
+                )
+            }),
+        ]
+    }
+
+    fn of_volumes(&self) -> Vec<Option<String>> {
+        vec![
+            about(self.claims(VolumeFate::Deleted), |names| {
+                format!(
+                    "the volumes of these claims are deleted, or being deleted, and their contents do not return: {names}. \
+                     Restore them from your storage's snapshots, or delete the claims to get empty volumes"
+                )
+            }),
+            about(self.claims(VolumeFate::Taken), |names| {
+                format!("other claims have the volumes of these now: {names}")
+            }),
+            about(self.claims(VolumeFate::Unknown), |names| {
+                format!("the volumes of these claims can't be decoded, so check that they are retained: {names}")
+            }),
+        ]
+    }
+
+    fn of_workloads(&self) -> Vec<Option<String>> {
+        let services = |is_meant: fn(&Service) -> bool| {
+            let meant = self.services.iter().filter(move |(_, service)| is_meant(service));
+            meant.map(|(index, _)| &self.entries[*index]).filter(|entry| entry.returns())
+        };
+        let has_pods = self.returning().any(|entry| entry.resource == "pods");
+        vec![
+            about(services(|service| !service.node_ports.is_empty()), |names| {
+                format!("the API server takes up to three minutes to reserve the node ports of these again: {names}")
+            }),
+            about(services(|service| service.is_load_balancer), |names| {
+                format!("these get new load balancers, perhaps with other addresses: {names}")
+            }),
+            has_pods.then(|| {
+                "running processes do not return: Pods start anew, with empty local volumes, and unfinished Jobs run again"
+                    .to_owned()
+            }),
+        ]
+    }
+
+    fn returning(&self) -> impl Iterator<Item = &Entry> {
+        self.entries.iter().filter(|entry| entry.returns())
+    }
+
+    fn claims(&self, fate: VolumeFate) -> impl Iterator<Item = &Entry> {
+        self.volumes.iter().filter(move |(_, found)| **found == fate).map(|(index, _)| &self.entries[*index])
+    }
+}
+
+/// A sentence that names objects. `None` if there are none.
+fn about<'a>(entries: impl Iterator<Item = &'a Entry>, sentence: impl FnOnce(String) -> String) -> Option<String> {
+    Some(labels(entries)).filter(|names| !names.is_empty()).map(sentence)
+}
+
+pub(super) fn labels<'a>(entries: impl Iterator<Item = &'a Entry>) -> String {
+    list(entries.map(label))
+}
+
+fn label(entry: &Entry) -> String {
+    format!("{} {}", entry.kind(), entry.name)
+}
+
+/// Joins the first names, and counts the others.
+pub(super) fn list(mut names: impl Iterator<Item = String>) -> String {
+    let first = names.by_ref().take(NAMES_MAX).collect::<Vec<_>>().join(", ");
+    match names.count() {
+        0 => first,
+        more => format!("{first} and {more} more"),
+    }
+}

@@ -56,7 +56,7 @@ KUORUM_PLUGIN_RELOADS ?= 60
 ORACLE_OWN := walcheck mixedload registry chains
 ORACLE_SOURCES := $(wildcard tests/oracle/*.* tests/oracle/*/*.go)
 
-.PHONY: builtins builtins-test package package-test chart-test deployment-test lint-scripts webdav-test azure-test console-test kubernetes-rules languages-test
+.PHONY: builtins builtins-test package package-test chart-test deployment-test lint-scripts webdav-test azure-test console-test kubernetes-rules kubernetes-undo languages-test
 .PHONY: help tail-test test-all long-test sim-test script-test suite-binary advisories
 .PHONY: check compat release release-test run build test lint alerts compile unit sim blackbox blackbox-full drills soak bench bench-quick bench-client profile microbench \
 	upgrade-test fuzz patroni kubernetes kubernetes-takeover takeover-test client-libraries oracle go-present wasm-present setup clean
@@ -404,6 +404,10 @@ kubernetes: compile $(KUBERNETES)/etcd.json ## Kubernetes on Kuorum
 # The manual's rules for Kubernetes objects, under a kube-apiserver: a minute. Says what it needs.
 kubernetes-rules: compile ## the manual's CEL rules under a kube-apiserver
 	KUORUM_BIN=$(KUORUM_BIN) tests/clients/kubernetes_rules.py
+
+# A deleted namespace returns from the backups, and must outlast five minutes of controllers: seven minutes. Says what it needs.
+kubernetes-undo: compile ## restore a deleted namespace under a kube-apiserver and its controllers
+	KUORUM_BIN=$(KUORUM_BIN) tests/clients/kubernetes_undo.py
 
 # Kubernetes starts on three etcd members, which Kuorum follows and takes over.
 kubernetes-takeover: build $(KUBERNETES)/kubeadm $(ORACLE)/etcd ## take over the etcd of a running Kubernetes

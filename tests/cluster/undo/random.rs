@@ -4,7 +4,7 @@
 //! writes. The order in which they race is the machine's.
 //!
 //! Two deletes escape a restore. One hits a key whose own batch is in flight, and no writer here makes it. The other is compacted
-//! before the command has seen it, and the command must warn of that.
+//! before a run has seen it, and the command must warn of that.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -7,7 +7,7 @@ use kuorum_tests::{eventually, kv};
 use serde_json::json;
 
 use super::gate::{Call, Gate, Hold, Stage};
-use super::{Pairs, Shell, compact, content, delete, keys_in, pairs, replace_all, report, revision, start};
+use super::{Pairs, Shell, compact, content, delete, keys_in, pairs, put, replace_all, report, revision, start};
 
 /// The commands in a table, in their order.
 fn commands(printed: &Printed) -> Vec<&str> {
@@ -209,4 +209,47 @@ async fn a_command_that_is_stopped_or_overtaken_while_it_reads_leaves_nothing() 
     }
     assert_eq!(revision(&client).await, now);
     shell.assert_no_unfinished_run();
+}
+
+#[tokio::test]
+async fn a_rerun_respects_a_delete_that_the_killed_run_has_seen_although_it_is_compacted() {
+    let (member, client, _) = start(&[]).await;
+    let keys: Vec<String> = (0..2_000).map(|number| format!("/{number:04}")).collect();
+    for batch in keys.chunks(128) {
+        client.commit(batch.iter().map(|key| put(key.clone(), "old")).collect::<Vec<_>>()).await;
+    }
+    let then = revision(&client).await;
+    replace_all(&client, &Pairs::new()).await;
+    let gate = Gate::before(std::slice::from_ref(&member)).await;
+    let shell = Shell::new(gate.endpoints.join(","));
+    let line = shell.line(&format!("restore --prefix / --revision {then} --yes --timeout 10m --output json"));
+    gate.close_at(Hold { call: Call::Batch, after: 0, stage: Stage::Request });
+    let mut command = shell.start(&line);
+    eventually!(gate.is_closed(), "the command does not write: {:?}", shell.output());
+    for write in [put("/1999", "new"), delete("/1999", "")] {
+        client.commit([write]).await;
+    }
+    gate.close_at(Hold { call: Call::Batch, after: 8, stage: Stage::Request });
+    eventually!(gate.is_closed(), "the command does not go on: {:?}", shell.output());
+    command.0.kill().unwrap();
+    shell.wait(command).await;
+    gate.open();
+    compact(&client).await;
+
+    let outcome = report(&shell.run(&line).await);
+    assert_eq!((keys_in(&outcome["conflicts"]), content(&client).await.len()), (vec!["/1999"], 1_999));
+    assert!(outcome["warnings"][0].as_str().unwrap().contains("since the plan is compacted"), "{outcome}");
+    shell.assert_no_scratch();
+    shell.assert_no_unfinished_run();
+}
+
+#[tokio::test]
+async fn a_restore_by_prefix_warns_of_objects_that_kubernetes_would_delete_again() {
+    let (_member, client, shell) = start(&[]).await;
+    let owners = json!([{"kind": "ReplicaSet", "name": "web", "uid": "2"}]);
+    let metadata = json!({"uid": "1", "deletionTimestamp": "2026-12-19T18:20:00Z", "ownerReferences": owners});
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata});
+    let then = client.commit([put("/registry/pods/shop/web", pod.to_string())]).await;
+    let printed = shell.keys(&format!("restore --prefix /registry/pods/ --revision {then}")).await;
+    assert!(printed.err.contains("were being deleted") && printed.err.contains("have owners"), "{printed:?}");
 }

@@ -32,8 +32,11 @@ pub(super) use self::survey::Survey;
 use super::arguments::Selection;
 use super::cluster::Fields;
 use super::source::Source;
-use super::spool::SpoolWriter;
+use super::spool::{Spool, SpoolWriter};
+use crate::client::output::key_text;
 
+/// The default of the API server's `--etcd-prefix`.
+pub(super) const DEFAULT_ROOT: &str = "/registry/";
 const NAMESPACES: &str = "namespaces";
 const DEFINITIONS: &str = "apiextensions.k8s.io/customresourcedefinitions";
 const SERVICES: &str = "services/specs";
@@ -122,4 +125,29 @@ pub(super) fn copy(source: &Source<'_>, namespace: &Namespace, to: &mut SpoolWri
         }
     }
     Ok(())
+}
+
+/// Warnings for a restore by prefix, which writes Kubernetes' objects like any other keys.
+pub(super) fn prefix_warnings(keys: &Selection, copy: &Spool) -> Result<Vec<String>> {
+    let (start, root) = (keys.range().start(), DEFAULT_ROOT.as_bytes());
+    if !start.starts_with(root) && !root.starts_with(start) {
+        return Ok(Vec::new());
+    }
+    let (mut terminating, mut owned) = (None, None);
+    for kv in copy.iter() {
+        let kv = kv?;
+        if let Some(object) = kv.key.starts_with(root).then(|| Object::decode(&kv.value)).flatten() {
+            terminating = terminating.or_else(|| object.deletion_ms.map(|_| key_text(&kv.key)));
+            owned = owned.or_else(|| object.owners.first().map(|_| key_text(&kv.key)));
+        }
+    }
+    let terminating = terminating.map(|key| {
+        format!(
+            "objects such as {key} were being deleted then, and Kubernetes deletes them again: name an earlier moment"
+        )
+    });
+    let owned = owned.map(|key| {
+        format!("objects such as {key} have owners, and Kubernetes deletes them if those are missing: --namespace restores owners first")
+    });
+    Ok(terminating.into_iter().chain(owned).collect())
 }

@@ -16,7 +16,7 @@ use super::arguments::Moment;
 use super::cluster::{self, Cluster};
 use super::command::CommandLine;
 use super::deletions::Deletions;
-use super::kubernetes::{Namespace, Survey};
+use super::kubernetes::{self, Namespace, Survey};
 use super::printer::keys_text;
 use super::report::Report;
 use super::resume::{self, Run};
@@ -64,7 +64,10 @@ impl Restore<'_> {
         let mut copy = PastCopy::make(self, &source)?;
         let survey = match &self.subject {
             Subject::Namespace(namespace) => Some(Survey::of(namespace, &copy.keys, cluster)?),
-            Subject::Keys { .. } => None,
+            Subject::Keys { from, .. } => {
+                warnings.extend(kubernetes::prefix_warnings(from, &copy.keys)?);
+                None
+            }
         };
         let (survey, current) = (survey.as_ref(), cluster.revision()?);
         let planned_at = self.planned_at.unwrap_or(current);
@@ -72,12 +75,15 @@ impl Restore<'_> {
             bail!("--planned-at {planned_at} is in the future: the cluster is at revision {current}");
         }
         let (ranges, work) = (self.live_ranges(survey), ScratchDir::within(&arguments.work_dir())?);
-        let deletions = Deletions::since(cluster, hull(&ranges), if arguments.reverse { current } else { planned_at })?;
+        let run = Run { cluster_id: cluster.id(), revision: source.revision(), planned_at };
+        // The deletes of the restore itself are no conflicts for its reverse.
+        let watched = if arguments.reverse { Run { planned_at: current, ..run } } else { run };
+        let mut deletions = Deletions::since(cluster, hull(&ranges), watched)?;
         let planner = Planner { restore: self, survey, deletions: &deletions, planned_at };
         let plan = planner.plan(&copy.keys, &ranges, current, &work)?;
         let line = line.without(&["--time"]).with("--revision", source.revision()).with("--planned-at", planned_at);
         let forward = survey.filter(|_| !arguments.reverse);
-        warnings.extend(forward.iter().flat_map(|survey| &survey.warnings).cloned());
+        warnings.extend(forward.iter().flat_map(|survey| &survey.warnings).chain(&deletions.warning).cloned());
         let report = Report {
             format: arguments.past.output,
             keys_max: if arguments.limit == 0 { usize::MAX } else { arguments.limit },
@@ -94,16 +100,19 @@ impl Restore<'_> {
         if !arguments.yes {
             return report.print_plan().map(|()| true);
         }
-        let run = Run { cluster_id: cluster.id(), revision: source.revision(), planned_at };
         report.print_start()?;
         self.invocation.interrupt.defer();
         if plan.counts.writes() > 0 && arguments.planned_at.is_none() {
             resume::save(run, &self.invocation.line);
         }
+        deletions.record(watched);
         copy.keep()?;
         let order = forward.map(|survey| &survey.order);
         let outcome = write::carry_out(&plan, order, (cluster, &self.invocation.interrupt), deletions, &work.0)?;
-        let is_whole = self.conclude(run, outcome, &report, copy)?;
+        if outcome.failure.is_none() {
+            [run, watched].into_iter().for_each(resume::finish);
+        }
+        let is_whole = self.conclude(outcome, &report, copy)?;
         let complaint = forward.map(|survey| survey.check_outcome(cluster)).transpose()?.flatten();
         complaint.iter().for_each(|complaint| output::say(&format!("kuorum keys restore: {complaint}")));
         Ok(is_whole && complaint.is_none())
@@ -145,17 +154,14 @@ impl Restore<'_> {
     }
 
     /// Reports the outcome, and removes the scratch data unless a rerun may need it.
-    fn conclude(&self, run: Run, outcome: Outcome, report: &Report<'_>, copy: PastCopy) -> Result<bool> {
+    fn conclude(&self, outcome: Outcome, report: &Report<'_>, copy: PastCopy) -> Result<bool> {
         let is_full = outcome.failure.as_ref().and_then(cluster::refusal).is_some_and(write::is_quota_full);
         let ending = match outcome.failure {
             None => Ending::Finished,
             Some(_) if report.source.origin().is_some() => Ending::Failed,
-            Some(_) if is_full || !self.is_readable(run.revision) => Ending::HistoryAtRisk,
+            Some(_) if is_full || !self.is_readable(report.source.revision()) => Ending::HistoryAtRisk,
             Some(_) => Ending::Failed,
         };
-        if ending == Ending::Finished {
-            resume::finish(run);
-        }
         let printed = report.print_outcome(&outcome);
         copy.release(ending);
         if let Some(error) = outcome.failure {

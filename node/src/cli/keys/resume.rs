@@ -2,11 +2,14 @@
 //!
 //! Without one, `--time '10m ago'` would mean a later moment, and `--overwrite` would replace what others wrote during the first
 //! run. A record is a file in the user's cache directory, and holds no key. The printed command does without it.
+//!
+//! A second file has the hashes of the keys that the run has seen deleted, 8 bytes each.
 
-use std::fs::{self, DirBuilder};
-use std::io;
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use kuorum_base::clock::unix_ms;
 use kuorum_base::{files, hex};
@@ -14,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use super::command::CommandLine;
+use crate::client::scratch_dir::KEPT_DAYS_MAX;
 use crate::client::{output, user_cache_dir};
 
 /// After this time, the same command is more likely about a new mistake.
@@ -43,8 +47,7 @@ pub(super) fn find(cluster_id: u64, line: &CommandLine) -> Option<Run> {
 
 pub(super) fn save(run: Run, line: &CommandLine) {
     let save = || {
-        let path = path(run.cluster_id, line).ok_or_else(|| io::Error::other("HOME is not set"))?;
-        DirBuilder::new().recursive(true).mode(0o700).create(path.parent().expect("the file is in a directory"))?;
+        let path = with_dir(path(run.cluster_id, line))?;
         let record = serde_json::to_vec(&Record { run, saved_ms: unix_ms() })?;
         files::replace(&path, &path.with_extension("tmp"), &record, false)
     };
@@ -53,18 +56,59 @@ pub(super) fn save(run: Run, line: &CommandLine) {
     }
 }
 
-/// Removes the records of a run, whichever command has made them, and those that have expired.
+/// The hashes of the keys that earlier attempts of a run have seen deleted.
+pub(super) fn deleted_keys(run: Run) -> Vec<u64> {
+    let bytes = deletions_path(run).and_then(|path| fs::read(path).ok()).unwrap_or_default();
+    bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect()
+}
+
+/// A failure to write it is not reported: a rerun reads the deletes from the history, and warns if they are compacted.
+pub(super) struct DeletionLog(File);
+
+impl DeletionLog {
+    pub(super) fn create(run: Run, hashes: impl Iterator<Item = u64>) -> Option<Self> {
+        let path = with_dir(deletions_path(run)).ok()?;
+        let bytes: Vec<u8> = hashes.flat_map(u64::to_le_bytes).collect();
+        files::replace(&path, &path.with_extension("tmp"), &bytes, false).ok().map(Self)
+    }
+
+    /// Returns false if the file is of no further use.
+    pub(super) fn append(&mut self, hashes: Vec<u64>) -> bool {
+        self.0.write_all(&hashes.into_iter().flat_map(u64::to_le_bytes).collect::<Vec<u8>>()).is_ok()
+    }
+}
+
+/// Removes the files of a run, whichever command has made them, and those that have expired.
 pub(super) fn finish(run: Run) {
+    let is_expired = |path: &Path| {
+        let age = fs::metadata(path).and_then(|file| file.modified()).ok().and_then(|at| at.elapsed().ok());
+        age.is_some_and(|age| age > Duration::from_secs(KEPT_DAYS_MAX * 86_400))
+    };
     let entries = dir().and_then(|dir| fs::read_dir(dir).ok()).into_iter().flatten().flatten();
-    for path in entries.map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|it| it == "json")) {
-        if read(&path).is_none_or(|found| found == run) {
-            // A record that stays only makes a rerun more careful.
+    for path in entries.map(|entry| entry.path()) {
+        let is_over = match path.extension().is_some_and(|extension| extension == "json") {
+            true => read(&path).is_none_or(|found| found == run),
+            false => Some(&path) == deletions_path(run).as_ref() || is_expired(&path),
+        };
+        if is_over {
+            // A file that stays only makes a rerun more careful.
             fs::remove_file(path).ok();
         }
     }
 }
 
-fn read(path: &std::path::Path) -> Option<Run> {
+/// Creates the directory of a file.
+fn with_dir(path: Option<PathBuf>) -> io::Result<PathBuf> {
+    let path = path.ok_or_else(|| io::Error::other("HOME is not set"))?;
+    DirBuilder::new().recursive(true).mode(0o700).create(path.parent().expect("the file is in a directory"))?;
+    Ok(path)
+}
+
+fn deletions_path(Run { cluster_id, revision, planned_at }: Run) -> Option<PathBuf> {
+    Some(dir()?.join(format!("{cluster_id:x}-{revision}-{planned_at}.deleted")))
+}
+
+fn read(path: &Path) -> Option<Run> {
     let record: Record = serde_json::from_slice(&fs::read(path).ok()?).ok()?;
     (unix_ms().abs_diff(record.saved_ms) <= AGE_MS_MAX).then_some(record.run)
 }

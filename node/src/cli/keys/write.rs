@@ -204,7 +204,11 @@ impl Writer<'_> {
                 return Ok(());
             }
             let link = self.cluster.link();
-            match self.cluster.wait(cluster::kv(link.service()).txn(txn(&batch))) {
+            let response = self.cluster.wait(cluster::kv(link.service()).txn(txn(&batch)));
+            if let Some(header) = response.as_ref().ok().and_then(|response| response.get_ref().header) {
+                self.deletions.lock().iter_mut().for_each(|deletions| deletions.observe(header.revision));
+            }
+            match response {
                 Ok(response) if response.get_ref().succeeded => {
                     self.count(&batch);
                     return Ok(());

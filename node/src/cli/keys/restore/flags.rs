@@ -6,7 +6,7 @@ use bytes::Bytes;
 use clap::Args;
 
 use crate::cli::keys::arguments::{self, KeyFlags, PastFlags, Selection};
-use crate::cli::keys::kubernetes::Namespace;
+use crate::cli::keys::kubernetes::{self, Namespace};
 use crate::cli::keys::plan::Mode;
 use crate::cli::usage::{self, UsageError};
 use crate::client::output;
@@ -81,7 +81,7 @@ impl RestoreArgs {
                  it takes no KEY, --prefix, --all, --overwrite, --delete-new or --to-prefix",
             );
         }
-        let prefix = self.kubernetes_prefix.clone().unwrap_or_else(|| "/registry".into());
+        let prefix = self.kubernetes_prefix.clone().unwrap_or_else(|| kubernetes::DEFAULT_ROOT.into());
         let root = [prefix.strip_suffix(b"/").unwrap_or(&prefix), b"/"].concat().into();
         Ok(Subject::Namespace(Namespace { name, root }))
     }

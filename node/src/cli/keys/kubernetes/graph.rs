@@ -18,6 +18,7 @@ pub(super) struct Entry {
     pub(super) name: String,
     /// `None` if the value is encrypted, or in an unknown encoding.
     pub(super) object: Option<Object>,
+    pub(super) create_revision: i64,
     pub(super) mod_revision: i64,
     /// The object that has the key now.
     pub(super) live: Option<Live>,

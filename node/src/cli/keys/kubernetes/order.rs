@@ -9,7 +9,8 @@
 //! 4. **An owner that has no owner shares a transaction with its direct dependents.** Rule 3 is not needed for them. In a
 //!    namespace that exists, a Deployment then finds its ReplicaSet, and does not make another.
 //!
-//! Definitions come first. Objects whose owners can't be read come late, in the order that is usual for their resources.
+//! Definitions come first. Objects whose owners can't be read come late. Of these, custom resources are in the order of their
+//! creation, since an owner is usually the older one. Built-in resources follow, in their usual order of ownership.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
@@ -24,7 +25,7 @@ pub(super) const PAUSE: Duration = Duration::from_secs(2);
 /// The garbage collector looks for new resources every 30 seconds, and sees no object of one until then.
 pub(super) const DISCOVERY_PAUSE: Duration = Duration::from_secs(35);
 /// Real objects have up to about six levels of owners. Longer chains go on without pauses.
-const PAUSES_MAX: usize = 30;
+const PAUSES_MAX: u32 = 30;
 
 /// The stages, in the order in which they are written. The numbers count the levels of owners above an object.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -33,6 +34,8 @@ enum Level {
     /// An object without owners or dependents. Others may use it, as a Pod uses a Secret.
     Single,
     Decoded(u32),
+    /// Custom resources that can't be decoded. Each resource has a level, and its watch keeps the order within.
+    Custom(u32),
     Undecoded(u32),
     Namespace(u32),
 }
@@ -57,7 +60,7 @@ impl Order {
     pub(super) fn of(namespace: &Namespace, entries: &[Entry]) -> Self {
         let dependents = graph::dependents(entries);
         let Levels { levels, sequence } = Levels::of(entries, &dependents);
-        let groups = groups(&levels, &dependents);
+        let groups = groups(&levels, &dependents, &sequence);
         let mut stages: BTreeMap<Level, u32> = levels.iter().map(|level| (level.stage(), 0)).collect();
         stages.values_mut().zip(0..).for_each(|(stage, number)| *stage = number);
         let kept = sequence.iter().enumerate().filter(|(_, index)| entries[**index].omission.is_none());
@@ -65,20 +68,18 @@ impl Order {
             let slot = Slot { stage: stages[&levels[index].stage()], group: groups[index], position };
             (entries[index].key.clone(), slot)
         });
-        let pause = |(number, level): (usize, &Level)| match level {
-            Level::Definition | Level::Single | Level::Decoded(0) => Duration::ZERO,
-            _ if number >= PAUSES_MAX && *level != Level::Namespace(0) => Duration::ZERO,
-            _ => PAUSE,
-        };
-        let mut pauses: Vec<Duration> = stages.keys().enumerate().map(pause).collect();
+        let mut pauses: Vec<Duration> = stages.keys().map(|level| level.pause()).collect();
         let is_defined_anew = |entry: &Entry| {
             let key = namespace.definition_key(&entry.resource);
             key.and_then(|key| entries.binary_search_by(|other| other.key.cmp(&key)).ok())
                 .is_some_and(|definition| entries[definition].returns())
         };
-        let unwatched_owners = (0..entries.len())
-            .filter(|index| !entries[*index].owners.is_empty() && !dependents[*index].is_empty())
-            .filter(|index| is_defined_anew(&entries[*index]));
+        let may_be_owned_owner = |index: &usize| match levels[*index] {
+            Level::Custom(_) => true,
+            _ => !entries[*index].owners.is_empty() && !dependents[*index].is_empty(),
+        };
+        let unwatched_owners =
+            (0..entries.len()).filter(may_be_owned_owner).filter(|index| is_defined_anew(&entries[*index]));
         if let Some(stage) = unwatched_owners.map(|index| stages[&levels[index].stage()]).min()
             && let Some(pause) = pauses.get_mut(stage as usize + 1)
         {
@@ -99,14 +100,14 @@ impl Order {
 }
 
 impl Level {
-    /// The level of an entry, whatever its returning owners are.
-    fn least(entry: &Entry, entries: &[Entry]) -> Self {
+    /// The level of an entry, whatever its returning owners are. `customs` has the levels of custom resources.
+    fn least(entry: &Entry, entries: &[Entry], customs: &HashMap<&str, u32>) -> Self {
         match (entry.resource.as_str(), &entry.object) {
             _ if !entry.returns() => Self::Single,
             (DEFINITIONS, _) => Self::Definition,
             (NAMESPACES, _) => Self::Namespace(0),
             (SERVICES | "serviceaccounts", None) => Self::Undecoded(0),
-            (custom, None) if custom.contains('.') => Self::Undecoded(0),
+            (custom, None) if custom.contains('.') => Self::Custom(customs[custom]),
             ("deployments" | "statefulsets" | "daemonsets" | "cronjobs" | "controllers", None) => Self::Undecoded(1),
             ("replicasets" | "jobs", None) => Self::Undecoded(2),
             (_, None) => Self::Undecoded(3),
@@ -119,8 +120,19 @@ impl Level {
         match self {
             Self::Definition | Self::Single => Self::Decoded(1),
             Self::Decoded(depth) => Self::Decoded(depth + 1),
+            Self::Custom(depth) => Self::Custom(depth + 1),
             Self::Undecoded(depth) => Self::Undecoded(depth + 1),
             Self::Namespace(depth) => Self::Namespace(depth + 1),
+        }
+    }
+
+    /// The pause before the stage that begins with this level.
+    fn pause(self) -> Duration {
+        match self {
+            Self::Definition | Self::Single | Self::Decoded(0) => Duration::ZERO,
+            Self::Decoded(depth) | Self::Custom(depth) | Self::Undecoded(depth) | Self::Namespace(depth) => {
+                if depth <= PAUSES_MAX { PAUSE } else { Duration::ZERO }
+            }
         }
     }
 
@@ -144,10 +156,16 @@ struct Levels {
 impl Levels {
     /// Sorts topologically. Cycles of owners, and all that is below them, come last and on one level.
     fn of(entries: &[Entry], dependents: &[Vec<usize>]) -> Self {
-        let mut levels: Vec<Level> = entries.iter().map(|entry| Level::least(entry, entries)).collect();
+        let mut by_age: Vec<usize> = (0..entries.len()).collect();
+        by_age.sort_by_key(|index| entries[*index].create_revision);
+        let (mut customs, mut next) = (HashMap::new(), 0..);
+        for entry in by_age.iter().map(|index| &entries[*index]).filter(|entry| entry.resource.contains('.')) {
+            customs.entry(entry.resource.as_str()).or_insert_with(|| next.next().expect("the range has no end"));
+        }
+        let mut levels: Vec<Level> = entries.iter().map(|entry| Level::least(entry, entries, &customs)).collect();
         let mut unplaced_owners = vec![0_usize; entries.len()];
         dependents.iter().flatten().for_each(|dependent| unplaced_owners[*dependent] += 1);
-        let mut ready: VecDeque<usize> = (0..entries.len()).filter(|index| unplaced_owners[*index] == 0).collect();
+        let mut ready: VecDeque<usize> = by_age.into_iter().filter(|index| unplaced_owners[*index] == 0).collect();
         let mut sequence = Vec::with_capacity(entries.len());
         while let Some(owner) = ready.pop_front() {
             sequence.push(owner);
@@ -169,8 +187,8 @@ impl Levels {
     }
 }
 
-/// Joins the entries of a stage that own each other. A group is named by one of its entries.
-fn groups(levels: &[Level], dependents: &[Vec<usize>]) -> Vec<usize> {
+/// Joins the entries of a stage that own each other. Groups are numbered as they first appear in `sequence`.
+fn groups(levels: &[Level], dependents: &[Vec<usize>], sequence: &[usize]) -> Vec<usize> {
     fn find(parents: &mut [usize], mut index: usize) -> usize {
         while parents[index] != index {
             parents[index] = parents[parents[index]];
@@ -185,5 +203,9 @@ fn groups(levels: &[Level], dependents: &[Vec<usize>]) -> Vec<usize> {
             parents[root] = find(&mut parents, owner);
         }
     }
-    (0..levels.len()).map(|index| find(&mut parents, index)).collect()
+    let (mut groups, mut numbers) = (vec![0; levels.len()], HashMap::new());
+    for (position, &index) in sequence.iter().enumerate() {
+        groups[index] = *numbers.entry(find(&mut parents, index)).or_insert(position);
+    }
+    groups
 }

@@ -279,6 +279,7 @@ impl Entry {
             resource: path.resource.to_owned(),
             name: path.name.to_owned(),
             object,
+            create_revision: kv.create_revision,
             mod_revision: kv.mod_revision,
             live: None,
             owners: Vec::new(),

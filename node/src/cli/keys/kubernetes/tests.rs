@@ -199,7 +199,17 @@ fn encrypted_owners_come_before_their_usual_dependents() {
     let encrypted = ["pods/shop/a", "replicasets/shop/b", "deployments/shop/c", "example.com/policies/shop/d"];
     let mut entries: Vec<Entry> = encrypted.iter().map(|path| entry(path, ENCRYPTED.to_owned())).collect();
     entries.extend([decoded("configmaps/shop/e", &["Policy d"]), decoded("configmaps/shop/f", &["Widget d"])]);
-    assert_eq!(order_of(entries), "d 2/ e c 2/ b 2/ a");
+    assert_eq!(order_of(entries), "d 2/ e 2/ c 2/ b 2/ a");
+}
+
+#[test]
+fn encrypted_custom_resources_return_in_the_order_of_their_creation() {
+    let paths = ["widgets/shop/store", "widgets/shop/cart", "gadgets/shop/till", "widgets/shop/bag"];
+    let created = |(path, create_revision)| Entry {
+        create_revision,
+        ..entry(&format!("example.com/{path}"), ENCRYPTED.to_owned())
+    };
+    assert_eq!(order_of(paths.into_iter().zip(1..).map(created).collect()), "store cart bag 2/ till");
 }
 
 #[test]

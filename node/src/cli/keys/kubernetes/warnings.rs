@@ -95,6 +95,9 @@ impl Findings<'_> {
             about(namespaces().filter(|entry| entry.live.is_some() && is_raced), |name| {
                 format!("the {name} exists, so a controller may create an object before the old one is back")
             }),
+            about(namespaces().filter(|entry| entry.is_replaced() && is_raced), |name| {
+                format!("if the new {name} holds nothing that you need, delete it first, so that all UIDs return")
+            }),
         ]
     }
 
@@ -105,7 +108,7 @@ impl Findings<'_> {
             about(undecoded(), |names| {
                 format!(
                     "encrypted, or neither protobuf nor JSON: {names}. They return as they are, and late. \
-                     It is unknown who owns them, and whether they were being deleted"
+                     Their owners, addresses and volumes are not checked, nor whether they were being deleted"
                 )
             }),
             has_keys.then(|| {

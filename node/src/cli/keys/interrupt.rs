@@ -1,4 +1,4 @@
-//! SIGINT and SIGTERM. They end a command at once and remove its scratch data, unless it is writing: then it stops by itself.
+//! SIGINT, SIGTERM and SIGHUP. They end a command at once and remove its scratch data, unless it is writing: then it stops by itself.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -38,6 +38,7 @@ impl Interrupt {
 pub(super) fn run_on_worker(command: impl FnOnce(Handle, Interrupt) -> Result<bool> + Send + 'static) -> Result<bool> {
     block_on(async {
         let (mut sigint, mut sigterm) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        let mut sighup = (!is_hangup_ignored()).then(|| signal(SignalKind::hangup())).transpose()?;
         let (interrupt, (running, mut ended)) = (Interrupt::default(), oneshot::channel::<()>());
         let (runtime, shared) = (Handle::current(), interrupt.clone());
         let work = move || {
@@ -50,6 +51,7 @@ pub(super) fn run_on_worker(command: impl FnOnce(Handle, Interrupt) -> Result<bo
                 _ = &mut ended => return worker.join().unwrap_or_else(|payload| panic::resume_unwind(payload)),
                 _ = sigint.recv() => {}
                 _ = sigterm.recv() => {}
+                Some(()) = async { sighup.as_mut()?.recv().await } => {}
             }
             let is_repeated = interrupt.0.is_requested.swap(true, Ordering::SeqCst);
             if is_repeated || !interrupt.0.is_deferred.load(Ordering::SeqCst) {
@@ -59,4 +61,11 @@ pub(super) fn run_on_worker(command: impl FnOnce(Handle, Interrupt) -> Result<bo
             }
         }
     })
+}
+
+/// Whether the command runs under `nohup`. A handler would undo that.
+fn is_hangup_ignored() -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    mask.is_none_or(|mask| mask & 1 != 0)
 }

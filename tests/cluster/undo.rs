@@ -107,7 +107,9 @@ impl Shell {
     }
 
     fn assert_no_unfinished_run(&self) {
-        assert_eq!(files::below(&self.path("cache")), Vec::<PathBuf>::new());
+        let mut records = files::below(&self.path("cache"));
+        records.retain(|file| file.extension().is_some_and(|extension| extension == "json"));
+        assert_eq!(records, Vec::<PathBuf>::new());
     }
 }
 

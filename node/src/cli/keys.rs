@@ -15,6 +15,7 @@ mod command;
 mod cursor;
 mod deletions;
 mod interrupt;
+mod journal;
 mod kubernetes;
 mod log;
 mod origin;

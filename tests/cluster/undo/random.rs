@@ -230,7 +230,8 @@ impl<'a> Round<'a> {
         assert!(self.ledger.last_restored_at() > last_fault_at, "the last fault came too late");
         let (past, due, unseen_deletes_until) = (&self.scene.past, &self.due, self.unseen_deletes_until);
         self.ledger.check(&Finished { past, due, conflicts, unseen_deletes_until });
-        self.shell.assert_no_scratch();
+        let is_only_copy = self.compacted > 0 && !self.scene.is_quiet;
+        assert_eq!(self.shell.scratch().len(), usize::from(is_only_copy), "the past of the conflicts stays readable");
         self.shell.assert_no_unfinished_run();
     }
 
@@ -272,8 +273,7 @@ impl<'a> Round<'a> {
             Fault::Terminate => {
                 signal(self.command.as_ref().unwrap().0.id(), "TERM");
                 self.fails_with("interrupted").await;
-                // A copy stays only if the rerun needs it.
-                assert_eq!(self.shell.scratch().len(), usize::from(self.compacted > 0));
+                assert_eq!(self.shell.scratch().len(), 1, "a compaction must not stop the rerun");
             }
             Fault::LeaderKill => {
                 let leader = self.cluster.leader().await;
@@ -287,6 +287,7 @@ impl<'a> Round<'a> {
                 let (outcome, large) = (report(&printed), LARGE_KEYS.map(|number| self.scene.key(number)));
                 assert!(large.eq(BTreeSet::from_iter(keys_in(&outcome["refused"]))), "{printed:?}");
                 ask(&self.cluster.members[0], &["off", "guard"]).json();
+                self.compact().await;
             }
         }
     }

@@ -86,7 +86,10 @@ async fn a_user_learns_and_restores_nothing_beyond_her_permissions() {
     let listed = shell.keys(&format!("list --prefix /app/ --revision {then} -o json")).await.json();
     assert_eq!(keys_in(&listed["keys"]), ["/app/own/k", "/app/read/k"]);
 
-    let partly = shell.keys(&format!("restore --prefix /app/ --revision {then} --delete-new --yes -o json")).await;
+    let line = shell.line(&format!("restore --prefix /app/ --revision {then} --delete-new --yes -o json"));
+    let partly = shell.wait(shell.start(&line)).await;
+    // The restore is half done, so its copy stays.
+    shell.assert_private_scratch();
     assert_eq!((partly.code, keys_in(&report(&partly)["refused"])), (1, vec!["/app/read/k"]), "{partly:?}");
     assert!(!format!("{partly:?}").contains("password"), "{partly:?}");
     login::as_root(&client.channel, &Call::new("/etcdserverpb.Auth/AuthDisable", &AuthDisableRequest {})).await;

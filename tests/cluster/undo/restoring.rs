@@ -1,7 +1,7 @@
 //! `kuorum keys restore`: its plan, its modes, and the commands that it prints.
 
 use kuorum_proto::etcdserverpb as pb;
-use kuorum_tests::plugin_command::Printed;
+use kuorum_tests::plugin_command::{Printed, ask};
 use kuorum_tests::random::Random;
 use kuorum_tests::{eventually, kv};
 use serde_json::json;
@@ -125,23 +125,21 @@ async fn writes_after_the_plan_are_conflicts_for_the_restore_and_for_its_reverse
 }
 
 #[tokio::test]
-async fn the_reverse_deletes_only_keys_that_the_restore_has_created_and_outlasts_a_compaction() {
+async fn the_reverse_takes_back_only_what_the_restore_has_written_and_outlasts_a_compaction() {
     let (_member, client, shell) = start(&[]).await;
-    let then = replace_all(&client, &pairs("/", "gone=old kept=old")).await;
-    client.commit([delete("/gone", "")]).await;
-    let line = format!("restore --all --revision {then} --work-dir work --yes -o json");
-    let done = shell.keys(&line).await.json();
-    // Its owner replaces a key that the restore has not touched.
-    client.commit([delete("/kept", "")]).await;
-    client.put("/kept", "old").await.unwrap();
-    shell.run(done["reverse"].as_str().unwrap()).await.json();
-    assert_eq!(content(&client).await, pairs("/", "kept=old"));
+    let then = replace_all(&client, &pairs("/", "gone=old repaired=old")).await;
+    replace_all(&client, &Pairs::new()).await;
+    let plan = shell.keys(&format!("restore --all --revision {then} -o json")).await.json();
+    client.put("/repaired", "old").await.unwrap();
+    let done = shell.run(plan["command"].as_str().unwrap()).await.json();
+    let reverse = done["reverse"].as_str().unwrap();
 
-    let done = shell.keys(&line).await.json();
-    assert_eq!(content(&client).await, pairs("/", "gone=old kept=old"));
+    // Without the journal it can only guess, and says so.
+    let guess = Shell::new(String::new()).run(&reverse.replace("--yes", "")).await.json();
+    assert!(guess["plan"]["delete"] == 2 && guess["warnings"][0].as_str().unwrap().contains("no journal"), "{guess}");
     compact(&client).await;
-    shell.run(done["reverse"].as_str().unwrap()).await.json();
-    assert_eq!(content(&client).await, pairs("/", "kept=old"));
+    assert_eq!(shell.run(reverse).await.json()["plan"]["foreign"], 1);
+    assert_eq!(content(&client).await, pairs("/", "repaired=old"));
 }
 
 #[tokio::test]
@@ -236,9 +234,11 @@ async fn a_rerun_respects_a_delete_that_the_killed_run_has_seen_although_it_is_c
     gate.open();
     compact(&client).await;
 
-    let outcome = report(&shell.run(&line).await);
+    let outcome = report(&shell.wait(shell.start(&line)).await);
     assert_eq!((keys_in(&outcome["conflicts"]), content(&client).await.len()), (vec!["/1999"], 1_999));
     assert!(outcome["warnings"][0].as_str().unwrap().contains("since the plan is compacted"), "{outcome}");
+    // The copy has the only past value of that key, so it stays for a new plan.
+    assert_eq!(shell.run(&line).await.json()["written"]["created"], 1);
     shell.assert_no_scratch();
     shell.assert_no_unfinished_run();
 }
@@ -252,4 +252,24 @@ async fn a_restore_by_prefix_warns_of_objects_that_kubernetes_would_delete_again
     let then = client.commit([put("/registry/pods/shop/web", pod.to_string())]).await;
     let printed = shell.keys(&format!("restore --prefix /registry/pods/ --revision {then}")).await;
     assert!(printed.err.contains("were being deleted") && printed.err.contains("have owners"), "{printed:?}");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_restore_waits_for_a_rate_limit() {
+    let (member, client, shell) = start(&[]).await;
+    for batch in Vec::from_iter(0..600).chunks(100) {
+        client.commit(batch.iter().map(|number| put(format!("/{number}"), "old")).collect::<Vec<_>>()).await;
+    }
+    let then = revision(&client).await;
+    replace_all(&client, &Pairs::new()).await;
+    let config = shell.path("guard.json");
+    let rates = json!({"above_space_percent": 0, "prefixes": [{"prefix": "/", "puts_per_s": 200, "burst": 100}]});
+    std::fs::write(&config, json!({"rates": rates}).to_string()).unwrap();
+    ask(&member, &["load", "builtin:admission-guard", "--config", config.to_str().unwrap()]).json();
+    ask(&member, &["activate", "admission-guard"]).json();
+    let burst = kv::txn((0..100).map(|number| put(format!("/other/{number}"), "")).collect::<Vec<_>>());
+    eventually!(client.kv.clone().txn(burst.clone()).await.is_err(), "the limit is not in force");
+    let done = shell.keys(&format!("restore --prefix / --revision {then} --yes -o json")).await.json();
+    assert_eq!((&done["written"]["created"], content(&client).await.len()), (&json!(600), 700));
 }

@@ -129,7 +129,9 @@ impl Cluster {
     /// Waits for one step of a call, up to `--timeout`.
     pub(super) fn wait<T>(&self, step: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
         let timeout = self.members.timeout;
-        let late = |_| Err(Status::deadline_exceeded(format!("no answer came within {} s", timeout.as_secs())));
+        let late = |_| {
+            Err(Status::deadline_exceeded(format!("no answer came within {} s; see kuorum status", timeout.as_secs())))
+        };
         self.runtime.block_on(async { tokio::time::timeout(timeout, step).await.unwrap_or_else(late) })
     }
 

@@ -14,13 +14,12 @@ use kuorum_proto::etcdserverpb::watch_create_request::FilterType;
 use kuorum_proto::etcdserverpb::watch_request::RequestUnion;
 use kuorum_proto::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse};
 use kuorum_store::mvcc::key_range::KeyRange;
-use sha2::{Digest as _, Sha256};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::cluster::{self, Cluster, Link, Retry};
-use super::resume::{self, DeletionLog, Run};
+use super::resume::{self, DeletionLog, Run, key_hash};
 use crate::client::output;
 
 /// The most deleted keys that are remembered. Their hashes then take 18 MiB.
@@ -32,8 +31,8 @@ pub(super) struct Deletions<'a> {
     cluster: &'a Cluster,
     /// Its start revision is where a new watcher continues.
     request: WatchCreateRequest,
-    /// Deletes up to this revision do not count.
-    planned_at: i64,
+    /// Deletes up to its plan do not count.
+    run: Run,
     keys: HashSet<u64>,
     log: Option<DeletionLog>,
     watcher: Option<Watcher>,
@@ -69,7 +68,7 @@ impl<'a> Deletions<'a> {
         let mut deletions = Self {
             cluster,
             request,
-            planned_at,
+            run,
             keys,
             log: None,
             watcher: None,
@@ -81,14 +80,14 @@ impl<'a> Deletions<'a> {
     }
 
     /// Records the deletes for a rerun, once the plan is printed and the writes begin.
-    pub(super) fn record(&mut self, run: Run) {
+    pub(super) fn record(&mut self) {
         self.is_writing = true;
-        self.log = DeletionLog::create(run, self.keys.iter().copied());
+        self.log = DeletionLog::create(self.run, self.keys.iter().copied());
     }
 
     /// Whether the key is known to be deleted. A collision of hashes would only cause a conflict.
     pub(super) fn contains(&self, key: &[u8]) -> bool {
-        !self.keys.is_empty() && self.keys.contains(&hash(key))
+        !self.keys.is_empty() && self.keys.contains(&key_hash(key))
     }
 
     /// Notes the revision of a response. The next update waits for all deletes up to it.
@@ -148,7 +147,7 @@ impl<'a> Deletions<'a> {
     /// Returns false if a compaction has ended the watcher.
     fn take(&mut self, response: &WatchResponse) -> Result<bool, Status> {
         if response.compact_revision > 0 {
-            if response.compact_revision > self.planned_at + 1 {
+            if response.compact_revision > self.run.planned_at + 1 {
                 self.warn("some of the history since the plan is compacted");
             }
             self.request.start_revision = response.compact_revision;
@@ -166,8 +165,8 @@ impl<'a> Deletions<'a> {
             self.request.start_revision = kv.mod_revision;
             if self.keys.len() == KEYS_MAX {
                 self.warn("over a million keys were deleted since the plan");
-            } else if kv.mod_revision > self.planned_at {
-                added.extend(Some(hash(&kv.key)).filter(|hash| self.keys.insert(*hash)));
+            } else if kv.mod_revision > self.run.planned_at {
+                added.extend(Some(key_hash(&kv.key)).filter(|hash| self.keys.insert(*hash)));
             }
         }
         self.log.take_if(|log| !log.append(added));
@@ -200,8 +199,4 @@ impl Watcher {
 
 fn request(request: RequestUnion) -> WatchRequest {
     WatchRequest { request_union: Some(request) }
-}
-
-fn hash(key: &[u8]) -> u64 {
-    u64::from_le_bytes(*Sha256::digest(key).first_chunk().expect("SHA-256 has 32 bytes"))
 }

@@ -45,6 +45,8 @@ pub(super) enum Verdict {
     Leased = 7,
     /// The key is of an object that must not return.
     LeftOut = 8,
+    /// The key was written since the plan, but not by the restore that is reversed.
+    Foreign = 9,
 }
 
 impl Verdict {
@@ -74,7 +76,7 @@ pub(super) fn decide(mode: Mode, key: Versions<'_>, planned_at: i64, is_deleted:
     }
 }
 
-/// Decides how to take back what the restore that was planned at `planned_at` has done to a key. `before` is the key at that
+/// Guesses, without a journal, how to take back what the restore that was planned at `planned_at` has done to a key. `before` is the key at that
 /// revision. Without `--overwrite` and `--delete-new` it may be compacted. The key's create revision then stands in for it.
 pub(super) fn decide_reverse(mode: Mode, key: Versions<'_>, before: Option<&KeyValue>, planned_at: i64) -> Verdict {
     let Versions { past, live } = key;
@@ -127,6 +129,7 @@ pub(super) struct PlanCounts {
     pub(super) newer: u64,
     pub(super) leased: u64,
     pub(super) left_out: u64,
+    pub(super) foreign: u64,
     /// The size of the keys and values to write.
     pub(super) bytes: u64,
 }
@@ -147,6 +150,7 @@ impl PlanCounts {
             Verdict::Newer => &mut self.newer,
             Verdict::Leased => &mut self.leased,
             Verdict::LeftOut => &mut self.left_out,
+            Verdict::Foreign => &mut self.foreign,
         } += 1;
     }
 }
@@ -231,6 +235,7 @@ mod tests {
     use rand::prelude::*;
 
     use super::*;
+    use crate::cli::keys::journal::{self, Entry};
 
     /// One key of a cluster.
     #[derive(Clone, Default)]
@@ -301,6 +306,7 @@ mod tests {
             key.write(past.value(), 0);
             assert_eq!(forward(&key), Verdict::Unchanged, "a rerun");
             let is_written_since = key.churn(&mut random);
+            let entry = Entry::new(b"k", verdict, &past.value().unwrap_or_default());
             let known = before.kv.as_ref().filter(|_| mode.overwrites || mode.deletes_new);
             let reverse = |key: &Model| {
                 decide_reverse(mode, Versions { past: past.kv.as_ref(), live: key.kv.as_ref() }, known, planned_at)
@@ -308,6 +314,8 @@ mod tests {
             // A key that is missing again looks as the restore has left it.
             let is_as_restored = !is_written_since || (past.kv.is_none() && key.kv.is_none());
             assert_eq!(reverse(&key).is_write(), is_as_restored);
+            let by_journal = |entry| journal::decide_reverse(entry, known, key.kv.as_ref(), planned_at);
+            assert_eq!((by_journal(Some(entry)), by_journal(None).is_write()), (reverse(&key), false));
             if is_as_restored {
                 key.write(before.value(), 0);
                 assert_eq!(reverse(&key), Verdict::Unchanged, "a rerun");

@@ -117,7 +117,7 @@ impl Report<'_> {
             "planned_at": self.planned_at,
             "plan": self.plan.counts,
             "summary": self.summary,
-            "warnings": self.warnings,
+            "warnings": ([self.source.warnings.to_vec(), self.warnings.clone()].concat()),
             "command": self.command,
             "reverse": self.reverse,
         }));
@@ -160,14 +160,26 @@ fn action(verdict: Verdict) -> &'static str {
 /// `overwrite_flag` is `None` if the command has none.
 fn count_lines(counts: PlanCounts, overwrite_flag: Option<&str>) -> Vec<String> {
     let remedy = overwrite_flag.map(|flag| format!(", which {flag} would replace")).unwrap_or_default();
-    let PlanCounts { create, overwrite, delete, conflicts, unchanged, differing, newer, leased, left_out, bytes } =
-        counts;
+    let PlanCounts {
+        create,
+        overwrite,
+        delete,
+        conflicts,
+        unchanged,
+        differing,
+        newer,
+        leased,
+        left_out,
+        foreign,
+        bytes,
+    } = counts;
     let untouched = [
         (conflicts, "written after the plan: a conflict"),
         (unchanged, "with no need for a write"),
         (differing, &format!("with another value now{remedy}")),
         (newer, "created since"),
         (leased, "with a lease"),
+        (foreign, "that others have written since the plan"),
         (left_out, "of objects that must not return"),
     ];
     let line = |(count, why): (u64, &str)| (count > 0).then(|| format!("Skipped: {} {why}.", keys_text(count)));

@@ -12,19 +12,24 @@ use self::copy::{Ending, PastCopy};
 pub(super) use self::flags::RestoreArgs;
 use self::flags::Subject;
 use self::planner::Planner;
-use super::arguments::Moment;
+use super::arguments::{Moment, Selection};
 use super::cluster::{self, Cluster};
 use super::command::CommandLine;
 use super::deletions::Deletions;
+use super::journal::{Journal, JournalWriter};
 use super::kubernetes::{self, Namespace, Survey};
+use super::plan::Plan;
 use super::printer::keys_text;
 use super::report::Report;
 use super::resume::{self, Run};
 use super::source::{self, Source};
-use super::write::{self, Outcome};
+use super::write::{self, Outcome, Written};
 use super::{Invocation, origin};
 use crate::client::output;
 use crate::client::scratch_dir::ScratchDir;
+
+const NO_JOURNAL: &str = "this user has no journal of that restore on this machine, \
+    so every key that has got its past state since the plan counts as restored, whoever has written it";
 
 /// One run of the command.
 struct Restore<'a> {
@@ -34,6 +39,18 @@ struct Restore<'a> {
     invocation: &'a Invocation,
     /// The revision of an earlier plan, from `--planned-at` or from an unfinished run.
     planned_at: Option<i64>,
+    /// For `--reverse`: the writes of the restore, if this user has made them on this machine.
+    journal: Option<Journal>,
+}
+
+/// A plan, and all that its writes need.
+struct Prepared<'a> {
+    run: Run,
+    plan: Plan,
+    copy: PastCopy,
+    deletions: Deletions<'a>,
+    survey: Option<Survey>,
+    work: ScratchDir,
 }
 
 /// Returns false if a key had a conflict.
@@ -48,54 +65,48 @@ pub(super) fn execute(arguments: &RestoreArgs, invocation: &Invocation) -> Resul
     let unfinished = resume::find(cluster.id(), &invocation.line);
     let (moment, mut line) = (unfinished.map_or(asked, |run| Moment::Revision(run.revision)), invocation.line.clone());
     if let Some(Run { revision, planned_at, .. }) = unfinished {
-        output::say(&format!("Continuing the unfinished restore of revision {revision}, planned at {planned_at}."));
+        output::say(&format!(
+            "Continuing the unfinished restore of revision {revision}, planned at {planned_at}. \
+             For a new plan, add --planned-at {}.",
+            cluster.revision()?
+        ));
         line = line.with("--planned-at", planned_at);
     }
     let planned_at = unfinished.map(|run| run.planned_at).or(arguments.planned_at);
-    let restore = Restore { arguments, subject, cluster: &cluster, invocation, planned_at };
+    let journal = match (moment, planned_at) {
+        (Moment::Revision(revision), Some(planned_at)) if arguments.reverse => {
+            Journal::read(Run { cluster_id: cluster.id(), revision, planned_at }, &subject.identity())
+        }
+        _ => None,
+    };
+    let restore = Restore { arguments, subject, cluster: &cluster, invocation, planned_at, journal };
     restore.run(moment).map_err(|error| source::point_to_backups(error, &cluster, moment, &line))
 }
 
-impl Restore<'_> {
+impl<'a> Restore<'a> {
     fn run(&self, moment: Moment) -> Result<bool> {
         let (arguments, cluster) = (self.arguments, self.cluster);
-        let source = Source::open(&arguments.past, moment, Some(cluster))?;
-        let (line, mut warnings) = self.check_origin(&source)?;
-        let mut copy = PastCopy::make(self, &source)?;
-        let survey = match &self.subject {
-            Subject::Namespace(namespace) => Some(Survey::of(namespace, &copy.keys, cluster)?),
-            Subject::Keys { from, .. } => {
-                warnings.extend(kubernetes::prefix_warnings(from, &copy.keys)?);
-                None
-            }
+        let source = match (moment, &self.journal) {
+            (Moment::Revision(revision), Some(_)) => Source::unread(cluster, revision, &arguments.past),
+            (_, _) => Source::open(&arguments.past, moment, Some(cluster))?,
         };
-        let (survey, current) = (survey.as_ref(), cluster.revision()?);
-        let planned_at = self.planned_at.unwrap_or(current);
-        if planned_at > current {
-            bail!("--planned-at {planned_at} is in the future: the cluster is at revision {current}");
-        }
-        let (ranges, work) = (self.live_ranges(survey), ScratchDir::within(&arguments.work_dir())?);
-        let run = Run { cluster_id: cluster.id(), revision: source.revision(), planned_at };
-        // The deletes of the restore itself are no conflicts for its reverse.
-        let watched = if arguments.reverse { Run { planned_at: current, ..run } } else { run };
-        let mut deletions = Deletions::since(cluster, hull(&ranges), watched)?;
-        let planner = Planner { restore: self, survey, deletions: &deletions, planned_at };
-        let plan = planner.plan(&copy.keys, &ranges, current, &work)?;
-        let line = line.without(&["--time"]).with("--revision", source.revision()).with("--planned-at", planned_at);
-        let forward = survey.filter(|_| !arguments.reverse);
+        let (line, mut warnings) = self.check_origin(&source)?;
+        let Prepared { run, plan, mut copy, mut deletions, survey, work } = self.prepare(&source, &mut warnings)?;
+        let line = line.without(&["--time"]).with("--revision", run.revision).with("--planned-at", run.planned_at);
+        let forward = survey.as_ref().filter(|_| !arguments.reverse);
         warnings.extend(forward.iter().flat_map(|survey| &survey.warnings).chain(&deletions.warning).cloned());
         let report = Report {
             format: arguments.past.output,
             keys_max: if arguments.limit == 0 { usize::MAX } else { arguments.limit },
             source: &source,
             plan: &plan,
-            planned_at,
+            planned_at: run.planned_at,
             is_reverse: arguments.reverse,
             summary: forward.map(|survey| survey.summary.clone()).unwrap_or_default(),
             takes_overwrite: survey.is_none(),
             warnings,
             command: line.with_switch("--yes").to_string(),
-            reverse: self.reverse_command(&line, survey),
+            reverse: self.reverse_command(&line, forward),
         };
         if !arguments.yes {
             return report.print_plan().map(|()| true);
@@ -105,23 +116,67 @@ impl Restore<'_> {
         if plan.counts.writes() > 0 && arguments.planned_at.is_none() {
             resume::save(run, &self.invocation.line);
         }
-        deletions.record(watched);
+        deletions.record();
+        let journal = (!arguments.reverse).then(|| JournalWriter::open(run, &self.subject.identity())).flatten();
         copy.keep()?;
-        let order = forward.map(|survey| &survey.order);
-        let outcome = write::carry_out(&plan, order, (cluster, &self.invocation.interrupt), deletions, &work.0)?;
-        if outcome.failure.is_none() {
-            [run, watched].into_iter().for_each(resume::finish);
+        let (order, connection) = (forward.map(|survey| &survey.order), (cluster, &self.invocation.interrupt));
+        let outcome = write::carry_out(&plan, order, connection, (deletions, journal), &work.0)?;
+        let ending = ending(&outcome);
+        // Nothing is half done if the first run was refused altogether.
+        if outcome.failure.is_none() || (ending == Ending::Refused && self.planned_at.is_none()) {
+            resume::finish(run);
         }
-        let is_whole = self.conclude(outcome, &report, copy)?;
+        let printed = report.print_outcome(&outcome);
+        copy.release(ending, || self.is_readable(run.revision));
+        let is_whole = self.conclude(outcome, &line)?;
         let complaint = forward.map(|survey| survey.check_outcome(cluster)).transpose()?.flatten();
         complaint.iter().for_each(|complaint| output::say(&format!("kuorum keys restore: {complaint}")));
-        Ok(is_whole && complaint.is_none())
+        printed.map(|()| is_whole && complaint.is_none())
+    }
+
+    /// Copies the past keys, and compares them with the live ones.
+    fn prepare(&self, source: &Source<'_>, warnings: &mut Vec<String>) -> Result<Prepared<'a>> {
+        let (arguments, cluster) = (self.arguments, self.cluster);
+        let copy = PastCopy::make(self, source)?;
+        if arguments.reverse && self.journal.is_none() {
+            warnings.push(NO_JOURNAL.to_owned());
+        }
+        let survey = match &self.subject {
+            _ if self.journal.is_some() => None,
+            Subject::Namespace(namespace) => Some(Survey::of(namespace, &copy.keys, cluster)?),
+            Subject::Keys { from, .. } => {
+                warnings.extend(kubernetes::prefix_warnings(from, &copy.keys)?);
+                if copy.keys.is_empty() && !arguments.reverse {
+                    warnings.push(format!("{}, so --delete-new deletes all", from.none_at(source.revision())));
+                }
+                None
+            }
+        };
+        let current = cluster.revision()?;
+        let planned_at = self.planned_at.unwrap_or(current);
+        if planned_at > current {
+            bail!("--planned-at {planned_at} is in the future: the cluster is at revision {current}");
+        }
+        let (ranges, work) = (self.live_ranges(survey.as_ref()), ScratchDir::within(&arguments.work_dir())?);
+        let run = Run { cluster_id: cluster.id(), revision: source.revision(), planned_at };
+        // The deletes of the restore itself are no conflicts for its reverse.
+        let watched = if arguments.reverse { Run { planned_at: current, ..run } } else { run };
+        let deletions = Deletions::since(cluster, hull(&ranges), watched)?;
+        let planner = Planner { restore: self, survey: survey.as_ref(), deletions: &deletions, planned_at };
+        let plan = planner.plan(&copy.keys, &ranges, current, &work)?;
+        Ok(Prepared { run, plan, copy, deletions, survey, work })
     }
 
     /// Refuses to write from another cluster without a confirmation. Returns the command line that has it, and the warnings.
     fn check_origin(&self, source: &Source<'_>) -> Result<(CommandLine, Vec<String>)> {
         let (arguments, line) = (self.arguments, &self.invocation.line);
-        let Some(other) = origin::other_cluster(source, self.cluster)? else { return Ok((line.clone(), Vec::new())) };
+        let keys = match &self.subject {
+            Subject::Keys { from, .. } => from.clone(),
+            Subject::Namespace(namespace) => namespace.all_keys(),
+        };
+        let Some(other) = origin::check(source, self.cluster, keys.range())? else {
+            return Ok((line.clone(), Vec::new()));
+        };
         if !other.is_certain && arguments.mode().only_creates() {
             return Ok((line.clone(), vec![other.warning]));
         }
@@ -133,9 +188,11 @@ impl Restore<'_> {
 
     /// The keys that the restore may write.
     fn live_ranges(&self, survey: Option<&Survey>) -> KeyRanges {
-        let mut ranges = survey.map(Survey::ranges).unwrap_or_default();
-        if let Subject::Keys { to, .. } = &self.subject {
-            ranges.insert(to.range());
+        let mut ranges = KeyRanges::default();
+        match (&self.subject, survey) {
+            (Subject::Keys { to, .. }, _) => ranges.insert(to.range()),
+            (Subject::Namespace(_), Some(survey)) => return survey.ranges(),
+            (Subject::Namespace(namespace), None) => ranges.insert(Selection::prefix(namespace.root.clone()).range()),
         }
         ranges
     }
@@ -153,26 +210,30 @@ impl Restore<'_> {
         }
     }
 
-    /// Reports the outcome, and removes the scratch data unless a rerun may need it.
-    fn conclude(&self, outcome: Outcome, report: &Report<'_>, copy: PastCopy) -> Result<bool> {
-        let is_full = outcome.failure.as_ref().and_then(cluster::refusal).is_some_and(write::is_quota_full);
-        let ending = match outcome.failure {
-            None => Ending::Finished,
-            Some(_) if report.source.origin().is_some() => Ending::Failed,
-            Some(_) if is_full || !self.is_readable(report.source.revision()) => Ending::HistoryAtRisk,
-            Some(_) => Ending::Failed,
-        };
-        let printed = report.print_outcome(&outcome);
-        copy.release(ending);
+    /// Says what to do next. `line` is the command of this plan. Returns false after conflicts.
+    fn conclude(&self, outcome: Outcome, line: &CommandLine) -> Result<bool> {
         if let Some(error) = outcome.failure {
+            let is_full = cluster::refusal(&error).is_some_and(write::is_quota_full);
             let remedy = if is_full { "; see kuorum status" } else { "" };
-            bail!("{error:#}{remedy}. Continue with: {}", report.command);
+            let reverse = match self.subject {
+                // There is no Namespace yet that kubectl could delete.
+                Subject::Namespace(_) if !self.arguments.reverse => "To take the writes back, add --reverse. ",
+                Subject::Namespace(_) | Subject::Keys { .. } => "",
+            };
+            bail!("{error:#}{remedy}. {reverse}Continue with: {}", line.with_switch("--yes"));
         }
         if outcome.conflicts > 0 {
+            let advice = match self.subject {
+                Subject::Keys { .. } if !self.arguments.reverse => {
+                    let new_plan = line.without(&["--planned-at", "--yes"]).with_switch("--overwrite");
+                    format!(". To replace those writes too, see the plan of: {new_plan}")
+                }
+                Subject::Keys { .. } | Subject::Namespace(_) => String::new(),
+            };
             let keys = keys_text(outcome.conflicts);
-            output::say(&format!("kuorum keys restore: {keys} not restored, because of writes after the plan"));
+            output::say(&format!("kuorum keys restore: {keys} not written, because of writes after the plan{advice}"));
         }
-        printed.map(|()| outcome.conflicts == 0)
+        Ok(outcome.conflicts == 0)
     }
 
     /// Whether the history is known to still have a revision. It asks once, since the cluster may be down.
@@ -184,6 +245,16 @@ impl Restore<'_> {
         let mut request = cluster::range_request(KeyRange::One(key));
         (request.revision, request.count_only) = (revision, true);
         self.cluster.wait(cluster::kv(self.cluster.link().service()).range(request)).is_ok()
+    }
+}
+
+fn ending(outcome: &Outcome) -> Ending {
+    let Written { created, overwritten, deleted } = outcome.written;
+    match outcome.failure {
+        None if outcome.conflicts == 0 => Ending::Finished,
+        None => Ending::Conflicts,
+        Some(_) if outcome.refused > 0 && created + overwritten + deleted == 0 => Ending::Refused,
+        Some(_) => Ending::Stopped,
     }
 }
 

@@ -3,7 +3,8 @@
 //! Without one, `--time '10m ago'` would mean a later moment, and `--overwrite` would replace what others wrote during the first
 //! run. A record is a file in the user's cache directory, and holds no key. The printed command does without it.
 //!
-//! A second file has the hashes of the keys that the run has seen deleted, 8 bytes each.
+//! A second file has the hashes of the keys that the run has seen deleted, 8 bytes each. It stays until it expires, since the
+//! printed command may be run again.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
@@ -78,7 +79,7 @@ impl DeletionLog {
     }
 }
 
-/// Removes the files of a run, whichever command has made them, and those that have expired.
+/// Removes the records of a run, whichever command has made them, and all files that have expired.
 pub(super) fn finish(run: Run) {
     let is_expired = |path: &Path| {
         let age = fs::metadata(path).and_then(|file| file.modified()).ok().and_then(|at| at.elapsed().ok());
@@ -88,7 +89,7 @@ pub(super) fn finish(run: Run) {
     for path in entries.map(|entry| entry.path()) {
         let is_over = match path.extension().is_some_and(|extension| extension == "json") {
             true => read(&path).is_none_or(|found| found == run),
-            false => Some(&path) == deletions_path(run).as_ref() || is_expired(&path),
+            false => is_expired(&path),
         };
         if is_over {
             // A file that stays only makes a rerun more careful.
@@ -97,8 +98,13 @@ pub(super) fn finish(run: Run) {
     }
 }
 
+/// Stands for a key in these files.
+pub(super) fn key_hash(key: &[u8]) -> u64 {
+    u64::from_le_bytes(*Sha256::digest(key).first_chunk().expect("SHA-256 has 32 bytes"))
+}
+
 /// Creates the directory of a file.
-fn with_dir(path: Option<PathBuf>) -> io::Result<PathBuf> {
+pub(super) fn with_dir(path: Option<PathBuf>) -> io::Result<PathBuf> {
     let path = path.ok_or_else(|| io::Error::other("HOME is not set"))?;
     DirBuilder::new().recursive(true).mode(0o700).create(path.parent().expect("the file is in a directory"))?;
     Ok(path)
@@ -113,7 +119,7 @@ fn read(path: &Path) -> Option<Run> {
     (unix_ms().abs_diff(record.saved_ms) <= AGE_MS_MAX).then_some(record.run)
 }
 
-fn dir() -> Option<PathBuf> {
+pub(super) fn dir() -> Option<PathBuf> {
     Some(user_cache_dir()?.join("restores"))
 }
 

@@ -5,6 +5,7 @@
 
 use std::iter::Peekable;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{mem, thread};
 
@@ -23,6 +24,7 @@ use tonic::{Code, Status};
 use super::cluster::{self, Cluster, Retry};
 use super::deletions::Deletions;
 use super::interrupt::Interrupt;
+use super::journal::{Entry, JournalWriter};
 use super::kubernetes::Order;
 use super::plan::{DELETE_STAGE, Plan, Step, Verdict};
 use super::spool::{Spool, SpoolWriter};
@@ -36,6 +38,10 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 const BATCHES_IN_FLIGHT_MAX: usize = 4;
 /// A run stops after this many refused keys. Each costs about two requests.
 const REFUSED_KEYS_MAX: u64 = 1_000;
+/// A batch that meets a rate limit is sent again after this pause.
+const THROTTLE_PAUSE: Duration = Duration::from_millis(100);
+/// After this many pauses a batch is split, since it may exceed the limit's burst. A single key waits ten times as long.
+const THROTTLE_PAUSES_MAX: u32 = 5;
 /// A longer pause is announced.
 const LONG_PAUSE: Duration = Duration::from_secs(5);
 /// How often a pause looks for a signal.
@@ -78,8 +84,11 @@ struct Writer<'a> {
     interrupt: &'a Interrupt,
     /// Whether later keys depend on earlier ones, so that a refused key ends the run.
     is_ordered: bool,
+    /// Whether a policy's `ResourceExhausted` is taken for a rate limit. That ends when waiting has not helped.
+    is_throttled: AtomicBool,
     // Locks, because each batch in flight has a thread.
     deletions: Mutex<Option<Deletions<'a>>>,
+    journal: Mutex<Option<JournalWriter>>,
     tally: Mutex<Tally>,
 }
 
@@ -98,14 +107,15 @@ pub(super) fn carry_out<'a>(
     plan: &Plan,
     order: Option<&Order>,
     (cluster, interrupt): (&'a Cluster, &'a Interrupt),
-    deletions: Deletions<'a>,
+    (deletions, journal): (Deletions<'a>, Option<JournalWriter>),
     dir: &Path,
 ) -> Result<Outcome> {
     let (problems, progress) =
         (SpoolWriter::create(dir.join("problems"))?, Progress::new("writing", plan.counts.bytes));
     let tally = Tally { written: Written::default(), conflicts: 0, refused: 0, problems, failure: None, progress };
     let (deletions, tally) = (Mutex::new(Some(deletions)), Mutex::new(tally));
-    let writer = Writer { cluster, interrupt, is_ordered: order.is_some(), deletions, tally };
+    let (is_ordered, journal, is_throttled) = (order.is_some(), Mutex::new(journal), AtomicBool::new(true));
+    let writer = Writer { cluster, interrupt, is_ordered, is_throttled, deletions, journal, tally };
     if plan.counts.conflicts > 0 {
         for step in plan.steps.iter() {
             Some(step?).filter(|step| !step.verdict().is_write()).map_or(Ok(()), |step| writer.skip(step, None))?;
@@ -196,7 +206,9 @@ impl Writer<'_> {
     }
 
     fn write(&self, mut batch: Vec<Write>) -> Result<()> {
-        let mut retry = Retry::default();
+        let (mut retry, mut pauses) = (Retry::default(), 0);
+        let entries: Vec<Entry> = batch.iter().map(Write::entry).collect();
+        self.journal.lock().iter_mut().for_each(|journal| journal.append(&entries));
         loop {
             self.interrupt.check()?;
             self.skip_deleted(&mut batch)?;
@@ -221,10 +233,24 @@ impl Writer<'_> {
                         return self.split(batch, None);
                     }
                 }
+                Err(status) if is_rate_limit(&status) && self.waits_again(batch.len(), &mut pauses) => {}
                 Err(status) if is_about_keys(&status) => return self.split(batch, Some(status.message())),
                 Err(status) => self.cluster.recover(&link, status, &mut retry)?,
             }
         }
+    }
+
+    /// Pauses for a rate limit. Returns false if the batch has waited long enough.
+    fn waits_again(&self, keys: usize, pauses: &mut u32) -> bool {
+        if keys == 1 && *pauses == 10 * THROTTLE_PAUSES_MAX {
+            self.is_throttled.store(false, Ordering::Relaxed);
+        }
+        if (keys > 1 && *pauses >= THROTTLE_PAUSES_MAX) || !self.is_throttled.load(Ordering::Relaxed) {
+            return false;
+        }
+        *pauses += 1;
+        thread::sleep(THROTTLE_PAUSE);
+        true
     }
 
     /// Writes the halves of a batch that has failed. A single key is given up.
@@ -283,6 +309,8 @@ impl Writer<'_> {
 
     /// Records a conflict, or a refusal.
     fn skip(&self, step: Step, refusal: Option<&str>) -> Result<()> {
+        let entry = Entry::new(&step.key, Verdict::Conflict, &[]);
+        self.journal.lock().iter_mut().for_each(|journal| journal.append(&[entry]));
         let mut tally = self.tally.lock();
         tally.problems.push(&Problem { key: step.key, refusal: refusal.map(str::to_owned) })?;
         *if refusal.is_some() { &mut tally.refused } else { &mut tally.conflicts } += 1;
@@ -301,6 +329,10 @@ impl Write {
         let has_value = step.verdict() != Verdict::Delete;
         let value = has_value.then(|| plan.values.read_at(step.value_offset)).transpose()?.map(|kv| kv.value);
         Ok(Self { step, value })
+    }
+
+    fn entry(&self) -> Entry {
+        Entry::new(&self.step.key, self.step.verdict(), self.value.as_deref().unwrap_or_default())
     }
 
     fn value_bytes(&self) -> usize {
@@ -348,6 +380,12 @@ fn txn(batch: &[Write]) -> TxnRequest {
 fn is_about_keys(status: &Status) -> bool {
     let codes = [Code::PermissionDenied, Code::InvalidArgument, Code::FailedPrecondition, Code::ResourceExhausted];
     codes.contains(&status.code()) && !cluster::is_transient(status) && !is_quota_full(status)
+}
+
+/// Whether a policy may accept the batch later. The member's own limits have a prefix, and do not pass.
+fn is_rate_limit(status: &Status) -> bool {
+    let is_members = ["kuorum: ", "etcdserver: "].iter().any(|prefix| status.message().starts_with(prefix));
+    status.code() == Code::ResourceExhausted && !is_members
 }
 
 pub(super) fn is_quota_full(status: &Status) -> bool {

@@ -1,7 +1,7 @@
 //! The copy of the past keys in a scratch directory, where no compaction reaches them.
 //!
-//! A copy of the live history may become the only one while a restore runs. So it outlasts a run that is killed, or that fails
-//! when the history is at risk. A later run reads it only if the history is compacted.
+//! A copy of the live history may become the only one at any time. So it outlasts a restore that is left half done. A later
+//! run reads it only if the history is compacted.
 
 use anyhow::{Result, bail};
 use kuorum_base::progress::Progress;
@@ -21,10 +21,12 @@ const FILE: &str = "keys";
 pub(super) struct PastCopy {
     pub(super) keys: Spool,
     dir: ScratchDir,
-    /// Names the cluster, the revision and the keys. `None` for a copy of backups or a snapshot, which is never kept.
+    /// Names the cluster, the revision and the keys. `None` for a copy that is not of the history, and is never kept.
     label: Option<String>,
     /// The copy that an earlier run has kept, if this run has read its own.
     earlier: Option<ScratchDir>,
+    /// Whether an earlier run had kept a copy.
+    is_continued: bool,
     /// True with `--work-dir`.
     is_always_kept: bool,
 }
@@ -33,10 +35,21 @@ pub(super) struct PastCopy {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Ending {
     Finished,
-    /// A rerun can read the source again.
-    Failed,
-    /// The history is compacted, or will be to free space, or the cluster does not say.
-    HistoryAtRisk,
+    /// The restore is finished, but some keys have other values.
+    Conflicts,
+    /// Every write was refused.
+    Refused,
+    Stopped,
+}
+
+/// Whether a copy of the history outlasts its run. `is_readable` says that the history is known to still have the keys.
+fn is_needed(ending: Ending, is_continued: bool, is_readable: impl FnOnce() -> bool) -> bool {
+    match ending {
+        Ending::Finished => false,
+        Ending::Conflicts => !is_readable(),
+        Ending::Refused => is_continued || !is_readable(),
+        Ending::Stopped => true,
+    }
 }
 
 impl PastCopy {
@@ -49,10 +62,11 @@ impl PastCopy {
         let label = format!("keys 1, cluster {:x}, revision {}, {keys}", restore.cluster.id(), source.revision());
         let (parent, is_always_kept) = (restore.arguments.work_dir(), restore.arguments.past.work_dir.is_some());
         let (earlier, dir) = (ScratchDir::kept(&parent, &label), ScratchDir::within(&parent)?);
-        let label = source.origin().is_none().then_some(label);
+        let label = (source.origin().is_none() && restore.journal.is_none()).then_some(label);
+        let is_continued = earlier.is_some();
         match (read(restore, source, SpoolWriter::create(dir.0.join(FILE))?), earlier) {
             (Ok(keys), earlier) => {
-                let mut copy = Self { keys, dir, label, earlier, is_always_kept };
+                let mut copy = Self { keys, dir, label, earlier, is_continued, is_always_kept };
                 if is_always_kept {
                     copy.keep()?;
                     copy.say_kept();
@@ -61,7 +75,14 @@ impl PastCopy {
             }
             (Err(error), Some(dir)) if source::is_too_old(&error) => {
                 output::say(&format!("The history is compacted. Reading the copy in {}.", dir.0.display()));
-                Ok(Self { keys: Spool::open(dir.0.join(FILE))?, dir, label, earlier: None, is_always_kept })
+                Ok(Self {
+                    keys: Spool::open(dir.0.join(FILE))?,
+                    dir,
+                    label,
+                    earlier: None,
+                    is_continued,
+                    is_always_kept,
+                })
             }
             (Err(error), _) => Err(error),
         }
@@ -75,13 +96,17 @@ impl PastCopy {
         Ok(())
     }
 
-    /// Removes the copy, unless a rerun may need it.
-    pub(super) fn release(mut self, ending: Ending) {
-        match ending {
-            _ if self.is_always_kept => {}
-            Ending::HistoryAtRisk => self.say_kept(),
-            Ending::Failed => self.dir.discard(),
-            Ending::Finished => self.earlier.iter_mut().chain([&mut self.dir]).for_each(ScratchDir::discard),
+    /// Removes the copy, unless a later run may need it.
+    pub(super) fn release(mut self, ending: Ending, is_readable: impl FnOnce() -> bool) {
+        if self.is_always_kept {
+            return;
+        }
+        if self.label.is_some() && is_needed(ending, self.is_continued, is_readable) {
+            return self.say_kept();
+        }
+        self.dir.discard();
+        if matches!(ending, Ending::Finished | Ending::Conflicts) {
+            self.earlier.iter_mut().for_each(ScratchDir::discard);
         }
     }
 
@@ -89,7 +114,7 @@ impl PastCopy {
         if self.label.is_some() {
             let dir = self.dir.0.display();
             output::say(&format!(
-                "A copy of the past keys stays in {dir} for up to {KEPT_DAYS_MAX} days, so that no compaction stops a rerun."
+                "A copy of the past keys stays in {dir} for up to {KEPT_DAYS_MAX} days. A later restore reads it if the history is compacted."
             ));
         }
     }
@@ -97,6 +122,7 @@ impl PastCopy {
 
 fn read(restore: &Restore<'_>, source: &Source<'_>, mut copy: SpoolWriter) -> Result<Spool> {
     let from = match &restore.subject {
+        _ if restore.journal.is_some() => return copy.finish(),
         Subject::Keys { from, .. } => from,
         Subject::Namespace(namespace) => {
             kubernetes::check_moment(source, namespace, restore.cluster, &restore.invocation.line)?;
@@ -116,4 +142,20 @@ fn read(restore: &Restore<'_>, source: &Source<'_>, mut copy: SpoolWriter) -> Re
         bail!("{}. To see when keys were deleted: {log}", from.none_at(source.revision()));
     }
     Ok(copy)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_is_removed_only_if_all_is_restored_or_the_history_has_it_and_nothing_is_half_done() {
+        for ending in [Ending::Finished, Ending::Conflicts, Ending::Refused, Ending::Stopped] {
+            for (is_continued, is_readable) in [(false, false), (false, true), (true, false), (true, true)] {
+                let is_half_done = ending == Ending::Stopped || (ending == Ending::Refused && is_continued);
+                let may_go = ending == Ending::Finished || (is_readable && !is_half_done);
+                assert_eq!(is_needed(ending, is_continued, || is_readable), !may_go);
+            }
+        }
+    }
 }

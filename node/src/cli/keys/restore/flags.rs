@@ -56,6 +56,13 @@ pub(super) enum Subject {
     Namespace(Namespace),
 }
 
+impl Subject {
+    /// A text that tells these keys from others.
+    pub(super) fn identity(&self) -> String {
+        format!("{self:?}")
+    }
+}
+
 impl RestoreArgs {
     pub(super) fn mode(&self) -> Mode {
         Mode { overwrites: self.overwrite, deletes_new: self.delete_new }
@@ -99,6 +106,9 @@ impl RestoreArgs {
             (Selection::Prefix { prefix, .. }, Some(to)) => {
                 if prefix.ends_with(b"/") && !to.ends_with(b"/") {
                     output::warn(&["--prefix ends with a slash, and --to-prefix does not".to_owned()]);
+                }
+                if self.delete_new && prefix.starts_with(to) && prefix != to {
+                    output::warn(&["--prefix is below --to-prefix, so --delete-new deletes its keys too".to_owned()]);
                 }
                 Selection::prefix(to.clone())
             }

@@ -10,11 +10,11 @@ use super::flags::Subject;
 use crate::cli::keys::cluster::{Fields, ReadAt};
 use crate::cli::keys::cursor::Cursor;
 use crate::cli::keys::deletions::Deletions;
+use crate::cli::keys::journal::{self, Journal};
 use crate::cli::keys::kubernetes::Survey;
 use crate::cli::keys::plan::{self, Decision, Plan, Streams, Verdict, Versions};
 use crate::cli::keys::source;
 use crate::cli::keys::spool::{Placed, Spool};
-use crate::client::output;
 use crate::client::scratch_dir::ScratchDir;
 
 pub(super) struct Planner<'a> {
@@ -27,7 +27,7 @@ pub(super) struct Planner<'a> {
 impl Planner<'_> {
     /// Compares the copy with the live keys in `ranges`, at the revision `current`.
     pub(super) fn plan(&self, copy: &Spool, ranges: &KeyRanges, current: i64, work: &ScratchDir) -> Result<Plan> {
-        let Restore { arguments, cluster, subject, .. } = self.restore;
+        let Restore { arguments, cluster, subject, journal, .. } = self.restore;
         let scan = |at| Cursor::new(ranges.iter().flat_map(move |range| cluster.scan(range, at, Fields::All)));
         let renamed = |placed: Result<Placed>| {
             let mut placed = placed?;
@@ -44,14 +44,9 @@ impl Planner<'_> {
             let streams = Streams { past, live: scan(ReadAt::Present(current))?, before };
             Plan::make(streams, copy, &work.0, |key, versions, before| self.decide(key, versions, before))
         };
-        let plan = match make(arguments.reverse.then_some(ReadAt::Revision(self.planned_at))) {
-            Err(error) if source::is_too_old(&error) && arguments.mode().only_creates() => {
-                output::warn(&[format!(
-                    "revision {} is compacted, so a key that somebody else has since created with its past value counts as restored",
-                    self.planned_at
-                )]);
-                make(None)
-            }
+        let needs_before = journal.as_ref().map_or(arguments.reverse, Journal::has_replaced);
+        let plan = match make(needs_before.then_some(ReadAt::Revision(self.planned_at))) {
+            Err(error) if source::is_too_old(&error) && arguments.mode().only_creates() => make(None),
             plan => plan,
         };
         plan.map_err(|error| match source::is_too_old(&error) {
@@ -67,9 +62,10 @@ impl Planner<'_> {
     fn decide(&self, key: &Bytes, versions: Versions<'_>, before: Option<&KeyValue>) -> Result<Decision> {
         let (arguments, planned_at) = (self.restore.arguments, self.planned_at);
         let stage = self.survey.filter(|_| versions.past.is_some()).map_or(Some(0), |survey| survey.stage(key));
-        let verdict = match arguments.reverse {
-            true => plan::decide_reverse(arguments.mode(), versions, before, planned_at),
-            false => plan::decide(arguments.mode(), versions, planned_at, self.deletions.contains(key)),
+        let verdict = match &self.restore.journal {
+            Some(journal) => journal::decide_reverse(journal.get(key), before, versions.live, planned_at),
+            None if arguments.reverse => plan::decide_reverse(arguments.mode(), versions, before, planned_at),
+            None => plan::decide(arguments.mode(), versions, planned_at, self.deletions.contains(key)),
         };
         let verdict = match verdict {
             Verdict::Conflict if !arguments.reverse && self.was_restored(versions)? => Verdict::Differing,

@@ -84,6 +84,12 @@ async fn backups_are_read_at_a_moment_and_never_at_an_earlier_one() {
     let nearest = format!("the nearest that can be restored is revision {second}");
     assert_refused(&get(&target.dir, &["--revision", &(second + 1).to_string()]), &nearest);
     assert_refused(&get(&target.dir, &["--time", &quiet_time().await]), &nearest);
+    assert_refused(&get(&target.dir, &["--revision", &(second + 1).to_string()]), "`kuorum backup now` adds them");
+    let full = entries(&target.dir).into_iter().find(|path| text(path).ends_with("-full")).unwrap();
+    assert_refused(&get(&full, &[]), "is a single backup: name the directory of all backups");
+    assert_refused(&get(target.home.path(), &[]), "has no backups");
+    let grant = format!("backups={}", text(&target.dir));
+    assert_refused(&get("builtin:backup-dir".as_ref(), &["--files", &grant]), "are read by --from DIR alone");
     assert_refused(&get(&target.dir, &["--cluster", "7"]), "no backup is of cluster 7; for the backups of another");
     assert_refused(&get(&target.dir, &["--skip-hash-check"]), "--skip-hash-check is for a snapshot");
     assert_refused(&get(&target.dir.join("none"), &[]), "name a directory of backups");
@@ -149,6 +155,64 @@ async fn the_printed_command_reads_this_clusters_backups_in_a_shared_directory()
     assert_refused(&get(&target.dir, &["--revision", &revision]), "several clusters");
     let diff = kuorum(&[&["keys", "diff", "key", "--values", "--from", text(&target.dir)], &moment[..]].concat());
     assert!(diff.out.contains("ours") && diff.err.contains("warning: there are backups of several"), "{diff:?}");
+}
+
+#[tokio::test]
+async fn a_moment_after_the_newest_backup_is_answered_with_backup_now() {
+    let target = Target::new();
+    let member = Member::started(&Subject::kuorum(), &[&target.flag]).await;
+    put(&member, "stale").await;
+    now(&member, &[]);
+    let (revision, endpoint) = (put(&member, "wanted").await.to_string(), member.endpoint());
+    compact(&member, put(&member, "mistake").await).await;
+    let restore = ["keys", "restore", "key", "--overwrite", "--from", text(&target.dir), "--endpoints", &endpoint];
+    let plan = run_with(&[], &[&restore[..], &["--output", "json"]].concat()).json();
+    assert!(plan["warnings"].to_string().contains("no moment is named"), "{plan:#}");
+    let diff = kuorum(&["keys", "diff", "key", "--from", text(&target.dir), "--endpoints", &endpoint]);
+    assert!(diff.err.contains("warning: no moment is named"), "{diff:?}");
+
+    let refused = run_with(&[], &["keys", "get", "key", "--raw", "--revision", &revision, "--endpoints", &endpoint]);
+    let remedy: Vec<&str> = refused.refusal().split('`').nth(1).unwrap().split(' ').collect();
+    assert_eq!(remedy[..3], ["kuorum", "backup", "now"]);
+    kuorum(&remedy[1..]);
+    assert_value(&run_printed_keys_command(&refused), "wanted");
+    assert!(!kuorum(&restore).err.contains("warning"));
+}
+
+#[tokio::test]
+async fn another_history_with_the_same_ids_is_another_cluster() {
+    let target = Target::new();
+    let mut member = target.member().await;
+    let (snapshot, endpoint) = (target.home.path().join("a.db"), member.endpoint());
+    let revision = put(&member, "old").await.to_string();
+    now(&member, &[]);
+    save_snapshot(&member, &snapshot);
+    member.stop();
+    std::fs::remove_dir_all(member.data_dir()).unwrap();
+    let arguments = member.arguments();
+    let without_backups = arguments.iter().filter(|word| *word != target.flag.as_str()).cloned();
+    member.start_with(&without_backups.collect::<Vec<_>>());
+    member.ready().await;
+    let words = ["keys", "restore", "key", "--overwrite", "--revision", &revision, "--yes", "--endpoints", &endpoint];
+    let restore = |from: &Path| run_with(&[], &[&words[..], &["--from", text(from)]].concat());
+    assert_refused(&restore(&target.dir), "the cluster is only at revision 1: if you mean that, add --other-cluster");
+    assert_eq!(put(&member, "new").await.to_string(), revision);
+    assert_refused(&restore(&snapshot), "had other keys at revision 2: if you mean that, add --other-cluster");
+    compact(&member, member.client().put("later", "").await.unwrap()).await;
+    assert_refused(&restore(&target.dir), "had other keys at revision 2");
+
+    // Now both histories are in the directory.
+    member.stop();
+    member.start_with(&arguments);
+    member.ready().await;
+    now(&member, &[]);
+    let wanted = put(&member, "wanted").await.to_string();
+    compact(&member, put(&member, "later").await).await;
+    now(&member, &[]);
+    let refused = run_with(&[], &["keys", "get", "key", "--raw", "--revision", &wanted, "--endpoints", &endpoint]);
+    assert_value(&run_printed_keys_command(&refused), "wanted");
+    let (_, name) = refused.refusal().rsplit_once("--cluster ").unwrap();
+    assert_refused(&restore(&target.dir), &format!("the live cluster's are those of --cluster {name}"));
 }
 
 #[tokio::test]
@@ -220,6 +284,7 @@ async fn etcds_snapshot_database_and_data_directory_are_read() {
     assert_value(&get(&file, &[]), "second");
     assert_value(&get(&file, &["--revision", &first]), "first");
     assert_value(&get(etcd.data_dir(), &[]), "third");
+    assert_refused(&get(&etcd.data_dir().join("member"), &[]), "is a part of etcd's data directory");
     let database = etcd.data_dir().join("member/snap/db");
     assert_refused(&get(&database, &[]), "--skip-hash-check");
     assert_value(&get(&database, &["--skip-hash-check", "--revision", &first]), "first");

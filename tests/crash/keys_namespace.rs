@@ -5,11 +5,14 @@ use std::collections::BTreeMap;
 use kuorum_proto::etcdserverpb::request_op::Request;
 use kuorum_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest};
 use kuorum_proto::mvccpb::KeyValue;
-use kuorum_tests::kv;
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::{Printed, run_printed_keys_command, run_with};
 use kuorum_tests::subject::Subject;
+use kuorum_tests::{kv, login};
 use serde_json::{Value, json};
+
+use crate::backup::PUBLIC_KEY;
+use crate::restore_points::{Target, now};
 
 const DEFINITIONS: &str = "apiextensions.k8s.io/customresourcedefinitions";
 
@@ -179,10 +182,105 @@ async fn a_moment_after_the_deletion_began_is_answered_with_a_command_that_works
         let refused = restore(&member, &format!("{words} --revision {whole}"));
         assert!(refused.refusal().contains(advice), "{refused:?}");
     }
-    member.client().kv.compact(CompactionRequest { revision: emptied, physical: true }).await.unwrap();
+    compact(&member, emptied).await;
     let refused = restore(&member, "--namespace shop");
-    assert!(refused.refusal().contains("--time 2026-01-01T12:00:08Z --from"), "{refused:?}");
+    assert!(refused.refusal().contains(&format!("--revision {whole} --from")), "{refused:?}");
     assert_eq!(stored(&member).await.len(), 1);
+}
+
+async fn compact(member: &Member, revision: i64) {
+    member.client().kv.compact(CompactionRequest { revision, physical: true }).await.unwrap();
+}
+
+#[tokio::test]
+async fn without_a_moment_the_last_state_before_the_deletion_is_named() {
+    let target = Target::new();
+    let member = target.member().await;
+    put(&member, &[Object::namespace("shop"), Object::namespace("default")]).await;
+    let refused = restore(&member, "--namespace shop");
+    assert!(refused.refusal().contains("exists: name a moment"), "{refused:?}");
+    now(&member, &[]);
+    // The copy has no tail that could grow.
+    let stale = target.home.path().join("stale");
+    std::fs::create_dir(&stale).unwrap();
+    for entry in std::fs::read_dir(&target.dir).unwrap().map(Result::unwrap) {
+        if ["-full", "-increment"].iter().any(|kind| entry.file_name().to_str().unwrap().ends_with(kind)) {
+            assert!(
+                std::process::Command::new("cp").arg("-r").args([&entry.path(), &stale]).status().unwrap().success()
+            );
+        }
+    }
+    let whole = put(&member, &[Object::new("Secret", "secrets", "shop/key")]).await;
+    put(&member, &[Object::namespace("shop").terminating()]).await;
+    delete(&member, &["secrets/", "namespaces/shop"]).await;
+    put(&member, &[Object::namespace("shop").anew()]).await;
+    let assert_leads_to_secret = |printed: &Printed| {
+        let plan = run_printed_keys_command(printed).json();
+        assert_eq!((plan["revision"].as_i64(), planned_paths(&plan)), (Some(whole), vec!["secrets/shop/key"]));
+    };
+    assert_leads_to_secret(&restore(&member, "--namespace shop --yes"));
+    now(&member, &[]);
+    for (from, why) in [(&stale, "The live history has it"), (&target.dir, "deleted and created again")] {
+        let plan = restore(&member, &format!("--namespace shop --from {}", from.display())).json();
+        let mut warnings = plan["warnings"].as_array().unwrap().iter().map(|warning| warning.as_str().unwrap());
+        let err = warnings.find(|warning| warning.contains(why)).unwrap_or_else(|| panic!("{plan:#}")).to_owned();
+        assert_leads_to_secret(&Printed { code: 1, out: String::new(), err });
+    }
+}
+
+#[tokio::test]
+async fn a_compacted_deletion_leads_to_the_backups() {
+    let target = Target::new();
+    let member = target.member().await;
+    put(&member, &[Object::namespace("shop"), Object::namespace("default")]).await;
+    let whole = put(&member, &[Object::new("Secret", "secrets", "shop/key")]).await;
+    put(&member, &[Object::namespace("shop").terminating()]).await;
+    compact(&member, put(&member, &[Object::namespace("shop").terminating()]).await).await;
+    delete(&member, &["secrets/", "namespaces/shop"]).await;
+    now(&member, &[]);
+    // The live history knows only the second step of the deletion. The backups know the first.
+    let mut second = run_printed_keys_command(&restore(&member, "--namespace shop"));
+    second.err = second.err.lines().last().unwrap().to_owned();
+    assert_eq!(run_printed_keys_command(&second).json()["revision"], whole);
+
+    compact(&member, put(&member, &[Object::namespace("default")]).await).await;
+    now(&member, &[]);
+    for words in [String::new(), format!("--from {}", target.dir.display())] {
+        let mut refused = restore(&member, &format!("--namespace shop {words}"));
+        refused.err = refused.err.lines().last().unwrap().replace("--time TIME", &format!("--revision {whole}"));
+        assert_eq!(run_printed_keys_command(&refused).json()["revision"], whole);
+        refused.err = format!(": {}", refused.err.split('`').nth(1).unwrap());
+        assert_eq!(run_printed_keys_command(&refused).json()["keys"][1]["key"], "/registry/namespaces/shop");
+    }
+}
+
+#[tokio::test]
+async fn refusals_explain_the_identity_and_the_permission() {
+    let target = Target::new();
+    let flags = [&target.flag, &format!("--backup-recipients={PUBLIC_KEY}")[..], "--bcrypt-cost=4"];
+    let member = Member::started(&Subject::kuorum(), &flags).await;
+    compact(&member, put(&member, &[Object::namespace("shop").terminating()]).await).await;
+    let refused = restore(&member, "--namespace shop");
+    assert!(refused.refusal().contains("--identity has the age secret key"), "{refused:?}");
+    let calls = [
+        login::add_user("root", "secret"),
+        login::add_role("root"),
+        login::grant_role("root", "root"),
+        login::add_user("ann", "password"),
+        login::enable(),
+    ];
+    login::make_all(&member.client().channel, &calls, None).await;
+    let words = ["keys", "restore", "--namespace", "shop", "--endpoints", &member.endpoint()];
+    let refused = run_with(&[("KUORUM_USER", "ann:password")], &words);
+    assert!(refused.refusal().contains("read permission for the whole prefix /registry/"), "{refused:?}");
+}
+
+#[tokio::test]
+#[ignore = "needs etcd"]
+async fn etcd_is_not_taken_for_an_older_release() {
+    let etcd = Member::started(&Subject::etcd(), &[]).await;
+    let refused = restore(&etcd, "--namespace shop");
+    assert!(refused.refusal().contains("is an etcd"), "{refused:?}");
 }
 
 #[tokio::test]

@@ -22,6 +22,8 @@ use rustix::io::Errno;
 
 use self::scratch_store::{ScratchStore, Workspace};
 use super::arguments::Moment;
+use super::cluster::Cluster;
+use super::source::Warnings;
 use crate::cli::UsageError;
 use crate::cli::plugin::arguments::PluginSetup;
 use crate::cli::plugin::local_target;
@@ -80,7 +82,8 @@ struct ArchiveRequest<'a> {
     flags: &'a ArchiveFlags,
     moment: Moment,
     workspace: &'a Workspace,
-    live_cluster: Option<u64>,
+    live_cluster: Option<&'a Cluster>,
+    warnings: &'a Warnings,
 }
 
 impl Archive {
@@ -89,7 +92,8 @@ impl Archive {
         flags: &ArchiveFlags,
         moment: Moment,
         work_dir: Option<&Path>,
-        live_cluster: Option<u64>,
+        live_cluster: Option<&Cluster>,
+        warnings: &Warnings,
     ) -> Result<Option<Self>> {
         let Some(from) = &flags.from else { return flags.refuse_without_source().map(|()| None) };
         let is_plugin = is_plugin(from);
@@ -104,8 +108,8 @@ impl Archive {
             local_target::refuse_flags(from, &flags.plugin)?;
         }
         logging::use_plain_lines();
-        let workspace = Workspace::new(work_dir);
-        let request = ArchiveRequest { from, flags, moment, workspace: &workspace, live_cluster };
+        let workspace = Workspace::new(work_dir, warnings.clone());
+        let request = ArchiveRequest { from, flags, moment, workspace: &workspace, live_cluster, warnings };
         let opened = if is_plugin || is_backups(from) { backups::open(request) } else { snapshot::open(request) };
         opened.map(Some).map_err(|error| match is_disk_full(&error) {
             true => anyhow!(

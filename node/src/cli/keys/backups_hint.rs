@@ -3,35 +3,148 @@
 //! Members tell neither their credentials file, nor their secret keys, nor the paths behind `--plugin-dirs`. Those get a
 //! placeholder in capitals.
 
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use kuorum_backup::backup::{self, Inventory};
 use kuorum_plugin_host::NoticeFormat;
 use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
-use kuorum_proto::kuorum::v1::{BackupListResponse, PluginInspectRequest, PluginLimits, PluginRevision};
+use kuorum_proto::kuorum::v1::{Backup, BackupListResponse, PluginInspectRequest, PluginLimits, PluginRevision};
 
+use super::arguments::Moment;
 use super::cluster::Cluster;
+use super::command::CommandLine;
 use crate::cli::backup::member::{self, MemberBackupLists};
 use crate::policy_file::builtin;
 
-#[derive(PartialEq, Eq, Debug)]
+#[derive(Debug)]
 pub(super) enum BackupsHint {
-    /// Unquoted words.
-    Flags(Vec<String>),
+    Found(Location),
     NoBackups,
     /// The user is not root, the server is an etcd, or a member does not answer.
     Unknown,
 }
 
-pub(super) fn backup_flags(cluster: &Cluster) -> BackupsHint {
-    let Ok(lists) = member::list(cluster.endpoints()) else { return BackupsHint::Unknown };
-    let inspect = |name: &str| {
-        let request = PluginInspectRequest { name: name.to_owned(), serializable: true };
-        let inspected = cluster.call(async |service| PluginsClient::new(service).inspect(request.clone()).await);
-        inspected.ok()?.plugin?.current
-    };
-    hint(&lists, cluster.id(), inspect)
+/// The backups that most likely have a moment.
+#[derive(Debug)]
+pub(super) struct Location {
+    /// Unquoted flags, each followed by its value.
+    words: Vec<String>,
+    /// The member that lists them. `None` for the one that was asked.
+    member: Option<String>,
+    reach: Reach,
+    /// The other members' directories, if these backups may lack the moment.
+    others: Vec<String>,
 }
 
-/// Says how to fill the placeholders among the words of [`BackupsHint::Flags`], in parentheses. Empty if there is none.
-pub(super) fn placeholders_text(words: &[String]) -> String {
+/// Whether a member's backups have a moment. The most promising answer comes last.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Reach {
+    /// The moment is before the first backup or in a gap, or it is not known.
+    Doubtful,
+    /// They end before it. The next increment will have it.
+    EndsBefore,
+    Covers,
+}
+
+impl BackupsHint {
+    /// [`Moment::Newest`] stands for a moment that is not known.
+    pub(super) fn of(cluster: &Cluster, moment: Moment) -> Self {
+        let Ok(lists) = member::list(cluster.endpoints()) else { return Self::Unknown };
+        let inspect = |name: &str| {
+            let request = PluginInspectRequest { name: name.to_owned(), serializable: true };
+            let inspected = cluster.call(async |service| PluginsClient::new(service).inspect(request.clone()).await);
+            inspected.ok()?.plugin?.current
+        };
+        // Histories may share the cluster's id. Their own ids are only in the backups.
+        let cluster_name = |directory: &str| {
+            let directory = Some(Path::new(directory)).filter(|directory| directory.is_dir());
+            let inventory = directory.and_then(|directory| backup::inventory(directory, Some(cluster.id())).ok());
+            let name = |inventory: Inventory| inventory.cluster_names().remove(&listed_history(&lists, &inventory)?);
+            inventory.and_then(name).unwrap_or(cluster.id())
+        };
+        hint(&lists, moment, cluster_name, inspect)
+    }
+
+    /// Adds the flags that read the backups.
+    pub(super) fn applied_to(&self, line: &CommandLine) -> CommandLine {
+        match self {
+            Self::Found(location) => line.with_words(&location.words),
+            Self::NoBackups => line.with("--from", "FILE"),
+            Self::Unknown => line.with("--from", "BACKUPS"),
+        }
+    }
+
+    /// Sentences that end with `line`, changed to read the backups.
+    pub(super) fn advice(&self, line: &CommandLine) -> String {
+        let lead = match self {
+            Self::Found(location) => location.lead(line),
+            Self::NoBackups => "The cluster takes no backups. If you have a snapshot or backups".to_owned(),
+            Self::Unknown => "Read the backups, after `kuorum backup now` if they end before that moment".to_owned(),
+        };
+        format!("{lead}: {}", self.applied_to(line))
+    }
+}
+
+impl Location {
+    fn lead(&self, line: &CommandLine) -> String {
+        let others = match self.others.is_empty() {
+            true => String::new(),
+            false => format!("Other members have backups too, in {}. ", self.others.join(" and ")),
+        };
+        let read = match (self.reach, &self.member) {
+            (Reach::EndsBefore, None) => {
+                format!("The backups end before that moment. Run `{}`, and then read them", line.backup_now())
+            }
+            (Reach::EndsBefore, Some(member)) => format!(
+                "The backups end before that moment. Run `kuorum backup now` with the --endpoints of member {member}, and then read them"
+            ),
+            (Reach::Covers | Reach::Doubtful, None) => "Read the backups".to_owned(),
+            (Reach::Covers | Reach::Doubtful, Some(member)) => format!("Read the backups of member {member}"),
+        };
+        format!("{others}{read}{}", placeholders_text(&self.words))
+    }
+}
+
+/// The history in a target that the live cluster continues, if its members say so.
+pub(super) fn live_history(cluster: &Cluster, inventory: &Inventory) -> Option<u64> {
+    listed_history(&member::list(cluster.endpoints()).ok()?, inventory)
+}
+
+fn listed_history(lists: &MemberBackupLists, inventory: &Inventory) -> Option<u64> {
+    let ids: BTreeSet<&str> = answers(lists).flat_map(|(_, list)| &list.backups).map(|it| it.id.as_str()).collect();
+    inventory.items.iter().rev().filter(|item| ids.contains(item.backup.id.as_str())).find_map(|item| item.history)
+}
+
+/// The lists with the names of their members. That of the member that was asked comes last, without a name.
+fn answers(lists: &MemberBackupLists) -> impl Iterator<Item = (Option<&String>, &BackupListResponse)> {
+    let others = lists.others.iter().filter_map(|(name, answer)| Some((Some(name), answer.as_ref().ok()?)));
+    others.chain([(None, &lists.own)])
+}
+
+fn reach(list: &BackupListResponse, moment: Moment) -> Reach {
+    let (wanted, position): (i64, fn(i64, u64) -> i64) = match moment {
+        Moment::Newest => return Reach::Doubtful,
+        Moment::Revision(revision) => (revision, |revision, _| revision),
+        Moment::Time(at_ms) => (at_ms.cast_signed(), |_, taken_ms| taken_ms.cast_signed()),
+    };
+    let end = |backup: &Backup| position(backup.revision, backup.taken_ms);
+    let restorable = || list.backups.iter().filter(|backup| !list.unrestorable.contains(&backup.id));
+    let start = |backup: &Backup| end(list.backups.iter().find(|base| base.id == backup.base).unwrap_or(backup));
+    if restorable().any(|backup| wanted <= end(backup) && start(backup) <= wanted) {
+        return Reach::Covers;
+    }
+    if restorable().map(end).max().is_none_or(|newest| wanted < newest) {
+        return Reach::Doubtful;
+    }
+    match list.tail.as_ref().is_some_and(|tail| wanted <= position(tail.revision, tail.taken_ms)) {
+        true => Reach::Covers,
+        false => Reach::EndsBefore,
+    }
+}
+
+/// Says how to fill the placeholders among the words of a [`Location`], in parentheses. Empty if there is none.
+fn placeholders_text(words: &[String]) -> String {
     let note = |pair: &[String]| match (pair[0].as_str(), pair[1].strip_suffix(".wasm")) {
         ("--from", Some(name)) if !name.starts_with('/') => {
             Some(format!("`kuorum plugin export {name} --config-out {name}.json` writes the plugin's files"))
@@ -46,12 +159,18 @@ pub(super) fn placeholders_text(words: &[String]) -> String {
     if notes.is_empty() { String::new() } else { format!(" ({})", notes.join("; ")) }
 }
 
-fn hint(lists: &MemberBackupLists, cluster: u64, inspect: impl FnOnce(&str) -> Option<PluginRevision>) -> BackupsHint {
-    let answers = lists.others.iter().filter_map(|(_, answer)| answer.as_ref().ok()).chain([&lists.own]);
+/// `cluster_name` gives the value of `--cluster` for a directory, whose path is empty for a plugin.
+fn hint(
+    lists: &MemberBackupLists,
+    moment: Moment,
+    cluster_name: impl FnOnce(&str) -> u64,
+    inspect: impl FnOnce(&str) -> Option<PluginRevision>,
+) -> BackupsHint {
     // Members may have directories of their own. On a tie the last one wins, which is the member that was asked.
-    let newest_ms = |list: &&BackupListResponse| list.backups.iter().map(|backup| backup.taken_ms).max();
-    let best = answers.filter(|list| list.target.is_some()).max_by_key(newest_ms);
-    let Some(BackupListResponse { target: Some(target), backups, .. }) = best else {
+    let newest_ms = |list: &BackupListResponse| list.backups.iter().map(|backup| backup.taken_ms).max();
+    let with_target = answers(lists).filter(|(_, list)| list.target.is_some());
+    let best = with_target.max_by_key(|(_, list)| (reach(list, moment), newest_ms(list)));
+    let Some((member, list @ BackupListResponse { target: Some(target), backups, .. })) = best else {
         let have_all_answered = lists.others.iter().all(|(_, answer)| answer.is_ok());
         return if have_all_answered { BackupsHint::NoBackups } else { BackupsHint::Unknown };
     };
@@ -63,11 +182,21 @@ fn hint(lists: &MemberBackupLists, cluster: u64, inspect: impl FnOnce(&str) -> O
         },
     };
     // Other clusters may share the target, and `list` and `get` then ask no member for its id.
-    flags.push(("--cluster", format!("{cluster:x}")));
+    flags.push(("--cluster", format!("{:x}", cluster_name(&target.directory))));
     if target.is_encrypted || backups.iter().any(|backup| backup.is_encrypted == Some(true)) {
         flags.push(("--identity", "FILE".to_owned()));
     }
-    BackupsHint::Flags(flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect())
+    let reach = reach(list, moment);
+    let others = answers(lists).filter(|(_, other)| reach != Reach::Covers && !other.backups.is_empty());
+    let directories = others.filter_map(|(_, other)| Some(other.target.as_ref()?.directory.clone()));
+    let others: BTreeSet<String> =
+        directories.filter(|other| !other.is_empty() && *other != target.directory).collect();
+    BackupsHint::Found(Location {
+        words: flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect(),
+        member: member.cloned(),
+        reach,
+        others: others.into_iter().collect(),
+    })
 }
 
 /// The flags that run a loaded plugin locally, each with its value.
@@ -105,7 +234,7 @@ fn plugin_flags(name: &str, revision: PluginRevision) -> Vec<(&'static str, Stri
 #[cfg(test)]
 mod tests {
     use anyhow::anyhow;
-    use kuorum_proto::kuorum::v1::{Backup, BackupTarget, PluginHttpGrant, PluginOutside};
+    use kuorum_proto::kuorum::v1::{BackupTail, BackupTarget, PluginHttpGrant, PluginOutside};
 
     use super::*;
 
@@ -121,8 +250,8 @@ mod tests {
     /// `None` stands for a member that does not answer.
     fn check(own: BackupListResponse, other: Option<BackupListResponse>, revision: Option<PluginRevision>) -> String {
         let others = vec![("other".to_owned(), other.ok_or_else(|| anyhow!("down")))];
-        match hint(&MemberBackupLists { own, others }, 0xc1, |_| revision) {
-            BackupsHint::Flags(words) => words.join(" "),
+        match hint(&MemberBackupLists { own, others }, Moment::Newest, |_| 0xc1, |_| revision) {
+            BackupsHint::Found(location) => location.words.join(" "),
             hint @ (BackupsHint::NoBackups | BackupsHint::Unknown) => format!("{hint:?}"),
         }
     }
@@ -135,6 +264,47 @@ mod tests {
         assert_eq!(check(none(), Some(directory("/b", 1, true)), None), "--from /b --cluster c1 --identity FILE");
         for (own_ms, expected) in [(1, "--from /b --cluster c1"), (2, "--from /a --cluster c1")] {
             assert_eq!(check(directory("/a", own_ms, false), Some(directory("/b", 2, false)), None), expected);
+        }
+    }
+
+    #[test]
+    fn the_member_whose_backups_have_the_moment_names_the_directory() {
+        // A full backup and its increment. Times are ten times the revisions.
+        let chain = |path: &str, first: i64, last: i64| {
+            let backup = |revision: i64, base: String| Backup {
+                id: revision.to_string(),
+                base,
+                revision,
+                taken_ms: revision.unsigned_abs() * 10,
+                ..Backup::default()
+            };
+            let backups = vec![backup(first, String::new()), backup(last, first.to_string())];
+            BackupListResponse { backups, ..directory(path, 0, false) }
+        };
+        let own = BackupListResponse {
+            tail: Some(BackupTail { revision: 14, taken_ms: 140, ..BackupTail::default() }),
+            ..chain("/a", 10, 12)
+        };
+        let lists = MemberBackupLists { own, others: vec![("m2".to_owned(), Ok(chain("/b", 3, 6)))] };
+        let line = CommandLine::of(&["keys", "get", "--endpoints=h:1", "--", "key"].map(Into::into));
+        let others = "Other members have backups too, in";
+        for (revision, lead, path) in [
+            (4, "Read the backups of member m2".to_owned(), "/b"),
+            (11, "Read the backups".to_owned(), "/a"),
+            (14, "Read the backups".to_owned(), "/a"),
+            (2, format!("{others} /b. Read the backups"), "/a"),
+            (
+                15,
+                format!(
+                    "{others} /b. The backups end before that moment. Run `kuorum backup now --endpoints h:1`, and then read them"
+                ),
+                "/a",
+            ),
+        ] {
+            for moment in [Moment::Revision(revision), Moment::Time(revision.unsigned_abs() * 10)] {
+                let expected = format!("{lead}: kuorum keys get key --endpoints h:1 --from {path} --cluster c1");
+                assert_eq!(hint(&lists, moment, |_| 0xc1, |_| None).advice(&line), expected);
+            }
         }
     }
 

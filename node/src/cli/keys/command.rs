@@ -59,6 +59,26 @@ impl CommandLine {
         Self { flags, ..self.clone() }
     }
 
+    /// A restore of a namespace from the live history, in place of `--from` and the flags that go with it.
+    pub(super) fn without_source(&self) -> Self {
+        const KEPT: [&str; 5] = ["--namespace", "--kubernetes-prefix", "--revision", "--output", "--limit"];
+        let own = self.flags.iter().filter(|flag| KEPT.contains(&name_of(flag))).cloned();
+        Self { flags: own.chain(self.keys_and_connection().flags).collect(), ..self.clone() }
+    }
+
+    /// Drops the flags of a namespace's restore that the commands that only read do not take.
+    pub(super) fn without_restore_flags(&self) -> Self {
+        const DROPPED: [&str; 6] =
+            ["--namespace", "--kubernetes-prefix", "--reverse", "--other-cluster", "--overwrite", "--limit"];
+        self.without(&DROPPED)
+    }
+
+    /// The command that has the same member take a backup.
+    pub(super) fn backup_now(&self) -> String {
+        let connection = self.keys_and_connection().without(&["--prefix", "--all"]);
+        Self { subcommand: "now".to_owned(), key: None, ..connection }.to_string().replacen("keys", "backup", 1)
+    }
+
     /// Sets a flag, in place of an earlier value.
     pub(super) fn with(&self, name: &str, value: impl fmt::Display) -> Self {
         let mut line = self.without(&[name]);

@@ -69,6 +69,11 @@ impl Namespace {
         self.key_of(NAMESPACES, &self.name)
     }
 
+    /// All keys of the API server.
+    pub(super) fn all_keys(&self) -> Selection {
+        Selection::prefix(self.root.clone())
+    }
+
     /// The keys of a resource in all namespaces.
     fn all_of(&self, resource: &str) -> Selection {
         Selection::prefix(self.key_of(resource, ""))
@@ -103,7 +108,7 @@ pub(super) fn copy(source: &Source<'_>, namespace: &Namespace, to: &mut SpoolWri
     let mut progress = Progress::new("reading the past keys", 0);
     let (mut ranges, name) = (KeyRanges::default(), Some(namespace.name.as_str()));
     ranges.insert(KeyRange::One(&namespace.key()));
-    for kv in source.scan(Selection::prefix(namespace.root.clone()).range(), Fields::KeysOnly) {
+    for kv in source.scan(namespace.all_keys().range(), Fields::KeysOnly) {
         let key = kv?.key;
         progress.add(key.len() as u64);
         if let Some(path) = namespace.path(&key).filter(|path| path.namespace == name && !ranges.contains(&key)) {

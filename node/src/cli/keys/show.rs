@@ -129,7 +129,7 @@ pub(super) fn diff(arguments: &DiffArgs, invocation: &Invocation) -> Result<()> 
 
 fn compare(source: &Source<'_>, cluster: &Cluster, selection: &Selection, arguments: &DiffArgs) -> Result<()> {
     let (format, current) = (arguments.past.output, cluster.revision()?);
-    output::warn(origin::other_cluster(source, cluster)?.map(|other| other.warning).as_slice());
+    output::warn(origin::check(source, cluster, selection.range())?.map(|other| other.warning).as_slice());
     let mut past = Cursor::new(source.scan(selection.range(), Fields::All))?;
     let mut live = Cursor::new(cluster.scan(selection.range(), ReadAt::Present(current), Fields::All))?;
     let (mut printer, mut progress) = (begin(source, format), progress("comparing"));

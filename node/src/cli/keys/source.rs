@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use anyhow::{Result, anyhow, bail};
 use bytes::Bytes;
@@ -14,12 +15,13 @@ use kuorum_store::mvcc::query::RangeQuery;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::sink::{KeyValueRef, RangeSink};
 use kuorum_store::mvcc::{ReadBudget, Store};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tonic::Code;
 
 use super::archive::{Archive, Origin};
 use super::arguments::{Moment, PastFlags};
-use super::backups_hint::{self, BackupsHint};
+use super::backups_hint::BackupsHint;
 use super::cluster::{self, Cluster, Fields, ReadAt};
 use super::command::CommandLine;
 use crate::client::output;
@@ -39,6 +41,23 @@ pub(super) struct Source<'a> {
     at_ms: Option<u64>,
     /// For people.
     name: String,
+    is_moment_named: bool,
+    pub(super) warnings: Warnings,
+}
+
+/// The warnings about a source. Each is printed at once, since an error may follow, and is kept for a JSON report.
+#[derive(Clone, Default)]
+pub(super) struct Warnings(Arc<Mutex<Vec<String>>>);
+
+impl Warnings {
+    pub(super) fn add(&self, warning: String) {
+        output::warn(std::slice::from_ref(&warning));
+        self.0.lock().push(warning);
+    }
+
+    pub(super) fn to_vec(&self) -> Vec<String> {
+        self.0.lock().clone()
+    }
 }
 
 enum Keys<'a> {
@@ -61,17 +80,19 @@ impl std::error::Error for BeforeHistory {}
 impl<'a> Source<'a> {
     /// Opens what the flags name. Only `--from` does without a cluster.
     pub(super) fn open(flags: &PastFlags, moment: Moment, cluster: Option<&'a Cluster>) -> Result<Self> {
-        let archive = Archive::open(&flags.archive, moment, flags.work_dir.as_deref(), cluster.map(Cluster::id))?;
+        let warnings = Warnings::default();
+        let archive = Archive::open(&flags.archive, moment, flags.work_dir.as_deref(), cluster, &warnings)?;
         let Some((archive, from)) = archive.zip(flags.archive.from.as_ref()) else {
-            return Self::history(cluster.expect("a command without --from has connected"), moment);
+            return Self::history(cluster.expect("a command without --from has connected"), moment, warnings);
         };
-        let (revision, at_ms) = (archive.revision, archive.at_ms);
-        Ok(Self { keys: Keys::Archive(Box::new(archive)), revision, at_ms, name: from.display().to_string() })
+        let (revision, at_ms, name) = (archive.revision, archive.at_ms, from.display().to_string());
+        let is_moment_named = moment != Moment::Newest;
+        Ok(Self { keys: Keys::Archive(Box::new(archive)), revision, at_ms, name, is_moment_named, warnings })
     }
 
-    fn history(cluster: &'a Cluster, moment: Moment) -> Result<Self> {
+    fn history(cluster: &'a Cluster, moment: Moment, warnings: Warnings) -> Result<Self> {
         let (revision, at_ms) = match moment {
-            Moment::Time(at_ms) => revision_at(cluster, at_ms).map(|found| (found.revision, found.at_ms))?,
+            Moment::Time(at_ms) => revision_at(cluster, at_ms, &warnings).map(|found| (found.revision, found.at_ms))?,
             Moment::Newest | Moment::Revision(_) => {
                 let current = cluster.revision()?;
                 let revision = if let Moment::Revision(revision) = moment { revision } else { current };
@@ -87,7 +108,40 @@ impl<'a> Source<'a> {
             }
         };
         let at_ms = Some(at_ms).filter(|at_ms| *at_ms > 0);
-        Ok(Self { keys: Keys::History(cluster), revision, at_ms, name: "the live history".to_owned() })
+        let (name, is_moment_named) = ("the live history".to_owned(), moment != Moment::Newest);
+        Ok(Self { keys: Keys::History(cluster), revision, at_ms, name, is_moment_named, warnings })
+    }
+
+    /// False if the source's newest revision is read for want of `--time` and `--revision`.
+    pub(super) fn is_moment_named(&self) -> bool {
+        self.is_moment_named
+    }
+
+    /// The revision up to which the source's history is compacted. Below 1 if it is whole.
+    pub(super) fn compacted(&self) -> Result<i64> {
+        Ok(match &self.keys {
+            Keys::History(cluster) => {
+                find_moment(cluster, MomentRequest::default())?.map_or(0, |found| found.compact_revision)
+            }
+            Keys::Archive(archive) => archive.store.compacted().0,
+        })
+    }
+
+    /// Stands for the source of a restore whose reverse does not read it.
+    pub(super) fn unread(cluster: &'a Cluster, revision: i64, flags: &PastFlags) -> Self {
+        let name = flags
+            .archive
+            .from
+            .as_ref()
+            .map_or_else(|| "the live history".to_owned(), |from| from.display().to_string());
+        Self {
+            keys: Keys::History(cluster),
+            revision,
+            at_ms: None,
+            name,
+            is_moment_named: true,
+            warnings: Warnings::default(),
+        }
     }
 
     pub(super) fn revision(&self) -> i64 {
@@ -112,12 +166,7 @@ impl<'a> Source<'a> {
     /// The puts and deletes of a key up to the source's revision, the newest first. Early ones may be missing.
     pub(super) fn versions(&self, key: &[u8]) -> Result<Vec<Event>> {
         match &self.keys {
-            Keys::History(cluster) => {
-                let (key, revision) = (Bytes::copy_from_slice(key), self.revision);
-                let request = HistoryRequest { key, revision, limit: VERSIONS_MAX };
-                let client = |service| KeysClient::new(service).max_decoding_message_size(usize::MAX);
-                Ok(cluster.call(async |service| client(service).history(request.clone()).await)?.events)
-            }
+            Keys::History(cluster) => live_versions(cluster, key, self.revision),
             Keys::Archive(archive) => {
                 let versions = archive.store.versions(key, Some(Revision(self.revision)), VERSIONS_MAX as usize);
                 Ok(versions.map_err(|error| anyhow!("{error}"))?.events)
@@ -139,24 +188,36 @@ impl fmt::Display for Source<'_> {
     }
 }
 
-/// Returns `None` if the member is of an older build.
+/// Like [`Source::versions`], for the live history. Revision 0 stands for the current one.
+pub(super) fn live_versions(cluster: &Cluster, key: &[u8], revision: i64) -> Result<Vec<Event>> {
+    let request = HistoryRequest { key: Bytes::copy_from_slice(key), revision, limit: VERSIONS_MAX };
+    let client = |service| KeysClient::new(service).max_decoding_message_size(usize::MAX);
+    Ok(cluster.call(async |service| client(service).history(request.clone()).await)?.events)
+}
+
+/// Whether the server lacks the call: it is an etcd, or of an older release.
+pub(super) fn is_unimplemented(error: &anyhow::Error) -> bool {
+    cluster::refusal(error).is_some_and(|status| status.code() == Code::Unimplemented)
+}
+
+/// Returns `None` if the server lacks the call.
 fn find_moment(cluster: &Cluster, request: MomentRequest) -> Result<Option<MomentResponse>> {
     match cluster.call(async |service| KeysClient::new(service).moment(request).await) {
-        Err(error) if cluster::refusal(&error).is_some_and(|status| status.code() == Code::Unimplemented) => Ok(None),
+        Err(error) if is_unimplemented(&error) => Ok(None),
         found => found.map(Some),
     }
 }
 
 /// Finds the newest revision that is known to have existed at a time.
-pub(super) fn revision_at(cluster: &Cluster, at_ms: u64) -> Result<MomentResponse> {
+fn revision_at(cluster: &Cluster, at_ms: u64, warnings: &Warnings) -> Result<MomentResponse> {
     let Some(found) = find_moment(cluster, MomentRequest { at_ms: at_ms.max(1), revision: 0 })? else {
         bail!(
-            "the member is of an older release, which can't find the revision of a time: upgrade it, or use --revision"
+            "the server is an etcd or an older release of Kuorum, and can't find the revision of a time: use --revision"
         );
     };
     let skew_ms = found.now_ms.abs_diff(unix_ms());
     if skew_ms > CLOCK_SKEW_MS_MAX {
-        output::warn(&[format!("the member's clock differs from this machine's by {}", time_text(skew_ms / 1_000))]);
+        warnings.add(format!("the member's clock differs from this machine's by {}", time_text(skew_ms / 1_000)));
     }
     if at_ms > found.now_ms + CLOCK_SKEW_MS_MAX {
         bail!("{} is in the future: the member's clock is at {}", date::exact(at_ms), date::text(found.now_ms));
@@ -165,15 +226,17 @@ pub(super) fn revision_at(cluster: &Cluster, at_ms: u64) -> Result<MomentRespons
         return Err(BeforeHistory.into());
     }
     if found.uncertain_revision > found.revision.max(found.compact_revision) {
-        output::warn(&[format!(
-            "the member does not know the exact times of revisions {} to {}, and some may be older than {}; \
-             see kuorum keys log",
-            found.revision + 1,
-            found.uncertain_revision,
+        warnings.add(format!(
+            "the member does not know exactly when it wrote {}, which may be older than {}; see kuorum keys log",
+            revisions_text(found.revision + 1, found.uncertain_revision),
             date::exact(at_ms)
-        )]);
+        ));
     }
     Ok(found)
+}
+
+pub(super) fn revisions_text(first: i64, last: i64) -> String {
+    if first == last { format!("revision {first}") } else { format!("revisions {first} to {last}") }
 }
 
 /// Whether the live history does not reach back to the moment.
@@ -214,16 +277,7 @@ pub(super) fn point_to_backups(
     };
     // The user has not seen a plan from that source.
     let line = line.without(&["--yes"]);
-    let advice = match backups_hint::backup_flags(cluster) {
-        BackupsHint::Flags(words) => {
-            format!("Read the backups{}: {}", backups_hint::placeholders_text(&words), line.with_words(&words))
-        }
-        BackupsHint::Unknown => format!("Read the backups: {}", line.with("--from", "BACKUPS")),
-        BackupsHint::NoBackups => {
-            format!("The cluster takes no backups. If you have a snapshot or backups: {}", line.with("--from", "FILE"))
-        }
-    };
-    anyhow!("{problem}.{begins} {advice}")
+    anyhow!("{problem}.{begins} {}", BackupsHint::of(cluster, moment).advice(&line))
 }
 
 fn scan_store<'a>(
@@ -269,5 +323,15 @@ impl RangeSink for Page {
         self.bytes += found.key.len() + found.value.len();
         self.keys.push(found.to_owned());
         if self.is_full() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_revision_is_no_span() {
+        assert_eq!([revisions_text(26, 26), revisions_text(26, 27)], ["revision 26", "revisions 26 to 27"]);
     }
 }

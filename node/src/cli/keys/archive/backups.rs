@@ -4,6 +4,7 @@
 //! lead to a stale answer.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use kuorum_backup::backup::{self, CopyForm, Inventory, ListedObject, RestorePoint};
@@ -16,6 +17,8 @@ use super::scratch_store::{Label, ResolvedTime, ScratchStore};
 use super::{Archive, ArchiveRequest, Origin, is_disk_full};
 use crate::cli::UsageError;
 use crate::cli::keys::arguments::Moment;
+use crate::cli::keys::backups_hint;
+use crate::cli::keys::cluster::Cluster;
 use crate::cli::plugin::local_target::LocalTarget;
 use crate::client::output;
 
@@ -30,6 +33,9 @@ pub(super) fn open(request: ArchiveRequest<'_>) -> Result<Archive> {
     let plugin = is_plugin(from).then(|| LocalTarget::open(from, &flags.plugin)).transpose()?;
     let mut reader = BackupReader { request, plugin };
     let mut listing = reader.list()?;
+    if listing.clusters.is_empty() && listing.inventory.items.is_empty() {
+        bail!("{}{}", from.display(), explain_no_backups(from));
+    }
     let failure = match reader.read_chain_with_retries(&mut listing) {
         Ok(archive) => return Ok(archive),
         Err(failure) => failure,
@@ -41,12 +47,30 @@ pub(super) fn open(request: ArchiveRequest<'_>) -> Result<Archive> {
     let has_chain = listing.inventory.chain_to(point_of(moment)).is_ok();
     match reader.read_history_of(&listing, full, revision) {
         Ok(archive) if has_chain => {
-            output::warn(&[format!("{failure:#}; the history in backup {} is read instead", full.id)]);
+            request.warnings.add(format!("{failure:#}; the history in backup {} is read instead", full.id));
             Ok(archive)
         }
         Ok(archive) => Ok(archive),
         Err(error) if has_chain && !is_disk_full(&error) => Err(failure),
         Err(error) => Err(error.context(format!("{failure:#}"))),
+    }
+}
+
+/// Says what to name in place of a source without any backup. The text follows the source's name.
+fn explain_no_backups(from: &Path) -> String {
+    let parent = || from.canonicalize().ok().and_then(|path| Some(path.parent()?.display().to_string()));
+    let parent = parent().unwrap_or_default();
+    if from == Path::new("builtin:backup-dir") {
+        " finds no backups of its own: check its flags; those that --backup-dir wrote are read by --from DIR alone"
+            .to_owned()
+    } else if is_plugin(from) {
+        " finds no backups: check that its flags are those of the members' plugin".to_owned()
+    } else if from.join("meta.json").is_file() {
+        format!(" is a single backup: name the directory of all backups, --from {parent}, and a --revision or --time")
+    } else if from.join("snap").is_dir() && from.join("wal").is_dir() {
+        format!(" is a part of etcd's data directory: name the whole, --from {parent}")
+    } else {
+        " has no backups: name a directory of backups, a snapshot, or the data directory of a stopped etcd".to_owned()
     }
 }
 
@@ -76,7 +100,7 @@ impl BackupReader<'_> {
         let all = inventory_of(None)?;
         let clusters = all.cluster_names().into_iter().map(|(history, name)| ClusterName { history, name }).collect();
         let has_backups = |cluster: &u64| all.items.iter().any(|item| item.cluster == Some(*cluster));
-        let cluster = flags.cluster.or(live_cluster.filter(has_backups));
+        let cluster = flags.cluster.or(live_cluster.map(Cluster::id).filter(has_backups));
         let inventory = if cluster.is_some() { inventory_of(cluster)? } else { all };
         Ok(Listing { inventory, clusters, cluster, objects: objects.unwrap_or_default() })
     }
@@ -85,7 +109,9 @@ impl BackupReader<'_> {
         let ArchiveRequest { from, moment, .. } = self.request;
         let mut attempts = 0;
         loop {
-            let chain = listing.chain_to(moment).map_err(|refusal| anyhow!("{}: {refusal}", from.display()))?;
+            let chain = listing
+                .chain_to(moment)
+                .map_err(|refusal| anyhow!("{}: {refusal}{}", from.display(), self.live_history_text(listing)))?;
             let failure = match self.read_chain(listing, &chain) {
                 Ok(archive) => return Ok(archive),
                 Err(failure) => failure,
@@ -98,6 +124,15 @@ impl BackupReader<'_> {
                 Some(Ok(_) | Err(_)) | None => return Err(failure),
             }
             output::say("A backup was removed while it was read. Starting over.");
+        }
+    }
+
+    /// Says which of several histories is the live one, as the end of a refusal. Empty if that is not known.
+    fn live_history_text(&self, listing: &Listing) -> String {
+        let cluster = self.request.live_cluster.filter(|_| listing.inventory.cluster_names().len() > 1);
+        match cluster.and_then(|cluster| backups_hint::live_history(cluster, &listing.inventory)) {
+            Some(live) => format!("; the live cluster's are those of --cluster {}", listing.names(|it| it == live)),
+            None => String::new(),
         }
     }
 
@@ -128,7 +163,7 @@ impl BackupReader<'_> {
                 "the backups right after revision {revision} are missing or corrupt; the keys at that revision are complete"
             ));
         }
-        output::warn(&warnings);
+        warnings.into_iter().for_each(|warning| self.request.warnings.add(warning));
         Ok(Archive::new(built, revision, at_ms, listing.origin_of(full)))
     }
 
@@ -146,7 +181,7 @@ impl BackupReader<'_> {
             }
         };
         check_not_compacted(built.store.compacted(), revision)?;
-        output::warn(&listing.warnings(full, flags.cluster));
+        listing.warnings(full, flags.cluster).into_iter().for_each(|warning| self.request.warnings.add(warning));
         Ok(Archive::new(built, revision, None, listing.origin_of(full)))
     }
 
@@ -214,7 +249,10 @@ impl Listing {
                 format!("no backup is of cluster {cluster:x}")
             }
             (Err(refusal), _) if self.ends_before(moment) => {
-                format!("{refusal}; name that revision, or leave out --from to read the cluster's history")
+                format!(
+                    "{refusal}, which lacks the later writes; if the cluster still runs, `kuorum backup now` adds them, also \
+                     after a compaction: run it, and then this command again"
+                )
             }
             (Err(refusal), _) => refusal,
         };

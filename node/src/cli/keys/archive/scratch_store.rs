@@ -14,6 +14,7 @@ use kuorum_store::mvcc::Store;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::cli::keys::source::Warnings;
 use crate::cli::snapshot::parse_server_flags;
 use crate::client::output;
 use crate::client::scratch_dir::{KEPT_DAYS_MAX, ScratchDir};
@@ -61,11 +62,12 @@ pub(super) struct ResolvedTime {
 pub(super) struct Workspace {
     /// The value of `--work-dir`. Without one, nothing is kept.
     work_dir: Option<PathBuf>,
+    warnings: Warnings,
 }
 
 impl Workspace {
-    pub(super) fn new(work_dir: Option<&Path>) -> Self {
-        Self { work_dir: work_dir.map(Path::to_owned) }
+    pub(super) fn new(work_dir: Option<&Path>, warnings: Warnings) -> Self {
+        Self { work_dir: work_dir.map(Path::to_owned), warnings }
     }
 
     pub(super) fn parent(&self) -> PathBuf {
@@ -102,7 +104,7 @@ impl Workspace {
                 "The restored store is kept in {} for {KEPT_DAYS_MAX} days, unencrypted. Further commands with this --work-dir use it.",
                 built.dir.root().display()
             )),
-            Err(error) => output::warn(&[format!("the restored store can't be kept: {error:#}")]),
+            Err(error) => self.warnings.add(format!("the restored store can't be kept: {error:#}")),
         }
     }
 
@@ -115,7 +117,7 @@ impl Workspace {
                 Some(ScratchStore { store, facts, dir })
             }
             Err(error) => {
-                output::warn(&[format!("a kept store is unusable, and is built anew: {error:#}")]);
+                self.warnings.add(format!("a kept store is unusable, and is built anew: {error:#}"));
                 dir.discard();
                 None
             }
@@ -126,7 +128,7 @@ impl Workspace {
         let Some(work_dir) = &self.work_dir else { return };
         ScratchDir::kept(work_dir, &label.0).iter_mut().for_each(ScratchDir::discard);
         if let Err(error) = self.new_dir().and_then(|mut dir| keep_with_record(&mut dir, label, &resolved)) {
-            output::warn(&[format!("only --revision {} will find the kept store: {error:#}", resolved.revision)]);
+            self.warnings.add(format!("only --revision {} will find the kept store: {error:#}", resolved.revision));
         }
     }
 

@@ -12,6 +12,7 @@ use super::scratch_store::{Label, ScratchStore};
 use super::{Archive, ArchiveRequest, Origin};
 use crate::cli::UsageError;
 use crate::cli::keys::arguments::Moment;
+use crate::cli::keys::source::revisions_text;
 
 /// The directories of an etcd data directory that a restore reads.
 const ETCD_DIRS: [&str; 2] = ["member/snap", "member/wal"];
@@ -34,7 +35,8 @@ pub(super) fn open(request: ArchiveRequest<'_>) -> Result<Archive> {
     let revision = wanted.unwrap_or(last);
     ensure!(
         (first..=last).contains(&revision),
-        "{name} has only revisions {first} to {last}: name one of those, or {} snapshot for revision {revision}",
+        "{name} has only {}: for revision {revision}, name {} snapshot",
+        revisions_text(first, last),
         if revision < first { "an earlier" } else { "a later" }
     );
     let members = built.facts.members.clone();

@@ -2,25 +2,42 @@
 //!
 //! Kubernetes would delete a namespace again that returns with a deletionTimestamp. Some of its objects are gone by then, too.
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, bail};
 use kuorum_base::clock::date;
 use kuorum_proto::mvccpb::Event;
 use kuorum_proto::mvccpb::event::EventType;
 use kuorum_store::mvcc::key_range::KeyRange;
+use tonic::Code;
 
 use super::object::Object;
 use super::warnings::list;
 use super::{NAMESPACES, Namespace};
 use crate::cli::keys::archive::Origin;
 use crate::cli::keys::arguments::Moment;
-use crate::cli::keys::backups_hint::{self, BackupsHint};
-use crate::cli::keys::cluster::{Cluster, Fields};
+use crate::cli::keys::backups_hint::BackupsHint;
+use crate::cli::keys::cluster::{self, Cluster, Fields, ReadAt};
 use crate::cli::keys::command::CommandLine;
-use crate::cli::keys::source::Source;
+use crate::cli::keys::origin;
+use crate::cli::keys::source::{self, Source};
 use crate::client::output::key_text;
 
-/// A deletionTimestamp is by the API server's clock, which may be ahead of the members'.
-const CLOCK_MARGIN_MS: u64 = 2_000;
+/// The revision before the oldest known step of a namespace's deletion.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Earlier {
+    pub(super) revision: i64,
+    /// False if the namespace's version at that revision is compacted. Its deletion may have begun by then.
+    pub(super) is_known: bool,
+    /// The deletionTimestamp, by the API server's clock.
+    pub(super) begun_ms: Option<u64>,
+}
+
+struct Check<'a> {
+    source: &'a Source<'a>,
+    namespace: &'a Namespace,
+    cluster: &'a Cluster,
+    /// The present command without its moment and `--yes`, since the user has not seen a plan for another moment.
+    line: CommandLine,
+}
 
 /// Fails unless the source has the namespace, and its deletion had not begun. `line` is the present command.
 pub(in crate::cli::keys) fn check_moment(
@@ -29,59 +46,165 @@ pub(in crate::cli::keys) fn check_moment(
     cluster: &Cluster,
     line: &CommandLine,
 ) -> Result<()> {
+    check_permission(namespace, cluster)?;
+    let line = line.without(&["--time", "--revision", "--planned-at", "--yes"]);
+    let check = Check { source, namespace, cluster, line };
     let (key, name, revision) = (namespace.key(), &namespace.name, source.revision());
     let found = source.scan(KeyRange::One(&key), Fields::All).next().transpose()?;
     let state = match found.as_ref().map(|kv| Object::decode(&kv.value).and_then(|object| object.deletion_ms)) {
-        Some(None) => return Ok(()),
+        Some(None) if source.is_moment_named() => return Ok(()),
+        Some(None) if source.origin().is_some() => return check.warn_of_better_moments(),
+        Some(None) => return Err(check.ask_for_moment()?),
         Some(Some(_)) => "was being deleted",
         None => "was gone",
     };
-    let versions = source.versions(&key)?;
-    let log = line.keys_and_connection().renamed("log").with("--prefix", key_text(&namespace.key_of(NAMESPACES, "")));
-    if versions.is_empty() && found.is_none() {
-        bail!("{}. To see when namespaces were deleted: {log}", describe_missing(source, namespace)?);
-    }
     let problem = format!("the namespace {name} {state} at revision {revision}");
-    // The user has not seen a plan for that moment.
-    let line = line.without(&["--time", "--revision", "--planned-at", "--yes"]);
-    match (before_deletion(&versions), source.origin()) {
-        (Some(Moment::Revision(revision)), _) => {
-            bail!("{problem}. Restore it from before the deletion began: {}", line.with("--revision", revision))
-        }
-        (Some(Moment::Time(at_ms)), Some(Origin::Cluster(_))) => {
-            bail!("{problem}. Restore it from before the deletion began: {}", line.with("--time", date::text(at_ms)))
-        }
-        (Some(Moment::Time(at_ms)), Some(Origin::Members(_) | Origin::Unknown)) => {
-            bail!("{problem}. Name a snapshot or backups from {} or earlier with --from", date::text(at_ms))
-        }
-        (Some(Moment::Time(at_ms)), None) => {
-            let line = line.with("--time", date::text(at_ms));
-            let line = match backups_hint::backup_flags(cluster) {
-                BackupsHint::Flags(words) => line.with_words(&words),
-                BackupsHint::Unknown | BackupsHint::NoBackups => line.with("--from", "BACKUPS"),
+    let versions = match source.versions(&key) {
+        Err(error) if source::is_unimplemented(&error) => bail!(
+            "{problem}. Name a --revision before its deletion began. The server is an etcd or an older release of Kuorum, \
+             and can't find it"
+        ),
+        versions => versions?,
+    };
+    if versions.is_empty() && found.is_none() {
+        bail!("{}. {}", describe_missing(source, namespace)?, check.advice_for_missing()?);
+    }
+    bail!("{problem}. {}", check.advice(&versions))
+}
+
+impl Check<'_> {
+    /// The refusal of the live cluster's present state, from which nothing is missing.
+    fn ask_for_moment(&self) -> Result<anyhow::Error> {
+        let (versions, name) = (self.live_versions()?, &self.namespace.name);
+        Ok(match last_deletion(&versions) {
+            [] => anyhow!(
+                "the namespace {name} exists: name a moment with --time or --revision. To see when keys were deleted: {}",
+                self.log(&self.namespace.root).with_switch("--deletes")
+            ),
+            deletion => anyhow!("the namespace {name} was deleted and created again. {}", self.advice(deletion)),
+        })
+    }
+
+    /// The end of backups or a snapshot may be long before the deletion, or after the namespace was created again.
+    fn warn_of_better_moments(&self) -> Result<()> {
+        let Self { source, namespace, cluster, line } = self;
+        let is_same = origin::other_cluster(source, cluster, namespace.all_keys().range())?.is_none();
+        let live = if is_same { self.live_versions()? } else { Vec::new() };
+        let later = before_deletion(last_deletion(&live)).filter(|earlier| earlier.revision > source.revision());
+        let (name, versions) = (&namespace.name, source.versions(&namespace.key())?);
+        if let Some(Earlier { revision, is_known, .. }) = later {
+            let line = line.with("--revision", revision);
+            let advice = match is_known {
+                true => format!("The live history has it as it was then: {}", line.without_source()),
+                false => format!("Run `{}`, and then read the backups: {line}", line.backup_now()),
             };
-            bail!("{problem}, and the history before its deletion is compacted. If you have backups: {line}")
+            source.warnings.add(format!("the namespace {name} was deleted only after revision {revision}. {advice}"));
+        } else if let deletion @ [_, ..] = last_deletion(&versions) {
+            let advice = self.advice(deletion);
+            source.warnings.add(format!("the namespace {name} had been deleted and created again by then. {advice}"));
         }
-        (Some(Moment::Newest) | None, _) => {
-            bail!("{problem}. Name a --time before its deletion began. To see when it was written: {log}")
+        Ok(())
+    }
+
+    /// Empty if the server can't list them.
+    fn live_versions(&self) -> Result<Vec<Event>> {
+        match source::live_versions(self.cluster, &self.namespace.key(), 0) {
+            Err(error) if source::is_unimplemented(&error) => Ok(Vec::new()),
+            versions => versions,
         }
+    }
+
+    /// Says how to reach the state before the deletion with which `versions` begins.
+    fn advice(&self, versions: &[Event]) -> String {
+        let Some(Earlier { revision, is_known, begun_ms }) = before_deletion(versions) else {
+            let log = self.log(&self.namespace.key_of(NAMESPACES, ""));
+            return format!("Name a --time before its deletion began. To see when it was written: {log}");
+        };
+        // If the deletion had begun by that revision, the command is refused in turn, and names an earlier one.
+        let line = self.line.with("--revision", revision);
+        match (is_known, self.source.origin()) {
+            (true, _) | (false, Some(Origin::Cluster(_))) => {
+                format!("Restore it from before the deletion began: {line}")
+            }
+            (false, Some(Origin::Members(_) | Origin::Unknown)) => {
+                let began = begun_ms.map(|at_ms| format!(", at about {}", date::text(at_ms))).unwrap_or_default();
+                format!(
+                    "With --from, name a snapshot or backups from before its deletion began{began}. They lack what was written \
+                     after their end, unless they reach revision {revision}"
+                )
+            }
+            (false, None) => {
+                let advice = BackupsHint::of(self.cluster, Moment::Revision(revision)).advice(&line);
+                format!("The history before its deletion is compacted. {advice}")
+            }
+        }
+    }
+
+    /// Says how to find a namespace of which the source has no trace.
+    fn advice_for_missing(&self) -> Result<String> {
+        let (compacted, namespaces) = (self.source.compacted()?, self.namespace.key_of(NAMESPACES, ""));
+        if compacted < 1 {
+            return Ok(format!("To see when namespaces were written: {}", self.log(&namespaces)));
+        }
+        let line = self.line.with("--time", "TIME");
+        let list = line.without_restore_flags().renamed("list").with("--prefix", key_text(&namespaces));
+        let (list, restore) = match self.source.origin() {
+            None => {
+                let hint = BackupsHint::of(self.cluster, Moment::Newest);
+                (hint.applied_to(&list), hint.advice(&line))
+            }
+            Some(Origin::Cluster(_)) => (list, format!("Then restore it: {line}")),
+            Some(Origin::Members(_) | Origin::Unknown) => {
+                return Ok("If it was deleted earlier, name an earlier snapshot or backups with --from".to_owned());
+            }
+        };
+        Ok(format!(
+            "A deletion up to revision {compacted} is compacted, and only backups have it. Find the latest TIME at which \
+             `{list}` shows the namespace; `kuorum backup list` has the times of the backups. {restore}"
+        ))
+    }
+
+    fn log(&self, prefix: &[u8]) -> CommandLine {
+        self.line.keys_and_connection().renamed("log").with("--prefix", key_text(prefix))
     }
 }
 
-/// The last moment at which a namespace existed and was not being deleted. `versions` has the newest first.
-pub(super) fn before_deletion(versions: &[Event]) -> Option<Moment> {
-    let (mut replaced_at, mut begun_ms) = (None, None);
+/// The objects of a namespace are spread over all resources, and are compared with those of other namespaces.
+fn check_permission(namespace: &Namespace, cluster: &Cluster) -> Result<()> {
+    match cluster.scan(namespace.all_keys().range(), ReadAt::Now, Fields::KeysOnly).next().transpose() {
+        Err(error) if cluster::refusal(&error).is_some_and(|status| status.code() == Code::PermissionDenied) => {
+            bail!(
+                "permission denied: --namespace needs read permission for the whole prefix {}",
+                key_text(&namespace.root)
+            )
+        }
+        read => read.map(drop),
+    }
+}
+
+/// The versions from the newest step of a deletion back. `versions` has the newest first.
+fn last_deletion(versions: &[Event]) -> &[Event] {
+    let is_step = |event: &Event| {
+        let object = event.kv.as_ref().and_then(|kv| Object::decode(&kv.value));
+        event.r#type() == EventType::Delete || object.is_some_and(|object| object.deletion_ms.is_some())
+    };
+    &versions[versions.iter().position(is_step).unwrap_or(versions.len())..]
+}
+
+/// The last revision at which a namespace may have existed and not been deleted. `versions` has the newest first.
+pub(super) fn before_deletion(versions: &[Event]) -> Option<Earlier> {
+    let (mut earlier, mut begun_ms) = (None, None);
     for event in versions {
         let kv = event.kv.as_ref()?;
         if event.r#type() == EventType::Put {
             match Object::decode(&kv.value)?.deletion_ms {
-                None => return replaced_at.map(|revision: i64| Moment::Revision(revision - 1)),
+                None => return earlier.map(|earlier| Earlier { is_known: true, ..earlier }),
                 deletion_ms => begun_ms = deletion_ms,
             }
         }
-        replaced_at = Some(kv.mod_revision);
+        earlier = Some(Earlier { revision: kv.mod_revision - 1, is_known: false, begun_ms });
     }
-    begun_ms.map(|at_ms| Moment::Time(at_ms.saturating_sub(CLOCK_MARGIN_MS)))
+    earlier
 }
 
 /// Says which namespaces there were, those with the most similar names first.
@@ -96,8 +219,5 @@ fn describe_missing(source: &Source<'_>, namespace: &Namespace) -> Result<String
     }
     let common_bytes = |other: &String| name.bytes().zip(other.bytes()).take_while(|(a, b)| a == b).count();
     names.sort_by_key(|other| std::cmp::Reverse(common_bytes(other)));
-    Ok(format!(
-        "there is no namespace {name:?} at revision {revision}, only {}. If it was deleted earlier, name an earlier --time",
-        list(names.into_iter())
-    ))
+    Ok(format!("there is no namespace {name:?} at revision {revision}, only {}", list(names.into_iter())))
 }

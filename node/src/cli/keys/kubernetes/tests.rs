@@ -8,7 +8,6 @@ use super::moment::before_deletion;
 use super::object::{self, Service, Volume};
 use super::order::{DISCOVERY_PAUSE, PAUSE};
 use super::*;
-use crate::cli::keys::arguments::Moment;
 
 const ENCRYPTED: &str = "k8s:enc:aescbc:v1:key1:secret:text";
 
@@ -170,11 +169,13 @@ fn the_earlier_moment_is_the_last_before_the_deletion_began() {
     };
     let (terminating, deleted) = (field(9, integer(1, 100)), || event(EventType::Delete, 40, Vec::new()));
     let versions = [deleted(), put(30, &terminating), put(20, &terminating), put(5, &[]), put(2, &[])];
-    assert_eq!(before_deletion(&versions), Some(Moment::Revision(19)));
-    assert_eq!(before_deletion(&versions[2..]), Some(Moment::Revision(19)));
-    assert_eq!(before_deletion(&versions[..2]), Some(Moment::Time(98_000)));
-    assert_eq!(before_deletion(&versions[..1]), None);
-    assert_eq!(before_deletion(&[deleted(), put(5, &[])]), Some(Moment::Revision(39)));
+    let found = |versions: &[Event]| before_deletion(versions).map(|earlier| (earlier.revision, earlier.is_known));
+    assert_eq!([found(&versions), found(&versions[2..])], [Some((19, true)); 2]);
+    assert_eq!(found(&versions[..3]), Some((19, false)));
+    assert_eq!(found(&versions[..2]), Some((29, false)));
+    assert_eq!(found(&versions[..1]), Some((39, false)));
+    assert_eq!(found(&[deleted(), put(5, &[])]), Some((39, true)));
+    assert_eq!(found(&[]), None);
     assert_eq!(before_deletion(&[deleted(), event(EventType::Put, 30, ENCRYPTED.into())]), None);
 }
 

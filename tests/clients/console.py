@@ -295,6 +295,20 @@ class Keys(ConsoleTest):
         self.click("link", "/undo/gone/lock")
         expect(self.card("Versions").get_by_role("listitem")).to_have_count(2)
 
+    def test_undo_sets_a_bulk_delete_apart_and_warns_of_puts_amid_deletes(self):
+        for key in ("/amid/a", "/amid/b"):
+            self.put(key, "v")
+            last_put = self.delete(key.encode())
+        self.cluster.ask(0, "kv/txn", success=[{"request_put": {"key": wire(f"/amid/{n}")}} for n in range(20)])
+        before = self.delete(b"/amid/")
+        self.open("undo", prefix="/amid/", only="deletes")
+        self.card("Writes").get_by_role("link", name="20 deleted").click()
+        expect(self.page.get_by_label("Undo command")).to_contain_text(f"--revision {before} ")
+        self.card("Writes").get_by_role("link", name=re.compile(r"\b2 deleted")).click()
+        expect(self.card("Writes")).to_contain_text("Keys were put amid these deletes.")
+        self.card("Writes").get_by_role("link", name=re.compile("^revision")).click()
+        expect(self.page.get_by_label("Undo command")).to_contain_text(f"--revision {last_put} ")
+
     def test_undo_names_any_prefix_to_a_shell(self):
         texts = [f"/it's $HOME `id` \\x41 ü {MARKUP}", "--yes", "hex:61", "/line\n", "/\u202e", "/no\u00a0break"]
         for prefix in (*(text.encode() for text in texts), b"\xff\x00"):

@@ -154,6 +154,29 @@ async fn the_log_shows_a_loop_of_deletes_amid_puts_and_the_command_that_undoes_i
 }
 
 #[tokio::test]
+async fn the_command_undoes_a_bulk_delete_amid_small_ones_and_warns_of_puts_within_a_burst() {
+    let member = Member::started(&Subject::kuorum(), &[]).await;
+    let client = member.client();
+    // Revisions 2 to 5.
+    for key in ["/y/a", "/y/b"] {
+        client.put(key, "v").await.unwrap();
+        delete(&client, key, "").await;
+    }
+    let log = || keys_log(&member, None, &["--prefix=/y/", "--deletes", "-o", "json"]).json();
+    let joined = log();
+    assert!(joined["command"].as_str().unwrap().ends_with("--revision 2"), "{joined}");
+    assert!(joined["warnings"][0].as_str().unwrap().contains("--revision 4"), "{joined}");
+
+    client.commit((0..100).map(|number| RequestPut(kv::put(format!("/y/k{number}"), "v")))).await;
+    let before = delete(&client, "/y/", "/z").await - 1;
+    client.put("/y/a", "v").await.unwrap();
+    delete(&client, "/y/a", "").await;
+    let apart = log();
+    assert!(apart["command"].as_str().unwrap().ends_with(&format!("--revision {before}")), "{apart}");
+    assert_eq!(apart["warnings"], json!([]));
+}
+
+#[tokio::test]
 async fn a_restored_history_and_a_large_revision_are_counted_whole() {
     let member = Member::started(&Subject::kuorum(), &["--max-txn-ops=10000"]).await;
     let client = member.client();
@@ -208,6 +231,10 @@ async fn the_log_and_a_diff_show_nothing_of_keys_that_the_user_may_not_read() {
     make_all(&client.channel, &setup, None).await;
     assert_eq!(logged(&member, Some("ann:hers"), &["--all"]), ["5-5 +0 ~0 -1 k3", "3-4 +1 ~2 -0 k"]);
     assert_eq!(logged(&member, Some("root:secret"), &["--all"]), ["3-7 +2 ~3 -0 ", "5-6 +0 ~0 -3 "]);
+    for (user, keys) in [("ann:hers", "--prefix k3"), ("root:secret", "--all")] {
+        let table = keys_log(&member, Some(user), &["--all"]).out;
+        assert!(table.lines().last().unwrap().contains(keys), "{table}");
+    }
     for keys in ["--prefix=k5", "k5"] {
         assert!(keys_log(&member, Some("ann:hers"), &[keys]).refusal().contains("permission"), "{keys}");
     }

@@ -24,7 +24,7 @@ const BURSTS_MAX = 50;
 /** Calls for one page of the log. Each reads for a quarter of a second. */
 const LOG_CALLS_MAX = 20;
 /** The member's rules for bursts, from service/keys/bursts.rs. */
-const BURST = { pauseSecondsMax: 15, steadySeconds: 30, spikeFactor: 4, undatedRevisionsPerSecond: 10 };
+const BURST = { pauseSecondsMax: 15, steadySeconds: 30, spikeFactor: 4, bulkKeys: 4, undatedRevisionsPerSecond: 10 };
 const KINDS = /** @type {const} */ (['deleted', 'changed', 'created']);
 const TONES = { deleted: 'critical', changed: 'warning', created: 'ok' };
 /** The storage prefixes of Kubernetes and of OpenShift, and the name in a namespace's key. */
@@ -110,7 +110,7 @@ function appendBursts(entries, further) {
   entries.push(...further);
 }
 
-/** Whether two entries are near each other, and neither is a spike in the other's steady traffic. @param {LogEntry} newer @param {LogEntry} older */
+/** Whether two entries are near each other, and neither is a spike or a bulk delete beside the other. @param {LogEntry} newer @param {LogEntry} older */
 function isOneBurst(newer, older) {
   /** The seconds from the first write of one entry to the last of another. @param {LogEntry} from @param {LogEntry} to */
   const between = (from, to) => Math.abs(from.first_ms && to.last_ms ? (number(from.first_ms) - number(to.last_ms)) / 1000
@@ -118,7 +118,10 @@ function isOneBurst(newer, older) {
   const rate = (/** @type {LogEntry} */ entry) => KINDS.reduce((sum, kind) => sum + number(entry[kind]), 0) / (between(entry, entry) + 1);
   /** @param {LogEntry} spike @param {LogEntry} steady */
   const isSpikeIn = (spike, steady) => between(steady, steady) >= BURST.steadySeconds && rate(spike) >= BURST.spikeFactor * (rate(steady) + 1);
-  return between(newer, older) <= BURST.pauseSecondsMax && !isSpikeIn(newer, older) && !isSpikeIn(older, newer);
+  /** @param {LogEntry} bulk @param {LogEntry} other */
+  const dwarfs = (bulk, other) => bulk.first_revision === bulk.last_revision
+    && number(bulk.deleted) >= Math.max(BURST.bulkKeys, BURST.spikeFactor * number(other.deleted));
+  return between(newer, older) <= BURST.pauseSecondsMax && [isSpikeIn, dwarfs].every((standsOut) => !standsOut(newer, older) && !standsOut(older, newer));
 }
 
 /** @param {{ params: Params }} props */
@@ -153,7 +156,29 @@ function Burst({ entry, params }) {
       <small class="muted">${first === last ? ` revision ${count(first)}` : ` revisions ${count(first)} to ${count(last)}`}${spanMs >= 1000 && `, over ${duration(spanMs)}`}</small>
     </a>
     ${common !== (params.prefix ?? '') && html`<small class="muted">in <${KeyLink} name=${common} url=${href('undo', { ...before, prefix: common })} /></small>`}
+    ${before.revision === params.revision && entry.deleted && first !== last && html`<${PutsInside} entry=${entry} params=${before} />`}
   </li>`;
+}
+
+/** The last revision with a put amid a burst's deletes. @param {LogEntry} burst @param {AbortSignal} signal */
+async function lastPut(burst, signal) {
+  const request = { prefix: burst.common_prefix, after_revision: String(BigInt(burst.first_revision) - 1n) };
+  for (let revision = /** @type {string | undefined} */ (String(BigInt(burst.last_revision) - 1n)); revision;) {
+    const part = await call('Keys/Log', { ...request, revision }, { signal });
+    const put = part.entries?.find((entry) => entry.created || entry.changed);
+    if (put) return { revision: put.last_revision };
+    revision = part.next_revision;
+  }
+  return {};
+}
+
+/** Warns that the revision before a burst of deletes lacks the puts within it. @param {{ entry: LogEntry, params: Params }} props */
+function PutsInside({ entry, params }) {
+  return whenLoaded(useLoad((signal) => lastPut(entry, signal), [entry]), ({ revision }) => revision && html`
+    <${Notice} tone="warning" title="Keys were put amid these deletes.">
+      If the burst deleted them too, the revision before it lacks them or has older values.
+      Restore <a href=${href('undo', { ...params, revision })}>revision ${count(revision)}</a> first, and then this one without overwriting.
+      A key's history has its last value.<//>`);
 }
 
 /** @param {ViewProps & { choice: Choice }} props */

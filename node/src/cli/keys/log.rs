@@ -1,4 +1,6 @@
-//! `kuorum keys log`: when keys were written, from the live history. It ends with the command that undoes the newest deletes.
+//! `kuorum keys log`: when keys were written, from the live history. It ends with the command that undoes the likely mistake.
+
+mod undo;
 
 use std::path::PathBuf;
 
@@ -14,11 +16,10 @@ use kuorum_proto::mvccpb::event::EventType;
 use serde_json::{Value, json};
 use tonic::Code;
 
+use self::undo::Undo;
 use super::Invocation;
 use super::arguments::{self, KeyFlags, Selection};
 use super::cluster::{self, Cluster};
-use super::command::CommandLine;
-use super::printer::keys_text;
 use crate::cli::UsageError;
 use crate::cli::access::ClusterFlags;
 use crate::client::output::{self, OutputFormat, key_text};
@@ -65,9 +66,10 @@ pub(super) fn execute(arguments: &LogArgs, invocation: &Invocation) -> Result<()
         Some(_) | None => error,
     })?;
     let restore = invocation.line.keys_and_connection().renamed("restore");
+    let undos = undo::of(&cluster, &selection, &log.entries, &restore)?;
     match arguments.output {
-        OutputFormat::Table => log.print(arguments, &restore),
-        OutputFormat::Json => output::json(&log.json(&restore)),
+        OutputFormat::Table => log.print(arguments, &undos),
+        OutputFormat::Json => output::json(&log.json(undos.last())),
     }
     Ok(())
 }
@@ -197,7 +199,7 @@ impl LogReader<'_> {
 }
 
 impl Log {
-    fn print(&self, arguments: &LogArgs, restore: &CommandLine) {
+    fn print(&self, arguments: &LogArgs, undos: &[Undo]) {
         if self.entries.is_empty() {
             let since = arguments.since.map_or_else(String::new, |since| format!(" since {}", date::exact(since)));
             let kind = if arguments.deletes { "delete" } else { "write" };
@@ -211,14 +213,7 @@ impl Log {
             output::line(&format!("There are earlier writes: raise --limit{advice}."));
         }
         output::line(&self.history_text());
-        let newest = self.deletes().next();
-        let largest = self.deletes().rev().max_by_key(|entry| entry.deleted).filter(|largest| Some(*largest) != newest);
-        for (name, entry) in [("largest", largest), ("newest", newest)] {
-            let Some(entry) = entry else { continue };
-            let (keys, revisions) = (keys_text(entry.deleted), revisions_text(entry));
-            output::line(&format!("To undo the {name} burst of deletes ({keys}, at {revisions}), see the plan of:"));
-            output::line(&format!("  {}", undo(entry, restore)));
-        }
+        undos.iter().for_each(Undo::print);
     }
 
     /// Says where the history ends.
@@ -234,11 +229,7 @@ impl Log {
         }
     }
 
-    fn deletes(&self) -> impl DoubleEndedIterator<Item = &LogEntry> {
-        self.entries.iter().filter(|entry| entry.deleted > 0)
-    }
-
-    fn json(&self, restore: &CommandLine) -> Value {
+    fn json(&self, undo: Option<&Undo>) -> Value {
         let time = |at_ms: u64| (at_ms > 0).then(|| date::exact(at_ms));
         let entry = |entry: &LogEntry| {
             json!({
@@ -257,13 +248,10 @@ impl Log {
             "more": self.has_more,
             "compact_revision": self.history.compact_revision,
             "oldest_time": time(self.history.oldest_ms),
-            "command": self.deletes().next().map(|entry| undo(entry, restore).to_string()),
+            "command": undo.map(|undo| undo.command.to_string()),
+            "warnings": undo.map_or(&[][..], |undo| &undo.warnings),
         })
     }
-}
-
-fn undo(entry: &LogEntry, restore: &CommandLine) -> CommandLine {
-    restore.with("--revision", entry.first_revision - 1)
 }
 
 fn row(entry: &LogEntry) -> Vec<String> {

@@ -5,14 +5,18 @@
 //! 1. The revisions of one second form a *slice*.
 //! 2. Slices with only short pauses between them form a *run*. If there are many runs, longer pauses are bridged in the older ones.
 //! 3. A long run is steady traffic. Its *spikes*, which write far more than its median slice, are bursts of their own.
+//! 4. A bulk delete or a loop of deletes is set apart from the smaller deletes around it.
 //!
 //! Every list here has the newest writes first.
+
+mod mistakes;
 
 use std::cmp::Reverse;
 use std::ops::Range;
 
-use kuorum_proto::kuorum::v1::LogEntry;
+use kuorum_proto::kuorum::v1::{LogEntry, LogRequest};
 
+pub use self::mistakes::{earlier_part, likely_mistake};
 use super::PAGE_BYTES_MAX;
 
 /// A longer pause ends a run. It is above the interval of the replicated marks, which alone date what came before a restart.
@@ -26,8 +30,8 @@ const STEADY_SECONDS: u64 = 30;
 const SPIKE_FACTOR: u64 = 4;
 /// Only the largest spikes of a run are bursts of their own.
 const SPIKES_MAX: usize = 8;
-/// A page ends at this many slices, or hours of steady writes.
-const SLICES_MAX: usize = 16_384;
+/// A page ends at this many revisions with deletes, or seconds of steady puts.
+const PIECES_MAX: usize = 32_768;
 /// Where no times are known, this many revisions stand for a second.
 const UNDATED_REVISIONS_PER_SECOND: u64 = 10;
 
@@ -62,64 +66,108 @@ impl Second {
     }
 }
 
+/// One revision with deletes, or the revisions of one second that have no delete between them.
+struct Piece {
+    entry: LogEntry,
+    /// The puts of the page from this piece on.
+    puts_since: u64,
+}
+
 /// Collects the revisions of one page.
 pub(super) struct LogPage {
     limit: usize,
-    slices: Vec<LogEntry>,
+    is_deletes_only: bool,
+    pieces: Vec<Piece>,
+    puts: u64,
     bytes: usize,
     /// The newest revision that did not fit.
     cut: Option<i64>,
 }
 
 impl LogPage {
-    pub(super) fn new(limit: usize) -> Self {
-        Self { limit, slices: Vec::new(), bytes: 0, cut: None }
+    pub(super) fn new(limit: usize, is_deletes_only: bool) -> Self {
+        Self { limit, is_deletes_only, pieces: Vec::new(), puts: 0, bytes: 0, cut: None }
     }
 
     pub(super) fn is_full(&self) -> bool {
         self.cut.is_some()
     }
 
-    /// Adds the next older revision, unless the page is full.
+    /// Adds the next older revision, unless the page is full. Puts separate deletes even where they are not reported.
     pub(super) fn push(&mut self, revision: LogEntry) {
-        if self.is_full() {
+        if self.pieces.len() == PIECES_MAX || self.bytes >= PAGE_BYTES_MAX {
+            self.cut.get_or_insert(revision.last_revision);
             return;
         }
-        let is_same_kind = |slice: &LogEntry| has_deletes(slice) == has_deletes(&revision);
-        // The two slices of one second interleave, so a page has both or neither.
-        let is_second_kind = self.limit == 1 && !self.slices.last().is_none_or(is_same_kind);
-        if is_second_kind || self.slices.len() == SLICES_MAX || self.bytes >= PAGE_BYTES_MAX {
-            self.cut = Some(revision.last_revision);
-            return;
-        }
-        let second = Second::last(&revision);
-        let mut of_second = self.slices.iter_mut().rev().take_while(|slice| Second::last(slice) == second);
-        if let Some(slice) = of_second.find(|slice| is_same_kind(slice)) {
-            return extend(slice, &revision);
+        self.puts += revision.created + revision.changed;
+        if !has_deletes(&revision) {
+            if self.is_deletes_only {
+                return;
+            }
+            if let Some(Piece { entry, .. }) = self.pieces.last_mut()
+                && !has_deletes(entry)
+                && Second::last(entry) == Second::last(&revision)
+            {
+                return extend(entry, &revision);
+            }
         }
         self.bytes += revision.common_prefix.len();
-        self.slices.push(revision);
+        self.pieces.push(Piece { entry: revision, puts_since: self.puts });
     }
 
     /// The bursts, by their last revision. Also the revision at which the next page begins, if not all fitted.
     pub(super) fn finish(self) -> (Vec<LogEntry>, Option<i64>) {
-        let (deletes, puts): (Vec<&LogEntry>, Vec<&LogEntry>) =
-            self.slices.iter().partition(|slice| has_deletes(slice));
-        let mut bursts = [bursts_of(&deletes), bursts_of(&puts)].concat();
-        bursts.sort_by_key(|burst| Reverse(burst[0].last_revision));
-        let cut = bursts.get(self.limit).map(|left_out| {
-            let revision = left_out[0].last_revision;
-            let around = self.slices.iter().find(|slice| slice.first_revision <= revision);
-            around.map_or(revision, |slice| slice.last_revision)
-        });
-        let fold = |burst: &[&LogEntry]| {
-            let mut kept = burst.iter().take_while(|slice| cut.is_none_or(|cut| slice.last_revision > cut));
-            let mut entry = (*kept.next()?).clone();
-            kept.for_each(|older| extend(&mut entry, older));
-            Some(entry)
-        };
-        (bursts.into_iter().filter_map(fold).collect(), cut.or(self.cut))
+        let (deletes, puts): (Vec<Piece>, Vec<Piece>) =
+            self.pieces.into_iter().partition(|piece| has_deletes(&piece.entry));
+        let mut bursts = group_by_time(&puts);
+        bursts.extend(group_by_time(&deletes).into_iter().flat_map(mistakes::split));
+        bursts.sort_by_key(|burst| Reverse(burst[0].entry.last_revision));
+        let cut = bursts.get(self.limit).map(|left_out| left_out[0].entry.last_revision);
+        let is_kept = |piece: &Piece| cut.is_none_or(|cut| piece.entry.last_revision > cut);
+        let entries = bursts.into_iter().filter_map(|burst| sum(&burst[..burst.partition_point(is_kept)]));
+        (entries.collect(), cut.or(self.cut))
     }
+}
+
+fn sum(pieces: &[Piece]) -> Option<LogEntry> {
+    let (newest, older) = pieces.split_first()?;
+    let mut entry = newest.entry.clone();
+    older.iter().for_each(|piece| extend(&mut entry, &piece.entry));
+    Some(entry)
+}
+
+/// Splits the pieces of one kind at pauses and spikes.
+fn group_by_time(pieces: &[Piece]) -> Vec<&[Piece]> {
+    let of_seconds = pieces.chunk_by(|newer, older| Second::last(&newer.entry) == Second::last(&older.entry));
+    let slices = Vec::from_iter(of_seconds.filter_map(sum));
+    let slices = Vec::from_iter(&slices);
+    let end_of = |burst: &[&LogEntry]| {
+        let first = burst[burst.len() - 1].first_revision;
+        pieces.partition_point(|piece| piece.entry.first_revision >= first)
+    };
+    let mut ends = Vec::from_iter(bursts_of(&slices).into_iter().map(end_of));
+    if pieces.first().is_some_and(|piece| has_deletes(&piece.entry)) {
+        mistakes::keep_streaks_whole(pieces, &mut ends);
+    }
+    let mut from = 0;
+    let groups = ends.into_iter().map(|end| &pieces[std::mem::replace(&mut from, end)..end]);
+    groups.filter(|group| !group.is_empty()).collect()
+}
+
+/// The request for the writes within a burst of deletes. A put among them is missing from the revision before the burst.
+/// One revision needs none, since it can't put a key and delete it.
+pub fn inside(burst: &LogEntry) -> Option<LogRequest> {
+    (burst.first_revision < burst.last_revision).then(|| LogRequest {
+        prefix: burst.common_prefix.clone(),
+        revision: burst.last_revision - 1,
+        after_revision: burst.first_revision - 1,
+        ..LogRequest::default()
+    })
+}
+
+/// The last revision of the newest entry that has a put.
+pub fn last_put(entries: &[LogEntry]) -> Option<i64> {
+    entries.iter().find(|entry| entry.created + entry.changed > 0).map(|entry| entry.last_revision)
 }
 
 /// Adds the entries of a page to those of the pages before it. Joins the bursts that the end of the last page has cut.
@@ -141,13 +189,18 @@ pub fn may_reach(burst: &LogEntry, revision: i64, at_ms: u64) -> bool {
     Second::first(burst).distance(Second::of(revision, at_ms)) <= PAUSE_SECONDS_MAX
 }
 
+fn seconds(entry: &LogEntry) -> u64 {
+    Second::first(entry).distance(Second::last(entry)).saturating_add(1)
+}
+
+/// The console has a copy of this rule, in `views/undo.js`.
 fn is_one_burst(newer: &LogEntry, older: &LogEntry) -> bool {
-    let seconds = |entry: &LogEntry| Second::first(entry).distance(Second::last(entry)).saturating_add(1);
     let is_spike_in = |spike: &LogEntry, steady: &LogEntry| {
         seconds(steady) > STEADY_SECONDS
             && is_spike(writes(spike) / seconds(spike), writes(steady).div_ceil(seconds(steady)))
     };
-    may_reach(newer, older.last_revision, older.last_ms) && !is_spike_in(newer, older) && !is_spike_in(older, newer)
+    let stands_out = |one: &LogEntry, other: &LogEntry| is_spike_in(one, other) || mistakes::dwarfs(one, other);
+    may_reach(newer, older.last_revision, older.last_ms) && !stands_out(newer, older) && !stands_out(older, newer)
 }
 
 /// Splits the slices of one kind into bursts.
@@ -266,10 +319,10 @@ mod tests {
     }
 
     /// Reads all pages, each of which scans at most `scanned` revisions.
-    fn log(mut revisions: &[LogEntry], limit: usize, scanned: usize) -> Vec<LogEntry> {
+    pub(super) fn log(mut revisions: &[LogEntry], limit: usize, scanned: usize) -> Vec<LogEntry> {
         let mut entries = Vec::new();
         while !revisions.is_empty() {
-            let mut page = LogPage::new(limit);
+            let mut page = LogPage::new(limit, false);
             revisions.iter().take(scanned).for_each(|revision| page.push(revision.clone()));
             let (found, cut) = page.finish();
             assert!((1..=limit).contains(&found.len()));

@@ -30,7 +30,7 @@ pub(crate) async fn log(node: Arc<Node>, caller: Arc<Caller>, request: LogReques
     }
     let newest = if request.revision > 0 { Revision(request.revision) } else { present.revision };
     let scan = LogScan {
-        page: LogPage::new(limit_of(request.limit)),
+        page: LogPage::new(limit_of(request.limit), request.deletes_only),
         request,
         visible,
         timeline: node.plugins.timeline().clone(),
@@ -106,7 +106,8 @@ impl LogScan {
     fn finish_revision_unless(&mut self, next: Option<Revision>) {
         let Some(entry) = self.revision.take_if(|entry| Some(Revision(entry.last_revision)) != next) else { return };
         if self.request.deletes_only && entry.deleted == 0 {
-            return;
+            // The page only counts it, so it needs no time.
+            return self.page.push(entry);
         }
         let at_ms = self.timeline.with_times(self.present, |times| times.time_of(Revision(entry.last_revision)));
         self.page.push(LogEntry { first_ms: at_ms.unwrap_or(0), last_ms: at_ms.unwrap_or(0), ..entry });

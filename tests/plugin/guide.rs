@@ -1,4 +1,4 @@
-//! Runs the commands of the plugin tutorial, the front page and the disaster recovery page, as a reader would copy them.
+//! Runs the commands of the plugin tutorial, the front page, and the pages on undo and disasters, as a reader would copy them.
 
 use kuorum_tests::guide::{Shell, blocks, section, sessions};
 use kuorum_tests::ports::free_ports;
@@ -74,6 +74,26 @@ fn the_front_page_tells_the_truth() {
     std::fs::write(home.path().join("replicas.js"), crate::scripts::front_page_script()).unwrap();
     shell.run(&format!("cp {}/replicas.js .", home.path().display()));
     shell.follow(page, others);
+}
+
+#[test]
+#[ignore = "needs etcd"]
+fn deleted_keys_come_back_as_the_page_says() {
+    let page = "node/docs/undo.md";
+    let text = std::fs::read_to_string(workspace().join(page)).expect("there is a page on undo");
+    let steps = sessions(section(&text, "## Put deleted keys back"));
+    assert!(steps.len() > 7, "the page has {} commands", steps.len());
+    let home = tempfile::tempdir().unwrap();
+    let mut shell = Shell::start(home.path(), Vec::new());
+    let (client, peer) = free_ports();
+    let (client, peer) = (format!("http://127.0.0.1:{client}"), format!("http://127.0.0.1:{peer}"));
+    shell.run(&format!("export PATH=$PWD/target/release:$PATH ETCDCTL_ENDPOINTS={client} KUORUM_ENDPOINTS={client}"));
+    shell.run("export XDG_CACHE_HOME=$PWD/cache");
+    let urls = format!("--listen-client-urls {client} --advertise-client-urls {client} --listen-peer-urls {peer}");
+    shell.run(&format!("kuorum {urls} >log 2>&1 &"));
+    let (said, status) = shell.run("timeout 60 sh -c 'until etcdctl endpoint health; do sleep 0.1; done'");
+    assert_eq!(status, 0, "{said:#?}");
+    shell.follow(page, &steps);
 }
 
 #[test]

@@ -34,6 +34,7 @@ const OWNERS: &[&str] = &[
     "node/cli/snapshot/save",
     "node/cli/plugin",
     "node/cli/check",
+    "node/cli/keys/journal",
     "node/cli/keys/resume",
 ];
 

@@ -8,7 +8,7 @@
 //! A file is never synced. The checksums and the end marker show if one that was kept has not survived a power cut.
 
 use std::fs::File;
-use std::io::{self, BufReader, BufWriter, Read, Write as _};
+use std::io::{self, BufRead as _, BufReader, BufWriter, Read, Write as _};
 use std::marker::PhantomData;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ use kuorum_base::files;
 use kuorum_proto::mvccpb::KeyValue;
 use prost::Message;
 
-const BUFFER_BYTES: usize = 256 << 10;
+const BUFFER_BYTES: usize = 64 << 10;
 const HEADER_BYTES: usize = 8;
 const END: u32 = u32::MAX;
 
@@ -38,7 +38,7 @@ pub(super) struct Spool<M = KeyValue> {
     record: PhantomData<fn() -> M>,
 }
 
-/// A record, and its offset for [`Spool::read_at`].
+/// A record, and its offset for [`SpoolReader::read_at`].
 pub(super) struct Placed<M = KeyValue> {
     pub(super) record: M,
     pub(super) offset: u64,
@@ -97,17 +97,19 @@ impl<M: Message + Default> Spool<M> {
     }
 
     pub(super) fn placed(&self) -> impl Iterator<Item = Result<Placed<M>>> + Send + '_ {
-        let mut reader = BufReader::with_capacity(BUFFER_BYTES, ReadAt { file: &self.file, offset: 0 });
+        let mut reader = self.reader();
         std::iter::from_fn(move || {
-            let offset = reader.get_ref().offset - reader.buffer().len() as u64;
-            self.read(&mut reader).transpose().map(|record| record.map(|record| Placed { record, offset }))
+            let offset = reader.offset();
+            self.read(&mut reader.file).transpose().map(|record| record.map(|record| Placed { record, offset }))
         })
         .fuse()
     }
 
-    pub(super) fn read_at(&self, offset: u64) -> Result<M> {
-        let record = self.read(&mut ReadAt { file: &self.file, offset })?;
-        record.ok_or_else(|| failure(&self.path, &io::ErrorKind::InvalidData.into()))
+    pub(super) fn reader(&self) -> SpoolReader<'_, M> {
+        SpoolReader {
+            spool: self,
+            file: BufReader::with_capacity(BUFFER_BYTES, ReadAt { file: &self.file, offset: 0 }),
+        }
     }
 
     fn read(&self, reader: &mut impl Read) -> Result<Option<M>> {
@@ -128,6 +130,31 @@ impl<M: Message + Default> Spool<M> {
             record.flatten().map(Some).ok_or_else(|| io::Error::from(io::ErrorKind::InvalidData))
         };
         read().map_err(|error| failure(&self.path, &error))
+    }
+}
+
+/// Reads records by their offsets. Ascending offsets share a buffer.
+pub(super) struct SpoolReader<'a, M = KeyValue> {
+    spool: &'a Spool<M>,
+    file: BufReader<ReadAt<'a>>,
+}
+
+impl<M: Message + Default> SpoolReader<'_, M> {
+    pub(super) fn read_at(&mut self, offset: u64) -> Result<M> {
+        let buffered = self.file.buffer().len();
+        match offset.checked_sub(self.offset()).and_then(|ahead| usize::try_from(ahead).ok()) {
+            Some(ahead) if ahead <= buffered => self.file.consume(ahead),
+            Some(_) | None => {
+                self.file.consume(buffered);
+                self.file.get_mut().offset = offset;
+            }
+        }
+        let record = self.spool.read(&mut self.file)?;
+        record.ok_or_else(|| failure(&self.spool.path, &io::ErrorKind::InvalidData.into()))
+    }
+
+    fn offset(&self) -> u64 {
+        self.file.get_ref().offset - self.file.buffer().len() as u64
     }
 }
 
@@ -172,8 +199,11 @@ mod tests {
         let mut writer = SpoolWriter::create(path.clone()).unwrap();
         records.iter().for_each(|record| writer.push(record).unwrap());
         let spool = writer.finish().unwrap();
-        let found: Vec<_> = spool.placed().map(|placed| spool.read_at(placed.unwrap().offset).unwrap()).collect();
-        assert_eq!(found, records);
+        let offsets: Vec<u64> = spool.placed().map(|placed| placed.unwrap().offset).collect();
+        let mut reader = spool.reader();
+        for index in [0, 2, 1, 2, 0] {
+            assert_eq!(reader.read_at(offsets[index]).unwrap(), records[index]);
+        }
         let whole = std::fs::read(&path).unwrap();
         for at in 0..whole.len() {
             let (mut flipped, mut zeroed) = (whole.clone(), whole.clone());

@@ -27,7 +27,7 @@ use super::interrupt::Interrupt;
 use super::journal::{Entry, JournalWriter};
 use super::kubernetes::Order;
 use super::plan::{DELETE_STAGE, Plan, Step, Verdict};
-use super::spool::{Spool, SpoolWriter};
+use super::spool::{Spool, SpoolReader, SpoolWriter};
 use crate::client::output;
 
 /// The default of `--max-txn-ops`.
@@ -137,7 +137,8 @@ impl Writer<'_> {
         }
         let is_wanted = |step: &Step| step.stage == stage && step.verdict().is_write();
         let steps = plan.steps.iter().filter(|step| step.as_ref().map_or(true, is_wanted));
-        let writes = Mutex::new(steps.map(|step| Write::load(plan, step?)).peekable());
+        let mut values = plan.values.reader();
+        let writes = Mutex::new(steps.map(|step| Write::load(&mut values, step?)).peekable());
         let work = || {
             while self.tally.lock().failure.is_none() {
                 let batch = next_batch(&mut writes.lock())?;
@@ -171,14 +172,14 @@ impl Writer<'_> {
         steps.retain(|step| step.verdict().is_write());
         steps.sort_by_cached_key(|step| order.slot(&step.key));
         let group_of = |step: &Step| order.slot(&step.key).map(|slot| slot.group);
-        let mut earlier = None;
+        let (mut earlier, mut values) = (None, plan.values.reader());
         for stage in steps.chunk_by(|a, b| a.stage == b.stage) {
             if let Some(earlier) = earlier.replace(stage[0].stage) {
                 self.pause(order.pause(earlier, stage[0].stage))?;
             }
             let mut batch: Vec<Write> = Vec::new();
             for group in stage.chunk_by(|a, b| group_of(a) == group_of(b)) {
-                let mut writes = group.iter().map(|step| Write::load(plan, step.clone())).peekable();
+                let mut writes = group.iter().map(|step| Write::load(&mut values, step.clone())).peekable();
                 while writes.peek().is_some() {
                     let part = next_batch(&mut writes)?;
                     let bytes: usize = batch.iter().chain(&part).map(Write::request_bytes).sum();
@@ -325,9 +326,9 @@ impl Writer<'_> {
 }
 
 impl Write {
-    fn load(plan: &Plan, step: Step) -> Result<Self> {
+    fn load(values: &mut SpoolReader<'_>, step: Step) -> Result<Self> {
         let has_value = step.verdict() != Verdict::Delete;
-        let value = has_value.then(|| plan.values.read_at(step.value_offset)).transpose()?.map(|kv| kv.value);
+        let value = has_value.then(|| values.read_at(step.value_offset)).transpose()?.map(|kv| kv.value);
         Ok(Self { step, value })
     }
 

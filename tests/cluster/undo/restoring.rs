@@ -1,7 +1,7 @@
 //! `kuorum keys restore`: its plan, its modes, and the commands that it prints.
 
 use kuorum_proto::etcdserverpb as pb;
-use kuorum_tests::plugin_command::{Printed, ask};
+use kuorum_tests::plugin_command::{Printed, ask, backup};
 use kuorum_tests::random::Random;
 use kuorum_tests::{eventually, kv};
 use serde_json::json;
@@ -138,8 +138,32 @@ async fn the_reverse_takes_back_only_what_the_restore_has_written_and_outlasts_a
     let guess = Shell::new(String::new()).run(&reverse.replace("--yes", "")).await.json();
     assert!(guess["plan"]["delete"] == 2 && guess["warnings"][0].as_str().unwrap().contains("no journal"), "{guess}");
     compact(&client).await;
-    assert_eq!(shell.run(reverse).await.json()["plan"]["foreign"], 1);
+    let reversed = shell.run(reverse).await.json();
+    assert!(reversed["warnings"][0].as_str().unwrap().contains("not in the journal"), "{reversed}");
     assert_eq!(content(&client).await, pairs("/", "repaired=old"));
+
+    client.put("/gone", "old").await.unwrap();
+    assert_eq!(shell.run(reverse).await.json()["written"]["deleted"], 0, "it is reversed already");
+}
+
+#[tokio::test]
+async fn the_reverse_reads_overwritten_values_from_the_backups_after_a_compaction() {
+    let backups = tempfile::tempdir().unwrap();
+    let (member, client, shell) = start(&["--backup-dir", backups.path().to_str().unwrap()]).await;
+    let then = replace_all(&client, &pairs("/", "gone=old changed=old edited=old")).await;
+    replace_all(&client, &pairs("/", "changed=new edited=new added=new other=new")).await;
+    assert_eq!(backup(&["now", "--endpoints", &member.endpoint()]).code, 0);
+    let done = shell.keys(&format!("restore --prefix / --revision {then} --overwrite --yes -o json")).await.json();
+    client.commit([put("/other", "theirs"), put("/edited", "theirs")]).await;
+    // A rerun must not make the journal forget the key that it now finds edited.
+    assert_eq!(shell.run(done["command"].as_str().unwrap()).await.code, 1);
+    compact(&client).await;
+
+    let refused = shell.run(done["reverse"].as_str().unwrap()).await;
+    let advised = &refused.err[refused.err.rfind("kuorum keys restore --").expect("a command")..];
+    let reversed = report(&shell.run(&format!("{} --yes", advised.trim())).await);
+    assert_eq!(keys_in(&reversed["conflicts"]), ["/edited"]);
+    assert_eq!(content(&client).await, pairs("/", "changed=new edited=theirs added=new other=theirs"));
 }
 
 #[tokio::test]
@@ -237,7 +261,8 @@ async fn a_rerun_respects_a_delete_that_the_killed_run_has_seen_although_it_is_c
     let outcome = report(&shell.wait(shell.start(&line)).await);
     assert_eq!((keys_in(&outcome["conflicts"]), content(&client).await.len()), (vec!["/1999"], 1_999));
     assert!(outcome["warnings"][0].as_str().unwrap().contains("since the plan is compacted"), "{outcome}");
-    // The copy has the only past value of that key, so it stays for a new plan.
+    // The copy has the only past value of that key. It outlasts another restore that reads it, and stays for a new plan.
+    shell.wait(shell.start(&format!("{line} --to-prefix copy/"))).await.json();
     assert_eq!(shell.run(&line).await.json()["written"]["created"], 1);
     shell.assert_no_scratch();
     shell.assert_no_unfinished_run();

@@ -1,51 +1,58 @@
 //! The journal of a restore: which keys it has written. `--reverse` takes back those and no others, and needs no source.
 //!
 //! ```text
-//! entry   the key's hash u64, the value's CRC-32C u32, the kind u32
+//! entry   the key's hash u64, the revision i64, the value's CRC-32C u32, the kind u32
 //! ```
 //!
-//! An entry is appended before its batch is sent, since the outcome may never be known. The last entry of a key counts.
-//! The file is beside the records of [`super::resume`], and expires like them.
+//! An entry is appended before its batch is sent, since the outcome may never be known, and again with the batch's
+//! revision. The last entry of a key counts. The file is beside the records of [`super::resume`], and expires like them.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::PathBuf;
 
+use bytes::{Buf as _, BufMut as _};
 use kuorum_proto::mvccpb::KeyValue;
 
 use super::plan::Verdict;
 use super::resume::{self, Run, key_hash};
 use crate::client::output;
 
-const ENTRY_BYTES: usize = 16;
-/// A journal of more than 16 million keys is not read into memory. The reverse then compares with the source.
+const ENTRY_BYTES: usize = 24;
+/// A larger journal, of over five million keys, is not read into memory. The reverse then compares with the source.
 const FILE_BYTES_MAX: u64 = 256 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Entry {
     key: u64,
+    /// 0 while the outcome is unknown.
+    revision: i64,
     checksum: u32,
-    /// `Conflict` for a key that was not written after all.
+    /// `Unchanged` for a key that was not written after all, or is taken back.
     verdict: Verdict,
 }
 
 impl Entry {
-    pub(super) fn new(key: &[u8], verdict: Verdict, value: &[u8]) -> Self {
-        Self { key: key_hash(key), checksum: crc32c::crc32c(value), verdict }
+    pub(super) fn new(key: &[u8], verdict: Verdict, value: &[u8], revision: i64) -> Self {
+        Self { key: key_hash(key), revision, checksum: crc32c::crc32c(value), verdict }
     }
 
-    fn to_bytes(self) -> [u8; ENTRY_BYTES] {
-        let kind = u128::from(i32::from(self.verdict).cast_unsigned());
-        (kind << 96 | u128::from(self.checksum) << 64 | u128::from(self.key)).to_le_bytes()
+    pub(super) fn unwritten(key: &[u8]) -> Self {
+        Self::new(key, Verdict::Unchanged, &[], 0)
+    }
+
+    fn encode(self, to: &mut Vec<u8>) {
+        to.put_u64_le(self.key);
+        to.put_i64_le(self.revision);
+        to.put_u32_le(self.checksum);
+        to.put_i32_le(self.verdict.into());
     }
 
     /// Returns `None` for the zeros that a power cut may leave.
-    fn from_bytes(bytes: &[u8; ENTRY_BYTES]) -> Option<Self> {
-        let (key, rest) = bytes.split_first_chunk()?;
-        let (checksum, kind) = rest.split_first_chunk()?;
-        let verdict = Verdict::try_from(i32::from_le_bytes(*kind.first_chunk()?)).ok()?;
-        let entry = Self { key: u64::from_le_bytes(*key), checksum: u32::from_le_bytes(*checksum), verdict };
-        (entry.key != 0).then_some(entry)
+    fn decode(mut bytes: &[u8]) -> Option<Self> {
+        let (key, revision, checksum) = (bytes.get_u64_le(), bytes.get_i64_le(), bytes.get_u32_le());
+        let verdict = Verdict::try_from(bytes.get_i32_le()).ok()?;
+        (key != 0).then_some(Self { key, revision, checksum, verdict })
     }
 }
 
@@ -64,7 +71,8 @@ pub(super) fn decide_reverse(
     let version = before.map_or(0, |before| before.version) + 1;
     let is_as_written = |live: &KeyValue| {
         let is_same_key = before.is_none_or(|before| before.create_revision == live.create_revision);
-        is_same_key && live.version == version && live.lease == 0 && crc32c::crc32c(&live.value) == entry.checksum
+        let is_same_write = is_same_key && live.version == version && [0, live.mod_revision].contains(&entry.revision);
+        is_same_write && live.lease == 0 && crc32c::crc32c(&live.value) == entry.checksum
     };
     match (entry.verdict, live) {
         _ if before.map(|before| &before.value) == live.map(|live| &live.value) => Verdict::Unchanged,
@@ -75,27 +83,30 @@ pub(super) fn decide_reverse(
     }
 }
 
-/// The entries, sorted by key. Those of one key are in the order in which they were written.
-pub(super) struct Journal(Vec<Entry>);
+pub(super) struct Journal {
+    pub(super) path: PathBuf,
+    /// The last entry of each key, sorted.
+    entries: Vec<Entry>,
+}
 
 impl Journal {
-    /// Returns `None` if this user has none of the run. `subject` names the keys.
+    /// Returns `None` if this user has none of the run. `subject` names the keys and the mode.
     pub(super) fn read(run: Run, subject: &str) -> Option<Self> {
         let path = path(run, subject)?;
-        let bytes = (fs::metadata(&path).ok()?.len() <= FILE_BYTES_MAX).then(|| fs::read(path))?.ok()?;
-        let mut entries: Vec<Entry> = bytes.as_chunks().0.iter().filter_map(Entry::from_bytes).collect();
+        let bytes = (fs::metadata(&path).ok()?.len() <= FILE_BYTES_MAX).then(|| fs::read(&path))?.ok()?;
+        let mut entries: Vec<Entry> = bytes.chunks_exact(ENTRY_BYTES).rev().filter_map(Entry::decode).collect();
         entries.sort_by_key(|entry| entry.key);
-        Some(Self(entries))
+        entries.dedup_by_key(|entry| entry.key);
+        Some(Self { path, entries })
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<Entry> {
-        let hash = key_hash(key);
-        self.0[..self.0.partition_point(|entry| entry.key <= hash)].last().copied().filter(|entry| entry.key == hash)
+        self.entries.binary_search_by_key(&key_hash(key), |entry| entry.key).ok().map(|index| self.entries[index])
     }
 
     /// Whether the restore may have overwritten or deleted a key.
     pub(super) fn has_replaced(&self) -> bool {
-        self.0.iter().any(|entry| matches!(entry.verdict, Verdict::Overwrite | Verdict::Delete))
+        self.entries.iter().any(|entry| matches!(entry.verdict, Verdict::Overwrite | Verdict::Delete))
     }
 }
 
@@ -103,20 +114,40 @@ pub(super) struct JournalWriter {
     path: PathBuf,
     /// `None` after a failure.
     file: Option<File>,
+    /// A reverse only notes the keys that it has taken back, so that a second one leaves them alone.
+    is_reverse: bool,
 }
 
 impl JournalWriter {
     /// Continues the journal of a run. Returns `None` if there is no place for it.
-    pub(super) fn open(run: Run, subject: &str) -> Option<Self> {
-        let path = resume::with_dir(path(run, subject)).ok()?;
-        let file = File::options().create(true).append(true).open(&path).ok()?;
-        // A killed run may have left a part of an entry.
-        file.set_len(file.metadata().ok()?.len() / ENTRY_BYTES as u64 * ENTRY_BYTES as u64).ok()?;
-        Some(Self { path, file: Some(file) })
+    pub(super) fn open(run: Run, subject: &str, is_reverse: bool) -> Option<Self> {
+        let open = || {
+            let path = resume::with_dir(path(run, subject))?;
+            let file = File::options().create(true).append(true).open(&path)?;
+            // A killed run may have left a part of an entry.
+            file.set_len(file.metadata()?.len() / ENTRY_BYTES as u64 * ENTRY_BYTES as u64)?;
+            io::Result::Ok(Self { path, file: Some(file), is_reverse })
+        };
+        open().inspect_err(|error| output::say(&format!("note: this run has no journal for its reverse: {error}"))).ok()
     }
 
-    pub(super) fn append(&mut self, entries: &[Entry]) {
-        let bytes: Vec<u8> = entries.iter().flat_map(|entry| entry.to_bytes()).collect();
+    /// Notes writes that are about to be sent, or keys that were not written after all.
+    pub(super) fn attempt(&mut self, entries: impl Iterator<Item = Entry>) {
+        if !self.is_reverse {
+            self.append(entries);
+        }
+    }
+
+    pub(super) fn confirm(&mut self, entries: impl Iterator<Item = Entry>) {
+        let is_reverse = self.is_reverse;
+        self.append(
+            entries.map(|entry| if is_reverse { Entry { verdict: Verdict::Unchanged, ..entry } } else { entry }),
+        );
+    }
+
+    fn append(&mut self, entries: impl Iterator<Item = Entry>) {
+        let mut bytes = Vec::new();
+        entries.for_each(|entry| entry.encode(&mut bytes));
         if let Some(Err(error)) = self.file.as_mut().map(|file| file.write_all(&bytes)) {
             self.give_up(&error);
         }

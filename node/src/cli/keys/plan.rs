@@ -27,6 +27,12 @@ impl Mode {
     pub(super) fn only_creates(self) -> bool {
         !self.overwrites && !self.deletes_new
     }
+
+    /// This mode, and those that make only some of its writes.
+    pub(super) fn with_lesser(self) -> impl Iterator<Item = Self> {
+        let with = move |overwrites| [false, self.deletes_new].map(|deletes_new| Self { overwrites, deletes_new });
+        [false, self.overwrites].into_iter().flat_map(with)
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, prost::Enumeration)]
@@ -305,8 +311,10 @@ mod tests {
             }
             key.write(past.value(), 0);
             assert_eq!(forward(&key), Verdict::Unchanged, "a rerun");
+            // The outcome of a batch may be unknown.
+            let written_at = if random.random() { key.revision } else { 0 };
             let is_written_since = key.churn(&mut random);
-            let entry = Entry::new(b"k", verdict, &past.value().unwrap_or_default());
+            let entry = Entry::new(b"k", verdict, &past.value().unwrap_or_default(), written_at);
             let known = before.kv.as_ref().filter(|_| mode.overwrites || mode.deletes_new);
             let reverse = |key: &Model| {
                 decide_reverse(mode, Versions { past: past.kv.as_ref(), live: key.kv.as_ref() }, known, planned_at)

@@ -75,7 +75,7 @@ pub(super) fn execute(arguments: &RestoreArgs, invocation: &Invocation) -> Resul
     let planned_at = unfinished.map(|run| run.planned_at).or(arguments.planned_at);
     let journal = match (moment, planned_at) {
         (Moment::Revision(revision), Some(planned_at)) if arguments.reverse => {
-            Journal::read(Run { cluster_id: cluster.id(), revision, planned_at }, &subject.identity())
+            Journal::read(Run { cluster_id: cluster.id(), revision, planned_at }, &subject.identity(arguments.mode()))
         }
         _ => None,
     };
@@ -115,9 +115,12 @@ impl<'a> Restore<'a> {
         self.invocation.interrupt.defer();
         if plan.counts.writes() > 0 && arguments.planned_at.is_none() {
             resume::save(run, &self.invocation.line);
+        } else if !arguments.reverse {
+            resume::replace(run, &self.invocation.line.without(&["--planned-at"]));
         }
         deletions.record();
-        let journal = (!arguments.reverse).then(|| JournalWriter::open(run, &self.subject.identity())).flatten();
+        let open_journal = || JournalWriter::open(run, &self.subject.identity(arguments.mode()), arguments.reverse);
+        let journal = (!arguments.reverse || self.journal.is_some()).then(open_journal).flatten();
         copy.keep()?;
         let (order, connection) = (forward.map(|survey| &survey.order), (cluster, &self.invocation.interrupt));
         let outcome = write::carry_out(&plan, order, connection, (deletions, journal), &work.0)?;
@@ -164,6 +167,13 @@ impl<'a> Restore<'a> {
         let deletions = Deletions::since(cluster, hull(&ranges), watched)?;
         let planner = Planner { restore: self, survey: survey.as_ref(), deletions: &deletions, planned_at };
         let plan = planner.plan(&copy.keys, &ranges, current, &work)?;
+        if let Some(journal) = self.journal.as_ref().filter(|_| plan.counts.foreign > 0) {
+            warnings.push(format!(
+                "writes since the plan that are not in the journal stay. If the restore ran elsewhere too, reverse it there \
+                 too, or delete {} to go by the values",
+                journal.path.display()
+            ));
+        }
         Ok(Prepared { run, plan, copy, deletions, survey, work })
     }
 

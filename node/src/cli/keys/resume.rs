@@ -57,6 +57,11 @@ pub(super) fn save(run: Run, line: &CommandLine) {
     }
 }
 
+/// Ends the unfinished run of this command, if `run` has a new plan.
+pub(super) fn replace(run: Run, line: &CommandLine) {
+    find(run.cluster_id, line).filter(|unfinished| *unfinished != run).into_iter().for_each(finish);
+}
+
 /// The hashes of the keys that earlier attempts of a run have seen deleted.
 pub(super) fn deleted_keys(run: Run) -> Vec<u64> {
     let bytes = deletions_path(run).and_then(|path| fs::read(path).ok()).unwrap_or_default();

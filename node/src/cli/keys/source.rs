@@ -127,7 +127,7 @@ impl<'a> Source<'a> {
         })
     }
 
-    /// Stands for the source of a restore whose reverse does not read it.
+    /// The live history at a revision that is not checked, and may never be read. It has the name of `--from`.
     pub(super) fn unread(cluster: &'a Cluster, revision: i64, flags: &PastFlags) -> Self {
         let name = flags
             .archive

@@ -3,7 +3,7 @@
 //! A batch is safe to repeat: once it is applied, its compares fail. A batch that is refused is split, so that one key does not
 //! hold back the others.
 
-use std::iter::Peekable;
+use std::iter::{self, Peekable};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -208,8 +208,7 @@ impl Writer<'_> {
 
     fn write(&self, mut batch: Vec<Write>) -> Result<()> {
         let (mut retry, mut pauses) = (Retry::default(), 0);
-        let entries: Vec<Entry> = batch.iter().map(Write::entry).collect();
-        self.journal.lock().iter_mut().for_each(|journal| journal.append(&entries));
+        self.journal.lock().iter_mut().for_each(|journal| journal.attempt(batch.iter().map(|write| write.entry(0))));
         loop {
             self.interrupt.check()?;
             self.skip_deleted(&mut batch)?;
@@ -223,7 +222,7 @@ impl Writer<'_> {
             }
             match response {
                 Ok(response) if response.get_ref().succeeded => {
-                    self.count(&batch);
+                    self.count(&batch, response.get_ref().header.unwrap_or_default().revision);
                     return Ok(());
                 }
                 Ok(_) => {
@@ -288,15 +287,18 @@ impl Writer<'_> {
                 continue;
             }
             let live = self.cluster.get(&write.step.key)?;
+            let revision = live.as_ref().map_or(0, |live| live.mod_revision);
             match live.as_ref().is_none_or(|live| live.lease == 0) && live.map(|live| live.value) == write.value {
-                true => self.count(&[write]),
+                true => self.count(&[write], revision),
                 false => self.skip(write.step, None)?,
             }
         }
         Ok(unchanged)
     }
 
-    fn count(&self, batch: &[Write]) {
+    fn count(&self, batch: &[Write], revision: i64) {
+        let entries = || batch.iter().map(|write| write.entry(revision));
+        self.journal.lock().iter_mut().for_each(|journal| journal.confirm(entries()));
         let mut tally = self.tally.lock();
         for write in batch {
             match (&write.value, write.step.mod_revision) {
@@ -310,8 +312,10 @@ impl Writer<'_> {
 
     /// Records a conflict, or a refusal.
     fn skip(&self, step: Step, refusal: Option<&str>) -> Result<()> {
-        let entry = Entry::new(&step.key, Verdict::Conflict, &[]);
-        self.journal.lock().iter_mut().for_each(|journal| journal.append(&[entry]));
+        // A conflict of the plan may be a key that an earlier run has written.
+        if step.verdict().is_write() {
+            self.journal.lock().iter_mut().for_each(|journal| journal.attempt(iter::once(Entry::unwritten(&step.key))));
+        }
         let mut tally = self.tally.lock();
         tally.problems.push(&Problem { key: step.key, refusal: refusal.map(str::to_owned) })?;
         *if refusal.is_some() { &mut tally.refused } else { &mut tally.conflicts } += 1;
@@ -332,8 +336,8 @@ impl Write {
         Ok(Self { step, value })
     }
 
-    fn entry(&self) -> Entry {
-        Entry::new(&self.step.key, self.step.verdict(), self.value.as_deref().unwrap_or_default())
+    fn entry(&self, revision: i64) -> Entry {
+        Entry::new(&self.step.key, self.step.verdict(), self.value.as_deref().unwrap_or_default(), revision)
     }
 
     fn value_bytes(&self) -> usize {

@@ -3,6 +3,8 @@
 //! A copy of the live history may become the only one at any time. So it outlasts a restore that is left half done. A later
 //! run reads it only if the history is compacted.
 
+use std::fs;
+
 use anyhow::{Result, bail};
 use kuorum_base::progress::Progress;
 
@@ -17,6 +19,8 @@ use crate::client::output;
 use crate::client::scratch_dir::{KEPT_DAYS_MAX, ScratchDir};
 
 const FILE: &str = "keys";
+/// The file that says which restore has kept the copy. A restore of the same keys to another prefix may read it too.
+const OWNER: &str = "restore";
 
 pub(super) struct PastCopy {
     pub(super) keys: Spool,
@@ -25,9 +29,9 @@ pub(super) struct PastCopy {
     label: Option<String>,
     /// The copy that an earlier run has kept, if this run has read its own.
     earlier: Option<ScratchDir>,
-    /// Whether an earlier run had kept a copy.
+    /// Whether an earlier run had kept a copy, for writes that this one makes too.
     is_continued: bool,
-    /// True with `--work-dir`.
+    /// True with `--work-dir`, and for the copy of another restore.
     is_always_kept: bool,
 }
 
@@ -63,9 +67,16 @@ impl PastCopy {
         let (parent, is_always_kept) = (restore.arguments.work_dir(), restore.arguments.past.work_dir.is_some());
         let (earlier, dir) = (ScratchDir::kept(&parent, &label), ScratchDir::within(&parent)?);
         let label = (source.origin().is_none() && restore.journal.is_none()).then_some(label);
-        let is_continued = earlier.is_some();
+        let (subject, mode) = (&restore.subject, restore.arguments.mode());
+        let is_covered = |dir: &ScratchDir| {
+            let owner = fs::read_to_string(dir.0.join(OWNER)).unwrap_or_default();
+            mode.with_lesser().any(|mode| subject.identity(mode) == owner)
+        };
+        let is_continued = earlier.as_ref().is_some_and(is_covered);
         match (read(restore, source, SpoolWriter::create(dir.0.join(FILE))?), earlier) {
             (Ok(keys), earlier) => {
+                fs::write(dir.0.join(OWNER), subject.identity(mode))?;
+                let earlier = earlier.filter(|_| is_continued || is_always_kept);
                 let mut copy = Self { keys, dir, label, earlier, is_continued, is_always_kept };
                 if is_always_kept {
                     copy.keep()?;
@@ -75,14 +86,8 @@ impl PastCopy {
             }
             (Err(error), Some(dir)) if source::is_too_old(&error) => {
                 output::say(&format!("The history is compacted. Reading the copy in {}.", dir.0.display()));
-                Ok(Self {
-                    keys: Spool::open(dir.0.join(FILE))?,
-                    dir,
-                    label,
-                    earlier: None,
-                    is_continued,
-                    is_always_kept,
-                })
+                let (keys, is_always_kept) = (Spool::open(dir.0.join(FILE))?, is_always_kept || !is_continued);
+                Ok(Self { keys, dir, label, earlier: None, is_continued, is_always_kept })
             }
             (Err(error), _) => Err(error),
         }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use clap::Args;
 
-use crate::cli::keys::arguments::{self, KeyFlags, PastFlags, Selection};
+use crate::cli::keys::arguments::{self, KeyFlags, Moment, PastFlags, Selection};
 use crate::cli::keys::kubernetes::{self, Namespace};
 use crate::cli::keys::plan::Mode;
 use crate::cli::usage::{self, UsageError};
@@ -57,9 +57,9 @@ pub(super) enum Subject {
 }
 
 impl Subject {
-    /// A text that tells these keys from others.
-    pub(super) fn identity(&self) -> String {
-        format!("{self:?}")
+    /// A text that tells a restore of these keys from other restores of the same revision.
+    pub(super) fn identity(&self, mode: Mode) -> String {
+        format!("{self:?}, {mode:?}")
     }
 }
 
@@ -75,8 +75,10 @@ impl RestoreArgs {
 
     pub(super) fn subject(&self) -> Result<Subject, UsageError> {
         let refused = |text: &str| Err(UsageError(text.to_owned()));
-        if self.reverse && self.planned_at.is_none() {
-            return refused("--reverse needs --planned-at: use the command that the restore has printed");
+        if self.reverse && (self.planned_at.is_none() || !matches!(self.past.moment()?, Moment::Revision(_))) {
+            return refused(
+                "--reverse needs --revision and --planned-at: use the command that the restore has printed",
+            );
         }
         if self.other_cluster && self.past.archive.from.is_none() {
             return refused("--other-cluster needs --from");

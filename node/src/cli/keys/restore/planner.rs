@@ -1,19 +1,22 @@
 //! Reads the live keys, and makes the plan of a restore from them.
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
 use kuorum_proto::mvccpb::KeyValue;
 use kuorum_store::mvcc::key_ranges::KeyRanges;
 
 use super::Restore;
 use super::flags::Subject;
+use crate::cli::keys::arguments::Moment;
+use crate::cli::keys::backups_hint::BackupsHint;
 use crate::cli::keys::cluster::{Fields, ReadAt};
 use crate::cli::keys::cursor::Cursor;
 use crate::cli::keys::deletions::Deletions;
 use crate::cli::keys::journal::{self, Journal};
 use crate::cli::keys::kubernetes::Survey;
+use crate::cli::keys::origin;
 use crate::cli::keys::plan::{self, Decision, Plan, Streams, Verdict, Versions};
-use crate::cli::keys::source;
+use crate::cli::keys::source::{self, Source};
 use crate::cli::keys::spool::{Placed, Spool};
 use crate::client::scratch_dir::ScratchDir;
 
@@ -28,7 +31,6 @@ impl Planner<'_> {
     /// Compares the copy with the live keys in `ranges`, at the revision `current`.
     pub(super) fn plan(&self, copy: &Spool, ranges: &KeyRanges, current: i64, work: &ScratchDir) -> Result<Plan> {
         let Restore { arguments, cluster, subject, journal, .. } = self.restore;
-        let scan = |at| Cursor::new(ranges.iter().flat_map(move |range| cluster.scan(range, at, Fields::All)));
         let renamed = |placed: Result<Placed>| {
             let mut placed = placed?;
             if let Subject::Keys { from, to } = subject
@@ -39,24 +41,38 @@ impl Planner<'_> {
             }
             Ok(placed)
         };
-        let make = |before: Option<ReadAt>| {
-            let (past, before) = (Cursor::new(copy.placed().map(renamed))?, before.map(scan).transpose()?);
-            let streams = Streams { past, live: scan(ReadAt::Present(current))?, before };
+        let make = |before: Option<&Source<'_>>| {
+            let keys =
+                |before| Cursor::new(ranges.iter().flat_map(move |range| Source::scan(before, range, Fields::All)));
+            let (past, before) = (Cursor::new(copy.placed().map(renamed))?, before.map(keys).transpose()?);
+            let live = ranges.iter().flat_map(|range| cluster.scan(range, ReadAt::Present(current), Fields::All));
+            let streams = Streams { past, live: Cursor::new(live)?, before };
             Plan::make(streams, copy, &work.0, |key, versions, before| self.decide(key, versions, before))
         };
-        let needs_before = journal.as_ref().map_or(arguments.reverse, Journal::has_replaced);
-        let plan = match make(needs_before.then_some(ReadAt::Revision(self.planned_at))) {
+        if !journal.as_ref().map_or(arguments.reverse, Journal::has_replaced) {
+            return make(None);
+        }
+        match make(Some(&Source::unread(cluster, self.planned_at, &arguments.past))) {
             Err(error) if source::is_too_old(&error) && arguments.mode().only_creates() => make(None),
+            Err(error) if source::is_too_old(&error) => make(Some(&self.backups_at_plan(ranges)?)),
             plan => plan,
-        };
-        plan.map_err(|error| match source::is_too_old(&error) {
-            true => anyhow!(
-                "revision {0}, which has the values from before the restore, is compacted: \
-                 restore it from the backups, with --revision {0} --from BACKUPS --overwrite",
-                self.planned_at
-            ),
-            false => error,
-        })
+        }
+    }
+
+    /// Opens `--from` at the revision of the plan, for a reverse that finds it compacted.
+    fn backups_at_plan(&self, ranges: &KeyRanges) -> Result<Source<'_>> {
+        let (Restore { arguments, cluster, invocation, .. }, moment) =
+            (self.restore, Moment::Revision(self.planned_at));
+        let problem = format!("revision {}, which has the keys from before the restore, is compacted", self.planned_at);
+        if arguments.past.archive.from.is_none() {
+            bail!("{problem}. {}", BackupsHint::of(cluster, moment).advice(&invocation.line.without(&["--yes"])));
+        }
+        let backups = Source::open(&arguments.past, moment, Some(cluster));
+        let backups = backups.with_context(|| format!("{problem}, so --from must be backups that have it"))?;
+        if let Some(other) = origin::other_cluster(&backups, cluster, super::hull(ranges))? {
+            bail!("{problem}, and {}: name this cluster's backups by --from", other.warning);
+        }
+        Ok(backups)
     }
 
     fn decide(&self, key: &Bytes, versions: Versions<'_>, before: Option<&KeyValue>) -> Result<Decision> {

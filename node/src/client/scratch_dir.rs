@@ -135,8 +135,13 @@ fn label_hash(label: &str) -> String {
 
 /// Whether a directory has a label that has not expired.
 fn is_kept(root: &Path) -> bool {
-    let labeled = fs::metadata(root.join(LABEL)).and_then(|label| label.modified());
-    labeled.is_ok_and(|at| at.elapsed().unwrap_or_default() < Duration::from_secs(KEPT_DAYS_MAX * 86_400))
+    has_expired(&root.join(LABEL)).is_ok_and(|has_expired| !has_expired)
+}
+
+/// Whether a file was last written over [`KEPT_DAYS_MAX`] ago.
+pub(crate) fn has_expired(file: &Path) -> io::Result<bool> {
+    let age = fs::metadata(file)?.modified()?.elapsed().unwrap_or_default();
+    Ok(age >= Duration::from_secs(KEPT_DAYS_MAX * 86_400))
 }
 
 fn roots(parent: &Path) -> impl Iterator<Item = PathBuf> {

@@ -14,12 +14,12 @@ use kuorum_proto::kuorum::v1::keys_client::KeysClient;
 use kuorum_proto::kuorum::v1::{HistoryRequest, LogEntry, LogRequest, MomentRequest, MomentResponse};
 use kuorum_proto::mvccpb::event::EventType;
 use serde_json::{Value, json};
-use tonic::Code;
 
 use self::undo::Undo;
 use super::Invocation;
 use super::arguments::{self, KeyFlags, Selection};
 use super::cluster::{self, Cluster};
+use super::source::{is_unimplemented, moment};
 use crate::cli::UsageError;
 use crate::cli::access::ClusterFlags;
 use crate::client::output::{self, OutputFormat, key_text};
@@ -59,11 +59,11 @@ pub(super) fn execute(arguments: &LogArgs, invocation: &Invocation) -> Result<()
         bail!(UsageError(text.to_owned()));
     }
     let cluster = Cluster::open(&arguments.connection, invocation)?;
-    let log = read(&cluster, &selection, arguments).map_err(|error| match cluster::refusal(&error) {
-        Some(status) if status.code() == Code::Unimplemented => {
+    let log = read(&cluster, &selection, arguments).map_err(|error| match is_unimplemented(&error) {
+        true => {
             anyhow!("the member is an etcd or an older Kuorum, and lacks the calls for log: name an upgraded member")
         }
-        Some(_) | None => error,
+        false => error,
     })?;
     let restore = invocation.line.keys_and_connection().renamed("restore");
     let undos = undo::of(&cluster, &selection, &log.entries, &restore)?;
@@ -108,10 +108,6 @@ fn read(cluster: &Cluster, selection: &Selection, arguments: &LogArgs) -> Result
     let has_more = entries.len() > reader.limit;
     entries.truncate(reader.limit);
     Ok(Log { entries, has_more, after: reader.after, history: moment(cluster, MomentRequest::default())? })
-}
-
-fn moment(cluster: &Cluster, request: MomentRequest) -> Result<MomentResponse> {
-    cluster.call(async |service| KeysClient::new(service).moment(request).await)
 }
 
 /// Reads until it has more than `limit` entries, or the history ends.

@@ -10,7 +10,6 @@ use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use kuorum_base::clock::unix_ms;
 use kuorum_base::{files, hex};
@@ -18,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use super::command::CommandLine;
-use crate::client::scratch_dir::KEPT_DAYS_MAX;
+use crate::client::scratch_dir::has_expired;
 use crate::client::{output, user_cache_dir};
 
 /// After this time, the same command is more likely about a new mistake.
@@ -86,15 +85,11 @@ impl DeletionLog {
 
 /// Removes the records of a run, whichever command has made them, and all files that have expired.
 pub(super) fn finish(run: Run) {
-    let is_expired = |path: &Path| {
-        let age = fs::metadata(path).and_then(|file| file.modified()).ok().and_then(|at| at.elapsed().ok());
-        age.is_some_and(|age| age > Duration::from_secs(KEPT_DAYS_MAX * 86_400))
-    };
     let entries = dir().and_then(|dir| fs::read_dir(dir).ok()).into_iter().flatten().flatten();
     for path in entries.map(|entry| entry.path()) {
         let is_over = match path.extension().is_some_and(|extension| extension == "json") {
             true => read(&path).is_none_or(|found| found == run),
-            false => is_expired(&path),
+            false => has_expired(&path).unwrap_or(false),
         };
         if is_over {
             // A file that stays only makes a rerun more careful.

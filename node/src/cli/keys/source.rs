@@ -99,12 +99,7 @@ impl<'a> Source<'a> {
                 if revision > current {
                     bail!("revision {revision} is in the future: the cluster is at revision {current}");
                 }
-                match find_moment(cluster, MomentRequest { at_ms: 0, revision }) {
-                    Ok(found) => (revision, found.map_or(0, |found| found.at_ms)),
-                    // A kept copy may still have the keys.
-                    Err(error) if is_too_old(&error) => (revision, 0),
-                    Err(error) => return Err(error),
-                }
+                (revision, find_moment(cluster, MomentRequest { at_ms: 0, revision })?.map_or(0, |found| found.at_ms))
             }
         };
         let at_ms = Some(at_ms).filter(|at_ms| *at_ms > 0);
@@ -200,9 +195,13 @@ pub(super) fn is_unimplemented(error: &anyhow::Error) -> bool {
     cluster::refusal(error).is_some_and(|status| status.code() == Code::Unimplemented)
 }
 
-/// Returns `None` if the server lacks the call.
+pub(super) fn moment(cluster: &Cluster, request: MomentRequest) -> Result<MomentResponse> {
+    cluster.call(async |service| KeysClient::new(service).moment(request).await)
+}
+
+/// Like [`moment`], but returns `None` if the server lacks the call.
 fn find_moment(cluster: &Cluster, request: MomentRequest) -> Result<Option<MomentResponse>> {
-    match cluster.call(async |service| KeysClient::new(service).moment(request).await) {
+    match moment(cluster, request) {
         Err(error) if is_unimplemented(&error) => Ok(None),
         found => found.map(Some),
     }

@@ -66,7 +66,7 @@ pub(super) fn options(settings: &Settings, config: &Config) -> Result<Options> {
 
 fn tail_interval(settings: &Settings) -> Result<Option<Duration>> {
     let interval = settings.positive("backup-tail-interval");
-    if settings.duration("backup-tail-interval") < 0 || interval.is_some_and(|it| it < TAIL_INTERVAL_MIN) {
+    if settings.duration("backup-tail-interval") < 0 || interval.is_some_and(|interval| interval < TAIL_INTERVAL_MIN) {
         return Err(refused("--backup-tail-interval must be at least 100ms, or 0 to turn it off: try 2s"));
     }
     Ok(interval)

@@ -62,7 +62,8 @@ pub fn advise(states: &[MemberState]) -> Advice {
     if let Some(running) = states.iter().find(|state| state.phase == Phase::Running) {
         return Advice::HasQuorum(running.name.clone());
     }
-    let in_phase = |phase| Vec::from_iter(states.iter().filter(|it| it.phase == phase).map(|it| it.name.clone()));
+    let in_phase =
+        |phase| Vec::from_iter(states.iter().filter(|state| state.phase == phase).map(|state| state.name.clone()));
     let (corrupt, holders) = (in_phase(Phase::Corrupt), holders(&states));
     let survivor = |Holder { state, data }: Holder<'_>| Survivor {
         name: state.name.clone(),
@@ -87,7 +88,7 @@ pub fn advise(states: &[MemberState]) -> Advice {
     for voter in &voters {
         let state = states.iter().find(|state| state.is_of(voter));
         let is_opening = state.is_some_and(|state| state.phase == Phase::Starting && state.data.is_none());
-        if is_opening || holders.iter().any(|it| it.data.member == voter.id && it.is_undisputed()) {
+        if is_opening || holders.iter().any(|holder| holder.data.member == voter.id && holder.is_undisputed()) {
             able.push(label(voter));
         }
         if is_opening || state.is_none() {
@@ -200,16 +201,16 @@ mod tests {
     }
 
     fn refounded(state: MemberState) -> MemberState {
-        changed(state, |history| history.directories.iter_mut().for_each(|it| it.random += 100))
+        changed(state, |history| history.directories.iter_mut().for_each(|directory| directory.random += 100))
     }
 
     fn check(states: &[MemberState]) -> String {
         let advice = advise(states);
         assert_eq!(advice, advise(&Vec::from_iter(states.iter().rev().cloned())));
         match advice {
-            Advice::Force(it) => format!("force {}, salvage {:?}", it.name, it.corrupt),
+            Advice::Force(chosen) => format!("force {}, salvage {:?}", chosen.name, chosen.corrupt),
             Advice::BringBack { absent, otherwise } => format!("bring back {absent:?}, or force {}", otherwise.name),
-            Advice::ChooseHistory(all) => format!("choose {:?}", Vec::from_iter(all.iter().map(|it| &it.name))),
+            Advice::ChooseHistory(all) => format!("choose {:?}", Vec::from_iter(all.iter().map(|choice| &choice.name))),
             other => format!("{other:?}"),
         }
     }

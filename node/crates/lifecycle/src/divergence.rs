@@ -103,7 +103,8 @@ pub fn common_revisions(positions: &[Position], caught_up: Index) -> Vec<Revisio
         return Vec::from_iter(positions.iter().map(|position| position.revision).max());
     }
     let compacted = positions.iter().filter_map(|position| position.compacted).max().unwrap_or(Revision::INITIAL);
-    let usable = || positions.iter().filter(|it| it.revision > Revision::INITIAL && it.revision >= compacted);
+    let usable =
+        || positions.iter().filter(|position| position.revision > Revision::INITIAL && position.revision >= compacted);
     let current = usable().filter(|position| position.applied_min >= caught_up).map(|position| position.revision).min();
     let mut revisions = Vec::from_iter(current.into_iter().chain(usable().map(|position| position.revision).min()));
     revisions.dedup();

@@ -332,7 +332,8 @@ fn as_the_flags_say(situation: &Situation<'_>) -> Plan {
 
 /// Takes a founder's id. Members that run already must have begun with the same data.
 fn found(flags: &Flags, running: &[Running<'_>]) -> Plan {
-    let awaiting = running.iter().map(|(_, cluster)| *cluster).filter(|it| it.founder == FounderSlot::Unstarted);
+    let awaiting =
+        running.iter().map(|(_, cluster)| *cluster).filter(|cluster| cluster.founder == FounderSlot::Unstarted);
     let awaiting = awaiting.max_by_key(|cluster| cluster.has_served);
     let local = flags.founder.cluster_id;
     match awaiting.map(|cluster| (cluster.history.cluster, cluster.has_served)) {

@@ -204,7 +204,10 @@ impl Replacement {
             return Err(if is_address_taken { Obstacle::StillRuns(running.member.id) } else { Obstacle::TooFewVoters });
         }
         let old = old.ok_or(Obstacle::TooFewVoters)?.member.id;
-        if self.procedure == Procedure::Handover && self.new.is_none() && roster.members().any(|it| it.is_learner) {
+        if self.procedure == Procedure::Handover
+            && self.new.is_none()
+            && roster.members().any(|member| member.is_learner)
+        {
             return Err(Obstacle::OtherLearners(old));
         }
         // These voters are also a quorum of the cluster that has the new member in the old one's place.

@@ -50,8 +50,9 @@ pub struct LoneFounder {
 
 /// The finding of an earlier process, if the directory holds a second cluster. A damaged marker still counts.
 pub(crate) fn finding(dir: &MemberDir) -> Result<Option<String>, FileError> {
-    let finding =
-        |text: String| text.trim_end().split_once('\n').map_or("this member has lost its data", |it| it.1).to_owned();
+    let finding = |text: String| {
+        text.trim_end().split_once('\n').map_or("this member has lost its data", |(_, finding)| finding).to_owned()
+    };
     Ok(dir.read(Marker::SecondCluster)?.map(finding))
 }
 

@@ -17,7 +17,7 @@ pub(super) fn append(text: &mut String, failing: &BTreeSet<FailingPlugin>) {
     text.extend((!failing.is_empty()).then_some(HEAD));
     for FailingPlugin { plugin, kind, error } in failing {
         let [plugin, kind, error] =
-            [plugin, kind, error].map(|it| it.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', " "));
+            [plugin, kind, error].map(|label| label.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', " "));
         text.push_str(&format!("plugin_failing{{plugin=\"{plugin}\",kind=\"{kind}\",error=\"{error}\"}} 1\n"));
     }
 }

@@ -80,8 +80,9 @@ fn a_member_that_lags_or_moves_on_during_its_report_is_no_proof() {
 
 #[test]
 fn hashes_are_compared_where_all_have_the_revision() {
-    let check =
-        |positions: &[Position]| Vec::from_iter(common_revisions(positions, Index::new(90)).iter().map(|it| it.0));
+    let check = |positions: &[Position]| {
+        Vec::from_iter(common_revisions(positions, Index::new(90)).iter().map(|revision| revision.0))
+    };
     assert_eq!(check(&[at(1, 90, 71), at(2, 90, 50), at(3, 91, 72)]), [50]);
     // A member that lags does not hide what came later.
     assert_eq!(check(&[at(1, 90, 71), at(2, 40, 30), at(3, 91, 72)]), [71, 30]);

@@ -16,7 +16,8 @@ fn asked(peers: &[PeerProgress]) -> Peers {
 fn check(entry: &mut BlockedEntry, fault: Fault, peers: &Peers) -> Option<(Action, u64)> {
     (0..600).map(|attempt| attempt * ATTEMPT_MS).find_map(|now_ms| {
         assert_eq!(entry.handle(Event::Failed(fault), now_ms), Action::Ask);
-        Some((entry.handle(Event::Answered(peers.clone()), now_ms), now_ms)).filter(|(it, _)| *it != Action::Repeat)
+        Some((entry.handle(Event::Answered(peers.clone()), now_ms), now_ms))
+            .filter(|(action, _)| *action != Action::Repeat)
     })
 }
 

@@ -178,8 +178,8 @@ fn a_forced_member_reports_a_quorum_of_those_that_it_has_dropped() {
 
 #[test]
 fn a_member_in_conflict_gives_way_only_to_a_quorum() {
-    let [fork, short] =
-        [LogConflict::Fork(MemberId(2)), LogConflict::LostEntries].map(|it| Directory::InConflict(own(), it));
+    let [fork, short] = [LogConflict::Fork(MemberId(2)), LogConflict::LostEntries]
+        .map(|conflict| Directory::InConflict(own(), conflict));
     let alone =
         |id| PeerAnswer::Member(ClusterView { member: Some(MemberId(id)), has_quorum: false, ..serving(history(1)) });
     for directory in [&fork, &short] {
@@ -246,7 +246,7 @@ fn in_every_combination_data_is_never_founded_over_and_no_plan_needs_an_answer_t
                 let has_related = peers(&pair)
                     .iter()
                     .filter_map(Peer::member)
-                    .any(|it| it.history.directories == history(1).directories);
+                    .any(|member| member.history.directories == history(1).directories);
                 let has_member = peers(&pair).iter().any(|peer| peer.member().is_some());
                 match planned {
                     Plan::Agree | Plan::Found | Plan::Restore { .. } => assert!(is_empty && !has_member, "{case}"),

@@ -26,7 +26,8 @@ pub fn fetch(node: &Arc<LocalNode>, damaged: &DamagedValue) -> Option<Bytes> {
     let first_copy = node.run(|session| async move {
         let node = &session.node;
         let fetches = node.slow_peers.lock().fetches(&node.handles.members.list(), node.id(), node.now_ms());
-        let mut copies = FuturesUnordered::from_iter(fetches.into_iter().map(|it| fetch_from(&session, it, &damaged)));
+        let mut copies =
+            FuturesUnordered::from_iter(fetches.into_iter().map(|fetch| fetch_from(&session, fetch, &damaged)));
         while let Some(copy) = copies.next().await {
             if copy.is_some() {
                 return copy;
@@ -64,7 +65,9 @@ async fn request(session: &Session, peer: MemberId, damaged: &DamagedValue) -> R
     let request = ValueRequest { key: damaged.key.clone(), revision: damaged.revision, sub_revision: damaged.sub };
     match timeout(ANSWER_TIMEOUT, session.ask::<ValueResponse>(peer, RepairRequest::Value(request))).await {
         Ok(Ok(Some(response))) if response.is_behind => Err(Miss::NotReady),
-        Ok(Ok(response)) => response.and_then(|it| it.value).filter(|copy| damaged.matches(copy)).ok_or(Miss::NoCopy),
+        Ok(Ok(response)) => {
+            response.and_then(|response| response.value).filter(|copy| damaged.matches(copy)).ok_or(Miss::NoCopy)
+        }
         Ok(Err(_)) => Err(Miss::NotReady),
         Err(_) => Err(Miss::Silence),
     }

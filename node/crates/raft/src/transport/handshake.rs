@@ -179,7 +179,9 @@ mod tests {
     fn only_a_peer_that_says_so_takes_offers() {
         let mut bytes = Vec::new();
         Welcome::encode(Level(4), &mut bytes);
-        let read = [0, 4, 5].map(|length| Welcome::decode(&bytes[..length])).map(|it| (it.level_max, it.takes_offers));
+        let read = [0, 4, 5]
+            .map(|length| Welcome::decode(&bytes[..length]))
+            .map(|welcome| (welcome.level_max, welcome.takes_offers));
         assert_eq!(read, [(None, false), (Some(Level(4)), false), (Some(Level(4)), true)]);
     }
 

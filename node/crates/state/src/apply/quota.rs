@@ -47,7 +47,9 @@ impl Applier {
     fn decide(&mut self, decision: Option<QuotaDecision>) -> Result<(), StorageError> {
         let quota = self.registry.quota().clone();
         let before = quota.decision();
-        let limits = |decision: &Option<QuotaDecision>| decision.as_ref().map_or_else(Vec::new, |it| it.limits.clone());
+        let limits = |decision: &Option<QuotaDecision>| {
+            decision.as_ref().map_or_else(Vec::new, |decision| decision.limits.clone())
+        };
         let (was_full, is_full) = (quota::is_full(before.as_ref()), quota::is_full(decision.as_ref()));
         let changes_limits = limits(&before) != limits(&decision);
         if changes_limits {

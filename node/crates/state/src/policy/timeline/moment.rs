@@ -131,7 +131,7 @@ mod tests {
         /// The revision and the uncertain one, with 0 for none.
         fn resolve(&self, current: i64, at_ms: u64) -> [i64; 2] {
             let found = self.read(current, |times| times.resolve(START_MS + at_ms));
-            [found.revision, found.uncertain].map(|it| it.map_or(0, |it| it.0))
+            [found.revision, found.uncertain].map(|revision| revision.map_or(0, |revision| revision.0))
         }
 
         fn time_of(&self, current: i64, revision: i64) -> Option<u64> {

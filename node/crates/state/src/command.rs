@@ -8,6 +8,7 @@
 pub mod envelope;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
+mod tags;
 
 use std::fmt;
 
@@ -25,6 +26,7 @@ use kuorum_wal::EntryKind;
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, check_wire_type, decode_key, decode_varint, skip_field};
 
+use self::tags::{op_tag, request_tag, txn_tag};
 use crate::auth::{self, Author};
 use crate::cluster::{Feature, Level, MemberChange, VersionChange};
 
@@ -36,10 +38,6 @@ pub(crate) const TXN_DEPTH_MAX: usize = 1_024;
 /// default. Only the touched part takes memory.
 pub const TXN_STACK_BYTES: usize = 16 << 20;
 
-/// The field number of `txn` in `InternalRaftRequest`.
-const TXN_TAG: u32 = 6;
-/// The field number of `header` in `InternalRaftRequest`. In an entry with a transaction it is the last field.
-const HEADER_TAG: u32 = 100;
 /// The first byte of an entry with a request id, which is field 1 of `InternalRaftRequest`, a varint. prost writes fields
 /// in the order of their numbers.
 const ID_KEY: u8 = 1 << 3;
@@ -290,14 +288,15 @@ fn sole_txn(payload: &Bytes) -> Result<Option<(RequestHeader, TxnRequest)>, Deco
         return Ok(None);
     }
     let (tag, wire_type) = decode_key(&mut rest)?;
-    if tag != TXN_TAG || wire_type != WireType::LengthDelimited {
+    if tag != request_tag::TXN || wire_type != WireType::LengthDelimited {
         return Ok(None);
     }
     let body = take_delimited(&mut rest)?;
     let mut header = RequestHeader::default();
+    // In an entry with a transaction, the header is the last field.
     if rest.has_remaining() {
         let (tag, wire_type) = decode_key(&mut rest)?;
-        if tag != HEADER_TAG || wire_type != WireType::LengthDelimited {
+        if tag != request_tag::HEADER || wire_type != WireType::LengthDelimited {
             return Ok(None);
         }
         header = RequestHeader::decode(take_delimited(&mut rest)?)?;
@@ -346,12 +345,12 @@ fn merge_txn(txn: &mut TxnRequest, mut bytes: Bytes, depth: usize) -> Result<(),
     while bytes.has_remaining() {
         let (tag, wire_type) = decode_key(&mut bytes)?;
         match tag {
-            1..=3 => {
+            txn_tag::COMPARE | txn_tag::SUCCESS | txn_tag::FAILURE => {
                 check_wire_type(WireType::LengthDelimited, wire_type)?;
                 let field = take_delimited(&mut bytes)?;
                 match tag {
-                    1 => txn.compare.push(Compare::decode(field)?),
-                    2 => txn.success.push(decode_op(field, depth)?),
+                    txn_tag::COMPARE => txn.compare.push(Compare::decode(field)?),
+                    txn_tag::SUCCESS => txn.success.push(decode_op(field, depth)?),
                     _ => txn.failure.push(decode_op(field, depth)?),
                 }
             }
@@ -366,7 +365,7 @@ fn decode_op(mut bytes: Bytes, depth: usize) -> Result<RequestOp, DecodeError> {
     let mut request = None;
     while bytes.has_remaining() {
         let (tag, wire_type) = decode_key(&mut bytes)?;
-        if !(1..=4).contains(&tag) {
+        if !matches!(tag, op_tag::RANGE | op_tag::PUT | op_tag::DELETE_RANGE | op_tag::TXN) {
             skip_field(wire_type, tag, &mut bytes, DecodeContext::default())?;
             continue;
         }
@@ -374,13 +373,13 @@ fn decode_op(mut bytes: Bytes, depth: usize) -> Result<RequestOp, DecodeError> {
         let field = take_delimited(&mut bytes)?;
         // Follows the rule of a oneof. A message of the same field is merged, and another field replaces it.
         match (tag, &mut request) {
-            (1, Some(RequestRange(range))) => range.merge(field)?,
-            (2, Some(RequestPut(put))) => put.merge(field)?,
-            (3, Some(RequestDeleteRange(delete))) => delete.merge(field)?,
-            (4, Some(RequestTxn(txn))) => merge_txn(txn, field, depth + 1)?,
-            (1, request) => *request = Some(RequestRange(RangeRequest::decode(field)?)),
-            (2, request) => *request = Some(RequestPut(PutRequest::decode(field)?)),
-            (3, request) => *request = Some(RequestDeleteRange(DeleteRangeRequest::decode(field)?)),
+            (op_tag::RANGE, Some(RequestRange(range))) => range.merge(field)?,
+            (op_tag::PUT, Some(RequestPut(put))) => put.merge(field)?,
+            (op_tag::DELETE_RANGE, Some(RequestDeleteRange(delete))) => delete.merge(field)?,
+            (op_tag::TXN, Some(RequestTxn(txn))) => merge_txn(txn, field, depth + 1)?,
+            (op_tag::RANGE, request) => *request = Some(RequestRange(RangeRequest::decode(field)?)),
+            (op_tag::PUT, request) => *request = Some(RequestPut(PutRequest::decode(field)?)),
+            (op_tag::DELETE_RANGE, request) => *request = Some(RequestDeleteRange(DeleteRangeRequest::decode(field)?)),
             (_, request) => *request = Some(RequestTxn(decode_txn_at(field, depth + 1)?)),
         }
     }
@@ -403,12 +402,12 @@ pub(crate) fn is_txn_too_large(bytes: &Bytes, depth_max: usize, parts_max: usize
                     return true;
                 }
             }
-            if !(2..=3).contains(&tag) {
+            if !matches!(tag, txn_tag::SUCCESS | txn_tag::FAILURE) {
                 continue;
             }
             let mut op = field;
             while let Ok(Some((tag, nested))) = next_delimited(&mut op) {
-                if tag == 4 {
+                if tag == op_tag::TXN {
                     open.push((nested, depth + 1));
                 }
             }

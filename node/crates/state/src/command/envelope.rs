@@ -9,13 +9,9 @@ use kuorum_proto::etcdserverpb::RequestHeader;
 use prost::Message as _;
 use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
 
-use super::{DecodeError, HEADER_TAG, PLACEHOLDER, next_delimited, take_delimited};
+use super::tags::{header_tag, request_tag};
+use super::{DecodeError, PLACEHOLDER, next_delimited, take_delimited};
 use crate::cluster::Level;
-
-/// The field number of `cluster_version_set` in `InternalRaftRequest`.
-const VERSION_TAG: u32 = 1300;
-/// The field numbers of `catalog` and `outbox` in `RequestHeader`.
-const BOOKKEEPING_TAGS: [u32; 2] = [2009, 2010];
 
 /// Checks that an entry has a command, and nothing that this build does not know. Returns the feature level that the entry
 /// sets, if any. Does not recurse, so any thread may call it.
@@ -27,13 +23,8 @@ pub fn check(payload: &Bytes) -> Result<Option<Level>, DecodeError> {
     while rest.has_remaining() {
         let (tag, wire_type) = decode_key(&mut rest)?;
         match tag {
-            // The request id.
-            1 => {}
-            // A request of etcd's v2 API has its method here, and its later fields have other meanings.
-            2 => return Err(DecodeError::EtcdOnly),
-            // Reads of keys, users and roles, and etcd's test of downgrades.
-            3 | 1013 | 1102 | 1106 | 1107 | 1202 | 9900 => return Err(DecodeError::EtcdOnly),
-            HEADER_TAG if wire_type == WireType::LengthDelimited => {
+            request_tag::ID => {}
+            request_tag::HEADER if wire_type == WireType::LengthDelimited => {
                 if let Some(header) = unusual_header(take_delimited(&mut rest)?)? {
                     has_command |= header.plugin.is_some()
                         || header.mark.is_some()
@@ -44,13 +35,12 @@ pub fn check(payload: &Bytes) -> Result<Option<Level>, DecodeError> {
                 }
                 continue;
             }
-            VERSION_TAG if wire_type == WireType::LengthDelimited => {
+            request_tag::CLUSTER_VERSION_SET if wire_type == WireType::LengthDelimited => {
                 has_command |= !take_delimited(&mut rest)?.ends_with(PLACEHOLDER.as_bytes());
                 continue;
             }
-            4..=11 | 1000 | 1011 | 1012 | 1100 | 1101 | 1103..=1105 | 1200 | 1201 | 1203 | 1204 | 1301 | 1302 => {
-                has_command = true;
-            }
+            _ if is_command(tag) => has_command = true,
+            _ if is_etcd_only(tag) => return Err(DecodeError::EtcdOnly),
             _ => return Err(DecodeError::Unknown),
         }
         skip_field(wire_type, tag, &mut rest, DecodeContext::default())?;
@@ -58,12 +48,57 @@ pub fn check(payload: &Bytes) -> Result<Option<Level>, DecodeError> {
     if has_command || level.is_some() { Ok(level) } else { Err(DecodeError::Unknown) }
 }
 
+/// Whether this field of an entry holds a request that Kuorum applies.
+fn is_command(tag: u32) -> bool {
+    matches!(
+        tag,
+        request_tag::PUT
+            | request_tag::DELETE_RANGE
+            | request_tag::TXN
+            | request_tag::COMPACTION
+            | request_tag::LEASE_GRANT
+            | request_tag::LEASE_REVOKE
+            | request_tag::ALARM
+            | request_tag::LEASE_CHECKPOINT
+            | request_tag::AUTH_ENABLE
+            | request_tag::AUTH_DISABLE
+            | request_tag::AUTHENTICATE
+            | request_tag::AUTH_USER_ADD
+            | request_tag::AUTH_USER_DELETE
+            | request_tag::AUTH_USER_CHANGE_PASSWORD
+            | request_tag::AUTH_USER_GRANT_ROLE
+            | request_tag::AUTH_USER_REVOKE_ROLE
+            | request_tag::AUTH_ROLE_ADD
+            | request_tag::AUTH_ROLE_DELETE
+            | request_tag::AUTH_ROLE_GRANT_PERMISSION
+            | request_tag::AUTH_ROLE_REVOKE_PERMISSION
+            | request_tag::CLUSTER_MEMBER_ATTR_SET
+            | request_tag::DOWNGRADE_INFO_SET
+    )
+}
+
+/// Whether only etcd logs this field: its v2 API, reads of keys, users and roles, and its test of downgrades.
+fn is_etcd_only(tag: u32) -> bool {
+    matches!(
+        tag,
+        request_tag::V2_METHOD
+            | request_tag::RANGE
+            | request_tag::AUTH_STATUS
+            | request_tag::AUTH_USER_GET
+            | request_tag::AUTH_USER_LIST
+            | request_tag::AUTH_ROLE_LIST
+            | request_tag::AUTH_ROLE_GET
+            | request_tag::DOWNGRADE_VERSION_TEST
+    )
+}
+
 /// Whether an entry changes the catalog of backups or the outbox of notices.
 /// Such an entry begins with its header, which has nothing else.
 pub(crate) fn is_bookkeeping(payload: &Bytes) -> bool {
     let field = |mut bytes: Bytes, tag| next_delimited(&mut bytes).ok().flatten().filter(|field| field.0 == tag);
-    field(payload.clone(), HEADER_TAG)
-        .is_some_and(|(_, header)| BOOKKEEPING_TAGS.iter().any(|tag| field(header.clone(), *tag).is_some()))
+    field(payload.clone(), request_tag::HEADER).is_some_and(|(_, header)| {
+        [header_tag::CATALOG, header_tag::OUTBOX].into_iter().any(|tag| field(header.clone(), tag).is_some())
+    })
 }
 
 /// Decodes a header that has more than the user, the policy epoch and the read set. Few writes of clients have.
@@ -71,7 +106,14 @@ fn unusual_header(bytes: Bytes) -> Result<Option<RequestHeader>, DecodeError> {
     let mut rest = &bytes[..];
     while rest.has_remaining() {
         let (tag, wire_type) = decode_key(&mut rest)?;
-        if !matches!(tag, 1..=3 | 2000 | 2001) {
+        if !matches!(
+            tag,
+            header_tag::ID
+                | header_tag::USERNAME
+                | header_tag::AUTH_REVISION
+                | header_tag::POLICY_EPOCH
+                | header_tag::READ_SET
+        ) {
             let header = RequestHeader::decode(bytes.clone())?;
             // Members encode in the shortest way, so missing bytes are those of unknown fields, at any depth.
             return if header.encoded_len() < bytes.len() { Err(DecodeError::Unknown) } else { Ok(Some(header)) };
@@ -104,28 +146,28 @@ mod tests {
     #[test]
     fn anything_unknown_outside_a_request_makes_the_entry_unknown() {
         let put = field(4, &PutRequest { key: "k".into(), ..PutRequest::default() }.encode_to_vec());
-        let placeholder = field(VERSION_TAG, &field(1, PLACEHOLDER.as_bytes()));
+        let placeholder = field(request_tag::CLUSTER_VERSION_SET, &field(1, PLACEHOLDER.as_bytes()));
         for fields in [
             vec![field(12, b"")],
             vec![put.clone(), field(5000, b"")],
-            vec![put.clone(), field(HEADER_TAG, &field(2999, b""))],
-            vec![field(6, b""), field(HEADER_TAG, &field(2999, b""))],
-            vec![field(HEADER_TAG, &field(2999, b"")), placeholder.clone()],
+            vec![put.clone(), field(request_tag::HEADER, &field(2999, b""))],
+            vec![field(6, b""), field(request_tag::HEADER, &field(2999, b""))],
+            vec![field(request_tag::HEADER, &field(2999, b"")), placeholder.clone()],
             // A new kind of plugin change, and a new field in a known one.
-            vec![field(HEADER_TAG, &field(2003, &field(99, b"")))],
-            vec![field(HEADER_TAG, &field(2003, &field(6, &field(9, b"new"))))],
-            vec![field(HEADER_TAG, &field(2, b"root"))],
+            vec![field(request_tag::HEADER, &field(2003, &field(99, b"")))],
+            vec![field(request_tag::HEADER, &field(2003, &field(6, &field(9, b"new"))))],
+            vec![field(request_tag::HEADER, &field(2, b"root"))],
             vec![placeholder],
         ] {
             assert_eq!(decoded(&fields), Err(DecodeError::Unknown), "{fields:?}");
         }
-        assert_eq!(decoded(&[field(4, &field(99, b"of a client")), field(HEADER_TAG, &[8, 7])]), Ok("Put"));
+        assert_eq!(decoded(&[field(4, &field(99, b"of a client")), field(request_tag::HEADER, &[8, 7])]), Ok("Put"));
     }
 
     #[test]
     fn the_entries_that_only_etcd_writes_are_told_apart() {
         for tag in [3, 1013, 1102, 1106, 1107, 1202, 9900] {
-            assert_eq!(decoded(&[field(tag, b""), field(HEADER_TAG, &[8, 7])]), Err(DecodeError::EtcdOnly));
+            assert_eq!(decoded(&[field(tag, b""), field(request_tag::HEADER, &[8, 7])]), Err(DecodeError::EtcdOnly));
         }
         let v2 = [vec![8, 7], field(2, b"PUT"), field(3, b"/0/version"), field(4, b"3.4.0"), vec![0x28, 0, 0x60, 0]];
         assert_eq!(decoded(&v2), Err(DecodeError::EtcdOnly));

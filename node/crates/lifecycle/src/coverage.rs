@@ -1,10 +1,10 @@
 //! Compares a set-aside copy with the live store. Only [`Coverage::Complete`] allows the copy's deletion.
 //!
 //! A child process salvages the copy, and lists its versions with their digests. So neither a panic nor a lack of memory there
-//! ends the member, and the replay counts in none of its metrics. The member merges that list with its own, see [`verdict`].
+//! ends the member, and the replay counts in none of its metrics. The member merges that list with its own, see [`decide`].
 
+mod decision;
 mod listing;
-mod verdict;
 
 use std::ffi::OsString;
 use std::io::{self, BufRead, BufReader, BufWriter, Write};
@@ -17,9 +17,9 @@ use kuorum_base::files::{disk_reserve, memory, removal};
 use kuorum_store::mvcc::{Store, StoreExport};
 use rustix::process::{Resource, Rlimit, Signal};
 
+pub use self::decision::{Content, Settings, Summary, Version, decide};
 use self::listing::Head;
 pub use self::listing::{summary, versions};
-pub use self::verdict::{Content, Settings, Summary, Version, verdict};
 use crate::member_state::{CopyRevision, Coverage};
 use crate::salvage::{self, Salvage, SalvageError, SalvageSource, WalFault};
 
@@ -96,7 +96,7 @@ fn judge(mut listing: impl BufRead, live: StoreExport) -> io::Result<Comparison>
     let (live, live_versions) =
         (summary(&live).map_err(unreadable)?, versions(live).map(|found| found.map_err(unreadable)));
     let copy_versions = std::iter::from_fn(|| listing::read_version(&mut listing).transpose());
-    let coverage = verdict(&copy, copy_versions, &live, live_versions)?;
+    let coverage = decide(&copy, copy_versions, &live, live_versions)?;
     Ok(Comparison { revision: Some(revision), coverage, is_transient: false })
 }
 

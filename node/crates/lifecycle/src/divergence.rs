@@ -9,7 +9,7 @@
 //! A member that lags, restarts or installs a snapshot is only at an earlier point of the same history, and gives no such proof.
 //!
 //! If a quorum agrees, the others are named. They are not always wrong: after a rollback of two machines, the third alone has the
-//! acknowledged writes. So a verdict never justifies a deletion.
+//! acknowledged writes. So a comparison never justifies a deletion.
 
 pub mod schedule;
 #[cfg(test)]
@@ -51,8 +51,9 @@ pub struct Position {
     pub log: LogFingerprint,
 }
 
+/// The result of comparing the members.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Verdict {
+pub enum Agreement {
     /// Nothing proves a difference. `all` says whether every member could be compared.
     Agree { all: bool },
     /// The members that differ from a quorum, sorted.
@@ -78,7 +79,7 @@ impl Position {
 }
 
 /// Compares the positions in a cluster of so many members. A member may have several positions, or none.
-pub fn compare_positions(positions: &[Position], members: usize) -> Verdict {
+pub fn compare_positions(positions: &[Position], members: usize) -> Agreement {
     let mut opponents: BTreeMap<MemberId, BTreeSet<MemberId>> = BTreeMap::new();
     for own in positions {
         let differs =
@@ -86,14 +87,14 @@ pub fn compare_positions(positions: &[Position], members: usize) -> Verdict {
         opponents.entry(own.member).or_default().extend(positions.iter().filter(differs).map(|other| other.member));
     }
     if opponents.values().all(BTreeSet::is_empty) || is_enabled(Failpoint::LowerRevisionEscapes) {
-        return Verdict::Agree { all: opponents.len() == members };
+        return Agreement::Agree { all: opponents.len() == members };
     }
     let minority = BTreeSet::from_iter(opponents.keys().copied().filter(|id| opponents[id].len() >= quorum(members)));
     opponents.retain(|id, _| !minority.contains(id));
     if opponents.len() < quorum(members) || opponents.values().any(|others| !others.is_subset(&minority)) {
-        return Verdict::Unclear;
+        return Agreement::Unclear;
     }
-    Verdict::Minority(Vec::from_iter(minority))
+    Agreement::Minority(Vec::from_iter(minority))
 }
 
 /// The revisions at which to compare hashes, the newest first: the last that all members have which have applied `caught_up`, and
@@ -112,7 +113,7 @@ pub fn common_revisions(positions: &[Position], caught_up: Index) -> Vec<Revisio
 }
 
 /// Compares the hashes at one revision, given the answers of all members.
-pub fn compare_hashes(replies: &[(MemberId, HashReply)]) -> Verdict {
+pub fn compare_hashes(replies: &[(MemberId, HashReply)]) -> Agreement {
     let quorum = quorum(replies.len());
     let mut minority: Vec<MemberId> = Vec::new();
     // Hashes can be compared only where the compacted revision is the same.
@@ -130,20 +131,20 @@ pub fn compare_hashes(replies: &[(MemberId, HashReply)]) -> Verdict {
         by_compacted.len() == 1 && by_compacted.values().flat_map(BTreeMap::values).flatten().count() == replies.len();
     for hashes in by_compacted.into_values().filter(|hashes| hashes.len() > 1) {
         if !hashes.values().any(|members| members.len() >= quorum) {
-            return Verdict::Unclear;
+            return Agreement::Unclear;
         }
         minority.extend(hashes.into_values().filter(|members| members.len() < quorum).flatten());
     }
     minority.sort();
-    if minority.is_empty() { Verdict::Agree { all } } else { Verdict::Minority(minority) }
+    if minority.is_empty() { Agreement::Agree { all } } else { Agreement::Minority(minority) }
 }
 
-impl Verdict {
+impl Agreement {
     pub fn agrees(&self) -> bool {
         matches!(self, Self::Agree { .. })
     }
 
-    /// Joins the verdicts of two proofs. One that names members counts most.
+    /// Joins the results of two proofs. One that names members counts most.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         match (self, other) {
@@ -156,10 +157,10 @@ impl Verdict {
 
 /// The members for which two comparisons in a row raise the alarm CORRUPT. The alarm stops all writes, so both must show the same
 /// difference.
-pub fn alarmed_members(first: &Verdict, second: &Verdict) -> Vec<MemberId> {
+pub fn alarmed_members(first: &Agreement, second: &Agreement) -> Vec<MemberId> {
     match second {
-        Verdict::Minority(members) if first == second => members.clone(),
-        Verdict::Unclear if first == second => vec![UNKNOWN_MEMBER],
-        Verdict::Agree { .. } | Verdict::Minority(_) | Verdict::Unclear => Vec::new(),
+        Agreement::Minority(members) if first == second => members.clone(),
+        Agreement::Unclear if first == second => vec![UNKNOWN_MEMBER],
+        Agreement::Agree { .. } | Agreement::Minority(_) | Agreement::Unclear => Vec::new(),
     }
 }

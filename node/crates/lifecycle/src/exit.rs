@@ -1,8 +1,8 @@
 //! Decides whether a running member may leave: for a stop with `--auto-join`, or to be rebuilt. It does no I/O.
 //!
-//! 1. The member takes a [`Census`] of the other voters, and asks [`begin`].
+//! 1. The member takes a [`VoterSurvey`] of the other voters, and asks [`begin`].
 //! 2. It announces that it leaves, and gets the turn if it needs one.
-//! 3. It takes another census, and asks [`conclude`]. If it has to stay, it takes the announcement back.
+//! 3. It takes another survey, and asks [`conclude`]. If it has to stay, it takes the announcement back.
 //!
 //! Of two members that leave at once, at least one sees the other's announcement, and does not count on it.
 //!
@@ -67,7 +67,7 @@ pub enum Health {
 
 /// The voters, seen for one member that wants to leave.
 #[derive(Clone, Debug)]
-pub struct Census {
+pub struct VoterSurvey {
     /// Whether that member votes.
     pub is_voter: bool,
     pub others: Vec<Voter>,
@@ -175,7 +175,7 @@ impl Answer {
     }
 }
 
-impl Census {
+impl VoterSurvey {
     /// The voter that takes over leadership, at each attempt. A corrupt leader could not send a Raft snapshot to a member that is
     /// rebuilt, and only a leader that stays removes surplus members.
     pub fn successor(&self) -> Option<MemberId> {
@@ -200,7 +200,7 @@ impl Census {
         if healthy < self.quorum() && turn == Turn::NotHeld { Err(Obstacle::TurnTaken) } else { Ok(()) }
     }
 
-    /// Like [`Census::check`], for a stop.
+    /// Like [`VoterSurvey::check`], for a stop.
     fn check_stop(&self, turn: Turn) -> Result<(), Obstacle> {
         let reachable = || self.others.iter().filter(|voter| voter.health != Health::Unreachable);
         let is_down = reachable().all(|voter| voter.is_stopping) || reachable().count() + 1 < self.quorum();
@@ -218,34 +218,34 @@ pub fn check_room(shortage: Option<Shortage>) -> Result<(), Obstacle> {
 }
 
 /// Decides whether to announce the exit.
-pub fn begin(purpose: Purpose, census: &Census) -> Result<TurnSource, Obstacle> {
+pub fn begin(purpose: Purpose, survey: &VoterSurvey) -> Result<TurnSource, Obstacle> {
     match purpose {
-        Purpose::Stop if census.check_stop(Turn::NotHeld).is_ok() => Ok(TurnSource::Unneeded),
-        Purpose::Stop => census.check_stop(Turn::Held).map(|()| TurnSource::Own),
+        Purpose::Stop if survey.check_stop(Turn::NotHeld).is_ok() => Ok(TurnSource::Unneeded),
+        Purpose::Stop => survey.check_stop(Turn::Held).map(|()| TurnSource::Own),
         Purpose::Rebuild => {
-            let healthy = census.others.iter().filter(|voter| voter.health == Health::Healthy);
+            let healthy = survey.others.iter().filter(|voter| voter.health == Health::Healthy);
             let voter = healthy.min_by_key(|voter| voter.is_stopping).ok_or(Obstacle::NoHealthyVoter)?;
             Ok(TurnSource::Voter(voter.id))
         }
     }
 }
 
-/// Decides whether to exit, by a census from after the announcement and the request for the turn.
-pub fn conclude(purpose: Purpose, census: &Census, turn: Turn) -> Result<(), Obstacle> {
+/// Decides whether to exit, by a survey from after the announcement and the request for the turn.
+pub fn conclude(purpose: Purpose, survey: &VoterSurvey, turn: Turn) -> Result<(), Obstacle> {
     match purpose {
-        Purpose::Stop => census.check_stop(turn),
+        Purpose::Stop => survey.check_stop(turn),
         Purpose::Rebuild if turn == Turn::NotHeld => Err(Obstacle::TurnTaken),
         // A voter of an older build overlooks announcements when it consents.
-        Purpose::Rebuild if census.count(Health::Leaving) > 0 => grant(census, turn),
+        Purpose::Rebuild if survey.count(Health::Leaving) > 0 => grant(survey, turn),
         Purpose::Rebuild => Ok(()),
     }
 }
 
 /// Decides for another member whether it may exit for a rebuild. The voter proposes the lease only if the turn would suffice, and
-/// then decides by a new census, since the previous holder may have left just now.
-pub fn grant(census: &Census, turn: Turn) -> Result<(), Obstacle> {
-    census.check(turn)?;
-    if census.count(Health::Healthy) == 0 { Err(Obstacle::NoHealthyVoter) } else { Ok(()) }
+/// then decides by a new survey, since the previous holder may have left just now.
+pub fn grant(survey: &VoterSurvey, turn: Turn) -> Result<(), Obstacle> {
+    survey.check(turn)?;
+    if survey.count(Health::Healthy) == 0 { Err(Obstacle::NoHealthyVoter) } else { Ok(()) }
 }
 
 /// The attempts of a member that was told to stop.

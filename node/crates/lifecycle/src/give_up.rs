@@ -34,8 +34,8 @@ pub struct BlockedEntry {
     /// The last failure of the entry.
     fault: Fault,
     blocked_at_ms: u64,
-    /// The last verdict, and the attempts since it changed.
-    streak: (Verdict, u32),
+    /// The last progress of the cluster, and the attempts since it changed.
+    streak: (ClusterProgress, u32),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -102,7 +102,7 @@ pub enum Action {
 
 /// The conclusion from the other members' progress.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Verdict {
+enum ClusterProgress {
     Unknown,
     Applied,
     AllWait,
@@ -112,7 +112,12 @@ enum Verdict {
 
 impl BlockedEntry {
     pub fn new(now_ms: u64) -> Self {
-        Self { promise: Promise::None, fault: Fault::ReadError, blocked_at_ms: now_ms, streak: (Verdict::Unknown, 0) }
+        Self {
+            promise: Promise::None,
+            fault: Fault::ReadError,
+            blocked_at_ms: now_ms,
+            streak: (ClusterProgress::Unknown, 0),
+        }
     }
 
     /// An entry that an earlier process has given up.
@@ -153,17 +158,17 @@ impl BlockedEntry {
     }
 
     fn decide(&mut self, peers: &Peers, now_ms: u64) -> Action {
-        let verdict = match peers {
-            Peers::None => Verdict::AllGaveUp,
-            Peers::Unconnected => Verdict::Unknown,
-            Peers::Asked(peers) => verdict(peers, self.state()),
+        let progress = match peers {
+            Peers::None => ClusterProgress::AllGaveUp,
+            Peers::Unconnected => ClusterProgress::Unknown,
+            Peers::Asked(peers) => cluster_progress(peers, self.state()),
         };
-        let attempts = if self.streak.0 == verdict { self.streak.1.saturating_add(1) } else { 0 };
-        self.streak = (verdict, attempts);
+        let attempts = if self.streak.0 == progress { self.streak.1.saturating_add(1) } else { 0 };
+        self.streak = (progress, attempts);
         let is_lasting = self.fault.is_lasting(now_ms.saturating_sub(self.blocked_at_ms));
-        match (verdict, self.promise) {
-            (Verdict::Refused, _) | (Verdict::AllGaveUp, Promise::Durable) => Action::Refuse,
-            (Verdict::AllWait | Verdict::AllGaveUp, Promise::None | Promise::Uncertain)
+        match (progress, self.promise) {
+            (ClusterProgress::Refused, _) | (ClusterProgress::AllGaveUp, Promise::Durable) => Action::Refuse,
+            (ClusterProgress::AllWait | ClusterProgress::AllGaveUp, Promise::None | Promise::Uncertain)
                 if is_lasting && attempts >= ATTEMPTS_TO_GIVE_UP =>
             {
                 if *peers == Peers::None {
@@ -172,12 +177,20 @@ impl BlockedEntry {
                 self.promise = Promise::Uncertain;
                 Action::Promise
             }
-            (Verdict::Applied, Promise::Uncertain | Promise::Durable) => {
+            (ClusterProgress::Applied, Promise::Uncertain | Promise::Durable) => {
                 self.promise = Promise::Uncertain;
                 Action::Withdraw
             }
-            (Verdict::Applied, Promise::None) if is_lasting && attempts >= ATTEMPTS_TO_REBUILD => Action::Rebuild,
-            (Verdict::Unknown | Verdict::Applied | Verdict::AllWait | Verdict::AllGaveUp, _) => self.wait(),
+            (ClusterProgress::Applied, Promise::None) if is_lasting && attempts >= ATTEMPTS_TO_REBUILD => {
+                Action::Rebuild
+            }
+            (
+                ClusterProgress::Unknown
+                | ClusterProgress::Applied
+                | ClusterProgress::AllWait
+                | ClusterProgress::AllGaveUp,
+                _,
+            ) => self.wait(),
         }
     }
 
@@ -191,19 +204,19 @@ pub fn state_of_passed(index: Index, last_refused: Option<Index>) -> EntryState 
     if last_refused == Some(index) { EntryState::Refused } else { EntryState::Applied }
 }
 
-fn verdict(peers: &[PeerProgress], own: EntryState) -> Verdict {
+fn cluster_progress(peers: &[PeerProgress], own: EntryState) -> ClusterProgress {
     let count = |state| peers.iter().filter(|peer| **peer == PeerProgress::At(state)).count();
     // A member gives up only among builds with repair. One that was rolled back since may have refused the entry.
     let is_old_applied = own == EntryState::Waiting && peers.contains(&PeerProgress::OldBuild);
     if count(EntryState::Refused) > 0 {
-        Verdict::Refused
+        ClusterProgress::Refused
     } else if count(EntryState::Applied) > 0 || is_old_applied {
-        Verdict::Applied
+        ClusterProgress::Applied
     } else if count(EntryState::GivenUp) == peers.len() {
-        Verdict::AllGaveUp
+        ClusterProgress::AllGaveUp
     } else if count(EntryState::GivenUp) + count(EntryState::Waiting) == peers.len() {
-        Verdict::AllWait
+        ClusterProgress::AllWait
     } else {
-        Verdict::Unknown
+        ClusterProgress::Unknown
     }
 }

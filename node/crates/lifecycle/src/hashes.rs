@@ -13,7 +13,7 @@ use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{KvHash, ReadError};
 use serde::Deserialize;
 
-use crate::divergence::{HashReply, Verdict, compare_hashes};
+use crate::divergence::{Agreement, HashReply, compare_hashes};
 use crate::error::CorruptionError;
 use crate::open::DataDir;
 use crate::peers::http::{new_runtime, send_request};
@@ -140,19 +140,19 @@ pub(crate) fn check_at_start(config: &Config, data: &DataDir, timeout: Duration)
     all.push((member_id, reply));
     let found = || inconsistency(member_id);
     match compare_hashes(&all) {
-        Verdict::Minority(members) if members.contains(&member_id) => {
+        Agreement::Minority(members) if members.contains(&member_id) => {
             return Err(CorruptionError(found()).into());
         }
         // This member's data may be the right one.
-        Verdict::Unclear if all.iter().any(|(_, reply)| *reply == HashReply::Nothing) => {
+        Agreement::Unclear if all.iter().any(|(_, reply)| *reply == HashReply::Nothing) => {
             bail!("{}, and no quorum has the same data: start the other members first", found())
         }
-        Verdict::Unclear => bail!(
+        Agreement::Unclear => bail!(
             "{}, and no quorum has the same data: decide which member is right, start it with --force-new-cluster, and add \
              the others anew",
             found()
         ),
-        Verdict::Agree { .. } | Verdict::Minority(_) => {}
+        Agreement::Agree { .. } | Agreement::Minority(_) => {}
     }
     info!("initial corruption checking passed; no corruption", "local-member-id" = member_id.to_string());
     Ok(())

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `start`, `replace` | the start planner with `--force-new-cluster`, and the replacement planner |
 //! | `serving`, `review` | a running member's standing, and the disposal of what it has set aside |
-//! | `values`, `departure`, `comparison` | repair and giving up, the exit protocol, and the divergence verdict |
+//! | `values`, `departure`, `comparison` | repair and giving up, the exit protocol, and the comparison of members |
 //! | `volume`, `faults`, `operator` | what is on a disk, what happens to it, and who follows the advice |
 //! | `ledger` | the check that Kuorum never deletes the last copy of an acknowledged write |
 //! | `healing` | the checks that members which differ are reported, and that an intact quorum heals unaided |

@@ -19,7 +19,7 @@ use kuorum_store::storage::{Keyspace, StorageError};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::verdict::{Content, Settings, Summary, Version};
+use super::decision::{Content, Settings, Summary, Version};
 use crate::member_state::CopyRevision;
 use crate::salvage::{Findings, WalFault};
 

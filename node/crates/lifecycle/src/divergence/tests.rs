@@ -7,7 +7,7 @@ fn hash(hash: u32) -> HashReply {
     HashReply::Hash { hash, compacted: 5 }
 }
 
-fn by_hashes(replies: &[HashReply]) -> Verdict {
+fn by_hashes(replies: &[HashReply]) -> Agreement {
     compare_hashes(&Vec::from_iter((1..).map(MemberId).zip(replies.iter().cloned())))
 }
 
@@ -23,13 +23,13 @@ fn at(member: u64, applied: u64, revision: i64) -> Position {
     }
 }
 
-fn minority(ids: &[u64]) -> Verdict {
-    Verdict::Minority(ids.iter().copied().map(MemberId).collect())
+fn minority(ids: &[u64]) -> Agreement {
+    Agreement::Minority(ids.iter().copied().map(MemberId).collect())
 }
 
 #[test]
 fn hashes_name_the_minority() {
-    assert_eq!(by_hashes(&[hash(1), hash(1), hash(1)]), Verdict::Agree { all: true });
+    assert_eq!(by_hashes(&[hash(1), hash(1), hash(1)]), Agreement::Agree { all: true });
     assert_eq!(by_hashes(&[hash(1), hash(2), hash(1)]), minority(&[2]));
     assert_eq!(by_hashes(&[hash(2), hash(1), hash(1)]), minority(&[1]));
     assert_eq!(by_hashes(&[hash(1), hash(2), hash(1), hash(3), hash(1)]), minority(&[2, 4]));
@@ -37,18 +37,18 @@ fn hashes_name_the_minority() {
 
 #[test]
 fn without_a_quorum_no_member_is_named() {
-    assert_eq!(by_hashes(&[hash(1), hash(2)]), Verdict::Unclear);
-    assert_eq!(by_hashes(&[hash(1), hash(2), hash(3)]), Verdict::Unclear);
-    assert_eq!(by_hashes(&[hash(1), hash(2), HashReply::Nothing]), Verdict::Unclear);
-    assert_eq!(compare_positions(&[at(1, 90, 50), at(2, 90, 71)], 3), Verdict::Unclear);
-    assert_eq!(compare_positions(&[at(1, 90, 50), at(2, 90, 71), at(3, 90, 72)], 3), Verdict::Unclear);
+    assert_eq!(by_hashes(&[hash(1), hash(2)]), Agreement::Unclear);
+    assert_eq!(by_hashes(&[hash(1), hash(2), hash(3)]), Agreement::Unclear);
+    assert_eq!(by_hashes(&[hash(1), hash(2), HashReply::Nothing]), Agreement::Unclear);
+    assert_eq!(compare_positions(&[at(1, 90, 50), at(2, 90, 71)], 3), Agreement::Unclear);
+    assert_eq!(compare_positions(&[at(1, 90, 50), at(2, 90, 71), at(3, 90, 72)], 3), Agreement::Unclear);
 }
 
 #[test]
 fn a_member_that_cannot_be_compared_is_not_named() {
-    assert_eq!(by_hashes(&[hash(1), hash(1), HashReply::Nothing]), Verdict::Agree { all: false });
+    assert_eq!(by_hashes(&[hash(1), hash(1), HashReply::Nothing]), Agreement::Agree { all: false });
     let elsewhere = HashReply::Hash { hash: 2, compacted: 4 };
-    assert_eq!(by_hashes(&[hash(1), hash(1), elsewhere]), Verdict::Agree { all: false });
+    assert_eq!(by_hashes(&[hash(1), hash(1), elsewhere]), Agreement::Agree { all: false });
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn a_member_that_lags_or_moves_on_during_its_report_is_no_proof() {
     let moving = Position { applied_max: Index::new(95), ..at(2, 90, 75) };
     assert_eq!(
         compare_positions(&[at(1, 90, 71), moving, at(3, 0, 1), at(3, 95, 75)], 3),
-        Verdict::Agree { all: true }
+        Agreement::Agree { all: true }
     );
 }
 
@@ -93,9 +93,9 @@ fn hashes_are_compared_where_all_have_the_revision() {
 #[test]
 fn the_alarm_needs_the_same_difference_twice() {
     assert_eq!(alarmed_members(&minority(&[2]), &minority(&[2])), [MemberId(2)]);
-    assert_eq!(alarmed_members(&Verdict::Unclear, &Verdict::Unclear), [MemberId(0)]);
-    assert!(alarmed_members(&Verdict::Unclear, &minority(&[2])).is_empty());
-    assert!(alarmed_members(&minority(&[2]), &Verdict::Agree { all: true }).is_empty());
+    assert_eq!(alarmed_members(&Agreement::Unclear, &Agreement::Unclear), [MemberId(0)]);
+    assert!(alarmed_members(&Agreement::Unclear, &minority(&[2])).is_empty());
+    assert!(alarmed_members(&minority(&[2]), &Agreement::Agree { all: true }).is_empty());
 }
 
 #[test]

@@ -14,7 +14,7 @@ fn answer(change: impl FnOnce(&mut MemberReport)) -> Answer {
 }
 
 /// The other voters by the first letter of their health. A capital one was told to stop.
-fn census(letters: &str) -> Census {
+fn survey(letters: &str) -> VoterSurvey {
     let voter = |(id, letter): (u64, char)| {
         let health = match letter.to_ascii_lowercase() {
             'h' => Health::Healthy,
@@ -25,7 +25,7 @@ fn census(letters: &str) -> Census {
         };
         Voter { id: MemberId(id), name: letter.to_string(), health, is_stopping: letter.is_uppercase() }
     };
-    Census { is_voter: true, others: (1..).zip(letters.chars()).map(voter).collect() }
+    VoterSurvey { is_voter: true, others: (1..).zip(letters.chars()).map(voter).collect() }
 }
 
 fn needs(names: &[&str]) -> Obstacle {
@@ -76,10 +76,10 @@ fn a_stop_waits_while_the_quorum_needs_the_member() {
         ("uu", Err(Obstacle::ClusterDown)),
         ("Hu", Err(Obstacle::ClusterDown)),
     ] {
-        assert_eq!(begin(Purpose::Stop, &census(others)), expected, "{others}");
+        assert_eq!(begin(Purpose::Stop, &survey(others)), expected, "{others}");
     }
-    assert_eq!(conclude(Purpose::Stop, &census("hc"), Turn::NotHeld), Err(Obstacle::TurnTaken));
-    assert_eq!(begin(Purpose::Stop, &Census { is_voter: false, ..census("huu") }), Ok(TurnSource::Unneeded));
+    assert_eq!(conclude(Purpose::Stop, &survey("hc"), Turn::NotHeld), Err(Obstacle::TurnTaken));
+    assert_eq!(begin(Purpose::Stop, &VoterSurvey { is_voter: false, ..survey("huu") }), Ok(TurnSource::Unneeded));
 }
 
 #[test]
@@ -93,16 +93,16 @@ fn a_member_that_was_needed_outlasts_a_cluster_that_seems_down() {
 
 #[test]
 fn a_rebuild_needs_a_quorum_with_a_healthy_voter() {
-    assert_eq!(begin(Purpose::Rebuild, &census("cc")), Err(Obstacle::NoHealthyVoter));
+    assert_eq!(begin(Purpose::Rebuild, &survey("cc")), Err(Obstacle::NoHealthyVoter));
     // Its member list may be stale, so the voter counts.
-    assert_eq!(begin(Purpose::Rebuild, &census("uh")), Ok(TurnSource::Voter(MemberId(2))));
-    assert_eq!(conclude(Purpose::Rebuild, &census("uh"), Turn::Held), Ok(()));
-    assert_eq!(conclude(Purpose::Rebuild, &census("Lh"), Turn::Held), Err(needs(&["L"])));
-    assert_eq!(grant(&census("uh"), Turn::Held), Err(needs(&["u"])));
-    assert_eq!(grant(&census("cc"), Turn::Held), Err(Obstacle::NoHealthyVoter));
-    assert_eq!(grant(&census("hc"), Turn::NotHeld), Err(Obstacle::TurnTaken));
-    assert_eq!(grant(&census("hc"), Turn::Held), Ok(()));
-    assert_eq!(grant(&census("hh"), Turn::NotHeld), Ok(()));
+    assert_eq!(begin(Purpose::Rebuild, &survey("uh")), Ok(TurnSource::Voter(MemberId(2))));
+    assert_eq!(conclude(Purpose::Rebuild, &survey("uh"), Turn::Held), Ok(()));
+    assert_eq!(conclude(Purpose::Rebuild, &survey("Lh"), Turn::Held), Err(needs(&["L"])));
+    assert_eq!(grant(&survey("uh"), Turn::Held), Err(needs(&["u"])));
+    assert_eq!(grant(&survey("cc"), Turn::Held), Err(Obstacle::NoHealthyVoter));
+    assert_eq!(grant(&survey("hc"), Turn::NotHeld), Err(Obstacle::TurnTaken));
+    assert_eq!(grant(&survey("hc"), Turn::Held), Ok(()));
+    assert_eq!(grant(&survey("hh"), Turn::NotHeld), Ok(()));
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -121,7 +121,7 @@ struct Leaver {
     stage: Stage,
 }
 
-fn census_for(own: usize, all: &[Leaver]) -> Census {
+fn census_for(own: usize, all: &[Leaver]) -> VoterSurvey {
     let voter = |(id, other): (usize, &Leaver)| {
         let mut answer = answer(|report| {
             report.is_leaving = other.stage != Stage::Serving;
@@ -132,7 +132,7 @@ fn census_for(own: usize, all: &[Leaver]) -> Census {
         let (health, is_stopping) = (answer.health(COMMITTED), answer.is_stopping());
         Voter { id: MemberId(id as u64), name: String::new(), health, is_stopping }
     };
-    Census { is_voter: true, others: all.iter().enumerate().filter(|(id, _)| *id != own).map(voter).collect() }
+    VoterSurvey { is_voter: true, others: all.iter().enumerate().filter(|(id, _)| *id != own).map(voter).collect() }
 }
 
 #[test]
@@ -146,20 +146,20 @@ fn members_that_leave_at_once_keep_the_quorum_and_one_gets_to_go() {
         for _ in 0..500 {
             // The first member stays healthy.
             let own = random.random_range(1..count);
-            let (census, purpose) = (census_for(own, &all), all[own].purpose);
+            let (survey, purpose) = (census_for(own, &all), all[own].purpose);
             // The turn outlasts the attempt of its holder.
             holder.take_if(|id: &mut usize| matches!(all[*id].stage, Stage::Serving | Stage::Gone) && random.random());
             let mut take_turn = || if *holder.get_or_insert(own) == own { Turn::Held } else { Turn::NotHeld };
             all[own].stage = match all[own].stage {
                 Stage::Serving if !all[own].has_reason => Stage::Serving,
-                Stage::Serving => begin(purpose, &census).map_or(Stage::Serving, Stage::Announced),
+                Stage::Serving => begin(purpose, &survey).map_or(Stage::Serving, Stage::Announced),
                 Stage::Announced(TurnSource::Unneeded) => Stage::Counting(Turn::NotHeld),
                 Stage::Announced(TurnSource::Own) => Stage::Counting(take_turn()),
                 Stage::Announced(TurnSource::Voter(_)) => {
-                    let granted = grant(&census, Turn::Held).and_then(|()| grant(&census, take_turn()));
+                    let granted = grant(&survey, Turn::Held).and_then(|()| grant(&survey, take_turn()));
                     granted.map_or(Stage::Serving, |()| Stage::Counting(Turn::Held))
                 }
-                Stage::Counting(turn) => conclude(purpose, &census, turn).map_or(Stage::Serving, |()| Stage::Cleared),
+                Stage::Counting(turn) => conclude(purpose, &survey, turn).map_or(Stage::Serving, |()| Stage::Cleared),
                 Stage::Cleared | Stage::Gone => Stage::Gone,
             };
             all[own].has_reason |= random.random_ratio(1, 4);

@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 
 use super::local_node::{LocalNode, MemberAnswer, Session};
 use crate::divergence::schedule::{SETTLED_MS_MIN, Schedule};
-use crate::divergence::{self, HashReply, Position, UNKNOWN_MEMBER, Verdict};
+use crate::divergence::{self, Agreement, HashReply, Position, UNKNOWN_MEMBER};
 use crate::hashes::{self, PeerHashClient};
 use crate::peers::http::new_runtime;
 
@@ -102,7 +102,7 @@ struct Round {
 }
 
 struct Comparison {
-    verdict: Verdict,
+    agreement: Agreement,
     /// The members that had caught up, and whose hashes could be compared with this one's.
     covered: Vec<MemberId>,
 }
@@ -133,8 +133,8 @@ impl Comparer {
         ages_ms.retain(|_, _| self.leads() && !handles.alarms.corrupt());
         schedule.observe(&ages_ms, now_ms);
         if schedule.is_due(millis(pause), now_ms) {
-            let Comparison { verdict, mut covered } = self.compare(Scope::Settled).await;
-            if !verdict.agrees() {
+            let Comparison { agreement, mut covered } = self.compare(Scope::Settled).await;
+            if !agreement.agrees() {
                 covered.clear();
                 self.check_stores().await;
             }
@@ -155,23 +155,23 @@ impl Comparer {
     async fn do_compactions_differ(&self, checked: &mut Revision) -> bool {
         let mut hashes = self.node.handles.store.get().compaction_hashes();
         hashes.retain(|hash| hash.hash_revision > checked.0);
-        let (mut compared, mut verdict) = (0, Verdict::Agree { all: false });
-        while let Some(local) = hashes.pop().filter(|_| verdict == Verdict::Agree { all: false }) {
+        let (mut compared, mut agreement) = (0, Agreement::Agree { all: false });
+        while let Some(local) = hashes.pop().filter(|_| agreement == Agreement::Agree { all: false }) {
             compared += 1;
             let (revision, own) = (Revision(local.hash_revision), hashes::reply_of(Ok(local)));
             let replies = self.replies(own, &self.node.others(), revision).await;
-            verdict = divergence::compare_hashes(&replies);
-            if verdict == (Verdict::Agree { all: true }) {
+            agreement = divergence::compare_hashes(&replies);
+            if agreement == (Agreement::Agree { all: true }) {
                 *checked = revision;
-            } else if !verdict.agrees() {
-                let (verdict, told) = (format!("{verdict:?}"), format!("{replies:?}"));
-                error!("Detected compaction hash mismatch", revision = revision.0, verdict = verdict, told = told);
+            } else if !agreement.agrees() {
+                let (agreement, told) = (format!("{agreement:?}"), format!("{replies:?}"));
+                error!("Detected compaction hash mismatch", revision = revision.0, verdict = agreement, told = told);
             }
         }
         if compared > 0 {
             info!("finished compaction hash check", "number-of-hashes-checked" = compared);
         }
-        !verdict.agrees()
+        !agreement.agrees()
     }
 
     /// Compares whole stores, and raises the alarm for a difference.
@@ -189,12 +189,12 @@ impl Comparer {
 
     /// Compares whole stores, and once more after a difference. Returns the members for the alarm.
     async fn confirm(&self) -> Vec<MemberId> {
-        let first = self.compare(Scope::All).await.verdict;
-        if let Verdict::Agree { all } = first {
+        let first = self.compare(Scope::All).await.agreement;
+        if let Agreement::Agree { all } = first {
             info!("finished peer corruption check", "all-members-compared" = all);
             return Vec::new();
         }
-        let second = self.compare(Scope::All).await.verdict;
+        let second = self.compare(Scope::All).await.agreement;
         if first != second {
             warn!(
                 "two consecutive hash comparisons differ; no alarm is raised",
@@ -207,9 +207,9 @@ impl Comparer {
 
     async fn compare(&self, scope: Scope) -> Comparison {
         let Some(rounds) = self.survey(scope).await else {
-            return Comparison { verdict: Verdict::Agree { all: false }, covered: Vec::new() };
+            return Comparison { agreement: Agreement::Agree { all: false }, covered: Vec::new() };
         };
-        let (mut verdict, [first, last]) = (self.compare_positions(&rounds), &rounds);
+        let (mut agreement, [first, last]) = (self.compare_positions(&rounds), &rounds);
         let current = last.positions.iter().filter(|position| position.applied_min >= first.committed);
         let mut covered = Vec::from_iter(current.map(|position| position.member));
         for revision in divergence::common_revisions(&last.positions, first.committed) {
@@ -219,9 +219,9 @@ impl Comparer {
             let own = own.unwrap_or(HashReply::Nothing);
             let replies = self.replies(own.clone(), &last.reachable, revision).await;
             covered.retain(|member| replies.iter().any(|(id, reply)| id == member && reply.is_comparable(&own)));
-            verdict = divergence::compare_hashes(&replies).and(verdict);
+            agreement = divergence::compare_hashes(&replies).and(agreement);
         }
-        Comparison { verdict, covered }
+        Comparison { agreement, covered }
     }
 
     /// The hashes of all members at a revision, of which it asks only the given ones.
@@ -241,7 +241,7 @@ impl Comparer {
         replies
     }
 
-    fn compare_positions(&self, [first, last]: &[Round; 2]) -> Verdict {
+    fn compare_positions(&self, [first, last]: &[Round; 2]) -> Agreement {
         let positions = [&first.positions[..], &last.positions[..]].concat();
         divergence::compare_positions(&positions, self.node.handles.members.list().len())
     }

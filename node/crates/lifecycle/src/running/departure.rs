@@ -16,7 +16,9 @@ use tokio::time::timeout;
 use super::fetch;
 use super::local_node::{LocalNode, MemberAnswer, RepairRequest, Session};
 use crate::advice::label;
-use crate::exit::{self, Answer, Census, Obstacle, Purpose, TURN_LEASE, TURN_TTL_SECONDS, Turn, TurnSource, Voter};
+use crate::exit::{
+    self, Answer, Obstacle, Purpose, TURN_LEASE, TURN_TTL_SECONDS, Turn, TurnSource, Voter, VoterSurvey,
+};
 
 /// How long an announced exit may take to be decided. The rest of the turn's TTL is for the exit itself.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(9);
@@ -64,7 +66,7 @@ pub(super) fn ask_to_leave(node: &Arc<LocalNode>, purpose: Purpose) -> Result<()
 
 async fn attempt(session: &Session, purpose: Purpose) -> Result<(), Obstacle> {
     let (node, consensus) = (&session.node, &session.node.handles.consensus);
-    let before = census(session, node.id()).await;
+    let before = survey(session, node.id()).await;
     if let Some(successor) = before.successor().filter(|_| consensus.status().is_leader) {
         // If this fails, the next attempt repeats it, or the others elect a leader.
         timeout(TRANSFER_TIMEOUT, consensus.transfer(successor)).await.ok();
@@ -77,7 +79,7 @@ async fn attempt(session: &Session, purpose: Purpose) -> Result<(), Obstacle> {
             TurnSource::Own => take_turn(node).await,
             TurnSource::Voter(voter) => ask_for_turn(session, voter).await?,
         };
-        exit::conclude(purpose, &census(session, node.id()).await, turn)
+        exit::conclude(purpose, &survey(session, node.id()).await, turn)
     };
     timeout(DECISION_TIMEOUT, decision).await.map_err(|_| Obstacle::Unanswered)??;
     announcement.keep();
@@ -102,9 +104,9 @@ pub async fn serve(node: &Arc<LocalNode>, request: &TurnRequest) -> Result<TurnR
 }
 
 async fn grant(session: &Session, member: MemberId) -> Result<(), Obstacle> {
-    exit::grant(&census(session, member).await, Turn::Held)?;
+    exit::grant(&survey(session, member).await, Turn::Held)?;
     let turn = take_turn(&session.node).await;
-    exit::grant(&census(session, member).await, turn)
+    exit::grant(&survey(session, member).await, turn)
 }
 
 async fn take_turn(node: &LocalNode) -> Turn {
@@ -116,7 +118,7 @@ async fn take_turn(node: &LocalNode) -> Turn {
     if matches!(timeout(GRANT_TIMEOUT, propose).await, Ok(Ok(_))) { Turn::Held } else { Turn::NotHeld }
 }
 
-async fn census(session: &Session, leaving: MemberId) -> Census {
+async fn survey(session: &Session, leaving: MemberId) -> VoterSurvey {
     let handles = &session.node.handles;
     let committed = handles.consensus.status().committed;
     let mut voters = session.calls.reports().await;
@@ -131,5 +133,8 @@ async fn census(session: &Session, leaving: MemberId) -> Census {
             is_stopping: answer.is_stopping(),
         }
     };
-    Census { is_voter, others: voters.into_iter().filter(|answer| answer.member.id != leaving).map(voter).collect() }
+    VoterSurvey {
+        is_voter,
+        others: voters.into_iter().filter(|answer| answer.member.id != leaving).map(voter).collect(),
+    }
 }

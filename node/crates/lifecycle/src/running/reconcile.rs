@@ -15,7 +15,7 @@ use kuorum_state::cluster::Member;
 use kuorum_state::refusal::Refusal;
 use tokio::time::timeout;
 
-use self::surplus::{LEARNER_GRACE_MS, RunState, UnlistedLearners, Verdict};
+use self::surplus::{LEARNER_GRACE_MS, RunState, SurplusDecision, UnlistedLearners};
 use super::condition::ALARM_TEXT;
 use super::departure::{ask_to_leave, exit_for_rebuild};
 use super::local_node::{LocalNode, MemberAnswer, Session};
@@ -144,9 +144,9 @@ fn remove_surplus(node: &Arc<LocalNode>, path: &Path, learners: &mut UnlistedLea
     }
     let states = node.run(|session| run_states(session, surplus)).ok_or(DesiredError::Refused(Refusal::Stopped))?;
     let removed = match learners.decide(&states, node.now_ms()) {
-        Verdict::Remove(member) => member.clone(),
-        Verdict::Running => return Err(DesiredError::Unlisted { path, urls }),
-        Verdict::Spared => return Err(DesiredError::Spared { path, urls }),
+        SurplusDecision::Remove(member) => member.clone(),
+        SurplusDecision::Running => return Err(DesiredError::Unlisted { path, urls }),
+        SurplusDecision::Spared => return Err(DesiredError::Spared { path, urls }),
     };
     let id = removed.id;
     let outcome = node.run(|session| async move { replace::remove(&session.node, id).await });

@@ -1,10 +1,10 @@
-//! The leader compares the members by the [verdicts](divergence) of the server, and raises the alarm. Members of one history
+//! The leader compares the members by the [rules](divergence) of the server, and raises the alarm. Members of one history
 //! must never get it.
 
 use std::collections::BTreeMap;
 
 use kuorum_lifecycle::divergence::schedule::Schedule;
-use kuorum_lifecycle::divergence::{self, HashReply, Position, UNKNOWN_MEMBER, Verdict};
+use kuorum_lifecycle::divergence::{self, Agreement, HashReply, Position, UNKNOWN_MEMBER};
 use kuorum_lifecycle::replacement::quorum;
 use kuorum_proto::etcdserverpb::alarm_request::AlarmAction;
 use kuorum_state::cluster::{Member, MemberId};
@@ -22,7 +22,7 @@ pub(super) struct Comparison {
     schedule: Schedule,
     next_survey_ms: u64,
     /// A difference that waits for its confirmation.
-    suspicion: Option<Verdict>,
+    suspicion: Option<Agreement>,
 }
 
 impl World {
@@ -46,15 +46,15 @@ impl World {
             return Ok(());
         }
         let (by_hashes, covered) = self.compare_hashes(number, &positions);
-        let verdict = by_hashes.and(by_positions);
+        let agreement = by_hashes.and(by_positions);
         let comparison = &mut self.machine(number).serving.comparison;
         if is_due {
-            comparison.schedule.record(if verdict.agrees() { &covered[..] } else { &[] }, now_ms..now_ms);
+            comparison.schedule.record(if agreement.agrees() { &covered[..] } else { &[] }, now_ms..now_ms);
         }
         match first {
-            Some(first) => return self.raise_alarms(number, &divergence::alarmed_members(&first, &verdict)),
-            None if verdict.agrees() => self.count_at(number, "comparison: the members agree"),
-            None => comparison.suspicion = Some(verdict),
+            Some(first) => return self.raise_alarms(number, &divergence::alarmed_members(&first, &agreement)),
+            None if agreement.agrees() => self.count_at(number, "comparison: the members agree"),
+            None => comparison.suspicion = Some(agreement),
         }
         Ok(())
     }
@@ -82,7 +82,7 @@ impl World {
     }
 
     /// Also returns the members whose current data was compared with the leader's.
-    fn compare_hashes(&self, number: usize, positions: &[Position]) -> (Verdict, Vec<MemberId>) {
+    fn compare_hashes(&self, number: usize, positions: &[Position]) -> (Agreement, Vec<MemberId>) {
         let reply = |member: MemberId, revision: Revision| {
             let hash =
                 self.linked(number, member).and_then(|other| self.serving_process(other).store().hash(revision.0).ok());
@@ -91,7 +91,7 @@ impl World {
                 compacted: hash.compact_revision,
             })
         };
-        let (leader, mut verdict) = (self.serving_process(number), Verdict::Agree { all: true });
+        let (leader, mut agreement) = (self.serving_process(number), Agreement::Agree { all: true });
         let current = positions.iter().filter(|position| position.applied_min >= leader.applied());
         let mut covered = Vec::from_iter(current.map(|position| position.member));
         for revision in divergence::common_revisions(positions, leader.applied()) {
@@ -99,9 +99,9 @@ impl World {
                 Vec::from_iter(leader.members().list().iter().map(|member| (member.id, reply(member.id, revision))));
             let own = reply(self.id_at(number), revision);
             covered.retain(|member| replies.iter().any(|(id, reply)| id == member && reply.is_comparable(&own)));
-            verdict = divergence::compare_hashes(&replies).and(verdict);
+            agreement = divergence::compare_hashes(&replies).and(agreement);
         }
-        (verdict, covered)
+        (agreement, covered)
     }
 
     fn raise_alarms(&mut self, number: usize, named: &[MemberId]) -> Result<(), Violation> {

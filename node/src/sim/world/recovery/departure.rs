@@ -1,7 +1,7 @@
 //! Runs the [exit protocol](exit), and checks that no exit that it allows costs the quorum.
 
 use kuorum_lifecycle::exit::{
-    self, Answer, Census, Obstacle, Purpose, StopWait, TURN_LEASE, TURN_TTL_SECONDS, Turn, TurnSource, Voter,
+    self, Answer, Obstacle, Purpose, StopWait, TURN_LEASE, TURN_TTL_SECONDS, Turn, TurnSource, Voter, VoterSurvey,
 };
 use kuorum_lifecycle::replacement::quorum;
 use kuorum_proto::etcdserverpb::LeaseGrantRequest;
@@ -60,16 +60,16 @@ impl World {
 
     fn announce(&mut self, number: usize, purpose: Purpose) -> Result<Announcement, Obstacle> {
         let (own, process) = (self.id_at(number), self.serving_process(number));
-        let census = self.census(number, own);
-        if let Some(successor) = census.successor().filter(|_| process.leader_term().is_some()) {
+        let survey = self.survey(number, own);
+        if let Some(successor) = survey.successor().filter(|_| process.leader_term().is_some()) {
             process.transfer_leadership(Some(successor));
         }
-        let (judge, lease) = match exit::begin(purpose, &census)? {
+        let (judge, lease) = match exit::begin(purpose, &survey)? {
             TurnSource::Unneeded => (own, None),
             TurnSource::Own => (own, self.take_turn(number)),
             TurnSource::Voter(voter) => {
                 let judge = self.linked(number, voter).ok_or(Obstacle::Unanswered)?;
-                exit::grant(&self.census(judge, own), Turn::Held)?;
+                exit::grant(&self.survey(judge, own), Turn::Held)?;
                 (voter, self.take_turn(judge))
             }
         };
@@ -96,9 +96,9 @@ impl World {
         let decided = self.linked(number, announced.judge).ok_or(Obstacle::Unanswered).and_then(|judge| {
             let turn = match purpose {
                 Purpose::Stop => turn,
-                Purpose::Rebuild => exit::grant(&self.census(judge, own), turn).map(|()| Turn::Held)?,
+                Purpose::Rebuild => exit::grant(&self.survey(judge, own), turn).map(|()| Turn::Held)?,
             };
-            exit::conclude(purpose, &self.census(number, own), turn).map(|()| judge)
+            exit::conclude(purpose, &self.survey(number, own), turn).map(|()| judge)
         });
         match decided {
             Ok(judge) => self.check_is_spare(judge, own)?,
@@ -141,7 +141,7 @@ impl World {
         }
     }
 
-    fn census(&self, asking: usize, leaving: MemberId) -> Census {
+    fn survey(&self, asking: usize, leaving: MemberId) -> VoterSurvey {
         let process = self.serving_process(asking);
         let mut voters = process.members().list();
         voters.retain(|member| !member.is_learner);
@@ -157,7 +157,7 @@ impl World {
             Voter { id: member.id, name: member.name.clone(), health, is_stopping: answer.is_stopping() }
         };
         let others = voters.iter().filter(|member| member.id != leaving).map(voter).collect();
-        Census { is_voter: voters.iter().any(|member| member.id == leaving), others }
+        VoterSurvey { is_voter: voters.iter().any(|member| member.id == leaving), others }
     }
 
     fn report(&self, number: usize) -> MemberReport {

@@ -91,5 +91,5 @@ impl World {
 fn compare(Salvaged { store: copy, log, .. }: Salvaged, live: &Store) -> Result<Coverage, StorageError> {
     let (copy, live) = (copy.export()?, live.export()?);
     let (of_copy, of_live) = (coverage::Summary { log, ..coverage::summary(&copy)? }, coverage::summary(&live)?);
-    coverage::verdict(&of_copy, coverage::versions(copy), &of_live, coverage::versions(live))
+    coverage::decide(&of_copy, coverage::versions(copy), &of_live, coverage::versions(live))
 }

@@ -21,7 +21,7 @@ pub(super) enum RunState {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Verdict<'a> {
+pub(super) enum SurplusDecision<'a> {
     Remove(&'a Member),
     /// An operator has to list these members, or stop them.
     Running,
@@ -44,13 +44,13 @@ impl UnlistedLearners {
         *self = Self { term, since_ms: learners.map(|member| (member.id, since_ms(member.id))).collect() };
     }
 
-    pub(super) fn decide<'a>(&self, unlisted: &'a [(Member, RunState)], now_ms: u64) -> Verdict<'a> {
+    pub(super) fn decide<'a>(&self, unlisted: &'a [(Member, RunState)], now_ms: u64) -> SurplusDecision<'a> {
         let is_old = |id| self.since_ms.get(&id).is_some_and(|since_ms| now_ms >= since_ms + LEARNER_GRACE_MS);
         let due = unlisted.iter().filter(|(member, _)| !member.is_learner || is_old(member.id));
         match due.max_by_key(|(_, state)| *state) {
-            Some((member, RunState::Down | RunState::Stopping)) => Verdict::Remove(member),
-            Some((_, RunState::Running)) => Verdict::Running,
-            None => Verdict::Spared,
+            Some((member, RunState::Down | RunState::Stopping)) => SurplusDecision::Remove(member),
+            Some((_, RunState::Running)) => SurplusDecision::Running,
+            None => SurplusDecision::Spared,
         }
     }
 }
@@ -68,7 +68,12 @@ mod tests {
         (Member::unstarted(MemberId(id), Vec::new(), false), state)
     }
 
-    fn check<'a>(seen: &mut UnlistedLearners, unlisted: &'a [(Member, RunState)], term: u64, ms: u64) -> Verdict<'a> {
+    fn check<'a>(
+        seen: &mut UnlistedLearners,
+        unlisted: &'a [(Member, RunState)],
+        term: u64,
+        ms: u64,
+    ) -> SurplusDecision<'a> {
         seen.observe(&Vec::from_iter(unlisted.iter().map(|(member, _)| member.clone())), Term::new(term), ms);
         seen.decide(unlisted, ms)
     }
@@ -76,27 +81,34 @@ mod tests {
     #[test]
     fn an_unlisted_learner_that_is_down_is_spared_for_some_minutes() {
         let (seen, new) = (&mut UnlistedLearners::default(), [learner(4, Down)]);
-        assert_eq!(seen.decide(&new, u64::MAX), Verdict::Spared, "its age is unknown");
-        assert_eq!([7, 6 + LEARNER_GRACE_MS].map(|ms| check(seen, &new, 2, ms)), [Verdict::Spared; 2]);
-        assert_eq!(check(seen, &new, 2, 7 + LEARNER_GRACE_MS), Verdict::Remove(&new[0].0));
-        assert_eq!(check(seen, &[learner(4, Running)], 2, 8 + LEARNER_GRACE_MS), Verdict::Running);
-        assert_eq!(check(seen, &[learner(5, Down)], 2, 9 + LEARNER_GRACE_MS), Verdict::Spared);
+        assert_eq!(seen.decide(&new, u64::MAX), SurplusDecision::Spared, "its age is unknown");
+        assert_eq!([7, 6 + LEARNER_GRACE_MS].map(|ms| check(seen, &new, 2, ms)), [SurplusDecision::Spared; 2]);
+        assert_eq!(check(seen, &new, 2, 7 + LEARNER_GRACE_MS), SurplusDecision::Remove(&new[0].0));
+        assert_eq!(check(seen, &[learner(4, Running)], 2, 8 + LEARNER_GRACE_MS), SurplusDecision::Running);
+        assert_eq!(check(seen, &[learner(5, Down)], 2, 9 + LEARNER_GRACE_MS), SurplusDecision::Spared);
     }
 
     #[test]
     fn an_unlisted_learner_has_its_time_anew_in_another_term_and_after_it_was_listed() {
         let (seen, new) = (&mut UnlistedLearners::default(), [learner(4, Down)]);
-        assert_eq!(check(seen, &new, 2, 0), Verdict::Spared);
-        assert_eq!(check(seen, &new, 4, LEARNER_GRACE_MS), Verdict::Spared);
+        assert_eq!(check(seen, &new, 2, 0), SurplusDecision::Spared);
+        assert_eq!(check(seen, &new, 4, LEARNER_GRACE_MS), SurplusDecision::Spared);
         seen.observe(&[], Term::new(4), LEARNER_GRACE_MS + 1);
-        assert_eq!(check(seen, &new, 4, 2 * LEARNER_GRACE_MS), Verdict::Spared);
+        assert_eq!(check(seen, &new, 4, 2 * LEARNER_GRACE_MS), SurplusDecision::Spared);
     }
 
     #[test]
     fn unlisted_voters_go_at_once_beside_a_spared_learner_and_those_that_are_down_first() {
         let seen = &mut UnlistedLearners::default();
         let unlisted = [voter(1, Down), voter(2, Stopping), voter(3, Running), learner(4, Down)];
-        let verdicts = [0, 1, 2].map(|removed| check(seen, &unlisted[removed..], 2, 0));
-        assert_eq!(verdicts, [Verdict::Remove(&unlisted[0].0), Verdict::Remove(&unlisted[1].0), Verdict::Running]);
+        let decisions = [0, 1, 2].map(|removed| check(seen, &unlisted[removed..], 2, 0));
+        assert_eq!(
+            decisions,
+            [
+                SurplusDecision::Remove(&unlisted[0].0),
+                SurplusDecision::Remove(&unlisted[1].0),
+                SurplusDecision::Running
+            ]
+        );
     }
 }

@@ -79,7 +79,7 @@ struct LiveVersions<'a, I: Iterator> {
 ///
 /// # Errors
 /// The first error in either list.
-pub fn verdict<E>(
+pub fn decide<E>(
     copy: &Summary,
     copy_versions: impl Iterator<Item = Result<Version, E>>,
     live: &Summary,
@@ -234,7 +234,7 @@ mod tests {
     fn check(copy: &str, live: &str, [copy_users, live_users]: [Settings; 2]) -> &'static str {
         let ((copy, copy_versions), (live, live_versions)) = (store(copy), store(live));
         let (copy, live) = (Summary { users: copy_users, ..copy }, Summary { users: live_users, ..live });
-        match verdict(&copy, copy_versions.into_iter(), &live, live_versions.into_iter()).unwrap() {
+        match decide(&copy, copy_versions.into_iter(), &live, live_versions.into_iter()).unwrap() {
             Coverage::Complete => "complete",
             Coverage::Lacking(_) => "lacking",
             Coverage::Unproved(_) => "unproved",

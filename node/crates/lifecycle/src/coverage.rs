@@ -91,7 +91,7 @@ fn judge(mut listing: impl BufRead, live: StoreExport) -> io::Result<Comparison>
             return Ok(Comparison { revision, coverage: Coverage::Unproved(reason), is_transient });
         }
     };
-    // The error of a damaged value names its key.
+    // The error of a corrupt value names its key.
     let unreadable = |_| io::Error::other("the live store can't be read");
     let (live, live_versions) =
         (summary(&live).map_err(unreadable)?, versions(live).map(|found| found.map_err(unreadable)));
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn the_store_and_the_wal_of_a_damaged_copy_are_compared() {
+    fn the_store_and_the_wal_of_a_corrupt_copy_are_compared() {
         let dir = tempfile::tempdir().unwrap();
         let copy = dir.path().join("copy");
         drop(member(&copy, "abcd", 2));

@@ -1,6 +1,6 @@
 //! Decides whom to ask for a value that this member can't read, and how often. It does no I/O.
 //!
-//! A fetch asks all other members at once, and takes the first good copy. A store may have thousands of damaged values, so a peer
+//! A fetch asks all other members at once, and takes the first good copy. A store may have thousands of corrupt values, so a peer
 //! that one fetch has waited for in vain does not delay the next ones.
 
 use std::collections::BTreeMap;
@@ -44,7 +44,7 @@ pub struct Fetch {
 /// Why a request has brought no good copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Miss {
-    /// The peer lacks the value, has a damaged copy too, or runs a build without repair.
+    /// The peer lacks the value, has a corrupt copy too, or runs a build without repair.
     NoCopy,
     /// It is not connected, or has not applied the revision yet.
     NotReady,

@@ -2,7 +2,7 @@
 //!
 //! | module | carries out | on the thread |
 //! |---|---|---|
-//! | `fetch` | [`crate::repair`] | that reads a damaged value |
+//! | `fetch` | [`crate::repair`] | that reads a corrupt value |
 //! | [`entries`] | [`crate::give_up`] | apply |
 //! | [`departure`] | [`crate::exit`] | scrub, apply, auto-join, main |
 //! | [`replace`] | [`crate::replacement`] | the I/O worker that got the request |

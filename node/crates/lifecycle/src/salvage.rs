@@ -21,7 +21,7 @@ use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::salvage::{Base, Unnamed, UnreadableRange};
 use kuorum_store::mvcc::{LastApplied, MvccOptions, Store};
 use kuorum_store::storage::{FileDamage, StorageError};
-use kuorum_wal::{Index, WalDamage};
+use kuorum_wal::{Index, WalCorruption};
 
 pub use self::error::SalvageError;
 pub use self::fill::Restored;
@@ -49,15 +49,15 @@ pub struct Findings {
     pub other_stores: Vec<PathBuf>,
     pub base: Base,
     pub ranges: Vec<UnreadableRange>,
-    /// The damage in tables that have no versions.
-    pub other_damage: Vec<FileDamage>,
+    /// The corruption in tables that have no versions.
+    pub other_corruption: Vec<FileDamage>,
     pub unnamed: Unnamed,
     /// Whether the tables are from different times.
     pub is_stale: bool,
     pub restored: Restored,
     pub replay: WalReplay,
     pub log: LogFingerprint,
-    pub wal_damage: Vec<WalDamage>,
+    pub wal_corruption: Vec<WalCorruption>,
     /// The reason why later entries may be missing.
     pub wal_fault: Option<WalFault>,
     /// `Some` if records of users, leases or plugins may be lost.
@@ -91,9 +91,9 @@ fn try_bases(remains: &Remains, work_dir: &Path) -> Result<Salvage, SalvageError
         return Err(SalvageError::NoSpace { dir: work_dir.to_owned(), needed_bytes, free_bytes });
     }
     let (store, dir) = (&remains.store, work_dir.join("rebuilt"));
-    let is_damaged = store.has_lost_versions() || store.has_lost_sys_records();
+    let is_corrupt = store.has_lost_versions() || store.has_lost_sys_records();
     for base in [Base::Empty, Base::Earlier, Base::Recorded] {
-        let is_replayable = |applied: &LastApplied| is_damaged && remains.has_all_entries_after(applied.index);
+        let is_replayable = |applied: &LastApplied| is_corrupt && remains.has_all_entries_after(applied.index);
         let Some(applied) = store.applied(base).filter(|applied| base == Base::Recorded || is_replayable(applied))
         else {
             continue;
@@ -121,19 +121,19 @@ fn place_of_newest(remains: &Remains) -> Result<LastApplied, SalvageError> {
 }
 
 fn rebuild(remains: &Remains, base: Base, applied: LastApplied, dir: &Path) -> Result<Salvage, SalvageError> {
-    let (damaged, wal) = (&remains.store, &remains.wal);
+    let (corrupt_store, wal) = (&remains.store, &remains.wal);
     std::fs::create_dir(dir).map_err(SalvageError::io(dir))?;
     let placeholder = Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
     let options = MvccOptions::new(dir.join("index"), COMPACTION_RECORDS_MAX);
-    let draft = damaged.draft(base, &dir.join("store"), options, &placeholder)?;
+    let draft = corrupt_store.draft(base, &dir.join("store"), options, &placeholder)?;
     let restored = fill::from_wal(&draft, wal, applied.index)?;
     let has_read_errors =
-        draft.has_read_errors || wal.has_read_errors() || damaged.damage().any(FileDamage::is_read_error);
+        draft.has_read_errors || wal.has_read_errors() || corrupt_store.damage().any(FileDamage::is_read_error);
     let has_placeholders = draft.lost.len() > restored.count;
-    let ((store, mut writer), unnamed) = (draft.open()?, damaged.unnamed(base));
+    let ((store, mut writer), unnamed) = (draft.open()?, corrupt_store.unnamed(base));
     let mut lost_settings = match base {
         Base::Empty | Base::Earlier => None,
-        Base::Recorded => damaged.has_lost_sys_records().then(LostSettings::default),
+        Base::Recorded => corrupt_store.has_lost_sys_records().then(LostSettings::default),
         Base::Newest => Some(LostSettings::default()),
     };
     settings::make_loadable(&mut writer, applied, lost_settings.as_mut())?;
@@ -145,20 +145,20 @@ fn rebuild(remains: &Remains, base: Base, applied: LastApplied, dir: &Path) -> R
         replay.expect_other_outcomes();
     }
     let replay = replay.run(wal, has_placeholders.then_some(&placeholder[..]), lost_settings.as_mut())?;
-    let (ranges, has_store) = (damaged.unreadable_ranges(), remains.store_dir.is_some());
+    let (ranges, has_store) = (corrupt_store.unreadable_ranges(), remains.store_dir.is_some());
     let findings = Findings {
         revision: store.revision(),
         store: remains.store_dir.clone(),
         other_stores: remains.other_stores.clone(),
         base,
-        other_damage: damaged.damage().skip(ranges.len()).filter(|_| has_store).cloned().collect(),
+        other_corruption: corrupt_store.damage().skip(ranges.len()).filter(|_| has_store).cloned().collect(),
         ranges: if has_store { ranges } else { Vec::new() },
         unnamed,
-        is_stale: damaged.is_stale(),
+        is_stale: corrupt_store.is_stale(),
         restored,
         replay,
         log: remains.fingerprint()?,
-        wal_damage: wal.damage.clone(),
+        wal_corruption: wal.corruption.clone(),
         wal_fault: remains.wal_fault.clone(),
         lost_settings,
         is_auth_enabled: AuthState::from_records(store.sys_scan(auth::RECORD_PREFIX)?)

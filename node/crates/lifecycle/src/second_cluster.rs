@@ -48,7 +48,7 @@ pub struct LoneFounder {
     calls: Receiver<Handshake>,
 }
 
-/// The finding of an earlier process, if the directory holds a second cluster. A damaged marker still counts.
+/// The finding of an earlier process, if the directory holds a second cluster. A corrupt marker still counts.
 pub(crate) fn finding(dir: &MemberDir) -> Result<Option<String>, FileError> {
     let finding = |text: String| {
         text.trim_end().split_once('\n').map_or("this member has lost its data", |(_, finding)| finding).to_owned()

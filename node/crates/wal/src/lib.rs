@@ -37,5 +37,5 @@ pub use payload::{EntryKind, HardState, LogEntry, Metadata, SnapshotMark};
 pub use reader::{Position, Reader};
 pub use recovery::{Recovered, SkippedItem, TornTail};
 pub use refused::{RefusedEntries, RefusedOptions};
-pub use remains::{WalDamage, WalRemains};
+pub use remains::{WalCorruption, WalRemains};
 pub use segment::{TMP_NAME, is_wal_file};

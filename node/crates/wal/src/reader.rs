@@ -60,7 +60,7 @@ impl Reader {
     /// the directory and asks for the sizes.
     ///
     /// # Errors
-    /// The next start would refuse the WAL. After an error that is no damage, a later call may succeed.
+    /// The next start would refuse the WAL. After an error that is not corruption, a later call may succeed.
     pub fn rescue_deleted_segments(&self) -> Result<(), LogError> {
         // Taken before the list, which then has each of them that is not released.
         let segments: Vec<_> = self.segments.read().values().cloned().collect();

@@ -1,4 +1,4 @@
-//! Reads the intact entries of a damaged WAL, for a salvage. It refuses nothing, and changes nothing.
+//! Reads the intact entries of a corrupt WAL, for a salvage. It refuses nothing, and changes nothing.
 //!
 //! Unlike recovery, it goes on after a corrupt record or a missing segment, and keeps the entries before a snapshot mark. So its
 //! entries may have gaps. It holds one segment in memory at a time.
@@ -33,14 +33,14 @@ pub struct WalRemains {
     pub commit: Index,
     /// The index that the Raft log is known to have reached. Its entry may be lost.
     pub reached: Index,
-    /// The first finding in each damaged segment.
-    pub damage: Vec<WalDamage>,
+    /// The first finding in each corrupt segment.
+    pub corruption: Vec<WalCorruption>,
     /// The reason why entries may have followed the last readable one.
-    pub lost_end: Option<WalDamage>,
+    pub lost_end: Option<WalCorruption>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct WalDamage {
+pub struct WalCorruption {
     pub file: String,
     pub offset: u64,
     pub what: &'static str,
@@ -71,7 +71,7 @@ impl WalRemains {
             metadata: None,
             commit: Index::new(0),
             reached: Index::new(0),
-            damage: Vec::new(),
+            corruption: Vec::new(),
             lost_end: None,
         };
         let mut end = 0;
@@ -88,7 +88,7 @@ impl WalRemains {
 
     /// Whether the disk has failed a read, which may succeed later.
     pub fn has_read_errors(&self) -> bool {
-        self.damage.iter().any(|damage| damage.what == UNREADABLE)
+        self.corruption.iter().any(|corruption| corruption.what == UNREADABLE)
     }
 
     /// The ranges of readable entries, in order. A gap lies between any two.
@@ -148,30 +148,34 @@ impl WalRemains {
     }
 
     /// Finds that the WAL was synced beyond this offset of its last segment.
-    fn lost_synced_end(&self, end: u64) -> Option<WalDamage> {
+    fn lost_synced_end(&self, end: u64) -> Option<WalCorruption> {
         let (synced, last) = (SyncedEnd::read(&*self.disk)?, self.names.last()?);
         let is_current =
             Some(synced.metadata) == self.metadata && self.spans.iter().all(|span| span.term <= synced.term);
         let is_lost = is_current && (synced.segment.sequence, synced.end) > (last.sequence, end);
-        is_lost.then(|| WalDamage { file: last.to_string(), offset: end, what: "synced records after it are missing" })
+        is_lost.then(|| WalCorruption {
+            file: last.to_string(),
+            offset: end,
+            what: "synced records after it are missing",
+        })
     }
 
-    /// Notes the entries and the damage of the next segment. Returns the offset after its records.
+    /// Notes the entries and the corruption of the next segment. Returns the offset after its records.
     fn survey(&mut self, segment: usize) -> Result<u64, LogError> {
         let (name, (bytes, unreadable)) = (self.names[segment].clone(), self.load(segment)?);
-        let damage = |offset: u64, what| WalDamage { file: name.to_string(), offset, what };
-        let mut first_damage = unreadable.map(|offset| damage(offset, UNREADABLE));
+        let corruption = |offset: u64, what| WalCorruption { file: name.to_string(), offset, what };
+        let mut first_corruption = unreadable.map(|offset| corruption(offset, UNREADABLE));
         if segment > 0 && self.names[segment - 1].sequence.checked_add(1) != Some(name.sequence) {
-            first_damage.get_or_insert(damage(0, "the segment before it is missing"));
+            first_corruption.get_or_insert(corruption(0, "the segment before it is missing"));
         }
         (self.reached, self.lost_end) = (self.reached.max(name.first_index - 1), None);
         let (mut frames, mut skipped_bytes) = (Frames::new(&bytes), 0);
         for finding in frames.by_ref() {
             match finding {
                 Finding::Skipped { offset, bytes, may_be_entry } => {
-                    let found = damage(offset as u64, CORRUPT_RECORD);
+                    let found = corruption(offset as u64, CORRUPT_RECORD);
                     self.lost_end = self.lost_end.take().or(may_be_entry.then(|| found.clone()));
-                    first_damage.get_or_insert(found);
+                    first_corruption.get_or_insert(found);
                     skipped_bytes += bytes as u64;
                 }
                 Finding::Record { offset, kind: RecordKind::Entry, data } => {
@@ -189,13 +193,13 @@ impl WalRemains {
         let end = frames.end() as u64;
         // Zeros follow the records of a segment until it is closed.
         if frames.end() == 0 {
-            self.lost_end = Some(first_damage.get_or_insert(damage(0, "the segment is empty")).clone());
+            self.lost_end = Some(first_corruption.get_or_insert(corruption(0, "the segment is empty")).clone());
         } else if frames.end() >= bytes.len() {
-            self.lost_end.get_or_insert(damage(end, "the segment is cut short, or the next one is missing"));
+            self.lost_end.get_or_insert(corruption(end, "the segment is cut short, or the next one is missing"));
         } else if unreadable.is_some_and(|offset| offset <= end) {
-            self.lost_end.get_or_insert(damage(end, UNREADABLE));
+            self.lost_end.get_or_insert(corruption(end, UNREADABLE));
         }
-        self.damage.extend(first_damage);
+        self.corruption.extend(first_corruption);
         Ok(end)
     }
 
@@ -233,14 +237,14 @@ impl WalRemains {
     }
 }
 
-impl WalDamage {
+impl WalCorruption {
     /// Whether the bytes of the lost records are still there.
     pub fn is_corrupt_record(&self) -> bool {
         self.what == CORRUPT_RECORD
     }
 }
 
-impl fmt::Display for WalDamage {
+impl fmt::Display for WalCorruption {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "segment {} at offset {}: {}", self.file, self.offset, self.what)
     }
@@ -288,7 +292,7 @@ mod tests {
     fn a_flipped_bit_costs_an_entry_only_if_it_is_in_its_data() {
         let (disk, names) = written();
         let (lost, intact) = missing(&disk);
-        assert_eq!((lost, intact.damage, intact.lost_end), (vec![], vec![], None));
+        assert_eq!((lost, intact.corruption, intact.lost_end), (vec![], vec![], None));
         let original = disk.contents(&names[0]).unwrap();
         for at in 0..original.len() {
             let mut bytes = original.clone();

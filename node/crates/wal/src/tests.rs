@@ -630,7 +630,7 @@ impl Script {
     }
 
     /// Corrupts a segment at an offset from the start of a record. The last record has the number -1.
-    fn damage(&mut self, command: &Command) -> Result<String, Box<dyn Error>> {
+    fn corrupt(&mut self, command: &Command) -> Result<String, Box<dyn Error>> {
         let mut args = command.consume_args();
         let segment: usize = number(&mut args, "segment")?.unwrap_or(segments(&self.disk).len() - 1);
         let record: i64 = number(&mut args, "record")?.unwrap_or(-1);
@@ -680,7 +680,7 @@ impl Runner for Script {
             "create" => self.log = Some(Log::create(Arc::new(self.disk.clone()), METADATA, SMALL)?),
             "open" => return self.open(),
             "append" => return self.append(command),
-            "flip" | "zero" | "truncate" => return self.damage(command),
+            "flip" | "zero" | "truncate" => return self.corrupt(command),
             "mark" => {
                 let (index, term) = (number(&mut args, "index")?.unwrap_or(0), number(&mut args, "term")?.unwrap_or(1));
                 self.log()?.mark_snapshot(&SnapshotMark {

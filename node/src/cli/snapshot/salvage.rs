@@ -90,7 +90,7 @@ fn store_lines(findings: &Findings) -> Vec<String> {
         format!("A table is corrupt from {first} to {last} ({}). {cost}", damage_text(damage))
     };
     let mut lines: Vec<String> = findings.ranges.iter().map(range_text).collect();
-    lines.extend(findings.other_damage.iter().map(|damage| format!("Damaged: {}.", damage_text(damage))));
+    lines.extend(findings.other_corruption.iter().map(|damage| format!("Damaged: {}.", damage_text(damage))));
     lines.extend(findings.is_stale.then(|| format!("The tables are from different times. {cost}")));
     lines.extend(findings.store.is_none().then(|| "The directory has no store. Only the WAL was read.".to_owned()));
     let unread =
@@ -116,7 +116,8 @@ fn damage_text(FileDamage { path, offset, what, .. }: &FileDamage) -> String {
 
 fn wal_lines(findings: &Findings) -> Vec<String> {
     let WalReplay { entries, uncommitted, unchecked, doubts, gaps, .. } = &findings.replay;
-    let mut lines: Vec<String> = findings.wal_damage.iter().map(|damage| format!("Damaged: WAL {damage}.")).collect();
+    let mut lines: Vec<String> =
+        findings.wal_corruption.iter().map(|damage| format!("Damaged: WAL {damage}.")).collect();
     lines.push(format!("Replayed {entries} entries of the WAL. {uncommitted} of them were not marked as committed."));
     if findings.base == Base::Newest && findings.store.is_some() {
         lines.push(

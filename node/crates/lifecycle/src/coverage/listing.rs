@@ -81,7 +81,7 @@ impl Summary {
         self.log = findings.log.clone();
         // An end that is cut off or missing has left nothing to keep.
         self.has_corrupt_end =
-            matches!(&findings.wal_fault, Some(WalFault::LostEnd(damage)) if damage.is_corrupt_record());
+            matches!(&findings.wal_fault, Some(WalFault::LostEnd(corruption)) if corruption.is_corrupt_record());
         if findings.lost_settings.is_some() {
             // Repeated entries have raised it.
             self.users.generation = 0;

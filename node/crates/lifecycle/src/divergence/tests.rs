@@ -53,9 +53,9 @@ fn a_member_that_cannot_be_compared_is_not_named() {
 
 #[test]
 fn a_member_that_cannot_read_its_data_is_named() {
-    let damaged = HashReply::Damaged(String::new());
-    assert_eq!(by_hashes(&[hash(1), damaged.clone(), HashReply::Nothing]), minority(&[2]));
-    assert_eq!(by_hashes(&[damaged]), minority(&[1]));
+    let corrupt = HashReply::Damaged(String::new());
+    assert_eq!(by_hashes(&[hash(1), corrupt.clone(), HashReply::Nothing]), minority(&[2]));
+    assert_eq!(by_hashes(&[corrupt]), minority(&[1]));
 }
 
 #[test]

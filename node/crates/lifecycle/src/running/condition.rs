@@ -9,7 +9,7 @@ use kuorum_store::storage::DamagedValue;
 use kuorum_wal::Index;
 use parking_lot::Mutex;
 
-/// The most damaged values that the status names, and the most characters of each key. The log names all.
+/// The most corrupt values that the status names, and the most characters of each key. The log names all.
 const NAMED_VALUES_MAX: usize = 100;
 const NAMED_KEY_CHARS_MAX: usize = 256;
 pub(super) const ALARM_TEXT: &str = "the alarm CORRUPT names this member";

@@ -180,7 +180,7 @@ impl CorruptionHandler for UnreadableEntries {
         self.node.condition.set_blocked(None);
     }
 
-    /// Spares a lone member the replay. It would have to refuse an acknowledged write if the value were damaged by then.
+    /// Spares a lone member the replay. It would have to refuse an acknowledged write if the value were corrupt by then.
     fn protect_replay(&mut self) {
         if !self.node.others().is_empty() {
             return;

@@ -1,7 +1,7 @@
 //! Repair from peers: fetches the values that this member can't read, and serves its own to members that can't.
 //!
 //! The store calls [`fetch`] on the thread that reads, and that thread waits. A peer's request is read on a thread that never
-//! fetches. So two damaged members can't block each other.
+//! fetches. So two corrupt members can't block each other.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,13 +21,13 @@ use crate::repair::{ANSWER_MS_MAX, Fetch, Miss, Next, POLL_MS};
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_millis(ANSWER_MS_MAX);
 
 /// Asks the other members for a value, and returns the first good copy.
-pub fn fetch(node: &Arc<LocalNode>, damaged: &DamagedValue) -> Option<Bytes> {
-    let damaged = damaged.clone();
+pub fn fetch(node: &Arc<LocalNode>, corrupt: &DamagedValue) -> Option<Bytes> {
+    let corrupt = corrupt.clone();
     let first_copy = node.run(|session| async move {
         let node = &session.node;
         let fetches = node.slow_peers.lock().fetches(&node.handles.members.list(), node.id(), node.now_ms());
         let mut copies =
-            FuturesUnordered::from_iter(fetches.into_iter().map(|fetch| fetch_from(&session, fetch, &damaged)));
+            FuturesUnordered::from_iter(fetches.into_iter().map(|fetch| fetch_from(&session, fetch, &corrupt)));
         while let Some(copy) = copies.next().await {
             if copy.is_some() {
                 return copy;
@@ -47,9 +47,9 @@ pub(super) fn has_peer_without_repair(node: &Arc<LocalNode>) -> bool {
     answers.into_iter().flatten().any(|answer| matches!(answer, Ok(Ok(false))))
 }
 
-async fn fetch_from(session: &Session, mut fetch: Fetch, damaged: &DamagedValue) -> Option<Bytes> {
+async fn fetch_from(session: &Session, mut fetch: Fetch, corrupt: &DamagedValue) -> Option<Bytes> {
     loop {
-        let miss = match request(session, fetch.peer, damaged).await {
+        let miss = match request(session, fetch.peer, corrupt).await {
             Ok(copy) => return Some(copy),
             Err(miss) => miss,
         };
@@ -61,12 +61,12 @@ async fn fetch_from(session: &Session, mut fetch: Fetch, damaged: &DamagedValue)
     }
 }
 
-async fn request(session: &Session, peer: MemberId, damaged: &DamagedValue) -> Result<Bytes, Miss> {
-    let request = ValueRequest { key: damaged.key.clone(), revision: damaged.revision, sub_revision: damaged.sub };
+async fn request(session: &Session, peer: MemberId, corrupt: &DamagedValue) -> Result<Bytes, Miss> {
+    let request = ValueRequest { key: corrupt.key.clone(), revision: corrupt.revision, sub_revision: corrupt.sub };
     match timeout(ANSWER_TIMEOUT, session.ask::<ValueResponse>(peer, RepairRequest::Value(request))).await {
         Ok(Ok(Some(response))) if response.is_behind => Err(Miss::NotReady),
         Ok(Ok(response)) => {
-            response.and_then(|response| response.value).filter(|copy| damaged.matches(copy)).ok_or(Miss::NoCopy)
+            response.and_then(|response| response.value).filter(|copy| corrupt.matches(copy)).ok_or(Miss::NoCopy)
         }
         Ok(Err(_)) => Err(Miss::NotReady),
         Err(_) => Err(Miss::Silence),
@@ -79,7 +79,7 @@ pub async fn serve(node: &LocalNode, request: &ValueRequest) -> Result<ValueResp
     if store.revision().0 < revision {
         return Ok(ValueResponse { value: None, is_behind: true });
     }
-    // Not in a pool for reads, whose threads may all wait for this peer. The store notes its own damage for the scrub thread.
+    // Not in a pool for reads, whose threads may all wait for this peer. The store notes its own corruption for the scrub thread.
     let read = tokio::task::spawn_blocking(move || store.stored_value(&key, revision, sub_revision).ok().flatten());
     Ok(ValueResponse { value: read.await.map_err(|_| Refusal::Stopped)?, is_behind: false })
 }

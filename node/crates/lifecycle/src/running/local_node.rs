@@ -75,7 +75,7 @@ pub struct Handles {
 pub struct LocalNode {
     pub(super) handles: Handles,
     pub condition: Condition,
-    // A lock, since any thread may meet a damaged value. It is held for one decision.
+    // A lock, since any thread may meet a corrupt value. It is held for one decision.
     pub(super) slow_peers: Mutex<SlowPeers>,
     /// Unset until the member serves its peers.
     worker: OnceLock<Worker>,

@@ -1,4 +1,4 @@
-//! The reasons why a salvage saves nothing. Damaged files are not among them.
+//! The reasons why a salvage saves nothing. Corrupt files are not among them.
 
 use std::path::{Path, PathBuf};
 use std::{fmt, io};

@@ -107,7 +107,7 @@ pub(super) fn from_wal(draft: &DraftStore, wal: &WalRemains, applied: Index) -> 
 /// A transaction that compares with a lost value has it.
 fn take_equal<'a>(lost: &mut Vec<&'a LostVersion>, value: &Bytes) -> Option<&'a LostVersion> {
     let is_equal =
-        |lost: &&LostVersion| lost.damaged.as_ref().is_some_and(|damaged| damaged.is_equal(value) == Some(true));
+        |lost: &&LostVersion| lost.damaged.as_ref().is_some_and(|corrupt| corrupt.is_equal(value) == Some(true));
     Some(lost.remove(lost.iter().position(is_equal)?))
 }
 

@@ -1,4 +1,4 @@
-//! Applies the entries of a damaged WAL to a salvaged store. All count as committed, as with `--force-new-cluster`.
+//! Applies the entries of a corrupt WAL to a salvaged store. All count as committed, as with `--force-new-cluster`.
 //!
 //! While nothing is lost, each entry has the outcome that it had on the member. After a loss it may not. The replay then goes on,
 //! since the later writes were acknowledged too, and notes each outcome that is in doubt.

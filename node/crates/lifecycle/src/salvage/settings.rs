@@ -1,4 +1,4 @@
-//! Mends the records of members, users, leases and plugins that a damaged table has left incomplete.
+//! Mends the records of members, users, leases and plugins that a corrupt table has left incomplete.
 
 use std::collections::BTreeSet;
 

@@ -11,7 +11,7 @@ use kuorum_state::cluster::{self, MemberIdentity};
 use kuorum_state::fingerprint::{self, LogFingerprint};
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::salvage::{Base, DamagedStore};
-use kuorum_wal::{Disk, FileDisk, Index, MemDisk, WalDamage, WalRemains};
+use kuorum_wal::{Disk, FileDisk, Index, MemDisk, WalCorruption, WalRemains};
 
 use super::SalvageError;
 
@@ -28,7 +28,7 @@ pub struct SalvageSource {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum WalFault {
     Missing,
-    LostEnd(WalDamage),
+    LostEnd(WalCorruption),
     EndsEarly {
         applied: Index,
         reached: Index,
@@ -187,7 +187,7 @@ fn judge_wal(store: &DamagedStore, wal: &WalRemains) -> Result<Option<WalFault>,
     Ok(match &wal.lost_end {
         _ if !wal.has_segments() => Some(WalFault::Missing),
         _ if is_of_another || (has_other_log && wal.term(reached) < Some(applied.term)) => Some(WalFault::Foreign),
-        Some(damage) => Some(WalFault::LostEnd(damage.clone())),
+        Some(corruption) => Some(WalFault::LostEnd(corruption.clone())),
         None => (reached < applied.index).then_some(WalFault::EndsEarly { applied: applied.index, reached }),
     })
 }
@@ -196,7 +196,7 @@ impl fmt::Display for WalFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Missing => write!(f, "it has no segment"),
-            Self::LostEnd(damage) => damage.fmt(f),
+            Self::LostEnd(corruption) => corruption.fmt(f),
             Self::EndsEarly { applied, reached } => {
                 write!(f, "the store ends with entry {applied}, and the WAL with entry {reached}")
             }

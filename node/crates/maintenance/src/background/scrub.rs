@@ -1,5 +1,5 @@
 //! The scrub thread: reads all tables and large values of the store once a day, so that corruption on disk is found early. It also
-//! repairs the damaged values that it or any read has met, with the copies of other members.
+//! repairs the corrupt values that it or any read has met, with the copies of other members.
 //!
 //! Each block of a table and each large value has a checksum, so corrupt data is never served. A corrupt table can't be repaired,
 //! but a read error may pass, so a table that has failed is read again. Each poll also looks for files that another program has
@@ -14,7 +14,7 @@ use kuorum_store::mvcc::{CurrentStore, Store};
 use kuorum_store::storage::{DamagedValue, StorageError};
 use kuorum_wal::{LogError, Reader};
 
-/// How often the thread looks for damage that reads have met. Its other intervals are counted in these polls.
+/// How often the thread looks for corruption that reads have met. Its other intervals are counted in these polls.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the whole store is read. The first time is right after the start.
 const SCRUB_POLLS: u32 = 24 * 3_600;
@@ -36,7 +36,7 @@ pub struct Findings {
     /// The table's error, if only a rebuild helps. A read error must have lasted, and has just occurred again.
     pub rebuild_reason: Option<String>,
     pub values: Vec<DamagedValue>,
-    /// Why the last repair has left values damaged.
+    /// Why the last repair has left values corrupt.
     pub repair_failure: Option<RepairFailure>,
 }
 
@@ -110,7 +110,7 @@ struct Scrubber {
     is_scrub_due: bool,
     polls_since_scrub: u32,
     polls_until_repair: u32,
-    /// The revisions and sub-revisions of the damaged values that the log has named.
+    /// The revisions and sub-revisions of the corrupt values that the log has named.
     logged: HashSet<(i64, u32)>,
 }
 
@@ -204,7 +204,7 @@ impl Scrubber {
             first(table.filter(|fault| fault.needs_rebuild()), wal.filter(|error| error.is_damage()));
     }
 
-    /// Updates the list of damaged values, and logs the new ones.
+    /// Updates the list of corrupt values, and logs the new ones.
     fn list_values(&mut self) {
         let values = self.store.damaged_values();
         let version = |value: &DamagedValue| (value.revision, value.sub);
@@ -231,7 +231,7 @@ impl Scrubber {
         let asked = self.logged.clone();
         self.polls_until_repair = REPAIR_POLLS;
         self.list_values();
-        // Reads may have met more damage meanwhile.
+        // Reads may have met more corruption meanwhile.
         let is_left = self.findings.values.iter().any(|value| asked.contains(&(value.revision, value.sub)));
         self.findings.repair_failure = is_left.then_some(RepairFailure::NoCopy);
         if let Err(error) = repaired {
@@ -246,7 +246,7 @@ fn pause(read_bytes: usize) {
     std::thread::sleep(Duration::from_micros(read_bytes as u64 * 1_000_000 / BYTES_PER_SECOND));
 }
 
-/// The key of a damaged value, for people.
+/// The key of a corrupt value, for people.
 pub fn key_text(value: &DamagedValue) -> String {
     value.key.escape_ascii().to_string()
 }

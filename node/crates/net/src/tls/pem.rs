@@ -143,23 +143,23 @@ mod tests {
             ("0\x03\x02\x01\x07", "line 5 is not text"),
             (&GOOD.replace("-----", "\u{2014}\u{2013}"), "line 5 does not start with five plain dashes"),
         ] {
-            let (blocks, damaged) = check(&format!("{GOOD}{other}"));
-            assert!(blocks == 1 && damaged[0].contains(expected), "{damaged:?}");
+            let (blocks, corrupt) = check(&format!("{GOOD}{other}"));
+            assert!(blocks == 1 && corrupt[0].contains(expected), "{corrupt:?}");
         }
         assert_eq!(check(&format!("{GOOD}\0")), (1, Vec::new()));
     }
 
     #[test]
     fn a_corrupt_block_is_reported_and_its_neighbors_are_read() {
-        for (damaged, expected) in [
+        for (corrupt, expected) in [
             (GOOD.replace("-----END X-----\n", ""), "line 5 has no END line"),
             (GOOD.replace("END X", "END Y"), "line 5 do not match"),
             (GOOD.replace("YWJj", "YW*j"), "line 5 is not valid base64"),
             (format!("  {GOOD}"), "ends at line 8 has no line that starts with"),
             (GOOD.replace('\n', " ") + "\n", "line 5 has no END line"),
         ] {
-            let (count, reports) = check(&format!("{GOOD}{damaged}{GOOD}"));
-            assert!(count == 2 && reports.len() == 1 && reports[0].contains(expected), "{damaged}: {reports:?}");
+            let (count, reports) = check(&format!("{GOOD}{corrupt}{GOOD}"));
+            assert!(count == 2 && reports.len() == 1 && reports[0].contains(expected), "{corrupt}: {reports:?}");
         }
     }
 }

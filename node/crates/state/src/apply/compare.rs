@@ -106,26 +106,26 @@ fn holds_for_each(
             if charged.is_ok() { flow } else { ControlFlow::Break(()) }
         });
         charged?;
-        let damaged = match visited {
+        let corrupt = match visited {
             Ok(()) => return Ok(scan.holds()),
-            Err(StorageError::DamagedValue(damaged)) if !needs_whole_value(compare) => damaged,
+            Err(StorageError::DamagedValue(corrupt)) if !needs_whole_value(compare) => corrupt,
             Err(error) => return Err(error.into()),
         };
         // The cost and the outcome are those of a member that can read the value.
-        let pair_bytes = txn.usage_of(&[KeyRange::One(&damaged.key)]).bytes;
+        let pair_bytes = txn.usage_of(&[KeyRange::One(&corrupt.key)]).bytes;
         budget.charge_key()?;
-        budget.charge_value(usize::try_from(pair_bytes).expect("it was in memory once") - damaged.key.len())?;
+        budget.charge_value(usize::try_from(pair_bytes).expect("it was in memory once") - corrupt.key.len())?;
         let is_equal = match &compare.target_union {
-            Some(TargetUnion::Value(value)) => damaged.is_equal(value),
+            Some(TargetUnion::Value(value)) => corrupt.is_equal(value),
             Some(_) | None => Some(false),
         };
-        let Some(is_equal) = is_equal else { return Err(StorageError::DamagedValue(damaged).into()) };
+        let Some(is_equal) = is_equal else { return Err(StorageError::DamagedValue(corrupt).into()) };
         if !is_met(compare, if is_equal { Ordering::Equal } else { Ordering::Greater }) {
             return Ok(false);
         }
         scan.has_keys = true;
         after.clear();
-        after.extend(damaged.key.iter().chain(&[0]));
+        after.extend(corrupt.key.iter().chain(&[0]));
         rest = match keys {
             KeyRange::One(_) => return Ok(true),
             KeyRange::Span(_, end) => KeyRange::Span(&after, end),
@@ -134,7 +134,7 @@ fn holds_for_each(
     }
 }
 
-/// Whether a compare orders values. For equality, what is left of a damaged value usually suffices.
+/// Whether a compare orders values. For equality, what is left of a corrupt value usually suffices.
 pub fn needs_whole_value(compare: &Compare) -> bool {
     compare.target() == CompareTarget::Value && matches!(compare.result(), CompareResult::Greater | CompareResult::Less)
 }

@@ -131,7 +131,7 @@ fn what_another_build_does_to_the_wal_stops_no_start() {
 }
 
 #[test]
-fn a_damaged_record_of_the_end_is_ignored() {
+fn a_corrupt_record_of_the_end_is_ignored() {
     let (disk, _) = written(5);
     let recorded = disk.contents(END_NAME).unwrap();
     for at in 0..recorded.len() {

@@ -39,7 +39,7 @@ impl SavedPolicy {
         Self::from_records(records).ok_or(StorageError::CorruptRecord { what: "a record of a plugin or the quota" })
     }
 
-    /// The records to write and to remove, so that a damaged store has only whole components, and only plugins that have theirs.
+    /// The records to write and to remove, so that a corrupt store has only whole components, and only plugins that have theirs.
     /// Also returns the names of the plugins that this removes.
     pub fn without_broken(export: &StoreExport) -> Result<(Vec<RecordChange>, Vec<String>), StorageError> {
         let state =

@@ -22,7 +22,7 @@ const READ_BYTES_MIN: usize = RESPONSE_BYTES / 8 * 7;
 const READ_BYTES_MAX: usize = 3 * RESPONSE_BYTES;
 /// The backoff after a failed read, and the least time between two log lines about one.
 const READ_BACKOFF_MS: u64 = 1_000;
-/// Failed reads in a row after which a watcher is canceled. A peer that has a copy of a damaged value may return meanwhile.
+/// Failed reads in a row after which a watcher is canceled. A peer that has a copy of a corrupt value may return meanwhile.
 pub(super) const READ_ATTEMPTS: u8 = 10;
 
 #[derive(Default)]

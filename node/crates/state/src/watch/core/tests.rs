@@ -162,14 +162,14 @@ fn a_watcher_whose_history_stays_unreadable_is_canceled_with_a_reason_and_delays
     let mut batch = harness.storage.batch();
     batch.put(Keyspace::Rev, record::rev_key(ChangeId { main: Revision(3), sub: 0 }), [0xff]);
     batch.commit().unwrap();
-    let damaged = harness.watch("k", 2);
+    let corrupt = harness.watch("k", 2);
     for second in 1..u64::from(READ_ATTEMPTS) {
-        assert_eq!(harness.read_all(damaged), []);
+        assert_eq!(harness.read_all(corrupt), []);
         let other = harness.watch("k", 4);
         assert_eq!(harness.outcome(other), (3, false));
         harness.core.tick(second * 1_000);
     }
-    let [canceled] = &harness.read_all(damaged)[..] else { panic!("not one response") };
+    let [canceled] = &harness.read_all(corrupt)[..] else { panic!("not one response") };
     assert_eq!((canceled.canceled, canceled.compact_revision), (true, 0));
     assert!(canceled.cancel_reason.contains("from revision 2 can't be read"), "{canceled:?}");
     assert_eq!(harness.core.counts().slow_watchers, 0);

@@ -86,7 +86,7 @@ impl MemberFiles {
         }
         let (store, mut writer, _) =
             snapshots::open(&files.directory, plan.mvcc_limits).expect("a new store is intact");
-        let founded = recovery::bootstrap_store((&store, &mut writer), identity(id), listed, applied);
+        let founded = recovery::bootstrap_store(&store, &mut writer, identity(id), listed, applied);
         founded.expect("a store in memory never fails");
         files
     }
@@ -99,7 +99,7 @@ impl MemberFiles {
         writer.sys_remove(alarm::RECORD_KEY);
         writer.sys_remove(kuorum_state::fingerprint::RECORD_KEY);
         let listed = founders.iter().map(|id| listed(*id)).collect();
-        let members = recovery::bootstrap_store((&store, &mut writer), identity(id), listed, applied);
+        let members = recovery::bootstrap_store(&store, &mut writer, identity(id), listed, applied);
         let mark = members.expect("a store in memory never fails").snapshot_mark(applied.index, applied.term);
         let hard_state = HardState { term: applied.term, vote: 0, commit: applied.index };
         files.create_wal(id, plan).restart_at(&mark, Some(&hard_state)).expect("a new disk takes a write");

@@ -447,8 +447,10 @@ impl Process {
     pub(super) fn clock_tick(&mut self, now_ms: u64) {
         timers::expire_leases(&self.handle, &self.leases, &self.admitter, self.clock_ms(now_ms));
         timers::checkpoint_leases(&self.handle, &self.leases, self.clock_ms(now_ms));
-        let (current, times) = (self.store().revision(), (self.clock_ms(now_ms), || now_ms));
-        timers::mark_timeline(&self.handle, self.registry.timeline(), &mut self.marker, current, times);
+        let (current, monotonic_ms) = (self.store().revision(), self.clock_ms(now_ms));
+        timers::mark_timeline(&self.handle, self.registry.timeline(), &mut self.marker, current, monotonic_ms, || {
+            now_ms
+        });
     }
 
     /// The disk thread: compactions, and the store made durable.

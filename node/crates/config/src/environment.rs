@@ -13,6 +13,14 @@ use super::settings::{self, Settings};
 /// Variables that set no flag but are ignored without a warning. etcd's builds and tests use most of them.
 const IGNORED: [&str; 4] = ["ETCD_VERSION", "ETCD_UNSUPPORTED_ARCH", "ETCD_VERIFY", "ETCD_CONFIG_FILE"];
 
+/// A variable that sets a flag.
+struct Variable<'a> {
+    name: &'a str,
+    text: &'a str,
+    /// Whether it only adds to the gates of another source.
+    is_optional: bool,
+}
+
 pub(super) fn fill(settings: &mut Settings, environment: &BTreeMap<String, String>) -> Result<()> {
     let mut known = BTreeSet::new();
     for flag in flags::all().filter(|flag| !matches!(flag.name, "version" | "config-file")) {
@@ -26,7 +34,7 @@ pub(super) fn fill(settings: &mut Settings, environment: &BTreeMap<String, Strin
             } else {
                 let is_optional = flag.kind == FlagKind::Gates && settings.gate_sources > 0;
                 let filled = settings::parse(flag, text).map(|value| settings.put(flag, value));
-                check(settings, (&variable, text), filled, is_optional)?;
+                check(settings, &Variable { name: &variable, text, is_optional }, filled)?;
             }
         }
         known.insert(variable);
@@ -36,7 +44,8 @@ pub(super) fn fill(settings: &mut Settings, environment: &BTreeMap<String, Strin
         let name = variable.trim_start_matches("ETCD_").to_lowercase().replace('_', "-");
         if let Some(successor) = legacy::successor(&name) {
             let filled = legacy::fill(settings, successor, text);
-            check(settings, (variable, text), filled, has_gates && matches!(successor, Successor::Gate(_)))?;
+            let is_optional = has_gates && matches!(successor, Successor::Gate(_));
+            check(settings, &Variable { name: variable, text, is_optional }, filled)?;
         } else if !IGNORED.contains(&variable.as_str()) && !is_removed(variable) {
             // The value is not logged, since it may be a password: some images take root's from ETCD_ROOT_PASSWORD.
             let mut fields = vec![("environment-variable", variable.clone())];
@@ -47,19 +56,15 @@ pub(super) fn fill(settings: &mut Settings, environment: &BTreeMap<String, Strin
     Ok(())
 }
 
-/// Refuses an invalid value. A variable that only adds to the gates of another source gets a warning instead, since members that
-/// run with such a value must start again.
-fn check(
-    settings: &mut Settings,
-    (variable, text): (&str, &str),
-    filled: Result<(), String>,
-    is_optional: bool,
-) -> Result<()> {
+/// Refuses an invalid value. An optional variable gets a warning instead, since members that run with such a value must
+/// start again.
+fn check(settings: &mut Settings, variable: &Variable<'_>, filled: Result<(), String>) -> Result<()> {
+    let Variable { name, text, is_optional } = *variable;
     let Err(reason) = filled else { return Ok(()) };
     if !is_optional {
-        return Err(refused(format!("invalid value {text:?} for {variable}: {reason}")));
+        return Err(refused(format!("invalid value {text:?} for {name}: {reason}")));
     }
-    let fields = vec![("environment-variable", variable.to_owned()), ("reason", reason)];
+    let fields = vec![("environment-variable", name.to_owned()), ("reason", reason)];
     settings.warn("invalid environment variable is ignored", fields);
     Ok(())
 }

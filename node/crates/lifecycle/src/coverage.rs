@@ -188,7 +188,7 @@ mod tests {
         let (store, mut writer, start) =
             mvcc::open(storage, floor, MvccOptions::new(dir.join("member/index"), 9)).unwrap();
         let identity = MemberIdentity { cluster_id: ClusterId(2), member_id: MemberId(1) };
-        recovery::bootstrap_store((&store, &mut writer), identity, Vec::new(), start).unwrap();
+        recovery::bootstrap_store(&store, &mut writer, identity, Vec::new(), start).unwrap();
         let (mut applier, _) = recovery::applier(&store, writer, 1).unwrap();
         entries.into_iter().take(applied).for_each(|entry| drop(applier.apply(entry, EntryOrigin::Remote).unwrap()));
         applier.commit(LastApplied { index: Index::new(applied as u64), term }).unwrap();

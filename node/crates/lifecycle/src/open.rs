@@ -89,7 +89,7 @@ impl DataDir {
             }
             None => {
                 applied = founded_at;
-                recovery::bootstrap_store((&store, &mut writer), identity, founders, applied)?
+                recovery::bootstrap_store(&store, &mut writer, identity, founders, applied)?
             }
         };
         fence::cover_store(config, &fence, members.level())?;

@@ -44,7 +44,8 @@ pub fn bootstrap_wal(log: &mut Log, founders: &[Member]) -> Result<(Vec<LogEntry
 /// Writes a store's first records: its ids and the members. Durable when this returns, since a store without ids would be
 /// accepted next to any WAL.
 pub fn bootstrap_store(
-    (store, writer): (&Store, &mut StoreWriter),
+    store: &Store,
+    writer: &mut StoreWriter,
     identity: MemberIdentity,
     founders: Vec<Member>,
     applied: LastApplied,

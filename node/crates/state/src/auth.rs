@@ -74,6 +74,14 @@ impl Default for AuthState {
     }
 }
 
+/// The contents of the auth buckets in etcd's database.
+pub struct EtcdAuth {
+    pub is_enabled: bool,
+    pub revision: u64,
+    pub users: Vec<authpb::User>,
+    pub roles: Vec<authpb::Role>,
+}
+
 impl AuthState {
     pub fn is_enabled(&self) -> bool {
         self.is_enabled
@@ -155,11 +163,7 @@ impl AuthState {
     }
 
     /// Makes a state from etcd's users and roles.
-    pub fn from_etcd(
-        (is_enabled, revision): (bool, u64),
-        users: Vec<authpb::User>,
-        roles: Vec<authpb::Role>,
-    ) -> Option<Self> {
+    pub fn from_etcd(EtcdAuth { is_enabled, revision, users, roles }: EtcdAuth) -> Option<Self> {
         let name_of = |name: &Bytes| {
             let name = String::from_utf8(name.to_vec()).ok()?;
             (!name.is_empty() && name.len() <= NAME_BYTES_MAX).then_some(name)

@@ -133,7 +133,8 @@ impl Log {
         encoder.snapshot(&SnapshotMark::default());
         let name = SegmentName { sequence: 0, first_index: Index::new(0) };
         let full_at = options.segment_bytes_on(&*disk);
-        let file = create_segment(&*disk, &options, (&name, full_at), &encoder.buffer)?;
+        let first = NewSegment { name: &name, preallocated_bytes: full_at, header: &encoder.buffer };
+        let file = create_segment(&*disk, &options, first)?;
         let segment = SegmentFile::new(name, file, encoder.buffer.len() as u64);
         let mut log = Self {
             last_write: segment.end(),
@@ -447,7 +448,10 @@ impl Log {
         }
         let next = SegmentName { sequence: self.sequence() + 1, first_index: self.last_index.next() };
         let full_at = self.options.segment_bytes_on(&*self.disk);
-        let create = |bytes| create_segment(&*self.disk, &self.options, (&next, bytes), &self.encoder.buffer);
+        let create = |preallocated_bytes| {
+            let segment = NewSegment { name: &next, preallocated_bytes, header: &self.encoder.buffer };
+            create_segment(&*self.disk, &self.options, segment)
+        };
         let (file, filled) = match create(full_at) {
             // The remaining space is for records and not for zero-filling.
             Err(error) if error.is_no_space() => (create(self.encoder.buffer.len() as u64)?, u64::MAX),
@@ -509,13 +513,20 @@ fn remove(disk: &dyn Disk, name: &str) -> Result<(), LogError> {
     }
 }
 
+struct NewSegment<'a> {
+    name: &'a SegmentName,
+    preallocated_bytes: u64,
+    /// The encoded records with which it begins.
+    header: &'a [u8],
+}
+
 /// Preallocates a segment and writes its header under a temporary name. Renames the file once the header is durable.
 fn create_segment(
     disk: &dyn Disk,
     options: &LogOptions,
-    (name, preallocated_bytes): (&SegmentName, u64),
-    header: &[u8],
+    segment: NewSegment<'_>,
 ) -> Result<Arc<dyn DiskFile>, LogError> {
+    let NewSegment { name, preallocated_bytes, header } = segment;
     let file = disk.create(TMP_NAME).map_err(|source| LogError::io("create", TMP_NAME, 0, source))?;
     let reserved = file.preallocate(preallocated_bytes).map_err(|source| ("preallocate", source));
     let written = reserved.and_then(|()| file.write_at(header, 0).map_err(|source| ("write", source)));

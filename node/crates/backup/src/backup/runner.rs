@@ -213,8 +213,7 @@ impl BackupRunner {
             self.planner.expire_plans();
         }
         self.listing.newest = tip(&backups).cloned();
-        let clocks = (self.now_ms(), unix_ms());
-        self.clocks.track(&backups, clocks, self.listing.listed_ms);
+        self.clocks.track(&backups, self.now_ms(), unix_ms(), self.listing.listed_ms);
         self.listing.backups = backups;
         let encrypted = self.listing.objects.iter().filter(|object| object.is_encrypted());
         self.deps.handle.set_backups(&self.listing.backups, encrypted.map(|object| object.meta.id.clone()).collect());

@@ -104,7 +104,8 @@ impl Buckets {
         };
         let users = self.messages(etcd::AUTH_USERS, |_, value| value)?;
         let roles = self.messages(etcd::AUTH_ROLES, |_, value| value)?;
-        auth::AuthState::from_etcd((is_enabled, revision), users, roles).ok_or(RestoreError::InvalidUsers)
+        auth::AuthState::from_etcd(auth::EtcdAuth { is_enabled, revision, users, roles })
+            .ok_or(RestoreError::InvalidUsers)
     }
 
     pub(super) fn leases(&self) -> Result<Vec<Lease>, RestoreError> {

@@ -39,7 +39,8 @@ fn users() -> AuthState {
     let permission = authpb::Permission { key: "k".into(), range_end: "l".into(), ..authpb::Permission::default() };
     let role = authpb::Role { name: "reader".into(), key_permission: vec![permission] };
     let user = authpb::User { name: "root".into(), password: "$2a$".into(), roles: vec!["root".into()], options: None };
-    AuthState::from_etcd((true, 9), vec![user], vec![role]).unwrap()
+    let etcd = kuorum_state::auth::EtcdAuth { is_enabled: true, revision: 9, users: vec![user], roles: vec![role] };
+    AuthState::from_etcd(etcd).unwrap()
 }
 
 /// Makes a store whose keys are written, rewritten, deleted and created anew. It has a lease and an alarm, and is

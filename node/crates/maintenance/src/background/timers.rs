@@ -156,7 +156,7 @@ impl ClockThread {
             self.mark_locally();
             let current = self.parts.store.get().revision();
             let timeline = self.parts.registry.timeline();
-            mark_timeline(&self.parts.consensus, timeline, &mut self.marker, current, (now_ms, unix_ms));
+            mark_timeline(&self.parts.consensus, timeline, &mut self.marker, current, now_ms, unix_ms);
             self.rates.sample(now_ms, &self.parts.store.get());
             self.parts.store.get().release_views(now_ms);
             self.parts.sizes.set_allocated_bytes(self.parts.store.get().sizes().allocated_bytes);
@@ -184,7 +184,7 @@ impl ClockThread {
     /// longer than a TTL.
     fn renewals_get_through(&mut self, now_ms: u64) -> bool {
         let status = self.parts.consensus.status();
-        let (extend_ms, gets_through) = self.apply_lag.update((status.applied, status.committed), now_ms);
+        let (extend_ms, gets_through) = self.apply_lag.update(status.applied, status.committed, now_ms);
         if extend_ms > 0 {
             // Extend at once, so that delayed renewals still find their leases.
             self.parts.leases.extend(extend_ms);
@@ -276,7 +276,7 @@ impl ClockThread {
 impl ApplyLag {
     /// Updates the state from the applied and the commit index. Returns by how much to extend leases, and whether renewals get
     /// through.
-    fn update(&mut self, (applied, committed): (Index, Index), now_ms: u64) -> (u64, bool) {
+    fn update(&mut self, applied: Index, committed: Index, now_ms: u64) -> (u64, bool) {
         let waited_ms = now_ms - self.since_ms;
         let is_slow = self.is_late || waited_ms > SUSPENDED_MS;
         // The leases of a dead holder must expire eventually, even if apply always lags.
@@ -392,7 +392,8 @@ pub fn mark_timeline(
     timeline: &Timeline,
     marker: &mut MarkScheduler,
     current: Revision,
-    (now_ms, unix_ms): (u64, impl FnOnce() -> u64),
+    now_ms: u64,
+    unix_ms: impl FnOnce() -> u64,
 ) {
     let status = consensus.status();
     if !status.is_settled {
@@ -453,7 +454,7 @@ mod tests {
         // Each entry is applied two seconds after it was committed, for an hour.
         for now_ms in (0..3_600_000_u64).step_by(100) {
             let index = |ms: u64| Index::new(ms / 100);
-            extended_ms += apply_lag.update((index(now_ms.saturating_sub(2_000)), index(now_ms)), now_ms).0;
+            extended_ms += apply_lag.update(index(now_ms.saturating_sub(2_000)), index(now_ms), now_ms).0;
         }
         assert!((EXTENDED_MS_MAX..EXTENDED_MS_MAX + 3_000).contains(&extended_ms), "{extended_ms}");
     }

@@ -91,7 +91,7 @@ impl TrustPolicy {
     /// `roots` is `None` for the OS's CAs.
     fn check(
         &self,
-        (leaf, others): (&Certificate, &[CertificateDer<'_>]),
+        PresentedChain { leaf, others }: PresentedChain<'_>,
         roots: Option<&CertificatePool>,
         side: TlsSide,
         now: UnixTime,
@@ -121,6 +121,12 @@ impl TrustPolicy {
             "client certificate authentication failed: it carries no name that is allowed ({allowed})"
         )))
     }
+}
+
+/// The certificates that the other side of a handshake has sent.
+struct PresentedChain<'a> {
+    leaf: &'a Certificate,
+    others: &'a [CertificateDer<'a>],
 }
 
 /// Parses a certificate of a handshake. The error calls it `name`.
@@ -173,7 +179,8 @@ impl ClientCertVerifier for ClientVerifier {
     ) -> Result<ClientCertVerified, Error> {
         let leaf = parse_presented(certificate, "its certificate");
         let result = leaf.and_then(|leaf| {
-            self.trust.check((self.presented.record(leaf), others), self.trust.roots.as_ref(), TlsSide::Client, now)
+            let chain = PresentedChain { leaf: self.presented.record(leaf), others };
+            self.trust.check(chain, self.trust.roots.as_ref(), TlsSide::Client, now)
         });
         result.map(|()| ClientCertVerified::assertion()).map_err(|refusal| self.presented.refuse(refusal))
     }
@@ -212,7 +219,7 @@ pub(super) struct ServerVerifier {
 impl ServerVerifier {
     fn check(&self, leaf: &[u8], others: &[CertificateDer<'_>], host: &str, now: UnixTime) -> Result<(), TlsRefusal> {
         let leaf = parse_presented(leaf, "its certificate")?;
-        let check = |roots| self.trust.check((&leaf, others), roots, TlsSide::Server, now);
+        let check = |roots| self.trust.check(PresentedChain { leaf: &leaf, others }, roots, TlsSide::Server, now);
         match check(self.trust.roots.as_ref()) {
             Err(refusal) if !self.trusts_system_cas || check(None).is_err() => return Err(refusal),
             _ => {}

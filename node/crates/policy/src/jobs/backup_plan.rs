@@ -130,9 +130,9 @@ impl ScheduleClocks {
     }
 
     /// Follows a change of the backups. The times are those of [`BackupAge::track`].
-    pub fn track(&mut self, backups: &[ExistingBackup], clocks: (u64, u64), since_ms: Option<u64>) {
-        self.full_age.track(newest_full(backups), clocks, since_ms);
-        self.tip_age.track(tip(backups), clocks, since_ms);
+    pub fn track(&mut self, backups: &[ExistingBackup], now_ms: u64, clock_ms: u64, since_ms: Option<u64>) {
+        self.full_age.track(newest_full(backups), now_ms, clock_ms, since_ms);
+        self.tip_age.track(tip(backups), now_ms, clock_ms, since_ms);
     }
 
     pub fn ages(&self, now_ms: u64) -> BackupAges {

@@ -225,8 +225,7 @@ impl<'a> BackupJob<'a> {
     /// Follows a change of the backups.
     fn refresh(&mut self, cluster: &Cluster<'_>) {
         self.cached.expire();
-        let clocks = (cluster.now_ms, cluster.clock_ms());
-        self.clocks.track(&self.backups, clocks, Some(cluster.now_ms));
+        self.clocks.track(&self.backups, cluster.now_ms, cluster.clock_ms(), Some(cluster.now_ms));
         let kept = || self.reported.values().map(|position| &cluster.report.backups[*position]);
         self.restorable = Restorable {
             backups: self.backups.len() as u64,

@@ -11,14 +11,15 @@ use kuorum_wal::{EntryKind, Index, LogEntry, Reader, Term};
 use raft::eraftpb::{Entry, EntryType};
 
 use super::convert::to_entry;
+use super::memory_log::EntryId;
 use raft::{GetEntriesContext, StorageError};
 
 /// The unit in which the size of evicted entries is tracked.
 const STEP_BYTES: u64 = 1 << 20;
 
 pub(super) struct EvictedEntries {
-    /// The first index of each term. The first item is the entry before the first one in the WAL.
-    terms: Vec<(Index, Term)>,
+    /// The first entry of each term. The first item is the entry before the first one in the WAL.
+    terms: Vec<EntryId>,
     /// The indexes of ConfChange entries.
     conf_changes: Vec<Index>,
     /// The index at which each [`STEP_BYTES`] of entries ends, and the bytes after the last such index. The WAL's size bounds it.
@@ -36,13 +37,13 @@ pub(super) struct EvictedEntries {
 pub struct WalReadRequest {
     first: Index,
     last: Index,
-    terms: Vec<(Index, Term)>,
+    terms: Vec<EntryId>,
     conf_changes: Vec<Index>,
 }
 
 impl EvictedEntries {
     /// Starts empty, after the entry `before`.
-    pub(super) fn new(before: (Index, Term)) -> Self {
+    pub(super) fn new(before: EntryId) -> Self {
         let (terms, conf_changes) = (vec![before], Vec::new());
         Self {
             terms,
@@ -56,13 +57,13 @@ impl EvictedEntries {
     }
 
     /// Restarts after the entry `before`. A running read still reports back, and must not satisfy a later fetch.
-    pub(super) fn restart(&mut self, before: (Index, Term)) {
+    pub(super) fn restart(&mut self, before: EntryId) {
         *self = Self { reading: self.reading.take(), ..Self::new(before) };
     }
 
     /// The index before the first entry in the WAL.
     pub(super) fn before(&self) -> Index {
-        self.terms[0].0
+        self.terms[0].index
     }
 
     pub(super) fn term_of(&self, index: Index) -> Option<Term> {
@@ -80,8 +81,8 @@ impl EvictedEntries {
         self.rest_bytes += bytes;
         self.steps.extend((0..self.rest_bytes / STEP_BYTES).map(|_| index));
         self.rest_bytes %= STEP_BYTES;
-        if self.terms.last().is_none_or(|(_, last)| *last != term) {
-            self.terms.push((index, term));
+        if self.terms.last().is_none_or(|last| last.term != term) {
+            self.terms.push(EntryId { index, term });
         }
         if entry.get_entry_type() != EntryType::EntryNormal {
             self.conf_changes.push(index);
@@ -90,9 +91,9 @@ impl EvictedEntries {
 
     /// Forgets entries up to `through`, which must be evicted already.
     pub(super) fn compact(&mut self, through: Index) {
-        let Some(last) = self.terms.partition_point(|(first, _)| *first <= through).checked_sub(1) else { return };
+        let Some(last) = self.terms.partition_point(|first| first.index <= through).checked_sub(1) else { return };
         self.terms.drain(..last);
-        self.terms[0].0 = through;
+        self.terms[0].index = through;
         self.conf_changes.retain(|index| *index > through);
         self.steps.drain(..self.steps.partition_point(|index| *index <= through));
         if self.chunk.last().is_some_and(|entry| entry.index <= through.get()) {
@@ -167,9 +168,9 @@ impl WalReadRequest {
 }
 
 /// The term of an entry. `None` for one before the first term begins.
-fn term_of(terms: &[(Index, Term)], index: Index) -> Option<Term> {
-    let begun = terms.partition_point(|(first, _)| *first <= index);
-    begun.checked_sub(1).map(|last| terms[last].1)
+fn term_of(terms: &[EntryId], index: Index) -> Option<Term> {
+    let begun = terms.partition_point(|first| first.index <= index);
+    begun.checked_sub(1).map(|last| terms[last].term)
 }
 
 #[cfg(test)]
@@ -186,7 +187,7 @@ mod tests {
 
     /// Entries 1 to 9 are evicted.
     fn evicted() -> EvictedEntries {
-        let mut evicted = EvictedEntries::new((Index::new(0), Term::new(0)));
+        let mut evicted = EvictedEntries::new(EntryId::default());
         for index in 1..=9 {
             evicted.push(&to_entry(entry(index)), 1);
         }
@@ -246,7 +247,7 @@ mod tests {
         let mut evicted = evicted();
         assert!(ask(&evicted, 2).is_err());
         assert_eq!(next_read(&mut evicted), Some(2));
-        evicted.restart((Index::new(20), Term::new(1)));
+        evicted.restart(EntryId { index: Index::new(20), term: Term::new(1) });
         evicted.push(&to_entry(entry(21)), 1);
         assert!(ask(&evicted, 21).is_err());
         assert_eq!(next_read(&mut evicted), None, "one after the other");
@@ -266,7 +267,7 @@ mod tests {
         let mut log = Log::create(Arc::new(MemDisk::new()), metadata, options).unwrap();
         log.append(&[entry(1), change, entry(3)], None, true).unwrap();
         log.append(&entries[1..], None, true).unwrap();
-        let mut evicted = EvictedEntries::new((Index::new(0), Term::new(0)));
+        let mut evicted = EvictedEntries::new(EntryId::default());
         for held in entries.clone() {
             evicted.push(&to_entry(held), 1);
         }

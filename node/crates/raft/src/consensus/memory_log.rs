@@ -17,10 +17,17 @@ use crate::consensus::evicted::{EvictedEntries, WalReadRequest};
 /// The memory overhead of an entry: here, in the queues of the WAL and of apply, and for its waiter.
 const ENTRY_BYTES: u64 = 256;
 
+/// The index and the term, which together identify an entry.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct EntryId {
+    pub(crate) index: Index,
+    pub(crate) term: Term,
+}
+
 pub struct MemoryLog {
     entries: VecDeque<Entry>,
-    /// Index and term of the entry before the first one held.
-    before: (Index, Term),
+    /// The entry before the first one held.
+    before: EntryId,
     /// The evicted entries, up to `before`, that the WAL still has.
     evicted: EvictedEntries,
     held_bytes: u64,
@@ -38,8 +45,8 @@ pub struct MemoryLog {
 }
 
 impl MemoryLog {
-    /// A tail that starts after the entry `before` (index, term).
-    pub(crate) fn new(before: (Index, Term), hard_state: &wal::HardState, voters: &[u64], learners: &[u64]) -> Self {
+    /// A tail that starts after the entry `before`.
+    pub(crate) fn new(before: EntryId, hard_state: &wal::HardState, voters: &[u64], learners: &[u64]) -> Self {
         let (voters, learners) = (voters.to_vec(), learners.to_vec());
         let conf_state = convert::to_conf_state(&SnapshotMark { voters, learners, ..SnapshotMark::default() });
         Self {
@@ -47,7 +54,7 @@ impl MemoryLog {
             before,
             evicted: EvictedEntries::new(before),
             held_bytes: 0,
-            applied: before.0,
+            applied: before.index,
             unapplied_bytes: 0,
             hard_state: convert::to_hard_state(hard_state),
             conf_state,
@@ -62,7 +69,7 @@ impl MemoryLog {
         let mut hard_state = recovered.hard_state;
         // An applied entry was committed, though the process may have died before the WAL recorded that.
         hard_state.commit = hard_state.commit.max(applied);
-        let before = (recovered.snapshot.index, recovered.snapshot.term);
+        let before = EntryId { index: recovered.snapshot.index, term: recovered.snapshot.term };
         let SnapshotMark { voters, learners, .. } = members.snapshot_mark(applied, Term::new(0));
         let mut tail = Self::new(before, &hard_state, &voters, &learners);
         tail.extend(recovered.entries);
@@ -76,11 +83,11 @@ impl MemoryLog {
     }
 
     pub(crate) fn first(&self) -> Index {
-        self.before.0.next()
+        self.before.index.next()
     }
 
     pub(crate) fn last(&self) -> Index {
-        self.before.0 + self.entries.len() as u64
+        self.before.index + self.entries.len() as u64
     }
 
     /// The commit index as last saved.
@@ -127,7 +134,7 @@ impl MemoryLog {
     pub(crate) fn restore(&mut self, mark: &SnapshotMark) {
         self.entries.clear();
         (self.held_bytes, self.unapplied_bytes) = (0, 0);
-        (self.before, self.applied) = ((mark.index, mark.term), mark.index);
+        (self.before, self.applied) = (EntryId { index: mark.index, term: mark.term }, mark.index);
         self.evicted.restart(self.before);
         self.conf_state = convert::to_conf_state(mark);
         self.hard_state.commit = self.hard_state.commit.max(mark.index.get());
@@ -171,7 +178,7 @@ impl MemoryLog {
     /// Compacts the log up to `through`. An earlier index has no effect.
     pub(crate) fn compact(&mut self, through: Index) {
         self.evict(through, 0);
-        self.evicted.compact(through.min(self.before.0));
+        self.evicted.compact(through.min(self.before.index));
     }
 
     /// Evicts the entries up to `through` from memory, until at most `kept_bytes` are left. The WAL keeps them until they are
@@ -182,16 +189,16 @@ impl MemoryLog {
         while self.first() <= through && self.held_bytes > kept_bytes {
             let Some(entry) = self.entries.pop_front() else { return };
             self.held_bytes -= bytes_of(&entry);
-            self.before = (Index::new(entry.index), Term::new(entry.term));
+            self.before = EntryId { index: Index::new(entry.index), term: Term::new(entry.term) };
             self.evicted.push(&entry, bytes_of(&entry));
         }
-        let (evicted, applied) = (self.before.0, self.applied);
+        let (evicted, applied) = (self.before.index, self.applied);
         assert!(applied >= evicted, "entry {evicted} is evicted, and only {applied} are applied");
     }
 
     /// The entries to read from the WAL for a lagging member.
     pub(crate) fn next_read(&mut self) -> Option<WalReadRequest> {
-        self.evicted.next_read(self.before.0)
+        self.evicted.next_read(self.before.index)
     }
 
     /// Stores entries read from the WAL, none if it has lost the first. Returns the context of the fetch that Raft can retry.
@@ -201,7 +208,7 @@ impl MemoryLog {
 
     /// The term of an entry. `None` for entries that the log does not have, save for the one before the first.
     pub(crate) fn term_of(&self, index: Index) -> Option<Term> {
-        if index <= self.before.0 {
+        if index <= self.before.index {
             return self.evicted.term_of(index);
         }
         self.at(index).map(|entry| Term::new(entry.term))
@@ -298,7 +305,8 @@ mod tests {
 
     /// After entry 5 of term 1, entries 6 to 10 of term 2, ten bytes each.
     fn tail() -> MemoryLog {
-        let mut tail = MemoryLog::new((Index::new(5), Term::new(1)), &wal::HardState::default(), &[1], &[]);
+        let mut tail =
+            MemoryLog::new(EntryId { index: Index::new(5), term: Term::new(1) }, &wal::HardState::default(), &[1], &[]);
         tail.extend(entries(6..=10, 2, 10));
         tail
     }

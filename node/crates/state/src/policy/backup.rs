@@ -78,8 +78,9 @@ pub struct BackupAge {
 }
 
 impl BackupAge {
-    /// Tracks a backup. `since_ms` is the monotonic time of the last listing, which did not include it.
-    pub fn track(&mut self, backup: Option<&ExistingBackup>, (now_ms, clock_ms): (u64, u64), since_ms: Option<u64>) {
+    /// Tracks a backup. `now_ms` is the monotonic time, and `clock_ms` the wall clock. `since_ms` is the monotonic time
+    /// of the last listing, which did not include the backup.
+    pub fn track(&mut self, backup: Option<&ExistingBackup>, now_ms: u64, clock_ms: u64, since_ms: Option<u64>) {
         let Some(backup) = backup else { return *self = Self::default() };
         if self.id.as_ref() == Some(&backup.id) {
             return;
@@ -448,16 +449,16 @@ mod tests {
     #[test]
     fn intervals_and_order_do_not_follow_a_wrong_clock() {
         let (mut existing, mut age) = (backups("1000000 9000000"), BackupAge::default());
-        age.track(existing.first(), (50, 1_000_300), None);
+        age.track(existing.first(), 50, 1_000_300, None);
         // The clock is set ahead, and back.
         for clock_ms in [9_000_000, 5] {
-            age.track(existing.first(), (60, clock_ms), Some(50));
+            age.track(existing.first(), 60, clock_ms, Some(50));
             assert_eq!(age.at(70), 320);
         }
         // Another member took this one since the last listing, whatever its clock said.
-        age.track(existing.last(), (80, 99_000_000), Some(60));
+        age.track(existing.last(), 80, 99_000_000, Some(60));
         assert_eq!(age.at(90), 30);
-        age.track(None, (90, 0), Some(80));
+        age.track(None, 90, 0, Some(80));
         assert_eq!(age.at(90), u64::MAX);
         existing[0].index = 1;
         assert_eq!(tip(&existing), existing.first());

@@ -9,6 +9,7 @@ use kuorum_wal::{EntryKind, LogEntry, SnapshotMark};
 
 use super::submissions::{BACKLOG_ENTRIES_MAX, BACKLOG_MS_MAX};
 use super::*;
+use crate::consensus::memory_log::EntryId;
 use kuorum_proto::etcdserverpb::PutRequest;
 
 use crate::consensus::effects::{ForwardBatch, LogCompaction, SendSnapshot};
@@ -44,16 +45,20 @@ fn position(index: u64, term: u64) -> EntryPosition {
     EntryPosition { index: Index::new(index), term: Term::new(term) }
 }
 
-/// A tail after the entry `before` (index, term).
-fn tail_after(before: (u64, u64), commit: u64, voters: &[u64], learners: &[u64]) -> MemoryLog {
+fn entry_id(index: u64, term: u64) -> EntryId {
+    EntryId { index: Index::new(index), term: Term::new(term) }
+}
+
+/// A tail after the entry `before`.
+fn tail_after(before: EntryId, commit: u64, voters: &[u64], learners: &[u64]) -> MemoryLog {
     let hard_state = kuorum_wal::HardState { term: Term::new(1), vote: ME, commit: Index::new(commit) };
-    MemoryLog::new((Index::new(before.0), Term::new(before.1)), &hard_state, voters, learners)
+    MemoryLog::new(before, &hard_state, voters, learners)
 }
 
 /// A tail after entry `before` of term 1 that holds `count` entries of term 1.
 fn tail(before: u64, count: u64, commit: u64, voters: &[u64]) -> MemoryLog {
     let term_before = u64::from(before > 0);
-    let mut tail = tail_after((before, term_before), commit, voters, &[]);
+    let mut tail = tail_after(entry_id(before, term_before), commit, voters, &[]);
     tail.extend((before + 1..=before + count).map(|index| entry(index, 1, "old")).collect());
     tail
 }
@@ -251,11 +256,11 @@ impl DriverHarness {
         self.step(MessageType::MsgAppendResponse, 2, |message| message.index = index);
     }
 
-    /// Member 2 leads a later term and sends its entries after `before` (index, term).
-    fn follow(&mut self, term: u64, before: (u64, u64), entries: Vec<LogEntry>, commit: u64) {
+    /// Member 2 leads a later term and sends its entries after `before`.
+    fn follow(&mut self, term: u64, before: EntryId, entries: Vec<LogEntry>, commit: u64) {
         self.step(MessageType::MsgAppend, 2, |message| {
             message.term = term;
-            (message.index, message.log_term) = before;
+            (message.index, message.log_term) = (before.index.get(), before.term.get());
             message.entries = entries.into_iter().map(convert::to_entry).collect::<Vec<_>>().into();
             message.commit = commit;
         });
@@ -380,7 +385,7 @@ fn a_proposal_waits_for_a_leader() {
 /// Member 1 of three, following member 2 in a term of its own, with an empty entry applied.
 fn following() -> DriverHarness {
     let mut harness = DriverHarness::new(tail(0, 0, 0, &[1, 2, 3]), 0);
-    harness.follow(7, (0, 0), vec![entry(1, 7, "")], 1);
+    harness.follow(7, entry_id(0, 0), vec![entry(1, 7, "")], 1);
     assert_eq!(harness.apply(), [1]);
     harness
 }
@@ -394,7 +399,7 @@ fn a_proposal_goes_to_the_leader_and_is_answered_where_it_was_made() {
     let position = position(2, 7);
     harness.handle(RaftEvent::Placed(Placement { request_ids: vec![1], outcome: Ok(position) }));
     let replicated = entry(2, 7, put(1));
-    harness.follow(7, (1, 7), vec![replicated], 2);
+    harness.follow(7, entry_id(1, 7), vec![replicated], 2);
     assert_eq!(refusal(&answer), None);
     assert_eq!(harness.apply(), [2]);
     assert!(answer.recv().unwrap().is_ok());
@@ -404,7 +409,7 @@ fn a_proposal_goes_to_the_leader_and_is_answered_where_it_was_made() {
 fn a_placement_that_comes_after_the_entry_changes_nothing() {
     let mut harness = following();
     let (answer, lost) = (harness.propose(), harness.propose());
-    harness.follow(7, (1, 7), vec![entry(2, 7, put(1))], 2);
+    harness.follow(7, entry_id(1, 7), vec![entry(2, 7, put(1))], 2);
     harness.handle(RaftEvent::Placed(Placement { request_ids: vec![1], outcome: Ok(position(2, 7)) }));
     harness.apply();
     assert!(answer.recv().unwrap().is_ok());
@@ -437,7 +442,7 @@ fn an_overwritten_forwarded_proposal_fails() {
     harness.handle(RaftEvent::Placed(Placement { request_ids: vec![1, 2], outcome: Ok(position(2, 7)) }));
     // Another leader has the second proposal, and has overwritten the first.
     let theirs = |index, data| entry(index, 8, data);
-    harness.follow(8, (1, 7), vec![theirs(2, Bytes::new()), theirs(3, put(2))], 3);
+    harness.follow(8, entry_id(1, 7), vec![theirs(2, Bytes::new()), theirs(3, put(2))], 3);
     assert_eq!(refusal(&lost), Some(Refusal::LeaderChanged));
     assert_eq!(harness.apply(), [2, 3]);
     assert!(kept.recv().unwrap().is_ok());
@@ -498,7 +503,7 @@ fn votes_and_acks_wait_for_the_wal_and_heartbeats_do_not() {
 
 #[test]
 fn a_sole_voter_sends_nothing_until_its_term_is_persisted() {
-    let mut tail = tail_after((3, 1), 3, &[ME], &[2]);
+    let mut tail = tail_after(entry_id(3, 1), 3, &[ME], &[2]);
     tail.extend(vec![entry(4, 1, "old")]);
     let mut harness = DriverHarness::new(tail, 3);
     assert_eq!(harness.term(), 2);
@@ -552,7 +557,7 @@ fn a_leader_with_stalled_apply_transfers_leadership() {
     assert!(transfers(&mut harness, 2));
     // As a follower it refuses reads that would pile up behind apply.
     let term = harness.term() + 1;
-    harness.follow(term, (2, term - 1), vec![entry(3, term, "")], 3);
+    harness.follow(term, entry_id(2, term - 1), vec![entry(3, term, "")], 3);
     let read = harness.read();
     harness.step(MessageType::MsgReadIndexResp, 2, |message| {
         let context: Vec<u8> = [ME, 42, 1].iter().flat_map(|part| part.to_be_bytes()).collect();
@@ -758,7 +763,7 @@ fn leadership_is_transferred_on_request() {
     harness.propose();
     assert!(harness.forwards.is_empty() && answer.is_empty());
     let term = harness.term() + 1;
-    harness.follow(term, (1, term - 1), vec![entry(2, term, "")], 1);
+    harness.follow(term, entry_id(1, term - 1), vec![entry(2, term, "")], 1);
     assert!(answer.recv().unwrap().is_ok());
     assert_eq!(harness.forwards.pop().unwrap().to, MemberId(2));
 
@@ -813,7 +818,7 @@ fn a_member_exits_if_appends_keep_following_another_entry_than_the_committed_one
 #[test]
 fn an_idle_member_writes_its_commit_index_once() {
     let mut harness = following();
-    harness.follow(7, (1, 7), vec![entry(2, 7, "put")], 1);
+    harness.follow(7, entry_id(1, 7), vec![entry(2, 7, "put")], 1);
     harness.handle(heartbeat(7, 2));
     let written = [(); 5].map(|()| {
         harness.tick(1);
@@ -959,7 +964,7 @@ fn reads_that_come_during_a_round_share_the_next() {
     answer(&mut harness, 1);
     assert_eq!((harness.reads.len(), asked(&mut harness), harness.driver.reads.inflight()), (1, 1, vec![2]));
     // A new leader voids the ReadIndex round of the old one.
-    harness.follow(8, (1, 7), vec![entry(2, 8, "")], 1);
+    harness.follow(8, entry_id(1, 7), vec![entry(2, 8, "")], 1);
     assert_eq!(harness.driver.reads.inflight(), [3]);
     answer(&mut harness, 2);
     assert_eq!(harness.reads.len(), 1);
@@ -1039,7 +1044,7 @@ fn log_compaction_stops_at_rafts_applied_index() {
     let mut harness = DriverHarness::new(tail(0, 0, 0, &[1, 2, 3]), 0);
     harness.driver.options.catch_up_entries = 0;
     let change = LogEntry { kind: EntryKind::ConfChange, ..entry(1, 2, add(4).encode(1)) };
-    harness.follow(2, (0, 0), vec![change, entry(2, 2, put(2))], 2);
+    harness.follow(2, entry_id(0, 0), vec![change, entry(2, 2, put(2))], 2);
     let CommittedEntry { entry, waiter } = harness.committed.remove(0);
     harness.applied = Index::new(2);
     // In one round: the ConfChange is applied, the store is durable, and the leader transfers leadership to this member.
@@ -1131,11 +1136,11 @@ fn read_index_is_retried_after_a_new_leaders_first_commit() {
     let mut harness = following();
     let _answer = harness.read();
     assert_eq!(harness.driver.reads.inflight(), [1]);
-    harness.follow(8, (1, 7), vec![entry(2, 8, "")], 1);
+    harness.follow(8, entry_id(1, 7), vec![entry(2, 8, "")], 1);
     assert_eq!(harness.driver.reads.inflight(), [2], "of the new leader");
-    harness.follow(8, (2, 8), vec![entry(3, 8, "")], 2);
+    harness.follow(8, entry_id(2, 8), vec![entry(3, 8, "")], 2);
     assert_eq!(harness.driver.reads.inflight(), [2, 3]);
-    harness.follow(8, (3, 8), vec![entry(4, 8, "")], 3);
+    harness.follow(8, entry_id(3, 8), vec![entry(4, 8, "")], 3);
     assert_eq!(harness.driver.reads.inflight(), [2, 3]);
 }
 
@@ -1147,9 +1152,9 @@ fn a_replaced_proposal_is_told_that_the_leader_changed() {
     let (replaced, cut) = (harness.propose(), harness.propose());
     harness.write();
     let term = harness.term() + 1;
-    harness.follow(term, (1, term - 1), vec![entry(2, term, "")], 2);
+    harness.follow(term, entry_id(1, term - 1), vec![entry(2, term, "")], 2);
     assert_eq!(refusal(&replaced), Some(Refusal::LeaderChanged));
-    harness.follow(term, (2, term), vec![entry(3, term, "theirs")], 3);
+    harness.follow(term, entry_id(2, term), vec![entry(3, term, "theirs")], 3);
     assert_eq!(refusal(&cut), Some(Refusal::LeaderChanged));
     assert_eq!(harness.apply(), [1, 2, 3]);
     assert_eq!(harness.proposals_failed, 2);
@@ -1164,7 +1169,7 @@ fn a_proposal_of_a_new_term_is_not_mistaken_for_one_that_was_cut_off() {
     harness.write();
     // Another leader truncates them. This member then leads again over a shorter log: entry 2, and its own entry 3.
     let term = harness.term() + 1;
-    harness.follow(term, (1, term - 1), vec![entry(2, term, "")], 1);
+    harness.follow(term, entry_id(1, term - 1), vec![entry(2, term, "")], 1);
     harness.elect();
     let new = harness.propose();
     harness.write();
@@ -1306,7 +1311,7 @@ fn a_member_with_a_learner_is_not_sole() {
 fn a_sole_voter_campaigns_once_its_log_is_persisted() {
     let mut harness = DriverHarness::new(tail(0, 0, 0, &[ME, 2]), 0);
     let change = LogEntry { kind: EntryKind::ConfChange, ..entry(1, 2, MemberChange::Remove(MemberId(2)).encode(1)) };
-    harness.follow(2, (0, 0), vec![change], 1);
+    harness.follow(2, entry_id(0, 0), vec![change], 1);
     harness.apply_change(Reconfiguration::Removed(MemberId(2)));
     // The leader appends until it transfers leadership, and this member's disk is slow.
     harness.step(MessageType::MsgAppend, 2, |message| {
@@ -1574,7 +1579,7 @@ fn a_snapshot_is_installed_before_it_is_acknowledged() {
     assert_eq!(harness.install, Some(Index::new(50)));
     assert_eq!(refusal(&lost), Some(Refusal::Timeout), "what became of it is not known");
     // Later entries wait for the snapshot.
-    harness.follow(7, (50, 7), vec![entry(51, 7, "")], 51);
+    harness.follow(7, entry_id(50, 7), vec![entry(51, 7, "")], 51);
     assert!(harness.marks.is_empty() && harness.committed.is_empty());
     let acknowledged = |harness: &DriverHarness| {
         let is_answer = |message: &&Message| message.get_msg_type() == MessageType::MsgAppendResponse;
@@ -1592,7 +1597,7 @@ fn a_snapshot_is_installed_before_it_is_acknowledged() {
     harness.write();
     assert_eq!(acknowledged(&harness), Some(51));
     assert_eq!(harness.apply(), [51]);
-    harness.follow(7, (51, 7), vec![entry(52, 7, "")], 52);
+    harness.follow(7, entry_id(51, 7), vec![entry(52, 7, "")], 52);
     assert_eq!(harness.apply(), [52]);
     harness.tick(30);
     assert_eq!(harness.driver.node.raft.state, StateRole::Candidate);
@@ -1622,7 +1627,7 @@ fn a_stale_or_foreign_snapshot_changes_nothing() {
         assert_eq!((harness.install, harness.driver.node.raft.raft_log.last_index()), (None, 1));
     }
     harness.handle(RaftEvent::SnapshotInstalled { index: Index::new(50) });
-    harness.follow(7, (1, 7), vec![entry(2, 7, "")], 2);
+    harness.follow(7, entry_id(1, 7), vec![entry(2, 7, "")], 2);
     assert_eq!(harness.apply(), [2]);
 }
 
@@ -1630,7 +1635,7 @@ fn a_stale_or_foreign_snapshot_changes_nothing() {
 fn a_conf_change_in_a_snapshot_is_not_applied_twice() {
     let mut harness = following();
     let change = LogEntry { kind: EntryKind::ConfChange, data: add(4).encode(0), ..entry(2, 7, "") };
-    harness.follow(7, (1, 7), vec![change], 2);
+    harness.follow(7, entry_id(1, 7), vec![change], 2);
     let voters = vec![1, 2, 3];
     harness.handle(RaftEvent::SnapshotReceived {
         from: MemberId(2),
@@ -1708,7 +1713,7 @@ fn an_append_of_a_deposed_leader_has_the_index_of_its_entries() {
 #[test]
 fn a_follower_does_not_forward_a_peers_read_index() {
     let mut harness = DriverHarness::new(tail(0, 3, 3, &[ME, 2, 3]), 3);
-    harness.follow(2, (3, 1), vec![entry(4, 2, "theirs")], 4);
+    harness.follow(2, entry_id(3, 1), vec![entry(4, 2, "theirs")], 4);
     harness.messages.clear();
     harness.step(MessageType::MsgReadIndex, 3, |message| {
         message.term = 0;

@@ -18,13 +18,13 @@ use kuorum_store::mvcc::filter::CompactionFloor;
 use kuorum_store::mvcc::{self, CurrentStore, MvccLimits, MvccOptions};
 use kuorum_store::storage::Storage;
 use kuorum_store::storage::memory::MemoryEngine;
-use kuorum_wal::{EntryKind, HardState, Index, LogOptions, MemDisk, Metadata, Term};
+use kuorum_wal::{EntryKind, HardState, Index, LogOptions, MemDisk, Metadata};
 
 use super::*;
 use crate::apply_thread;
 use crate::consensus::driver::DriverOptions;
 use crate::consensus::handle::RaftHandle;
-use crate::consensus::memory_log::MemoryLog;
+use crate::consensus::memory_log::{EntryId, MemoryLog};
 use crate::consensus::peer_handler::{PeerRpcHandler, RaftPeerHandler};
 use crate::consensus::pending::{Mailboxes, Waiter};
 use crate::consensus::proposals::{Proposal, ProposalPayload};
@@ -175,7 +175,7 @@ fn watch_options() -> watch::WatchOptions {
 }
 
 fn driver() -> RaftDriver {
-    let tail = MemoryLog::new((Index::new(0), Term::new(0)), &HardState::default(), &[1, 2, 3], &[]);
+    let tail = MemoryLog::new(EntryId::default(), &HardState::default(), &[1, 2, 3], &[]);
     let options = DriverOptions {
         member_id: MemberId(1),
         tick_ms: TICK_MS,

@@ -34,8 +34,9 @@ pub struct BlockedEntry {
     /// The last failure of the entry.
     fault: Fault,
     blocked_at_ms: u64,
-    /// The last progress of the cluster, and the attempts since it changed.
-    streak: (ClusterProgress, u32),
+    progress: ClusterProgress,
+    /// The attempts since `progress` changed.
+    attempts: u32,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -116,7 +117,8 @@ impl BlockedEntry {
             promise: Promise::None,
             fault: Fault::ReadError,
             blocked_at_ms: now_ms,
-            streak: (ClusterProgress::Unknown, 0),
+            progress: ClusterProgress::Unknown,
+            attempts: 0,
         }
     }
 
@@ -163,8 +165,8 @@ impl BlockedEntry {
             Peers::Unconnected => ClusterProgress::Unknown,
             Peers::Asked(peers) => cluster_progress(peers, self.state()),
         };
-        let attempts = if self.streak.0 == progress { self.streak.1.saturating_add(1) } else { 0 };
-        self.streak = (progress, attempts);
+        let attempts = if self.progress == progress { self.attempts.saturating_add(1) } else { 0 };
+        (self.progress, self.attempts) = (progress, attempts);
         let is_lasting = self.fault.is_lasting(now_ms.saturating_sub(self.blocked_at_ms));
         match (progress, self.promise) {
             (ClusterProgress::Refused, _) | (ClusterProgress::AllGaveUp, Promise::Durable) => Action::Refuse,

@@ -93,8 +93,14 @@ struct Start<'a> {
     has_made_data: bool,
     has_logged_mismatch: bool,
     earlier_peers: Option<Vec<Peer>>,
-    backups: Option<(Backups, Stopwatch)>,
+    backups: Option<SurveyedBackups>,
     log: WaitLog,
+}
+
+/// The result of the last look at the backup target.
+struct SurveyedBackups {
+    backups: Backups,
+    since: Stopwatch,
 }
 
 impl Start<'_> {
@@ -185,8 +191,9 @@ impl Start<'_> {
     }
 
     fn backups(&mut self) -> Backups {
-        self.backups.take_if(|(_, surveyed)| surveyed.elapsed() >= SURVEY_INTERVAL);
-        self.backups.get_or_insert_with(|| ((self.parts.survey_backups)(), Stopwatch::start())).0.clone()
+        self.backups.take_if(|surveyed| surveyed.since.elapsed() >= SURVEY_INTERVAL);
+        let survey = || SurveyedBackups { backups: (self.parts.survey_backups)(), since: Stopwatch::start() };
+        self.backups.get_or_insert_with(survey).backups.clone()
     }
 
     fn execute(&mut self, plan: Plan, mut inspection: Inspection, peers: &[Peer]) -> Result<Step> {

@@ -13,7 +13,14 @@ const LOG_PAUSE: Duration = Duration::from_secs(2);
 const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
-pub struct WaitLog(Option<(String, Stopwatch)>);
+pub struct WaitLog {
+    last: Option<LoggedReason>,
+}
+
+struct LoggedReason {
+    reason: String,
+    since: Stopwatch,
+}
 
 impl WaitLog {
     pub fn say(&mut self, message: &str, reason: String) {
@@ -29,12 +36,12 @@ impl WaitLog {
     }
 
     fn is_due(&mut self, reason: &str) -> bool {
-        let has_waited = |(said, at): &(String, Stopwatch)| {
-            at.elapsed() >= if said == reason { REMINDER_INTERVAL } else { LOG_PAUSE }
+        let has_waited = |last: &LoggedReason| {
+            last.since.elapsed() >= if last.reason == reason { REMINDER_INTERVAL } else { LOG_PAUSE }
         };
-        let is_due = !reason.is_empty() && self.0.as_ref().is_none_or(has_waited);
+        let is_due = !reason.is_empty() && self.last.as_ref().is_none_or(has_waited);
         if is_due {
-            self.0 = Some((reason.to_owned(), Stopwatch::start()));
+            self.last = Some(LoggedReason { reason: reason.to_owned(), since: Stopwatch::start() });
         }
         is_due
     }

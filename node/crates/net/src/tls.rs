@@ -92,26 +92,32 @@ struct LoadedTls {
 
 /// The certificate that a client presented in its handshake, and why it was refused. Each is set at most once.
 #[derive(Clone, Default, Debug)]
-pub struct ClientCertificate(Arc<(OnceLock<Certificate>, OnceLock<TlsRefusal>)>);
+pub struct ClientCertificate(Arc<HandshakeRecord>);
+
+#[derive(Default, Debug)]
+struct HandshakeRecord {
+    certificate: OnceLock<Certificate>,
+    refusal: OnceLock<TlsRefusal>,
+}
 
 impl ClientCertificate {
     fn record(&self, certificate: Certificate) -> &Certificate {
-        self.0.0.get_or_init(|| certificate)
+        self.0.certificate.get_or_init(|| certificate)
     }
 
     /// Records a refusal, and returns the error that ends the handshake.
     fn refuse(&self, refusal: TlsRefusal) -> rustls::Error {
-        self.0.1.get_or_init(|| refusal).as_alert()
+        self.0.refusal.get_or_init(|| refusal).as_alert()
     }
 
     /// The certificate, whether or not it was accepted. `None` if none was presented, or it can't be parsed.
     pub fn certificate(&self) -> Option<&Certificate> {
-        self.0.0.get()
+        self.0.certificate.get()
     }
 
     /// Explains why the handshake ended with this error.
     pub fn reason(&self, error: std::io::Error) -> String {
-        self.0.1.get().map_or_else(|| explain(error).to_string(), ToString::to_string)
+        self.0.refusal.get().map_or_else(|| explain(error).to_string(), ToString::to_string)
     }
 }
 

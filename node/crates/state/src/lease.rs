@@ -142,7 +142,7 @@ impl Leases {
         }
         let ttl_seconds = ttl_seconds.max(lessor.ttl_seconds_min);
         lessor.insert(id, ttl_seconds, 0);
-        Ok((ttl_seconds, record(id, Some((ttl_seconds, 0)))))
+        Ok((ttl_seconds, StoredLease { id, ttl_seconds, remaining_ttl_seconds: 0 }.to_record()))
     }
 
     /// Revokes a lease. Returns its attached keys, in key order.
@@ -156,7 +156,7 @@ impl Leases {
         if let Some(check_ms) = lease.check_ms {
             lessor.schedule.remove(&(check_ms, id));
         }
-        Ok((lease.keys.into_iter().collect(), record(id, None)))
+        Ok((lease.keys.into_iter().collect(), LeaseRecord { name: record_name(id), value: None }))
     }
 
     /// Records the remaining TTL of a lease for the next leader.
@@ -164,7 +164,7 @@ impl Leases {
         let mut lessor = self.0.lock();
         let lease = lessor.leases.get_mut(&id)?;
         lease.remaining_ttl_seconds = remaining_ttl_seconds;
-        Some(record(id, Some((lease.ttl_seconds, remaining_ttl_seconds))))
+        Some(StoredLease { id, ttl_seconds: lease.ttl_seconds, remaining_ttl_seconds }.to_record())
     }
 
     pub fn count(&self) -> usize {
@@ -467,9 +467,8 @@ impl Lease {
     }
 }
 
-fn record(id: LeaseId, value: Option<(i64, i64)>) -> LeaseRecord {
-    let name = [RECORD_PREFIX, &id.0.to_be_bytes()].concat();
-    LeaseRecord { name, value: value.map(|(ttl, remaining)| [ttl.to_be_bytes(), remaining.to_be_bytes()].concat()) }
+fn record_name(id: LeaseId) -> Vec<u8> {
+    [RECORD_PREFIX, &id.0.to_be_bytes()].concat()
 }
 
 /// A lease as stored in its record.
@@ -491,7 +490,8 @@ impl StoredLease {
     }
 
     pub fn to_record(self) -> LeaseRecord {
-        record(self.id, Some((self.ttl_seconds, self.remaining_ttl_seconds)))
+        let value = [self.ttl_seconds.to_be_bytes(), self.remaining_ttl_seconds.to_be_bytes()].concat();
+        LeaseRecord { name: record_name(self.id), value: Some(value) }
     }
 }
 

@@ -44,10 +44,16 @@ pub struct Reader {
     pub(super) segments: Arc<RwLock<Segments>>,
     // A lock, held while a segment is released or restored. Otherwise a released one could come back.
     pub(super) directory: Arc<Mutex<Arc<dyn Disk>>>,
-    /// The last entry that [`Reader::read_from`] found, and its position.
-    last: Option<(Index, Position)>,
+    /// The last entry that [`Reader::read_from`] found.
+    last: Option<FoundEntry>,
     /// The WAL is asked to retain all entries after this one.
     retained: Arc<Mutex<Option<Index>>>,
+}
+
+#[derive(Clone, Copy)]
+struct FoundEntry {
+    index: Index,
+    position: Position,
 }
 
 impl Reader {
@@ -186,7 +192,7 @@ impl Reader {
             let entry = if is_entry { record::decode_entry(scanner.data(&layout)) } else { None };
             if let Some(entry) = entry.filter(|entry| entry.index == next && is_valid(entry)) {
                 let position = Position::of(segment, scanner.offset, scanner.chain.unwrap_or(0), layout.end);
-                self.last = Some((next, position));
+                self.last = Some(FoundEntry { index: next, position });
                 (next, bytes) = (next.next(), bytes + layout.end);
                 found.push(entry);
             }
@@ -198,8 +204,8 @@ impl Reader {
     /// Positions a scanner at the last entry found, or at the newest segment that starts at or before this index.
     fn seek_before(&self, index: Index) -> Result<(u64, SegmentScanner), LogError> {
         let segment = self.segment_of(index)?;
-        let resumed = self.last.filter(|(last, position)| *last < index && position.segment >= segment);
-        let Some((_, position)) = resumed else { return Ok((segment, self.scan(segment, None)?)) };
+        let resumed = self.last.filter(|last| last.index < index && last.position.segment >= segment);
+        let Some(FoundEntry { position, .. }) = resumed else { return Ok((segment, self.scan(segment, None)?)) };
         let mut scanner = self.scan(position.segment, Some(position.chain))?;
         scanner.offset = position.offset;
         Ok((position.segment, scanner))

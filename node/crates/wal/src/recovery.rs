@@ -155,8 +155,8 @@ pub(super) fn recover(disk: &dyn Disk, limit: Option<EntryLimit<'_>>) -> Result<
     }
     if let Some(EntryLimit { applied, is_live: true, .. }) = replay.limit {
         // An idle etcd has not flushed the hard state that confirms a received snapshot. Its database shows the same.
-        let installed = replay.pending.iter().rfind(|(mark, _)| mark.index <= applied).cloned();
-        installed.into_iter().for_each(|(mark, sequence)| replay.confirm(mark, sequence));
+        let installed = replay.pending.iter().rfind(|pending| pending.mark.index <= applied).cloned();
+        installed.into_iter().for_each(|PendingMark { mark, sequence }| replay.confirm(mark, sequence));
     }
     let chain = chain.expect("a segment that was accepted starts with a crc record");
     let (mark_sequence, synced, newest) = (replay.mark_sequence, replay.synced, replay.newest);
@@ -288,7 +288,7 @@ struct WalReplay<'a> {
     newest: NewestSeen,
     snapshot: Option<SnapshotMark>,
     mark_sequence: u64,
-    pending: Vec<(SnapshotMark, u64)>,
+    pending: Vec<PendingMark>,
     entries: Vec<LogEntry>,
     positions: Vec<Position>,
     /// True after the crc and metadata records of the current segment.
@@ -305,6 +305,14 @@ struct WalReplay<'a> {
     read_bytes: u64,
     /// True if the replay of a live WAL has reached a mark past the applied index.
     is_stopped: bool,
+}
+
+/// A snapshot mark that no hard state has confirmed yet.
+#[derive(Clone)]
+struct PendingMark {
+    mark: SnapshotMark,
+    /// The sequence number of its segment.
+    sequence: u64,
 }
 
 impl WalReplay<'_> {
@@ -384,9 +392,9 @@ impl WalReplay<'_> {
         }
         self.newest.state = state;
         let (confirmed, pending) =
-            std::mem::take(&mut self.pending).into_iter().partition(|(mark, _)| mark.index <= state.commit);
+            std::mem::take(&mut self.pending).into_iter().partition(|pending| pending.mark.index <= state.commit);
         self.pending = pending;
-        for (mark, sequence) in confirmed {
+        for PendingMark { mark, sequence } in confirmed {
             self.confirm(mark, sequence);
         }
         Ok(())
@@ -405,7 +413,7 @@ impl WalReplay<'_> {
         if self.pending.len() == PENDING_MARKS_MAX {
             self.pending.remove(0);
         }
-        self.pending.push((mark, sequence));
+        self.pending.push(PendingMark { mark, sequence });
         Ok(())
     }
 
@@ -444,12 +452,12 @@ impl WalReplay<'_> {
         let last = self.last_index();
         // The oldest segment may hold marks whose entries were released. `finish` checks that entries follow the newest mark.
         let is_start = self.newest.index == Index::new(0);
-        let follows_mark = self.pending.iter().any(|(mark, _)| mark.index.next() == entry.index);
+        let follows_mark = self.pending.iter().any(|pending| pending.mark.index.next() == entry.index);
         if entry.index > last.next() && !is_start && !follows_mark {
             return Err(RecordError::Inconsistent(format!("entry {} follows {last}", entry.index)));
         }
         // An entry at or below a pending mark shows that the Raft log went on without that snapshot. The mark is never confirmed.
-        self.pending.retain(|(mark, _)| mark.index < entry.index);
+        self.pending.retain(|pending| pending.mark.index < entry.index);
         // The entry of a new leader replaces the one at its index and all later ones.
         let kept = self.entries.partition_point(|held| held.index < entry.index);
         self.entries.truncate(kept);
@@ -509,7 +517,7 @@ impl WalReplay<'_> {
         let gap = (1..).zip(&self.entries).position(|(offset, entry)| entry.index != snapshot.index + offset);
         if let Some(gap) = gap {
             let (found, start) = (self.entries[gap].index, snapshot.index);
-            if !self.pending.iter().any(|(mark, _)| mark.index.next() == found) {
+            if !self.pending.iter().any(|pending| pending.mark.index.next() == found) {
                 let reason = format!(
                     "entry {found} does not follow the snapshot mark at {start} and the entries after it, from segment {oldest} on"
                 );

@@ -38,9 +38,14 @@ pub struct UnreadableEntries {
     stop: Receiver<()>,
     /// The entry that `member/given-up` may name.
     given_up: Option<Index>,
-    blocked: Option<(Index, BlockedEntry)>,
+    blocked: Option<BlockedAt>,
     /// The last write that has failed for this entry.
     write_error: String,
+}
+
+struct BlockedAt {
+    index: Index,
+    entry: BlockedEntry,
 }
 
 impl UnreadableEntries {
@@ -59,11 +64,11 @@ impl UnreadableEntries {
     fn step(&mut self, index: Index, cause: &str, event: Event) -> Action {
         let now_ms = self.node.now_ms();
         // A Raft snapshot may have passed an earlier entry.
-        self.blocked.take_if(|(blocked, _)| *blocked != index);
-        let (_, entry) = self.blocked.get_or_insert_with(|| {
+        self.blocked.take_if(|blocked| blocked.index != index);
+        let BlockedAt { entry, .. } = self.blocked.get_or_insert_with(|| {
             error!("writes wait for corrupt data that a Raft entry needs", index = index.get(), error = cause);
             let new = if self.given_up == Some(index) { BlockedEntry::given_up } else { BlockedEntry::new };
-            (index, new(now_ms))
+            BlockedAt { index, entry: new(now_ms) }
         });
         let action = entry.handle(event, now_ms);
         self.node.condition.set_blocked(Some(Blockage { index, cause: cause.to_owned(), state: entry.state() }));

@@ -88,7 +88,7 @@ pub(super) fn from_wal(draft: &DraftStore, wal: &WalRemains, applied: Index) -> 
     }
     wal.visit::<SalvageError>(Index::new(0)..=Index::new(u64::MAX), &mut |entry| {
         let command = command_of(&entry);
-        let puts = command.iter().flat_map(|command| puts_of(command).0).enumerate();
+        let puts = command.iter().flat_map(|command| puts_of(command).puts).enumerate();
         let mut found: Vec<_> =
             puts.filter_map(|(at, put)| Some((*wanted.get(&(entry.index, at))?, put.value.clone()))).collect();
         if let Some(Command::Txn(txn)) = &command {
@@ -120,7 +120,7 @@ fn attempts_of<'a>(
     let mut attempts: HashMap<_, _> = keys.map(|lost| (&lost[0].key[..], Vec::new())).collect();
     wal.visit::<SalvageError>(Index::new(0)..=last, &mut |entry| {
         let Some(command) = command_of(&entry) else { return Ok(()) };
-        let (puts, has_compares) = puts_of(&command);
+        let CommandPuts { puts, has_compares } = puts_of(&command);
         for (position, put) in puts.into_iter().enumerate() {
             let Some(attempts) = attempts.get_mut(&put.key[..]) else { continue };
             let (value_bytes, crc) = (put.value.len(), crc32c::crc32c(&put.value));
@@ -177,7 +177,7 @@ pub(super) fn first_entry_with(
     };
     let mut found = None;
     wal.visit::<SalvageError>(first..=Index::new(u64::MAX), &mut |entry| {
-        if found.is_none() && command_of(&entry).is_some_and(|command| puts_of(&command).0.iter().any(is_it)) {
+        if found.is_none() && command_of(&entry).is_some_and(|command| puts_of(&command).puts.iter().any(is_it)) {
             found = Some(entry.index);
         }
         Ok(())
@@ -189,8 +189,13 @@ pub(super) fn command_of(entry: &LogEntry) -> Option<Command> {
     Command::decode(entry.kind, entry.data.clone()).ok().map(|(_, command)| command)
 }
 
-/// The puts in all branches of a command, and whether it has compares.
-pub(super) fn puts_of(command: &Command) -> (Vec<&PutRequest>, bool) {
+pub(super) struct CommandPuts<'a> {
+    /// The puts in all branches.
+    pub(super) puts: Vec<&'a PutRequest>,
+    pub(super) has_compares: bool,
+}
+
+pub(super) fn puts_of(command: &Command) -> CommandPuts<'_> {
     let (mut puts, mut has_compares) = (Vec::new(), false);
     if let Command::Put(put) = command {
         puts.push(put);
@@ -201,5 +206,5 @@ pub(super) fn puts_of(command: &Command) -> (Vec<&PutRequest>, bool) {
             }
         });
     }
-    (puts, has_compares)
+    CommandPuts { puts, has_compares }
 }

@@ -222,7 +222,7 @@ impl<'a> Replay<'a> {
     }
 
     fn grant_leases_of(&mut self, command: &Command) -> Result<(), StorageError> {
-        for put in puts_of(command).0 {
+        for put in puts_of(command).puts {
             if put.lease != 0 && !self.leases.exists(LeaseId(put.lease)) {
                 // If an alarm refuses the grant, it refuses the put too, and that is noted.
                 drop(
@@ -277,7 +277,7 @@ pub(super) fn value_compares(txn: &TxnRequest) -> Vec<(RangeQuery, Bytes)> {
 
 /// The keys that any branch of a command writes, each with the end of its range.
 fn written_by(command: &Command) -> Vec<(Bytes, Bytes)> {
-    let mut written: Vec<_> = puts_of(command).0.into_iter().map(|put| (put.key.clone(), Bytes::new())).collect();
+    let mut written: Vec<_> = puts_of(command).puts.into_iter().map(|put| (put.key.clone(), Bytes::new())).collect();
     if let Command::DeleteRange(delete) = command {
         written.push((delete.key.clone(), delete.range_end.clone()));
     } else if let Command::Txn(txn) = command {

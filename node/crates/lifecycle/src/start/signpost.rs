@@ -18,13 +18,20 @@ pub struct Signpost {
     config: Config,
     nonce: u64,
     answer: Mutex<String>,
-    /// The last call of a Raft peer, or the start of this process.
-    last_call: Mutex<(Option<IpAddr>, Stopwatch)>,
+    last_call: Mutex<LastCall>,
+}
+
+/// The last call of a Raft peer, or the start of this process.
+#[derive(Clone, Copy)]
+struct LastCall {
+    /// `None` until a peer has called.
+    from: Option<IpAddr>,
+    since: Stopwatch,
 }
 
 impl Signpost {
     pub(super) fn new(config: &Config) -> Self {
-        let last_call = Mutex::new((None, Stopwatch::start()));
+        let last_call = Mutex::new(LastCall { from: None, since: Stopwatch::start() });
         Self { config: config.clone(), nonce: rand::random(), answer: Mutex::default(), last_call }
     }
 
@@ -34,17 +41,17 @@ impl Signpost {
     }
 
     pub fn record_call(&self, from: IpAddr) {
-        *self.last_call.lock() = (Some(from), Stopwatch::start());
+        *self.last_call.lock() = LastCall { from: Some(from), since: Stopwatch::start() };
     }
 
     pub(super) fn recent_caller(&self) -> Option<String> {
-        let (from, since) = *self.last_call.lock();
+        let LastCall { from, since } = *self.last_call.lock();
         from.filter(|_| since.elapsed() < QUIET_MIN).map(|from| from.to_string())
     }
 
     /// Whether a running member would have called by now.
     pub(super) fn has_listened(&self) -> bool {
-        let (from, since) = *self.last_call.lock();
+        let LastCall { from, since } = *self.last_call.lock();
         from.is_some() || since.elapsed() >= QUIET_MIN
     }
 

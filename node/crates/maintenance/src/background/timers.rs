@@ -93,12 +93,18 @@ struct ClockThread {
     disk_responds: Arc<AtomicBool>,
     marker: MarkScheduler,
     rates: RateSampler,
-    /// The revision of the last proposed compaction, and its deadline.
-    compacting: Option<(Revision, u64)>,
+    /// The last proposed compaction.
+    compacting: Option<ProposedCompaction>,
     last_tick_ms: u64,
     apply_lag: ApplyLag,
     /// The term at the last tick, if it had a leader and the process has not been suspended since.
     followed_term: Option<Term>,
+}
+
+struct ProposedCompaction {
+    revision: Revision,
+    /// If it is not applied by then, the proposal counts as lost.
+    deadline_ms: u64,
 }
 
 /// Tracks apply lag through one committed entry that may not be applied yet. Lease renewals wait for that entry.
@@ -111,6 +117,13 @@ struct ApplyLag {
     is_late: bool,
     /// The total extension since renewals last got through in time.
     extended_ms: u64,
+}
+
+/// The effect of apply lag on leases, at one tick.
+struct LeaseDelay {
+    /// By how much to extend them.
+    extend_ms: u64,
+    renewals_get_through: bool,
 }
 
 /// The rates that plugins receive, and the due times of the slower periodic tasks.
@@ -184,12 +197,13 @@ impl ClockThread {
     /// longer than a TTL.
     fn renewals_get_through(&mut self, now_ms: u64) -> bool {
         let status = self.parts.consensus.status();
-        let (extend_ms, gets_through) = self.apply_lag.update(status.applied, status.committed, now_ms);
+        let LeaseDelay { extend_ms, renewals_get_through } =
+            self.apply_lag.update(status.applied, status.committed, now_ms);
         if extend_ms > 0 {
             // Extend at once, so that delayed renewals still find their leases.
             self.parts.leases.extend(extend_ms);
         }
-        gets_through
+        renewals_get_through
     }
 
     /// Tells the timeline which revision this member has now, and whether it may have got it late.
@@ -209,8 +223,8 @@ impl ClockThread {
     }
 
     fn compact(&mut self, now_ms: u64) {
-        if let Some((revision, _)) = self.compacting.take_if(|(_, due_ms)| now_ms >= *due_ms)
-            && self.parts.store.get().compacted() < revision
+        if let Some(proposed) = self.compacting.take_if(|proposed| now_ms >= proposed.deadline_ms)
+            && self.parts.store.get().compacted() < proposed.revision
         {
             // The proposal was lost, for example in a leader change.
             self.parts.schedule.postpone();
@@ -227,7 +241,7 @@ impl ClockThread {
         }
         info!("starting auto compaction", revision = revision.0);
         let compact = self.parts.admitter.compact(CompactionRequest { revision: revision.0, physical: false });
-        self.compacting = Some((revision, now_ms + COMPACTION_TIMEOUT_MS));
+        self.compacting = Some(ProposedCompaction { revision, deadline_ms: now_ms + COMPACTION_TIMEOUT_MS });
         if let Err(refusal) = compact.and_then(|command| self.parts.consensus.propose_in_term(command, status.term)) {
             self.parts.schedule.postpone();
             warn!("auto compaction is postponed", revision = revision.0, error = refusal.to_string());
@@ -274,9 +288,8 @@ impl ClockThread {
 }
 
 impl ApplyLag {
-    /// Updates the state from the applied and the commit index. Returns by how much to extend leases, and whether renewals get
-    /// through.
-    fn update(&mut self, applied: Index, committed: Index, now_ms: u64) -> (u64, bool) {
+    /// Updates the state from the applied and the commit index.
+    fn update(&mut self, applied: Index, committed: Index, now_ms: u64) -> LeaseDelay {
         let waited_ms = now_ms - self.since_ms;
         let is_slow = self.is_late || waited_ms > SUSPENDED_MS;
         // The leases of a dead holder must expire eventually, even if apply always lags.
@@ -286,11 +299,14 @@ impl ApplyLag {
             (self.since_ms, self.is_late) = (now_ms, true);
         }
         if applied < self.index {
-            return (extend_ms, !self.is_late || self.extended_ms >= EXTENDED_MS_MAX);
+            return LeaseDelay {
+                extend_ms,
+                renewals_get_through: !self.is_late || self.extended_ms >= EXTENDED_MS_MAX,
+            };
         }
         let extended_ms = if is_slow { self.extended_ms } else { 0 };
         *self = Self { index: committed, since_ms: now_ms, is_late: false, extended_ms };
-        (extend_ms, true)
+        LeaseDelay { extend_ms, renewals_get_through: true }
     }
 }
 
@@ -454,7 +470,7 @@ mod tests {
         // Each entry is applied two seconds after it was committed, for an hour.
         for now_ms in (0..3_600_000_u64).step_by(100) {
             let index = |ms: u64| Index::new(ms / 100);
-            extended_ms += apply_lag.update(index(now_ms.saturating_sub(2_000)), index(now_ms), now_ms).0;
+            extended_ms += apply_lag.update(index(now_ms.saturating_sub(2_000)), index(now_ms), now_ms).extend_ms;
         }
         assert!((EXTENDED_MS_MAX..EXTENDED_MS_MAX + 3_000).contains(&extended_ms), "{extended_ms}");
     }

@@ -74,8 +74,13 @@ pub(super) struct PathBuilder<'a> {
     now_unix_s: i64,
     candidates: usize,
     comparisons: usize,
-    /// The error to report if no path is valid: that of the attempt that got furthest.
-    refusal: Option<(FailureStage, TlsRefusal)>,
+    /// The attempt that got furthest. Its error is reported if no path is valid.
+    furthest: Option<FailedAttempt>,
+}
+
+struct FailedAttempt {
+    stage: FailureStage,
+    refusal: TlsRefusal,
 }
 
 /// The point at which an attempt failed.
@@ -94,7 +99,7 @@ impl<'a> PathBuilder<'a> {
         side: TlsSide,
         now_unix_s: i64,
     ) -> Self {
-        PathBuilder { roots, intermediates, side, now_unix_s, candidates: 0, comparisons: 0, refusal: None }
+        PathBuilder { roots, intermediates, side, now_unix_s, candidates: 0, comparisons: 0, furthest: None }
     }
 
     /// Looks for a valid path from the leaf to a root.
@@ -106,7 +111,7 @@ impl<'a> PathBuilder<'a> {
         if self.extend(&mut vec![leaf]) {
             return Ok(());
         }
-        Err(self.refusal.map_or_else(|| TlsRefusal::unknown_issuer(&leaf.issuer.text), |(_, refusal)| refusal))
+        Err(self.furthest.map_or_else(|| TlsRefusal::unknown_issuer(&leaf.issuer.text), |attempt| attempt.refusal))
     }
 
     /// Tries every issuer of the path's last certificate, roots first. Returns whether a valid path was found.
@@ -147,8 +152,8 @@ impl<'a> PathBuilder<'a> {
 
     /// Records why an attempt failed. Returns false.
     fn fail(&mut self, stage: FailureStage, refusal: TlsRefusal) -> bool {
-        if self.refusal.as_ref().is_none_or(|(furthest, _)| stage > *furthest) {
-            self.refusal = Some((stage, refusal));
+        if self.furthest.as_ref().is_none_or(|furthest| stage > furthest.stage) {
+            self.furthest = Some(FailedAttempt { stage, refusal });
         }
         false
     }

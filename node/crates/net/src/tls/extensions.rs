@@ -49,7 +49,8 @@ impl Extensions {
         let mut extensions = Self::default();
         let mut seen = BTreeSet::new();
         for extension in asn1::sequence(der).ok_or_else(|| malformed("list of extensions"))? {
-            let (oid, is_critical, value) = split(extension).ok_or_else(|| malformed("list of extensions"))?;
+            let RawExtension { oid, is_critical, value } =
+                split(extension).ok_or_else(|| malformed("list of extensions"))?;
             let known = ObjectIdentifier::from_bytes(&oid).ok();
             let name = || known.map_or_else(|| "extension".to_owned(), |oid| format!("extension {oid}"));
             if !seen.insert(oid) {
@@ -126,12 +127,18 @@ impl Extensions {
     }
 }
 
-/// Splits an extension into its OID, its critical flag and its value.
-fn split(extension: AnyRef<'_>) -> Option<(Oid, bool, &[u8])> {
+/// An extension whose value is not parsed yet.
+struct RawExtension<'a> {
+    oid: Oid,
+    is_critical: bool,
+    value: &'a [u8],
+}
+
+fn split(extension: AnyRef<'_>) -> Option<RawExtension<'_>> {
     let fields = asn1::fields(extension)?;
     let (oid, rest) = fields.split_first()?;
     let (is_critical, rest) = optional_flag(rest)?;
-    Some((asn1::oid(*oid)?, is_critical, asn1::contents(*rest.first()?, Tag::OctetString)?))
+    Some(RawExtension { oid: asn1::oid(*oid)?, is_critical, value: asn1::contents(*rest.first()?, Tag::OctetString)? })
 }
 
 /// Reads a `BOOLEAN DEFAULT FALSE`, and returns the fields after it.

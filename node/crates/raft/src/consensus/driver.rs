@@ -143,16 +143,33 @@ pub struct RaftDriver {
 /// The state of appends in flight: to the WAL, and to members in the probe state.
 #[derive(Default)]
 struct InflightAppends {
-    /// The last probe of each such member: the index before its entries, and its tick.
-    probes: BTreeMap<u64, (u64, u64)>,
-    /// The WAL appends in flight: the number of each, and the tick at which it was issued.
-    outstanding: VecDeque<(u64, u64)>,
-    /// Messages that wait until a WAL append is persisted, each with that append's number.
-    held_messages: VecDeque<(u64, Message)>,
+    /// The last probe of each such member.
+    probes: BTreeMap<u64, SentProbe>,
+    /// The WAL appends in flight.
+    outstanding: VecDeque<OutstandingAppend>,
+    held_messages: VecDeque<HeldMessage>,
     /// The append that persists the term in which this member, the sole voter, elected itself. No message is sent before it:
     /// after a crash the member would lead the same term again, with other entries.
     self_elected: Option<u64>,
     commit_unsaved: Option<UnsavedCommit>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+struct SentProbe {
+    /// The index before its entries.
+    index: u64,
+    sent_ticks: u64,
+}
+
+struct OutstandingAppend {
+    number: u64,
+    since_ticks: u64,
+}
+
+/// A message that waits until the WAL append with this number is persisted.
+struct HeldMessage {
+    number: u64,
+    message: Message,
 }
 
 /// A commit index that no append has carried yet.
@@ -171,7 +188,7 @@ impl InflightAppends {
     /// Holds a message back until this append is persisted.
     fn hold_back(&mut self, number: u64, message: Message) {
         if self.held_messages.len() < HELD_MESSAGES_MAX {
-            self.held_messages.push_back((number, message));
+            self.held_messages.push_back(HeldMessage { number, message });
         }
     }
 }
@@ -607,7 +624,7 @@ impl RaftDriver {
 
     /// Sends raft-rs's persisted messages. Those that assert a vote or log contents wait for all outstanding WAL appends.
     fn send_persisted(&mut self, messages: Vec<Message>) {
-        let after = self.appends.outstanding.back().map(|(number, _)| *number);
+        let after = self.appends.outstanding.back().map(|append| append.number);
         for message in messages {
             // This member stopped leading in this very round, so its snapshot is not sent.
             if message.get_msg_type() == MessageType::MsgSnapshot {
@@ -631,7 +648,7 @@ impl RaftDriver {
             }
             return;
         }
-        self.appends.outstanding.push_back((number, self.now_ticks));
+        self.appends.outstanding.push_back(OutstandingAppend { number, since_ticks: self.now_ticks });
         let hard_state = hard_state.or(self.appends.take_commit());
         let entries = entries.iter().map(convert::from_entry).collect();
         let append = WalAppend { number, mark: None, entries, hard_state, sync: true };
@@ -644,7 +661,7 @@ impl RaftDriver {
     fn persisted(&mut self, number: u64) {
         let (dispatched, last) = (self.dispatched, self.node.store().last());
         assert!(dispatched <= last, "entry {dispatched} is handed to apply, and the log ends at entry {last}");
-        while self.appends.outstanding.pop_front_if(|(first, _)| *first <= number).is_some() {}
+        while self.appends.outstanding.pop_front_if(|append| append.number <= number).is_some() {}
         self.appends.self_elected.take_if(|first| *first <= number);
         self.node.on_persist_ready(number);
         if let Some(written) = self.withheld.take_if(|withheld| withheld.number <= number) {
@@ -652,8 +669,8 @@ impl RaftDriver {
             // The followers have the ConfChange in their logs, but no message has told them that it is committed.
             self.node.ping();
         }
-        while let Some((_, message)) = self.appends.held_messages.pop_front_if(|(first, _)| *first <= number) {
-            self.effects.messages.push(message);
+        while let Some(held) = self.appends.held_messages.pop_front_if(|held| held.number <= number) {
+            self.effects.messages.push(held.message);
         }
     }
 

@@ -27,10 +27,16 @@ pub(super) struct EvictedEntries {
     rest_bytes: u64,
     /// The entries that were read last.
     chunk: Vec<Entry>,
-    /// The next fetch to read for, with its first index. A `Cell`, because Raft fetches through `&self`.
-    requested: Cell<Option<(Index, GetEntriesContext)>>,
-    /// The fetch that is being read for, with its first index.
-    reading: Option<(Index, GetEntriesContext)>,
+    /// The next fetch to read for. A `Cell`, because Raft fetches through `&self`.
+    requested: Cell<Option<EntryFetch>>,
+    /// The fetch that is being read for.
+    reading: Option<EntryFetch>,
+}
+
+/// Raft's request for the entries from `first` on.
+struct EntryFetch {
+    first: Index,
+    context: GetEntriesContext,
 }
 
 /// A range of entries to read from the WAL.
@@ -115,11 +121,11 @@ impl EvictedEntries {
         if read.first().is_some_and(|entry| entry.index == low.get()) {
             return Ok(read);
         }
-        let is_being_read = self.reading.as_ref().is_some_and(|(first, _)| *first == low);
+        let is_being_read = self.reading.as_ref().is_some_and(|fetch| fetch.first == low);
         if !is_being_read {
             // Another member's queued fetch stays, or a member that asks often would starve the others. Raft asks again.
-            let earlier = self.requested.take().filter(|(first, _)| *first != low);
-            self.requested.set(earlier.or(Some((low, context))));
+            let earlier = self.requested.take().filter(|fetch| fetch.first != low);
+            self.requested.set(earlier.or(Some(EntryFetch { first: low, context })));
         }
         Err(StorageError::LogTemporarilyUnavailable.into())
     }
@@ -130,15 +136,15 @@ impl EvictedEntries {
             return None;
         }
         // Skips entries that were compacted since. Searching for them would scan the whole WAL.
-        let (first, context) = self.requested.take().filter(|(first, _)| *first > self.before())?;
-        self.reading = Some((first, context));
+        let EntryFetch { first, context } = self.requested.take().filter(|fetch| fetch.first > self.before())?;
+        self.reading = Some(EntryFetch { first, context });
         Some(WalReadRequest { first, last, terms: self.terms.clone(), conf_changes: self.conf_changes.clone() })
     }
 
     /// Stores entries that were read, and returns the context of their fetch. No entries means that the WAL no longer has the
     /// first one. It may still have later ones, which other members need.
     pub(super) fn finish_read(&mut self, entries: Vec<LogEntry>) -> Option<GetEntriesContext> {
-        let (first, context) = self.reading.take()?;
+        let EntryFetch { first, context } = self.reading.take()?;
         if entries.is_empty() {
             self.compact(first);
         }

@@ -16,8 +16,8 @@ use crate::consensus::pending::Waiter;
 /// The reads that wait for a read index.
 #[derive(Default)]
 pub(super) struct PendingReads {
-    /// Reads that are in no round yet, each with its deadline in ticks.
-    new: Vec<(Waiter, u64)>,
+    /// Reads that are in no round yet.
+    new: Vec<WaitingRead>,
     /// The rounds in flight, oldest first.
     inflight: Vec<ReadRound>,
     counter: u64,
@@ -25,8 +25,13 @@ pub(super) struct PendingReads {
     committed_term: Term,
 }
 
+struct WaitingRead {
+    waiter: Waiter,
+    deadline_ticks: u64,
+}
+
 struct ReadRound {
-    waiters: Vec<(Waiter, u64)>,
+    waiters: Vec<WaitingRead>,
     /// The counters of all contexts sent for this round. A round trip may take longer than the retry interval, so a response to
     /// any of them counts.
     counters: Vec<u64>,
@@ -37,7 +42,7 @@ struct ReadRound {
 
 impl PendingReads {
     pub(super) fn add(&mut self, waiter: Waiter, deadline_ticks: u64) {
-        self.new.push((waiter, deadline_ticks));
+        self.new.push(WaitingRead { waiter, deadline_ticks });
     }
 
     /// Retries a late round, or else begins one for all waiting reads. With several voters, no round begins while another runs.
@@ -80,7 +85,7 @@ impl PendingReads {
                 continue;
             };
             let round = self.inflight.remove(position);
-            effects.reads.extend(round.waiters.into_iter().map(|(waiter, _)| (Index::new(state.index), waiter)));
+            effects.reads.extend(round.waiters.into_iter().map(|read| (Index::new(state.index), read.waiter)));
         }
     }
 
@@ -98,7 +103,7 @@ impl PendingReads {
         let refusal = if has_leader { Refusal::Timeout } else { Refusal::NoLeader };
         let waiting = self.inflight.iter_mut().map(|round| &mut round.waiters).chain([&mut self.new]);
         for waiters in waiting {
-            for (waiter, _) in waiters.extract_if(.., |(_, expires)| *expires <= now_ticks) {
+            for WaitingRead { waiter, .. } in waiters.extract_if(.., |read| read.deadline_ticks <= now_ticks) {
                 effects.reads_failed += 1;
                 effects.results.push((waiter, Err(refusal.clone())));
             }
@@ -109,7 +114,7 @@ impl PendingReads {
     /// Removes and returns all waiters.
     pub(super) fn drain(&mut self) -> Vec<Waiter> {
         self.restart();
-        self.new.drain(..).map(|(waiter, _)| waiter).collect()
+        self.new.drain(..).map(|read| read.waiter).collect()
     }
 
     #[cfg(test)]

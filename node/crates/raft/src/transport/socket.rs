@@ -22,8 +22,14 @@ pub struct PeerSocket {
     tcp: Arc<TcpStream>,
     /// `None` without TLS.
     tls: Option<Box<Connection>>,
-    /// The time allowed for all reads together, and its start.
-    deadline: Option<(Duration, Stopwatch)>,
+    deadline: Option<ReadDeadline>,
+}
+
+/// The time allowed for all reads together, and its start.
+#[derive(Clone, Copy)]
+struct ReadDeadline {
+    time: Duration,
+    since: Stopwatch,
 }
 
 /// Closes a connection from another thread. Running reads and writes fail.
@@ -81,12 +87,12 @@ impl PeerSocket {
 
     /// Sets a deadline for all reads from now on. `None` clears it, and leaves the read timeout as it is.
     pub(super) fn set_deadline(&mut self, time: Option<Duration>) {
-        self.deadline = time.map(|time| (time, Stopwatch::start()));
+        self.deadline = time.map(|time| ReadDeadline { time, since: Stopwatch::start() });
     }
 
     /// Sets the read timeout to the time left until the deadline.
     fn apply_deadline(&self) -> io::Result<()> {
-        let Some((time, since)) = self.deadline else { return Ok(()) };
+        let Some(ReadDeadline { time, since }) = self.deadline else { return Ok(()) };
         match time.checked_sub(since.elapsed()).filter(|left| !left.is_zero()) {
             Some(left) => self.set_read_timeout(left),
             None => Err(io::ErrorKind::TimedOut.into()),

@@ -173,8 +173,14 @@ pub struct ChangeRate {
     window_ms: u64,
     /// The minimum time over which a change is averaged.
     window_ms_min: u64,
-    /// The time in milliseconds and the value of each sample in the window, oldest first.
-    samples: VecDeque<(u64, i64)>,
+    /// The samples in the window, oldest first.
+    samples: VecDeque<RateSample>,
+}
+
+#[derive(Clone, Copy)]
+struct RateSample {
+    at_ms: u64,
+    number: i64,
 }
 
 impl ChangeRate {
@@ -190,12 +196,12 @@ impl ChangeRate {
 
     /// Adds a sample. Returns the mean change per second.
     pub fn sample(&mut self, now_ms: u64, number: i64) -> i64 {
-        self.samples.push_back((now_ms, number));
+        self.samples.push_back(RateSample { at_ms: now_ms, number });
         // One sample that is as old as the window stays. The mean begins with it.
-        while self.samples.get(1).is_some_and(|(at_ms, _)| at_ms + self.window_ms <= now_ms) {
+        while self.samples.get(1).is_some_and(|sample| sample.at_ms + self.window_ms <= now_ms) {
             self.samples.pop_front();
         }
-        let (since_ms, before) = self.samples[0];
+        let RateSample { at_ms: since_ms, number: before } = self.samples[0];
         let took_ms = i64::try_from((now_ms - since_ms).max(self.window_ms_min)).unwrap_or(i64::MAX);
         (number - before).saturating_mul(1_000) / took_ms
     }

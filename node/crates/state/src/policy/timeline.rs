@@ -113,18 +113,25 @@ impl Marks {
     /// Removes the mark that leaves the smallest gap for its age, but neither the oldest nor the newest.
     fn thin(&mut self) {
         let newest_ms = self.0[self.0.len() - 1].at_ms;
-        // The position, gap and age of the least useful mark so far.
-        let mut least: Option<(usize, u128, u128)> = None;
+        let mut least: Option<ThinningCandidate> = None;
         for (before, around) in self.0.windows(3).enumerate() {
             let (gap, age) = (u128::from(around[2].at_ms - around[0].at_ms), u128::from(newest_ms - around[1].at_ms));
-            if least.is_none_or(|(_, least_gap, least_age)| gap * least_age < least_gap * age) {
-                least = Some((before + 1, gap, age));
+            if least.as_ref().is_none_or(|least| gap * least.age < least.gap * age) {
+                least = Some(ThinningCandidate { position: before + 1, gap, age });
             }
         }
-        if let Some((least, ..)) = least {
-            self.0.remove(least);
+        if let Some(least) = least {
+            self.0.remove(least.position);
         }
     }
+}
+
+/// A mark that may be removed. Times are in milliseconds.
+struct ThinningCandidate {
+    position: usize,
+    /// The time between its neighbours.
+    gap: u128,
+    age: u128,
 }
 
 /// The newest revision that is known to have existed at this time. `None` if no mark is that old.

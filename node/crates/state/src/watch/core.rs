@@ -46,7 +46,7 @@ use crate::watch::groups::{GroupPosition, WatcherGroups};
 use crate::watch::outbox::Outbox;
 use crate::watch::reads::{FinishedRead, StoreRead};
 use crate::watch::recent::{CachedChange, NoPrevious, RecentChanges};
-use crate::watch::stream::WatchStream;
+use crate::watch::stream::{ReleasedId, StreamOwner, WatchStream};
 use crate::watch::watcher::{Pace, ReadKind, SyncState, WatchId, WatchedKeys, Watcher, WatcherOptions};
 use crate::watch::{WatchLimits, WatchOptions};
 
@@ -121,8 +121,13 @@ pub(super) struct WatchCore {
     history: HistoryReads,
     /// No watcher whose client reads needs an earlier revision. `None` if all those are synced.
     retained: Option<Revision>,
-    /// Revisions, each with the time of the first sweep that saw it.
-    timeline: VecDeque<(Revision, u64)>,
+    timeline: VecDeque<SeenRevision>,
+}
+
+/// A revision, and the time of the first sweep that saw it.
+struct SeenRevision {
+    revision: Revision,
+    seen_ms: u64,
 }
 
 impl WatchCore {
@@ -176,7 +181,7 @@ impl WatchCore {
             }
             WatchInput::Open(stream, outbox) => self.open(stream, outbox),
             WatchInput::Owner(stream, caller, port) => {
-                self.streams.entry(stream).and_modify(|stream| stream.owner = Some((caller, port)));
+                self.streams.entry(stream).and_modify(|stream| stream.owner = Some(StreamOwner { caller, port }));
             }
             WatchInput::Create(stream, request) => self.create(stream, &request),
             WatchInput::Refuse { stream, reason } => self.refuse(stream, reason),
@@ -476,10 +481,10 @@ impl WatchCore {
         let header = Some(self.header_fields.header(self.revision.0));
         let Some(stream) = self.streams.get_mut(&stream_id) else { return };
         // An unknown id gets no answer, as in etcd.
-        let Some(number) = stream.release_id(id) else { return };
+        let Some(released) = stream.release_id(id) else { return };
         let canceled = WatchResponse { header, watch_id: id.0, canceled: true, ..WatchResponse::default() };
         stream.send_control(&canceled, &self.options);
-        if let Some(number) = number {
+        if let ReleasedId::Watcher(number) = released {
             self.forget(number);
         }
         self.end_if_over(stream_id);

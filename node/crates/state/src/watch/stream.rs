@@ -25,10 +25,24 @@ pub(super) struct ProgressNotifications {
     round_from: Option<WatchId>,
 }
 
+/// The client that has opened a stream.
+pub(super) struct StreamOwner {
+    pub(super) caller: CallerName,
+    pub(super) port: u16,
+}
+
+/// The former holder of a released watch id.
+pub(super) enum ReleasedId {
+    /// The watcher with this number.
+    Watcher(u64),
+    /// The watcher is gone already.
+    Canceled,
+}
+
 pub(super) struct WatchStream {
     pub(super) outbox: Outbox,
-    /// The client and its port. `None` for a stream of the member itself.
-    pub(super) owner: Option<(CallerName, u16)>,
+    /// `None` for a stream of the member itself.
+    pub(super) owner: Option<StreamOwner>,
     /// The watchers by id. `None` when a compaction cancelled the watcher. Its id stays taken until the client
     /// cancels it.
     watchers: BTreeMap<WatchId, Option<u64>>,
@@ -131,12 +145,12 @@ impl WatchStream {
         }
     }
 
-    /// Releases an id. `None` when the id is not taken, and `Some(None)` when its watcher is gone already.
-    pub(super) fn release_id(&mut self, id: WatchId) -> Option<Option<u64>> {
+    /// Releases an id. `None` when the id is not taken.
+    pub(super) fn release_id(&mut self, id: WatchId) -> Option<ReleasedId> {
         let watcher = self.watchers.remove(&id)?;
         self.progress.wanted.remove(&id);
         self.without_watcher -= usize::from(watcher.is_none());
-        Some(watcher)
+        Some(watcher.map_or(ReleasedId::Canceled, ReleasedId::Watcher))
     }
 
     /// Removes the watcher but keeps its id taken.

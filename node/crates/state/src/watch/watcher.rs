@@ -143,8 +143,8 @@ pub(super) struct Watcher {
     pub(super) pace: Pace,
     /// Its position among the watchers for which previous values are prefetched.
     pub(super) prefetched: Option<GroupPosition>,
-    /// Set when it has to wait for a read, with the number of such reads that had ended by then.
-    pub(super) waits: Option<(ReadKind, u32)>,
+    /// Set when it has to wait for a read.
+    pub(super) waits: Option<ReadWait>,
     /// How many reads of its history have failed in a row, and when the next one may begin.
     pub(super) failed_reads: u8,
     pub(super) retry_ms: u64,
@@ -158,6 +158,14 @@ impl Watcher {
             SyncState::Synced(_) => None,
         }
     }
+}
+
+/// A watcher's wait for the end of a read.
+#[derive(Clone, Copy)]
+pub(super) struct ReadWait {
+    pub(super) kind: ReadKind,
+    /// How many such reads had ended when the wait began.
+    pub(super) wakes: u32,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -28,22 +28,40 @@ const STAGGER_TICKS: u64 = 2;
 /// The seeded source of election jitter, which replaces raft-rs's own random numbers.
 pub(super) struct ElectionJitter {
     state: u64,
-    /// The term, leader and role for which the current election timeout was drawn.
-    drawn_for: Option<(Term, Option<MemberId>, StateRole)>,
+    drawn_for: Option<TimeoutScope>,
+}
+
+/// The state for which an election timeout was drawn. Any change calls for a new one.
+#[derive(PartialEq)]
+struct TimeoutScope {
+    term: Term,
+    leader: Option<MemberId>,
+    role: StateRole,
 }
 
 /// The state of early elections, which do not wait for the election timeout.
 #[derive(Default)]
 pub(super) struct EarlyElection {
-    /// The last known leader, with its term.
-    leader: Option<(Term, MemberId)>,
+    /// The last known leader.
+    leader: Option<Leadership>,
     /// The voters that this member has connected to before it knew any leader.
     connected: BTreeSet<MemberId>,
     /// The tick at which this member campaigns, unless there is a leader by then.
     campaign_ticks: Option<u64>,
-    /// The last vote request that came while this member had a leader, with its tick. The candidate may have noticed the
-    /// leader's exit first.
-    vote_request: Option<(u64, Message)>,
+    /// The last vote request that came while this member had a leader. The candidate may have noticed the leader's
+    /// exit first.
+    vote_request: Option<VoteRequest>,
+}
+
+#[derive(PartialEq)]
+struct Leadership {
+    term: Term,
+    member: MemberId,
+}
+
+struct VoteRequest {
+    message: Message,
+    received_ticks: u64,
 }
 
 /// Detects that apply has stalled.
@@ -75,7 +93,7 @@ impl RaftDriver {
         let term = self.term();
         self.proposals.orphan(member, term);
         // The leader may have been silent for a while before it exited.
-        let was_missed = self.leader().is_none() && self.early_election.leader == Some((term, member));
+        let was_missed = self.leader().is_none() && self.early_election.leader == Some(Leadership { term, member });
         if !(was_missed || self.other_leader() == Some(member)) || !self.can_campaign() {
             return;
         }
@@ -83,9 +101,9 @@ impl RaftDriver {
         self.node.raft.become_follower(term.get(), 0);
         self.draw_election_timeout();
         self.schedule_campaign(Some(member));
-        let is_recent = |(ticks, _): &mut (u64, Message)| *ticks + STAGGER_TICKS > self.now_ticks;
-        if let Some((_, request)) = self.early_election.vote_request.take_if(is_recent) {
-            self.step(request);
+        let is_recent = |request: &mut VoteRequest| request.received_ticks + STAGGER_TICKS > self.now_ticks;
+        if let Some(request) = self.early_election.vote_request.take_if(is_recent) {
+            self.step(request.message);
         }
         self.campaign_if_due();
     }
@@ -118,7 +136,7 @@ impl RaftDriver {
     /// leader's exit a moment later.
     pub(super) fn campaign_if_due(&mut self) {
         if let Some(leader) = self.leader() {
-            self.early_election.leader = Some((self.term(), leader));
+            self.early_election.leader = Some(Leadership { term: self.term(), member: leader });
             self.early_election.campaign_ticks = None;
         } else if self.node.raft.state == StateRole::Candidate {
             // Votes are in flight. A new campaign would void them.
@@ -156,7 +174,8 @@ impl RaftDriver {
             return false;
         }
         if self.other_leader().is_some() {
-            self.early_election.vote_request = Some((self.now_ticks, message.clone()));
+            self.early_election.vote_request =
+                Some(VoteRequest { message: message.clone(), received_ticks: self.now_ticks });
         }
         self.early_election.campaign_ticks.is_some()
             && self.node.raft.leader_id == 0
@@ -165,7 +184,7 @@ impl RaftDriver {
 
     /// Replaces each election timeout that raft-rs draws with one from the seed.
     pub(super) fn draw_election_timeout(&mut self) {
-        let now = Some((self.term(), self.leader(), self.node.raft.state));
+        let now = Some(TimeoutScope { term: self.term(), leader: self.leader(), role: self.node.raft.state });
         if self.jitter.drawn_for != now {
             self.jitter.drawn_for = now;
             let ticks = self.options.election_ticks + self.jitter.next() % self.options.election_ticks;
@@ -178,7 +197,7 @@ impl RaftDriver {
         self.check_apply_progress();
         let oldest = self.appends.outstanding.front();
         let wal_stalled =
-            oldest.is_some_and(|(_, since_ticks)| self.now_ticks - since_ticks >= self.options.election_ticks);
+            oldest.is_some_and(|append| self.now_ticks - append.since_ticks >= self.options.election_ticks);
         let is_stalled = wal_stalled || self.apply_progress.is_stalled;
         if is_stalled && self.is_leader() && self.node.raft.lead_transferee.is_none() && !self.is_sole_voter() {
             self.effects.disk_stalled = true;

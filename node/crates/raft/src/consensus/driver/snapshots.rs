@@ -6,7 +6,7 @@ use kuorum_wal::{HardState, Index, LogEntry, SnapshotMark, Term};
 use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{Progress, ProgressState, SnapshotStatus};
 
-use super::{KEPT_BYTES_MAX, LOG_BYTES_MAX, RaftDriver};
+use super::{KEPT_BYTES_MAX, LOG_BYTES_MAX, OutstandingAppend, RaftDriver, SentProbe};
 use crate::consensus::convert;
 use crate::consensus::effects::{CommittedEntry, LogCompaction, SendSnapshot, WalAppend};
 
@@ -75,7 +75,7 @@ impl RaftDriver {
         self.effects.committed.extend(passed.into_iter().flat_map(|withheld| withheld.committed));
         self.proposals.skip_to(index, &mut self.effects);
         (self.dispatched, self.installed, self.compaction_requested) = (index, index, index);
-        self.appends.outstanding.push_back((number, self.now_ticks));
+        self.appends.outstanding.push_back(OutstandingAppend { number, since_ticks: self.now_ticks });
         let hard_state = hard_state.or(self.appends.take_commit());
         let entries = entries.iter().map(convert::from_entry).collect();
         let append = WalAppend { number, mark: Some(mark), entries, hard_state, sync: true };
@@ -109,7 +109,7 @@ impl RaftDriver {
             self.appends.probes.remove(&message.to);
             return false;
         }
-        let probe = (message.index, self.now_ticks);
+        let probe = SentProbe { index: message.index, sent_ticks: self.now_ticks };
         self.appends.probes.insert(message.to, probe) == Some(probe)
     }
 

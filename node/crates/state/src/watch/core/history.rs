@@ -8,6 +8,7 @@ use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{HistoryLimit, ReadError};
 
 use super::WatchCore;
+use super::unsynced::StoppedWatcher;
 use super::unsynced::{RESPONSE_BYTES, first_revision};
 use crate::watch::reads::{HistoryRead, HistorySpan, StoreRead};
 use crate::watch::recent::NoPrevious;
@@ -83,7 +84,7 @@ impl WatchCore {
             error!("the previous value for watchers can't be read", error = error.to_string());
         }
         let changes: Vec<_> = changes.into_iter().map(Rc::new).collect();
-        for (next, number, failure) in self.advance_groups(&read.watchers, &changes, read.from..next) {
+        for StoppedWatcher { next, number, failure } in self.advance_groups(&read.watchers, &changes, read.from..next) {
             match failure {
                 NoPrevious::Unreadable => self.count_failed_read(number, next),
                 NoPrevious::TooLarge => {

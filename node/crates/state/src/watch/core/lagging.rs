@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use bytes::Bytes;
 use kuorum_proto::kuorum::v1::LaggingWatcher;
 
-use super::WatchCore;
+use super::{SeenRevision, WatchCore};
 use crate::watch::stream::WatchStream;
 use crate::watch::watcher::WatchedKeys;
 
@@ -24,9 +24,9 @@ impl WatchCore {
             least(lags.collect(), LISTED_PER_STREAM_MAX)
         };
         let slowest = least(self.streams.values().flat_map(of_stream).collect(), LISTED_MAX);
-        if self.timeline.back().is_none_or(|(last, _)| *last < self.revision) {
+        if self.timeline.back().is_none_or(|last| last.revision < self.revision) {
             self.timeline.drain(..self.timeline.len() / TIMELINE_MAX);
-            self.timeline.push_back((self.revision, self.now_ms));
+            self.timeline.push_back(SeenRevision { revision: self.revision, seen_ms: self.now_ms });
         }
         slowest.into_iter().map(|(Reverse(lag_ms), number)| self.describe(number, lag_ms)).collect()
     }
@@ -35,7 +35,8 @@ impl WatchCore {
     fn lag_ms(&self, number: u64) -> Option<u64> {
         let watcher = &self.watchers[&number];
         let next = watcher.behind()?;
-        let (_, seen_ms) = self.timeline.get(self.timeline.partition_point(|(revision, _)| *revision < next))?;
+        let SeenRevision { seen_ms, .. } =
+            self.timeline.get(self.timeline.partition_point(|seen| seen.revision < next))?;
         Some(self.now_ms.saturating_sub(watcher.created_ms.max(*seen_ms))).filter(|lag_ms| *lag_ms >= 1_000)
     }
 
@@ -43,10 +44,10 @@ impl WatchCore {
         let watcher = &self.watchers[&number];
         let (stream, WatchedKeys::One(key) | WatchedKeys::Range(key, _)) =
             (&self.streams[&watcher.stream], &watcher.watched);
-        let (caller, port) = stream.owner.clone().unzip();
+        let owner = stream.owner.as_ref();
         LaggingWatcher {
-            caller,
-            port: port.unwrap_or(0).into(),
+            caller: owner.map(|owner| owner.caller.clone()),
+            port: owner.map_or(0, |owner| owner.port.into()),
             member: String::new(),
             key: Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_MAX)]),
             is_range: matches!(watcher.watched, WatchedKeys::Range(..)),

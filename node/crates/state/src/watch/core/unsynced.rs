@@ -18,7 +18,7 @@ use crate::watch::groups::WatcherGroups;
 use crate::watch::outbox::GUARANTEED_BYTES;
 use crate::watch::recent::{CachedChange, NoPrevious};
 use crate::watch::stream::WatchStream;
-use crate::watch::watcher::{Pace, ReadKind, SyncState, Watcher};
+use crate::watch::watcher::{Pace, ReadKind, ReadWait, SyncState, Watcher};
 
 /// A response, or a run of them, ends with the revision that brings it to this size. gRPC clients accept up to 4 MiB by default.
 pub(super) const RESPONSE_BYTES: usize = 1 << 20;
@@ -28,6 +28,14 @@ const ENCODED_BYTES_PER_TURN: usize = 4 << 20;
 
 /// Changes in order, and the revision after the last one covered.
 type ChangeSpan = (Vec<Rc<CachedChange>>, Revision);
+
+/// A watcher that cannot go on, because a `prev_kv` is not at hand.
+pub(super) struct StoppedWatcher {
+    /// The revision that needs it.
+    pub(super) next: Revision,
+    pub(super) number: u64,
+    pub(super) failure: NoPrevious,
+}
 
 /// The round robin in which streams are synced.
 #[derive(Default)]
@@ -87,7 +95,7 @@ impl SyncQueue {
     }
 
     fn awaited(&self, watcher: &Watcher) -> Option<ReadKind> {
-        watcher.waits.filter(|(kind, wakes)| self.waits[*kind as usize].wakes == *wakes).map(|(kind, _)| kind)
+        watcher.waits.filter(|wait| self.waits[wait.kind as usize].wakes == wait.wakes).map(|wait| wait.kind)
     }
 
     fn next_streams(&mut self, streams_max: usize) -> Vec<u64> {
@@ -156,7 +164,9 @@ impl WatchCore {
         }
         if let Some(from) = first_revision(&near, self.sync_queue.turns) {
             let (changes, next) = self.recent_since(from);
-            for (next, number, failure) in self.advance_groups(&self.group(from, near.iter()), &changes, from..next) {
+            for StoppedWatcher { next, number, failure } in
+                self.advance_groups(&self.group(from, near.iter()), &changes, from..next)
+            {
                 match failure == NoPrevious::Prefetching {
                     true => self.wait(number, ReadKind::Prefetch),
                     false => far.push((next, number)),
@@ -170,7 +180,8 @@ impl WatchCore {
     pub(super) fn wait(&mut self, number: u64, kind: ReadKind) {
         let waits = &mut self.sync_queue.waits[kind as usize];
         waits.watchers += 1;
-        self.watchers.get_mut(&number).expect("it was looked up in this turn").waits = Some((kind, waits.wakes));
+        self.watchers.get_mut(&number).expect("it was looked up in this turn").waits =
+            Some(ReadWait { kind, wakes: waits.wakes });
     }
 
     /// The next revision that a watcher needs. `None` if it is synced, or if it or its stream has ended.
@@ -210,13 +221,13 @@ impl WatchCore {
         groups
     }
 
-    /// Sends the watchers their parts of the changes of these revisions. Returns those that stop at a `prev_kv`, and where.
+    /// Sends the watchers their parts of the changes of these revisions. Returns those that stop at a `prev_kv`.
     pub(super) fn advance_groups(
         &mut self,
         groups: &WatcherGroups,
         changes: &[Rc<CachedChange>],
         revisions: Range<Revision>,
-    ) -> Vec<(Revision, u64, NoPrevious)> {
+    ) -> Vec<StoppedWatcher> {
         let mut left = if self.options.budget.is_full(BudgetUse::Events) { 0 } else { ENCODED_BYTES_PER_TURN };
         let (mut by_group, mut stopped) = (groups.changes_by_group(changes), Vec::new());
         for (group, watchers) in groups.all() {
@@ -238,7 +249,7 @@ impl WatchCore {
         changes: &mut GroupChanges,
         revisions: Range<Revision>,
         bytes_max: usize,
-    ) -> Option<(Revision, u64, NoPrevious)> {
+    ) -> Option<StoppedWatcher> {
         let (rest, failure) = self.send_events(number, changes, revisions.clone(), bytes_max);
         let next = rest.unwrap_or(revisions.end);
         let watcher = self.watchers.get_mut(&number).expect("it is behind");
@@ -248,7 +259,7 @@ impl WatchCore {
         }
         if next <= self.revision {
             watcher.state = SyncState::Unsynced { next };
-            return Some((next, number, failure?));
+            return Some(StoppedWatcher { next, number, failure: failure? });
         }
         watcher.state = SyncState::Synced(self.synced.insert(number, &watcher.watched));
         watcher.pace = Pace::KeepsUp;

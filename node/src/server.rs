@@ -79,7 +79,7 @@ pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
     metrics::calibrate_clock();
     let plugins = plugins::PluginSettings::read(&config.plugins)?;
     let logins = logins::from_config(&config.auth.tokens)?;
-    let security = MemberTls::load(&config.tls).map_err(anyhow::Error::msg)?;
+    let security = MemberTls::load(&config.tls)?;
     let member_state = SharedMemberState::new(config);
     // A running etcd has the ports.
     let listeners = (!follow::is_needed(config)?).then(|| rpc::bind(&config.listen, &security)).transpose()?;
@@ -107,7 +107,7 @@ pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
     let (listeners, Opened { location, data }) = match listeners {
         Some(listeners) => {
             let opened = open(&listeners)?;
-            security.clone().start_reloading().map_err(anyhow::Error::msg)?;
+            security.clone().start_reloading()?;
             (listeners, opened)
         }
         None => follow::run(config, mvcc_limits, &security, &mut signals, &open)?,

@@ -99,7 +99,7 @@ async fn send(members: &ClusterEndpoints, url: &str) -> Result<Response<Bytes>> 
         let address = (uri.host().unwrap_or_default().trim_matches(['[', ']']), uri.port_u16().unwrap_or(80));
         return http1::exchange(TcpStream::connect(address).await?, request, ANSWER_BYTES_MAX).await;
     }
-    let credentials = TlsCredentials::load(&members.access.tls).map_err(anyhow::Error::msg)?;
+    let credentials = TlsCredentials::load(&members.access.tls)?;
     // An older build would log a rejected connection if it knew none of the protocols.
     let connector = TlsConnector::from(credentials.for_outgoing(&[member_state::PROTOCOL, b"http/1.1"]));
     let socket = kuorum_net::channel::connect_tls(uri, connector).await?.into_inner();

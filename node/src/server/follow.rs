@@ -126,7 +126,7 @@ pub(super) fn run(
     metrics::register(config.http.metrics == MetricsDetail::Extensive);
     warn_if_unfit(config);
     let reloaded = security.clone();
-    reloaded.start_reloading().map_err(anyhow::Error::msg)?;
+    reloaded.start_reloading()?;
     let lock = takeover::lock_path(&config.member.data_dir, File::try_lock, "another process follows or serves")?;
     let etcd = EtcdFiles::of(config);
     let staged = takeover::staged(config, &etcd.dirs);

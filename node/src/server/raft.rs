@@ -178,7 +178,7 @@ fn driver(config: &Config, handles: &SharedHandles, recovered: Recovered, applie
         seed: rand::random(),
         started_unix_ms: unix_ms(),
     };
-    recovery::driver(recovered, &handles.state.members, options).map_err(anyhow::Error::msg)
+    recovery::driver(recovered, &handles.state.members, options)
 }
 
 /// Returns the callback for membership changes, which updates the peer connections, and the notification that it sends when

@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result};
 use kuorum_base::files;
 use kuorum_state::policy::plugins::{TrustedKeys, parse_public_keys};
 
@@ -12,7 +12,7 @@ pub(super) fn read(files: &[PathBuf]) -> Result<TrustedKeys> {
     for file in files {
         let named = || format!("--plugin-trusted-keys names {}", file.display());
         let text = files::named::read_text(file).with_context(named)?;
-        keys.extend(parse_public_keys(&text).map_err(|problem| anyhow!("{problem}")).with_context(named)?);
+        keys.extend(parse_public_keys(&text).with_context(named)?);
     }
     Ok(TrustedKeys::new(keys))
 }

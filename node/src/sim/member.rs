@@ -187,7 +187,8 @@ impl SimMember {
             self.is_gone = true;
             return Ok(());
         }
-        let mut driver = recovery::driver(recovered, &members, driver_options(self.id, plan, applied.index, random))?;
+        let options = driver_options(self.id, plan, applied.index, random);
+        let mut driver = recovery::driver(recovered, &members, options).map_err(|error| error.to_string())?;
         driver.set_retained_bytes_max(plan.lacked_bytes);
         let (MemberFiles { directory, gate, .. }, fence) = (self.files.clone(), self.fence.clone());
         let core = RecoveredParts {

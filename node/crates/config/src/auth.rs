@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use kuorum_base::clock::duration;
 
 use super::error::{Result, refused};
@@ -36,13 +37,13 @@ pub(super) fn auth(settings: &mut Settings) -> Result<AuthConfig> {
 }
 
 /// Parses a token type followed by comma-separated options. An empty type disables password login, as in etcd.
-fn tokens(text: &str, settings: &mut Settings) -> Result<TokenConfig, String> {
+fn tokens(text: &str, settings: &mut Settings) -> anyhow::Result<TokenConfig> {
     let (kind, options) = text.split_once(',').map_or((text, None), |(kind, options)| (kind, Some(options)));
     let mut named = BTreeMap::new();
     for option in options.into_iter().flat_map(|options| options.split(',')) {
         match option.split_once('=') {
             Some((name, value)) if !value.contains('=') && named.insert(name, value).is_none() => {}
-            _ => return Err(format!("auth: invalid auth options: {option:?} is not name=value, or comes twice")),
+            _ => bail!("auth: invalid auth options: {option:?} is not name=value, or comes twice"),
         }
     }
     match kind {
@@ -58,11 +59,11 @@ fn tokens(text: &str, settings: &mut Settings) -> Result<TokenConfig, String> {
             }
             jwt(&named)
         }
-        _ => Err("auth: invalid auth options".to_owned()),
+        _ => bail!("auth: invalid auth options"),
     }
 }
 
-fn jwt(options: &BTreeMap<&str, &str>) -> Result<TokenConfig, String> {
+fn jwt(options: &BTreeMap<&str, &str>) -> anyhow::Result<TokenConfig> {
     let option = |name: &str| options.get(name).copied().filter(|value| !value.is_empty());
     let ttl = match option("ttl") {
         None => TOKEN_TTL_DEFAULT,
@@ -70,9 +71,10 @@ fn jwt(options: &BTreeMap<&str, &str>) -> Result<TokenConfig, String> {
             .ok()
             .and_then(|nanoseconds| u64::try_from(nanoseconds).ok())
             .map(Duration::from_nanos)
-            .ok_or_else(|| format!("auth: invalid auth options: ttl is {text:?}, not a time such as 10m"))?,
+            .ok_or_else(|| anyhow!("auth: invalid auth options: ttl is {text:?}, not a time such as 10m"))?,
     };
-    let method = option("sign-method").ok_or("auth: invalid auth options: it needs sign-method=, such as RS256")?;
+    let method = option("sign-method")
+        .ok_or_else(|| anyhow!("auth: invalid auth options: it needs sign-method=, such as RS256"))?;
     let file = |name| option(name).map(PathBuf::from);
     Ok(TokenConfig::Jwt { method: method.to_owned(), public_key: file("pub-key"), private_key: file("priv-key"), ttl })
 }

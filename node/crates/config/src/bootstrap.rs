@@ -6,6 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
+
 use super::error::{Result, refused};
 use super::settings::{self, Settings};
 use super::url::{self, Url};
@@ -30,7 +32,7 @@ pub(super) fn set_initial_members(settings: &Settings, cluster: &mut ClusterConf
     };
     // A joining member is not checked: the running cluster already has its URLs.
     let listed = members.get(name).filter(|_| !cluster.joins_existing);
-    cluster.elsewhere = listed.and_then(|listed| check_local_urls(name, listed, advertised).err());
+    cluster.elsewhere = listed.and_then(|listed| local_url_mismatch(name, listed, advertised));
     cluster.unfit = match members.contains_key(name) {
         false => Some(format!("couldn't find local name {name:?} in the initial cluster configuration")),
         true => has_duplicate_url(&members)
@@ -76,13 +78,13 @@ fn tail_interval(settings: &Settings) -> Result<Option<Duration>> {
 ///
 /// # Errors
 /// A message that names the line.
-pub fn member_list(text: &str) -> Result<Vec<(String, Vec<Url>)>, String> {
+pub fn member_list(text: &str) -> anyhow::Result<Vec<(String, Vec<Url>)>> {
     let mut members = Vec::new();
     for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
         for pair in
             line.split('\r').flat_map(|line| line.split('#').take(1)).flat_map(|line| line.split(',')).map(str::trim)
         {
-            members.extend(parse(pair).map_err(|reason| format!("line {number}: expected NAME=PEER_URL: {reason}"))?);
+            members.extend(parse(pair).map_err(|reason| anyhow!("line {number}: expected NAME=PEER_URL: {reason}"))?);
         }
     }
     Ok(members)
@@ -92,13 +94,13 @@ pub fn member_list(text: &str) -> Result<Vec<(String, Vec<Url>)>, String> {
 ///
 /// # Errors
 /// A message, when they can't form a cluster with this member.
-pub fn discovered_cluster(config: &Config, members: &str) -> Result<BTreeMap<String, Vec<Url>>, String> {
-    let cluster = parse(members).map_err(|reason| format!("the members that discovery found: {reason}"))?;
+pub fn discovered_cluster(config: &Config, members: &str) -> anyhow::Result<BTreeMap<String, Vec<Url>>> {
+    let cluster = parse(members).map_err(|reason| anyhow!("the members that discovery found: {reason}"))?;
     if !cluster.contains_key(&config.member.name) {
-        return Err(format!("discovery found {members}, and {:?} is not among them", config.member.name));
+        bail!("discovery found {members}, and {:?} is not among them", config.member.name);
     }
     if has_duplicate_url(&cluster) {
-        return Err(format!("discovery cluster {} has duplicate url", format_cluster(&cluster)));
+        bail!("discovery cluster {} has duplicate url", format_cluster(&cluster));
     }
     Ok(cluster)
 }
@@ -115,12 +117,12 @@ fn text(settings: &Settings, name: &str, advertised: &[Url]) -> String {
 }
 
 /// Parses `a=http://1,a=http://2,b=http://3`.
-fn parse(text: &str) -> Result<BTreeMap<String, Vec<Url>>, String> {
+fn parse(text: &str) -> anyhow::Result<BTreeMap<String, Vec<Url>>> {
     let mut cluster: BTreeMap<String, Vec<Url>> = BTreeMap::new();
     for pair in text.split(',').filter(|pair| !pair.is_empty()) {
         let named = pair.split_once('=').filter(|(_, url)| !url.trim().is_empty());
-        let (name, url) = named.ok_or_else(|| format!("{pair:?} is not a name with a peer URL"))?;
-        cluster.entry(name.to_owned()).or_default().push(Url::parse(url)?);
+        let (name, url) = named.ok_or_else(|| anyhow!("{pair:?} is not a name with a peer URL"))?;
+        cluster.entry(name.to_owned()).or_default().push(Url::read(url)?);
     }
     for urls in cluster.values_mut() {
         urls.sort();
@@ -128,30 +130,32 @@ fn parse(text: &str) -> Result<BTreeMap<String, Vec<Url>>, String> {
     Ok(cluster)
 }
 
-/// Checks that this member's URLs in `--initial-cluster` equal the advertised ones. The messages are etcd's.
-fn check_local_urls(name: &str, listed: &[Url], advertised: &[Url]) -> Result<(), String> {
+/// How this member's URLs in `--initial-cluster` differ from the advertised ones. The messages are etcd's.
+fn local_url_mismatch(name: &str, listed: &[Url], advertised: &[Url]) -> Option<String> {
     let reason = if listed.len() != advertised.len() {
         format!("len({}) != len({})", quoted(advertised), quoted(listed))
     } else {
         match advertised.iter().zip(listed).find(|(left, right)| !left.is_same_endpoint(right)) {
             Some((left, right)) => format!("resolved urls: {:?} != {:?}", left.text(), right.text()),
-            None => return Ok(()),
+            None => return None,
         }
     };
     let advertised_text = url::join(advertised);
     let missing = difference(listed, advertised);
     if !missing.is_empty() {
         let missing = missing.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",");
-        return Err(format!(
+        return Some(format!(
             "--initial-cluster has {missing} but missing from --initial-advertise-peer-urls={advertised_text} ({reason})"
         ));
     }
     let wanted = advertised.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",");
     let missing = difference(advertised, listed).join(",");
     if !missing.is_empty() {
-        return Err(format!("--initial-advertise-peer-urls has {missing} but missing from --initial-cluster={wanted}"));
+        return Some(format!(
+            "--initial-advertise-peer-urls has {missing} but missing from --initial-cluster={wanted}"
+        ));
     }
-    Err(format!("failed to resolve {advertised_text} to match --initial-cluster={wanted} ({reason})"))
+    Some(format!("failed to resolve {advertised_text} to match --initial-cluster={wanted} ({reason})"))
 }
 
 fn difference<'a>(left: &'a [Url], right: &[Url]) -> Vec<&'a str> {

@@ -58,13 +58,13 @@ pub(super) fn fill(settings: &mut Settings, environment: &BTreeMap<String, Strin
 
 /// Refuses an invalid value. An optional variable gets a warning instead, since members that run with such a value must
 /// start again.
-fn check(settings: &mut Settings, variable: &Variable<'_>, filled: Result<(), String>) -> Result<()> {
+fn check(settings: &mut Settings, variable: &Variable<'_>, filled: anyhow::Result<()>) -> Result<()> {
     let Variable { name, text, is_optional } = *variable;
     let Err(reason) = filled else { return Ok(()) };
     if !is_optional {
         return Err(refused(format!("invalid value {text:?} for {name}: {reason}")));
     }
-    let fields = vec![("environment-variable", name.to_owned()), ("reason", reason)];
+    let fields = vec![("environment-variable", name.to_owned()), ("reason", reason.to_string())];
     settings.warn("invalid environment variable is ignored", fields);
     Ok(())
 }

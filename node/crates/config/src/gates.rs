@@ -5,6 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{Result, anyhow};
+
 use super::number;
 
 /// The state of each feature gate.
@@ -81,18 +83,18 @@ pub(super) struct GateChoices(BTreeMap<&'static str, bool>);
 
 impl GateChoices {
     /// Parses `Name=true,Name=false`. The last of a repeated name wins.
-    pub(super) fn parse(text: &str) -> Result<Self, String> {
+    pub(super) fn parse(text: &str) -> Result<Self> {
         let mut choices = Self::default();
         for pair in text.split(',').filter(|pair| !pair.is_empty()) {
             let (name, value) =
-                pair.split_once('=').ok_or_else(|| format!("missing bool value for {}", pair.trim()))?;
+                pair.split_once('=').ok_or_else(|| anyhow!("missing bool value for {}", pair.trim()))?;
             let (name, value) = (name.trim(), value.trim());
             let on = number::boolean(value).ok_or_else(|| {
-                format!("invalid value of {name}={value}, err: strconv.ParseBool: parsing {value:?}: invalid syntax")
+                anyhow!("invalid value of {name}={value}, err: strconv.ParseBool: parsing {value:?}: invalid syntax")
             })?;
             let mut names = GATES.iter().map(|gate| gate.name).chain(STAGES.map(|(name, _)| name));
             let known = names.find(|known| *known == name);
-            choices.0.insert(known.ok_or_else(|| format!("unrecognized feature gate: {name}"))?, on);
+            choices.0.insert(known.ok_or_else(|| anyhow!("unrecognized feature gate: {name}"))?, on);
         }
         Ok(choices)
     }
@@ -164,7 +166,7 @@ mod tests {
     /// The messages are etcd 3.7.3's, after its prefix `invalid value "..." for flag -feature-gates: `.
     #[test]
     fn invalid_gates_are_refused_with_etcds_messages() {
-        let error_of = |text| GateChoices::parse(text).expect_err("refused");
+        let error_of = |text| GateChoices::parse(text).expect_err("refused").to_string();
         assert_eq!(error_of("Foo=true"), "unrecognized feature gate: Foo");
         assert_eq!(error_of("CompactHashCheck"), "missing bool value for CompactHashCheck");
         assert_eq!(

@@ -68,21 +68,21 @@ pub(super) fn successor(name: &str) -> Option<Successor> {
 }
 
 /// Sets a gate to the value of its legacy flag. The error says why the value is invalid.
-pub(super) fn override_gate(settings: &mut Settings, gate: &str, text: &str) -> Result<(), String> {
+pub(super) fn override_gate(settings: &mut Settings, gate: &str, text: &str) -> anyhow::Result<()> {
     settings.gate_overrides.merge(&GateChoices::parse(&format!("{gate}={text}"))?);
     settings.gate_sources += 1;
     Ok(())
 }
 
 /// Sets a gate to the value of its legacy variable or key, unless something else names that gate.
-pub(super) fn preset_gate(settings: &mut Settings, gate: &str, text: &str) -> Result<(), String> {
+pub(super) fn preset_gate(settings: &mut Settings, gate: &str, text: &str) -> anyhow::Result<()> {
     settings.gate_fallbacks.merge(&GateChoices::parse(&format!("{gate}={text}"))?);
     settings.gate_sources += 1;
     Ok(())
 }
 
 /// Applies the environment variable of a legacy flag, unless its replacement is set. The error says why the value is invalid.
-pub(super) fn fill(settings: &mut Settings, successor: Successor, text: &str) -> Result<(), String> {
+pub(super) fn fill(settings: &mut Settings, successor: Successor, text: &str) -> anyhow::Result<()> {
     match successor {
         _ if text.is_empty() => Ok(()),
         Successor::Flag(flag) if settings.is_set(flag.name) => Ok(()),

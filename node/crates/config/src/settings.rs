@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow, bail};
 use kuorum_base::clock::duration;
 
 use super::Warning;
@@ -185,11 +186,11 @@ fn wrong_kind(name: &str, value: &FlagValue) -> ! {
 
 /// Parses a value as Go's flag package and etcd's own flag types do. The error is what follows
 /// `invalid value "x" for flag -name: `.
-pub(super) fn parse(flag: &Flag, text: &str) -> Result<FlagValue, String> {
-    let message = |error: NumberError| error.flag_message().to_owned();
+pub(super) fn parse(flag: &Flag, text: &str) -> Result<FlagValue> {
+    let message = |error: NumberError| anyhow!(error.flag_message());
     match flag.kind {
         FlagKind::Text => Ok(FlagValue::Text(text.to_owned())),
-        FlagKind::Bool => number::boolean(text).map(FlagValue::Bool).ok_or_else(|| "parse error".to_owned()),
+        FlagKind::Bool => number::boolean(text).map(FlagValue::Bool).ok_or_else(|| message(NumberError::Syntax)),
         FlagKind::Unsigned => number::unsigned(text).map(FlagValue::Unsigned).map_err(message),
         FlagKind::Unsigned32 => parse_unsigned_32(text),
         FlagKind::Signed => number::signed(text).map(FlagValue::Signed).map_err(message),
@@ -197,15 +198,15 @@ pub(super) fn parse(flag: &Flag, text: &str) -> Result<FlagValue, String> {
         FlagKind::Duration => duration::parse(text).map(FlagValue::Duration).map_err(|_| message(NumberError::Syntax)),
         // In etcd an empty value keeps the default.
         FlagKind::Urls if text.is_empty() && flag.default.is_empty() => Ok(FlagValue::Urls(Vec::new())),
-        FlagKind::Urls if text.is_empty() => url::parse_list(flag.default).map(FlagValue::Urls),
-        FlagKind::Urls => url::parse_list(text).map(FlagValue::Urls),
+        FlagKind::Urls if text.is_empty() => Ok(FlagValue::Urls(url::parse_list(flag.default)?)),
+        FlagKind::Urls => Ok(FlagValue::Urls(url::parse_list(text)?)),
         FlagKind::Origins => parse_origins(text),
         FlagKind::List if text.is_empty() => Ok(FlagValue::List(Vec::new())),
         FlagKind::List => Ok(FlagValue::List(text.split(',').map(str::to_owned).collect())),
         FlagKind::OneOf(choices) if choices.contains(&text) => Ok(FlagValue::Text(text.to_owned())),
-        FlagKind::OneOf(_) => Err("invalid value".to_owned()),
+        FlagKind::OneOf(_) => bail!("invalid value"),
         FlagKind::SomeOf(choices) => match text.split(',').find(|word| !choices.contains(word)) {
-            Some(word) => Err(format!("invalid value {word:?}")),
+            Some(word) => bail!("invalid value {word:?}"),
             None => Ok(FlagValue::Text(text.to_owned())),
         },
         FlagKind::Gates => GateChoices::parse(text).map(FlagValue::Gates),
@@ -213,15 +214,15 @@ pub(super) fn parse(flag: &Flag, text: &str) -> Result<FlagValue, String> {
 }
 
 /// etcd has its own type for its only 32-bit flag, with `strconv`'s messages.
-fn parse_unsigned_32(text: &str) -> Result<FlagValue, String> {
+fn parse_unsigned_32(text: &str) -> Result<FlagValue> {
     let number = number::unsigned(text)
         .and_then(|number| u32::try_from(number).map_err(|_| NumberError::Range))
-        .map_err(|error| format!("strconv.ParseUint: parsing {text:?}: {}", error.strconv_message()))?;
+        .map_err(|error| anyhow!("strconv.ParseUint: parsing {text:?}: {}", error.strconv_message()))?;
     Ok(FlagValue::Unsigned(number.into()))
 }
 
 /// Parses `*`, or URLs, which are kept as written.
-fn parse_origins(text: &str) -> Result<FlagValue, String> {
+fn parse_origins(text: &str) -> Result<FlagValue> {
     if text == "*" {
         return Ok(FlagValue::List(vec![text.to_owned()]));
     }

@@ -66,6 +66,11 @@ impl Url {
     }
 
     pub fn parse(text: &str) -> Result<Self, String> {
+        Self::read(text).map_err(|error| error.to_string())
+    }
+
+    /// Like [`Url::parse`], whose error type is public and must stay.
+    pub(super) fn read(text: &str) -> Result<Self, UrlError> {
         let text = text.trim();
         let (scheme, rest) = split_scheme(text)?;
         let (host, port) = match scheme {
@@ -88,8 +93,34 @@ impl fmt::Display for Url {
     }
 }
 
-fn split_scheme(text: &str) -> Result<(Scheme, &str), String> {
-    let invalid = || format!("URL scheme must be http, https, unix, or unixs: {text}");
+/// Why a text is no URL. Each case has the text.
+#[derive(Debug)]
+pub(super) enum UrlError {
+    Scheme(String),
+    NoPort(String),
+    /// `port` includes its colon.
+    Port {
+        text: String,
+        port: String,
+    },
+    HasPath(String),
+}
+
+impl fmt::Display for UrlError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Scheme(text) => write!(f, "URL scheme must be http, https, unix, or unixs: {text}"),
+            Self::NoPort(text) => write!(f, "URL address does not have the form \"host:port\": {text}"),
+            Self::Port { text, port } => write!(f, "parse {text:?}: invalid port {port:?} after host"),
+            Self::HasPath(text) => write!(f, "URL must not contain a path: {text}"),
+        }
+    }
+}
+
+impl std::error::Error for UrlError {}
+
+fn split_scheme(text: &str) -> Result<(Scheme, &str), UrlError> {
+    let invalid = || UrlError::Scheme(text.to_owned());
     let (scheme, rest) = text.split_once(':').ok_or_else(invalid)?;
     let scheme = match scheme.to_ascii_lowercase().as_str() {
         "http" => Scheme::Http,
@@ -101,32 +132,32 @@ fn split_scheme(text: &str) -> Result<(Scheme, &str), String> {
     Ok((scheme, rest.strip_prefix("//").unwrap_or(rest)))
 }
 
-fn split_authority(text: &str, rest: &str) -> Result<(String, u16), String> {
+fn split_authority(text: &str, rest: &str) -> Result<(String, u16), UrlError> {
     let end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
     let (authority, tail) = rest.split_at(end);
     let authority = authority.rsplit_once('@').map_or(authority, |(_, host)| host);
-    let no_port = || format!("URL address does not have the form \"host:port\": {text}");
+    let no_port = || UrlError::NoPort(text.to_owned());
     let (host, port) = authority.rsplit_once(':').ok_or_else(no_port)?;
     let host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
         Some(inside) => inside,
         None if host.contains(':') => return Err(no_port()),
         None => host,
     };
-    let invalid_port = || format!("parse {text:?}: invalid port {:?} after host", format!(":{port}"));
+    let invalid_port = || UrlError::Port { text: text.to_owned(), port: format!(":{port}") };
     if !port.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(invalid_port());
     }
     // Go reads an empty port as 0.
     let port = if port.is_empty() { 0 } else { port.parse().map_err(|_| invalid_port())? };
     if tail.starts_with('/') {
-        return Err(format!("URL must not contain a path: {text}"));
+        return Err(UrlError::HasPath(text.to_owned()));
     }
     Ok((host.to_owned(), port))
 }
 
 /// Parses a comma-separated list. Like etcd, it sorts the URLs and removes duplicates.
-pub(super) fn parse_list(text: &str) -> Result<Vec<Url>, String> {
-    let mut urls = text.split(',').map(Url::parse).collect::<Result<Vec<Url>, String>>()?;
+pub(super) fn parse_list(text: &str) -> Result<Vec<Url>, UrlError> {
+    let mut urls = text.split(',').map(Url::read).collect::<Result<Vec<Url>, UrlError>>()?;
     urls.sort();
     urls.dedup();
     Ok(urls)

@@ -143,7 +143,7 @@ impl Composer<'_> {
                 return Ok(YamlNode { line, ..self.anchors.get(&anchor).ok_or_else(unknown)?.clone() });
             }
             EventData::Scalar { anchor, tag, value, style, .. } => {
-                (anchor, scalar(value, tag.as_deref(), style).map_err(|cause| YamlError { line, cause })?)
+                (anchor, scalar(value, tag.as_deref(), style, line)?)
             }
             EventData::SequenceStart { anchor, .. } => (anchor, self.list(nesting + 1)?),
             EventData::MappingStart { anchor, .. } => (anchor, self.mapping(nesting + 1)?),
@@ -202,10 +202,10 @@ fn is_forbidden(character: char) -> bool {
     character.is_control() && !matches!(character, '\t' | '\u{85}')
 }
 
-fn scalar(text: String, tag: Option<&str>, style: ScalarStyle) -> Result<Yaml, String> {
+fn scalar(text: String, tag: Option<&str>, style: ScalarStyle, line: u64) -> Result<Yaml, YamlError> {
     match tag.and_then(|tag| tag.strip_prefix(TAG_PREFIX)) {
         Some("bool" | "int" | "float" | "null" | "merge") => Ok(Yaml::Plain(text)),
-        Some("binary") => Err("!!binary is not supported; write the text itself".to_owned()),
+        Some("binary") => Err(YamlError { line, cause: "!!binary is not supported; write the text itself".to_owned() }),
         _ if tag.is_none() && style == ScalarStyle::Plain => Ok(Yaml::Plain(text)),
         _ => Ok(Yaml::Quoted(text)),
     }

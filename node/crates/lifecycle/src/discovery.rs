@@ -9,7 +9,7 @@
 mod dns;
 mod registry;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use kuorum_base::{info, warn};
 use kuorum_config::{self as config, Config, Discovery};
 
@@ -41,8 +41,8 @@ pub(crate) fn with_members(config: &Config) -> Result<Config> {
     match config::discovered_cluster(&config, &members) {
         Ok(initial) => config.cluster.initial = initial,
         // The member may have been renamed since.
-        Err(unfit) if has_wal(wal_dir)? => config.cluster.unfit = Some(unfit),
-        Err(unfit) => bail!(unfit),
+        Err(unfit) if has_wal(wal_dir)? => config.cluster.unfit = Some(unfit.to_string()),
+        Err(unfit) => return Err(unfit),
     }
     Ok(config)
 }

@@ -133,7 +133,7 @@ pub(crate) fn check_at_start(config: &Config, data: &DataDir, timeout: Duration)
     }
     info!("starting initial corruption check", "local-member-id" = member_id.to_string(), timeout = timeout);
     let reply = reply_of(data.store.hash(0));
-    let credentials = TlsCredentials::load(&config.tls.peers).map_err(anyhow::Error::msg)?;
+    let credentials = TlsCredentials::load(&config.tls.peers)?;
     let client = PeerHashClient { timeout, ..PeerHashClient::new(data.identity.cluster_id, credentials) };
     let others = Vec::from_iter(data.members.list().into_iter().filter(|member| member.id != member_id));
     let mut all = new_runtime()?.block_on(client.request_hashes(&others, revision));

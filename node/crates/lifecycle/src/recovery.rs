@@ -85,6 +85,6 @@ pub fn applier(store: &Store, writer: StoreWriter, ttl_seconds_min: i64) -> Resu
 ///
 /// # Errors
 /// If the WAL and the store contradict each other.
-pub fn driver(recovered: Recovered, members: &Members, options: DriverOptions) -> Result<RaftDriver, String> {
+pub fn driver(recovered: Recovered, members: &Members, options: DriverOptions) -> Result<RaftDriver> {
     RaftDriver::new(MemoryLog::recovered(recovered, members, options.applied), options)
 }

@@ -31,7 +31,7 @@ pub async fn connect(
     let endpoint = configure(Endpoint::from_shared(url.to_owned()).with_context(|| format!("endpoint {url}"))?);
     let channel = match endpoint.uri().scheme_str() {
         Some("https") => {
-            let credentials = TlsCredentials::load(tls_config).map_err(anyhow::Error::msg)?;
+            let credentials = TlsCredentials::load(tls_config)?;
             let connector = TlsConnector::from(credentials.for_outgoing(&[b"h2"]));
             endpoint.connect_with_connector(service_fn(move |uri| connect_tls(uri, connector.clone()))).await
         }

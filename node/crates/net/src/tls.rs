@@ -40,6 +40,7 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use anyhow::{Result, anyhow};
 pub use certificate::Certificate;
 use files::{TlsFiles, TlsIdentity, TlsWarnings};
 pub use keys::{PrivateKey, public_key};
@@ -123,13 +124,13 @@ impl ClientCertificate {
 
 impl MemberTls {
     /// Reads the files. An error names the file, what is wrong with it, and what to do.
-    pub fn load(config: &TlsConfig) -> Result<Self, String> {
+    pub fn load(config: &TlsConfig) -> Result<Self> {
         Ok(Self { clients: TlsCredentials::load(&config.clients)?, peers: TlsCredentials::load(&config.peers)? })
     }
 
     /// Saves self-signed certificates in the data directory, so that they survive a restart. Then polls all files until the
     /// process exits. Polling has its own thread, so that a hanging disk blocks nothing else.
-    pub fn start_reloading(self) -> Result<(), String> {
+    pub fn start_reloading(self) -> Result<()> {
         let mut all = [(self.clients, None), (self.peers, None)];
         for (credentials, _) in &all {
             credentials.save_self_signed()?;
@@ -143,13 +144,13 @@ impl MemberTls {
             }
         };
         let thread = std::thread::Builder::new().name("certificates".into()).spawn(reload);
-        thread.map(drop).map_err(|error| format!("cannot start the thread that reloads certificates: {error}"))
+        thread.map(drop).map_err(|error| anyhow!("cannot start the thread that reloads certificates: {error}"))
     }
 }
 
 impl TlsCredentials {
     /// Reads the files. An error names the file, what is wrong with it, and what to do.
-    pub fn load(settings: &SecurityConfig) -> Result<Self, String> {
+    pub fn load(settings: &SecurityConfig) -> Result<Self> {
         let provider = Arc::new(provider(&settings.suites));
         let generated = settings.self_signed.as_ref().map(GeneratedCertificate::load_or_generate).transpose()?;
         let contents = TlsFiles::read(settings)?;
@@ -157,7 +158,7 @@ impl TlsCredentials {
         Ok(Self(Arc::new(CredentialsState { settings: settings.clone(), provider, generated, loaded })))
     }
 
-    fn save_self_signed(&self) -> Result<(), String> {
+    fn save_self_signed(&self) -> Result<()> {
         match (&self.0.generated, &self.0.settings.self_signed) {
             (Some(generated), Some(settings)) => generated.save(&settings.dir),
             _ => Ok(()),
@@ -239,14 +240,14 @@ impl TlsCredentials {
     }
 
     /// The name that the certificate of the server at this URL must have.
-    pub fn server_name(&self, url: &Url) -> Result<ServerName<'static>, String> {
+    pub fn server_name(&self, url: &Url) -> Result<ServerName<'static>> {
         let host = match (&self.0.settings.called_as, url.scheme()) {
             (Some(name), _) => name,
             // A unix socket is always local.
             (None, Scheme::Unix | Scheme::Unixs) => "localhost",
             (None, Scheme::Http | Scheme::Https) => url.host(),
         };
-        ServerName::try_from(host.to_owned()).map_err(|error| format!("{host}: {error}"))
+        ServerName::try_from(host.to_owned()).map_err(|error| anyhow!("{host}: {error}"))
     }
 
     fn versions(&self) -> Vec<&'static SupportedProtocolVersion> {
@@ -267,7 +268,7 @@ impl TlsCredentials {
             contents.check_not_truncated(&before.contents)?;
             LoadedTls::new(contents, &self.0.settings, self.0.generated.as_ref())
         });
-        match loaded {
+        match loaded.map_err(|error| error.to_string()) {
             Ok(loaded) => {
                 *last_error = None;
                 info!(
@@ -297,11 +298,7 @@ struct ReloadError {
 
 impl LoadedTls {
     /// Parses the files. If they can be used, it logs each part of them that is skipped.
-    fn new(
-        contents: TlsFiles,
-        settings: &SecurityConfig,
-        generated: Option<&GeneratedCertificate>,
-    ) -> Result<Self, String> {
+    fn new(contents: TlsFiles, settings: &SecurityConfig, generated: Option<&GeneratedCertificate>) -> Result<Self> {
         let mut warnings = TlsWarnings::new();
         let identity = match (&settings.own, generated) {
             (Some(files), _) => Some(contents.identity(files, &mut warnings)?),

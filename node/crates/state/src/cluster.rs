@@ -19,7 +19,9 @@ use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use sha1::{Digest, Sha1};
 
-pub use change::{BOOTSTRAP_TERM, MemberChange, MembershipError, RESTORED_TERM, Reconfiguration, bootstrap_entries};
+pub use change::{
+    BOOTSTRAP_TERM, MalformedChange, MemberChange, MembershipError, RESTORED_TERM, Reconfiguration, bootstrap_entries,
+};
 pub use fence::Fence;
 pub(crate) use level::check_confirmed;
 pub use level::{Feature, LEVEL_KEY, Level, LevelError};

@@ -223,7 +223,7 @@ impl Command {
             EntryKind::Normal => Self::decode_normal(payload),
             EntryKind::ConfChange => match MemberChange::decode(&payload) {
                 Ok(change) => Ok((RequestHeader::default(), Self::Membership(change))),
-                Err(what) => Err(DecodeError::Malformed(what)),
+                Err(error) => Err(DecodeError::Malformed(error.to_string())),
             },
             EntryKind::ConfChangeV2 => Err(DecodeError::Unknown),
         }

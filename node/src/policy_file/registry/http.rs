@@ -62,7 +62,7 @@ async fn exchange(mut request: Request<Full<Bytes>>) -> Result<RegistryResponse>
     let port = authority.port_u16().unwrap_or(if is_secure { 443 } else { 80 });
     let socket = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect((host.as_str(), port)));
     let socket = socket.await.context("it takes no connection")?.context("it takes no connection")?;
-    let load = || TlsCredentials::load(&SecurityConfig::default()).map_err(anyhow::Error::msg);
+    let load = || TlsCredentials::load(&SecurityConfig::default());
     let credentials = is_secure.then(load).transpose()?;
     let tls = credentials.as_ref().zip(is_secure.then(|| ServerName::try_from(host)).transpose()?);
     let bytes_max = usize::try_from(COMPONENT_BYTES_MAX).unwrap_or(usize::MAX);

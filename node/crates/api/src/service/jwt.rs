@@ -239,7 +239,8 @@ fn secret<M: hmac::Mac + hmac::KeyInit + Clone + Send + Sync + 'static>(key: Opt
 /// Reads the file of `priv-key`. `of_kind` returns the key if the sign-method can use it.
 fn private_key<K>(file: Option<&[u8]>, of_kind: impl Fn(PrivateKey) -> Option<K>) -> Result<Option<K>, String> {
     let read = |file| {
-        of_kind(PrivateKey::from_pem(file)?).ok_or("its key is not of the kind that the sign-method needs".to_owned())
+        let key = PrivateKey::from_pem(file).map_err(|error| error.to_string())?;
+        of_kind(key).ok_or("its key is not of the kind that the sign-method needs".to_owned())
     };
     file.map(read).transpose().map_err(|problem: String| format!("the file of priv-key: {problem}"))
 }

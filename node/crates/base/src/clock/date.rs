@@ -2,6 +2,7 @@
 //!
 //! Output is always in UTC, and a time after the year 9999 is written as the last moment of that year.
 
+use std::fmt;
 use std::time::Duration;
 
 use time::{Date, Month, OffsetDateTime, PrimitiveDateTime, Time, UtcOffset, Weekday};
@@ -49,29 +50,51 @@ pub fn parse_compact(text: &str) -> Option<u64> {
     unix_ms(date.with_time(time.ok()?).assume_utc())
 }
 
+/// Why a text is no time. The caller puts the message after the quoted input.
+#[derive(PartialEq, Eq, Debug)]
+pub enum DateError {
+    NoTime,
+    /// `example` is the same time in UTC.
+    NoZone {
+        example: String,
+    },
+}
+
+impl fmt::Display for DateError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NoTime => write!(f, "is no time: write 2026-12-19T18:20:00Z, or 10m ago"),
+            Self::NoZone { example } => {
+                write!(f, "lacks a time zone: add an offset such as +01:00, or Z for UTC, as in {example}")
+            }
+        }
+    }
+}
+
+impl std::error::Error for DateError {}
+
 /// Parses a time as people and tools write it: RFC 3339 and its looser forms, the formats of `date` and HTTP, Unix time,
 /// the name of a backup, or a relative time such as `10 minutes ago`.
 ///
 /// # Errors
-/// A message that the caller puts after the quoted input. A time without a zone is refused, since machines differ in theirs.
-pub fn parse(text: &str, now_ms: u64) -> Result<u64, String> {
+/// A time without a zone is refused, since machines differ in theirs.
+pub fn parse(text: &str, now_ms: u64) -> Result<u64, DateError> {
     let (written, text) = (text.trim(), text.trim().to_ascii_uppercase());
     let parsed = match text.strip_suffix("AGO") {
         Some(span) => parse_relative(now_ms, &written[..span.len()]),
         None if text == "NOW" => Some(now_ms),
         None => text.split('-').next().and_then(parse_compact).or_else(|| parse_unix_time(&text)),
     };
-    let no_time = || "is no time: write 2026-12-19T18:20:00Z, or 10m ago".to_owned();
     if let Some(unix_ms) = parsed {
         return Ok(unix_ms);
     }
-    let fields = DateFields::parse(&text).ok_or_else(no_time)?;
-    let local = fields.local().ok_or_else(no_time)?;
+    let fields = DateFields::parse(&text).ok_or(DateError::NoTime)?;
+    let local = fields.local().ok_or(DateError::NoTime)?;
     let Some(zone) = fields.zone else {
-        let example = self::text(unix_ms(local.assume_utc()).ok_or_else(no_time)?);
-        return Err(format!("lacks a time zone: add an offset such as +01:00, or Z for UTC, as in {example}"));
+        let example = self::text(unix_ms(local.assume_utc()).ok_or(DateError::NoTime)?);
+        return Err(DateError::NoZone { example });
     };
-    unix_ms(local.assume_offset(zone)).ok_or_else(no_time)
+    unix_ms(local.assume_offset(zone)).ok_or(DateError::NoTime)
 }
 
 fn parse_relative(now_ms: u64, span: &str) -> Option<u64> {
@@ -291,13 +314,16 @@ mod tests {
     #[test]
     fn an_ambiguous_time_is_refused() {
         for text in ["2026-12-19T18:20:00", "2026-12-19 18:20 CST", "Sat Dec 19 18:20:00 CET 2026"] {
-            assert!(parse(text, AT_MS).unwrap_err().ends_with("or Z for UTC, as in 2026-12-19T18:20:00Z"), "{text}");
+            assert!(
+                parse(text, AT_MS).unwrap_err().to_string().ends_with("or Z for UTC, as in 2026-12-19T18:20:00Z"),
+                "{text}"
+            );
         }
-        assert!(parse("2026-12-19", AT_MS).unwrap_err().starts_with("lacks a time zone"));
+        assert!(parse("2026-12-19", AT_MS).unwrap_err().to_string().starts_with("lacks a time zone"));
         let wrong = "|4711|10 ago|-1h ago|1M ago|9999w ago|18:20Z|01/02/2026 18:20Z|2026-02-30T18:20:00Z|ü026-12-19T18:20:00Z|\
             2026-12-19 18:20 UTC+1|2026-12-19 18:20 UTC +01:00|2026-12-19 18:20 PM Z|2026-12-19 18:20 19:20Z|yesterday at noon";
         for text in wrong.split('|') {
-            assert!(parse(text, AT_MS).unwrap_err().starts_with("is no time"), "{text}");
+            assert!(parse(text, AT_MS).unwrap_err().to_string().starts_with("is no time"), "{text}");
         }
     }
 }

@@ -1,5 +1,7 @@
 //! Parses and formats durations: everything that Go's `time.ParseDuration` accepts, plus days, weeks and words (`1 hour 30 min`).
 
+use std::fmt;
+
 const SECOND: i128 = 1_000_000_000;
 
 /// The spellings of each unit, and its nanoseconds. Months and years have no fixed length.
@@ -14,9 +16,29 @@ const UNITS: [(&[&str], i128); 8] = [
     (&["w", "week", "weeks"], 604_800 * SECOND),
 ];
 
-/// Parses a duration into nanoseconds. The error is Go's message without its prefix `time: `.
-pub fn parse(text: &str) -> Result<i64, String> {
-    let invalid = || format!("invalid duration {text:?}");
+/// Why a text is no duration. The messages are Go's, without their prefix `time: `.
+#[derive(PartialEq, Eq, Debug)]
+pub enum DurationError {
+    Invalid { text: String },
+    MissingUnit { text: String },
+    UnknownUnit { unit: String, text: String },
+}
+
+impl fmt::Display for DurationError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Invalid { text } => write!(f, "invalid duration {text:?}"),
+            Self::MissingUnit { text } => write!(f, "missing unit in duration {text:?}"),
+            Self::UnknownUnit { unit, text } => write!(f, "unknown unit {unit:?} in duration {text:?}"),
+        }
+    }
+}
+
+impl std::error::Error for DurationError {}
+
+/// Parses a duration into nanoseconds.
+pub fn parse(text: &str) -> Result<i64, DurationError> {
+    let invalid = || DurationError::Invalid { text: text.to_owned() };
     let (sign, mut rest) = match text.trim().split_at_checked(1) {
         Some(("-", rest)) => (-1, rest),
         Some(("+", rest)) => (1, rest),
@@ -39,12 +61,12 @@ pub fn parse(text: &str) -> Result<i64, String> {
         let (unit, next) = after.split_at(end);
         let unit = unit.trim();
         if unit.is_empty() {
-            return Err(format!("missing unit in duration {text:?}"));
+            return Err(DurationError::MissingUnit { text: text.to_owned() });
         }
         // Some tools write M for months.
         let is_unit = |name: &&str| name.eq_ignore_ascii_case(unit) && unit != "M";
         let Some((_, scale)) = UNITS.iter().find(|(names, _)| names.iter().any(is_unit)) else {
-            return Err(format!("unknown unit {unit:?} in duration {text:?}"));
+            return Err(DurationError::UnknownUnit { unit: unit.to_owned(), text: text.to_owned() });
         };
         total += scaled(whole, fraction, *scale).ok_or_else(invalid)?;
         if total > 1 << 63 {
@@ -128,10 +150,10 @@ mod tests {
         assert_eq!(parse("-10ms"), Ok(-10_000_000));
         assert_eq!(parse("0"), Ok(0));
         assert_eq!(parse(".5m"), Ok(30_000_000_000));
-        assert_eq!(parse("foo"), Err("invalid duration \"foo\"".to_owned()));
-        assert_eq!(parse("-1"), Err("missing unit in duration \"-1\"".to_owned()));
-        assert_eq!(parse("1x"), Err("unknown unit \"x\" in duration \"1x\"".to_owned()));
-        assert_eq!(parse("10000000h"), Err("invalid duration \"10000000h\"".to_owned()));
+        assert_eq!(parse("foo").unwrap_err().to_string(), "invalid duration \"foo\"");
+        assert_eq!(parse("-1").unwrap_err().to_string(), "missing unit in duration \"-1\"");
+        assert_eq!(parse("1x").unwrap_err().to_string(), "unknown unit \"x\" in duration \"1x\"");
+        assert_eq!(parse("10000000h").unwrap_err().to_string(), "invalid duration \"10000000h\"");
     }
 
     #[test]

@@ -1,12 +1,13 @@
 //! Parses hand-written JSON. An error names the most likely mistake.
 
+use anyhow::{Result, anyhow};
 use serde::de::DeserializeOwned;
 
 /// Parses JSON text. The error has the line and column.
-pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
+pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T> {
     serde_json::from_str(text).map_err(|error| match likely_mistake(text, &error) {
-        Some(mistake) => format!("{mistake}, at line {} column {}", error.line(), error.column()),
-        None => error.to_string(),
+        Some(mistake) => anyhow!("{mistake}, at line {} column {}", error.line(), error.column()),
+        None => anyhow!("{error}"),
     })
 }
 
@@ -43,7 +44,7 @@ mod tests {
             ("{\u{a0}}", "invisible character"),
             ("{\"a\": ", "EOF while parsing"),
         ] {
-            let message = parse::<IgnoredAny>(text).unwrap_err();
+            let message = parse::<IgnoredAny>(text).unwrap_err().to_string();
             assert!(message.contains(expected), "{text:?} gave {message}");
         }
     }

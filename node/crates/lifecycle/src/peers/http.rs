@@ -23,7 +23,7 @@ pub fn new_runtime() -> std::io::Result<Runtime> {
 
 /// Runs requests with the peer credentials of the flags, and blocks until they end.
 pub(crate) fn run<T>(config: &Config, requests: impl AsyncFnOnce(&TlsCredentials) -> T) -> Result<T> {
-    let credentials = TlsCredentials::load(&config.tls.peers).map_err(anyhow::Error::msg)?;
+    let credentials = TlsCredentials::load(&config.tls.peers)?;
     let runtime = new_runtime()?;
     let output = runtime.block_on(requests(&credentials));
     // Do not wait for pending DNS lookups.
@@ -51,7 +51,7 @@ pub async fn send_request(
         }
     };
     let is_secure = matches!(url.scheme(), Scheme::Https | Scheme::Unixs);
-    let name = is_secure.then(|| credentials.server_name(url)).transpose().map_err(anyhow::Error::msg)?;
+    let name = is_secure.then(|| credentials.server_name(url)).transpose()?;
     // The Host header does not matter on a Unix socket.
     let host = if url.port() == 0 { "localhost".to_owned() } else { format!("{}:{}", url.host(), url.port()) };
     request.headers_mut().insert(HOST, host.try_into()?);

@@ -119,7 +119,7 @@ async fn promote_self(Session { node, calls }: Session) -> Result<(), Refusal> {
 pub fn read_desired(path: &Path) -> Result<Vec<(String, Vec<Url>)>, DesiredError> {
     let failure = |reason: String| DesiredError::File { path: path.to_owned(), reason };
     let text = named::read_text(path).map_err(|error| failure(error.to_string()))?;
-    let members = kuorum_config::member_list(&text).map_err(failure)?;
+    let members = kuorum_config::member_list(&text).map_err(|error| failure(error.to_string()))?;
     if members.is_empty() {
         return Err(failure("it lists no member: write NAME=PEER_URL for each".to_owned()));
     }

@@ -2,6 +2,8 @@
 
 use std::net::{IpAddr, ToSocketAddrs as _};
 
+use anyhow::{Result, anyhow};
+
 use super::names::AltNames;
 use crate::dns;
 
@@ -9,7 +11,7 @@ use crate::dns;
 ///
 /// # Errors
 /// A message that lists the SANs, when none of them matches.
-pub fn check(names: &AltNames, address: IpAddr) -> Result<(), String> {
+pub fn check(names: &AltNames, address: IpAddr) -> Result<()> {
     let dns_names = &names.dns;
     let address = address.to_canonical();
     if names.has_address(address) || (names.ips.is_empty() && dns_names.is_empty()) {
@@ -32,7 +34,7 @@ pub fn check(names: &AltNames, address: IpAddr) -> Result<(), String> {
         return Ok(());
     }
     // The start of the message is Go's.
-    Err(format!(
+    Err(anyhow!(
         "x509: certificate is valid for {}, not {address}, its source address; add that address as a SAN, or set \
          --peer-skip-client-san-verification",
         names.hosts()
@@ -57,7 +59,7 @@ mod tests {
             let mut own = AltNames::default();
             own.dns.extend(names.iter().map(ToString::to_string));
             own.ips.extend(addresses.iter().map(|address| address.parse::<IpAddr>().unwrap()));
-            check(&own, "127.0.0.1".parse().unwrap())
+            check(&own, "127.0.0.1".parse().unwrap()).map_err(|error| error.to_string())
         };
         assert_eq!(check(&[], &[]), Ok(()), "it names nobody");
         assert_eq!(check(&["10.0.0.1", "127.0.0.1"], &[]), Ok(()));

@@ -63,47 +63,79 @@ pub(super) struct IssuerSignature {
     pub(super) message: Vec<u8>,
 }
 
+/// Why a certificate is refused by the parser. The message is a fragment that says which part is wrong.
+#[derive(Debug)]
+pub(super) enum CertificateError {
+    NotX509,
+    /// The name of the part.
+    Malformed(&'static str),
+    TwoAlgorithms,
+    NegativeSerial,
+    CompressedPoint,
+    UnknownCurve,
+    /// This case and the next two have the name of the extension.
+    MalformedExtension(String),
+    RepeatedExtension(String),
+    CriticalExtension(String),
+}
+
+impl fmt::Display for CertificateError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NotX509 => write!(f, "it is not X.509 in DER"),
+            Self::Malformed(part) => write!(f, "its {part} is malformed"),
+            Self::TwoAlgorithms => write!(f, "it names two different signature algorithms"),
+            Self::NegativeSerial => write!(f, "its serial number is negative"),
+            Self::CompressedPoint => write!(f, "its public key is not an uncompressed point"),
+            Self::UnknownCurve => write!(f, "its key does not name the curve P-256, P-384 or P-521"),
+            Self::MalformedExtension(name) => write!(f, "its {name} is malformed"),
+            Self::RepeatedExtension(name) => write!(f, "it has the {name} twice"),
+            Self::CriticalExtension(name) => write!(f, "its {name} must not be critical"),
+        }
+    }
+}
+
 impl Certificate {
-    /// # Errors
-    /// A message fragment that says which part is wrong.
-    pub(super) fn parse(der: &[u8]) -> Result<Self, String> {
-        let unreadable = || "it is not X.509 in DER".to_owned();
-        let parts = AnyRef::from_der(der).ok().and_then(asn1::fields).ok_or_else(unreadable)?;
-        let [signed, outer_algorithm, signature, ..] = parts[..] else { return Err(unreadable()) };
-        let fields = asn1::fields(signed).ok_or_else(unreadable)?;
+    pub(super) fn parse(der: &[u8]) -> Result<Self, CertificateError> {
+        let parts = AnyRef::from_der(der).ok().and_then(asn1::fields).ok_or(CertificateError::NotX509)?;
+        let [signed, outer_algorithm, signature, ..] = parts[..] else { return Err(CertificateError::NotX509) };
+        let fields = asn1::fields(signed).ok_or(CertificateError::NotX509)?;
         let (version, fields) = match fields.split_first() {
             Some((version, rest)) if version.tag() == asn1::explicit(0) => {
-                (asn1::first(version.value()).ok_or_else(|| malformed("version"))?, rest)
+                (asn1::first(version.value()).ok_or(CertificateError::Malformed("version"))?, rest)
             }
             _ => (Version::V1, &fields[..]),
         };
         let [serial, algorithm, issuer, validity, subject, key, ref optional @ ..] = *fields else {
-            return Err(unreadable());
+            return Err(CertificateError::NotX509);
         };
         if algorithm != outer_algorithm {
-            return Err("it names two different signature algorithms".to_owned());
+            return Err(CertificateError::TwoAlgorithms);
         }
-        let serial: SerialNumber<Raw> = serial.decode_as().map_err(|_| malformed("serial number"))?;
+        let serial: SerialNumber<Raw> = serial.decode_as().map_err(|_| CertificateError::Malformed("serial number"))?;
         if serial.as_bytes().first().is_some_and(|byte| *byte >= 0x80) {
-            return Err("its serial number is negative".to_owned());
+            return Err(CertificateError::NegativeSerial);
         }
         let is_version_3 = version == Version::V3;
         let extensions = optional.iter().find(|field| is_version_3 && field.tag() == asn1::explicit(3));
-        let key_der = key.to_der().map_err(|_| unreadable())?;
-        let signature: BitStringRef<'_> = signature.decode_as().map_err(|_| malformed("signature"))?;
+        let key_der = key.to_der().map_err(|_| CertificateError::NotX509)?;
+        let signature: BitStringRef<'_> =
+            signature.decode_as().map_err(|_| CertificateError::Malformed("signature"))?;
         Ok(Self {
-            subject: X509Name::parse(subject).ok_or_else(|| malformed("subject"))?,
-            issuer: X509Name::parse(issuer).ok_or_else(|| malformed("issuer"))?,
+            subject: X509Name::parse(subject).ok_or(CertificateError::Malformed("subject"))?,
+            issuer: X509Name::parse(issuer).ok_or(CertificateError::Malformed("issuer"))?,
             serial: asn1::trimmed(serial.as_bytes()).to_vec(),
-            validity: parse_validity(validity).ok_or_else(|| malformed("validity"))?,
+            validity: parse_validity(validity).ok_or(CertificateError::Malformed("validity"))?,
             key: PublicKey::parse(&key_der)?,
             key_der,
             is_version_3,
             extensions: extensions.map(|list| Extensions::parse(list.value())).transpose()?.unwrap_or_default(),
             signature: IssuerSignature {
                 bytes: signature.as_bytes().unwrap_or_default().to_vec(),
-                algorithm: Algorithm::from_id(algorithm.decode_as().map_err(|_| malformed("signature algorithm"))?),
-                message: signed.to_der().map_err(|_| unreadable())?,
+                algorithm: Algorithm::from_id(
+                    algorithm.decode_as().map_err(|_| CertificateError::Malformed("signature algorithm"))?,
+                ),
+                message: signed.to_der().map_err(|_| CertificateError::NotX509)?,
             },
         })
     }
@@ -156,10 +188,6 @@ impl X509Name {
         }
         Some(Self { text: labels.join(","), common_name, der: name.to_der().ok()? })
     }
-}
-
-pub(super) fn malformed(part: &str) -> String {
-    format!("its {part} is malformed")
 }
 
 fn parse_validity(validity: AnyRef<'_>) -> Option<[i64; 2]> {

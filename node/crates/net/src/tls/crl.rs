@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 
+use anyhow::{Result, anyhow, bail};
 use x509_cert::der::asn1::AnyRef;
 use x509_cert::der::{Encode as _, Reader as _, SliceReader, Tag, Tagged as _};
 
@@ -23,13 +24,13 @@ impl CrlSet {
     ///
     /// # Errors
     /// A message fragment about the file. A corrupt CRL is never skipped, since that would admit revoked certificates.
-    pub(super) fn parse(file: &[u8]) -> Result<Self, String> {
+    pub(super) fn parse(file: &[u8]) -> Result<Self> {
         let lists = match from_der(file) {
             Some(lists) => Some(lists),
             None => {
                 let pem = Pem::parse(file)?;
                 if let Some(problem) = pem.corrupt.first() {
-                    return Err(format!("{problem}; write the CRL again"));
+                    bail!("{problem}; write the CRL again");
                 }
                 let blocks = pem.blocks.iter().filter(|block| block.label.ends_with("CRL"));
                 blocks.map(|block| Crl::parse(asn1::first(&block.der)?)).collect()
@@ -38,7 +39,7 @@ impl CrlSet {
         let lists = lists.filter(|lists| !lists.is_empty());
         lists
             .map(CrlSet)
-            .ok_or_else(|| "is not a certificate revocation list (CRL); write one with `openssl ca -gencrl`".to_owned())
+            .ok_or_else(|| anyhow!("is not a certificate revocation list (CRL); write one with `openssl ca -gencrl`"))
     }
 
     /// A single CRL applies to every issuer, as in etcd. With several CRLs, each applies to its own issuer.

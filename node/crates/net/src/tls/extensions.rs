@@ -11,7 +11,7 @@ use x509_cert::ext::pkix::{
 };
 
 use super::asn1::{self, Oid};
-use super::certificate::malformed;
+use super::certificate::CertificateError;
 use super::names::{AltNames, NameConstraints};
 use super::policies::CertificatePolicies;
 
@@ -43,24 +43,22 @@ pub(super) struct Extensions {
 }
 
 impl Extensions {
-    /// # Errors
-    /// A message fragment that names the invalid extension.
-    pub(super) fn parse(der: &[u8]) -> Result<Self, String> {
+    pub(super) fn parse(der: &[u8]) -> Result<Self, CertificateError> {
         let mut extensions = Self::default();
         let mut seen = BTreeSet::new();
-        for extension in asn1::sequence(der).ok_or_else(|| malformed("list of extensions"))? {
+        for extension in asn1::sequence(der).ok_or(CertificateError::Malformed("list of extensions"))? {
             let RawExtension { oid, is_critical, value } =
-                split(extension).ok_or_else(|| malformed("list of extensions"))?;
+                split(extension).ok_or(CertificateError::Malformed("list of extensions"))?;
             let known = ObjectIdentifier::from_bytes(&oid).ok();
             let name = || known.map_or_else(|| "extension".to_owned(), |oid| format!("extension {oid}"));
             if !seen.insert(oid) {
-                return Err(format!("it has the {} twice", name()));
+                return Err(CertificateError::RepeatedExtension(name()));
             }
             if is_critical && known.is_some_and(|oid| NEVER_CRITICAL.contains(&oid)) {
-                return Err(format!("its {} must not be critical", name()));
+                return Err(CertificateError::CriticalExtension(name()));
             }
             let is_handled = known.map_or(Some(false), |oid| extensions.add(oid, value));
-            if !is_handled.ok_or_else(|| malformed(&name()))? && is_critical {
+            if !is_handled.ok_or_else(|| CertificateError::MalformedExtension(name()))? && is_critical {
                 extensions.unhandled = Some(name());
             }
         }

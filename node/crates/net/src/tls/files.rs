@@ -1,14 +1,17 @@
 //! The files that the flags name: certificates, keys, CAs and CRLs. Every error and warning names its file.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use anyhow::{Error, Result, anyhow};
 use kuorum_base::files;
 use kuorum_config::{CertificateFiles, SecurityConfig};
 use rustls::pki_types::CertificateDer;
 use rustls::sign::CertifiedKey;
 
+use super::certificate::CertificateError;
 use super::crl::CrlSet;
 use super::pem::{Pem, PemBlock};
 use super::{Certificate, PrivateKey};
@@ -39,11 +42,11 @@ pub(super) struct TlsIdentity {
 }
 
 impl TlsFiles {
-    pub(super) fn read(settings: &SecurityConfig) -> Result<Self, String> {
+    pub(super) fn read(settings: &SecurityConfig) -> Result<Self> {
         let pairs = [&settings.own, &settings.when_calling].into_iter().flatten();
         let paths = pairs.flat_map(|files| [&files.certificate, &files.key]);
         let paths = paths.chain(&settings.authorities).chain(&settings.revoked);
-        paths.map(|path| Ok((path.clone(), read(path)?))).collect::<Result<_, String>>().map(TlsFiles)
+        paths.map(|path| Ok((path.clone(), read(path)?))).collect::<Result<_>>().map(TlsFiles)
     }
 
     fn get(&self, path: &Path) -> &[u8] {
@@ -51,17 +54,17 @@ impl TlsFiles {
     }
 
     /// Refuses a file that ends inside a PEM block, unless it did so before. It may be half written and lack CAs.
-    pub(super) fn check_not_truncated(&self, before: &Self) -> Result<(), String> {
+    pub(super) fn check_not_truncated(&self, before: &Self) -> Result<()> {
         let is_truncated = |file: &[u8]| Pem::parse(file).is_ok_and(|pem| pem.is_truncated);
         match self.0.iter().find(|(path, file)| is_truncated(file) && !is_truncated(before.get(path))) {
-            Some((path, _)) => Err(with_path(path, "its last block has no END line; the file was cut short")),
+            Some((path, _)) => Err(file_error(path, "its last block has no END line; the file was cut short")),
             None => Ok(()),
         }
     }
 
     /// # Errors
     /// When a file can't be used, or the two don't belong together.
-    pub(super) fn identity(&self, files: &CertificateFiles, warnings: &mut TlsWarnings) -> Result<TlsIdentity, String> {
+    pub(super) fn identity(&self, files: &CertificateFiles, warnings: &mut TlsWarnings) -> Result<TlsIdentity> {
         TlsIdentity::parse(files, self.get(&files.certificate), self.get(&files.key), warnings)
     }
 
@@ -74,10 +77,10 @@ impl TlsFiles {
         path: &Path,
         unparsable: Unparsable,
         warnings: &mut TlsWarnings,
-    ) -> Result<Vec<Certificate>, String> {
-        let pem = Pem::parse(self.get(path)).map_err(|message| with_path(path, &message))?;
+    ) -> Result<Vec<Certificate>> {
+        let pem = Pem::parse(self.get(path)).map_err(|error| file_error(path, error))?;
         let mut warn = |message: &str| warnings.push(with_path(path, message));
-        pem.corrupt.iter().for_each(|problem| warn(problem));
+        pem.corrupt.iter().for_each(|problem| warn(&problem.to_string()));
         let mut certificates = Vec::new();
         let mut flaws = Vec::new();
         for block in &pem.blocks {
@@ -96,14 +99,14 @@ impl TlsFiles {
         }
         if certificates.is_empty() || (unparsable == Unparsable::Refused && !flaws.is_empty()) {
             let flaw = flaws.into_iter().next().unwrap_or_else(|| pem.missing_message("certificate"));
-            return Err(with_path(path, &flaw));
+            return Err(file_error(path, flaw));
         }
         flaws.iter().for_each(|flaw| warn(flaw));
         Ok(certificates)
     }
 
-    pub(super) fn crls(&self, path: &Path) -> Result<CrlSet, String> {
-        CrlSet::parse(self.get(path)).map_err(|message| with_path(path, &message))
+    pub(super) fn crls(&self, path: &Path) -> Result<CrlSet> {
+        CrlSet::parse(self.get(path)).map_err(|error| file_error(path, error))
     }
 }
 
@@ -114,43 +117,49 @@ impl TlsIdentity {
         chain: &[u8],
         key: &[u8],
         warnings: &mut TlsWarnings,
-    ) -> Result<Self, String> {
-        let in_chain_file = |message: &str| with_path(&files.certificate, message);
-        let pem = Pem::parse(chain).map_err(|message| in_chain_file(&message))?;
+    ) -> Result<Self> {
+        let chain_file = &files.certificate;
+        let pem = Pem::parse(chain).map_err(|error| file_error(chain_file, error))?;
         let blocks: Vec<&PemBlock> = pem.blocks.iter().filter(|block| block.label == CERTIFICATE).collect();
-        let (first, others) = blocks.split_first().ok_or_else(|| in_chain_file(&pem.missing_message("certificate")))?;
-        let leaf = Certificate::parse(&first.der).map_err(|flaw| in_chain_file(&unusable(first, &flaw)))?;
+        let (first, others) =
+            blocks.split_first().ok_or_else(|| file_error(chain_file, pem.missing_message("certificate")))?;
+        let leaf = Certificate::parse(&first.der).map_err(|flaw| file_error(chain_file, unusable(first, &flaw)))?;
         if let Some(flaw) = leaf.key.flaw() {
-            return Err(in_chain_file(&format!("the certificate at line {} has {flaw}", first.line)));
+            return Err(file_error(chain_file, format!("the certificate at line {} has {flaw}", first.line)));
         }
-        let key = PrivateKey::from_pem(key).map_err(|message| with_path(&files.key, &message))?;
+        let key = PrivateKey::from_pem(key).map_err(|error| file_error(&files.key, error))?;
         if !key.matches(&leaf) {
             // A corrupt leaf may have been skipped, so that its CA's certificate came first.
-            return Err(pem.corrupt.first().map(|problem| in_chain_file(problem)).unwrap_or_else(|| {
-                format!(
+            return Err(pem.corrupt.first().map(|problem| file_error(chain_file, problem)).unwrap_or_else(|| {
+                anyhow!(
                     "the key in {} is not that of the first certificate in {}; name files that belong together",
                     files.key.display(),
                     files.certificate.display()
                 )
             }));
         }
-        warnings.extend(pem.corrupt.iter().map(|problem| in_chain_file(problem)));
+        warnings.extend(pem.corrupt.iter().map(|problem| with_path(chain_file, problem)));
         for block in others {
-            warnings.extend(Certificate::parse(&block.der).err().map(|flaw| in_chain_file(&unusable(block, &flaw))));
+            warnings
+                .extend(Certificate::parse(&block.der).err().map(|flaw| with_path(chain_file, unusable(block, &flaw))));
         }
         let chain = blocks.iter().map(|block| CertificateDer::from(block.der.clone())).collect();
         Ok(Self { leaf, certified: Arc::new(CertifiedKey::new(chain, key.into_signer())) })
     }
 }
 
-fn unusable(block: &PemBlock, flaw: &str) -> String {
+fn unusable(block: &PemBlock, flaw: &CertificateError) -> String {
     format!("the certificate at line {} can't be used: {flaw}; replace it", block.line)
 }
 
-fn with_path(path: &Path, message: &str) -> String {
+fn file_error(path: &Path, problem: impl Display) -> Error {
+    anyhow!(with_path(path, problem))
+}
+
+fn with_path(path: &Path, message: impl Display) -> String {
     format!("{}: {message}", path.display())
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, String> {
-    files::named::read(path).map_err(|error| with_path(path, &format!("{error}; name a readable file")))
+fn read(path: &Path) -> Result<Vec<u8>> {
+    files::named::read(path).map_err(|error| file_error(path, format!("{error}; name a readable file")))
 }

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use anyhow::anyhow;
 use p521::ecdsa::signature::Signer as _;
 use rsa::BoxedUint;
 use rsa::pkcs1::RsaPrivateKeyRef;
@@ -37,14 +38,18 @@ impl PrivateKey {
     ///
     /// # Errors
     /// A message fragment about the file.
-    pub fn from_pem(file: &[u8]) -> Result<Self, String> {
+    pub fn from_pem(file: &[u8]) -> anyhow::Result<Self> {
         let pem = Pem::parse(file)?;
         let Some(block) = pem.blocks.iter().find(|block| block.label.ends_with("PRIVATE KEY")) else {
-            return pem.blocks.iter().find_map(|block| parse(&block.der)).ok_or_else(|| pem.missing_message("key"));
+            return pem
+                .blocks
+                .iter()
+                .find_map(|block| parse(&block.der))
+                .ok_or_else(|| anyhow!(pem.missing_message("key")));
         };
         parse(&block.der).ok_or_else(|| match block.is_encrypted || block.label.starts_with("ENCRYPTED") {
-            true => format!("the key at line {} is encrypted; decrypt it with `openssl pkey`", block.line),
-            false => format!(
+            true => anyhow!("the key at line {} is encrypted; decrypt it with `openssl pkey`", block.line),
+            false => anyhow!(
                 "the key at line {} is corrupt or of another kind than RSA, P-256, P-384, P-521 or Ed25519",
                 block.line
             ),
@@ -83,13 +88,13 @@ impl PrivateKey {
 ///
 /// # Errors
 /// A message fragment about the file.
-pub fn public_key<K>(file: &[u8], parse: impl Fn(&[u8]) -> Option<K>) -> Result<K, String> {
+pub fn public_key<K>(file: &[u8], parse: impl Fn(&[u8]) -> Option<K>) -> anyhow::Result<K> {
     let pem = Pem::parse(file)?;
     let of_block = |block: &PemBlock| match Certificate::parse(&block.der) {
         Ok(certificate) => parse(&certificate.key_der),
         Err(_) => parse(&block.der),
     };
-    pem.blocks.iter().find_map(of_block).ok_or_else(|| pem.missing_message("public key of the right kind"))
+    pem.blocks.iter().find_map(of_block).ok_or_else(|| anyhow!(pem.missing_message("public key of the right kind")))
 }
 
 fn parse(der: &[u8]) -> Option<PrivateKey> {

@@ -2,6 +2,8 @@
 //!
 //! Go skips a corrupt block silently. Here each one is reported with its line.
 
+use std::{fmt, io};
+
 use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
 use base64::{Engine as _, alphabet};
 use kuorum_base::files;
@@ -15,8 +17,7 @@ const BASE64: GeneralPurpose =
 #[derive(Default)]
 pub(super) struct Pem {
     pub(super) blocks: Vec<PemBlock>,
-    /// One message fragment for each corrupt block.
-    pub(super) corrupt: Vec<String>,
+    pub(super) corrupt: Vec<CorruptBlock>,
     /// The file ends inside a block, as it does while it is being written.
     pub(super) is_truncated: bool,
 }
@@ -28,6 +29,36 @@ pub(super) struct PemBlock {
     /// The block has the header of a key that OpenSSL has encrypted.
     pub(super) is_encrypted: bool,
     pub(super) der: Vec<u8>,
+}
+
+/// Why a part of a file is skipped. The message is a fragment.
+#[derive(Debug)]
+pub(super) enum CorruptBlock {
+    NotText { line: usize },
+    NoBegin { end_line: usize },
+    WrongDashes { line: usize },
+    NoEnd { line: usize },
+    LabelsDiffer { line: usize },
+    NotBase64 { line: usize },
+}
+
+impl fmt::Display for CorruptBlock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NotText { line } => {
+                write!(f, "line {line} is not text; DER or UTF-16 can't be joined with PEM in UTF-8")
+            }
+            Self::NoBegin { end_line } => {
+                write!(f, "the block that ends at line {end_line} has no line that starts with -----BEGIN")
+            }
+            Self::WrongDashes { line } => write!(f, "the block at line {line} does not start with five plain dashes"),
+            Self::NoEnd { line } => write!(f, "the block at line {line} has no END line; it was cut short"),
+            Self::LabelsDiffer { line } => {
+                write!(f, "the BEGIN and END lines of the block at line {line} do not match")
+            }
+            Self::NotBase64 { line } => write!(f, "the block at line {line} is not valid base64"),
+        }
+    }
 }
 
 /// A block whose END has not been seen yet.
@@ -42,8 +73,8 @@ struct OpenBlock<'a> {
 impl Pem {
     /// # Errors
     /// When the file is invalid UTF-16.
-    pub(super) fn parse(file: &[u8]) -> Result<Self, String> {
-        let text = files::text::normalize(file).map_err(|error| error.to_string())?;
+    pub(super) fn parse(file: &[u8]) -> io::Result<Self> {
+        let text = files::text::normalize(file)?;
         let text = String::from_utf8_lossy(&text);
         let mut pem = Self::default();
         let mut open = None;
@@ -58,8 +89,7 @@ impl Pem {
         pem.abandon(open);
         // DER and UTF-16 contain such control bytes. Trailing zeros are only padding.
         if let Some(index) = text.lines().position(|line| line.trim_end_matches('\0').contains(|byte| byte < '\t')) {
-            pem.corrupt
-                .push(format!("line {} is not text; DER or UTF-16 can't be joined with PEM in UTF-8", index + 1));
+            pem.corrupt.push(CorruptBlock::NotText { line: index + 1 });
         }
         Ok(pem)
     }
@@ -68,8 +98,7 @@ impl Pem {
         if let Some(head) = line.strip_prefix(BEGIN) {
             self.abandon(open.replace(OpenBlock { line: number, head, is_encrypted: false, base64: String::new() }));
         } else if line.contains(END) {
-            let unopened = || format!("the block that ends at line {number} has no line that starts with -----BEGIN");
-            match open.take().ok_or_else(unopened).and_then(|open| open.close(line)) {
+            match open.take().ok_or(CorruptBlock::NoBegin { end_line: number }).and_then(|open| open.close(line)) {
                 Ok(block) => self.blocks.push(block),
                 Err(problem) => self.corrupt.push(problem),
             }
@@ -79,13 +108,12 @@ impl Pem {
                 false => open.base64.extend(line.chars().filter(|character| !matches!(character, ' ' | '\t'))),
             }
         } else if line.contains("BEGIN ") && line.starts_with(['-', '\u{2013}', '\u{2014}']) {
-            self.corrupt.push(format!("the block at line {number} does not start with five plain dashes"));
+            self.corrupt.push(CorruptBlock::WrongDashes { line: number });
         }
     }
 
     fn abandon(&mut self, open: Option<OpenBlock<'_>>) {
-        self.corrupt
-            .extend(open.map(|open| format!("the block at line {} has no END line; it was cut short", open.line)));
+        self.corrupt.extend(open.map(|open| CorruptBlock::NoEnd { line: open.line }));
     }
 
     /// The error message for a file that lacks what is `wanted`.
@@ -101,11 +129,11 @@ impl Pem {
 }
 
 impl OpenBlock<'_> {
-    fn close(self, end_line: &str) -> Result<PemBlock, String> {
+    fn close(self, end_line: &str) -> Result<PemBlock, CorruptBlock> {
         let OpenBlock { line, head, is_encrypted, base64 } = self;
         let label = head.strip_suffix(DASHES).filter(|_| end_line.strip_prefix(END) == Some(head));
-        let label = label.ok_or_else(|| format!("the BEGIN and END lines of the block at line {line} do not match"))?;
-        let der = BASE64.decode(base64).map_err(|_| format!("the block at line {line} is not valid base64"))?;
+        let label = label.ok_or(CorruptBlock::LabelsDiffer { line })?;
+        let der = BASE64.decode(base64).map_err(|_| CorruptBlock::NotBase64 { line })?;
         Ok(PemBlock { line, label: label.to_owned(), is_encrypted, der })
     }
 }
@@ -119,7 +147,7 @@ mod tests {
     fn check(text: &str) -> (usize, Vec<String>) {
         let pem = Pem::parse(text.as_bytes()).unwrap();
         assert!(pem.blocks.iter().all(|block| block.label == "X" && block.der == b"abcd"), "{text}");
-        (pem.blocks.len(), pem.corrupt)
+        (pem.blocks.len(), pem.corrupt.iter().map(ToString::to_string).collect())
     }
 
     #[test]

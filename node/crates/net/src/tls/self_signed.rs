@@ -5,6 +5,7 @@ use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
+use anyhow::{Result, anyhow};
 use kuorum_base::warn;
 use kuorum_config::{CertificateFiles, SelfSigned};
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose};
@@ -30,7 +31,7 @@ impl GeneratedCertificate {
     ///
     /// # Errors
     /// When a host is not a valid SAN.
-    pub(super) fn load_or_generate(settings: &SelfSigned) -> Result<Self, String> {
+    pub(super) fn load_or_generate(settings: &SelfSigned) -> Result<Self> {
         let read = |file| fs::read_to_string(settings.dir.join(file)).ok();
         if let (Some(certificate), Some(key)) = (read(CERTIFICATE_FILE), read(KEY_FILE)) {
             let found = Self { certificate, key, is_saved: true };
@@ -40,7 +41,7 @@ impl GeneratedCertificate {
             }
         }
         Self::new(settings)
-            .map_err(|error| format!("cannot generate a certificate for {}: {error}", settings.hosts.join(", ")))
+            .map_err(|error| anyhow!("cannot generate a certificate for {}: {error}", settings.hosts.join(", ")))
     }
 
     fn new(settings: &SelfSigned) -> Result<Self, rcgen::Error> {
@@ -60,13 +61,13 @@ impl GeneratedCertificate {
         Ok(Self { certificate: certificate.pem(), key: key.serialize_pem(), is_saved: false })
     }
 
-    pub(super) fn identity(&self) -> Result<TlsIdentity, String> {
+    pub(super) fn identity(&self) -> Result<TlsIdentity> {
         let files = CertificateFiles { certificate: CERTIFICATE_FILE.into(), key: KEY_FILE.into() };
         TlsIdentity::parse(&files, self.certificate.as_bytes(), self.key.as_bytes(), &mut TlsWarnings::new())
     }
 
     /// Saves the certificate and the key in a directory, unless they were loaded from there. An error names the file.
-    pub(super) fn save(&self, dir: &Path) -> Result<(), String> {
+    pub(super) fn save(&self, dir: &Path) -> Result<()> {
         if self.is_saved {
             return Ok(());
         }
@@ -75,9 +76,9 @@ impl GeneratedCertificate {
             let opened = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&path);
             let outcome = opened.and_then(|mut file| file.write_all(text.as_bytes()));
             outcome
-                .map_err(|error| format!("{}: {error}; make the file writable for a new certificate", path.display()))
+                .map_err(|error| anyhow!("{}: {error}; make the file writable for a new certificate", path.display()))
         };
-        fs::create_dir_all(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
+        fs::create_dir_all(dir).map_err(|error| anyhow!("{}: {error}", dir.display()))?;
         write(KEY_FILE, &self.key, 0o600)?;
         write(CERTIFICATE_FILE, &self.certificate, 0o644)?;
         warn!("automatically generate certificates", path = dir.display().to_string());

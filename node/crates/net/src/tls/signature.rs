@@ -15,7 +15,7 @@ use x509_cert::der::oid::db::{rfc5912, rfc8410};
 use x509_cert::spki::{AlgorithmIdentifierOwned, AlgorithmIdentifierRef, SubjectPublicKeyInfoRef};
 
 use super::asn1;
-use super::certificate::malformed;
+use super::certificate::CertificateError;
 
 /// Go refuses smaller RSA keys.
 const RSA_BITS_MIN: usize = 1_024;
@@ -123,11 +123,8 @@ impl Hash {
 
 impl PublicKey {
     /// Reads a SubjectPublicKeyInfo.
-    ///
-    /// # Errors
-    /// A message fragment about the certificate's key.
-    pub(super) fn parse(der: &[u8]) -> Result<Self, String> {
-        let bad = || malformed("public key");
+    pub(super) fn parse(der: &[u8]) -> Result<Self, CertificateError> {
+        let bad = || CertificateError::Malformed("public key");
         let SubjectPublicKeyInfoRef { algorithm, subject_public_key } =
             SubjectPublicKeyInfoRef::from_der(der).map_err(|_| bad())?;
         let bytes = subject_public_key.as_bytes().ok_or_else(bad)?;
@@ -140,7 +137,7 @@ impl PublicKey {
                 })
             }
             rfc5912::ID_EC_PUBLIC_KEY if bytes.first() != Some(&4) => {
-                return Err("its public key is not an uncompressed point".to_owned());
+                return Err(CertificateError::CompressedPoint);
             }
             rfc5912::ID_EC_PUBLIC_KEY => {
                 let point = bytes.to_vec();
@@ -155,7 +152,7 @@ impl PublicKey {
                         p521::PublicKey::from_sec1_bytes(bytes).ok().map(|_| Self::P521(point))
                     }
                     Ok(rfc5912::SECP_224_R_1) => Some(Self::Unsupported),
-                    _ => return Err("its key does not name the curve P-256, P-384 or P-521".to_owned()),
+                    _ => return Err(CertificateError::UnknownCurve),
                 }
             }
             rfc8410::ID_ED_25519 => {

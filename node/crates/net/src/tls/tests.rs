@@ -336,7 +336,7 @@ fn unusable_files_are_named() {
     let (own, other) = (ca.server(), ca.signs(VALID));
     let load = |own: &CertificateFiles, authorities: Option<PathBuf>, revoked| {
         let rules = SecurityConfig { own: Some(own.clone()), authorities, revoked, ..SecurityConfig::default() };
-        TlsCredentials::load(&rules).err().unwrap()
+        TlsCredentials::load(&rules).err().unwrap().to_string()
     };
     let mixed = CertificateFiles { certificate: own.certificate.clone(), key: other.key.clone() };
     assert!(load(&mixed, None, None).contains("name files that belong together"));

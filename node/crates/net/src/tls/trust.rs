@@ -52,7 +52,7 @@ impl TrustPolicy {
         contents: &TlsFiles,
         settings: &SecurityConfig,
         warnings: &mut TlsWarnings,
-    ) -> Result<Self, String> {
+    ) -> anyhow::Result<Self> {
         let is_served = settings.own.is_some() || settings.self_signed.is_some();
         let unparsable = if is_served { Unparsable::Refused } else { Unparsable::Skipped };
         let roots = settings

@@ -22,6 +22,7 @@ mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
 
+use anyhow::{anyhow, bail};
 use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_state::apply::Reply;
 use kuorum_state::cluster::MemberId;
@@ -246,31 +247,31 @@ impl RaftDriver {
     /// Makes a driver over the recovered log.
     ///
     /// # Errors
-    /// A message if the log, the commit index and the applied index contradict each other.
-    pub fn new(tail: MemoryLog, options: DriverOptions) -> Result<Self, String> {
+    /// If the log, the commit index and the applied index contradict each other.
+    pub fn new(tail: MemoryLog, options: DriverOptions) -> anyhow::Result<Self> {
         if options.applied > tail.last() || options.applied.next() < tail.first() {
-            return Err(format!(
+            bail!(
                 "the store has applied entry {} but the log holds entries {} to {}: log and store do not belong together",
                 options.applied,
                 tail.first(),
                 tail.last()
-            ));
+            );
         }
         let committed = tail.committed();
         if committed < options.applied || committed > tail.last() {
-            return Err(format!(
+            bail!(
                 "the log's commit index {committed} lies outside {} to {}, the applied index and the log's last entry",
                 options.applied,
                 tail.last()
-            ));
+            );
         }
         let config = raft_config(&options);
         let applied = options.applied;
         let alone = tail.conf_state().get_voters() == [options.member_id.0];
-        let mut node = RawNode::new(&config, tail, &Logger::root(Discard, o!())).map_err(|error| error.to_string())?;
+        let mut node = RawNode::new(&config, tail, &Logger::root(Discard, o!())).map_err(|error| anyhow!("{error}"))?;
         if alone {
             // A sole voter need not wait for an election timeout.
-            node.campaign().map_err(|error| error.to_string())?;
+            node.campaign().map_err(|error| anyhow!("{error}"))?;
         } else if options.early_first_election && options.pre_vote {
             // Harmless if there is a leader: members that hear from it grant no pre-vote.
             node.raft.election_elapsed = ticks_to_usize(options.election_ticks.saturating_sub(FIRST_ELECTION_TICKS));

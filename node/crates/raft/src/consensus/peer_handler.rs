@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use anyhow::bail;
 use crossbeam_channel::Sender;
 use kuorum_base::inbox::Inbox;
 use kuorum_base::warn;
@@ -63,14 +64,14 @@ impl RaftPeerHandler {
     }
 
     /// Refuses a proposal that would stop the members that apply it.
-    fn check_forwarded(&self, proposal: &ProposalPayload) -> Result<(), String> {
+    fn check_forwarded(&self, proposal: &ProposalPayload) -> anyhow::Result<()> {
         if proposal.kind != EntryKind::Normal {
             return Ok(());
         }
         match envelope::check(&proposal.data) {
-            Err(error @ DecodeError::Unknown) => Err(error.to_string()),
+            Err(error @ DecodeError::Unknown) => bail!("{error}"),
             Ok(Some(level)) if level > self.fence.marked() => {
-                Err(format!("a change to feature level {level}, which this member has not confirmed"))
+                bail!("a change to feature level {level}, which this member has not confirmed")
             }
             // Apply refuses the other faults, on every member alike.
             Ok(_) | Err(DecodeError::Malformed(_) | DecodeError::EtcdOnly) => Ok(()),
@@ -92,8 +93,12 @@ impl transport::PeerHandler for RaftPeerHandler {
             FrameKind::Forward => {
                 let mut entries = wire::decode_forward(payload).map_err(named("commands"))?;
                 // The connection stays: a member that has just joined may lead, and get a level that it was never asked for.
-                let log = |reason: String| {
-                    warn!("dropped a forwarded proposal", "remote-peer-id" = from.to_string(), reason = reason);
+                let log = |reason: anyhow::Error| {
+                    warn!(
+                        "dropped a forwarded proposal",
+                        "remote-peer-id" = from.to_string(),
+                        reason = reason.to_string()
+                    );
                 };
                 entries.retain(|proposal| self.check_forwarded(proposal).map_err(log).is_ok());
                 RaftEvent::Forwarded { from, entries }

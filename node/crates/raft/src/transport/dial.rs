@@ -101,8 +101,8 @@ impl OfferTarget {
 
 impl ResolvedPeer {
     /// Resolves a URL. A host name may have several addresses, of which one is served.
-    fn resolve(url: &str, credentials: &TlsCredentials) -> Result<Vec<Self>, String> {
-        let parsed = Url::parse(url)?;
+    fn resolve(url: &str, credentials: &TlsCredentials) -> anyhow::Result<Vec<Self>> {
+        let parsed = Url::parse(url).map_err(anyhow::Error::msg)?;
         let host = match parsed.scheme() {
             Scheme::Http | Scheme::Unix => None,
             Scheme::Https | Scheme::Unixs => Some(credentials.server_name(&parsed)?),
@@ -110,7 +110,7 @@ impl ResolvedPeer {
         if let Scheme::Unix | Scheme::Unixs = parsed.scheme() {
             return Ok(vec![Self { address: PeerAddress::File(parsed.host().into()), host }]);
         }
-        let addresses = (parsed.host(), parsed.port()).to_socket_addrs().map_err(|error| error.to_string())?;
+        let addresses = (parsed.host(), parsed.port()).to_socket_addrs()?;
         Ok(addresses.map(|address| Self { address: PeerAddress::Network(address), host: host.clone() }).collect())
     }
 }
@@ -155,7 +155,7 @@ impl DialParams {
     /// Returns the address that answered too.
     pub(super) fn dial_url(&self, url: &str) -> Result<(Dialed, ResolvedPeer), DialError> {
         let failure = |text: String| DialError::Io(format!("{url}: {text}"));
-        let peers = ResolvedPeer::resolve(url, &self.credentials).map_err(failure)?;
+        let peers = ResolvedPeer::resolve(url, &self.credentials).map_err(|error| failure(error.to_string()))?;
         let mut first = None;
         for peer in peers {
             match self.dial(&peer, &url) {

@@ -5,6 +5,8 @@
 //! AddLearnerNode and UpdateNode. Apply validates a change against the members as of its entry, so every member decides alike.
 //! The learner limit is a flag of one member, so it travels in the entry.
 
+use std::fmt;
+
 use bytes::Bytes;
 use kuorum_proto::raftpb::{ConfChange, ConfChangeType};
 use kuorum_wal::{EntryKind, Index, LogEntry, Term};
@@ -78,6 +80,32 @@ struct ChangeContext {
     learners_max: Option<usize>,
 }
 
+/// Why the payload of an entry is no [`MemberChange`].
+#[derive(Debug)]
+pub enum MalformedChange {
+    Protobuf(prost::DecodeError),
+    NoMemberId,
+    UnknownType(prost::UnknownEnumValue),
+    Context(serde_json::Error),
+    OtherMember { id: MemberId, described: u64 },
+}
+
+impl fmt::Display for MalformedChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Protobuf(error) => write!(f, "{error}"),
+            Self::NoMemberId => write!(f, "a ConfChange without a member id"),
+            Self::UnknownType(error) => write!(f, "{error}"),
+            Self::Context(error) => write!(f, "{error}"),
+            Self::OtherMember { id, described } => {
+                write!(f, "a change of member {id} that describes member {described:x}")
+            }
+        }
+    }
+}
+
+impl std::error::Error for MalformedChange {}
+
 impl MemberChange {
     pub fn id(&self) -> MemberId {
         match self {
@@ -112,23 +140,20 @@ impl MemberChange {
     }
 
     /// Reads a log entry's payload, which may come from any member or from etcd.
-    ///
-    /// # Errors
-    /// Returns a description of the fault.
-    pub fn decode(payload: &[u8]) -> Result<Self, String> {
-        let change = ConfChange::decode(payload).map_err(|error| error.to_string())?;
+    pub fn decode(payload: &[u8]) -> Result<Self, MalformedChange> {
+        let change = ConfChange::decode(payload).map_err(MalformedChange::Protobuf)?;
         let id = MemberId(change.node_id.unwrap_or(0));
         if id.0 == 0 {
-            return Err("a ConfChange without a member id".to_owned());
+            return Err(MalformedChange::NoMemberId);
         }
-        let kind = ConfChangeType::try_from(change.r#type.unwrap_or(0)).map_err(|error| error.to_string())?;
+        let kind = ConfChangeType::try_from(change.r#type.unwrap_or(0)).map_err(MalformedChange::UnknownType)?;
         if kind == ConfChangeType::ConfChangeRemoveNode {
             return Ok(Self::Remove(id));
         }
         let context: ChangeContext =
-            serde_json::from_slice(&change.context.unwrap_or_default()).map_err(|error| error.to_string())?;
+            serde_json::from_slice(&change.context.unwrap_or_default()).map_err(MalformedChange::Context)?;
         if context.id != id.0 {
-            return Err(format!("a change of member {id} that describes member {:x}", context.id));
+            return Err(MalformedChange::OtherMember { id, described: context.id });
         }
         let peer_urls = context.peer_urls.unwrap_or_default();
         if context.is_update || kind == ConfChangeType::ConfChangeUpdateNode {
@@ -244,7 +269,7 @@ mod tests {
             MemberChange::Update { id, peer_urls },
         ] {
             let bytes = change.encode(300);
-            assert_eq!(MemberChange::decode(&bytes), Ok(change));
+            assert_eq!(MemberChange::decode(&bytes).unwrap(), change);
             assert_eq!(crate::command::request_id(&bytes), Some(300));
             for length in 0..bytes.len() {
                 // A truncated payload is refused, or read as a shorter change. It never panics.
@@ -273,7 +298,7 @@ mod tests {
         assert_eq!(decoded, MemberChange::Promote(MemberId(7)));
         let other = br#"{"id":8,"peerURLs":null}"#;
         let error = MemberChange::decode(&context(other, ConfChangeType::ConfChangeUpdateNode)).unwrap_err();
-        assert_eq!(error, "a change of member 7 that describes member 8");
+        assert_eq!(error.to_string(), "a change of member 7 that describes member 8");
     }
 
     #[test]

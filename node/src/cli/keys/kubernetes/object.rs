@@ -159,7 +159,7 @@ impl TryFrom<String> for Time {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        date::parse(&text, 0).map(|unix_ms| Self { seconds: unix_ms / 1_000 })
+        date::parse(&text, 0).map(|unix_ms| Self { seconds: unix_ms / 1_000 }).map_err(|error| error.to_string())
     }
 }
 

@@ -65,7 +65,8 @@ fn a_fault_is_blamed_on_its_own_file() {
         (&certificate, &block("ENCRYPTED PRIVATE KEY", b"\x30\x00"), "own.key: the key at line 1 is encrypted"),
     ] {
         let own = Some(write_pair(dir.path(), "own", certificate, key));
-        let refused = TlsCredentials::load(&SecurityConfig { own, ..SecurityConfig::default() }).err().unwrap();
+        let refused =
+            TlsCredentials::load(&SecurityConfig { own, ..SecurityConfig::default() }).err().unwrap().to_string();
         assert!(refused.contains(expected), "{refused}");
     }
 }
@@ -78,7 +79,8 @@ fn no_block_of_a_ca_file_is_skipped_silently() {
         let path = write(dir.path(), "all.pem", format!("{ca}{more}"));
         let rules = SecurityConfig { authorities: Some(path.clone()), ..SecurityConfig::default() };
         let mut warnings = TlsWarnings::new();
-        TlsFiles::read(&rules)?.ca_certificates(&path, unparsable, &mut warnings).map(|found| (found.len(), warnings))
+        let found = TlsFiles::read(&rules).unwrap().ca_certificates(&path, unparsable, &mut warnings);
+        found.map(|found| (found.len(), warnings)).map_err(|error| error.to_string())
     };
     let load = |more: &str| load_as(Unparsable::Refused, more);
     assert_eq!(load(&ca.replace("CERTIFICATE", "X509 CERTIFICATE")), Ok((2, Vec::new())));
@@ -98,7 +100,10 @@ fn a_crl_is_read_in_every_form_and_never_in_part() {
     let ca = TestCa::new(dir.path(), "ca");
     let leaf =
         Certificate::parse(&pem::Pem::parse(read(&ca.signs(VALID).certificate).as_bytes()).unwrap().blocks[0].der);
-    let is_revoked = |file: &[u8]| crl::CrlSet::parse(file).map(|list| list.contains(leaf.as_ref().unwrap()));
+    let is_revoked = |file: &[u8]| {
+        let list = crl::CrlSet::parse(file).map_err(|error| error.to_string());
+        list.map(|list| list.contains(leaf.as_ref().unwrap()))
+    };
     let [listed, other] = [VALID.serial, 99].map(|serial| ca.crl(serial));
     let (listed_pem, other_pem) = (listed.pem().unwrap(), other.pem().unwrap());
     let version_1 =

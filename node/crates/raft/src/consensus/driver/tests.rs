@@ -331,7 +331,7 @@ fn a_restart_applies_again_what_is_committed_and_not_applied() {
 
 #[test]
 fn a_mismatch_of_log_and_store_is_refused() {
-    let refused = |tail, applied| RaftDriver::new(tail, options(applied)).err().expect("refused");
+    let refused = |tail, applied| RaftDriver::new(tail, options(applied)).err().expect("refused").to_string();
     assert!(
         refused(tail(0, 3, 3, &[ME]), 4).contains("the store has applied entry 4 but the log holds entries 1 to 3")
     );

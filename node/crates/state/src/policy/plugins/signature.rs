@@ -3,6 +3,7 @@
 //! The signature is part of a revision and travels with it. Each member checks it by its own keys before it prepares
 //! the revision. So an attacker who loads a plugin through a member without keys has gained nothing on the others.
 
+use std::fmt;
 use std::sync::Arc;
 
 use base64::Engine as _;
@@ -46,20 +47,42 @@ impl TrustedKeys {
     }
 }
 
-/// Reads the public keys in a file as `openssl pkey -pubout` writes it. The error is the end of a sentence about the file.
-pub fn parse_public_keys(text: &str) -> Result<Vec<VerifyingKey>, String> {
+/// Why a file of public keys is refused. The message is the end of a sentence about the file.
+#[derive(Debug)]
+pub enum PublicKeyError {
+    NoKey,
+    NoEnd,
+    NotBase64(base64::DecodeError),
+    NotEd25519,
+}
+
+impl fmt::Display for PublicKeyError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NoKey => write!(f, "there is no \"{PEM_BEGIN}\" in it"),
+            Self::NoEnd => write!(f, "a public key has no end"),
+            Self::NotBase64(error) => write!(f, "a public key is not base64: {error}"),
+            Self::NotEd25519 => write!(f, "a public key is not an Ed25519 key"),
+        }
+    }
+}
+
+impl std::error::Error for PublicKeyError {}
+
+/// Reads the public keys in a file as `openssl pkey -pubout` writes it.
+pub fn parse_public_keys(text: &str) -> Result<Vec<VerifyingKey>, PublicKeyError> {
     let mut keys = Vec::new();
     let mut rest = text;
     while let Some((_, after)) = rest.split_once(PEM_BEGIN) {
-        let (body, after) = after.split_once(PEM_END).ok_or("a public key has no end")?;
+        let (body, after) = after.split_once(PEM_END).ok_or(PublicKeyError::NoEnd)?;
         let encoded: String = body.split_whitespace().collect();
-        let der = STANDARD.decode(encoded).map_err(|error| format!("a public key is not base64: {error}"))?;
+        let der = STANDARD.decode(encoded).map_err(PublicKeyError::NotBase64)?;
         let bytes = der.strip_prefix(&DER_PREFIX).and_then(|bytes| <&[u8; 32]>::try_from(bytes).ok());
         let key = bytes.and_then(|bytes| VerifyingKey::from_bytes(bytes).ok());
-        keys.push(key.filter(|key| !key.is_weak()).ok_or("a public key is not an Ed25519 key")?);
+        keys.push(key.filter(|key| !key.is_weak()).ok_or(PublicKeyError::NotEd25519)?);
         rest = after;
     }
-    if keys.is_empty() { Err(format!("there is no \"{PEM_BEGIN}\" in it")) } else { Ok(keys) }
+    if keys.is_empty() { Err(PublicKeyError::NoKey) } else { Ok(keys) }
 }
 
 #[cfg(test)]
@@ -104,7 +127,7 @@ mod tests {
 
     #[test]
     fn a_file_without_a_key_is_refused() {
-        let problem = |text: &str| parse_public_keys(text).unwrap_err();
+        let problem = |text: &str| parse_public_keys(text).unwrap_err().to_string();
         assert_eq!(problem(""), "there is no \"-----BEGIN PUBLIC KEY-----\" in it");
         assert_eq!(problem(PEM.split_once("-----END").unwrap().0), "a public key has no end");
         assert_eq!(problem(&PEM.replacen("MCow", "MCox", 1)), "a public key is not an Ed25519 key");

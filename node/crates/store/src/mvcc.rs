@@ -89,7 +89,7 @@ pub use writer::{CommittedBatch, StoreWriter};
 use kuorum_base::position::{Index, Term};
 
 use self::query::BadRevision;
-use crate::storage::{BLOCK_CACHE_BYTES, StorageError, StorageLimits};
+use crate::storage::{CacheSizes, StorageError, StorageLimits};
 
 /// Bounds on the memory of large writes. They change no result, so the members of a cluster may differ in them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -138,12 +138,12 @@ pub struct MvccOptions {
 impl MvccOptions {
     /// Options with the shipped limits.
     pub fn new(checkpoint_path: PathBuf, compaction_records_max: usize) -> Self {
-        let (value_cache_bytes, block_cache_bytes) = (value_cache::CACHE_BYTES, BLOCK_CACHE_BYTES);
+        let caches = CacheSizes::of_this_process();
         Self {
             checkpoint_path,
             compaction_records_max,
-            value_cache_bytes,
-            block_cache_bytes,
+            value_cache_bytes: caches.values_bytes,
+            block_cache_bytes: caches.blocks_bytes,
             has_value_files: false,
             storage_limits: StorageLimits::SHIPPED,
             limits: MvccLimits::SHIPPED,

@@ -9,6 +9,7 @@
 mod backpressure;
 mod batch;
 mod buffer;
+mod cache_sizes;
 mod corruption;
 mod engine_thread;
 mod error;
@@ -20,6 +21,7 @@ mod foreign;
 mod garbage;
 mod journal;
 mod limits;
+mod lookup;
 #[cfg(any(test, feature = "testing"))]
 pub mod memory;
 mod merging;
@@ -46,6 +48,7 @@ use bytes::Bytes;
 
 pub use self::batch::WriteBatch;
 use self::batch::{LargeVersion, Writes};
+pub(crate) use self::cache_sizes::CacheSizes;
 pub use self::error::StorageError;
 use self::fjall_engine::RunningEngine;
 pub(crate) use self::garbage::{Census, TableSize};
@@ -55,8 +58,6 @@ pub use self::values::{CollectionStats, DamagedValue, LARGE_BYTES, ValueSource};
 use self::values::{KnownDamage, Layout, Pointer, Tolerance, ValueFiles, ValueReader, VersionName};
 use self::view::{FjallView, MergedScan};
 
-/// The size of the block cache. Each scan of a large store fills it. The page cache holds the blocks too, compressed.
-pub(crate) const BLOCK_CACHE_BYTES: u64 = 32 << 20;
 /// The longest record key. fjall panics on a longer one, even in a lookup.
 const RECORD_KEY_BYTES_MAX: usize = u16::MAX as usize;
 /// The marker file of a store without an index checkpoint. An archive brings it along, so a checkpoint beside it is another store's.

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use crate::mvcc::key_range::KeyRange;
 use crate::mvcc::record;
 use crate::mvcc::revision::ChangeId;
-use crate::mvcc::store::{KeyStates, Store};
+use crate::mvcc::store::{KeyStates, Store, StoreInner};
 use crate::storage::{Keyspace, TableSize};
 
 /// The fixed size assumed for the `sys` keyspace before compression: a few hundred bytes, in one block.
@@ -56,7 +56,7 @@ impl Store {
 
     /// The bytes of live records, before compression. They are the same on all members.
     pub fn in_use_bytes(&self) -> u64 {
-        self.0.written_bytes.load(Ordering::Acquire).saturating_sub(self.freed_bytes()) + SYS_RECORDS_BYTES
+        self.0.record_bytes() + SYS_RECORDS_BYTES
     }
 
     /// Estimates the disk space that each deleted key of this range takes, until a compaction and a defragmentation free it.
@@ -80,6 +80,13 @@ impl Store {
     /// Total bytes of records that compactions made obsolete.
     pub fn freed_bytes(&self) -> u64 {
         self.0.freed_bytes.load(Ordering::Acquire)
+    }
+}
+
+impl StoreInner {
+    /// The bytes of the versions that no compaction has made obsolete, before compression.
+    pub(super) fn record_bytes(&self) -> u64 {
+        self.written_bytes.load(Ordering::Acquire).saturating_sub(self.freed_bytes.load(Ordering::Acquire))
     }
 }
 

@@ -32,13 +32,13 @@ use super::garbage::TableGarbage;
 use super::merging::MergeState;
 use super::space::SpaceState;
 use super::tables::{self, Tables};
-use super::trees::{KEYSPACES_DIR, Trees, UNUSED_KEY};
+use super::trees::{KEYSPACES_DIR, TreeLimits, Trees, UNUSED_KEY};
 use super::values::{self, Appender, KnownDamage, Layout, ValueDir, ValueDirOptions, ValueFiles};
 use super::view::{FjallView, Sources};
 use super::write_back::WriteBack;
 use super::{
-    BLOCK_CACHE_BYTES, BulkLoad, EngineOptions, FilterFactory, Keyspace, StorageLimits, corruption, fixed_files,
-    foreign, has_entries, journal, sync_dir,
+    BulkLoad, CacheSizes, EngineOptions, FilterFactory, Keyspace, StorageLimits, corruption, fixed_files, foreign,
+    has_entries, journal, sync_dir,
 };
 
 /// Value files get the file descriptors of the store divided by this, and tables the rest.
@@ -88,7 +88,7 @@ impl Deref for RunningEngine {
 
 impl RunningEngine {
     pub(super) fn open(path: &Path, make_filter: FilterFactory, limits: StorageLimits) -> Result<Self, StorageError> {
-        let options = EngineOptions { limits, block_cache_bytes: BLOCK_CACHE_BYTES };
+        let options = EngineOptions { limits, block_cache_bytes: CacheSizes::of_this_process().blocks_bytes };
         if !has_entries(path).map_err(io_error(path))? {
             Self::create(path, &make_filter, options)?;
         }
@@ -124,7 +124,13 @@ impl RunningEngine {
         let hooks = filters::hooks(filters.clone(), write_back.pacer());
         let files_max = FileLimits::of_this_process().tables;
         let value_files_max = files_max / VALUE_FILES_DIVISOR;
-        let trees = Trees::open(path, hooks, block_cache_bytes, files_max - value_files_max)
+        let tree_limits = TreeLimits {
+            block_cache_bytes,
+            unindexed_bytes_max: limits.unindexed_bytes_max.min(block_cache_bytes),
+            index_bytes_max: CacheSizes::of_this_process().table_indexes_bytes,
+            files_max: files_max - value_files_max,
+        };
+        let trees = Trees::open(path, hooks, tree_limits)
             .map_err(|source| StorageError::Open { path: path.to_owned(), source: Box::new(source) })?;
         // fjall does not sync the names of the keyspaces that it creates.
         sync_dir(&path.join(KEYSPACES_DIR))?;

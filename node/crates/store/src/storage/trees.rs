@@ -1,7 +1,7 @@
 //! fjall's three LSM trees. They get records only by ingestion, so their journal and their memtables stay empty.
 //!
-//! This module, [`super::tables`] and [`super::remains`] use the following hidden items of fjall and lsm-tree, and no other uses any.
-//! The versions of both crates are pinned for that reason.
+//! This module, [`super::tables`], [`super::lookup`] and [`super::remains`] use the following hidden items of fjall and
+//! lsm-tree, and no other uses any. The versions of both crates are pinned for that reason.
 //!
 //! | item | reason |
 //! |---|---|
@@ -15,6 +15,7 @@
 //! | `Config::descriptor_table` | The open file of a table that another program has deleted. |
 //! | `Merger`, `next_table_id` | The keys of several tables, and the files that a failed merge has left. |
 //! | `Header`, `Block`, `DataBlock` | The intact blocks of a table that does not open. |
+//! | `Table::regions`, `IndexBlock`, `FilterBlock` | Gets that keep a table's index and filter out of the block cache. |
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,6 +32,7 @@ use lsm_tree::{AbstractTree as _, AnyTree, Config, Guard as _, IterGuardImpl, Se
 use parking_lot::Mutex;
 
 use super::error::{StorageError, engine_error};
+use super::lookup::{IndexBudget, IndexedTree};
 use super::{KeyBounds, Keyspace, Record, ScanOrder, tables};
 
 /// fjall's directory layout. It numbers the keyspaces: its own, and then those of [`Keyspace::ALL`].
@@ -49,12 +51,25 @@ const WORKER_L0_THRESHOLD: u8 = u8::MAX;
 /// Gives the filter for the merges of a keyspace, by its name.
 pub(super) type FilterHooks = Arc<dyn Fn(&str) -> Option<Arc<dyn Factory>> + Send + Sync>;
 
+#[derive(Clone, Copy)]
+pub(super) struct TreeLimits {
+    pub(super) block_cache_bytes: u64,
+    /// Once the tables of `kv` are larger, gets use an [`IndexedTree`].
+    pub(super) unindexed_bytes_max: u64,
+    /// The memory for its indexes.
+    pub(super) index_bytes_max: u64,
+    /// Tables that may be open at a time.
+    pub(super) files_max: usize,
+}
+
 pub(super) struct Trees {
     database: Database,
     keyspaces: [fjall::Keyspace; 3],
     /// The states that views may still hold, oldest first.
     // A lock, since flushes and merges both add states.
     states: Mutex<Vec<Weak<TreeState>>>,
+    unindexed_bytes_max: u64,
+    index_budget: Arc<IndexBudget>,
     /// Set when a read meets corruption.
     pub(super) saw_corruption: Arc<AtomicBool>,
 }
@@ -62,6 +77,8 @@ pub(super) struct Trees {
 /// The trees at one time. Their tables stay readable while this exists.
 pub(super) struct TreeState {
     seqno: u64,
+    /// The tables of `kv`, if they are too large for the block cache.
+    versions: Option<IndexedTree>,
     pub(super) table_bytes: u64,
     /// The most runs in the L0 of any tree.
     pub(super) l0_runs: usize,
@@ -90,10 +107,10 @@ pub(super) struct TreeScan {
 
 impl Trees {
     /// Opens or creates fjall's database, without any check of its files.
-    pub(super) fn open(path: &Path, hooks: FilterHooks, cache_bytes: u64, files_max: usize) -> fjall::Result<Self> {
+    pub(super) fn open(path: &Path, hooks: FilterHooks, limits: TreeLimits) -> fjall::Result<Self> {
         let database = Database::builder(path)
-            .cache_size(cache_bytes)
-            .max_cached_files(Some(files_max))
+            .cache_size(limits.block_cache_bytes)
+            .max_cached_files(Some(limits.files_max))
             .worker_threads_unchecked(0)
             .with_compaction_filter_factories(hooks)
             .open()?;
@@ -105,7 +122,14 @@ impl Trees {
             database.keyspace("rev", || options().filter_policy(no_bloom))?,
             database.keyspace("sys", options)?,
         ];
-        Ok(Self { database, keyspaces, states: Mutex::default(), saw_corruption: Arc::default() })
+        Ok(Self {
+            database,
+            keyspaces,
+            states: Mutex::default(),
+            unindexed_bytes_max: limits.unindexed_bytes_max,
+            index_budget: IndexBudget::new(limits.index_bytes_max),
+            saw_corruption: Arc::default(),
+        })
     }
 
     /// Passes the present state to `publish`. Concurrent calls publish their states in order.
@@ -114,7 +138,13 @@ impl Trees {
         let seqno = self.database.visible_seqno();
         let table_bytes = self.all().map(AnyTree::disk_space).sum();
         let l0_runs = self.all().map(AnyTree::l0_run_count).max().unwrap_or(0);
-        let state = Arc::new(TreeState { seqno, table_bytes, l0_runs });
+        let versions = (self.table_bytes(Keyspace::Kv) > self.unindexed_bytes_max).then(|| {
+            let earlier = states.iter().rev().find_map(Weak::upgrade);
+            let earlier = earlier.as_ref().and_then(|earlier| earlier.versions.as_ref());
+            // These tables may be newer than `seqno`. They then have records of the frozen buffer, or lack obsolete ones.
+            IndexedTree::new(self.tree(Keyspace::Kv), earlier, &self.index_budget)
+        });
+        let state = Arc::new(TreeState { seqno, versions, table_bytes, l0_runs });
         states.push(Arc::downgrade(&state));
         publish(state)
     }
@@ -127,8 +157,11 @@ impl Trees {
     }
 
     pub(super) fn get(&self, keyspace: Keyspace, key: &[u8], state: &TreeState) -> Result<Option<Bytes>, StorageError> {
-        let found = self.tree(keyspace).get(key, state.seqno);
-        Ok(found.map_err(|error| read_error(error, &self.saw_corruption, self.if_small(keyspace)))?.map(Bytes::from))
+        let found = match &state.versions {
+            Some(versions) if keyspace == Keyspace::Kv => versions.get(self.tree(keyspace), key),
+            Some(_) | None => self.tree(keyspace).get(key, state.seqno).map(|found| found.map(Bytes::from)),
+        };
+        found.map_err(|error| read_error(error, &self.saw_corruption, self.if_small(keyspace)))
     }
 
     pub(super) fn scan(

@@ -1,0 +1,119 @@
+//! Tests of reads: their budgets, their limits, and the space that a compaction frees.
+
+use super::*;
+use crate::mvcc::query::{SortOrder, SortTarget};
+use crate::mvcc::{LastApplied, StoreWriter};
+use crate::storage::tests::Noise;
+
+const KEYS: usize = 30;
+
+/// A store with this many keys, each written twice.
+pub(in crate::mvcc) fn filled(keys: usize) -> (tempfile::TempDir, Store, StoreWriter) {
+    let dir = tempfile::tempdir().unwrap();
+    let floor = CompactionFloor::new();
+    let storage = Storage::open_small(&dir.path().join("store"), floor.filters()).unwrap();
+    let (store, mut writer, _) =
+        crate::mvcc::open(storage, floor, MvccOptions::small(dir.path().join("index"), 100)).unwrap();
+    for round in 0..2 {
+        for key in 0..keys {
+            let mut txn = writer.txn();
+            txn.put(format!("{key:05}").into(), round.to_string().into(), 0);
+            txn.finish();
+        }
+    }
+    writer.commit(LastApplied::default()).unwrap();
+    (dir, store, writer)
+}
+
+fn all() -> RangeQuery {
+    RangeQuery { key: Bytes::from_static(b"\0"), range_end: Bytes::from_static(b"\0"), ..RangeQuery::default() }
+}
+
+#[test]
+fn only_reads_that_may_exceed_the_scan_budget_are_refused() {
+    let (_dir, store, writer) = filled(KEYS);
+    let now = writer.revision().0;
+    let small = ReadBudget { keys: KEYS / 2, allows_scans: false, ..ReadBudget::UNBOUNDED };
+    let large = |query: &RangeQuery| match store.range_within(query, &mut small.clone()) {
+        Err(ReadError::OverBudget) => true,
+        answer => {
+            assert_eq!(answer.unwrap().kvs, store.range(query).unwrap().kvs);
+            false
+        }
+    };
+    let one = RangeQuery { key: Bytes::from_static(b"00001"), ..RangeQuery::default() };
+    let sorted = RangeQuery { order: SortOrder::Descend, target: SortTarget::Mod, limit: 1, ..all() };
+    let old = RangeQuery { revision: now - 1, ..all() };
+    assert!(!large(&one));
+    assert!(!large(&RangeQuery { revision: now - 1, ..one.clone() }));
+    assert!(!large(&RangeQuery { limit: 5, ..all() }));
+    assert!(!large(&RangeQuery { limit: 5, revision: now, ..all() }));
+    assert!(!large(&RangeQuery { count_only: true, ..all() }));
+    assert!(!large(&RangeQuery { range_end: Bytes::from_static(b"00005"), ..sorted.clone() }));
+    assert!(large(&all()));
+    assert!(large(&sorted));
+    assert!(large(&RangeQuery { limit: 1, min_mod_revision: 3, ..all() }));
+    assert!(large(&RangeQuery { limit: 1, ..old.clone() }));
+    assert!(large(&RangeQuery { count_only: true, ..old }));
+}
+
+#[test]
+fn a_limited_range_is_not_scanned_to_its_end() {
+    let keys = 2 * INDEX_KEYS_MAX;
+    let (_dir, store, mut writer) = filled(keys);
+    let filled_at = writer.revision();
+    // Four keys are created, four deleted and one of those created again.
+    for round in 0..9_usize {
+        let mut txn = writer.txn();
+        match round {
+            0..4 => drop(txn.put(format!("{:05}", keys + round).into(), Bytes::new(), 0)),
+            4..8 => assert_eq!(txn.delete_range(format!("{round:05}").as_bytes(), b""), 1),
+            _ => drop(txn.put("00004".into(), Bytes::new(), 0)),
+        }
+        txn.finish();
+    }
+    writer.commit(LastApplied::default()).unwrap();
+    // A scan that reaches this malformed last record fails.
+    let mut batch = store.0.storage.batch();
+    batch.put(Keyspace::Kv, "~", "");
+    batch.commit().unwrap();
+
+    let limit = i64::try_from(INDEX_KEYS_MAX).unwrap() + 2;
+    let page = store.range(&RangeQuery { limit, ..all() }).unwrap();
+    assert_eq!((page.kvs.len(), page.more), (INDEX_KEYS_MAX + 2, true));
+    assert_eq!(page.count, i64::try_from(keys + 1).unwrap());
+    let old = |revision: Revision, limit| store.range(&RangeQuery { revision: revision.0, limit, ..all() });
+    for (back, count) in [(9, keys), (5, keys + 4), (1, keys)] {
+        let page = old(Revision(filled_at.0 + 9 - back), 3).unwrap();
+        assert_eq!((page.kvs.len(), page.count), (3, i64::try_from(count).unwrap()), "{back} back");
+    }
+    // There are more changes since then than keys.
+    assert!(old(Revision(filled_at.0 - i64::try_from(keys).unwrap()), 3).is_err());
+}
+
+#[test]
+fn compaction_and_defragmentation_free_overwritten_values() {
+    const VALUE_BYTES: usize = 1 << 20;
+    const VALUES: usize = 16;
+    let (dir, store, mut writer) = filled(1);
+    let empty = store.sizes().allocated_bytes;
+    let mut noise = Noise(1);
+    for _ in 0..VALUES {
+        let mut txn = writer.txn();
+        txn.put("k".into(), noise.bytes(VALUE_BYTES), 0);
+        txn.finish();
+        writer.commit(LastApplied::default()).unwrap();
+    }
+    // The size must grow at once, or a quota would not hold until the records are flushed.
+    assert!(store.sizes().allocated_bytes >= empty + (VALUES * VALUE_BYTES) as u64);
+    let current = writer.revision();
+    writer.compact(current).unwrap();
+    writer.commit(LastApplied::default()).unwrap();
+    store.compact_physically(current, &mut || {}).unwrap();
+    store.defragment().unwrap();
+    let allocated = store.sizes().allocated_bytes;
+    assert!(allocated < empty + 3 * VALUE_BYTES as u64, "{allocated} bytes for one value of {VALUE_BYTES}");
+    let tables = std::fs::read_dir(dir.path().join("store/keyspaces/1/tables")).unwrap();
+    let on_disk: u64 = tables.map(|table| table.unwrap().metadata().unwrap().len()).sum();
+    assert!(on_disk < 3 * VALUE_BYTES as u64, "{on_disk} bytes on disk for one value of {VALUE_BYTES}");
+}

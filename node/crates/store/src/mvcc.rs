@@ -34,6 +34,7 @@ pub mod limits;
 mod loader;
 mod long_scan;
 mod overlay;
+mod page_counts;
 mod pin;
 pub mod query;
 pub mod range;

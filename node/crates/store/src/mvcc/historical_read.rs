@@ -4,6 +4,7 @@
 //! the first page. Few keys have changed since, so a page takes as many as it can from the key index and the value cache.
 
 use std::ops::{Bound, ControlFlow};
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
@@ -11,6 +12,7 @@ use crate::mvcc::ReadError;
 use crate::mvcc::key_index::KeyState;
 use crate::mvcc::key_range::KeyRange;
 use crate::mvcc::loader::ValueLoader;
+use crate::mvcc::page_counts::PageEnd;
 use crate::mvcc::read_budget::ReadBudget;
 use crate::mvcc::record::{self, BAD_CHANGE, ChangeRecord};
 use crate::mvcc::revision::{ChangeId, Revision};
@@ -24,6 +26,8 @@ use crate::storage::{Keyspace, StorageView};
 const CHANGE_BYTES: u64 = 128;
 /// At most one in this many keys of a page may have changed since. Each costs a lookup, so with more a scan is cheaper.
 const CHANGED_ONE_IN: usize = 8;
+/// A scan of a page costs about as much more than the key index as this many changes for each key.
+const CHANGES_PER_KEY_MAX: usize = 4;
 
 pub(super) struct HistoricalRead<'a> {
     pub(super) keys: KeyRange<'a>,
@@ -62,7 +66,7 @@ impl HistoricalRead<'_> {
     pub(super) fn capture(&self, published: &PublishedState) -> CurrentRange {
         let usage = published.index.usage(self.keys);
         let [count, by_bytes] =
-            [usage.keys, usage.bytes / CHANGE_BYTES].map(|it| usize::try_from(it).unwrap_or(usize::MAX));
+            [usage.keys, usage.bytes / CHANGE_BYTES].map(|number| usize::try_from(number).unwrap_or(usize::MAX));
         let limit = self.page().unwrap_or(0).min(count).min(INDEX_KEYS_MAX);
         let first = KeyStates::collect(&published.index, self.keys, limit);
         CurrentRange { revision: published.revision, count, break_even_changes: count.max(by_bytes), first }
@@ -77,17 +81,40 @@ impl HistoricalRead<'_> {
         sink: &mut dyn RangeSink,
     ) -> Result<usize, ReadError> {
         let view = inner.storage.view();
-        if let Some(limit) = self.page()
-            && let Some(ChangesSince { count, first_deleted }) =
-                count_from_changes(&view, self.keys, self.at, now, budget)?
-        {
-            let indexed =
-                now.first.iter().take_while(|(key, _)| first_deleted.as_deref().is_none_or(|deleted| *key < deleted));
-            self.read_page((inner, &view), indexed, limit.min(count), budget, sink)?;
-            return Ok(count);
+        let Some(limit) = self.page() else {
+            let extent = if self.is_counted { ScanExtent::FirstAndCount } else { ScanExtent::First };
+            let extent = self.limit.map_or(ScanExtent::All, extent);
+            return scan(&view, self.keys, self.at, extent, self.values, budget, sink);
+        };
+        let known_count = inner.page_counts.get(self.at, self.keys);
+        // With a known count, the changes serve only to use the key index.
+        let changes_max = match known_count {
+            Some(_) => now.break_even_changes.min(limit.saturating_mul(CHANGES_PER_KEY_MAX)),
+            None => now.break_even_changes,
+        };
+        let changes = count_from_changes(&view, self.keys, self.at, now, changes_max, budget)?;
+        let mut page = PageEnd::new(sink, limit);
+        let count = match (changes, known_count) {
+            (Some(ChangesSince { count, first_deleted }), _) => {
+                let is_indexed = |key: &[u8]| first_deleted.as_deref().is_none_or(|deleted| key < deleted);
+                let indexed = now.first.iter().take_while(|(key, _)| is_indexed(key));
+                self.read_page((inner, &view), indexed, limit.min(count), budget, &mut page)?;
+                count
+            }
+            (None, Some(count)) => {
+                scan(&view, self.keys, self.at, ScanExtent::First(limit), self.values, budget, &mut page)?;
+                count
+            }
+            (None, None) => {
+                scan(&view, self.keys, self.at, ScanExtent::FirstAndCount(limit), self.values, budget, &mut page)?
+            }
+        };
+        // A read that a compaction has overtaken may have miscounted.
+        let is_intact = self.at >= ChangeId::end_of(Revision(inner.compacted.load(Ordering::Acquire)));
+        if let Some(last_key) = page.last_key.filter(|_| is_intact && count > limit) {
+            inner.page_counts.insert_after(self.at, self.keys, &last_key, count - limit);
         }
-        let extent = if self.is_counted { ScanExtent::FirstAndCount } else { ScanExtent::First };
-        scan(&view, self.keys, self.at, self.limit.map_or(ScanExtent::All, extent), self.values, budget, sink)
+        Ok(count)
     }
 
     /// Passes `left` keys to `sink`. `indexed` are index keys that include every key of that revision. A scan finds the rest.
@@ -132,20 +159,21 @@ impl HistoricalRead<'_> {
     }
 }
 
-/// Counts the keys that the range held at an older change, from the creates and deletes since. `None` when so much has changed
-/// that a scan of the range is cheaper.
+/// Counts the keys that the range held at an older change, from the creates and deletes since. `None` if there are more than
+/// `changes_max`.
 fn count_from_changes(
     view: &StorageView,
     keys: KeyRange<'_>,
     at: ChangeId,
     now: &CurrentRange,
+    changes_max: usize,
     budget: &mut ReadBudget,
 ) -> Result<Option<ChangesSince>, ReadError> {
     let first = record::rev_key(at);
     let last = record::rev_key(ChangeId::end_of(now.revision));
     // Each revision has at least one change.
     let revisions = usize::try_from(now.revision.0 - at.main.0).expect("read at a revision before the current one");
-    if revisions > now.break_even_changes {
+    if revisions > changes_max {
         return Ok(None);
     }
     let (mut since, mut records) = (ChangesSince { count: now.count, first_deleted: None }, 0);
@@ -154,7 +182,7 @@ fn count_from_changes(
         budget.charge(value.len())?;
         let change = ChangeRecord::decode(&value).ok_or(BAD_CHANGE)?;
         records += 1;
-        if records > now.break_even_changes {
+        if records > changes_max {
             return Ok(None);
         }
         if !keys.contains(&change.key) {
@@ -206,6 +234,36 @@ mod tests {
                 assert_eq!((&now.kvs, now.count, now.more), (&then.kvs, then.count, then.more));
             }
         }
+    }
+
+    #[test]
+    fn later_pages_of_a_list_cost_no_more_when_much_has_changed_since() {
+        const PAGE_KEYS: i64 = 10;
+        let (_dir, store, mut writer) = filled(1_000);
+        let mut random = StdRng::seed_from_u64(kuorum_base::seed::one(1));
+        let list = RangeQuery { revision: store.revision().0, range_end: "00900".into(), ..page(0, 0) };
+        let expected = store.range(&list).unwrap().kvs;
+        let (mut query, mut listed) = (RangeQuery { limit: PAGE_KEYS, ..list.clone() }, Vec::new());
+        while listed.len() < expected.len() {
+            for _ in 0..20 {
+                let (mut txn, key) = (writer.txn(), format!("{:05}", random.random_range(0..1_000)));
+                match random.random_range(0..3) {
+                    0 => drop(txn.delete_range(key.as_bytes(), b"")),
+                    1 => drop(txn.put(key.into(), "new".into(), 0)),
+                    _ => drop(txn.put(format!("{key}+").into(), "new".into(), 0)),
+                }
+                txn.finish();
+            }
+            writer.commit(LastApplied::default()).unwrap();
+            let (mut budget, left) = (ReadBudget { keys: 150, ..ReadBudget::UNBOUNDED }, expected.len() - listed.len());
+            let summary = store.visit_within(&query, &mut budget, &mut listed).unwrap();
+            assert_eq!(summary.count, i64::try_from(left).unwrap());
+            query.key = [&listed[listed.len() - 1].key[..], &[0]].concat().into();
+            // Another range that begins at the same key has a count of its own.
+            let longer = RangeQuery { range_end: "01000".into(), count_only: true, ..query.clone() };
+            assert_eq!(store.range(&longer).unwrap().count, summary.count - PAGE_KEYS + 100);
+        }
+        assert_eq!(listed, expected);
     }
 
     #[test]

@@ -21,6 +21,7 @@ use crate::mvcc::key_range::{KeyRange, prefix_end};
 use crate::mvcc::large_values::ConversionCursor;
 use crate::mvcc::limits::{self, OverLimit, PrefixLimits, UsageCache, WriteSet};
 use crate::mvcc::loader::ValueLoader;
+use crate::mvcc::page_counts::PageCounts;
 use crate::mvcc::pin::RevisionPins;
 use crate::mvcc::query::{BadRevision, RangeQuery, RangeResult};
 use crate::mvcc::read_budget::ReadBudget;
@@ -68,6 +69,7 @@ pub(super) struct StoreInner {
     pub(super) published: RwLock<PublishedState>,
     pub(super) compacted: AtomicI64,
     pub(super) values: ValueCache,
+    pub(super) page_counts: PageCounts,
     pub(super) floor: CompactionFloor,
     /// A physical compaction up to this revision may have begun, in this process or an earlier one.
     pub(super) compaction_begun: AtomicI64,

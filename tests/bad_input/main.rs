@@ -4,12 +4,13 @@
 //! the client port that are not gRPC. `watches` and `greedy` have clients that flood their streams, ask for too much
 //! or do not read. `secured` has clients that fail the TLS handshake, and `full_disk` a disk without free space.
 //! `copies` saves, copies and restores stores on small volumes, and `salvage` saves corrupt ones.
-//! `slow_lists` has clients that stall beside a compaction.
+//! `slow_lists` has clients that stall beside a compaction, and `fair_shares` one with many connections.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod connections;
 mod copies;
+mod fair_shares;
 mod full_disk;
 mod greedy;
 mod requests;

@@ -217,7 +217,7 @@ impl Node {
     /// HashKV for peers. It shares the hash thread fairly with clients.
     pub(crate) async fn hash_for_members(&self, revision: i64) -> Result<Result<KvHash, ReadError>> {
         let store = self.store.get();
-        self.pools.hashes.run(thread_pool::PEER_CLIENT, move || store.hash(revision)).await
+        self.pools.hashes.run(thread_pool::JobOwner::CLUSTER, move || store.hash(revision)).await
     }
 
     /// The quota as Status and metrics show it; -1 when it is off, as in etcd.

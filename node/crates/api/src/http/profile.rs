@@ -17,6 +17,7 @@ use tokio::sync::Semaphore;
 use super::{busy, error, plain_text, query_values};
 use crate::service::Node;
 use crate::service::caller::Caller;
+use crate::service::thread_pool::JobOwner;
 
 /// The allowed sampling durations. The shortest is the default.
 const SECONDS: RangeInclusive<u64> = 1..=60;
@@ -48,6 +49,6 @@ async fn threads(
 }
 
 async fn count(node: &Node, caller: &Caller) -> Result<ThreadSample, Response<Body>> {
-    let counted = node.pools.medium.run(caller.peer, ThreadSample::now).await.map_err(|_| busy())?;
+    let counted = node.pools.medium.run(JobOwner::of(node, caller), ThreadSample::now).await.map_err(|_| busy())?;
     counted.map_err(|cause| error(StatusCode::NOT_IMPLEMENTED, &format!("cannot read threads from /proc: {cause}")))
 }

@@ -20,6 +20,7 @@ use super::{error, typed};
 use crate::service::Node;
 use crate::service::caller::Caller;
 use crate::service::encoded::counted;
+use crate::service::thread_pool::JobOwner;
 
 const FORMAT: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8; escaping=underscores");
 
@@ -45,7 +46,7 @@ pub(super) async fn metrics(
         let page = metrics::get().render().into_bytes();
         counted(if is_gzip { gzip(&page) } else { page }.into(), &budget)
     };
-    let Ok(body) = node.pools.medium.run(caller.peer, render).await else { return busy() };
+    let Ok(body) = node.pools.medium.run(JobOwner::of(&node, &caller), render).await else { return busy() };
     let mut response = typed(FORMAT, body);
     response.headers_mut().insert(VARY, HeaderValue::from_static("Accept-Encoding"));
     if is_gzip {

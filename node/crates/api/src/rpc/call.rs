@@ -171,7 +171,9 @@ fn token(token: &[u8]) -> String {
 fn encoding(name: Option<&[u8]>, api: &ApiContext, client: &ClientState) -> Result<Encoding, RpcError> {
     match name {
         None | Some(b"identity" | b"") => Ok(Encoding::Identity),
-        Some(b"gzip") => Ok(Encoding::Gzip(Inflater { client: client.address, pool: api.node.pools.medium.clone() })),
+        Some(b"gzip") => {
+            Ok(Encoding::Gzip(Inflater { caller: Arc::clone(client.caller()), pool: api.node.pools.medium.clone() }))
+        }
         Some(other) => Err(RpcError::UnknownEncoding(String::from_utf8_lossy(other).into_owned())),
     }
 }

@@ -9,8 +9,8 @@
 
 use std::future::poll_fn;
 use std::io::Read as _;
-use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::{Buf as _, Bytes, BytesMut};
@@ -22,7 +22,8 @@ use super::error::RpcError;
 use super::partial::{PartialRequest, PartialRequests};
 use super::reply::HEADER_BYTES;
 use super::request_body::CountedBody;
-use crate::service::thread_pool::ThreadPool;
+use crate::service::caller::Caller;
+use crate::service::thread_pool::{JobOwner, ThreadPool};
 
 /// Bytes that are inflated on an I/O worker, which takes a tenth of a millisecond.
 const INLINE_INFLATE_BYTES_MAX: usize = 32 << 10;
@@ -191,7 +192,7 @@ impl<B: Body<Data = Bytes> + Unpin> MessageDecoder<B> {
 /// Inflates the messages of one client.
 #[derive(Clone)]
 pub(crate) struct Inflater {
-    pub(super) client: SocketAddr,
+    pub(super) caller: Arc<Caller>,
     pub(super) pool: ThreadPool,
 }
 
@@ -199,7 +200,7 @@ impl Inflater {
     async fn inflate(&self, message: Bytes, bytes_max: usize) -> Result<Bytes, RpcError> {
         match inflate(&message, bytes_max.min(INLINE_INFLATE_BYTES_MAX)) {
             Err(RpcError::InflatedTooLarge { .. }) if bytes_max > INLINE_INFLATE_BYTES_MAX => {
-                self.pool.run(self.client, move || inflate(&message, bytes_max)).await?
+                self.pool.run(JobOwner::of_connection(&self.caller), move || inflate(&message, bytes_max)).await?
             }
             inflated => inflated,
         }
@@ -255,7 +256,8 @@ mod tests {
     }
 
     fn gzip() -> Encoding {
-        Encoding::Gzip(Inflater { client: ([127, 0, 0, 1], 1).into(), pool: ThreadPool::start("test", 1, 0).unwrap() })
+        let caller = Arc::new(Caller::anonymous(([127, 0, 0, 1], 1).into()));
+        Encoding::Gzip(Inflater { caller, pool: ThreadPool::start("test", 1, 0).unwrap() })
     }
 
     /// The messages in `stream` when it arrives in frames of `step` bytes.

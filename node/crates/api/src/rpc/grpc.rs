@@ -34,6 +34,7 @@ use crate::service::election::ElectionObserver;
 use crate::service::encoded::EncodedResponse;
 use crate::service::plugin::{ComponentExport, LoadProgress, PluginTail};
 use crate::service::snapshot::SnapshotStream;
+use crate::service::thread_pool::JobOwner;
 use crate::service::{
     Node, activity, auth, backup, cluster, election, health, keys, kv, lease, lock, maintenance, monitor, plugin,
     quota, upgrade,
@@ -289,7 +290,7 @@ async fn encoded<A: reply::UnaryResponse + Send + 'static>(
     let response = match response.is_long() {
         true => {
             let budget = node.budget.clone();
-            node.pools.medium.run(call.caller.peer, move || response.encoded(&budget)).await?
+            node.pools.medium.run(JobOwner::of(node, &call.caller), move || response.encoded(&budget)).await?
         }
         false => response.encoded(&node.budget),
     };

@@ -22,7 +22,6 @@ use kuorum_proto::etcdserverpb::watch_request::RequestUnion;
 use kuorum_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest, WatchRequest};
 use kuorum_proto::kuorum::v1::{CallerName, LoadPoint, RefusedWrite};
 use kuorum_state::admission::WriteRequest;
-use kuorum_state::auth::token::TokenUse;
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::key_range::prefix_end;
 use parking_lot::Mutex;
@@ -254,7 +253,7 @@ impl Activity {
 }
 
 pub(crate) fn name(node: &Node, caller: &Caller) -> CallerName {
-    let user = node.users.auth.is_enabled().then(|| authorization::known_name(node, caller, TokenUse::Check)).flatten();
+    let user = authorization::current_user(node, caller);
     caller_name(user.as_deref(), caller.certificate.as_deref(), caller.peer)
 }
 

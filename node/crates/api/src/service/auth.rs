@@ -25,6 +25,7 @@ use kuorum_state::refusal::Refusal;
 
 use super::authorization::{TokenProvider, permit};
 use super::caller::Caller;
+use super::thread_pool::JobOwner;
 use super::{Node, Result, unexpected};
 
 /// Attempts of one login. It is retried if users or roles change while its password is verified.
@@ -125,7 +126,8 @@ pub(crate) async fn user_change_password(
 
 async fn hash(node: &Node, caller: &Caller, password: String) -> Result<String> {
     let (cost, salt) = (node.users.bcrypt_cost, rand::random());
-    let hash = node.pools.passwords(caller).run(caller.peer, move || password::hash(&password, cost, salt));
+    let hash =
+        node.pools.passwords(caller).run(JobOwner::of(node, caller), move || password::hash(&password, cost, salt));
     let hash = with_timeout(node, hash).await??;
     Ok(BASE64_STANDARD.encode(hash))
 }
@@ -155,7 +157,8 @@ pub(crate) async fn authenticate(
             refused => Err(refused),
         })?;
         let candidate = password.clone();
-        let is_valid = node.pools.passwords(&caller).run(caller.peer, move || password::verify(&candidate, &compared));
+        let verify = move || password::verify(&candidate, &compared);
+        let is_valid = node.pools.passwords(&caller).run(JobOwner::of(&node, &caller), verify);
         if !with_timeout(&node, is_valid).await? || hash.is_err() {
             return Err(AuthError::WrongPassword.into());
         }
@@ -175,7 +178,7 @@ async fn log_in(node: &Node, caller: &Caller, author: Author) -> Result<String> 
         TokenProvider::None => Err(AuthError::WrongPassword.into()),
         TokenProvider::Signed(jwt) => {
             let (jwt, now) = (Arc::clone(jwt), unix_ms() / 1_000);
-            Ok(node.pools.medium.run(caller.peer, move || jwt.sign(&author, now)).await??)
+            Ok(node.pools.medium.run(JobOwner::of(node, caller), move || jwt.sign(&author, now)).await??)
         }
         TokenProvider::Simple(_) => {
             let simple_token = token::secret(rand::random());

@@ -22,6 +22,7 @@ use kuorum_store::mvcc::key_ranges::{KeyRanges, KeySet as _};
 
 use super::caller::Caller;
 use super::jwt::Jwt;
+use super::thread_pool::JobOwner;
 use super::{Node, Result};
 
 #[derive(Clone)]
@@ -171,7 +172,8 @@ async fn checked(
         // Verifying a signature that is not cached may take milliseconds.
         (TokenProvider::Signed(jwt), Some(token)) if users.is_enabled() && !jwt.is_cached(token) => {
             let (jwt, token, now) = (Arc::clone(jwt), token.clone(), unix_ms() / 1_000);
-            let known = node.pools.medium.run(caller.peer, move || jwt.author_of(&token, now)).await?;
+            let verify = move || jwt.author_of(&token, now);
+            let known = node.pools.medium.run(JobOwner::of_connection(caller), verify).await?;
             known.ok_or(AuthError::BadToken)?
         }
         _ => author_of(node, caller, &users)?,
@@ -183,6 +185,11 @@ async fn checked(
 /// The caller's user name, for the audit log. `None` for a JWT that is not verified yet.
 pub(crate) fn name_of(node: &Node, caller: &Caller) -> Option<String> {
     known_name(node, caller, TokenUse::Refresh)
+}
+
+/// The caller's user name while authentication is on. This does not extend the life of its token.
+pub(super) fn current_user(node: &Node, caller: &Caller) -> Option<String> {
+    node.users.auth.is_enabled().then(|| known_name(node, caller, TokenUse::Check)).flatten()
 }
 
 pub(super) fn known_name(node: &Node, caller: &Caller, lookup: TokenUse) -> Option<String> {

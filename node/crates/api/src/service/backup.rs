@@ -16,7 +16,7 @@ use kuorum_state::refusal::Refusal;
 use tokio::sync::oneshot;
 
 use super::caller::Caller;
-use super::thread_pool::PEER_CLIENT;
+use super::thread_pool::JobOwner;
 use super::{Node, Result, plugin_health, writes};
 
 /// How long `list` waits for a fresh listing of the backup target.
@@ -98,7 +98,7 @@ pub(crate) async fn list(node: Arc<Node>, caller: Arc<Caller>, _: BackupListRequ
             tail: status.tail,
         }
     };
-    node.pools.medium.run(caller.peer, list).await
+    node.pools.medium.run(JobOwner::of(&node, &caller), list).await
 }
 
 /// Has the target listed anew. After the timeout, the previous listing stays.
@@ -146,7 +146,7 @@ pub(super) async fn report(node: &Node, request: &ClusterStatusRequest) -> Resul
             tail_trouble: tail.trouble.unwrap_or_default(),
         })
     };
-    node.pools.medium.run(PEER_CLIENT, report).await
+    node.pools.medium.run(JobOwner::CLUSTER, report).await
 }
 
 pub fn configured_target(config: &BackupConfig) -> BackupTarget {

@@ -13,6 +13,7 @@ use kuorum_store::storage::StorageError;
 
 use crate::service::caller::Caller;
 use crate::service::reads::MEDIUM_LIMITS;
+use crate::service::thread_pool::JobOwner;
 use crate::service::{Node, Result};
 
 /// Keys whose values a write reads.
@@ -44,7 +45,7 @@ async fn read_needed(node: &Node, caller: &Caller, write: &WriteRequest) -> Resu
             Ok(_) | Err(_) => Ok(()),
         })
     };
-    node.pools.medium.run(caller.peer, read).await?
+    node.pools.medium.run(JobOwner::of(node, caller), read).await?
 }
 
 /// Which branch of a transaction runs is not known here. Its puts and deletes count in both, and its ranges in neither.

@@ -26,6 +26,7 @@ pub(crate) use self::moment::moment;
 pub(crate) use self::search::search;
 use super::authorization::{self, Authorization};
 use super::caller::Caller;
+use super::thread_pool::JobOwner;
 use super::{Node, Result};
 
 const LIMIT_DEFAULT: usize = 100;
@@ -49,7 +50,7 @@ async fn visible_below(
     }
     let permit = authorization::permit_browsing(node, caller).await?;
     let (permit, visible) =
-        node.pools.medium.run(caller.peer, || permit.readable().map(|keys| (permit, keys))).await??;
+        node.pools.medium.run(JobOwner::of(node, caller), || permit.readable().map(|keys| (permit, keys))).await??;
     let is_visible = visible.within(KeyRange::from_wire(prefix, &prefix_end(prefix))).next().is_some();
     if is_visible { Ok((permit, visible)) } else { Err(AuthError::Denied.into()) }
 }

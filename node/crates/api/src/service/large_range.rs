@@ -10,19 +10,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::{BoxFuture, FutureExt as _, Shared};
 use futures::stream::{self, BoxStream, StreamExt as _};
 use kuorum_base::budget::BudgetUse;
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::query::RangeQuery;
 use kuorum_store::mvcc::sink::{KeyValueRef, RangeSink, RangeSummary};
-use kuorum_store::mvcc::{ReadBudget, ReadError, RevisionPin};
+use kuorum_store::mvcc::{ReadBudget, ReadError, RevisionPin, Store};
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use super::caller::Caller;
 use super::encoded::{EncodedResponse, counted, split_pieces};
 use super::range_encoding::{EncodedKvs, KvsLength, RangeEncoder};
 use super::reads::run_with_budget;
+use super::thread_pool::{JobOwner, ThreadPool};
 use super::{Node, Result, refusal_of};
 
 /// Bytes per part: half a millisecond of work, ten times the cost of scheduling it.
@@ -30,7 +31,10 @@ const PART_BYTES: usize = 512 << 10;
 
 /// Serves a range without sorting or filters.
 pub(super) async fn serve(node: &Arc<Node>, caller: &Arc<Caller>, query: RangeQuery) -> Result<EncodedResponse> {
-    let source = node.range_lengths.measure(node, caller, query).await?;
+    let store = node.store.clone();
+    // The store is fetched only when the pass starts, since a Raft snapshot may have replaced it meanwhile.
+    let pass = move |query| MeasuredRange::of(&store.get(), query).map(Arc::new).map_err(refusal_of);
+    let source = node.range_lengths.measure(&node.pools.long, JobOwner::of(node, caller), query, pass).await?;
     // `more` and `count` go before the KV pairs here. Protobuf ignores field order.
     let encoder =
         RangeEncoder::new(node.header_fields.header(source.summary.revision.0), EncodedKvs::default(), source.summary);
@@ -48,50 +52,66 @@ struct MeasuredRange {
     length: KvsLength,
 }
 
-type PendingLength = Shared<BoxFuture<'static, Result<Arc<MeasuredRange>>>>;
+impl MeasuredRange {
+    fn of(store: &Store, query: RangeQuery) -> Result<Self, ReadError> {
+        let mut length = KvsLength::default();
+        let pin = store.pin(query.revision)?;
+        let summary = pin.visit_within(&query, &mut ReadBudget::UNBOUNDED.clone(), &mut length)?;
+        Ok(Self { pin, query, summary, length })
+    }
+}
+
+type PassOutcome = Result<Arc<MeasuredRange>>;
 
 /// Queued measuring passes. Clients that ask for the same range before its pass starts share it. That is common, for example
 /// when many clients have lost their watches. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct RangeLengths(
     // A lock, since all I/O workers use it. Held for map operations only. Bounded by the thread pool's queue.
-    Arc<Mutex<HashMap<RangeQuery, PendingLength>>>,
+    Arc<Mutex<HashMap<RangeQuery, watch::Sender<Option<PassOutcome>>>>>,
 );
 
 impl RangeLengths {
-    async fn measure(&self, node: &Node, caller: &Caller, query: RangeQuery) -> Result<Arc<MeasuredRange>> {
-        let measure = self.0.lock().entry(query).or_insert_with_key(|query| self.begin(node, caller, query)).clone();
-        measure.await
-    }
-
-    fn begin(&self, node: &Node, caller: &Caller, query: &RangeQuery) -> PendingLength {
-        let (store, pool, client) = (node.store.clone(), node.pools.long.clone(), caller.peer);
-        let (lengths, query) = (self.clone(), query.clone());
-        let measure = {
-            let (lengths, query) = (lengths.clone(), query.clone());
-            move || {
-                // A request that arrives from here on may need a later revision.
-                let measure = lengths.0.lock().remove(&query);
-                if measure.is_some_and(|measure| measure.strong_count() == Some(1)) {
-                    // All callers have canceled.
-                    return Err(Refusal::Stopped);
-                }
-                let mut length = KvsLength::default();
-                // The store is fetched only here, since a Raft snapshot may have replaced it meanwhile.
-                let pin = store.get().pin(query.revision).map_err(refusal_of)?;
-                let summary =
-                    pin.visit_within(&query, &mut ReadBudget::UNBOUNDED.clone(), &mut length).map_err(refusal_of)?;
-                Ok(Arc::new(MeasuredRange { pin, query, summary, length }))
+    /// Each request queues a job, and the first whose turn comes runs the pass for all. With only the first request's
+    /// job, the others would wait for the backlog of its client.
+    async fn measure(
+        &self,
+        pool: &ThreadPool,
+        owner: JobOwner,
+        query: RangeQuery,
+        pass: impl FnOnce(RangeQuery) -> PassOutcome + Send + 'static,
+    ) -> PassOutcome {
+        // Declared before the receiver, so that it is dropped after it.
+        let _cleanup = PassCleanup { lengths: self, query: query.clone() };
+        let mut outcome = self.0.lock().entry(query.clone()).or_default().subscribe();
+        let lengths = self.clone();
+        let job = move || {
+            // A request that arrives from here on may need a later revision.
+            let waiters = lengths.0.lock().remove(&query);
+            if let Some(waiters) = waiters {
+                waiters.send_replace(Some(pass(query)));
             }
         };
-        let measured = async move {
-            pool.run(client, measure).await.unwrap_or_else(|refusal| {
-                // The job never started, so its entry is still there.
-                lengths.0.lock().remove(&query);
-                Err(refusal)
-            })
-        };
-        measured.boxed().shared()
+        tokio::select! {
+            biased;
+            _ = outcome.changed() => outcome.borrow().clone().unwrap_or(Err(Refusal::Stopped)),
+            Err(refusal) = pool.run(owner, job) => Err(refusal),
+        }
+    }
+}
+
+/// Removes a queued pass when the last request for it is canceled or refused.
+struct PassCleanup<'a> {
+    lengths: &'a RangeLengths,
+    query: RangeQuery,
+}
+
+impl Drop for PassCleanup<'_> {
+    fn drop(&mut self) {
+        let mut passes = self.lengths.0.lock();
+        if passes.get(&self.query).is_some_and(watch::Sender::is_closed) {
+            passes.remove(&self.query);
+        }
     }
 }
 
@@ -174,5 +194,41 @@ impl RangeSink for RangePart {
         self.last.clear();
         self.last.extend_from_slice(found.key);
         ControlFlow::Break(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use futures::executor::block_on;
+
+    use super::*;
+
+    #[test]
+    fn a_shared_pass_runs_once_in_the_first_turn_of_any_of_its_clients() {
+        let (pool, lengths) = (ThreadPool::start("test", 1, 0).unwrap(), RangeLengths::default());
+        let (hold, held) = std::sync::mpsc::sync_channel::<()>(1);
+        let mut blocker = Box::pin(pool.run(JobOwner::CLUSTER, move || held.recv().is_err()));
+        assert!(blocker.as_mut().now_or_never().is_none());
+        let passes = Arc::new(Mutex::new(Vec::new()));
+        let ask = |(client, key): (u8, &'static str)| {
+            let (query, passes) = (RangeQuery { key: key.into(), ..RangeQuery::default() }, Arc::clone(&passes));
+            let pass = move |_| {
+                passes.lock().push(key);
+                Err(Refusal::Internal(key.to_owned()))
+            };
+            let mut request = Box::pin(lengths.measure(&pool, JobOwner::loopback(client, 1), query, pass));
+            assert!(request.as_mut().now_or_never().is_none());
+            request
+        };
+        let requests = [(1, "a"), (1, "b"), (1, "c"), (2, "c")].map(ask);
+        // A canceled request leaves nothing behind, and does not take the pass from the others.
+        drop([(3, "c"), (3, "d")].map(ask));
+        assert_eq!(lengths.0.lock().len(), 3);
+        drop(hold);
+        let outcomes = requests.map(|request| block_on(request).err());
+        assert_eq!(outcomes, ["a", "b", "c", "c"].map(|key| Some(Refusal::Internal(key.to_owned()))));
+        assert_eq!(*passes.lock(), ["a", "c", "b"]);
+        assert!(lengths.0.lock().is_empty());
     }
 }

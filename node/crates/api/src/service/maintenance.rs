@@ -17,6 +17,7 @@ use kuorum_state::cluster::MemberId;
 use kuorum_state::refusal::Refusal;
 
 use super::caller::Caller;
+use super::thread_pool::JobOwner;
 use super::{Node, Result, authorization, errors, refusal_of, unexpected};
 
 pub(crate) use self::downgrade::downgrade;
@@ -96,7 +97,7 @@ pub(crate) async fn hash(node: Arc<Node>, caller: Arc<Caller>, _: HashRequest) -
         metrics::get().mvcc.hash_seconds.record(started.elapsed().as_secs_f64());
         Ok((store.revision(), hash))
     };
-    let (revision, hash) = node.pools.hashes.run(caller.peer, hash).await??;
+    let (revision, hash) = node.pools.hashes.run(JobOwner::of(&node, &caller), hash).await??;
     Ok(HashResponse { header: Some(node.header_fields.header(revision.0)), hash })
 }
 
@@ -108,7 +109,7 @@ pub(crate) async fn hash_kv(node: Arc<Node>, caller: Arc<Caller>, request: HashK
         metrics::get().mvcc.hash_revision_seconds.record(started.elapsed().as_secs_f64());
         Ok(hash)
     };
-    let hash = node.pools.hashes.run(caller.peer, hash).await??;
+    let hash = node.pools.hashes.run(JobOwner::of(&node, &caller), hash).await??;
     Ok(HashKvResponse {
         header: Some(node.header_fields.header(hash.revision.0)),
         hash: hash.hash,

@@ -48,7 +48,7 @@ pub use self::states::state_of;
 use super::activity::top::{self, Viewer};
 use super::caller::Caller;
 use super::peer_rpc::{PeerMethod, call_member};
-use super::thread_pool::PEER_CLIENT;
+use super::thread_pool::JobOwner;
 use super::{Node, Result, authorization, backup, keys, upgrade};
 
 /// A member that takes longer for an answer counts as unreachable.
@@ -78,8 +78,9 @@ pub(crate) async fn run(node: Arc<Node>, opened: impl Future<Output = ()>) {
             let is_healthy = assess(&node, request.clone()).await.health() == Severity::Ok;
             if node.activity.leases.has_fresh() {
                 let (owners, leases) = (Arc::clone(&node.activity.leases), node.leases.clone());
+                let census = node.pools.medium.run(JobOwner::CLUSTER, move || owners.census(&leases));
                 // A busy pool only puts this off.
-                timeout(ANSWER_TIMEOUT, node.pools.medium.run(PEER_CLIENT, move || owners.census(&leases))).await.ok();
+                timeout(ANSWER_TIMEOUT, census).await.ok();
             }
             tokio::time::sleep(if is_healthy { HEALTHY_INTERVAL } else { UNHEALTHY_INTERVAL }).await;
         }
@@ -288,7 +289,7 @@ pub(crate) async fn identity(
             ..public
         })
     };
-    node.pools.medium.run(caller.peer, describe).await?
+    node.pools.medium.run(JobOwner::of(&node, &caller), describe).await?
 }
 
 /// Asks all members under the caller's permissions. Returns the reports by member name, and the names of the other members.
@@ -331,7 +332,7 @@ async fn report_of(node: &Node, member: MemberId, request: &ReportRequest) -> Op
 pub(super) async fn report_local(node: &Node, request: &ReportRequest) -> Result<ReportResponse> {
     let mut response = ReportResponse::default();
     // The name as the sample has it.
-    let user = request.user.as_deref().map(|user| caller_name(Some(user), None, PEER_CLIENT).user);
+    let user = request.user.as_deref().map(|user| caller_name(Some(user), None, ([0; 4], 0).into()).user);
     if let Some(status) = &request.status {
         response.status = Some(member_report(node, status).await?);
     }
@@ -355,7 +356,7 @@ pub(super) async fn report_local(node: &Node, request: &ReportRequest) -> Result
             let leases = if viewer.is_none() { leases.count() as u64 } else { 0 };
             Ok(TopResponse { leases, ..window.rank(&top, viewer.as_ref()) })
         };
-        response.top = Some(node.pools.medium.run(PEER_CLIENT, rank).await??);
+        response.top = Some(node.pools.medium.run(JobOwner::CLUSTER, rank).await??);
     }
     Ok(response)
 }

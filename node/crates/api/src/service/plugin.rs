@@ -36,6 +36,7 @@ use tokio::time::Instant;
 
 use super::caller::Caller;
 use super::stream_slots::StreamSlot;
+use super::thread_pool::JobOwner;
 use super::{Node, Result, authorization, errors, full_disk, plugin_health, unexpected, upgrade};
 
 /// How long a load waits for the members by default. A large component takes some seconds to compile.
@@ -261,7 +262,7 @@ async fn with_component<T: Send + 'static>(
         let component = apply::plugin::component(&store, &sha256, bytes);
         work(&component.map_err(|error| Refusal::Internal(error.to_string()))?.ok_or(PluginChangeError::NoComponent)?)
     };
-    node.pools.long.run(caller.peer, read).await?
+    node.pools.long.run(JobOwner::of(node, caller), read).await?
 }
 
 /// Validates the component before the load is proposed. Every member repeats these checks when it prepares the plugin, with the
@@ -552,7 +553,7 @@ impl ComponentExport {
         }
         let (store, sha256, number) = (self.node.store.get(), self.sha256.clone(), self.chunks);
         let read = move || apply::plugin::chunk(&store, &sha256, number);
-        let chunk = self.node.pools.long.run(self.caller.peer, read).await?;
+        let chunk = self.node.pools.long.run(JobOwner::of(&self.node, &self.caller), read).await?;
         let chunk = chunk.map_err(|error| Refusal::Internal(error.to_string()))?;
         let chunk = chunk.ok_or_else(|| Refusal::Invalid("the revision was removed during its export".to_owned()))?;
         self.bytes_left = self.bytes_left.saturating_sub(chunk.len() as u64);

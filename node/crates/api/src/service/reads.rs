@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 
 use super::caller::Caller;
 use super::encoded::MESSAGE_BYTES_MAX;
+use super::thread_pool::JobOwner;
 use super::{Node, Result, refusal_of};
 
 /// The limits of a read on an I/O worker: half a millisecond, twenty times the cost of moving to a pool.
@@ -51,7 +52,7 @@ pub(super) async fn read<R: StoreRead>(node: &Node, caller: &Arc<Caller>, read: 
     let read = Arc::new(read);
     match medium(node, caller, &read).await? {
         Some(found) => Ok(found),
-        None => long(node, caller, read).await,
+        None => Box::pin(long(node, caller, read)).await,
     }
 }
 
@@ -98,19 +99,10 @@ pub(super) async fn long<R: StoreRead>(node: &Node, caller: &Caller, read: Arc<R
     // Starts below the maximum, so that on a small machine one slow client does not block the others.
     let mut result_bytes = RESULT_BYTES_FIRST.min(bytes_max / 2);
     loop {
+        let (store, read) = (node.store.get(), Arc::clone(&read));
+        let read = move || read.read(&store, &mut ReadBudget { result_bytes, ..ReadBudget::UNBOUNDED });
         // Reserves both copies up front. A read that needs more releases everything first, so reads cannot deadlock.
-        let reservation = tokio::time::timeout(node.request_timeout, node.budget.reserve_large(result_bytes * COPIES));
-        // A read that is canceled while queued releases its reservation at once.
-        let reservation =
-            QueuedReservation(Arc::new(Mutex::new(Some(reservation.await.map_err(|_| Refusal::BudgetExhausted)?))));
-        let (store, read, held) = (node.store.get(), Arc::clone(&read), Arc::clone(&reservation.0));
-        let found = move || {
-            let reservation = held.lock().take();
-            let found = read.read(&store, &mut ReadBudget { result_bytes, ..ReadBudget::UNBOUNDED });
-            drop(reservation);
-            found
-        };
-        match node.pools.long.run(caller.peer, found).await? {
+        match run_with_reservation(node, caller, result_bytes * COPIES, read).await? {
             Err(ReadError::ResultTooLarge) if result_bytes < bytes_max => {
                 result_bytes = result_bytes.saturating_mul(GROWTH).min(bytes_max)
             }
@@ -119,6 +111,37 @@ pub(super) async fn long<R: StoreRead>(node: &Node, caller: &Caller, read: Arc<R
     }
 }
 
+/// Runs a job in the long pool, with a reservation in the budget. The job reserves when its turn comes, so that a
+/// client's queued jobs take no capacity from others. If there is none then, it waits for a reservation, and is queued
+/// again.
+async fn run_with_reservation<T: Send + 'static>(
+    node: &Node,
+    caller: &Caller,
+    bytes: usize,
+    work: impl Fn() -> T + Clone + Send + 'static,
+) -> Result<T> {
+    let owner = JobOwner::of(node, caller);
+    let (budget, attempt) = (node.budget.clone(), work.clone());
+    let attempt = move || budget.try_reserve(BudgetUse::LargeResponse, bytes).map(|_reservation| attempt());
+    if let Some(done) = node.pools.long.run(owner.clone(), attempt).await? {
+        return Ok(done);
+    }
+    let reserve = async {
+        let _turn = node.pools.reservation_turn.lock(owner.clone()).await?;
+        Ok::<_, Refusal>(node.budget.reserve_large(bytes).await)
+    };
+    let reservation =
+        tokio::time::timeout(node.request_timeout, reserve).await.map_err(|_| Refusal::BudgetExhausted)??;
+    let queued = QueuedReservation(Arc::new(Mutex::new(Some(reservation))));
+    let held = Arc::clone(&queued.0);
+    let work = move || {
+        let _reservation = held.lock().take();
+        work()
+    };
+    node.pools.long.run(owner, work).await
+}
+
+/// The reservation of a queued job. It is released at once if the job is canceled.
 struct QueuedReservation(Arc<Mutex<Option<Reservation>>>);
 
 impl Drop for QueuedReservation {
@@ -142,7 +165,7 @@ pub(super) async fn run_with_budget<T: Send + 'static>(
         capacity.await.map_err(|_| Refusal::BudgetExhausted)?;
         let (budget, work) = (node.budget.clone(), Arc::clone(&work));
         let begin = move || (!budget.is_full(purpose)).then(|| work());
-        if let Some(done) = node.pools.medium.run(caller.peer, begin).await? {
+        if let Some(done) = node.pools.medium.run(JobOwner::of(node, caller), begin).await? {
             return Ok(done);
         }
     }

@@ -1,11 +1,13 @@
 //! Thread pools for work that would block an I/O worker for too long.
 //!
-//! Each pool serves clients round-robin, so a client's next job waits for at most one job of each other client. When the queue
-//! is full, the client with the most jobs is refused. A canceled job is not started.
+//! Each pool has a [`fair_queue`], in which clients take turns. [`owner`] says who the client of a job is. A canceled
+//! job is not started.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+mod fair_lock;
+mod fair_queue;
+mod owner;
+
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use kuorum_base::clock::throttle;
@@ -13,10 +15,11 @@ use kuorum_state::refusal::Refusal;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
 
+use self::fair_lock::FairLock;
+use self::fair_queue::{Cancelable, FairQueue};
+pub(crate) use self::owner::JobOwner;
 use super::caller::Caller;
 
-/// The client address for jobs of peers, which do not name a client.
-pub(super) const PEER_CLIENT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 /// Jobs that may be queued in one pool. Each is a request that its client waits for.
 const QUEUED_MAX: usize = 65_536;
 
@@ -26,6 +29,8 @@ pub struct ThreadPools {
     pub(crate) medium: ThreadPool,
     /// Seconds: reads of any size.
     pub(crate) long: ThreadPool,
+    /// Held by the one long read that waits for a reservation in the budget. The budget itself knows no clients.
+    pub(super) reservation_turn: FairLock,
     /// Scans of the whole store. One at a time, so that they do not flood the block cache.
     pub(super) hashes: ThreadPool,
     /// bcrypt, which takes tens of milliseconds of CPU per password.
@@ -49,6 +54,7 @@ impl ThreadPools {
         Ok(Self {
             medium: ThreadPool::start("read", cores.max(2), MEDIUM_NICENESS)?,
             long: ThreadPool::start("read-long", cores.max(2), LONG_NICENESS)?,
+            reservation_turn: FairLock::new(QUEUED_MAX),
             hashes: ThreadPool::start("hash", 1, LONG_NICENESS)?,
             passwords: ThreadPool::start("password", (cores / 2).max(1), LONG_NICENESS)?,
             throttled_passwords: ThreadPool::start("password-more", (cores / 2).max(1), THROTTLED_NICENESS)?,
@@ -61,53 +67,43 @@ impl ThreadPools {
     }
 }
 
-type PoolJob = Box<dyn FnOnce() + Send>;
-
 /// A thread pool with a fair queue. Cheap to clone.
 #[derive(Clone)]
 pub struct ThreadPool(Arc<PoolQueue>);
 
-#[derive(Default)]
 struct PoolQueue {
     // A lock: I/O workers push jobs, and pool threads pop them. Held for map operations only.
-    waiting: Mutex<FairQueue>,
+    waiting: Mutex<FairQueue<Box<dyn PoolJob>>>,
     added: Condvar,
 }
 
-struct FairQueue {
-    count: usize,
-    count_max: usize,
-    /// Clients with queued jobs, in round-robin order.
-    order: VecDeque<SocketAddr>,
-    jobs: HashMap<SocketAddr, VecDeque<PoolJob>>,
-    /// The same clients, sorted by their number of jobs.
-    by_count: BTreeSet<(usize, SocketAddr)>,
+/// A [`Job`] with any type of work and result.
+trait PoolJob: Cancelable + Send {
+    fn run(self: Box<Self>);
 }
 
-impl Default for FairQueue {
-    fn default() -> Self {
-        let (order, jobs, by_count) = (VecDeque::new(), HashMap::new(), BTreeSet::new());
-        Self { count: 0, count_max: QUEUED_MAX, order, jobs, by_count }
-    }
+struct Job<W, T> {
+    work: W,
+    done: oneshot::Sender<T>,
 }
 
 impl ThreadPool {
-    /// Lowers the capacity of the queue.
+    /// Lowers the capacity of the queue, before its first job.
     pub(super) fn with_capacity(self, waiting_max: usize) -> Self {
-        self.0.waiting.lock().count_max = waiting_max;
+        *self.0.waiting.lock() = FairQueue::new(waiting_max);
         self
     }
 
     /// The threads run for as long as the process does.
     pub(crate) fn start(name: &str, threads: usize, niceness: i32) -> io::Result<Self> {
-        let queue = Arc::new(PoolQueue::default());
+        let queue = Arc::new(PoolQueue { waiting: Mutex::new(FairQueue::new(QUEUED_MAX)), added: Condvar::new() });
         for _ in 0..threads {
             let queue = Arc::clone(&queue);
             std::thread::Builder::new().name(name.to_owned()).spawn(move || {
                 throttle::lower_priority(niceness);
                 throttle::enable_yielding();
                 loop {
-                    queue.next()();
+                    queue.next().run();
                 }
             })?;
         }
@@ -120,17 +116,11 @@ impl ThreadPool {
     /// `TooManyRequests` when the queue is full and this client has the most jobs in it.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
-        client: SocketAddr,
+        owner: JobOwner,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Refusal> {
         let (done, result) = oneshot::channel();
-        let work = move || {
-            if !done.is_closed() {
-                // The client may have gone meanwhile.
-                done.send(work()).ok();
-            }
-        };
-        let evicted = self.0.waiting.lock().push(client, Box::new(work));
+        let evicted = self.0.waiting.lock().push(owner, Box::new(Job { work, done }));
         // Dropping a job wakes its caller, so it is done outside the lock.
         drop(evicted);
         self.0.added.notify_one();
@@ -139,7 +129,7 @@ impl ThreadPool {
 }
 
 impl PoolQueue {
-    fn next(&self) -> PoolJob {
+    fn next(&self) -> Box<dyn PoolJob> {
         let mut waiting = self.waiting.lock();
         loop {
             if let Some(work) = waiting.pop() {
@@ -152,55 +142,24 @@ impl PoolQueue {
     }
 }
 
-impl FairQueue {
-    /// Queues a job. If the queue overflows, evicts and returns the newest job of the client that has the most.
-    fn push(&mut self, client: SocketAddr, work: PoolJob) -> Option<PoolJob> {
-        let of_client = self.jobs.entry(client).or_default();
-        if of_client.is_empty() {
-            self.order.push_back(client);
+impl<W: FnOnce() -> T + Send, T: Send> PoolJob for Job<W, T> {
+    fn run(self: Box<Self>) {
+        if !self.is_canceled() {
+            // The client may have gone meanwhile.
+            self.done.send((self.work)()).ok();
         }
-        of_client.push_back(work);
-        let count = of_client.len();
-        self.recount(client, count - 1, count);
-        if self.count <= self.count_max {
-            return None;
-        }
-        // On a tie the new job is refused, so that no client loses its last job to another.
-        let (most, greediest) = *self.by_count.last().expect("the queue is full");
-        let evicted = self.take(if most == count { client } else { greediest }, VecDeque::pop_back);
-        if count == 1 && most == 1 {
-            self.order.pop_back();
-        }
-        evicted
     }
+}
 
-    fn pop(&mut self) -> Option<PoolJob> {
-        let client = self.order.pop_front()?;
-        let work = self.take(client, VecDeque::pop_front);
-        if self.jobs.contains_key(&client) {
-            self.order.push_back(client);
-        }
-        work
+impl<W, T> Cancelable for Job<W, T> {
+    fn is_canceled(&self) -> bool {
+        self.done.is_closed()
     }
+}
 
-    /// Removes one of a client's jobs.
-    fn take(&mut self, client: SocketAddr, from: fn(&mut VecDeque<PoolJob>) -> Option<PoolJob>) -> Option<PoolJob> {
-        let of_client = self.jobs.get_mut(&client)?;
-        let work = from(of_client);
-        let left = of_client.len();
-        if left == 0 {
-            self.jobs.remove(&client);
-        }
-        self.recount(client, left + 1, left);
-        work
-    }
-
-    fn recount(&mut self, client: SocketAddr, before: usize, now: usize) {
-        self.by_count.remove(&(before, client));
-        if now > 0 {
-            self.by_count.insert((now, client));
-        }
-        self.count = self.count + now - before;
+impl Cancelable for Box<dyn PoolJob> {
+    fn is_canceled(&self) -> bool {
+        (**self).is_canceled()
     }
 }
 
@@ -210,56 +169,8 @@ mod tests {
 
     use super::*;
 
-    fn client(number: u16) -> SocketAddr {
-        ([127, 0, 0, 1], number).into()
-    }
-
-    #[test]
-    fn clients_are_served_round_robin() {
-        let mut waiting = FairQueue::default();
-        let done = Arc::new(Mutex::new(Vec::new()));
-        for (of, name) in [(1, "1a"), (1, "1b"), (1, "1c"), (2, "2a"), (1, "1d"), (3, "3a"), (2, "2b")] {
-            let done = Arc::clone(&done);
-            assert!(waiting.push(client(of), Box::new(move || done.lock().push(name))).is_none());
-        }
-        while let Some(work) = waiting.pop() {
-            work();
-        }
-        assert_eq!(*done.lock(), ["1a", "2a", "3a", "1b", "2b", "1c", "1d"]);
-        assert!(waiting.jobs.is_empty() && waiting.by_count.is_empty() && waiting.count == 0);
-    }
-
-    #[test]
-    fn a_greedy_client_locks_nobody_out() {
-        let mut waiting = FairQueue::default();
-        let done = Arc::new(Mutex::new(Vec::new()));
-        let mut push = |of| {
-            let say = Arc::clone(&done);
-            let evicted = waiting.push(client(of), Box::new(move || say.lock().push(of)));
-            evicted.map(|work| {
-                work();
-                done.lock().pop().unwrap()
-            })
-        };
-        assert!((0..QUEUED_MAX).all(|_| push(1).is_none()));
-        assert_eq!([push(1), push(2), push(2), push(1), push(3)], [Some(1); 5]);
-        assert_eq!(
-            (waiting.count, waiting.jobs[&client(1)].len(), waiting.order.len()),
-            (QUEUED_MAX, QUEUED_MAX - 3, 3)
-        );
-    }
-
-    #[test]
-    fn on_a_tie_the_newcomer_is_refused() {
-        let mut waiting = FairQueue::default();
-        let newcomer = ([127, 0, 0, 2], 1).into();
-        for number in 0..QUEUED_MAX {
-            let client = client(u16::try_from(number).unwrap());
-            assert!(waiting.push(client, Box::new(|| ())).is_none());
-        }
-        assert!(waiting.push(newcomer, Box::new(|| ())).is_some());
-        assert!(!waiting.jobs.contains_key(&newcomer) && waiting.count == QUEUED_MAX);
-        assert_eq!(std::iter::from_fn(|| waiting.pop()).count(), QUEUED_MAX);
+    fn client(number: u8) -> JobOwner {
+        JobOwner::loopback(number, 1)
     }
 
     #[test]

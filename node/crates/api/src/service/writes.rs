@@ -34,7 +34,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::caller::Caller;
-use super::thread_pool::ThreadPool;
+use super::thread_pool::{JobOwner, ThreadPool};
 use super::{Node, Result, activity, authorization, full_disk, quota, reads, refusal_of};
 
 /// Admission attempts of one write while policies, or the keys that they read, keep changing.
@@ -278,7 +278,7 @@ async fn admit_in_pool(
     let site = if is_free { CallSite::SlowPool } else { CallSite::BusySlowPool };
     let stamp = node.admitter.stamp();
     let (verdict, receiver) = oneshot::channel();
-    let work = node.admission_pool.pool.run(caller.peer, {
+    let work = node.admission_pool.pool.run(JobOwner::of(node, caller), {
         let (node, caller, write) = (Arc::clone(node), Arc::clone(caller), write.clone());
         let (has_waited, record) = (retries.has_waited, retries.record());
         move || {

@@ -17,7 +17,7 @@ use crate::rpc::error::RpcError;
 use crate::rpc::partial::{PartialRequest, PartialRequests};
 use crate::rpc::reply;
 use crate::service::caller::Caller;
-use crate::service::thread_pool::ThreadPool;
+use crate::service::thread_pool::{JobOwner, ThreadPool};
 
 /// JSON may be this many times the message size limit. Base64 adds a third, and field names add more.
 pub(super) const JSON_SIZE_FACTOR: usize = 2;
@@ -148,7 +148,8 @@ impl JsonObjects {
         let read = if text.len() <= INLINE_PARSE_BYTES_MAX {
             from_json::encode(&message, &text)
         } else {
-            let read = self.pool.run(self.caller.peer, move || from_json::encode(&message, &text)).await;
+            let owner = JobOwner::of_connection(&self.caller);
+            let read = self.pool.run(owner, move || from_json::encode(&message, &text)).await;
             read.map_err(|refusal| RpcError::from(refusal).status())?
         };
         let message = read.map_err(Status::invalid_argument)?;

@@ -19,6 +19,7 @@ use super::moment::present;
 use super::steps::{self, ScanProgress, SteppedScan};
 use super::{limit_of, visible_below};
 use crate::service::caller::Caller;
+use crate::service::thread_pool::JobOwner;
 use crate::service::{Node, Result, refusal_of};
 
 pub(crate) async fn log(node: Arc<Node>, caller: Arc<Caller>, request: LogRequest) -> Result<LogResponse> {
@@ -40,7 +41,7 @@ pub(crate) async fn log(node: Arc<Node>, caller: Arc<Caller>, request: LogReques
         revision: None,
     };
     let LogScan { page, position, .. } = steps::run(&node, &caller, scan).await?;
-    let (entries, cut) = node.pools.medium.run(caller.peer, || page.finish()).await?;
+    let (entries, cut) = node.pools.medium.run(JobOwner::of(&node, &caller), || page.finish()).await?;
     let next_revision = cut.or(position.next.map(|next| next.main.0)).unwrap_or(0);
     permit.confirm(&node).map(|()| LogResponse {
         entries,

@@ -8,6 +8,7 @@ use kuorum_store::mvcc::Store;
 use tokio::time::Instant;
 
 use crate::service::caller::Caller;
+use crate::service::thread_pool::JobOwner;
 use crate::service::{Node, Result};
 
 /// A call responds after this time, with what it has found.
@@ -36,7 +37,7 @@ pub(super) async fn run<S: SteppedScan>(node: &Node, caller: &Caller, mut scan: 
     loop {
         let (store, puts) = (node.store.get(), metrics::get().recent.puts());
         let progress;
-        (progress, scan) = node.pools.long.run(caller.peer, move || (scan.step(&store), scan)).await?;
+        (progress, scan) = node.pools.long.run(JobOwner::of(node, caller), move || (scan.step(&store), scan)).await?;
         match progress? {
             ScanProgress::Done => return Ok(scan),
             ScanProgress::Resumable if Instant::now() >= deadline => return Ok(scan),

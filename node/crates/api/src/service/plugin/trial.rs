@@ -11,6 +11,7 @@ use kuorum_state::policy::plugins::PluginChangeError;
 
 use super::find_plugin;
 use crate::service::caller::Caller;
+use crate::service::thread_pool::JobOwner;
 use crate::service::{Node, Result, backup};
 
 /// After this time a schedule is tried with the last listing of the target.
@@ -33,7 +34,7 @@ pub(crate) async fn run(
                 backup::refresh(&node, LIST_TIMEOUT).await;
             }
             let trial = Trial::of(node.job_context(), &node, prepared, node.backups.status().backups).await;
-            let mut response = node.pools.long.run(caller.peer, move || trial.run()).await?;
+            let mut response = node.pools.long.run(JobOwner::of(&node, &caller), move || trial.run()).await?;
             response.warnings.extend(unposted.map(|refusal| refusal.to_string()));
             response
         }

@@ -51,7 +51,8 @@ use self::batch::{LargeVersion, Writes};
 pub(crate) use self::cache_sizes::CacheSizes;
 pub use self::error::StorageError;
 use self::fjall_engine::RunningEngine;
-pub(crate) use self::garbage::{Census, TableSize};
+pub use self::garbage::UnscannedHistory;
+pub(crate) use self::garbage::{Census, ObsoleteRecords, TableSize};
 pub use self::limits::StorageLimits;
 pub use self::remains::FileDamage;
 pub use self::values::{CollectionStats, DamagedValue, LARGE_BYTES, ValueSource};
@@ -240,6 +241,29 @@ impl Storage {
     pub(crate) fn end_census(&self, census: Census) {
         if let Some(engine) = self.fjall() {
             engine.end_census(census);
+        }
+    }
+
+    /// See [`fjall_engine::FjallEngine::can_rewrite_without_census`].
+    pub(crate) fn can_rewrite_without_census(&self) -> bool {
+        self.fjall().is_some_and(|engine| engine.can_rewrite_without_census())
+    }
+
+    /// Counts what a compaction has made obsolete, until the next census. `plain_bytes` were in use before it.
+    pub(crate) fn estimate_garbage(&self, obsolete: ObsoleteRecords, plain_bytes: u64) {
+        if let Some(engine) = self.fjall() {
+            engine.estimate_garbage(obsolete, plain_bytes);
+        }
+    }
+
+    /// The sum of those counts. `None` if it is unknown.
+    pub(crate) fn unscanned_history(&self) -> Option<UnscannedHistory> {
+        *self.fjall()?.garbage.unscanned.lock()
+    }
+
+    pub(crate) fn set_unscanned_history(&self, unscanned: Option<UnscannedHistory>) {
+        if let Some(engine) = self.fjall() {
+            *engine.garbage.unscanned.lock() = unscanned;
         }
     }
 

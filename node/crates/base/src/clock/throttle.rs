@@ -46,6 +46,7 @@ pub fn lower_priority(niceness: i32) {
 /// Records a WAL write, which means that clients are waiting for the disk.
 pub fn record_wal_write() {
     HAS_WAL_WRITE.store(true, Ordering::Relaxed);
+    super::pacing::record_wal_write();
 }
 
 /// Makes the calling thread sleep after each time slice.

@@ -2,11 +2,13 @@
 //!
 //! Work that frees space and does not fit is retried when space returns. On a low disk, garbage is freed without a request.
 
+mod scans;
+
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
 use crossbeam_channel::{Receiver, after, select, tick};
-use kuorum_base::clock::{Stopwatch, throttle};
+use kuorum_base::clock::{self, Stopwatch, pacing, throttle};
 use kuorum_base::files::{ballast, disk_reserve};
 use kuorum_base::{error, info, metrics, warn};
 use kuorum_raft::consensus::RaftHandle;
@@ -15,11 +17,13 @@ use kuorum_state::admission::space::DiskUsage;
 use kuorum_state::apply::CompactionQueue;
 use kuorum_state::cluster::{Feature, Members};
 use kuorum_state::refusal::Refusal;
+use kuorum_store::mvcc::compaction::CompactionHash;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{Conversion, CurrentStore, Store};
 use kuorum_store::storage::{CollectionStats, StorageError};
 use tokio::sync::watch;
 
+use self::scans::{CollectionFacts, HashFacts};
 use crate::background::{DiskJob, checkpoint};
 
 /// How often the free disk space is checked.
@@ -83,7 +87,10 @@ pub fn start(parts: DiskParts) -> std::io::Result<JoinHandle<()>> {
 
 fn run(parts: &DiskParts) {
     throttle::lower_priority(NICENESS);
-    let (mut reclaimer, polls) = (Reclaimer { parts, compaction: None, failure: None }, tick(SPACE_POLL));
+    let compacted_unix_ms = clock::unix_ms();
+    let mut reclaimer =
+        Reclaimer { parts, compaction: None, failure: None, compacted_unix_ms, is_first_of_hour: false };
+    let polls = tick(SPACE_POLL);
     let (mut conversion, mut step) = (ConversionLog::default(), after(Duration::ZERO));
     loop {
         select! {
@@ -110,6 +117,10 @@ struct Reclaimer<'a> {
     compaction: Option<Revision>,
     /// The failure of the last run.
     failure: Option<Failure>,
+    /// The time of the last compaction, or of the start.
+    compacted_unix_ms: u64,
+    /// Whether that compaction was the first in its hour.
+    is_first_of_hour: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -130,9 +141,37 @@ impl Reclaimer<'_> {
     fn compact(&mut self, to: Revision) {
         if to.0 > *self.parts.compacted.borrow() {
             self.compaction = Some(to);
+            let last_unix_ms = std::mem::replace(&mut self.compacted_unix_ms, clock::unix_ms());
+            self.is_first_of_hour = scans::is_first_of_hour(last_unix_ms, self.compacted_unix_ms);
+            let (store, admitter) = (self.parts.store.get(), self.parts.admitter.clone());
+            let (jobs, compactions) = (self.parts.jobs.clone(), self.parts.compactions.due().clone());
+            let is_urgent = move || {
+                !jobs.is_empty() || !compactions.is_empty() || is_short_of_space(&store, admitter.quota_bytes())
+            };
             // A failure is logged.
-            self.run(Reclaim::AsNeeded).ok();
+            pacing::paced(is_urgent, || self.run(Reclaim::AsNeeded).ok());
         }
+    }
+
+    fn choose_hash(&self, store: &Store, to: Revision) -> CompactionHash {
+        scans::compaction_hash(HashFacts {
+            versions: count_versions(store),
+            covered_revisions: to.0.abs_diff(store.physically_compacted().0),
+            has_peers: self.parts.members.list().len() > 1,
+            is_first_of_hour: self.is_first_of_hour,
+        })
+    }
+
+    /// Collects garbage, unless a compaction has left too little for a scan of the store.
+    fn collect_if_due(&self, store: &Store) -> Result<(), StorageError> {
+        let facts = CollectionFacts {
+            versions: count_versions(store),
+            allocated_bytes: store.sizes().allocated_bytes,
+            unscanned: store.unscanned_history(),
+            is_short_of_space: is_short_of_space(store, self.parts.admitter.quota_bytes()),
+            is_first_of_hour: self.is_first_of_hour,
+        };
+        if self.compaction.is_none() || scans::is_collection_due(facts) { collect_values(store) } else { Ok(()) }
     }
 
     fn poll(&mut self) {
@@ -184,11 +223,12 @@ impl Reclaimer<'_> {
     fn reclaim(&mut self, extent: Reclaim) -> Result<(), StorageError> {
         let (parts, store) = (self.parts, self.parts.store.get());
         if let Some(to) = self.compaction {
-            let compacted = compact(parts, to).or_else(|error| match error {
+            let hash = self.choose_hash(&store, to);
+            let compacted = compact(parts, to, hash).or_else(|error| match error {
                 // What the compaction has removed so far may make room for the rest, even if some garbage stays.
                 StorageError::NoSpace { .. } => {
                     defragment(parts).ok();
-                    compact(parts, to)
+                    compact(parts, to, hash)
                 }
                 error => Err(error),
             });
@@ -204,7 +244,7 @@ impl Reclaimer<'_> {
         } else if extent == Reclaim::All {
             return defragment(parts);
         }
-        let collected = collect_values(&store);
+        let collected = self.collect_if_due(&store);
         let reclaimable_bytes = bytes_to_free(&store, parts.admitter.quota_bytes());
         // These bytes stop counting against the quota, so a client that waits for the compaction can write at once.
         parts.sizes.set_allocated_bytes(store.sizes().allocated_bytes);
@@ -217,6 +257,18 @@ impl Reclaimer<'_> {
         parts.sizes.set_reclaimable_bytes(0);
         outcome
     }
+}
+
+/// About the number of versions in the store: one for each key, and one for each revision of its history.
+fn count_versions(store: &Store) -> u64 {
+    store.key_count() + store.revision().0.abs_diff(store.physically_compacted().0)
+}
+
+/// Whether the store has three quarters of its quota, or its disk has no room for a quarter more.
+fn is_short_of_space(store: &Store, quota_bytes: Option<u64>) -> bool {
+    let allocated_bytes = store.sizes().allocated_bytes;
+    quota_bytes.is_some_and(|quota_bytes| allocated_bytes >= quota_bytes / 4 * 3)
+        || store.check_free_space(2 * disk_reserve::reserved_bytes() + allocated_bytes / 4).is_err()
 }
 
 /// Whether writes are refused for lack of disk space, or soon will be, and a defragmentation would free much.
@@ -260,7 +312,7 @@ impl ConversionLog {
 
 /// Compacts the store physically.
 #[expect(clippy::disallowed_methods, reason = "a clock seam: durations for logs and metrics")]
-fn compact(parts: &DiskParts, to: Revision) -> Result<(), StorageError> {
+fn compact(parts: &DiskParts, to: Revision, hash: CompactionHash) -> Result<(), StorageError> {
     let store = parts.store.get();
     let started = Instant::now();
     let pause = parts.compaction_pause;
@@ -271,7 +323,7 @@ fn compact(parts: &DiskParts, to: Revision) -> Result<(), StorageError> {
         std::thread::sleep(pause);
         batch_started = Instant::now();
     };
-    let done = store.compact_physically(to, &mut between_batches)?;
+    let done = store.compact_physically_with(to, hash, &mut between_batches)?;
     let seconds = started.elapsed().as_secs_f64();
     mvcc.compacted_keys.increment(done.records_removed);
     mvcc.compaction_total_ms.record(seconds * 1_000.0);
@@ -283,6 +335,7 @@ fn compact(parts: &DiskParts, to: Revision) -> Result<(), StorageError> {
         "compact-revision" = to.0,
         "removed-rows" = done.records_removed,
         "read-rows" = done.records_read,
+        hashed = hash == CompactionHash::Record,
         took = format!("{seconds:.3}s")
     );
     Ok(())

@@ -1,7 +1,7 @@
 //! Physical compaction: removes compacted history from disk.
 //!
 //! [`super::StoreWriter::compact`] only moves the compacted revision, below which nobody can read. This pass:
-//! 1. hashes the history that it is about to remove;
+//! 1. hashes the history that it is about to remove, if the caller asks for that;
 //! 2. removes deleted keys record by record, oldest first, so that an older version can never reappear;
 //! 3. lets the engine drop superseded versions whenever it rewrites tables;
 //! 4. drops the changes below the compacted revision.
@@ -23,8 +23,9 @@ use crate::mvcc::record::{self, BAD_CHANGE, BAD_VERSION, ChangeRecord};
 use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::store::{KvHash, Store};
 use crate::mvcc::{hash, long_scan, startup};
+pub use crate::storage::UnscannedHistory;
 use crate::storage::values::Tolerance;
-use crate::storage::{Keyspace, StorageError, StorageView, WriteBatch};
+use crate::storage::{Keyspace, LARGE_BYTES, ObsoleteRecords, StorageError, StorageView, WriteBatch};
 
 /// The `sys` record with the last physical compaction's revision, and the total bytes freed.
 pub(super) const COMPACTION_RECORD: &[u8] = b"compaction-done";
@@ -38,6 +39,13 @@ pub struct CompactionStats {
     pub bytes_freed: u64,
     /// Version records that the pass read.
     pub records_read: u64,
+}
+
+/// Whether a compaction records a hash for the comparison of members. That takes a scan of the whole store.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CompactionHash {
+    Record,
+    Skip,
 }
 
 /// The content of the record [`COMPACTION_RECORD`].
@@ -69,6 +77,16 @@ impl Store {
     /// Compacts up to `to`, which must not be above the compacted revision. Blocks, so only the disk thread calls it.
     /// Calls `pause` between batches of records.
     pub fn compact_physically(&self, to: Revision, pause: &mut dyn FnMut()) -> Result<CompactionStats, StorageError> {
+        self.compact_physically_with(to, CompactionHash::Record, pause)
+    }
+
+    /// Like [`Store::compact_physically`]. Without the hash, it reads only the changes that it covers.
+    pub fn compact_physically_with(
+        &self,
+        to: Revision,
+        hash: CompactionHash,
+        pause: &mut dyn FnMut(),
+    ) -> Result<CompactionStats, StorageError> {
         let _alone = self.0.rewriting.lock();
         let compacted = self.compacted();
         assert!(to <= compacted, "history is readable down to {compacted}, not to be removed up to {to}");
@@ -82,16 +100,25 @@ impl Store {
         }
         // The compacted revision must be durable before any record below it is removed.
         self.persist()?;
-        let hash = match hash::hash(&self.0, before.revision, to, hash::HashPurpose::Compaction) {
+        let hashed = (hash == CompactionHash::Record)
+            .then(|| hash::hash(&self.0, before.revision, to, hash::HashPurpose::Compaction));
+        let hash = match hashed.transpose() {
             // The disk has no space for sorting. Compaction frees space, so it goes on without a hash.
             Err(StorageError::Io { .. }) => None,
-            hashed => Some(hashed?),
+            hashed => hashed?,
         };
         self.hold_pinned_below(to);
         let is_resumed = self.0.compaction_begun.fetch_max(to.0, Ordering::AcqRel) > before.revision.0;
         let batch = self.0.storage.batch();
-        let mut pass =
-            CompactionPass { store: self, batch, records: 0, batch_bytes: 0, stats: CompactionStats::default(), pause };
+        let mut pass = CompactionPass {
+            store: self,
+            batch,
+            records: 0,
+            batch_bytes: 0,
+            stats: CompactionStats::default(),
+            obsolete: ObsoleteRecords::default(),
+            pause,
+        };
         pass.run(before.revision, to)?;
         let stats = pass.finish(before, to)?;
         // A pass that resumes after a crash or a full disk has hashed a partly removed history. etcd keeps no hash then either.
@@ -100,6 +127,11 @@ impl Store {
             self.store_compaction_hash(KvHash { hash, compact_revision, hash_revision: to.0, revision: to });
         }
         self.raise_floor(to, self.checkpointed().next()).map(|()| stats)
+    }
+
+    /// The revision of the last finished physical compaction, or 0.
+    pub fn physically_compacted(&self) -> Revision {
+        Revision(self.0.floor.get())
     }
 
     /// Lets the engine drop what a finished pass has made obsolete, except for the changes from `kept` on.
@@ -131,6 +163,9 @@ impl Store {
             }
             self.raise_floor(floor, floor)?;
         }
+        if self.0.storage.can_rewrite_without_census() && self.unscanned_history().is_some() {
+            return self.0.storage.rewrite();
+        }
         self.rewrite(Tolerance::Percent)
     }
 
@@ -152,6 +187,7 @@ struct CompactionPass<'a> {
     records: usize,
     batch_bytes: u64,
     stats: CompactionStats,
+    obsolete: ObsoleteRecords,
     pause: &'a mut dyn FnMut(),
 }
 
@@ -164,17 +200,29 @@ impl CompactionPass<'_> {
         // The pass never needs a record that it has removed, because older generations of a key come first.
         long_scan::visit(&self.store.0.storage, Keyspace::Rev, bounds, &mut |view, record_key, value| {
             let (id, change) = record::parse_rev_key(record_key).zip(ChangeRecord::decode(value)).ok_or(BAD_CHANGE)?;
+            if id.main > from {
+                self.obsolete.changes += 1;
+                self.obsolete.change_bytes += (record_key.len() + value.len()) as u64;
+            }
             if change.superseded_bytes > 0 && id.main > from {
-                self.stats.records_removed += 1;
-                self.stats.bytes_freed += u64::from(change.superseded_bytes);
+                self.count_obsolete(&change.key, change.superseded_bytes);
             }
             if change.tombstone && id.main < to {
-                self.stats.records_removed += 1;
-                self.stats.bytes_freed += u64::from(change.record_bytes);
+                self.count_obsolete(&change.key, change.record_bytes);
                 self.remove_generation(view, &change.key, id)?;
             }
             Ok(())
         })
+    }
+
+    fn count_obsolete(&mut self, key: &[u8], record_bytes: u32) {
+        self.stats.records_removed += 1;
+        self.stats.bytes_freed += u64::from(record_bytes);
+        if record_bytes as usize > key.len() + LARGE_BYTES {
+            self.obsolete.large_version_bytes += u64::from(record_bytes);
+        } else {
+            self.obsolete.small_version_bytes += u64::from(record_bytes);
+        }
     }
 
     /// Removes a tombstone and the versions of its generation, oldest first.
@@ -242,6 +290,7 @@ impl CompactionPass<'_> {
         let freed_bytes = before.freed_bytes + self.stats.bytes_freed;
         self.batch.put(Keyspace::Sys, COMPACTION_RECORD, CompactionState { revision: to, freed_bytes }.encode());
         self.flush()?;
+        self.store.0.storage.estimate_garbage(self.obsolete, self.store.in_use_bytes());
         self.store.0.freed_bytes.store(freed_bytes, Ordering::Release);
         Ok(self.stats)
     }

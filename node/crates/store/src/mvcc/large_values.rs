@@ -15,7 +15,7 @@ use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::store::Store;
 use crate::mvcc::writer::{STATE_RECORD, StoreState};
 use crate::storage::values::{self, Layout, Pointer, Tolerance};
-use crate::storage::{CollectionStats, Keyspace, StorageError};
+use crate::storage::{CollectionStats, Keyspace, StorageError, UnscannedHistory};
 
 /// How far this process has come with a conversion. After a restart it scans from the first key, and finds less to move.
 #[derive(Default)]
@@ -49,6 +49,8 @@ impl Store {
     /// The caller holds the lock `rewriting`.
     pub(super) fn collect(&self, tolerance: Tolerance) -> Result<CollectionStats, StorageError> {
         let storage = &self.0.storage;
+        // After a failure, the next compaction must try again.
+        storage.set_unscanned_history(None);
         let sealed = storage.seal_values();
         // No record that is missing from the scan may come back after a crash.
         self.persist()?;
@@ -68,7 +70,15 @@ impl Store {
             })?;
         }
         storage.end_census(census);
-        storage.collect_values(sealed, &live, tolerance)
+        let collected = storage.collect_values(sealed, &live, tolerance)?;
+        storage.set_unscanned_history(Some(UnscannedHistory::default()));
+        Ok(collected)
+    }
+
+    /// What the next [`Store::collect_values`] would find. `None` after a start with compacted history, and after
+    /// a collection has failed.
+    pub fn unscanned_history(&self) -> Option<UnscannedHistory> {
+        self.0.storage.unscanned_history()
     }
 
     /// Chooses between value files with the same addresses, at a start.

@@ -7,13 +7,15 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
-use kuorum_base::clock::throttle;
+use kuorum_base::clock::{pacing, throttle};
 
 use crate::storage::{Keyspace, Storage, StorageError, StorageView};
 
 /// The bytes and records read through one view. That takes about 0.1 s, or 0.5 s on a throttled thread.
 const VIEW_BYTES_MAX: usize = 32 << 20;
 const VIEW_RECORDS_MAX: usize = 16_384;
+/// A paced scan reads the clock after this many records.
+const RECORDS_BETWEEN_PAUSES: usize = 32;
 
 /// Calls `visit` with each record between the bounds, in key order, and with the view that it came from.
 pub(super) fn visit(
@@ -30,6 +32,9 @@ pub(super) fn visit(
             let (key, value) = record?;
             visit(&view, &key, &value)?;
             throttle::pause_if_due();
+            if records % RECORDS_BETWEEN_PAUSES == 0 {
+                pacing::pause_if_due();
+            }
             (bytes, records) = (bytes + key.len() + value.len(), records + 1);
             if bytes >= VIEW_BYTES_MAX || records == VIEW_RECORDS_MAX {
                 // A copy: the key may be a slice of a block.

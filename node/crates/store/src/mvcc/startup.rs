@@ -161,6 +161,9 @@ fn load(
     drop(view);
     // Only a finished physical compaction raises the floor. A pending one raises it when it finishes.
     floor.raise(compaction.revision.0);
+    if compacted < Revision(0) {
+        storage.set_unscanned_history(Some(Default::default()));
+    }
     let changes = AtomicU64::new(state.revision.0.abs_diff(checkpointed.0));
     let checkpoint =
         IndexCheckpoint { path: options.checkpoint_path.clone(), revision: AtomicI64::new(checkpointed.0), changes };

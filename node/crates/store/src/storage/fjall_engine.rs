@@ -339,7 +339,10 @@ impl FjallEngine {
 
     pub(super) fn drop_changes(&self, below: &[u8]) -> Result<(), StorageError> {
         self.rev_floor.set(below);
-        self.drop_tables(Keyspace::Rev, (Bound::Unbounded, Bound::Excluded(below)))
+        let before_bytes = self.trees.table_bytes(Keyspace::Rev);
+        self.drop_tables(Keyspace::Rev, (Bound::Unbounded, Bound::Excluded(below)))?;
+        self.garbage.count_freed(Keyspace::Rev, before_bytes.saturating_sub(self.trees.table_bytes(Keyspace::Rev)));
+        Ok(())
     }
 
     pub(super) fn set_layout(&self, layout: Layout) -> Result<(), StorageError> {

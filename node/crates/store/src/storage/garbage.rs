@@ -2,10 +2,13 @@
 //!
 //! Live and dead records may compress very differently, and a scan does not see removed ones. So a census encodes the live records
 //! as a table would, and counts the rest of the tables as garbage. Later merges reduce that by what they free.
+//!
+//! Between two censuses, each compaction adds an estimate for what it has made obsolete.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use prost::encoding::encode_varint;
 
 use super::fjall_engine::FjallEngine;
@@ -18,15 +21,46 @@ const BLOCK_BYTES: usize = 4 << 10;
 const RESTART_INTERVAL: usize = 16;
 /// A block's header, and its trailer after compression.
 const BLOCK_OVERHEAD_BYTES: u64 = 33 + 28;
+/// A census compresses this many blocks of a tree, about 20 MB. Of the later ones it compresses one in [`BLOCKS_PER_SAMPLE`].
+const UNSAMPLED_BLOCKS: u64 = 4_096;
+const BLOCKS_PER_SAMPLE: u64 = 7;
 
-/// For each keyspace, two counts that only grow. Their difference is the garbage.
 #[derive(Default)]
-pub(super) struct TableGarbage([GarbageCounts; 3]);
+pub(super) struct TableGarbage {
+    trees: [GarbageCounts; 3],
+    /// An estimate of the garbage that value files have got since the last census.
+    estimated_value_bytes: AtomicU64,
+    /// `None` while it is unknown: after a start with compacted history, and after a failed collection.
+    // A lock, since a repair may run a collection on another thread than compactions.
+    pub(super) unscanned: Mutex<Option<UnscannedHistory>>,
+}
 
+/// The garbage of a tree is what was found and estimated, less what was freed.
 #[derive(Default)]
 struct GarbageCounts {
     found_bytes: AtomicU64,
+    estimated_bytes: AtomicU64,
     freed_bytes: AtomicU64,
+}
+
+/// The history that compactions have made obsolete since the last garbage collection.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+pub struct UnscannedHistory {
+    pub changes: u64,
+    /// The size of its records and values before compression. They take no more than that on disk.
+    pub bytes: u64,
+    /// The part of that whose values are in value files.
+    pub value_file_bytes: u64,
+}
+
+/// What one compaction has made obsolete. The sizes are before compression.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct ObsoleteRecords {
+    pub(crate) changes: u64,
+    pub(crate) change_bytes: u64,
+    pub(crate) small_version_bytes: u64,
+    /// Versions whose values are large enough for a value file.
+    pub(crate) large_version_bytes: u64,
 }
 
 /// The size that sorted records would have in a table.
@@ -36,6 +70,7 @@ pub(crate) struct TableSize {
     /// The last key of each block.
     index_bytes: u64,
     records: u64,
+    blocks: u64,
     block: Vec<u8>,
     block_records: usize,
     block_bytes: usize,
@@ -51,7 +86,22 @@ struct TreeCensus {
     table_bytes: u64,
     table_records: u64,
     freed_bytes: u64,
-    live: TableSize,
+    live: SampledSize,
+}
+
+/// Like [`TableSize`], but in a large tree most blocks are taken to compress as the last sample did.
+#[derive(Default)]
+struct SampledSize {
+    samples: TableSize,
+    /// The last sample, before and after compression.
+    sample_plain_bytes: u64,
+    sample_stored_bytes: u64,
+    /// The plain bytes that are skipped before the next sample.
+    bytes_to_skip: u64,
+    skipped_records: u64,
+    skipped_plain_bytes: u64,
+    /// The estimate for what was skipped before the last sample.
+    estimated_bytes: u64,
 }
 
 impl TableSize {
@@ -73,6 +123,7 @@ impl TableSize {
         if self.block_bytes >= BLOCK_BYTES {
             self.bytes += lz4_flex::block::compress(&self.block).len() as u64 + BLOCK_OVERHEAD_BYTES;
             self.index_bytes += key.len() as u64;
+            self.blocks += 1;
             self.block.clear();
             (self.block_records, self.block_bytes) = (0, 0);
         }
@@ -88,6 +139,40 @@ impl TableSize {
     }
 }
 
+impl SampledSize {
+    fn add(&mut self, key: &[u8], value: &[u8]) {
+        let plain_bytes = (key.len() + value.len()) as u64;
+        // A value that fills blocks by itself may be unlike all others, so it is never skipped.
+        if self.bytes_to_skip > 0 && value.len() < BLOCK_BYTES {
+            self.bytes_to_skip = self.bytes_to_skip.saturating_sub(plain_bytes);
+            self.skipped_records += 1;
+            self.skipped_plain_bytes += plain_bytes;
+            return;
+        }
+        let (blocks, stored_bytes, open_bytes) = (self.samples.blocks, self.samples.bytes, self.samples.block_bytes);
+        self.samples.add(key, value);
+        if self.samples.blocks > blocks.max(UNSAMPLED_BLOCKS) && value.len() < BLOCK_BYTES {
+            self.estimated_bytes += self.skipped_stored_bytes();
+            self.skipped_plain_bytes = 0;
+            self.sample_plain_bytes = open_bytes as u64 + plain_bytes;
+            self.sample_stored_bytes = self.samples.bytes - stored_bytes;
+            self.bytes_to_skip = (BLOCKS_PER_SAMPLE - 1) * BLOCK_BYTES as u64;
+        }
+    }
+
+    fn skipped_stored_bytes(&self) -> u64 {
+        self.skipped_plain_bytes * self.sample_stored_bytes / self.sample_plain_bytes.max(1)
+    }
+
+    fn records(&self) -> u64 {
+        self.samples.records + self.skipped_records
+    }
+
+    fn bytes(&self) -> u64 {
+        self.samples.bytes() + self.estimated_bytes + self.skipped_stored_bytes()
+    }
+}
+
 impl Census {
     /// Adds a live record. The records of a keyspace must come in key order.
     pub(crate) fn add(&mut self, keyspace: Keyspace, key: &[u8], value: &[u8]) {
@@ -95,21 +180,43 @@ impl Census {
     }
 }
 
+impl GarbageCounts {
+    /// Merges may free more than was found. That must not hide later garbage.
+    fn forget_surplus(&self) {
+        let freed_bytes = self.freed_bytes.load(Ordering::Relaxed);
+        let estimated_bytes = self.estimated_bytes.load(Ordering::Relaxed);
+        self.found_bytes.fetch_max(freed_bytes.saturating_sub(estimated_bytes), Ordering::Relaxed);
+    }
+}
+
 impl TableGarbage {
     pub(super) fn bytes(&self, keyspace: Keyspace) -> u64 {
-        let GarbageCounts { found_bytes, freed_bytes } = &self.0[keyspace as usize];
+        let GarbageCounts { found_bytes, estimated_bytes, freed_bytes } = &self.trees[keyspace as usize];
+        let counted_bytes = found_bytes.load(Ordering::Relaxed) + estimated_bytes.load(Ordering::Relaxed);
+        counted_bytes.saturating_sub(freed_bytes.load(Ordering::Relaxed))
+    }
+
+    /// Like [`TableGarbage::bytes`], without the estimates since the last census.
+    fn measured_bytes(&self, keyspace: Keyspace) -> u64 {
+        let GarbageCounts { found_bytes, freed_bytes, .. } = &self.trees[keyspace as usize];
         found_bytes.load(Ordering::Relaxed).saturating_sub(freed_bytes.load(Ordering::Relaxed))
     }
 
     /// Counts a record that has become garbage since the last census.
     pub(super) fn count_removed(&self, keyspace: Keyspace, value: &[u8]) {
-        let GarbageCounts { found_bytes, freed_bytes } = &self.0[keyspace as usize];
-        found_bytes.fetch_max(freed_bytes.load(Ordering::Relaxed), Ordering::Relaxed);
-        found_bytes.fetch_add(lz4_flex::block::compress(value).len() as u64, Ordering::Relaxed);
+        let counts = &self.trees[keyspace as usize];
+        counts.forget_surplus();
+        counts.found_bytes.fetch_add(lz4_flex::block::compress(value).len() as u64, Ordering::Relaxed);
+    }
+
+    fn add_estimate(&self, keyspace: Keyspace, bytes: u64) {
+        let counts = &self.trees[keyspace as usize];
+        counts.forget_surplus();
+        counts.estimated_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     pub(super) fn count_freed(&self, keyspace: Keyspace, bytes: u64) {
-        self.0[keyspace as usize].freed_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.trees[keyspace as usize].freed_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 }
 
@@ -118,19 +225,41 @@ impl FjallEngine {
     pub(super) fn begin_census(&self, key: &[u8]) -> Result<(Census, Option<Bytes>), StorageError> {
         let _no_flush = self.flushing.lock();
         let tree = |keyspace| TreeCensus {
-            freed_bytes: self.garbage.0[keyspace as usize].freed_bytes.load(Ordering::Relaxed),
+            freed_bytes: self.garbage.trees[keyspace as usize].freed_bytes.load(Ordering::Relaxed),
             table_bytes: self.trees.table_bytes(keyspace),
             table_records: self.trees.record_count(keyspace),
-            live: TableSize::default(),
+            live: SampledSize::default(),
         };
         Ok((Census(Keyspace::ALL.map(tree)), self.trees.get(Keyspace::Sys, key, &self.sources().trees)?))
     }
 
     pub(super) fn end_census(&self, census: Census) {
-        for (tree, counts) in census.0.into_iter().zip(&self.garbage.0) {
-            let has_garbage = tree.table_records > tree.live.records;
+        for (tree, counts) in census.0.into_iter().zip(&self.garbage.trees) {
+            let has_garbage = tree.table_records > tree.live.records();
             let garbage_bytes = if has_garbage { tree.table_bytes.saturating_sub(tree.live.bytes()) } else { 0 };
             counts.found_bytes.store(tree.freed_bytes + garbage_bytes, Ordering::Relaxed);
+            counts.estimated_bytes.store(0, Ordering::Relaxed);
+        }
+        self.garbage.estimated_value_bytes.store(0, Ordering::Relaxed);
+    }
+
+    /// Estimates the garbage of a compaction. It is taken to compress as well as all `plain_bytes` that were in use before.
+    pub(super) fn estimate_garbage(&self, obsolete: ObsoleteRecords, plain_bytes: u64) {
+        let ObsoleteRecords { changes, change_bytes, small_version_bytes, large_version_bytes } = obsolete;
+        let stored_bytes = self.allocated_bytes().saturating_sub(self.garbage_bytes()).min(plain_bytes);
+        let on_disk = |bytes: u64| {
+            let scaled = u128::from(bytes) * u128::from(stored_bytes) / u128::from(plain_bytes.max(1));
+            u64::try_from(scaled).expect("the ratio is at most 1")
+        };
+        self.garbage.add_estimate(Keyspace::Rev, on_disk(change_bytes));
+        let version_bytes = small_version_bytes + large_version_bytes;
+        let value_file_bytes = if self.sources().value_files.is_empty() { 0 } else { large_version_bytes };
+        self.garbage.add_estimate(Keyspace::Kv, on_disk(version_bytes - value_file_bytes));
+        self.garbage.estimated_value_bytes.fetch_add(on_disk(value_file_bytes), Ordering::Relaxed);
+        if let Some(unscanned) = &mut *self.garbage.unscanned.lock() {
+            unscanned.changes += changes;
+            unscanned.bytes += change_bytes + version_bytes;
+            unscanned.value_file_bytes += value_file_bytes;
         }
     }
 
@@ -141,13 +270,40 @@ impl FjallEngine {
             Layout::Converting => 0,
             Layout::Inline | Layout::Apart | Layout::Converted => {
                 let tables: u64 = Keyspace::ALL.into_iter().map(|keyspace| self.garbage.bytes(keyspace)).sum();
-                tables + self.sources().value_files.garbage_bytes()
+                let estimated_value_bytes = self.garbage.estimated_value_bytes.load(Ordering::Relaxed);
+                tables + self.sources().value_files.garbage_bytes() + estimated_value_bytes
             }
         }
     }
 
-    /// The bytes that the tables of a keyspace would have after a defragmentation.
+    /// The bytes that the tables of a keyspace would have after a defragmentation. Work that needs this much space
+    /// must not rely on an estimate, so recent garbage counts as live.
     pub(super) fn live_table_bytes(&self, keyspace: Keyspace) -> u64 {
-        self.trees.table_bytes(keyspace).saturating_sub(self.garbage.bytes(keyspace))
+        self.trees.table_bytes(keyspace).saturating_sub(self.garbage.measured_bytes(keyspace))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::tests::Noise;
+
+    #[test]
+    fn samples_give_the_size_of_a_large_tree_within_two_percent() {
+        let (mut exact, mut sampled, mut noise) = (TableSize::default(), SampledSize::default(), Noise(1));
+        let random = noise.bytes(1 << 16);
+        for number in 0_usize..50_000 {
+            let choice = noise.bytes(2);
+            let (start, bytes) = (usize::from(choice[0]) * 128, 500 + 4 * usize::from(choice[1]));
+            let value = match (number % 1_000, number / 5_000 % 2, choice[0] % 3) {
+                (0, ..) => &random[..],
+                (_, 0, 0) | (_, 1, 1 | 2) => &[0; 2_000][..bytes],
+                _ => &random[start..start + bytes],
+            };
+            exact.add(&number.to_be_bytes(), value);
+            sampled.add(&number.to_be_bytes(), value);
+        }
+        assert!(sampled.skipped_records > 20_000 && sampled.records() == exact.records);
+        assert!(sampled.bytes().abs_diff(exact.bytes()) < exact.bytes() / 50, "{} {}", sampled.bytes(), exact.bytes());
     }
 }

@@ -41,6 +41,13 @@ impl FjallEngine {
         outcomes.into_iter().collect()
     }
 
+    /// Whether a rewrite needs no census: there is no value file to collect, and even a copy of all garbage would fit.
+    pub(super) fn can_rewrite_without_census(&self) -> bool {
+        let sources = self.sources();
+        let needed_bytes = self.table_space(sources.trees.table_bytes) + self.flush_space();
+        sources.value_files.is_empty() && needed_bytes + disk_reserve::reserved_bytes() <= self.free_bytes() / 2
+    }
+
     fn rewrite_tree(&self, keyspace: Keyspace) -> Result<(), StorageError> {
         let needed_bytes = || self.table_space(self.live_table_bytes(keyspace));
         // A large copy stays out of the reserve for writes, as long as there is another way.

@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 
-use crate::mvcc::large_values::tests::TestStore;
+use crate::mvcc::compaction::CompactionHash;
+use crate::mvcc::large_values::tests::{TestStore, VALUE_BYTES};
 use crate::mvcc::{LastApplied, StoreWriter};
 use crate::storage::tests::Noise;
 
@@ -68,4 +69,35 @@ fn small_values_of_which_only_the_deleted_ones_compress() {
 #[test]
 fn keys_that_are_hashes() {
     check(6_000, |_, noise| (format!("/tokens/{:x}/{:x}", noise.bytes(32), noise.bytes(32)).into(), noise.bytes(33)));
+}
+
+#[test]
+fn a_compaction_without_scans_reads_only_what_it_covers_and_estimates_its_garbage() {
+    let (mut test, mut noise) = (TestStore::new(true), Noise(7));
+    let mut small = |count: u32| {
+        (0..count).map(|number| (format!("/k/{number}").into(), Some(noise.bytes(900)))).collect::<Vec<_>>()
+    };
+    write(&mut test.writer, small(2_000).into_iter());
+    test.churn(0);
+    test.store.defragment().unwrap();
+    // A scan of the store fails on this malformed record.
+    let mut batch = test.store.0.storage.batch();
+    batch.put(crate::storage::Keyspace::Kv, "~", "");
+    batch.commit().unwrap();
+
+    write(&mut test.writer, small(200).into_iter());
+    (0..20).for_each(|key| test.put(key));
+    test.writer.compact(test.writer.revision()).unwrap();
+    test.writer.commit(LastApplied::default()).unwrap();
+    let to = test.store.compacted();
+    assert!(test.store.compact_physically(to, &mut || {}).is_err());
+    test.store.compact_physically_with(to, CompactionHash::Skip, &mut || {}).unwrap();
+    assert!(test.store.compaction_hashes().iter().all(|hash| hash.hash_revision != to.0));
+
+    let (estimated, unscanned) = (test.store.0.storage.garbage_bytes(), test.store.unscanned_history().unwrap());
+    test.store.collect_values().unwrap();
+    let expected = 200 * 900 + 20 * VALUE_BYTES as u64;
+    assert!((expected..expected * 9 / 8).contains(&estimated), "{estimated} for {expected}");
+    assert!(unscanned.changes == 220 && unscanned.bytes >= estimated, "{unscanned:?}");
+    assert_eq!(test.store.unscanned_history(), Some(Default::default()));
 }

@@ -373,6 +373,10 @@ impl ValueFiles {
         self.0.iter().any(|file| file.is_unread_copy())
     }
 
+    pub(in crate::storage) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub(in crate::storage) fn bytes(&self) -> u64 {
         self.0.iter().map(|file| file.bytes()).sum()
     }

@@ -1,0 +1,137 @@
+//! Decides which scans of the whole store a physical compaction runs.
+//!
+//! The compaction itself reads only the changes that it covers. Two scans go with it: one for the hash that members compare, and
+//! one that finds the garbage. In a large store, each runs only when enough was compacted to pay for it. Leaving one out deletes
+//! nothing.
+
+use kuorum_store::mvcc::compaction::{CompactionHash, UnscannedHistory};
+
+/// A store with up to this many versions is scanned at each compaction. That takes about 0.1 s.
+const SMALL_STORE_VERSIONS_MAX: u64 = 50_000;
+/// Beyond this many versions a scan takes seconds. If it would only measure garbage and free none, it runs once an hour at most.
+const MEDIUM_STORE_VERSIONS_MAX: u64 = 1_000_000;
+/// A scan may read this many versions for each change that was compacted.
+const VERSIONS_PER_CHANGE_MAX: u64 = 8;
+/// A scan is due when the garbage that none has seen may be the store's size divided by this.
+const UNSCANNED_DIVISOR: u64 = 16;
+const HOUR_MS: u64 = 3_600_000;
+
+/// The facts before a compaction.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct HashFacts {
+    /// About how many versions a scan would read. The members of a cluster have nearly the same number.
+    pub(super) versions: u64,
+    /// The revisions between the last compaction and this one.
+    pub(super) covered_revisions: u64,
+    /// Whether there is another member to compare the hash with.
+    pub(super) has_peers: bool,
+    pub(super) is_first_of_hour: bool,
+}
+
+/// The facts after a compaction.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CollectionFacts {
+    pub(super) versions: u64,
+    pub(super) allocated_bytes: u64,
+    /// `None` if it is unknown.
+    pub(super) unscanned: Option<UnscannedHistory>,
+    /// Whether the store nears its quota or fills its disk.
+    pub(super) is_short_of_space: bool,
+    pub(super) is_first_of_hour: bool,
+}
+
+/// Takes the times of the last compaction, or of the start, and of this one. The hours are those of the wall clock, so that all
+/// members choose the same compaction.
+pub(super) fn is_first_of_hour(last_unix_ms: u64, now_unix_ms: u64) -> bool {
+    last_unix_ms / HOUR_MS != now_unix_ms / HOUR_MS
+}
+
+pub(super) fn compaction_hash(facts: HashFacts) -> CompactionHash {
+    let is_due = facts.is_first_of_hour || is_paid_for(facts.versions, facts.covered_revisions);
+    let is_small = facts.versions <= SMALL_STORE_VERSIONS_MAX;
+    if is_small || (facts.has_peers && is_due) { CompactionHash::Record } else { CompactionHash::Skip }
+}
+
+pub(super) fn is_collection_due(facts: CollectionFacts) -> bool {
+    let Some(unscanned) = facts.unscanned else { return true };
+    let bytes_max = facts.allocated_bytes / UNSCANNED_DIVISOR;
+    let frees_much = unscanned.value_file_bytes >= bytes_max;
+    let measures_much = unscanned.bytes >= bytes_max || is_paid_for(facts.versions, unscanned.changes);
+    let may_measure = facts.versions <= MEDIUM_STORE_VERSIONS_MAX || facts.is_first_of_hour;
+    facts.versions <= SMALL_STORE_VERSIONS_MAX
+        || facts.is_short_of_space
+        || frees_much
+        || (measures_much && may_measure)
+}
+
+fn is_paid_for(versions: u64, changes: u64) -> bool {
+    versions <= changes.saturating_mul(VERSIONS_PER_CHANGE_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::prelude::*;
+
+    use super::*;
+
+    const MINUTE_MS: u64 = 60_000;
+
+    #[test]
+    fn scans_cost_a_bounded_multiple_of_what_was_compacted_and_leave_little_garbage() {
+        let mut random = StdRng::seed_from_u64(kuorum_base::seed::one(1));
+        for _ in 0..200 {
+            let versions = 60_000 << random.random_range(0..10);
+            let (version_bytes, has_value_files) = [(100, false), (15_000, true)][random.random_range(0..2)];
+            let (allocated_bytes, changes_max) = (versions * version_bytes, random.random_range(2..200_000));
+            let (mut unscanned, mut compacted, mut scanned) = (UnscannedHistory::default(), 0, 0);
+            for number in 0..500 {
+                let changes = random.random_range(1..changes_max);
+                compacted += changes;
+                unscanned.changes += changes;
+                unscanned.bytes += changes * version_bytes;
+                unscanned.value_file_bytes += if has_value_files { changes * version_bytes } else { 0 };
+                let facts = CollectionFacts {
+                    versions,
+                    allocated_bytes,
+                    unscanned: Some(unscanned),
+                    is_short_of_space: false,
+                    is_first_of_hour: number % 12 == 0,
+                };
+                assert!(is_collection_due(CollectionFacts { is_short_of_space: true, ..facts }));
+                assert!(is_collection_due(CollectionFacts { unscanned: None, ..facts }));
+                if is_collection_due(facts) {
+                    (unscanned, scanned) = (UnscannedHistory::default(), scanned + versions);
+                }
+                assert!(unscanned.value_file_bytes <= allocated_bytes / 16, "{facts:?}");
+                assert!(unscanned.bytes <= allocated_bytes / 16 || !facts.is_first_of_hour, "{facts:?}");
+                assert!(scanned <= 17 * compacted, "{facts:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn members_that_started_at_different_times_choose_the_same_compaction_each_hour() {
+        let chosen_minutes = |started_minute: u64, clock_error_ms: u64| {
+            let mut last_unix_ms = started_minute * MINUTE_MS;
+            let is_chosen = |minute: &u64| {
+                let now_unix_ms = minute * MINUTE_MS + clock_error_ms;
+                is_first_of_hour(std::mem::replace(&mut last_unix_ms, now_unix_ms), now_unix_ms)
+            };
+            (32..200).step_by(5).filter(is_chosen).collect::<Vec<_>>()
+        };
+        assert_eq!(chosen_minutes(3, 0), [62, 122, 182]);
+        assert_eq!(chosen_minutes(29, 900), [62, 122, 182]);
+    }
+
+    #[test]
+    fn a_large_store_hashes_large_compactions_and_one_an_hour_if_it_has_peers() {
+        let is_hashed = |facts| compaction_hash(facts) == CompactionHash::Record;
+        let skipped =
+            HashFacts { versions: 800_000, covered_revisions: 99_000, has_peers: true, is_first_of_hour: false };
+        assert!(!is_hashed(skipped));
+        assert!(is_hashed(HashFacts { versions: 50_000, covered_revisions: 1, has_peers: false, ..skipped }));
+        assert!(is_hashed(HashFacts { covered_revisions: 100_000, ..skipped }));
+        assert!(is_hashed(HashFacts { is_first_of_hour: true, ..skipped }));
+        assert!(!is_hashed(HashFacts { is_first_of_hour: true, has_peers: false, ..skipped }));
+    }
+}

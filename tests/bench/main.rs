@@ -15,6 +15,7 @@
 
 mod browse;
 mod clusters;
+mod cold_reads;
 mod disk;
 mod events;
 mod lag;

@@ -126,6 +126,7 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
     large_values::run(plan, report)?;
     super::lag::run(plan, report)?;
     plugins::run(plan, report)?;
+    super::cold_reads::run(plan, report)?;
     upkeep::run(plan, report)?;
     super::restore::run(plan, report)?;
     super::undo::run(plan, report)?;

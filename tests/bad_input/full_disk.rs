@@ -260,7 +260,7 @@ async fn fill_and_restart(small: Option<Small>) {
         // The line may be written after the client has its error.
         let deadline = Deadline::after(ENDED_WITHIN);
         let is_said =
-            |log: String| ["no space", "full", "file too large", "file size"].iter().any(|it| log.contains(it));
+            |log: String| ["no space", "full", "file too large", "file size"].iter().any(|words| log.contains(words));
         while !is_said(member.log().to_lowercase()) {
             assert!(!deadline.has_passed(), "nobody says that the disk is full");
             tokio::time::sleep(Duration::from_millis(50)).await;

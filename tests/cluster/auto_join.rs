@@ -29,7 +29,7 @@ pub(crate) async fn settles(cluster: &Cluster, count: usize) {
             let listed =
                 member.client().cluster.member_list(pb::MemberListRequest { linearizable: true }).await.ok()?;
             assert_eq!(get(&mut member.client(), "k", false).await.ok()?, "v");
-            (listed.into_inner().members.iter().filter(|it| !it.is_learner).count() == count).then_some(())
+            (listed.into_inner().members.iter().filter(|member| !member.is_learner).count() == count).then_some(())
         };
         while tokio::time::timeout(Duration::from_secs(10), serves()).await != Ok(Some(())) {
             assert!(!deadline.has_passed(), "{}", member.log_tail());
@@ -130,7 +130,8 @@ async fn a_cluster_shrinks_and_grows_and_no_stop_costs_its_quorum() {
     let file = home.path().join("members");
     let mut cluster =
         Cluster::new(&Subject::kuorum(), 3, &["--auto-join", &format!("--desired-members={}", file.display())]);
-    let lines = Vec::from_iter(cluster.members.iter().map(|it| format!("{}={}\r\n", it.name, it.peer_url())));
+    let lines =
+        Vec::from_iter(cluster.members.iter().map(|member| format!("{}={}\r\n", member.name, member.peer_url())));
     let desire =
         |count: usize| fs::write(&file, format!("\u{feff}# the members\r\n{}", lines[..count].concat())).unwrap();
     desire(3);
@@ -160,8 +161,11 @@ async fn a_learner_that_is_newer_than_the_list_is_spared_also_by_the_next_leader
     let file = home.path().join("members");
     let mut cluster =
         Cluster::new(&Subject::kuorum(), 3, &["--auto-join", &format!("--desired-members={}", file.display())]);
-    fs::write(&file, String::from_iter(cluster.members.iter().map(|it| format!("{}={}\n", it.name, it.peer_url()))))
-        .unwrap();
+    fs::write(
+        &file,
+        String::from_iter(cluster.members.iter().map(|member| format!("{}={}\n", member.name, member.peer_url()))),
+    )
+    .unwrap();
     cluster.start().await;
     let add =
         pb::MemberAddRequest { peer_ur_ls: vec![Member::new(&Subject::kuorum(), &[]).peer_url()], is_learner: true };

@@ -59,7 +59,8 @@ fn each_problem_is_named_reaches_the_pager_and_ends_with_its_remedy() {
         ("backup-tail", backup_tail().boxed_local()),
     ];
     let wanted = std::env::var("KUORUM_DRILLS").unwrap_or_else(|_| QUICK.to_owned());
-    let drills = drills.into_iter().filter(|(name, _)| wanted.split(',').any(|it| it == "all" || it == *name));
+    let drills =
+        drills.into_iter().filter(|(name, _)| wanted.split(',').any(|choice| choice == "all" || choice == *name));
     let count = drills.inspect(|(name, _)| eprintln!("drill {name}")).map(|(_, drill)| block_on(drill)).count();
     assert!(wanted == "all" || count == wanted.split(',').count(), "KUORUM_DRILLS={wanted} names an unknown drill");
 }
@@ -106,7 +107,7 @@ async fn quorum() {
     let events = &site.recovers().await["events"];
     ["after a crash or a kill", "leads in term", "no-quorum began on n1", "the quota was set"]
         .iter()
-        .for_each(|it| says(events, it));
+        .for_each(|text| says(events, text));
 }
 
 async fn lost_member() {
@@ -281,7 +282,7 @@ async fn history() {
     let events = &site.start().await.recovers().await["events"];
     ["NOSPACE was raised for n1", "NOSPACE was cleared", "compacted to revision", "n1 was stopped"]
         .iter()
-        .for_each(|it| says(events, it));
+        .for_each(|text| says(events, text));
 }
 
 /// Live keys fill the store, so a compaction would not help.

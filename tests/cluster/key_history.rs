@@ -60,9 +60,14 @@ fn keys_log(member: &Member, user: Option<&str>, words: &[&str]) -> Printed {
 /// The rows of `keys log --output json`, in the form of [`row`].
 fn logged(member: &Member, user: Option<&str>, words: &[&str]) -> Vec<String> {
     let printed = keys_log(member, user, &[words, &["--output", "json"]].concat()).json();
-    let row = |it: &Value| {
-        let counts = format!("+{} ~{} -{}", it["created"], it["changed"], it["deleted"]);
-        format!("{}-{} {counts} {}", it["first_revision"], it["last_revision"], it["common_prefix"].as_str().unwrap())
+    let row = |entry: &Value| {
+        let counts = format!("+{} ~{} -{}", entry["created"], entry["changed"], entry["deleted"]);
+        format!(
+            "{}-{} {counts} {}",
+            entry["first_revision"],
+            entry["last_revision"],
+            entry["common_prefix"].as_str().unwrap()
+        )
     };
     printed["entries"].as_array().unwrap().iter().map(row).collect()
 }
@@ -197,7 +202,7 @@ async fn a_restored_history_and_a_large_revision_are_counted_whole() {
     let mut request = DiffRequest { revision: 3, prefix: "k".into(), ..Default::default() };
     while deleted == 0 || !request.start.is_empty() {
         let page = keys.diff(request.clone()).await.unwrap().into_inner();
-        assert!(page.keys.len() as u64 == page.deleted.min(100) && page.keys.is_sorted_by_key(|it| it.key.clone()));
+        assert!(page.keys.len() as u64 == page.deleted.min(100) && page.keys.is_sorted_by_key(|diff| diff.key.clone()));
         (deleted, request.start) = (deleted + page.deleted, page.next);
     }
     assert_eq!(deleted, 9_000);
@@ -248,7 +253,9 @@ async fn the_log_and_a_diff_show_nothing_of_keys_that_the_user_may_not_read() {
     let (mut listed, mut counts, mut request) = (Vec::new(), [0; 4], DiffRequest { revision: 2, ..Default::default() });
     while listed.is_empty() || !request.start.is_empty() {
         let page = keys.diff(request.clone()).await.unwrap().into_inner();
-        listed.extend(page.keys.iter().map(|it| format!("{} {:?} {}", it.key.escape_ascii(), it.kind(), it.is_leased)));
+        listed.extend(
+            page.keys.iter().map(|diff| format!("{} {:?} {}", diff.key.escape_ascii(), diff.kind(), diff.is_leased)),
+        );
         counts
             .iter_mut()
             .zip([page.created, page.changed, page.deleted, page.leased])

@@ -144,7 +144,9 @@ async fn metrics_are_compressed_for_those_who_accept_gzip() {
         Member::started(&Subject::kuorum(), &[&format!("--listen-metrics-urls=http://127.0.0.1:{port}")]).await;
     let gzip = ["gzip", "br, GZIP ; Q=0.5", "*", "x-gzip", "identity;q=0, gzip;q=0.001", "br\r\nAccept-Encoding: gzip"];
     let plain = ["", "br", "gzipped", "gzip;q=0", "*, gzip;q=0.000", "*;q=0", "gzip;q=0.5, identity", "gzip;q=x"];
-    for (accepted, port) in gzip.iter().chain(&plain).flat_map(|it| [(it, port), (it, member.client_port)]) {
+    for (accepted, port) in
+        gzip.iter().chain(&plain).flat_map(|accepted| [(accepted, port), (accepted, member.client_port)])
+    {
         let answer = Answer::ask(port, "GET", "/metrics", &format!("Accept-Encoding: {accepted}\r\n"), b"");
         let has = |name: &str, value: &str| answer.headers.contains(&(name.to_owned(), value.to_owned()));
         let is_gzip = has("content-encoding", "gzip");
@@ -238,7 +240,7 @@ async fn bytes_count_for_the_key_that_took_them_and_a_refused_put_is_an_error() 
     let top = run(&member, None, &["top", "--output=json"]).json();
     let row = |name| top["busiest"].as_array().unwrap().iter().find(|row| row["name"] == name).unwrap();
     let counts =
-        ["/a/", "/b/", "/c/", "/d/"].map(|name| ["written_bytes", "writes", "errors"].map(|it| &row(name)[it]));
+        ["/a/", "/b/", "/c/", "/d/"].map(|name| ["written_bytes", "writes", "errors"].map(|field| &row(name)[field]));
     assert_eq!(json!(counts), json!([[5, 1, 0], [7_004, 1, 0], [0, 0, 0], [0, 0, 1]]));
     assert!(
         top["methods"]
@@ -303,7 +305,7 @@ async fn pages_of_a_level_and_of_a_search_have_each_readable_key_once() {
     let (mut found, mut search) = (Vec::new(), SearchRequest { limit: 9, ..search });
     while found.is_empty() || !search.start.is_empty() {
         let page = keys.search(search.clone()).await.unwrap().into_inner();
-        assert!(page.matches.len() <= 9 && page.matches.iter().all(|it| it.excerpt.ends_with(b"xNeedle")));
+        assert!(page.matches.len() <= 9 && page.matches.iter().all(|found| found.excerpt.ends_with(b"xNeedle")));
         found.extend(page.matches.into_iter().map(|found| found.key));
         search.start = page.next;
     }

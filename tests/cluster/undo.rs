@@ -84,7 +84,7 @@ impl Shell {
         eventually!(every = every, command.0.try_wait().unwrap().is_some(), "the command hangs: {:?}", self.output());
         let [out, err] = self.output();
         let printed = Printed { code: command.0.wait().unwrap().code().unwrap_or(-1), out, err };
-        let is_unsafe = |it: char| (it.is_control() && it != '\n') || it == '\u{202e}';
+        let is_unsafe = |character: char| (character.is_control() && character != '\n') || character == '\u{202e}';
         assert!(!printed.out.contains(is_unsafe) && !printed.err.contains(is_unsafe), "{printed:?}");
         printed
     }

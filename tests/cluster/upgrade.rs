@@ -35,7 +35,8 @@ fn reports(member: &Member, levels: &[u64]) -> Value {
     let deadline = Deadline::after(DONE_WITHIN);
     loop {
         let status = upgrade(member, "status").json();
-        let mut found: Vec<_> = status["members"].as_array().unwrap().iter().map(|it| it["level"].as_u64()).collect();
+        let mut found: Vec<_> =
+            status["members"].as_array().unwrap().iter().map(|member| member["level"].as_u64()).collect();
         found.sort_unstable();
         if found.into_iter().eq(levels.iter().copied().map(Some)) {
             return status;

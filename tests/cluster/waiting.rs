@@ -112,7 +112,9 @@ async fn a_client_hears_nothing_until_the_member_serves_and_keeps_its_connection
     let mut answer = String::new();
     client.read_to_string(&mut answer).unwrap();
     assert!(answer.contains("etcdserver"), "{answer}");
-    status_when(&[], &first, |status| problem(status, "two-voters").is_some_and(|it| it["severity"] == "warning"));
+    status_when(&[], &first, |status| {
+        problem(status, "two-voters").is_some_and(|found| found["severity"] == "warning")
+    });
 }
 
 #[tokio::test]
@@ -124,7 +126,8 @@ async fn a_waiting_member_tells_its_state_only_to_a_trusted_certificate() {
     // The client URL then serves only gRPC.
     cluster.members[0].flags.push(format!("--listen-client-http-urls=https://127.0.0.1:{}", free_ports().0));
     cluster.members[0].start();
-    let files = [&secured.authorities, &secured.client.certificate, &secured.client.key].map(|it| it.to_str().unwrap());
+    let files =
+        [&secured.authorities, &secured.client.certificate, &secured.client.key].map(|path| path.to_str().unwrap());
     let variables = [("KUORUM_CACERT", files[0]), ("KUORUM_CERT", files[1]), ("KUORUM_KEY", files[2])];
     let first = endpoints([&cluster.members[0]]);
     status_when(&variables, &first, |status| says(&states(status), "no_leader"));
@@ -138,7 +141,7 @@ async fn with_a_quorum_a_member_that_waits_is_not_called_down() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &["--auto-join"]).await;
     mislead(&mut cluster.members[2]);
     let is_seen =
-        |status: &Value| problem(status, "member-waiting").is_some_and(|it| says(&it["text"], "without data"));
+        |status: &Value| problem(status, "member-waiting").is_some_and(|found| says(&found["text"], "without data"));
     let status =
         status_when(&[], &endpoints([&cluster.members[0]]), |status| is_seen(status) && status["health"] == "warning");
     assert!(problem(&status, "member-unreachable").is_none(), "{status}");
@@ -160,7 +163,8 @@ async fn two_foundings_with_one_cluster_id_are_critical() {
     second.name.clone_from(&first.name);
     first.start_ready().await.put_for_sure(kv::put("k", "v")).await;
     second.start_ready().await;
-    let [one, other] = [&first, &second].map(|member| status_when(&[], &endpoints([member]), |it| !it.is_null()));
+    let [one, other] =
+        [&first, &second].map(|member| status_when(&[], &endpoints([member]), |status| !status.is_null()));
     assert_eq!(one["cluster_id"], other["cluster_id"]);
     let status = status_when(&[], &endpoints([&first, &second]), |status| problem(status, "split-brain").is_some());
     let text = &problem(&status, "split-brain").unwrap()["text"];

@@ -233,7 +233,7 @@ async fn a_kept_store_serves_only_the_same_state() {
     assert!(!is_reused(&["--time", &time], "first"));
     assert!(is_reused(&["--time", &time], "first") && is_reused(&["--revision", &first], "first"));
     let tables: Vec<PathBuf> =
-        files::below(work.path()).into_iter().filter(|it| text(it).contains("/tables/")).collect();
+        files::below(work.path()).into_iter().filter(|path| text(path).contains("/tables/")).collect();
     assert!(!tables.is_empty());
     tables.iter().for_each(|table| std::fs::write(table, "damaged").unwrap());
     assert!(!is_reused(&["--revision", &first], "first") && is_reused(&["--time", &time], "first"));

@@ -25,7 +25,7 @@ async fn member_of(target: &Target, flags: &[&str]) -> Member {
 fn pieces(target: &Target) -> Vec<PathBuf> {
     let paths = fs::read_dir(&target.dir).unwrap().map(|entry| entry.unwrap().path());
     let mut pieces =
-        Vec::from_iter(paths.filter(|it| it.to_str().unwrap().contains("-tail-") && it.extension().is_none()));
+        Vec::from_iter(paths.filter(|path| path.to_str().unwrap().contains("-tail-") && path.extension().is_none()));
     pieces.sort();
     pieces
 }
@@ -61,7 +61,7 @@ async fn a_restore_has_the_writes_since_the_last_backup() {
     assert_eq!([list(&member), target.list()].map(|listed| listed["backups"][0]["encrypted"] == true), [true; 2]);
     member.kill();
 
-    assert!(files::contents(&target.dir).values().all(|bytes| !bytes.windows(6).any(|it| it == b"secret")));
+    assert!(files::contents(&target.dir).values().all(|bytes| !bytes.windows(6).any(|window| window == b"secret")));
     let key = target.home.path().join("key.txt");
     fs::write(&key, SECRET_KEY).unwrap();
     let identity = format!("--identity={}", key.display());

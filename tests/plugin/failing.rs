@@ -29,7 +29,7 @@ async fn a_script_that_throws_needs_force_keeps_the_history_and_is_seen_from_eve
         for printed in
             [load_script(&cluster, 0, script, &[]), ask(member, &["apply", "-f", policies.to_str().unwrap()])]
         {
-            assert!(printed.code == 1 && words.iter().all(|it| printed.err.contains(it)), "{printed:?}");
+            assert!(printed.code == 1 && words.iter().all(|word| printed.err.contains(word)), "{printed:?}");
         }
         assert!(inspected(&cluster, 0, "keep-week")["candidate"].is_null());
     }

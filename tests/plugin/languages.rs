@@ -88,7 +88,8 @@ fn the_helpers_answer_alike_in_all_languages() {
         ("go", "main.go", ["go/main.go", "go/schedule/main.go"]),
         ("python", "app.py", ["python/app.py", "python/schedule/app.py"]),
     ];
-    for (language, name, sources) in probes.into_iter().filter(|it| languages("js").iter().any(|wanted| wanted == it.0))
+    for (language, name, sources) in
+        probes.into_iter().filter(|(language, ..)| languages("js").iter().any(|wanted| wanted == language))
     {
         for (kind, source) in ["admission", "backup_schedule"].into_iter().zip(sources) {
             let file = built(home.path(), language, &kind.replace('_', "-"), |project| {
@@ -114,7 +115,7 @@ fn a_runaway_call_ends_with_its_cause_and_other_writes_go_on() {
     let sources =
         [("js", "probe.js", "probe.js"), ("go", "go/main.go", "main.go"), ("python", "python/app.py", "app.py")];
     for (language, source, name) in
-        sources.into_iter().filter(|it| languages("js,go").iter().any(|wanted| wanted == it.0))
+        sources.into_iter().filter(|(language, ..)| languages("js,go").iter().any(|wanted| wanted == language))
     {
         let home = tempfile::tempdir().unwrap();
         let file = built(home.path(), language, "admission", |project| {

@@ -112,7 +112,9 @@ fn answer(objects: &mut BTreeMap<String, Vec<u8>>, asked: &Asked) -> Reply {
     let unescaped = |text: &str| text.replace("%40", "@").replace("%25", "%");
     let (path, query) = asked.target.split_once('?').unwrap_or((&asked.target, ""));
     let key = unescaped(path.trim_start_matches("/backups").trim_start_matches('/'));
-    let value = |name: &str| query.split('&').find_map(|it| it.strip_prefix(name)).map(unescaped).unwrap_or_default();
+    let value = |name: &str| {
+        query.split('&').find_map(|parameter| parameter.strip_prefix(name)).map(unescaped).unwrap_or_default()
+    };
     let reply = match (asked.method.as_str(), objects.get(&key)) {
         ("GET", _) if query.contains("uploads") => {
             Reply::new(200, "<ListMultipartUploadsResult></ListMultipartUploadsResult>")
@@ -159,15 +161,16 @@ async fn count_requests(backups: u64) {
     let clock = Deadline::after(Duration::ZERO);
     activate(&cluster, &["--config-json", r#"{"bucket": "backups"}"#, "--http", &grant, "--credentials", "store=s3"]);
     let before = mock.asked().len();
-    let count = |is_so: &dyn Fn(&Asked) -> bool| mock.asked()[before..].iter().filter(|it| is_so(it)).count() as u64;
-    let uploads = |kind: &str| count(&|it| it.method == "PUT" && it.target.contains(kind));
+    let count =
+        |is_so: &dyn Fn(&Asked) -> bool| mock.asked()[before..].iter().filter(|asked| is_so(asked)).count() as u64;
+    let uploads = |kind: &str| count(&|asked| asked.method == "PUT" && asked.target.contains(kind));
     while uploads("-increment%40") < 6 || uploads("-tail-") == 0 {
         assert!(!cluster.members[0].log().contains("there is no new backup"), "{}", cluster.members[0].log_tail());
         put(&cluster, 0, "key", "value").await.unwrap();
         tokio::time::sleep(crate::POLL).await;
     }
     assert!(!cluster.members[0].log().contains("there is a gap"), "writes right after the first backup are in none");
-    let pages = count(&|it| it.target.split('&').any(|part| part == "prefix="));
+    let pages = count(&|asked| asked.target.split('&').any(|part| part == "prefix="));
     // The member lists one page every 5 s and before each increment, of which one may be under way. It lists eleven every 55 s.
     let (listing_pages, scheduled_max) = match backups < 1_000 {
         true => (1, clock.elapsed().as_secs() / 5 + uploads("-increment%40") + 1),
@@ -176,7 +179,7 @@ async fn count_requests(backups: u64) {
     // `plugin activate` asks for a listing. A busy member serves that after `backup now`.
     let listings_max = scheduled_max + 1;
     // Each listing may find old pieces, also that of `backup now`. The plugin lists once more to remove them.
-    let removals_max = if count(&|it| it.method == "DELETE") > 0 { listings_max + 1 } else { listings_max };
+    let removals_max = if count(&|asked| asked.method == "DELETE") > 0 { listings_max + 1 } else { listings_max };
     let (pages_max, member) = ((listings_max + removals_max) * listing_pages, &cluster.members[0]);
     assert!(
         pages <= pages_max,

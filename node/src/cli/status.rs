@@ -106,25 +106,32 @@ fn show(status: &ClusterStatusResponse) {
     output::line("");
     let headings = ["MEMBER", "ROLE", "BUILD", "LAG", "SIZE", "QUOTA", "DISK FREE", "FSYNC P99", "UP"];
     output::headed_table(&headings, status.members.iter().map(row));
-    if status.problems.iter().any(|it| ["no-quorum", "split-brain", "member-waiting"].contains(&it.code.as_str())) {
+    if status
+        .problems
+        .iter()
+        .any(|problem| ["no-quorum", "split-brain", "member-waiting"].contains(&problem.code.as_str()))
+    {
         show_states(status);
     }
     output::line("");
     let list = |items: Vec<String>| if items.is_empty() { "none".to_owned() } else { items.join(", ") };
-    let policy =
-        |it: &PolicyStatus| format!("{} (revision {}, {})", it.name, it.revision, output::mode_text(it.mode()));
+    let policy = |policy: &PolicyStatus| {
+        format!("{} (revision {}, {})", policy.name, policy.revision, output::mode_text(policy.mode()))
+    };
     let backup = |backup: &Option<Backup>| {
-        let text = |it: &Backup| {
-            let age = time_text(status.now_ms.saturating_sub(it.taken_ms) / 1_000);
-            format!("revision {} at {}, {age} ago", it.revision, date::text(it.taken_ms))
+        let text = |backup: &Backup| {
+            let age = time_text(status.now_ms.saturating_sub(backup.taken_ms) / 1_000);
+            format!("revision {} at {}, {age} ago", backup.revision, date::text(backup.taken_ms))
         };
         list(backup.iter().map(text).collect())
     };
     let reports = || status.members.iter().filter_map(|member| Some((member, member.report.as_ref()?)));
-    let certificates = reports().flat_map(|(member, report)| report.certificates.iter().map(move |it| (member, it)));
+    let certificates =
+        reports().flat_map(|(member, report)| report.certificates.iter().map(move |certificate| (member, certificate)));
     let first_end = certificates.min_by_key(|(_, certificate)| certificate.not_after_s);
-    let first_end =
-        first_end.map(|(member, it)| format!("the first ends at {} ({}: {})", end_text(it), member.name, it.role));
+    let first_end = first_end.map(|(member, certificate)| {
+        format!("the first ends at {} ({}: {})", end_text(certificate), member.name, certificate.role)
+    });
     let keys = reports().map(|(_, report)| (report.revision, report.keys)).max();
     let history = reports().max_by_key(|(_, report)| report.revision).and_then(|(_, report)| {
         Some(format!("{} since revision {}", size_text(report.history_bytes?), report.compacted_revision.max(1)))
@@ -142,7 +149,7 @@ fn show(status: &ClusterStatusResponse) {
     output::table(facts.into_iter().map(|(name, text)| vec![name.to_owned(), text]).collect());
     if !status.events.is_empty() {
         output::line("");
-        let row = |it: &ClusterEvent| vec![date::text(it.at_ms), it.kind.clone(), sentence_of(it)];
+        let row = |event: &ClusterEvent| vec![date::text(event.at_ms), event.kind.clone(), sentence_of(event)];
         output::headed_table(&["WHEN", "KIND", "EVENT"], status.events.iter().map(row));
     }
 }
@@ -236,19 +243,19 @@ fn end_text(certificate: &CertificateStatus) -> String {
 }
 
 fn as_json(status: &ClusterStatusResponse, unknown: &[String]) -> Value {
-    let problem = |it: &Problem| {
-        let (severity, member) = (severity_text(it.severity()), Some(&it.member).filter(|name| !name.is_empty()));
-        json!({ "severity": severity, "code": it.code, "member": member, "text": it.text, "advice": it.advice, "steps": it.steps })
+    let problem = |problem: &Problem| {
+        let (severity, member) =
+            (severity_text(problem.severity()), Some(&problem.member).filter(|name| !name.is_empty()));
+        json!({ "severity": severity, "code": problem.code, "member": member, "text": problem.text, "advice": problem.advice, "steps": problem.steps })
     };
-    let alarm = |it: &ClusterAlarm| json!({ "alarm": it.alarm, "member_id": format!("{:x}", it.member_id) });
-    let policy = |it: &PolicyStatus| json!({ "name": it.name, "revision": it.revision, "mode": output::mode_text(it.mode()), "kinds": it.kinds });
-    let backup =
-        |it: &Backup| json!({ "id": it.id, "revision": it.revision, "taken_ms": it.taken_ms, "bytes": it.bytes });
+    let alarm = |alarm: &ClusterAlarm| json!({ "alarm": alarm.alarm, "member_id": format!("{:x}", alarm.member_id) });
+    let policy = |policy: &PolicyStatus| json!({ "name": policy.name, "revision": policy.revision, "mode": output::mode_text(policy.mode()), "kinds": policy.kinds });
+    let backup = |backup: &Backup| json!({ "id": backup.id, "revision": backup.revision, "taken_ms": backup.taken_ms, "bytes": backup.bytes });
     json!({
         "health": severity_text(status.health()),
         "problems": Value::from_iter(status.problems.iter().map(problem)),
         "unknown": unknown,
-        "events": Value::from_iter(status.events.iter().map(|it| json!({ "at_ms": it.at_ms, "kind": it.kind, "text": it.text, "sentence": sentence_of(it) }))),
+        "events": Value::from_iter(status.events.iter().map(|event| json!({ "at_ms": event.at_ms, "kind": event.kind, "text": event.text, "sentence": sentence_of(event) }))),
         "cluster_id": format!("{:x}", status.cluster_id),
         "member_id": format!("{:x}", status.member_id),
         "members": Value::from_iter(status.members.iter().map(member_json)),
@@ -265,10 +272,10 @@ fn member_json(member: &MemberStatus) -> Value {
     let report = member.report.as_ref();
     let state = state_of(member);
     let data = state.as_ref().and_then(|state| state.data.as_ref());
-    let copy = |it: &SetAsideCopy| json!({ "path": it.path, "revision": it.revision });
+    let copy = |copy: &SetAsideCopy| json!({ "path": copy.path, "revision": copy.revision });
     let number = |of: fn(&MemberReport) -> u64| report.map(of);
     let build = Some(member).filter(|member| !member.version.is_empty());
-    let certificate = |it: &CertificateStatus| json!({ "role": it.role, "file": it.file, "subject": it.subject, "not_after": end_text(it) });
+    let certificate = |certificate: &CertificateStatus| json!({ "role": certificate.role, "file": certificate.file, "subject": certificate.subject, "not_after": end_text(certificate) });
     json!({
         "id": format!("{:x}", member.id),
         "name": member.name,

@@ -101,7 +101,9 @@ async fn largest(
 fn show(large: &ChildrenResponse, top: &TopResponse) {
     let share = |part: u64, whole: u64| format!("{}%", (part * 100 + whole / 2) / whole.max(1));
     output::line(&format!("Largest, of {} keys with {}", large.keys, size_text(large.bytes)));
-    let row = |it: &Child| vec![size_text(it.bytes), share(it.bytes, large.bytes), it.keys.to_string(), name(&it.name)];
+    let row = |child: &Child| {
+        vec![size_text(child.bytes), share(child.bytes, large.bytes), child.keys.to_string(), name(&child.name)]
+    };
     table(&["SIZE", "SHARE", "KEYS", "PREFIX OR KEY"], large.children.iter().map(row).collect());
 
     let (total, span_ms) = (top.total.unwrap_or_default(), top.span_ms.max(1));
@@ -117,22 +119,31 @@ fn show(large: &ChildrenResponse, top: &TopResponse) {
     let headings = |last| ["CALLS/S", "SHARE", "READS/S", "WRITES/S", "WRITTEN/S", "ERRORS/S", last];
     output::line("");
     output::line(&format!("Busiest, of {} calls in the last {}", total.calls, time_text(span_ms / 1_000)));
-    table(&headings("PREFIX OR KEY"), top.prefixes.iter().map(|it| row(it.counts, name(&it.name))).collect());
+    table(
+        &headings("PREFIX OR KEY"),
+        top.prefixes.iter().map(|prefix| row(prefix.counts, name(&prefix.name))).collect(),
+    );
     output::line("");
     output::line("Callers");
-    let caller = |it: &TopCaller| row(it.counts, caller_text(&it.caller));
+    let caller = |caller: &TopCaller| row(caller.counts, caller_text(&caller.caller));
     table(&headings("CALLER"), top.callers.iter().map(caller).collect());
     output::line("");
     output::line("Methods");
-    let method = |it: &TopMethod| {
-        let errors: Vec<_> = it.errors.iter().map(|error| format!("{} {}", error.count, error.code)).collect();
-        vec![rate(it.calls), share(it.calls, total.calls), it.method.clone(), errors.join(", ")]
+    let method = |method: &TopMethod| {
+        let errors: Vec<_> = method.errors.iter().map(|error| format!("{} {}", error.count, error.code)).collect();
+        vec![rate(method.calls), share(method.calls, total.calls), method.method.clone(), errors.join(", ")]
     };
     table(&["CALLS/S", "SHARE", "METHOD", "ERRORS"], top.methods.iter().map(method).collect());
     output::line("");
     output::line(&if top.leases > 0 { format!("Leases, of {} in all", top.leases) } else { "Leases".to_owned() });
-    let holder = |it: &LeaseHolder| {
-        vec![it.leases.to_string(), it.keys.to_string(), rate(it.grants), rate(it.renewals), caller_text(&it.caller)]
+    let holder = |holder: &LeaseHolder| {
+        vec![
+            holder.leases.to_string(),
+            holder.keys.to_string(),
+            rate(holder.grants),
+            rate(holder.renewals),
+            caller_text(&holder.caller),
+        ]
     };
     table(&["HOLDS", "KEYS", "GRANTS/S", "RENEWALS/S", "CALLER"], top.lease_holders.iter().map(holder).collect());
     output::line("");
@@ -143,15 +154,25 @@ fn show(large: &ChildrenResponse, top: &TopResponse) {
     );
 }
 
-fn watcher_row(it: &LaggingWatcher) -> Vec<String> {
-    let (lag, reads) = (time_text(it.lag_ms / 1_000), if it.is_stalled { "no" } else { "yes" }.to_owned());
-    let key = name(if it.is_range && *it.key == [0] { b"" } else { &it.key });
-    vec![lag, it.revisions.to_string(), reads, it.member.clone(), caller_text(&it.caller), it.port.to_string(), key]
+fn watcher_row(watcher: &LaggingWatcher) -> Vec<String> {
+    let (lag, reads) = (time_text(watcher.lag_ms / 1_000), if watcher.is_stalled { "no" } else { "yes" }.to_owned());
+    let key = name(if watcher.is_range && *watcher.key == [0] { b"" } else { &watcher.key });
+    vec![
+        lag,
+        watcher.revisions.to_string(),
+        reads,
+        watcher.member.clone(),
+        caller_text(&watcher.caller),
+        watcher.port.to_string(),
+        key,
+    ]
 }
 
 fn name(key: &[u8]) -> String {
     let escaped = |bytes: &[u8]| bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect::<String>();
-    let shown = |it: char| if it.is_control() { escaped(it.to_string().as_bytes()) } else { it.to_string() };
+    let shown = |character: char| {
+        if character.is_control() { escaped(character.to_string().as_bytes()) } else { character.to_string() }
+    };
     let text: String = key
         .utf8_chunks()
         .flat_map(|chunk| chunk.valid().chars().map(shown).chain([escaped(chunk.invalid())]))
@@ -190,31 +211,32 @@ fn as_json(large: &ChildrenResponse, top: &TopResponse) -> Value {
         }
         row
     };
-    let child = |it: &Child| json!({ "name": key_text(&it.name), "is_prefix": it.is_prefix, "keys": it.keys, "bytes": it.bytes });
-    let prefix =
-        |it: &TopPrefix| with_counts(json!({ "name": key_text(&it.name), "is_prefix": it.is_prefix }), it.counts);
+    let child = |child: &Child| json!({ "name": key_text(&child.name), "is_prefix": child.is_prefix, "keys": child.keys, "bytes": child.bytes });
+    let prefix = |prefix: &TopPrefix| {
+        with_counts(json!({ "name": key_text(&prefix.name), "is_prefix": prefix.is_prefix }), prefix.counts)
+    };
     let with_caller = |mut row: Value, caller: &Option<CallerName>| {
         let CallerName { user, certificate, address } = caller.clone().unwrap_or_default();
         [row["user"], row["certificate"], row["address"]] = [user, certificate, address].map(Value::from);
         row
     };
-    let caller = |it: &TopCaller| with_counts(with_caller(json!({}), &it.caller), it.counts);
-    let method = |it: &TopMethod| {
-        let errors = Value::from_iter(it.errors.iter().map(|error| (error.code.clone(), error.count)));
-        json!({ "method": it.method, "calls": it.calls, "errors": errors })
+    let caller = |caller: &TopCaller| with_counts(with_caller(json!({}), &caller.caller), caller.counts);
+    let method = |method: &TopMethod| {
+        let errors = Value::from_iter(method.errors.iter().map(|error| (error.code.clone(), error.count)));
+        json!({ "method": method.method, "calls": method.calls, "errors": errors })
     };
-    let holder = |it: &LeaseHolder| {
+    let holder = |holder: &LeaseHolder| {
         with_caller(
-            json!({ "leases": it.leases, "keys": it.keys, "grants": it.grants, "renewals": it.renewals }),
-            &it.caller,
+            json!({ "leases": holder.leases, "keys": holder.keys, "grants": holder.grants, "renewals": holder.renewals }),
+            &holder.caller,
         )
     };
-    let watcher = |it: &LaggingWatcher| {
+    let watcher = |watcher: &LaggingWatcher| {
         let row = json!({
-            "key": key_text(&it.key), "is_range": it.is_range, "lag_ms": it.lag_ms, "revisions": it.revisions,
-            "is_stalled": it.is_stalled, "member": it.member, "port": it.port,
+            "key": key_text(&watcher.key), "is_range": watcher.is_range, "lag_ms": watcher.lag_ms, "revisions": watcher.revisions,
+            "is_stalled": watcher.is_stalled, "member": watcher.member, "port": watcher.port,
         });
-        with_caller(row, &it.caller)
+        with_caller(row, &watcher.caller)
     };
     json!({
         "keys": large.keys,

@@ -72,7 +72,7 @@ pub(crate) async fn ask_unnamed(members: &ClusterEndpoints, probes: &[Probe]) ->
 pub(crate) fn states(probes: &[Probe]) -> Vec<MemberState> {
     let mut states: Vec<MemberState> = Vec::new();
     let identity =
-        |it: &MemberState| (it.name.clone(), it.data.as_ref().map(|data| (data.member, data.history.clone())));
+        |state: &MemberState| (state.name.clone(), state.data.as_ref().map(|data| (data.member, data.history.clone())));
     for state in probes.iter().filter_map(Probe::state) {
         if states.iter().all(|known| identity(known) != identity(state)) {
             states.push(state.clone());

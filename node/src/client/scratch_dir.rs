@@ -66,7 +66,8 @@ impl ScratchDir {
 
     /// Locks the directory in `parent` that an earlier command has kept with this label. It stays kept.
     pub(crate) fn kept(parent: &Path, label: &str) -> Option<Self> {
-        let has_label = |root: &PathBuf| fs::read_to_string(root.join(LABEL)).is_ok_and(|it| it == label_hash(label));
+        let has_label =
+            |root: &PathBuf| fs::read_to_string(root.join(LABEL)).is_ok_and(|stored| stored == label_hash(label));
         let is_owned = |root: &PathBuf| fs::symlink_metadata(root).is_ok_and(|found| is_private(&found));
         let mut found = roots(parent).filter(is_owned).filter(has_label).filter(|root| is_kept(root));
         found.find_map(|root| Some(Self(root.join(FILES), Some(lock_abandoned(&root)?))))

@@ -93,7 +93,8 @@ impl Site {
         let output = self.shell(line);
         let printed = String::from_utf8_lossy(&output.stdout).into_owned();
         // These two have their verdict in the exit code.
-        let is_verdict = ["kuorum status", "kuorum check"].iter().any(|it| line.starts_with(it)) && !printed.is_empty();
+        let is_verdict =
+            ["kuorum status", "kuorum check"].iter().any(|command| line.starts_with(command)) && !printed.is_empty();
         assert!(output.status.success() || is_verdict, "{line}: {}", String::from_utf8_lossy(&output.stderr));
         printed
     }
@@ -109,9 +110,11 @@ impl Site {
         loop {
             let status = self.status();
             let problems = status["problems"].as_array().map_or(&[][..], Vec::as_slice);
-            let is_true =
-                |it: &Value| it["severity"] == "note" || codes.iter().chain([&ignored]).any(|code| it["code"] == *code);
-            let is_named = |code: &&str| problems.iter().any(|it| it["code"] == *code && it["severity"] != "note");
+            let is_true = |problem: &Value| {
+                problem["severity"] == "note" || codes.iter().chain([&ignored]).any(|code| problem["code"] == *code)
+            };
+            let is_named =
+                |code: &&str| problems.iter().any(|problem| problem["code"] == *code && problem["severity"] != "note");
             if !status.is_null() && problems.iter().all(is_true) && codes.iter().all(is_named) {
                 return status;
             }
@@ -138,7 +141,7 @@ impl Site {
         let mut series = Vec::new();
         for (member, port) in self.cluster.members.iter_mut().zip(&self.metrics_ports) {
             // A member that waits without its store serves no metrics.
-            let is_waiting = |it: &Value| it["name"] == member.name && it["state"] == "no_data";
+            let is_waiting = |listed: &Value| listed["name"] == member.name && listed["state"] == "no_data";
             let has_store = !status["members"].as_array().unwrap().iter().any(is_waiting);
             let page =
                 (has_store && member.is_running()).then(|| Answer::ask(*port, "GET", "/metrics", "", b"").text());

@@ -48,13 +48,13 @@ fn misspelled(word: &str) -> String {
         None if word.starts_with(char::is_uppercase) => word.to_owned(),
         None => word
             .chars()
-            .map(|it| if it.is_uppercase() { format!("_{}", it.to_lowercase()) } else { it.into() })
+            .map(|letter| if letter.is_uppercase() { format!("_{}", letter.to_lowercase()) } else { letter.into() })
             .collect(),
     }
 }
 
 fn mutants(recipe: &str) -> BTreeSet<String> {
-    let words = recipe.split(|it: char| !it.is_alphanumeric());
+    let words = recipe.split(|character: char| !character.is_alphanumeric());
     let mut all = BTreeSet::from_iter(words.map(|word| recipe.replace(word, &misspelled(word))));
     all.extend(REPLACEMENTS.map(|(right, wrong)| recipe.replace(right, wrong)));
     if recipe.contains("kuorum.within") {

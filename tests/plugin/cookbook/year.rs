@@ -78,7 +78,7 @@ fn in_berlin(at: u64) -> u64 {
 /// Asserts that the history is never shorter than `kept`, and mostly not much longer.
 #[track_caller]
 fn keeps_history(report: &Value, kept: u64) {
-    let samples = report["series"].as_array().unwrap().iter().filter(|it| minute(&it["at_ms"]) > kept + DAY);
+    let samples = report["series"].as_array().unwrap().iter().filter(|sample| minute(&sample["at_ms"]) > kept + DAY);
     let mut ages = Vec::from_iter(samples.map(|sample| sample["history_ms_min"].as_u64().unwrap() / 60_000));
     ages.sort_unstable();
     let (least, median) = (ages[0], ages[ages.len() / 2]);
@@ -183,9 +183,11 @@ fn schedules_keep_their_promises() {
     assert_eq!((0..DAYS * 24).find(|hour| !is_down(hour * HOUR) && !hours.contains(hour)), None);
     keeps_backups(&report, [4, 0, 0]);
     let backups = report["backups"].as_array().unwrap();
-    let deleted = BTreeMap::from_iter(backups.iter().map(|it| (it["id"].as_str(), &it["deleted_ms"])));
+    let deleted = BTreeMap::from_iter(backups.iter().map(|backup| (backup["id"].as_str(), &backup["deleted_ms"])));
     assert_eq!(
-        backups.iter().find(|it| deleted.get(&it["base"].as_str()).is_some_and(|at| **at != it["deleted_ms"])),
+        backups
+            .iter()
+            .find(|backup| deleted.get(&backup["base"].as_str()).is_some_and(|at| **at != backup["deleted_ms"])),
         None
     );
     let notices = times(&report, "notice");
@@ -211,7 +213,7 @@ fn scripts_without_the_helpers_get_what_they_ask_for() {
     assert_eq!(Vec::from_iter(hours), [2, 27, 50, 74]);
 
     let on_newest = "planBackup({ ctx, existing }) {
-        const [newest, full] = [existing.at(-1), existing.findLast((it) => !it.base)];
+        const [newest, full] = [existing.at(-1), existing.findLast((backup) => !backup.base)];
         if (!full || ctx.nowMs - full.takenMs > 86_400_000n) return { action: 'full' };
         return ctx.nowMs - newest.takenMs > 3_600_000n ? { action: 'incremental', base: newest.id } : { action: 'none' };
     }";

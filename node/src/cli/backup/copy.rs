@@ -276,7 +276,8 @@ fn show(report: &CopyReport, format: BackupFormat) {
 }
 
 fn to_json(report: &CopyReport) -> Value {
-    let copied: Vec<Value> = report.copied.iter().map(|it| json!({ "id": it.id, "bytes": it.bytes })).collect();
+    let copied: Vec<Value> =
+        report.copied.iter().map(|backup| json!({ "id": backup.id, "bytes": backup.bytes })).collect();
     json!({
         "copied": copied,
         "deleted": report.deleted,

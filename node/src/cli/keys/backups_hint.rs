@@ -112,7 +112,8 @@ pub(super) fn live_history(cluster: &Cluster, inventory: &Inventory) -> Option<u
 }
 
 fn listed_history(lists: &MemberBackupLists, inventory: &Inventory) -> Option<u64> {
-    let ids: BTreeSet<&str> = answers(lists).flat_map(|(_, list)| &list.backups).map(|it| it.id.as_str()).collect();
+    let ids: BTreeSet<&str> =
+        answers(lists).flat_map(|(_, list)| &list.backups).map(|backup| backup.id.as_str()).collect();
     inventory.items.iter().rev().filter(|item| ids.contains(item.backup.id.as_str())).find_map(|item| item.history)
 }
 

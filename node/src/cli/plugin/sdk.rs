@@ -35,7 +35,9 @@ pub(super) struct SdkArgs {
 
 pub(super) fn update(output: OutputFormat, SdkArgs { path: project }: &SdkArgs) -> Result<bool> {
     let is_project = |language: &Language| *language == Language::Js || project.join(MANIFEST).is_file();
-    if let Some(language) = Language::of_project(project).filter(|it| *it != Language::Rust).filter(is_project) {
+    if let Some(language) =
+        Language::of_project(project).filter(|language| *language != Language::Rust).filter(is_project)
+    {
         let copy = project.join(language.write_sdk(project)?).display().to_string();
         output::json_or_line(
             output,

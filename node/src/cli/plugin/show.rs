@@ -32,11 +32,14 @@ pub(super) async fn list(connection: &mut MemberConnection, output: OutputFormat
             let rows = response.plugins.iter().map(|plugin| row(plugin, &response.standings));
             output::headed_table(&["NAME", "CURRENT", "CANDIDATE", "PREVIOUS", "HEALTH", "LAST CHANGE"], rows);
             output::line(&format!("policy epoch {}", response.policy_epoch));
-            for (name, revision) in
-                response.plugins.iter().flat_map(revisions_of).filter(|(_, it)| it.mode() != PluginMode::Off)
+            for (name, revision) in response
+                .plugins
+                .iter()
+                .flat_map(revisions_of)
+                .filter(|(_, revision)| revision.mode() != PluginMode::Off)
             {
                 if let Some(failure) = output::status_of(&response.standings, name, revision.number)
-                    .and_then(|it| it.call_failures.first())
+                    .and_then(|standing| standing.call_failures.first())
                 {
                     output::line(&format!(
                         "last failure of {name}, revision {}: {}",

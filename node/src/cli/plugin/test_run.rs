@@ -321,7 +321,7 @@ fn report(
 ) -> bool {
     let problems = results.iter().filter_map(|result| Some(format!("{}: {}", result.title, result.problem()?)));
     let problems: Vec<String> =
-        problems.chain(target_result.iter().filter_map(|it| it.as_ref().err().cloned())).collect();
+        problems.chain(target_result.iter().filter_map(|result| result.as_ref().err().cloned())).collect();
     let large_backup = target_result.and_then(Result::ok);
     let (manifest, kinds, mut warnings) = (prepared.manifest(), prepared.kinds(), prepared.warnings());
     warnings.extend(large_backup.iter().filter_map(|large| large.problem.clone()));

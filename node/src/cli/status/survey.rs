@@ -59,7 +59,8 @@ pub(super) async fn survey(members: &ClusterEndpoints) -> Result<Survey> {
         join(views(members, &members.endpoints), probe::ask_all(members, &members.endpoints)).await;
     if !finish.answers.iter().any(View::is_good) {
         // Members may have begun to wait, or to serve, in the meantime.
-        let answered = Vec::from_iter(probes.iter().filter(|it| it.state().is_some()).map(|it| it.url.clone()));
+        let answered =
+            Vec::from_iter(probes.iter().filter(|probe| probe.state().is_some()).map(|probe| probe.url.clone()));
         let (again, unnamed) = join(probe::ask_all(members, &answered), probe::ask_unnamed(members, &probes)).await;
         probes = again.into_iter().chain(unnamed).collect();
         let is_running = |probe: &&Probe| probe.state().is_some_and(|state| state.phase == Phase::Running);
@@ -78,7 +79,9 @@ pub(super) async fn survey(members: &ClusterEndpoints) -> Result<Survey> {
         status.problems.insert(0, problem);
     }
     let is_set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
-    for text in status.problems.iter_mut().flat_map(|it| std::iter::once(&mut it.advice).chain(&mut it.steps)) {
+    for text in
+        status.problems.iter_mut().flat_map(|problem| std::iter::once(&mut problem.advice).chain(&mut problem.steps))
+    {
         *text = for_this_shell(text, members, is_set);
     }
     Ok(survey)
@@ -87,11 +90,12 @@ pub(super) async fn survey(members: &ClusterEndpoints) -> Result<Survey> {
 /// Completes the best view with the members' states.
 fn conclude(mut finish: Finish<View>, probes: &[Probe]) -> Result<Survey> {
     let (told, mut unknown) = (probe::states(probes), finish.failures.clone());
-    let waits = |failure: &String| probes.iter().any(|it| it.state().is_some() && *failure == waiting_text(&it.url));
+    let waits =
+        |failure: &String| probes.iter().any(|probe| probe.state().is_some() && *failure == waiting_text(&probe.url));
     unknown.retain(|failure| !waits(failure));
     finish
         .answers
-        .sort_by_key(|view| std::cmp::Reverse(view.status.members.iter().filter(|it| it.is_reachable).count()));
+        .sort_by_key(|view| std::cmp::Reverse(view.status.members.iter().filter(|member| member.is_reachable).count()));
     let lacks_quorum = !told.is_empty() && told.iter().all(|state| state.phase != Phase::Running);
     if lacks_quorum && finish.answers.iter().all(|view| view.status.members.is_empty()) {
         unknown.extend(finish.answers.into_iter().flat_map(|view| view.status.problems).map(|problem| problem.text));
@@ -204,8 +208,8 @@ fn for_this_shell(advice: &str, members: &ClusterEndpoints, is_set: impl Fn(&str
     let (tls, calling) = (&members.access.tls, members.access.tls.when_calling.as_ref());
     let files = [
         ("cacert", tls.authorities.as_ref()),
-        ("cert", calling.map(|it| &it.certificate)),
-        ("key", calling.map(|it| &it.key)),
+        ("cert", calling.map(|files| &files.certificate)),
+        ("key", calling.map(|files| &files.key)),
     ];
     let files = files.map(|(flag, path)| (flag, path.map(|path| shell_word(&path.to_string_lossy()).into_owned())));
     let complete = |part: &str| {
@@ -247,7 +251,9 @@ mod tests {
             timeout: Default::default(),
         };
         let check = |set: &[&str]| {
-            for_this_shell("`etcdctl a --endpoints=e`, `kuorum b --endpoints=e`", &members, |it| set.contains(&it))
+            for_this_shell("`etcdctl a --endpoints=e`, `kuorum b --endpoints=e`", &members, |variable| {
+                set.contains(&variable)
+            })
         };
         assert_eq!(
             check(&["KUORUM_USER"]),

@@ -153,7 +153,11 @@ pub async fn serve<F: Future<Output = Response<Body>>>(
 /// A request with neither is not from a browser.
 fn check_call(method: &HttpMethod, headers: &HeaderMap, host: &str) -> Result<(), (StatusCode, &'static str)> {
     let is_own = |origin: &HeaderValue| {
-        origin.to_str().ok().and_then(|it| it.split_once("://")).is_some_and(|(_, it)| it.eq_ignore_ascii_case(host))
+        origin
+            .to_str()
+            .ok()
+            .and_then(|url| url.split_once("://"))
+            .is_some_and(|(_, authority)| authority.eq_ignore_ascii_case(host))
     };
     let is_same_origin = match headers.get("sec-fetch-site") {
         Some(site) => site == "same-origin",

@@ -59,7 +59,8 @@ pub(super) async fn metrics(
 fn prefers_gzip(headers: &HeaderMap) -> bool {
     let lists = || headers.get_all(ACCEPT_ENCODING).iter().filter_map(|list| list.to_str().ok());
     let weight = |name: &str| {
-        let mut codings = lists().flat_map(|list| list.split(',')).map(|it| it.split_once(';').unwrap_or((it, "q=1")));
+        let mut codings =
+            lists().flat_map(|list| list.split(',')).map(|coding| coding.split_once(';').unwrap_or((coding, "q=1")));
         let (_, parameter) = codings.find(|(coding, _)| coding.trim().eq_ignore_ascii_case(name))?;
         // A weight that can't be read allows nothing.
         Some(parameter.split_once('=').and_then(|(_, weight)| weight.trim().parse::<f32>().ok()).unwrap_or(0.0))
@@ -111,11 +112,16 @@ fn sample(node: &Node) {
     client_buffer.bytes.set(node.budget.reserved_bytes() as f64);
     client_buffer.bytes_max.set(node.budget.bytes_max() as f64);
     metrics.watch_lag().seconds.set(node.watch.lag().as_secs_f64());
-    metrics.watch_lag().slowest_seconds.set(node.watch.lagging().first().map_or(0.0, |it| it.lag_ms as f64 / 1e3));
+    metrics
+        .watch_lag()
+        .slowest_seconds
+        .set(node.watch.lagging().first().map_or(0.0, |watcher| watcher.lag_ms as f64 / 1e3));
     metrics.set_disk(node.admitter.disk_free_bytes() as f64, kuorum_base::files::WAL_WRITES.oldest().as_secs_f64());
     let mut certificates = crate::service::monitor::certificates(node);
     certificates.sort_by_key(|certificate| std::cmp::Reverse(certificate.not_after_s));
-    certificates.iter().for_each(|it| metrics.set_certificate_expiry(&it.role, it.not_after_s as f64));
+    certificates
+        .iter()
+        .for_each(|certificate| metrics.set_certificate_expiry(&certificate.role, certificate.not_after_s as f64));
     let mvcc = &metrics.mvcc;
     let sizes = node.sizes();
     mvcc.db_bytes.set(sizes.allocated_bytes as f64);

@@ -102,8 +102,10 @@ pub fn serve(
         let thread = std::thread::Builder::new().name(format!("io-{number}")).stack_size(TXN_STACK_BYTES);
         threads.push(thread.spawn(move || worker.run(runtime, sockets))?);
     }
-    let for_clients =
-        bound.listeners.iter().filter(|(_, it)| matches!(it.role, ListenerRole::Client | ListenerRole::Grpc));
+    let for_clients = bound
+        .listeners
+        .iter()
+        .filter(|(_, endpoint)| matches!(endpoint.role, ListenerRole::Client | ListenerRole::Grpc));
     let addresses = for_clients.map(|(listener, endpoint)| Ok((listener.address()?, !endpoint.allows_plain)));
     let addresses = addresses.collect::<io::Result<_>>()?;
     let opener = ClientOpener { open, worker: queues[0].clone(), addresses, console_urls };
@@ -184,7 +186,8 @@ fn accept_all(
 ) {
     let limits = files::FileLimits::of_this_process();
     let [peers, monitors] = [limits.peers, limits.metrics].map(ConnectionSlots::new);
-    let (for_clients, others): (Vec<_>, Vec<_>) = listeners.into_iter().partition(|(_, it)| it.role.serves_clients());
+    let (for_clients, others): (Vec<_>, Vec<_>) =
+        listeners.into_iter().partition(|(_, endpoint)| endpoint.role.serves_clients());
     let serve = async move {
         let mut accepting = JoinSet::new();
         for (listener, endpoint) in others {

@@ -57,7 +57,8 @@ impl Lobby {
         listeners: &[(Arc<Listener>, ListenEndpoint)],
         state: &SharedMemberState,
     ) -> io::Result<Self> {
-        let listeners = Vec::from_iter(listeners.iter().filter(|(_, it)| it.role.serves_clients()).cloned());
+        let listeners =
+            Vec::from_iter(listeners.iter().filter(|(_, endpoint)| endpoint.role.serves_clients()).cloned());
         let (slots, node) = (ConnectionSlots::new(FileLimits::of_this_process().clients), Arc::default());
         let (closing, is_closing) = watch::channel(false);
         let reception = Reception { published: state.clone(), node: Arc::clone(&node), closing: is_closing };
@@ -84,7 +85,9 @@ impl Lobby {
     /// Stops accepting, and returns the held connections.
     pub(super) fn close(&mut self) -> Vec<AcceptedSocket> {
         self.closing.send_replace(true);
-        self.thread.take().map_or_else(Vec::new, |it| it.join().expect("a panic on an API thread ends the process"))
+        self.thread
+            .take()
+            .map_or_else(Vec::new, |thread| thread.join().expect("a panic on an API thread ends the process"))
     }
 }
 

@@ -51,7 +51,12 @@ async fn offers_protocol(socket: &TcpStream) -> io::Result<bool> {
         let mut acceptor = Acceptor::default();
         acceptor.read_tls(&mut bytes).ok()?;
         let Ok(accepted) = acceptor.accept() else { return Some(false) };
-        Some(accepted?.client_hello().alpn().is_some_and(|mut all| all.any(|it| it == member_state::PROTOCOL)))
+        Some(
+            accepted?
+                .client_hello()
+                .alpn()
+                .is_some_and(|mut all| all.any(|protocol| protocol == member_state::PROTOCOL)),
+        )
     };
     peek_until(socket, HELLO_BYTES_MAX, decide).await
 }

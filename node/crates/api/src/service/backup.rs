@@ -83,8 +83,10 @@ pub(crate) async fn list(node: Arc<Node>, caller: Arc<Caller>, _: BackupListRequ
     let list = move || {
         let inventory = Inventory::of_member(status.backups.clone());
         let gap = |gap: kuorum_backup::backup::BackupGap| BackupGap { before: gap.before.id, after: gap.after.id };
-        let listed =
-            |it: &ExistingBackup| Backup { is_encrypted: Some(status.encrypted.contains(&it.id)), ..message(it) };
+        let listed = |backup: &ExistingBackup| Backup {
+            is_encrypted: Some(status.encrypted.contains(&backup.id)),
+            ..message(backup)
+        };
         let unrestorable = inventory.items.iter().filter(|item| item.fault.is_some() && item.history.is_some());
         BackupListResponse {
             backups: status.backups.iter().map(listed).collect(),

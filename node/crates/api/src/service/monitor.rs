@@ -104,7 +104,7 @@ async fn assess(node: &Node, request: ClusterStatusRequest) -> ClusterStatusResp
     members.sort_by(|one, other| one.name.cmp(&other.name));
     node.monitor.recall(&mut members, &request);
     let events = events::merge(
-        members.iter_mut().flat_map(|it| &mut it.report).map(|report| std::mem::take(&mut report.events)),
+        members.iter_mut().flat_map(|member| &mut member.report).map(|report| std::mem::take(&mut report.events)),
     );
     let reports = || members.iter().filter_map(|member| member.report.as_ref());
     let newest = reports().max_by_key(|report| (report.term, report.leader != 0));
@@ -115,18 +115,20 @@ async fn assess(node: &Node, request: ClusterStatusRequest) -> ClusterStatusResp
     let newest_commit = reports().map(|report| report.committed).max().unwrap_or(0);
     let committed = if is_current { raft.committed.get() } else { newest_commit };
     let backups = || reports().filter_map(|report| report.backups.as_ref());
-    let last_backup = backups().filter_map(|backups| backups.last.clone()).max_by_key(|it| (it.revision, it.taken_ms));
+    let last_backup =
+        backups().filter_map(|backups| backups.last.clone()).max_by_key(|backup| (backup.revision, backup.taken_ms));
     let verified = backups().filter_map(|backups| backups.last_verified.clone());
-    let last_verified_backup = verified.max_by_key(|it| (it.revision, it.taken_ms));
+    let last_verified_backup = verified.max_by_key(|backup| (backup.revision, backup.taken_ms));
     node.loaded_plugins.set_last_verified_backup(
-        last_verified_backup.as_ref().map(|it| LastBackup { revision: it.revision, taken_ms: it.taken_ms }),
+        last_verified_backup.as_ref().map(|backup| LastBackup { revision: backup.revision, taken_ms: backup.taken_ms }),
     );
     for member in &mut members {
         member.is_leader = member.id == leader;
         member.lag = member.report.as_ref().map_or(0, |report| committed.saturating_sub(report.applied));
     }
     let warning = node.plugins.quota().decision().filter(|decision| decision.alarm() == QuotaAlarm::Warn);
-    let (off, policies): (Vec<_>, Vec<_>) = policies(node).into_iter().partition(|it| it.mode() == PluginMode::Off);
+    let (off, policies): (Vec<_>, Vec<_>) =
+        policies(node).into_iter().partition(|policy| policy.mode() == PluginMode::Off);
     let mut status = ClusterStatusResponse {
         cluster_id: node.header().cluster_id,
         member_id: node.header_fields.member_id.0,
@@ -177,7 +179,9 @@ pub fn status_of_states(told: &[MemberState]) -> ClusterStatusResponse {
     };
     let mut members = match best {
         Some(data) => Vec::from_iter(data.members.iter().map(unreached)),
-        None => Vec::from_iter(told.iter().map(|it| MemberStatus { name: it.name.clone(), ..MemberStatus::default() })),
+        None => Vec::from_iter(
+            told.iter().map(|state| MemberStatus { name: state.name.clone(), ..MemberStatus::default() }),
+        ),
     };
     members.sort_by(|one, other| one.name.cmp(&other.name));
     let cluster_id = best.map_or(0, |data| data.history.cluster.0);
@@ -210,7 +214,8 @@ fn member_status(MemberAnswer { member, is_reachable, build, report }: MemberAns
 }
 
 fn cluster_alarm(alarm: &AlarmMember) -> ClusterAlarm {
-    let name = AlarmType::try_from(alarm.alarm).map_or_else(|_| alarm.alarm.to_string(), |it| it.as_str_name().into());
+    let name =
+        AlarmType::try_from(alarm.alarm).map_or_else(|_| alarm.alarm.to_string(), |kind| kind.as_str_name().into());
     ClusterAlarm { alarm: name, member_id: alarm.member_id }
 }
 
@@ -218,7 +223,7 @@ fn policies(node: &Node) -> Vec<PolicyStatus> {
     let plugins = node.plugins.list();
     let standings = node.loaded_plugins.statuses(&plugins);
     let policy = |(name, revision): (&str, &PluginRevision)| {
-        let standing = standings.iter().find(|it| it.name == name && it.revision == revision.number);
+        let standing = standings.iter().find(|standing| standing.name == name && standing.revision == revision.number);
         let kinds = standing.map(|standing| standing.kinds.clone()).unwrap_or_default();
         let has_previous = plugins.iter().any(|plugin| plugin.name == name && plugin.previous.is_some());
         PolicyStatus { name: name.to_owned(), revision: revision.number, mode: revision.mode, kinds, has_previous }

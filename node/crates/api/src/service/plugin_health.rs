@@ -43,7 +43,8 @@ pub(super) async fn quota_failure(node: &Arc<Node>) -> String {
         PluginStanding { name: decider.name.clone(), revision: decider.revision, ..PluginStanding::default() };
     merge(&mut standing, &ask_members(node).await);
     let kinds = [PolicyKind::Quota.as_str(), PREPARATION];
-    let failure = standing.call_failures.iter().find(|it| it.is_ongoing && kinds.contains(&it.kind.as_str()));
+    let failure =
+        standing.call_failures.iter().find(|failure| failure.is_ongoing && kinds.contains(&failure.kind.as_str()));
     failure
         .map(|failure| format!("{} fails, so its last decision stays: {}", decider.name, failure.text))
         .unwrap_or_default()
@@ -100,6 +101,8 @@ fn failures(answers: &[BackupHealthResponse], plugin: &str) -> Vec<PluginBackupF
 
 pub(super) async fn health_local(node: &Node, _: &BackupHealthRequest) -> Result<BackupHealthResponse> {
     let mut standings = node.loaded_plugins.statuses(&node.plugins.list());
-    standings.retain(|it| !it.call_failures.is_empty() || !it.warnings.is_empty() || !it.notices.is_empty());
+    standings.retain(|standing| {
+        !standing.call_failures.is_empty() || !standing.warnings.is_empty() || !standing.notices.is_empty()
+    });
     Ok(BackupHealthResponse { standings, ..node.backups.health() })
 }

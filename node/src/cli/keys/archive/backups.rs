@@ -131,7 +131,9 @@ impl BackupReader<'_> {
     fn live_history_text(&self, listing: &Listing) -> String {
         let cluster = self.request.live_cluster.filter(|_| listing.inventory.cluster_names().len() > 1);
         match cluster.and_then(|cluster| backups_hint::live_history(cluster, &listing.inventory)) {
-            Some(live) => format!("; the live cluster's are those of --cluster {}", listing.names(|it| it == live)),
+            Some(live) => {
+                format!("; the live cluster's are those of --cluster {}", listing.names(|history| history == live))
+            }
             None => String::new(),
         }
     }

@@ -163,18 +163,18 @@ impl LoadDescription {
             self.auto_compaction_retention.map_or(if plugin_compacts { 0 } else { RETENTION_MS }, |span| span.0);
         let recorded = recorded.as_ref();
         let load = Load {
-            start_ms: self.start.map(|start| start.0).or(recorded.map(|it| it.start_ms)).unwrap_or(START_MS),
+            start_ms: self.start.map(|start| start.0).or(recorded.map(|load| load.start_ms)).unwrap_or(START_MS),
             writes_per_s: self
                 .writes_per_second
                 .map(|rate| rate.0)
-                .or(recorded.map(|it| it.writes_per_s))
+                .or(recorded.map(|load| load.writes_per_s))
                 .unwrap_or(writes_per_s),
             value_bytes: self
                 .value_size
                 .map(|size| size.0)
-                .or(recorded.and_then(|it| it.value_bytes))
+                .or(recorded.and_then(|load| load.value_bytes))
                 .unwrap_or(VALUE_BYTES),
-            keys: self.keys.or(recorded.and_then(|it| it.keys)).unwrap_or(KEYS),
+            keys: self.keys.or(recorded.and_then(|load| load.keys)).unwrap_or(KEYS),
             new_keys_per_day: self.new_keys_per_day.unwrap_or(if recorded.is_some() { 0 } else { NEW_KEYS_PER_DAY }),
             prefix: ManifestKey::parse(self.prefix.as_deref().unwrap_or(PREFIX))
                 .map_err(|problem| anyhow!("prefix: {problem}"))?
@@ -182,7 +182,7 @@ impl LoadDescription {
             quota_bytes: self
                 .quota
                 .map(|size| size.0)
-                .or(recorded.and_then(|it| it.quota_bytes))
+                .or(recorded.and_then(|load| load.quota_bytes))
                 .unwrap_or(quota_bytes),
             members,
             auto_compaction: if retention_ms == 0 {

@@ -24,7 +24,7 @@ pub(super) async fn explain(service: AuthChannel, name: &str, format: OutputForm
         // The stream of lines reports any error.
         if let Ok(inspected) = inspected.map(tonic::Response::into_inner) {
             let has = |kind: PolicyKind| {
-                inspected.standings.iter().any(|it| it.kinds.iter().any(|name| name == kind.as_str()))
+                inspected.standings.iter().any(|standing| standing.kinds.iter().any(|name| name == kind.as_str()))
             };
             if let Some(kind) = [PolicyKind::Compaction, PolicyKind::Quota].into_iter().find(|kind| has(*kind))
                 && let Ok(status) = maintenance.status(StatusRequest {}).await

@@ -76,14 +76,14 @@ impl SampleWindow {
             }
         }
         let is_own = |caller: &Option<CallerName>| {
-            viewer.is_none_or(|it| caller.as_ref().is_some_and(|caller| caller.user == it.user))
+            viewer.is_none_or(|viewer| caller.as_ref().is_some_and(|caller| caller.user == viewer.user))
         };
         for holder in self.holders.into_iter().filter(|holder| is_own(&holder.caller) && request.prefix.is_empty()) {
             // Others may have attached keys that the viewer may not read.
             sums.add_holder(LeaseHolder { keys: if viewer.is_none() { holder.keys } else { 0 }, ..holder });
         }
-        let is_below = |it: &LaggingWatcher| {
-            it.key.starts_with(&request.prefix) || (it.is_range && request.prefix.starts_with(&it.key))
+        let is_below = |watcher: &LaggingWatcher| {
+            watcher.key.starts_with(&request.prefix) || (watcher.is_range && request.prefix.starts_with(&watcher.key))
         };
         sums.watchers =
             self.watchers.into_iter().filter(|watcher| is_own(&watcher.caller) && is_below(watcher)).collect();
@@ -143,7 +143,7 @@ impl Sums {
         let error = sample.outcome.get().and_then(|outcome| outcome.err());
         self.add_method(method_name(sample.method), weight, error.map(|code| (code.to_owned(), weight)));
         let [grants, renewals] =
-            [Method::LeaseGrant, Method::LeaseKeepAlive].map(|it| weight * u64::from(it == sample.method));
+            [Method::LeaseGrant, Method::LeaseKeepAlive].map(|method| weight * u64::from(method == sample.method));
         if grants + renewals > 0 && error.is_none() {
             self.add_holder(LeaseHolder { caller: Some(sample.caller.clone()), grants, renewals, leases: 0, keys: 0 });
         }
@@ -184,11 +184,13 @@ impl Sums {
                 errors: errors.into_iter().map(|(code, count)| ErrorCount { code, count }).collect(),
             }
         });
-        let held = |it: &LeaseHolder| (it.leases, it.grants + it.renewals, Reverse(it.caller.as_ref().map(name)));
+        let held = |holder: &LeaseHolder| {
+            (holder.leases, holder.grants + holder.renewals, Reverse(holder.caller.as_ref().map(name)))
+        };
         TopResponse {
             prefixes: prefixes.map(|((name, is_prefix), counts)| TopPrefix { name, is_prefix, counts }).collect(),
             callers: callers.map(|(caller, counts)| TopCaller { caller: Some(caller), counts }).collect(),
-            methods: greatest(methods.collect(), limit, |it| (!it.errors.is_empty(), it.calls)),
+            methods: greatest(methods.collect(), limit, |method| (!method.errors.is_empty(), method.calls)),
             lease_holders: greatest(self.holders.into_values().collect(), limit, held),
             watchers: greatest(self.watchers, limit, |watcher| watcher.lag_ms),
             total: Some(self.total),

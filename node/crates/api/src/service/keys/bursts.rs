@@ -326,7 +326,7 @@ mod tests {
             revisions.iter().take(scanned).for_each(|revision| page.push(revision.clone()));
             let (found, cut) = page.finish();
             assert!((1..=limit).contains(&found.len()));
-            let read = cut.map_or(scanned, |cut| revisions.partition_point(|it| it.last_revision > cut));
+            let read = cut.map_or(scanned, |cut| revisions.partition_point(|revision| revision.last_revision > cut));
             revisions = &revisions[read.min(revisions.len())..];
             append_page(&mut entries, found);
         }
@@ -334,9 +334,9 @@ mod tests {
     }
 
     fn rows(revisions: &[LogEntry], scanned: usize) -> Vec<String> {
-        let row = |it: &LogEntry| {
-            let [first, last] = [it.first_ms, it.last_ms].map(|at_ms| at_ms.saturating_sub(START_MS) / 1_000);
-            format!("{first}-{last}s ~{} -{} {}", it.changed, it.deleted, it.common_prefix.escape_ascii())
+        let row = |entry: &LogEntry| {
+            let [first, last] = [entry.first_ms, entry.last_ms].map(|at_ms| at_ms.saturating_sub(START_MS) / 1_000);
+            format!("{first}-{last}s ~{} -{} {}", entry.changed, entry.deleted, entry.common_prefix.escape_ascii())
         };
         log(revisions, 100, scanned).iter().map(row).collect()
     }
@@ -401,8 +401,9 @@ mod tests {
             assert_eq!(entries.iter().map(writes).sum::<u64>(), all.iter().map(writes).sum::<u64>(), "seed {seed}");
             for entry in &entries {
                 let span = entry.first_revision..=entry.last_revision;
-                let mut own =
-                    all.iter().filter(|it| span.contains(&it.last_revision) && has_deletes(it) == has_deletes(entry));
+                let mut own = all
+                    .iter()
+                    .filter(|part| span.contains(&part.last_revision) && has_deletes(part) == has_deletes(entry));
                 let mut expected = own.next().unwrap().clone();
                 own.for_each(|older| extend(&mut expected, older));
                 assert_eq!(*entry, expected, "seed {seed}");

@@ -24,8 +24,9 @@ pub(super) fn problems(remedies: &Remedies<'_>) -> Vec<Problem> {
         let advice = format!("check the backup target; {list} shows how far the backups reach");
         Problem { member: member.name.clone(), ..problem(Warning, "backup-tail", text, advice) }
     }));
-    let lacks_target =
-        |member: &&MemberStatus| member.report.as_ref().is_some_and(|it| it.has_backup_tail && it.backups.is_none());
+    let lacks_target = |member: &&MemberStatus| {
+        member.report.as_ref().is_some_and(|report| report.has_backup_tail && report.backups.is_none())
+    };
     all.extend(status.members.iter().filter(lacks_target).map(|member| {
         let text = "has --backup-tail-interval, but no backup target";
         let advice =
@@ -50,8 +51,8 @@ pub(super) fn problems(remedies: &Remedies<'_>) -> Vec<Problem> {
 
 /// Adds to the note `no-backups` that a target is loaded. `off` are the plugins that are off, as a restore leaves a target.
 pub(super) fn name_idle_target(problems: &mut [Problem], off: &[PolicyStatus]) {
-    let target = off.iter().find(|it| it.kinds.iter().any(|kind| kind == PolicyKind::BackupTarget.as_str()));
-    if let Some((note, target)) = problems.iter_mut().find(|it| it.code == "no-backups").zip(target) {
+    let target = off.iter().find(|policy| policy.kinds.iter().any(|kind| kind == PolicyKind::BackupTarget.as_str()));
+    if let Some((note, target)) = problems.iter_mut().find(|problem| problem.code == "no-backups").zip(target) {
         note.text = format!("{}, since its backup target {} is off", note.text, target.name);
         note.advice = "activate that plugin, unless this cluster is a test restore".to_owned();
     }

@@ -19,7 +19,7 @@ pub(super) fn find(certificates: &[CertificateStatus], now_ms: u64) -> Vec<Probl
     for (at, certificate) in certificates.iter().enumerate() {
         let is_same = |other: &&CertificateStatus| identity(other) == identity(certificate);
         if !certificates[..at].iter().any(|earlier| is_same(&earlier)) {
-            let roles = Vec::from_iter(certificates.iter().filter(is_same).map(|it| it.role.as_str()));
+            let roles = Vec::from_iter(certificates.iter().filter(is_same).map(|other| other.role.as_str()));
             all.extend(of_certificate(certificate, &joined(&roles), now_ms));
         }
     }
@@ -78,7 +78,13 @@ mod tests {
 
     fn certificate(role: &str, file: &str, lifetime_s: Option<i64>, left_s: i64) -> CertificateStatus {
         let (role, file, subject, not_after_s) = (role.into(), file.into(), "CN=a".into(), NOW_S + left_s);
-        CertificateStatus { role, file, subject, not_after_s, not_before_s: lifetime_s.map(|it| not_after_s - it) }
+        CertificateStatus {
+            role,
+            file,
+            subject,
+            not_after_s,
+            not_before_s: lifetime_s.map(|lifetime_s| not_after_s - lifetime_s),
+        }
     }
 
     fn check(certificates: &[CertificateStatus]) -> Vec<Problem> {
@@ -105,7 +111,7 @@ mod tests {
     fn a_certificate_that_is_not_valid_yet_is_critical_unless_it_is_a_ca() {
         let severities = [("peer port's certificate", 1), ("peer port's certificate", 0), ("peer port's CA", 1)].map(
             |(role, ahead_s)| {
-                check(&[certificate(role, "", Some(DAY_S), DAY_S + ahead_s)]).pop().map(|it| it.severity())
+                check(&[certificate(role, "", Some(DAY_S), DAY_S + ahead_s)]).pop().map(|problem| problem.severity())
             },
         );
         assert_eq!(severities, [Some(Critical), None, None]);
@@ -122,7 +128,7 @@ mod tests {
         ];
         let problems = check(&all.map(|(role, file)| certificate(role, file, None, DAY_S)));
         assert_eq!(
-            Vec::from_iter(problems.iter().filter_map(|it| it.text.split(" (").next())),
+            Vec::from_iter(problems.iter().filter_map(|problem| problem.text.split(" (").next())),
             ["its client port's and peer port's certificate", "its client port's CA", "its peer port's CA"]
         );
     }

@@ -65,7 +65,9 @@ impl EventLog {
     /// The code and the member of each problem that has begun and not ended.
     pub(super) fn open_problems(&self) -> BTreeSet<(String, String)> {
         let (events, mut open) = (self.events.lock(), BTreeSet::new());
-        for change in events.iter().filter(|it| it.kind == "problem").filter_map(|it| ProblemChange::parse(&it.text)) {
+        for change in
+            events.iter().filter(|event| event.kind == "problem").filter_map(|event| ProblemChange::parse(&event.text))
+        {
             let problem = (change.code.to_owned(), change.member.to_owned());
             if change.has_begun {
                 open.insert(problem);

@@ -101,8 +101,10 @@ impl Monitor {
     pub(super) fn publish(&self, status: &ClusterStatusResponse) {
         let own = status.members.iter().find(|member| member.id == status.member_id).map_or("", |own| &own.name);
         let is_silent = |name: &str| status.members.iter().any(|member| member.name == name && member.report.is_none());
-        let exported = status.problems.iter().filter(|it| {
-            it.member.is_empty() || it.member == own || (is_silent(it.member.as_str()) && problems::has_quorum(status))
+        let exported = status.problems.iter().filter(|problem| {
+            problem.member.is_empty()
+                || problem.member == own
+                || (is_silent(problem.member.as_str()) && problems::has_quorum(status))
         });
         let (exported, mut memory) = (Vec::from_iter(exported), self.memory.lock());
         export(&exported);
@@ -114,7 +116,7 @@ impl Monitor {
         // These are only left out for a worse problem, and have not ended.
         let is_hidden = |(code, member): &&(String, String)| {
             (member != own && is_silent(member) && !problems::has_quorum(status))
-                || (code == "quota" && status.alarms.iter().any(|it| it.alarm == "NOSPACE"))
+                || (code == "quota" && status.alarms.iter().any(|alarm| alarm.alarm == "NOSPACE"))
         };
         now.extend(memory.problems.iter().filter(is_hidden).cloned());
         for problem @ (code, member) in now.symmetric_difference(&memory.problems) {

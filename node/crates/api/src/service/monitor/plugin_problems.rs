@@ -31,7 +31,12 @@ pub(super) fn find(remedies: &Remedies<'_>, report: &MemberReport) -> Vec<Proble
         .policies
         .iter()
         .filter_map(|policy| Some(Subject { remedies, report, policy, standing: standing_of(report, policy)? }));
-    subjects.flat_map(|it| [it.failing().or_else(|| it.failed_request()), it.unposted(), it.slip()]).flatten().collect()
+    subjects
+        .flat_map(|subject| {
+            [subject.failing().or_else(|| subject.failed_request()), subject.unposted(), subject.slip()]
+        })
+        .flatten()
+        .collect()
 }
 
 /// The ongoing failures of enforced plugins, for `/metrics`. Anybody may read that, so a text that may quote a request, the
@@ -63,7 +68,7 @@ fn place_of(plugin: &str, text: &str) -> String {
 }
 
 fn standing_of<'a>(report: &'a MemberReport, policy: &PolicyStatus) -> Option<&'a PluginStanding> {
-    report.standings.iter().find(|it| it.name == policy.name && it.revision == policy.revision)
+    report.standings.iter().find(|standing| standing.name == policy.name && standing.revision == policy.revision)
 }
 
 impl Subject<'_> {

@@ -135,7 +135,7 @@ pub(super) fn has_quorum(status: &ClusterStatusResponse) -> bool {
 fn of_quorum(remedies: &Remedies<'_>) -> Option<Problem> {
     let status = remedies.status;
     let named = |is_so: &dyn Fn(&MemberStatus) -> bool| {
-        Vec::from_iter(voters(status).filter(|it| is_so(it)).map(|it| it.name.as_str()))
+        Vec::from_iter(voters(status).filter(|voter| is_so(voter)).map(|voter| voter.name.as_str()))
     };
     let (all, silent) = (voters(status).count(), named(&|member| !member.is_reachable));
     if !has_quorum(status) {
@@ -143,8 +143,9 @@ fn of_quorum(remedies: &Remedies<'_>) -> Option<Problem> {
     }
     // A member whose WAL takes no entry still answers heartbeats, so reads go on while no write commits.
     let hung = named(&|member| member.report.as_ref().is_some_and(|report| report.wal_wait_ms >= WAL_WAIT_MS_MAX));
-    let full =
-        named(&|member| member.report.as_ref().is_some_and(|it| it.is_wal_blocked && it.wal_wait_ms < WAL_WAIT_MS_MAX));
+    let full = named(&|member| {
+        member.report.as_ref().is_some_and(|report| report.is_wal_blocked && report.wal_wait_ms < WAL_WAIT_MS_MAX)
+    });
     if hung.len() + full.len() > 0 && all - silent.len() - hung.len() - full.len() <= all / 2 {
         let causes = [("the disk hangs on", hung), ("the disk is full on", full), ("no answer comes from", silent)];
         let causes = causes
@@ -280,7 +281,8 @@ fn for_unreachable(remedies: &Remedies<'_>, member: &MemberStatus) -> String {
     if member.seen_ms > 0 {
         advice += &format!(", where it last answered at {}", date::text(member.seen_ms));
     }
-    let reaches = |other: &&MemberStatus| other.report.as_ref().is_some_and(|it| it.connected.contains(&member.id));
+    let reaches =
+        |other: &&MemberStatus| other.report.as_ref().is_some_and(|report| report.connected.contains(&member.id));
     if let Some(other) =
         remedies.status.members.iter().filter(|other| other.id != remedies.status.member_id).find(reaches)
     {
@@ -298,7 +300,7 @@ fn for_unreachable(remedies: &Remedies<'_>, member: &MemberStatus) -> String {
 fn for_corruption(status: &ClusterStatusResponse) -> String {
     let last_resort = "keep the data directory, and follow \"Recover from a lost value\" in the manual for a value, or \
         \"Salvage a damaged member\" for a table";
-    let is_corrupt = |member: &MemberStatus| member.report.as_ref().is_some_and(|it| !it.corruption.is_empty());
+    let is_corrupt = |member: &MemberStatus| member.report.as_ref().is_some_and(|report| !report.corruption.is_empty());
     match &status.members[..] {
         [_] => format!("nobody else has the data, so {last_resort}"),
         all if all.iter().all(is_corrupt) => {
@@ -326,9 +328,9 @@ fn of_report(remedies: &Remedies<'_>, member: &MemberStatus, report: &MemberRepo
         all.push(problem(Warning, "member-stalled", text, advice));
     }
     let has_dialled = |other: &&MemberStatus| {
-        other.report.as_ref().is_some_and(|it| it.uptime_ms.min(report.uptime_ms) >= CONNECT_MS_MAX)
+        other.report.as_ref().is_some_and(|theirs| theirs.uptime_ms.min(report.uptime_ms) >= CONNECT_MS_MAX)
     };
-    for other in status.members.iter().filter(has_dialled).filter(|it| report.unconnected.contains(&it.id)) {
+    for other in status.members.iter().filter(has_dialled).filter(|other| report.unconnected.contains(&other.id)) {
         let advice = format!("check its network to {}", other.peer_urls.join(","));
         all.push(problem(Warning, "member-unreachable", format!("does not reach {}, which runs", other.name), advice));
     }
@@ -342,7 +344,8 @@ fn of_report(remedies: &Remedies<'_>, member: &MemberStatus, report: &MemberRepo
         all.push(problem(Critical, "data-corrupt", format!("has corrupt data: {}", report.corruption), advice));
     }
     // The alarm for the quota has the same figures and the same remedy.
-    let is_raised = status.alarms.iter().any(|it| it.alarm == "NOSPACE" && ![0, LOW_DISKS].contains(&it.member_id));
+    let is_raised =
+        status.alarms.iter().any(|alarm| alarm.alarm == "NOSPACE" && ![0, LOW_DISKS].contains(&alarm.member_id));
     if let (percent @ QUOTA_PERCENT_MAX.., false) = (quota_percent(report, report.db_bytes), is_raised) {
         let text = format!("has used {percent}% of its quota: {}", remedies.history(report));
         all.push(problem(Warning, "quota", text, remedies.with_quorum(remedies.free_quota().unwrap_or_default())));
@@ -591,7 +594,9 @@ mod tests {
         change(&mut status);
         let problems = find(&status, "", &[]);
         assert!(problems.iter().all(|problem| !problem.advice.is_empty()));
-        let line = |it: &Problem| format!("{:?} {} {}", it.severity(), it.code, it.member).trim().to_owned();
+        let line = |problem: &Problem| {
+            format!("{:?} {} {}", problem.severity(), problem.code, problem.member).trim().to_owned()
+        };
         problems.iter().map(line).collect::<Vec<_>>().join(", ")
     }
 
@@ -664,7 +669,10 @@ mod tests {
                 hung.iter().for_each(|number| status.members[*number].report.as_mut().unwrap().wal_wait_ms = 9_000);
                 stopped.iter().for_each(|number| stop(status, *number));
                 let problems = find(status, "", &[]);
-                assert!(problems[0].severity() < Critical || problems.iter().all(|it| !it.advice.contains("replace")));
+                assert!(
+                    problems[0].severity() < Critical
+                        || problems.iter().all(|problem| !problem.advice.contains("replace"))
+                );
             });
             problems.split(',').next().unwrap().to_owned()
         };

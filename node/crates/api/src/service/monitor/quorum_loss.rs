@@ -21,7 +21,8 @@ pub(super) fn describe(remedies: &Remedies<'_>) -> Problem {
         0 => "no member that answers has a quorum: requests fail".to_owned(),
         _ => format!("this member reaches {reached} of {all} voters, which is no quorum: its requests fail"),
     };
-    let empty = Vec::from_iter(states.iter().filter(|state| state.phase == Phase::NoData).map(|it| it.name.as_str()));
+    let empty =
+        Vec::from_iter(states.iter().filter(|state| state.phase == Phase::NoData).map(|state| state.name.as_str()));
     match empty[..] {
         [] => {}
         [name] => text += &format!("; {name} runs without data, so starting it does not help"),
@@ -40,7 +41,8 @@ pub(super) fn describe(remedies: &Remedies<'_>) -> Problem {
 fn advice_text(remedies: &Remedies<'_>, advice: &Advice) -> String {
     let status = remedies.status;
     let ask_all = remedies.at(voters(status), "kuorum status");
-    let untold = Vec::from_iter(voters(status).filter(|it| it.state_json.is_empty()).map(|it| it.name.clone()));
+    let untold =
+        Vec::from_iter(voters(status).filter(|voter| voter.state_json.is_empty()).map(|voter| voter.name.clone()));
     match advice {
         Advice::HasQuorum(name) => {
             format!(
@@ -59,7 +61,7 @@ fn advice_text(remedies: &Remedies<'_>, advice: &Advice) -> String {
         ),
         Advice::Force(survivor) => format!("{MOUNT}; otherwise {}", continue_with(survivor)),
         Advice::ChooseHistory(survivors) => {
-            let side = |it: &Survivor| format!("{} at revision {}", it.name, it.revision);
+            let side = |survivor: &Survivor| format!("{} at revision {}", survivor.name, survivor.revision);
             format!(
                 "the members have data of different histories: {}; keep all data directories, and follow \"Recover from two \
                 histories\" in the manual",
@@ -86,8 +88,9 @@ fn advice_text(remedies: &Remedies<'_>, advice: &Advice) -> String {
 /// The advice for voters whose data is unknown. One that is reachable runs a build that does not tell its state.
 fn bring_back(remedies: &Remedies<'_>, absent: &[String], claim: &str) -> String {
     let status = remedies.status;
-    let is_down = |it: &&MemberStatus| absent.contains(&it.name) && !it.is_reachable && it.state_json.is_empty();
-    let start = match Vec::from_iter(voters(status).filter(is_down).map(|it| it.name.as_str())).join(", ") {
+    let is_down =
+        |voter: &&MemberStatus| absent.contains(&voter.name) && !voter.is_reachable && voter.state_json.is_empty();
+    let start = match Vec::from_iter(voters(status).filter(is_down).map(|voter| voter.name.as_str())).join(", ") {
         down if down.is_empty() => String::new(),
         down => format!("start {down}, or restore the network; "),
     };

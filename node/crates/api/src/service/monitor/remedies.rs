@@ -19,7 +19,9 @@ pub(super) struct Remedies<'a> {
 
 /// Quotes a word for a POSIX shell, if it needs that. A backtick would end the command in the advice, so it is spelled out.
 pub fn shell_word(word: &str) -> Cow<'_, str> {
-    match !word.is_empty() && word.chars().all(|it| it.is_ascii_alphanumeric() || "_-+=:,./@%".contains(it)) {
+    match !word.is_empty()
+        && word.chars().all(|character| character.is_ascii_alphanumeric() || "_-+=:,./@%".contains(character))
+    {
         true => word.into(),
         false => format!("'{}'", word.replace('\'', r"'\''").replace('`', r#"'"$(printf '\140')"'"#)).into(),
     }
@@ -78,7 +80,7 @@ impl Remedies<'_> {
             return None;
         }
         let peers =
-            self.status.members.iter().flat_map(|it| it.peer_urls.iter().map(|url| format!("{}={url}", it.name)));
+            self.status.members.iter().flat_map(|peer| peer.peer_urls.iter().map(|url| format!("{}={url}", peer.name)));
         let cluster = format!("--initial-cluster={}", peers.collect::<Vec<_>>().join(","));
         let words: Vec<_> = flags.iter().chain([&cluster]).map(|flag| shell_word(flag)).collect();
         // Only the builds that tell their state set data aside.

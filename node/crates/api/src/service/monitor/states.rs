@@ -22,7 +22,7 @@ pub(super) fn merge(status: &mut ClusterStatusResponse, told: &[MemberState]) ->
     let mut outsiders = Vec::new();
     for state in told {
         let id = state.data.as_ref().map(|data| data.member.0);
-        let is_named = |it: &MemberStatus| it.name == state.name || state.has_url_of(&it.peer_urls);
+        let is_named = |member: &MemberStatus| member.name == state.name || state.has_url_of(&member.peer_urls);
         let Some(member) = status.members.iter_mut().find(|member| Some(member.id) == id || is_named(member)) else {
             outsiders.push(state.clone());
             continue;
@@ -86,7 +86,8 @@ fn of_copy(name: &str, SetAsideCopy { path, reason, revision, coverage }: &SetAs
 
 /// Finds two members whose data can never be merged.
 pub(super) fn of_histories(states: &[MemberState]) -> Option<Problem> {
-    let mut pairs = states.iter().enumerate().flat_map(|(at, one)| states[at + 1..].iter().map(move |it| (one, it)));
+    let mut pairs =
+        states.iter().enumerate().flat_map(|(at, one)| states[at + 1..].iter().map(move |other| (one, other)));
     let (one, other) = pairs.find(|(one, other)| are_split(one, other))?;
     let side = |state: &MemberState| {
         let (cluster, revision) = state.data.as_ref().map(|data| (data.history.cluster, data.revision))?;

@@ -253,7 +253,8 @@ mod tests {
                     self.write(&keys[keys.len() - 1..], false);
                 }
                 if is_busy && batch == 1 && self.revision() > before && random.random_ratio(1, 100) {
-                    let leased = Vec::from_iter((0..random.random_range(1..60)).map(|it| format!("/y/lock{it}")));
+                    let leased =
+                        Vec::from_iter((0..random.random_range(1..60)).map(|number| format!("/y/lock{number}")));
                     self.write(&leased, false);
                     self.write(&leased, true);
                 }
@@ -270,18 +271,16 @@ mod tests {
         fn is_warned_of(&self, burst: &LogEntry) -> bool {
             inside(burst).is_some_and(|request| {
                 let span = request.after_revision + 1..=request.revision;
-                let found = self
-                    .revisions
-                    .iter()
-                    .rev()
-                    .filter(|it| span.contains(&it.last_revision) && it.common_prefix.starts_with(&request.prefix));
+                let found = self.revisions.iter().rev().filter(|entry| {
+                    span.contains(&entry.last_revision) && entry.common_prefix.starts_with(&request.prefix)
+                });
                 last_put(&Vec::from_iter(found.cloned())).is_some()
             })
         }
 
         /// Whether a revision has the last value of each key that the mistake deleted.
         fn undoes(&self, revision: i64, mistake: &Range<i64>) -> bool {
-            let mut deleted = self.lifetimes.iter().filter(|it| mistake.contains(&(it.end - 1)));
+            let mut deleted = self.lifetimes.iter().filter(|lifetime| mistake.contains(&(lifetime.end - 1)));
             deleted.all(|lifetime| lifetime.contains(&revision))
         }
     }

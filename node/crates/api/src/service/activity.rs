@@ -26,6 +26,7 @@ use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::key_range::prefix_end;
 use parking_lot::Mutex;
 use prost::Message as _;
+use prost::encoding::WireType;
 use tokio::sync::Semaphore;
 use tokio::time::MissedTickBehavior;
 
@@ -46,6 +47,9 @@ const QUERIES_MAX: usize = 4;
 const RANKINGS_MAX: usize = 7 * QUERIES_MAX;
 /// Nested transactions are left out once this many operations are collected.
 const TXN_OPERATIONS_MAX: usize = 1_024;
+/// The protobuf tags of `header` and `succeeded` in a `TxnResponse`.
+const TXN_HEADER_TAG: u8 = (1 << 3) | WireType::LengthDelimited as u8;
+const TXN_SUCCEEDED_TAG: u8 = (2 << 3) | WireType::Varint as u8;
 
 pub struct Activity {
     /// The calls since the current reservoir began.
@@ -94,8 +98,17 @@ pub(crate) struct Sample {
     caller: CallerName,
     method: Method,
     keys: Vec<KeyUse>,
-    /// Set at the end of a unary call: whether a transaction's compares held, or the gRPC code of a failure.
-    outcome: OnceLock<Result<bool, &'static str>>,
+    /// Set at the end of a unary call.
+    outcome: OnceLock<CallOutcome>,
+}
+
+#[derive(Clone, Copy)]
+enum CallOutcome {
+    Succeeded,
+    /// The call was a transaction, and took its failure branch.
+    ComparesFailed,
+    /// The name of the gRPC code.
+    Error(&'static str),
 }
 
 /// A key or a range that a call reads or writes.
@@ -129,10 +142,26 @@ pub(crate) fn count(node: &Node, caller: &Caller, method: Method, message: &Byte
 impl Sample {
     /// Notes a success, by the beginning of the encoded response.
     pub(crate) fn answered(&self, response: &[u8]) {
-        // A header of under 128 bytes comes first, and then `succeeded`, which is field 2, if it is true.
-        let after_header = response.get(1).and_then(|length| response.get(2 + usize::from(*length)));
-        self.outcome.get_or_init(|| Ok(self.method != Method::Txn || after_header == Some(&(2 << 3))));
+        let have_compares_failed = self.method == Method::Txn && !has_txn_succeeded(response);
+        self.outcome
+            .get_or_init(|| if have_compares_failed { CallOutcome::ComparesFailed } else { CallOutcome::Succeeded });
     }
+
+    /// The name of the gRPC code, if the call has failed.
+    fn error(&self) -> Option<&'static str> {
+        match self.outcome.get()? {
+            CallOutcome::Error(code) => Some(code),
+            CallOutcome::Succeeded | CallOutcome::ComparesFailed => None,
+        }
+    }
+}
+
+/// Reads `succeeded` from the beginning of an encoded `TxnResponse`, whose rest may be large or not yet read.
+///
+/// The header comes first. It has under 128 bytes, so its length takes one byte. `succeeded` follows only if it is true.
+fn has_txn_succeeded(response: &[u8]) -> bool {
+    let [TXN_HEADER_TAG, header_bytes, fields @ ..] = response else { return false };
+    fields.get(usize::from(*header_bytes)) == Some(&TXN_SUCCEEDED_TAG)
 }
 
 /// Remembers a refused write. One that may still be applied is not refused.
@@ -196,7 +225,7 @@ pub(crate) async fn keep_time(node: Arc<Node>) {
 impl Activity {
     pub(crate) fn count_error(&self, method: Method, code: &'static str, sample: Option<&Sample>) {
         if let Some(sample) = sample {
-            sample.outcome.get_or_init(|| Err(code));
+            sample.outcome.get_or_init(|| CallOutcome::Error(code));
         }
         if !method.is_monitoring() {
             let recent = &mut *self.recent.lock();
@@ -341,5 +370,26 @@ impl KeyUse {
 
     fn delete(DeleteRangeRequest { key, range_end, .. }: &DeleteRangeRequest) -> Self {
         Self { write: Some(if range_end.is_empty() { "delete" } else { "delete-range" }), ..Self::read(key, range_end) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kuorum_proto::etcdserverpb::{ResponseHeader, ResponseOp, TxnResponse};
+
+    use super::*;
+
+    #[test]
+    fn the_outcome_of_a_txn_is_read_behind_a_header_of_any_length() {
+        let longest = ResponseHeader { cluster_id: u64::MAX, member_id: u64::MAX, revision: -1, raft_term: u64::MAX };
+        // The tag of `member_id` is that of `succeeded`, and so is each value here.
+        let alike = ResponseHeader { cluster_id: 16, member_id: 16, revision: 16, raft_term: 16 };
+        for header in [ResponseHeader::default(), alike, longest] {
+            for (succeeded, operations) in [(true, 0), (true, 2), (false, 0), (false, 2)] {
+                let responses = vec![ResponseOp::default(); operations];
+                let response = TxnResponse { header: Some(header), succeeded, responses };
+                assert_eq!(has_txn_succeeded(&response.encode_to_vec()), succeeded, "{response:?}");
+            }
+        }
     }
 }

@@ -15,7 +15,7 @@ use kuorum_store::mvcc::key_range::KeyRange;
 use kuorum_store::mvcc::key_ranges::{KeyRanges, KeySet as _};
 use kuorum_store::mvcc::tree::level_end;
 
-use super::{Activity, KeyUse, Reservoir, Sample, WINDOW_MS_MAX};
+use super::{Activity, CallOutcome, KeyUse, Reservoir, Sample, WINDOW_MS_MAX};
 
 const DEPTH_DEFAULT: u32 = 2;
 const DEPTH_MAX: u32 = 8;
@@ -140,7 +140,7 @@ impl Sums {
             return;
         }
         add(self.callers.entry(sample.caller.clone()).or_default(), counts);
-        let error = sample.outcome.get().and_then(|outcome| outcome.err());
+        let error = sample.error();
         self.add_method(method_name(sample.method), weight, error.map(|code| (code.to_owned(), weight)));
         let [grants, renewals] =
             [Method::LeaseGrant, Method::LeaseKeepAlive].map(|method| weight * u64::from(method == sample.method));
@@ -234,8 +234,10 @@ fn rows_of(used: &KeyUse, request: &TopRequest) -> Vec<(Bytes, bool)> {
 /// Counts a call for some of its keys. A write in the branch that a transaction did not take counts as a read.
 fn counts_of(sample: &Sample, keys: &[&KeyUse], weight: u64, bytes_of: impl Fn(&KeyUse) -> u64) -> CallCounts {
     let calls = CallCounts { calls: weight, ..CallCounts::default() };
-    let Ok(has_succeeded) = sample.outcome.get().copied().unwrap_or(Ok(true)) else {
-        return CallCounts { errors: weight, ..calls };
+    let has_succeeded = match sample.outcome.get() {
+        None | Some(CallOutcome::Succeeded) => true,
+        Some(CallOutcome::ComparesFailed) => false,
+        Some(CallOutcome::Error(_)) => return CallCounts { errors: weight, ..calls },
     };
     let written = keys.iter().filter(|key| key.write.is_some() && key.is_on_failure != has_succeeded);
     match written.map(|key| bytes_of(key)).reduce(u64::saturating_add) {
@@ -262,7 +264,10 @@ mod tests {
         if let Some(slot) = activity.next_slot() {
             let caller = CallerName { user: user.to_owned(), ..CallerName::default() };
             let keys = shortened(&[KeyUse { key: key.into(), write: Some("put"), ..KeyUse::default() }]);
-            activity.keep(slot, Arc::new(Sample { caller, method: Method::Put, keys, outcome: Ok(true).into() }));
+            activity.keep(
+                slot,
+                Arc::new(Sample { caller, method: Method::Put, keys, outcome: CallOutcome::Succeeded.into() }),
+            );
         }
     }
 

@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use bytes::{Buf as _, BufMut as _};
 use kuorum_proto::mvccpb::KeyValue;
 
-use super::plan::Verdict;
+use super::plan::KeyAction;
 use super::resume::{self, Run, key_hash};
 use crate::client::output;
 
@@ -29,30 +29,30 @@ pub(super) struct Entry {
     revision: i64,
     checksum: u32,
     /// `Unchanged` for a key that was not written after all, or is taken back.
-    verdict: Verdict,
+    action: KeyAction,
 }
 
 impl Entry {
-    pub(super) fn new(key: &[u8], verdict: Verdict, value: &[u8], revision: i64) -> Self {
-        Self { key: key_hash(key), revision, checksum: crc32c::crc32c(value), verdict }
+    pub(super) fn new(key: &[u8], action: KeyAction, value: &[u8], revision: i64) -> Self {
+        Self { key: key_hash(key), revision, checksum: crc32c::crc32c(value), action }
     }
 
     pub(super) fn unwritten(key: &[u8]) -> Self {
-        Self::new(key, Verdict::Unchanged, &[], 0)
+        Self::new(key, KeyAction::Unchanged, &[], 0)
     }
 
     fn encode(self, to: &mut Vec<u8>) {
         to.put_u64_le(self.key);
         to.put_i64_le(self.revision);
         to.put_u32_le(self.checksum);
-        to.put_i32_le(self.verdict.into());
+        to.put_i32_le(self.action.into());
     }
 
     /// Returns `None` for the zeros that a power cut may leave.
     fn decode(mut bytes: &[u8]) -> Option<Self> {
         let (key, revision, checksum) = (bytes.get_u64_le(), bytes.get_i64_le(), bytes.get_u32_le());
-        let verdict = Verdict::try_from(bytes.get_i32_le()).ok()?;
-        (key != 0).then_some(Self { key, revision, checksum, verdict })
+        let action = KeyAction::try_from(bytes.get_i32_le()).ok()?;
+        (key != 0).then_some(Self { key, revision, checksum, action })
     }
 }
 
@@ -63,10 +63,10 @@ pub(super) fn decide_reverse(
     before: Option<&KeyValue>,
     live: Option<&KeyValue>,
     planned_at: i64,
-) -> Verdict {
-    let Some(entry) = entry.filter(|entry| entry.verdict.is_write()) else {
+) -> KeyAction {
+    let Some(entry) = entry.filter(|entry| entry.action.is_write()) else {
         let is_written = live.is_some_and(|live| live.mod_revision > planned_at);
-        return if is_written { Verdict::Foreign } else { Verdict::Unchanged };
+        return if is_written { KeyAction::Foreign } else { KeyAction::Unchanged };
     };
     let version = before.map_or(0, |before| before.version) + 1;
     let is_as_written = |live: &KeyValue| {
@@ -74,12 +74,12 @@ pub(super) fn decide_reverse(
         let is_same_write = is_same_key && live.version == version && [0, live.mod_revision].contains(&entry.revision);
         is_same_write && live.lease == 0 && crc32c::crc32c(&live.value) == entry.checksum
     };
-    match (entry.verdict, live) {
-        _ if before.map(|before| &before.value) == live.map(|live| &live.value) => Verdict::Unchanged,
-        (Verdict::Create, Some(live)) if is_as_written(live) => Verdict::Delete,
-        (Verdict::Overwrite, Some(live)) if before.is_some() && is_as_written(live) => Verdict::Overwrite,
-        (Verdict::Delete, None) => Verdict::Create,
-        (_, _) => Verdict::Conflict,
+    match (entry.action, live) {
+        _ if before.map(|before| &before.value) == live.map(|live| &live.value) => KeyAction::Unchanged,
+        (KeyAction::Create, Some(live)) if is_as_written(live) => KeyAction::Delete,
+        (KeyAction::Overwrite, Some(live)) if before.is_some() && is_as_written(live) => KeyAction::Overwrite,
+        (KeyAction::Delete, None) => KeyAction::Create,
+        (_, _) => KeyAction::Conflict,
     }
 }
 
@@ -106,7 +106,7 @@ impl Journal {
 
     /// Whether the restore may have overwritten or deleted a key.
     pub(super) fn has_replaced(&self) -> bool {
-        self.entries.iter().any(|entry| matches!(entry.verdict, Verdict::Overwrite | Verdict::Delete))
+        self.entries.iter().any(|entry| matches!(entry.action, KeyAction::Overwrite | KeyAction::Delete))
     }
 }
 
@@ -141,7 +141,7 @@ impl JournalWriter {
     pub(super) fn confirm(&mut self, entries: impl Iterator<Item = Entry>) {
         let is_reverse = self.is_reverse;
         self.append(
-            entries.map(|entry| if is_reverse { Entry { verdict: Verdict::Unchanged, ..entry } } else { entry }),
+            entries.map(|entry| if is_reverse { Entry { action: KeyAction::Unchanged, ..entry } } else { entry }),
         );
     }
 

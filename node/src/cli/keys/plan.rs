@@ -35,9 +35,10 @@ impl Mode {
     }
 }
 
+/// The write that a restore makes to a key, or the reason why it makes none.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, prost::Enumeration)]
 #[repr(i32)]
-pub(super) enum Verdict {
+pub(super) enum KeyAction {
     Create = 0,
     Overwrite = 1,
     Delete = 2,
@@ -55,48 +56,48 @@ pub(super) enum Verdict {
     Foreign = 9,
 }
 
-impl Verdict {
+impl KeyAction {
     pub(super) fn is_write(self) -> bool {
         matches!(self, Self::Create | Self::Overwrite | Self::Delete)
     }
 }
 
 /// Decides about a key that exists in the past or live, or both. `is_deleted` says that it was deleted after `planned_at`.
-pub(super) fn decide(mode: Mode, key: Versions<'_>, planned_at: i64, is_deleted: bool) -> Verdict {
+pub(super) fn decide(mode: Mode, key: Versions<'_>, planned_at: i64, is_deleted: bool) -> KeyAction {
     let Versions { past, live } = key;
     let unless_written =
-        |live: &KeyValue, write| if live.mod_revision > planned_at { Verdict::Conflict } else { write };
+        |live: &KeyValue, write| if live.mod_revision > planned_at { KeyAction::Conflict } else { write };
     match (past, live) {
         // A restored lock would never expire, and a live one has a holder.
-        (Some(past), _) if past.lease != 0 => Verdict::Leased,
-        (Some(past), Some(live)) if past.value == live.value => Verdict::Unchanged,
-        (None, Some(live)) if !mode.deletes_new || live.create_revision > planned_at => Verdict::Newer,
-        (_, Some(live)) if live.lease != 0 => Verdict::Leased,
-        (None, Some(live)) => unless_written(live, Verdict::Delete),
-        (Some(_), Some(live)) if mode.overwrites => unless_written(live, Verdict::Overwrite),
-        (Some(_), Some(live)) if live.create_revision > planned_at => Verdict::Conflict,
-        (Some(_), Some(_)) => Verdict::Differing,
-        (Some(_), None) if is_deleted => Verdict::Conflict,
-        (Some(_), None) => Verdict::Create,
-        (None, None) => Verdict::Unchanged,
+        (Some(past), _) if past.lease != 0 => KeyAction::Leased,
+        (Some(past), Some(live)) if past.value == live.value => KeyAction::Unchanged,
+        (None, Some(live)) if !mode.deletes_new || live.create_revision > planned_at => KeyAction::Newer,
+        (_, Some(live)) if live.lease != 0 => KeyAction::Leased,
+        (None, Some(live)) => unless_written(live, KeyAction::Delete),
+        (Some(_), Some(live)) if mode.overwrites => unless_written(live, KeyAction::Overwrite),
+        (Some(_), Some(live)) if live.create_revision > planned_at => KeyAction::Conflict,
+        (Some(_), Some(_)) => KeyAction::Differing,
+        (Some(_), None) if is_deleted => KeyAction::Conflict,
+        (Some(_), None) => KeyAction::Create,
+        (None, None) => KeyAction::Unchanged,
     }
 }
 
 /// Guesses, without a journal, how to take back what the restore that was planned at `planned_at` has done to a key. `before` is the key at that
 /// revision. Without `--overwrite` and `--delete-new` it may be compacted. The key's create revision then stands in for it.
-pub(super) fn decide_reverse(mode: Mode, key: Versions<'_>, before: Option<&KeyValue>, planned_at: i64) -> Verdict {
+pub(super) fn decide_reverse(mode: Mode, key: Versions<'_>, before: Option<&KeyValue>, planned_at: i64) -> KeyAction {
     let Versions { past, live } = key;
     let before = before.or(live.filter(|live| live.create_revision <= planned_at));
     let is_restored = |live: &KeyValue| live.lease == 0 && past.is_some_and(|past| past.value == live.value);
     let is_as_before = |live: &KeyValue| before.is_some_and(|before| before.value == live.value);
     match (decide(mode, Versions { past, live: before }, i64::MAX, false), live) {
-        (Verdict::Create, Some(live)) if is_restored(live) && live.version == 1 => Verdict::Delete,
-        (Verdict::Create, None) => Verdict::Unchanged,
-        (Verdict::Overwrite, Some(live)) if is_restored(live) => Verdict::Overwrite,
-        (Verdict::Delete, None) => Verdict::Create,
-        (Verdict::Overwrite | Verdict::Delete, Some(live)) if is_as_before(live) => Verdict::Unchanged,
-        (forward, _) if forward.is_write() => Verdict::Conflict,
-        (_, _) => Verdict::Unchanged,
+        (KeyAction::Create, Some(live)) if is_restored(live) && live.version == 1 => KeyAction::Delete,
+        (KeyAction::Create, None) => KeyAction::Unchanged,
+        (KeyAction::Overwrite, Some(live)) if is_restored(live) => KeyAction::Overwrite,
+        (KeyAction::Delete, None) => KeyAction::Create,
+        (KeyAction::Overwrite | KeyAction::Delete, Some(live)) if is_as_before(live) => KeyAction::Unchanged,
+        (forward, _) if forward.is_write() => KeyAction::Conflict,
+        (_, _) => KeyAction::Unchanged,
     }
 }
 
@@ -112,8 +113,8 @@ pub(super) struct Versions<'a> {
 pub(super) struct Step {
     #[prost(bytes = "bytes", tag = "1")]
     pub(super) key: Bytes,
-    #[prost(enumeration = "Verdict", tag = "2")]
-    pub(super) verdict: i32,
+    #[prost(enumeration = "KeyAction", tag = "2")]
+    pub(super) action: i32,
     /// The mod revision that the key must still have. 0 if it must be missing.
     #[prost(int64, tag = "3")]
     pub(super) mod_revision: i64,
@@ -145,18 +146,18 @@ impl PlanCounts {
         self.create + self.overwrite + self.delete
     }
 
-    fn add(&mut self, verdict: Verdict) {
-        *match verdict {
-            Verdict::Create => &mut self.create,
-            Verdict::Overwrite => &mut self.overwrite,
-            Verdict::Delete => &mut self.delete,
-            Verdict::Conflict => &mut self.conflicts,
-            Verdict::Unchanged => &mut self.unchanged,
-            Verdict::Differing => &mut self.differing,
-            Verdict::Newer => &mut self.newer,
-            Verdict::Leased => &mut self.leased,
-            Verdict::LeftOut => &mut self.left_out,
-            Verdict::Foreign => &mut self.foreign,
+    fn add(&mut self, action: KeyAction) {
+        *match action {
+            KeyAction::Create => &mut self.create,
+            KeyAction::Overwrite => &mut self.overwrite,
+            KeyAction::Delete => &mut self.delete,
+            KeyAction::Conflict => &mut self.conflicts,
+            KeyAction::Unchanged => &mut self.unchanged,
+            KeyAction::Differing => &mut self.differing,
+            KeyAction::Newer => &mut self.newer,
+            KeyAction::Leased => &mut self.leased,
+            KeyAction::LeftOut => &mut self.left_out,
+            KeyAction::Foreign => &mut self.foreign,
         } += 1;
     }
 }
@@ -175,9 +176,9 @@ impl Keyed for Placed {
     }
 }
 
-/// The verdict on a key, and the stage in which it is written.
+/// The action for a key, and the stage in which it is written.
 pub(super) struct Decision {
-    pub(super) verdict: Verdict,
+    pub(super) action: KeyAction,
     pub(super) stage: u32,
 }
 
@@ -210,26 +211,26 @@ impl Plan {
             let before = streams.before.as_mut().map(|before| before.take(&key)).transpose()?.flatten();
             past.iter().for_each(|past| progress.set(past.offset));
             let versions = Versions { past: past.as_ref().map(|past| &past.record), live: live.as_ref() };
-            let Decision { verdict, stage } = decide(&key, versions, before.as_ref())?;
-            counts.add(verdict);
+            let Decision { action, stage } = decide(&key, versions, before.as_ref())?;
+            counts.add(action);
             let mut value_offset = 0;
-            match (verdict, earlier_values.as_mut().zip(before), past) {
-                (Verdict::Create | Verdict::Overwrite, Some((values, before)), _) => {
+            match (action, earlier_values.as_mut().zip(before), past) {
+                (KeyAction::Create | KeyAction::Overwrite, Some((values, before)), _) => {
                     (value_offset, counts.bytes) = (values.offset(), counts.bytes + pair_bytes(&before));
                     values.push(&before)?;
                 }
-                (Verdict::Create | Verdict::Overwrite, None, past) => {
+                (KeyAction::Create | KeyAction::Overwrite, None, past) => {
                     let past = past.expect("a key that is put has a value");
                     (value_offset, counts.bytes) = (past.offset, counts.bytes + pair_bytes(&past.record));
                 }
-                (Verdict::Delete, ..) => counts.bytes += key.len() as u64,
-                (Verdict::Conflict, ..) => {}
+                (KeyAction::Delete, ..) => counts.bytes += key.len() as u64,
+                (KeyAction::Conflict, ..) => {}
                 (_, _, _) => continue,
             }
-            let stage = if verdict == Verdict::Delete { DELETE_STAGE } else { stage };
-            stages.extend(verdict.is_write().then_some(stage));
+            let stage = if action == KeyAction::Delete { DELETE_STAGE } else { stage };
+            stages.extend(action.is_write().then_some(stage));
             let mod_revision = live.map_or(0, |live| live.mod_revision);
-            steps.push(&Step { key, verdict: verdict.into(), mod_revision, value_offset, stage })?;
+            steps.push(&Step { key, action: action.into(), mod_revision, value_offset, stage })?;
         }
         let values = earlier_values.map_or_else(|| copy.reopen(), SpoolWriter::finish)?;
         Ok(Self { steps: steps.finish()?, values, stages, counts })
@@ -297,24 +298,24 @@ mod tests {
                 let versions = Versions { past: past.kv.as_ref(), live: key.kv.as_ref() };
                 decide(mode, versions, planned_at, key.deleted_at > planned_at)
             };
-            let verdict = forward(&key);
+            let action = forward(&key);
             let is_allowed = match (&past.kv, &before.kv) {
                 (Some(_), Some(_)) => mode.overwrites,
                 (None, Some(_)) => mode.deletes_new,
                 (_, None) => true,
             };
             let is_due = is_allowed && past.value() != before.value() && !past.is_leased() && !before.is_leased();
-            assert_eq!(verdict.is_write(), is_due && !is_raced, "{verdict:?}");
-            assert!(is_raced || verdict != Verdict::Conflict);
-            if !verdict.is_write() {
+            assert_eq!(action.is_write(), is_due && !is_raced, "{action:?}");
+            assert!(is_raced || action != KeyAction::Conflict);
+            if !action.is_write() {
                 continue;
             }
             key.write(past.value(), 0);
-            assert_eq!(forward(&key), Verdict::Unchanged, "a rerun");
+            assert_eq!(forward(&key), KeyAction::Unchanged, "a rerun");
             // The outcome of a batch may be unknown.
             let written_at = if random.random() { key.revision } else { 0 };
             let is_written_since = key.churn(&mut random);
-            let entry = Entry::new(b"k", verdict, &past.value().unwrap_or_default(), written_at);
+            let entry = Entry::new(b"k", action, &past.value().unwrap_or_default(), written_at);
             let known = before.kv.as_ref().filter(|_| mode.overwrites || mode.deletes_new);
             let reverse = |key: &Model| {
                 decide_reverse(mode, Versions { past: past.kv.as_ref(), live: key.kv.as_ref() }, known, planned_at)
@@ -326,7 +327,7 @@ mod tests {
             assert_eq!((by_journal(Some(entry)), by_journal(None).is_write()), (reverse(&key), false));
             if is_as_restored {
                 key.write(before.value(), 0);
-                assert_eq!(reverse(&key), Verdict::Unchanged, "a rerun");
+                assert_eq!(reverse(&key), KeyAction::Unchanged, "a rerun");
                 reversed += 1;
             }
         }

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use serde_json::json;
 
-use super::plan::{Plan, PlanCounts, Verdict};
+use super::plan::{KeyAction, Plan, PlanCounts};
 use super::printer::{Printer, keys_text};
 use super::source::Source;
 use super::write::{Outcome, Problem, Written};
@@ -95,7 +95,7 @@ impl Report<'_> {
         });
         for step in self.plan.steps.iter().take(self.keys_max) {
             let step = step?;
-            printer.line(&format!("  {:9}  {}", action(step.verdict()), key_text(&step.key)));
+            printer.line(&format!("  {:9}  {}", action_name(step.action()), key_text(&step.key)));
         }
         let hidden = (counts.writes() + counts.conflicts).saturating_sub(self.keys_max as u64);
         if hidden > 0 {
@@ -124,7 +124,7 @@ impl Report<'_> {
         printer.open_array("keys");
         for step in self.plan.steps.iter().take(self.keys_max) {
             let step = step?;
-            printer.item(&json!({ "key": key_text(&step.key), "action": action(step.verdict()) }));
+            printer.item(&json!({ "key": key_text(&step.key), "action": action_name(step.action()) }));
         }
         printer.close_array();
         if let Some(outcome) = outcome {
@@ -147,12 +147,12 @@ impl Report<'_> {
     }
 }
 
-fn action(verdict: Verdict) -> &'static str {
-    match verdict {
-        Verdict::Create => "create",
-        Verdict::Overwrite => "overwrite",
-        Verdict::Delete => "delete",
-        Verdict::Conflict => "conflict",
+fn action_name(action: KeyAction) -> &'static str {
+    match action {
+        KeyAction::Create => "create",
+        KeyAction::Overwrite => "overwrite",
+        KeyAction::Delete => "delete",
+        KeyAction::Conflict => "conflict",
         other => unreachable!("{other:?} is no step of a plan"),
     }
 }

@@ -26,7 +26,7 @@ use super::deletions::Deletions;
 use super::interrupt::Interrupt;
 use super::journal::{Entry, JournalWriter};
 use super::kubernetes::Order;
-use super::plan::{DELETE_STAGE, Plan, Step, Verdict};
+use super::plan::{DELETE_STAGE, KeyAction, Plan, Step};
 use super::spool::{Spool, SpoolReader, SpoolWriter};
 use crate::client::output;
 
@@ -118,7 +118,7 @@ pub(super) fn carry_out<'a>(
     let writer = Writer { cluster, interrupt, is_ordered, is_throttled, deletions, journal, tally };
     if plan.counts.conflicts > 0 {
         for step in plan.steps.iter() {
-            Some(step?).filter(|step| !step.verdict().is_write()).map_or(Ok(()), |step| writer.skip(step, None))?;
+            Some(step?).filter(|step| !step.action().is_write()).map_or(Ok(()), |step| writer.skip(step, None))?;
         }
     }
     let failure = match order {
@@ -135,7 +135,7 @@ impl Writer<'_> {
             // Compares protect these keys, and the watcher would only collect the run's own deletes.
             *self.deletions.lock() = None;
         }
-        let is_wanted = |step: &Step| step.stage == stage && step.verdict().is_write();
+        let is_wanted = |step: &Step| step.stage == stage && step.action().is_write();
         let steps = plan.steps.iter().filter(|step| step.as_ref().map_or(true, is_wanted));
         let mut values = plan.values.reader();
         let writes = Mutex::new(steps.map(|step| Write::load(&mut values, step?)).peekable());
@@ -169,7 +169,7 @@ impl Writer<'_> {
     /// Writes one batch at a time. A group is split only if it does not fit into a batch.
     fn write_in_order(&self, plan: &Plan, order: &Order) -> Result<()> {
         let mut steps = plan.steps.iter().collect::<Result<Vec<Step>>>()?;
-        steps.retain(|step| step.verdict().is_write());
+        steps.retain(|step| step.action().is_write());
         steps.sort_by_cached_key(|step| order.slot(&step.key));
         let group_of = |step: &Step| order.slot(&step.key).map(|slot| slot.group);
         let (mut earlier, mut values) = (None, plan.values.reader());
@@ -313,7 +313,7 @@ impl Writer<'_> {
     /// Records a conflict, or a refusal.
     fn skip(&self, step: Step, refusal: Option<&str>) -> Result<()> {
         // A conflict of the plan may be a key that an earlier run has written.
-        if step.verdict().is_write() {
+        if step.action().is_write() {
             self.journal.lock().iter_mut().for_each(|journal| journal.attempt(iter::once(Entry::unwritten(&step.key))));
         }
         let mut tally = self.tally.lock();
@@ -331,13 +331,13 @@ impl Writer<'_> {
 
 impl Write {
     fn load(values: &mut SpoolReader<'_>, step: Step) -> Result<Self> {
-        let has_value = step.verdict() != Verdict::Delete;
+        let has_value = step.action() != KeyAction::Delete;
         let value = has_value.then(|| values.read_at(step.value_offset)).transpose()?.map(|kv| kv.value);
         Ok(Self { step, value })
     }
 
     fn entry(&self, revision: i64) -> Entry {
-        Entry::new(&self.step.key, self.step.verdict(), self.value.as_deref().unwrap_or_default(), revision)
+        Entry::new(&self.step.key, self.step.action(), self.value.as_deref().unwrap_or_default(), revision)
     }
 
     fn value_bytes(&self) -> usize {

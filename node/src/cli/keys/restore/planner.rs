@@ -15,7 +15,7 @@ use crate::cli::keys::deletions::Deletions;
 use crate::cli::keys::journal::{self, Journal};
 use crate::cli::keys::kubernetes::Survey;
 use crate::cli::keys::origin;
-use crate::cli::keys::plan::{self, Decision, Plan, Streams, Verdict, Versions};
+use crate::cli::keys::plan::{self, Decision, KeyAction, Plan, Streams, Versions};
 use crate::cli::keys::source::{self, Source};
 use crate::cli::keys::spool::{Placed, Spool};
 use crate::client::scratch_dir::ScratchDir;
@@ -78,17 +78,17 @@ impl Planner<'_> {
     fn decide(&self, key: &Bytes, versions: Versions<'_>, before: Option<&KeyValue>) -> Result<Decision> {
         let (arguments, planned_at) = (self.restore.arguments, self.planned_at);
         let stage = self.survey.filter(|_| versions.past.is_some()).map_or(Some(0), |survey| survey.stage(key));
-        let verdict = match &self.restore.journal {
+        let action = match &self.restore.journal {
             Some(journal) => journal::decide_reverse(journal.get(key), before, versions.live, planned_at),
             None if arguments.reverse => plan::decide_reverse(arguments.mode(), versions, before, planned_at),
             None => plan::decide(arguments.mode(), versions, planned_at, self.deletions.contains(key)),
         };
-        let verdict = match verdict {
-            Verdict::Conflict if !arguments.reverse && self.was_restored(versions)? => Verdict::Differing,
-            Verdict::Create | Verdict::Delete | Verdict::Conflict if stage.is_none() => Verdict::LeftOut,
-            verdict => verdict,
+        let action = match action {
+            KeyAction::Conflict if !arguments.reverse && self.was_restored(versions)? => KeyAction::Differing,
+            KeyAction::Create | KeyAction::Delete | KeyAction::Conflict if stage.is_none() => KeyAction::LeftOut,
+            action => action,
         };
-        Ok(Decision { verdict, stage: stage.unwrap_or_default() })
+        Ok(Decision { action, stage: stage.unwrap_or_default() })
     }
 
     /// Whether an earlier run has created the key, and its owner has updated it since. That is no conflict.

@@ -9,8 +9,8 @@
 //! - `environment` is the environment of a Raft round. `snapshots` has Raft snapshots in transit.
 //! - `client`, `watching` and `operator` send requests, watch, and change members and plugins.
 //! - `network` and `faults` inject faults, and `firewall` closes peer ports. `world::upgrade` mixes builds, and raises the feature level.
-//! - `world::recovery` has the seeds from 1,000,000. Volumes are lost, unmounted, rolled back and damaged there, and the decisions
-//!   of the crate `lifecycle` start, heal and replace the members. `unreadable` stops apply at an entry that needs a damaged value.
+//! - `world::recovery` has the seeds from 1,000,000. Volumes are lost, unmounted, rolled back and corrupted there, and the decisions
+//!   of the crate `lifecycle` start, heal and replace the members. `unreadable` stops apply at an entry that needs a corrupt value.
 //! - `checker` and `replies` verify the invariants, with `history` and `policies` as the reference model.
 //! - `self_check` injects bugs, which they must find.
 //!

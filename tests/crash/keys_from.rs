@@ -109,7 +109,7 @@ async fn a_revision_whose_increment_is_lost_comes_from_the_next_full_backup() {
     member.kill();
     let is_increment = |path: &PathBuf| !text(path).ends_with("-full") && !text(path).ends_with("-proof");
     let increments: Vec<PathBuf> = entries(&target.dir).into_iter().filter(is_increment).collect();
-    // The damage is found in the replay. Then the files are missing in the listing.
+    // The corruption is found in the replay. Then the files are missing in the listing.
     for file in increments.iter().flat_map(|dir| files::below(dir)).filter(|file| file.ends_with("backup")) {
         std::fs::write(&file, vec![0; std::fs::read(&file).unwrap().len()]).unwrap();
     }

@@ -5,13 +5,13 @@
 //! and `snapshot` restores from a snapshot. `quota` fills a store and frees space again. `ring` moves a random history
 //! between etcd and Kuorum. `interrupted` kills snapshots, restores, imports and rebuilds.
 //! `releases` opens the data that earlier releases wrote. `large_values` has kills and corruption of value files.
-//! `damaged_files` deletes, cuts and flips each file of a member, and unpacks archives over it.
+//! `corrupt_files` deletes, cuts and flips each file of a member, and unpacks archives over it.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod backup;
+mod corrupt_files;
 mod corruption;
-mod damaged_files;
 mod histories;
 mod interrupted;
 mod keys_from;

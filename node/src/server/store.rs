@@ -76,7 +76,7 @@ pub(super) fn limits(options: &Options) -> (MvccLimits, WatchLimits) {
 pub(super) fn start(config: &Config, handles: &SharedHandles, parts: StoreStartParts) -> anyhow::Result<RunningStore> {
     let (state, links) = (&handles.state, &handles.links);
     let local = Arc::clone(&handles.local);
-    state.store.set_value_source(Arc::new(move |damaged| fetch(&local, damaged)));
+    state.store.set_value_source(Arc::new(move |corrupt| fetch(&local, corrupt)));
     let store = state.store.get();
     let compactions = CompactionQueue::new(store.compacted());
     let options = watch_options(config, handles, parts.watch_limits);

@@ -180,8 +180,8 @@ impl SimMember {
         });
         let (log, recovered) = opened.map_err(|error| format!("m{}: the WAL does not open: {error}", self.id))?;
         self.check_promises(&recovered)?;
-        let damaged = |error: StorageError| format!("m{}: the store does not open: {error}", self.id);
-        let (store, writer, applied) = snapshots::open(&self.files.directory, plan.mvcc_limits).map_err(damaged)?;
+        let unopened = |error: StorageError| format!("m{}: the store does not open: {error}", self.id);
+        let (store, writer, applied) = snapshots::open(&self.files.directory, plan.mvcc_limits).map_err(unopened)?;
         let (members, leases, alarms, registry) = reload_state(&store, plan)?;
         if members.was_removed(MemberId(self.id)) {
             self.is_gone = true;
@@ -245,13 +245,13 @@ impl SimMember {
         }
         let (name, bytes) = &files[random.index(files.len())];
         let (at, bit) = (random.index(*bytes), random.below(8));
-        let damaged = self.files.disk.copy();
-        let mut contents = damaged.contents(name).expect("a file that was just listed");
+        let corrupt = self.files.disk.copy();
+        let mut contents = corrupt.contents(name).expect("a file that was just listed");
         contents[at] ^= 1 << bit;
-        damaged.replace(name, contents);
+        corrupt.replace(name, contents);
         let expected =
             Log::read(&self.files.disk.copy()).map_err(|error| format!("m{}: no WAL to read: {error}", self.id))?;
-        match Log::read(&damaged) {
+        match Log::read(&corrupt) {
             Ok(read) if (&read.entries, read.hard_state) != (&expected.entries, expected.hard_state) => {
                 let (id, ends) = (self.id, |log: &Recovered| log.entries.last().map(|entry| entry.index));
                 Err(format!(

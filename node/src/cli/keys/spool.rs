@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_damage_to_a_file_goes_unnoticed() {
+    fn no_corruption_of_a_file_goes_unnoticed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("spool");
         let records = ["a", "b", "c"].map(|key| KeyValue { key: key.into(), value: "v".into(), ..KeyValue::default() });
@@ -209,8 +209,8 @@ mod tests {
             let (mut flipped, mut zeroed) = (whole.clone(), whole.clone());
             flipped[at] ^= 1;
             zeroed[at..].fill(0);
-            for damaged in [flipped, zeroed, whole[..at].to_vec()].into_iter().filter(|damaged| *damaged != whole) {
-                std::fs::write(&path, damaged).unwrap();
+            for corrupt in [flipped, zeroed, whole[..at].to_vec()].into_iter().filter(|corrupt| *corrupt != whole) {
+                std::fs::write(&path, corrupt).unwrap();
                 let read: Result<Vec<KeyValue>> = Spool::open(path.clone()).unwrap().iter().collect();
                 assert!(read.unwrap_err().to_string().contains("is corrupt"), "{at}");
             }

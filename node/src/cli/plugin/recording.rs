@@ -230,7 +230,7 @@ mod tests {
     #[test]
     fn a_corrupt_or_foreign_file_is_refused_in_a_line() {
         let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("damaged");
+        let path = directory.path().join("corrupt");
         let whole = written(&path);
         let refused = |bytes: &[u8]| {
             std::fs::write(&path, bytes).unwrap();

@@ -87,10 +87,12 @@ fn store_lines(findings: &Findings) -> Vec<String> {
     let range_text = |UnreadableRange { first, last, damage }: &UnreadableRange| {
         let first = first.as_deref().map_or_else(|| "the first key".to_owned(), key_text);
         let last = last.as_deref().map_or_else(|| "the last key".to_owned(), key_text);
-        format!("A table is corrupt from {first} to {last} ({}). {cost}", damage_text(damage))
+        format!("A table is corrupt from {first} to {last} ({}). {cost}", corruption_text(damage))
     };
     let mut lines: Vec<String> = findings.ranges.iter().map(range_text).collect();
-    lines.extend(findings.other_corruption.iter().map(|damage| format!("Damaged: {}.", damage_text(damage))));
+    lines.extend(
+        findings.other_corruption.iter().map(|corruption| format!("Damaged: {}.", corruption_text(corruption))),
+    );
     lines.extend(findings.is_stale.then(|| format!("The tables are from different times. {cost}")));
     lines.extend(findings.store.is_none().then(|| "The directory has no store. Only the WAL was read.".to_owned()));
     let unread =
@@ -110,14 +112,14 @@ fn store_lines(findings: &Findings) -> Vec<String> {
     lines
 }
 
-fn damage_text(FileDamage { path, offset, what, .. }: &FileDamage) -> String {
+fn corruption_text(FileDamage { path, offset, what, .. }: &FileDamage) -> String {
     format!("{} at offset {offset}: {what}", path.display())
 }
 
 fn wal_lines(findings: &Findings) -> Vec<String> {
     let WalReplay { entries, uncommitted, unchecked, doubts, gaps, .. } = &findings.replay;
     let mut lines: Vec<String> =
-        findings.wal_corruption.iter().map(|damage| format!("Damaged: WAL {damage}.")).collect();
+        findings.wal_corruption.iter().map(|corruption| format!("Damaged: WAL {corruption}.")).collect();
     lines.push(format!("Replayed {entries} entries of the WAL. {uncommitted} of them were not marked as committed."));
     if findings.base == Base::Newest && findings.store.is_some() {
         lines.push(

@@ -1,4 +1,4 @@
-//! Recovery runs: machines lose, regain and damage their volumes, and the decisions of the crate `lifecycle` heal the cluster.
+//! Recovery runs: machines lose, regain and corrupt their volumes, and the decisions of the crate `lifecycle` heal the cluster.
 //!
 //! A machine keeps its peer URL, and restarts its process for ever. The data on its volume says which member it is. The modules
 //! here do in memory what the server's executors do with files and requests. Every decision is the server's own.
@@ -84,7 +84,7 @@ pub(in crate::sim) struct Recovery {
     lineage: Lineage,
     /// Whether the ordinary invariants are no longer checked.
     is_suspended: bool,
-    has_damaged_values: bool,
+    has_corrupt_values: bool,
     /// The last id that a member or a restored cluster got.
     last_id: u64,
     commands: u64,

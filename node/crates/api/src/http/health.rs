@@ -186,7 +186,7 @@ async fn read(node: &Node, serializable: bool) -> Result<(), String> {
         if !serializable {
             node.consensus.read_index().await?;
         }
-        // A client may have written the key, and a restart repairs no damaged value.
+        // A client may have written the key, and a restart repairs no corrupt value.
         let query = RangeQuery { key: Bytes::from_static(PROBED_KEY), count_only: true, ..RangeQuery::default() };
         node.store.get().range(&query).map_err(crate::service::refusal_of)?;
         Ok(())

@@ -19,7 +19,7 @@ use crate::service::{Node, Result};
 /// Keys whose values a write reads.
 struct NeededRange {
     query: RangeQuery,
-    /// False if the checksum of a damaged value suffices.
+    /// False if the checksum of a corrupt value suffices.
     is_whole: bool,
 }
 

@@ -108,7 +108,7 @@ impl Workspace {
         }
     }
 
-    /// The intact store with this label. A damaged one is removed.
+    /// The intact store with this label. A corrupt one is removed.
     pub(super) fn kept(&self, label: &Label) -> Option<ScratchStore> {
         let mut dir = ScratchDir::kept(self.work_dir.as_ref()?, &label.0)?;
         match open_intact(&dir) {

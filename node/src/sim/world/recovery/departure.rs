@@ -163,7 +163,7 @@ impl World {
     fn report(&self, number: usize) -> MemberReport {
         let (process, serving) = (self.serving_process(number), &self.recovery.machines[number].serving);
         let is_blocked = serving.values.blocked.is_some();
-        let is_corrupt = is_blocked || self.wants_rebuild(number) || self.damaged_version(number).is_some();
+        let is_corrupt = is_blocked || self.wants_rebuild(number) || self.corrupt_version(number).is_some();
         MemberReport {
             corruption: if is_corrupt { "corrupt".to_owned() } else { String::new() },
             is_leaving: serving.departure.announced.is_some(),

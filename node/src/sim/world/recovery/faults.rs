@@ -165,7 +165,7 @@ impl World {
                 "fault: corrupt at run time"
             }
             VolumeFault::DamagedValue if runs => {
-                self.damage_value(number);
+                self.corrupt_value(number);
                 "fault: damaged value"
             }
             VolumeFault::ReadErrors => {

@@ -69,7 +69,7 @@ impl World {
             let is_replaced =
                 matches!(self.recovery.machines[number].volume.rebuilding, super::volume::Rebuilding::Added(_));
             let data = self.data_at(number).filter(|data| !data.is_corrupt && !data.is_rolled_back && !is_replaced);
-            let data = data.filter(|_| self.damaged_version(number).is_none())?;
+            let data = data.filter(|_| self.corrupt_version(number).is_none())?;
             let members = self.process_at(number).map(|process| process.members().list());
             Some((data.identity.member_id, members.unwrap_or_else(|| data.summary(self.plan.mvcc_limits).members)))
         };
@@ -92,7 +92,7 @@ impl World {
                 Lineage::Single => store.hash_all(&kuorum_state::LOCAL_RECORDS).ok(),
                 Lineage::RolledBack | Lineage::Forked => store.hash(0).ok().map(|hash| hash.hash),
             };
-            (process.raft_state().leader, process.applied(), store.revision(), hash, self.damaged_version(number))
+            (process.raft_state().leader, process.applied(), store.revision(), hash, self.corrupt_version(number))
         };
         let first = state(0);
         if let Some((number, other)) =

@@ -1,4 +1,4 @@
-//! One value that disks damage or fail to read: its repair from the peers, and the entries that need it.
+//! One value that disks corrupt or fail to read: its repair from the peers, and the entries that need it.
 
 use kuorum_lifecycle::give_up::{self, Action, BlockedEntry, Event, PeerProgress, Peers};
 use kuorum_lifecycle::repair::{Fetch, Miss, Next, SlowPeers};
@@ -30,13 +30,13 @@ impl World {
         self.put_at(number, PutRequest { key: VALUE_KEY.into(), ignore_value: true, ..PutRequest::default() });
     }
 
-    pub(super) fn damage_value(&mut self, number: usize) {
+    pub(super) fn corrupt_value(&mut self, number: usize) {
         let version = self.current_version(number);
         self.serving_data(number).files.directory.records().set_damaged(version.map(|revision| revision.0));
-        self.recovery.has_damaged_values = true;
+        self.recovery.has_corrupt_values = true;
     }
 
-    pub(super) fn damaged_version(&self, number: usize) -> Option<Revision> {
+    pub(super) fn corrupt_version(&self, number: usize) -> Option<Revision> {
         self.data_at(number)?.files.directory.records().damaged().map(Revision)
     }
 
@@ -88,7 +88,7 @@ impl World {
         if store.revision() < version {
             return Err(Miss::NotReady);
         }
-        let is_readable = self.damaged_version(peer) != Some(version)
+        let is_readable = self.corrupt_version(peer) != Some(version)
             && self.now_ms() >= self.recovery.machines[peer].read_errors_until_ms;
         let has_value = matches!(store.stored_value(VALUE_KEY.as_bytes(), version.0, 0), Ok(Some(_)));
         if is_readable && has_value { Ok(()) } else { Err(Miss::NoCopy) }
@@ -121,7 +121,7 @@ impl World {
     /// Returns the outcome of the action, unless the attempt ends with it.
     fn act_on_entry(&mut self, number: usize, index: Index, action: Action) -> Result<Option<Event>, Violation> {
         let (id, gate) = (self.id_at(number).0, self.serving_data(number).files.gate.clone());
-        if !matches!(action, Action::Ask | Action::Repeat) && !self.recovery.has_damaged_values {
+        if !matches!(action, Action::Ask | Action::Repeat) && !self.recovery.has_corrupt_values {
             return Err(format!("m{id} answers read errors that pass with {action:?}, at entry {index}"));
         }
         match action {

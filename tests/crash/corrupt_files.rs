@@ -1,6 +1,6 @@
 //! Files of a member that are deleted, emptied, cut, flipped, unreadable, or overwritten by an archive (cases 234, 264, 265, 267).
 //!
-//! The matrix has each file with each kind of damage. `KUORUM_DAMAGES` says how many of these pairs are tried; 1000 tries all.
+//! The matrix has each file with each kind of corruption. `KUORUM_DAMAGES` says how many of these pairs are tried; 1000 tries all.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -41,14 +41,14 @@ ssize_t pread64(int fd, void *buffer, size_t count, long offset) {
 type Values = BTreeMap<Bytes, Bytes>;
 
 #[derive(Clone, Copy, Debug)]
-enum Damage {
+enum Corruption {
     Deleted,
     Emptied,
     Cut,
     Flipped,
 }
 
-impl Damage {
+impl Corruption {
     const ALL: [Self; 4] = [Self::Deleted, Self::Emptied, Self::Cut, Self::Flipped];
 
     /// Cuts and flips hit the bytes in use, and not preallocated zeros.
@@ -67,10 +67,10 @@ impl Damage {
     }
 }
 
-/// A random choice among the pairs of a file and a kind of damage. The paths are relative.
-fn sample(dir: &Path, pairs: usize, random: &mut Random) -> Vec<(PathBuf, Damage)> {
+/// A random choice among the pairs of a file and a kind of corruption. The paths are relative.
+fn sample(dir: &Path, pairs: usize, random: &mut Random) -> Vec<(PathBuf, Corruption)> {
     let names = files::below(dir).into_iter().map(|path| path.strip_prefix(dir).unwrap().to_owned());
-    let mut all: Vec<_> = names.flat_map(|name| Damage::ALL.map(|damage| (name.clone(), damage))).collect();
+    let mut all: Vec<_> = names.flat_map(|name| Corruption::ALL.map(|corruption| (name.clone(), corruption))).collect();
     all.sort_by_cached_key(|_| random.number());
     all.truncate(pairs);
     all
@@ -123,7 +123,7 @@ fn status(member: &Member) -> String {
 }
 
 /// Whether the log complains of this file. A missing value file or manifest is known only by its directory.
-fn names_damage(member: &Member, name: &Path) -> bool {
+fn names_corruption(member: &Member, name: &Path) -> bool {
     let is_known_by_dir = name.starts_with("member/store/values") || name.ends_with("current");
     let named = match name.extension().is_some_and(|extension| extension == "wal") {
         true => Path::new("member/wal"),
@@ -135,32 +135,36 @@ fn names_damage(member: &Member, name: &Path) -> bool {
     log.lines().filter(complains).any(|line| line.contains(named.to_str().unwrap()) || (is_wal && line.contains(file)))
 }
 
-/// Starts a lone member with a damaged file. Returns what it does about that, or what is wrong.
+/// Starts a lone member with a corrupt file. Returns what it does about that, or what is wrong.
 async fn outcome(member: &mut Member, name: &Path, values: &Values) -> Result<&'static str, String> {
     start_with_new_log(member);
     if let Err(problem) = member.ready_within(HANG_TIMEOUT).await {
         let is_refusal = member.exit_status().is_some_and(|status| status.code() == Some(1));
-        return if is_refusal && names_damage(member, name) { Ok("refused") } else { Err(problem) };
+        return if is_refusal && names_corruption(member, name) { Ok("refused") } else { Err(problem) };
     }
     match read(member).await {
         Ok(read) if read == *values => Ok("served"),
         // The last write may be taken for a torn one.
-        Ok(_) if member.log().contains("may have been acknowledged") && names_damage(member, name) => Ok("torn"),
+        Ok(_) if member.log().contains("may have been acknowledged") && names_corruption(member, name) => Ok("torn"),
         Ok(read) => Err(format!("{} of {} keys are served, or wrong values", read.len(), values.len())),
         Err(error) => {
             let deadline = Deadline::after(HANG_TIMEOUT);
-            while !names_damage(member, name) && !deadline.has_passed() {
+            while !names_corruption(member, name) && !deadline.has_passed() {
                 tokio::time::sleep(POLL).await;
             }
-            if names_damage(member, name) { Ok("reported") } else { Err(format!("the log does not explain {error}")) }
+            if names_corruption(member, name) {
+                Ok("reported")
+            } else {
+                Err(format!("the log does not explain {error}"))
+            }
         }
     }
 }
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_lone_member_serves_every_write_or_names_the_damaged_file() {
-    let mut random = Random::new(seed("a_lone_member_serves_every_write_or_names_the_damaged_file"));
+async fn a_lone_member_serves_every_write_or_names_the_corrupt_file() {
+    let mut random = Random::new(seed("a_lone_member_serves_every_write_or_names_the_corrupt_file"));
     let mut member = Member::started(&Subject::kuorum(), &[]).await;
     let mut values = fill(&member, &mut random).await;
     member.stop();
@@ -170,14 +174,16 @@ async fn a_lone_member_serves_every_write_or_names_the_damaged_file() {
     fs::rename(&data, &intact).unwrap();
     let mut trials = sample(&intact, count("KUORUM_DAMAGES", 8), &mut random);
     let segment = files::segments(&intact.join("member/wal")).remove(0);
-    trials.push((segment.strip_prefix(&intact).unwrap().to_owned(), Damage::Cut));
+    trials.push((segment.strip_prefix(&intact).unwrap().to_owned(), Corruption::Cut));
     let mut failures = Vec::new();
-    for (name, damage) in trials {
+    for (name, corruption) in trials {
         files::copy(&intact, &data);
-        damage.apply(&data.join(&name), &mut random);
+        corruption.apply(&data.join(&name), &mut random);
         match outcome(&mut member, &name, &values).await {
-            Ok(outcome) => eprintln!("{} {damage:?}: {outcome}", name.display()),
-            Err(problem) => failures.push(format!("{} {damage:?}: {problem}\n{}", name.display(), member.log_tail())),
+            Ok(outcome) => eprintln!("{} {corruption:?}: {outcome}", name.display()),
+            Err(problem) => {
+                failures.push(format!("{} {corruption:?}: {problem}\n{}", name.display(), member.log_tail()))
+            }
         }
         member.kill();
         fs::remove_dir_all(&data).unwrap();
@@ -207,8 +213,8 @@ async fn supervise(member: &mut Member, values: &Values, hash: u32) -> bool {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn one_of_three_members_heals_a_damaged_file() {
-    let mut random = Random::new(seed("one_of_three_members_heals_a_damaged_file"));
+async fn one_of_three_members_heals_a_corrupt_file() {
+    let mut random = Random::new(seed("one_of_three_members_heals_a_corrupt_file"));
     let mut cluster = Cluster::with_only(&Subject::kuorum(), 3, &["--auto-join"], None);
     cluster.start().await;
     let mut values = fill(&cluster.members[2], &mut random).await;
@@ -221,10 +227,10 @@ async fn one_of_three_members_heals_a_damaged_file() {
         let (_, hash) = cluster.aligned().await;
         cluster.members[2].kill();
         let pairs = sample(&data, usize::MAX, &mut order.clone());
-        let Some((name, damage)) = pairs.get(trial) else { break };
-        eprintln!("{} {damage:?}", name.display());
-        damage.apply(&data.join(name), &mut random);
-        assert!(supervise(&mut cluster.members[2], &values, hash).await, "{} {damage:?}", name.display());
+        let Some((name, corruption)) = pairs.get(trial) else { break };
+        eprintln!("{} {corruption:?}", name.display());
+        corruption.apply(&data.join(name), &mut random);
+        assert!(supervise(&mut cluster.members[2], &values, hash).await, "{} {corruption:?}", name.display());
     }
 }
 

@@ -117,12 +117,13 @@ pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
     let config = &location.config;
     let data_dir_id = data.id;
     start_metrics(config, &data);
-    let handles = SharedHandles::new(config, &data, (security, logins), member_state, started);
+    let handles = SharedHandles::new(config, &data, security, logins, member_state, started);
     let handles = handles.map_err(|error| start::mark_if_corrupt(config, error))?;
     let policies = initial_policies::PendingPolicies::find(config, &plugins, policies)?;
     let parts = MemberParts { data, watch_limits, plugin_settings: plugins, options };
     let member = RunningMember::start(config, &handles, parts)?;
-    let api_server = api::start(config, &handles, &member.node, listeners, audit, (data_dir_id, policies))?;
+    let parts = api::ApiStartParts { listeners, audit, data_dir_id, policies };
+    let api_server = api::start(config, &handles, &member.node, parts)?;
     start_healing(config, options, &handles)?;
     if let Some(signal) = signals.wait(&member.removed) {
         info!("received signal; shutting down", signal = signal);
@@ -161,9 +162,7 @@ fn open(
         state,
         survey_backups: &|| survey.run(),
         download: &|from, dir| RestoreTarget::new(config, options, plugins).download(from, dir),
-        while_unavailable: &|signpost, work| {
-            listeners.while_unavailable(state, (&|| signpost.answer(), &|from| signpost.record_call(from.ip())), work)
-        },
+        while_unavailable: &|signpost, work| listeners.while_unavailable(state, signpost, work),
     })
 }
 
@@ -289,12 +288,13 @@ impl RunningMember {
         let node = Arc::new(api::node(
             config,
             handles,
-            (&store, monitor),
+            &store,
+            monitor,
             plugin_settings.trusted_keys.clone(),
             plugin_changes.listen(),
         )?);
         let background =
-            background::start(config, handles, &node, plugin_settings.external.clone(), (durability, &stopped))?;
+            background::start(config, handles, &node, plugin_settings.external.clone(), durability, &stopped)?;
         let backups = backups::start(config, options, handles, &stopped)?;
         plugins::start(handles, plugin_changes, plugin_settings, stopped)?;
         Ok(Self { node, store, raft, backups, background, events, removed, stop, _lock: data.lock })

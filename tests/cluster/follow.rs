@@ -145,7 +145,7 @@ async fn enable_users(client: &Client) {
 
 /// Adds a user who may write only the key with their name.
 async fn add_tenant(client: &Client, name: &str) {
-    let permission = login::grant_permission(name, Type::Readwrite, (name, ""));
+    let permission = login::grant_permission(name, Type::Readwrite, name, "");
     let calls = [login::add_user(name, "secret"), login::add_role(name), permission, login::grant_role(name, name)];
     login::make_all(&client.channel, &calls, None).await;
     check_tenant(client, name).await;

@@ -227,9 +227,9 @@ async fn the_log_and_a_diff_show_nothing_of_keys_that_the_user_may_not_read() {
         grant_role("root", "root"),
         add_user("ann", "hers"),
         add_role("a"),
-        grant_permission("a", Type::Read, ("k1", "k4")),
-        grant_permission("a", Type::Write, ("k4", "k7")),
-        grant_permission("a", Type::Read, ("k8", "")),
+        grant_permission("a", Type::Read, "k1", "k4"),
+        grant_permission("a", Type::Write, "k4", "k7"),
+        grant_permission("a", Type::Read, "k8", ""),
         grant_role("ann", "a"),
         enable(),
     ];

@@ -214,7 +214,7 @@ async fn top_adds_up_all_members_and_keeps_to_the_users_rights() {
         grant_role("root", "root"),
         add_user("ann", "hers"),
         add_role("a"),
-        grant_permission("a", Type::Read, ("/a/hot/1", "")),
+        grant_permission("a", Type::Read, "/a/hot/1", ""),
         grant_role("ann", "a"),
         enable(),
     ];
@@ -280,10 +280,10 @@ async fn pages_of_a_level_and_of_a_search_have_each_readable_key_once() {
         grant_role("root", "root"),
         add_user("ann", "hers"),
         add_role("a"),
-        grant_permission("a", Type::Read, ("k03", "k20")),
-        grant_permission("a", Type::Read, ("k25", "")),
-        grant_permission("a", Type::Write, ("k26", "k30")),
-        grant_permission("a", Type::Readwrite, ("k38", "\0")),
+        grant_permission("a", Type::Read, "k03", "k20"),
+        grant_permission("a", Type::Read, "k25", ""),
+        grant_permission("a", Type::Write, "k26", "k30"),
+        grant_permission("a", Type::Readwrite, "k38", "\0"),
         grant_role("ann", "a"),
         enable(),
     ];

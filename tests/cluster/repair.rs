@@ -102,10 +102,16 @@ pub(crate) async fn fill(cluster: &mut Cluster, keys: usize, bytes: usize) {
     stop(&mut cluster.members);
 }
 
-/// The file and the offset of a byte of this value.
-pub(crate) fn place(member: &Member, number: usize) -> (PathBuf, u64) {
+/// A byte in a file.
+pub(crate) struct Place {
+    path: PathBuf,
+    offset: u64,
+}
+
+/// Finds a byte of this value.
+pub(crate) fn place(member: &Member, number: usize) -> Place {
     let part = value(number, SMALL).slice(500..532);
-    let find = |path: PathBuf| Some((path.clone(), offset_of(&fs::read(path).ok()?, &part)?));
+    let find = |path: PathBuf| Some(Place { offset: offset_of(&fs::read(&path).ok()?, &part)?, path });
     files::below(&member.data_dir().join("member/store")).into_iter().find_map(find).expect("the store has the value")
 }
 
@@ -113,7 +119,7 @@ fn offset_of(content: &[u8], part: &[u8]) -> Option<u64> {
     content.windows(part.len()).position(|window| window[0] == part[0] && window == part).map(|at| at as u64)
 }
 
-pub(crate) fn flip((path, offset): &(PathBuf, u64)) {
+pub(crate) fn flip(Place { path, offset }: &Place) {
     let (file, mut byte) = (File::options().read(true).write(true).open(path).unwrap(), [0]);
     file.read_exact_at(&mut byte, *offset).unwrap();
     file.write_all_at(&[byte[0] ^ 1], *offset).unwrap();
@@ -123,21 +129,21 @@ async fn read(client: &mut Client, number: usize) -> Result<Bytes, tonic::Status
     Ok(client.kv.range(kv::get(key(number))).await?.into_inner().kvs.remove(0).value)
 }
 
-/// Puts the key `marker` if the value of a key compares so. Returns whether it did.
-async fn compare(
-    client: &mut Client,
-    (number, result, operand): (usize, CompareResult, Bytes),
-    marker: &str,
-) -> Result<bool, tonic::Status> {
+/// Compares the value of the key with this number.
+fn value_is(number: usize, result: CompareResult, operand: Bytes) -> pb::Compare {
     let (target, target_union) = (CompareTarget::Value.into(), Some(TargetUnion::Value(operand)));
-    let compare = pb::Compare { key: key(number), result: result.into(), target, target_union, ..Default::default() };
+    pb::Compare { key: key(number), result: result.into(), target, target_union, ..Default::default() }
+}
+
+/// Puts the key `marker` if the compare holds. Returns whether it did.
+async fn compare(client: &mut Client, compare: pb::Compare, marker: &str) -> Result<bool, tonic::Status> {
     let success = vec![kv::op(pb::request_op::Request::RequestPut(kv::put(marker.to_owned(), "set")))];
     let txn = pb::TxnRequest { compare: vec![compare], success, failure: Vec::new() };
     Ok(client.kv.txn(txn).await?.into_inner().succeeded)
 }
 
-fn is_not_empty(number: usize) -> (usize, CompareResult, Bytes) {
-    (number, CompareResult::Greater, Bytes::new())
+fn is_not_empty(number: usize) -> pb::Compare {
+    value_is(number, CompareResult::Greater, Bytes::new())
 }
 
 fn keeping(number: usize) -> pb::PutRequest {
@@ -215,8 +221,8 @@ async fn clients_do_not_notice_flipped_bits_and_bad_sectors() {
             continue;
         }
         // The link keeps a new file from getting the inode.
-        fs::hard_link(&place.0, home.path().join(fault.to_string())).unwrap();
-        sectors.extend([place.0.metadata().unwrap().ino(), place.1].map(u64::to_ne_bytes).concat());
+        fs::hard_link(&place.path, home.path().join(fault.to_string())).unwrap();
+        sectors.extend([place.path.metadata().unwrap().ino(), place.offset].map(u64::to_ne_bytes).concat());
     }
     fs::write(&list, sectors).unwrap();
     futures::future::join_all((0..KEYS).map(|number| use_key(cluster.client(number % 3), number))).await;
@@ -270,7 +276,7 @@ async fn a_deleted_value_file_is_fetched_again() {
     let mut cluster = Cluster::new(&Subject::kuorum(), 3, &[]);
     fill(&mut cluster, KEYS, LARGE).await;
     for member in &cluster.members[..2] {
-        fs::remove_file(place(member, 0).0).unwrap();
+        fs::remove_file(place(member, 0).path).unwrap();
     }
     cluster.start().await;
     let kvs = cluster.client(0).kv.range(kv::range("k", "l")).await.unwrap().into_inner().kvs;
@@ -406,8 +412,8 @@ async fn a_lone_member_keeps_all_that_is_intact() {
     assert_eq!(read(&mut client, 3).await.unwrap(), value(3, LARGE));
     assert!(read(&mut client, 0).await.unwrap_err().message().contains("k000"));
 
-    assert!(compare(&mut client, (0, CompareResult::Equal, value(0, LARGE)), "equal").await.unwrap());
-    assert!(!compare(&mut client, (0, CompareResult::Equal, value(1, LARGE)), "other").await.unwrap());
+    assert!(compare(&mut client, value_is(0, CompareResult::Equal, value(0, LARGE)), "equal").await.unwrap());
+    assert!(!compare(&mut client, value_is(0, CompareResult::Equal, value(1, LARGE)), "other").await.unwrap());
     let delete = pb::DeleteRangeRequest { key: key(1), ..Default::default() };
     for refused in [
         compare(&mut client, is_not_empty(0), "ordered").await.unwrap_err(),
@@ -431,7 +437,7 @@ async fn a_lone_member_keeps_all_that_is_intact() {
 }
 
 /// Kills the first member, flips a bit or flips it back, and starts the member again.
-async fn crash_and_flip(cluster: &mut Cluster, corruption: &(PathBuf, u64)) -> Client {
+async fn crash_and_flip(cluster: &mut Cluster, corruption: &Place) -> Client {
     cluster.members[0].kill();
     flip(corruption);
     cluster.members[0].start_ready().await
@@ -447,10 +453,10 @@ async fn a_replay_on_a_lone_member_keeps_what_was_acknowledged() {
     client = crash_and_flip(&mut cluster, &places[1]).await;
     assert_eq!(read(&mut client, 1).await.unwrap(), value(1, LARGE));
     assert!(compare(&mut client, is_not_empty(0), "ordered").await.unwrap());
-    assert!(compare(&mut client, (0, CompareResult::Equal, value(0, LARGE)), "equal").await.unwrap());
-    assert!(!compare(&mut client, (0, CompareResult::NotEqual, value(0, LARGE)), "differs").await.unwrap());
+    assert!(compare(&mut client, value_is(0, CompareResult::Equal, value(0, LARGE)), "equal").await.unwrap());
+    assert!(!compare(&mut client, value_is(0, CompareResult::NotEqual, value(0, LARGE)), "differs").await.unwrap());
     // With a whole sector gone, what is left of the value proves nothing.
-    File::options().write(true).open(&places[0].0).unwrap().write_all_at(&[0; 512], places[0].1).unwrap();
+    File::options().write(true).open(&places[0].path).unwrap().write_all_at(&[0; 512], places[0].offset).unwrap();
     client = crash_and_flip(&mut cluster, &places[0]).await;
     for (marker, expected) in [("ordered", "set"), ("equal", "set"), ("differs", "")] {
         assert_eq!(get(&mut client, marker, false).await.unwrap(), expected, "{marker}");
@@ -506,7 +512,7 @@ async fn a_value_file_that_is_deleted_under_a_lone_member_outlives_a_stop() {
     let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
     fill(&mut cluster, 2, LARGE).await;
     start_intact(&mut cluster).await;
-    fs::remove_file(place(&cluster.members[0], 0).0).unwrap();
+    fs::remove_file(place(&cluster.members[0], 0).path).unwrap();
     cluster.members[0].stop();
     cluster.start().await;
     assert_eq!(read(&mut cluster.client(0), 0).await.unwrap(), value(0, LARGE));

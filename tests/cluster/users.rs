@@ -29,7 +29,7 @@ async fn fill(channel: &Channel) {
         grant_role("root", "root"),
         add_user("ann", "hers"),
         add_role("a"),
-        grant_permission("a", Type::Readwrite, ("a", "")),
+        grant_permission("a", Type::Readwrite, "a", ""),
         grant_role("ann", "a"),
         put("a"),
         put("b"),
@@ -57,7 +57,7 @@ async fn a_token_is_known_to_every_member_at_once() {
     let ann = log_in(&channels[0], "ann", "hers").await.unwrap();
     for round in 0..10 {
         let key = format!("k{round}");
-        make_all(&channels[round % 3], &[grant_permission("a", Type::Readwrite, (&key, ""))], Some(&root)).await;
+        make_all(&channels[round % 3], &[grant_permission("a", Type::Readwrite, &key, "")], Some(&root)).await;
         for channel in &channels {
             make_all(channel, &[get(&key)], Some(&ann)).await;
         }

@@ -39,11 +39,11 @@ const LOAD: &str = r#"
     every = "31m"
     writes_per_second = 1
 "#;
-const COMPACTS: (&str, &str) = (
-    "compaction-load-aware",
-    r#"{"keep": {"minutes": 0, "revisions": 0}, "windows": [{"from": "02:40", "to": "01:38"}], "check_seconds": 2}"#,
-);
-const BACKS_UP: (&str, &str) = ("tiny-backup-schedule", r#"{"hours": 1, "keep": 3}"#);
+const COMPACTS: Configured = Configured {
+    name: "compaction-load-aware",
+    config: r#"{"keep": {"minutes": 0, "revisions": 0}, "windows": [{"from": "02:40", "to": "01:38"}], "check_seconds": 2}"#,
+};
+const BACKS_UP: Configured = Configured { name: "tiny-backup-schedule", config: r#"{"hours": 1, "keep": 3}"# };
 
 /// Starts the time of day at START, and moves both clocks ahead by a second for each byte of the file AHEAD. Timed waits are
 /// cut short, so that every thread notices a jump at once.
@@ -193,8 +193,14 @@ fn held_back(report: &Value, seconds: u64) -> String {
     last.map_or(String::new(), |event| format!("; held back: {}", event["text"].as_str().unwrap()))
 }
 
+/// A plugin, and its configuration in JSON.
+struct Configured {
+    name: &'static str,
+    config: &'static str,
+}
+
 /// Runs a plugin in the simulation and on a member, and compares both at every stop. Returns what was decided in the end.
-async fn compare((name, config): (&str, &str)) -> Decided {
+async fn compare(Configured { name, config }: Configured) -> Decided {
     let home = tempfile::tempdir().unwrap();
     let [described, backups]: [PathBuf; 2] = ["load.toml", "backups"].map(|name| home.path().join(name));
     std::fs::write(&described, LOAD).unwrap();
@@ -203,7 +209,7 @@ async fn compare((name, config): (&str, &str)) -> Decided {
     let report = simulate(name, &words).json();
     assert!(events(&report, "held-back").count() > 0, "no guard rail is compared");
 
-    let (backs_up, target) = (name == BACKS_UP.0, format!("--backup-dir={}", backups.display()));
+    let (backs_up, target) = (name == BACKS_UP.name, format!("--backup-dir={}", backups.display()));
     // The first backup may come before the plugin, and then stays for its --backup-keep.
     let flags = [target.as_str(), "--backup-keep=1h"];
     let mut cluster = Cluster::new(&Subject::kuorum(), 1, if backs_up { &flags } else { &[] });

@@ -26,7 +26,7 @@ async fn policies_are_told_who_asks_and_with_which_roles() {
     let channel = cluster.client(0).channel;
     let mut setup =
         vec![add_user("root", "root"), grant_role("root", "root"), add_role("writer"), add_role("operator")];
-    setup.push(grant_permission("writer", Type::Write, ("\0", "\0")));
+    setup.push(grant_permission("writer", Type::Write, "\0", "\0"));
     for name in ["ann", "bob", "cid"] {
         setup.extend([add_user(name, name), grant_role(name, "writer")]);
     }
@@ -92,8 +92,9 @@ async fn a_limit_tells_the_usage_only_to_those_who_may_read_all_below_it() {
         ("own", Type::Readwrite, ("p/own", ""), false),
         ("blind", Type::Write, ("p/", "p0"), false),
     ];
-    for (name, kind, range, _) in users {
-        let setup = [add_user(name, name), add_role(name), grant_permission(name, kind, range), grant_role(name, name)];
+    for (name, kind, (key, range_end), _) in users {
+        let permission = grant_permission(name, kind, key, range_end);
+        let setup = [add_user(name, name), add_role(name), permission, grant_role(name, name)];
         make_all(&channel, &setup, None).await;
     }
     make_all(&channel, &[enable()], None).await;

@@ -102,7 +102,7 @@ pub fn add_role(name: &str) -> Call {
     Call::new("/etcdserverpb.Auth/RoleAdd", &pb::AuthRoleAddRequest { name: name.to_owned() })
 }
 
-pub fn grant_permission(role: &str, kind: permission::Type, (key, range_end): (&str, &str)) -> Call {
+pub fn grant_permission(role: &str, kind: permission::Type, key: &str, range_end: &str) -> Call {
     let perm =
         Permission { perm_type: kind.into(), key: key.to_owned().into(), range_end: range_end.to_owned().into() };
     let request = pb::AuthRoleGrantPermissionRequest { name: role.to_owned(), perm: Some(perm) };

@@ -127,7 +127,8 @@ impl Traffic {
     /// Repeats a request until the clients stop. After a failure or a timeout it goes to the next member.
     async fn repeat(
         &self,
-        (within, pause): (Duration, Duration),
+        within: Duration,
+        pause: Duration,
         mut request: impl AsyncFnMut(&mut Client, i64) -> Result<(), Status>,
     ) {
         let mut member = 0;
@@ -140,7 +141,7 @@ impl Traffic {
     }
 
     async fn write(&self) {
-        self.repeat((WRITTEN_WITHIN, BETWEEN_WRITES), async |client: &mut Client, round: i64| {
+        self.repeat(WRITTEN_WITHIN, BETWEEN_WRITES, async |client: &mut Client, round: i64| {
             let key = format!("written/{round}");
             let revision = client.put(&key, "x").await?;
             self.writes.borrow_mut().push(Write { key: key.into(), revision, acknowledged: now() });
@@ -153,7 +154,7 @@ impl Traffic {
     async fn churn(&self) {
         let Some(between_compactions) = self.between_compactions else { return };
         let mut compaction = Deadline::after(between_compactions);
-        self.repeat((ANSWERED_WITHIN, POLL), async |client: &mut Client, round: i64| {
+        self.repeat(ANSWERED_WITHIN, POLL, async |client: &mut Client, round: i64| {
             let key = |offset: i64| Bytes::from(format!("churn/{}", (round + offset) % 10));
             let id = 1_000 + round;
             client.lease.lease_grant(pb::LeaseGrantRequest { id, ttl: 600 }).await?;
@@ -185,7 +186,7 @@ impl Traffic {
 
     /// Watches all keys, so that no revision may be missing. It resumes at the next member every second.
     async fn watch(&self) {
-        self.repeat((ANSWERED_WITHIN, POLL), async |client: &mut Client, _: i64| {
+        self.repeat(ANSWERED_WITHIN, POLL, async |client: &mut Client, _: i64| {
             let start_revision = self.watched.get() + 1;
             let all = pb::WatchCreateRequest { start_revision, ..kv::watch("\0", "\0") };
             let requests = tokio_stream::once(kv::create_watch(all)).chain(tokio_stream::pending());
@@ -205,7 +206,7 @@ impl Traffic {
     }
 
     async fn renew(&self) {
-        self.repeat((ANSWERED_WITHIN, BETWEEN_RENEWALS), async |client: &mut Client, _: i64| {
+        self.repeat(ANSWERED_WITHIN, BETWEEN_RENEWALS, async |client: &mut Client, _: i64| {
             let requests = tokio_stream::iter(LEASES.map(|id| pb::LeaseKeepAliveRequest { id }));
             let mut responses = client.lease.lease_keep_alive(requests).await?.into_inner();
             while let Some(response) = responses.message().await? {

@@ -50,7 +50,7 @@ fn calls_are_noted_whichever_way_they_come_in() {
             grant_role("root", "root"),
             add_user("ann", "secret"),
             add_role("a"),
-            grant_permission("a", Read, ("a", "")),
+            grant_permission("a", Read, "a", ""),
             grant_role("ann", "a"),
             enable(),
         ];

@@ -103,8 +103,8 @@ async fn fill(pair: &Pair) {
     pair.done(&add_user("roleless", &password("roleless")), "nobody").await;
     pair.done(&add_user("certified", ""), "nobody").await;
     for (role, kind) in [("reader", Read), ("writer", Write), ("both", Readwrite), ("late", Readwrite)] {
-        for range in GRANTED {
-            pair.done(&grant_permission(role, kind, range), "nobody").await;
+        for (key, range_end) in GRANTED {
+            pair.done(&grant_permission(role, kind, key, range_end), "nobody").await;
         }
     }
     for (id, key) in [(11, "k"), (12, "secret"), (13, "x")] {
@@ -121,7 +121,7 @@ fn txn(compare: Vec<pb::Compare>, operations: Vec<Op>) -> pb::TxnRequest {
 }
 
 /// Everything that can be asked of a range of keys.
-fn calls_with_keys((key, range_end): (&'static str, &'static str)) -> Vec<Call> {
+fn calls_with_keys(key: &'static str, range_end: &'static str) -> Vec<Call> {
     let range = kv::range(key, range_end);
     let delete = |prev_kv| pb::DeleteRangeRequest { key: key.into(), range_end: range_end.into(), prev_kv };
     let put = |prev_kv, lease| pb::PutRequest { lease, prev_kv, ..kv::put(key, "2") };
@@ -181,8 +181,8 @@ fn other_calls() -> Vec<Call> {
         add_user("new", "new"),
         add_role("new"),
         grant_role("new", "new"),
-        grant_permission("new", Read, ("a", "")),
-        grant_permission("new", Read, ("b", "a")),
+        grant_permission("new", Read, "a", ""),
+        grant_permission("new", Read, "b", "a"),
         Call::new("/etcdserverpb.Auth/RoleRevokePermission", &revoke),
         Call::new("/etcdserverpb.Auth/UserRevokeRole", &revoke_role),
         Call::new("/etcdserverpb.Auth/UserChangePassword", &password),
@@ -253,7 +253,7 @@ async fn everybody_may_do_what_etcd_lets_them_do() {
 async fn compare_all(askers: &[&str], mut told: impl AsyncFnMut(&Call, &str, usize) -> [String; 2]) {
     let mut differences = Vec::new();
     for asker in askers {
-        let mut calls: Vec<Call> = ASKED.into_iter().flat_map(calls_with_keys).collect();
+        let mut calls: Vec<Call> = ASKED.into_iter().flat_map(|(key, end)| calls_with_keys(key, end)).collect();
         calls.extend(other_calls());
         let (mut allowed, mut refused) = (0, 0);
         for (number, call) in calls.iter().enumerate() {
@@ -294,7 +294,7 @@ async fn logins_are_refused_as_by_etcd() {
         grant_role("root", "root"),
         add_user("certified", ""),
     ]);
-    calls.extend([grant_permission("b", Read, ("a", "")), grant_permission("a", Read, ("", "a"))]);
+    calls.extend([grant_permission("b", Read, "a", ""), grant_permission("a", Read, "", "a")]);
     calls.extend([enable(), login("root", "secret"), login("root", "x"), login("root", ""), login("x", "x")]);
     calls.extend([login("certified", ""), login("certified", "x"), login("", ""), enable()]);
     let mut differences = Vec::new();
@@ -329,7 +329,7 @@ fn random_change(random: &mut Random) -> Call {
             let request = pb::AuthRoleRevokePermissionRequest { role, key: key.into(), range_end: range_end.into() };
             Call::new("/etcdserverpb.Auth/RoleRevokePermission", &request)
         }
-        _ => grant_permission(&role, kind, (key, range_end)),
+        _ => grant_permission(&role, kind, key, range_end),
     }
 }
 
@@ -428,7 +428,11 @@ async fn users_and_roles_outlive_a_restart() {
         pair.log_in("root").await;
         pair.log_in("reader").await;
         let mut answers = Vec::new();
-        for call in ASKED.into_iter().flat_map(calls_with_keys).filter(|call| call.method.ends_with("/Range")) {
+        for call in ASKED
+            .into_iter()
+            .flat_map(|(key, end)| calls_with_keys(key, end))
+            .filter(|call| call.method.ends_with("/Range"))
+        {
             answers.push(pair.told(&call, "reader").await);
         }
         for call in &queries {
@@ -454,8 +458,8 @@ async fn a_permission_can_be_narrowed() {
     let pair = Pair::started(&FLAGS).await;
     let grants = [(Readwrite, ("k", "")), (Readwrite, ("k", "m")), (Read, ("k", "m"))];
     pair.done(&add_role("a"), "nobody").await;
-    for (kind, range) in grants {
-        pair.done(&grant_permission("a", kind, range), "nobody").await;
+    for (kind, (key, range_end)) in grants {
+        pair.done(&grant_permission("a", kind, key, range_end), "nobody").await;
     }
     let get = Call::new("/etcdserverpb.Auth/RoleGet", &pb::AuthRoleGetRequest { role: "a".to_owned() });
     let permissions = pair.told(&get, "nobody").await.map(|answer| answer.matches("\\x12\\x01k").count());

@@ -74,7 +74,7 @@ async fn a_waiter_that_has_lost_its_rights_leaves_no_key() {
     let member = Member::started(&Subject::kuorum(), &["--bcrypt-cost=4", "--auth-token-ttl=4"]).await;
     let channel = member.client().channel;
     prepare(&channel, 6).await;
-    make_all(&channel, &[add_role("queue"), grant_permission("queue", Readwrite, ("q/", "q0"))], None).await;
+    make_all(&channel, &[add_role("queue"), grant_permission("queue", Readwrite, "q/", "q0")], None).await;
     let names = ["deleted", "revoked", "impatient", "patient"];
     for name in names {
         make_all(&channel, &[add_user(name, name), grant_role(name, "queue")], None).await;

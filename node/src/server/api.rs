@@ -29,11 +29,21 @@ use super::{founding, signals, store, url_texts};
 const START_LOG_INTERVAL: Duration = Duration::from_secs(10);
 const PUBLISH_RETRY_DELAY: Duration = Duration::from_millis(100);
 
+pub(super) struct ApiStartParts {
+    pub(super) listeners: BoundListeners,
+    pub(super) audit: Option<AuditLog>,
+    /// Published with this member's attributes.
+    pub(super) data_dir_id: u64,
+    /// Applied before any client is served.
+    pub(super) policies: Option<PendingPolicies>,
+}
+
 /// Builds the state that request handlers share.
 pub(super) fn node(
     config: &Config,
     handles: &SharedHandles,
-    (store, monitor): (&store::RunningStore, service::monitor::Monitor),
+    store: &store::RunningStore,
+    monitor: service::monitor::Monitor,
     trusted_keys: TrustedKeys,
     plugins_changed: watch::Receiver<()>,
 ) -> std::io::Result<Node> {
@@ -95,17 +105,16 @@ pub(super) fn start(
     config: &Config,
     handles: &SharedHandles,
     node: &Arc<Node>,
-    listeners: BoundListeners,
-    audit: Option<AuditLog>,
-    (data_dir_id, policies): (u64, Option<PendingPolicies>),
+    parts: ApiStartParts,
 ) -> std::io::Result<ApiServer> {
+    let ApiStartParts { listeners, audit, data_dir_id, policies } = parts;
     let options = rpc::RpcOptions::new(config, audit);
     let quota = InheritedQuota::find(MemberDir::of(config), node);
     let (server, opener) = rpc::serve(Arc::clone(node), listeners, handles.links.reply_router.clone(), &options)?;
     if let Some(founder) = handles.links.lone_founder.clone() {
         founder.watch(config, &node.store)?;
     }
-    publish_attributes(config, data_dir_id, node, opener, (policies, quota));
+    publish_attributes(config, data_dir_id, node, opener, policies, quota);
     Ok(server)
 }
 
@@ -117,7 +126,8 @@ fn publish_attributes(
     data_dir_id: u64,
     node: &Arc<Node>,
     opener: ClientOpener,
-    (policies, quota): (Option<PendingPolicies>, Option<InheritedQuota>),
+    policies: Option<PendingPolicies>,
+    quota: Option<InheritedQuota>,
 ) {
     let client_urls = url_texts(&config.cluster.advertise_client_urls);
     let request = ClusterMemberAttrSetRequest {

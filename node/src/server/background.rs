@@ -33,7 +33,8 @@ pub(super) fn start(
     handles: &SharedHandles,
     node: &Arc<Node>,
     external: ExternalConfig,
-    (durability, stop): (Sender<()>, &Receiver<()>),
+    durability: Sender<()>,
+    stop: &Receiver<()>,
 ) -> std::io::Result<BackgroundThreads> {
     let (state, space) = (&handles.state, &handles.space);
     space::start(space::SpaceParts {

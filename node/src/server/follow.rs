@@ -211,9 +211,10 @@ impl EtcdMirror<'_> {
         let renamed = fs::rename(member_dir.join(dir::STORE_TEMPORARY), member_dir.join(current::FIRST));
         renamed.with_context(|| member_dir.display().to_string())?;
         let limits = self.limits;
-        let opened = self.wait_for(|| open::open_first_store(config, limits, &member_dir), &mut hold_segments)?;
+        let (store, writer, applied) =
+            self.wait_for(|| open::open_first_store(config, limits, &member_dir), &mut hold_segments)?;
         hold_segments();
-        Replica::new(&self.staged, initial, opened, wal.expect("a conversion reads the WAL"))
+        Replica::new(&self.staged, initial, store, writer, applied, wal.expect("a conversion reads the WAL"))
     }
 
     /// Empties the staging directory, and writes the marker.

@@ -90,7 +90,8 @@ impl SharedHandles {
     pub(super) fn new(
         config: &Config,
         data: &DataDir,
-        (tls, logins): (MemberTls, TokenProvider),
+        tls: MemberTls,
+        logins: TokenProvider,
         member_state: SharedMemberState,
         started: Instant,
     ) -> anyhow::Result<Self> {

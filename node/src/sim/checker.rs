@@ -9,6 +9,7 @@ use kuorum_proto::mvccpb::KeyValue;
 use kuorum_state::apply::ProposalResult;
 use kuorum_state::apply::Reply;
 use kuorum_state::refusal::Refusal;
+use kuorum_store::mvcc::Usage;
 use kuorum_wal::{Index, LogEntry, Term};
 
 use crate::sim::history::{CommandOutcome, History};
@@ -107,14 +108,15 @@ impl Checker {
     }
 
     /// Checks the keys and bytes that a member counts below a prefix.
-    pub(super) fn usage(&self, applied: &AppliedState, prefix: &[u8], reported: (u64, u64)) -> Result<(), Violation> {
+    pub(super) fn usage(&self, applied: &AppliedState, prefix: &[u8], reported: Usage) -> Result<(), Violation> {
         let expected = self.history.usage(prefix, applied.revision);
         if reported == expected {
             return Ok(());
         }
         let (AppliedState { member, index, .. }, prefix) = (applied, prefix.escape_ascii());
         Err(format!(
-            "after entry {index} m{member} counts {reported:?} keys and bytes below \"{prefix}\"; expected {expected:?}"
+            "after entry {index} m{member} counts ({}, {}) keys and bytes below \"{prefix}\"; expected ({}, {})",
+            reported.keys, reported.bytes, expected.keys, expected.bytes
         ))
     }
 

@@ -1,5 +1,7 @@
 //! A simulated client: sends one request at a time to any member, and checks the reply.
 
+use std::ops::RangeInclusive;
+
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, TryRecvError};
 use kuorum_proto::etcdserverpb::{
@@ -20,10 +22,10 @@ use crate::sim::plan::RunParams;
 use crate::sim::process::Process;
 use crate::sim::random::Random;
 
-/// The range of all keys.
-const ALL: (&[u8], &[u8]) = (&[0], &[0]);
+/// Both the key and the range end of the range of all keys.
+const ALL: &[u8] = &[0];
 /// The bounds of a client's timeout.
-const TIMEOUT_US: (u64, u64) = (200_000, 9_000_000);
+const TIMEOUT_US: RangeInclusive<u64> = 200_000..=9_000_000;
 /// Values are padded by up to this many bytes, so that the WAL fills its segments.
 const PADDING_BYTES_MAX: u64 = 120;
 /// The most leases that a client remembers.
@@ -119,7 +121,7 @@ impl SimClient {
         random: &mut Random,
     ) -> Result<String, Violation> {
         self.requests += 1;
-        let deadline_us = peer.now_ms * 1_000 + random.between(TIMEOUT_US.0, TIMEOUT_US.1);
+        let deadline_us = peer.now_ms * 1_000 + random.within(TIMEOUT_US);
         let is_here = |slow_write: &mut SlowWrite| (slow_write.member, slow_write.boot) == (peer.member, peer.boot);
         if let Some(SlowWrite { number, command, .. }) = self.slow_write.take_if(is_here) {
             self.wait(peer, ClientRequest::Write { number }, peer.process.propose(command, number), deadline_us);
@@ -198,7 +200,7 @@ impl SimClient {
                 let (key, range_end) =
                     if random.permille(100) { range(plan, random) } else { (key(plan, random), Bytes::new()) };
                 // The keys of `world::recovery` sort after those of the clients, and must stay.
-                let range_end = if plan.recovers && range_end == ALL.1 { Bytes::from_static(b"l") } else { range_end };
+                let range_end = if plan.recovers && range_end == ALL { Bytes::from_static(b"l") } else { range_end };
                 admitter.delete_range(DeleteRangeRequest { key, range_end, prev_kv: self.requests.is_multiple_of(2) })
             }
             64..80 => admitter.admit_without_plugins(WriteRequest::Txn(self.txn(checker, plan, random))),
@@ -252,7 +254,7 @@ impl SimClient {
         };
         let other = key(plan, random);
         let operation = |request| RequestOp { request: Some(request) };
-        let (key, range_end) = (Bytes::from_static(ALL.0), Bytes::from_static(ALL.1));
+        let (key, range_end) = (Bytes::from_static(ALL), Bytes::from_static(ALL));
         let all =
             operation(request_op::Request::RequestRange(RangeRequest { key, range_end, ..RangeRequest::default() }));
         let mut success = vec![all.clone()];
@@ -308,7 +310,7 @@ impl SimClient {
         match asked {
             ClientRequest::Write { number } => checker.answered(number, &answer)?,
             ClientRequest::Read { key, end, began } if answer.is_ok() => {
-                read(peer, checker, (&key, &end), 0, Some(began))?
+                read(peer, checker, &key, &end, 0, Some(began))?
             }
             ClientRequest::Renewal { lease, term, existed, sent_us }
                 if answer.is_ok() && peer.process.leader_term() == Some(term) =>
@@ -358,14 +360,15 @@ fn read_serializable(
     let (key, end) = range(plan, random);
     let back = i64::try_from(random.below(BACK_MAX)).expect("a small number");
     let at = if random.permille(500) { (peer.process.store().revision().0 - back).max(1) } else { 0 };
-    read(peer, checker, (&key, &end), at, None)
+    read(peer, checker, &key, &end, at, None)
 }
 
 /// Reads a member's store. `began` is the known revision when a linearizable read began.
 pub(super) fn read(
     peer: &TargetMember<'_>,
     checker: &mut Checker,
-    (key, end): (&[u8], &[u8]),
+    key: &[u8],
+    end: &[u8],
     at: i64,
     began: Option<i64>,
 ) -> Result<(), Violation> {
@@ -395,7 +398,7 @@ pub(super) fn read(
 
 /// Reads and checks every key of a member's store.
 pub(super) fn read_all(peer: &TargetMember<'_>, checker: &mut Checker) -> Result<(), Violation> {
-    read(peer, checker, ALL, 0, None)
+    read(peer, checker, ALL, ALL, 0, None)
 }
 
 fn key(plan: &RunParams, random: &mut Random) -> Bytes {
@@ -408,6 +411,6 @@ pub(super) fn range(plan: &RunParams, random: &mut Random) -> (Bytes, Bytes) {
     match random.below(3) {
         0 => (first, Bytes::new()),
         1 => (first, key(plan, random)),
-        _ => (Bytes::from_static(ALL.0), Bytes::from_static(ALL.1)),
+        _ => (Bytes::from_static(ALL), Bytes::from_static(ALL)),
     }
 }

@@ -1,5 +1,7 @@
 //! Injects faults, and ends them.
 
+use std::ops::RangeInclusive;
+
 use kuorum_wal::Term;
 
 use crate::sim::checker::Violation;
@@ -7,7 +9,7 @@ use crate::sim::member::ProcessEnd;
 use crate::sim::world::{DEPART_POLL_US, SimEvent, World};
 
 /// How long a fault lasts, in milliseconds.
-const FAULT_MS: (u64, u64) = (50, 6_000);
+const FAULT_MS: RangeInclusive<u64> = 50..=6_000;
 /// The most free bytes on a nearly full disk: enough for a few entries, but not for a WAL segment.
 const FREE_BYTES_MAX: u64 = 2_000;
 /// How many faults in a thousand also close or open their member's peer port, in the runs that do so.
@@ -66,7 +68,7 @@ impl World {
         let leader = self.leader().map_or(id, |(_, leader)| leader);
         // Faults on the leader matter most.
         let id = if self.random.permille(400) { leader } else { id };
-        let fault_us = self.random.between(FAULT_MS.0, FAULT_MS.1) * 1_000;
+        let fault_us = self.random.within(FAULT_MS) * 1_000;
         if self.plan.closes_ports && self.random.permille(PORT_TOGGLE_PERMILLE) {
             self.toggle_port(id);
         }

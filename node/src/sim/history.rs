@@ -13,6 +13,7 @@ use kuorum_proto::kuorum::v1::{LevelCommand, quota_command};
 use kuorum_proto::mvccpb::KeyValue;
 use kuorum_state::cluster::Level;
 use kuorum_state::command::{self, Command};
+use kuorum_store::mvcc::Usage;
 use kuorum_wal::{Index, LogEntry};
 use prost::Message as _;
 
@@ -147,9 +148,12 @@ impl History {
     }
 
     /// The number of keys with a prefix at a revision, and the total length of those keys and their values.
-    pub(super) fn usage(&self, prefix: &[u8], at: i64) -> (u64, u64) {
+    pub(super) fn usage(&self, prefix: &[u8], at: i64) -> Usage {
         let all = self.range(&[0], &[0], at).into_iter().filter(|kv| kv.key.starts_with(prefix));
-        all.fold((0, 0), |(keys, bytes), kv| (keys + 1, bytes + length(&kv.key, &kv.value)))
+        all.fold(Usage::default(), |sum, kv| Usage {
+            keys: sum.keys + 1,
+            bytes: sum.bytes + length(&kv.key, &kv.value),
+        })
     }
 
     /// The key's current mod revision; 0 if it does not exist.

@@ -61,6 +61,13 @@ struct DurableClaims {
     holds: Option<(Term, Index)>,
 }
 
+/// One process of a member. Each start has a new boot number.
+#[derive(Clone, Copy)]
+pub(super) struct ProcessId {
+    pub(super) member: u64,
+    pub(super) boot: u64,
+}
+
 /// How a process ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ProcessEnd {
@@ -143,6 +150,11 @@ impl SimMember {
     pub(super) fn new(id: u64, files: MemberFiles) -> Self {
         let (fence, promised) = (Fence::in_memory(Level::MAX), DurableClaims::default());
         Self { id, files, fence, boots: 0, process: None, promised, is_gone: false }
+    }
+
+    /// The process that runs, or that ran last.
+    pub(super) fn process_id(&self) -> ProcessId {
+        ProcessId { member: self.id, boot: self.boots }
     }
 
     /// Selects the files for the next start. Other files than the last ones have promised nothing.

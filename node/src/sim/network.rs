@@ -4,6 +4,7 @@
 //! and their replies behave as on a TCP connection: in order, and never duplicated.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use kuorum_raft::transport::FrameKind;
 
@@ -12,9 +13,9 @@ use crate::sim::plan::RunParams;
 use crate::sim::random::Random;
 
 /// The normal delay of a frame, in microseconds.
-const DELAY_US: (u64, u64) = (100, 3_000);
+const DELAY_US: RangeInclusive<u64> = 100..=3_000;
 /// The delay of a slow frame.
-const SLOW_DELAY_US: (u64, u64) = (20_000, 4_000_000);
+const SLOW_DELAY_US: RangeInclusive<u64> = 20_000..=4_000_000;
 
 /// A frame's arrival times: none, one or two.
 pub(super) type Arrivals = Vec<u64>;
@@ -51,7 +52,8 @@ impl Network {
     /// Decides when a frame sent now arrives.
     pub(super) fn send(
         &mut self,
-        (from, to): (u64, u64),
+        from: u64,
+        to: u64,
         kind: FrameKind,
         now_us: u64,
         plan: &RunParams,
@@ -60,8 +62,8 @@ impl Network {
         if self.is_cut(from, to) || random.permille(plan.loss_permille) {
             return Vec::new();
         }
-        let (low, high) = if random.permille(plan.slow_permille) { SLOW_DELAY_US } else { DELAY_US };
-        let arrival = now_us + random.between(low, high);
+        let delay_us = if random.permille(plan.slow_permille) { SLOW_DELAY_US } else { DELAY_US };
+        let arrival = now_us + random.within(delay_us);
         if kind != FrameKind::Message {
             let last = self.last_request_us.entry((from, to)).or_default();
             *last = arrival.max(*last + 1);
@@ -69,7 +71,7 @@ impl Network {
         }
         let mut arrivals = vec![arrival];
         if random.permille(plan.twice_permille) {
-            arrivals.push(now_us + random.between(DELAY_US.0, SLOW_DELAY_US.1));
+            arrivals.push(now_us + random.between(*DELAY_US.start(), *SLOW_DELAY_US.end()));
         }
         arrivals
     }

@@ -1,5 +1,7 @@
 //! The simulation's only source of randomness: one sequence from one seed.
 
+use std::ops::RangeInclusive;
+
 /// A sequence of numbers (splitmix64, Steele et al., 2014).
 pub(super) struct Random(u64);
 
@@ -27,6 +29,10 @@ impl Random {
     /// A number from `low` through `high`.
     pub(super) fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
+    }
+
+    pub(super) fn within(&mut self, range: RangeInclusive<u64>) -> u64 {
+        self.between(*range.start(), *range.end())
     }
 
     /// An index into a non-empty list of this length.

@@ -9,6 +9,7 @@ use kuorum_state::watch::{WatchRequests, WatchResponses};
 use crate::sim::checker::Violation;
 use crate::sim::client::{TargetMember, range};
 use crate::sim::history::{History, KeyChange, is_in};
+use crate::sim::member::ProcessId;
 use crate::sim::plan::RunParams;
 use crate::sim::random::Random;
 
@@ -50,9 +51,9 @@ impl WatchClient {
         Self { stream: None, watches }
     }
 
-    /// The member and the process that the stream is connected to.
-    pub(super) fn on(&self) -> Option<(u64, u64)> {
-        self.stream.as_ref().map(|stream| (stream.member, stream.boot))
+    /// The process that the stream is connected to.
+    pub(super) fn on(&self) -> Option<ProcessId> {
+        self.stream.as_ref().map(|stream| ProcessId { member: stream.member, boot: stream.boot })
     }
 
     /// Drops the stream, whose member may be gone.

@@ -10,6 +10,7 @@ mod upgrade;
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::RangeInclusive;
 
 use kuorum_raft::consensus::effects::SendSnapshot;
 use kuorum_raft::consensus::round::FrameRoute;
@@ -17,14 +18,13 @@ use kuorum_raft::consensus::wal_writer::DISK_FULL_RETRY;
 use kuorum_raft::transport::FrameKind;
 use kuorum_state::cluster::{self, MemberChange, MemberId, bootstrap_entries};
 use kuorum_state::command::Command;
-use kuorum_store::mvcc::Usage;
 use kuorum_wal::{EntryKind, Index, LogEntry, Term};
 
 use crate::sim::checker::{AppliedState, Checker, Violation};
 use crate::sim::client::{SimClient, TargetMember};
 use crate::sim::environment::RoundEffects;
 use crate::sim::faults::FaultEnd;
-use crate::sim::member::{MemberFiles, ProcessEnd, SimMember, listed};
+use crate::sim::member::{MemberFiles, ProcessEnd, ProcessId, SimMember, listed};
 use crate::sim::network::Network;
 use crate::sim::operator::Operator;
 use crate::sim::plan::{CALM_MIN_MS, CALM_MS, ELECTION_TICKS, RunParams, TICK_MS};
@@ -34,29 +34,29 @@ use crate::sim::snapshots::SimSnapshot;
 use crate::sim::watching::WatchClient;
 
 /// The wakeup latency of a thread with work, in microseconds.
-const WAKE_US: (u64, u64) = (10, 400);
+const WAKE_US: RangeInclusive<u64> = 10..=400;
 /// The latency of a thread that gets no CPU for a while.
-const LATE_US: (u64, u64) = (1_000, 300_000);
+const LATE_US: RangeInclusive<u64> = 1_000..=300_000;
 const LATE_PERMILLE: u64 = 10;
 /// The duration of a normal write, and of a slow one.
-const WRITE_US: (u64, u64) = (100, 4_000);
-const SLOW_WRITE_US: (u64, u64) = (20_000, 400_000);
+const WRITE_US: RangeInclusive<u64> = 100..=4_000;
+const SLOW_WRITE_US: RangeInclusive<u64> = 20_000..=400_000;
 const SLOW_WRITE_PERMILLE: u64 = 15;
 /// The tick interval of the clock thread and the disk thread.
 const POLL_US: u64 = 100_000;
 /// The delays after which an added member starts, and a removed one exits.
-const JOIN_US: (u64, u64) = (10_000, 1_500_000);
+const JOIN_US: RangeInclusive<u64> = 10_000..=1_500_000;
 const DEPART_US: u64 = 2 * ELECTION_TICKS * TICK_MS * 1_000;
 /// How often a removed member checks whether it still leads.
 pub(super) const DEPART_POLL_US: u64 = 10_000;
 /// How soon others notice that a process has exited, and how many in a thousand do not notice.
-const GONE_US: (u64, u64) = (200, 20_000);
+const GONE_US: RangeInclusive<u64> = 200..=20_000;
 const GONE_UNNOTICED_PERMILLE: u64 = 100;
 /// The delay after healing before one member is told that the leader is gone. Duplicated frames have arrived by then.
 const LONELY_AFTER_MS: u64 = 2_000;
-const WATCHER_POLL_US: (u64, u64) = (5_000, 200_000);
+const WATCHER_POLL_US: RangeInclusive<u64> = 5_000..=200_000;
 /// The duration of a snapshot transfer, and how many transfers in a thousand fail.
-const SNAPSHOT_US: (u64, u64) = (5_000, 1_200_000);
+const SNAPSHOT_US: RangeInclusive<u64> = 5_000..=1_200_000;
 const SNAPSHOT_LOST_PERMILLE: u64 = 100;
 /// The prefixes whose usage every member must count correctly.
 const USAGE_PREFIXES: [&[u8]; 3] = [b"", b"k1", b"k3"];
@@ -71,22 +71,20 @@ pub(super) enum SimEvent {
     /// A frame arrives at a process.
     Frame {
         from: u64,
-        to: u64,
-        boot: u64,
+        to: ProcessId,
         kind: FrameKind,
         payload: Vec<u8>,
     },
-    /// A Raft snapshot arrives. Sender and receiver are (member id, boot number).
+    /// A Raft snapshot arrives.
     Snapshot {
-        from: (u64, u64),
-        to: (u64, u64),
+        from: ProcessId,
+        to: ProcessId,
         term: Term,
         rows: SimSnapshot,
     },
     /// The sender of a snapshot learns the result.
     SnapshotSent {
-        from: u64,
-        boot: u64,
+        from: ProcessId,
         to: u64,
         arrived: bool,
     },
@@ -258,12 +256,12 @@ impl World {
                 }
                 self.wake_pending(id)
             }
-            SimEvent::Frame { from, to, boot, kind, payload } => self.arrive((from, to), boot, kind, &payload),
+            SimEvent::Frame { from, to, kind, payload } => self.arrive(from, to, kind, &payload),
             SimEvent::Snapshot { from, to, term, rows } => self.snapshot_arrives(from, to, term, rows),
-            SimEvent::SnapshotSent { from, boot, to, arrived } => {
-                if let Some(process) = self.process(from, boot) {
+            SimEvent::SnapshotSent { from, to, arrived } => {
+                if let Some(process) = self.process(from.member, from.boot) {
                     process.snapshot_sent(to, arrived);
-                    self.wake_pending(from)?;
+                    self.wake_pending(from.member)?;
                 }
                 Ok(())
             }
@@ -296,10 +294,10 @@ impl World {
         self.queue.insert((self.now_us + in_us, self.event_count), event);
     }
 
-    fn schedule_step(&mut self, thread: SimThread, id: u64, (low, high): (u64, u64)) {
+    fn schedule_step(&mut self, thread: SimThread, id: u64, delay_us: RangeInclusive<u64>) {
         let boot = self.member(id).boots;
         if self.due.insert((id, thread), ()).is_none() {
-            let in_us = self.random.between(low, high);
+            let in_us = self.random.within(delay_us);
             self.schedule(in_us, SimEvent::Turn(thread, id, boot));
         }
     }
@@ -355,9 +353,9 @@ impl World {
         self.note(format_args!("m{id} starts"));
         self.due.retain(|(member, _), ()| *member != id);
         self.paused_until_us.remove(&id);
-        self.schedule_step(SimThread::Tick, id, (1, TICK_MS * 1_000));
-        self.schedule_step(SimThread::Clock, id, (1, POLL_US));
-        self.schedule_step(SimThread::Disk, id, (1, POLL_US));
+        self.schedule_step(SimThread::Tick, id, 1..=TICK_MS * 1_000);
+        self.schedule_step(SimThread::Clock, id, 1..=POLL_US);
+        self.schedule_step(SimThread::Disk, id, 1..=POLL_US);
         self.schedule_step(SimThread::Raft, id, WAKE_US);
         self.connect(id)
     }
@@ -378,7 +376,7 @@ impl World {
     fn notify_of_exit(&mut self, member: u64) {
         for id in self.ids().into_iter().filter(|id| *id != member) {
             if !self.network.is_cut(member, id) && !self.random.permille(GONE_UNNOTICED_PERMILLE) {
-                let (in_us, boot) = (self.random.between(GONE_US.0, GONE_US.1), self.member(id).boots);
+                let (in_us, boot) = (self.random.within(GONE_US), self.member(id).boots);
                 self.schedule(in_us, SimEvent::Gone { id, boot, member });
             }
         }
@@ -431,8 +429,8 @@ impl World {
             SimThread::Disk => self.disk_tick(id),
         }
         match thread {
-            SimThread::Tick => self.schedule_step(SimThread::Tick, id, (TICK_MS * 1_000, TICK_MS * 1_000)),
-            SimThread::Clock | SimThread::Disk => self.schedule_step(thread, id, (POLL_US, POLL_US)),
+            SimThread::Tick => self.schedule_step(SimThread::Tick, id, TICK_MS * 1_000..=TICK_MS * 1_000),
+            SimThread::Clock | SimThread::Disk => self.schedule_step(thread, id, POLL_US..=POLL_US),
             SimThread::Raft | SimThread::Log | SimThread::Apply | SimThread::Watch => {}
         }
         self.wake_pending(id)
@@ -441,9 +439,9 @@ impl World {
     /// How long a write takes.
     fn write_us(&mut self, id: u64, bytes: usize) -> u64 {
         let slow = self.random.permille(SLOW_WRITE_PERMILLE);
-        let (low, high) = if slow { SLOW_WRITE_US } else { WRITE_US };
+        let duration_us = if slow { SLOW_WRITE_US } else { WRITE_US };
         let stalled = self.disk_stalled_until_us.get(&id).map_or(0, |until| until.saturating_sub(self.now_us));
-        stalled + self.random.between(low, high) + bytes as u64 / 100
+        stalled + self.random.within(duration_us) + bytes as u64 / 100
     }
 
     fn disk_tick(&mut self, id: u64) {
@@ -506,13 +504,13 @@ impl World {
         if !self.members.contains_key(&to) || !self.is_admitted(from, to) || !self.levels_allow(from, to) {
             return;
         }
-        let arrivals = self.network.send((from, to), kind, self.now_us, &self.plan, &mut self.random);
+        let arrivals = self.network.send(from, to, kind, self.now_us, &self.plan, &mut self.random);
         self.note(format_args!("m{from} -> m{to} {kind:?} of {} bytes, arrives {arrivals:?}", payload.len()));
-        let boot = self.member(to).boots;
+        let receiver = self.member(to).process_id();
         let is_lost = arrivals.is_empty();
         for at_us in arrivals {
             let payload = payload.to_vec();
-            self.schedule(at_us - self.now_us, SimEvent::Frame { from, to, boot, kind, payload });
+            self.schedule(at_us - self.now_us, SimEvent::Frame { from, to: receiver, kind, payload });
         }
         // The sender learns of some losses.
         if is_lost && self.random.permille(500) {
@@ -529,28 +527,27 @@ impl World {
     fn send_snapshot(&mut self, from: u64, order: SendSnapshot, rows: SimSnapshot) {
         let (to, term) = (order.to.0, order.term);
         self.note(format_args!("m{from} sends m{to} a snapshot as of {}", rows.mark.index));
-        let boot = self.member(from).boots;
+        let sender = self.member(from).process_id();
         let breaks = self.network.is_cut(from, to)
             || self.random.permille(SNAPSHOT_LOST_PERMILLE)
             || !self.is_admitted(from, to)
             || !self.levels_allow(from, to);
-        let in_us = self.random.between(SNAPSHOT_US.0, SNAPSHOT_US.1);
-        match self.members.get(&to).map(|member| member.boots).filter(|_| !breaks) {
-            Some(to_boot) => {
-                self.schedule(in_us, SimEvent::Snapshot { from: (from, boot), to: (to, to_boot), term, rows });
-            }
-            None => self.schedule(in_us, SimEvent::SnapshotSent { from, boot, to, arrived: false }),
+        let in_us = self.random.within(SNAPSHOT_US);
+        match self.members.get(&to).map(SimMember::process_id).filter(|_| !breaks) {
+            Some(receiver) => self.schedule(in_us, SimEvent::Snapshot { from: sender, to: receiver, term, rows }),
+            None => self.schedule(in_us, SimEvent::SnapshotSent { from: sender, to, arrived: false }),
         }
     }
 
     fn snapshot_arrives(
         &mut self,
-        (from, boot): (u64, u64),
-        (to, to_boot): (u64, u64),
+        sender: ProcessId,
+        receiver: ProcessId,
         term: Term,
         rows: SimSnapshot,
     ) -> Result<(), Violation> {
-        let arrival = self.process(to, to_boot).map(|process| process.snapshot_arrived(from, term, rows));
+        let (from, to) = (sender.member, receiver.member);
+        let arrival = self.process(to, receiver.boot).map(|process| process.snapshot_arrived(from, term, rows));
         if let Some(Err(conflict)) = arrival {
             self.mark_conflict(to, conflict);
             self.contradicted(to, "a Raft snapshot contradicts its store")?;
@@ -558,12 +555,13 @@ impl World {
         let is_taken = arrival == Some(Ok(true));
         self.note(format_args!("the snapshot of m{from} arrives at m{to}, accepted: {is_taken}"));
         let arrived = is_taken && !self.random.permille(SNAPSHOT_LOST_PERMILLE);
-        let in_us = self.random.between(WAKE_US.0, SNAPSHOT_US.0);
-        self.schedule(in_us, SimEvent::SnapshotSent { from, boot, to, arrived });
+        let in_us = self.random.between(*WAKE_US.start(), *SNAPSHOT_US.start());
+        self.schedule(in_us, SimEvent::SnapshotSent { from: sender, to, arrived });
         self.wake_pending(to)
     }
 
-    fn arrive(&mut self, (from, to): (u64, u64), boot: u64, kind: FrameKind, payload: &[u8]) -> Result<(), Violation> {
+    fn arrive(&mut self, from: u64, receiver: ProcessId, kind: FrameKind, payload: &[u8]) -> Result<(), Violation> {
+        let ProcessId { member: to, boot } = receiver;
         let Some(process) = self.process(to, boot) else { return Ok(()) };
         if !process.admits(from) {
             let refused = self.member(from).process.as_ref();
@@ -610,7 +608,7 @@ impl World {
             && !self.members.contains_key(&id.0)
         {
             self.members.insert(id.0, SimMember::new(id.0, MemberFiles::new(id.0, &[], &self.plan)));
-            let in_us = self.random.between(JOIN_US.0, JOIN_US.1);
+            let in_us = self.random.within(JOIN_US);
             self.schedule(in_us, SimEvent::Fault(FaultEnd::Start(id.0)));
         }
     }
@@ -636,8 +634,7 @@ impl World {
         self.checker.applied(applied)?;
         self.check_level(id, index)?;
         for prefix in USAGE_PREFIXES {
-            let Usage { keys, bytes } = store.usage_below(prefix);
-            self.checker.usage(&applied, prefix, (keys, bytes))?;
+            self.checker.usage(&applied, prefix, store.usage_below(prefix))?;
         }
         if index.get().is_multiple_of(HASH_ENTRIES) {
             self.check_hash(id, index)?;
@@ -713,7 +710,7 @@ impl World {
 
     fn watcher_turn(&mut self, number: usize) -> Result<(), Violation> {
         let on = self.watchers[number].on();
-        let is_there = on.is_some_and(|(id, boot)| self.process(id, boot).is_some());
+        let is_there = on.is_some_and(|on| self.process(on.member, on.boot).is_some());
         if !is_there || self.random.permille(10) {
             self.watchers[number].leave();
             let id = self.any();
@@ -729,11 +726,11 @@ impl World {
             if self.random.permille(150) {
                 self.watchers[number].ask_progress();
             }
-            if let Some((id, _)) = on {
-                self.wake_pending(id)?;
+            if let Some(on) = on {
+                self.wake_pending(on.member)?;
             }
         }
-        let pause_us = self.random.between(WATCHER_POLL_US.0, WATCHER_POLL_US.1);
+        let pause_us = self.random.within(WATCHER_POLL_US);
         self.schedule(pause_us, SimEvent::Watcher(number));
         Ok(())
     }

@@ -39,14 +39,14 @@ async fn status_agrees_with_the_writes() {
     for _ in 0..random::count("KUORUM_STATUS_ROUNDS", 1) {
         let members = *random.pick::<&[usize]>(&[&[0], &[1], &[0, 1], &[0, 2], &[1, 2]]);
         let chosen = Vec::from_iter(members.iter().map(|member| (*member, *random.pick(&faults))));
-        chosen.iter().for_each(|fault| set(&mut site, (&network, &disks), *fault, true));
+        chosen.iter().for_each(|(member, fault)| set(&mut site, &network, &disks, *member, *fault, true));
         check(&site, &chosen).await;
-        chosen.iter().for_each(|fault| set(&mut site, (&network, &disks), *fault, false));
+        chosen.iter().for_each(|(member, fault)| set(&mut site, &network, &disks, *member, *fault, false));
         site.recovers().await;
     }
 }
 
-fn set(site: &mut Site, (network, disks): (&Network, &[SmallDisk]), (number, fault): (usize, Fault), is_on: bool) {
+fn set(site: &mut Site, network: &Network, disks: &[SmallDisk], number: usize, fault: Fault, is_on: bool) {
     let member = &mut site.cluster.members[number];
     match (fault, is_on) {
         (Fault::Kill, true) => member.kill(),

@@ -58,9 +58,9 @@ async fn a_user_learns_and_restores_nothing_beyond_her_permissions() {
         login::add_user("ann", "password"),
         login::add_role("app"),
         login::grant_role("ann", "app"),
-        login::grant_permission("app", Type::Read, ("/app/", "/app0")),
-        login::grant_permission("app", Type::Write, ("/app/own/", "/app/own0")),
-        login::grant_permission("app", Type::Write, ("/drop/", "/drop0")),
+        login::grant_permission("app", Type::Read, "/app/", "/app0"),
+        login::grant_permission("app", Type::Write, "/app/own/", "/app/own0"),
+        login::grant_permission("app", Type::Write, "/drop/", "/drop0"),
         login::enable(),
     ];
     login::make_all(&client.channel, &calls, None).await;

@@ -62,8 +62,8 @@ impl Stage {
     pub(super) async fn take(&mut self, step: &str) -> Answer {
         let words: Vec<&str> = step.split(' ').collect();
         match words[..] {
-            ["keys", revision] => return self.range(("\0", "\0"), number(revision)).await,
-            ["get", key] => return self.range((key, ""), 0).await,
+            ["keys", revision] => return self.range("\0", "\0", number(revision)).await,
+            ["get", key] => return self.range(key, "", 0).await,
             ["hash", revision] => return self.hash(number(revision)).await,
             ["events", revision] => return self.events(number(revision)).await,
             ["leases"] => return self.leases().await,
@@ -72,7 +72,7 @@ impl Stage {
             ["put", key, bytes] => return self.put(key, bytes.parse().unwrap()).await,
             ["kuorum", ref words @ ..] => return Ok(self.command(words)),
             ["exists", path] => return Ok(vec![self.member.home().join(path).exists().to_string()]),
-            ["await", key] => eventually!(self.read((key, ""), 0).await.is_ok(), "{}", self.member.log_tail()),
+            ["await", key] => eventually!(self.read(key, "", 0).await.is_ok(), "{}", self.member.log_tail()),
             ["await-peers"] => drop(join_all(self.peers.iter_mut().map(Member::ready)).await),
             ["peer", ref flags @ ..] => {
                 let mut peer = Member::new(&self.member.subject, flags);
@@ -118,13 +118,13 @@ impl Stage {
         Ok(T::decode(answer).unwrap())
     }
 
-    async fn read(&self, (key, end): (&str, &str), revision: i64) -> Result<pb::RangeResponse, Status> {
+    async fn read(&self, key: &str, end: &str, revision: i64) -> Result<pb::RangeResponse, Status> {
         let (key, range_end) = (key.to_owned().into(), end.to_owned().into());
         self.call("/etcdserverpb.KV/Range", pb::RangeRequest { key, range_end, revision, ..Default::default() }).await
     }
 
-    async fn range(&self, keys: (&str, &str), revision: i64) -> Answer {
-        Ok(self.read(keys, revision).await?.kvs.iter().map(pair).collect())
+    async fn range(&self, key: &str, end: &str, revision: i64) -> Answer {
+        Ok(self.read(key, end, revision).await?.kvs.iter().map(pair).collect())
     }
 
     async fn put(&self, key: &str, bytes: usize) -> Answer {
@@ -140,7 +140,7 @@ impl Stage {
     }
 
     async fn events(&self, start_revision: i64) -> Answer {
-        let end = self.read(("\0", ""), 0).await?.header.unwrap().revision;
+        let end = self.read("\0", "", 0).await?.header.unwrap().revision;
         let all =
             pb::WatchCreateRequest { key: "\0".into(), range_end: "\0".into(), start_revision, ..Default::default() };
         let request = pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(all)) };

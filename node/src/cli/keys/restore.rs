@@ -122,8 +122,8 @@ impl<'a> Restore<'a> {
         let open_journal = || JournalWriter::open(run, &self.subject.identity(arguments.mode()), arguments.reverse);
         let journal = (!arguments.reverse || self.journal.is_some()).then(open_journal).flatten();
         copy.keep()?;
-        let (order, connection) = (forward.map(|survey| &survey.order), (cluster, &self.invocation.interrupt));
-        let outcome = write::carry_out(&plan, order, connection, (deletions, journal), &work.0)?;
+        let parts = write::WriterParts { cluster, interrupt: &self.invocation.interrupt, deletions, journal };
+        let outcome = write::carry_out(&plan, forward.map(|survey| &survey.order), parts, &work.0)?;
         let ending = ending(&outcome);
         // Nothing is half done if the first run was refused altogether.
         if outcome.failure.is_none() || (ending == Ending::Refused && self.planned_at.is_none()) {

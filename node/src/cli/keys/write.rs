@@ -73,6 +73,14 @@ pub(super) struct Outcome {
     pub(super) failure: Option<anyhow::Error>,
 }
 
+/// The cluster that a run writes to, and the means to stop, guard and record its writes.
+pub(super) struct WriterParts<'a> {
+    pub(super) cluster: &'a Cluster,
+    pub(super) interrupt: &'a Interrupt,
+    pub(super) deletions: Deletions<'a>,
+    pub(super) journal: Option<JournalWriter>,
+}
+
 struct Write {
     step: Step,
     /// `None` for a delete.
@@ -103,13 +111,8 @@ struct Tally {
 
 /// Writes the stages of a plan in order. Without `order`, the keys of a stage are written in any order.
 /// `dir` is a scratch directory.
-pub(super) fn carry_out<'a>(
-    plan: &Plan,
-    order: Option<&Order>,
-    (cluster, interrupt): (&'a Cluster, &'a Interrupt),
-    (deletions, journal): (Deletions<'a>, Option<JournalWriter>),
-    dir: &Path,
-) -> Result<Outcome> {
+pub(super) fn carry_out(plan: &Plan, order: Option<&Order>, parts: WriterParts<'_>, dir: &Path) -> Result<Outcome> {
+    let WriterParts { cluster, interrupt, deletions, journal } = parts;
     let (problems, progress) =
         (SpoolWriter::create(dir.join("problems"))?, Progress::new("writing", plan.counts.bytes));
     let tally = Tally { written: Written::default(), conflicts: 0, refused: 0, problems, failure: None, progress };

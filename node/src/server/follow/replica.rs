@@ -80,7 +80,9 @@ impl Replica {
     pub(super) fn new(
         staged: &Config,
         initial: InitialRaftState,
-        (store, writer, applied): (Store, StoreWriter, LastApplied),
+        store: Store,
+        writer: StoreWriter,
+        applied: LastApplied,
         etcd_wal: LiveWal,
     ) -> Result<Self> {
         let metadata = new_wal_metadata(initial.identity);

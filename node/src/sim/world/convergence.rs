@@ -48,7 +48,7 @@ impl World {
         }
         for number in 0..self.watchers.len() {
             self.watchers[number].poll(usize::MAX, &self.checker.history)?;
-            if self.watchers[number].on().is_some_and(|(id, _)| members.contains(&id)) {
+            if self.watchers[number].on().is_some_and(|on| members.contains(&on.member)) {
                 self.watchers[number].check_complete(&self.checker.history)?;
             }
         }

@@ -29,6 +29,7 @@ mod values;
 mod volume;
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use crossbeam_channel::Receiver;
 use kuorum_lifecycle::plan::Blocker;
@@ -49,9 +50,9 @@ use crate::sim::member::{ProcessEnd, peer_urls};
 use crate::sim::process::Process;
 
 /// The pause between two steps of a machine.
-const TURN_US: (u64, u64) = (50_000, 250_000);
+const TURN_US: RangeInclusive<u64> = 50_000..=250_000;
 /// How long a machine takes to restart its process.
-const RESTART_MS: (u64, u64) = (0, 2_000);
+const RESTART_MS: RangeInclusive<u64> = 0..=2_000;
 const REQUEST_TIMEOUT_MS: u64 = 3_000;
 /// Command numbers begin here, above those of the clients.
 const FIRST_NUMBER: u64 = 1 << 62;
@@ -276,8 +277,7 @@ impl World {
 
     /// Ends the machine's process, at any stage. It restarts a little later.
     fn halt(&mut self, number: usize, how: ProcessEnd) {
-        let (id, until_ms) =
-            (self.machine(number).member, self.now_ms() + self.random.between(RESTART_MS.0, RESTART_MS.1));
+        let (id, until_ms) = (self.machine(number).member, self.now_ms() + self.random.within(RESTART_MS));
         self.end(id, how);
         let machine = self.machine(number);
         (machine.stage, machine.start, machine.serving) =
@@ -302,8 +302,8 @@ impl World {
         *self.recovery.tally.entry(what).or_default() += 1;
     }
 
-    fn schedule_within(&mut self, (low_us, high_us): (u64, u64), event: RecoveryEvent) {
-        let in_us = self.random.between(low_us, high_us);
+    fn schedule_within(&mut self, delay_us: RangeInclusive<u64>, event: RecoveryEvent) {
+        let in_us = self.random.within(delay_us);
         self.schedule(in_us, SimEvent::Recovery(event));
     }
 

@@ -3,6 +3,8 @@
 //! The steps are those of `service::upgrade`, with pauses in which members fail, roll back, join and leave. The rules of
 //! connections are those of `transport`.
 
+use std::ops::RangeInclusive;
+
 use kuorum_raft::transport::handshake::check_level;
 use kuorum_state::admission::Admitter;
 use kuorum_state::cluster::{Level, MemberId};
@@ -11,11 +13,11 @@ use kuorum_wal::Index;
 use super::{SimEvent, World};
 use crate::sim::checker::Violation;
 use crate::sim::faults::FaultEnd;
-use crate::sim::member::ProcessEnd;
+use crate::sim::member::{ProcessEnd, ProcessId};
 use crate::sim::process::Process;
 
 /// The operator's pause between two steps, and how long a member is down for its upgrade.
-const STEP_US: (u64, u64) = (1_000, 900_000);
+const STEP_US: RangeInclusive<u64> = 1_000..=900_000;
 /// How many starts in a thousand use the old build, if the member's fence allows it.
 const OLD_PERMILLE: u64 = 350;
 /// The numbers of level commands begin here, above those of the clients and of the other operator.
@@ -23,8 +25,7 @@ const FIRST_NUMBER: u64 = 1 << 61;
 
 /// A run of `kuorum upgrade finalize` that has found all members ready.
 pub(in crate::sim) struct Finalizing {
-    /// The member that was asked, and its boot number.
-    asked: (u64, u64),
+    asked: ProcessId,
     members: Vec<MemberId>,
     /// How many of the members have raised their fences.
     confirmed: usize,
@@ -48,7 +49,7 @@ impl World {
             Some(finalizing) => self.finalize(finalizing)?,
             None => self.roll_or_begin(),
         };
-        let pause_us = self.random.between(STEP_US.0, STEP_US.1);
+        let pause_us = self.random.within(STEP_US);
         self.schedule(pause_us, SimEvent::Upgrade(next));
         Ok(())
     }
@@ -61,19 +62,19 @@ impl World {
             self.running(member.0)?;
             if self.member(member.0).fence.level_max() < Level::MAX {
                 self.end(member.0, ProcessEnd::Stopped);
-                let down_us = self.random.between(STEP_US.0, STEP_US.1);
+                let down_us = self.random.within(STEP_US);
                 self.schedule(down_us, SimEvent::Fault(FaultEnd::Start(member.0)));
                 return None;
             }
         }
         // A member that has just joined lists nobody, and serves no client.
         let is_due = members.contains(&MemberId(id)) && self.running(id)?.members().level() < Level::MAX;
-        is_due.then(|| Finalizing { asked: (id, self.member(id).boots), members, confirmed: 0 })
+        is_due.then(|| Finalizing { asked: self.member(id).process_id(), members, confirmed: 0 })
     }
 
     /// Raises the next fence, or proposes the level. Gives up if the member that it needs is down or rolled back.
     fn finalize(&mut self, finalizing: Finalizing) -> Result<Option<Finalizing>, Violation> {
-        let (id, boot) = finalizing.asked;
+        let ProcessId { member: id, boot } = finalizing.asked;
         let number = FIRST_NUMBER + self.event_count;
         let Some(process) = self.process(id, boot) else { return Ok(None) };
         let Some(MemberId(next)) = finalizing.members.get(finalizing.confirmed).copied() else {

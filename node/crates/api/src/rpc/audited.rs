@@ -24,8 +24,12 @@ pub(super) struct AuditedCall {
     begun: Instant,
     /// Resolved before the call is served, since the call may invalidate its token.
     user: Option<String>,
-    /// The request, and whether it is truncated.
-    request: OnceLock<(Bytes, bool)>,
+    request: OnceLock<KeptRequest>,
+}
+
+struct KeptRequest {
+    message: Bytes,
+    is_truncated: bool,
 }
 
 impl AuditedCall {
@@ -51,36 +55,43 @@ impl AuditedCall {
             let is_long =
                 self.method.kind() != StreamingType::Unary || matches!(self.method, Method::Lock | Method::Campaign);
             self.request.get_or_init(|| match message.get(..KEPT_BYTES_MAX).filter(|_| is_long) {
-                Some(beginning) => (Bytes::copy_from_slice(beginning), true),
-                None if is_long => (Bytes::copy_from_slice(message), false),
-                None => (message.clone(), false),
+                Some(beginning) => KeptRequest { message: Bytes::copy_from_slice(beginning), is_truncated: true },
+                None if is_long => KeptRequest { message: Bytes::copy_from_slice(message), is_truncated: false },
+                None => KeptRequest { message: message.clone(), is_truncated: false },
             });
         }
     }
 
     pub(super) fn record_watch(&self, request: &[u8], code: Code) {
-        self.record((request, false), code, false);
+        self.audit.record(&self.entry(self.user().as_deref(), request, code));
     }
 
     pub(super) fn end(&self, code: Code) {
-        let request =
-            self.request.get().map_or((&[][..], false), |(request, is_truncated)| (&request[..], *is_truncated));
-        self.record(request, code, true);
+        let (user, kept) = (self.user(), self.request.get());
+        self.audit.record(&AuditEntry {
+            is_truncated: kept.is_some_and(|kept| kept.is_truncated),
+            took: Some(self.begun.elapsed()),
+            ..self.entry(user.as_deref(), kept.map_or(&[][..], |kept| &kept.message[..]), code)
+        });
     }
 
-    fn record(&self, (request, is_truncated): (&[u8], bool), code: Code, has_ended: bool) {
+    fn user(&self) -> Option<String> {
         // The token may come from another member, and be known here only by now.
-        let user = self.user.clone().or_else(|| name_of(&self.api.node, &self.caller));
-        self.audit.record(&AuditEntry {
+        self.user.clone().or_else(|| name_of(&self.api.node, &self.caller))
+    }
+
+    /// The entry for a whole request of a call that has not ended.
+    fn entry<'a>(&'a self, user: Option<&'a str>, request: &'a [u8], code: Code) -> AuditEntry<'a> {
+        AuditEntry {
             method: self.method,
             remote: self.caller.peer,
-            user: user.as_deref(),
+            user,
             certificate: self.caller.certificate.as_deref(),
             request,
-            is_truncated,
+            is_truncated: false,
             code: CODES[code as usize],
             is_refused: code != Code::Ok,
-            took: has_ended.then(|| self.begun.elapsed()),
-        });
+            took: None,
+        }
     }
 }

@@ -119,7 +119,7 @@ pub(super) async fn serve(api: Arc<ApiContext>, routes: Routers, client: Arc<Cli
                 Pin::new(&mut idle).poll(cx)
             });
             tokio::select! {
-                () = serve_http(&api, routes, (socket, version), &client) => {}
+                () = serve_http(&api, routes, socket, version, &client) => {}
                 () = evicted => {}
             }
         }
@@ -129,7 +129,8 @@ pub(super) async fn serve(api: Arc<ApiContext>, routes: Routers, client: Arc<Cli
 async fn serve_http(
     api: &Arc<ApiContext>,
     routes: Routers,
-    (socket, version): (HttpSocket, Version),
+    socket: HttpSocket,
+    version: Version,
     client: &Arc<ClientState>,
 ) {
     let is_secure = matches!(socket, HttpSocket::Secure(_));

@@ -13,6 +13,7 @@ use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use kuorum_base::budget::Budget;
 use kuorum_lifecycle::member_state::{self, SharedMemberState};
+use kuorum_lifecycle::start::Signpost;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
@@ -27,19 +28,16 @@ const CONNECTIONS_MAX: usize = 64;
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(3);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Gives the body of a response, and takes the address of a Raft connection.
-type Handlers<'a> = (&'a (dyn Fn() -> String + Sync), &'a (dyn Fn(SocketAddr) + Sync));
-
 impl BoundListeners {
     /// Runs `work`. Meanwhile the peer URLs answer [`member_state::ROUTE`] with `state`. Each other HTTP request gets the
-    /// status 503, and Raft connections are closed.
+    /// status 503 and the answer of `signpost`. Raft connections are recorded there, and closed.
     ///
     /// # Errors
     /// If the OS can't start a thread.
     pub fn while_unavailable<T>(
         &self,
         state: &SharedMemberState,
-        handlers: Handlers<'_>,
+        signpost: &Signpost,
         work: impl FnOnce() -> T,
     ) -> io::Result<T> {
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
@@ -50,8 +48,9 @@ impl BoundListeners {
                     CONNECTIONS_MAX,
                     move |accepted| async move {
                         match accepted {
-                            Ok(accepted) => {
-                                drop(timeout(CONNECTION_TIMEOUT, answer(accepted, endpoint, state, handlers)).await)
+                            Ok((socket, address)) => {
+                                let answer = answer(socket, address, endpoint, state, signpost);
+                                drop(timeout(CONNECTION_TIMEOUT, answer).await);
                             }
                             Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
                         }
@@ -68,20 +67,21 @@ impl BoundListeners {
 }
 
 async fn answer(
-    (socket, address): (std::net::TcpStream, SocketAddr),
+    socket: std::net::TcpStream,
+    address: SocketAddr,
     endpoint: &ListenEndpoint,
     state: &SharedMemberState,
-    (body, on_raft): Handlers<'_>,
+    signpost: &Signpost,
 ) -> Option<()> {
     let client = ClientState::new(address, endpoint.role, Budget::new(1));
     let Established::Http(socket, _) = establish(TcpStream::from_std(socket).ok()?, endpoint, &client).await? else {
-        on_raft(address);
+        signpost.record_call(address.ip());
         return None;
     };
     let respond = service_fn(|request: Request<Incoming>| {
         let response = match request.uri().path() {
             member_state::ROUTE => state_request::response(&state.get()),
-            _ => unavailable_response(body()),
+            _ => unavailable_response(signpost.answer()),
         };
         std::future::ready(Ok::<_, Infallible>(response))
     });

@@ -71,7 +71,7 @@ impl SnapshotStream {
         // At the usual priority: on a saturated CPU a lower one gets a tenth of the time, and the client gives up.
         let send = move || {
             // A client that has gone needs no answer.
-            ended.send(send(&node, &sender, (slot, author), read)).ok();
+            ended.send(send(&node, &sender, slot, &author, read)).ok();
         };
         let started = std::thread::Builder::new().name("snapshot".into()).spawn(send);
         started.map_err(|error| Refusal::Internal(format!("cannot start a thread: {error}")))?;
@@ -92,12 +92,13 @@ impl SnapshotStream {
 fn send(
     node: &Node,
     client: &mpsc::Sender<Bytes>,
-    (mut slot, author): (StreamSlot, Author),
+    mut slot: StreamSlot,
+    author: &Author,
     read: OwnedSemaphorePermit,
 ) -> Result<()> {
     let (store, dir) = (node.store.get(), &node.snapshots.dir);
     let snapshot = PreparedSnapshot::read(&store, dir, &|| !client.is_closed());
-    if let Err(refused) = node.users.auth.view().check_root(&author) {
+    if let Err(refused) = node.users.auth.view().check_root(author) {
         // The snapshot may hold writes from after the caller lost its rights. Clients log in again after `OldRevision`.
         return Err(if author.is_anonymous() { AuthError::OldRevision } else { refused }.into());
     }

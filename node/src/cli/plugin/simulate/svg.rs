@@ -40,8 +40,8 @@ struct Canvas<'a> {
 
 pub(super) fn draw(outcome: &Outcome<'_>) -> String {
     let mut canvas = Canvas { report: &outcome.report, body: String::new(), top: 56 };
-    canvas.text((20, 26), r#"font-size="16" font-weight="bold""#, &outcome.title());
-    canvas.text((20, 45), &format!(r#"fill="{GREY}""#), &format!("load: {}", outcome.load));
+    canvas.text(20, 26, r#"font-size="16" font-weight="bold""#, &outcome.title());
+    canvas.text(20, 45, &format!(r#"fill="{GREY}""#), &format!("load: {}", outcome.load));
     canvas.history();
     canvas.size(outcome.quota_bytes);
     canvas.alarms();
@@ -90,7 +90,7 @@ impl Canvas<'_> {
     fn alarms(&mut self) {
         let is_calm = self.peak(|sample| sample.alarm as u64) == 0;
         self.heading("Alarms", if is_calm { &[(GRID, "none")] } else { &[(ORANGE, "warn"), (RED, "NOSPACE")] });
-        self.rectangle((LEFT, self.top), (WIDTH, ROW_HEIGHT), GRID);
+        self.rectangle(Area { x: LEFT, y: self.top, width: WIDTH, height: ROW_HEIGHT }, GRID);
         for (level, colour) in [(AlarmLevel::Warn, ORANGE), (AlarmLevel::Nospace, RED)] {
             let (mut columns, mut from) = (BTreeSet::new(), LEFT);
             for sample in &self.report.series {
@@ -120,10 +120,11 @@ impl Canvas<'_> {
         for backup in &self.report.backups {
             let (from, to) = (self.x(backup.taken_ms), self.x(backup.deleted_ms.unwrap_or(end_ms)));
             let (top, bottom) = (y(self, backup.taken_ms), y(self, backup.covers_from_ms));
-            shapes.insert((backup.base.is_none(), (from, top), ((to - from).max(1), (bottom - top).max(1))));
+            let area = Area { x: from, y: top, width: (to - from).max(1), height: (bottom - top).max(1) };
+            shapes.insert((backup.base.is_none(), area));
         }
-        for (is_full, corner, size) in shapes {
-            self.rectangle(corner, size, if is_full { BLUE } else { SKY });
+        for (is_full, area) in shapes {
+            self.rectangle(area, if is_full { BLUE } else { SKY });
         }
         self.time_axis(height);
     }
@@ -136,7 +137,7 @@ impl Canvas<'_> {
             let (what, cause) = (tally.first.what, tally.first.cause);
             let label =
                 format!("{} × {}{}{cause}", tally.count, kind_text(what), if cause.is_empty() { "" } else { ": " });
-            self.text((LEFT, self.top + 10), "", &label);
+            self.text(LEFT, self.top + 10, "", &label);
             self.top += 14;
             let events = report.events.iter().filter(|event| (event.what, event.cause) == (what, cause));
             let times = events.map(|event| event.at_ms).chain([tally.first.at_ms, tally.last_ms]);
@@ -146,14 +147,15 @@ impl Canvas<'_> {
                 EventKind::WritesRefused | EventKind::WatcherCancelled => RED,
                 _ => BLUE,
             };
-            self.rectangle((LEFT, self.top), (WIDTH, ROW_HEIGHT), GRID);
+            self.rectangle(Area { x: LEFT, y: self.top, width: WIDTH, height: ROW_HEIGHT }, GRID);
             self.row(&times.map(|at_ms| self.x(at_ms)).collect(), colour);
             self.top += ROW_HEIGHT + 2;
         }
         self.time_axis(0);
         if report.events_left_out > 0 {
             self.text(
-                (LEFT, self.top),
+                LEFT,
+                self.top,
                 "",
                 &format!("The last {} events are counted, but not drawn.", report.events_left_out),
             );
@@ -162,14 +164,14 @@ impl Canvas<'_> {
 
     fn heading(&mut self, title: &str, legend: &[(&str, &str)]) {
         self.top += 32;
-        self.text((LEFT, self.top - 12), r#"font-size="13" font-weight="bold""#, title);
+        self.text(LEFT, self.top - 12, r#"font-size="13" font-weight="bold""#, title);
         let mut x = LEFT + 130;
         for (colour, label) in legend {
             // Grey stands for a remark, which has no swatch.
             if *colour != GREY {
-                self.rectangle((x, self.top - 21), (10, 10), colour);
+                self.rectangle(Area { x, y: self.top - 21, width: 10, height: 10 }, colour);
             }
-            self.text((x + 14, self.top - 12), &format!(r#"fill="{GREY}""#), label);
+            self.text(x + 14, self.top - 12, &format!(r#"fill="{GREY}""#), label);
             x += 34 + 6 * label.len() as u64;
         }
     }
@@ -184,17 +186,18 @@ impl Canvas<'_> {
     }
 
     fn grid_line(&mut self, y: u64, label: &str) {
-        self.rectangle((LEFT, y), (WIDTH, 1), GRID);
-        self.text((LEFT - 6, y + 4), &format!(r#"text-anchor="end" fill="{GREY}""#), label);
+        self.rectangle(Area { x: LEFT, y, width: WIDTH, height: 1 }, GRID);
+        self.text(LEFT - 6, y + 4, &format!(r#"text-anchor="end" fill="{GREY}""#), label);
     }
 
     /// Draws the time axis below a chart of this height, and moves on.
     fn time_axis(&mut self, height: u64) {
         self.top += height;
         for at_ms in self.ticks() {
-            self.rectangle((self.x(at_ms), self.top), (1, 4), GREY);
+            self.rectangle(Area { x: self.x(at_ms), y: self.top, width: 1, height: 4 }, GREY);
             self.text(
-                (self.x(at_ms), self.top + 15),
+                self.x(at_ms),
+                self.top + 15,
                 &format!(r#"text-anchor="middle" fill="{GREY}""#),
                 &self.tick_text(at_ms),
             );
@@ -248,19 +251,29 @@ impl Canvas<'_> {
     fn row(&mut self, columns: &BTreeSet<u64>, colour: &str) {
         let columns: Vec<u64> = columns.iter().copied().collect();
         for run in columns.chunk_by(|one, next| next - one <= 2) {
-            self.rectangle((run[0], self.top), (run[run.len() - 1] - run[0] + 2, ROW_HEIGHT), colour);
+            let width = run[run.len() - 1] - run[0] + 2;
+            self.rectangle(Area { x: run[0], y: self.top, width, height: ROW_HEIGHT }, colour);
         }
     }
 
-    fn rectangle(&mut self, (x, y): (u64, u64), (width, height): (u64, u64), colour: &str) {
+    fn rectangle(&mut self, Area { x, y, width, height }: Area, colour: &str) {
         self.body += &format!("<rect x=\"{x}\" y=\"{y}\" width=\"{width}\" height=\"{height}\" fill=\"{colour}\"/>\n");
     }
 
-    fn text(&mut self, (x, y): (u64, u64), attributes: &str, text: &str) {
+    fn text(&mut self, x: u64, y: u64, attributes: &str, text: &str) {
         let mut shown: String = text.chars().take(LINE_CHARS_MAX).collect();
         shown.extend((shown.len() < text.len()).then_some('…'));
         self.body += &format!("<text x=\"{x}\" y=\"{y}\" {attributes}>{}</text>\n", escaped(&shown));
     }
+}
+
+/// A rectangle in pixels. `x` and `y` are its top left corner.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Area {
+    x: u64,
+    y: u64,
+    width: u64,
+    height: u64,
 }
 
 /// The share `part / whole` of a length.

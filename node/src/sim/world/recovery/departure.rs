@@ -1,5 +1,7 @@
 //! Runs the [exit protocol](exit), and checks that no exit that it allows costs the quorum.
 
+use std::ops::RangeInclusive;
+
 use kuorum_lifecycle::exit::{
     self, Answer, Obstacle, Purpose, StopWait, TURN_LEASE, TURN_TTL_SECONDS, Turn, TurnSource, Voter, VoterSurvey,
 };
@@ -14,7 +16,7 @@ use crate::sim::checker::Violation;
 use crate::sim::member::ProcessEnd;
 
 /// The pause between two attempts, as in the server.
-const PAUSE_MS: (u64, u64) = (200, 2_000);
+const PAUSE_MS: RangeInclusive<u64> = 200..=2_000;
 
 #[derive(Default)]
 pub(super) struct Departure {
@@ -132,7 +134,7 @@ impl World {
             number,
             if *obstacle == Obstacle::TurnTaken { "stay: the turn is taken" } else { "stay: it is needed" },
         );
-        let (now_ms, pause_ms) = (self.now_ms(), self.random.between(PAUSE_MS.0, PAUSE_MS.1));
+        let (now_ms, pause_ms) = (self.now_ms(), self.random.within(PAUSE_MS));
         let departure = &mut self.machine(number).serving.departure;
         departure.next_attempt_ms = now_ms + pause_ms;
         if departure.stop.as_mut().is_some_and(|wait| wait.gives_way(obstacle, now_ms)) {

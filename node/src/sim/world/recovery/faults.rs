@@ -1,5 +1,7 @@
 //! The faults of volumes and operators. Each hits a subset of the machines: a minority, a majority or all.
 
+use std::ops::RangeInclusive;
+
 use kuorum_lifecycle::exit::StopWait;
 use kuorum_lifecycle::replacement::quorum;
 use kuorum_state::cluster::ClusterId;
@@ -10,12 +12,12 @@ use crate::sim::checker::Violation;
 use crate::sim::member::ProcessEnd;
 
 /// When the first copies and the first fault come, and the pauses before later ones.
-const FIRST_COPY_US: (u64, u64) = (500_000, 4_000_000);
-const FIRST_FAULT_US: (u64, u64) = (2_500_000, 7_000_000);
-const PAUSE_US: (u64, u64) = (300_000, 12_000_000);
-const UNMOUNTED_US: (u64, u64) = (500_000, 9_000_000);
+const FIRST_COPY_US: RangeInclusive<u64> = 500_000..=4_000_000;
+const FIRST_FAULT_US: RangeInclusive<u64> = 2_500_000..=7_000_000;
+const PAUSE_US: RangeInclusive<u64> = 300_000..=12_000_000;
+const UNMOUNTED_US: RangeInclusive<u64> = 500_000..=9_000_000;
 /// Too short for a member to take it for a lasting fault.
-const READ_ERRORS_MS: (u64, u64) = (200, 6_000);
+const READ_ERRORS_MS: RangeInclusive<u64> = 200..=6_000;
 /// How many machines in a thousand have no room to set data aside after a fault.
 const FULL_PERMILLE: u64 = 80;
 
@@ -169,7 +171,7 @@ impl World {
                 "fault: damaged value"
             }
             VolumeFault::ReadErrors => {
-                let until_ms = self.now_ms() + self.random.between(READ_ERRORS_MS.0, READ_ERRORS_MS.1);
+                let until_ms = self.now_ms() + self.random.within(READ_ERRORS_MS);
                 self.machine(number).read_errors_until_ms = until_ms;
                 if runs && self.random.permille(700) {
                     self.serving_data(number).files.directory.records().set_reads_fail(true);
@@ -194,7 +196,7 @@ impl World {
 
     /// Lets the machines that were rolled back take writes before the others return.
     fn keep_others_down(&mut self, hit: &[usize]) {
-        let until_ms = self.now_ms() + self.random.between(0, UNMOUNTED_US.1 / 1_000);
+        let until_ms = self.now_ms() + self.random.between(0, *UNMOUNTED_US.end() / 1_000);
         for number in self.numbers().filter(|number| !hit.contains(number)) {
             self.halt(number, ProcessEnd::Stopped);
             self.machine(number).stage = super::Stage::Down { until_ms };

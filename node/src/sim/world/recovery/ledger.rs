@@ -8,6 +8,7 @@
 //! prevent that. So a write is owed then only if a member has it durably as committed, or has set it aside.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use kuorum_proto::etcdserverpb::{CompactionRequest, PutRequest};
@@ -21,7 +22,7 @@ use super::{Asked, Lineage, RecoveryEvent, World};
 use crate::sim::checker::Violation;
 use crate::sim::member::MemberFiles;
 
-const WRITER_US: (u64, u64) = (50_000, 400_000);
+const WRITER_US: RangeInclusive<u64> = 50_000..=400_000;
 /// How far behind the newest revision the writer compacts.
 const BACK_MAX: u64 = 20;
 

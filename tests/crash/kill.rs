@@ -33,10 +33,16 @@ const COMPACTION_ROUNDS: u64 = 4;
 /// A writer's knowledge of one key.
 #[derive(Clone, Copy, Default)]
 struct Promise {
-    /// The number and the revision of the last acknowledged write.
-    acknowledged: Option<(u64, i64)>,
+    /// The last acknowledged write.
+    acknowledged: Option<Acknowledged>,
     /// The number of the last sent write, acknowledged or not.
     sent: u64,
+}
+
+#[derive(Clone, Copy)]
+struct Acknowledged {
+    number: u64,
+    revision: i64,
 }
 
 type Promises = Arc<Mutex<BTreeMap<String, Promise>>>;
@@ -64,7 +70,7 @@ async fn write(mut client: Client, writer: u64, promises: Promises, mut number: 
         let revision = answer.into_inner().header.map_or(0, |header| header.revision);
         let mut promises = promises.lock().expect("no writer panics with the lock");
         for key in keys {
-            promises.entry(key).or_default().acknowledged = Some((number, revision));
+            promises.entry(key).or_default().acknowledged = Some(Acknowledged { number, revision });
         }
     }
 }
@@ -79,7 +85,7 @@ async fn read_all(client: &mut Client) -> (i64, BTreeMap<String, KeyValue>) {
 fn broken(promises: &BTreeMap<String, Promise>, revision: i64, state: &BTreeMap<String, KeyValue>) -> Vec<String> {
     let mut problems = Vec::new();
     for (key, promise) in promises {
-        let Some((number, acknowledged)) = promise.acknowledged else {
+        let Some(Acknowledged { number, revision: acknowledged }) = promise.acknowledged else {
             continue;
         };
         if acknowledged > revision {
@@ -142,7 +148,7 @@ async fn run_round(member: &mut Member, client: &mut Client, promises: &Promises
     for (key, promise) in promises.lock().unwrap().iter_mut() {
         promise.acknowledged = state.get(key).map(|kv| {
             let number = String::from_utf8_lossy(&kv.value).parse().unwrap_or(0);
-            (number, kv.mod_revision)
+            Acknowledged { number, revision: kv.mod_revision }
         });
     }
 }
@@ -180,7 +186,7 @@ async fn a_write_survives_a_kill_right_after_its_answer() {
 
 #[test]
 fn a_broken_promise_is_seen() {
-    let promise = |number, revision, sent| Promise { acknowledged: Some((number, revision)), sent };
+    let promise = |number, revision, sent| Promise { acknowledged: Some(Acknowledged { number, revision }), sent };
     let found = |value: &str, revision| KeyValue {
         value: Bytes::from(value.to_owned()),
         mod_revision: revision,

@@ -92,10 +92,10 @@ impl Checker {
         let Some(expected) = self.history.after(index) else {
             return Err(format!("m{member} has applied entry {index}, which nobody has committed"));
         };
-        if expected != (revision, compacted) {
+        if expected.revision != revision || expected.compacted != compacted {
             return Err(format!(
                 "m{member} is at revision {revision}, compacted {compacted}, after entry {index}; expected {}, {}",
-                expected.0, expected.1
+                expected.revision, expected.compacted
             ));
         }
         if let Some(last) = self.last.insert(member, applied)
@@ -403,7 +403,7 @@ mod tests {
         }
         let history = &checker.history;
         assert_eq!(
-            (1..=6).map(|index| history.after(Index::new(index)).unwrap().0).collect::<Vec<_>>(),
+            (1..=6).map(|index| history.after(Index::new(index)).unwrap().revision).collect::<Vec<_>>(),
             [1, 2, 3, 3, 4, 4]
         );
         let seen = history.range(b"a", b"", 3).pop().unwrap();

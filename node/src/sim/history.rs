@@ -19,6 +19,13 @@ use prost::Message as _;
 
 use crate::sim::policies::{KeySizes, PolicyModel};
 
+/// A store's current revision and compacted revision.
+#[derive(Clone, Copy)]
+pub(super) struct Revisions {
+    pub(super) revision: i64,
+    pub(super) compacted: i64,
+}
+
 /// A change of one key.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct KeyChange {
@@ -64,8 +71,8 @@ struct ModelLease {
 pub(super) struct History {
     /// Entry 1 is the first.
     entries: Vec<LogEntry>,
-    /// Revision and compacted revision after each entry.
-    after: Vec<(i64, i64)>,
+    /// The revisions after each entry.
+    after: Vec<Revisions>,
     pub(super) changes: Vec<KeyChange>,
     /// The versions of each key, each with the revision at which it begins.
     versions: BTreeMap<Bytes, Vec<(i64, Option<KeyValue>)>>,
@@ -117,10 +124,10 @@ impl History {
         &self.entries[usize::try_from((index - 1).get()).expect("an index fits in memory")]
     }
 
-    /// Revision and compacted revision after an entry.
-    pub(super) fn after(&self, index: Index) -> Option<(i64, i64)> {
+    /// The revisions after an entry.
+    pub(super) fn after(&self, index: Index) -> Option<Revisions> {
         match usize::try_from(index.get()).expect("an index fits in memory") {
-            0 => Some((1, -1)),
+            0 => Some(Revisions { revision: 1, compacted: -1 }),
             index => self.after.get(index - 1).copied(),
         }
     }
@@ -207,7 +214,7 @@ impl History {
             // A leader's empty entry.
             Err(_) => CommandOutcome::Done { revision: self.revision, detail: 0 },
         };
-        self.after.push((self.revision, self.compacted));
+        self.after.push(Revisions { revision: self.revision, compacted: self.compacted });
         let number = command::request_id(&entry.data).unwrap_or(0);
         if number != 0
             && let Some(before) = self.committed.insert(number, CommittedCommand { index, outcome, has_empty_reply })

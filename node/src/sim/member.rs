@@ -55,10 +55,23 @@ pub(super) struct SimMember {
 /// The state that this member's messages have claimed to be durable.
 #[derive(Default)]
 struct DurableClaims {
-    /// Term and candidate of the last vote, its own included.
-    vote: Option<(Term, u64)>,
-    /// Term and index of the last acknowledged append.
-    holds: Option<(Term, Index)>,
+    /// The last vote, its own included.
+    vote: Option<Vote>,
+    /// The last acknowledged append.
+    holds: Option<Append>,
+}
+
+/// Ordered by its term first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Vote {
+    term: Term,
+    to: u64,
+}
+
+#[derive(Clone, Copy)]
+struct Append {
+    term: Term,
+    index: Index,
 }
 
 /// One process of a member. Each start has a new boot number.
@@ -281,11 +294,14 @@ impl SimMember {
     /// Records what this member's messages claim to be durable.
     pub(super) fn promise(&mut self, promise: Promise) {
         match promise {
-            Promise::Vote { term, to } => self.promised.vote = self.promised.vote.max(Some((term, to))),
+            Promise::Vote { term, to } => self.promised.vote = self.promised.vote.max(Some(Vote { term, to })),
             Promise::Holds { term, index } => {
-                let before =
-                    self.promised.holds.filter(|(before, _)| *before == term).map_or(Index::new(0), |(_, index)| index);
-                self.promised.holds = Some((term, before.max(index)));
+                let before = self
+                    .promised
+                    .holds
+                    .filter(|before| before.term == term)
+                    .map_or(Index::new(0), |before| before.index);
+                self.promised.holds = Some(Append { term, index: before.max(index) });
             }
         }
     }
@@ -293,7 +309,7 @@ impl SimMember {
     fn check_promises(&self, recovered: &Recovered) -> Result<(), String> {
         let HardState { term, vote, .. } = recovered.hard_state;
         let id = self.id;
-        if let Some((promised, to)) = self.promised.vote
+        if let Some(Vote { term: promised, to }) = self.promised.vote
             && (term < promised || (term == promised && vote != to))
         {
             return Err(format!(
@@ -304,9 +320,11 @@ impl SimMember {
         let last_term = recovered.entries.last().map_or(recovered.snapshot.term, |entry| entry.term);
         match self.promised.holds {
             // A later leader may replace uncommitted entries by fewer of its own.
-            Some((promised, index)) if term < promised || (last < index && last_term <= promised) => Err(format!(
-                "m{id} acknowledged entry {index} in term {promised}, and after a crash its WAL ends at {last} in term {term}"
-            )),
+            Some(Append { term: promised, index }) if term < promised || (last < index && last_term <= promised) => {
+                Err(format!(
+                    "m{id} acknowledged entry {index} in term {promised}, and after a crash its WAL ends at {last} in term {term}"
+                ))
+            }
             _ => Ok(()),
         }
     }

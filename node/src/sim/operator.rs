@@ -12,7 +12,7 @@ use kuorum_state::cluster::{Member, MemberChange, MemberId};
 
 use crate::sim::checker::{Checker, Violation};
 use crate::sim::client::TargetMember;
-use crate::sim::member::peer_urls;
+use crate::sim::member::{ProcessId, peer_urls};
 use crate::sim::random::Random;
 
 /// The operator keeps the number of voters within these bounds. One of two voters must not be removed: the other may lose the
@@ -39,13 +39,18 @@ pub(super) struct Operator {
     next_number: u64,
     /// No member is removed before this time.
     cautious_until_ms: u64,
-    /// The last request, with the member and the process that it went to.
-    asked: Option<(u64, u64, OperatorRequest)>,
+    asked: Option<PendingRequest>,
+}
+
+struct PendingRequest {
+    to: ProcessId,
+    request: OperatorRequest,
+    answer: Receiver<ProposalResult>,
 }
 
 enum OperatorRequest {
-    CaughtUp(u64, Receiver<ProposalResult>),
-    Change(u64, Receiver<ProposalResult>),
+    CaughtUp { learner: u64 },
+    Change { number: u64 },
 }
 
 impl Operator {
@@ -55,7 +60,7 @@ impl Operator {
 
     /// The member whose reply is pending.
     pub(super) fn waits_for(&self) -> Option<u64> {
-        self.asked.as_ref().map(|(member, ..)| *member)
+        self.asked.as_ref().map(|asked| asked.to.member)
     }
 
     /// Requests a change through this member, given the current members and policy epoch. If `members` is empty, the membership
@@ -81,7 +86,7 @@ impl Operator {
         {
             // Only the leader knows. Any other member refuses.
             let answer = peer.process.ask_caught_up(learner);
-            self.asked = Some((peer.member, peer.boot, OperatorRequest::CaughtUp(learner, answer)));
+            self.wait(peer, OperatorRequest::CaughtUp { learner }, answer);
             return Some(format!("whether m{learner} has caught up"));
         }
         let grows = voters.len() <= VOTERS.0 || (voters.len() < VOTERS.1 && random.permille(500));
@@ -116,7 +121,7 @@ impl Operator {
         };
         self.next_number += 1;
         let answer = peer.process.propose(command, self.next_number);
-        self.asked = Some((peer.member, peer.boot, OperatorRequest::Change(self.next_number, answer)));
+        self.wait(peer, OperatorRequest::Change { number: self.next_number }, answer);
         Some(shown)
     }
 
@@ -124,8 +129,12 @@ impl Operator {
         let shown = format!("{change:?}");
         self.next_number += 1;
         let answer = peer.process.propose(Admitter::membership(change), self.next_number);
-        self.asked = Some((peer.member, peer.boot, OperatorRequest::Change(self.next_number, answer)));
+        self.wait(peer, OperatorRequest::Change { number: self.next_number }, answer);
         shown
+    }
+
+    fn wait(&mut self, peer: &TargetMember<'_>, request: OperatorRequest, answer: Receiver<ProposalResult>) {
+        self.asked = Some(PendingRequest { to: ProcessId { member: peer.member, boot: peer.boot }, request, answer });
     }
 
     /// Polls for the reply. Promotes a learner that has caught up.
@@ -135,20 +144,19 @@ impl Operator {
         checker: &mut Checker,
         now_ms: u64,
     ) -> Result<Option<String>, Violation> {
-        let Some((_, boot, asked)) = &self.asked else { return Ok(None) };
-        let Some(peer) = peer.filter(|peer| peer.boot == *boot) else {
+        let Some(asked) = &self.asked else { return Ok(None) };
+        let Some(peer) = peer.filter(|peer| peer.boot == asked.to.boot) else {
             self.asked = None;
             self.cautious_until_ms = now_ms + CAUTION_MS;
             return Ok(Some("connection lost".to_owned()));
         };
-        let (OperatorRequest::CaughtUp(_, waits) | OperatorRequest::Change(_, waits)) = asked;
-        let Ok(answer) = waits.try_recv() else { return Ok(None) };
+        let Ok(answer) = asked.answer.try_recv() else { return Ok(None) };
         let shown = answer.as_ref().map_or_else(ToString::to_string, |_| "done".to_owned());
-        match self.asked.take() {
-            Some((_, _, OperatorRequest::CaughtUp(learner, _))) if answer.is_ok() => {
+        match self.asked.take().map(|asked| asked.request) {
+            Some(OperatorRequest::CaughtUp { learner }) if answer.is_ok() => {
                 Ok(Some(self.propose(peer, MemberChange::Promote(MemberId(learner)))))
             }
-            Some((_, _, OperatorRequest::Change(number, _))) => {
+            Some(OperatorRequest::Change { number }) => {
                 if answer.is_err() {
                     self.cautious_until_ms = now_ms + CAUTION_MS;
                 }

@@ -17,7 +17,7 @@ use crate::sim::history::History;
 /// Compares the reply to an entry with the model.
 pub(super) fn check(history: &History, index: Index, reply: &Reply) -> Result<(), Violation> {
     let entry = history.entry(index);
-    let revision = |index| history.after(index).map_or(0, |(revision, _)| revision);
+    let revision = |index| history.after(index).map_or(0, |after| after.revision);
     let checker = ReplyChecker { history, index, before: revision(index - 1), after: revision(index) };
     match (Command::decode(entry.kind, entry.data.clone()), reply) {
         (Ok((_, Command::Put(put))), Reply::Put(answer)) => checker.put(&put, answer),

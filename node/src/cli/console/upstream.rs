@@ -33,8 +33,14 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) struct Upstream {
     members: ClusterEndpoints,
-    /// The connection, and the time since it was checked. `None` after a failure: the next call tries all members.
-    connection: RefCell<Option<(MemberConnection, Stopwatch)>>,
+    /// `None` after a failure: the next call tries all members.
+    connection: RefCell<Option<CheckedConnection>>,
+}
+
+#[derive(Clone)]
+struct CheckedConnection {
+    connection: MemberConnection,
+    since_check: Stopwatch,
 }
 
 impl Upstream {
@@ -43,7 +49,10 @@ impl Upstream {
         let mut connection = MemberConnection::open(&members).await?;
         let mut client = MonitorClient::new(connection.service.clone());
         connection.call(async |_| client.identity(IdentityRequest::default()).await).await?;
-        Ok(Self { members, connection: RefCell::new(Some((connection, Stopwatch::start()))) })
+        Ok(Self {
+            members,
+            connection: RefCell::new(Some(CheckedConnection { connection, since_check: Stopwatch::start() })),
+        })
     }
 
     pub(super) async fn call(&self, method: Method, request: Request) -> Result<Response<Body>, Status> {
@@ -99,18 +108,21 @@ impl Upstream {
     async fn connect(&self) -> Result<MemberConnection, Status> {
         let known = self.connection.borrow().clone();
         let connection = match known {
-            Some((known, checked)) if checked.elapsed() < CHECK_INTERVAL || self.members.endpoints.len() == 1 => {
-                return Ok(known);
+            Some(known) if known.since_check.elapsed() < CHECK_INTERVAL || self.members.endpoints.len() == 1 => {
+                return Ok(known.connection);
             }
-            Some((known, _)) => match tokio::time::timeout(CHECK_INTERVAL, known.serves()).await {
-                Ok(Ok(true)) => known,
-                _ => MemberConnection::open(&self.members).await.unwrap_or(known),
-            },
+            Some(CheckedConnection { connection: known, .. }) => {
+                match tokio::time::timeout(CHECK_INTERVAL, known.serves()).await {
+                    Ok(Ok(true)) => known,
+                    _ => MemberConnection::open(&self.members).await.unwrap_or(known),
+                }
+            }
             None => MemberConnection::open(&self.members)
                 .await
                 .map_err(|error| Status::unavailable(format!("{error:#}")))?,
         };
-        self.connection.replace(Some((connection.clone(), Stopwatch::start())));
+        self.connection
+            .replace(Some(CheckedConnection { connection: connection.clone(), since_check: Stopwatch::start() }));
         Ok(connection)
     }
 

@@ -212,9 +212,14 @@ pub(super) struct Scan<'a> {
     /// The part of the range that has not arrived.
     request: RangeRequest,
     at: ReadAt,
-    stream: Option<(Link, Streaming<RangeStreamResponse>)>,
+    stream: Option<OpenStream>,
     chunk: vec::IntoIter<KeyValue>,
     is_done: bool,
+}
+
+struct OpenStream {
+    link: Link,
+    responses: Streaming<RangeStreamResponse>,
 }
 
 impl Iterator for Scan<'_> {
@@ -236,7 +241,10 @@ impl Scan<'_> {
     fn fetch(&mut self) -> Result<()> {
         let mut retry = Retry::default();
         loop {
-            let (link, stream) = self.stream.take().map_or_else(|| (self.cluster.link(), None), |(l, s)| (l, Some(s)));
+            let (link, stream) = match self.stream.take() {
+                Some(OpenStream { link, responses }) => (link, Some(responses)),
+                None => (self.cluster.link(), None),
+            };
             let was_open = stream.is_some();
             match self.receive(&link, stream) {
                 Ok(()) => return Ok(()),
@@ -272,7 +280,7 @@ impl Scan<'_> {
             // A stream that is dropped before its end counts as canceled.
             self.cluster.wait(stream.message()).ok();
         } else {
-            self.stream = Some((link.clone(), stream));
+            self.stream = Some(OpenStream { link: link.clone(), responses: stream });
         }
         Ok(())
     }

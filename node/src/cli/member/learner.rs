@@ -78,17 +78,24 @@ fn unprepared(plugin: &Plugin, learner: u64) -> Option<Lack> {
 /// Shows a wait when its reason changes, and now and then.
 #[derive(Default)]
 pub(super) struct WaitProgress {
-    shown: Option<(Discriminant<Lack>, Stopwatch)>,
+    shown: Option<ShownWait>,
     bytes: Option<Progress>,
+}
+
+#[derive(Clone, Copy)]
+struct ShownWait {
+    reason: Discriminant<Lack>,
+    since: Stopwatch,
 }
 
 impl WaitProgress {
     pub(super) fn show(&mut self, name: &str, lack: &Lack, learner: &Member, view: &View) {
-        let is_due = self.shown.is_none_or(|(reason, since)| {
+        let is_due = self.shown.is_none_or(|ShownWait { reason, since }| {
             reason != discriminant(lack) || (self.bytes.is_none() && since.elapsed() >= REMINDER_INTERVAL)
         });
         if is_due {
-            *self = Self { shown: Some((discriminant(lack), Stopwatch::start())), bytes: None };
+            *self =
+                Self { shown: Some(ShownWait { reason: discriminant(lack), since: Stopwatch::start() }), bytes: None };
             output::say(&format!("waiting: {name} {lack}"));
         }
         if matches!(lack, Lack::Data) {

@@ -94,30 +94,33 @@ async fn ping_all(members: &ClusterEndpoints) {
     }
 }
 
-async fn open(
-    members: &ClusterEndpoints,
-    endpoint: &str,
-    request: &PluginRecordRequest,
-) -> Result<(Streaming<PluginRecords>, JoinSet<()>)> {
+async fn open(members: &ClusterEndpoints, endpoint: &str, request: &PluginRecordRequest) -> Result<RecordStream> {
     let mut connection = MemberConnection::to(members, endpoint).await?;
     let records = connection.call(async |client| client.record(request.clone()).await).await;
-    Ok((records.with_context(|| endpoint.to_owned())?, connection.keep_token_alive()))
+    let records = records.with_context(|| endpoint.to_owned())?;
+    Ok(RecordStream { records, _token_renewal: connection.keep_token_alive() })
+}
+
+struct RecordStream {
+    records: Streaming<PluginRecords>,
+    /// Keeps the stream's token alive until it is dropped.
+    _token_renewal: JoinSet<()>,
 }
 
 struct MemberStream<'a> {
     members: &'a ClusterEndpoints,
     endpoint: &'a str,
     request: &'a PluginRecordRequest,
-    /// The stream, and the task that keeps its token alive. `None` while the member is unreachable.
-    stream: Option<(Streaming<PluginRecords>, JoinSet<()>)>,
+    /// `None` while the member is unreachable.
+    stream: Option<RecordStream>,
 }
 
 impl MemberStream<'_> {
     async fn next(&mut self) -> Result<PluginRecords> {
         let endpoint = self.endpoint;
         loop {
-            if let Some((stream, _)) = &mut self.stream {
-                match stream.message().await {
+            if let Some(stream) = &mut self.stream {
+                match stream.records.message().await {
                     Ok(Some(records)) => return Ok(records),
                     Err(status) if is_auth_error(&status) => {
                         let again = open(self.members, endpoint, self.request).await;

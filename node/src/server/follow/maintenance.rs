@@ -18,7 +18,7 @@ use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{ReadError, Store};
 use kuorum_store::storage::StorageError;
 
-use super::status::Hashes;
+use super::status::{HashComparison, Hashes};
 
 const TICK: Duration = Duration::from_millis(100);
 /// The pause between two comparisons. Each reads the whole store and etcd's whole database, and that takes at most 1/N of the time.
@@ -35,7 +35,7 @@ const INDEX_CHANGES_MAX: u64 = 500_000;
 pub(super) struct Maintenance {
     /// Dropping it ends the thread.
     stop: Sender<()>,
-    hashes: Receiver<(Hashes, Revision)>,
+    hashes: Receiver<HashComparison>,
     may_hash: Arc<AtomicBool>,
     thread: JoinHandle<()>,
 }
@@ -46,7 +46,7 @@ struct MaintenanceThread {
     compaction_pause: Duration,
     database: LiveDatabase,
     stopped: Receiver<()>,
-    hashes: Sender<(Hashes, Revision)>,
+    hashes: Sender<HashComparison>,
     may_hash: Arc<AtomicBool>,
 }
 
@@ -73,7 +73,7 @@ impl Maintenance {
     }
 
     /// The result of a new comparison, and its revision.
-    pub(super) fn take_hashes(&self) -> Option<(Hashes, Revision)> {
+    pub(super) fn take_hashes(&self) -> Option<HashComparison> {
         self.hashes.try_recv().ok()
     }
 
@@ -111,7 +111,7 @@ impl MaintenanceThread {
                     Some(_) | None => HASH_RETRY_MIN.max(HASH_RETRY_DIVISOR * begun.elapsed()),
                 };
                 (hashed, has_failed) = (Stopwatch::start(), found == Some(Hashes::Unavailable));
-                if found.is_some_and(|found| self.hashes.send((found, revision)).is_err()) {
+                if found.is_some_and(|hashes| self.hashes.send(HashComparison { hashes, revision }).is_err()) {
                     return;
                 }
             }

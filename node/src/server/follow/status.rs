@@ -39,6 +39,16 @@ pub(super) enum Hashes {
     Unavailable,
 }
 
+#[derive(Clone, Copy)]
+pub(super) struct HashComparison {
+    pub(super) hashes: Hashes,
+    pub(super) revision: Revision,
+}
+
+impl HashComparison {
+    const UNCHECKED: Self = Self { hashes: Hashes::Unchecked, revision: Revision(0) };
+}
+
 #[derive(Clone, Copy, Default, Serialize)]
 pub(super) struct Position {
     pub(super) applied_index: u64,
@@ -67,13 +77,23 @@ pub(super) struct StatusReport {
     position: Position,
     /// The time since the copy last had no lag.
     level: Option<Stopwatch>,
-    hashes: (Hashes, Revision),
+    comparison: HashComparison,
     differences: u32,
-    /// The number of new copies, and the reason for the last one.
-    restarts: (u64, String),
+    /// The number of new copies.
+    restarts: u64,
+    /// The reason for the last new copy.
+    restart_reason: String,
     unreachable_peers: Vec<UnreachablePeer>,
-    /// The state and the hashes that were last published, and the time since they were written and logged.
-    published: Option<((State, Hashes), Stopwatch, Stopwatch)>,
+    published: Option<Published>,
+}
+
+/// The last status that was published.
+#[derive(Clone, Copy)]
+struct Published {
+    state: State,
+    hashes: Hashes,
+    since_written: Stopwatch,
+    since_logged: Stopwatch,
 }
 
 impl State {
@@ -105,9 +125,10 @@ impl StatusReport {
             state: State::Copying,
             position: Position::default(),
             level: None,
-            hashes: (Hashes::Unchecked, Revision(0)),
+            comparison: HashComparison::UNCHECKED,
             differences: 0,
-            restarts: (0, String::new()),
+            restarts: 0,
+            restart_reason: String::new(),
             unreachable_peers: Vec::new(),
             published: None,
         }
@@ -122,7 +143,7 @@ impl StatusReport {
     }
 
     pub(super) fn hashes(&self) -> Hashes {
-        self.hashes.0
+        self.comparison.hashes
     }
 
     pub(super) fn record_position(&mut self, position: Position) {
@@ -140,17 +161,17 @@ impl StatusReport {
     /// If the hashes of this copy have differed more than `differences_max` times since they last agreed.
     pub(super) fn record_hashes(
         &mut self,
-        found: Option<(Hashes, Revision)>,
+        found: Option<HashComparison>,
         differences_max: u32,
     ) -> Result<(), BeginAgain> {
-        match found {
-            Some((Hashes::Agree, _)) => self.differences = 0,
-            Some((Hashes::Differ, _)) => self.differences += 1,
-            Some((Hashes::Unchecked | Hashes::Unavailable, _)) | None => {}
+        match found.map(|found| found.hashes) {
+            Some(Hashes::Agree) => self.differences = 0,
+            Some(Hashes::Differ) => self.differences += 1,
+            Some(Hashes::Unchecked | Hashes::Unavailable) | None => {}
         }
-        self.hashes = found.unwrap_or(self.hashes);
+        self.comparison = found.unwrap_or(self.comparison);
         if self.differences > differences_max {
-            return Err(BeginAgain(format!("the hashes differ at revision {}", self.hashes.1)));
+            return Err(BeginAgain(format!("the hashes differ at revision {}", self.comparison.revision)));
         }
         Ok(())
     }
@@ -172,18 +193,19 @@ impl StatusReport {
 
     pub(super) fn begin_again(&mut self, reason: String) {
         (self.state, self.position, self.level) = (State::Copying, Position::default(), None);
-        (self.restarts, self.differences) = ((self.restarts.0 + 1, reason), 0);
+        self.restarts += 1;
+        self.restart_reason = reason;
+        self.differences = 0;
         // A difference stays on show until a new copy agrees.
         if self.hashes() != Hashes::Differ {
-            self.hashes = (Hashes::Unchecked, Revision(0));
+            self.comparison = HashComparison::UNCHECKED;
         }
     }
 
     /// Writes and logs the status, if it has changed or is old.
     pub(super) fn publish(&mut self) {
-        let current = (self.state, self.hashes());
-        let unchanged = self.published.filter(|(published, ..)| *published == current);
-        if unchanged.is_some_and(|(_, written, _)| written.elapsed() < WRITE_INTERVAL) {
+        let unchanged = self.published.filter(|last| last.state == self.state && last.hashes == self.hashes());
+        if unchanged.is_some_and(|last| last.since_written.elapsed() < WRITE_INTERVAL) {
             return;
         }
         let (state, hashes, Position { applied_index, revision, lag_entries }) =
@@ -192,8 +214,13 @@ impl StatusReport {
         let unreachable = Vec::from_iter(self.unreachable_peers.iter().map(|peer| peer.name.as_str())).join(",");
         let remark = if unreachable.is_empty() { String::new() } else { format!(", can't dial {unreachable}") };
         notify_systemd(&format!("STATUS=following etcd: {state}, lag {lag_entries} entries, hashes {hashes}{remark}"));
-        let logged = unchanged.map(|(.., logged)| logged).filter(|logged| logged.elapsed() < LOG_INTERVAL);
-        self.published = Some((current, Stopwatch::start(), logged.unwrap_or_else(Stopwatch::start)));
+        let logged = unchanged.map(|last| last.since_logged).filter(|logged| logged.elapsed() < LOG_INTERVAL);
+        self.published = Some(Published {
+            state: self.state,
+            hashes: self.hashes(),
+            since_written: Stopwatch::start(),
+            since_logged: logged.unwrap_or_else(Stopwatch::start),
+        });
         if logged.is_some() {
             return;
         }
@@ -204,7 +231,7 @@ impl StatusReport {
             revision = revision,
             "lag-entries" = lag_entries,
             hashes = hashes,
-            "hash-revision" = self.hashes.1.0,
+            "hash-revision" = self.comparison.revision.0,
             "unreachable-peers" = unreachable
         );
         if let Err(error) = written {
@@ -217,9 +244,9 @@ impl StatusReport {
             state: self.state.name(),
             position: self.position,
             hashes: self.hashes().name(),
-            hash_revision: self.hashes.1.0,
-            restarts: self.restarts.0,
-            restart_reason: &self.restarts.1,
+            hash_revision: self.comparison.revision.0,
+            restarts: self.restarts,
+            restart_reason: &self.restart_reason,
             unreachable_peers: &self.unreachable_peers,
             updated: date::exact(unix_ms()),
         };

@@ -264,9 +264,11 @@ pub(crate) async fn identity(
     caller: Arc<Caller>,
     request: IdentityRequest,
 ) -> Result<IdentityResponse> {
-    let (health, problem) = node.monitor.health().unzip();
+    let health = node.monitor.health();
+    let severity = health.as_ref().map(|health| health.severity);
+    let problem = health.and_then(|health| health.problem);
     // Reads go on while disks hang.
-    let is_stalled = problem.iter().flatten().any(|problem| problem.code == "stalled")
+    let is_stalled = problem.as_ref().is_some_and(|problem| problem.code == "stalled")
         || if request.checks_reads { !serves_reads(&node).await } else { node.consensus.status().leader.is_none() };
     let permit = authorization::permit(&node, &caller, |_, _| Ok(())).await?;
     let (auth_enabled, refuses_calls) = (node.users.auth.is_enabled(), node.is_learner() || node.is_corrupt());
@@ -286,8 +288,8 @@ pub(crate) async fn identity(
             readable: listed(permit.readable()?),
             writable: listed(writable),
             knows_writable,
-            health: health.map(Into::into),
-            problem: problem.flatten().filter(|_| is_root),
+            health: severity.map(Into::into),
+            problem: problem.filter(|_| is_root),
             user: permit.author.user,
             is_root,
             member,

@@ -23,7 +23,13 @@ pub(super) struct CountedSocket {
 pub(super) struct PartialMessage {
     partials: PartialRequests,
     // A lock, since the WebSocket owns the connection. It is uncontended: both are on one I/O worker.
-    received: Arc<Mutex<Option<(PartialRequest, usize)>>>,
+    received: Arc<Mutex<Option<Received>>>,
+}
+
+/// The part of a message that has arrived.
+struct Received {
+    partial: PartialRequest,
+    bytes: usize,
 }
 
 impl CountedSocket {
@@ -45,22 +51,23 @@ impl PartialMessage {
     /// Subtracts the bytes of a control frame, which may arrive between the frames of a message.
     pub(super) fn subtract(&self, bytes: usize) {
         let mut received = self.received.lock();
-        if let Some((_, held)) = &mut *received {
-            *held = held.saturating_sub(bytes);
+        if let Some(held) = &mut *received {
+            held.bytes = held.bytes.saturating_sub(bytes);
         }
-        if received.as_ref().is_some_and(|(_, held)| *held == 0) {
+        if received.as_ref().is_some_and(|held| held.bytes == 0) {
             *received = None;
         }
     }
 
     /// Whether the partial message has timed out or was evicted.
     pub(super) fn must_abort(&self) -> bool {
-        self.received.lock().as_ref().is_some_and(|(partial, bytes)| partial.must_abort(*bytes))
+        self.received.lock().as_ref().is_some_and(|Received { partial, bytes }| partial.must_abort(*bytes))
     }
 
     fn grow(&self, more: usize) {
         let mut received = self.received.lock();
-        let (partial, bytes) = received.get_or_insert_with(|| (self.partials.begin(), 0));
+        let Received { partial, bytes } =
+            received.get_or_insert_with(|| Received { partial: self.partials.begin(), bytes: 0 });
         *bytes += more;
         partial.grow(*bytes);
     }

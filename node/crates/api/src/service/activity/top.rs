@@ -55,10 +55,16 @@ struct Sums {
     total: CallCounts,
     prefixes: HashMap<(Bytes, bool), CallCounts>,
     callers: HashMap<CallerName, CallCounts>,
-    /// The calls of each method, and its errors by code.
-    methods: BTreeMap<String, (u64, BTreeMap<String, u64>)>,
+    methods: BTreeMap<String, MethodCounts>,
     holders: HashMap<CallerName, LeaseHolder>,
     watchers: Vec<LaggingWatcher>,
+}
+
+#[derive(Default)]
+struct MethodCounts {
+    calls: u64,
+    /// By gRPC code.
+    errors: BTreeMap<String, u64>,
 }
 
 impl SampleWindow {
@@ -70,7 +76,7 @@ impl SampleWindow {
         }
         sums.round();
         if viewer.is_none() && request.prefix.is_empty() {
-            sums.methods.values_mut().for_each(|(_, errors)| errors.clear());
+            sums.methods.values_mut().for_each(|counts| counts.errors.clear());
             for ((method, code), count) in self.reservoirs.iter().flat_map(|reservoir| &reservoir.errors) {
                 sums.add_method(method_name(*method), 0, [((*code).to_owned(), *count)]);
             }
@@ -150,9 +156,9 @@ impl Sums {
     }
 
     fn add_method(&mut self, method: String, calls: u64, errors: impl IntoIterator<Item = (String, u64)>) {
-        let (sum, by_code) = self.methods.entry(method).or_default();
-        *sum += calls;
-        errors.into_iter().for_each(|(code, count)| *by_code.entry(code).or_default() += count);
+        let sum = self.methods.entry(method).or_default();
+        sum.calls += calls;
+        errors.into_iter().for_each(|(code, count)| *sum.errors.entry(code).or_default() += count);
     }
 
     fn add_holder(&mut self, more: LeaseHolder) {
@@ -167,7 +173,8 @@ impl Sums {
         let rows = rows.flat_map(|CallCounts { calls, reads, writes, written_bytes, errors }| {
             [calls, reads, writes, written_bytes, errors]
         });
-        let methods = self.methods.values_mut().flat_map(|(calls, errors)| errors.values_mut().chain([calls]));
+        let methods =
+            self.methods.values_mut().flat_map(|MethodCounts { calls, errors }| errors.values_mut().chain([calls]));
         let holders = self.holders.values_mut().flat_map(|holder| [&mut holder.grants, &mut holder.renewals]);
         rows.chain(methods).chain(holders).for_each(|parts| *parts = (*parts + PARTS / 2) / PARTS);
     }
@@ -176,7 +183,7 @@ impl Sums {
         let name = |caller: &CallerName| (caller.user.clone(), caller.certificate.clone(), caller.address.clone());
         let prefixes = busiest(self.prefixes, limit, Ord::cmp);
         let callers = busiest(self.callers, limit, |a, b| name(a).cmp(&name(b)));
-        let methods = self.methods.into_iter().map(|(method, (calls, errors))| {
+        let methods = self.methods.into_iter().map(|(method, MethodCounts { calls, errors })| {
             let calls = calls.max(errors.values().sum());
             TopMethod {
                 method,

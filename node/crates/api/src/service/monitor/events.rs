@@ -117,8 +117,15 @@ pub(super) fn merge(lists: impl Iterator<Item = Vec<ClusterEvent>>) -> Vec<Clust
     all.into_iter().rev().map(|(_, event)| ClusterEvent { sentence: sentence_of(&event), ..event }).collect()
 }
 
-/// By kind and subject: the event of a fact that is new or has changed, and that of its end.
-type Facts = BTreeMap<(&'static str, String), (String, Option<String>)>;
+/// By kind and subject.
+type Facts = BTreeMap<(&'static str, String), Fact>;
+
+struct Fact {
+    /// The event when the fact is new or has changed.
+    text: String,
+    /// The event when it ends.
+    end: Option<String>,
+}
 
 pub(super) async fn observe(node: &Node, opened: impl Future<Output = ()>) {
     opened.await;
@@ -128,14 +135,14 @@ pub(super) async fn observe(node: &Node, opened: impl Future<Output = ()>) {
         let state = Some((node.consensus.status(), repaired_values()));
         if std::mem::replace(&mut seen, state) != state {
             let mut before = std::mem::replace(&mut known, facts(node));
-            for (key, (text, _)) in &known {
-                if before.remove(key).is_none_or(|(old, _)| old != *text) {
-                    node.monitor.events.record(key.0, text.clone());
+            for (key @ (kind, _), fact) in &known {
+                if before.remove(key).is_none_or(|old| old.text != fact.text) {
+                    node.monitor.events.record(kind, fact.text.clone());
                 }
             }
             // A leader that is out of sight for a while is not elected again.
             known.extend(before.remove_entry(&("election", String::new())));
-            let ended = before.into_iter().filter_map(|((kind, _), (_, end))| Some((kind, end?)));
+            let ended = before.into_iter().filter_map(|((kind, _), fact)| Some((kind, fact.end?)));
             ended.for_each(|(kind, text)| node.monitor.events.record(kind, text));
         }
         tokio::time::sleep(POLL).await;
@@ -149,7 +156,7 @@ fn repaired_values() -> u64 {
 fn facts(node: &Node) -> Facts {
     let (mut facts, raft) = (Facts::new(), node.consensus.status());
     let mut add =
-        |kind, subject: &dyn ToString, text, end| drop(facts.insert((kind, subject.to_string()), (text, end)));
+        |kind, subject: &dyn ToString, text, end| drop(facts.insert((kind, subject.to_string()), Fact { text, end }));
     let name = |id: MemberId| node.members.get(id).as_ref().map(label);
     if let Some(leader) = raft.leader.and_then(name) {
         add("election", &"", format!("{leader} leads in term {}", raft.term), None);

@@ -26,19 +26,26 @@ pub struct Monitor {
 
 #[derive(Default)]
 struct Memory {
-    /// The health, and the worst problem if that is a warning or worse.
-    health: Option<(Severity, Option<Problem>)>,
+    health: Option<Health>,
     /// The code and the member of each exported problem that is a warning or worse. A problem of the cluster has this
     /// member's name.
     problems: BTreeSet<(String, String)>,
     members: HashMap<u64, LastSeen>,
 }
 
+/// The result of an assessment.
+#[derive(Clone)]
+pub(super) struct Health {
+    pub(super) severity: Severity,
+    /// The worst problem, if it is a warning or worse.
+    pub(super) problem: Option<Problem>,
+}
+
 #[derive(Default)]
 struct LastSeen {
     seen_ms: u64,
-    /// The load, and when it was reported.
-    load: (Vec<LoadPoint>, u64),
+    load: Vec<LoadPoint>,
+    load_reported_ms: u64,
     sighting: Sighting,
 }
 
@@ -69,7 +76,7 @@ impl Monitor {
     }
 
     /// `None` before the first assessment.
-    pub(super) fn health(&self) -> Option<(Severity, Option<Problem>)> {
+    pub(super) fn health(&self) -> Option<Health> {
         self.memory.lock().health.clone()
     }
 
@@ -86,12 +93,17 @@ impl Monitor {
                 Sighting::Member(state) if !member.is_reachable => member.state_json = state.to_json(),
                 Sighting::Nothing | Sighting::Etcd | Sighting::Member(_) => {}
             }
-            let aged =
-                |point: &LoadPoint| LoadPoint { age_ms: point.age_ms + now_ms.saturating_sub(last.load.1), ..*point };
+            let aged = |point: &LoadPoint| LoadPoint {
+                age_ms: point.age_ms + now_ms.saturating_sub(last.load_reported_ms),
+                ..*point
+            };
             match &member.report {
                 _ if !request.with_load => {}
-                Some(report) => last.load = (report.load.clone(), now_ms),
-                None => member.last_load = last.load.0.iter().map(aged).collect(),
+                Some(report) => {
+                    last.load.clone_from(&report.load);
+                    last.load_reported_ms = now_ms;
+                }
+                None => member.last_load = last.load.iter().map(aged).collect(),
             }
         }
     }
@@ -122,8 +134,9 @@ impl Monitor {
         for problem @ (code, member) in now.symmetric_difference(&memory.problems) {
             self.events.record("problem", ProblemChange { code, member, has_begun: now.contains(problem) }.to_string());
         }
-        (memory.problems, memory.health) =
-            (now, Some((status.health(), status.problems.first().filter(is_bad).cloned())));
+        memory.problems = now;
+        memory.health =
+            Some(Health { severity: status.health(), problem: status.problems.first().filter(is_bad).cloned() });
     }
 }
 

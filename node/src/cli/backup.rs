@@ -157,7 +157,7 @@ pub(super) fn execute(command: BackupCommand) -> Result<()> {
             let keys = DecryptionKeys::read(verify.identity.as_deref()).map_err(anyhow::Error::msg)?;
             let mut target = LocalTarget::open(&dir, &plugin)?;
             let inventory = target.list()?;
-            let cluster = Some(newest(&inventory).map_err(anyhow::Error::msg)?.history);
+            let cluster = Some(newest(&inventory)?.history);
             let request = RestoreRequest { cluster, ..NEWEST_BACKUP };
             // The download decrypts, so it is the first to find a corrupt encrypted backup.
             target.fetch(request, &copies.0, CopyForm::Compressed(&keys)).map_err(|error| {
@@ -178,8 +178,8 @@ pub(super) fn execute(command: BackupCommand) -> Result<()> {
 }
 
 /// The backup to verify. Says if a restore would not take it unasked.
-fn newest(inventory: &Inventory) -> Result<&ExistingBackup, String> {
-    let chain = inventory.with_tail(inventory.newest()?);
+fn newest(inventory: &Inventory) -> Result<&ExistingBackup> {
+    let chain = inventory.with_tail(inventory.newest().map_err(anyhow::Error::msg)?);
     if let Some(refusal) = inventory.problem() {
         output::say(&format!("A restore of the newest backup is refused: {refusal}"));
     }

@@ -17,6 +17,7 @@ use kuorum_store::mvcc::Usage;
 use kuorum_wal::{Index, LogEntry};
 use prost::Message as _;
 
+use crate::sim::checker::Violation;
 use crate::sim::policies::{KeySizes, PolicyModel};
 
 /// A store's current revision and compacted revision.
@@ -174,7 +175,7 @@ impl History {
     ///
     /// # Errors
     /// If another entry was committed at that index, or the command was applied before.
-    pub(super) fn commit(&mut self, member: u64, entry: &LogEntry, now_us: u64) -> Result<(), String> {
+    pub(super) fn commit(&mut self, member: u64, entry: &LogEntry, now_us: u64) -> Result<(), Violation> {
         let index = entry.index;
         if index <= self.last_index() {
             let before = self.entry(index);
@@ -224,7 +225,7 @@ impl History {
         Ok(())
     }
 
-    fn apply(&mut self, command: Command, number: Option<u64>, now_us: u64) -> Result<CommandOutcome, String> {
+    fn apply(&mut self, command: Command, number: Option<u64>, now_us: u64) -> Result<CommandOutcome, Violation> {
         self.changed = false;
         let detail = match command {
             Command::Put(put) => match self.try_put(put) {

@@ -20,6 +20,7 @@ use kuorum_store::storage::StorageError;
 use kuorum_store::storage::memory::MemoryEngine;
 use kuorum_wal::{Disk, HardState, Index, Log, LogError, LogOptions, MemDisk, Metadata, Recovered, Term};
 
+use crate::sim::checker::Violation;
 use crate::sim::plan::{ELECTION_TICKS, RunParams, TICK_MS};
 use crate::sim::process::{Process, RecoveredParts};
 use crate::sim::random::Random;
@@ -189,7 +190,7 @@ impl SimMember {
     ///
     /// # Errors
     /// If the recovered state violates an invariant.
-    pub(super) fn start(&mut self, plan: &RunParams, now_ms: u64, random: &mut Random) -> Result<(), String> {
+    pub(super) fn start(&mut self, plan: &RunParams, now_ms: u64, random: &mut Random) -> Result<(), Violation> {
         self.boots += 1;
         if random.permille(CORRUPTION_PERMILLE) {
             self.check_corruption(random)?;
@@ -262,7 +263,7 @@ impl SimMember {
 
     /// Flips a bit in a copy of the WAL, as a failing disk does. Recovery must either refuse that WAL or read the same content as
     /// from the intact one.
-    fn check_corruption(&self, random: &mut Random) -> Result<(), String> {
+    fn check_corruption(&self, random: &mut Random) -> Result<(), Violation> {
         let files: Vec<(String, usize)> =
             self.files.disk.settled().into_iter().filter(|(_, bytes)| *bytes > 0).collect();
         if files.is_empty() {
@@ -306,7 +307,7 @@ impl SimMember {
         }
     }
 
-    fn check_promises(&self, recovered: &Recovered) -> Result<(), String> {
+    fn check_promises(&self, recovered: &Recovered) -> Result<(), Violation> {
         let HardState { term, vote, .. } = recovered.hard_state;
         let id = self.id;
         if let Some(Vote { term: promised, to }) = self.promised.vote
@@ -357,7 +358,7 @@ pub(super) fn identity(id: u64) -> MemberIdentity {
 }
 
 /// Reloads members, leases, alarms and plugins from the store.
-fn reload_state(store: &Store, plan: &RunParams) -> Result<(Members, Leases, Alarms, PluginRegistry), String> {
+fn reload_state(store: &Store, plan: &RunParams) -> Result<(Members, Leases, Alarms, PluginRegistry), Violation> {
     let members = recovery::members(store).map_err(|error| error.to_string())?;
     let ttl_seconds_min = lease::ttl_seconds_min(ELECTION_TICKS, TICK_MS);
     let leases = match plan.checkpoint_ms {

@@ -38,6 +38,7 @@ use kuorum_state::watch::{self, WatchHub, WatchLoop};
 use kuorum_store::mvcc::{CurrentStore, LastApplied, MvccLimits, Store, StoreWriter};
 use kuorum_wal::{Index, Log, MemDisk, Term};
 
+use crate::sim::checker::Violation;
 use crate::sim::environment::{RoundEffects, SimEnvironment};
 use crate::sim::member::{CLUSTER, identity};
 use crate::sim::plan::{RunParams, TICK_MS};
@@ -287,7 +288,7 @@ impl Process {
     ///
     /// # Errors
     /// A description of the difference.
-    pub(super) fn check_membership(&self) -> Result<(), String> {
+    pub(super) fn check_membership(&self) -> Result<(), Violation> {
         let Some(mut in_force) = self.round.driver().voters_and_learners() else { return Ok(()) };
         // A removed leader keeps itself in its own configuration as a learner.
         in_force.1.retain(|id| !self.members.was_removed(MemberId(*id)));

@@ -7,6 +7,7 @@ use std::ops::Range;
 
 use kuorum_base::failpoint::{self, Failpoint};
 
+use super::checker::Violation;
 use super::plan::RECOVERY_SEEDS;
 use super::{World, run, run_world};
 
@@ -204,6 +205,6 @@ fn reach_all() -> Result<String, String> {
     Err(format!("{REACH_SEEDS} seeds never reach {missed:?}"))
 }
 
-fn keep_rules(seed: u64, world: &mut World) -> Result<(), String> {
+fn keep_rules(seed: u64, world: &mut World) -> Result<(), Violation> {
     run_world(world).violation.map_or(Ok(()), |violation| Err(format!("seed {seed}: {violation}")))
 }

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::Args;
 use kuorum_base::logging::{self, Level};
 use kuorum_plugin_host::{BackupMeta, Manifest, PluginFailure, PreparedPlugin};
@@ -60,7 +60,7 @@ pub(super) fn check(
     prepared: &PreparedPlugin,
     flags: &TargetTestFlags,
     prepare: impl Fn(u64) -> Option<PreparedPlugin>,
-) -> Result<LargeBackup, String> {
+) -> Result<LargeBackup> {
     // The host logs more detail than the plugin about failing servers and disks.
     logging::set_level(Level::Warn);
     let pattern = (0..CHUNK_BYTES).map(|at| (at % 251).to_le_bytes()[0]).collect();
@@ -103,8 +103,11 @@ impl LargeBackup {
         Self { bytes, memory_bytes, problem }
     }
 
-    fn required(self) -> Result<Self, String> {
-        self.problem.clone().map_or(Ok(self), Err)
+    fn required(self) -> Result<Self> {
+        if let Some(problem) = self.problem {
+            bail!(problem);
+        }
+        Ok(self)
     }
 
     /// The line for a backup that has passed.
@@ -138,18 +141,17 @@ impl TestBackup {
     }
 
     /// Takes the backup through the plugin's whole life cycle. The error is a sentence.
-    fn life_cycle(&mut self, prepared: &PreparedPlugin) -> Result<(), String> {
+    fn life_cycle(&mut self, prepared: &PreparedPlugin) -> Result<()> {
         let checked = self.store_and_read(prepared).map_err(|failure| {
             self.has_run_out = !matches!(failure, PluginFailure::Transient { .. } | PluginFailure::Permanent(_));
-            format!("it can't keep a backup: {failure}")
+            anyhow!("it can't keep a backup: {failure}")
         })?;
-        checked.map_err(str::to_owned)?;
+        checked.map_err(anyhow::Error::msg)?;
         let removed = prepared.remove_backup(&self.id);
-        removed.map_err(|failure| format!("it takes a backup and gives it back, and can't delete it: {failure}"))?;
-        match self.is_listed(prepared).map_err(|failure| format!("it can't keep a backup: {failure}"))? {
-            true => Err("it lists a backup that was removed".to_owned()),
-            false => Ok(()),
-        }
+        removed.map_err(|failure| anyhow!("it takes a backup and gives it back, and can't delete it: {failure}"))?;
+        let is_listed = self.is_listed(prepared).map_err(|failure| anyhow!("it can't keep a backup: {failure}"))?;
+        ensure!(!is_listed, "it lists a backup that was removed");
+        Ok(())
     }
 
     /// The outer error is the plugin's. The inner one is a wrong answer.

@@ -317,11 +317,12 @@ fn report(
     output: OutputFormat,
     prepared: &PreparedPlugin,
     results: &[CaseResult],
-    target_result: Option<Result<LargeBackup, String>>,
+    target_result: Option<Result<LargeBackup>>,
 ) -> bool {
     let problems = results.iter().filter_map(|result| Some(format!("{}: {}", result.title, result.problem()?)));
-    let problems: Vec<String> =
-        problems.chain(target_result.iter().filter_map(|result| result.as_ref().err().cloned())).collect();
+    let problems: Vec<String> = problems
+        .chain(target_result.iter().filter_map(|result| result.as_ref().err().map(ToString::to_string)))
+        .collect();
     let large_backup = target_result.and_then(Result::ok);
     let (manifest, kinds, mut warnings) = (prepared.manifest(), prepared.kinds(), prepared.warnings());
     warnings.extend(large_backup.iter().filter_map(|large| large.problem.clone()));

@@ -204,7 +204,7 @@ impl Replica {
         }
         let mut entries = Vec::new();
         for item in items {
-            self.tail.add(&item, self.applied.index).map_err(BeginAgain)?;
+            self.tail.add(&item, self.applied.index)?;
             if let WalItem::Entry(entry) = item {
                 entries.push(entry);
             }
@@ -287,15 +287,17 @@ impl Tail {
     ///
     /// # Errors
     /// The reason why a store at `applied` can't follow.
-    fn add(&mut self, item: &WalItem, applied: Index) -> Result<(), String> {
+    fn add(&mut self, item: &WalItem, applied: Index) -> Result<(), BeginAgain> {
         match item {
             WalItem::Entry(entry) => {
                 let index = entry.index;
                 if index <= applied.max(self.hard_state.commit) || index > self.last().next() {
-                    return Err(format!("entry {index} of etcd's WAL does not continue the entries before it"));
+                    return Err(BeginAgain(format!(
+                        "entry {index} of etcd's WAL does not continue the entries before it"
+                    )));
                 }
                 if is_unsupported(entry) {
-                    return Err(format!("entry {index} is a transaction that only etcd can apply"));
+                    return Err(BeginAgain(format!("entry {index} is a transaction that only etcd can apply")));
                 }
                 while self.last() >= index {
                     self.bytes -= self.entries.pop_back().as_ref().map_or(0, bytes_of);
@@ -304,13 +306,13 @@ impl Tail {
                 self.entries.push_back(entry.clone());
             }
             WalItem::State(state) if state.commit > self.last() || state.term < self.hard_state.term => {
-                return Err(format!("etcd's WAL does not lead to its commit index {}", state.commit));
+                return Err(BeginAgain(format!("etcd's WAL does not lead to its commit index {}", state.commit)));
             }
             WalItem::State(state) => {
                 self.hard_state = HardState { commit: state.commit.max(self.hard_state.commit), ..*state };
             }
             WalItem::Mark(mark) if mark.index > applied && self.term_of(mark.index) != Some(mark.term) => {
-                return Err(format!("etcd has received a Raft snapshot at index {}", mark.index));
+                return Err(BeginAgain(format!("etcd has received a Raft snapshot at index {}", mark.index)));
             }
             WalItem::Mark(_) => {}
         }

@@ -243,8 +243,8 @@ struct Listing {
 }
 
 impl Listing {
-    /// Refuses a moment after the newest backup too. The error is a message for the user.
-    fn chain_to(&self, moment: Moment) -> Result<Vec<&ExistingBackup>, String> {
+    /// Refuses a moment after the newest backup too.
+    fn chain_to(&self, moment: Moment) -> Result<Vec<&ExistingBackup>> {
         let mut refusal = match (self.inventory.chain_to(point_of(moment)), self.cluster) {
             (Ok(chain), _) => return Ok(chain),
             (Err(_), Some(cluster)) if self.inventory.items.is_empty() => {
@@ -263,7 +263,7 @@ impl Listing {
         if !others.is_empty() {
             refusal = format!("{refusal}; for the backups of another cluster, give --cluster {others}");
         }
-        Err(refusal)
+        bail!(refusal)
     }
 
     fn backups_and_pieces(&self) -> impl Iterator<Item = &ExistingBackup> {

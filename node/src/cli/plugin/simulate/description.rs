@@ -118,10 +118,10 @@ impl LoadDescription {
         Self::parse(&text).map_err(|problem| anyhow!("{shown}: {problem}"))
     }
 
-    fn parse(text: &str) -> Result<Self, String> {
+    fn parse(text: &str) -> Result<Self> {
         toml::from_str(text).map_err(|error| {
             let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
-            format!("line {}: {}", before.matches('\n').count() + 1, error.message().trim_end())
+            anyhow!("line {}: {}", before.matches('\n').count() + 1, error.message().trim_end())
         })
     }
 
@@ -280,8 +280,8 @@ fn sentence(load: &Load, pattern: &str, retention_ms: u64) -> String {
 mod tests {
     use super::*;
 
-    fn resolved(flags: LoadDescription, text: &str) -> Result<(Load, String), String> {
-        flags.or(Some(LoadDescription::parse(text)?)).resolve(None, &[]).map_err(|error| format!("{error:#}"))
+    fn resolved(flags: LoadDescription, text: &str) -> Result<(Load, String)> {
+        flags.or(Some(LoadDescription::parse(text)?)).resolve(None, &[])
     }
 
     #[test]
@@ -306,7 +306,7 @@ mod tests {
             ("daily = []", "daily has 0 factors"),
             ("members = 0", "members is 0"),
         ] {
-            let problem = resolved(LoadDescription::default(), text).err().unwrap();
+            let problem = format!("{:#}", resolved(LoadDescription::default(), text).err().unwrap());
             assert!(problem.starts_with(expected), "{problem}");
         }
     }

@@ -103,7 +103,7 @@ impl World {
         if self.recovery.lineage == Lineage::Single { self.check_ordinary(Self::check_calm) } else { Ok(()) }
     }
 
-    fn check_is_well(&self, number: usize) -> Result<(), String> {
+    fn check_is_well(&self, number: usize) -> Result<(), Violation> {
         let machine = &self.recovery.machines[number];
         let Some(process) = self.process_at(number).filter(|_| machine.serving.is_published) else {
             return Err(format!("does not serve: {:?}, {:?}, {:?}", machine.stage, machine.order, machine.blocker));

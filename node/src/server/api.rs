@@ -50,50 +50,60 @@ pub(super) fn node(
     let (state, space, links, cluster) = (&handles.state, &handles.space, &handles.links, &config.cluster);
     let cores = rpc::workers();
     Ok(Node {
-        limits: space.limits,
-        rules: service::MembershipRules { strict: cluster.strict_reconfig_check, learners_max: cluster.learners_max },
+        settings: service::Settings {
+            limits: space.limits,
+            membership: service::MembershipRules {
+                strict: cluster.strict_reconfig_check,
+                learners_max: cluster.learners_max,
+            },
+            trusted_keys,
+        },
+        own: service::OwnMember {
+            build: LocalBuild {
+                version: crate::VERSION,
+                commit: crate::COMMIT,
+                fence: handles.fence.clone(),
+                founder_level: handles.founder_level,
+            },
+            state: handles.member_state.clone(),
+            lifecycle: Arc::clone(&handles.local),
+            forced_out: links.standing.history().forced_out,
+            tls: handles.tls.clone(),
+            disk: store.disk_handle.clone(),
+        },
+        peers: service::PeerLinks { transport: links.peers.clone(), rpcs: links.peer_rpcs.clone() },
+        backups: service::Backups {
+            handle: handles.backups.clone(),
+            target: service::backup::configured_target(&config.backup),
+            recipients: Vec::from_iter(config.backup.recipients.iter().map(|key| key.as_str())).join(","),
+        },
+        transfers: service::Transfers {
+            upload_slots: service::upload_slots(),
+            range_lengths: service::RangeLengths::default(),
+            snapshots: service::Snapshots::new(handles.member_dir.clone()),
+        },
         header_fields: Arc::clone(&handles.header_fields),
         consensus: links.handle.clone(),
         store: state.store.clone(),
         leases: state.leases.clone(),
         alarms: state.alarms.clone(),
         members: state.members.clone(),
-        build: LocalBuild {
-            version: crate::VERSION,
-            commit: crate::COMMIT,
-            fence: handles.fence.clone(),
-            founder_level: handles.founder_level,
-        },
         users: Users {
             auth: state.auth.clone(),
             token_provider: state.logins.clone(),
             bcrypt_cost: config.auth.bcrypt_cost,
             cert_auth: config.auth.names_by_certificate,
         },
-        watch: store.hub.clone(),
-        background: store.disk_handle.clone(),
-        admitter: space.admitter.clone(),
-        peers: links.peers.clone(),
-        peer_rpcs: links.peer_rpcs.clone(),
         plugins: state.plugins.clone(),
-        backups: handles.backups.clone(),
-        backup_target: service::backup::configured_target(&config.backup),
-        backup_recipients: Vec::from_iter(config.backup.recipients.iter().map(|key| key.as_str())).join(","),
+        watch: store.hub.clone(),
         activity: service::activity::Activity::default(),
         monitor,
-        member_state: handles.member_state.clone(),
-        local: Arc::clone(&handles.local),
-        forced_out: handles.links.standing.history().forced_out,
-        tls: handles.tls.clone(),
+        admitter: space.admitter.clone(),
         loaded_plugins: handles.loaded_plugins.clone(),
         budget: handles.budget.clone(),
-        upload_slots: service::upload_slots(),
-        range_lengths: service::RangeLengths::default(),
         pools: service::ThreadPools::start(cores)?,
-        snapshots: service::Snapshots::new(handles.member_dir.clone()),
         admission_pool: service::AdmissionPool::start(cores)?,
         large_writes: service::LargeWrites::new(),
-        trusted_keys,
         plugins_changed,
         request_timeout: request_timeout(config),
         started: handles.started,
@@ -160,7 +170,7 @@ fn publish_attributes(
                 std::thread::sleep(PUBLISH_RETRY_DELAY);
             }
             if checks {
-                comparison::check_before_serving(&node.local, node.tls.peers.clone());
+                comparison::check_before_serving(&node.own.lifecycle, node.own.tls.peers.clone());
             }
             founding::raise_level(&node);
             if let Some(tokens) = node.users.token_provider.tokens() {

@@ -84,7 +84,7 @@ fn start_scheduler(
             quota::run(Arc::clone(&context), Arc::clone(&node)),
             notices::run(Arc::clone(&context), Arc::clone(&node), external, cluster_id),
             super::monitoring::probe_peers(&node),
-            comparison::run(Arc::clone(&node.local), credentials, intervals),
+            comparison::run(Arc::clone(&node.own.lifecycle), credentials, intervals),
         );
     })
 }

@@ -22,7 +22,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Raises the level if all founders are there. Otherwise a thread goes on trying for as long as one is missing.
 pub(super) fn raise_level(node: &Arc<Node>) {
-    if node.members.level() >= node.build.founder_level {
+    if node.members.level() >= node.own.build.founder_level {
         return;
     }
     let runtime = new_runtime().unwrap_or_else(|error| fatal!("a runtime can't be started", error = error.to_string()));

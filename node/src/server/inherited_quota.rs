@@ -46,7 +46,7 @@ impl InheritedQuota {
     /// Looks for the marker. A raised quota holds on this member at once, since entries in the WAL may write before it is set.
     pub(super) fn find(dir: MemberDir, node: &Node) -> Option<Self> {
         let text = dir.read(Marker::FromEtcd).ok()??;
-        let (store, flag_bytes) = (node.store.get(), node.limits.quota_bytes);
+        let (store, flag_bytes) = (node.store.get(), node.settings.limits.quota_bytes);
         let (own, estimate) = (store.sizes(), snapshot::etcd_bytes(&store));
         let etcd = text.parse().unwrap_or(estimate);
         let sizes =
@@ -67,7 +67,7 @@ impl InheritedQuota {
                 "raised the quota, because the data takes more space than in etcd; check that the disks are large enough. `kuorum \
                  quota reset` goes back to --quota-backend-bytes",
                 "quota-bytes" = bytes,
-                "quota-backend-bytes" = node.limits.quota_bytes.unwrap_or(0),
+                "quota-backend-bytes" = node.settings.limits.quota_bytes.unwrap_or(0),
                 "store-bytes" = self.sizes.store,
                 "etcd-bytes" = self.sizes.etcd
             );

@@ -187,8 +187,9 @@ fn progress(node: &Node) -> Progress {
         return Progress::Founded;
     }
     let members = node.members.list();
-    let is_missing =
-        |member: &&Member| member.id != node.header_fields.member_id && node.peers.knows_levels(member.id).is_none();
+    let is_missing = |member: &&Member| {
+        member.id != node.header_fields.member_id && node.peers.transport.knows_levels(member.id).is_none()
+    };
     let missing: Vec<String> = members.iter().filter(is_missing).map(|member| member.peer_urls.join(",")).collect();
     match (missing.is_empty(), node.consensus.status().is_leader) {
         (false, _) => Progress::Waiting(format!("the founders at {}", missing.join(" and "))),

@@ -115,7 +115,7 @@ pub(super) async fn probe_peers(node: &Node) {
         tokio::time::sleep(PROBE_INTERVAL).await;
         let others = node.members.list().into_iter().filter(|member| member.id != node.header_fields.member_id);
         futures::future::join_all(others.map(|member| async move {
-            let sighting = match node.peers.connected_for(member.id) {
+            let sighting = match node.peers.transport.connected_for(member.id) {
                 Some(_) => Sighting::Nothing,
                 None => look_at(node, &member).await.unwrap_or_default(),
             };
@@ -154,5 +154,5 @@ async fn look_at(node: &Node, member: &Member) -> Option<Sighting> {
 
 async fn get(node: &Node, member: &Member, path: &str) -> Option<Response<Bytes>> {
     let (url, request) = (Url::parse(member.peer_urls.first()?).ok()?, Request::get(path).body(Bytes::new()).ok()?);
-    tokio::time::timeout(PROBE_TIMEOUT, send_request(&url, &node.tls.peers, request)).await.ok()?.ok()
+    tokio::time::timeout(PROBE_TIMEOUT, send_request(&url, &node.own.tls.peers, request)).await.ok()?.ok()
 }

@@ -94,55 +94,80 @@ type Result<T, E = Refusal> = std::result::Result<T, E>;
 
 /// The state that handlers share. There is one per process.
 pub struct Node {
-    pub limits: RequestLimits,
-    pub rules: MembershipRules,
+    pub settings: Settings,
+    pub own: OwnMember,
+    pub peers: PeerLinks,
+    pub backups: Backups,
+    pub transfers: Transfers,
     pub header_fields: Arc<HeaderFields>,
     pub consensus: consensus::RaftHandle,
     pub store: CurrentStore,
     pub leases: Leases,
     pub alarms: Alarms,
     pub members: Members,
-    pub build: upgrade::LocalBuild,
     pub users: authorization::Users,
-    pub watch: WatchHub,
-    pub background: DiskHandle,
-    pub admitter: Admitter,
-    pub peers: Peers,
-    pub peer_rpcs: peer_rpc::PeerRpcs,
     pub plugins: PluginRegistry,
-    pub backups: kuorum_backup::backup::BackupHandle,
-    /// The target that the flags name. A plugin may replace its directory.
-    pub backup_target: BackupTarget,
-    /// Comma separated.
-    pub backup_recipients: String,
+    pub watch: WatchHub,
     pub activity: activity::Activity,
     pub monitor: monitor::Monitor,
-    /// The state that the start has published. Its phase and figures may be out of date.
-    pub member_state: SharedMemberState,
-    /// Heals this member, and lets it leave.
-    pub local: Arc<LocalNode>,
-    /// The members that --force-new-cluster has dropped on this one.
-    pub forced_out: Vec<kuorum_state::cluster::MemberId>,
-    pub tls: MemberTls,
+    pub admitter: Admitter,
     pub loaded_plugins: LoadedPlugins,
     /// Bounds the memory of responses that clients have not read yet.
     pub budget: Budget,
-    /// Slots for plugin uploads. Each upload holds a chunk of its component in memory.
-    pub upload_slots: StreamSlots,
-    pub range_lengths: RangeLengths,
     /// Thread pools for long reads, hashes and passwords.
     pub pools: ThreadPools,
-    pub snapshots: Snapshots,
     pub admission_pool: AdmissionPool,
     pub large_writes: LargeWrites,
-    /// The keys whose plugin signatures this member trusts.
-    pub trusted_keys: TrustedKeys,
     /// Signals each change to the plugins, and each plugin that becomes ready on this member.
     pub plugins_changed: tokio::sync::watch::Receiver<()>,
     /// Timeout for requests that wait for other members.
     pub request_timeout: Duration,
     /// The origin of this process's monotonic time.
     pub started: Instant,
+}
+
+/// The rules that the flags set for requests. They never change.
+pub struct Settings {
+    pub limits: RequestLimits,
+    pub membership: MembershipRules,
+    /// The keys whose plugin signatures this member trusts.
+    pub trusted_keys: TrustedKeys,
+}
+
+/// The facts and handles that concern only this member.
+pub struct OwnMember {
+    pub build: upgrade::LocalBuild,
+    /// The state that the start has published. Its phase and figures may be out of date.
+    pub state: SharedMemberState,
+    /// Heals this member, and lets it leave.
+    pub lifecycle: Arc<LocalNode>,
+    /// The members that --force-new-cluster has dropped on this one.
+    pub forced_out: Vec<kuorum_state::cluster::MemberId>,
+    pub tls: MemberTls,
+    pub disk: DiskHandle,
+}
+
+/// The connections to the other members, and the calls over them.
+pub struct PeerLinks {
+    pub transport: Peers,
+    pub rpcs: peer_rpc::PeerRpcs,
+}
+
+/// The backup threads, and their flags.
+pub struct Backups {
+    pub handle: kuorum_backup::backup::BackupHandle,
+    /// The target that the flags name. A plugin may replace its directory.
+    pub target: BackupTarget,
+    /// Comma separated.
+    pub recipients: String,
+}
+
+/// The state of calls that move much data in pieces: uploads, large ranges and snapshots.
+pub struct Transfers {
+    /// Slots for plugin uploads. Each upload holds a chunk of its component in memory.
+    pub upload_slots: StreamSlots,
+    pub range_lengths: RangeLengths,
+    pub snapshots: Snapshots,
 }
 
 /// Concurrent plugin uploads. Each holds one or two chunks in memory.
@@ -165,7 +190,7 @@ impl Node {
             alarms: self.alarms.clone(),
             registry: self.plugins.clone(),
             loaded_plugins: self.loaded_plugins.clone(),
-            compacted: self.background.compacted(),
+            compacted: self.own.disk.compacted(),
             started: self.started,
         }
     }

@@ -48,7 +48,7 @@ impl HealthProbe {
     async fn run(self, node: &Node) -> ProbeOutcome {
         let reason = match self {
             // Anyone may ask, so the reason names no key.
-            Self::DataCorruption if node.local.condition.is_unrepaired() => {
+            Self::DataCorruption if node.own.lifecycle.condition.is_unrepaired() => {
                 Some("the store has corrupt data: see `kuorum status`".to_owned())
             }
             Self::DataCorruption => {

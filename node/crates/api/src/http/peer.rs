@@ -108,7 +108,10 @@ async fn removed(State(node): State<Arc<Node>>, headers: HeaderMap) -> Response<
     if !has_cluster_id(&node, &headers) {
         return cluster_id_mismatch();
     }
-    typed(JSON, serde_json::to_string(&[&node.members.removed(), &node.forced_out]).expect("numbers are always JSON"))
+    typed(
+        JSON,
+        serde_json::to_string(&[&node.members.removed(), &node.own.forced_out]).expect("numbers are always JSON"),
+    )
 }
 
 /// Replaces a member of this cluster. Requests from browsers never get here ([`super::origin`]).
@@ -130,7 +133,7 @@ async fn replace(State(node): State<Arc<Node>>, headers: HeaderMap, body: Body) 
             (false, false) => RequestKind::Rebuild,
         };
         let request = replacement::Request { name: &name, peer_urls: &peer_urls, kind };
-        replace::replace(&node.local, request, node.rules.learners_max).await
+        replace::replace(&node.own.lifecycle, request, node.settings.membership.learners_max).await
     });
     match replaced.await.unwrap_or(Err(ReplaceError::MaybeRemoved(Refusal::Stopped))) {
         Ok(id) => plain_text(id.0.to_string()),

@@ -84,7 +84,7 @@ fn sample(node: &Node) {
     let raft = node.consensus.status();
     let server = &metrics.server;
     server.has_leader.set(f64::from(raft.leader.is_some()));
-    metrics.set_feature_levels(node.members.level().0, node.build.fence.level_max().0);
+    metrics.set_feature_levels(node.members.level().0, node.own.build.fence.level_max().0);
     let epoch = node.plugins.epoch().get();
     if epoch > 0 || node.loaded_plugins.has_plugins() {
         metrics.policies().epoch.set(epoch as f64);

@@ -101,7 +101,7 @@ pub(super) async fn serve(api: Arc<ApiContext>, routes: Routers, client: Arc<Cli
         Some(Established::Peer(socket)) => {
             // A peer connection gets its own thread: peers send continuously, and must not wait for clients.
             drop(idle);
-            api.node.peers.accept(socket, slot);
+            api.node.peers.transport.accept(socket, slot);
         }
         Some(Established::StateRequest(socket)) => {
             let answer =

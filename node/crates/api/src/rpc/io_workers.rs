@@ -73,7 +73,7 @@ pub fn serve(
     options: &RpcOptions,
 ) -> io::Result<(ApiServer, ClientOpener)> {
     let lobby =
-        bound.lobby.take().map_or_else(|| Lobby::open(&bound.runtime, &bound.listeners, &node.member_state), Ok)?;
+        bound.lobby.take().map_or_else(|| Lobby::open(&bound.runtime, &bound.listeners, &node.own.state), Ok)?;
     lobby.follow(&node);
     let (stopping, stop) = watch::channel(false);
     let (open, opened) = watch::channel(false);
@@ -246,7 +246,7 @@ impl IoWorker {
             tokio::spawn(watch_leader(Arc::clone(&self.api), leaderless));
             tokio::spawn(fold_samples());
             let node = Arc::clone(&self.api.node);
-            tokio::spawn(node.peer_rpcs.clone().serve(Arc::clone(&node)));
+            tokio::spawn(node.peers.rpcs.clone().serve(Arc::clone(&node)));
             tokio::spawn(service::activity::keep_time(Arc::clone(&node)));
             tokio::spawn(service::monitor::run(Arc::clone(&node), becomes_true(self.opened)));
             tokio::spawn(service::backup::share_tail(Arc::clone(&node)));

@@ -33,7 +33,7 @@ const TAIL_POLL: Duration = Duration::from_millis(250);
 
 /// Tells this member's tail what the others have uploaded, until the node stops.
 pub(crate) async fn share_tail(node: Arc<Node>) {
-    let tail = &node.backups.tail;
+    let tail = &node.backups.handle.tail;
     while tail.is_enabled() {
         if tail.progress().is_none() {
             tokio::time::sleep(TAIL_POLL).await;
@@ -60,7 +60,7 @@ pub(crate) async fn take(node: Arc<Node>, _: Arc<Caller>, request: BackupTakeReq
     let consent =
         Consent { loss: request.accept_loss, retention: request.accept_retention, new_history: request.accept_history };
     let request = BackupRequest { is_full: request.full, consent, done };
-    node.backups.request(request).map_err(|_| Refusal::TooManyRequests)?;
+    node.backups.handle.request(request).map_err(|_| Refusal::TooManyRequests)?;
     let (taken, released) = outcome.await.map_err(|_| Refusal::Stopped)?.map_err(Refusal::Invalid)?;
     let TakenBackup { id, revision, bytes, location, .. } = taken;
     let taken_ms = BackupId::parse(&id).map_or(0, |name| name.taken_ms);
@@ -75,7 +75,7 @@ async fn target_prepared(node: &Node) {
 
 pub(crate) async fn list(node: Arc<Node>, caller: Arc<Caller>, _: BackupListRequest) -> Result<BackupListResponse> {
     refresh(&node, LIST_TIMEOUT).await;
-    let status = node.backups.status();
+    let status = node.backups.handle.status();
     let target = target(&node);
     let unlisted = (target.is_some() && !status.has_listed)
         .then(|| "this member has not listed its target yet, so backups may be missing here: try again".to_owned());
@@ -109,7 +109,7 @@ pub(super) async fn refresh(node: &Node, timeout: Duration) {
         target_prepared(node).await;
         let (listed, is_listed) = oneshot::channel();
         // The caller may have gone.
-        node.backups.refresh(Box::new(move || listed.send(()).unwrap_or(())));
+        node.backups.handle.refresh(Box::new(move || listed.send(()).unwrap_or(())));
         is_listed.await
     };
     tokio::time::timeout(timeout, refreshed).await.ok();
@@ -123,7 +123,7 @@ pub(super) async fn report(node: &Node, request: &ClusterStatusRequest) -> Resul
     if node.activity.backup_list_due_ms.fetch_update(Ordering::Relaxed, Ordering::Relaxed, postpone).is_ok() {
         refresh(node, REPORT_LIST_TIMEOUT).await;
     }
-    let (backups, recipients) = (node.backups.clone(), Some(node.backup_recipients.clone()));
+    let (backups, recipients) = (node.backups.handle.clone(), Some(node.backups.recipients.clone()));
     let report = move || {
         let (status, tail) = (backups.status(), backups.tail.status());
         let inventory = Inventory::of_member(status.backups);
@@ -162,8 +162,8 @@ pub fn configured_target(config: &BackupConfig) -> BackupTarget {
 
 fn target(node: &Node) -> Option<BackupTarget> {
     match node.loaded_plugins.backup_target() {
-        Some((plugin, _)) => Some(BackupTarget { directory: String::new(), plugin, ..node.backup_target.clone() }),
-        None => Some(node.backup_target.clone()).filter(|target| !target.directory.is_empty()),
+        Some((plugin, _)) => Some(BackupTarget { directory: String::new(), plugin, ..node.backups.target.clone() }),
+        None => Some(node.backups.target.clone()).filter(|target| !target.directory.is_empty()),
     }
 }
 

@@ -59,7 +59,7 @@ pub(crate) async fn member_add(
     // etcd sorts them on add, but not on update.
     peer_urls.sort();
     let id = MemberId::when_added(&peer_urls, unix_ms() / 1_000);
-    let learners_max = node.rules.learners_max;
+    let learners_max = node.settings.membership.learners_max;
     let is_learner = request.is_learner;
     let change = MemberChange::Add { id, peer_urls: peer_urls.clone(), is_learner, learners_max };
     let members = propose_change(&node, change, |node| check_add(node, is_learner)).await?;
@@ -130,7 +130,7 @@ async fn promote(node: &Node, request: &MemberPromoteRequest) -> Result<MemberPr
     let id = MemberId(request.id);
     node.consensus.check_caught_up(id).await?;
     // The learner counts as started, since it has caught up with the leader.
-    let check = |node: &Node| match node.rules.strict && !keeps_quorum(&node.members.list(), None, 1, 1) {
+    let check = |node: &Node| match node.settings.membership.strict && !keeps_quorum(&node.members.list(), None, 1, 1) {
         true => Err(Refusal::NotEnoughStarted),
         false => Ok(()),
     };
@@ -165,7 +165,7 @@ async fn propose_change(node: &Node, change: MemberChange, check: impl Fn(&Node)
 }
 
 fn check_add(node: &Node, is_learner: bool) -> Result<()> {
-    if !node.rules.strict {
+    if !node.settings.membership.strict {
         return Ok(());
     }
     let members = node.members.list();
@@ -185,14 +185,14 @@ fn check_add(node: &Node, is_learner: bool) -> Result<()> {
 fn check_remove(node: &Node, id: MemberId) -> Result<()> {
     let members = node.members.list();
     let is_learner = members.iter().any(|member| member.id == id && member.is_learner);
-    if !node.rules.strict || is_learner {
+    if !node.settings.membership.strict || is_learner {
         return Ok(());
     }
     if !keeps_quorum(&members, Some(id), 0, 0) {
         return Err(Refusal::NotEnoughStarted);
     }
     // Removing a member that is down cannot hurt the active quorum.
-    if id != node.header_fields.member_id && node.peers.connected_for(id).is_none() {
+    if id != node.header_fields.member_id && node.peers.transport.connected_for(id).is_none() {
         return Ok(());
     }
     let voters = members.iter().filter(|member| !member.is_learner).count();
@@ -201,8 +201,9 @@ fn check_remove(node: &Node, id: MemberId) -> Result<()> {
     }
     // Members that can't be dialled do not reach each other, and may have a quorum only through this one.
     let others = members.iter().filter(|member| !member.is_learner && member.id != id);
-    let is_dialled =
-        |other: MemberId| node.peers.connected_for(other).is_some() && node.peers.blocked_because(other).is_none();
+    let is_dialled = |other: MemberId| {
+        node.peers.transport.connected_for(other).is_some() && node.peers.transport.blocked_because(other).is_none()
+    };
     if id == node.header_fields.member_id && voters > 2 && !others.map(|other| other.id).any(is_dialled) {
         return Err(Refusal::Unhealthy);
     }
@@ -221,7 +222,7 @@ fn connected(node: &Node, members: &[cluster::Member]) -> usize {
     let is_connected = |member: &&cluster::Member| {
         !member.is_learner
             && (member.id == node.header_fields.member_id
-                || node.peers.connected_for(member.id).is_some_and(|connected| connected > CONNECTED_MIN))
+                || node.peers.transport.connected_for(member.id).is_some_and(|connected| connected > CONNECTED_MIN))
     };
     members.iter().filter(is_connected).count()
 }

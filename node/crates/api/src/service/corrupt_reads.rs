@@ -25,7 +25,7 @@ struct NeededRange {
 
 /// Reads what the write needs, if this member has corruption that outlasted a repair.
 pub(super) async fn check(node: &Node, caller: &Caller, write: &WriteRequest) -> Result<()> {
-    if node.local.condition.is_unrepaired() { Box::pin(read_needed(node, caller, write)).await } else { Ok(()) }
+    if node.own.lifecycle.condition.is_unrepaired() { Box::pin(read_needed(node, caller, write)).await } else { Ok(()) }
 }
 
 async fn read_needed(node: &Node, caller: &Caller, write: &WriteRequest) -> Result<()> {

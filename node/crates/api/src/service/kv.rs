@@ -205,14 +205,14 @@ pub(crate) async fn compact(node: Arc<Node>, _: Arc<Caller>, request: Compaction
     let compacted = node.consensus.propose(command).await;
     if physical.is_some() && matches!(compacted, Err(Refusal::Compacted)) {
         // Another client has compacted already. This one still waits until the disk space is freed.
-        node.background.wait_for_compaction(node.store.get().compacted()).await?;
+        node.own.disk.wait_for_compaction(node.store.get().compacted()).await?;
     }
     let mut response = match compacted? {
         Reply::Compact(response) => response,
         other => return Err(unexpected("a compaction", &other)),
     };
     if let Some(revision) = physical {
-        node.background.wait_for_compaction(revision).await?;
+        node.own.disk.wait_for_compaction(revision).await?;
     }
     node.fill_header(&mut response.header);
     Ok(response)

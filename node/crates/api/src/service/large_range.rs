@@ -34,7 +34,8 @@ pub(super) async fn serve(node: &Arc<Node>, caller: &Arc<Caller>, query: RangeQu
     let store = node.store.clone();
     // The store is fetched only when the pass starts, since a Raft snapshot may have replaced it meanwhile.
     let pass = move |query| MeasuredRange::of(&store.get(), query).map(Arc::new).map_err(refusal_of);
-    let source = node.range_lengths.measure(&node.pools.long, JobOwner::of(node, caller), query, pass).await?;
+    let source =
+        node.transfers.range_lengths.measure(&node.pools.long, JobOwner::of(node, caller), query, pass).await?;
     // `more` and `count` go before the KV pairs here. Protobuf ignores field order.
     let encoder =
         RangeEncoder::new(node.header_fields.header(source.summary.revision.0), EncodedKvs::default(), source.summary);

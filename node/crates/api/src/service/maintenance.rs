@@ -84,7 +84,7 @@ pub(crate) async fn alarm(node: Arc<Node>, caller: Arc<Caller>, request: AlarmRe
 }
 
 pub(crate) async fn defragment(node: Arc<Node>, _: Arc<Caller>, _: DefragmentRequest) -> Result<DefragmentResponse> {
-    node.background.defragment().await?;
+    node.own.disk.defragment().await?;
     Ok(DefragmentResponse::default())
 }
 

@@ -55,7 +55,7 @@ pub(super) async fn space_local(node: &Node, _: &SpaceRequest) -> Result<SpaceRe
         db_bytes: sizes.allocated_bytes,
         in_use_bytes: sizes.in_use_bytes,
         disk_free_bytes: node.admitter.disk_free_bytes(),
-        is_defragmenting: node.background.is_defragmenting(),
+        is_defragmenting: node.own.disk.is_defragmenting(),
         slowest_watcher: node.watch.slowest_watcher().map_or(0, |revision| revision.0),
         p99_write_us: metrics::get().recent.writes.p99_us(),
         lacks_room: node.admitter.is_disk_full(),
@@ -64,6 +64,6 @@ pub(super) async fn space_local(node: &Node, _: &SpaceRequest) -> Result<SpaceRe
 }
 
 pub(super) async fn defragment_local(node: &Node, _: &DefragmentRequest) -> Result<DefragmentResponse> {
-    node.background.defragment().await?;
+    node.own.disk.defragment().await?;
     Ok(DefragmentResponse::default())
 }

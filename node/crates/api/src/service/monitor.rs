@@ -375,7 +375,7 @@ async fn serves_reads(node: &Node) -> bool {
 }
 
 fn blocked_peers(node: &Node) -> Vec<BlockedPeer> {
-    let blocked = |id: MemberId| Some(BlockedPeer { id: id.0, error: node.peers.blocked_because(id)? });
+    let blocked = |id: MemberId| Some(BlockedPeer { id: id.0, error: node.peers.transport.blocked_because(id)? });
     node.members.list().into_iter().filter_map(|member| blocked(member.id)).collect()
 }
 
@@ -386,13 +386,13 @@ async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<Me
         (node.consensus.status(), node.sizes(), node.store.get(), now_ms(node.started));
     let others = node.members.list().into_iter().filter(|member| member.id != node.header_fields.member_id);
     let (connected, unconnected) =
-        others.map(|other| other.id.0).partition(|id| node.peers.connected_for(MemberId(*id)).is_some());
+        others.map(|other| other.id.0).partition(|id| node.peers.transport.connected_for(MemberId(*id)).is_some());
     let phase = if serves_reads { Phase::Running } else { Phase::NoLeader };
     Ok(MemberReport {
         connected,
         unconnected,
         blocked_peers: blocked_peers(node),
-        corruption: node.local.condition.corruption(),
+        corruption: node.own.lifecycle.condition.corruption(),
         leader: raft.leader.map_or(0, |leader| leader.0),
         term: raft.term.get(),
         committed: raft.committed.get(),
@@ -404,9 +404,9 @@ async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<Me
         quota_bytes: node.admitter.quota_bytes().unwrap_or(0),
         disk_free_bytes: node.admitter.disk_free_bytes(),
         is_disk_full: node.admitter.is_disk_full(),
-        is_defragmenting: node.background.is_defragmenting(),
+        is_defragmenting: node.own.disk.is_defragmenting(),
         uptime_ms,
-        serves_reads: serves_reads && !node.local.condition.has_resigned(),
+        serves_reads: serves_reads && !node.own.lifecycle.condition.has_resigned(),
         refusing_plugins: node.loaded_plugins.refusing(),
         is_preparing_guard: node.loaded_plugins.preparing_guard().is_some(),
         skips_fsync: Some(node.monitor.skips_fsync),
@@ -415,7 +415,7 @@ async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<Me
         standings: node.loaded_plugins.statuses(&node.plugins.list()),
         load: if request.with_load { node.activity.load(uptime_ms) } else { Vec::new() },
         backups: backups?,
-        has_backup_tail: node.backups.tail.is_enabled(),
+        has_backup_tail: node.backups.handle.tail.is_enabled(),
         wal_wait_ms: millis(files::WAL_WRITES.oldest()),
         flush_wait_ms: millis(files::FLUSHES.oldest()),
         is_wal_blocked: node.admitter.free_space().is_wal_blocked(),
@@ -425,8 +425,8 @@ async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<Me
         auto_compaction: node.monitor.auto_compaction.clone(),
         watch_lag_ms: millis(node.watch.lag()),
         slowest_watcher: node.watch.lagging().into_iter().next(),
-        is_stopping: node.local.condition.is_stopping(),
-        is_leaving: node.local.condition.is_leaving(),
+        is_stopping: node.own.lifecycle.condition.is_stopping(),
+        is_leaving: node.own.lifecycle.condition.is_leaving(),
         state_json: own_state::in_phase(node, phase).to_json(),
         // A record that can't be read is reported as corruption.
         applied_revision: (store.applied_revision().ok())
@@ -439,7 +439,7 @@ async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<Me
 
 pub(crate) fn certificates(node: &Node) -> Vec<CertificateStatus> {
     let mut all = Vec::new();
-    for (port, credentials) in [("client port", &node.tls.clients), ("peer port", &node.tls.peers)] {
+    for (port, credentials) in [("client port", &node.own.tls.clients), ("peer port", &node.own.tls.peers)] {
         all.extend(credentials.in_use().into_iter().map(|(role, file, certificate)| CertificateStatus {
             role: format!("{port}'s {role}"),
             file: file.map(|file| file.display().to_string()).unwrap_or_default(),

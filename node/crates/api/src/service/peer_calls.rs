@@ -28,13 +28,13 @@ impl PeerCalls for Node {
 
     fn has_repair(&self, member: MemberId) -> BoxFuture<'_, Result<bool>> {
         Box::pin(async move {
-            self.peers.knows_levels(member).ok_or(Refusal::Unhealthy)?;
+            self.peers.transport.knows_levels(member).ok_or(Refusal::Unhealthy)?;
             Ok(upgrade::ask(self, member, Level(0)).await?.is_some_and(|build| build.has_repair))
         })
     }
 
     fn call(&self, member: MemberId, request: RepairRequest) -> BoxFuture<'_, Result<Bytes>> {
-        let (rpcs, peers) = (&self.peer_rpcs, &self.peers);
+        let (rpcs, peers) = (&self.peers.rpcs, &self.peers.transport);
         Box::pin(async move {
             match request {
                 RepairRequest::Value(request) => rpcs.call(peers, member, PeerMethod::Value, &request).await,

@@ -106,7 +106,7 @@ impl PeerRpcs {
     /// Serves incoming requests until the node stops. Runs on one I/O worker.
     pub(crate) async fn serve(self, node: Arc<Node>) {
         let Some(mut incoming_rx) = self.0.incoming_rx.lock().take() else { return };
-        node.local.attach(Arc::<Node>::downgrade(&node));
+        node.own.lifecycle.attach(Arc::<Node>::downgrade(&node));
         while let Some(incoming) = incoming_rx.recv().await {
             tokio::spawn(serve_request(Arc::clone(&node), incoming));
         }
@@ -203,7 +203,7 @@ async fn serve_request(node: Arc<Node>, incoming: PeerRequest) {
         Ok(bytes) => (0, bytes),
         Err(refusal) => (code_of(&refusal), Vec::new()),
     };
-    let deliver = deliver(&node.peers, from, |out| {
+    let deliver = deliver(&node.peers.transport, from, |out| {
         out.put_u64_le(number);
         out.put_u8(code);
         out.extend_from_slice(&bytes);
@@ -213,15 +213,15 @@ async fn serve_request(node: Arc<Node>, incoming: PeerRequest) {
 }
 
 async fn value_local(node: &Node, request: &ValueRequest) -> Result<ValueResponse> {
-    fetch::serve(&node.local, request).await
+    fetch::serve(&node.own.lifecycle, request).await
 }
 
 async fn entry_local(node: &Node, request: &EntryRequest) -> Result<EntryResponse> {
-    entries::serve(&node.local, request)
+    entries::serve(&node.own.lifecycle, request)
 }
 
 async fn turn_local(node: &Node, request: &TurnRequest) -> Result<TurnResponse> {
-    departure::serve(&node.local, request).await
+    departure::serve(&node.own.lifecycle, request).await
 }
 
 /// Sends a response as soon as there is a connection. A member that has just started can send before it is reachable. If the
@@ -289,7 +289,7 @@ pub(super) async fn call_member<Q: Message, A: Message + Default>(
     if member == node.header_fields.member_id {
         return local(node, request).await;
     }
-    let response = node.peer_rpcs.call(&node.peers, member, method, request).await?;
+    let response = node.peers.rpcs.call(&node.peers.transport, member, method, request).await?;
     A::decode(response).map_err(|error| Refusal::Internal(error.to_string()))
 }
 
@@ -317,7 +317,7 @@ pub(super) async fn call_leader<Q: Message, A: Message + Default>(
                         }
                     };
                     let response = tokio::select! {
-                        response = node.peer_rpcs.call(&node.peers, leader, method, request) => response,
+                        response = node.peers.rpcs.call(&node.peers.transport, leader, method, request) => response,
                         // The old leader may have lost power, which its connections detect much later.
                         () = replaced => Err(Refusal::NotLeader),
                     };

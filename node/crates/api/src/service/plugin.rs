@@ -56,8 +56,8 @@ pub(crate) async fn list(node: Arc<Node>, _: Arc<Caller>, request: PluginListReq
     let facts = Some(PolicyFacts {
         feature_level: node.members.level().0,
         auth_enabled: node.users.auth.view().is_enabled(),
-        has_backup_dir: !node.backup_target.directory.is_empty(),
-        backups: node.backups.count() as u64,
+        has_backup_dir: !node.backups.target.directory.is_empty(),
+        backups: node.backups.handle.count() as u64,
     });
     Ok(PluginListResponse { policy_epoch: node.plugins.epoch().get(), plugins, standings, decision, facts })
 }
@@ -268,7 +268,7 @@ async fn with_component<T: Send + 'static>(
 /// Validates the component before the load is proposed. Every member repeats these checks when it prepares the plugin, with the
 /// same result.
 async fn check_file(node: &Arc<Node>, load: &PluginLoad, caller: &Caller) -> Result<()> {
-    let (sha256, trusted_keys, load) = (load.sha256.clone(), node.trusted_keys.clone(), load.clone());
+    let (sha256, trusted_keys, load) = (load.sha256.clone(), node.settings.trusted_keys.clone(), load.clone());
     let check = move |component: &[u8]| {
         let limits = load.limits.unwrap_or_default();
         let limits = RequestedLimits::set(limits.fuel, limits.memory_bytes, limits.deadline_ms);
@@ -342,7 +342,7 @@ impl ComponentUpload {
         if component_bytes == 0 || component_bytes > COMPONENT_BYTES_MAX {
             return Err(PluginChangeError::BadComponentSize(component_bytes).into());
         }
-        let mut slot = node.upload_slots.take().await?;
+        let mut slot = node.transfers.upload_slots.take().await?;
         slot.begin();
         // The component may have been removed through another member.
         node.consensus.read_barrier().await?;

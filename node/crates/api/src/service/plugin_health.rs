@@ -104,5 +104,5 @@ pub(super) async fn health_local(node: &Node, _: &BackupHealthRequest) -> Result
     standings.retain(|standing| {
         !standing.call_failures.is_empty() || !standing.warnings.is_empty() || !standing.notices.is_empty()
     });
-    Ok(BackupHealthResponse { standings, ..node.backups.health() })
+    Ok(BackupHealthResponse { standings, ..node.backups.handle.health() })
 }

@@ -112,7 +112,7 @@ impl RangeStream {
             return Ok(Some((self.last(kvs, remaining > 0, self.sent + remaining), reservation)));
         }
         let chunk = RangeResponse { kvs, ..RangeResponse::default() };
-        let target_bytes = self.node.limits.request_bytes_max;
+        let target_bytes = self.node.settings.limits.request_bytes_max;
         self.query.limit = next_limit(self.query.limit, chunk.encoded_len(), target_bytes).min(self.wanted);
         Ok(Some((RangeStreamResponse { range_response: Some(chunk) }, reservation)))
     }
@@ -135,7 +135,7 @@ impl RangeStream {
 
     async fn read(&self, query: RangeQuery) -> Result<(RangeChunk, RangeSummary, Reservation)> {
         metrics::get().mvcc.ranges.increment(1);
-        let bytes_max = CHUNK_SIZES_MAX * self.node.limits.request_bytes_max;
+        let bytes_max = CHUNK_SIZES_MAX * self.node.settings.limits.request_bytes_max;
         let read = ChunkRead { pin: Arc::clone(&self.pin), query, bytes_max, budget: self.node.budget.clone() };
         reads::read(&self.node, &self.caller, read).await
     }

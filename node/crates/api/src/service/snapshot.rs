@@ -63,8 +63,8 @@ impl SnapshotStream {
     /// Waits for a slot and starts the thread.
     pub(crate) async fn open(node: Arc<Node>, caller: Arc<Caller>, _: SnapshotRequest) -> Result<Self> {
         let author = authorization::permit(&node, &caller, AuthState::check_root).await?.author;
-        let slot = node.snapshots.slots.take().await?;
-        let read = timeout(READ_TIMEOUT, Arc::clone(&node.snapshots.reads).acquire_owned()).await;
+        let slot = node.transfers.snapshots.slots.take().await?;
+        let read = timeout(READ_TIMEOUT, Arc::clone(&node.transfers.snapshots.reads).acquire_owned()).await;
         let read = read.map_err(|_| Refusal::NoStreamSlot)?.map_err(|_| Refusal::Stopped)?;
         let (sender, messages) = mpsc::channel(PIECES_MAX);
         let (ended, outcome) = oneshot::channel();
@@ -96,7 +96,7 @@ fn send(
     author: &Author,
     read: OwnedSemaphorePermit,
 ) -> Result<()> {
-    let (store, dir) = (node.store.get(), &node.snapshots.dir);
+    let (store, dir) = (node.store.get(), &node.transfers.snapshots.dir);
     let snapshot = PreparedSnapshot::read(&store, dir, &|| !client.is_closed());
     if let Err(refused) = node.users.auth.view().check_root(author) {
         // The snapshot may hold writes from after the caller lost its rights. Clients log in again after `OldRevision`.

@@ -69,7 +69,7 @@ pub(crate) async fn finalize(
 /// # Errors
 /// While a founder is unreachable.
 pub async fn prepare_founding(node: &Node) -> Result<Option<Admitted>> {
-    let level = node.build.founder_level;
+    let level = node.own.build.founder_level;
     if node.members.level() >= level || !node.members.removed().is_empty() {
         return Ok(None);
     }
@@ -86,7 +86,7 @@ pub async fn prepare_founding(node: &Node) -> Result<Option<Admitted>> {
 /// a founder waits for that.
 pub(super) async fn require(node: &Node, feature: Feature) -> Result<()> {
     let raised = async {
-        while node.members.level().require(feature).is_err() && node.build.founder_level.require(feature).is_ok() {
+        while node.members.level().require(feature).is_err() && node.own.build.founder_level.require(feature).is_ok() {
             sleep(POLL).await;
         }
     };
@@ -136,7 +136,7 @@ async fn ask_all(node: &Node, members: Vec<Member>, mark: Level) -> Vec<UpgradeM
 pub(super) async fn ask(node: &Node, member: MemberId, mark: Level) -> Result<Option<MemberBuild>> {
     let (request, is_local) = (MemberBuildRequest { mark_level: mark.0 }, member == node.header_fields.member_id);
     for _ in 0..POLLS_MAX {
-        match is_local.then_some(true).or_else(|| node.peers.knows_levels(member)) {
+        match is_local.then_some(true).or_else(|| node.peers.transport.knows_levels(member)) {
             Some(false) => return Ok(None),
             Some(true) => match call_member(node, member, PeerMethod::Build, &request, build_local).await {
                 // The connection has ended.
@@ -151,7 +151,7 @@ pub(super) async fn ask(node: &Node, member: MemberId, mark: Level) -> Result<Op
 }
 
 pub(super) async fn build_local(node: &Node, request: &MemberBuildRequest) -> Result<MemberBuild> {
-    let LocalBuild { version, commit, fence, founder_level } = &node.build;
+    let LocalBuild { version, commit, fence, founder_level } = &node.own.build;
     let (mark, mut failure) = (Level(request.mark_level), None);
     if mark > fence.marked() {
         let fence = fence.clone();

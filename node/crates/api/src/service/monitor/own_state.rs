@@ -13,7 +13,7 @@ pub(crate) async fn confirmed(node: &Node) -> MemberState {
 }
 
 pub(crate) fn in_phase(node: &Node, phase: Phase) -> MemberState {
-    let (published, raft) = (node.member_state.get(), node.consensus.status());
+    let (published, raft) = (node.own.state.get(), node.consensus.status());
     let (last_term, last_index) = match &published.data {
         Some(at_start) if raft.last_index.get() == 0 => (at_start.last_term, at_start.last_index),
         Some(_) | None => (raft.last_term.get(), raft.last_index.get()),

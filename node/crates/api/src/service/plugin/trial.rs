@@ -33,7 +33,7 @@ pub(crate) async fn run(
             if prepared.kinds().contains(&PolicyKind::BackupSchedule) {
                 backup::refresh(&node, LIST_TIMEOUT).await;
             }
-            let trial = Trial::of(node.job_context(), &node, prepared, node.backups.status().backups).await;
+            let trial = Trial::of(node.job_context(), &node, prepared, node.backups.handle.status().backups).await;
             let mut response = node.pools.long.run(JobOwner::of(&node, &caller), move || trial.run()).await?;
             response.warnings.extend(unposted.map(|refusal| refusal.to_string()));
             response

@@ -84,7 +84,7 @@ pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
     // A running etcd has the ports.
     let listeners = (!follow::is_needed(config)?).then(|| rpc::bind(&config.listen, &security)).transpose()?;
     let listeners = listeners.map(|bound| bound.telling(&member_state)).transpose()?;
-    let audit = config.audit.as_ref().map(AuditLog::start).transpose().map_err(anyhow::Error::msg)?;
+    let audit = config.audit.as_ref().map(AuditLog::start).transpose()?;
     let mut signals = signals::watch(audit.clone())?;
     log_startup(config);
     options.desired_members.as_deref().map(reconcile::read_desired).transpose()?;

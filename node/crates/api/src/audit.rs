@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use anyhow::anyhow;
 use crossbeam_channel::Sender;
 use kuorum_base::clock::unix_ms;
 use kuorum_base::method::Method;
@@ -90,16 +91,16 @@ impl AuditLog {
     ///
     /// # Errors
     /// A message that names the file, when it cannot be opened for writing.
-    pub fn start(config: &AuditConfig) -> Result<Self, String> {
+    pub fn start(config: &AuditConfig) -> anyhow::Result<Self> {
         let (queue, receiver) = crossbeam_channel::unbounded();
         let counts = Arc::<AuditCounts>::default();
         let output = AuditOutput::open(config.file.clone()).map_err(|error| {
             let file = config.file.as_deref().unwrap_or("stdout".as_ref()).display();
-            format!("--audit-log: {file} can't be written ({error}); name a file in an existing directory")
+            anyhow!("--audit-log: {file} can't be written ({error}); name a file in an existing directory")
         })?;
         let writer = AuditWriter::new(output, Arc::clone(&counts));
         let thread = std::thread::Builder::new().name("audit".into()).spawn(move || writer.run(&receiver));
-        thread.map_err(|error| format!("cannot start a thread: {error}"))?;
+        thread.map_err(|error| anyhow!("cannot start a thread: {error}"))?;
         let rule = |conditions: &AuditRule| SampledRule { conditions: conditions.clone(), matched: AtomicU64::new(0) };
         Ok(Self(Arc::new(Inner { rules: config.rules.iter().map(rule).collect(), queue, counts })))
     }

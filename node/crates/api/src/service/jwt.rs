@@ -5,6 +5,7 @@
 //!
 //! Signing and verifying take up to some milliseconds, so verified tokens are cached.
 
+use anyhow::{Context as _, Result, anyhow, bail};
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use hmac::Hmac;
@@ -75,12 +76,12 @@ fn number<'de, D: serde::Deserializer<'de>>(claim: D) -> Result<Option<f64>, D::
 impl Jwt {
     /// # Errors
     /// When the method is unknown or a key does not fit it.
-    pub fn new(method: &str, private: Option<&[u8]>, public: Option<&[u8]>, ttl_seconds: u64) -> Result<Self, String> {
+    pub fn new(method: &str, private: Option<&[u8]>, public: Option<&[u8]>, ttl_seconds: u64) -> Result<Self> {
         let keys = keys_of(method, private, public)?;
         if let Some(sign) = &keys.sign
             && !sign(SAMPLE).is_some_and(|signature| (keys.verify)(SAMPLE, &signature))
         {
-            return Err("the public key is not that of the private key".to_owned());
+            bail!("the public key is not that of the private key");
         }
         Ok(Self { method: method.to_owned(), keys, ttl_seconds, verified: Cache::new(CACHED_MAX) })
     }
@@ -157,7 +158,7 @@ macro_rules! curve {
 }
 
 /// Reads the keys for an algorithm, named as in RFC 7518.
-fn keys_of(method: &str, private: Option<&[u8]>, public: Option<&[u8]>) -> Result<JwtKeys, String> {
+fn keys_of(method: &str, private: Option<&[u8]>, public: Option<&[u8]>) -> Result<JwtKeys> {
     match method {
         "HS256" => secret::<Hmac<Sha256>>(private),
         "HS384" => secret::<Hmac<Sha384>>(private),
@@ -175,7 +176,7 @@ fn keys_of(method: &str, private: Option<&[u8]>, public: Option<&[u8]>) -> Resul
             pair::<ed25519_dalek::Signature>(private, public)
         }
         _ => {
-            let (private, public) = rsa_keys(private, public)?;
+            let RsaKeys { private, public } = rsa_keys(private, public)?;
             match method {
                 "RS256" => pkcs1::<Sha256>(private, public),
                 "RS384" => pkcs1::<Sha384>(private, public),
@@ -183,15 +184,18 @@ fn keys_of(method: &str, private: Option<&[u8]>, public: Option<&[u8]>) -> Resul
                 "PS256" => rsa_pss::<Sha256>(private, public),
                 "PS384" => rsa_pss::<Sha384>(private, public),
                 "PS512" => rsa_pss::<Sha512>(private, public),
-                _ => Err(format!("{method:?} is no sign-method; there are HS, RS, PS and ES256, 384, 512, and EdDSA")),
+                _ => bail!("{method:?} is no sign-method; there are HS, RS, PS and ES256, 384, 512, and EdDSA"),
             }
         }
     }
 }
 
-type RsaKeys = (Option<rsa::PrivateKey>, Option<rsa::PublicKey>);
+struct RsaKeys {
+    private: Option<rsa::PrivateKey>,
+    public: Option<rsa::PublicKey>,
+}
 
-fn rsa_keys(private: Option<&[u8]>, public: Option<&[u8]>) -> Result<RsaKeys, String> {
+fn rsa_keys(private: Option<&[u8]>, public: Option<&[u8]>) -> Result<RsaKeys> {
     let private = private_key(private, |key| match key {
         PrivateKey::Rsa(key) => Some(*key),
         _ => None,
@@ -200,10 +204,10 @@ fn rsa_keys(private: Option<&[u8]>, public: Option<&[u8]>) -> Result<RsaKeys, St
         rsa::PublicKey::from_public_key_der(der).ok().or_else(|| rsa::PublicKey::from_pkcs1_der(der).ok())
     })?;
     let public = public.or_else(|| private.as_ref().map(rsa::PrivateKey::to_public_key));
-    Ok((private, public))
+    Ok(RsaKeys { private, public })
 }
 
-fn pkcs1<D>(private: Option<rsa::PrivateKey>, public: Option<rsa::PublicKey>) -> Result<JwtKeys, String>
+fn pkcs1<D>(private: Option<rsa::PrivateKey>, public: Option<rsa::PublicKey>) -> Result<JwtKeys>
 where
     pkcs1v15::SigningKey<D>: From<rsa::PrivateKey> + Signer<pkcs1v15::Signature> + Send + Sync + 'static,
     pkcs1v15::VerifyingKey<D>: From<rsa::PublicKey> + Verifier<pkcs1v15::Signature> + Send + Sync + 'static,
@@ -212,7 +216,7 @@ where
     pair(private.map(pkcs1v15::SigningKey::<D>::from), public.map(pkcs1v15::VerifyingKey::<D>::from))
 }
 
-fn rsa_pss<D>(private: Option<rsa::PrivateKey>, public: Option<rsa::PublicKey>) -> Result<JwtKeys, String>
+fn rsa_pss<D>(private: Option<rsa::PrivateKey>, public: Option<rsa::PublicKey>) -> Result<JwtKeys>
 where
     pss::SigningKey<D>: From<rsa::PrivateKey> + Signer<pss::Signature> + Send + Sync + 'static,
     pss::VerifyingKey<D>: Verifier<pss::Signature> + Send + Sync + 'static,
@@ -222,9 +226,9 @@ where
 }
 
 /// HMAC signs and verifies with one secret. As in etcd, that is the file's exact bytes, with any BOM and newline.
-fn secret<M: hmac::Mac + hmac::KeyInit + Clone + Send + Sync + 'static>(key: Option<&[u8]>) -> Result<JwtKeys, String> {
-    let key = key.filter(|key| !key.is_empty()).ok_or("priv-key names no file with a secret")?;
-    let signing = <M as hmac::KeyInit>::new_from_slice(key).map_err(|error| error.to_string())?;
+fn secret<M: hmac::Mac + hmac::KeyInit + Clone + Send + Sync + 'static>(key: Option<&[u8]>) -> Result<JwtKeys> {
+    let key = key.filter(|key| !key.is_empty()).context("priv-key names no file with a secret")?;
+    let signing = <M as hmac::KeyInit>::new_from_slice(key).map_err(anyhow::Error::msg)?;
     let verifying = signing.clone();
     Ok(JwtKeys {
         sign: Some(Box::new(move |message| {
@@ -237,25 +241,23 @@ fn secret<M: hmac::Mac + hmac::KeyInit + Clone + Send + Sync + 'static>(key: Opt
 }
 
 /// Reads the file of `priv-key`. `of_kind` returns the key if the sign-method can use it.
-fn private_key<K>(file: Option<&[u8]>, of_kind: impl Fn(PrivateKey) -> Option<K>) -> Result<Option<K>, String> {
-    let read = |file| {
-        let key = PrivateKey::from_pem(file).map_err(|error| error.to_string())?;
-        of_kind(key).ok_or("its key is not of the kind that the sign-method needs".to_owned())
-    };
-    file.map(read).transpose().map_err(|problem: String| format!("the file of priv-key: {problem}"))
+fn private_key<K>(file: Option<&[u8]>, of_kind: impl Fn(PrivateKey) -> Option<K>) -> Result<Option<K>> {
+    let read =
+        |file| of_kind(PrivateKey::from_pem(file)?).context("its key is not of the kind that the sign-method needs");
+    file.map(read).transpose().map_err(|problem| anyhow!("the file of priv-key: {problem}"))
 }
 
-fn public_key<K>(file: Option<&[u8]>, parse: impl Fn(&[u8]) -> Option<K>) -> Result<Option<K>, String> {
+fn public_key<K>(file: Option<&[u8]>, parse: impl Fn(&[u8]) -> Option<K>) -> Result<Option<K>> {
     file.map(|file| tls::public_key(file, parse))
         .transpose()
-        .map_err(|problem| format!("the file of pub-key: {problem}"))
+        .map_err(|problem| anyhow!("the file of pub-key: {problem}"))
 }
 
 fn pair<S: SignatureEncoding + 'static>(
     private: Option<impl Signer<S> + Send + Sync + 'static>,
     public: Option<impl Verifier<S> + Send + Sync + 'static>,
-) -> Result<JwtKeys, String> {
-    let public = public.ok_or("neither priv-key nor pub-key names a file with a key")?;
+) -> Result<JwtKeys> {
+    let public = public.context("neither priv-key nor pub-key names a file with a key")?;
     let sign = move |key: Box<dyn Signer<S> + Send + Sync>| -> Sign {
         Box::new(move |message| Some(key.try_sign(message).ok()?.to_bytes().as_ref().to_vec()))
     };
@@ -317,10 +319,10 @@ mod tests {
         for (method, [private, public]) in
             [("RS256", pair!("rsa")), ("ES256", pair!("es256")), ("ES512", pair!("es512")), ("EdDSA", pair!("ed25519"))]
         {
-            assert_eq!(Jwt::new(method, Some(&private), Some(&public), 60).err(), None, "{method}");
-            let swapped = Jwt::new(method, Some(&public), None, 60).err().unwrap();
+            Jwt::new(method, Some(&private), Some(&public), 60).expect(method);
+            let swapped = Jwt::new(method, Some(&public), None, 60).err().unwrap().to_string();
             assert!(swapped.starts_with("the file of priv-key: no key is in it"), "{swapped}");
-            let other = Jwt::new("ES384", None, Some(&public), 60).err().unwrap();
+            let other = Jwt::new("ES384", None, Some(&public), 60).err().unwrap().to_string();
             assert!(other.starts_with("the file of pub-key: no public key of the right kind"), "{other}");
         }
     }

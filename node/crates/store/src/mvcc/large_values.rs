@@ -75,8 +75,8 @@ impl Store {
         Ok(collected)
     }
 
-    /// What the next [`Store::collect_values`] would find. `None` after a start with compacted history, and after
-    /// a collection has failed.
+    /// The history that the next [`Store::collect_values`] would find. `None` after a start with compacted history,
+    /// and after a collection has failed.
     pub fn unscanned_history(&self) -> Option<UnscannedHistory> {
         self.0.storage.unscanned_history()
     }

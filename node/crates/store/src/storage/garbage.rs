@@ -53,7 +53,7 @@ pub struct UnscannedHistory {
     pub value_file_bytes: u64,
 }
 
-/// What one compaction has made obsolete. The sizes are before compression.
+/// The records that one compaction has made obsolete. The sizes are before compression.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct ObsoleteRecords {
     pub(crate) changes: u64,

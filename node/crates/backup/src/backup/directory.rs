@@ -15,7 +15,6 @@ use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-use kuorum_base::files::unsynced::UnsyncedBytes;
 use kuorum_base::files::{self, disk_reserve, removal};
 use serde::{Deserialize, Serialize};
 
@@ -30,6 +29,9 @@ const META_FILE: &str = "meta.json";
 const PART_SUFFIX: &str = ".part";
 /// The largest `meta.json` that is read. A normal one has a few hundred bytes.
 const META_BYTES_MAX: u64 = 16 << 10;
+/// A backup is synced in steps of this size, so that its write-back stalls no WAL on the same disk. The throttle
+/// multiplies the time of each sync, so smaller steps make a large backup much slower.
+const SYNC_BYTES: u64 = 2 << 20;
 
 pub(crate) struct DirectoryTarget {
     path: PathBuf,
@@ -184,8 +186,7 @@ impl Target for DirectoryTarget {
             fs::remove_dir(&part).ok();
             io_error(&data)(error)
         })?;
-        let (unsynced, meta) = (UnsyncedBytes::default(), meta.clone());
-        Ok(Box::new(DirectoryUpload { directory: self, final_path, part, file, unsynced, bytes: 0, meta }))
+        Ok(Box::new(DirectoryUpload { directory: self, final_path, part, file, bytes: 0, meta: meta.clone() }))
     }
 
     fn list(&mut self) -> Result<Vec<ListedObject>, TargetError> {
@@ -225,7 +226,6 @@ struct DirectoryUpload<'a> {
     final_path: PathBuf,
     part: PathBuf,
     file: File,
-    unsynced: UnsyncedBytes,
     bytes: u64,
     meta: ObjectMeta,
 }
@@ -234,8 +234,12 @@ impl Upload for DirectoryUpload<'_> {
     fn write(&mut self, chunk: &[u8]) -> Result<(), TargetError> {
         // If the backup disk is not mounted, these writes go to the store's disk.
         disk_reserve::check(&self.part, chunk.len() as u64).map_err(io_error(&self.part))?;
-        self.unsynced.write(chunk, &self.file).map_err(io_error(&self.part))?;
-        self.bytes += chunk.len() as u64;
+        self.file.write_all(chunk).map_err(io_error(&self.part))?;
+        let end = self.bytes + chunk.len() as u64;
+        if end / SYNC_BYTES > self.bytes / SYNC_BYTES {
+            self.file.sync_data().map_err(io_error(&self.part))?;
+        }
+        self.bytes = end;
         Ok(())
     }
 

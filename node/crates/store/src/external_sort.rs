@@ -4,8 +4,12 @@
 //! An [`ExternalSorter`] sorts as many records as fit into memory, writes them to a file as one run, and continues.
 //! [`SortedRecords`] merges the runs, as often as needed. The file is unlinked, so a crash leaves nothing behind.
 //!
-//! The file takes about as much space as a store with the same records. Runs are compressed in blocks. Records that resemble their
-//! neighbours compress only once they are in one run, so the runs are merged early when the disk gets full.
+//! Each record is written once, unless there are more runs than one merge can read. Then some runs are merged first,
+//! and no more than that takes.
+//!
+//! On a small disk, the file takes about as much space as a store with the same records. Runs are compressed in blocks.
+//! Records that resemble their neighbours compress only once they are in one run, so the runs are merged early when
+//! the disk gets full.
 //!
 //! ```text
 //! block    stored length u32, length u32, LZ4 of whole records; the records themselves if the two lengths are equal
@@ -24,25 +28,29 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use kuorum_base::clock::throttle;
-use kuorum_base::files::unsynced::UnsyncedBytes;
 use kuorum_base::files::{disk_reserve, removal};
 use rustix::fs::{FallocateFlags, fallocate};
 
-/// Bytes of records in memory before they become a run.
-const RUN_BYTES_MAX: usize = 16 << 20;
-/// The most runs in a file. A merge holds one block of each in memory. 8 GiB, the largest store that etcd advises, make as many.
-const RUNS_MAX: usize = 512;
+/// The memory of a sorter beside a server: about 16 MiB. One pass sorts 8 GiB, the largest store that etcd advises.
+const PACED_LIMITS: SortLimits = SortLimits { first_run_bytes: 16 << 20, run_bytes_max: 16 << 20, runs_max: 512 };
+/// The memory of a sorter that has the machine to itself: about 64 MiB. One pass sorts 118 GiB.
+const UNPACED_LIMITS: SortLimits = SortLimits { run_bytes_max: 64 << 20, runs_max: 2_048, ..PACED_LIMITS };
+/// The size of a run doubles after each this many runs, up to its bound. So only a large sort takes more memory.
+const RUNS_PER_SIZE: usize = 128;
 /// The bytes of records at which a block ends.
 const BLOCK_BYTES: usize = 32 << 10;
 /// The bytes that are written between two checks of the free space.
 const CHECKED_BYTES: u64 = 1 << 20;
+/// A paced sorter syncs its file in steps of this size, as a garbage collection does. With steps of 256 KiB, a snapshot
+/// under load spent half of its time in syncs.
+const SYNC_BYTES: u64 = 2 << 20;
 /// An early merge waits until the other runs have the size of the first, divided by this. That bounds the repeated work.
 const MERGE_DIVISOR: u64 = 4;
 /// A run that is read for the last time is freed in this many steps.
 const FREE_STEPS: u64 = 16;
 const LENGTH_BYTES: usize = 4;
 const BLOCK_HEADER_BYTES: usize = 2 * LENGTH_BYTES;
-/// An unpaced sorter stores this many blocks uncompressed after one that did not shrink by half.
+/// A sorter stores this many blocks uncompressed after one that did not shrink by half.
 const PLAIN_BLOCKS_MAX: u32 = 15;
 /// It does so while the disk has this much free, and twice the size of the file.
 const PLAIN_FREE_BYTES_MIN: u64 = 1 << 30;
@@ -53,10 +61,18 @@ pub const FILE_PREFIX: &str = "sorting.";
 pub struct ExternalSorter {
     dir: PathBuf,
     buffered: SortBuffer,
-    run_bytes_max: usize,
+    limits: SortLimits,
     pace: Pace,
-    /// Created for the first run.
-    file: Option<RunFile>,
+    runs: Vec<Run>,
+}
+
+#[derive(Clone, Copy)]
+struct SortLimits {
+    /// The bytes of records in memory before they become a run: at first, and at most.
+    first_run_bytes: usize,
+    run_bytes_max: usize,
+    /// The most runs of one merge. It holds a block of each in memory.
+    runs_max: usize,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -66,15 +82,16 @@ enum Pace {
     Unpaced,
 }
 
-struct RunFile {
-    file: UnlinkedFile,
-    runs: Vec<Range<u64>>,
+/// Sorted records in a part of a file.
+struct Run {
+    file: Arc<UnlinkedFile>,
+    part: Range<u64>,
 }
 
 /// Appends one run to a file.
 struct RunWriter<'a> {
     dir: &'a Path,
-    file: &'a mut RunFile,
+    file: Arc<UnlinkedFile>,
     written: Range<u64>,
     /// The offset up to which the disk was found to have space.
     checked: u64,
@@ -84,7 +101,7 @@ struct RunWriter<'a> {
     compressed: Vec<u8>,
     /// The blocks to store before the next attempt to compress. `None` if every block gets one.
     plain_blocks: Option<u32>,
-    unsynced: Option<UnsyncedBytes>,
+    pace: Pace,
 }
 
 /// Records in one buffer, with their positions.
@@ -108,7 +125,7 @@ pub struct SortedRecords(SortedRuns);
 
 enum SortedRuns {
     Memory(SortBuffer),
-    Disk(RunFile),
+    Disk(Vec<Run>),
 }
 
 /// A record's key and value.
@@ -117,12 +134,12 @@ pub type RecordRef<'a> = (&'a [u8], &'a [u8]);
 impl ExternalSorter {
     /// Makes a sorter. It creates its file in `dir` once it needs one.
     pub fn new(dir: &Path) -> Self {
-        Self::with_run_bytes(dir, RUN_BYTES_MAX)
+        Self::with_limits(dir, PACED_LIMITS)
     }
 
     /// A sorter for work beside which no member serves. Its file is never synced, so it may never reach the disk.
     pub fn unpaced(dir: &Path) -> Self {
-        Self { pace: Pace::Unpaced, ..Self::new(dir) }
+        Self { pace: Pace::Unpaced, ..Self::with_limits(dir, UNPACED_LIMITS) }
     }
 
     /// The directory of the file.
@@ -130,15 +147,17 @@ impl ExternalSorter {
         &self.dir
     }
 
-    fn with_run_bytes(dir: &Path, run_bytes_max: usize) -> Self {
-        Self { dir: dir.to_owned(), buffered: SortBuffer::default(), run_bytes_max, pace: Pace::Paced, file: None }
+    fn with_limits(dir: &Path, limits: SortLimits) -> Self {
+        Self { dir: dir.to_owned(), buffered: SortBuffer::default(), limits, pace: Pace::Paced, runs: Vec::new() }
     }
 
     /// Adds a record. Its value is the concatenation of the parts in `value`.
     pub fn push(&mut self, key: &[u8], value: &[&[u8]]) -> io::Result<()> {
-        if self.buffered.memory_bytes() >= self.run_bytes_max {
+        if self.buffered.memory_bytes() >= self.limits.run_bytes(self.runs.len()) {
             self.write_run()?;
-            self.merge_if_due()?;
+            if self.crowds_disk() {
+                self.merge_down_to(1)?;
+            }
         }
         let length = |bytes: usize| u32::try_from(bytes).map_err(|_| io::Error::other("a record exceeds 4 GiB"));
         let start = length(self.buffered.bytes.len())?;
@@ -150,54 +169,78 @@ impl ExternalSorter {
     }
 
     pub fn finish(mut self) -> io::Result<SortedRecords> {
-        if self.file.is_none() {
+        if self.runs.is_empty() {
             self.buffered.sort();
             return Ok(SortedRecords(SortedRuns::Memory(self.buffered)));
         }
         self.write_run()?;
-        Ok(SortedRecords(SortedRuns::Disk(self.file.expect("a run was written to it"))))
+        self.buffered = SortBuffer::default();
+        self.merge_down_to(self.limits.runs_max)?;
+        Ok(SortedRecords(SortedRuns::Disk(self.runs)))
     }
 
+    /// Writes the buffered records after the last run.
     fn write_run(&mut self) -> io::Result<()> {
-        let file = match &mut self.file {
-            Some(file) => file,
-            file @ None => file.insert(RunFile::new(&self.dir)?),
+        let (file, end) = match self.runs.last() {
+            Some(last) => (Arc::clone(&last.file), last.part.end),
+            None => (unlinked_file(&self.dir)?, 0),
         };
         self.buffered.sort();
-        let mut run = RunWriter::new(&self.dir, file, self.pace);
+        let mut run = RunWriter::new(self, file, end);
         self.buffered.spans.iter().try_for_each(|span| run.push(self.buffered.record(*span)))?;
+        let run = run.finish()?;
+        self.runs.push(run);
         self.buffered.bytes.clear();
         self.buffered.spans.clear();
-        run.finish()
+        Ok(())
     }
 
-    /// Merges all runs into one, if they are too many, or if the later ones have taken half of the space that the first left.
-    fn merge_if_due(&mut self) -> io::Result<()> {
-        let is_due = |RunFile { runs, .. }: &mut RunFile| {
-            let (first_bytes, other_bytes) = (runs[0].end, runs[runs.len() - 1].end - runs[0].end);
-            runs.len() >= RUNS_MAX
-                || other_bytes > disk_reserve::available_bytes(&self.dir).max(first_bytes / MERGE_DIVISOR)
-        };
-        let Some(RunFile { file, runs }) = self.file.take_if(is_due) else { return Ok(()) };
-        let mut records = RunMerger::new(&file, &runs, Reading::Last)?;
-        let mut run = RunWriter::new(&self.dir, self.file.insert(RunFile::new(&self.dir)?), self.pace);
-        while let Some(record) = records.next()? {
-            run.push(record)?;
+    /// Whether the later runs have taken half of the space that the first left.
+    fn crowds_disk(&self) -> bool {
+        let Some((first, others)) = self.runs.split_first() else { return false };
+        disk_bytes(others) > disk_reserve::available_bytes(&self.dir).max(first.bytes() / MERGE_DIVISOR)
+    }
+
+    /// Merges the oldest runs until this many are left. A merged run counts as the newest.
+    fn merge_down_to(&mut self, count: usize) -> io::Result<()> {
+        while self.runs.len() > count {
+            let merged_count = (self.runs.len() - count + 1).min(self.limits.runs_max);
+            let mut records = RunMerger::new(&self.runs[..merged_count], Reading::Last)?;
+            let mut run = RunWriter::new(self, unlinked_file(&self.dir)?, 0);
+            while let Some(record) = records.next()? {
+                run.push(record)?;
+            }
+            let run = run.finish()?;
+            self.runs.drain(..merged_count);
+            self.runs.push(run);
         }
-        run.finish()
+        Ok(())
     }
 }
 
-impl RunFile {
-    fn new(dir: &Path) -> io::Result<Self> {
-        Ok(Self { file: unlinked_file(dir)?, runs: Vec::new() })
+impl SortLimits {
+    /// The size of the run that follows this many.
+    fn run_bytes(self, runs: usize) -> usize {
+        let doublings_max = (self.run_bytes_max / self.first_run_bytes).ilog2() as usize;
+        self.first_run_bytes << (runs / RUNS_PER_SIZE).min(doublings_max)
     }
+}
+
+impl Run {
+    fn bytes(&self) -> u64 {
+        self.part.end - self.part.start
+    }
+}
+
+fn disk_bytes(runs: &[Run]) -> u64 {
+    runs.iter().map(Run::bytes).sum()
 }
 
 impl<'a> RunWriter<'a> {
-    fn new(dir: &'a Path, file: &'a mut RunFile, pace: Pace) -> Self {
-        let end = file.runs.last().map_or(0, |run| run.end);
-        let may_skip = pace == Pace::Unpaced && disk_reserve::available_bytes(dir) >= PLAIN_FREE_BYTES_MIN + 2 * end;
+    /// Begins a run of this sorter at the offset `end`.
+    fn new(sorter: &'a ExternalSorter, file: Arc<UnlinkedFile>, end: u64) -> Self {
+        let ExternalSorter { dir, pace, runs, .. } = sorter;
+        let may_skip = disk_reserve::available_bytes(dir) >= PLAIN_FREE_BYTES_MIN + 2 * disk_bytes(runs);
         Self {
             dir,
             file,
@@ -206,7 +249,7 @@ impl<'a> RunWriter<'a> {
             block: vec![0; BLOCK_HEADER_BYTES],
             compressed: Vec::new(),
             plain_blocks: may_skip.then_some(0),
-            unsynced: (pace == Pace::Paced).then(UnsyncedBytes::default),
+            pace: *pace,
         }
     }
 
@@ -233,9 +276,9 @@ impl<'a> RunWriter<'a> {
             self.checked = end + CHECKED_BYTES;
             disk_reserve::check(self.dir, self.checked - self.written.end)?;
         }
-        self.file.file.write_all_at(stored, self.written.end)?;
-        if let Some(unsynced) = &mut self.unsynced {
-            unsynced.add(stored.len(), &self.file.file)?;
+        self.file.write_all_at(stored, self.written.end)?;
+        if self.pace == Pace::Paced && end / SYNC_BYTES > self.written.end / SYNC_BYTES {
+            self.file.sync_data()?;
         }
         self.written.end = end;
         self.block.truncate(BLOCK_HEADER_BYTES);
@@ -259,12 +302,11 @@ impl<'a> RunWriter<'a> {
         Ok((bytes < records.len()).then_some(bytes))
     }
 
-    fn finish(mut self) -> io::Result<()> {
+    fn finish(mut self) -> io::Result<Run> {
         if self.block.len() > BLOCK_HEADER_BYTES {
             self.write_block()?;
         }
-        self.file.runs.push(self.written);
-        Ok(())
+        Ok(Run { file: self.file, part: self.written })
     }
 }
 
@@ -318,13 +360,13 @@ impl Drop for UnlinkedFile {
     }
 }
 
-fn unlinked_file(dir: &Path) -> io::Result<UnlinkedFile> {
+fn unlinked_file(dir: &Path) -> io::Result<Arc<UnlinkedFile>> {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let number = COUNT.fetch_add(1, Ordering::Relaxed);
     let path = dir.join(format!("{FILE_PREFIX}{}.{number}", std::process::id()));
     let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&path)?;
     fs::remove_file(path)?;
-    Ok(UnlinkedFile(Arc::new(file)))
+    Ok(Arc::new(UnlinkedFile(Arc::new(file))))
 }
 
 impl SortedRecords {
@@ -341,7 +383,7 @@ impl SortedRecords {
     fn cursor(&self, reading: Reading) -> io::Result<SortedCursor<'_>> {
         Ok(SortedCursor(match &self.0 {
             SortedRuns::Memory(buffered) => CursorState::Memory(buffered, 0),
-            SortedRuns::Disk(RunFile { file, runs }) => CursorState::Disk(RunMerger::new(file, runs, reading)?),
+            SortedRuns::Disk(runs) => CursorState::Disk(RunMerger::new(runs, reading)?),
         }))
     }
 }
@@ -390,8 +432,8 @@ struct HeapEntry {
 }
 
 impl<'a> RunMerger<'a> {
-    fn new(file: &'a File, runs: &[Range<u64>], reading: Reading) -> io::Result<Self> {
-        let runs = runs.iter().map(|run| RunReader::new(file, run.clone(), reading)).collect();
+    fn new(runs: &'a [Run], reading: Reading) -> io::Result<Self> {
+        let runs = runs.iter().map(|run| RunReader::new(&run.file, run.part.clone(), reading)).collect();
         let mut merge = Self { runs, heap: BinaryHeap::new(), is_top_returned: false };
         for (number, run) in merge.runs.iter_mut().enumerate() {
             if run.advance()? {
@@ -506,24 +548,55 @@ mod tests {
         read
     }
 
+    /// A sorter whose runs do not grow.
+    fn small_sorter(dir: &Path, run_bytes: usize, runs_max: usize) -> ExternalSorter {
+        ExternalSorter::with_limits(dir, SortLimits { first_run_bytes: run_bytes, run_bytes_max: run_bytes, runs_max })
+    }
+
+    /// The bytes that this thread has passed to `write`.
+    fn written_bytes() -> usize {
+        let counters = fs::read_to_string("/proc/thread-self/io").unwrap();
+        counters.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap().parse().unwrap()
+    }
+
+    #[test]
+    fn only_the_runs_that_are_too_many_are_written_again() {
+        const VALUE_BYTES: usize = 1_000;
+        let written_runs = |runs: u32| {
+            let (dir, before) = (tempfile::tempdir().unwrap(), written_bytes());
+            let mut sorter = ExternalSorter { pace: Pace::Unpaced, ..small_sorter(dir.path(), 1, 8) };
+            let noise = crate::storage::tests::Noise(1).bytes(runs as usize * VALUE_BYTES);
+            for (key, value) in (0..runs).rev().zip(noise.chunks(VALUE_BYTES)) {
+                sorter.push(&key.to_be_bytes(), &[value]).unwrap();
+            }
+            let sorted = sorter.finish().unwrap();
+            assert!(matches!(&sorted.0, SortedRuns::Disk(runs) if runs.len() == 8));
+            assert!(read(&sorted).into_iter().map(|(key, _)| key).eq((0..runs).map(u32::to_be_bytes)));
+            (written_bytes() - before) / (2 * LENGTH_BYTES + size_of::<u32>() + VALUE_BYTES)
+        };
+        assert_eq!([8, 9, 20, 64].map(written_runs), [8, 9 + 2, 20 + 14, 2 * 64]);
+    }
+
+    #[test]
+    fn a_restore_of_100_gib_writes_each_record_once() {
+        let bytes = |limits: SortLimits| (0..limits.runs_max).map(|runs| limits.run_bytes(runs)).sum::<usize>();
+        assert_eq!([PACED_LIMITS, UNPACED_LIMITS].map(|limits| bytes(limits) >> 30), [8, 118]);
+    }
+
     #[test]
     fn merged_runs_are_compressed_and_a_drain_frees_them() {
         use std::os::unix::fs::MetadataExt as _;
 
         const RECORDS: u32 = 1_030;
         let dir = tempfile::tempdir().unwrap();
-        let mut sorter = ExternalSorter::with_run_bytes(dir.path(), 1);
+        let mut sorter = small_sorter(dir.path(), 1, 512);
         let value = crate::storage::tests::Noise(1).bytes(1_000);
         (0..RECORDS).rev().for_each(|key| sorter.push(&key.to_be_bytes(), &[&value]).unwrap());
+        sorter.merge_down_to(1).unwrap();
+        let file = sorter.runs[0].file.try_clone().unwrap();
         let mut sorted = sorter.finish().unwrap();
-        let SortedRuns::Disk(RunFile { file, runs }) = &sorted.0 else { panic!("no run was written") };
-        let file = file.try_clone().unwrap();
         let blocks = file.metadata().unwrap().blocks();
-        assert!(
-            runs.len() <= RUNS_MAX && blocks * 512 < u64::from(RECORDS) * 100,
-            "{} runs, {blocks} blocks",
-            runs.len()
-        );
+        assert!(blocks * 512 < u64::from(RECORDS) * 100, "{blocks} blocks");
         let mut records = sorted.drain().unwrap();
         for key in 0..RECORDS {
             assert_eq!(records.next().unwrap(), Some((&key.to_be_bytes()[..], &value[..])));
@@ -536,14 +609,15 @@ mod tests {
         #[test]
         fn records_are_sorted_and_rereadable_for_any_run_size(
             records in prop::collection::btree_map(prop::collection::vec(0..5_u8, 0..4), 0..300_usize, 0..60),
-            run_bytes_max in 1..2_000_usize,
+            run_bytes in 1..2_000_usize,
+            runs_max in 2..40_usize,
             step in 1..60_usize,
             is_paced: bool,
             common_bytes in 0..12_usize,
         ) {
             let dir = tempfile::tempdir().unwrap();
             let pace = if is_paced { Pace::Paced } else { Pace::Unpaced };
-            let mut sorter = ExternalSorter { pace, ..ExternalSorter::with_run_bytes(dir.path(), run_bytes_max) };
+            let mut sorter = ExternalSorter { pace, ..small_sorter(dir.path(), run_bytes, runs_max) };
             // Some values are longer than one block, and some do not compress.
             let noise = crate::storage::tests::Noise(1).bytes(300 * 300);
             let value = |size: usize| if size % 3 == 1 { noise[..size * size].to_vec() } else { vec![b'v'; size * size] };

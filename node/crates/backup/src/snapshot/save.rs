@@ -1,10 +1,10 @@
 //! Makes a snapshot of the store.
 //!
-//! The store is read as of one commit. If the disk has space for a copy, the history is sorted by revision there. Old tables and
-//! value files are kept only until then, and a client may take the snapshot as slowly as it likes. Otherwise the history is read
-//! from the store while the file is written. That needs no disk space, but it is slower, and keeps the store's old files to the end.
+//! The store is read as of one commit. If the disk has space for a copy of the tables, the history is sorted by
+//! revision there, and old tables are kept only until then. Large values are not copied: they are read from their files
+//! while the snapshot is written. Without that space, the whole history is read from the store at that time. That is
+//! slower, and keeps all of the store's old files to the end.
 
-use std::borrow::Cow;
 use std::fmt;
 use std::io::{self, Write};
 use std::path::Path;
@@ -20,9 +20,8 @@ use kuorum_state::alarm::{self, Alarms};
 use kuorum_state::auth;
 use kuorum_state::cluster::{self, Members};
 use kuorum_state::lease::{Leases, StoredLease};
-use kuorum_store::external_sort::{ExternalSorter, SortedRecords};
 use kuorum_store::mvcc::revision::{ChangeId, Revision};
-use kuorum_store::mvcc::{ExportedVersion, LastApplied, Store, StoreExport};
+use kuorum_store::mvcc::{ExportedVersion, LargeValues, LastApplied, SortedVersions, Store, StoreExport};
 use kuorum_store::storage::StorageError;
 use prost::Message as _;
 
@@ -50,16 +49,18 @@ pub struct PreparedSnapshot {
 }
 
 /// The source of the bucket `key`: the MVCC history in revision order.
-enum History {
-    Sorted(SortedRecords),
-    Unsorted(Versions),
+struct History {
+    versions: Versions,
+    revision: Revision,
+    compacted: Revision,
+    /// A put whose value begins with these bytes becomes a deletion.
+    placeholder: Option<Bytes>,
 }
 
 /// The versions of a store that belong into its snapshot.
-struct Versions {
-    export: Arc<StoreExport>,
-    /// A put whose value begins with these bytes becomes a deletion.
-    placeholder: Option<Bytes>,
+enum Versions {
+    Sorted(SortedVersions),
+    Unsorted(Arc<StoreExport>),
 }
 
 /// Receives the key of a record, and the parts of its value.
@@ -132,23 +133,14 @@ impl PreparedSnapshot {
         let export = Arc::new(store.export()?);
         let (revision, applied, mut buckets) = (export.revision, export.applied, buckets(&export)?);
         let policy = PolicyRecords::read(&export, dir)?;
-        let versions = Versions { export, placeholder };
-        let is_small = store.in_use_bytes() <= SMALL_STORE_BYTES;
-        let sorted = match is_small || store.in_use_disk_bytes() <= disk_reserve::available_bytes(dir) {
-            true => versions.sort(dir, is_wanted),
-            false => Err(SnapshotError::Sorting(io::ErrorKind::StorageFull.into())),
-        };
-        let history = match sorted {
-            Ok(sorted) => History::Sorted(sorted),
-            Err(SnapshotError::Sorting(error)) => {
-                warn!("a snapshot takes longer, since its history can't be sorted on disk", error = error.to_string());
-                History::Unsorted(versions)
-            }
-            Err(error) => return Err(error),
-        };
+        let compacted = export.compacted;
+        let versions = Versions::of(export, store, dir, is_wanted)?;
+        // The layout needs only the size of a value, unless it may be a placeholder.
+        let large_values = if placeholder.is_some() { LargeValues::Read } else { LargeValues::Zeroed };
+        let history = History { versions, revision, compacted, placeholder };
         let (mut layout, mut written) = (FileLayout::default(), Revision(0));
         layout.bucket(etcd::KEY);
-        history.visit(is_wanted, &mut |key, value| {
+        history.visit(large_values, is_wanted, &mut |key, value| {
             let value = value.iter().map(|part| part.len()).sum();
             if value > 0 {
                 written = etcd::parse_change_key(key).map_or(written, |(id, _)| id.main);
@@ -183,8 +175,10 @@ impl PreparedSnapshot {
     pub fn write<W: Write>(self, out: W) -> Result<W, SnapshotError> {
         let mut writer = BoltWriter::new(self.layout, out)?;
         writer.bucket(etcd::KEY)?;
-        self.history.visit(&|| true, &mut |key, parts| {
-            let value = if let [whole] = parts { Cow::Borrowed(*whole) } else { Cow::Owned(parts.concat()) };
+        let mut value = Vec::new();
+        self.history.visit(LargeValues::Read, &|| true, &mut |key, parts| {
+            value.clear();
+            parts.iter().for_each(|part| value.extend_from_slice(part));
             Ok(writer.record(RecordSize::of(key, &value), key, &value)?)
         })?;
         if let Some(policy) = &self.policy {
@@ -201,45 +195,63 @@ impl PreparedSnapshot {
     }
 }
 
-impl History {
-    fn visit(&self, is_wanted: &dyn Fn() -> bool, sink: RecordSink<'_>) -> Result<(), SnapshotError> {
+impl Versions {
+    /// Sorts the versions of an export of `store`, if `dir` has the space for that.
+    fn of(
+        export: Arc<StoreExport>,
+        store: &Store,
+        dir: &Path,
+        is_wanted: &dyn Fn() -> bool,
+    ) -> Result<Self, SnapshotError> {
+        let is_small = store.in_use_bytes() <= SMALL_STORE_BYTES;
+        let sorted = match is_small || store.sort_disk_bytes() <= disk_reserve::available_bytes(dir) {
+            true => export.sort_by_revision(dir, &mut cancellation_check(is_wanted)),
+            false => Err(SnapshotError::Sorting(io::ErrorKind::StorageFull.into())),
+        };
+        match sorted {
+            Ok(sorted) => Ok(Self::Sorted(sorted)),
+            Err(SnapshotError::Sorting(error)) => {
+                warn!("a snapshot takes longer, since its history can't be sorted on disk", error = error.to_string());
+                Ok(Self::Unsorted(export))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    fn visit(
+        &self,
+        large_values: LargeValues,
+        visit: &mut dyn FnMut(ExportedVersion<'_>) -> Result<(), SnapshotError>,
+    ) -> Result<(), SnapshotError> {
         match self {
-            Self::Unsorted(versions) => {
-                versions.encode(|visit| versions.export.visit_by_revision(visit), is_wanted, sink)
-            }
-            Self::Sorted(records) => {
-                let mut records = records.records()?;
-                while let Some((key, value)) = records.next()? {
-                    sink(key, &[value])?;
-                }
-                Ok(())
-            }
+            Self::Sorted(versions) => versions.visit(large_values, visit),
+            Self::Unsorted(export) => export.visit_by_revision(visit),
         }
     }
 }
 
-impl Versions {
-    fn sort(&self, dir: &Path, is_wanted: &dyn Fn() -> bool) -> Result<SortedRecords, SnapshotError> {
-        let (mut sorter, export) = (ExternalSorter::new(dir), &self.export);
-        let sink: RecordSink<'_> = &mut |key, value| Ok(sorter.push(key, value)?);
-        self.encode(|visit| export.visit_versions(export.compacted, visit), is_wanted, sink)?;
-        Ok(sorter.finish()?)
+/// Returns a function to call for each version. It fails soon after `is_wanted` has turned false.
+fn cancellation_check(is_wanted: &dyn Fn() -> bool) -> impl FnMut() -> Result<(), SnapshotError> {
+    let mut count = 0_u64;
+    move || {
+        count += 1;
+        if count.is_multiple_of(VERSIONS_PER_CHECK) && !is_wanted() { Err(SnapshotError::Cancelled) } else { Ok(()) }
     }
+}
 
-    /// Makes the records of the bucket `key`, in the order in which `scan` visits the versions.
-    fn encode(
+impl History {
+    /// Makes the records of the bucket `key`.
+    fn visit(
         &self,
-        scan: impl FnOnce(&mut dyn FnMut(ExportedVersion<'_>) -> Result<(), SnapshotError>) -> Result<(), SnapshotError>,
+        large_values: LargeValues,
         is_wanted: &dyn Fn() -> bool,
         sink: RecordSink<'_>,
     ) -> Result<(), SnapshotError> {
-        let (mut encoded, mut count, mut newest) = (EncodedKeyValue::default(), 0_u64, Revision(0));
-        let StoreExport { revision, compacted, .. } = *self.export;
-        scan(&mut |mut version| {
-            count += 1;
-            if count.is_multiple_of(VERSIONS_PER_CHECK) && !is_wanted() {
-                return Err(SnapshotError::Cancelled);
-            }
+        let Self { revision, compacted, .. } = *self;
+        let (mut encoded, mut newest) = (EncodedKeyValue::default(), Revision(0));
+        let mut check_wanted = cancellation_check(is_wanted);
+        self.versions.visit(large_values, &mut |mut version| {
+            check_wanted()?;
             if let Some(placeholder) = &self.placeholder
                 && version.value.take_if(|record| record.value.starts_with(placeholder)).is_some()
                 && version.id.main < compacted

@@ -1,5 +1,7 @@
 //! Converts to and from etcd's snapshot: exports the history, and encodes the initial state of a restored store.
 
+pub(super) mod sorted;
+
 use std::collections::BinaryHeap;
 
 use bytes::Bytes;

@@ -122,7 +122,7 @@ pub fn start(
         Uploader { tail: tail.clone(), spool: Arc::clone(&spool), targets, recipients, header }
     });
     uploader.clone().map(|uploader| uploader.start(deps.stop.clone())).transpose()?;
-    let collector = Collector { tap, wal, admitter, spool, tail };
+    let collector = Collector { tap, wal, admitter, store: deps.store.clone(), spool, tail };
     let (threads, stop) = (BackupThreads { collector: collector.clone(), uploader }, deps.stop.clone());
     std::thread::Builder::new().name("backup".into()).spawn(move || {
         let state = recover(&deps, &dir, &collector);

@@ -14,6 +14,7 @@ use kuorum_base::files::disk_reserve;
 use kuorum_base::warn;
 use kuorum_state::admission::Admitter;
 use kuorum_state::apply::tap::{AppliedRun, BackupTap, is_command};
+use kuorum_store::mvcc::CurrentStore;
 use kuorum_wal::{Index, Position, Reader};
 use parking_lot::Mutex;
 
@@ -38,6 +39,7 @@ pub(super) struct Collector {
     pub(super) tap: BackupTap,
     pub(super) wal: Reader,
     pub(super) admitter: Admitter,
+    pub(super) store: CurrentStore,
     // A lock, since the backup and tail threads read what the collect thread writes. They read no segment under the lock.
     pub(super) spool: Arc<Mutex<Spool>>,
     pub(super) tail: TailHandle,
@@ -79,6 +81,7 @@ impl Collector {
         let mut spool = self.spool.lock();
         let batches = if spool.is_loaded { self.tap.take() } else { Vec::new() };
         let Some(last) = batches.last().map(|last| last.through) else { return };
+        spool.fit_store(self.store.get().in_use_bytes());
         let outcome = match self.has_free_space(&spool) {
             true => add(&mut spool, batches, (&self.tap, &self.wal)),
             false => Err(io::Error::other("the disk of the data directory is nearly full")),

@@ -97,6 +97,12 @@ impl Spool {
         Self { dir, bytes_max, segments, file: None, number: 0, is_loaded: false, skipped: none, backed_up: none }
     }
 
+    /// Lets the spool grow to the size of a full backup. No increment is taken during such a backup and its
+    /// verification. With a fixed bound, each full backup of a large store would leave a gap, and so cause the next.
+    pub(super) fn fit_store(&mut self, store_bytes: u64) {
+        self.bytes_max = SPOOL_BYTES_MAX.max(store_bytes);
+    }
+
     /// Loads the segments on disk. Call it first.
     pub(super) fn load(&mut self) -> io::Result<()> {
         self.is_loaded = true;
@@ -480,6 +486,22 @@ pub(super) mod tests {
         }
         assert_eq!((indexes(&mut spool, 3), indexes(&mut spool, 17)), (vec![4, 5, 6, 7, 8, 9], vec![18, 19, 20]));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 9);
+    }
+
+    #[test]
+    fn the_spool_of_a_large_store_holds_as_much_as_the_store() {
+        let has_all_of_3_gib = |store_bytes| {
+            let dir = tempfile::tempdir().unwrap();
+            let mut spool = opened(dir.path());
+            spool.fit_store(store_bytes);
+            for after in 1..=12 {
+                spool.add(block(after, after + 1, "a")).unwrap();
+                spool.run_after(Index::new(after));
+                spool.segments.back_mut().unwrap().bytes = 256 << 20;
+            }
+            spool.has_all_after(Index::new(1))
+        };
+        assert_eq!([0, 2 << 30, 3 << 30].map(has_all_of_3_gib), [false, false, true]);
     }
 
     #[test]

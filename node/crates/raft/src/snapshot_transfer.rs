@@ -16,6 +16,7 @@
 
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
+mod pace;
 mod payload;
 mod receive;
 mod send;

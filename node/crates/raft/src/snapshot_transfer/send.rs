@@ -8,10 +8,11 @@ use crossbeam_channel::{Receiver, Sender};
 use kuorum_base::inbox::Inbox;
 use kuorum_base::{error, info, metrics, warn};
 use kuorum_state::cluster::{self, MemberId, Members};
-use kuorum_store::mvcc::{CurrentStore, StoreExport};
+use kuorum_store::mvcc::{CurrentStore, Store, StoreExport};
 use kuorum_wal::SnapshotMark;
 use parking_lot::Mutex;
 
+use super::pace::{self, TransferProgress};
 use super::payload::{self, SnapshotHeader};
 use crate::consensus::effects::SendSnapshot;
 use crate::consensus::event::RaftEvent;
@@ -20,17 +21,13 @@ use crate::transport::{FrameKind, Peers, TransferConnection};
 
 /// Bytes of records in one frame, or one larger record.
 const FRAME_BYTES: usize = 256 << 10;
-/// The rate limit: as fast as a member can import, and slow enough that other work continues.
-const BYTES_PER_SECOND: u64 = 64 << 20;
 /// How long an export is held for Raft to use it: several heartbeats at the longest allowed interval.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The backoff after a failed transfer.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(3);
 /// The backoff after a member lacked disk space, which an operator must free. Other members that need a snapshot wait too.
 const NO_SPACE_BACKOFF: Duration = Duration::from_secs(30);
-/// How long the receiver may take to sync the snapshot and read it once.
-const ACK_TIMEOUT: Duration = Duration::from_secs(600);
-/// How often the sender checks meanwhile that the receiver is still a member.
+/// How often the sender checks that the receiver is still a member, while it waits for the acknowledgement.
 const ACK_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Sends Raft snapshots for the raft thread. Cheap to clone.
@@ -142,13 +139,13 @@ impl SnapshotSender {
         let bytes = self
             .send_records(&mut connection, header, export)
             .map_err(|error| refusal(&mut connection, &error).unwrap_or(error))?;
-        let mut waited = Duration::ZERO;
+        let (mut waited, timeout) = (Duration::ZERO, pace::ack_timeout(bytes));
         loop {
             match connection.receive(ACK_POLL_INTERVAL) {
                 Ok((FrameKind::Taken, _)) => return Ok(bytes),
                 Ok((_, text)) => return Err(io::Error::other(String::from_utf8_lossy(text).into_owned())),
                 // A member that hangs and is removed must not block the next transfer.
-                Err(error) if is_timeout(&error) && waited < ACK_TIMEOUT && self.0.peers.is_member(to) => {
+                Err(error) if is_timeout(&error) && waited < timeout && self.0.peers.is_member(to) => {
                     waited += ACK_POLL_INTERVAL;
                 }
                 Err(error) => return Err(error),
@@ -164,7 +161,7 @@ impl SnapshotSender {
         export: StoreExport,
     ) -> io::Result<u64> {
         connection.send(FrameKind::Head, |out| header.encode(out))?;
-        let mut writer = RecordWriter::new(connection);
+        let mut writer = RecordWriter::new(connection, self.0.store.get());
         // The record with the size counts too.
         let (mut records, mut open) = (1, None);
         payload::encode_size(self.0.store.get().sizes().in_use_bytes, &mut writer.frame);
@@ -199,23 +196,33 @@ fn refusal(connection: &mut TransferConnection, error: &io::Error) -> Option<io:
     }
 }
 
+/// The bytes of all versions that a store has ever had.
+fn written_bytes(store: &Store) -> u64 {
+    store.in_use_bytes() + store.freed_bytes()
+}
+
 fn is_timeout(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut)
 }
 
-/// Sends frames of records, throttled to [`BYTES_PER_SECOND`].
+/// Sends frames of records, at the [`pace`] of a transfer.
 struct RecordWriter<'a> {
     connection: &'a mut TransferConnection,
     frame: Vec<u8>,
     checksum: u32,
+    store: Store,
+    /// The time, the store's size and its total of written bytes when the transfer began.
     begun: Instant,
+    store_bytes: u64,
+    written_before_bytes: u64,
     bytes: u64,
 }
 
 impl<'a> RecordWriter<'a> {
     #[expect(clippy::disallowed_methods, reason = "the clock seam of transfers: their pace")]
-    fn new(connection: &'a mut TransferConnection) -> Self {
-        Self { connection, frame: Vec::new(), checksum: 0, begun: Instant::now(), bytes: 0 }
+    fn new(connection: &'a mut TransferConnection, store: Store) -> Self {
+        let (begun, store_bytes, written_before_bytes) = (Instant::now(), store.in_use_bytes(), written_bytes(&store));
+        Self { connection, frame: Vec::new(), checksum: 0, store, begun, store_bytes, written_before_bytes, bytes: 0 }
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -225,8 +232,13 @@ impl<'a> RecordWriter<'a> {
         self.checksum = crc32c::crc32c_append(self.checksum, &self.frame);
         self.connection.send(FrameKind::Rows, |out| out.extend_from_slice(&self.frame))?;
         self.bytes += self.frame.len() as u64;
-        let due = Duration::from_micros(self.bytes.saturating_mul(1_000_000) / BYTES_PER_SECOND);
-        std::thread::sleep(due.saturating_sub(self.begun.elapsed()));
+        let progress = TransferProgress {
+            store_bytes: self.store_bytes,
+            sent_bytes: self.bytes,
+            written_bytes: written_bytes(&self.store).saturating_sub(self.written_before_bytes),
+            elapsed: self.begun.elapsed(),
+        };
+        std::thread::sleep(progress.pause());
         self.frame.clear();
         Ok(())
     }

@@ -21,7 +21,7 @@ use super::host_calls::delete_impact::{DeleteBound, DeletedKeys, Impact};
 use super::instance::{self, CallCost, CallKind, CallResult, HostState, InstanceTemplate, LiveInstance, PluginFailure};
 use super::limits::SETUP;
 use super::manifest::InlineValue;
-use super::{PolicyKind, PreparedInner, PreparedPlugin, engine};
+use super::{PolicyKind, PreparedInner, PreparedPlugin, engine, ticker};
 
 pub use super::bindings::exports::kuorum::policy::admission::{Code, Space};
 pub use super::bindings::kuorum::policy::types::Ctx;
@@ -313,7 +313,7 @@ impl PreparedPlugin {
         // Other calls may release memory soon. This polls, since a notification would slow down every call. An I/O worker never
         // waits here, because `start_inline` does not return `OutOfMemory`.
         while matches!(live, Err(PluginFailure::OutOfMemory { .. })) && began.elapsed() < timeout {
-            std::thread::sleep(engine::TICK);
+            std::thread::sleep(ticker::TICK);
             if let Some(outcome) = self.check_warm(input) {
                 return outcome;
             }

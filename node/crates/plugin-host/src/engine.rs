@@ -1,12 +1,10 @@
-//! The wasmtime engine: its configuration, the epoch ticker that enforces deadlines, and a self-test of that ticker.
+//! The wasmtime engine: its configuration, the thread of its epoch ticker, and a self-test of that ticker.
 //!
-//! A process has one engine, with fuel metering and epoch interruption: compiled code checks both at every loop and call. A
-//! thread increments the epoch each millisecond while plugins are in use. It parks once no call can still be running, so it never
-//! wakes an idle member.
+//! A process has one engine, with fuel metering and epoch interruption: compiled code checks both at every loop and
+//! call.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{JoinHandle, Thread};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use sha2::{Digest, Sha256};
@@ -15,13 +13,9 @@ use wasmtime::{
     Trap,
 };
 
-use super::limits::{
-    CORE_INSTANCES_MAX, DEADLINE_MS_MAX, MEMORIES_MAX, MEMORY_BYTES_MAX, TABLE_ELEMENTS_MAX, TABLES_MAX,
-};
+use super::limits::{CORE_INSTANCES_MAX, MEMORIES_MAX, MEMORY_BYTES_MAX, TABLE_ELEMENTS_MAX, TABLES_MAX};
+use super::ticker::EpochTicker;
 
-pub(super) const TICK: Duration = Duration::from_millis(1);
-/// Ticks without a call after which the ticker parks: three times the longest deadline.
-const IDLE_TICKS: u32 = 3 * DEADLINE_MS_MAX;
 /// How much of the caller's stack a plugin may use. All of the node's threads have far more.
 const STACK_BYTES: usize = 512 * 1024;
 
@@ -46,74 +40,17 @@ pub(super) struct WasmRuntime {
     thread: Option<JoinHandle<()>>,
 }
 
-/// The state that plugin callers share with the ticker thread.
-pub(super) struct EpochTicker {
-    /// Set by every call, and cleared by the thread.
-    in_use: AtomicBool,
-    ticking: AtomicBool,
-    stopped: AtomicBool,
-    thread: std::sync::OnceLock<Thread>,
-}
-
-impl EpochTicker {
-    /// Keeps the ticker running for at least the longest deadline. Must be called before each plugin call, and whenever a call
-    /// resumes after network or disk I/O.
-    #[inline]
-    pub(super) fn wake(&self) {
-        // All accesses are sequentially consistent. So either the thread sees the call before it parks, or the call sees that
-        // it is parked. Only the first call of a tick writes, so that I/O workers share the cache line.
-        if !self.in_use.load(Ordering::SeqCst) {
-            self.in_use.store(true, Ordering::SeqCst);
-        }
-        if !self.ticking.load(Ordering::SeqCst) {
-            self.resume();
-        }
-    }
-
-    #[cold]
-    fn resume(&self) {
-        if let Some(thread) = self.thread.get() {
-            thread.unpark();
-        }
-    }
-
-    fn run(&self, engine: &Engine) {
-        let mut idle_ticks = 0;
-        while !self.stopped.load(Ordering::SeqCst) {
-            if self.in_use.swap(false, Ordering::SeqCst) {
-                idle_ticks = 0;
-            }
-            if idle_ticks >= IDLE_TICKS {
-                self.ticking.store(false, Ordering::SeqCst);
-                while !self.in_use.load(Ordering::SeqCst) && !self.stopped.load(Ordering::SeqCst) {
-                    std::thread::park();
-                }
-                self.ticking.store(true, Ordering::SeqCst);
-                continue;
-            }
-            std::thread::sleep(TICK);
-            engine.increment_epoch();
-            idle_ticks += 1;
-        }
-    }
-}
-
 impl WasmRuntime {
     pub(super) fn start() -> wasmtime::Result<Self> {
         // The pooling allocator reserves address space up front, which an operator may have limited. The on-demand allocator
         // is the fallback. It is slower, but works the same.
         let engine = Engine::new(&configuration(true)).or_else(|_| Engine::new(&configuration(false)))?;
-        let ticker = Arc::new(EpochTicker {
-            in_use: AtomicBool::new(false),
-            ticking: AtomicBool::new(true),
-            stopped: AtomicBool::new(false),
-            thread: std::sync::OnceLock::new(),
-        });
+        let ticker = Arc::new(EpochTicker::default());
         let thread = std::thread::Builder::new().name("plugin-clock".into()).spawn({
             let (ticker, engine) = (Arc::clone(&ticker), engine.clone());
-            move || ticker.run(&engine)
+            move || ticker.run(|| engine.increment_epoch())
         })?;
-        ticker.thread.get_or_init(|| thread.thread().clone());
+        ticker.set_thread(thread.thread());
         Ok(Self { engine, ticker, thread: Some(thread) })
     }
 
@@ -146,7 +83,7 @@ impl WasmRuntime {
             })
             .and_then(|instance| instance.get_typed_func::<(), ()>(&mut store, "run"))
             .map_err(|error| format!("{error:#}"))?;
-        self.ticker.wake();
+        let _hold = self.ticker.hold();
         let started = now();
         let outcome = run.call(&mut store, ());
         let took = started.elapsed();
@@ -162,9 +99,8 @@ impl WasmRuntime {
 
 impl Drop for WasmRuntime {
     fn drop(&mut self) {
-        self.ticker.stopped.store(true, Ordering::SeqCst);
+        self.ticker.stop();
         if let Some(thread) = self.thread.take() {
-            thread.thread().unpark();
             // The thread can only have panicked, and the panic hook has reported that.
             drop(thread.join());
         }

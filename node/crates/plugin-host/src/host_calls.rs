@@ -84,9 +84,6 @@ impl HostState {
         let done = work(self);
         let took = engine::now().saturating_duration_since(began);
         self.call.io_time += took;
-        self.call.io_time_pending += took;
-        // The epoch ticker may have parked meanwhile.
-        self.plugin.ticker.wake();
         Ok(Some(done))
     }
 

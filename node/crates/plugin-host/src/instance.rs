@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ::metrics::Histogram;
 use bytes::Bytes;
@@ -24,7 +24,8 @@ use super::bindings::exports::kuorum::policy::{
 use super::bindings::kuorum::policy::backup_status::VerifiedBackup;
 use super::bindings::kuorum::policy::types;
 use super::compile::one_line;
-use super::engine::{self, EpochTicker};
+use super::deadline::CallDeadline;
+use super::engine;
 use super::external::{Backoff, ExternalAccess, HttpFailure, ReadAhead};
 use super::host_calls::backup_rules::ScheduleInput;
 use super::host_calls::delete_impact::CountedDeletes;
@@ -35,6 +36,7 @@ use super::kv::{KvReader, ReadNeedsPool};
 use super::limits::{CallBudget, NoMemoryLeft, PluginLimits, SETUP, SETUP_INLINE, StoreLimiter, TotalMemory};
 use super::rules::Prefixes;
 use super::slowness::Slowness;
+use super::ticker::{EpochTicker, TICK, TickerHold};
 
 /// Bytes that one host call may copy from the plugin.
 const HOST_CALL_BYTES_MAX: usize = 1 << 20;
@@ -42,9 +44,6 @@ const HOST_CALL_BYTES_MAX: usize = 1 << 20;
 const WRITERS_MAX: usize = 4;
 /// HTTP bodies that an instance may stream at a time. Each has a connection, and an upload also a thread and 1 MiB.
 const STREAMS_MAX: usize = 4;
-/// The number of deadline extensions (see [`DeadlineGrace`]), and the limit on each. They add up to two seconds.
-const EXTENSIONS_MAX: u32 = 20;
-const EXTENSION_MS_MAX: u32 = 100;
 
 /// The state that all instances of a revision share.
 pub(super) struct RevisionShared {
@@ -105,8 +104,6 @@ pub(super) struct CallState {
     pub(super) read_bytes: usize,
     /// Time that the host has spent on network and disk I/O.
     pub(super) io_time: Duration,
-    /// The part of that time by which the deadline is not extended yet.
-    pub(super) io_time_pending: Duration,
     pub(super) backoff: Backoff,
     /// Why the last HTTP request got no response.
     pub(super) http_failure: Option<HttpFailure>,
@@ -116,7 +113,7 @@ impl CallState {
     fn begin(&mut self, kind: CallKind, revision: i64) {
         (self.kind, self.revision) = (kind, revision);
         (self.host_calls, self.copied_bytes, self.read_bytes) = (0, 0, 0);
-        (self.io_time, self.io_time_pending) = (Duration::ZERO, Duration::ZERO);
+        self.io_time = Duration::ZERO;
         (self.backoff, self.http_failure) = (Backoff::default(), None);
         self.schedule_input = None;
         self.notices.clear();
@@ -139,7 +136,15 @@ pub(super) struct HostState {
     pub(super) wasi: WasiState,
     /// Its calls leave no log lines and no metrics.
     pub(super) is_trial: bool,
-    grace: DeadlineGrace,
+    /// `None` between calls.
+    running: Option<RunningCall>,
+}
+
+struct RunningCall {
+    began: Instant,
+    deadline: CallDeadline,
+    /// Taken at the first tick that the call sees.
+    hold: Option<TickerHold>,
 }
 
 impl HostState {
@@ -157,7 +162,7 @@ impl HostState {
             limiter: StoreLimiter::new(&plugin.limits, Arc::clone(&plugin.memory)),
             wasi: WasiState::default(),
             is_trial: false,
-            grace: DeadlineGrace::default(),
+            running: None,
         }
     }
 
@@ -179,39 +184,18 @@ impl HostState {
         PluginFailure::Trapped { cause: format!("{cause}; {symptom} in this call"), backtrace }
     }
 
-    /// The epoch deadline callback. Extends the deadline by the host's I/O time, or else applies [`DeadlineGrace`].
+    /// The epoch deadline callback. Interrupts the call, or says after how many ticks to check again.
     fn on_epoch_deadline(&mut self) -> UpdateDeadline {
-        match u64::try_from(std::mem::take(&mut self.call.io_time_pending).as_millis()) {
-            Ok(ms @ 1..) => UpdateDeadline::Continue(ms),
-            Ok(0) | Err(_) => self.grace.extend(thread_cpu_time()),
+        let Some(RunningCall { began, deadline, hold }) = &mut self.running else { return UpdateDeadline::Interrupt };
+        hold.get_or_insert_with(|| self.plugin.ticker.hold());
+        let running = engine::now().saturating_duration_since(*began).saturating_sub(self.call.io_time);
+        match deadline.time_left(running, thread_cpu_time) {
+            Some(left) => {
+                let ticks = left.as_nanos().div_ceil(TICK.as_nanos());
+                UpdateDeadline::Continue(u64::try_from(ticks).expect("a deadline has seconds"))
+            }
+            None => UpdateDeadline::Interrupt,
         }
-    }
-}
-
-/// Extends the deadline of a call that was not scheduled. Deadlines use wall-clock time, so on a busy machine one can pass before
-/// the plugin has run at all. A call that did get the CPU is interrupted.
-#[derive(Default)]
-struct DeadlineGrace {
-    extension_ms: u32,
-    extensions_left: u32,
-    /// The thread's CPU time when the current extension began.
-    cpu: Option<Duration>,
-}
-
-impl DeadlineGrace {
-    fn of(deadline_ms: u32) -> Self {
-        Self { extension_ms: deadline_ms.min(EXTENSION_MS_MAX), extensions_left: EXTENSIONS_MAX, cpu: None }
-    }
-
-    /// Decides whether to grant another extension. `cpu` is the thread's CPU time.
-    fn extend(&mut self, cpu: Duration) -> UpdateDeadline {
-        let half = Duration::from_millis(u64::from(self.extension_ms)) / 2;
-        let was_running = self.cpu.is_some_and(|began| cpu.saturating_sub(began) >= half);
-        if was_running || self.extensions_left == 0 {
-            return UpdateDeadline::Interrupt;
-        }
-        (self.cpu, self.extensions_left) = (Some(cpu), self.extensions_left - 1);
-        UpdateDeadline::Continue(u64::from(self.extension_ms))
     }
 }
 
@@ -495,12 +479,12 @@ impl InstanceTemplate {
         if let Err(error) = store.set_fuel(budget.fuel) {
             return (Err(trapped(store, &error)), CallCost::default());
         }
-        // One tick more, since the current one is partly over.
-        store.set_epoch_deadline(u64::from(budget.deadline_ms) + 1);
-        store.data_mut().grace = DeadlineGrace::of(budget.deadline_ms);
-        self.plugin.ticker.wake();
-        let began = engine::now();
+        store.set_epoch_deadline(1);
+        self.plugin.ticker.request_tick(budget.deadline_ms);
+        let (began, deadline) = (engine::now(), CallDeadline::new(budget.deadline_ms));
+        store.data_mut().running = Some(RunningCall { began, deadline, hold: None });
         let outcome = call(store);
+        store.data_mut().running = None;
         let elapsed = engine::now().saturating_duration_since(began);
         let fuel = budget.fuel - store.get_fuel().unwrap_or(0).min(budget.fuel);
         let outcome = outcome.map_err(|error| match error.downcast_ref::<Trap>() {
@@ -568,22 +552,4 @@ fn trapped(store: &mut Store<HostState>, error: &wasmtime::Error) -> PluginFailu
     // The functions of a runtime mean nothing to the author. It describes a crash in the plugin's own language.
     let backtrace = if store.data().plugin.has_runtime { &store.data().wasi.errors() } else { backtrace };
     PluginFailure::Trapped { cause: one_line(&cause), backtrace: one_line(backtrace) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_an_unscheduled_call_gets_extensions() {
-        let ms = Duration::from_millis;
-        let continues = |update: UpdateDeadline| matches!(update, UpdateDeadline::Continue(20));
-        let mut ran = DeadlineGrace::of(20);
-        assert!(continues(ran.extend(ms(100))));
-        assert!(continues(ran.extend(ms(105))));
-        assert!(!continues(ran.extend(ms(115))));
-        let mut waits = DeadlineGrace::of(20);
-        assert!((0..EXTENSIONS_MAX).all(|_| continues(waits.extend(ms(100)))));
-        assert!(!continues(waits.extend(ms(100))));
-    }
 }

@@ -38,6 +38,7 @@ mod call_history;
 mod compaction;
 mod compile;
 mod componentize;
+mod deadline;
 mod engine;
 mod external;
 mod guard_quarantine;
@@ -54,6 +55,7 @@ mod scope;
 mod script;
 pub mod simulated;
 mod slowness;
+mod ticker;
 
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;

@@ -293,7 +293,7 @@ async fn wait_until_caught_up(endpoint: &str, goal: i64, woken: Deadline) -> Res
 }
 
 /// The revision that a member has applied. `None` if it does not answer soon.
-async fn revision(client: &Client) -> Option<i64> {
+pub(crate) async fn revision(client: &Client) -> Option<i64> {
     let mut maintenance = client.maintenance.clone();
     let status = maintenance.status(StatusRequest {});
     let status = tokio::time::timeout(Duration::from_secs(1), status).await.ok()?.ok()?;

@@ -15,7 +15,7 @@ use super::stages::{Plan, thousands};
 use super::traffic::{Duty, Latencies, Outcome, Resource, Role, Trial};
 use super::workloads::{Fill, Keys, Source};
 
-const POD_BYTES: usize = 15_000;
+pub(crate) const POD_BYTES: usize = 15_000;
 const LEASE_BYTES: usize = 500;
 const API_SERVERS: usize = 3;
 /// Each API server watches this many resources that do not change, beside the four that do.
@@ -67,7 +67,7 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
     Ok(())
 }
 
-fn pods(count: u64) -> Resource {
+pub(crate) fn pods(count: u64) -> Resource {
     Resource { keys: Keys { prefix: "/registry/pods/", count }, value_bytes: POD_BYTES }
 }
 
@@ -86,7 +86,7 @@ fn watched_puts(plan: &Plan, resource: Resource, writes: Duty) -> Vec<Role> {
 }
 
 /// The traffic of a cluster in which a pod starts on every fiftieth node each second. A start makes six writes and four events.
-fn kubernetes(plan: &Plan, nodes: u32) -> Trial {
+pub(crate) fn kubernetes(plan: &Plan, nodes: u32) -> Trial {
     let of = |prefix, value_bytes| Resource { keys: Keys { prefix, count: nodes.into() }, value_bytes };
     // The time between two writes for one node, in milliseconds.
     let changing = [
@@ -175,7 +175,7 @@ impl Search<'_> {
     }
 }
 
-fn summary(Outcome { latencies, server, client }: &Outcome) -> String {
+pub(crate) fn summary(Outcome { latencies, server, client }: &Outcome) -> String {
     let [lag, write, after_ack, list] =
         [&latencies.lag, &latencies.write, &latencies.after_ack, &latencies.list].map(p99);
     let [server, client] = [server, client].map(|taken| taken.cpu.div_duration_f64(taken.time));

@@ -9,6 +9,7 @@
 //!   [`browse`] has the console's calls, and [`lag`] the lag of watchers and the traffic of Kubernetes.
 //!   [`restore`] has the time from a snapshot to the first get, and [`tail`] the cost of backups within seconds.
 //!   [`undo`] has the time in which deleted keys return from the history.
+//!   [`large_store`] has a store of 20 GB beside one of 2 GB.
 //! - [`workloads`], [`watchers`] and [`traffic`] make the requests of the clients, and [`events`] reads their events.
 //! - [`servers`] starts the servers, and [`load`] is the light client.
 //! - [`profile`] draws the flame graph of a server, and [`report`] makes the table.
@@ -19,6 +20,7 @@ mod cold_reads;
 mod disk;
 mod events;
 mod lag;
+mod large_store;
 mod large_values;
 mod load;
 mod plugins;
@@ -48,7 +50,7 @@ use workloads::TXN_BYTES_MAX;
 
 const USAGE: &str =
     "usage: bench [--quick] [--row PART_OF_A_NAME]... [--seed NUMBER] [--seconds NUMBER] [--large-keys NUMBER]
-             [--missed-entries NUMBER] [--upkeep-keys NUMBER] [--upkeep-value-bytes NUMBER]
+             [--large-store-gb NUMBER] [--missed-entries NUMBER] [--upkeep-keys NUMBER] [--upkeep-value-bytes NUMBER]
              [--upkeep-clients NUMBER] [--pods NUMBER] [--turns NUMBER] [--tls] [--kuorum-alone] [--profile]";
 
 fn main() -> ExitCode {
@@ -82,6 +84,7 @@ fn plan(arguments: impl Iterator<Item = String>, certificates: &Path) -> Result<
         measured: Duration::from_secs(5),
         read_keys: 100_000,
         large_keys: 1_000_000,
+        large_store_bytes: 20_000_000_000,
         old_revisions: 1_000_000,
         missed_entries: 100_000,
         upkeep_keys: 200_000,
@@ -102,6 +105,7 @@ fn plan(arguments: impl Iterator<Item = String>, certificates: &Path) -> Result<
                 (plan.warm_up, plan.measured) = (Duration::from_millis(200), Duration::from_millis(600));
                 (plan.read_keys, plan.large_keys, plan.old_revisions) = (20_000, 50_000, 50_000);
                 (plan.missed_entries, plan.upkeep_keys, plan.pods) = (20_000, 20_000, 20_000);
+                plan.large_store_bytes = 300_000_000;
             }
             "--kuorum-alone" => (plan.kuorum_alone, plan.alternations) = (true, 1),
             "--profile" => (plan.kuorum_alone, plan.profile, plan.alternations) = (true, true, 1),
@@ -109,6 +113,7 @@ fn plan(arguments: impl Iterator<Item = String>, certificates: &Path) -> Result<
             "--row" => plan.only.push(value()?),
             "--seed" => plan.seed = number(&value()?)?,
             "--large-keys" => plan.large_keys = number(&value()?)?,
+            "--large-store-gb" => plan.large_store_bytes = large_store_bytes(&value()?)?,
             "--missed-entries" => plan.missed_entries = number(&value()?)?,
             "--upkeep-clients" => plan.upkeep_clients = number::<std::num::NonZeroUsize>(&value()?)?.get(),
             "--upkeep-keys" => plan.upkeep_keys = number(&value()?)?,
@@ -123,6 +128,15 @@ fn plan(arguments: impl Iterator<Item = String>, certificates: &Path) -> Result<
         return Err(format!("--upkeep-value-bytes must be from 1 to {TXN_BYTES_MAX}"));
     }
     Ok(plan)
+}
+
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
+fn large_store_bytes(gigabytes: &str) -> Result<u64, String> {
+    let bytes = (number::<f64>(gigabytes)? * 1e9).round() as u64;
+    if bytes < large_store::BYTES_MIN {
+        return Err(format!("--large-store-gb must be at least {} MB", large_store::BYTES_MIN / 1_000_000));
+    }
+    Ok(bytes)
 }
 
 fn number<T: std::str::FromStr>(text: &str) -> Result<T, String> {

@@ -5,6 +5,7 @@
 use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use kuorum_proto::etcdserverpb::SnapshotRequest;
@@ -21,6 +22,8 @@ use super::upkeep::CLIENTS;
 use super::workloads::{BulkFill, Count, Fill, Keys, Source};
 
 const VALUE_BYTES: usize = 1_024;
+/// A snapshot is synced in steps of this size. One sync of gigabytes would stall the member's WAL on the same disk.
+const SYNC_BYTES: usize = 8 << 20;
 
 /// Runs the row on both servers in turn.
 ///
@@ -67,25 +70,37 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
 }
 
 /// Saves a snapshot and syncs it, so that its write-back slows no restore.
-async fn save(member: &Member, path: &Path) -> Result<(), String> {
+pub(crate) async fn save(member: &Member, path: &Path) -> Result<(), String> {
     let (failed, unwritten) =
         (|status: tonic::Status| status.to_string(), |error: std::io::Error| format!("{}: {error}", path.display()));
     let (mut client, mut file) = (member.client(), File::create(path).map_err(unwritten)?);
     let mut parts = client.maintenance.snapshot(SnapshotRequest {}).await.map_err(failed)?.into_inner();
+    let mut unsynced_bytes = 0;
     while let Some(part) = parts.message().await.map_err(failed)? {
         file.write_all(&part.blob).map_err(unwritten)?;
+        unsynced_bytes += part.blob.len();
+        if unsynced_bytes >= SYNC_BYTES {
+            file.sync_data().map_err(unwritten)?;
+            unsynced_bytes = 0;
+        }
     }
     file.sync_all().map_err(unwritten)
 }
 
 /// Restores a snapshot into the member's data directory, with its server's own tool.
 fn restore(member: &Member, snapshot: &Path) -> Result<(), String> {
+    let mut command = command(member, snapshot);
+    let output = command.output().map_err(|error| format!("{}: {error}", command.get_program().display()))?;
+    if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
+}
+
+/// The command of [`restore`].
+pub(crate) fn command(member: &Member, snapshot: &Path) -> Command {
     let tool = if member.subject.is_etcd { oracle("etcdutl") } else { member.subject.binary.clone() };
     let (name, peer_url) = (&member.name, member.advertised_peer_url());
     let mut command = isolated(&tool);
     command.args(["snapshot", "restore"]).arg(snapshot).arg("--data-dir").arg(member.data_dir());
     command.args(["--name", name, "--initial-advertise-peer-urls", &peer_url]);
     command.arg(format!("--initial-cluster={name}={peer_url}"));
-    let output = command.output().map_err(|error| format!("{}: {error}", tool.display()))?;
-    if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
+    command
 }

@@ -36,6 +36,8 @@ pub(crate) struct Plan {
     pub(crate) read_keys: u64,
     /// The number of keys in the large store.
     pub(crate) large_keys: u64,
+    /// The size of the values in the larger store of [`super::large_store`].
+    pub(crate) large_store_bytes: u64,
     /// The number of revisions that the compaction removes.
     pub(crate) old_revisions: u64,
     /// The entries that a member misses in its long pause. Servers keep some 15,000, and this is more.
@@ -131,7 +133,8 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
     super::restore::run(plan, report)?;
     super::undo::run(plan, report)?;
     super::browse::run(plan, report)?;
-    upkeep::run_backup(plan, report)
+    upkeep::run_backup(plan, report)?;
+    super::large_store::run(plan, report)
 }
 
 fn writes() -> Vec<Row> {

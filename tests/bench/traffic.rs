@@ -5,6 +5,7 @@
 
 use std::cell::RefCell;
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -96,6 +97,8 @@ pub(crate) struct Outcome {
 struct Tally {
     /// Set once all watchers are created.
     start: Option<Instant>,
+    /// The time from the start at which the clients stop.
+    end: Duration,
     latencies: Latencies,
     /// The time of each acknowledgement, by revision.
     acknowledged: HashMap<u64, Duration>,
@@ -108,29 +111,42 @@ impl Trial {
     /// # Errors
     /// The reason why the server has failed the trial.
     pub(crate) fn run(&self, target: &Target) -> Result<Outcome, String> {
+        self.run_until(target, &AtomicBool::new(false))
+    }
+
+    /// Like [`Trial::run`], and ends early when the flag is set.
+    pub(crate) fn run_until(&self, target: &Target, is_over: &AtomicBool) -> Result<Outcome, String> {
         let [lag, write, after_ack, list] = std::array::from_fn(|_| new_histogram());
         let (latencies, acknowledged) = (Latencies { lag, write, after_ack, list }, HashMap::new());
-        let tally = RefCell::new(Tally { start: None, latencies, acknowledged, revision: 0, watched: HashMap::new() });
+        let (end, watched) = (self.warm_up + self.measured, HashMap::new());
+        let tally = RefCell::new(Tally { start: None, end, latencies, acknowledged, revision: 0, watched });
         let (server, client) = block_on(async {
             let serve = |(seed, role): (u64, _)| Client::new(self, role, &tally, seed).run(&target.endpoints);
             let mut clients: FuturesUnordered<_> = (self.seed..).zip(&self.roles).map(serve).collect();
             tokio::select! {
-                taken = self.conduct(target, &tally) => taken,
+                taken = self.conduct(target, &tally, is_over) => taken,
                 Some(Err(problem)) = tokio::task::coop::unconstrained(clients.next()) => Err(problem),
             }
         })?;
         Ok(Outcome { latencies: tally.into_inner().latencies, server, client })
     }
 
-    async fn conduct(&self, target: &Target, tally: &RefCell<Tally>) -> Result<(Taken, Taken), String> {
+    async fn conduct(
+        &self,
+        target: &Target,
+        tally: &RefCell<Tally>,
+        is_over: &AtomicBool,
+    ) -> Result<(Taken, Taken), String> {
         let watchers = self.roles.iter().map(|role| i64::from(role.duties.contains(&Duty::Watch))).sum::<i64>();
         let created = || tally.borrow().watched.values().map(|(watchers, _)| watchers).sum::<i64>();
         until(10 * self.lag_max, || created() == watchers).await.ok_or("a watcher was not created")?;
-        tally.borrow_mut().start = Some(now());
+        let start = *tally.borrow_mut().start.insert(now());
         tokio::time::sleep(self.warm_up).await;
         let own = [Process(std::process::id())];
         let (server, client) = (Mark::new(&target.processes), Mark::new(&own));
-        tokio::time::sleep(self.measured).await;
+        if until(self.measured, || is_over.load(Ordering::Acquire)).await.is_some() {
+            tally.borrow_mut().end = now() - start;
+        }
         let taken = (server.taken(&target.processes), client.taken(&own));
         let missing = || tally.borrow().watched.values().map(|(_, missing)| missing.abs()).sum::<i64>();
         until(self.lag_max, || missing() == 0).await.ok_or_else(|| format!("{} events are missing", missing()))?;
@@ -233,7 +249,7 @@ impl<'a> Client<'a> {
 
     /// Makes the calls that are due. Returns when the next one is.
     fn send(&mut self, wire: &mut Wire, due: &mut [Duration], now: Duration) -> Duration {
-        let (end, mut next) = (self.trial.warm_up + self.trial.measured, now + Duration::from_secs(1));
+        let (end, mut next) = (self.tally.borrow().end, now + Duration::from_secs(1));
         for (duty, due) in self.role.duties.iter().zip(due).filter(|_| now < end) {
             let interval = match *duty {
                 Duty::WriteEvery(interval) | Duty::CompactEvery(interval) => interval,

@@ -19,7 +19,7 @@ mod status;
 pub mod tail;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -232,6 +232,14 @@ struct LoadedState {
     recorders: Recorders,
     /// The newest of any member. A lock, since each assessment of the cluster writes and every checked request reads.
     last_verified_backup: RwLock<Option<LastBackup>>,
+    in_use: InUseBytes,
+}
+
+/// The last measurement of the store's bytes in use.
+#[derive(Default)]
+struct InUseBytes {
+    bytes: AtomicU64,
+    measured_ms: AtomicU64,
 }
 
 impl LoadedPlugins {
@@ -282,6 +290,17 @@ impl LoadedPlugins {
 
     pub fn set_last_verified_backup(&self, backup: Option<LastBackup>) {
         *self.0.last_verified_backup.write() = backup;
+    }
+
+    /// The store's bytes in use, for an admission call at `now_ms`. Measuring them takes locks that apply needs, and
+    /// visits each value file. So the calls of one millisecond share a measurement.
+    pub fn in_use_bytes(&self, now_ms: u64, measure: impl FnOnce() -> u64) -> u64 {
+        let InUseBytes { bytes, measured_ms } = &self.0.in_use;
+        if measured_ms.load(Ordering::Acquire) != now_ms {
+            bytes.store(measure(), Ordering::Relaxed);
+            measured_ms.store(now_ms, Ordering::Release);
+        }
+        bytes.load(Ordering::Relaxed)
     }
 
     // ---- the prepare thread
@@ -356,5 +375,19 @@ impl LoadedPlugins {
         self.0.has_admission.store(has_admission, Ordering::Release);
         drop(state);
         drop(before);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_calls_of_one_millisecond_share_a_measurement_of_the_store() {
+        let loaded = LoadedPlugins::default();
+        assert_eq!(loaded.in_use_bytes(5, || 100), 100);
+        assert_eq!(loaded.in_use_bytes(5, || unreachable!("measured twice")), 100);
+        assert_eq!(loaded.in_use_bytes(6, || 200), 200);
+        assert_eq!(loaded.in_use_bytes(2, || 300), 300, "the clock was set back");
     }
 }

@@ -405,15 +405,11 @@ impl AdmissionCheck<'_> {
         let roles: Vec<&str> = caller.roles.iter().map(String::as_str).collect();
         let (store, raft) = (node.store.get(), node.consensus.status());
         let (db_bytes, quota_bytes) = node.admitter.space();
-        let in_use_bytes = store.in_use_disk_bytes().min(db_bytes);
+        let member = node.header_fields.member_id;
+        let ctx = loaded_plugins::call_context(&store, &raft, member, &node.plugins, rand::random());
+        let in_use_bytes = node.loaded_plugins.in_use_bytes(ctx.now_ms, || store.in_use_disk_bytes()).min(db_bytes);
         let input = AdmissionInput {
-            ctx: loaded_plugins::call_context(
-                &store,
-                &raft,
-                node.header_fields.member_id,
-                &node.plugins,
-                rand::random(),
-            ),
+            ctx,
             peer: caller.peer_text(),
             user: caller.user.as_deref(),
             roles: &roles,

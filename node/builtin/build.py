@@ -21,6 +21,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+# Python would leave its cache in this directory.
+sys.dont_write_bytecode = True
+from write_barrier import add_write_barrier  # noqa: E402
+
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 SDK = ROOT / "plugin-sdk"
@@ -78,6 +82,8 @@ def locked_versions(plugin: Path) -> list[str]:
 
 def source_files(plugin: Path) -> Iterator[Path]:
     yield from (file for file in [plugin / "plugin.toml", plugin / "build.rs"] if file.exists())
+    if plugin == ENGINE:
+        yield HERE / "write_barrier.py"
     for directory in [plugin / "src", plugin / ".cargo", SDK / "src", SDK / "wit"]:
         # Editors leave hidden files and backups.
         yield from (file for file in directory.rglob("[!.]*[!~]") if file.is_file())
@@ -130,7 +136,7 @@ def build(kuorum: Path, plugin: Path) -> bytes:
             project = copy_with_sdk(kuorum, plugin, Path(scratch) / plugin.name)
         command: list[str | Path] = [kuorum, "plugin", "build", "--path", project, "--out", out]
         subprocess.run(command, env=environment, stdout=subprocess.DEVNULL, check=True)
-        return out.read_bytes()
+        return add_write_barrier(out.read_bytes()) if plugin == ENGINE else out.read_bytes()
 
 
 def carried(plugin: Path, ending: str) -> Path:

@@ -56,6 +56,7 @@ mod followed;
 mod golden;
 mod guide;
 mod hostile;
+mod isolation;
 mod joining;
 mod keys_from;
 mod languages;

@@ -56,6 +56,11 @@ async fn a_script_is_signed_exported_and_rolled_back_and_keeps_no_state() {
     for _ in 0..50 {
         assert!(refusal("/state").await.ends_with("1 1 true true"));
     }
+    for end in ["throw 1", "for (;;);", "recurse(0)", "for (;;) kept.set(kept.size, new Uint8Array(1 << 24))"] {
+        let code = format!("calls = 7; Object.prototype.seen = 7; kept.clear(); delete kuorum.get; {end}");
+        put(&cluster, 0, "/eval", code).await.unwrap_err();
+        assert!(refusal("/state").await.ends_with("1 1 true true"), "after {end}");
+    }
     let delete = pb::DeleteRangeRequest { key: "/range".into(), range_end: "/s".into(), prev_kv: false };
     put(&cluster, 0, "/range/a", "v").await.unwrap();
     let refused = cluster.client(0).kv.delete_range(delete).await.unwrap_err();
@@ -79,6 +84,7 @@ fn a_result_that_is_no_verdict_allows_nothing() {
         ("try { JSON.parse('['.repeat(9000)) } catch { ({ warn: 'deep' }) }", "warn: deep"),
         ("op.value", "op.text()"),
         ("kuorum.count('a', 2 ** 53)", "a safe integer"),
+        ("({ warn: 'cheap' })", "warn: cheap"),
         ("({ warn: `${Date.now() == request.ctx.nowMs} ${Math.random()}` })", "warn: true 0.88331"),
     ];
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -95,6 +101,8 @@ fn a_result_that_is_no_verdict_allows_nothing() {
     for (number, (_, words)) in cases.into_iter().enumerate() {
         assert!(answers[number]["answer"].as_str().unwrap().contains(words), "{}", answers[number]);
     }
+    let cheap = answers.as_array().unwrap().iter().find(|answer| answer["answer"] == "warn: cheap").unwrap();
+    assert!(cheap["fuel"].as_u64().unwrap() < 100_000, "a call pays for the whole heap: {cheap}");
 }
 
 #[tokio::test]

@@ -52,6 +52,7 @@ pub(super) struct RevisionShared {
     pub(super) number: u64,
     /// Whether it is a script, or imports WASI.
     pub(super) has_runtime: bool,
+    pub(super) instructions_per_fuel: u64,
     pub(super) is_target: bool,
     pub(super) warnings: Warnings,
     pub(super) grants: Prefixes,
@@ -476,7 +477,8 @@ impl InstanceTemplate {
         budget: CallBudget,
         call: impl FnOnce(&mut Store<HostState>) -> wasmtime::Result<R>,
     ) -> (CallResult<R>, CallCost) {
-        if let Err(error) = store.set_fuel(budget.fuel) {
+        let instructions = budget.fuel * self.plugin.instructions_per_fuel;
+        if let Err(error) = store.set_fuel(instructions) {
             return (Err(trapped(store, &error)), CallCost::default());
         }
         store.set_epoch_deadline(1);
@@ -486,7 +488,7 @@ impl InstanceTemplate {
         let outcome = call(store);
         store.data_mut().running = None;
         let elapsed = engine::now().saturating_duration_since(began);
-        let fuel = budget.fuel - store.get_fuel().unwrap_or(0).min(budget.fuel);
+        let fuel = instructions.saturating_sub(store.get_fuel().unwrap_or(0)) / self.plugin.instructions_per_fuel;
         let outcome = outcome.map_err(|error| match error.downcast_ref::<Trap>() {
             Some(Trap::OutOfFuel) => PluginFailure::OutOfFuel { fuel: budget.fuel },
             Some(Trap::Interrupt) => PluginFailure::OutOfTime { deadline_ms: budget.deadline_ms },

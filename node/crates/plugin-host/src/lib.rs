@@ -442,6 +442,7 @@ impl PluginHost {
             number: revision.number,
             has_runtime: is_script(&revision.component)
                 || component.component_type().imports(component.engine()).any(|(name, _)| wasi::has(name)),
+            instructions_per_fuel: if is_script(&revision.component) { script::INSTRUCTIONS_PER_FUEL } else { 1 },
             is_target: kinds.contains(&PolicyKind::BackupTarget),
             warnings: Warnings::default(),
             grants: Prefixes::of(revision.grants.iter().map(Vec::as_slice)),

@@ -1,16 +1,19 @@
-//! QuickJS's heap, with a snapshot that is restored after each call. So no call sees what another has done.
+//! QuickJS's allocator. QuickJS keeps all its state in the blocks that it allocates.
 //!
-//! QuickJS keeps all its state in the blocks that it allocates. Those of the snapshot are never freed, and get their bytes back.
-//! That takes microseconds, and a new instance a millisecond.
+//! The blocks of the snapshot are never freed. Each block has whole lines, so that restoring a line changes nothing of
+//! Rust's.
 
 #![allow(unsafe_code, reason = "an allocator")]
 
 use std::alloc::{self, Layout};
 use std::cell::RefCell;
-use std::{ptr, slice};
+use std::ops::Range;
+use std::ptr;
 
 use rquickjs::allocator::Allocator;
 
+/// The unit in which the heap is restored.
+pub(crate) const LINE_BYTES: usize = 64;
 /// The bytes before each block, which hold its [`Header`]. Also its alignment.
 const HEADER_BYTES: usize = 16;
 /// The slot of a block of the snapshot.
@@ -29,27 +32,22 @@ thread_local! {
 
 pub(crate) struct Heap;
 
-pub(crate) struct Snapshot(Vec<(*mut u8, Vec<u8>)>);
+/// Makes all live blocks permanent. Returns the numbers of each one's lines.
+pub(crate) fn freeze() -> Vec<Range<usize>> {
+    // SAFETY: the list has only live blocks.
+    let freeze = |block: *mut u8| unsafe {
+        (*header(block)).slot = FROZEN;
+        let first_line = header(block).expose_provenance() / LINE_BYTES;
+        first_line..first_line + layout(Heap::usable_size(block)).size() / LINE_BYTES
+    };
+    BLOCKS.take().into_iter().map(freeze).collect()
+}
 
-impl Snapshot {
-    pub(crate) fn take() -> Self {
-        // SAFETY: the list has only live blocks, and Wasm memory is always initialized.
-        let freeze = |block: *mut u8| unsafe {
-            (*header(block)).slot = FROZEN;
-            (block, slice::from_raw_parts(block, Heap::usable_size(block)).to_vec())
-        };
-        Self(BLOCKS.take().into_iter().map(freeze).collect())
-    }
-
-    /// # Safety
-    /// QuickJS is not running, and Rust holds exactly those of its values that it held at the snapshot.
-    pub(crate) unsafe fn restore(&self) {
-        // SAFETY: after the copy nothing refers to a newer block.
-        unsafe {
-            self.0.iter().for_each(|(block, saved)| ptr::copy_nonoverlapping(saved.as_ptr(), *block, saved.len()));
-            BLOCKS.with_borrow_mut(|blocks| blocks.drain(..).for_each(|block| free(block)));
-        }
-    }
+/// # Safety
+/// Nothing refers to a block that was allocated after [`freeze`].
+pub(crate) unsafe fn free_new_blocks() {
+    // SAFETY: the list has only live blocks.
+    BLOCKS.with_borrow_mut(|blocks| blocks.drain(..).for_each(|block| unsafe { free(block) }));
 }
 
 fn header(block: *mut u8) -> *mut Header {
@@ -57,8 +55,9 @@ fn header(block: *mut u8) -> *mut Header {
 }
 
 fn layout(bytes: usize) -> Layout {
-    Layout::from_size_align(bytes.saturating_add(HEADER_BYTES), HEADER_BYTES)
+    Layout::from_size_align(bytes.saturating_add(HEADER_BYTES), LINE_BYTES)
         .expect("the script asks for gigabytes of memory")
+        .pad_to_align()
 }
 
 unsafe fn free(block: *mut u8) {

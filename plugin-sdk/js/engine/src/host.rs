@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use kuorum_plugin_sdk::Ctx as CallContext;
-use kuorum_plugin_sdk::admission::{Op, Request};
+use kuorum_plugin_sdk::admission::Op;
 use kuorum_plugin_sdk::backup_schedule::Backup;
 use kuorum_plugin_sdk::compaction::Mark;
 use kuorum_plugin_sdk::host::delete_impact::{self, Impact};
@@ -15,8 +15,8 @@ use rquickjs::function::Func;
 use rquickjs::{Coerced, Ctx, Error, Exception, IntoJs as _, Object, Result, TypedArray, Value};
 
 use crate::answers::Named;
-use crate::inputs::{self, Input as _, define};
-use crate::{calendar, kubernetes, slips};
+use crate::inputs::{Input as _, define};
+use crate::{calendar, kubernetes, request, slips};
 
 /// The most that the host returns at once.
 const READ_BYTES_MAX: u32 = 64 << 10;
@@ -27,17 +27,12 @@ thread_local! {
     pub(crate) static NOW_MS: Cell<Option<u64>> = const { Cell::new(None) };
     static EXISTING: RefCell<Vec<Backup>> = const { RefCell::new(Vec::new()) };
     static RANDOM: Cell<u64> = const { Cell::new(0) };
-    static REQUEST: RefCell<Option<Request>> = const { RefCell::new(None) };
     static TIMELINE: RefCell<Vec<Mark>> = const { RefCell::new(Vec::new()) };
 }
 
 pub(crate) fn begin(ctx: &CallContext) {
     NOW_MS.set(Some(ctx.now_ms));
     RANDOM.set(ctx.seed);
-}
-
-pub(crate) fn set_request(request: &Request) {
-    REQUEST.set(Some(request.clone()));
 }
 
 pub(crate) fn set_timeline(marks: &[Mark]) {
@@ -91,7 +86,8 @@ pub(crate) fn natives<'js>(js: &Ctx<'js>, counts_deletes: bool) -> Result<Object
     natives.set("depth", Func::new(depth))?;
     natives.set("log", Func::new(write))?;
     natives.set("metric", Func::new(metric))?;
-    natives.set("details", Func::new(|js: Ctx<'js>| with_request(&js, |request| inputs::details(&js, request))))?;
+    natives.set("details", Func::new(request::details))?;
+    natives.set("detail", Func::new(request::detail))?;
     natives.set("timeline", Func::new(|js: Ctx<'js>| TIMELINE.with_borrow(|marks| marks.to_js(&js))))?;
     natives.set("revisionAt", Func::new(revision_at_time))?;
     natives.set("revisionAgo", Func::new(revision_ago))?;
@@ -102,7 +98,7 @@ pub(crate) fn natives<'js>(js: &Ctx<'js>, counts_deletes: bool) -> Result<Object
     natives.set("backups", Func::new(calendar::backups))?;
     natives.set(
         "lastVerifiedBackup",
-        Func::new(|js: Ctx<'js>| with_request(&js, |_| backup_status::last_verified().to_js(&js))),
+        Func::new(|js: Ctx<'js>| request::read(&js, |_| backup_status::last_verified().to_js(&js))),
     )?;
     natives.set("touches", Func::new(touches))?;
     natives
@@ -157,12 +153,6 @@ fn metric(kind: String, name: String, value: Value<'_>, labels: BTreeMap<String,
     Ok(())
 }
 
-fn with_request<T>(js: &Ctx<'_>, read: impl FnOnce(&Request) -> Result<T>) -> Result<T> {
-    REQUEST.with_borrow(|request| {
-        read(request.as_ref().ok_or_else(|| Exception::throw_type(js, "only check has a request"))?)
-    })
-}
-
 fn value<'js>(js: Ctx<'js>, index: u32, as_text: bool) -> Result<Value<'js>> {
     let value = read_value(&js, index)?;
     if as_text { value.to_js(&js) } else { bytes(&js, &value) }
@@ -170,11 +160,11 @@ fn value<'js>(js: Ctx<'js>, index: u32, as_text: bool) -> Result<Value<'js>> {
 
 fn touches<'js>(js: Ctx<'js>, index: usize, prefix: Value<'js>) -> Result<bool> {
     let prefix = Named("the prefix", prefix).key()?;
-    with_request(&js, |request| Ok(request.ops.get(index).is_some_and(|op| op.touches(prefix))))
+    request::read(&js, |request| Ok(request.ops.get(index).is_some_and(|op| op.touches(prefix))))
 }
 
 fn read_value(js: &Ctx<'_>, index: u32) -> Result<Vec<u8>> {
-    with_request(js, |request| {
+    request::read(js, |request| {
         let Some(Op::Put(put)) = request.ops.get(index as usize) else {
             return Err(Exception::throw_type(js, "only a put has a value"));
         };
@@ -187,7 +177,7 @@ fn read_value(js: &Ctx<'_>, index: u32) -> Result<Vec<u8>> {
 }
 
 fn key<'js>(js: Ctx<'js>, index: usize) -> Result<Value<'js>> {
-    with_request(&js, |request| match request.ops.get(index) {
+    request::read(&js, |request| match request.ops.get(index) {
         Some(Op::Put(put)) => bytes(&js, &put.key),
         Some(Op::Delete(delete)) => bytes(&js, &delete.key),
         Some(Op::LeaseGrant(_)) | None => Err(Exception::throw_type(&js, "a lease grant has no key")),
@@ -233,7 +223,7 @@ fn unread(js: &Ctx<'_>, error: ReadError) -> Error {
 fn impact<'js>(js: Ctx<'js>, limit: Value<'js>, index: Option<u32>) -> Result<Value<'js>> {
     let [keys, bytes] = Named("the limit", limit).fields(["keys", "bytes"])?.map(|it| it.optional(Named::integer));
     let limit = Impact { keys: keys?.unwrap_or(u64::MAX), bytes: bytes?.unwrap_or(u64::MAX) };
-    with_request(&js, |_| {
+    request::read(&js, |_| {
         index.map_or_else(|| delete_impact::of_all(limit), |index| delete_impact::of(index, limit)).to_js(&js)
     })
 }

@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 
-use kuorum_plugin_sdk::admission::{Op, Request, Space};
+use kuorum_plugin_sdk::admission::Space;
 use kuorum_plugin_sdk::bindings::host::kuorum::policy::backup_rules::{Due, Outcome};
 use kuorum_plugin_sdk::host::backup_status::VerifiedBackup;
 use kuorum_plugin_sdk::host::calendar::LocalTime;
@@ -10,7 +10,7 @@ use kuorum_plugin_sdk::host::delete_impact::Impact;
 use kuorum_plugin_sdk::host::kv_read::Kv;
 use kuorum_plugin_sdk::{Ctx as CallContext, backup_schedule, compaction, quota};
 use rquickjs::object::Property;
-use rquickjs::{Array, BigInt, Ctx, IntoJs, Object, Persistent, Result, Value};
+use rquickjs::{BigInt, Ctx, IntoJs, Object, Persistent, Result, Value};
 
 thread_local! {
     /// The prototype of all records. It reports the read of an unknown field.
@@ -49,6 +49,7 @@ macro_rules! fill {
         $(define(&$object, [$(stringify!($name),)? stringify!($field)][0], $from.$field.to_js($object.ctx())?)?;)+
     }};
 }
+pub(crate) use fill;
 
 macro_rules! records {
     ($($type:ty { $($fields:tt)+ })+) => {$(
@@ -124,41 +125,4 @@ impl<T: Input> Input for Vec<T> {
     fn to_js<'js>(&self, js: &Ctx<'js>) -> Result<Value<'js>> {
         self.iter().map(|it| it.to_js(js)).collect::<Result<Vec<_>>>()?.into_js(js)
     }
-}
-
-/// Makes a request with only its operations. Few scripts read its other fields, so its prototype gets them from [`details`].
-pub(crate) fn request<'js>(
-    js: &Ctx<'js>,
-    request: &Request,
-    [of_request, of_op]: &[Persistent<Object<'static>>; 2],
-) -> Result<Value<'js>> {
-    let (ops, of_op) = (Array::new(js.clone())?, of_op.clone().restore(js)?);
-    for (index, op) in request.ops.iter().enumerate() {
-        let object = Object::new_proto(js.clone(), Some(&of_op))?;
-        define(&object, "index", index)?;
-        define(
-            &object,
-            "type",
-            match op {
-                Op::Put(_) => "put",
-                Op::Delete(_) => "delete",
-                Op::LeaseGrant(_) => "lease-grant",
-            },
-        )?;
-        match op {
-            Op::Put(put) => fill!(object, put; key, value_bytes as valueBytes, lease, prev_kv as prevKv),
-            Op::Delete(delete) => fill!(object, delete; key, range_end as rangeEnd),
-            Op::LeaseGrant(grant) => fill!(object, grant; id, ttl_s as ttlS),
-        }
-        ops.set(index, object)?;
-    }
-    let object = Object::new_proto(js.clone(), Some(&of_request.clone().restore(js)?))?;
-    define(&object, "ops", ops)?;
-    Ok(object.into_value())
-}
-
-pub(crate) fn details<'js>(js: &Ctx<'js>, request: &Request) -> Result<Object<'js>> {
-    let object = Object::new(js.clone())?;
-    fill!(object, request; ctx, user, roles, cert_cn as certCn, peer, conditional, space);
-    Ok(object)
 }

@@ -1,6 +1,7 @@
 //! Runs a policy script with QuickJS. The host passes the script as this plugin's configuration.
 //!
-//! `inputs` and `answers` convert a call's values, `host` and `prelude.js` make the script's globals, and `heap` undoes each call.
+//! `request`, `inputs` and `answers` convert a call's values. `host` and `prelude.js` make the script's globals.
+//! `snapshot` undoes each call.
 
 mod answers;
 mod calendar;
@@ -8,7 +9,9 @@ mod heap;
 mod host;
 mod inputs;
 mod kubernetes;
+mod request;
 mod slips;
+mod snapshot;
 mod spelling;
 
 use std::cell::Cell;
@@ -20,8 +23,10 @@ use kuorum_plugin_sdk::quota::{self, Quota};
 use kuorum_plugin_sdk::{Ctx as CallContext, Failure, Plugin};
 use rquickjs::{Coerced, Context, Ctx, Error, Function, Module, Object, Persistent, Result, Runtime, Value};
 
-use crate::heap::{Heap, Snapshot};
+use crate::heap::Heap;
 use crate::inputs::Input;
+use crate::request::BlankRequest;
+use crate::snapshot::Snapshot;
 
 /// QuickJS's own stack. It ends before the host's, so that a recursion is reported with its line.
 const STACK_BYTES: usize = 96 << 10;
@@ -44,18 +49,22 @@ struct Script {
     config: String,
     counts_deletes: bool,
     is_strict: bool,
+    /// Compare the whole heap with the snapshot after each call. The tests of the write barrier set this.
+    #[serde(default)]
+    audits_heap: bool,
 }
 
 struct Engine {
     file: String,
-    /// The script's function, its configuration, and the prototypes of a request and of its operations.
+    /// The script's function, and its configuration.
     entry: Persistent<Function<'static>>,
     config: Persistent<Value<'static>>,
-    prototypes: [Persistent<Object<'static>>; 2],
+    request: BlankRequest,
     /// Keeps the host's functions alive. No snapshot would bring back their Rust part.
     _natives: Persistent<Object<'static>>,
     context: Context,
     snapshot: Snapshot,
+    audits_heap: bool,
 }
 
 impl Plugin for Engine {
@@ -74,6 +83,11 @@ impl Plugin for Engine {
                     (host::natives(&js, script.counts_deletes)?, evaluate(&js, "kuorum", include_str!("prelude.js"))?);
                 prelude.get::<_, Function>("install")?.call::<_, ()>((natives.clone(),))?;
                 inputs::RECORD.set(Some(prelude.get("record")?));
+                // The other kinds get a new instance for each call.
+                if script.kind == "admission" {
+                    prelude.get::<_, Function>("makeBuiltins")?.call::<_, ()>(())?;
+                }
+                let request = BlankRequest::new(&js, &prelude)?;
                 let exports = evaluate(&js, &script.file, &script.source)?;
                 let bound: Object = prelude.get::<_, Function>("bind")?.call((
                     exports,
@@ -81,17 +95,16 @@ impl Plugin for Engine {
                     script.config,
                     script.is_strict,
                 ))?;
-                let prototypes =
-                    [prelude.get::<_, Object>("request")?, prelude.get("op")?].map(|it| Persistent::save(&js, it));
-                Ok((bound.get("entry")?, bound.get("config")?, prototypes, Persistent::save(&js, natives)))
+                Ok((bound.get("entry")?, bound.get("config")?, request, Persistent::save(&js, natives)))
             };
             start().map_err(|error| failure(&js, &script.file, &error))
         });
-        let (entry, config, prototypes, _natives) = started?;
+        let (entry, config, request, _natives) = started?;
         slips::take_failure().map_or(Ok(()), Err)?;
         runtime.run_gc();
         runtime.set_gc_threshold(usize::try_from(runtime.memory_usage().malloc_size).unwrap_or(0) + GC_BYTES);
-        Ok(Self { file: script.file, entry, config, prototypes, _natives, context, snapshot: Snapshot::take() })
+        let Script { file, audits_heap, .. } = script;
+        Ok(Self { file, entry, config, request, _natives, context, snapshot: Snapshot::take(), audits_heap })
     }
 }
 
@@ -124,18 +137,21 @@ fn failure(js: &Ctx<'_>, file: &str, error: &Error) -> Failure {
 }
 
 impl Engine {
+    fn name(&self) -> &str {
+        self.file.trim_end_matches(".js")
+    }
+
     #[expect(unsafe_code, reason = "it restores the snapshot")]
     fn call<T>(
         &self,
         ctx: &CallContext,
         input: impl for<'js> FnOnce(&Ctx<'js>) -> Result<Value<'js>>,
-        answer: fn(Value<'_>, &str) -> Result<T>,
+        answer: impl FnOnce(Value<'_>) -> Result<T>,
     ) -> std::result::Result<T, Failure> {
         host::begin(ctx);
         HAS_REJECTED.set(false);
-        let name = self.file.trim_end_matches(".js");
         let mut outcome = self.context.with(|js| {
-            let call = || answer(self.entry.clone().restore(&js)?.call((input(&js)?, self.config.clone()))?, name);
+            let call = || answer(self.entry.clone().restore(&js)?.call((input(&js)?, self.config.clone()))?);
             call().map_err(|error| failure(&js, &self.file, &error))
         });
         // Otherwise a check in an async function would pass every write.
@@ -144,25 +160,24 @@ impl Engine {
         }
         // SAFETY: the values of this call have ended with the closure.
         unsafe { self.snapshot.restore() };
+        assert!(!self.audits_heap || self.snapshot.is_restored(), "the write barrier has missed a store");
         slips::take_failure().map_or(outcome, Err)
     }
 }
 
 impl Admission for Engine {
     fn check(&mut self, request: &Request) -> std::result::Result<Verdict, Failure> {
-        host::set_request(request);
-        self.call(
-            &request.ctx,
-            |js| inputs::request(js, request, &self.prototypes),
-            |answer, _| answers::verdict(answer),
-        )
+        request::with_current(request, || {
+            self.call(&request.ctx, |js| self.request.fill(js, request), answers::verdict)
+        })
     }
 }
 
 impl Compaction for Engine {
     fn plan_compaction(&mut self, input: &compaction::Input) -> std::result::Result<compaction::Plan, Failure> {
         host::set_timeline(&input.timeline);
-        let (plan, revision) = (self.call(&input.ctx, |js| input.to_js(js), answers::compaction)?, input.ctx.revision);
+        let plan = self.call(&input.ctx, |js| input.to_js(js), |answer| answers::compaction(answer, self.name()))?;
+        let revision = input.ctx.revision;
         match plan.compact_to.filter(|to| *to > revision && slips::is_strict()) {
             Some(to) => Err(Failure::Internal(format!(
                 "compactTo is {to}, and the newest revision is {revision}: for a time, write input.revisionAt(ms)"
@@ -174,14 +189,14 @@ impl Compaction for Engine {
 
 impl Quota for Engine {
     fn evaluate(&mut self, input: &quota::Input) -> std::result::Result<quota::Decision, Failure> {
-        self.call(&input.ctx, |js| input.to_js(js), answers::quota)
+        self.call(&input.ctx, |js| input.to_js(js), |answer| answers::quota(answer, self.name()))
     }
 }
 
 impl BackupSchedule for Engine {
     fn plan_backup(&mut self, input: &backup_schedule::Input) -> std::result::Result<backup_schedule::Plan, Failure> {
         host::set_existing(&input.existing);
-        self.call(&input.ctx, |js| input.to_js(js), answers::backups)
+        self.call(&input.ctx, |js| input.to_js(js), |answer| answers::backups(answer, self.name()))
     }
 }
 

@@ -9,8 +9,6 @@ const SETTINGS_MAX = 64;
 
 /** @type {Record<string, Function>} The functions of host.rs. */
 let host;
-/** @type {Record<string, unknown>} */
-let details;
 /** @type {unknown[]} */
 let timeline;
 /** @type {unknown} */
@@ -42,6 +40,8 @@ export const record = trap((name, names) => host.unknown('field', name, names));
 const settings = trap((name, names) => host.unknown('setting', name, names));
 const optionalSettings = trap((name, names) => host.absent(name, names));
 const method = trap((name) => host.slip(`a function has no field ${name}: call it, as in op.json().${name}`), Object.create(Function.prototype));
+// In the order of `detail` in request.rs.
+const DETAILS = ['ctx', 'user', 'roles', 'certCn', 'peer', 'conditional', 'space'];
 // Each type of operation lacks some of these.
 const OP_FIELDS = ['key', 'valueBytes', 'lease', 'prevKv', 'rangeEnd', 'id', 'ttlS'];
 
@@ -49,9 +49,11 @@ export const request = {
   __proto__: record,
   toJSON() { return { ...host.details(), ...this }; },
 };
-for (const name of ['ctx', 'user', 'roles', 'certCn', 'peer', 'conditional', 'space']) {
-  Object.defineProperty(request, name, { get: () => (details ??= host.details())[name] });
-}
+DETAILS.forEach((name, place) => {
+  /** @type {unknown} */
+  let detail;
+  Object.defineProperty(request, name, { get: () => (detail ??= host.detail(place)) });
+});
 
 /** @type {ThisType<{ index: number }>} */
 export const op = {
@@ -142,6 +144,14 @@ export function install(natives) {
   };
   const console = { debug: printer(0), log: printer(1), info: printer(1), warn: printer(2), error: printer(3) };
   Object.assign(globalThis, { kuorum: Object.setPrototypeOf(calls, record), console, setTimeout: wait, setInterval: wait, queueMicrotask: wait, fetch: wait });
+}
+
+/** QuickJS makes a built-in function at its first use, which would be in each call. This makes the common ones. */
+export function makeBuiltins() {
+  const classes = [Object, Array, String, Number, Map, Set, RegExp, Function];
+  const iterators = [[].values(), new Map().values(), new Set().values()].map(Object.getPrototypeOf);
+  const holders = [globalThis, JSON, Math, Reflect, ...classes, ...classes.map((type) => type.prototype), ...iterators];
+  for (const holder of holders) Object.getOwnPropertyDescriptors(holder);
 }
 
 /** @type {(key: string, value: unknown, context?: { source?: string }) => unknown} Keeps a large integer exact. */

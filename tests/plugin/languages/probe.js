@@ -41,6 +41,12 @@ export function check(request, config) {
     }
     case '/touches':
       return { warn: request.ops.slice(1).map((other) => other.touches(op.text())).join(' ') };
+    case '/request': {
+      const { ctx, user, roles, certCn, peer, conditional, space, ops } = request;
+      const show = (op) => (op.type === 'put' ? [op.key, op.valueBytes, op.lease, op.prevKv] : [op.key, op.rangeEnd]);
+      const fields = [Object.values(ctx).slice(0, -1), user, roles, certCn, peer, conditional, Object.values(space)];
+      return { warn: [...fields, ...ops.map(show)].flat().join(' ') };
+    }
     case '/state':
       Object.prototype.seen = (request.seen ?? 0) + 1;
       return { deny: `${++calls} ${request.seen} ${kept.delete('first')} ${delete globalThis.kuorum.get}` };

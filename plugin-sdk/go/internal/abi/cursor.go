@@ -64,12 +64,10 @@ func (c *Cursor) OptionalS64() *int64 {
 }
 
 func (c *Cursor) Ctx() sdk.Ctx {
-	ctx := sdk.Ctx{
-		Now: c.Time(), Seed: c.U64(), Revision: c.S64(), CompactRevision: c.S64(), RaftTerm: c.U64(), RaftIndex: c.U64(),
-		Member: c.U64(), Leader: c.Bool(), PolicyEpoch: c.U64(), Deadline: c.Duration(time.Millisecond),
-	}
 	c.Align(8)
-	return ctx
+	ctx := At[Ctx](*c)
+	*c += Cursor(unsafe.Sizeof(*ctx))
+	return ctx.Lift()
 }
 
 func (c *Cursor) PutU8(value uint8)     { *(*uint8)(c.next(1)) = value }
@@ -120,8 +118,15 @@ type Span struct{ At, Len uint32 }
 // View returns the arena's own bytes, which are valid until [Release].
 func (s Span) View() []byte { return unsafe.Slice((*byte)(unsafe.Add(nil, s.At)), s.Len) }
 
-func (s Span) Bytes() []byte { return append([]byte{}, s.View()...) }
-func (s Span) Text() string  { return string(s.View()) }
+func (s Span) Text() string { return string(s.View()) }
+
+// Bytes never returns nil.
+func (s Span) Bytes() []byte {
+	view := s.View()
+	bytes := make([]byte, len(view))
+	copy(bytes, view)
+	return bytes
+}
 
 // List reads a list whose elements are stride bytes apart.
 func List[T any](span Span, stride uint32, read func(*Cursor) T) []T {

@@ -14,6 +14,9 @@ const stackBytesMax = 128 << 10
 
 func init() { debug.SetMaxStack(stackBytesMax) }
 
+// The cursor of [Answer]. A local one would be allocated in each call.
+var answer abi.Cursor
+
 // Answer calls the plugin, and returns the address of a result<T, failure> with this alignment. The export must have read all
 // its arguments, since the arena is reused from here on.
 func Answer[T any](align abi.Cursor, call func() (T, error), write func(*abi.Cursor, T)) abi.Cursor {
@@ -24,14 +27,14 @@ func Answer[T any](align abi.Cursor, call func() (T, error), write func(*abi.Cur
 		return err
 	})
 	result := abi.Hold()
-	c := result
+	answer = result
 	if err != nil {
-		c.PutCase(align, 1)
-		putFailure(&c, err)
+		answer.PutCase(align, 1)
+		putFailure(&answer, err)
 		return result
 	}
-	c.PutCase(align, 0)
-	write(&c, value)
+	answer.PutCase(align, 0)
+	write(&answer, value)
 	return result
 }
 

@@ -48,6 +48,8 @@ func (p *probe) Check(request admission.Request) (admission.Verdict, error) {
 		return admission.Warn(lastBackup()), nil
 	case "/touches":
 		return admission.Warn(touches(request.Ops[1:], string(host.Value(0)))), nil
+	case "/request":
+		return admission.Warn(fields(request)), nil
 	}
 	return admission.Allow(), nil
 }
@@ -101,6 +103,24 @@ func touches(ops []admission.Op, prefix string) string {
 		answers = append(answers, fmt.Sprint(op.Touches(prefix)))
 	}
 	return strings.Join(answers, " ")
+}
+
+func fields(request admission.Request) string {
+	ctx, space := request.Ctx, request.Space
+	all := []any{
+		ctx.Now.UnixMilli(), ctx.Seed, ctx.Revision, ctx.CompactRevision, ctx.RaftTerm, ctx.RaftIndex, ctx.Member,
+		ctx.Leader, ctx.PolicyEpoch, request.User, strings.Join(request.Roles, " "), request.CertCN, request.Peer,
+		request.Conditional, space.DBBytes, space.InUseBytes, space.QuotaBytes,
+	}
+	for _, op := range request.Ops {
+		switch op := op.(type) {
+		case admission.Put:
+			all = append(all, string(op.Key), op.ValueBytes, op.Lease, op.PrevKV)
+		case admission.Delete:
+			all = append(all, string(op.Key), string(op.RangeEnd))
+		}
+	}
+	return strings.TrimSpace(fmt.Sprintln(all...))
 }
 
 func init() { admission.Register[probe]() }

@@ -4,7 +4,7 @@ import time
 from dataclasses import astuple
 
 from kuorum_sdk import export
-from kuorum_sdk.admission import Admission, Allow, LeaseGrantOp, Request, Verdict, Warn
+from kuorum_sdk.admission import Admission, Allow, DeleteOp, LeaseGrantOp, PutOp, Request, Verdict, Warn
 from kuorum_sdk.host import backup_status, calendar, kv_read, log, metrics, request_values
 
 
@@ -47,7 +47,20 @@ class Probe(Admission):
                 return show(*astuple(backup)) if backup else Warn("none")
             case b"/touches":
                 return show(*(op.touches(request_values.read(0)) for op in request.ops[1:]))
+            case b"/request":
+                return show(*fields(request))
         return Allow()
+
+
+def fields(request: Request) -> list[object]:
+    found = [*astuple(request.ctx)[:-1], request.user, *request.roles, request.cert_cn, request.peer]
+    found += [request.conditional, *astuple(request.space)]
+    for op in request.ops:
+        if isinstance(op, PutOp):
+            found += [op.key.decode(), op.value_bytes, op.lease, op.prev_kv]
+        elif isinstance(op, DeleteOp):
+            found += [op.key.decode(), (op.range_end or b"").decode()]
+    return found
 
 
 def show(*values: object) -> Warn:

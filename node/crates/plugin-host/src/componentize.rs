@@ -20,14 +20,14 @@ pub(super) fn of_module(module: &[u8]) -> Result<Vec<u8>, String> {
     for payload in Parser::new(0).parse_all(module).map_while(Result::ok) {
         match payload {
             Payload::ImportSection(imports) => {
-                items.extend(imports.into_imports().map_while(Result::ok).map(|it| ("import", it.module)))
+                items.extend(imports.into_imports().map_while(Result::ok).map(|import| ("import", import.module)))
             }
             Payload::ExportSection(exports) => {
                 items.extend(
                     exports
                         .into_iter()
                         .map_while(Result::ok)
-                        .filter_map(|it| Some(("export", it.name.split_once('#')?.0))),
+                        .filter_map(|export| Some(("export", export.name.split_once('#')?.0))),
                 );
             }
             Payload::CustomSection(section) => has_wit |= section.name().starts_with("component-type"),

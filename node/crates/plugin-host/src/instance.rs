@@ -433,7 +433,8 @@ impl InstanceTemplate {
         });
         let Err(problems) = outcome? else { return Ok(Ok(())) };
         let problems = problems.into_iter().take(FIELD_PROBLEMS_MAX);
-        let problems = problems.map(|it| FieldProblem { path: one_line(&it.path), message: one_line(&it.message) });
+        let problems =
+            problems.map(|problem| FieldProblem { path: one_line(&problem.path), message: one_line(&problem.message) });
         Ok(Err(problems.collect()))
     }
 

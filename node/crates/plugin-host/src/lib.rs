@@ -676,7 +676,8 @@ impl PreparedPlugin {
         if kind == PolicyKind::BackupTarget && !failure.is_fault() {
             return self.history().end_failure(kind.as_str());
         }
-        let is_open = self.manifest().admission.as_ref().is_some_and(|it| it.on_failure == OnFailure::Open);
+        let is_open =
+            self.manifest().admission.as_ref().is_some_and(|admission| admission.on_failure == OnFailure::Open);
         let effect = if kind == PolicyKind::Admission && is_open { "; the request passed unchecked" } else { "" };
         self.history().record_failure(kind.as_str(), failure.reason() + effect);
     }

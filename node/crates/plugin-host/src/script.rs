@@ -83,7 +83,8 @@ impl<'a> Script<'a> {
         let (header, _) =
             rest.split_once("*/").ok_or("the manifest at the top of the script has no end: close it with */")?;
         // The lines keep their numbers.
-        let header = above.replace(|it| !matches!(it, '\n' | '\r'), " ") + &header.replacen(SCRIPT_MARK, "", 1);
+        let header =
+            above.replace(|character| !matches!(character, '\n' | '\r'), " ") + &header.replacen(SCRIPT_MARK, "", 1);
         let header = header.replace("\r\n", "\n").replace('\r', "\n");
         let mut manifest: serde_json::Map<String, Value> =
             toml::from_str(&header).map_err(|error| Manifest::toml_error(&header, &error))?;

@@ -517,7 +517,8 @@ mod tests {
     #[test]
     fn the_full_backup_after_a_revision_is_the_nearest_of_the_only_history() {
         let mut objects = objects();
-        let after = |objects: &[ListedObject], revision| inventory(objects).full_after(revision).map(|it| it.revision);
+        let after =
+            |objects: &[ListedObject], revision| inventory(objects).full_after(revision).map(|full| full.revision);
         assert_eq!(
             [50, 100, 299, 300].map(|revision| after(&objects, revision)),
             [Some(100), Some(300), Some(300), None]

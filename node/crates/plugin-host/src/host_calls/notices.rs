@@ -25,7 +25,7 @@ pub fn is_same_notice(one: &PluginNotice, other: &PluginNotice) -> bool {
 
 /// The words of a text, without the figures at their starts. The digits in a name such as `etcd-2` stay.
 fn words(text: &str) -> impl Iterator<Item = &str> {
-    let is_of_figure = |it: char| it.is_ascii_digit() || matches!(it, '.' | ',' | '-' | '+');
+    let is_of_figure = |character: char| character.is_ascii_digit() || matches!(character, '.' | ',' | '-' | '+');
     text.split([' ', '(', '=']).map(move |word| word.trim_start_matches(is_of_figure))
 }
 

@@ -126,7 +126,9 @@ fn call(
     arguments: &[Val],
 ) -> Result<Val> {
     let flat = || {
-        arguments.iter().flat_map(|it| if let Val::List(items) = it { &items[..] } else { std::slice::from_ref(it) })
+        arguments.iter().flat_map(|argument| {
+            if let Val::List(items) = argument { &items[..] } else { std::slice::from_ref(argument) }
+        })
     };
     store.data_mut().count_host_call(flat().count())?;
     let mut handles = Vec::new();
@@ -149,7 +151,7 @@ fn call(
         ("streams", "output-stream.write" | "output-stream.blocking-write-and-flush", _) => {
             state.print(
                 handles == [STDERR],
-                flat().filter_map(|it| if let Val::U8(byte) = it { Some(*byte) } else { None }),
+                flat().filter_map(|value| if let Val::U8(byte) = value { Some(*byte) } else { None }),
             );
             done
         }

@@ -139,7 +139,7 @@ impl<'a> Lint<'a> {
     fn is_in_document(&self, at: usize) -> bool {
         let root = self.root(at);
         (root < at && self.documents.contains(self.tokens.near(root, 0)))
-            || [-4, -3, -2, -1].map(|it| self.tokens.near(root, it)) == ["json", "(", ")", "."]
+            || [-4, -3, -2, -1].map(|offset| self.tokens.near(root, offset)) == ["json", "(", ")", "."]
     }
 
     fn misspelling(&self, at: usize) -> Option<String> {
@@ -184,7 +184,9 @@ impl<'a> Lint<'a> {
         ];
         sides.into_iter().find_map(|(operator, literal)| {
             let effect = match operator {
-                _ if !literal.starts_with(|it: char| it.is_ascii_digit()) || literal.ends_with('n') == is_bigint => {
+                _ if !literal.starts_with(|first: char| first.is_ascii_digit())
+                    || literal.ends_with('n') == is_bigint =>
+                {
                     return None;
                 }
                 "===" | "!==" => "never equals",

@@ -87,25 +87,31 @@ impl<'a> Tokens<'a> {
     }
 }
 
-fn is_word_part(it: char) -> bool {
-    it.is_alphanumeric() || matches!(it, '_' | '$')
+fn is_word_part(character: char) -> bool {
+    character.is_alphanumeric() || matches!(character, '_' | '$')
 }
 
 pub(super) fn is_name(text: &str) -> bool {
-    text.starts_with(|it: char| is_word_part(it) && !it.is_ascii_digit())
+    text.starts_with(|first: char| is_word_part(first) && !first.is_ascii_digit())
 }
 
 /// The bytes of the token, comment or space at the start.
 fn length_of(rest: &str, first: char, previous: &str) -> usize {
-    let follows_value = previous != "return" && previous.ends_with(|it| is_word_part(it) || ")]'\"`".contains(it));
+    let follows_value =
+        previous != "return" && previous.ends_with(|last| is_word_part(last) || ")]'\"`".contains(last));
     let end = match first {
         '/' if rest.starts_with("//") => rest.find(['\n', '\r']),
         '/' if rest.starts_with("/*") => rest[2..].find("*/").map(|end| end + "/**/".len()),
         '/' if !follows_value => Some(end_of_pattern(rest)),
         '\'' | '"' => Some(end_of(rest, &[&rest[..1], "\n"])),
-        '0'..='9' => rest.find(|it| !is_word_part(it) && it != '.'),
-        _ if is_word_part(first) => rest.find(|it| !is_word_part(it)),
-        _ => Some(OPERATORS.iter().find(|it| rest.starts_with(**it)).map_or(first.len_utf8(), |it| it.len())),
+        '0'..='9' => rest.find(|character| !is_word_part(character) && character != '.'),
+        _ if is_word_part(first) => rest.find(|character| !is_word_part(character)),
+        _ => Some(
+            OPERATORS
+                .iter()
+                .find(|operator| rest.starts_with(**operator))
+                .map_or(first.len_utf8(), |operator| operator.len()),
+        ),
     };
     end.unwrap_or(rest.len())
 }

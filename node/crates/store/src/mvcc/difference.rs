@@ -120,7 +120,8 @@ impl Comparison<'_> {
         chosen.skips = 0;
         let (earlier, Some(later)) = (chosen.earlier.take(), chosen.later.take()) else { return Ok(()) };
         let key = record::unescape(&chosen.prefix);
-        let [earlier, later] = [earlier, Some(later)].map(|it| it.filter(|it| !record::is_tombstone(&it.record)));
+        let [earlier, later] =
+            [earlier, Some(later)].map(|side| side.filter(|version| !record::is_tombstone(&version.record)));
         let change = match (&earlier, &later) {
             (None, None) => return Ok(()),
             (None, Some(_)) => KeyChange::Created,

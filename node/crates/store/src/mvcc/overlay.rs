@@ -52,7 +52,8 @@ impl Overlay {
     /// Notes that every key of a range is deleted. The range must not be a single key.
     pub(super) fn delete_range(&mut self, range: KeyRange<'_>) {
         if !range.is_empty() {
-            let [start, end] = [Bound::Included(range.start()), range.end()].map(|it| it.map(Bytes::copy_from_slice));
+            let [start, end] =
+                [Bound::Included(range.start()), range.end()].map(|bound| bound.map(Bytes::copy_from_slice));
             self.keys.extract_if((start, end), |_, _| true).for_each(drop);
             self.deleted_ranges.insert(range);
         }

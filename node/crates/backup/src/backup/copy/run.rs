@@ -104,7 +104,8 @@ impl Run<'_, '_> {
             copy.is_complete &= !self.findings.bad_copies.contains(&copy.meta.id);
         }
         let doubtful = |copy: &ListedObject| {
-            let original = find(&self.source.objects, &copy.meta.id).filter(|it| it.is_complete && copy.is_complete)?;
+            let original = find(&self.source.objects, &copy.meta.id)
+                .filter(|original| original.is_complete && copy.is_complete)?;
             let is_doubtful = !is_alike(original, copy) || self.findings.unverified.as_ref() == Some(&copy.meta.id);
             (is_doubtful && is_ours(&copy.meta.id)).then(|| (original.clone(), copy.clone()))
         };

@@ -112,7 +112,8 @@ impl TargetRecord {
     pub(super) fn has_new_chain(&self, deps: &BackupParts) -> bool {
         let newest = |catalog: &BackupCatalog| Some(find_by_id(catalog, self.target.id)?.chains.last()?.full.clone());
         let current = self.current(deps);
-        newest(&current) > newest(&self.seen) || current.targets.iter().any(|it| it.since_version > self.seen.version)
+        newest(&current) > newest(&self.seen)
+            || current.targets.iter().any(|target| target.since_version > self.seen.version)
     }
 
     /// Whether the catalog shows that no other member has taken or deleted a backup since the listing began.

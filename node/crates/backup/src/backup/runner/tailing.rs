@@ -45,7 +45,8 @@ impl Tailing {
 
     /// Whether a piece is missing: in the middle of the listed tail, or at its end.
     fn is_broken(&mut self, tail: &Tail<'_>, history: u64, listed_ms: u64) -> bool {
-        let claims = self.claims.filter(|it| (it.anchor.history, it.anchor.settings) == (history, self.settings));
+        let claims =
+            self.claims.filter(|claims| (claims.anchor.history, claims.anchor.settings) == (history, self.settings));
         let (own, reported) = claims.map_or((0, 0), |claims| (claims.own, claims.reported));
         self.missing_end.is_lost(tail.end.index, reported, listed_ms) || tail.end.index < own || tail.stranded.is_some()
     }

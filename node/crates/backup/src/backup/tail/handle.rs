@@ -95,12 +95,16 @@ impl TailState {
 
     fn trouble(&self, now_ms: u64) -> Option<String> {
         let upload_ms = self.upload_began_ms.map(|began_ms| now_ms - began_ms);
-        let hang = upload_ms.filter(|it| *it > BEHIND_MS);
-        let hang = hang.map(|it| format!("the upload of a piece has been running for {} s", it / 1_000));
+        let hang = upload_ms.filter(|upload_ms| *upload_ms > BEHIND_MS);
+        let hang = hang.map(|upload_ms| format!("the upload of a piece has been running for {} s", upload_ms / 1_000));
         let is_needed = upload_ms.is_some() || self.age_ms(now_ms) > self.interval_ms.unwrap_or(0) + FAILURE_MS;
-        let failure = self.failure.as_ref().filter(|it| is_needed || now_ms < it.until_ms);
-        let loss = self.loss.as_ref().filter(|it| now_ms < it.until_ms);
-        let all = [hang.or(failure.map(|it| it.text.clone())), loss.map(|it| it.text.clone()), self.clutter.clone()];
+        let failure = self.failure.as_ref().filter(|failure| is_needed || now_ms < failure.until_ms);
+        let loss = self.loss.as_ref().filter(|loss| now_ms < loss.until_ms);
+        let all = [
+            hang.or(failure.map(|failure| failure.text.clone())),
+            loss.map(|loss| loss.text.clone()),
+            self.clutter.clone(),
+        ];
         all.into_iter().flatten().reduce(|all, text| format!("{all}; {text}"))
     }
 }

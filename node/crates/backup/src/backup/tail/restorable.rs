@@ -37,7 +37,7 @@ pub(in crate::backup) fn tails(
         *base = std::cmp::max_by_key(*base, backup, |backup| backup.order());
     }
     let all = Pieces::of(objects);
-    let corrupt = Vec::from_iter(objects.iter().filter(|it| !it.is_complete && was_completed(&it.meta.id)));
+    let corrupt = Vec::from_iter(objects.iter().filter(|object| !object.is_complete && was_completed(&object.meta.id)));
     let tail_after = |base: &ExistingBackup| {
         let start = LogPoint::at_end_of(objects.iter().find(|object| object.meta.id == base.id)?);
         let (found, mut pieces) = (all.after(base.history, start), Vec::<ExistingBackup>::new());

@@ -161,7 +161,7 @@ impl Turn {
         self.collected.push_back(collected_index);
         let expected_index = if self.collected.len() > LAG_ROUNDS { self.collected.pop_front() } else { None };
         let (member, mut peers) = (self.member, Vec::new());
-        let shares_tail = |it: &&TailProgress| (it.history, it.catalog) == (anchor.history, anchor.catalog);
+        let shares_tail = |answer: &&TailProgress| (answer.history, answer.catalog) == (anchor.history, anchor.catalog);
         for answer in answers.iter().filter(shares_tail).filter(|answer| answer.member_id != member) {
             self.grow(LogPoint { index: answer.saved_index, checksum: answer.saved_checksum }, now_ms);
             self.known_term = self.known_term.max(answer.term);

@@ -58,7 +58,7 @@ impl Lint<'_> {
         if text.ends_with('*') {
             return Some("touches takes a prefix, and no pattern: leave out the *".to_owned());
         }
-        let mut prefixes = manifest.rules().iter().map(|rule| rule.prefix.as_ref().map_or(&[][..], |it| &it.0));
+        let mut prefixes = manifest.rules().iter().map(|rule| rule.prefix.as_ref().map_or(&[][..], |prefix| &prefix.0));
         let overlaps =
             prefixes.any(|prefix| text.as_bytes().starts_with(prefix) || prefix.starts_with(text.as_bytes()));
         (!overlaps)
@@ -81,7 +81,7 @@ impl Lint<'_> {
 
     fn idle_idiom(&self, at: usize) -> Option<&'static str> {
         let near = |distance| self.tokens.near(at, distance);
-        let denies = |at| matches!([0, 1, 2].map(|it| self.tokens.near(at, it)), ["return" | "(", "{", "deny"]);
+        let denies = |at| matches!([0, 1, 2].map(|offset| self.tokens.near(at, offset)), ["return" | "(", "{", "deny"]);
         match [0, 1, 2, 3, 4].map(near) {
             ["forEach", "(", ..] if (at..self.tokens.closing(at + 1)).any(denies) => {
                 Some("forEach drops the verdict that its function returns: write for (const op of ops)")
@@ -103,6 +103,6 @@ impl Lint<'_> {
 
 /// Whether a text is like `1h` or `4KiB`.
 fn has_unit(text: &str) -> bool {
-    let unit = text.trim_start_matches(|it: char| it.is_ascii_digit());
+    let unit = text.trim_start_matches(|character: char| character.is_ascii_digit());
     unit.len() < text.len() && !unit.is_empty() && unit.chars().all(char::is_alphabetic)
 }

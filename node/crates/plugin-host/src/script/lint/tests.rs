@@ -81,7 +81,8 @@ fn sound_code_has_no_warning() {
 #[test]
 fn a_warning_about_broken_text_has_a_line_of_that_text() {
     for (source, _) in SLIPS {
-        for (at, insert) in (0..source.len()).flat_map(|at| ["é", "`", "/[", "\\", "}", "/*", "'"].map(|it| (at, it)))
+        for (at, insert) in
+            (0..source.len()).flat_map(|at| ["é", "`", "/[", "\\", "}", "/*", "'"].map(|insert| (at, insert)))
         {
             for broken in [format!("{}{insert}", &source[..at]), format!("{insert}{}", &source[at..])] {
                 assert!(lint(&broken).iter().all(|warning| warning.starts_with(['1', '2', '3'])), "{broken}");

@@ -63,8 +63,8 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
         add(&row, Measure::of(&run));
     }
     for (row, upkeep) in searches {
-        let clients = (plan.upkeep_clients, Source::new(written, plan.seed));
-        let (run, took) = run_beside(&member, clients, upkeep, plan).map_err(in_row(&row, &member))?;
+        let (clients, source) = (plan.upkeep_clients, Source::new(written, plan.seed));
+        let (run, took) = run_beside(&member, clients, source, upkeep, plan).map_err(in_row(&row, &member))?;
         add(&format!("{row}, for {} s", took.as_secs()), Measure::of(&run));
     }
     Ok(())

@@ -46,15 +46,15 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
     for (count, named) in [(1, "1 member"), (3, "3 members")] {
         for keys in [plan.pods / 4, plan.pods] {
             let row = format!("lag: 100 clients put 15 KB on {} keys, {named}", thousands(keys));
-            flat_out(plan, report, (&row, Servers { count, ..alone }), watched_puts(plan, pods(keys), clients))?;
+            flat_out(plan, report, &row, Servers { count, ..alone }, watched_puts(plan, pods(keys), clients))?;
         }
         let row = format!("Kubernetes: most nodes, {named}");
         let search = Search { first: 2_500, trial: &|nodes| kubernetes(plan, nodes), passes: serves_kubernetes };
-        search.run(plan, report, (&row, Servers { count, secured: Some(&secured) }))?;
+        search.run(plan, report, &row, Servers { count, secured: Some(&secured) })?;
     }
     let mut roles = watched_puts(plan, pods(plan.pods / 4), clients);
     roles.extend((0..100).map(|member| Role { member, resource: pods(0), duties: vec![Duty::NeverRead(10)] }));
-    flat_out(plan, report, ("lag: 100 clients put 15 KB beside 1,000 watchers that never read", alone), roles)?;
+    flat_out(plan, report, "lag: 100 clients put 15 KB beside 1,000 watchers that never read", alone, roles)?;
     for (value_bytes, named, first) in [(POD_BYTES, "15 KB", 2_000), (LEASE_BYTES, "500 B", 8_000)] {
         let trial = |rate: u32| {
             let writes = Duty::WriteEvery(Duration::from_secs(WRITER_CONNECTIONS as u64) / rate);
@@ -62,7 +62,7 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
             Trial { measured: plan.measured, ..long_trial(plan, roles) }
         };
         let search = Search { first, trial: &trial, passes: |latencies| p99(&latencies.lag).as_millis() < 100 };
-        search.run(plan, report, (&format!("lag: most puts of {named} with a p99 under 100 ms"), alone))?;
+        search.run(plan, report, &format!("lag: most puts of {named} with a p99 under 100 ms"), alone)?;
     }
     Ok(())
 }
@@ -118,12 +118,7 @@ fn p99(histogram: &Histogram<u64>) -> Duration {
     Duration::from_micros(histogram.value_at_quantile(0.99))
 }
 
-fn flat_out(
-    plan: &Plan,
-    report: &mut Report,
-    (row, servers): (&str, Servers<'_>),
-    roles: Vec<Role>,
-) -> Result<(), String> {
+fn flat_out(plan: &Plan, report: &mut Report, row: &str, servers: Servers<'_>, roles: Vec<Role>) -> Result<(), String> {
     if !plan.wants(row) {
         return Ok(());
     }
@@ -149,7 +144,7 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    fn run(&self, plan: &Plan, report: &mut Report, (row, servers): (&str, Servers<'_>)) -> Result<(), String> {
+    fn run(&self, plan: &Plan, report: &mut Report, row: &str, servers: Servers<'_>) -> Result<(), String> {
         if !plan.wants(row) {
             return Ok(());
         }

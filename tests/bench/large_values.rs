@@ -30,7 +30,7 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
         let puts = Row::new(&name("put"), clients, |source| Puts { source, left: u64::MAX });
         let updates = Row::new(&name("txn compare+put"), clients, move |source| Updates::new(source, clients));
         for row in [puts, updates] {
-            measure(plan, (&row.name, members), report, |members| {
+            measure(plan, &row.name, members, report, |members| {
                 let mut workload = (row.workload)(Source::with_values_of(VALUE_BYTES, KEYS, plan.seed));
                 let run = || load::run(&Target::of(members), clients, workload.as_mut(), plan.length());
                 plan.profiled(&row.name, &members[0], run)
@@ -44,7 +44,8 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
 #[expect(clippy::cast_precision_loss, reason = "counts of a benchmark stay far below 2^53")]
 fn measure(
     plan: &Plan,
-    (row, count): (&str, usize),
+    row: &str,
+    count: usize,
     report: &mut Report,
     turn: impl Fn(&[Member]) -> Result<Run, String>,
 ) -> Result<(), String> {

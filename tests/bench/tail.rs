@@ -34,13 +34,13 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
     ];
     let rows = Vec::from_iter(rows.into_iter().filter(|(row, _)| plan.wants(row)));
     for (row, backups) in (0..plan.alternations).flat_map(|_| &rows) {
-        measure(plan, (row, *backups), report).map_err(|problem| format!("{row}: {problem}"))?;
+        measure(plan, row, *backups, report).map_err(|problem| format!("{row}: {problem}"))?;
     }
     rows.iter().for_each(|(row, _)| report.print_row(row));
     Ok(())
 }
 
-fn measure(plan: &Plan, (row, backups): (&str, Backups), report: &mut Report) -> Result<(), String> {
+fn measure(plan: &Plan, row: &str, backups: Backups, report: &mut Report) -> Result<(), String> {
     let (s3, subject) = (S3::started(), Subject::kuorum());
     s3.curl("/backups", &["-X", "PUT"]);
     let credentials = format!("--plugin-credentials={}", s3.credentials().display());

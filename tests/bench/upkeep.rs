@@ -81,7 +81,7 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
         run_load(&member, FILLING_CLIENTS, &mut overwrites, Length::Whole)?;
         let source = || Source::with_values_of(value_bytes.min(PUT_BYTES_MAX), keys, plan.seed);
         for (puts, alone, upkeep) in &beside {
-            let (run, took) = run_beside(&member, (clients, source()), *upkeep, plan).map_err(in_row(puts, &member))?;
+            let (run, took) = run_beside(&member, clients, source(), *upkeep, plan).map_err(in_row(puts, &member))?;
             report.add(puts, subject.name, Measure::of(&run));
             report.say(format!("{puts}: {} had {} pauses over {LONG_PAUSE:?}.", subject.name, run.long_pauses));
             if !matches!(upkeep, Upkeep::Nothing) {
@@ -131,7 +131,7 @@ pub(crate) fn run_backup(plan: &Plan, report: &mut Report) -> Result<(), String>
             restart_member(&mut member, End::Terminated, keys, plan.seed)?;
         }
         let source = Source::new(Keys { prefix: "/bench/w/", count: 10_000 }, plan.seed);
-        let (run, took) = run_beside(&member, (BACKUP_CLIENTS, source), *upkeep, plan).map_err(in_row(row, &member))?;
+        let (run, took) = run_beside(&member, BACKUP_CLIENTS, source, *upkeep, plan).map_err(in_row(row, &member))?;
         let row = format!("{row}, for {} s", took.as_secs());
         report.add(&row, member.subject.name, Measure::of(&run));
         report.print_row(&row);
@@ -142,7 +142,8 @@ pub(crate) fn run_backup(plan: &Plan, report: &mut Report) -> Result<(), String>
 /// Puts for as long as the maintenance operation takes. Returns that time too.
 pub(crate) fn run_beside(
     member: &Member,
-    (clients, source): (usize, Source),
+    clients: usize,
+    source: Source,
     upkeep: Upkeep,
     plan: &Plan,
 ) -> Result<(Run, Duration), String> {

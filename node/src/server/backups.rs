@@ -39,11 +39,11 @@ pub(super) fn start(
         started: handles.started,
         stop: stop.clone(),
     };
-    let sources = (handles.tap.clone(), handles.wal.clone());
     backup::start(
         parts,
         handles.member_dir.join(kuorum_lifecycle::dir::BACKUP),
-        sources,
+        handles.tap.clone(),
+        handles.wal.clone(),
         handles.space.admitter.clone(),
     )
 }

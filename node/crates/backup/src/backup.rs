@@ -111,7 +111,8 @@ pub fn tap(dir: &Path, wal: &Reader, opening: RefusedOptions, revision: Revision
 pub fn start(
     deps: BackupParts,
     dir: PathBuf,
-    (tap, wal): (BackupTap, Reader),
+    tap: BackupTap,
+    wal: Reader,
     admitter: Admitter,
 ) -> io::Result<BackupThreads> {
     let spool = Arc::new(Mutex::new(Spool::new(&dir.join(SPOOL_DIR))));

@@ -274,7 +274,7 @@ pub fn download(target: &mut dyn Target, from: &RestoreConfig, dir: &Path) -> Re
     let wanted = RestoreRequest { point: from.moment.into(), cluster: from.cluster };
     let keys = DecryptionKeys::read(from.identity.as_deref()).map_err(anyhow::Error::msg)?;
     dir::make_dir(dir)?;
-    backup::fetch(target, wanted, (dir, CopyForm::Compressed(&keys))).map_err(anyhow::Error::msg)?;
+    backup::fetch(target, wanted, dir, CopyForm::Compressed(&keys)).map_err(anyhow::Error::msg)?;
     Ok(RestoreConfig { file: dir.to_owned(), cluster: None, ..from.clone() })
 }
 
@@ -369,7 +369,7 @@ pub fn make_store(
     let target = RestoreTarget { identity, is_new_cluster, members, applied, ttl_seconds_min: ttl_seconds_min(config) };
     let temporary = member_dir.join(STORE_TEMPORARY);
     let options = mvcc_options(config, member_dir);
-    let restored = source.incoming.restore(&target, source.bump_revision, (member_dir, &temporary), options);
+    let restored = source.incoming.restore(&target, source.bump_revision, member_dir, &temporary, options);
     restored.with_context(|| source.name.display().to_string())
 }
 

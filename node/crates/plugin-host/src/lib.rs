@@ -290,7 +290,7 @@ impl PluginHost {
             None => (self.kinds(&component)?, revision.config.clone()),
         };
         check_kinds(&kinds, &manifest).map_err(PrepareError::Manifest)?;
-        let template = self.template((revision, config), access, limits, (&component, &kinds))?;
+        let template = self.template(revision, config, access, limits, &component, &kinds)?;
         for (name, text) in manifest.unusable(&revision.external, &kinds) {
             template
                 .plugin
@@ -428,10 +428,12 @@ impl PluginHost {
 
     fn template(
         &self,
-        (revision, config): (&PluginSource, String),
+        revision: &PluginSource,
+        config: String,
         access: ExternalAccess,
         limits: PluginLimits,
-        (component, kinds): (&Component, &[PolicyKind]),
+        component: &Component,
+        kinds: &[PolicyKind],
     ) -> Result<InstanceTemplate, PrepareError> {
         let world = |error: wasmtime::Error| PrepareError::World(one_line(&format!("the component: {error:#}")));
         let mut linker = self.linker.clone();

@@ -65,6 +65,6 @@ impl LocalTarget {
         form: CopyForm<'_>,
     ) -> Result<Vec<String>> {
         fs::create_dir_all(to).with_context(|| to.display().to_string())?;
-        backup::fetch(&mut self.target, wanted, (to, form)).map_err(anyhow::Error::msg)
+        backup::fetch(&mut self.target, wanted, to, form).map_err(anyhow::Error::msg)
     }
 }

@@ -381,13 +381,14 @@ impl AdmissionCheck<'_> {
     }
 
     fn call_plugins(&self, ops: &[Op<'_>], retained: &RetainedValues, conditional: bool) -> Result<Preconditions> {
-        self.call_with_part((ops, Impact::default()), retained, conditional)
+        self.call_with_part(ops, Impact::default(), retained, conditional)
     }
 
     /// Calls the plugins with some of a request's operations, and the impact of those before them.
     fn call_with_part(
         &self,
-        (ops, deleted_before): (&[Op<'_>], Impact),
+        ops: &[Op<'_>],
+        deleted_before: Impact,
         retained: &RetainedValues,
         conditional: bool,
     ) -> Result<Preconditions> {

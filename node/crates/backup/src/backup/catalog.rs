@@ -117,7 +117,8 @@ pub(super) fn deletions(
     chains: &[CatalogChain],
     backups: &[ExistingBackup],
     requested: &[String],
-    (rule, time_ms): (Rule, u64),
+    rule: Rule,
+    time_ms: u64,
 ) -> Deletions {
     let due: BTreeSet<String> = deletable(backups, requested).into_iter().collect();
     if due.is_empty() {
@@ -186,7 +187,7 @@ mod tests {
 
     fn delete_all(chains: &[CatalogChain], ids: &str, rule: Rule) -> (String, u32) {
         let requested: Vec<String> = ids.split(' ').map(str::to_owned).collect();
-        let Deletions { ids, held } = deletions(chains, &listing(ids), &requested, (rule, 200));
+        let Deletions { ids, held } = deletions(chains, &listing(ids), &requested, rule, 200);
         (ids.join(" "), held)
     }
 

@@ -83,7 +83,7 @@ impl Collector {
         let Some(last) = batches.last().map(|last| last.through) else { return };
         spool.fit_store(self.store.get().in_use_bytes());
         let outcome = match self.has_free_space(&spool) {
-            true => add(&mut spool, batches, (&self.tap, &self.wal)),
+            true => add(&mut spool, batches, &self.tap, &self.wal),
             false => Err(io::Error::other("the disk of the data directory is nearly full")),
         };
         if let Err(error) = outcome {
@@ -136,7 +136,7 @@ impl Collector {
 ///
 /// # Errors
 /// When the spool can't be written.
-fn add(spool: &mut Spool, batches: Vec<AppliedRun>, (tap, wal): (&BackupTap, &Reader)) -> io::Result<()> {
+fn add(spool: &mut Spool, batches: Vec<AppliedRun>, tap: &BackupTap, wal: &Reader) -> io::Result<()> {
     let last = batches.iter().rfind(|batch| batch.is_in_wal).map_or(Index::new(0), |batch| batch.through);
     let mut source = WalSource { tap, reader: wal, last, first: Index::new(0), positions: Vec::new() };
     for AppliedRun { after, through, revision, at_ms, entries, is_in_wal } in batches {
@@ -242,7 +242,7 @@ pub(super) mod tests {
         append(&mut log, 1..=6, 1, BLOCK_BYTES / 2);
         append(&mut log, 4..=8, 2, BLOCK_BYTES / 2);
         tap.refused().add(Index::new(5));
-        add(&mut spool, vec![in_wal(1, 6), in_wal(6, 7)], (&tap, &log.reader())).unwrap();
+        add(&mut spool, vec![in_wal(1, 6), in_wal(6, 7)], &tap, &log.reader()).unwrap();
         let run = spool.run_after(Index::new(1)).unwrap();
         let mut found = Vec::new();
         run.visit(&mut |_, block| {
@@ -259,12 +259,12 @@ pub(super) mod tests {
             let (dir, tap, mut log) = (tempfile::tempdir().unwrap(), BackupTap::default(), log());
             let mut spool = opened(dir.path());
             append(&mut log, 1..=20, 1, 2_000);
-            add(&mut spool, vec![in_wal(1, 2)], (&tap, &log.reader())).unwrap();
+            add(&mut spool, vec![in_wal(1, 2)], &tap, &log.reader()).unwrap();
             log.reader().retain_after(kept);
             let mark = SnapshotMark { index: Index::new(18), term: Term::new(1), ..SnapshotMark::default() };
             log.mark_snapshot(&mark).unwrap();
             log.release_to(mark.index).unwrap();
-            add(&mut spool, vec![in_wal(2, 19), in_wal(19, 20)], (&tap, &log.reader())).unwrap();
+            add(&mut spool, vec![in_wal(2, 19), in_wal(19, 20)], &tap, &log.reader()).unwrap();
             assert_eq!((indexes(&mut spool, 1), indexes(&mut spool, 19).last()), (expected, Some(&20)));
         }
     }

@@ -49,12 +49,13 @@ pub enum CopyForm<'a> {
 pub fn fetch(
     target: &mut dyn Target,
     request: RestoreRequest,
-    to: (&Path, CopyForm<'_>),
+    dir: &Path,
+    form: CopyForm<'_>,
 ) -> Result<Vec<String>, String> {
     let objects = target.list().map_err(|error| error.to_string())?;
     let inventory = inventory_of(&objects, request.cluster);
     let chain = chain_to(&inventory, request)?;
-    fetch_chosen(target, &objects, &chain, to)?;
+    fetch_chosen(target, &objects, &chain, dir, form)?;
     Ok(chain.iter().map(|backup| backup.id.clone()).collect())
 }
 
@@ -63,9 +64,10 @@ pub fn fetch_chosen(
     target: &mut dyn Target,
     objects: &[ListedObject],
     chain: &[&ExistingBackup],
-    to: (&Path, CopyForm<'_>),
+    dir: &Path,
+    form: CopyForm<'_>,
 ) -> Result<(), String> {
-    copy(target, objects, chain, to).map_err(|failure| failure.to_string())
+    copy(target, objects, chain, dir, form).map_err(|failure| failure.to_string())
 }
 
 /// Copies a chain into a directory. Reads no more than the listed sizes, so that a faulty target can't fill the disk. `objects`
@@ -74,7 +76,8 @@ pub(super) fn copy(
     target: &mut dyn Target,
     objects: &[ListedObject],
     backups: &[&ExistingBackup],
-    (dir, form): (&Path, CopyForm<'_>),
+    dir: &Path,
+    form: CopyForm<'_>,
 ) -> Result<(), BackupError> {
     let find = |backup: &&ExistingBackup| {
         target::find(objects, &backup.id).ok_or_else(|| BackupError::new(format!("backup {} is gone", backup.id)))
@@ -262,9 +265,14 @@ mod tests {
         (0..length).map(|number| object(&id(number), number.checked_sub(1).map(id).as_deref())).collect()
     }
 
-    fn check(objects: &[ListedObject], to: (&Path, CopyForm<'_>), content: Arc<Content>) -> Result<(), BackupError> {
+    fn check(
+        objects: &[ListedObject],
+        dir: &Path,
+        form: CopyForm<'_>,
+        content: Arc<Content>,
+    ) -> Result<(), BackupError> {
         let backups = complete_backups(objects, None);
-        copy(&mut ScriptedTarget(content), objects, &backups.iter().collect::<Vec<_>>(), to)
+        copy(&mut ScriptedTarget(content), objects, &backups.iter().collect::<Vec<_>>(), dir, form)
     }
 
     #[test]
@@ -273,7 +281,7 @@ mod tests {
         for (bytes, is_fine) in [(&b""[..], false), (b"1", true), (b"12", false), (&[7; 1 << 20], false)] {
             for form in [CopyForm::Exact, CopyForm::Compressed(&keys)] {
                 let dir = tempfile::tempdir().unwrap();
-                let copied = check(&chain(1), (dir.path(), form), Arc::new(move |_| Ok(bytes)));
+                let copied = check(&chain(1), dir.path(), form, Arc::new(move |_| Ok(bytes)));
                 assert_eq!(copied.is_ok(), is_fine, "{} bytes: {copied:?}", bytes.len());
                 assert_eq!(fs::read_dir(dir.path()).unwrap().count(), usize::from(is_fine));
             }
@@ -296,7 +304,7 @@ mod tests {
             let is_in_turn = (number <= DOWNLOADS_MAX) == first.iter().any(|first| first == id);
             if is_in_turn { Ok(&b"1"[..]) } else { Err(TargetError::Permanent(format!("{id} is download {number}"))) }
         };
-        check(&objects, (dir.path(), CopyForm::Compressed(&keys)), Arc::new(content)).unwrap();
+        check(&objects, dir.path(), CopyForm::Compressed(&keys), Arc::new(content)).unwrap();
         let mut copies = DirectoryTarget::for_reading(dir.path()).unwrap();
         let listed = copies.list().unwrap();
         assert_eq!(listed.len(), objects.len());
@@ -313,7 +321,7 @@ mod tests {
         let lost = objects[25].meta.id.clone();
         let content =
             move |id: &str| if id == lost { Err(TargetError::Permanent("lost".into())) } else { Ok(&b"1"[..]) };
-        let failure = check(&objects, (dir.path(), CopyForm::Exact), Arc::new(content)).unwrap_err();
+        let failure = check(&objects, dir.path(), CopyForm::Exact, Arc::new(content)).unwrap_err();
         assert_eq!(failure.to_string(), "lost");
     }
 
@@ -323,7 +331,7 @@ mod tests {
             throttle::enable_yielding();
             let (dir, own) = (tempfile::tempdir().unwrap(), std::thread::current().id());
             let content = move |_: &str| Ok(if std::thread::current().id() == own { &b"1"[..] } else { b"" });
-            check(&chain(20), (dir.path(), CopyForm::Compressed(&DecryptionKeys::default())), Arc::new(content))
+            check(&chain(20), dir.path(), CopyForm::Compressed(&DecryptionKeys::default()), Arc::new(content))
         };
         std::thread::spawn(download).join().unwrap().unwrap();
     }

@@ -142,7 +142,7 @@ pub fn inventory(dir: &Path, cluster: Option<u64>) -> Result<Inventory, TargetEr
 pub fn open(dir: &Path, request: RestoreRequest, keys: DecryptionKeys) -> Result<RestoreSource, RestoreError> {
     let inventory = inventory(dir, request.cluster).map_err(unreadable)?;
     let chain = chain_to(&inventory, request).map_err(RestoreError::Backups)?;
-    open_chosen(dir, (&inventory, &chain), request.point, keys)
+    open_chosen(dir, &inventory, &chain, request.point, keys)
 }
 
 /// Like [`open`], for a chain that the caller has chosen from an inventory. `dir` has at least that chain.
@@ -151,13 +151,14 @@ pub fn open(dir: &Path, request: RestoreRequest, keys: DecryptionKeys) -> Result
 /// Says which backup is unusable.
 pub fn open_chosen(
     dir: &Path,
-    (inventory, chain): (&Inventory, &[&ExistingBackup]),
+    inventory: &Inventory,
+    chain: &[&ExistingBackup],
     point: RestorePoint,
     keys: DecryptionKeys,
 ) -> Result<RestoreSource, RestoreError> {
     let last = chain[chain.len() - 1];
     let is_partial = point == RestorePoint::Revision(Revision(last.revision)) && inventory.continues_after(last);
-    let source = open_chain(DirectoryTarget::for_reading(dir).map_err(unreadable)?, chain, (point, is_partial), keys);
+    let source = open_chain(DirectoryTarget::for_reading(dir).map_err(unreadable)?, chain, point, is_partial, keys);
     source.map_err(|error| match error.is_corruption() {
         true => RestoreError::Backups(format!("backup {}: {error}; {}", chain[0].id, inventory.hint_before(chain[0]))),
         false => error,
@@ -191,11 +192,11 @@ pub fn open_one(dir: &Path, id: &str, keys: DecryptionKeys) -> Result<RestoreSou
         // A piece names no base, so only a listing finds its chain.
         let inventory = inventory(dir, None).map_err(unreadable)?;
         let chain = inventory.chain_to_piece(id).ok_or_else(missing)?;
-        return open_chain(directory, &chain, (RestorePoint::Newest, false), keys);
+        return open_chain(directory, &chain, RestorePoint::Newest, false, keys);
     }
     let complete_backups = with_bases(&directory, id).map_err(unreadable)?;
     let chain = chain(&complete_backups, id).ok_or_else(missing)?;
-    open_chain(directory, &chain, (RestorePoint::Newest, false), keys)
+    open_chain(directory, &chain, RestorePoint::Newest, false, keys)
 }
 
 /// A backup and all its bases. Avoids listing the directory, which may hold very many backups.
@@ -217,7 +218,8 @@ fn unreadable(error: impl ToString) -> RestoreError {
 fn open_chain(
     directory: DirectoryTarget,
     chain: &[&ExistingBackup],
-    (point, is_partial): (RestorePoint, bool),
+    point: RestorePoint,
+    is_partial: bool,
     keys: DecryptionKeys,
 ) -> Result<RestoreSource, RestoreError> {
     let source = RestoreSource::open(&directory.file(&chain[0].id).map_err(unreadable)?, false, &keys)?;

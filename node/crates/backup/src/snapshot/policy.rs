@@ -248,7 +248,8 @@ impl CarriedPolicy {
     pub(super) fn install(
         mut self,
         state: PolicyState,
-        (store, writer): (&Store, &mut StoreWriter),
+        store: &Store,
+        writer: &mut StoreWriter,
         cluster_id: ClusterId,
     ) -> Result<(PolicyReport, ClusterId), RestoreError> {
         if let Some(fault) = self.fault {

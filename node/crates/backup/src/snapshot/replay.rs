@@ -58,7 +58,9 @@ pub struct Replay {
 impl Replay {
     /// `ttl_seconds_min` is the minimum lease TTL of the new cluster.
     pub(super) fn new(
-        (store, writer, dir): (&Store, StoreWriter, &Path),
+        store: &Store,
+        writer: StoreWriter,
+        dir: &Path,
         policy: Option<CarriedPolicy>,
         applied: LastApplied,
         ttl_seconds_min: i64,

@@ -223,7 +223,8 @@ impl RestoreSource {
         mut self,
         target: &RestoreTarget<'_>,
         bump: u64,
-        (dir, store_dir): (&Path, &Path),
+        dir: &Path,
+        store_dir: &Path,
         options: MvccOptions,
     ) -> Result<RestoreSummary, RestoreError> {
         // A copy of a running etcd must leave the machine to that etcd.
@@ -290,7 +291,7 @@ impl RestoreSource {
         writer.commit(target.applied)?;
         let (mut verified_revision, mut source_revision, mut at_ms, mut is_partial) = (Revision(0), last, None, false);
         if let Some(replay_fn) = self.replay_fn {
-            let mut replay = Replay::new((store, writer, dir), policy, target.applied, target.ttl_seconds_min)?;
+            let mut replay = Replay::new(store, writer, dir, policy, target.applied, target.ttl_seconds_min)?;
             replay.last_hash = Some(hash);
             replay_fn(&mut replay)?;
             (verified_revision, source_revision) = (replay.verified_revision, replay.revision());
@@ -311,7 +312,7 @@ impl RestoreSource {
         let (policy, cluster_id) = match policy {
             Some(policy) => {
                 let state = if self.is_policy_stale { policy.stale() } else { policy.state(written) };
-                policy.install(state, (store, &mut writer), cluster_id)?
+                policy.install(state, store, &mut writer, cluster_id)?
             }
             None if self.skips_policy => (PolicyReport::none(PolicyState::Skipped), cluster_id),
             None => (PolicyReport::none(PolicyState::Absent), cluster_id),

@@ -111,7 +111,8 @@ fn restore(file: &Path, dir: &Path, bump: u64) -> Result<super::RestoreSummary, 
     RestoreSource::open(file, false, &DecryptionKeys::default())?.restore(
         &owner,
         bump,
-        (dir, &dir.join("store")),
+        dir,
+        &dir.join("store"),
         options,
     )
 }

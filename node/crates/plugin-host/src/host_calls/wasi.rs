@@ -106,7 +106,7 @@ pub(crate) fn link(linker: &mut Linker<HostState>, component: &Component) -> Res
                 ComponentItem::ComponentFunc(_) => {
                     let (short, function) = (short.to_owned(), name.trim_start_matches("[method]").to_owned());
                     instance.func_new(name, move |store, ty, arguments, results| {
-                        let result = call(store, (&short, &function), &ty, arguments)?;
+                        let result = call(store, &short, &function, &ty, arguments)?;
                         results.iter_mut().zip([result]).for_each(|(slot, result)| *slot = result);
                         Ok(())
                     })?;
@@ -121,7 +121,8 @@ pub(crate) fn link(linker: &mut Linker<HostState>, component: &Component) -> Res
 /// Returns the result, which is dropped if the function has none.
 fn call(
     mut store: StoreContextMut<'_, HostState>,
-    (interface, name): (&str, &str),
+    interface: &str,
+    name: &str,
     ty: &ComponentFunc,
     arguments: &[Val],
 ) -> Result<Val> {

@@ -76,7 +76,7 @@ impl<R: MemberRpcs> PeriodicPolicy for QuotaJob<R> {
         metrics::get().count_quota_decision(&active.name, mode_label(active), alarm_text(decision.alarm));
         let QuotaStep { change, pause_ms, held_back } = if active.is_enforced() {
             let before = self.context.registry.quota().decision().unwrap_or_default();
-            self.hold.step(&before, (&active.name, active.revision), (decision, cpu_ms), self.context.now_ms())
+            self.hold.step(&before, &active.name, active.revision, decision, cpu_ms, self.context.now_ms())
         } else {
             QuotaStep::without_effect(decision, cpu_ms)
         };
@@ -190,8 +190,10 @@ impl AlarmHold {
     pub(crate) fn step(
         &mut self,
         before: &QuotaDecision,
-        (plugin, revision): (&str, u64),
-        (decision, cpu_ms): (&Decision, u64),
+        plugin: &str,
+        revision: u64,
+        decision: &Decision,
+        cpu_ms: u64,
         now_ms: u64,
     ) -> QuotaStep {
         let wanted = match decision.alarm {

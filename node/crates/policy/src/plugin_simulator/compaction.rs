@@ -104,7 +104,7 @@ impl<'a> CompactionJob<'a> {
         let (outcome, cpu_ms) = cluster.finish_call(PolicyKind::Compaction, call);
         self.failing_since_ms = outcome.is_err().then(|| self.failing_since_ms.unwrap_or(cluster.now_ms));
         Ok(match outcome {
-            Ok(plan) => self.execute(cluster, &plan, (&marks, &members), cpu_ms),
+            Ok(plan) => self.execute(cluster, &plan, &marks, &members, cpu_ms),
             Err(failure) => plan::on_grid_ms(retry_ms(&failure, cpu_ms), ctx.now_ms),
         })
     }
@@ -113,7 +113,8 @@ impl<'a> CompactionJob<'a> {
         &mut self,
         cluster: &mut Cluster<'_>,
         plan: &Plan,
-        (marks, members): (&[TimelineMark], &[MemberSpace]),
+        marks: &[TimelineMark],
+        members: &[MemberSpace],
         cpu_ms: u64,
     ) -> u64 {
         let (now_ms, clock_ms) = (cluster.now_ms, cluster.clock_ms());

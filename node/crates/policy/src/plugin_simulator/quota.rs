@@ -59,8 +59,7 @@ impl<'a> QuotaJob<'a> {
             (Ok(decision), cpu_ms) => (decision, cpu_ms),
             (Err(failure), cpu_ms) => return Ok(retry_ms(&failure, cpu_ms)),
         };
-        let step =
-            self.hold.step(&cluster.store.decision, (&self.manifest.name, 1), (&decision, cpu_ms), cluster.now_ms);
+        let step = self.hold.step(&cluster.store.decision, &self.manifest.name, 1, &decision, cpu_ms, cluster.now_ms);
         cluster.hold_back(step.held_back);
         if let Some(change) = step.change {
             decide(cluster, change);

@@ -120,7 +120,7 @@ impl StoreModel {
         // The first write to an empty store creates a key.
         let new_keys = new_keys.max((1.0 - self.keys).min(wanted));
         let pair_bytes = (KEY_BYTES + demand.value_bytes) as f64;
-        let (writes, new_keys, refusal) = self.admit(load, (wanted, new_keys), pair_bytes);
+        let (writes, new_keys, refusal) = self.admit(load, wanted, new_keys, pair_bytes);
         let written_bytes = writes * (pair_bytes + OVERHEAD_BYTES as f64);
         let resized = (writes - new_keys).clamp(0.0, self.keys) * (pair_bytes - self.live_bytes / self.keys.max(1.0));
         let grown_bytes = new_keys * pair_bytes + resized;
@@ -140,12 +140,7 @@ impl StoreModel {
     }
 
     /// The writes and the new keys that pass the alarms, the prefix limits and the quota, and why others do not.
-    fn admit(
-        &mut self,
-        load: &Load,
-        (writes, new_keys): (f64, f64),
-        pair_bytes: f64,
-    ) -> (f64, f64, Option<&'static str>) {
+    fn admit(&mut self, load: &Load, writes: f64, new_keys: f64, pair_bytes: f64) -> (f64, f64, Option<&'static str>) {
         const OVER_QUOTA: &str = "the quota is reached, and NOSPACE stays until an operator disarms it";
         if self.is_over_quota {
             return (0.0, 0.0, Some(OVER_QUOTA));

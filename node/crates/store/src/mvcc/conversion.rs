@@ -37,7 +37,7 @@ impl StoreExport {
     ) -> Result<(), E> {
         let mut key = Vec::new();
         self.visit_records(&StorePart::default(), compacted, &mut |record_key, _, record| {
-            self.decode((record_key, record), &mut key, visit)
+            self.decode(record_key, record, &mut key, visit)
         })
     }
 
@@ -54,7 +54,7 @@ impl StoreExport {
     ) -> Result<(), E> {
         let mut key = Vec::new();
         self.visit_records(part, Revision(0), &mut |record_key, _, record| {
-            self.decode((record_key, record), &mut key, visit)
+            self.decode(record_key, record, &mut key, visit)
         })
     }
 
@@ -82,7 +82,7 @@ impl StoreExport {
             for (_, record_key) in window.into_sorted_vec() {
                 throttle::pause_if_due();
                 let record = self.view.get(Keyspace::Kv, &record_key)?.ok_or(BAD_VERSION)?;
-                self.decode((&record_key, record), &mut key, visit)?;
+                self.decode(&record_key, record, &mut key, visit)?;
             }
         }
         Ok(())
@@ -122,7 +122,8 @@ impl StoreExport {
     /// Passes the version in a record to `visit`. `key` is scratch space.
     fn decode<E: From<StorageError>>(
         &self,
-        (record_key, record): (&[u8], Bytes),
+        record_key: &[u8],
+        record: Bytes,
         key: &mut Vec<u8>,
         visit: &mut dyn FnMut(ExportedVersion<'_>) -> Result<(), E>,
     ) -> Result<(), E> {

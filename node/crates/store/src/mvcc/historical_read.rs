@@ -98,7 +98,7 @@ impl HistoricalRead<'_> {
             (Some(ChangesSince { count, first_deleted }), _) => {
                 let is_indexed = |key: &[u8]| first_deleted.as_deref().is_none_or(|deleted| key < deleted);
                 let indexed = now.first.iter().take_while(|(key, _)| is_indexed(key));
-                self.read_page((inner, &view), indexed, limit.min(count), budget, &mut page)?;
+                self.read_page(inner, &view, indexed, limit.min(count), budget, &mut page)?;
                 count
             }
             (None, Some(count)) => {
@@ -120,7 +120,8 @@ impl HistoricalRead<'_> {
     /// Passes `left` keys to `sink`. `indexed` are index keys that include every key of that revision. A scan finds the rest.
     fn read_page<'k>(
         &self,
-        (inner, view): (&StoreInner, &StorageView),
+        inner: &StoreInner,
+        view: &StorageView,
         indexed: impl Iterator<Item = (&'k [u8], &'k KeyState)>,
         mut left: usize,
         budget: &mut ReadBudget,
@@ -137,7 +138,7 @@ impl HistoricalRead<'_> {
                 let Some(fewer) = lookups.checked_sub(1) else { break };
                 lookups = fewer;
                 if let Some((id, record)) = record_at(view, key, self.at)? {
-                    visit_version(view, (key, id, record), self.values, emit_key)?;
+                    visit_version(view, key, id, record, self.values, emit_key)?;
                 }
             } else if !self.values {
                 emit_key(KeyValueRef::key_only(key, state));

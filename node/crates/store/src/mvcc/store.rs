@@ -553,7 +553,7 @@ pub(super) fn scan(
         if extent != ScanExtent::FirstAndCount(0) {
             // This is the only key, so a break changes nothing.
             let (ControlFlow::Continue(()) | ControlFlow::Break(())) =
-                visit_version(view, (key, id, record), values, |found| emit(found, sink))?;
+                visit_version(view, key, id, record, values, |found| emit(found, sink))?;
         }
         return Ok(1);
     }
@@ -599,7 +599,7 @@ pub(super) fn scan(
             if values && values::has_pointer(&value) {
                 budget.charge_bytes(record::inline_bytes(&value))?;
             }
-            if visit_version(view, (&key, id, value), values, |found| emit(found, sink))?.is_break() {
+            if visit_version(view, &key, id, value, values, |found| emit(found, sink))?.is_break() {
                 break;
             }
         }
@@ -664,7 +664,9 @@ pub(super) fn record_at(
 /// Calls `visit` with a version. Without `values` it has neither its value nor its lease.
 pub(super) fn visit_version<T>(
     view: &StorageView,
-    (key, id, record): (&[u8], ChangeId, Bytes),
+    key: &[u8],
+    id: ChangeId,
+    record: Bytes,
     values: bool,
     visit: impl FnOnce(KeyValueRef<'_>) -> T,
 ) -> Result<T, StorageError> {

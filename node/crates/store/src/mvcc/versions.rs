@@ -37,7 +37,7 @@ impl Store {
             if through < compacted {
                 return Err(self.compacted_error());
             }
-            let versions = self.read_versions(key, (compacted, through), limit);
+            let versions = self.read_versions(key, compacted, through, limit);
             if self.compacted() == compacted {
                 return Ok(versions?);
             }
@@ -48,7 +48,8 @@ impl Store {
     fn read_versions(
         &self,
         key: &[u8],
-        (compacted, through): (Revision, Revision),
+        compacted: Revision,
+        through: Revision,
         limit: usize,
     ) -> Result<KeyVersions, StorageError> {
         let view = self.0.storage.view();
@@ -70,7 +71,7 @@ impl Store {
                 let key = Bytes::copy_from_slice(key);
                 (EventType::Delete, KeyValue { key, mod_revision: id.main.0, ..KeyValue::default() })
             } else {
-                (EventType::Put, visit_version(&view, (key, id, value), true, |found| found.to_owned())?)
+                (EventType::Put, visit_version(&view, key, id, value, true, |found| found.to_owned())?)
             };
             (bytes, last) = (bytes + kv.key.len() + kv.value.len(), Some(id.main));
             events.push(Event { r#type: kind.into(), kv: Some(kv), prev_kv: None });

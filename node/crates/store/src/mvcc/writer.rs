@@ -220,12 +220,12 @@ impl StoreWriter {
     }
 
     /// Adds a version record, given by its key, its head and its value, and its change record.
-    pub(super) fn write(&mut self, (key, head, value): (&[u8], &[u8], &Bytes), change: (&[u8], &[u8])) {
+    pub(super) fn write(&mut self, key: &[u8], head: &[u8], value: &Bytes, change_key: &[u8], change: &[u8]) {
         let bytes = (key.len() + head.len() + value.len()) as u64;
         self.written_bytes += bytes;
         self.written_changes += 1;
         self.batch.put_version(key, head, value);
-        self.batch.put(Keyspace::Rev, change.0, change.1);
+        self.batch.put(Keyspace::Rev, change_key, change);
         self.buffered_bytes += bytes + 2 * RECORD_BYTES;
         if self.buffered_bytes >= self.store.0.options.limits.buffered_bytes_max {
             // Nobody reads records above the revision. If a crash leaves them uncommitted, the next start removes them.

@@ -126,7 +126,8 @@ impl WriteBuffer {
 
     pub(super) fn scan(
         self: &Arc<Self>,
-        (keyspace, commit): (Keyspace, u32),
+        keyspace: Keyspace,
+        commit: u32,
         (low, high): KeyBounds<'_>,
         order: ScanOrder,
     ) -> BufferScan {

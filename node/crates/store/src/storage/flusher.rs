@@ -122,7 +122,7 @@ impl FjallEngine {
         let mut pacer = self.write_back.pacer();
         pacer.set_unpaced(self.sources().trees.l0_runs >= L0_RUNS_MANY);
         let all = (Bound::Unbounded, Bound::Unbounded);
-        let mut writes = frozen.scan((keyspace, frozen.last_commit()), all, ScanOrder::Forward);
+        let mut writes = frozen.scan(keyspace, frozen.last_commit(), all, ScanOrder::Forward);
         let overlap =
             writes.peek().filter(|_| keyspace == Keyspace::Rev).and_then(|first| self.overlap_before(first.key()));
         let writes = writes.map(|write| {

@@ -46,7 +46,7 @@ impl FjallView {
     }
 
     pub(super) fn scan(&self, keyspace: Keyspace, bounds: KeyBounds<'_>, order: ScanOrder) -> MergedScan {
-        let buffers = self.buffers().map(|(buffer, commit)| buffer.scan((keyspace, commit), bounds, order)).collect();
+        let buffers = self.buffers().map(|(buffer, commit)| buffer.scan(keyspace, commit, bounds, order)).collect();
         let tree = self.engine.trees.scan(keyspace, bounds, order, &self.sources.trees).peekable();
         MergedScan { buffers, tree, order }
     }

@@ -208,14 +208,14 @@ fn check_faults(is_converted: bool, work: Work) {
         contents.push(member.content());
     }
     for errno in [libc::ENOSPC, libc::EIO] {
-        let steps = (0..).take_while(|skipped| check_fault((&base, &contents), (errno, *skipped), work)).count();
+        let steps = (0..).take_while(|skipped| check_fault(&base, &contents, errno, *skipped, work)).count();
         println!("{steps} calls failed with error {errno}");
         assert!(steps > 5 || errno == libc::ENOSPC, "the calls were not intercepted");
     }
 }
 
 /// Returns false if `work` took no more than `skipped` steps.
-fn check_fault((base, contents): (&Image, &[Content]), (errno, skipped): (i32, usize), work: Work) -> bool {
+fn check_fault(base: &Image, contents: &[Content], errno: i32, skipped: usize, work: Work) -> bool {
     let dir = tempfile::tempdir().unwrap();
     let ((member, failed, promised), images) = disk::crash_after(base, dir.path(), || {
         let mut member = Member::open(dir.path());

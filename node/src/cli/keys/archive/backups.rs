@@ -206,13 +206,13 @@ impl BackupReader<'_> {
         let keys = DecryptionKeys::read(flags.identity.as_deref()).map_err(anyhow::Error::msg)?;
         let download = |plugin: &mut LocalTarget| -> Result<_> {
             let dir = workspace.new_dir()?;
-            backup::fetch_chosen(plugin.target(), &listing.objects, chain, (&dir.0, CopyForm::Compressed(&keys)))
+            backup::fetch_chosen(plugin.target(), &listing.objects, chain, &dir.0, CopyForm::Compressed(&keys))
                 .map_err(|error| anyhow!("{}: {error}", name()))?;
             Ok(dir)
         };
         let downloads = self.plugin.as_mut().map(download).transpose()?;
         let dir = downloads.as_ref().map_or(from, |downloads| &downloads.0);
-        let source = backup::open_chosen(dir, (&listing.inventory, chain), point, keys).with_context(name)?;
+        let source = backup::open_chosen(dir, &listing.inventory, chain, point, keys).with_context(name)?;
         if let Some(revision) = needed {
             check_not_compacted(source.compacted().with_context(name)?, revision)?;
         }

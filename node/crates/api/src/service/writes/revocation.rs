@@ -44,7 +44,7 @@ impl AdmissionCheck<'_> {
         let mut before = Impact::default();
         // The last call has the count of all keys. It is a full one, since a plugin may not count a few.
         for part in ops.rchunks(CALL_KEYS_MAX).rev() {
-            let checked = check.call_with_part((part, before), &RetainedValues::default(), false);
+            let checked = check.call_with_part(part, before, &RetainedValues::default(), false);
             preconditions.read_set.extend(checked?.read_set);
             if preconditions.read_set.len() > CHECKED_OPERATIONS_MAX {
                 return Err(Refusal::Invalid(format!(

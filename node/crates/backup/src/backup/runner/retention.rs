@@ -31,9 +31,9 @@ impl BackupRunner {
     pub(super) fn allowed(&self, rule: Option<Rule>, requested: &[String]) -> Vec<String> {
         let is_current = rule == self.record.rule && rule == self.rule() && self.record.failures == 0;
         let Some(rule) = rule.filter(|_| is_current) else { return Vec::new() };
-        let now = (rule, self.clocks.retention.time_ms);
+        let time_ms = self.clocks.retention.time_ms;
         let Deletions { ids, held } =
-            catalog::deletions(&self.record.target.chains, &self.listing.backups, requested, now);
+            catalog::deletions(&self.record.target.chains, &self.listing.backups, requested, rule, time_ms);
         if self.deps.handle.set_held(held) == 0 && held > 0 {
             let message = "backups that an earlier schedule has kept are not deleted until `kuorum backup now --accept-retention`";
             warn!(message, count = u64::from(held));

@@ -132,13 +132,14 @@ impl Verifier {
     fn restore(
         &self,
         dir: &Path,
-        (chosen, objects): (&mut ChosenTarget, &[ListedObject]),
+        chosen: &mut ChosenTarget,
+        objects: &[ListedObject],
         chain: &[ExistingBackup],
     ) -> Result<VerifyOutput, BackupError> {
         let work_dir = dir.join(WORK_DIR);
         remove_work_dir(&work_dir)?;
         std::fs::create_dir_all(&work_dir)?;
-        let restored = self.restore_in(&work_dir, (chosen, objects), chain);
+        let restored = self.restore_in(&work_dir, chosen, objects, chain);
         remove_work_dir(&work_dir)?;
         restored
     }
@@ -146,7 +147,8 @@ impl Verifier {
     fn restore_in(
         &self,
         work_dir: &Path,
-        (chosen, objects): (&mut ChosenTarget, &[ListedObject]),
+        chosen: &mut ChosenTarget,
+        objects: &[ListedObject],
         chain: &[ExistingBackup],
     ) -> Result<VerifyOutput, BackupError> {
         let newest = chain.last().ok_or_else(|| BackupError::new("the newest backup is gone"))?;
@@ -158,8 +160,8 @@ impl Verifier {
                 let copies = work_dir.join("copies");
                 std::fs::create_dir_all(&copies)?;
                 let keys = DecryptionKeys::of_files(self.file_keys.values());
-                let to = (copies.as_path(), CopyForm::Compressed(&keys));
-                fetch::copy(&mut *chosen.target, objects, &chain.iter().collect::<Vec<_>>(), to)?;
+                let form = CopyForm::Compressed(&keys);
+                fetch::copy(&mut *chosen.target, objects, &chain.iter().collect::<Vec<_>>(), &copies, form)?;
                 verification::restore(&copies, &newest.id, work_dir, "")
             }
         }
@@ -185,7 +187,7 @@ impl BackupRunner {
         let due = self.verifier.take_due(&self.deps, &self.listing, chosen, &self.dir);
         let Some((id, chain, expected)) = due else { return Ok(()) };
         let started_ms = self.now_ms();
-        let restored = self.verifier.restore(&self.dir, (chosen, &self.listing.objects), &chain);
+        let restored = self.verifier.restore(&self.dir, chosen, &self.listing.objects, &chain);
         let took_ms = self.now_ms() - started_ms;
         self.verifier.verify_at_ms = self.now_ms() + took_ms * (VERIFY_TIME_DIVISOR - 1);
         let is_equal = restored.and_then(|restored| Ok((is_equal(&restored, expected)?, restored)));

@@ -63,7 +63,7 @@ impl KeyIndex {
         let mut builder = KeyIndexBuilder::new();
         let (mut block, mut offset) = (Vec::new(), HEADER_BYTES as u64);
         for number in 0.. {
-            read_block(r, (number, offset), &mut block)?;
+            read_block(r, number, offset, &mut block)?;
             if block.is_empty() {
                 break;
             }
@@ -184,7 +184,7 @@ impl<W: Write + Seek> CheckpointWriter<W> {
 }
 
 /// Reads a block, and checks its checksum.
-fn read_block(r: &mut impl Read, (number, offset): (u64, u64), leaves: &mut Vec<u8>) -> Result<(), CheckpointError> {
+fn read_block(r: &mut impl Read, number: u64, offset: u64, leaves: &mut Vec<u8>) -> Result<(), CheckpointError> {
     let mut header = [0; BLOCK_HEADER_BYTES];
     read_whole(r, &mut header, offset)?;
     let len = u32::from_le_bytes(field(&header, 0)) as usize;

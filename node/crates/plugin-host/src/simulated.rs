@@ -57,6 +57,13 @@ pub struct SimulatedCall<R> {
     pub quarantine: Option<bool>,
 }
 
+/// An instance that is reused.
+struct WarmInstance {
+    live: LiveInstance,
+    /// The number of calls that it still serves.
+    uses_left: u32,
+}
+
 /// One kind of a plugin, under simulation.
 pub struct SimulatedPlugin<'a> {
     prepared: &'a PreparedPlugin,
@@ -64,8 +71,7 @@ pub struct SimulatedPlugin<'a> {
     breaker: CircuitBreaker,
     /// The virtual time 0.
     origin: Instant,
-    /// The reused instance, and the number of calls that it still serves.
-    warm: Option<(LiveInstance, u32)>,
+    warm: Option<WarmInstance>,
     uses: u32,
     /// The fuel that a new instance needs before its call.
     start_fuel: u64,
@@ -171,7 +177,7 @@ impl<'a> SimulatedPlugin<'a> {
         call: impl Fn(&mut LiveInstance, &mut u64) -> CallResult<(R, CallCost)>,
     ) -> Result<CallResult<(R, CallCost)>, KeepsState> {
         let mut reused = None;
-        if let Some((live, uses_left)) = &mut self.warm {
+        if let Some(WarmInstance { live, uses_left }) = &mut self.warm {
             *uses_left -= 1;
             match call(live, work) {
                 Ok(answer) if *uses_left > 0 => return Ok(Ok(answer)),
@@ -185,7 +191,7 @@ impl<'a> SimulatedPlugin<'a> {
             let answer = call(&mut live, work)?;
             if self.instance_use == InstanceUse::Reused {
                 self.uses = (self.uses + 1).min(USES_MAX);
-                self.warm = Some((live, self.uses));
+                self.warm = Some(WarmInstance { live, uses_left: self.uses });
             }
             Ok(answer)
         });

@@ -95,7 +95,7 @@ pub(super) async fn propose(node: &Arc<Node>, caller: &Arc<Caller>, write: Write
     }
     let mut was_auth_off = !node.users.auth.is_enabled();
     let refusal = loop {
-        let epoch = policy_versions(node);
+        let versions = policy_versions(node);
         match propose_once(node, caller, &write, &retries).await {
             // This member had not applied AuthEnable yet, and proposed the write without its user.
             Err(Refusal::Auth(AuthError::NoName)) if was_auth_off => was_auth_off = false,
@@ -106,7 +106,7 @@ pub(super) async fn propose(node: &Arc<Node>, caller: &Arc<Caller>, write: Write
                 }
                 break Refusal::OverLimit(over);
             }
-            Err(refusal) => match Box::pin(retries.on_refusal(node, refusal, epoch)).await {
+            Err(refusal) => match Box::pin(retries.on_refusal(node, refusal, versions)).await {
                 Ok(()) => {}
                 Err(refusal) => break refusal,
             },
@@ -117,9 +117,15 @@ pub(super) async fn propose(node: &Arc<Node>, caller: &Arc<Caller>, write: Write
     Err(refusal)
 }
 
-/// This member's policy epoch and auth revision.
-fn policy_versions(node: &Node) -> (u64, u64) {
-    (node.plugins.epoch().get(), node.users.auth.view().revision())
+/// The versions of the state that decides whether this member admits a write.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct PolicyVersions {
+    epoch: u64,
+    auth_revision: u64,
+}
+
+fn policy_versions(node: &Node) -> PolicyVersions {
+    PolicyVersions { epoch: node.plugins.epoch().get(), auth_revision: node.users.auth.view().revision() }
 }
 
 /// Checks space, shape and size, then permission, then prefix limits, then policies. Then proposes.
@@ -196,7 +202,7 @@ impl AdmissionRetries {
     ///
     /// # Errors
     /// The refusal, if it is final or the attempts are used up.
-    async fn on_refusal(&mut self, node: &Node, refusal: Refusal, before: (u64, u64)) -> Result<()> {
+    async fn on_refusal(&mut self, node: &Node, refusal: Refusal, before: PolicyVersions) -> Result<()> {
         match refusal {
             // The denial may be based on stale local state.
             Refusal::Denied(denial) if !self.is_current => {

@@ -5,6 +5,12 @@
 
 use kuorum_proto::kuorum::v1::{BackupHealthResponse, PluginBackupFailure};
 
+/// A step of the backup thread that failed with a target plugin.
+pub(super) struct TargetFailure {
+    pub(super) plugin: String,
+    pub(super) cause: String,
+}
+
 #[derive(Clone, Default)]
 pub(super) struct BackupHealth {
     failure: Option<PluginBackupFailure>,
@@ -23,10 +29,10 @@ impl BackupHealth {
         (self.lacks_backup, self.succeeded_ms) = (false, unix_ms);
     }
 
-    /// Records the end of a step of the backup thread. `failure` has the name of the target plugin, and the cause.
-    pub(super) fn record(&mut self, failure: Option<(String, String)>, unix_ms: u64) {
+    /// Records the end of a step of the backup thread.
+    pub(super) fn record(&mut self, failure: Option<TargetFailure>, unix_ms: u64) {
         match failure {
-            Some((plugin, cause)) => {
+            Some(TargetFailure { plugin, cause }) => {
                 let before = self.failure.take().filter(|before| before.plugin == plugin);
                 let since_ms = before.map_or(unix_ms, |before| before.since_ms);
                 self.failure =
@@ -55,8 +61,9 @@ mod tests {
 
     #[test]
     fn a_failed_backup_stays_until_one_succeeds_and_a_failed_listing_until_the_next() {
-        let fail =
-            |health: &mut BackupHealth, unix_ms| health.record(Some(("a".to_owned(), "full".to_owned())), unix_ms);
+        let fail = |health: &mut BackupHealth, unix_ms| {
+            health.record(Some(TargetFailure { plugin: "a".to_owned(), cause: "full".to_owned() }), unix_ms)
+        };
         let since_after_step = |health: &mut BackupHealth| {
             health.record(None, 99);
             health.report().failure.map(|failure| failure.since_ms)

@@ -194,7 +194,10 @@ impl SortedHistory {
             versions: self.versions.drain()?,
             indexer: &mut indexer,
             hasher: &mut hasher,
-            unsorted: Some((ChangeSorter { sorter: sorter(dir, threads), removed, newer: None }, &mut sorted_changes)),
+            unsorted: Some(UnsortedChanges {
+                changes: ChangeSorter { sorter: sorter(dir, threads), removed, newer: None },
+                sorted: &mut sorted_changes,
+            }),
             changes: None,
             sys_records: sys_records.into_iter(),
             values: BytesMut::new(),
@@ -252,6 +255,13 @@ impl ChangeSorter {
     }
 }
 
+/// Changes that are still being collected.
+struct UnsortedChanges<'a> {
+    changes: ChangeSorter,
+    /// Holds the changes once they are sorted.
+    sorted: &'a mut Option<SortedRecords>,
+}
+
 /// The records of a store, keyspace by keyspace.
 struct StoreRecords<'a> {
     /// The directory of the sort files and the store.
@@ -259,8 +269,8 @@ struct StoreRecords<'a> {
     versions: SortedCursor<'a>,
     indexer: &'a mut VersionIndexer,
     hasher: &'a mut HistoryHasher,
-    /// The changes until the last version has passed, and the place that holds them once they are sorted.
-    unsorted: Option<(ChangeSorter, &'a mut Option<SortedRecords>)>,
+    /// The changes until the last version has passed.
+    unsorted: Option<UnsortedChanges<'a>>,
     changes: Option<SortedCursor<'a>>,
     sys_records: std::vec::IntoIter<Record>,
     values: BytesMut,
@@ -305,7 +315,7 @@ impl StoreRecords<'_> {
             // A key shares no buffer, since a table's index keeps some keys until the table is complete.
             StoreRecord { keyspace, record: (Bytes::copy_from_slice(key), values.split().freeze()) }
         };
-        if let Some((changes, _)) = &mut self.unsorted
+        if let Some(UnsortedChanges { changes, .. }) = &mut self.unsorted
             && let Some((key, value)) = self.versions.next().map_err(&failed)?
         {
             changes.push(key, value).map_err(&failed)?;
@@ -313,7 +323,7 @@ impl StoreRecords<'_> {
             self.hasher.push(key, value)?;
             return Ok(Some(copy(Keyspace::Kv, (key, value))));
         }
-        if let Some((changes, sorted)) = self.unsorted.take() {
+        if let Some(UnsortedChanges { changes, sorted }) = self.unsorted.take() {
             self.changes = Some(sorted.insert(changes.finish().map_err(&failed)?).drain().map_err(&failed)?);
         }
         let Some(changes) = &mut self.changes else { return Ok(None) };

@@ -162,6 +162,13 @@ impl LiveState {
     }
 }
 
+/// A transaction of etcd's database, and the revision that it reached.
+#[derive(Clone, Copy)]
+struct CopiedTransaction {
+    transaction: u64,
+    revision: Revision,
+}
+
 /// How far the history has been copied.
 #[derive(Clone)]
 struct HistoryCopy {
@@ -169,8 +176,8 @@ struct HistoryCopy {
     oldest: Option<Bytes>,
     /// The records after this key are yet to be read.
     newest: Bytes,
-    /// The last transaction whose new records were all read, and its revision.
-    complete: (u64, Revision),
+    /// The last transaction whose new records were all read.
+    complete: CopiedTransaction,
     /// The last compaction that was finished when the copy began. The copy has no trace of what that one removed.
     finished: Revision,
 }
@@ -189,7 +196,7 @@ impl HistoryCopy {
         Ok(Self {
             oldest: Some([&newest[..], &[0]].concat().into()),
             newest,
-            complete: (reader.transaction(), state.revision),
+            complete: CopiedTransaction { transaction: reader.transaction(), revision: state.revision },
             finished: state.buckets.compactions()?.finished,
         })
     }
@@ -221,7 +228,7 @@ impl HistoryCopy {
 
     fn step(&self, reader: &BoltReader, takes_older: bool) -> Result<CopyStep, RestoreError> {
         let (state, history) = (LiveState::read(reader, &[etcd::META])?, key_bucket(reader)?);
-        let (transaction, revision) = self.complete;
+        let CopiedTransaction { transaction, revision } = self.complete;
         // etcd commits the revision of a compaction before it deletes anything, so one transaction can't do both.
         if state.buckets.compactions()?.scheduled > revision && reader.transaction() > transaction + 1 {
             return Err(RestoreError::Outpaced("etcd has compacted its newest revisions before they were copied"));
@@ -233,7 +240,7 @@ impl HistoryCopy {
         if !newer.is_last {
             return Ok(CopyStep { records, next, buckets: None });
         }
-        next.complete = (reader.transaction(), state.revision);
+        next.complete = CopiedTransaction { transaction: reader.transaction(), revision: state.revision };
         if let Some(oldest) = &self.oldest {
             if !takes_older {
                 return Ok(CopyStep { records, next, buckets: None });
@@ -305,7 +312,8 @@ mod tests {
     fn a_compaction_of_unread_new_records_ends_the_copy() {
         let after = database(25..=30, 25);
         let copy = HistoryCopy::begin(&database(2..=20, 1)).unwrap();
-        let outpaced = HistoryCopy { complete: (after.transaction() - 2, Revision(20)), ..copy };
+        let complete = CopiedTransaction { transaction: after.transaction() - 2, revision: Revision(20) };
+        let outpaced = HistoryCopy { complete, ..copy };
         assert!(matches!(outpaced.step(&after, true), Err(RestoreError::Outpaced(_))));
     }
 }

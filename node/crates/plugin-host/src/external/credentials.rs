@@ -58,9 +58,11 @@ struct LoadedFile {
 /// Identifies a version of the file by inode, size and ctime.
 #[derive(PartialEq, Eq)]
 struct FileVersion {
-    file: (u64, u64),
+    device: u64,
+    inode: u64,
     bytes: u64,
-    changed: (i64, i64),
+    changed_seconds: i64,
+    changed_ns: i64,
 }
 
 /// One entry of the file. It has no `Debug`, so that no secret gets into a log.
@@ -123,7 +125,13 @@ impl CredentialsFile {
 
 impl FileVersion {
     fn of(file: &Metadata) -> Self {
-        Self { file: (file.dev(), file.ino()), bytes: file.len(), changed: (file.ctime(), file.ctime_nsec()) }
+        Self {
+            device: file.dev(),
+            inode: file.ino(),
+            bytes: file.len(),
+            changed_seconds: file.ctime(),
+            changed_ns: file.ctime_nsec(),
+        }
     }
 }
 

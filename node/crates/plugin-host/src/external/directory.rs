@@ -179,11 +179,16 @@ impl Drop for Writer {
     }
 }
 
+struct ListedFile {
+    bytes: u64,
+    modified_ms: u64,
+}
+
 /// A bounded listing of files, with sizes and mtimes. It keeps the last in name order, which for backups are the newest. In a
 /// shared directory, other files are dropped first, and then the backups in deeper folders.
 struct BoundedListing {
     /// Keyed by whether a file is named like a backup, its depth, and its path.
-    entries: BTreeMap<(bool, Reverse<usize>, String), (u64, u64)>,
+    entries: BTreeMap<(bool, Reverse<usize>, String), ListedFile>,
     entries_max: usize,
     paths_bytes: usize,
 }
@@ -193,11 +198,11 @@ impl BoundedListing {
         Self { entries: BTreeMap::new(), entries_max, paths_bytes: 0 }
     }
 
-    fn add(&mut self, path: String, size_and_mtime: (u64, u64)) {
+    fn add(&mut self, path: String, bytes: u64, modified_ms: u64) {
         self.paths_bytes += path.len();
         let name = path.rsplit('/').next().unwrap_or_default();
         let is_backup = name.split_once("-r").is_some_and(|(time, _)| date::parse_compact(time).is_some());
-        self.entries.insert((is_backup, Reverse(path.matches('/').count()), path), size_and_mtime);
+        self.entries.insert((is_backup, Reverse(path.matches('/').count()), path), ListedFile { bytes, modified_ms });
         while self.entries.len() > self.entries_max || self.paths_bytes > PATHS_BYTES_MAX {
             let Some(((.., first), _)) = self.entries.pop_first() else { return };
             self.paths_bytes -= first.len();
@@ -205,7 +210,7 @@ impl BoundedListing {
     }
 
     fn into_entries(self) -> Vec<Entry> {
-        let entry = |((_, _, path), (bytes, modified_ms))| Entry { path, bytes, modified_ms };
+        let entry = |((_, _, path), ListedFile { bytes, modified_ms })| Entry { path, bytes, modified_ms };
         let mut entries: Vec<Entry> = self.entries.into_iter().map(entry).collect();
         entries.sort_by(|one, other| one.path.cmp(&other.path));
         entries
@@ -298,7 +303,7 @@ fn walk(directory: &OwnedFd, path: &str, under: &str, depth: usize, listing: &mu
             }
             FileType::RegularFile if path.starts_with(under) => {
                 let modified_ms = u64::try_from(found.st_mtime).unwrap_or_default().saturating_mul(1000);
-                listing.add(path, (u64::try_from(found.st_size).unwrap_or_default(), modified_ms));
+                listing.add(path, u64::try_from(found.st_size).unwrap_or_default(), modified_ms);
             }
             _ => {}
         }
@@ -363,13 +368,13 @@ mod tests {
     fn of_too_many_files_the_last_ones_are_listed() {
         let mut listing = BoundedListing::new(2);
         for path in ["b3", "b1", "b4", "b2"] {
-            listing.add(path.to_owned(), (1, 1));
+            listing.add(path.to_owned(), 1, 1);
         }
         assert_eq!(
             (listing.entries.keys().map(|(.., path)| path.as_str()).collect::<Vec<_>>(), listing.paths_bytes),
             (vec!["b3", "b4"], 4)
         );
-        listing.add("b".repeat(PATHS_BYTES_MAX), (1, 1));
+        listing.add("b".repeat(PATHS_BYTES_MAX), 1, 1);
         assert_eq!((listing.entries.len(), listing.paths_bytes), (1, PATHS_BYTES_MAX));
     }
 
@@ -378,7 +383,7 @@ mod tests {
         let backups = ["20261219T182000123Z-r7-full@7", "20261219T183000000Z-r8-increment@8"];
         let mut listing = BoundedListing::new(2);
         for path in [backups[1], "logs/1", "other/20261220T000000000Z-r1-full@1", backups[0], "zebra"] {
-            listing.add(path.to_owned(), (1, 1));
+            listing.add(path.to_owned(), 1, 1);
         }
         assert_eq!(listing.into_entries().into_iter().map(|entry| entry.path).collect::<Vec<_>>(), backups);
     }

@@ -18,14 +18,20 @@ use crate::jobs::backup_plan::{
 /// The cost of each existing backup in one step, in fuel that takes as long.
 const BACKUP_FUEL: u64 = 60;
 
+/// The last backup of the newest chain.
+struct NewestBackup {
+    backup: ExistingBackup,
+    /// The bytes that had been written when it was taken.
+    written_bytes: f64,
+}
+
 pub(super) struct BackupJob<'a> {
     plugin: SimulatedPlugin<'a>,
     /// Sorted by id.
     backups: Vec<ExistingBackup>,
     /// The position of each in the report.
     reported: BTreeMap<String, usize>,
-    /// The last backup of the newest chain, and the bytes that had been written by then.
-    newest: Option<(ExistingBackup, f64)>,
+    newest: Option<NewestBackup>,
     clocks: ScheduleClocks,
     cached: CachedPlan,
     backoff: Backoff,
@@ -68,7 +74,7 @@ impl<'a> BackupJob<'a> {
     pub(super) fn poll(&mut self, cluster: &mut Cluster<'_>) -> Result<u64, KeepsState> {
         if let Some(kind) = cluster.conditions.manual_backup.take().filter(|_| !cluster.conditions.is_target_down) {
             let action = match (kind, &self.newest) {
-                (ManualBackup::Incremental, Some((newest, _))) => BackupAction::Increment(newest.id.clone()),
+                (ManualBackup::Incremental, Some(newest)) => BackupAction::Increment(newest.backup.id.clone()),
                 (ManualBackup::Full, _) | (_, None) => BackupAction::Full,
             };
             self.take(
@@ -111,7 +117,7 @@ impl<'a> BackupJob<'a> {
         let (now_ms, clock_ms, schedule) = (cluster.now_ms, cluster.clock_ms(), cluster.load.backup_schedule);
         cluster.work += BACKUP_FUEL * self.backups.len() as u64;
         let state = PlanInput {
-            has_changes: self.newest.as_ref().is_none_or(|(newest, _)| newest.revision != cluster.store.revision().0),
+            has_changes: self.newest.as_ref().is_none_or(|newest| newest.backup.revision != cluster.store.revision().0),
             is_urgent: self.unsaved_bytes(cluster) > URGENT_BYTES,
             ..self.clocks.step((now_ms, clock_ms), schedule.keep_ms, &self.backups)
         };
@@ -128,7 +134,7 @@ impl<'a> BackupJob<'a> {
 
     /// The size of the changes since the newest backup.
     fn unsaved_bytes(&self, cluster: &Cluster<'_>) -> u64 {
-        self.newest.as_ref().map_or(0, |(_, written_bytes)| whole(cluster.store.written_bytes - written_bytes))
+        self.newest.as_ref().map_or(0, |newest| whole(cluster.store.written_bytes - newest.written_bytes))
     }
 
     /// Returns whether it deleted anything.
@@ -153,7 +159,7 @@ impl<'a> BackupJob<'a> {
     fn take(&mut self, cluster: &mut Cluster<'_>, plan: &BackupPlan, cause: &'static str) {
         let clock_ms = cluster.clock_ms();
         let has_gap = self.unsaved_bytes(cluster) > SPOOL_BYTES_MAX;
-        let newest = self.newest.as_ref().map(|(newest, _)| newest.clone()).filter(|_| !has_gap);
+        let newest = self.newest.as_ref().map(|newest| newest.backup.clone()).filter(|_| !has_gap);
         let is_increment =
             matches!(&plan.action, BackupAction::Increment(base) if is_base(&self.backups, base, clock_ms));
         let taken = match newest {
@@ -172,7 +178,8 @@ impl<'a> BackupJob<'a> {
         let taken = &mut self.backups[taken];
         taken.is_verified = true;
         cluster.report.backups[self.reported[&taken.id]].verified = true;
-        self.newest = tip(&self.backups).map(|tip| (tip.clone(), cluster.store.written_bytes));
+        self.newest = tip(&self.backups)
+            .map(|tip| NewestBackup { backup: tip.clone(), written_bytes: cluster.store.written_bytes });
         self.refresh(cluster);
     }
 

@@ -28,16 +28,26 @@ pub(super) struct OverlayPut {
     pub(super) change: usize,
 }
 
+/// The batch's change to one key.
+#[derive(Clone, Copy)]
+pub(super) enum OverlayChange {
+    /// The key is as in the index.
+    Unchanged,
+    Deleted,
+    Put(OverlayPut),
+}
+
 impl Overlay {
     pub(super) fn is_empty(&self) -> bool {
         self.keys.is_empty() && self.deleted_ranges.is_empty()
     }
 
-    /// The batch's change to a key. `None` when the key is as in the index, and `Some(None)` when it is deleted.
-    pub(super) fn get(&self, key: &[u8]) -> Option<Option<OverlayPut>> {
+    pub(super) fn get(&self, key: &[u8]) -> OverlayChange {
         match self.keys.get(key) {
-            Some(put) => Some(*put),
-            None => self.deleted_ranges.contains(key).then_some(None),
+            Some(Some(put)) => OverlayChange::Put(*put),
+            Some(None) => OverlayChange::Deleted,
+            None if self.deleted_ranges.contains(key) => OverlayChange::Deleted,
+            None => OverlayChange::Unchanged,
         }
     }
 
@@ -203,7 +213,11 @@ mod tests {
                 let right: Vec<_> = model.iter().filter(|(key, _)| range.contains(key)).take(*limit).collect();
                 let found = seen(range, *limit, |f| overlay.visit(&index, range, f));
                 prop_assert_eq!(found.iter().map(|(key, state)| (key, state)).collect::<Vec<_>>(), right);
-                let now = overlay.get(key).map_or_else(|| index.get(key), |put| put.map(|put| put.state));
+                let now = match overlay.get(key) {
+                    OverlayChange::Put(put) => Some(put.state),
+                    OverlayChange::Deleted => None,
+                    OverlayChange::Unchanged => index.get(key),
+                };
                 prop_assert_eq!(now, model.get(key).copied());
             }
             overlay.merge_into(&mut index);

@@ -10,7 +10,7 @@ use crate::mvcc::key_index::{FieldBounds, KeyState};
 use crate::mvcc::key_range::KeyRange;
 use crate::mvcc::limits::{OverLimit, UsageSource, WriteSet};
 use crate::mvcc::loader::ValueLoader;
-use crate::mvcc::overlay::OverlayPut;
+use crate::mvcc::overlay::{OverlayChange, OverlayPut};
 use crate::mvcc::query::{Change, ChangeKind, PreviousVersion};
 use crate::mvcc::record::{self, ChangeRecord, PutMetadata};
 use crate::mvcc::revision::{ChangeId, Revision};
@@ -65,8 +65,9 @@ impl<'a> WriteTxn<'a> {
     /// The current state of a key. `None` when it does not exist.
     pub fn state(&self, key: &[u8]) -> Option<KeyState> {
         match self.writer.overlay.get(key) {
-            Some(put) => put.map(|put| put.state),
-            None => self.writer.store.0.published.read().index.get(key),
+            OverlayChange::Put(put) => Some(put.state),
+            OverlayChange::Deleted => None,
+            OverlayChange::Unchanged => self.writer.store.0.published.read().index.get(key),
         }
     }
 
@@ -110,8 +111,10 @@ impl<'a> WriteTxn<'a> {
 
     /// The current state of a key, and its value if that is in memory.
     fn cached(&self, key: &Bytes) -> (Option<KeyState>, Option<Bytes>) {
-        if let Some(put) = self.writer.overlay.get(key) {
-            return (put.map(|put| put.state), put.map(|put| self.writer.value(put.change).clone()));
+        match self.writer.overlay.get(key) {
+            OverlayChange::Put(put) => return (Some(put.state), Some(self.writer.value(put.change).clone())),
+            OverlayChange::Deleted => return (None, None),
+            OverlayChange::Unchanged => {}
         }
         let state = self.state(key);
         (state, state.and_then(|state| self.writer.store.0.values.get(key, state.modified)))
@@ -131,7 +134,7 @@ impl<'a> WriteTxn<'a> {
             if !values {
                 return f(KeyValueRef::new(key, state, &[]));
             }
-            if let Some(Some(put)) = writer.overlay.get(key) {
+            if let OverlayChange::Put(put) = writer.overlay.get(key) {
                 return f(KeyValueRef::new(key, state, writer.value(put.change)));
             }
             let mut flow = ControlFlow::Break(());
@@ -204,8 +207,9 @@ impl<'a> WriteTxn<'a> {
     fn replaced(&self, key: &Bytes, before: &KeyState) -> PreviousVersion {
         let value = match self.writer.overlay.get(key) {
             _ if before.modified.main > self.base => None,
-            Some(put) => put.map(|put| self.writer.value(put.change).clone()),
-            None => self.writer.store.0.values.peek(key, before.modified),
+            OverlayChange::Put(put) => Some(self.writer.value(put.change).clone()),
+            OverlayChange::Deleted => None,
+            OverlayChange::Unchanged => self.writer.store.0.values.peek(key, before.modified),
         };
         value.map_or_else(|| unread(before), |value| PreviousVersion::Known(key_value(key.clone(), before, value)))
     }

@@ -170,7 +170,7 @@ impl BackupRunner {
             plan.action = BackupAction::Increment(newest.id.clone());
         }
         match &self.verifier.failure {
-            Some((_, failures)) if ages.full_ms < verify_backoff_ms(&self.deps.schedule, *failures) => {
+            Some(failures) if ages.full_ms < verify_backoff_ms(&self.deps.schedule, failures.count) => {
                 BackupPlan { action: BackupAction::Nothing, ..plan }
             }
             Some(_) | None => plan,

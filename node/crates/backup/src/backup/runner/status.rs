@@ -7,6 +7,7 @@ use kuorum_policy::jobs::backup_plan::{Backoff, NO_PLAN};
 use kuorum_state::policy::backup::ExistingBackup;
 
 use super::BackupRunner;
+use crate::backup::health::TargetFailure;
 use crate::backup::selection::ChosenTarget;
 use crate::backup::status::Consent;
 use crate::backup::writer::BackupError;
@@ -117,12 +118,17 @@ impl BackupRunner {
         let now_ms = self.now_ms();
         let problem = match &outcome {
             Ok(()) => {
-                let verify_failure = || self.verifier.failure.as_ref().map(|(reason, _)| reason.clone());
+                let verify_failure = || self.verifier.failure.as_ref().map(|failures| failures.last_reason.clone());
                 self.deps.targets.problem().or_else(|| self.overdue(now_ms)).or_else(verify_failure)
             }
             Err(failure) => Some(failure.to_string()),
         };
-        let target_failure = self.deps.plugins.backup_target().map(|(name, _)| name).zip(problem.clone());
+        let target_failure = self
+            .deps
+            .plugins
+            .backup_target()
+            .zip(problem.clone())
+            .map(|((plugin, _), cause)| TargetFailure { plugin, cause });
         self.deps.handle.health.lock().record(target_failure, unix_ms());
         let problem = problem.or_else(|| {
             let plugin = self.planner.failing_plugin()?;

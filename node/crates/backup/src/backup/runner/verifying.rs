@@ -57,14 +57,26 @@ impl ChainDownload {
     }
 }
 
+/// A backup to verify now.
+struct DueVerification {
+    id: String,
+    chain: Vec<ExistingBackup>,
+    expected: MemberHash,
+}
+
+/// Consecutive verifications that failed.
+pub(super) struct VerifyFailures {
+    pub(super) last_reason: String,
+    pub(super) count: u32,
+}
+
 #[derive(Default)]
 pub(super) struct Verifier {
     /// The earliest time of the next verification.
     verify_at_ms: u64,
     /// A backup that awaits verification, and this member's hash to compare it with.
     pub(super) unverified: Option<(String, MemberHash)>,
-    /// Why the last verification failed, and the number of consecutive failures.
-    pub(super) failure: Option<(String, u32)>,
+    pub(super) failure: Option<VerifyFailures>,
     last_download: Option<ChainDownload>,
     /// The file keys of the current chain, by backup id. They are never written to disk.
     pub(super) file_keys: BTreeMap<String, FileKey>,
@@ -83,7 +95,7 @@ impl Verifier {
         listing: &Listing,
         chosen: &ChosenTarget,
         dir: &Path,
-    ) -> Option<(String, Vec<ExistingBackup>, MemberHash)> {
+    ) -> Option<DueVerification> {
         let now_ms = now_ms(deps.started);
         if now_ms < self.verify_at_ms {
             return None;
@@ -119,7 +131,7 @@ impl Verifier {
             return None;
         }
         self.last_download = Some(download);
-        Some((id, chain, expected))
+        Some(DueVerification { id, chain, expected })
     }
 
     /// Whether this process has the file keys of all encrypted backups in a chain.
@@ -185,7 +197,7 @@ impl BackupRunner {
     /// Restores the newest backup, unless it is verified already, and compares it with this member's store.
     pub(super) fn verify(&mut self, chosen: &mut ChosenTarget) -> Result<(), BackupError> {
         let due = self.verifier.take_due(&self.deps, &self.listing, chosen, &self.dir);
-        let Some((id, chain, expected)) = due else { return Ok(()) };
+        let Some(DueVerification { id, chain, expected }) = due else { return Ok(()) };
         let started_ms = self.now_ms();
         let restored = self.verifier.restore(&self.dir, chosen, &self.listing.objects, &chain);
         let took_ms = self.now_ms() - started_ms;
@@ -213,8 +225,8 @@ impl BackupRunner {
                 self.list(chosen)?;
                 // Nothing may build on this backup, so the next one is a full one.
                 self.state.require_full()?;
-                let failures = self.verifier.failure.as_ref().map_or(0, |(_, failures)| *failures) + 1;
-                self.verifier.failure = Some((failure.to_string(), failures));
+                let count = self.verifier.failure.as_ref().map_or(0, |failures| failures.count) + 1;
+                self.verifier.failure = Some(VerifyFailures { last_reason: failure.to_string(), count });
                 Err(failure)
             }
         }

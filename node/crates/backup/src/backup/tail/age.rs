@@ -12,8 +12,15 @@ pub(in crate::backup) struct AgeMeter {
     bookmark: Bookmark,
     /// When this member got its target.
     began_ms: Option<u64>,
-    /// The index that the backups reached at the last search, and its result.
-    found: Option<(Index, OldestWrite)>,
+    found: Option<LastSearch>,
+}
+
+/// The result of the last search for the oldest write that no backup has.
+#[derive(Clone, Copy)]
+struct LastSearch {
+    /// The index that the backups reached at that time.
+    saved: Index,
+    oldest: OldestWrite,
 }
 
 impl AgeMeter {
@@ -34,13 +41,13 @@ impl AgeMeter {
         };
         if changed <= saved {
             self.found = None;
-        } else if self.found.is_none_or(|(searched, _)| searched != saved) {
+        } else if self.found.is_none_or(|search| search.saved != saved) {
             let view = spool.lock().view_all_after(saved);
             // If the spool lacks the write or can't be read, its age counts from now. The next upload reports such an error.
             let at_ms = view.first_change_ms(&mut self.bookmark).ok().flatten();
             let age_ms = at_ms.map_or(0, |at_ms| unix_ms().saturating_sub(at_ms));
-            self.found = Some((saved, OldestWrite { age_ms, seen_ms: tail.now_ms() }));
+            self.found = Some(LastSearch { saved, oldest: OldestWrite { age_ms, seen_ms: tail.now_ms() } });
         }
-        tail.set_collected(collected.get(), self.found.map(|(_, oldest)| oldest));
+        tail.set_collected(collected.get(), self.found.map(|search| search.oldest));
     }
 }

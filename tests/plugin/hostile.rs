@@ -378,7 +378,7 @@ async fn a_member_that_could_not_prepare_a_plugin_tries_again() {
     let failure = crate::load_by_api(&cluster, &file, "probe", "{\"value_bytes_max\":0}").await;
     killing.join().unwrap();
     assert!(failure.contains("the compiler was killed"), "{failure}");
-    prepared(&cluster, 0, ("probe", "candidate"), 1).await;
+    prepared(&cluster, 0, "probe", "candidate", 1).await;
     ask(&cluster.members[0], &["activate", "probe"]).json();
 
     restart_uncompiled(&mut cluster);

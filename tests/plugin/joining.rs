@@ -50,11 +50,11 @@ async fn members_that_start_again_or_slept_past_the_log_have_the_plugins_too() {
     cluster.members[sleeper].kill();
     let leader = cluster.forget(sleeper).await;
     load(&cluster, leader, &two, &["--wait", "1"]);
-    prepared(&cluster, leader, ("guard", "candidate"), 2).await;
+    prepared(&cluster, leader, "guard", "candidate", 2).await;
     ask(&cluster.members[leader], &["activate", "guard", "--allow-missing-members"]).json();
     fill(&cluster, leader, 400).await;
     cluster.members[sleeper].start_ready().await;
-    let plugin = prepared(&cluster, sleeper, ("guard", "current"), 3).await;
+    let plugin = prepared(&cluster, sleeper, "guard", "current", 3).await;
     assert!(cluster.members[sleeper].log().contains("applied snapshot"), "it had enough in its log");
     assert_eq!((slot(&plugin, "current"), slot(&plugin, "previous")), (stands(2, "enforce"), stands(1, "off")));
     let list = ask(&cluster.members[sleeper], &["list"]).json();
@@ -84,7 +84,7 @@ async fn a_learner_prepares_what_is_in_force_and_then_may_vote() {
     let request = pb::MemberAddRequest { peer_ur_ls: vec![cluster.members[joins].peer_url()], is_learner: true };
     let added = cluster.client(0).cluster.member_add(request).await.unwrap().into_inner().member.unwrap();
     cluster.members[joins].start_ready().await;
-    prepared(&cluster, 0, ("guard", "current"), 2).await;
+    prepared(&cluster, 0, "guard", "current", 2).await;
     let deadline = Deadline::after(DONE_WITHIN);
     loop {
         match cluster.client(0).cluster.member_promote(pb::MemberPromoteRequest { id: added.id }).await {

@@ -122,7 +122,7 @@ async fn a_member_that_is_down_is_missed() {
     cluster.members[follower].kill();
     let one = component(&cluster, "one", 10);
     load(&cluster, asked, &one, &["--wait", "1"]);
-    prepared(&cluster, asked, ("guard", "candidate"), 2).await;
+    prepared(&cluster, asked, "guard", "candidate", 2).await;
     let waited = load(&cluster, asked, &one, &["--wait", "1"]);
     assert!(waited.refusal().ends_with("has not answered"), "{waited:?}");
     let refused = ask(&cluster.members[asked], &["activate", "guard"]);

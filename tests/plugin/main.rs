@@ -169,7 +169,7 @@ fn inspected(cluster: &Cluster, asked: usize, name: &str) -> Value {
 }
 
 /// Waits until `members` members have prepared the revision in a plugin's slot.
-async fn prepared(cluster: &Cluster, asked: usize, (name, slot): (&str, &str), members: usize) -> Value {
+async fn prepared(cluster: &Cluster, asked: usize, name: &str, slot: &str, members: usize) -> Value {
     let deadline = Deadline::after(PREPARED_WITHIN);
     loop {
         let plugin = inspected(cluster, asked, name);

@@ -85,10 +85,10 @@ async fn backups_bring_back_the_policy_of_their_moment_and_leave_their_target_al
     }
     cluster.start().await;
     assert_in_force(&cluster).await;
-    let after = prepared(&cluster, 0, ("guard", "candidate"), 3).await;
+    let after = prepared(&cluster, 0, "guard", "candidate", 3).await;
     assert_eq!((slot(&after, "current"), slot(&after, "candidate")), (stands(1, "enforce"), stands(2, "shadow")));
     assert_eq!(after["current"]["identity"], before["current"]["identity"]);
-    let off = prepared(&cluster, 0, ("backup-dir", "current"), 3).await;
+    let off = prepared(&cluster, 0, "backup-dir", "current", 3).await;
     assert_eq!((slot(&off, "current"), backups()), (stands(1, "off"), listed));
     ask(&cluster.members[0], &["activate", "backup-dir"]).json();
 }

@@ -10,6 +10,7 @@
 //!   [`restore`] has the time from a snapshot to the first get, and [`tail`] the cost of backups within seconds.
 //!   [`undo`] has the time in which deleted keys return from the history.
 //!   [`large_store`] has a store of 20 GB beside one of 2 GB.
+//!   [`cold_reads`] has gets and paged lists on a store far beyond the caches.
 //! - [`workloads`], [`watchers`] and [`traffic`] make the requests of the clients, and [`events`] reads their events.
 //! - [`servers`] starts the servers, and [`load`] is the light client.
 //! - [`profile`] draws the flame graph of a server, and [`report`] makes the table.

@@ -67,7 +67,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 pub use batch_view::BatchView;
-pub use conversion::sorted::{LargeValues, SortedVersions};
+pub use conversion::sorted::{LargeValues, SortedAs, SortedVersions};
 pub use conversion::{ExportedVersion, InitialState};
 pub use current::CurrentStore;
 pub use export::{ImportedStore, StoreExport, import};

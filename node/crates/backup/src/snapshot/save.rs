@@ -1,9 +1,9 @@
 //! Makes a snapshot of the store.
 //!
-//! The store is read as of one commit. If the disk has space for a copy of the tables, the history is sorted by
-//! revision there, and old tables are kept only until then. Large values are not copied: they are read from their files
-//! while the snapshot is written. Without that space, the whole history is read from the store at that time. That is
-//! slower, and keeps all of the store's old files to the end.
+//! The store is read as of one commit. If the disk has space for a copy, the history is sorted by revision there. Old
+//! tables and value files are kept only until then, and a client may take the snapshot as slowly as it likes. A backup
+//! does not copy the large values, and keeps their files until it ends. Without space for the copy, the whole history
+//! is read from the store while the file is written. That is slower, and keeps all old files to the end.
 
 use std::fmt;
 use std::io::{self, Write};
@@ -21,7 +21,7 @@ use kuorum_state::auth;
 use kuorum_state::cluster::{self, Members};
 use kuorum_state::lease::{Leases, StoredLease};
 use kuorum_store::mvcc::revision::{ChangeId, Revision};
-use kuorum_store::mvcc::{ExportedVersion, LargeValues, LastApplied, SortedVersions, Store, StoreExport};
+use kuorum_store::mvcc::{ExportedVersion, LargeValues, LastApplied, SortedAs, SortedVersions, Store, StoreExport};
 use kuorum_store::storage::StorageError;
 use prost::Message as _;
 
@@ -120,7 +120,16 @@ impl PreparedSnapshot {
     /// Reads the store as of its last commit. Sorts a large history in a file in `dir`, if that fits. Stops early when `is_wanted`
     /// returns false.
     pub fn read(store: &Store, dir: &Path, is_wanted: &dyn Fn() -> bool) -> Result<Self, SnapshotError> {
-        Self::read_without(store, None, dir, is_wanted)
+        Self::prepare(store, SortedAs::Values, None, dir, is_wanted)
+    }
+
+    /// Like [`PreparedSnapshot::read`], for a caller that writes it without a stall. Large values stay in their files.
+    pub(crate) fn read_for_backup(
+        store: &Store,
+        dir: &Path,
+        is_wanted: &dyn Fn() -> bool,
+    ) -> Result<Self, SnapshotError> {
+        Self::prepare(store, SortedAs::Pointers, None, dir, is_wanted)
     }
 
     /// Like [`PreparedSnapshot::read`], and turns each put whose value begins with `placeholder` into a deletion.
@@ -130,17 +139,29 @@ impl PreparedSnapshot {
         dir: &Path,
         is_wanted: &dyn Fn() -> bool,
     ) -> Result<Self, SnapshotError> {
+        Self::prepare(store, SortedAs::Values, placeholder, dir, is_wanted)
+    }
+
+    fn prepare(
+        store: &Store,
+        sorted_as: SortedAs,
+        placeholder: Option<Bytes>,
+        dir: &Path,
+        is_wanted: &dyn Fn() -> bool,
+    ) -> Result<Self, SnapshotError> {
         let export = Arc::new(store.export()?);
         let (revision, applied, mut buckets) = (export.revision, export.applied, buckets(&export)?);
         let policy = PolicyRecords::read(&export, dir)?;
         let compacted = export.compacted;
-        let versions = Versions::of(export, store, dir, is_wanted)?;
-        // The layout needs only the size of a value, unless it may be a placeholder.
-        let large_values = if placeholder.is_some() { LargeValues::Read } else { LargeValues::Zeroed };
+        let versions = Versions::of(export, store, sorted_as, dir, is_wanted)?;
+        assert!(
+            placeholder.is_none() || sorted_as == SortedAs::Values,
+            "zeros would hide a placeholder from the layout"
+        );
         let history = History { versions, revision, compacted, placeholder };
         let (mut layout, mut written) = (FileLayout::default(), Revision(0));
         layout.bucket(etcd::KEY);
-        history.visit(large_values, is_wanted, &mut |key, value| {
+        history.visit(LargeValues::Zeroed, is_wanted, &mut |key, value| {
             let value = value.iter().map(|part| part.len()).sum();
             if value > 0 {
                 written = etcd::parse_change_key(key).map_or(written, |(id, _)| id.main);
@@ -200,12 +221,13 @@ impl Versions {
     fn of(
         export: Arc<StoreExport>,
         store: &Store,
+        sorted_as: SortedAs,
         dir: &Path,
         is_wanted: &dyn Fn() -> bool,
     ) -> Result<Self, SnapshotError> {
         let is_small = store.in_use_bytes() <= SMALL_STORE_BYTES;
-        let sorted = match is_small || store.sort_disk_bytes() <= disk_reserve::available_bytes(dir) {
-            true => export.sort_by_revision(dir, &mut cancellation_check(is_wanted)),
+        let sorted = match is_small || store.sort_disk_bytes(sorted_as) <= disk_reserve::available_bytes(dir) {
+            true => export.sort_by_revision(dir, sorted_as, &mut cancellation_check(is_wanted)),
             false => Err(SnapshotError::Sorting(io::ErrorKind::StorageFull.into())),
         };
         match sorted {

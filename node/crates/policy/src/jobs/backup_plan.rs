@@ -28,7 +28,7 @@ pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The backoff after the first failure. It doubles with each further failure, up to the bound.
 const BACKOFF_MS: u64 = 2_000;
 pub const BACKOFF_MS_MAX: u64 = 300_000;
-/// Bytes that may wait for a backup. Past that a full one is cheaper for most stores.
+/// Bytes that may wait for a backup. Past that a full one is cheaper. A larger store may have its own size waiting.
 pub const SPOOL_BYTES_MAX: u64 = 1 << 30;
 /// A backlog of this size is backed up without waiting for the interval, so that the spool never has to drop entries.
 pub const URGENT_BYTES: u64 = SPOOL_BYTES_MAX / 4;

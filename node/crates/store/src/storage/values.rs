@@ -295,9 +295,8 @@ impl ValueDir {
 }
 
 impl ValueReader {
-    /// The reader of an engine that has no value files.
-    #[cfg(any(test, feature = "testing"))]
-    pub(super) fn without_files() -> Self {
+    /// The reader for records that have no pointers.
+    pub(crate) fn without_files() -> Self {
         Self(None)
     }
 

@@ -90,10 +90,9 @@ impl BackupRunner {
         let store = self.deps.store.get();
         let taken_ms = unix_ms();
         let stop = self.deps.stop.clone();
-        let snapshot = PreparedSnapshot::read(&store, &self.dir, &|| !is_closed(&stop))?;
+        let snapshot = PreparedSnapshot::read_for_backup(&store, &self.dir, &|| !is_closed(&stop))?;
         let (revision, index) = (snapshot.revision, snapshot.applied.index);
         let member_hash = hash(&store, revision.0);
-        drop(store);
         match before.map(|before| self.take_increment(target, &before, member_hash)) {
             // It stays the newest backup if the full one fails.
             Some(Ok(last)) => self.verifier.unverified = member_hash.map(|member_hash| (last.id, member_hash)),
@@ -105,7 +104,12 @@ impl BackupRunner {
         let tail = self.collector.checksum_at(index);
         let origin = BackupOrigin { descent: self.ancestry.descent, ..self.deps.origin(self.listing.history, tail) };
         self.begin(&tip)?;
-        let receipt = self.write(target, &tip.id, |writer| writer.full(&tip, &origin, snapshot))?;
+        let written = self.write(target, &tip.id, |writer| writer.full(&tip, &origin, snapshot));
+        // The value files of a replaced store are deleted, which looks like corruption.
+        let receipt = written.map_err(|failure| match self.deps.store.get() == store {
+            true => failure,
+            false => BackupError::new(format!("a Raft snapshot has replaced the store during the backup: {failure}")),
+        })?;
         self.verifier.file_keys.retain(|id, _| *id == tip.id);
         self.verifier.unverified = member_hash.map(|member_hash| (tip.id.clone(), member_hash));
         self.finish(tip, BackupKind::Full, revision, receipt)

@@ -1,7 +1,7 @@
-//! Sorts the history of an export by revision, without its large values.
+//! Sorts the history of an export by revision. The result needs neither the tables nor the write buffer.
 //!
-//! Only their pointers are sorted. The values are read afterwards, and so mostly in the order in which they were
-//! written. Their files stay on disk until then, but the tables and the write buffer do not.
+//! Large values are copied, or only their pointers are sorted. In that case the values are read afterwards, and so
+//! mostly in the order in which they were written. Their files stay on disk until then.
 //!
 //! ```text
 //! sort key     the key of the change in `rev`
@@ -18,12 +18,21 @@ use crate::mvcc::export::StoreExport;
 use crate::mvcc::record::{self, BAD_KV_KEY, BAD_VERSION, PutMetadata, StoredValue, ValueRecord};
 use crate::mvcc::store::Store;
 use crate::storage::StorageError;
-use crate::storage::values::ValueReader;
+use crate::storage::values::{self, ValueReader};
 
 /// The versions of an export, in revision order.
 pub struct SortedVersions {
     records: SortedRecords,
     values: ValueReader,
+}
+
+/// How a sort treats the values that are in value files.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum SortedAs {
+    /// The result keeps no file of the store, so its reader may stall.
+    Values,
+    /// Faster, and needs less space. The result keeps the value files.
+    Pointers,
 }
 
 /// How a visit gets the values that are in value files.
@@ -36,8 +45,11 @@ pub enum LargeValues {
 
 impl Store {
     /// Estimates the disk space that [`StoreExport::sort_by_revision`] needs.
-    pub fn sort_disk_bytes(&self) -> u64 {
-        self.in_use_disk_bytes().min(self.0.storage.version_table_bytes())
+    pub fn sort_disk_bytes(&self, sorted_as: SortedAs) -> u64 {
+        match sorted_as {
+            SortedAs::Values => self.in_use_disk_bytes(),
+            SortedAs::Pointers => self.in_use_disk_bytes().min(self.0.storage.version_table_bytes()),
+        }
     }
 }
 
@@ -47,6 +59,7 @@ impl StoreExport {
     pub fn sort_by_revision<E: From<StorageError> + From<io::Error>>(
         &self,
         dir: &Path,
+        sorted_as: SortedAs,
         check: &mut dyn FnMut() -> Result<(), E>,
     ) -> Result<SortedVersions, E> {
         let mut sorter = ExternalSorter::new(dir);
@@ -54,9 +67,17 @@ impl StoreExport {
             check()?;
             let (escaped, _) = record::split_kv_key(record_key).ok_or(BAD_KV_KEY)?;
             let length = u32::try_from(escaped.len()).map_err(|_| BAD_KV_KEY)?;
+            let record = match sorted_as == SortedAs::Values && values::has_pointer(&record) {
+                true => self.view.inline(id.of(&record::unescape(escaped)), record)?,
+                false => record,
+            };
             Ok(sorter.push(&record::rev_key(id), &[&length.to_le_bytes(), escaped, &record])?)
         })?;
-        Ok(SortedVersions { records: sorter.finish()?, values: self.view.values() })
+        let values = match sorted_as {
+            SortedAs::Values => ValueReader::without_files(),
+            SortedAs::Pointers => self.view.values(),
+        };
+        Ok(SortedVersions { records: sorter.finish()?, values })
     }
 }
 
@@ -113,7 +134,7 @@ mod tests {
     type Outcome = Result<(), Box<dyn Error>>;
 
     fn sorted(export: &StoreExport, dir: &Path) -> SortedVersions {
-        export.sort_by_revision::<Box<dyn Error>>(dir, &mut || Ok(())).unwrap()
+        export.sort_by_revision::<Box<dyn Error>>(dir, SortedAs::Pointers, &mut || Ok(())).unwrap()
     }
 
     #[test]
@@ -145,7 +166,7 @@ mod tests {
     fn large_values_are_neither_sorted_nor_read_for_their_sizes() {
         let test = TestStore::new(true);
         test.store.persist().unwrap();
-        assert!(test.store.sort_disk_bytes() < LIVE_BYTES / 10);
+        assert!(test.store.sort_disk_bytes(SortedAs::Pointers) < LIVE_BYTES / 10);
         for (path, _) in files(test.dir.path()) {
             std::fs::write(path, "").unwrap();
         }

@@ -41,7 +41,8 @@ pub(super) enum BackupCommand {
         /// Have the member stop reporting that its target has lost backups.
         #[arg(long)]
         accept_loss: bool,
-        /// Let the present schedule delete the backups that an earlier one has kept. `backup list` counts them.
+        /// Let the current backup schedule delete the backups that were kept under an earlier schedule. `backup list`
+        /// counts them.
         #[arg(long)]
         accept_retention: bool,
         #[command(flatten)]
@@ -49,7 +50,7 @@ pub(super) enum BackupCommand {
         #[command(flatten)]
         member: ClusterFlags,
     },
-    /// Confirm that a cluster that was founded anew replaces the earlier one in its backup target.
+    /// Confirm that this newly founded cluster replaces the earlier cluster whose backups are in the same target.
     ///
     /// Takes a full backup that records this. `kuorum status` then stops reporting the earlier history, and a restore takes the
     /// new one without asking. No backup is deleted. With authentication on, this needs root.

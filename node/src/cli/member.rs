@@ -19,8 +19,9 @@ use super::{UsageError, server_flag_hint};
 pub(super) enum MemberCommand {
     /// Replace a member's corrupt data with that of the other members.
     ///
-    /// Stop the member first. The others remove it and add it again under a new ID, and its own data is deleted. It receives
-    /// their data when you start it again with the same flags.
+    /// Stop the member first. The other members remove it and add it again under a new ID. Its data is set aside, and
+    /// is deleted only once the cluster is shown to have all of it. The member receives the cluster's data when you
+    /// start it again with the same flags.
     Rebuild {
         /// The flags that the member is started with. ETCD_* variables and --config-file work as for the server.
         #[arg(value_name = "SERVER_FLAGS")]

@@ -107,7 +107,8 @@ pub(super) struct RestoreArgs {
     /// Restore the newest backup in this directory or backup-target plugin, instead of FILE.
     #[arg(long, value_name = "DIR")]
     from: Vec<PathBuf>,
-    /// Point-in-time restore from backups: the store as it was just before the revision after N.
+    /// Point-in-time restore from backups: the store at revision N. Changes that create no revision, such as new users
+    /// or leases, are included if they were made before revision N+1.
     #[arg(long, value_name = "N")]
     revision: Option<OsString>,
     /// Point-in-time restore from backups: the store at a time, such as 2026-12-19T18:20:00Z or '10m ago'.

@@ -25,7 +25,8 @@ pub(super) struct StatusArgs {
     /// The least severe problem for which the exit code is 1.
     #[arg(long, value_name = "SEVERITY", default_value = "warning")]
     fail_on: FailOn,
-    /// How many of the newest events to show (default: 8 without those of problems, and all in JSON).
+    /// How many of the newest events to show (default: a table shows 8 and leaves out the events about problems; JSON
+    /// has all).
     #[arg(long, value_name = "COUNT")]
     events: Option<usize>,
     /// The output format.

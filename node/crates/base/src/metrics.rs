@@ -250,8 +250,8 @@ impl Metrics {
     }
 
     pub fn set_certificate_expiry(&self, role: &str, unix_seconds: f64) {
-        let (name, help) =
-            ("kuorum_certificate_expiry_timestamp_seconds", "When the first certificate of this role expires.");
+        let name = "kuorum_certificate_expiry_timestamp_seconds";
+        let help = "Unix time, in seconds, of the earliest expiry among the certificates with this role.";
         self.registrar.labelled_gauge(name, help, [("role", role)]).set(unix_seconds);
     }
 

@@ -143,7 +143,7 @@ const MEMBER: &[Flag] = &[
 #[rustfmt::skip]
 const CLUSTERING: &[Flag] = &[
     works("initial-advertise-peer-urls", Urls, "http://localhost:2380", "Peer URLs that this member advertises to the cluster."),
-    works("initial-cluster", Text, "default=http://localhost:2380", "Initial members for the bootstrap, as comma-separated NAME=PEER_URL. A member that has data starts with any value."),
+    works("initial-cluster", Text, "default=http://localhost:2380", "Initial members for the bootstrap, as comma-separated NAME=PEER_URL. A member that already has data starts whatever this flag says."),
     works("initial-cluster-state", OneOf(&["new", "existing"]), "new", "'new' to bootstrap a cluster, 'existing' to join a running one."),
     works("initial-cluster-token", Text, "etcd-cluster", "Token that distinguishes clusters bootstrapped with the same initial members."),
     works("advertise-client-urls", Urls, "http://localhost:2379", "Client URLs that this member advertises; required with --listen-client-urls."),
@@ -174,7 +174,7 @@ const CLUSTERING: &[Flag] = &[
 const SECURITY: &[Flag] = &[
     works("cert-file", Text, "", "Server certificate for client connections, followed by its intermediate CAs (PEM). All TLS files are reloaded when they change."),
     works("key-file", Text, "", "Private key for --cert-file."),
-    works("client-cert-auth", Bool, "false", "Authenticate clients by their certificate's common name (mTLS). Needs --trusted-ca-file, which alone already requires a certificate."),
+    works("client-cert-auth", Bool, "false", "Authenticate clients by their certificate's common name (mTLS). Needs --trusted-ca-file. That flag makes a client certificate mandatory even without this one."),
     no_effect("client-cert-file", Text, "", "Certificate for the member's own connections to its client URLs.", "this member never connects to clients"),
     no_effect("client-key-file", Text, "", "Private key for --client-cert-file.", "this member never connects to clients"),
     works("client-crl-file", Text, "", "Certificate revocation list (CRL) for client certificates (DER or PEM)."),
@@ -184,7 +184,7 @@ const SECURITY: &[Flag] = &[
     works("auto-tls", Bool, "false", "Generate a self-signed certificate for client connections if none is given."),
     works("peer-cert-file", Text, "", "Certificate for peer connections, followed by its intermediate CAs (PEM)."),
     works("peer-key-file", Text, "", "Private key for --peer-cert-file."),
-    works("peer-client-cert-auth", Bool, "false", "Require a certificate from every peer (mTLS). Needs --peer-trusted-ca-file, which alone already requires one."),
+    works("peer-client-cert-auth", Bool, "false", "Require a certificate from every peer (mTLS). Needs --peer-trusted-ca-file. That flag makes a peer certificate mandatory even without this one."),
     works("peer-client-cert-file", Text, "", "Client certificate for outgoing peer connections; --peer-cert-file when empty."),
     works("peer-client-key-file", Text, "", "Private key for --peer-client-cert-file."),
     works("peer-trusted-ca-file", Text, "", "CA file for peer certificates; the OS's CAs when empty."),
@@ -246,7 +246,7 @@ const FEATURES: &[Flag] = &[
     no_effect("bootstrap-defrag-threshold-megabytes", Unsigned, "0", "Reclaimable MB from which the database is defragmented at the start.", NO_BBOLT),
     works("max-learners", Signed, "1", "Maximum number of learners in the cluster."),
     works("compaction-sleep-interval", Duration, "10ms", "Pause between two batches of a compaction."),
-    no_effect("downgrade-check-time", Duration, "5s", "Interval of the check whether a downgrade is complete.", "no member runs an older release, so a downgrade never ends by itself"),
+    no_effect("downgrade-check-time", Duration, "5s", "Interval of the check whether a downgrade is complete.", "no member ever runs the older etcd version, so a downgrade never ends by itself"),
     works("snapshot-catchup-entries", Unsigned, "5000", "Entries kept in the Raft log for slow followers."),
 ];
 
@@ -277,20 +277,20 @@ const CORRUPTION: &[Flag] = &[
 /// Membership without an operator.
 #[rustfmt::skip]
 const AUTO_JOIN: &[Flag] = &[
-    works("auto-join", Bool, "false", "Without usable data, join the cluster of the other members of --initial-cluster as a learner, and become a voter. Found or restore a cluster only if all of them say that they have no data either. Put off a stop that would cost the quorum."),
-    works("desired-members", Text, "", "With --auto-join, a file that lists the members as --initial-cluster does. The leader reads it every second, and removes each other member that is down or was told to stop."),
+    works("auto-join", Bool, "false", "If this member has no usable data, it joins the other members of --initial-cluster as a learner, and then becomes a voter. It founds or restores a cluster only if all of them say that they have no data either. After SIGTERM, it keeps serving while the quorum needs it."),
+    works("desired-members", Text, "", "With --auto-join, a file that lists the members that should stay, in the format of --initial-cluster. The leader reads it every second. It removes a member that the file does not list, once that member is down or has been told to stop."),
 ];
 
 /// Upgrades between builds of Kuorum.
 #[rustfmt::skip]
 const UPGRADE: &[Flag] = &[
-    works("max-feature-level", Text, "", "The highest feature level that this member accepts; by default the highest that the build knows. A cluster that is founded with 0 can be rolled back to older builds."),
+    works("max-feature-level", Text, "", "The highest feature level that this member accepts; by default the highest that the build knows. To be able to roll a new cluster back to an older build, start its members with that build's level."),
 ];
 
 /// The warm takeover from a running etcd.
 #[rustfmt::skip]
 pub(super) const TAKEOVER: &[Flag] = &[
-    works("follow-etcd", Bool, "false", "Keep a copy of the etcd member that runs in --data-dir, and take its place as soon as it stops. Give that member's flags too. Has no effect once the data is Kuorum's."),
+    works("follow-etcd", Bool, "false", "Keep a copy of the etcd member that runs in --data-dir, and take its place as soon as it stops. Also pass the flags that the etcd member runs with. Has no effect once the data is Kuorum's."),
     works("follow-only", Bool, "false", "With --follow-etcd, only follow etcd and compare the data, also across its restarts. Never take its place."),
 ];
 
@@ -301,7 +301,7 @@ const BACKUP: &[Flag] = &[
     works("backup-recipients", Text, "", "Public age keys, comma separated. Backups are encrypted so that only the holders of the secret keys can read them."),
     works("backup-full-interval", Duration, "24h0m0s", "Interval of full backups."),
     works("backup-interval", Duration, "10m0s", "Interval of incremental backups."),
-    works("backup-tail-interval", Duration, "0s", "Interval at which the newest writes are uploaded between backups, such as 2s. It bounds the writes that are lost with all members. 0 turns that off."),
+    works("backup-tail-interval", Duration, "0s", "Interval at which the newest writes are uploaded between backups, such as 2s. It bounds the writes that are lost if all members are lost. 0 turns these uploads off."),
     works("backup-keep", Duration, "120h0m0s", "Retention: how far back a point-in-time restore is possible. Older backups are deleted."),
 ];
 

@@ -40,7 +40,8 @@ pub(in crate::cli) struct CopyArgs {
     /// Keep copying until SIGTERM or SIGINT, also after failures.
     #[arg(long)]
     follow: bool,
-    /// The pause between two runs, for each 1,000 objects in a listing.
+    /// With --follow, the pause between two runs. It is multiplied by the number of objects in SOURCE or DESTINATION,
+    /// whichever has more, in thousands and rounded up.
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = units::duration, requires = "follow")]
     interval: Duration,
     /// Delete the destination's backups when they are this old (default: delete none).

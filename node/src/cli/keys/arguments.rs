@@ -91,7 +91,8 @@ pub(super) struct PastFlags {
     /// The keys as they were at a revision.
     #[arg(long, value_name = "N", value_parser = revision)]
     revision: Option<i64>,
-    /// Put scratch data here, and keep it for further commands (default: the system's temporary directory, and remove it).
+    /// The directory for scratch data, which stays there for later commands. By default, the data goes to the system's
+    /// temporary directory, and is removed once it is no longer needed.
     #[arg(long, value_name = "DIR")]
     pub(super) work_dir: Option<PathBuf>,
     /// The output format.

@@ -34,9 +34,9 @@ pub(in crate::cli) struct PluginArgs {
 pub(super) enum PluginCommand {
     /// Create a project with a small working plugin.
     New(NewArgs),
-    /// Compile a project for wasm32-unknown-unknown, and make a component of it.
+    /// Compile a plugin's project into a WebAssembly component.
     Build(BuildArgs),
-    /// Write this binary's SDK into a project, in place of the one in its directory sdk.
+    /// Replace a project's copy of the SDK with the one that this binary carries.
     Sdk(super::sdk::SdkArgs),
     /// List the plugins that this binary carries, or print the documentation of one.
     ///
@@ -66,7 +66,7 @@ pub(super) enum PluginCommand {
     },
     /// Measure the time, fuel and memory of a call, in new instances and in a reused one.
     Bench(BenchArgs),
-    /// Run a compaction, quota or backup-schedule plugin on a virtual clock, through a member's guard rails.
+    /// Run a compaction, quota or backup-schedule plugin on a virtual clock, within a member's safety limits.
     ///
     /// Shows what happened, what the host held back, and the history, size, alarms and restore points over time. Fails if
     /// a call fails.
@@ -80,7 +80,7 @@ pub(super) enum PluginCommand {
     /// A plugin that is loaded already keeps its configuration, grants and limits, unless others are given. Shows the diff,
     /// and tries the plugin without effects.
     Load(Box<OnCluster<LoadArgs>>),
-    /// Bring the cluster to what a policy file says: plugins, configurations, grants, modes and the quota.
+    /// Make the cluster match a policy file: plugins, configurations, grants, modes and the quota.
     ///
     /// Shows the diff first. No mode changes until the members have prepared every plugin. A second run changes nothing.
     Apply(OnCluster<ApplyArgs>),
@@ -96,11 +96,13 @@ pub(super) enum PluginCommand {
     Export(OnCluster<super::export::ExportArgs>),
     /// Call the candidate, or else the current revision, and record its answers without enforcing them.
     ///
-    /// After a `load` that made no candidate, an enforced revision stays enforced, unless --revision names it.
+    /// A `load` that changes nothing or is refused makes no candidate. Directly after such a load, and always below
+    /// feature level 4, an enforced revision stays enforced unless --revision names it.
     Shadow(OnCluster<SetModeArgs>),
     /// Enforce the candidate, or else the current revision.
     ///
-    /// Tries it before, and shows what it would do first: to which revision it compacts, and which backups it deletes.
+    /// First calls the plugin without acting on its answer, and shows what it would do: up to which store revision it
+    /// would compact, or which backups it would delete.
     Activate(OnCluster<ActivateArgs>),
     /// Stop calling a plugin.
     Off {
@@ -141,7 +143,8 @@ pub(super) struct NewArgs {
     /// The directory of the project (default: ./NAME).
     #[arg(long, value_name = "DIR")]
     pub(super) path: Option<PathBuf>,
-    /// Depend on this directory plugin-sdk of Kuorum's source (default: the project gets a copy of this binary's SDK).
+    /// For Rust: use the SDK in DIR, which is plugin-sdk in a clone of Kuorum's source (default: the project gets a
+    /// copy of this binary's SDK).
     #[arg(long, value_name = "DIR")]
     pub(super) sdk: Option<PathBuf>,
 }
@@ -206,7 +209,7 @@ pub(super) struct LimitFlags {
     /// The fuel limit of one call (default: from the manifest).
     #[arg(long, value_name = "N", value_parser = positive)]
     fuel: Option<u64>,
-    /// The memory limit of one call (default: from the manifest).
+    /// The memory limit of one instance of the plugin (default: from the manifest).
     #[arg(long, value_name = "N", value_parser = positive)]
     memory_bytes: Option<u64>,
     /// The time limit of one call (default: from the manifest).
@@ -259,7 +262,8 @@ pub(super) struct ReplayArgs {
     old: Option<PathBuf>,
     #[command(flatten)]
     config: ConfigFlags,
-    /// The old component's configuration, if it differs. Without --old, compares the new component with itself under it.
+    /// The old component's configuration, if it differs. Without --old, the new component runs with both
+    /// configurations, and its verdicts are compared.
     #[arg(long, value_name = "FILE")]
     old_config: Option<PathBuf>,
     /// The same as --old-config, inline.
@@ -313,7 +317,7 @@ pub(super) struct LoadArgs {
     pub(super) grants: GrantFlags,
     #[command(flatten)]
     pub(super) limits: LimitFlags,
-    /// Keep nothing of the loaded plugin's configuration, grants and limits.
+    /// Do not carry over the configuration, grants and limits of the revision that is already loaded.
     #[arg(long)]
     pub(super) reset: bool,
     /// The component's Ed25519 signature, for members that require one.

@@ -30,7 +30,8 @@ pub(super) struct ExportArgs {
     /// The revision (default: the current one, or else the candidate).
     #[arg(long, value_name = "N", value_parser = positive)]
     revision: Option<u64>,
-    /// The file to write, or - for standard output (default: NAME.wasm or NAME.js, unless that has other content).
+    /// The file to write, or - for standard output (default: NAME.wasm or NAME.js; if that file exists with other
+    /// content, the command fails).
     #[arg(long, short, value_name = "FILE")]
     out: Option<PathBuf>,
     /// Also write the revision's signature, for `load --signature`.

@@ -19,7 +19,8 @@ pub(super) struct GrantFlags {
     /// Add this entry of the credentials file (on members: --plugin-credentials) to requests to NAME. Repeatable.
     #[arg(long, value_name = "NAME=ENTRY", value_parser = pair)]
     credentials: Vec<(String, String)>,
-    /// Let the plugin keep files in DIR, which it knows as NAME. On members, DIR is one of --plugin-dirs. Repeatable.
+    /// Let the plugin keep files in DIR, which it knows as NAME. With `plugin load`, DIR is not a path, but a name from
+    /// the members' --plugin-dirs. Repeatable.
     #[arg(long, value_name = "NAME=DIR", value_parser = pair)]
     files: Vec<(String, String)>,
 }

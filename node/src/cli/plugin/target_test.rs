@@ -28,7 +28,8 @@ const SERVER_ADVICE: &str = "Check the size limits of its storage, or store part
 
 #[derive(Args, Debug)]
 pub(super) struct TargetTestFlags {
-    /// For a backup target: the size of a backup that must go through it (default: a little more than its memory).
+    /// For a backup target: the size of a test backup that it must store and return (default: a few MiB more than the
+    /// memory limit that it is tested with).
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(1..))]
     pub(super) backup_bytes: Option<u64>,
 }

@@ -31,9 +31,21 @@ impl BackupMetrics {
         let last = |state| {
             let gauge = |name, help| r.labelled_gauge(name, help, [("state", state)]);
             BackupGauges {
-                taken_seconds: gauge("kuorum_backup_timestamp_seconds", "Unix time of the newest backup, in seconds."),
-                revision: gauge("kuorum_backup_revision", "The last revision in the newest backup."),
-                bytes: gauge("kuorum_backup_bytes", "The size of the newest backup."),
+                taken_seconds: gauge(
+                    "kuorum_backup_timestamp_seconds",
+                    "Unix time of the newest backup, in seconds. \
+                     The label state is whole for the newest of all backups, and verified for the newest verified one.",
+                ),
+                revision: gauge(
+                    "kuorum_backup_revision",
+                    "The last revision in the newest backup. \
+                     The label state is whole for the newest of all backups, and verified for the newest verified one.",
+                ),
+                bytes: gauge(
+                    "kuorum_backup_bytes",
+                    "The size of the newest backup. \
+                     The label state is whole for the newest of all backups, and verified for the newest verified one.",
+                ),
             }
         };
         Self {
@@ -45,15 +57,19 @@ impl BackupMetrics {
             target_lost: r.gauge("kuorum_backup_target_lost", "1 while backups are missing from the target, else 0."),
             held: r.gauge("kuorum_backup_held", "Backups that stay only because an earlier schedule has kept them."),
             tail_pieces: r.counter("kuorum_backup_tail_pieces_total", "Pieces of the tail that this member uploaded."),
-            tail_failures: r
-                .counter("kuorum_backup_tail_failures_total", "Failed uploads of pieces, and losses of pieces."),
+            tail_failures: r.counter(
+                "kuorum_backup_tail_failures_total",
+                "Failed attempts to upload a piece of the backup tail, plus the times that the target lost a piece. \
+                 See --backup-tail-interval.",
+            ),
             unsaved_age_seconds: r.gauge(
                 "kuorum_backup_unsaved_age_seconds",
                 "The age of the oldest write that no backup has, as far as this member knows. 0 if there is none.",
             ),
             unsaved_age_limit_seconds: r.gauge(
                 "kuorum_backup_unsaved_age_limit_seconds",
-                "The age above which this member's backups are behind their schedule. 0 if only a plugin knows it.",
+                "The value of kuorum_backup_unsaved_age_seconds above which backups are behind their schedule. \
+                 0 if neither the built-in schedule nor --backup-tail-interval is in effect.",
             ),
         }
     }

@@ -141,7 +141,7 @@ groups! {
 
     WatchLagMetrics {
         seconds: Gauge = gauge("kuorum_watch_lag_seconds",
-            "The longest time that this member has lately taken to prepare an event. Slow clients do not count."),
+            "The longest time that this member recently took to prepare a watch event. Slow clients do not count."),
         slowest_seconds: Gauge = gauge("kuorum_watch_slowest_seconds",
             "How far the slowest watcher is behind, for any reason."),
         delayed_writes: Counter = counter("kuorum_watch_delayed_writes_total",

@@ -12,8 +12,11 @@ const CALLS: Described = ("plugin_calls_total", "Calls to the plugin.");
 const VERDICTS: Described = ("plugin_verdicts_total", "The plugin's verdicts on requests.");
 const SHADOW_DIFFERS: Described =
     ("plugin_shadow_differs_total", "Verdicts in shadow mode that differ from the request's real outcome.");
-const UNCHECKED: Described =
-    ("plugin_unjudged_requests_total", "Requests that the plugin should have checked but did not.");
+const UNCHECKED: Described = (
+    "plugin_unjudged_requests_total",
+    "Requests that the plugin should have checked but did not. The label outcome is passed or refused for a request \
+     on which an enforced plugin failed, and spared for a call in shadow mode that a busy member skipped.",
+);
 const TRAPS: Described = ("plugin_traps_total", "Calls that trapped, including those that ran out of fuel or time.");
 const TIMEOUTS: Described = ("plugin_timeouts_total", "Calls that ran out of fuel or time.");
 const FAILURES: Described = ("plugin_failures_total", "Calls in which the plugin returned an error.");

@@ -33,10 +33,11 @@ pub(in crate::cli) struct RestoreArgs {
     /// The revision of an earlier plan. A key that was written or deleted after it is a conflict (default: now).
     #[arg(long, value_name = "N", value_parser = arguments::revision)]
     pub(super) planned_at: Option<i64>,
-    /// Take back what the restore with these flags and this --planned-at has written.
+    /// Undo the writes of an earlier restore. Give the flags of that restore and its --planned-at, as in the command
+    /// that it printed.
     #[arg(long)]
     pub(super) reverse: bool,
-    /// Confirm that --from is of another cluster.
+    /// Confirm that the backups or the snapshot in --from come from another cluster.
     #[arg(long)]
     pub(super) other_cluster: bool,
     /// The most keys of the plan to list. 0 lists all.

@@ -290,7 +290,8 @@ fn for_unreachable(remedies: &Remedies<'_>, member: &MemberStatus) -> String {
     } else if remedies.commits {
         advice += &format!(
             "; if its data is lost or corrupt, start it with --auto-join, or first run kuorum member rebuild with its usual \
-            flags; only if its machine is lost for good, remove it with {}",
+            flags; only if its machine is lost for good, {} it with {}",
+            if member.is_learner { "remove" } else { "replace" },
             remedies.replace(member)
         );
     }

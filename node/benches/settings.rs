@@ -14,8 +14,8 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 const MEASUREMENT: Duration = Duration::from_secs(2);
 /// Caches are warm after a few thousand rounds of any of these loops.
 const WARM_UP: Duration = Duration::from_millis(500);
-/// Sample n has n iterations, so criterion's default of 100 samples means 5,050: too many for loops that take a millisecond or
-/// need fresh input. 20 samples mean 210 iterations, and the slowest loop finishes in two seconds.
+/// Sample n has n iterations, so criterion's default of 100 samples means 5,050: too many for loops that take a
+/// millisecond or need fresh input. 20 samples mean 210 iterations, and the slowest loop finishes in two seconds.
 const SAMPLES: usize = 20;
 
 pub(crate) fn criterion() -> Criterion {

@@ -1,7 +1,7 @@
 //! The internals that the benches in `benches/` use, compiled only with the feature `bench`. They are not public API.
 //!
-//! Each item is a thin wrapper around code that the server runs, so the benches measure what serves clients. Any failure
-//! panics.
+//! Each item is a thin wrapper around code that the server runs, so the benches measure what serves clients. Any
+//! failure panics.
 
 use std::path::Path;
 

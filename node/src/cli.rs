@@ -1,9 +1,10 @@
 //! The subcommands of `kuorum`, as one clap tree. The server's Go-style flags are parsed by `kuorum_config` instead.
 //!
-//! A command writes its result to standard output, as a table or as JSON. Progress and errors go to standard error. The exit
-//! code is 0 on success, 1 on failure, and 2 after a usage error.
+//! A command writes its result to standard output, as a table or as JSON. Progress and errors go to standard error. The
+//! exit code is 0 on success, 1 on failure, and 2 after a usage error.
 //!
-//! The doc comments of types that derive clap's traits are the help texts. `docs/reference/cli.md` is generated from them.
+//! The doc comments of types that derive clap's traits are the help texts. `docs/reference/cli.md` is generated from
+//! them.
 
 mod access;
 pub mod backup;
@@ -41,24 +42,25 @@ pub use crate::client::say;
 
 /// A replicated key-value store that speaks the etcd v3.7 API.
 ///
-/// Without a command, kuorum starts a server. `kuorum --help` lists the server's flags, and `kuorum help COMMAND` explains
-/// a command.
+/// Without a command, kuorum starts a server. `kuorum --help` lists the server's flags, and `kuorum help COMMAND`
+/// explains a command.
 #[derive(Parser, Debug)]
 #[command(name = "kuorum", bin_name = "kuorum", no_binary_name = true, disable_help_subcommand = true)]
 enum Cli {
     /// Show the health of a running cluster, and what to do about each problem.
     ///
-    /// The exit code is 0 if the cluster is healthy, and 1 if it has a problem or does not answer. With authentication on, this
-    /// needs root.
+    /// The exit code is 0 if the cluster is healthy, and 1 if it has a problem or does not answer. With authentication
+    /// on, this needs root.
     Status(Box<status::StatusArgs>),
     /// Show which prefixes are largest and busiest, and who calls most.
     ///
-    /// A prefix includes those below it. Sizes count keys and their current values. Calls are estimated from a sample on each
-    /// member. A user who is not root sees only the keys that they may read.
+    /// A prefix includes those below it. Sizes count keys and their current values. Calls are estimated from a sample
+    /// on each member. A user who is not root sees only the keys that they may read.
     Top(Box<top::TopArgs>),
     /// Serve the web console on this machine, for any cluster that the command can reach.
     ///
-    /// The members need no flag. The console uses the command's client certificate and user, and prints a link that works once.
+    /// The members need no flag. The console uses the command's client certificate and user, and prints a link that
+    /// works once.
     Console(Box<console::ConsoleArgs>),
     /// Check whether a machine suits a member.
     #[command(subcommand)]

@@ -1,8 +1,8 @@
 //! Fuzz targets for Kuorum's own parsers, compiled only with the feature `fuzz`. They are not public API.
 //!
-//! Each target is in a file `fuzz.rs` next to its parser. It builds seeds with the matching writer, and panics if an input breaks
-//! an invariant. If the format has checksums, it also tries the input with corrected ones, so that the fuzzer gets past them.
-//! `make fuzz` runs the targets under libFuzzer. The test below runs them on seeded mutations.
+//! Each target is in a file `fuzz.rs` next to its parser. It builds seeds with the matching writer, and panics if an
+//! input breaks an invariant. If the format has checksums, it also tries the input with corrected ones, so that the
+//! fuzzer gets past them. `make fuzz` runs the targets under libFuzzer. The test below runs them on seeded mutations.
 
 use std::path::Path;
 

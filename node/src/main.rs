@@ -8,8 +8,9 @@ use kuorum::config::{self, Command, Config, ConfigError, Options, Warning};
 use kuorum::{plugin, trace};
 use kuorum_lifecycle::coverage;
 
-/// Most memory is freed by a thread other than the one that allocated it. That costs glibc a third of the time of large reads.
-/// A range of 10,000 keys takes 5.4 ms of CPU with jemalloc, 7.4 with mimalloc and 8.9 with glibc. jemalloc also holds the least.
+/// Most memory is freed by a thread other than the one that allocated it. That costs glibc a third of the time of large
+/// reads. A range of 10,000 keys takes 5.4 ms of CPU with jemalloc, 7.4 with mimalloc and 8.9 with glibc. jemalloc also
+/// holds the least.
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

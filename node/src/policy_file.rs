@@ -6,8 +6,8 @@
 //!   the cluster's plugins and quota ---------------------+         \-> rollout: load all, then change modes
 //! ```
 //!
-//! A plan depends only on the file and the cluster's state, so a run that was interrupted leaves nothing that the next does
-//! not see. `apply`, `configure` and a founding member ([`initial`]) use the same plan and rollout.
+//! A plan depends only on the file and the cluster's state, so a run that was interrupted leaves nothing that the next
+//! does not see. `apply`, `configure` and a founding member ([`initial`]) use the same plan and rollout.
 
 pub(crate) mod builtin;
 pub(crate) mod content;

@@ -2,7 +2,8 @@
 //!
 //! `kuorum_lifecycle` decides how the member gets its data, opens it, heals it, and decides when the member may leave.
 //!
-//! - `follow` keeps a copy of a running etcd until it takes its place. `inherited_quota` keeps the headroom that etcd had.
+//! - `follow` keeps a copy of a running etcd until it takes its place. `inherited_quota` keeps the headroom that etcd
+//!   had.
 //! - `founding` raises the feature level of a new cluster, and `initial_policies` gives it its plugins.
 //! - `restore_target` runs the plugin that `--restore-from` names.
 //! - `handles` holds the handles that the threads share.
@@ -68,8 +69,8 @@ pub fn run(config: Config) -> Result<()> {
 /// Serves until SIGTERM or SIGINT.
 ///
 /// # Errors
-/// One sentence that says what prevents the start, where, and what to do. Nothing on disk changes before the listeners are
-/// bound and the data directory is verified to be this member's.
+/// One sentence that says what prevents the start, where, and what to do. Nothing on disk changes before the listeners
+/// are bound and the data directory is verified to be this member's.
 #[expect(clippy::disallowed_methods, reason = "the clock seam: monotonic time of the process starts here")]
 pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
     let config = &config;

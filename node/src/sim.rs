@@ -1,21 +1,23 @@
 //! Deterministic simulation: a cluster with its clients in one process, on one thread, from one seed.
 //!
 //! The members consist of the server's own parts (Raft rounds, WAL, apply, MVCC, leases, watches). Five seams make them
-//! deterministic: time is passed in, the network is data, the WAL's disk and the storage engine are in memory and can lose
-//! power, and all randomness comes from the seed. A checker verifies the invariants after each step.
+//! deterministic: time is passed in, the network is data, the WAL's disk and the storage engine are in memory and can
+//! lose power, and all randomness comes from the seed. A checker verifies the invariants after each step.
 //!
 //! - `world` is the event queue: thread steps, frames, faults, clients.
 //! - `process` has a member's parts, thread by thread. `member` has its disk and store, which outlive a process.
 //! - `environment` is the environment of a Raft round. `snapshots` has Raft snapshots in transit.
 //! - `client`, `watching` and `operator` send requests, watch, and change members and plugins.
-//! - `network` and `faults` inject faults, and `firewall` closes peer ports. `world::upgrade` mixes builds, and raises the feature level.
-//! - `world::recovery` has the seeds from 1,000,000. Volumes are lost, unmounted, rolled back and corrupted there, and the decisions
-//!   of the crate `lifecycle` start, heal and replace the members. `unreadable` stops apply at an entry that needs a corrupt value.
+//! - `network` and `faults` inject faults, and `firewall` closes peer ports. `world::upgrade` mixes builds, and raises
+//!   the feature level.
+//! - `world::recovery` has the seeds from 1,000,000. Volumes are lost, unmounted, rolled back and corrupted there, and
+//!   the decisions of the crate `lifecycle` start, heal and replace the members. `unreadable` stops apply at an entry
+//!   that needs a corrupt value.
 //! - `checker` and `replies` verify the invariants, with `history` and `policies` as the reference model.
 //! - `self_check` injects bugs, which they must find.
 //!
-//! A run is a function of its seed: calling [`run`] twice gives the same trace. A violation is reported with its seed, which
-//! `sim --seed N` replays. Compiled only for tests and with the feature `sim`.
+//! A run is a function of its seed: calling [`run`] twice gives the same trace. A violation is reported with its seed,
+//! which `sim --seed N` replays. Compiled only for tests and with the feature `sim`.
 
 mod checker;
 mod client;

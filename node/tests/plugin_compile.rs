@@ -52,7 +52,8 @@ fn an_error_is_one_line() {
     }
 }
 
-/// A field of a process's `stat`, by its number in proc_pid_stat(5). The third is the first after the parenthesized name.
+/// A field of a process's `stat`, by its number in proc_pid_stat(5). The third is the first after the parenthesized
+/// name.
 fn field(stat: &str, number: usize) -> i64 {
     let behind_name = stat.rsplit(')').next().unwrap();
     behind_name.split_whitespace().nth(number - 3).unwrap().parse().unwrap()

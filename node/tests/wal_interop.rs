@@ -1,5 +1,5 @@
-//! Kuorum's WAL and etcd's WAL package read each other's segments. The oracle is `tests/oracle/walcheck`, which `make oracle`
-//! builds.
+//! Kuorum's WAL and etcd's WAL package read each other's segments. The oracle is `tests/oracle/walcheck`, which
+//! `make oracle` builds.
 
 #![expect(clippy::unwrap_used, reason = "a test stops at the first thing that fails")]
 

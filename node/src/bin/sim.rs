@@ -1,5 +1,5 @@
-//! `sim --seed N` replays one simulated run and prints its trace. `sim --seeds A..B` runs many, up to the first violation.
-//! `sim --self-check NAME` runs a check of the simulation itself, and `sim --self-checks` lists those.
+//! `sim --seed N` replays one simulated run and prints its trace. `sim --seeds A..B` runs many, up to the first
+//! violation. `sim --self-check NAME` runs a check of the simulation itself, and `sim --self-checks` lists those.
 
 use std::io::{self, Write};
 use std::process::ExitCode;

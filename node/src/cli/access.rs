@@ -68,7 +68,8 @@ pub(super) fn endpoints(flag: Option<&str>) -> String {
 #[derive(Args, Debug)]
 #[command(next_help_heading = CONNECTION_HEADING)]
 pub(super) struct ClusterFlags {
-    /// Members as host:port, comma-separated. The first that serves is used (default: KUORUM_ENDPOINTS, or 127.0.0.1:2379).
+    /// Members as host:port, comma-separated. The first that serves is used (default: KUORUM_ENDPOINTS, or
+    /// 127.0.0.1:2379).
     #[arg(long, value_name = "LIST")]
     endpoints: Option<String>,
     /// The time to wait for a response: seconds, or a duration such as 2m.
@@ -102,7 +103,8 @@ impl ClusterFlags {
         block_on(async { command(&mut MemberConnection::open(&members).await?).await })
     }
 
-    /// Calls the first member that serves and has the service. During an upgrade, some lack it. `feature` names it in the error.
+    /// Calls the first member that serves and has the service. During an upgrade, some lack it. `feature` names it in
+    /// the error.
     pub(super) fn call_upgraded<T>(
         &self,
         feature: &str,

@@ -52,8 +52,8 @@ pub(super) enum BackupCommand {
     },
     /// Confirm that this newly founded cluster replaces the earlier cluster whose backups are in the same target.
     ///
-    /// Takes a full backup that records this. `kuorum status` then stops reporting the earlier history, and a restore takes the
-    /// new one without asking. No backup is deleted. With authentication on, this needs root.
+    /// Takes a full backup that records this. `kuorum status` then stops reporting the earlier history, and a restore
+    /// takes the new one without asking. No backup is deleted. With authentication on, this needs root.
     AcceptHistory {
         #[command(flatten)]
         output: OutputFlag,
@@ -76,8 +76,8 @@ pub(super) enum BackupCommand {
     },
     /// Check all backups in a directory.
     ///
-    /// Also restores the newest one into a temporary directory, and compares it with the hashes that members recorded in the
-    /// backups.
+    /// Also restores the newest one into a temporary directory, and compares it with the hashes that members recorded
+    /// in the backups.
     Verify {
         /// A directory of backups, or a backup-target plugin such as builtin:backup-s3.
         dir: PathBuf,
@@ -93,8 +93,8 @@ pub(super) enum BackupCommand {
     },
     /// Copy backups to a second place, once or continuously.
     ///
-    /// Each copy is checked and read back. No secret key and no member is needed. A backup that the source deletes stays at the
-    /// destination.
+    /// Each copy is checked and read back. No secret key and no member is needed. A backup that the source deletes
+    /// stays at the destination.
     Copy(Box<copy::CopyArgs>),
     /// Create the data directory of a new cluster's member. The same as `kuorum snapshot restore`.
     Restore(Box<RestoreArgs>),

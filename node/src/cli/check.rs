@@ -29,7 +29,8 @@ const IN_MEMORY: [u32; 2] = [0x0102_1994, 0x8584_58f6];
 
 #[derive(Subcommand, Debug)]
 pub(super) enum CheckCommand {
-    /// Measure fdatasync as the WAL does it. The exit code is 1 if the p99 is over 10 ms, or the directory is in memory.
+    /// Measure fdatasync as the WAL does it. The exit code is 1 if the p99 is over 10 ms, or the directory is in
+    /// memory.
     ///
     /// The command writes one temporary file of 12 MiB. It slows down a member that uses the same disk.
     Disk(DiskArgs),

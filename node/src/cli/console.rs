@@ -1,7 +1,7 @@
 //! `kuorum console`: serves the console on loopback, and makes its calls with the CLI's certificate and user.
 //!
-//! Other users of the machine can reach the port. So a call needs the secret of this process, which a page gets in exchange for
-//! a link that works once. A link stays in the browser's history, and the secret does not.
+//! Other users of the machine can reach the port. So a call needs the secret of this process, which a page gets in
+//! exchange for a link that works once. A link stays in the browser's history, and the secret does not.
 
 mod upstream;
 

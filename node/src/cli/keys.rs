@@ -4,8 +4,8 @@
 //! live history, backups or a snapshot --copy--> spool --merge with the live keys--> plan --compare-and-swap--> cluster
 //! ```
 //!
-//! It is an ordinary client, so permissions, policies, the quota and the audit log apply. A command runs on a worker thread and
-//! blocks. The main thread drives the connections, and handles the signals.
+//! It is an ordinary client, so permissions, policies, the quota and the audit log apply. A command runs on a worker
+//! thread and blocks. The main thread drives the connections, and handles the signals.
 
 mod archive;
 mod arguments;
@@ -59,9 +59,9 @@ enum KeysCommand {
     Log(log::LogArgs),
     /// Write keys back as they were. Prints the plan, and writes only with --yes.
     ///
-    /// By default it creates only the keys that are missing. It skips keys with a lease, and never overwrites a write that came
-    /// after its plan. The restore as a whole is not atomic: run it again to continue. The exit code is 1 if a key had a
-    /// conflict or was refused.
+    /// By default it creates only the keys that are missing. It skips keys with a lease, and never overwrites a write
+    /// that came after its plan. The restore as a whole is not atomic: run it again to continue. The exit code is 1 if
+    /// a key had a conflict or was refused.
     Restore(restore::RestoreArgs),
 }
 

@@ -29,9 +29,9 @@ pub(super) enum MemberCommand {
     },
     /// Replace a voter with a new member, while the cluster serves.
     ///
-    /// Adds the new member as a learner, and prints how to start it. Once it has caught up and prepared the plugins, it is
-    /// promoted, and OLD hands over leadership and is removed. If OLD is down, it may be removed first. A step that would cost
-    /// the quorum is refused. After an interruption, run the same command again.
+    /// Adds the new member as a learner, and prints how to start it. Once it has caught up and prepared the plugins, it
+    /// is promoted, and OLD hands over leadership and is removed. If OLD is down, it may be removed first. A step that
+    /// would cost the quorum is refused. After an interruption, run the same command again.
     Replace(Box<replace::ReplaceArgs>),
 }
 
@@ -62,15 +62,15 @@ fn rebuild(flags: Vec<OsString>, environment: impl Iterator<Item = (String, Stri
     let dir = &config.member.data_dir;
     if dir.as_os_str() == format!("{}.etcd", config.member.name).as_str() && !dir.exists() {
         anyhow::bail!(
-            "{}: the default data directory is not here, and nothing was changed: give the member's --data-dir as an absolute \
-             path. That of kuorum.service is /var/lib/kuorum/data",
+            "{}: the default data directory is not here, and nothing was changed: give the member's --data-dir as an \
+             absolute path. That of kuorum.service is /var/lib/kuorum/data",
             dir.display()
         );
     }
     let (name, id) = (&config.member.name, rebuild::on_command(&config, &options)?);
     let done = format!(
-        "Member {name} is now member {id} and has no data. Start it with the same flags, and it gets that of the others. Any former data \
-         is set aside; `kuorum status` names it.\n"
+        "Member {name} is now member {id} and has no data. Start it with the same flags, and it gets that of the \
+         others. Any former data is set aside; `kuorum status` names it.\n"
     );
     // The rebuild has succeeded, even if this can't be printed.
     super::print(&done).ok();

@@ -1,6 +1,7 @@
 //! `kuorum plugin`: the commands for authors and operators of plugins.
 //!
-//! The authors' commands (`new`, `build`, `push`, `test`, `fetch`, `bench`, `simulate`, `replay`) run locally. The others call a cluster.
+//! The authors' commands (`new`, `build`, `push`, `test`, `fetch`, `bench`, `simulate`, `replay`) run locally. The
+//! others call a cluster.
 
 mod apply;
 pub(super) mod arguments;

@@ -1,5 +1,5 @@
-//! `kuorum quota`: shows and sets the quota of a running cluster. It calls the plugin service, since a plugin may decide
-//! on the quota.
+//! `kuorum quota`: shows and sets the quota of a running cluster. It calls the plugin service, since a plugin may
+//! decide on the quota.
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -151,7 +151,13 @@ pub(super) fn decision_text(decision: &QuotaDecision) -> String {
 }
 
 pub(super) fn decision_json(decision: &QuotaDecision) -> Value {
-    let limit = |PrefixLimit { prefix, max_keys, max_bytes }: &PrefixLimit| json!({ "prefix": key_text(prefix), "max_keys": max_keys, "max_bytes": max_bytes });
+    let limit = |PrefixLimit { prefix, max_keys, max_bytes }: &PrefixLimit| {
+        json!({
+            "prefix": key_text(prefix),
+            "max_keys": max_keys,
+            "max_bytes": max_bytes
+        })
+    };
     json!({
         "plugin": decision.plugin,
         "revision": decision.revision,
@@ -182,7 +188,13 @@ fn as_json(shown: &QuotaShowResponse) -> Value {
             "disk_free_bytes": member.disk_free_bytes,
         })
     };
-    let usage = |PrefixUsage { prefix, keys, bytes }: &PrefixUsage| json!({ "prefix": key_text(prefix), "keys": keys, "bytes": bytes });
+    let usage = |PrefixUsage { prefix, keys, bytes }: &PrefixUsage| {
+        json!({
+            "prefix": key_text(prefix),
+            "keys": keys,
+            "bytes": bytes
+        })
+    };
     json!({
         "quota_bytes": shown.quota_bytes,
         "is_set": shown.is_set,

@@ -1,6 +1,7 @@
 //! `kuorum snapshot`: saves a store to a file, and restores data directories from such files.
 //!
-//! It takes the flags of `etcdctl snapshot` and `etcdutl snapshot`, and prints what they print. Only `save` calls a member.
+//! It takes the flags of `etcdctl snapshot` and `etcdutl snapshot`, and prints what they print. Only `save` calls a
+//! member.
 
 mod output;
 mod salvage;

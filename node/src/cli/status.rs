@@ -1,4 +1,5 @@
-//! `kuorum status`: the state of all members, and each problem with what to do. The serving member finds the problems; this module prints.
+//! `kuorum status`: the state of all members, and each problem with what to do. The serving member finds the problems;
+//! this module prints.
 
 mod survey;
 
@@ -247,16 +248,42 @@ fn as_json(status: &ClusterStatusResponse, unknown: &[String]) -> Value {
     let problem = |problem: &Problem| {
         let (severity, member) =
             (severity_text(problem.severity()), Some(&problem.member).filter(|name| !name.is_empty()));
-        json!({ "severity": severity, "code": problem.code, "member": member, "text": problem.text, "advice": problem.advice, "steps": problem.steps })
+        json!({
+            "severity": severity,
+            "code": problem.code,
+            "member": member,
+            "text": problem.text,
+            "advice": problem.advice,
+            "steps": problem.steps
+        })
     };
     let alarm = |alarm: &ClusterAlarm| json!({ "alarm": alarm.alarm, "member_id": format!("{:x}", alarm.member_id) });
-    let policy = |policy: &PolicyStatus| json!({ "name": policy.name, "revision": policy.revision, "mode": output::mode_text(policy.mode()), "kinds": policy.kinds });
-    let backup = |backup: &Backup| json!({ "id": backup.id, "revision": backup.revision, "taken_ms": backup.taken_ms, "bytes": backup.bytes });
+    let policy = |policy: &PolicyStatus| {
+        json!({
+            "name": policy.name,
+            "revision": policy.revision,
+            "mode": output::mode_text(policy.mode()),
+            "kinds": policy.kinds
+        })
+    };
+    let backup = |backup: &Backup| {
+        json!({
+            "id": backup.id,
+            "revision": backup.revision,
+            "taken_ms": backup.taken_ms,
+            "bytes": backup.bytes
+        })
+    };
     json!({
         "health": severity_text(status.health()),
         "problems": Value::from_iter(status.problems.iter().map(problem)),
         "unknown": unknown,
-        "events": Value::from_iter(status.events.iter().map(|event| json!({ "at_ms": event.at_ms, "kind": event.kind, "text": event.text, "sentence": sentence_of(event) }))),
+        "events": Value::from_iter(status.events.iter().map(|event| json!({
+            "at_ms": event.at_ms,
+            "kind": event.kind,
+            "text": event.text,
+            "sentence": sentence_of(event)
+        }))),
         "cluster_id": format!("{:x}", status.cluster_id),
         "member_id": format!("{:x}", status.member_id),
         "members": Value::from_iter(status.members.iter().map(member_json)),
@@ -276,7 +303,14 @@ fn member_json(member: &MemberStatus) -> Value {
     let copy = |copy: &SetAsideCopy| json!({ "path": copy.path, "revision": copy.revision });
     let number = |of: fn(&MemberReport) -> u64| report.map(of);
     let build = Some(member).filter(|member| !member.version.is_empty());
-    let certificate = |certificate: &CertificateStatus| json!({ "role": certificate.role, "file": certificate.file, "subject": certificate.subject, "not_after": end_text(certificate) });
+    let certificate = |certificate: &CertificateStatus| {
+        json!({
+            "role": certificate.role,
+            "file": certificate.file,
+            "subject": certificate.subject,
+            "not_after": end_text(certificate)
+        })
+    };
     json!({
         "id": format!("{:x}", member.id),
         "name": member.name,

@@ -1,9 +1,10 @@
 //! The rules of Kuorum's command lines that clap's defaults lack. Scripts rely on all of them.
 //!
-//! A flag takes the next argument as its value, whatever that looks like. A boolean flag takes a value only after `=`. Flags
-//! may precede the subcommand. `snapshot` and `backup` follow etcd's tools: they have short flags, and the last of a repeated
-//! flag wins. `plugin`, `quota` and `upgrade` refuse a repeated flag, and read `-x` and `--` as positional arguments,
-//! unless the subcommand has that short flag. `keys` has short flags and `--`, and refuses a flag with two different values.
+//! A flag takes the next argument as its value, whatever that looks like. A boolean flag takes a value only after `=`.
+//! Flags may precede the subcommand. `snapshot` and `backup` follow etcd's tools: they have short flags, and the last
+//! of a repeated flag wins. `plugin`, `quota` and `upgrade` refuse a repeated flag, and read `-x` and `--` as
+//! positional arguments, unless the subcommand has that short flag. `keys` has short flags and `--`, and refuses a flag
+//! with two different values.
 
 use std::any::TypeId;
 use std::ffi::OsString;
@@ -97,7 +98,8 @@ fn split(group: &Command, arguments: &[OsString], is_etcd_style: bool) -> (Vec<O
                     || flag.get_short().is_some_and(|short| name == format!("-{short}"))
             });
             let is_help = known.is_some_and(|flag| !flag.get_action().takes_values());
-            // Only `backup` ignores a value after `--help`. Elsewhere `--help=false` must not succeed without doing the work.
+            // Only `backup` ignores a value after `--help`. Elsewhere `--help=false` must not succeed without doing the
+            // work.
             let mut flag = OsString::from(if is_help && group.get_name() == "backup" { name } else { text });
             // An unknown flag takes its value along too, so that no error shows the value of `--password`.
             if name == text

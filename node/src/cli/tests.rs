@@ -175,8 +175,10 @@ fn completions_and_man_pages_cover_commands_and_server_flags() {
 fn the_reference_page_is_current() {
     let mut page = "# Command-line reference\n\n\
         <!-- Generated from the help texts: UPDATE_GOLDENFILES=1 cargo test -p kuorum --lib cli::tests -->\n\n\
-        Results go to standard output, progress and errors to standard error. The exit code is 0 on success, 1 on failure,\n\
-        and 2 after a usage error. Write a value as `--flag value` or `--flag=value`, and switch a boolean off with `--flag=false`.\n"
+        Results go to standard output, progress and errors to standard error. The exit code is 0 on success, 1 on \
+        failure,\n\
+        and 2 after a usage error. Write a value as `--flag value` or `--flag=value`, and switch a boolean off with \
+        `--flag=false`.\n"
         .to_owned();
     let mut tree = syntax::tree();
     tree.build();

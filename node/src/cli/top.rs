@@ -1,4 +1,5 @@
-//! `kuorum top`: the largest prefixes, the busiest prefixes, callers and methods, the holders of leases, and watchers that lag.
+//! `kuorum top`: the largest prefixes, the busiest prefixes, callers and methods, the holders of leases, and watchers
+//! that lag.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -73,8 +74,8 @@ pub(super) fn execute(TopArgs { prefix, depth, limit, window, output, cluster }:
     Ok(())
 }
 
-/// The largest prefixes of all levels, with the keys of the first. A child is never larger than its parent, so only the rows
-/// that are kept need to be opened.
+/// The largest prefixes of all levels, with the keys of the first. A child is never larger than its parent, so only the
+/// rows that are kept need to be opened.
 async fn largest(
     service: AuthChannel,
     request: &TopRequest,
@@ -211,7 +212,14 @@ fn as_json(large: &ChildrenResponse, top: &TopResponse) -> Value {
         }
         row
     };
-    let child = |child: &Child| json!({ "name": key_text(&child.name), "is_prefix": child.is_prefix, "keys": child.keys, "bytes": child.bytes });
+    let child = |child: &Child| {
+        json!({
+            "name": key_text(&child.name),
+            "is_prefix": child.is_prefix,
+            "keys": child.keys,
+            "bytes": child.bytes
+        })
+    };
     let prefix = |prefix: &TopPrefix| {
         with_counts(json!({ "name": key_text(&prefix.name), "is_prefix": prefix.is_prefix }), prefix.counts)
     };
@@ -227,13 +235,19 @@ fn as_json(large: &ChildrenResponse, top: &TopResponse) -> Value {
     };
     let holder = |holder: &LeaseHolder| {
         with_caller(
-            json!({ "leases": holder.leases, "keys": holder.keys, "grants": holder.grants, "renewals": holder.renewals }),
+            json!({
+                "leases": holder.leases,
+                "keys": holder.keys,
+                "grants": holder.grants,
+                "renewals": holder.renewals
+            }),
             &holder.caller,
         )
     };
     let watcher = |watcher: &LaggingWatcher| {
         let row = json!({
-            "key": key_text(&watcher.key), "is_range": watcher.is_range, "lag_ms": watcher.lag_ms, "revisions": watcher.revisions,
+            "key": key_text(&watcher.key),
+                "is_range": watcher.is_range, "lag_ms": watcher.lag_ms, "revisions": watcher.revisions,
             "is_stalled": watcher.is_stalled, "member": watcher.member, "port": watcher.port,
         });
         with_caller(row, &watcher.caller)

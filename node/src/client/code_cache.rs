@@ -1,7 +1,7 @@
 //! The directory in which commands keep compiled plugins, so that the script engine is compiled once for a user.
 //!
-//! Its files are run as native code. So it is used only if no other user can write there, or replace a directory above it.
-//! Otherwise a command compiles into a temporary directory.
+//! Its files are run as native code. So it is used only if no other user can write there, or replace a directory above
+//! it. Otherwise a command compiles into a temporary directory.
 
 use std::fs::{self, Metadata};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};

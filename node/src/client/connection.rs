@@ -21,7 +21,8 @@ use super::{login, output};
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 /// How often a token is used while a stream is open. The client does not know `--auth-token-ttl`, which may be seconds.
 const TOKEN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a call that needs a quorum runs before the member is asked whether it has one, and how often it is asked then.
+/// How long a call that needs a quorum runs before the member is asked whether it has one, and how often it is asked
+/// then.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 type Client = PluginsClient<AuthChannel>;
@@ -35,7 +36,8 @@ pub(crate) struct ClusterEndpoints {
 }
 
 impl ClusterEndpoints {
-    /// Those of a member's client URLs that may be called. If `--endpoints` has TLS, no password or token is sent without it.
+    /// Those of a member's client URLs that may be called. If `--endpoints` has TLS, no password or token is sent
+    /// without it.
     pub(crate) fn usable(&self, urls: &[String]) -> Vec<String> {
         let needs_tls = self.endpoints.iter().any(|url| url.starts_with("https://"));
         urls.iter()
@@ -144,7 +146,8 @@ impl MemberConnection {
         Ok(())
     }
 
-    /// Keeps a simple token alive until the result is dropped. An open stream does not refresh its token, and ends with it.
+    /// Keeps a simple token alive until the result is dropped. An open stream does not refresh its token, and ends with
+    /// it.
     pub(crate) fn keep_token_alive(&self) -> JoinSet<()> {
         let (mut tasks, mut client) = (JoinSet::new(), self.client.clone());
         if self.token.has_token() {
@@ -159,7 +162,8 @@ impl MemberConnection {
         tasks
     }
 
-    /// Whether the member serves linearizable reads. Fails if it does not respond: a paused process still accepts connections.
+    /// Whether the member serves linearizable reads. Fails if it does not respond: a paused process still accepts
+    /// connections.
     pub(crate) async fn serves(&self) -> Result<bool> {
         let mut request = Request::new(IdentityRequest { checks_reads: true });
         // An older build does not try the read, but obeys this.
@@ -254,7 +258,8 @@ impl MemberConnection {
         if is_transport_error(status) {
             let (endpoint, hint) = (&self.endpoint, certificate_hint(&self.endpoint));
             anyhow!(
-                "the connection to {endpoint} broke before all of the answer came; what was asked may have been done{hint}"
+                "the connection to {endpoint} broke before all of the answer came; what was asked may have been \
+                 done{hint}"
             )
         } else {
             status_error(status)
@@ -283,7 +288,8 @@ fn status_error(status: &Status) -> anyhow::Error {
     match status.code() {
         Code::Unimplemented if message.starts_with("unknown method ") || message.starts_with("unknown service ") => {
             anyhow!(
-                "the member is of an older release, and lacks this call ({message}): upgrade it, or name another with --endpoints"
+                "the member is of an older release, and lacks this call ({message}): upgrade it, or name another with \
+                 --endpoints"
             )
         }
         _ if !message.is_empty() => anyhow!("{message}{}", advice(message)),

@@ -46,7 +46,8 @@ pub(crate) fn check_written() -> io::Result<()> {
     FAILURE.lock().take().map_or(Ok(()), Err)
 }
 
-/// Writes a line, with control characters escaped. Returns whether that worked. If not, [`check_written`] has the error.
+/// Writes a line, with control characters escaped. Returns whether that worked. If not, [`check_written`] has the
+/// error.
 pub(crate) fn try_line(text: &str) -> bool {
     let mut out = io::stdout();
     let outcome = writeln!(out, "{}", escaped(text)).and_then(|()| out.flush());

@@ -1,4 +1,5 @@
-//! Asks client URLs for the members' own states. That needs neither a login nor a quorum, and a member that waits answers too.
+//! Asks client URLs for the members' own states. That needs neither a login nor a quorum, and a member that waits
+//! answers too.
 
 use std::time::Duration;
 

@@ -6,8 +6,8 @@
 //! kuorum-<16 hex digits>/label    only if the files are kept for a later command; a hash of what they are
 //! ```
 //!
-//! A signal ends a command without a drop, and its files may hold decrypted data. So each new directory removes the abandoned
-//! ones beside it. One that is kept counts as abandoned after [`KEPT_DAYS_MAX`].
+//! A signal ends a command without a drop, and its files may hold decrypted data. So each new directory removes the
+//! abandoned ones beside it. One that is kept counts as abandoned after [`KEPT_DAYS_MAX`].
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Read as _, Write as _};
@@ -38,7 +38,8 @@ const PROOF_BYTES_MAX: u64 = 128;
 // A lock, because the thread that handles a signal removes the directories of other threads.
 static TEMPORARY: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
-/// An empty temporary directory for compiled code, backups or keys, and its lock. It is removed on drop, unless it is kept.
+/// An empty temporary directory for compiled code, backups or keys, and its lock. It is removed on drop, unless it is
+/// kept.
 pub(crate) struct ScratchDir(pub(crate) PathBuf, Option<File>);
 
 impl ScratchDir {

@@ -1,7 +1,7 @@
 //! The plugins that this binary carries.
 //!
-//! `make builtins` compiles them into `node/builtin`, so building Kuorum needs no compiler for Wasm. They have no privileges:
-//! `load` uploads one like any file, and an upgrade of the binary changes no loaded plugin.
+//! `make builtins` compiles them into `node/builtin`, so building Kuorum needs no compiler for Wasm. They have no
+//! privileges: `load` uploads one like any file, and an upgrade of the binary changes no loaded plugin.
 
 use std::io::Read as _;
 use std::path::Path;

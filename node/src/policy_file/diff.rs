@@ -41,8 +41,8 @@ pub(crate) fn between(before: &PluginLoad, after: &PluginLoad) -> Vec<FieldChang
     changes
 }
 
-/// The differences that may weaken a policy, in words. Only the plugin knows what its configuration means, so that is all but
-/// a new grant or limit. Even a new rule may be an exception.
+/// The differences that may weaken a policy, in words. Only the plugin knows what its configuration means, so that is
+/// all but a new grant or limit. Even a new rule may be an exception.
 pub(crate) fn weakening_fields(before: &PluginLoad, after: &PluginLoad) -> Vec<String> {
     let describe = |FieldChange { field, before, after }| match (before, after) {
         _ if field == "signature" => None,
@@ -101,7 +101,11 @@ pub(crate) fn lines(plan: &Plan<'_>) -> Vec<String> {
 pub(crate) fn json(plan: &Plan<'_>) -> Value {
     let plugin = |PluginDiff { name, action, changes }| {
         let changes = changes.into_iter().filter(|_| !matches!(action, Action::Unnamed));
-        json!({ "name": name, "action": action.texts().2, "changes": changes.map(FieldChange::json).collect::<Vec<_>>() })
+        json!({
+            "name": name,
+            "action": action.texts().2,
+            "changes": changes.map(FieldChange::json).collect::<Vec<_>>()
+        })
     };
     json!({
         "changed": !plan.is_empty(),

@@ -122,7 +122,8 @@ pub(crate) fn of_revision(
         && unmatched::names_users(&plan::config_value(&content.config))
     {
         warnings.push(format!(
-            "{name} has rules about users or roles, but authentication is off, so no client has any: run `etcdctl auth enable`"
+            "{name} has rules about users or roles, but authentication is off, so no client has any: run `etcdctl auth \
+             enable`"
         ));
     }
     let has_target = facts.has_backup_dir
@@ -130,7 +131,8 @@ pub(crate) fn of_revision(
         || after.decider(PolicyKind::BackupTarget).is_some();
     if kinds.contains(&PolicyKind::BackupSchedule) && !has_target {
         warnings.push(format!(
-            "{name} takes no backups on this member, which has no target: start it with --backup-dir, or activate a backup-target plugin"
+            "{name} takes no backups on this member, which has no target: start it with --backup-dir, or activate a \
+             backup-target plugin"
         ));
     }
     warnings

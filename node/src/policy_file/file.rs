@@ -174,7 +174,8 @@ impl Source<'_> {
         })
     }
 
-    /// Whether a table is written in braces. An empty one is then meant, while a bare heading may be where the file was cut.
+    /// Whether a table is written in braces. An empty one is then meant, while a bare heading may be where the file was
+    /// cut.
     fn is_inline<T>(&self, table: &Spanned<T>) -> bool {
         self.text[table.span()].starts_with('{')
     }
@@ -241,7 +242,8 @@ mod tests {
     #[test]
     fn every_key_is_read_and_paths_are_relative_to_the_file() {
         let text = format!(
-            "quota = \"8GiB\"\n{HEAD}kv_read = [\"/a/\", \"hex:00ff\"]\nhttp.s = \"https://h/b\"\ncredentials.s = \"key\"\n\
+            "quota = \"8GiB\"\n{HEAD}kv_read = [\"/a/\", \"hex:00ff\"]\nhttp.s = \"https://h/b\"\ncredentials.s = \
+             \"key\"\n\
              files.d = \"archive\"\nlimits.fuel = 5\nsignature = \"/keys/a.sig\"\n\
              [[plugins.a.config.rules]]\nmax = 1.5\n\
              [plugins.b]\ncomponent = \"builtin:b\"\nmode = \"off\"\nconfig_file = \"b.json\"\n"

@@ -1,4 +1,5 @@
-//! The policy file of a member that founds a cluster. The member applies it as `apply` would, over a connection to itself.
+//! The policy file of a member that founds a cluster. The member applies it as `apply` would, over a connection to
+//! itself.
 
 use std::os::unix::net::UnixStream;
 use std::path::Path;

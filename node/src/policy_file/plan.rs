@@ -1,8 +1,8 @@
 //! Compares policies with a cluster's state, and orders the changes. Nothing here does I/O.
 //!
-//! A plugin is as wanted if one of its revisions, the *target*, has the wanted content and mode, the other one is off, and no
-//! candidate with other content is pending. Content is compared by meaning, so the order of JSON keys and of grants does not
-//! count, and neither does the place that a component came from.
+//! A plugin is as wanted if one of its revisions, the *target*, has the wanted content and mode, the other one is off,
+//! and no candidate with other content is pending. Content is compared by meaning, so the order of JSON keys and of
+//! grants does not count, and neither does the place that a component came from.
 
 use anyhow::{Result, bail};
 use kuorum_plugin_host::PolicyKind;
@@ -163,8 +163,8 @@ impl<'a> Plan<'a> {
         self.quota.and_then(|size| size.bytes).is_some_and(|bytes| now != 0 && bytes >= now)
     }
 
-    /// The changes after the loads. Whatever is to be enforced comes first, so no policy lapses in between: of two enforced
-    /// plugins of an exclusive kind, one always decides.
+    /// The changes after the loads. Whatever is to be enforced comes first, so no policy lapses in between: of two
+    /// enforced plugins of an exclusive kind, one always decides.
     pub(crate) fn steps(&self) -> Vec<Step<'a>> {
         let mut steps: Vec<Step<'a>> = self.plugins.iter().flat_map(PluginPlan::steps).collect();
         for plugin in self.removed().iter().copied() {

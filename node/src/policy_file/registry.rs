@@ -4,8 +4,8 @@
 //!   oci://REGISTRY/NAME:TAG --> manifest --> layer of the type application/wasm
 //! ```
 //!
-//! A tag can be moved, so a pull also returns the digest that the tag stands for. Bytes that do not have the digest that
-//! was asked for are refused. Components are pushed in the form that other WebAssembly tools read.
+//! A tag can be moved, so a pull also returns the digest that the tag stands for. Bytes that do not have the digest
+//! that was asked for are refused. Components are pushed in the form that other WebAssembly tools read.
 
 mod http;
 mod login;

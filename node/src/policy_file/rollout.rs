@@ -1,5 +1,5 @@
-//! Carries out a plan. No mode changes until every revision is prepared, and each change names the policy epoch that the one
-//! before it left.
+//! Carries out a plan. No mode changes until every revision is prepared, and each change names the policy epoch that
+//! the one before it left.
 
 use std::time::Duration;
 
@@ -26,8 +26,8 @@ const CHANGED_MEANWHILE: &str = "somebody changed the policies meanwhile; check 
 /// How often a command looks for the decision of a quota plugin. The leader calls one within a second.
 const LIMITS_POLL: Duration = Duration::from_millis(100);
 
-const ALARM_RAISED: &str = "warning: the alarm NOSPACE is raised, so writes and new revisions are refused; once there is space or a \
-                            higher quota, run `etcdctl alarm disarm`";
+const ALARM_RAISED: &str = "warning: the alarm NOSPACE is raised, so writes and new revisions are refused; once there \
+    is space or a higher quota, run `etcdctl alarm disarm`";
 
 /// The longest time that a member lets `load` wait.
 const WAIT_MAX: Duration = Duration::from_secs(600);
@@ -107,8 +107,8 @@ pub(crate) async fn read_plugins(connection: &mut MemberConnection) -> Result<Cl
     Ok(ClusterState { epoch, plugins, standings, decision, facts, ..ClusterState::default() })
 }
 
-/// Waits for the first decision of the enforced quota plugin, which brings its prefix limits. `is_meant` tells by the plugin's name
-/// whether the command has to do with it.
+/// Waits for the first decision of the enforced quota plugin, which brings its prefix limits. `is_meant` tells by the
+/// plugin's name whether the command has to do with it.
 pub(crate) async fn await_limits(
     connection: &mut MemberConnection,
     timeout: Duration,
@@ -125,7 +125,8 @@ pub(crate) async fn await_limits(
         }
         if waited.elapsed() > timeout {
             bail!(
-                "{name} is enforced, but has not decided yet, so its limits are not in force: see `kuorum plugin inspect {name}`"
+                "{name} is enforced, but has not decided yet, so its limits are not in force: see `kuorum plugin \
+                 inspect {name}`"
             );
         }
         tokio::time::sleep(LIMITS_POLL).await;

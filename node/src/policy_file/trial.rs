@@ -16,7 +16,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct TrialFlags {
-    /// Proceed even if a compaction, quota or backup-schedule plugin fails on the cluster's input, or a plugin changes its kind.
+    /// Proceed even if a compaction, quota or backup-schedule plugin fails on the cluster's input, or a plugin changes
+    /// its kind.
     #[arg(long)]
     pub(crate) force: bool,
 }
@@ -85,7 +86,14 @@ impl Tried {
     pub(crate) fn plans_json(&self) -> Vec<Value> {
         let plan = |PluginTrialPlan { kind, text, compact_to, delete, notices }: &PluginTrialPlan| {
             let notices = Vec::from_iter(notices.iter().map(notice_json));
-            json!({ "plugin": self.name, "kind": kind, "text": text, "compact_to": compact_to, "delete": delete, "notices": notices })
+            json!({
+                "plugin": self.name,
+                "kind": kind,
+                "text": text,
+                "compact_to": compact_to,
+                "delete": delete,
+                "notices": notices
+            })
         };
         self.plans.iter().map(plan).collect()
     }

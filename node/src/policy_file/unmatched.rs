@@ -1,7 +1,8 @@
 //! Warns of admission rules that a member would never ask, in a manifest or in a configuration.
 //!
-//! Only the plugin knows what its configuration means. So this goes by convention: an object with a text `prefix` is a rule, and
-//! the words "put" and "delete" in its lists name operations. A text `expression` is CEL, as in admission-rules.
+//! Only the plugin knows what its configuration means. So this goes by convention: an object with a text `prefix` is a
+//! rule, and the words "put" and "delete" in its lists name operations. A text `expression` is CEL, as in
+//! admission-rules.
 
 use kuorum_plugin_host::{Manifest, ManifestKey, MatchRule, OpKind, PluginScope};
 use serde_json::{Map, Value};
@@ -39,17 +40,19 @@ fn of_manifest(manifest: &Manifest, counts_deletes: bool) -> Vec<String> {
             |other: &MatchRule| other.selects(OpKind::PlainDelete) && prefix_of(rule).starts_with(prefix_of(other));
         if let Some(other) = (0..rules.len()).find(|at| hides(*at)) {
             warnings.push(format!(
-                "the manifest: admission.match[{index}] has no effect, because admission.match[{other}] matches all that it \
-                 does: remove it, or narrow the other"
+                "the manifest: admission.match[{index}] has no effect, because admission.match[{other}] matches all \
+                 that it does: remove it, or narrow the other"
             ));
         } else if rule.selects(OpKind::Delete) && !rules.iter().any(is_plain) {
             warnings.push(format!(
-                "the manifest: admission.match[{index}] is never asked about {PLAIN_DELETES}: add \"plain-delete\" to its ops"
+                "the manifest: admission.match[{index}] is never asked about {PLAIN_DELETES}: add \"plain-delete\" to \
+                 its ops"
             ));
         }
     }
     if counts_deletes && !rules.iter().any(|rule| rule.selects(OpKind::Delete)) {
-        let text = "the manifest: the plugin counts deleted keys, and is never asked about a delete: add \"plain-delete\" to a rule";
+        let text = "the manifest: the plugin counts deleted keys, and is never asked about a delete: add \
+                    \"plain-delete\" to a rule";
         warnings.push(text.to_owned());
     }
     warnings

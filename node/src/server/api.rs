@@ -128,9 +128,9 @@ pub(super) fn start(
     Ok(server)
 }
 
-/// Publishes this member's name and client URLs through Raft, which waits for a leader and for WAL replay. Only then are
-/// clients accepted, as in etcd. Before that, the member may not even know that auth is enabled. A new cluster's initial
-/// policies come first.
+/// Publishes this member's name and client URLs through Raft, which waits for a leader and for WAL replay. Only then
+/// are clients accepted, as in etcd. Before that, the member may not even know that auth is enabled. A new cluster's
+/// initial policies come first.
 fn publish_attributes(
     config: &Config,
     data_dir_id: u64,

@@ -27,7 +27,8 @@ pub(super) struct BackgroundThreads {
     scheduler: Scheduler,
 }
 
-/// Starts the threads. The clock and space threads end once `stop` is closed. `durability` requests that the store be made durable.
+/// Starts the threads. The clock and space threads end once `stop` is closed. `durability` requests that the store be
+/// made durable.
 pub(super) fn start(
     config: &Config,
     handles: &SharedHandles,
@@ -97,7 +98,8 @@ impl BackgroundThreads {
     }
 }
 
-/// Ends a stopping process whose store waits for free disk space, which it might do forever. The next start replays the WAL.
+/// Ends a stopping process whose store waits for free disk space, which it might do forever. The next start replays the
+/// WAL.
 pub(super) fn exit_if_store_lacks_space(node: Arc<Node>) {
     let watch = move || {
         loop {

@@ -1,5 +1,5 @@
-//! Looks for this cluster's backups before a member founds it: in `--backup-dir`, and behind the backup-target plugin that
-//! `--initial-policies` enforce.
+//! Looks for this cluster's backups before a member founds it: in `--backup-dir`, and behind the backup-target plugin
+//! that `--initial-policies` enforce.
 
 use std::cell::Cell;
 

@@ -6,12 +6,12 @@
 //! - `peers` checks that the other members can be dialled.
 //! - `status` reports to the operator.
 //!
-//! The store is made where the member will use it, in `member/store`, so that it stays open during the takeover. The WAL and a
-//! marker are in the staging directory (see `takeover`). While the marker exists the copy counts for nothing, and any start
-//! removes it. One rename turns the marker into that of `move_in`, which puts etcd's files aside.
+//! The store is made where the member will use it, in `member/store`, so that it stays open during the takeover. The
+//! WAL and a marker are in the staging directory (see `takeover`). While the marker exists the copy counts for nothing,
+//! and any start removes it. One rename turns the marker into that of `move_in`, which puts etcd's files aside.
 //!
-//! A copy that may be wrong is never served. It is made anew, or, if etcd has stopped, etcd's files are converted as they are
-//! without this flag.
+//! A copy that may be wrong is never served. It is made anew, or, if etcd has stopped, etcd's files are converted as
+//! they are without this flag.
 
 mod etcd;
 mod maintenance;
@@ -61,9 +61,11 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The delay before a new copy. It doubles until the hashes have agreed.
 const RESTART_DELAY_MIN: Duration = Duration::from_millis(200);
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(60);
-/// How long etcd's lock is left alone after the ports were found in use. A starting etcd binds them first, and then waits for it.
+/// How long etcd's lock is left alone after the ports were found in use. A starting etcd binds them first, and then
+/// waits for it.
 const PORTS_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How long the state `blocked` lasts after such a failure. It covers the next attempt, which waits a second for the ports.
+/// How long the state `blocked` lasts after such a failure. It covers the next attempt, which waits a second for the
+/// ports.
 const BLOCKED_FOR: Duration = Duration::from_secs(3);
 /// How often the removal of a copy is tried while the conversion still creates files.
 const REMOVAL_ATTEMPTS_MAX: usize = 100;
@@ -108,14 +110,16 @@ pub(super) fn is_needed(config: &Config) -> Result<bool> {
     // A member that is being rebuilt has no store.
     if !has_own_data && !was_taken_over && config.restore.is_none() {
         bail!(
-            "{}: --follow-etcd finds no data here: give etcd's --data-dir, or leave the flag out to start an empty member",
+            "{}: --follow-etcd finds no data here: give etcd's --data-dir, or leave the flag out to start an empty \
+             member",
             data_dir.display()
         );
     }
     Ok(false)
 }
 
-/// Follows etcd until it stops. Returns with its ports bound and the data directory open. Without a valid copy, `open` does that.
+/// Follows etcd until it stops. Returns with its ports bound and the data directory open. Without a valid copy, `open`
+/// does that.
 pub(super) fn run(
     config: &Config,
     limits: MvccLimits,
@@ -335,7 +339,8 @@ impl EtcdMirror<'_> {
         let bound = rpc::bind(&self.config.listen, self.security);
         if let Err(error) = &bound {
             warn!(
-                "etcd has stopped, but its ports can't be bound: unless etcd is starting again, free the port or correct the flags",
+                "etcd has stopped, but its ports can't be bound: unless etcd is starting again, free the port or \
+                 correct the flags",
                 error = error.to_string()
             );
             self.ports_refused = Some(Stopwatch::start());

@@ -4,8 +4,9 @@
 //! member/from-etcd    the size of etcd's database. A takeover or a restore writes it, and the first start that serves removes it.
 //! ```
 //!
-//! The store has each key twice until its change is compacted, so long keys with small values take up to twice the space. The
-//! raised quota is the replicated one of `kuorum quota set`. It is set only in a cluster that has never had one.
+//! The store has each key twice until its change is compacted, so long keys with small values take up to twice the
+//! space. The raised quota is the replicated one of `kuorum quota set`. It is set only in a cluster that has never had
+//! one.
 
 use std::time::Duration;
 
@@ -43,7 +44,8 @@ struct Sizes {
 }
 
 impl InheritedQuota {
-    /// Looks for the marker. A raised quota holds on this member at once, since entries in the WAL may write before it is set.
+    /// Looks for the marker. A raised quota holds on this member at once, since entries in the WAL may write before it
+    /// is set.
     pub(super) fn find(dir: MemberDir, node: &Node) -> Option<Self> {
         let text = dir.read(Marker::FromEtcd).ok()??;
         let (store, flag_bytes) = (node.store.get(), node.settings.limits.quota_bytes);
@@ -64,8 +66,8 @@ impl InheritedQuota {
             let resize = quota_command::Change::Resize(QuotaSize { bytes: Some(bytes) });
             node.consensus.propose_and_wait(Admitter::quota(resize), timeout)?;
             warn!(
-                "raised the quota, because the data takes more space than in etcd; check that the disks are large enough. `kuorum \
-                 quota reset` goes back to --quota-backend-bytes",
+                "raised the quota, because the data takes more space than in etcd; check that the disks are large \
+                 enough. `kuorum quota reset` goes back to --quota-backend-bytes",
                 "quota-bytes" = bytes,
                 "quota-backend-bytes" = node.settings.limits.quota_bytes.unwrap_or(0),
                 "store-bytes" = self.sizes.store,

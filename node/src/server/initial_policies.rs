@@ -4,10 +4,10 @@
 //! member/initial-policies    exists from the member's first start until the cluster has its policies
 //! ```
 //!
-//! A member accepts clients only after it has published its name through Raft, and a founder with the marker does not publish
-//! before the policies are in force. So a published name is the replicated record that founding is over, and that operators may
-//! have changed the policies since. Until there is one, the leader applies the file, and the others wait. Applying is
-//! idempotent, so a crash or a new leader only repeats it.
+//! A member accepts clients only after it has published its name through Raft, and a founder with the marker does not
+//! publish before the policies are in force. So a published name is the replicated record that founding is over, and
+//! that operators may have changed the policies since. Until there is one, the leader applies the file, and the others
+//! wait. Applying is idempotent, so a crash or a new leader only repeats it.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -89,7 +89,8 @@ impl PendingPolicies {
             Some(path) => Ok(Some(Self { member_dir, path, settings: settings.clone(), policies })),
             None => {
                 warn!(
-                    "an earlier start has not completed --initial-policies, and this one does not; check `kuorum plugin list`"
+                    "an earlier start has not completed --initial-policies, and this one does not; check `kuorum \
+                     plugin list`"
                 );
                 Ok(member_dir.remove(Marker::InitialPolicies).map(|()| None)?)
             }
@@ -160,8 +161,8 @@ impl PendingPolicies {
             return info!("the initial policies are in force", path = path);
         }
         warn!(
-            "the cluster differs from --initial-policies: a founder had another file or none, or the policies were changed \
-             since; `kuorum plugin apply --dry-run` shows the diff",
+            "the cluster differs from --initial-policies: a founder had another file or none, or the policies were \
+             changed since; `kuorum plugin apply --dry-run` shows the diff",
             path = path,
             differences = differences.join(", ")
         );

@@ -1,5 +1,5 @@
-//! Builds the token provider that `--auth-token` selects. JWT keys are read at startup, so an unreadable key prevents the start
-//! instead of failing every login.
+//! Builds the token provider that `--auth-token` selects. JWT keys are read at startup, so an unreadable key prevents
+//! the start instead of failing every login.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! The parts of `kuorum status` that need this machine: the file of events, the member's flags, and a probe of silent peers.
+//! The parts of `kuorum status` that need this machine: the file of events, the member's flags, and a probe of silent
+//! peers.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -71,7 +72,8 @@ struct EventsFile {
 }
 
 impl EventsFile {
-    /// Returns the pause before the next save. On a full disk the events wait in memory, and leave the ballast to the data.
+    /// Returns the pause before the next save. On a full disk the events wait in memory, and leave the ballast to the
+    /// data.
     fn save(&mut self) -> Duration {
         let content = ClusterEvents { events: self.events.list() }.encode_to_vec();
         let saved = kuorum_base::files::replace(&self.path, &self.path.with_extension("tmp"), &content, self.syncs);

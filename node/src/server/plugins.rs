@@ -57,8 +57,8 @@ impl PluginChanges {
     }
 }
 
-/// Starts the prepare thread, which ends once `stop` is closed. Shutdown does not wait for it: a preparation may take long, and
-/// a missing acknowledgement is sent after the next start.
+/// Starts the prepare thread, which ends once `stop` is closed. Shutdown does not wait for it: a preparation may take
+/// long, and a missing acknowledgement is sent after the next start.
 pub(super) fn start(
     handles: &SharedHandles,
     changes: PluginChanges,

@@ -40,8 +40,8 @@ use super::{recovery, url_texts};
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often a removed leader checks whether it still leads.
 const LEAVE_POLL: Duration = Duration::from_millis(10);
-/// How long a removed leader stays after it has stepped down. Proposals that followers have forwarded to it may be in flight.
-/// A follower sends one to the next leader only if this member declines it.
+/// How long a removed leader stays after it has stepped down. Proposals that followers have forwarded to it may be in
+/// flight. A follower sends one to the next leader only if this member declines it.
 const LEAVE_DELAY: Duration = Duration::from_millis(300);
 
 /// The channels to the raft thread and to other members.
@@ -181,8 +181,8 @@ fn driver(config: &Config, handles: &SharedHandles, recovered: Recovered, applie
     recovery::driver(recovered, &handles.state.members, options)
 }
 
-/// Returns the callback for membership changes, which updates the peer connections, and the notification that it sends when
-/// this member is removed.
+/// Returns the callback for membership changes, which updates the peer connections, and the notification that it sends
+/// when this member is removed.
 pub(super) fn members_changed(config: &Config, handles: &SharedHandles) -> (Box<dyn Fn() + Send>, Arc<Notify>) {
     let (members, member_id) = (handles.state.members.clone(), handles.header_fields.member_id);
     let peers = handles.links.peers.clone();

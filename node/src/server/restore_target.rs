@@ -1,6 +1,7 @@
 //! Runs the backup-target plugin that `--restore-from` names, for as long as its backups are downloaded.
 //!
-//! The plugin's configuration and grants come from its entry in a policy file, and its credentials from `--plugin-credentials`.
+//! The plugin's configuration and grants come from its entry in a policy file, and its credentials from
+//! `--plugin-credentials`.
 
 use std::path::Path;
 

@@ -1,8 +1,8 @@
 //! OS signals, and notifications to systemd.
 //!
-//! A start may take minutes, as with a restore. The kernel drops uncaught signals for PID 1 of a container, which would then
-//! be killed later. So one thread listens for the whole life of the process: a signal could be lost if one listener replaced
-//! another.
+//! A start may take minutes, as with a restore. The kernel drops uncaught signals for PID 1 of a container, which would
+//! then be killed later. So one thread listens for the whole life of the process: a signal could be lost if one
+//! listener replaced another.
 
 use std::io;
 use std::os::linux::net::SocketAddrExt as _;

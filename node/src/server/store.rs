@@ -1,4 +1,5 @@
-//! Starts the threads that own the store: apply writes it, watch publishes the changes, disk compacts and defragments it.
+//! Starts the threads that own the store: apply writes it, watch publishes the changes, disk compacts and defragments
+//! it.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -36,7 +37,8 @@ const OLD_STORE_POLL: Duration = Duration::from_millis(100);
 const OLD_STORE_POLLS_MAX: u32 = 300;
 /// The bytes of changes that may be queued for the watch thread.
 const WATCH_FEED_BYTES_MAX: usize = 64 << 20;
-/// The bytes of recent changes that are cached for watchers that lag slightly. That is 1,600 pods with their previous values.
+/// The bytes of recent changes that are cached for watchers that lag slightly. That is 1,600 pods with their previous
+/// values.
 const WATCH_RECENT_BYTES_MAX: usize = 48 << 20;
 /// The bytes that may be buffered for one watch stream. For a client that reads fast, this grows to 8 MiB.
 const WATCH_STREAM_BYTES_MAX: usize = 256 << 10;
@@ -154,7 +156,8 @@ fn watch_options(config: &Config, handles: &SharedHandles, limits: WatchLimits) 
     }
 }
 
-/// Returns the callback that replaces the store with a received Raft snapshot. The old store is removed once it has no readers.
+/// Returns the callback that replaces the store with a received Raft snapshot. The old store is removed once it has no
+/// readers.
 fn install(
     member_dir: MemberDir,
     mut name: String,
@@ -174,8 +177,8 @@ fn install(
             // The next start tries again.
             member_dir.retire_store(&new_name).ok();
             fatal!(
-                "the leader's Raft snapshot lacks writes of this member, as after a rollback of the others; the member keeps its \
-                 data and exits: start it again, and run `kuorum status`"
+                "the leader's Raft snapshot lacks writes of this member, as after a rollback of the others; the member \
+                 keeps its data and exits: start it again, and run `kuorum status`"
             );
         }
         if let Err(error) = current::switch(&member_dir, &new_name, &mark) {
@@ -191,7 +194,8 @@ fn install(
     })
 }
 
-/// Prepares the exit for a conflict. A member that waits replays no WAL, and the operator chooses a side by its store's revision.
+/// Prepares the exit for a conflict. A member that waits replays no WAL, and the operator chooses a side by its store's
+/// revision.
 pub(super) fn record_conflict(member_dir: &MemberDir, store: &Store, conflict: LogConflict) {
     member_dir.mark_conflict(conflict);
     if let Err(error) = store.persist() {

@@ -1,5 +1,5 @@
-//! Reads the public keys of `--plugin-trusted-keys` at startup. An unreadable key prevents the start, so that the member never
-//! accepts a plugin that it should refuse.
+//! Reads the public keys of `--plugin-trusted-keys` at startup. An unreadable key prevents the start, so that the
+//! member never accepts a plugin that it should refuse.
 
 use std::path::PathBuf;
 

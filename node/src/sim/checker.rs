@@ -1,7 +1,7 @@
 //! The invariants that must hold after every step, whatever happens to the members.
 //!
-//! Each invariant is one method. The world calls it with its observations, and ends the run at the first violation. Expected
-//! values come from the [`History`], never from a member.
+//! Each invariant is one method. The world calls it with its observations, and ends the run at the first violation.
+//! Expected values come from the [`History`], never from a member.
 
 use std::collections::{BTreeMap, BTreeSet};
 

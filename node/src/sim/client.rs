@@ -271,8 +271,8 @@ impl SimClient {
         TxnRequest { compare: vec![compare], success, failure }
     }
 
-    /// Polls for the reply. `peer` is the member that got the request, if it is running. Returns the result once the request has
-    /// ended.
+    /// Polls for the reply. `peer` is the member that got the request, if it is running. Returns the result once the
+    /// request has ended.
     pub(super) fn poll(
         &mut self,
         peer: Option<&TargetMember<'_>>,

@@ -48,8 +48,8 @@ impl World {
         Ok(())
     }
 
-    /// Resumes paused members at once. Their steps were deferred to the end of the pause, and a leader without ticks would send no
-    /// heartbeats.
+    /// Resumes paused members at once. Their steps were deferred to the end of the pause, and a leader without ticks
+    /// would send no heartbeats.
     pub(super) fn end_pauses(&mut self) {
         let paused = std::mem::take(&mut self.paused_until_us);
         let is_deferred =

@@ -1,4 +1,5 @@
-//! Peer ports that nobody can dial. Such a member offers its peers connections, by the rules of the transport's `route`.
+//! Peer ports that nobody can dial. Such a member offers its peers connections, by the rules of the transport's
+//! `route`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,15 +48,16 @@ impl World {
         self.note(format_args!("the peer port of m{id} is {}", if closes { "closed" } else { "open" }));
     }
 
-    /// Opens the ports with which the cluster need not converge. Two closed members can't talk to each other, and recovery needs the
-    /// peers' HTTP endpoints.
+    /// Opens the ports with which the cluster need not converge. Two closed members can't talk to each other, and
+    /// recovery needs the peers' HTTP endpoints.
     pub(super) fn open_ports(&mut self) {
         let kept = usize::from(!self.plan.recovers);
         let opened: Vec<u64> = self.network.firewall.closed.iter().skip(kept).copied().collect();
         opened.into_iter().for_each(|id| self.toggle_port(id));
     }
 
-    /// Lets a member whose port is closed look after its connections. It learns of the members that its log lacks from its peers.
+    /// Lets a member whose port is closed look after its connections. It learns of the members that its log lacks from
+    /// its peers.
     pub(super) fn offer_connections(&mut self, id: u64) -> Result<(), Violation> {
         if !self.network.firewall.is_closed(id) {
             return Ok(());

@@ -1,7 +1,8 @@
 //! The reference model: applies the committed entries once, and shares no code with the server.
 //!
-//! It models keys, versions, leases and compactions, for only the requests that simulated clients send. Members and plugins are
-//! modeled in [`super::policies`]. It receives each entry when the first member commits it, so it is never behind any member.
+//! It models keys, versions, leases and compactions, for only the requests that simulated clients send. Members and
+//! plugins are modeled in [`super::policies`]. It receives each entry when the first member commits it, so it is never
+//! behind any member.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -254,7 +255,8 @@ impl History {
             }
             Command::LeaseRevoke(revoke) => {
                 let Some(lease) = self.leases.remove(&revoke.id) else { return Ok(CommandOutcome::Refused) };
-                // A client's revocation has a command number, and an expiry has none. The leader's clock counts whole milliseconds.
+                // A client's revocation has a command number, and an expiry has none. The leader's clock counts whole
+                // milliseconds.
                 if number.unwrap_or(0) == 0 && now_us / 1_000 < lease.promised_until_us / 1_000 {
                     return Err(format!(
                         "lease {} ran out {} ms before its time",
@@ -387,8 +389,8 @@ impl History {
         all.map(|kv| (kv.key.clone(), length(&kv.key, &kv.value))).collect()
     }
 
-    /// Applies a transaction of the clients' form: compares of mod revisions, then puts and deletions of distinct keys. Returns
-    /// whether the compares succeed, or `None` if it would exceed a limit.
+    /// Applies a transaction of the clients' form: compares of mod revisions, then puts and deletions of distinct keys.
+    /// Returns whether the compares succeed, or `None` if it would exceed a limit.
     fn txn(&mut self, txn: TxnRequest) -> Option<i64> {
         let holds = txn.compare.iter().all(|compare| self.compare(compare));
         let operations = if holds { txn.success } else { txn.failure };

@@ -1,7 +1,7 @@
 //! One simulated member: a disk and a store that outlive its processes, and the running process, if any.
 //!
-//! A start follows `lifecycle::recovery`: it recovers the WAL, opens the store, reloads leases and alarms, and starts the Raft
-//! driver. A crash keeps what was synced and a random part of the rest.
+//! A start follows `lifecycle::recovery`: it recovers the WAL, opens the store, reloads leases and alarms, and starts
+//! the Raft driver. A crash keeps what was synced and a random part of the rest.
 
 use std::sync::Arc;
 
@@ -94,8 +94,8 @@ pub(super) enum ProcessEnd {
 }
 
 impl MemberFiles {
-    /// Creates a founding member, whose WAL begins with the founding entries, or a joining one if `founders` is empty. The store
-    /// gets the member's ids.
+    /// Creates a founding member, whose WAL begins with the founding entries, or a joining one if `founders` is empty.
+    /// The store gets the member's ids.
     pub(super) fn new(id: u64, founders: &[u64], plan: &RunParams) -> Self {
         let files = Self::without_wal(MemoryEngine::default());
         let mut log = files.create_wal(id, plan);
@@ -261,8 +261,8 @@ impl SimMember {
         self.files.disk.set_capacity(None);
     }
 
-    /// Flips a bit in a copy of the WAL, as a failing disk does. Recovery must either refuse that WAL or read the same content as
-    /// from the intact one.
+    /// Flips a bit in a copy of the WAL, as a failing disk does. Recovery must either refuse that WAL or read the same
+    /// content as from the intact one.
     fn check_corruption(&self, random: &mut Random) -> Result<(), Violation> {
         let files: Vec<(String, usize)> =
             self.files.disk.settled().into_iter().filter(|(_, bytes)| *bytes > 0).collect();
@@ -281,7 +281,8 @@ impl SimMember {
             Ok(read) if (&read.entries, read.hard_state) != (&expected.entries, expected.hard_state) => {
                 let (id, ends) = (self.id, |log: &Recovered| log.entries.last().map(|entry| entry.index));
                 Err(format!(
-                    "m{id}: bit {bit} of byte {at} in {name} flipped, and the WAL is read up to {:?} of {:?}, {:?} of {:?}",
+                    "m{id}: bit {bit} of byte {at} in {name} flipped, and the WAL is read up to {:?} of {:?}, {:?} of \
+                     {:?}",
                     ends(&read),
                     ends(&expected),
                     read.hard_state,
@@ -323,7 +324,8 @@ impl SimMember {
             // A later leader may replace uncommitted entries by fewer of its own.
             Some(Append { term: promised, index }) if term < promised || (last < index && last_term <= promised) => {
                 Err(format!(
-                    "m{id} acknowledged entry {index} in term {promised}, and after a crash its WAL ends at {last} in term {term}"
+                    "m{id} acknowledged entry {index} in term {promised}, and after a crash its WAL ends at {last} in \
+                     term {term}"
                 ))
             }
             _ => Ok(()),

@@ -1,7 +1,7 @@
 //! The simulated network: decides whether and when a frame arrives.
 //!
-//! Raft messages may be lost, delayed, reordered and duplicated, which is worse than real peer connections. Forwarded proposals
-//! and their replies behave as on a TCP connection: in order, and never duplicated.
+//! Raft messages may be lost, delayed, reordered and duplicated, which is worse than real peer connections. Forwarded
+//! proposals and their replies behave as on a TCP connection: in order, and never duplicated.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;

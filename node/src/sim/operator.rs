@@ -1,4 +1,5 @@
-//! The simulated operator: adds, promotes and removes members, and activates plugin revisions, while the cluster serves.
+//! The simulated operator: adds, promotes and removes members, and activates plugin revisions, while the cluster
+//! serves.
 
 use bytes::Bytes;
 use crossbeam_channel::Receiver;
@@ -15,9 +16,9 @@ use crate::sim::client::TargetMember;
 use crate::sim::member::{ProcessId, peer_urls};
 use crate::sim::random::Random;
 
-/// The operator keeps the number of voters within these bounds. One of two voters must not be removed: the other may lose the
-/// commit of the removal in a power failure, and then has no quorum. The count may be off by one, since a change with an
-/// unknown outcome may still be applied.
+/// The operator keeps the number of voters within these bounds. One of two voters must not be removed: the other may
+/// lose the commit of the removal in a power failure, and then has no quorum. The count may be off by one, since a
+/// change with an unknown outcome may still be applied.
 const VOTERS: (usize, usize) = (3, 6);
 /// How long the operator removes no member after a change with an unknown outcome.
 const CAUTION_MS: u64 = 10_000;
@@ -63,8 +64,8 @@ impl Operator {
         self.asked.as_ref().map(|asked| asked.to.member)
     }
 
-    /// Requests a change through this member, given the current members and policy epoch. If `members` is empty, the membership
-    /// stays unchanged. Returns a short description of the request.
+    /// Requests a change through this member, given the current members and policy epoch. If `members` is empty, the
+    /// membership stays unchanged. Returns a short description of the request.
     pub(super) fn ask(
         &mut self,
         peer: &TargetMember<'_>,

@@ -16,8 +16,8 @@ pub(super) const CALM_MIN_MS: u64 = 3_000;
 const STORM_MS: u64 = 20_000;
 const RECOVERY_STORM_MS: u64 = 14_000;
 
-/// The operator's pauses, and how many steps in a thousand concern the plugin: in normal runs, and in runs that focus on
-/// policies.
+/// The operator's pauses, and how many steps in a thousand concern the plugin: in normal runs, and in runs that focus
+/// on policies.
 const OPERATOR: ((u64, u64), u64) = ((100_000, 2_000_000), 500);
 const OPERATOR_OF_POLICIES: ((u64, u64), u64) = ((10_000, 200_000), 950);
 

@@ -1,5 +1,5 @@
-//! The reference model of the operator's plugin and of the members that must prepare it. It is part of [`super::history`], and
-//! shares no code with the server.
+//! The reference model of the operator's plugin and of the members that must prepare it. It is part of
+//! [`super::history`], and shares no code with the server.
 //!
 //! It models one plugin, whose components are one chunk each, and which is never removed.
 

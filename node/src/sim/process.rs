@@ -1,7 +1,7 @@
 //! A member's process: the server's own parts without their threads.
 //!
-//! One call here is what a server thread does between two waits: a [`RaftRound`] of the raft thread, a write of the WAL thread, or a
-//! step of the apply, watch, clock or disk thread. The world decides the order of the calls.
+//! One call here is what a server thread does between two waits: a [`RaftRound`] of the raft thread, a write of the WAL
+//! thread, or a step of the apply, watch, clock or disk thread. The world decides the order of the calls.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -269,8 +269,8 @@ impl Process {
         !removed
     }
 
-    /// Another member refuses this one as removed. Returns whether this one accepts that, by the rules of `transport` and
-    /// `consensus::peer_handler`.
+    /// Another member refuses this one as removed. Returns whether this one accepts that, by the rules of `transport`
+    /// and `consensus::peer_handler`.
     pub(super) fn is_told_of_removal(&self, by: u64) -> bool {
         let is_member = self.members.get(MemberId(by)).is_some();
         is_member && self.removals_told.fetch_add(1, Ordering::Relaxed) >= REMOVALS_TOLD_MAX

@@ -1,7 +1,7 @@
 //! Verifies that the simulation detects injected bugs, and reaches the situations that its checks are about.
 //!
-//! These searches take a thousand seeds, so `make sim-test` runs them in the optimized binary. A panic ends that binary, so each
-//! search gets a process of its own.
+//! These searches take a thousand seeds, so `make sim-test` runs them in the optimized binary. A panic ends that
+//! binary, so each search gets a process of its own.
 
 use std::ops::Range;
 
@@ -175,7 +175,8 @@ impl SelfCheck {
     }
 }
 
-/// Policies are activated and rolled back while leaders die, links fail and disks lose power. `KUORUM_SEED` is the first seed.
+/// Policies are activated and rolled back while leaders die, links fail and disks lose power. `KUORUM_SEED` is the
+/// first seed.
 fn activate_policies() -> Result<String, String> {
     let text = std::env::var("KUORUM_SEED").unwrap_or_else(|_| "0".to_owned());
     let first: u64 = text.parse().map_err(|_| format!("KUORUM_SEED={text} is not a u64"))?;

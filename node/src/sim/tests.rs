@@ -5,7 +5,8 @@ use kuorum_state::cluster::Level;
 
 use super::*;
 
-/// Seeds that every change of the node has to pass. Unoptimized, each takes half a second. `make sim-test` runs many more.
+/// Seeds that every change of the node has to pass. Unoptimized, each takes half a second. `make sim-test` runs many
+/// more.
 const SEEDS: u64 = 50;
 /// Further seeds, with the shipped limits, and with faults of volumes.
 const SHIPPED_SEEDS: u64 = 10;

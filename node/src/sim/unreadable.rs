@@ -1,5 +1,5 @@
-//! The simulated side of an entry that needs unreadable data. The server's handler blocks the apply thread until it has decided.
-//! Here apply stops at the entry, and resumes once the world has a resolution.
+//! The simulated side of an entry that needs unreadable data. The server's handler blocks the apply thread until it has
+//! decided. Here apply stops at the entry, and resumes once the world has a resolution.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! The audit log: who called what, on which keys, when, for how long, and with which outcome.
 //!
-//! Each call is one line of JSON. The I/O worker that serves the call formats the line, and a dedicated thread writes it. A call
-//! never waits for that thread. If it falls behind, lines are dropped, and a later line says how many.
+//! Each call is one line of JSON. The I/O worker that serves the call formats the line, and a dedicated thread writes
+//! it. A call never waits for that thread. If it falls behind, lines are dropped, and a later line says how many.
 //!
 //! Only the request fields that [`request`] lists are logged. Values, passwords and tokens are not among them.
 

@@ -1,7 +1,7 @@
 //! HTTP endpoints: health, version and metrics on client and metrics URLs; version and members on peer URLs.
 //!
-//! Paths, status codes, headers and texts are those of etcd 3.7.3, since probes and load balancers read them. [`gateway`] has the
-//! JSON mapping of gRPC calls, and [`console`] the files and checks of Kuorum's web page.
+//! Paths, status codes, headers and texts are those of etcd 3.7.3, since probes and load balancers read them.
+//! [`gateway`] has the JSON mapping of gRPC calls, and [`console`] the files and checks of Kuorum's web page.
 
 pub mod console;
 pub mod gateway;
@@ -70,7 +70,8 @@ impl HttpAccess {
         self.console
     }
 
-    /// Whether the console is served under this host name without TLS. The wildcard of `--host-whitelist` names no host here.
+    /// Whether the console is served under this host name without TLS. The wildcard of `--host-whitelist` names no host
+    /// here.
     pub(crate) fn is_console_host(&self, name: &str) -> bool {
         let is_named = self.advertised.iter().chain(&self.hosts).any(|known| known.eq_ignore_ascii_case(name));
         self.is_whitelisted(name) && (console::is_loopback(name) || (is_named && name != ALL))
@@ -80,8 +81,8 @@ impl HttpAccess {
         self.hosts.is_empty() || self.hosts.iter().any(|known| known == ALL || known == name)
     }
 
-    /// Refuses a request from a disallowed origin. Every listener calls this before it routes a request. The console has a
-    /// stricter check of its own.
+    /// Refuses a request from a disallowed origin. Every listener calls this before it routes a request. The console
+    /// has a stricter check of its own.
     pub(crate) fn check_origin(&self, path: &str, headers: &HeaderMap) -> Result<(), ForeignOrigin> {
         if console::has_path(path) { Ok(()) } else { self.origins.check(path, headers) }
     }

@@ -5,7 +5,8 @@
 //! - [`http`] has the health, metrics and peer endpoints, the JSON mapping, and the console.
 //! - [`audit`] writes the audit log.
 //!
-//! This crate decides no rule of the store and knows no on-disk format. It changes replicated state only through proposals.
+//! This crate decides no rule of the store and knows no on-disk format. It changes replicated state only through
+//! proposals.
 
 pub mod audit;
 pub mod http;

@@ -2,16 +2,19 @@
 //!
 //! - [`listen`] binds the listeners. The I/O workers ([`serve`]) are single-threaded runtimes, one per core.
 //! - [`lobby`] holds clients until the member serves them. Only a [`state_request`] is answered before that.
-//! - [`connection_slots`] limits connections, [`establish`] does the TLS handshake, and [`client`] counts buffered bytes.
+//! - [`connection_slots`] limits connections, [`establish`] does the TLS handshake, and [`client`] counts buffered
+//!   bytes.
 //! - [`connection`] separates gRPC from HTTP endpoints ([`crate::http`]).
 //! - [`http2`] runs h2. [`inbound`] and [`authority`] rewrite its input, and [`outbound`] buffers its output.
-//! - [`grpc`] dispatches, decodes, enforces the deadline and encodes. [`gateway`] and [`console`] feed it calls in JSON.
+//! - [`grpc`] dispatches, decodes, enforces the deadline and encodes. [`gateway`] and [`console`] feed it calls in
+//!   JSON.
 //! - [`reply`] frames responses, and [`audited`] reports calls to the audit log.
 //!
 //! gRPC framing is our own, on top of h2. hyper serves HTTP/1.1. Only the status type comes from tonic.
 //!
-//! Bounded: connections per kind (by the open file limit), streams per connection (flag), message size (flag), inbound bytes per
-//! connection (flow control), sockets queued for an I/O worker, unread responses (flag), and partial requests ([`partial`]).
+//! Bounded: connections per kind (by the open file limit), streams per connection (flag), message size (flag), inbound
+//! bytes per connection (flow control), sockets queued for an I/O worker, unread responses (flag), and partial requests
+//! ([`partial`]).
 
 mod audited;
 mod authority;

@@ -1,18 +1,22 @@
 //! Request handlers: everything that clients, HTTP endpoints and peers can ask of this member.
 //!
-//! The services ([`kv`], [`lease`], [`watch`], [`cluster`], [`maintenance`], [`snapshot`], [`auth`], [`election`], [`lock`],
-//! [`health`], [`plugin`], [`quota`], [`upgrade`], [`keys`], [`monitor`]) are functions over messages. They know nothing of
-//! connections or framing, so gRPC and the JSON gateway share them. Only [`errors`] maps a refusal to a gRPC code and text.
+//! The services ([`kv`], [`lease`], [`watch`], [`cluster`], [`maintenance`], [`snapshot`], [`auth`], [`election`],
+//! [`lock`], [`health`], [`plugin`], [`quota`], [`upgrade`], [`keys`], [`monitor`]) are functions over messages. They
+//! know nothing of connections or framing, so gRPC and the JSON gateway share them. Only [`errors`] maps a refusal to a
+//! gRPC code and text.
 //!
 //! - [`authorization`] authenticates and authorizes callers. [`stream_rights`] repeats the check on open streams.
 //! - [`writes`] runs a write's admission checks and proposes it. [`full_disk`] refuses writes while the disk is full,
 //!   and [`corrupt_reads`] those that need corrupt data.
-//! - [`thread_pool`] has fair thread pools for work that would block an I/O worker. [`reads`] chooses where a read runs.
-//! - [`range_encoding`] encodes a range while it is read, and [`range_stream`] splits one into messages. [`large_range`] reads
-//!   one that is too large for memory at the client's pace. All three return [`encoded`] responses.
+//! - [`thread_pool`] has fair thread pools for work that would block an I/O worker. [`reads`] chooses where a read
+//!   runs.
+//! - [`range_encoding`] encodes a range while it is read, and [`range_stream`] splits one into messages.
+//!   [`large_range`] reads one that is too large for memory at the client's pace. All three return [`encoded`]
+//!   responses.
 //! - [`activity`] samples the calls, for [`monitor`].
 //! - [`stream_slots`] limits the number of expensive streams.
-//! - [`peer_rpc`], [`member_space`] and [`plugin_health`] are the peer RPCs. [`peer_calls`] lends them to [`kuorum_lifecycle`].
+//! - [`peer_rpc`], [`member_space`] and [`plugin_health`] are the peer RPCs. [`peer_calls`] lends them to
+//!   [`kuorum_lifecycle`].
 //!
 //! Apart from open streams and that sample, handlers keep no state between requests.
 
@@ -172,7 +176,8 @@ pub struct Transfers {
 
 /// Concurrent plugin uploads. Each holds one or two chunks in memory.
 const UPLOADS_MAX: usize = 16;
-/// How long a learner waits for the leader to confirm that it still is one. A promotion needs two disk writes to arrive.
+/// How long a learner waits for the leader to confirm that it still is one. A promotion needs two disk writes to
+/// arrive.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub fn upload_slots() -> StreamSlots {
@@ -223,8 +228,8 @@ impl Node {
         self.members.is_learner(self.header_fields.member_id)
     }
 
-    /// Whether this member is a learner, checked before a client is refused for that reason. The client may know of a promotion
-    /// that this member has not applied yet, so a learner first waits for a read barrier.
+    /// Whether this member is a learner, checked before a client is refused for that reason. The client may know of a
+    /// promotion that this member has not applied yet, so a learner first waits for a read barrier.
     pub(crate) async fn is_still_learner(&self) -> bool {
         if !self.is_learner() || self.consensus.status().leader.is_none() {
             return self.is_learner();

@@ -12,15 +12,16 @@
 //!                  restore                     replays backups up to a revision or a time
 //! ```
 //!
-//! A full backup is a snapshot in etcd's format. An increment (incremental backup) holds the Raft entries applied since its base.
-//! A chain is a full backup and the increments that build on it. A restore replays them up to the restore point. So nothing
-//! depends on the MVCC history in the store: clients compact it every few minutes, and no compaction waits for a backup.
+//! A full backup is a snapshot in etcd's format. An increment (incremental backup) holds the Raft entries applied since
+//! its base. A chain is a full backup and the increments that build on it. A restore replays them up to the restore
+//! point. So nothing depends on the MVCC history in the store: clients compact it every few minutes, and no compaction
+//! waits for a backup.
 //!
 //! Backups may be encrypted to age recipients, see [`crate::encryption`].
 //!
-//! An increment needs every entry since its base. Each member collects entries as it applies them, so it can take over from a
-//! member that fails. If an entry is missing, the next backup is a full one, and the [`gap`] is reported. Each backup names its
-//! [`origin`], which tells clusters with the same id apart.
+//! An increment needs every entry since its base. Each member collects entries as it applies them, so it can take over
+//! from a member that fails. If an entry is missing, the next backup is a full one, and the [`gap`] is reported. Each
+//! backup names its [`origin`], which tells clusters with the same id apart.
 
 mod blobs;
 mod block;
@@ -96,8 +97,8 @@ pub struct BackupThreads {
     uploader: Option<Uploader>,
 }
 
-/// Makes the tap for a store at this revision. Call it before anything is applied. The tap starts open, and the WAL retains
-/// all entries, until the threads know whether this member takes backups.
+/// Makes the tap for a store at this revision. Call it before anything is applied. The tap starts open, and the WAL
+/// retains all entries, until the threads know whether this member takes backups.
 pub fn tap(dir: &Path, wal: &Reader, opening: RefusedOptions, revision: Revision) -> BackupTap {
     let refused = RefusedEntries::open(dir.join(SPOOL_DIR).join(spool::REFUSED_FILE), opening);
     wal.retain_after(Some(refused.after()));

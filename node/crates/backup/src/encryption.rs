@@ -1,7 +1,8 @@
 //! Encrypts backups with the crate `age`, and decrypts them with random access.
 //!
-//! A member has only recipients (public keys), yet it must read a backup to verify it. So [`Encryptor`] captures the file key,
-//! which opens that one file. The member keeps it in memory and pipes it to the verifying child process. It never reaches a disk.
+//! A member has only recipients (public keys), yet it must read a backup to verify it. So [`Encryptor`] captures the
+//! file key, which opens that one file. The member keeps it in memory and pipes it to the verifying child process. It
+//! never reaches a disk.
 //!
 //! Only X25519 keys (`age1...`) are supported, which every release can read. Passphrases and ASCII armor are not.
 
@@ -25,7 +26,8 @@ use parking_lot::Mutex;
 use crate::compression::{self, CompressedFile};
 
 const FIRST_LINE: &[u8] = b"age-encryption.org/v1\n";
-/// Bounds on a header, enough for some hundred recipients. The crate `age` has none, and parses the header anew for each line.
+/// Bounds on a header, enough for some hundred recipients. The crate `age` has none, and parses the header anew for
+/// each line.
 const HEADER_BYTES_MAX: u64 = 64 << 10;
 const HEADER_LINES_MAX: usize = 2_048;
 /// The length of a header's last line: `--- `, the MAC in Base64, and a newline.
@@ -71,7 +73,8 @@ impl DecryptionKeys {
         Self::parse(&text).map_err(|error| format!("{}: {error}", path.display()))
     }
 
-    /// Parses identities or file keys, one per line. Lines that begin with `#` are comments. The error never quotes a key.
+    /// Parses identities or file keys, one per line. Lines that begin with `#` are comments. The error never quotes a
+    /// key.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut keys = Self::default();
         let lines = (1_usize..).zip(text.lines().map(str::trim));

@@ -1,4 +1,5 @@
-//! Saves the store as a snapshot in etcd's format, and restores a store from one. etcd's own tools accept these snapshots.
+//! Saves the store as a snapshot in etcd's format, and restores a store from one. etcd's own tools accept these
+//! snapshots.
 //!
 //! ```text
 //! Kuorum's store        keys in order, each with its newest version first    (mvcc)
@@ -10,7 +11,8 @@
 //! a bbolt file          pages, followed by a SHA-256                         (bolt)
 //! ```
 //!
-//! Raft entries can be replayed on the new store, see [`Replay`]. Plugins and the quota are in a bucket of Kuorum's, see `policy`.
+//! Raft entries can be replayed on the new store, see [`Replay`]. Plugins and the quota are in a bucket of Kuorum's,
+//! see `policy`.
 
 mod bolt;
 mod buckets;
@@ -46,8 +48,8 @@ use std::path::Path;
 
 use kuorum_base::files;
 
-/// Fingerprints an etcd database by its last transaction id and a checksum. Every start of etcd raises the id, but databases
-/// restored from snapshots may share one. The checksum is omitted if a page can't be read.
+/// Fingerprints an etcd database by its last transaction id and a checksum. Every start of etcd raises the id, but
+/// databases restored from snapshots may share one. The checksum is omitted if a page can't be read.
 pub fn fingerprint(path: &Path) -> Result<String, RestoreError> {
     let reader = bolt::BoltReader::open(files::named::open(path).map_err(RestoreError::Open)?)?;
     let sum = checksum(&reader).map_or_else(|_| String::new(), |sum| format!(" {sum:08x}"));
@@ -59,7 +61,8 @@ pub fn database_bytes(path: &Path) -> Result<u64, RestoreError> {
     Ok(bolt::BoltReader::open(files::named::open(path).map_err(RestoreError::Open)?)?.database_bytes())
 }
 
-/// A CRC-32C over the records. Only the newest change of the MVCC history counts, since reading all of it may take minutes.
+/// A CRC-32C over the records. Only the newest change of the MVCC history counts, since reading all of it may take
+/// minutes.
 fn checksum(reader: &bolt::BoltReader) -> Result<u32, bolt::BoltReadError> {
     let (root, mut sum) = (reader.root()?, 0);
     let mut add =

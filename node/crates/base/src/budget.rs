@@ -1,8 +1,9 @@
 //! One memory budget for everything that is buffered for clients: responses that are being read or sent, and watch
 //! events in outboxes.
 //!
-//! All parts of the node share one [`Budget`]. Code that produces bytes for a client reserves capacity for them until they
-//! are sent. Uses that can wait yield first, because each [`BudgetUse`] may fill the budget only up to its own limit.
+//! All parts of the node share one [`Budget`]. Code that produces bytes for a client reserves capacity for them until
+//! they are sent. Uses that can wait yield first, because each [`BudgetUse`] may fill the budget only up to its own
+//! limit.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
@@ -110,8 +111,8 @@ impl Budget {
         freed.notify_one();
     }
 
-    /// Waits for capacity for a large response of this size, and reserves it. Never returns if the size exceeds the limit of
-    /// [`BudgetUse::LargeResponse`].
+    /// Waits for capacity for a large response of this size, and reserves it. Never returns if the size exceeds the
+    /// limit of [`BudgetUse::LargeResponse`].
     pub async fn reserve_large(&self, bytes: usize) -> Reservation {
         if let Some(reservation) = self.try_reserve(BudgetUse::LargeResponse, bytes) {
             return reservation;

@@ -1,4 +1,5 @@
-//! The two clocks that the node reads: monotonic time for leases and background jobs, wall-clock time for people and plugins.
+//! The two clocks that the node reads: monotonic time for leases and background jobs, wall-clock time for people and
+//! plugins.
 //!
 //! The state machine reads neither. Threads read the time here and pass it in as `now_ms`.
 

@@ -1,7 +1,7 @@
 //! Failpoints: deliberate bugs that show that the simulation detects each of them.
 //!
-//! The code at a failpoint calls [`is_enabled`]. One failpoint at a time is enabled, for the simulation's thread only. In a release
-//! build [`is_enabled`] is the constant `false`, and the failpoints are compiled out.
+//! The code at a failpoint calls [`is_enabled`]. One failpoint at a time is enabled, for the simulation's thread only.
+//! In a release build [`is_enabled`] is the constant `false`, and the failpoints are compiled out.
 
 /// The bugs that can be injected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

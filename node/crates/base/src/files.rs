@@ -1,10 +1,11 @@
 //! File access, and the division of the open-file limit.
 //!
-//! Each connection takes a file descriptor. Without fixed shares, clients could starve the store and the peers of descriptors.
-//! [`named`] opens the files that flags name. [`unsynced`] writes and [`removal`] deletes large files without stalling other
-//! disk I/O. [`disk_reserve`] reserves free space for client writes, and [`ballast`] holds some for the work that frees space.
-//! [`space`] owns both.
-//! [`memory`] reads the memory limit from /proc and cgroups. [`text`] decodes text files, and [`json`] parses hand-written JSON.
+//! Each connection takes a file descriptor. Without fixed shares, clients could starve the store and the peers of
+//! descriptors. [`named`] opens the files that flags name. [`unsynced`] writes and [`removal`] deletes large files
+//! without stalling other disk I/O. [`disk_reserve`] reserves free space for client writes, and [`ballast`] holds some
+//! for the work that frees space. [`space`] owns both.
+//! [`memory`] reads the memory limit from /proc and cgroups. [`text`] decodes text files, and [`json`] parses
+//! hand-written JSON.
 
 pub mod ballast;
 pub mod disk_reserve;
@@ -29,10 +30,11 @@ use crate::clock::in_flight::InFlight;
 pub static WAL_WRITES: LazyLock<InFlight> = LazyLock::new(InFlight::default);
 pub static FLUSHES: LazyLock<InFlight> = LazyLock::new(InFlight::default);
 
-/// Descriptors for the WAL, value files, listeners, pipes to the plugin compiler, files being deleted, and outgoing peer
-/// connections.
+/// Descriptors for the WAL, value files, listeners, pipes to the plugin compiler, files being deleted, and outgoing
+/// peer connections.
 const RESERVED_FILES: u64 = 200;
-/// Tables that the engine keeps open. It briefly opens more when it needs them. The upper bound is the engine's default.
+/// Tables that the engine keeps open. It briefly opens more when it needs them. The upper bound is the engine's
+/// default.
 const TABLE_FILES: FileShare = FileShare { divisor: 8, min: 50, max: 900 };
 /// Incoming peer connections. A member opens up to three, and a cluster rarely has more than seven members. The rest
 /// is for connections that have not finished their handshake.
@@ -47,8 +49,8 @@ pub fn is_unreadable(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EIO | libc::EBADMSG | libc::EUCLEAN))
 }
 
-/// Fills a buffer from `read`, which takes an offset into it. Sectors that the disk can't read become zeros, which then fail their
-/// checksums. Returns the offset of the first such sector.
+/// Fills a buffer from `read`, which takes an offset into it. Sectors that the disk can't read become zeros, which then
+/// fail their checksums. Returns the offset of the first such sector.
 pub fn read_around_errors(
     buffer: &mut [u8],
     read: impl Fn(&mut [u8], u64) -> io::Result<()>,
@@ -135,7 +137,8 @@ pub fn limit() -> Option<u64> {
     getrlimit(Resource::Nofile).current
 }
 
-/// Raises the soft open-file limit to the hard limit, as Go's runtime does for etcd. The usual 1,024 is too low for a server.
+/// Raises the soft open-file limit to the hard limit, as Go's runtime does for etcd. The usual 1,024 is too low for a
+/// server.
 pub fn raise_limit() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     // If the OS refuses, the shares are computed from the unchanged limit.

@@ -1,22 +1,23 @@
-//! The raft thread's inbox: a queue that is drained whole, so that all events that arrived during one round form one batch.
+//! The raft thread's inbox: a queue that is drained whole, so that all events that arrived during one round form one
+//! batch.
 
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-/// The most client events in the inbox. Further requests are refused, as etcd refuses them beyond its backlog. Two rounds
-/// of a thousand clients fit several times.
+/// The most client events in the inbox. Further requests are refused, as etcd refuses them beyond its backlog. Two
+/// rounds of a thousand clients fit several times.
 const CLIENT_EVENTS_MAX: usize = 16_384;
-/// The most payload bytes of client events. They accumulate only if the disk of a single-member cluster hangs. Otherwise
-/// Raft's limit on uncommitted entries, half of this, is reached first.
+/// The most payload bytes of client events. They accumulate only if the disk of a single-member cluster hangs.
+/// Otherwise Raft's limit on uncommitted entries, half of this, is reached first.
 const CLIENT_BYTES_MAX: usize = 128 << 20;
 /// The most bytes from peers in the inbox. Beyond it their connections are not read. This allows several rounds of
 /// appends, each of at most 1 MiB or one entry.
 const PEER_BYTES_MAX: usize = 64 << 20;
 
-/// A multi-producer, single-consumer queue. [`CLIENT_EVENTS_MAX`] and [`CLIENT_BYTES_MAX`] bound client events, and peers
-/// block at [`PEER_BYTES_MAX`]. Events from the WAL and apply threads are not counted: each completes work that the raft
-/// thread issued and bounds.
+/// A multi-producer, single-consumer queue. [`CLIENT_EVENTS_MAX`] and [`CLIENT_BYTES_MAX`] bound client events, and
+/// peers block at [`PEER_BYTES_MAX`]. Events from the WAL and apply threads are not counted: each completes work that
+/// the raft thread issued and bounds.
 // A mutex with condition variables: std's channels can neither be drained in one step nor bound one kind of sender.
 pub struct Inbox<E> {
     state: Mutex<InboxState<E>>,
@@ -55,8 +56,8 @@ impl<E> Inbox<E> {
         self.put(self.state.lock(), event);
     }
 
-    /// Adds an event from a peer, which had `bytes` on the wire. Blocks while the peers' bound is exceeded. Drops the event
-    /// once the inbox is closed.
+    /// Adds an event from a peer, which had `bytes` on the wire. Blocks while the peers' bound is exceeded. Drops the
+    /// event once the inbox is closed.
     pub fn push_from_peer(&self, event: E, bytes: usize) {
         let mut state = self.state.lock();
         self.taken.wait_while(&mut state, |state| state.peer_bytes > PEER_BYTES_MAX && !state.closed);

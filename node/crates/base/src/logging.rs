@@ -1,12 +1,12 @@
 //! Logging: one line per event, in the format of etcd's zap logger.
 //!
 //! Lines are JSON by default (`{"level":"info","ts":...,"caller":...,"msg":...,fields}`), and tab separated with
-//! `--log-format console`. [`info!`](crate::info) and the other macros check the level first, so a disabled line costs one
-//! relaxed load. An enabled line is built in one buffer and written with one `write` per output, so lines of different
-//! threads never interleave.
+//! `--log-format console`. [`info!`](crate::info) and the other macros check the level first, so a disabled line costs
+//! one relaxed load. An enabled line is built in one buffer and written with one `write` per output, so lines of
+//! different threads never interleave.
 //!
-//! Crates that use the `log` facade, such as the storage engine, write to the same outputs at `warn` and above. A line that
-//! can't be written is dropped, since there is nowhere to report that.
+//! Crates that use the `log` facade, such as the storage engine, write to the same outputs at `warn` and above. A line
+//! that can't be written is dropped, since there is nowhere to report that.
 
 mod bridge;
 mod escape;
@@ -144,7 +144,8 @@ impl Sink {
     }
 }
 
-/// Opens the outputs and installs the bridge for the `log` facade. Only the first call counts. Earlier lines go to stderr.
+/// Opens the outputs and installs the bridge for the `log` facade. Only the first call counts. Earlier lines go to
+/// stderr.
 pub fn init(config: &LogConfig) -> anyhow::Result<()> {
     let mut sinks = config.outputs.iter().map(Sink::open).collect::<anyhow::Result<Vec<Sink>>>()?;
     // A write error is ignored on purpose, since it could only be reported to these same outputs.

@@ -1,4 +1,5 @@
-//! The table of gRPC methods, with their paths, streaming types and access. etcd's services come first, then Kuorum's own.
+//! The table of gRPC methods, with their paths, streaming types and access. etcd's services come first, then Kuorum's
+//! own.
 
 use std::fmt;
 
@@ -42,8 +43,8 @@ macro_rules! methods {
 }
 
 // Some methods that anyone may call are checked later. For KV, Keys, `Watch` and `LeaseKeepAlive`, the permissions
-// on the keys of the request or the lease decide. For Auth the service decides: users may query themselves. Elections and locks
-// consist of other calls, which are checked. Likewise, the service lets only root raise and clear alarms.
+// on the keys of the request or the lease decide. For Auth the service decides: users may query themselves. Elections
+// and locks consist of other calls, which are checked. Likewise, the service lets only root raise and clear alarms.
 methods! {
     (Range, "/etcdserverpb.KV/Range", Unary, Anyone),
     (Put, "/etcdserverpb.KV/Put", Unary, Anyone),
@@ -147,8 +148,8 @@ impl Method {
         TABLE[self.index()].3
     }
 
-    /// Whether a learner serves the method (etcd: isRPCSupportedForLearner). The handler of `Range` also checks that the read
-    /// is serializable.
+    /// Whether a learner serves the method (etcd: isRPCSupportedForLearner). The handler of `Range` also checks that
+    /// the read is serializable.
     pub fn is_for_learners(self) -> bool {
         matches!(self, Self::Range | Self::Status | Self::Snapshot) || self.is_monitoring()
     }

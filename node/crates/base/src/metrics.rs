@@ -1,9 +1,9 @@
 //! The metrics of this process. They have etcd's names, so that dashboards and alerts for etcd work unchanged.
 //!
 //! This module owns every metric's name, help text and buckets. Names and buckets are those of a running etcd 3.7.3.
-//! Metrics are registered before the first request, so that each shows its zero. The counting code holds a handle and pays
-//! one atomic addition. Values that another module owns (revision, sizes, leader) are not duplicated: the HTTP handler
-//! sets them on each scrape. No metric is a placeholder.
+//! Metrics are registered before the first request, so that each shows its zero. The counting code holds a handle and
+//! pays one atomic addition. Values that another module owns (revision, sizes, leader) are not duplicated: the HTTP
+//! handler sets them on each scrape. No metric is a placeholder.
 //!
 //! Counters cover the whole process, which is one member. Only this module and its children use the metrics crates.
 //! A test generates `docs/reference/metrics.md` from them.
@@ -147,8 +147,8 @@ pub fn calibrate_clock() {
     std::thread::Builder::new().spawn(|| drop(registrar::recorder())).ok();
 }
 
-/// Registers the metrics. `extensive` adds a latency histogram for each method, like etcd's `--metrics=extensive`. Call it
-/// before anything is counted.
+/// Registers the metrics. `extensive` adds a latency histogram for each method, like etcd's `--metrics=extensive`. Call
+/// it before anything is counted.
 pub fn register(extensive: bool) -> &'static Metrics {
     METRICS.get_or_init(|| Metrics::new(extensive))
 }
@@ -202,8 +202,8 @@ impl Metrics {
         self.server.quota_backend_bytes.set(quota_bytes as f64);
     }
 
-    /// The request counter for this request type and API version. Clients choose the version, so the caller must bound the
-    /// number of versions.
+    /// The request counter for this request type and API version. Clients choose the version, so the caller must bound
+    /// the number of versions.
     pub fn client_requests(&self, kind: &'static str, version: &str) -> Counter {
         let labels = [("type", kind), ("client_api_version", version)];
         let requests = ("etcd_server_client_requests_total", "Requests by the API version the client states.");
@@ -340,8 +340,8 @@ impl Metrics {
         self.registrar.labelled_counter(plugin::QUOTA_DECISIONS, labels).increment(1);
     }
 
-    /// A custom series of a plugin, exported as `plugin_user_<name>`. `None` if it is refused. The caller must bound the
-    /// number of series per plugin.
+    /// A custom series of a plugin, exported as `plugin_user_<name>`. `None` if it is refused. The caller must bound
+    /// the number of series per plugin.
     pub fn custom_series(
         &self,
         kind: CustomMetricKind,
@@ -373,8 +373,8 @@ impl Metrics {
         text
     }
 
-    /// Folds recorded histogram samples into their buckets. Samples accumulate until a scrape or this call, so one I/O worker
-    /// calls it every few seconds.
+    /// Folds recorded histogram samples into their buckets. Samples accumulate until a scrape or this call, so one I/O
+    /// worker calls it every few seconds.
     pub fn fold_samples(&self) {
         self.handle.run_upkeep();
     }

@@ -1,7 +1,8 @@
 //! Spreads work that a user waits for, such as a restore, over several threads.
 //!
-//! A new thread does not inherit the [throttle](crate::clock::throttle). So a throttled thread gets no further threads, and does
-//! all the work itself, in the same order. The same happens if the OS refuses a thread. No thread outlives its call.
+//! A new thread does not inherit the [throttle](crate::clock::throttle). So a throttled thread gets no further threads,
+//! and does all the work itself, in the same order. The same happens if the OS refuses a thread. No thread outlives its
+//! call.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
@@ -13,7 +14,8 @@ use crate::clock::throttle;
 
 /// The most threads of one call. More would wait for the disk.
 const THREADS_MAX: usize = 16;
-/// A batch of [`Threads::read_ahead`] ends with the item that reaches one of these. It then far outweighs the wake-up of a thread.
+/// A batch of [`Threads::read_ahead`] ends with the item that reaches one of these. It then far outweighs the wake-up
+/// of a thread.
 const BATCH_BYTES_MAX: usize = 512 << 10;
 const BATCH_ITEMS_MAX: usize = 1_024;
 /// The most batches between the two threads.
@@ -55,8 +57,8 @@ impl Threads {
         self.0
     }
 
-    /// Calls `work` with each item, starting them in order. Returns the results in that order. After an error no further item
-    /// is started, and the error of the first item that failed is returned.
+    /// Calls `work` with each item, starting them in order. Returns the results in that order. After an error no
+    /// further item is started, and the error of the first item that failed is returned.
     pub fn map<T: Sync, R: Send, E: Send>(
         self,
         name: &str,
@@ -99,8 +101,8 @@ impl Threads {
         })
     }
 
-    /// Calls `produce` on another thread, some megabytes ahead of `consume`. The consumer gets the same items in the same order,
-    /// up to the end or the first error. It may stop early, and never learns of an error beyond that point.
+    /// Calls `produce` on another thread, some megabytes ahead of `consume`. The consumer gets the same items in the
+    /// same order, up to the end or the first error. It may stop early, and never learns of an error beyond that point.
     pub fn read_ahead<T: Weighed + Send, E: Send, R>(
         self,
         name: &str,

@@ -1,8 +1,8 @@
 //! The position of a Raft log entry: its index and its term.
 //!
 //! Both count from 1, and 0 is the position before the first entry. They are newtypes, so that the compiler refuses one
-//! where the other belongs. They become plain numbers only at the boundaries: in encodings, metrics, responses to clients
-//! and the crate `raft`.
+//! where the other belongs. They become plain numbers only at the boundaries: in encodings, metrics, responses to
+//! clients and the crate `raft`.
 
 use std::fmt;
 use std::ops::{Add, Sub};

@@ -1,7 +1,7 @@
 //! The seeds of random tests.
 //!
-//! A test names its fixed seeds, so a plain `cargo test` always runs the same cases. `KUORUM_SEED=<u64>` replaces them with
-//! fresh ones, which depend on that number alone. The test's output then says how to replay it.
+//! A test names its fixed seeds, so a plain `cargo test` always runs the same cases. `KUORUM_SEED=<u64>` replaces them
+//! with fresh ones, which depend on that number alone. The test's output then says how to replay it.
 
 use std::ops::Range;
 

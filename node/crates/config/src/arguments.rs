@@ -1,8 +1,9 @@
 //! Parses the command line as Go's `flag` package does.
 //!
-//! `-x`, `--x`, `--x=v` and `--x v` are equivalent. A boolean takes its value only after `=`. The last of a repeated flag wins,
-//! except that feature gates are merged, and that an empty value keeps earlier URLs. `--` or the first positional argument ends
-//! the flags, and etcd accepts no positional arguments. Parsing stops at the first error, or at `-h`.
+//! `-x`, `--x`, `--x=v` and `--x v` are equivalent. A boolean takes its value only after `=`. The last of a repeated
+//! flag wins, except that feature gates are merged, and that an empty value keeps earlier URLs. `--` or the first
+//! positional argument ends the flags, and etcd accepts no positional arguments. Parsing stops at the first error, or
+//! at `-h`.
 
 use std::ffi::OsString;
 

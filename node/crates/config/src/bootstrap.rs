@@ -1,7 +1,7 @@
 //! `--initial-cluster`: the members that a new cluster is bootstrapped with.
 //!
-//! These are the checks that etcd makes before it writes a new data directory, in its order and with its messages. Host names
-//! are not resolved here: only `localhost` and 127.0.0.1 are known to be the same.
+//! These are the checks that etcd makes before it writes a new data directory, in its order and with its messages. Host
+//! names are not resolved here: only `localhost` and 127.0.0.1 are known to be the same.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -145,7 +145,8 @@ fn local_url_mismatch(name: &str, listed: &[Url], advertised: &[Url]) -> Option<
     if !missing.is_empty() {
         let missing = missing.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",");
         return Some(format!(
-            "--initial-cluster has {missing} but missing from --initial-advertise-peer-urls={advertised_text} ({reason})"
+            "--initial-cluster has {missing} but missing from --initial-advertise-peer-urls={advertised_text} \
+             ({reason})"
         ));
     }
     let wanted = advertised.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",");

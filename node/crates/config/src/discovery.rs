@@ -54,8 +54,8 @@ pub(super) fn check_sources(settings: &Settings) -> Result<()> {
     let sources = [has_list, !domain.is_empty(), !endpoints.is_empty()];
     if sources.into_iter().filter(|is_set| *is_set).count() > 1 {
         return Err(refused(
-            "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \"discovery-endpoints\" or \
-             \"discovery-srv\"",
+            "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \"discovery-endpoints\" \
+             or \"discovery-srv\"",
         ));
     }
     let has_token = !settings.text("discovery-token").is_empty();

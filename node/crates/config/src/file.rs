@@ -1,9 +1,9 @@
 //! The YAML file of `--config-file`.
 //!
-//! Its keys are the flags' names, except for TLS, discovery and socket options, which are in sections. The types are etcd's:
-//! a duration is whole nanoseconds (Kuorum also accepts `10m`), a list of URLs is one comma-separated string, and other lists
-//! are YAML lists. As in etcd, keys are case-insensitive. A key without effect gets a warning. If it concerns security the
-//! start is refused, since the member would be less protected than the file says.
+//! Its keys are the flags' names, except for TLS, discovery and socket options, which are in sections. The types are
+//! etcd's: a duration is whole nanoseconds (Kuorum also accepts `10m`), a list of URLs is one comma-separated string,
+//! and other lists are YAML lists. As in etcd, keys are case-insensitive. A key without effect gets a warning. If it
+//! concerns security the start is refused, since the member would be less protected than the file says.
 
 use std::path::Path;
 
@@ -266,7 +266,8 @@ impl ConfigFileReader<'_> {
         items.iter().map(|item| item.text().map(str::to_owned).ok_or_else(|| type_error(item))).collect()
     }
 
-    /// Warns of an unknown key, or refuses it if it holds a security setting. A section with an anchor is only a merge source.
+    /// Warns of an unknown key, or refuses it if it holds a security setting. A section with an anchor is only a merge
+    /// source.
     fn unknown_key(&mut self, key: &str, value: &YamlNode) -> Result<()> {
         let name = normalize_key(key.rsplit('.').next().unwrap_or(key));
         let is_misspelt = ["client-", "peer-"].iter().any(|side| name.starts_with(side))

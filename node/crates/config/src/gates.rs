@@ -1,7 +1,7 @@
 //! `--feature-gates`: etcd's switches for alpha and beta behaviour.
 //!
-//! The names are etcd 3.7's, and so are all defaults but one. A gate for a feature that Kuorum does not have is accepted and
-//! has no effect.
+//! The names are etcd 3.7's, and so are all defaults but one. A gate for a feature that Kuorum does not have is
+//! accepted and has no effect.
 
 use std::collections::BTreeMap;
 
@@ -63,15 +63,60 @@ const NO_EFFECT: &str = "No effect in Kuorum.";
 #[rustfmt::skip]
 pub(super) const GATES: [FeatureGate; 9] = [
     // Off in etcd. It costs only a few peer RPCs a minute.
-    FeatureGate { name: "CompactHashCheck", stage: GateStage::Beta, field: |g| &mut g.compact_hash_check, about: "Compare the members after compactions and reconnections to detect corruption. Off by default in etcd." },
-    FeatureGate { name: "FastLeaseKeepAlive", stage: GateStage::Beta, field: |g| &mut g.fast_lease_keep_alive, about: NO_EFFECT },
-    FeatureGate { name: "InitialCorruptCheck", stage: GateStage::Alpha, field: |g| &mut g.initial_corrupt_check, about: "Compare this member's hash with its peers' before it serves clients." },
-    FeatureGate { name: "LeaseCheckpoint", stage: GateStage::Alpha, field: |g| &mut g.lease_checkpoint, about: "Replicate the remaining TTL of leases, so that a new leader does not reset it." },
-    FeatureGate { name: "LeaseCheckpointPersist", stage: GateStage::Alpha, field: |g| &mut g.lease_checkpoint_persist, about: "No effect in Kuorum. Refused without LeaseCheckpoint, as in etcd." },
-    FeatureGate { name: "PriorityRequest", stage: GateStage::Alpha, field: |g| &mut g.priority_request, about: NO_EFFECT },
-    FeatureGate { name: "SetMemberLocalAddr", stage: GateStage::Alpha, field: |g| &mut g.set_member_local_addr, about: "Connect to peers from the first routable IP address of --initial-advertise-peer-urls." },
-    FeatureGate { name: "StopGRPCServiceOnDefrag", stage: GateStage::Alpha, field: |g| &mut g.stop_grpc_service_on_defrag, about: NO_EFFECT },
-    FeatureGate { name: "TxnModeWriteWithSharedBuffer", stage: GateStage::Beta, field: |g| &mut g.txn_mode_write_with_shared_buffer, about: NO_EFFECT },
+    FeatureGate {
+        name: "CompactHashCheck",
+        stage: GateStage::Beta,
+        field: |g| &mut g.compact_hash_check,
+        about: "Compare the members after compactions and reconnections to detect corruption. Off by default in etcd."
+    },
+    FeatureGate {
+        name: "FastLeaseKeepAlive",
+        stage: GateStage::Beta,
+        field: |g| &mut g.fast_lease_keep_alive,
+        about: NO_EFFECT
+    },
+    FeatureGate {
+        name: "InitialCorruptCheck",
+        stage: GateStage::Alpha,
+        field: |g| &mut g.initial_corrupt_check,
+        about: "Compare this member's hash with its peers' before it serves clients."
+    },
+    FeatureGate {
+        name: "LeaseCheckpoint",
+        stage: GateStage::Alpha,
+        field: |g| &mut g.lease_checkpoint,
+        about: "Replicate the remaining TTL of leases, so that a new leader does not reset it."
+    },
+    FeatureGate {
+        name: "LeaseCheckpointPersist",
+        stage: GateStage::Alpha,
+        field: |g| &mut g.lease_checkpoint_persist,
+        about: "No effect in Kuorum. Refused without LeaseCheckpoint, as in etcd."
+    },
+    FeatureGate {
+        name: "PriorityRequest",
+        stage: GateStage::Alpha,
+        field: |g| &mut g.priority_request,
+        about: NO_EFFECT
+    },
+    FeatureGate {
+        name: "SetMemberLocalAddr",
+        stage: GateStage::Alpha,
+        field: |g| &mut g.set_member_local_addr,
+        about: "Connect to peers from the first routable IP address of --initial-advertise-peer-urls."
+    },
+    FeatureGate {
+        name: "StopGRPCServiceOnDefrag",
+        stage: GateStage::Alpha,
+        field: |g| &mut g.stop_grpc_service_on_defrag,
+        about: NO_EFFECT
+    },
+    FeatureGate {
+        name: "TxnModeWriteWithSharedBuffer",
+        stage: GateStage::Beta,
+        field: |g| &mut g.txn_mode_write_with_shared_buffer,
+        about: NO_EFFECT
+    },
 ];
 
 /// The names that set all gates of a stage.
@@ -99,7 +144,8 @@ impl GateChoices {
         Ok(choices)
     }
 
-    /// Adds the choices of a later flag. As in etcd, a stage sets only the gates that are still unset, so its first value stays.
+    /// Adds the choices of a later flag. As in etcd, a stage sets only the gates that are still unset, so its first
+    /// value stays.
     pub(super) fn merge(&mut self, later: &Self) {
         for (name, on) in &later.0 {
             if !(self.0.contains_key(name) && STAGES.iter().any(|(stage, _)| stage == name)) {

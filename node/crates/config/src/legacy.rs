@@ -40,7 +40,8 @@ pub(super) const DROPPED: [(&[&str], &str, &str); 8] = [
     (
         &["discovery", "discovery-proxy"],
         "3.7",
-        "there is no v2 discovery; a member with data needs none, and a new one takes --initial-cluster or --discovery-endpoints",
+        "there is no v2 discovery; a member with data needs none, and a new one takes --initial-cluster or \
+         --discovery-endpoints",
     ),
 ];
 
@@ -81,7 +82,8 @@ pub(super) fn preset_gate(settings: &mut Settings, gate: &str, text: &str) -> an
     Ok(())
 }
 
-/// Applies the environment variable of a legacy flag, unless its replacement is set. The error says why the value is invalid.
+/// Applies the environment variable of a legacy flag, unless its replacement is set. The error says why the value is
+/// invalid.
 pub(super) fn fill(settings: &mut Settings, successor: Successor, text: &str) -> anyhow::Result<()> {
     match successor {
         _ if text.is_empty() => Ok(()),

@@ -1,8 +1,8 @@
 //! The server's configuration, validated once and kept as plain data.
 //!
-//! [`parse`] reads etcd's three sources in etcd's order: command-line flags, then `ETCD_*` variables for the flags that are
-//! still unset, or one YAML file that replaces both. All of them fill the same [`Settings`], keyed by the table in `flags`.
-//! `validate` turns the settings into a [`Config`] or a [`ConfigError`].
+//! [`parse`] reads etcd's three sources in etcd's order: command-line flags, then `ETCD_*` variables for the flags that
+//! are still unset, or one YAML file that replaces both. All of them fill the same [`Settings`], keyed by the table in
+//! `flags`. `validate` turns the settings into a [`Config`] or a [`ConfigError`].
 //!
 //! Invariant: this release can serve every `Config`. An unsupported feature of etcd is refused by name. A flag that is
 //! accepted without effect is reported as a [`Warning`].
@@ -124,7 +124,8 @@ pub struct Options {
     pub force_bump_revision: u64,
     /// How often the newest writes are uploaded between backups. `None` leaves them to the next backup.
     pub backup_tail_interval: Option<Duration>,
-    /// The policy file with the entry of the plugin that `--restore-from` names. `None` stands for `--initial-policies`.
+    /// The policy file with the entry of the plugin that `--restore-from` names. `None` stands for
+    /// `--initial-policies`.
     pub restore_settings: Option<PathBuf>,
     /// Whether write batches and watch turns have small limits. Only for Kuorum's own tests.
     #[doc(hidden)]
@@ -167,12 +168,14 @@ impl MemberConfig {
 /// The bootstrap of the cluster, and the rules for membership changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterConfig {
-    /// Member name -> sorted peer URLs. Only this member if `discovery` is to find the others, or if the list can't be parsed.
+    /// Member name -> sorted peer URLs. Only this member if `discovery` is to find the others, or if the list can't be
+    /// parsed.
     pub initial: BTreeMap<String, Vec<Url>>,
-    /// The bootstrap error if this member's URLs in `initial` differ from `advertise_peer_urls`. It does not apply if the host
-    /// names resolve to the same addresses.
+    /// The bootstrap error if this member's URLs in `initial` differ from `advertise_peer_urls`. It does not apply if
+    /// the host names resolve to the same addresses.
     pub elsewhere: Option<String>,
-    /// The bootstrap error if `--initial-cluster` or the discovery settings are invalid. It does not apply to a member that has data.
+    /// The bootstrap error if `--initial-cluster` or the discovery settings are invalid. It does not apply to a member
+    /// that has data.
     pub unfit: Option<String>,
     pub discovery: Option<Discovery>,
     pub token: String,
@@ -353,7 +356,8 @@ pub struct RestoreConfig {
     pub skip_hash_check: bool,
     /// The age identity file, for encrypted backups.
     pub identity: Option<PathBuf>,
-    /// Revisions to skip. All earlier ones are marked compacted, so that no client mistakes an old revision for a new one.
+    /// Revisions to skip. All earlier ones are marked compacted, so that no client mistakes an old revision for a new
+    /// one.
     pub bump_revision: u64,
     /// Whether the plugins and the quota are left out.
     pub without_policy: bool,
@@ -430,7 +434,8 @@ pub fn parse_with_options(
 /// The text that `--version` prints. The first line is etcd's, because clients and test suites look for it.
 pub fn version_text(commit: &str) -> String {
     format!(
-        "etcd Version: {ETCD_VERSION}\nKuorum Version: {}\nGit SHA: {commit}\nGo Version: none (Rust)\nGo OS/Arch: {}/{}\n",
+        "etcd Version: {ETCD_VERSION}\nKuorum Version: {}\nGit SHA: {commit}\nGo Version: none (Rust)\nGo OS/Arch: \
+         {}/{}\n",
         env!("CARGO_PKG_VERSION"),
         std::env::consts::OS,
         go_architecture(),

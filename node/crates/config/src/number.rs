@@ -1,7 +1,7 @@
 //! Go's syntax of numbers and booleans.
 //!
-//! Flags and variables are parsed as Go's `strconv` package parses them, because existing configurations were written for
-//! it: `0x10`, `1_000`, `T`.
+//! Flags and variables are parsed as Go's `strconv` package parses them, because existing configurations were written
+//! for it: `0x10`, `1_000`, `T`.
 
 /// The only two errors that Go's flag package distinguishes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -156,7 +156,8 @@ pub(super) fn security(settings: &mut Settings, data_dir: &Path, listen: &Listen
     if settings.gates().set_member_local_addr {
         peers.calls_from = local_address(settings);
     }
-    // DNS records can be forged, and anyone can get a public certificate for their own host. So require the discovery domain.
+    // DNS records can be forged, and anyone can get a public certificate for their own host. So require the discovery
+    // domain.
     if peers.authorities.is_none() {
         peers.called_as = Some(settings.text("discovery-srv").to_owned()).filter(|domain| !domain.is_empty());
     }
@@ -294,7 +295,8 @@ fn check_secure_urls(flags: &TlsFlags, security: &SecurityConfig, urls: &[Url], 
     }
 }
 
-/// Refuses certificate rules without a CA file. As in etcd, they only get a warning if no listener asks for a certificate.
+/// Refuses certificate rules without a CA file. As in etcd, they only get a warning if no listener asks for a
+/// certificate.
 fn check_ca_file(settings: &mut Settings, flags: &TlsFlags, security: &mut SecurityConfig, urls: &[Url]) -> Result<()> {
     if security.authorities.is_some() {
         return Ok(());

@@ -1,7 +1,7 @@
 //! The values that were set, by flag name, before validation.
 //!
-//! Every source (command line, variables, file) stores typed values here under the names of the flag table. An unset flag
-//! reads as the table's default.
+//! Every source (command line, variables, file) stores typed values here under the names of the flag table. An unset
+//! flag reads as the table's default.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

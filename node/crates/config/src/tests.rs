@@ -96,15 +96,18 @@ fn flags_are_written_as_in_go() {
 #[test]
 fn legacy_yaml_keys_are_read() {
     let (config, warnings) = served_from_file(
-        "experimental-initial-corrupt-check: on\nexperimental-snapshot-catch-up-entries: 77\nexperimental-txn-mode-write-with-shared-buffer:\n\
+        "experimental-initial-corrupt-check: on\nexperimental-snapshot-catch-up-entries: \
+         77\nexperimental-txn-mode-write-with-shared-buffer:\n\
          feature-gates: CompactHashCheck=false\npre-vote: no\n",
     );
     assert!(config.gates.initial_corrupt_check && !config.gates.compact_hash_check && !config.raft.pre_vote);
     assert_eq!((config.raft.catch_up_entries, warnings.len()), (77, 0));
     // A file with both legacy and current keys. The current ones win.
     let (config, warnings) = served_from_file(
-        "experimental-snapshot-catch-up-entries: 77\nsnapshot-catchup-entries: 78\nexperimental-initial-corrupt-check: false\n\
-         feature-gates: CompactHashCheck=true,InitialCorruptCheck=true\nexperimental-compact-hash-check-enabled: false\n",
+        "experimental-snapshot-catch-up-entries: 77\nsnapshot-catchup-entries: 78\nexperimental-initial-corrupt-check: \
+         false\n\
+         feature-gates: CompactHashCheck=true,InitialCorruptCheck=true\nexperimental-compact-hash-check-enabled: \
+         false\n",
     );
     assert!(config.gates.initial_corrupt_check && config.gates.compact_hash_check);
     assert_eq!((config.raft.catch_up_entries, warnings.len()), (78, 0));
@@ -586,9 +589,9 @@ fn a_restore_point_is_a_revision_or_a_time() {
 #[test]
 fn every_flag_is_once_in_the_table_and_in_the_usage() {
     // etcd 3.7.3's usage lists 113; two of them its parser does not know. --config-file and --version come on top.
-    // Of our own there are --client-cert-allowed-cn, --max-client-buffer-bytes, three --plugin-..., the two of the audit log, --rebuild-if-damaged,
-    // --restore-from and the nine that go with it, --max-feature-level, --initial-policies, --enable-console, the two --follow-...,
-    // --auto-join, --desired-members, and six for backups.
+    // Of our own there are --client-cert-allowed-cn, --max-client-buffer-bytes, three --plugin-..., the two of the
+    // audit log, --rebuild-if-damaged, --restore-from and the nine that go with it, --max-feature-level,
+    // --initial-policies, --enable-console, the two --follow-..., --auto-join, --desired-members, and six for backups.
     assert_eq!(flags::all().count(), 144);
     let names: BTreeSet<&str> = flags::all().map(|flag| flag.name).collect();
     assert_eq!(names.len(), 144);

@@ -1,7 +1,7 @@
 //! The URLs of listeners and members: scheme, host and port, nothing else.
 //!
-//! The rules and error messages are those of etcd's `types.NewURLs`. A host is never resolved: `localhost` means 127.0.0.1,
-//! and every other host of a listener must be an IP address.
+//! The rules and error messages are those of etcd's `types.NewURLs`. A host is never resolved: `localhost` means
+//! 127.0.0.1, and every other host of a listener must be an IP address.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

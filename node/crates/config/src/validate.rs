@@ -48,7 +48,8 @@ pub(super) fn validate(settings: &mut Settings) -> Result<Config> {
         Err(error) if !settings.emptied_urls.is_empty() => error,
         validated => return validated,
     };
-    // Earlier releases read an empty value as the default. A command line that is valid only in that way must still start.
+    // Earlier releases read an empty value as the default. A command line that is valid only in that way must still
+    // start.
     settings.warnings.truncate(warning_count);
     for flag in std::mem::take(&mut settings.emptied_urls) {
         settings.put(flag, settings::default(flag));
@@ -351,7 +352,8 @@ fn warn_of_slips(settings: &mut Settings, member: &MemberConfig, compaction: &Co
             "--auto-compaction-mode compacts nothing without --auto-compaction-retention"
         }
         AutoCompaction::Periodic(retention) if retention >= Duration::from_hours(1_000) => {
-            "--auto-compaction-retention keeps 1,000 hours or more; to count revisions, add --auto-compaction-mode=revision"
+            "--auto-compaction-retention keeps 1,000 hours or more; to count revisions, add \
+             --auto-compaction-mode=revision"
         }
         AutoCompaction::Off | AutoCompaction::Periodic(_) | AutoCompaction::Revision(_) => return,
     };

@@ -1,8 +1,9 @@
 //! YAML as etcd reads it, with the line of every value.
 //!
-//! etcd's parser is a port of libyaml, as ours is, and gives scalars the meanings of YAML 1.1: `yes` is true, `010` is eight,
-//! `1_000` is a thousand. It reads the first document only. Of two equal keys the later one wins, and a merge key (`<<`)
-//! acts as if its keys were written in its position. Whatever these rules drop is reported as [`DroppedKey`].
+//! etcd's parser is a port of libyaml, as ours is, and gives scalars the meanings of YAML 1.1: `yes` is true, `010` is
+//! eight, `1_000` is a thousand. It reads the first document only. Of two equal keys the later one wins, and a merge
+//! key (`<<`) acts as if its keys were written in its position. Whatever these rules drop is reported as
+//! [`DroppedKey`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -86,7 +87,11 @@ fn parser(text: &str) -> Parser<&[u8]> {
 
 /// Refuses a tag without a value. The parser panics on `[!, a]`, but reports the tag if a space precedes the comma.
 fn refuse_lone_tags(text: &str) -> Result<(), YamlError> {
-    let is_lone = |event: &Event| matches!(&event.data, EventData::Scalar { tag: Some(_), value, style: ScalarStyle::Plain, .. } if value.is_empty());
+    let is_lone = |event: &Event| {
+        matches!(
+            &event.data, EventData::Scalar { tag: Some(_), value, style: ScalarStyle::Plain, .. } if value.is_empty()
+        )
+    };
     match parser(&text.replace(',', " ,")).map_while(Result::ok).find(is_lone) {
         Some(event) => Err(YamlError { line: event.start_mark.line + 1, cause: "a tag (!) has no value".to_owned() }),
         None => Ok(()),
@@ -264,7 +269,8 @@ impl YamlNode {
         exact.ok().or_else(|| float().map(whole))
     }
 
-    /// The value if it is a string. Scalars that only YAML 1.1 reads as another type, such as `no` or `007`, count as strings.
+    /// The value if it is a string. Scalars that only YAML 1.1 reads as another type, such as `no` or `007`, count as
+    /// strings.
     pub(super) fn text(&self) -> Option<&str> {
         match &*self.value {
             Yaml::Quoted(text) => Some(text),

@@ -1,7 +1,7 @@
 //! Decides what an operator should do about a cluster without a quorum. `kuorum status` prints the advice.
 //!
-//! A member that did not answer is absent from the input. It may have acknowledged writes that all others lack, so the advice is
-//! always to get it back first.
+//! A member that did not answer is absent from the input. It may have acknowledged writes that all others lack, so the
+//! advice is always to get it back first.
 
 use kuorum_state::cluster::{BOOTSTRAP_TERM, Member, MemberId};
 
@@ -104,7 +104,8 @@ pub fn advise(states: &[MemberState]) -> Advice {
     }
 }
 
-/// Whether two members have data that can never be merged: of two histories, or of a forced cluster and a majority that goes on.
+/// Whether two members have data that can never be merged: of two histories, or of a forced cluster and a majority that
+/// goes on.
 pub fn are_split(one: &MemberState, other: &MemberState) -> bool {
     let (Some(own), Some(theirs)) = (&one.data, &other.data) else { return false };
     let is_forced =

@@ -1,7 +1,8 @@
 //! Compares a set-aside copy with the live store. Only [`Coverage::Complete`] allows the copy's deletion.
 //!
-//! A child process salvages the copy, and lists its versions with their digests. So neither a panic nor a lack of memory there
-//! ends the member, and the replay counts in none of its metrics. The member merges that list with its own, see [`decide`].
+//! A child process salvages the copy, and lists its versions with their digests. So neither a panic nor a lack of
+//! memory there ends the member, and the replay counts in none of its metrics. The member merges that list with its
+//! own, see [`decide`].
 
 mod decision;
 mod listing;
@@ -45,8 +46,9 @@ impl Comparison {
     }
 }
 
-/// Compares the data directory `copy` with the live store as it is now. Blocks, and keeps the live store's present files meanwhile.
-/// Works in a directory of its own below `work_dir`, which needs space for two copies of the store, and removes it.
+/// Compares the data directory `copy` with the live store as it is now. Blocks, and keeps the live store's present
+/// files meanwhile. Works in a directory of its own below `work_dir`, which needs space for two copies of the store,
+/// and removes it.
 pub fn compare(copy: &Path, live: &Store, work_dir: &Path) -> Comparison {
     let scratch = work_dir.join(SCRATCH_DIR);
     // Taken first, since each compaction removes evidence.

@@ -116,7 +116,8 @@ pub enum Marker {
     MovingWal,
 }
 
-/// The first two are named like index checkpoints of no store, because builds before feature levels remove those at a start.
+/// The first two are named like index checkpoints of no store, because builds before feature levels remove those at a
+/// start.
 const MARKER_NAMES: [(Marker, &str); 23] = [
     (Marker::NeverStarted, "index-0"),
     (Marker::Founder, "index-00"),

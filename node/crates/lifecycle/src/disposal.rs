@@ -1,4 +1,5 @@
-//! Decides whether data that a member no longer serves may be deleted. The server and the simulation share these functions.
+//! Decides whether data that a member no longer serves may be deleted. The server and the simulation share these
+//! functions.
 
 use bytes::Bytes;
 use kuorum_base::failpoint::{Failpoint, is_enabled};
@@ -24,7 +25,8 @@ pub struct Evidence<'a> {
     pub cluster: &'a History,
     /// The comparison began after a read barrier, so a quorum has committed all that it saw in the store.
     pub coverage: Coverage,
-    /// Whether the alarm CORRUPT was raised before or after the comparison. This store may then differ from the quorum's.
+    /// Whether the alarm CORRUPT was raised before or after the comparison. This store may then differ from the
+    /// quorum's.
     pub is_alarm_raised: bool,
 }
 
@@ -50,8 +52,9 @@ pub fn decide(Evidence { copy, cluster, coverage, is_alarm_raised }: Evidence<'_
     }
 }
 
-/// Whether a store has writes that the Raft snapshot in its place lacks, as after a rollback of the other members. Their
-/// fingerprints tell. An older build keeps none, so the store's newest revision is compared too, and then [`has_other_keys`].
+/// Whether a store has writes that the Raft snapshot in its place lacks, as after a rollback of the other members.
+/// Their fingerprints tell. An older build keeps none, so the store's newest revision is compared too, and then
+/// [`has_other_keys`].
 pub fn is_contradicted(store: &Store, snapshot: &Store) -> bool {
     let [own, theirs] = [store, snapshot].map(|store| LogFingerprint::of_store(store).unwrap_or_default());
     if own.contradicts(&theirs) {
@@ -67,8 +70,8 @@ pub fn is_contradicted(store: &Store, snapshot: &Store) -> bool {
     snapshot.revision() < newest || changes(store).zip(changes(snapshot)).is_some_and(|(own, theirs)| own != theirs)
 }
 
-/// Whether a store's successor has a key from the store's own time that the store lacks, or has at another revision. This
-/// outlasts compactions, but reads all keys. Keys that can't be read prove nothing.
+/// Whether a store's successor has a key from the store's own time that the store lacks, or has at another revision.
+/// This outlasts compactions, but reads all keys. Keys that can't be read prove nothing.
 pub fn has_other_keys(store: &Store, successor: &Store) -> bool {
     let (newest, all_after) = (store.revision().0, Bytes::from_static(b"\0"));
     let keys_only = RangeQuery { keys_only: true, ..RangeQuery::default() };

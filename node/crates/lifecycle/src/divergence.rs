@@ -4,12 +4,14 @@
 //!
 //! - Their hashes differ at a revision that both have (HashKV).
 //! - Their [`Position`]s contradict each other: one has applied at least as many entries, and has a lower revision.
-//! - Their [`LogFingerprint`]s contradict each other. That also shows other users, leases or plugins, which HashKV does not cover.
+//! - Their [`LogFingerprint`]s contradict each other. That also shows other users, leases or plugins, which HashKV does
+//!   not cover.
 //!
-//! A member that lags, restarts or installs a snapshot is only at an earlier point of the same history, and gives no such proof.
+//! A member that lags, restarts or installs a snapshot is only at an earlier point of the same history, and gives no
+//! such proof.
 //!
-//! If a quorum agrees, the others are named. They are not always wrong: after a rollback of two machines, the third alone has the
-//! acknowledged writes. So a comparison never justifies a deletion.
+//! If a quorum agrees, the others are named. They are not always wrong: after a rollback of two machines, the third
+//! alone has the acknowledged writes. So a comparison never justifies a deletion.
 
 pub mod schedule;
 #[cfg(test)]
@@ -39,7 +41,8 @@ pub enum HashReply {
     Nothing,
 }
 
-/// A member's state at some applied index in a range. A report does not read the index and the revision at the same instant.
+/// A member's state at some applied index in a range. A report does not read the index and the revision at the same
+/// instant.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Position {
     pub member: MemberId,
@@ -97,8 +100,8 @@ pub fn compare_positions(positions: &[Position], members: usize) -> Agreement {
     Agreement::Minority(Vec::from_iter(minority))
 }
 
-/// The revisions at which to compare hashes, the newest first: the last that all members have which have applied `caught_up`, and
-/// the last that the lagging ones have too. `positions` has one for each member.
+/// The revisions at which to compare hashes, the newest first: the last that all members have which have applied
+/// `caught_up`, and the last that the lagging ones have too. `positions` has one for each member.
 pub fn common_revisions(positions: &[Position], caught_up: Index) -> Vec<Revision> {
     if is_enabled(Failpoint::LowerRevisionEscapes) {
         return Vec::from_iter(positions.iter().map(|position| position.revision).max());
@@ -155,8 +158,8 @@ impl Agreement {
     }
 }
 
-/// The members for which two comparisons in a row raise the alarm CORRUPT. The alarm stops all writes, so both must show the same
-/// difference.
+/// The members for which two comparisons in a row raise the alarm CORRUPT. The alarm stops all writes, so both must
+/// show the same difference.
 pub fn alarmed_members(first: &Agreement, second: &Agreement) -> Vec<MemberId> {
     match second {
         Agreement::Minority(members) if first == second => members.clone(),

@@ -6,12 +6,13 @@
 //!
 //! Of two members that leave at once, at least one sees the other's announcement, and does not count on it.
 //!
-//! A corrupt voter still holds the Raft log, so the quorum may rely on it. But it wants to leave too, and older builds do so
-//! unannounced. So only the holder of the *turn* counts on corrupt voters. The turn is a lease with a fixed id: the Raft log orders
-//! its grants, every release applies them, and it expires by itself. An alarm may forbid leases. Then only healthy voters count.
+//! A corrupt voter still holds the Raft log, so the quorum may rely on it. But it wants to leave too, and older builds
+//! do so unannounced. So only the holder of the *turn* counts on corrupt voters. The turn is a lease with a fixed id:
+//! the Raft log orders its grants, every release applies them, and it expires by itself. An alarm may forbid leases.
+//! Then only healthy voters count.
 //!
-//! A corrupt member's apply may be blocked, and its member list stale. So a healthy voter counts and takes the turn for it, by
-//! [`grant`].
+//! A corrupt member's apply may be blocked, and its member list stale. So a healthy voter counts and takes the turn for
+//! it, by [`grant`].
 
 #[cfg(test)]
 mod tests;
@@ -135,7 +136,8 @@ impl fmt::Display for Obstacle {
             Self::Refused(text) => f.write_str(text),
             Self::NoRoom { dir, needed_bytes } => write!(
                 f,
-                "a rebuild keeps its data and fetches another copy, which takes {} MiB of free space in {dir}; free some",
+                "a rebuild keeps its data and fetches another copy, which takes {} MiB of free space in {dir}; free \
+                 some",
                 needed_bytes.div_ceil(1 << 20)
             ),
             Self::Unanswered => f.write_str("the other members do not answer in time"),
@@ -156,7 +158,8 @@ impl Answer {
             None => return Health::Healthy,
         };
         let is_corrupt = self.is_alarmed || !report.corruption.is_empty();
-        // A corrupt member announces each request for the turn. If that counted, two of them could block each other forever.
+        // A corrupt member announces each request for the turn. If that counted, two of them could block each other
+        // forever.
         if report.is_leaving && (report.is_stopping || !is_corrupt) {
             return Health::Leaving;
         }
@@ -176,8 +179,8 @@ impl Answer {
 }
 
 impl VoterSurvey {
-    /// The voter that takes over leadership, at each attempt. A corrupt leader could not send a Raft snapshot to a member that is
-    /// rebuilt, and only a leader that stays removes surplus members.
+    /// The voter that takes over leadership, at each attempt. A corrupt leader could not send a Raft snapshot to a
+    /// member that is rebuilt, and only a leader that stays removes surplus members.
     pub fn successor(&self) -> Option<MemberId> {
         self.others.iter().find(|voter| voter.health == Health::Healthy && !voter.is_stopping).map(|voter| voter.id)
     }
@@ -241,8 +244,8 @@ pub fn conclude(purpose: Purpose, survey: &VoterSurvey, turn: Turn) -> Result<()
     }
 }
 
-/// Decides for another member whether it may exit for a rebuild. The voter proposes the lease only if the turn would suffice, and
-/// then decides by a new survey, since the previous holder may have left just now.
+/// Decides for another member whether it may exit for a rebuild. The voter proposes the lease only if the turn would
+/// suffice, and then decides by a new survey, since the previous holder may have left just now.
 pub fn grant(survey: &VoterSurvey, turn: Turn) -> Result<(), Obstacle> {
     survey.check(turn)?;
     if survey.count(Health::Healthy) == 0 { Err(Obstacle::NoHealthyVoter) } else { Ok(()) }

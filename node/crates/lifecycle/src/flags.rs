@@ -1,4 +1,5 @@
-//! What the flags alone say about a member: its ids as a founder, its timeouts, and whether two URLs mean the same address.
+//! What the flags alone say about a member: its ids as a founder, its timeouts, and whether two URLs mean the same
+//! address.
 
 use std::net::{IpAddr, ToSocketAddrs as _};
 use std::time::Duration;
@@ -49,8 +50,8 @@ pub(crate) fn check_can_bootstrap(config: &Config) -> Result<()> {
 pub fn warn_if_unfit(config: &Config) {
     if let Some(unfit) = &config.cluster.unfit {
         warn!(
-            "the initial cluster is invalid, and is ignored since this member has data; a rebuild or a new join, also by \
-             --auto-join or --rebuild-if-damaged, is refused until it is corrected",
+            "the initial cluster is invalid, and is ignored since this member has data; a rebuild or a new join, also \
+             by --auto-join or --rebuild-if-damaged, is refused until it is corrected",
             error = unfit
         );
     }
@@ -86,7 +87,8 @@ pub(crate) fn are_same(one: &[Url], other: &[Url], is_same: impl Fn(&Url, &Url) 
     one.len() == other.len() && one.iter().all(|url| is_in(other, url)) && other.iter().all(|url| is_in(one, url))
 }
 
-/// Whether two URL lists resolve to the same addresses. Waits for names that do not resolve yet, as when a cluster starts.
+/// Whether two URL lists resolve to the same addresses. Waits for names that do not resolve yet, as when a cluster
+/// starts.
 fn resolve_alike(one: &[Url], other: &[Url]) -> bool {
     let waiting = Stopwatch::start();
     while one.len() == other.len() && waiting.elapsed() < RESOLVE_TIMEOUT {

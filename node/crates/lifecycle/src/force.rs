@@ -1,7 +1,8 @@
 //! `--force-new-cluster`: makes a member the only one of its cluster.
 //!
-//! Its whole Raft log counts as committed from now on: any entry may have been committed, and no other member is left to ask.
-//! Each step can be repeated, so a start with the same flags resumes after a crash. Any other start is refused then.
+//! Its whole Raft log counts as committed from now on: any entry may have been committed, and no other member is left
+//! to ask. Each step can be repeated, so a start with the same flags resumes after a crash. Any other start is refused
+//! then.
 
 use std::thread;
 
@@ -52,8 +53,8 @@ pub(crate) fn run(config: &Config, mut data: DataDir, bump_revision: u64) -> Res
     Ok(data)
 }
 
-/// Applies the membership changes that only the WAL has, as after a crash. A member that they add must count as dropped: an
-/// unknown one would be accepted as a peer, and could bring the old cluster's log.
+/// Applies the membership changes that only the WAL has, as after a crash. A member that they add must count as
+/// dropped: an unknown one would be accepted as a peer, and could bring the old cluster's log.
 pub fn add_logged_members(member_id: MemberId, members: &Members, recovered: &Recovered, applied: LastApplied) {
     let logged =
         recovered.entries.iter().filter(|entry| entry.index > applied.index && entry.kind != EntryKind::Normal);
@@ -68,7 +69,8 @@ pub fn add_logged_members(member_id: MemberId, members: &Members, recovered: &Re
 fn check_is_member(member_id: MemberId, members: &Members) -> Result<()> {
     if members.get(member_id).is_none() {
         bail!(
-            "--force-new-cluster: the store does not know member {member_id} as one of its cluster; give it a member's directory"
+            "--force-new-cluster: the store does not know member {member_id} as one of its cluster; give it a member's \
+             directory"
         );
     }
     Ok(())
@@ -90,15 +92,16 @@ pub fn keep_only(member_id: MemberId, members: &Members, writer: &mut StoreWrite
     Ok(())
 }
 
-/// Blanks the unapplied membership changes in the WAL, since they would bring other members back. This is safe because no
-/// other member shares this Raft log any more.
+/// Blanks the unapplied membership changes in the WAL, since they would bring other members back. This is safe because
+/// no other member shares this Raft log any more.
 pub fn blank_conf_changes(log: &mut Log, recovered: &mut Recovered, applied: LastApplied) -> Result<()> {
     let changes = |entry: &LogEntry| entry.index > applied.index && entry.kind != EntryKind::Normal;
     let Some(first) = recovered.entries.iter().position(changes) else { return Ok(()) };
     for entry in recovered.entries[first..].iter_mut().filter(|entry| entry.kind != EntryKind::Normal) {
         (entry.kind, entry.data) = (EntryKind::Normal, Bytes::new());
     }
-    // The commit index comes first, so that each entry replaces only the old one and a power failure loses no later entry.
+    // The commit index comes first, so that each entry replaces only the old one and a power failure loses no later
+    // entry.
     recovered.hard_state.commit = recovered.entries.last().map_or(applied.index, |entry| entry.index);
     log.append(&[], Some(&recovered.hard_state), true)?;
     let written = log.append(&recovered.entries[first..], None, true)?;
@@ -107,8 +110,8 @@ pub fn blank_conf_changes(log: &mut Log, recovered: &mut Recovered, applied: Las
     Ok(())
 }
 
-/// Begins the Raft log after the store's applied index. The earlier entries add members that no entry removes, so a member that
-/// joins must get a Raft snapshot in their place.
+/// Begins the Raft log after the store's applied index. The earlier entries add members that no entry removes, so a
+/// member that joins must get a Raft snapshot in their place.
 pub fn drop_applied_entries(log: &mut Log, recovered: &mut Recovered, mark: SnapshotMark) -> Result<()> {
     // A start ignores a mark above the commit index.
     recovered.hard_state.commit = recovered.hard_state.commit.max(mark.index);
@@ -122,7 +125,8 @@ pub fn drop_applied_entries(log: &mut Log, recovered: &mut Recovered, mark: Snap
     Ok(())
 }
 
-/// Applies the rest of the Raft log, and then raises the revision. The entries compare revisions, so they must come first.
+/// Applies the rest of the Raft log, and then raises the revision. The entries compare revisions, so they must come
+/// first.
 fn bump(config: &Config, mut data: DataDir, bump_revision: u64) -> Result<DataDir> {
     let last = data.recovered.entries.last().map_or(data.applied.index, |entry| entry.index);
     data.recovered.hard_state.commit = last.max(data.applied.index);
@@ -146,8 +150,8 @@ fn bump(config: &Config, mut data: DataDir, bump_revision: u64) -> Result<DataDi
     data.writer.commit(data.applied)?;
     data.store.persist()?;
     warn!(
-        "raised the revision, and marked all earlier ones as compacted; remove --force-new-cluster, --bump-revision and \
-         --mark-compacted before the next start",
+        "raised the revision, and marked all earlier ones as compacted; remove --force-new-cluster, --bump-revision \
+         and --mark-compacted before the next start",
         from = from.0,
         revision = to.0
     );

@@ -1,4 +1,5 @@
-//! Decides about a committed entry that needs data which neither this member nor any peer gives just now. It does no I/O.
+//! Decides about a committed entry that needs data which neither this member nor any peer gives just now. It does no
+//! I/O.
 //!
 //! Every member must reach the same outcome, so apply waits, and asks the others how far they have come:
 //!
@@ -11,8 +12,9 @@
 //!
 //! A member gives up, and asks for a rebuild, only for a [lasting fault](Fault::is_lasting).
 //!
-//! A disk may read again what it could not read before. The promise keeps a member from applying then what the others refuse. For
-//! the same reason a refusal is durable before the next entry is applied, and no member gets the entry from the Raft log any more.
+//! A disk may read again what it could not read before. The promise keeps a member from applying then what the others
+//! refuse. For the same reason a refusal is durable before the next entry is applied, and no member gets the entry from
+//! the Raft log any more.
 
 #[cfg(test)]
 mod tests;
@@ -22,7 +24,8 @@ use kuorum_wal::Index;
 
 use crate::fault::Fault;
 
-/// Failed attempts in a row, while all members wait and answer, before this one gives up. Each fetches from all of them.
+/// Failed attempts in a row, while all members wait and answer, before this one gives up. Each fetches from all of
+/// them.
 const ATTEMPTS_TO_GIVE_UP: u32 = 3;
 /// Failed attempts in a row, after another member has applied the entry, before this one asks for a rebuild.
 const ATTEMPTS_TO_REBUILD: u32 = 30;
@@ -201,7 +204,8 @@ impl BlockedEntry {
     }
 }
 
-/// The answer of a member that has passed an entry. No later entry is refused before the asking member has passed this one too.
+/// The answer of a member that has passed an entry. No later entry is refused before the asking member has passed this
+/// one too.
 pub fn state_of_passed(index: Index, last_refused: Option<Index>) -> EntryState {
     if last_refused == Some(index) { EntryState::Refused } else { EntryState::Applied }
 }

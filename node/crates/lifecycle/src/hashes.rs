@@ -148,8 +148,8 @@ pub(crate) fn check_at_start(config: &Config, data: &DataDir, timeout: Duration)
             bail!("{}, and no quorum has the same data: start the other members first", found())
         }
         Agreement::Unclear => bail!(
-            "{}, and no quorum has the same data: decide which member is right, start it with --force-new-cluster, and add \
-             the others anew",
+            "{}, and no quorum has the same data: decide which member is right, start it with --force-new-cluster, and \
+             add the others anew",
             found()
         ),
         Agreement::Agree { .. } | Agreement::Minority(_) => {}

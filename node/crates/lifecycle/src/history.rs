@@ -1,10 +1,11 @@
 //! Tells histories apart. A history is all that follows from one founding or one restore.
 //!
-//! etcd's ids derive from the flags, so two foundings with the same flags have the same ids. But each member draws a random id
-//! for its data directory, and publishes it through Raft before it serves. These ids are the identity of the history: no other
-//! founding has any of them. Every release replicates them, so this needs no feature level.
+//! etcd's ids derive from the flags, so two foundings with the same flags have the same ids. But each member draws a
+//! random id for its data directory, and publishes it through Raft before it serves. These ids are the identity of the
+//! history: no other founding has any of them. Every release replicates them, so this needs no feature level.
 //!
-//! Members of one history can still differ, as after a rollback of machines. So the identity never justifies a deletion.
+//! Members of one history can still differ, as after a rollback of machines. So the identity never justifies a
+//! deletion.
 
 use kuorum_state::cluster::{ClusterId, MemberId, Members};
 use serde::{Deserialize, Serialize};
@@ -70,7 +71,8 @@ impl History {
         self.forced_out.iter().any(|id| !other.removed.contains(id))
     }
 
-    /// Whether the other knows nothing of a `--force-new-cluster` here. A member that has just joined knows only the dropped ids.
+    /// Whether the other knows nothing of a `--force-new-cluster` here. A member that has just joined knows only the
+    /// dropped ids.
     pub fn has_left_behind(&self, other: &Self) -> bool {
         self.forced_out.iter().any(|id| !other.removed.contains(id) && !other.forced_out.contains(id))
     }

@@ -1,17 +1,18 @@
 //! A member's life: how it starts, heals and leaves.
 //!
-//! Each decision is a pure function, which the server and the simulation share. When in doubt, a member keeps its data, waits,
-//! and says why. This crate knows nothing of clients and their requests.
+//! Each decision is a pure function, which the server and the simulation share. When in doubt, a member keeps its data,
+//! waits, and says why. This crate knows nothing of clients and their requests.
 //!
 //! - [`dir`] owns the data directory, its markers, and every deletion in it. [`history`] tells foundings apart.
-//! - [`plan`] decides what a start does. [`start`] executes that, with [`open`], [`restore`], [`rebuild`], [`force`] and
-//!   [`takeover`]. [`peers`] has its requests to other members.
+//! - [`plan`] decides what a start does. [`start`] executes that, with [`open`], [`restore`], [`rebuild`], [`force`]
+//!   and [`takeover`]. [`peers`] has its requests to other members.
 //! - [`review`] compares data that was set aside with the cluster's, and [`disposal`] decides whether it may go.
-//! - [`salvage`] reads whatever a corrupt directory holds. [`coverage`] proves with it that the cluster has all of a copy.
+//! - [`salvage`] reads whatever a corrupt directory holds. [`coverage`] proves with it that the cluster has all of a
+//!   copy.
 //! - [`standing`] and [`second_cluster`] notice that a running member's peers dispute its place.
 //! - [`member_state`] is what a member says of itself. [`advice`] makes of that what to do without a quorum.
-//! - [`repair`], [`give_up`], [`divergence`], [`exit`] and [`replacement`] decide how a running member heals and leaves. [`running`]
-//!   executes that.
+//! - [`repair`], [`give_up`], [`divergence`], [`exit`] and [`replacement`] decide how a running member heals and
+//!   leaves. [`running`] executes that.
 
 pub mod advice;
 pub mod coverage;

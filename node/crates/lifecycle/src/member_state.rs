@@ -153,7 +153,8 @@ pub enum Coverage {
 }
 
 /// The published state. Cheap to clone.
-// A lock, since the threads that start and supervise the member write, and every listener reads. It is held only for a copy.
+// A lock, since the threads that start and supervise the member write, and every listener reads. It is held only for a
+// copy.
 #[derive(Clone, Default)]
 pub struct SharedMemberState(Arc<Mutex<MemberState>>);
 

@@ -1,12 +1,12 @@
 //! Opens the WAL and the store of a data directory, and checks that they belong together and to this member.
 //!
 //! The WAL is created before the store. Both record the member and cluster ids.
-//! A founding member's WAL begins with one entry per member that adds it, as in etcd. A joining member's WAL is empty, and
-//! receives those entries, or a Raft snapshot, from the others.
-//! Both may also be made from a snapshot (see `restore`), and the WAL then begins after the store's applied index. Or they are
-//! made from etcd's data (see `takeover`).
-//! A WAL without a store means an interrupted first start, or a lost store; the store is replayed if the WAL reaches back to
-//! the first entry. A store without its WAL is refused, since acknowledged writes may be missing.
+//! A founding member's WAL begins with one entry per member that adds it, as in etcd. A joining member's WAL is empty,
+//! and receives those entries, or a Raft snapshot, from the others.
+//! Both may also be made from a snapshot (see `restore`), and the WAL then begins after the store's applied index. Or
+//! they are made from etcd's data (see `takeover`).
+//! A WAL without a store means an interrupted first start, or a lost store; the store is replayed if the WAL reaches
+//! back to the first entry. A store without its WAL is refused, since acknowledged writes may be missing.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -123,7 +123,8 @@ impl DataDir {
         history
     }
 
-    /// Whether a committed entry in the WAL publishes this directory's id. After a crash, the store may not have it yet.
+    /// Whether a committed entry in the WAL publishes this directory's id. After a crash, the store may not have it
+    /// yet.
     fn has_logged_publication(&self) -> bool {
         let mut id = Vec::new();
         prost::encoding::encode_varint(self.id, &mut id);
@@ -178,7 +179,8 @@ pub(crate) fn check_is_not_overlaid(member_dir: &MemberDir) -> Result<()> {
     let is_made_at_start = |name: &str| name == dir::BACKUP || (current::is_known(name) && !restored.contains(&name));
     if let Some(name) = dir::names(member_dir.path())?.into_iter().find(|name| is_made_at_start(name)) {
         bail!(
-            "{}: left from the data that a restored directory was copied over: move {} away, and put the restored one in its place",
+            "{}: left from the data that a restored directory was copied over: move {} away, and put the restored one \
+             in its place",
             member_dir.path().join(name).display(),
             member_dir.path().display()
         );
@@ -186,8 +188,8 @@ pub(crate) fn check_is_not_overlaid(member_dir: &MemberDir) -> Result<()> {
     Ok(())
 }
 
-/// The initial members and applied index of an empty store, if the WAL begins with this cluster's founding entries. Otherwise
-/// no member is known until the WAL is applied.
+/// The initial members and applied index of an empty store, if the WAL begins with this cluster's founding entries.
+/// Otherwise no member is known until the WAL is applied.
 fn founders(config: &Config, recovered: &Recovered) -> (Vec<Member>, LastApplied) {
     let founders = members_from_flags(config);
     let begins = |members: &[Member]| recovered.entries.starts_with(&bootstrap_entries(members));
@@ -214,15 +216,15 @@ fn check_wal_covers_store(recovered: &Recovered, applied: LastApplied, store_dir
     Err(CorruptionError(found).into())
 }
 
-/// Checks that a store has applied nothing after a Raft snapshot that the WAL has not recorded. Only a crash during the install
-/// leaves that. Otherwise the WAL is of another time, and must not be changed to fit.
+/// Checks that a store has applied nothing after a Raft snapshot that the WAL has not recorded. Only a crash during the
+/// install leaves that. Otherwise the WAL is of another time, and must not be changed to fit.
 fn check_is_as_received(dir: &MemberDir, store: &str, mark: &SnapshotMark, applied: LastApplied) -> Result<()> {
     if applied.index == mark.index {
         return Ok(());
     }
     let found = format!(
-        "{}: names {store}, which is at applied index {} and does not fit the WAL: one of them has lost data, or an archive was \
-         unpacked over a used directory. Unpack an archive into an empty one",
+        "{}: names {store}, which is at applied index {} and does not fit the WAL: one of them has lost data, or an \
+         archive was unpacked over a used directory. Unpack an archive into an empty one",
         dir.marker_path(Marker::Current).display(),
         applied.index
     );
@@ -266,8 +268,8 @@ pub fn check_own_urls(config: &Config, identity: MemberIdentity, members: &Membe
     // Members that have swapped addresses keep their names.
     if own.name != config.member.name {
         bail!(
-            "{}: the data directory is that of another member, {}, while {} is where member {} is: start this member with its \
-             own --data-dir, or with the peer URLs of the member that the directory belongs to",
+            "{}: the data directory is that of another member, {}, while {} is where member {} is: start this member \
+             with its own --data-dir, or with the peer URLs of the member that the directory belongs to",
             config.member.data_dir.display(),
             identity.member_id,
             advertised.join(","),
@@ -275,8 +277,8 @@ pub fn check_own_urls(config: &Config, identity: MemberIdentity, members: &Membe
         );
     }
     warn!(
-        "the cluster knows another member at the peer URLs of this one; correct them with `etcdctl member update`. Where members have \
-         swapped URLs, give one of them an unused URL first",
+        "the cluster knows another member at the peer URLs of this one; correct them with `etcdctl member update`. \
+         Where members have swapped URLs, give one of them an unused URL first",
         "initial-advertise-peer-urls" = advertised.join(","),
         "local-member-id" = identity.member_id.to_string(),
         "remote-peer-id" = other.id.to_string()
@@ -330,7 +332,8 @@ fn begin_if_founder(config: &Config, dir: &MemberDir, log: &mut Log, recovered: 
     Ok(())
 }
 
-/// Refuses the WAL in --wal-dir if `member` was restored without that flag. Its replay would overwrite the restored store.
+/// Refuses the WAL in --wal-dir if `member` was restored without that flag. Its replay would overwrite the restored
+/// store.
 fn check_no_restored_wal(config: &Config, used: Metadata) -> Result<()> {
     let Some(wal_dir) = &config.member.wal_dir else { return Ok(()) };
     let unused_dir = MemberDir::within(&config.member.data_dir).wal_dir().to_owned();
@@ -338,8 +341,8 @@ fn check_no_restored_wal(config: &Config, used: Metadata) -> Result<()> {
     let unused = FileDisk::open_to_read(&unused_dir).ok().and_then(|disk| Log::read(&disk).ok());
     if unused.is_some_and(|log| log.metadata != used && log.entries.is_empty() && log.snapshot.index > Index::new(0)) {
         bail!(
-            "{}: a restore has made this WAL, and --wal-dir {} has an older one: replace the files there by these, or restore with \
-             --wal-dir",
+            "{}: a restore has made this WAL, and --wal-dir {} has an older one: replace the files there by these, or \
+             restore with --wal-dir",
             unused_dir.display(),
             wal_dir.display()
         );

@@ -1,4 +1,5 @@
-//! The HTTP requests of a member to the peer URLs of the others, and their routes. They need no Raft connection, and no data.
+//! The HTTP requests of a member to the peer URLs of the others, and their routes. They need no Raft connection, and no
+//! data.
 
 pub mod http;
 pub(crate) mod joining;

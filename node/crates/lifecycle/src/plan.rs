@@ -11,10 +11,11 @@
 //!
 //! No plan deletes data: a rebuild sets it aside. The caller executes a plan, looks again, and asks for the next one.
 //!
-//! A member without data can't know whether it has voted before. So with `--auto-join` it joins a running cluster under a new id.
-//! It takes a founder's id only after a moment at which no founder had data. Two equal polls in a row prove such a moment, since
-//! a process that has stopped waiting never waits again. The member records that *agreement* in its data directory, and loses it
-//! with the directory. It goes on waiting until all have agreed, because they need its answers.
+//! A member without data can't know whether it has voted before. So with `--auto-join` it joins a running cluster under
+//! a new id. It takes a founder's id only after a moment at which no founder had data. Two equal polls in a row prove
+//! such a moment, since a process that has stopped waiting never waits again. The member records that *agreement* in
+//! its data directory, and loses it with the directory. It goes on waiting until all have agreed, because they need its
+//! answers.
 
 mod blocker;
 #[cfg(test)]
@@ -45,7 +46,8 @@ pub enum Plan {
     Agree,
     /// Take a founder's id, with an empty store.
     Found,
-    /// Take a founder's id, with the data of `--restore-from`. The result must be the cluster that is `running`, if one is.
+    /// Take a founder's id, with the data of `--restore-from`. The result must be the cluster that is `running`, if one
+    /// is.
     Restore {
         running: Option<ClusterId>,
     },
@@ -161,7 +163,8 @@ pub fn plan(situation: &Situation<'_>) -> Plan {
     }
 }
 
-/// Only members of the same history count. And one that `--force-new-cluster` has dropped may have the only copy of writes.
+/// Only members of the same history count. And one that `--force-new-cluster` has dropped may have the only copy of
+/// writes.
 pub fn standing(own: &OwnData, peers: &[Peer]) -> Standing {
     let Sides { related, other } = sides(&own.history, peers);
     if let Some((url, _)) = related.iter().find(|(_, cluster)| cluster.history.forced_out.contains(&own.member)) {
@@ -199,8 +202,8 @@ fn with_data(situation: &Situation<'_>, own: &OwnData) -> Plan {
     }
 }
 
-/// Either side may be the one that was rolled back. So a member gives way only to a quorum, and serves again once the operator
-/// has stopped the other side.
+/// Either side may be the one that was rolled back. So a member gives way only to a quorum, and serves again once the
+/// operator has stopped the other side.
 fn in_conflict(situation: &Situation<'_>, own: &OwnData, conflict: LogConflict) -> Plan {
     let related = sides(&own.history, situation.peers).related;
     let serving = related.iter().find(|(_, cluster)| cluster.has_quorum || cluster.member.is_none());
@@ -301,7 +304,8 @@ fn beside_backups(backups: &Backups) -> Option<Blocker> {
     }
 }
 
-/// An empty directory without `--auto-join`, as in etcd. If no member answers, the cluster does not exist, or is starting too.
+/// An empty directory without `--auto-join`, as in etcd. If no member answers, the cluster does not exist, or is
+/// starting too.
 fn as_the_flags_say(situation: &Situation<'_>) -> Plan {
     let flags = situation.flags;
     if flags.force_new && flags.founder_count > 1 && !flags.restores {

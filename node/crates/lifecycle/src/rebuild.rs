@@ -1,9 +1,10 @@
 //! Rebuilds a member: sets its data aside, so that it receives that of the other members.
 //!
-//! A member that lost part of its WAL has forgotten its votes and acknowledgements, and Raft relies on both. So the others
-//! remove it and add it again under a new id, which has never voted. The removal needs a quorum without this member, and that
-//! quorum holds every committed entry. The member then starts with an empty WAL, and the leader sends it a Raft snapshot, as
-//! to any lagging member. Its former data stays until `review` has proved that the cluster has all of it.
+//! A member that lost part of its WAL has forgotten its votes and acknowledgements, and Raft relies on both. So the
+//! others remove it and add it again under a new id, which has never voted. The removal needs a quorum without this
+//! member, and that quorum holds every committed entry. The member then starts with an empty WAL, and the leader sends
+//! it a Raft snapshot, as to any lagging member. Its former data stays until `review` has proved that the cluster has
+//! all of it.
 
 use std::fs::File;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Recovers a member from its WAL and its store, on any kind of disk.
 //!
-//! The server uses this with the data directory, and the simulation with in-memory disks. Both get the same checks in the same
-//! order.
+//! The server uses this with the data directory, and the simulation with in-memory disks. Both get the same checks in
+//! the same order.
 
 use std::sync::Arc;
 
@@ -41,8 +41,8 @@ pub fn bootstrap_wal(log: &mut Log, founders: &[Member]) -> Result<(Vec<LogEntry
     Ok((entries, hard_state))
 }
 
-/// Writes a store's first records: its ids and the members. Durable when this returns, since a store without ids would be
-/// accepted next to any WAL.
+/// Writes a store's first records: its ids and the members. Durable when this returns, since a store without ids would
+/// be accepted next to any WAL.
 pub fn bootstrap_store(
     store: &Store,
     writer: &mut StoreWriter,
@@ -72,7 +72,8 @@ pub fn members(store: &Store) -> Result<Members> {
     Ok(members)
 }
 
-/// Makes an applier with the store's state, for a process that applies entries without serving. Also returns its members.
+/// Makes an applier with the store's state, for a process that applies entries without serving. Also returns its
+/// members.
 pub fn applier(store: &Store, writer: StoreWriter, ttl_seconds_min: i64) -> Result<(Applier, Members)> {
     let (leases, alarms, registry) = (Leases::new(ttl_seconds_min), Alarms::default(), PluginRegistry::default());
     let (auth, members) = (Auth::default(), members(store)?);

@@ -1,7 +1,7 @@
 //! Decides whom to ask for a value that this member can't read, and how often. It does no I/O.
 //!
-//! A fetch asks all other members at once, and takes the first good copy. A store may have thousands of corrupt values, so a peer
-//! that one fetch has waited for in vain does not delay the next ones.
+//! A fetch asks all other members at once, and takes the first good copy. A store may have thousands of corrupt values,
+//! so a peer that one fetch has waited for in vain does not delay the next ones.
 
 use std::collections::BTreeMap;
 

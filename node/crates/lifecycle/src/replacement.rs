@@ -6,8 +6,9 @@
 //! | join | `--auto-join` | remove the old member, if any, and add a learner, which promotes itself |
 //! | handover | `member replace` | add a learner, promote it, remove the old member |
 //!
-//! In a handover, an old member that is down goes first if it has the new peer URL, or if the voters that are up are too few for
-//! a larger cluster. Each step follows from the current members alone, so an interrupted replacement goes on from any point.
+//! In a handover, an old member that is down goes first if it has the new peer URL, or if the voters that are up are
+//! too few for a larger cluster. Each step follows from the current members alone, so an interrupted replacement goes
+//! on from any point.
 //!
 //! A removal can't be undone. So it is planned only if the addition that follows it will be accepted.
 
@@ -110,7 +111,8 @@ pub enum Step {
 pub enum Obstacle {
     /// No member has the peer URLs of a first request for a rebuild.
     NotFound,
-    /// This member has a peer URL of the request, and another name. Members that have swapped addresses keep their names.
+    /// This member has a peer URL of the request, and another name. Members that have swapped addresses keep their
+    /// names.
     OtherName(MemberId),
     /// This member has the new member's address, and still answers.
     StillRuns(MemberId),
@@ -120,7 +122,8 @@ pub enum Obstacle {
     QuorumNeeds(MemberId),
     /// The new voter is down, so the old one stays.
     NewVoterDown(MemberId),
-    /// This member has to go first, and the learner limit may then refuse the new one. The client API does not tell that limit.
+    /// This member has to go first, and the learner limit may then refuse the new one. The client API does not tell
+    /// that limit.
     OtherLearners(MemberId),
 }
 

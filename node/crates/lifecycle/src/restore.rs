@@ -7,10 +7,10 @@
 //! member/wal           a WAL that begins after the store's applied index
 //! ```
 //!
-//! A leftover `restoring` means an interrupted restore, whose files are all unusable. A restored cluster is a new cluster. All
-//! its members are made from the same snapshot with the same `--initial-cluster`, so their stores agree. The cluster id depends
-//! on the snapshot, so the others refuse a member that was restored from another one. A takeover creates its member in the same
-//! way (see `takeover`).
+//! A leftover `restoring` means an interrupted restore, whose files are all unusable. A restored cluster is a new
+//! cluster. All its members are made from the same snapshot with the same `--initial-cluster`, so their stores agree.
+//! The cluster id depends on the snapshot, so the others refuse a member that was restored from another one. A takeover
+//! creates its member in the same way (see `takeover`).
 
 use std::fs::{self, File};
 use std::io::Read as _;
@@ -140,8 +140,8 @@ fn in_new_dir(config: &Config, restore: impl FnOnce(u64) -> Result<RestoreSummar
     restored
 }
 
-/// Marks the locked directory, and runs `restore` with the id from [`mark`]. A failure leaves nothing behind, except the marker
-/// of an earlier restore that was cut short.
+/// Marks the locked directory, and runs `restore` with the id from [`mark`]. A failure leaves nothing behind, except
+/// the marker of an earlier restore that was cut short.
 fn attempt(dir: &MemberDir, restore: impl FnOnce(u64) -> Result<RestoreSummary>) -> Result<RestoreSummary> {
     let was_cut_short = dir.has(Marker::Restoring);
     let restored = mark(dir).and_then(restore);
@@ -153,7 +153,8 @@ fn attempt(dir: &MemberDir, restore: impl FnOnce(u64) -> Result<RestoreSummary>)
     restored
 }
 
-/// Refuses non-empty directories, and flags that describe no valid cluster. Leftovers of an interrupted restore are accepted.
+/// Refuses non-empty directories, and flags that describe no valid cluster. Leftovers of an interrupted restore are
+/// accepted.
 fn check_is_new(config: &Config) -> Result<()> {
     check_can_bootstrap(config)?;
     let data_dir = &config.member.data_dir;
@@ -208,8 +209,8 @@ pub(crate) fn check_marker_is_current(dir: &MemberDir) -> Result<()> {
     let has_served = || dir.read_wal().is_some_and(|log| log.hard_state.term > RESTORED_TERM);
     if dir.has(Marker::Restoring) && dir.has_stores()? && has_served() {
         bail!(
-            "{}: this marks a restore that was cut short, but the member has run since. To keep its data, delete this file. To \
-             restore again, move the data directory away",
+            "{}: this marks a restore that was cut short, but the member has run since. To keep its data, delete this \
+             file. To restore again, move the data directory away",
             dir.marker_path(Marker::Restoring).display()
         );
     }

@@ -1,4 +1,5 @@
-//! What a running member does by itself to heal, and to leave. These modules do the I/O for the pure decisions of this crate.
+//! What a running member does by itself to heal, and to leave. These modules do the I/O for the pure decisions of this
+//! crate.
 //!
 //! | module | carries out | on the thread |
 //! |---|---|---|

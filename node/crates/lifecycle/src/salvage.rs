@@ -1,8 +1,9 @@
-//! Rebuilds the state of a stopped member from whatever its files still hold. It changes none of them, and opens no store there.
+//! Rebuilds the state of a stopped member from whatever its files still hold. It changes none of them, and opens no
+//! store there.
 //!
-//! The readable records go into a new store, with placeholders for lost values. The WAL fills those in where it can, and then its
-//! later entries are applied. A WAL that reaches back far enough repeats a lost flush exactly. So the bases are tried from the
-//! oldest, and the first counts from which the replay arrives at the newest readable version.
+//! The readable records go into a new store, with placeholders for lost values. The WAL fills those in where it can,
+//! and then its later entries are applied. A WAL that reaches back far enough repeats a lost flush exactly. So the
+//! bases are tried from the oldest, and the first counts from which the replay arrives at the newest readable version.
 
 mod error;
 mod fill;

@@ -4,12 +4,13 @@
 //! member/second-cluster    the peer URLs of the real cluster's other members, and on a second line the finding
 //! ```
 //!
-//! The first member of a grown cluster often keeps an `--initial-cluster` that names only itself, as with kubeadm. On an empty
-//! directory it has nobody to ask, and founds a cluster of one. But the other members keep dialling it, and a cluster of one has no
-//! peers. So a *lone founder* asks each caller for its members. If it is among them, it records that and exits.
+//! The first member of a grown cluster often keeps an `--initial-cluster` that names only itself, as with kubeadm. On
+//! an empty directory it has nobody to ask, and founds a cluster of one. But the other members keep dialling it, and a
+//! cluster of one has no peers. So a *lone founder* asks each caller for its members. If it is among them, it records
+//! that and exits.
 //!
-//! A member that was restored, has taken over from etcd, or has had other members is no lone founder. Its former peers may still
-//! call, and the transport keeps them from Raft.
+//! A member that was restored, has taken over from etcd, or has had other members is no lone founder. Its former peers
+//! may still call, and the transport keeps them from Raft.
 
 use std::time::Duration;
 
@@ -79,8 +80,8 @@ impl LoneFounder {
         is_lone.then_some(Self { identity: data.identity, members: data.members.clone(), has_served, caller, calls })
     }
 
-    /// Checks calls from now on. The peer URLs must be served already, and clients not yet. A first start blocks here until
-    /// running peers must have called.
+    /// Checks calls from now on. The peer URLs must be served already, and clients not yet. A first start blocks here
+    /// until running peers must have called.
     pub fn watch(mut self, config: &Config, store: &CurrentStore) -> std::io::Result<()> {
         let (waiting, wait) = (Stopwatch::start(), if self.has_served { Duration::ZERO } else { first_wait(config) });
         let mut has_warned = false;
@@ -111,8 +112,8 @@ impl LoneFounder {
         match other_members_of_caller(config, self.identity, call) {
             Ok(urls) if has_been_alone(&self.members, self.identity) => self.exit(config, store, call, &urls),
             Err(error) if !std::mem::replace(has_warned, true) => warn!(
-                "an unknown member calls this cluster of one, and does not confirm that this member belongs to its cluster; if it \
-                 does, stop this member, since its data is lost",
+                "an unknown member calls this cluster of one, and does not confirm that this member belongs to its \
+                 cluster; if it does, stop this member, since its data is lost",
                 "remote-peer-id" = call.from.to_string(),
                 error = format!("{error:#}")
             ),
@@ -125,20 +126,20 @@ impl LoneFounder {
         let served = match self.has_served {
             false => "No client was served".to_owned(),
             true => format!(
-                "IT HAS SERVED CLIENTS: any writes that it acknowledged are missing in the real cluster. They are kept in this \
-                 directory, at revision {} (an empty store is at 1)",
+                "IT HAS SERVED CLIENTS: any writes that it acknowledged are missing in the real cluster. They are kept \
+                 in this directory, at revision {} (an empty store is at 1)",
                 store.get().revision()
             ),
         };
         let finding = format!(
-            "this member has lost its data, and has founded a second cluster on an empty directory: it is member {} of cluster {}, \
-             whose other members are at {urls}. {served}",
+            "this member has lost its data, and has founded a second cluster on an empty directory: it is member {} of \
+             cluster {}, whose other members are at {urls}. {served}",
             call.to, call.cluster
         );
         if let Err(error) = MemberDir::of(config).write(Marker::SecondCluster, format!("{urls}\n{finding}\n")) {
             warn!(
-                "the finding can't be recorded, so do not start this member again as it is, and name the other members in \
-                 --initial-cluster for a rebuild",
+                "the finding can't be recorded, so do not start this member again as it is, and name the other members \
+                 in --initial-cluster for a rebuild",
                 error = error.to_string()
             );
         }
@@ -157,8 +158,8 @@ fn has_been_alone(members: &Members, identity: MemberIdentity) -> bool {
     matches!(&members.list()[..], [only] if only.id == identity.member_id) && members.removed().is_empty()
 }
 
-/// The time within which a running peer calls. On loopback its last attempt was refused at once. Elsewhere it may have met a
-/// host that was down, or a name that did not resolve.
+/// The time within which a running peer calls. On loopback its last attempt was refused at once. Elsewhere it may have
+/// met a host that was down, or a name that did not resolve.
 fn first_wait(config: &Config) -> Duration {
     let is_local = |url: &Url| url.port() == 0 || url.socket_address().is_some_and(|at| at.ip().is_loopback());
     let are_local = config.cluster.advertise_peer_urls.iter().all(is_local);

@@ -1,7 +1,8 @@
 //! Watches whether the peers of a running member still count it as one of them, and keeps its history current.
 //!
-//! A member exits when its own cluster has removed it, or when it has come back without the data that it joined with. It stays
-//! if the other side may be the wrong one: another founding, or a member that was forced away. It then says so.
+//! A member exits when its own cluster has removed it, or when it has come back without the data that it joined with.
+//! It stays if the other side may be the wrong one: another founding, or a member that was forced away. It then says
+//! so.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -25,7 +26,8 @@ use crate::peers::{QUICK_TIMEOUT, poll};
 use crate::plan::{self, ClusterView, OwnData, Peer, Standing};
 use crate::wait_log::WaitLog;
 
-/// How often peers must report this member's removal before it exits: some seconds of dialling two peers on two streams each.
+/// How often peers must report this member's removal before it exits: some seconds of dialling two peers on two streams
+/// each.
 const REMOVAL_REPORTS_MAX: u32 = 40;
 const TICK: Duration = Duration::from_secs(1);
 /// How often a member that has a leader asks the peers that are not connected.
@@ -72,7 +74,8 @@ struct Shared {
     /// The history that was saved last. A lock, since the apply thread and the thread of this module update it.
     history: Mutex<History>,
     is_disputed: AtomicBool,
-    /// Whether it is connected to a leader. A learner never campaigns, so Raft alone would name its last leader for ever.
+    /// Whether it is connected to a leader. A learner never campaigns, so Raft alone would name its last leader for
+    /// ever.
     has_leader: AtomicBool,
     removal_reports: AtomicU32,
 }
@@ -185,8 +188,8 @@ impl StandingWatch {
         std::thread::Builder::new().name("standing".into()).spawn(run).map(drop)
     }
 
-    /// Has the transport dial the members that peers list, and this member's log does not. The leader may be one of them, and may be
-    /// unable to dial this member.
+    /// Has the transport dial the members that peers list, and this member's log does not. The leader may be one of
+    /// them, and may be unable to dial this member.
     fn introduce_unknown(&self, config: &Config, peers: &Peers, answers: &[Peer]) {
         let known = Vec::from_iter(self.0.members.list().into_iter().flat_map(|member| member.peer_urls));
         let knows_more = |view: &ClusterView| view.peer_urls.iter().any(|url| !known.contains(url));

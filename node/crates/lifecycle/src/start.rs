@@ -1,4 +1,5 @@
-//! Brings a member from whatever its directory holds to open data: looks, asks [`plan`], executes the answer, and repeats.
+//! Brings a member from whatever its directory holds to open data: looks, asks [`plan`], executes the answer, and
+//! repeats.
 //!
 //! The waits here have no timeout, since a restart would only wait again.
 
@@ -251,7 +252,8 @@ impl Start<'_> {
         data.dir.finish_copy()?;
         data.dir.record_wal_dir();
         data.dir.remove(Marker::Conflict)?;
-        // The agreement must be gone before the member votes. It would let it take its id again after a loss of its WAL.
+        // The agreement must be gone before the member votes. It would let it take its id again after a loss of its
+        // WAL.
         data.dir.remove(Marker::Agreement)?;
         if config.predecessor.is_none() {
             data.dir.guard_against_etcd();
@@ -306,7 +308,8 @@ impl Start<'_> {
             }
             (Plan::JoinRestored(cluster_id), Some(from)) => {
                 warn!(
-                    "the other members have restored the cluster already; this one gets their data, and reads no backup",
+                    "the other members have restored the cluster already; this one gets their data, and reads no \
+                     backup",
                     "restore-from" = from.file,
                     "cluster-id" = cluster_id.to_string()
                 );

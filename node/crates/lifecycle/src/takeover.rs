@@ -10,12 +10,13 @@
 //! Operators and their tools know only `member`. So before anything is served, Kuorum's files replace etcd's there (see
 //! `move_in`). Until then etcd's files are unchanged, and a lock keeps etcd from starting on them.
 //!
-//! The member keeps etcd's id, term, vote and Raft log, and its store has the applied index of etcd's database. To Raft this is
-//! only a restart, and Raft reconciles the members: an entry that only some have is kept or overwritten as it would be by etcd.
-//! No member decides on its own what was committed.
+//! The member keeps etcd's id, term, vote and Raft log, and its store has the applied index of etcd's database. To Raft
+//! this is only a restart, and Raft reconciles the members: an entry that only some have is kept or overwritten as it
+//! would be by etcd. No member decides on its own what was committed.
 //!
-//! The database may carry the policy of a Kuorum snapshot. It is restored only if no etcd cluster has run on the data, as right
-//! after `etcdutl snapshot restore`. The cluster id then changes with it, so a member that decides otherwise is refused.
+//! The database may carry the policy of a Kuorum snapshot. It is restored only if no etcd cluster has run on the data,
+//! as right after `etcdutl snapshot restore`. The cluster id then changes with it, so a member that decides otherwise
+//! is refused.
 //!
 //! The readers of etcd's files are beside the code of each format: [`EtcdDataDir`], [`snapshot::LiveDatabase`] and
 //! [`kuorum_wal::LiveWal`].
@@ -43,8 +44,8 @@ use crate::restore::{self, InitialRaftState, RestoreInput};
 use crate::salvage::SalvageSource;
 use crate::takeover_layout::{LEGACY_DIR, STAGING};
 
-/// The memory for entries that etcd had already applied. They are kept for members that were stopped earlier. The limit equals
-/// that of a running member's Raft log.
+/// The memory for entries that etcd had already applied. They are kept for members that were stopped earlier. The limit
+/// equals that of a running member's Raft log.
 const OLD_ENTRIES_BYTES_MAX: u64 = 64 << 20;
 /// The term of the entries that `etcdutl snapshot restore` writes. Every leader has a higher one.
 const BOOTSTRAP_TERM: Term = Term::new(1);
@@ -100,8 +101,8 @@ pub fn settle_data_dir(config: &Config) -> Result<DataLocation> {
     }
     if !moving.is_possible() {
         warn!(
-            "the data can't be moved into `member`, which is on another file system or not writable; tools that copy, delete or \
-             replace `member` do not reach it",
+            "the data can't be moved into `member`, which is on another file system or not writable; tools that copy, \
+             delete or replace `member` do not reach it",
             path = dir.path().display().to_string()
         );
         if !dir.has(Marker::Predecessor) {
@@ -176,7 +177,8 @@ pub fn find(config: &Config) -> Result<DataLocation> {
     Ok(DataLocation::of_flags(config))
 }
 
-/// Describes a database of etcd that may be the data that is meant. `None` if it is empty, as etcd makes it on Kuorum's WAL.
+/// Describes a database of etcd that may be the data that is meant. `None` if it is empty, as etcd makes it on Kuorum's
+/// WAL.
 fn written_database(database: &Path) -> Option<String> {
     // An etcd that is killed at once has not written the first page.
     let is_unwritten = fs::metadata(database).is_ok_and(|file| file.len() == 0);
@@ -203,9 +205,9 @@ fn put_empty_database_aside(member_dir: &MemberDir) -> Result<()> {
 fn two_stores(member_dir: &MemberDir, other: &str, other_dir: &Path) -> String {
     let store = current::read(member_dir).map_or_else(|_| current::FIRST.to_owned(), |in_use| in_use.store);
     format!(
-        "{}: a store of Kuorum is here, {}, and {other}. Delete neither: each may have the only copy of writes. To go on with the \
-         first, as after a start of etcd by mistake, move {} out of the data directory. To serve a restored snapshot, move all of {} \
-         away, and put a newly restored `member` in its place",
+        "{}: a store of Kuorum is here, {}, and {other}. Delete neither: each may have the only copy of writes. To go \
+         on with the first, as after a start of etcd by mistake, move {} out of the data directory. To serve a \
+         restored snapshot, move all of {} away, and put a newly restored `member` in its place",
         member_dir.path().join(store).display(),
         revision_text(member_dir),
         other_dir.display(),
@@ -276,8 +278,8 @@ fn take_over(config: &Config, from: &Predecessor) -> Result<()> {
     let database = from.snap_dir.join(DATABASE_FILE);
     if config.restore.is_some() {
         bail!(
-            "{}: an etcd's data, and --restore-from names other data: leave that flag out to go on with etcd's, or name a new \
-             --data-dir",
+            "{}: an etcd's data, and --restore-from names other data: leave that flag out to go on with etcd's, or \
+             name a new --data-dir",
             database.display()
         );
     }
@@ -325,8 +327,8 @@ pub fn initial_state(etcd: EtcdDataDir) -> Result<(RestoreSource, InitialRaftSta
     if has_had_leader {
         if database.has_policy()? {
             warn!(
-                "etcd's data has the plugins and the quota of an earlier Kuorum cluster; they are not restored, because etcd has \
-                 run since: load and set them again"
+                "etcd's data has the plugins and the quota of an earlier Kuorum cluster; they are not restored, \
+                 because etcd has run since: load and set them again"
             );
         }
         database = database.without_policy();
@@ -364,12 +366,14 @@ fn fingerprint(database: &Path) -> Result<String> {
     snapshot::fingerprint(database).with_context(|| database.display().to_string())
 }
 
-/// Compares two fingerprints. The checksum is optional: old fingerprints lack it, and so does that of a corrupt database.
+/// Compares two fingerprints. The checksum is optional: old fingerprints lack it, and so does that of a corrupt
+/// database.
 fn is_same(recorded: &str, found: &str) -> bool {
     recorded.split(' ').zip(found.split(' ')).all(|(recorded, found)| recorded == found)
 }
 
-/// Refuses to continue if etcd's data has changed: the operator ran etcd again for a while, or restored a snapshot there.
+/// Refuses to continue if etcd's data has changed: the operator ran etcd again for a while, or restored a snapshot
+/// there.
 fn check_unchanged(relocated: &Config, from: &Predecessor) -> Result<()> {
     let member_dir = MemberDir::of(relocated);
     let (path, database) = (member_dir.marker_path(Marker::Predecessor), from.snap_dir.join(DATABASE_FILE));
@@ -381,7 +385,8 @@ fn check_unchanged(relocated: &Config, from: &Predecessor) -> Result<()> {
     let found = if !is_same(&recorded, &fingerprint(&database)?) {
         "etcd has run here again since this member took its place, or a snapshot was restored"
     } else if is_new(&database, &member_dir).with_context(|| database.display().to_string())? {
-        "the same snapshot was restored again since this member last started, or the directory was copied without its times"
+        "the same snapshot was restored again since this member last started, or the directory was copied without its \
+         times"
     } else {
         return Ok(());
     };
@@ -405,7 +410,8 @@ fn check_is_not_wiped(relocated: &Config, from: &Predecessor) -> Result<()> {
     let path = relocated.member.data_dir.display().to_string();
     if relocated.restore.is_some() {
         bail!(
-            "{path}: this member has data here, and --restore-from names other data: leave that flag out, or move this directory away"
+            "{path}: this member has data here, and --restore-from names other data: leave that flag out, or move this \
+             directory away"
         );
     }
     warn!("`member` has no data, but this member has some in another directory, and goes on with that", path = path);

@@ -31,8 +31,8 @@ pub(crate) fn check_source(source: &Path) -> Result<()> {
     };
     if let Some(successor) = [data_dir.join(LEGACY_DIR), staging].into_iter().find(has_taken_over) {
         bail!(
-            "{}: a member of Kuorum has gone on from this etcd, in {}: start that one, with --force-new-cluster if the others \
-             are lost",
+            "{}: a member of Kuorum has gone on from this etcd, in {}: start that one, with --force-new-cluster if the \
+             others are lost",
             source.display(),
             successor.display()
         );

@@ -1,8 +1,8 @@
 //! Background jobs: the work that a member does on its own, in parallel with requests.
 //!
-//! - Threads: [`timers`] (lease expiry, scheduled compactions, stuck commits), [`space`] (free disk space and the ballast),
-//!   [`disk`] (physical compaction and defragmentation), `checkpoint` (syncs the store, and checkpoints the key index) and
-//!   [`scrub`] (verifies this member's tables).
+//! - Threads: [`timers`] (lease expiry, scheduled compactions, stuck commits), [`space`] (free disk space and the
+//!   ballast), [`disk`] (physical compaction and defragmentation), `checkpoint` (syncs the store, and checkpoints the
+//!   key index) and [`scrub`] (verifies this member's tables).
 //! - Jobs on the [`scheduler`]: the comparison of the members, and those of [`kuorum_policy::jobs`].
 //!
 //! No job changes replicated state directly. Each proposes a Raft entry instead.

@@ -1,4 +1,5 @@
-//! gRPC client connections to servers of etcd's API. The CLI uses them, and so does a member that calls a discovery service.
+//! gRPC client connections to servers of etcd's API. The CLI uses them, and so does a member that calls a discovery
+//! service.
 
 use std::future::ready;
 use std::io::{Error, ErrorKind};

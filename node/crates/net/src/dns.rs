@@ -1,7 +1,7 @@
 //! DNS queries that the OS's resolver has no call for: SRV records, and all PTR records of an address.
 //!
-//! This is a blocking stub resolver. It reads `/etc/resolv.conf`, queries over UDP, and retries over TCP if the response is
-//! truncated. `simple-dns` builds and parses the messages.
+//! This is a blocking stub resolver. It reads `/etc/resolv.conf`, queries over UDP, and retries over TCP if the
+//! response is truncated. `simple-dns` builds and parses the messages.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
@@ -156,8 +156,9 @@ fn parse_response(kind: TYPE, mut response: Vec<u8>) -> io::Result<Vec<(String, 
     if targets.is_empty() { Err(io::Error::new(ErrorKind::NotFound, "there is no such record")) } else { Ok(targets) }
 }
 
-/// Hides everything that the lookup doesn't need, since `simple-dns` refuses a whole message for one part that it can't parse.
-/// The authority and additional sections become empty, and answers of another type or class become opaque NULL records.
+/// Hides everything that the lookup doesn't need, since `simple-dns` refuses a whole message for one part that it can't
+/// parse. The authority and additional sections become empty, and answers of another type or class become opaque NULL
+/// records.
 fn mask_unwanted(kind: TYPE, response: &mut [u8]) -> Option<()> {
     let questions = usize::from(header_buffer::questions(response).ok()?);
     let answers = usize::from(header_buffer::answers(response).ok()?);

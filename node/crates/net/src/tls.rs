@@ -1,8 +1,8 @@
 //! TLS: the certificates that this member presents, and those that it trusts.
 //!
-//! [`TlsCredentials`] serve one kind of connection: client or peer. They are loaded from files, which are polled every second
-//! after [`MemberTls::start_reloading`]. A new connection uses the latest files, including new CAs. Established connections are
-//! not affected. Unusable files are logged and change nothing.
+//! [`TlsCredentials`] serve one kind of connection: client or peer. They are loaded from files, which are polled every
+//! second after [`MemberTls::start_reloading`]. A new connection uses the latest files, including new CAs. Established
+//! connections are not affected. Unusable files are logged and change nothing.
 //!
 //! Session resumption is off. Each connection is verified anew, so that an expired or revoked certificate is useless.
 //!
@@ -128,8 +128,8 @@ impl MemberTls {
         Ok(Self { clients: TlsCredentials::load(&config.clients)?, peers: TlsCredentials::load(&config.peers)? })
     }
 
-    /// Saves self-signed certificates in the data directory, so that they survive a restart. Then polls all files until the
-    /// process exits. Polling has its own thread, so that a hanging disk blocks nothing else.
+    /// Saves self-signed certificates in the data directory, so that they survive a restart. Then polls all files until
+    /// the process exits. Polling has its own thread, so that a hanging disk blocks nothing else.
     pub fn start_reloading(self) -> Result<()> {
         let mut all = [(self.clients, None), (self.peers, None)];
         for (credentials, _) in &all {
@@ -165,7 +165,8 @@ impl TlsCredentials {
         }
     }
 
-    /// The certificates whose expiry would break new connections, each with its role and file. A generated one has no file.
+    /// The certificates whose expiry would break new connections, each with its role and file. A generated one has no
+    /// file.
     pub fn in_use(&self) -> Vec<(&'static str, Option<&Path>, Certificate)> {
         let (loaded, settings) = (self.0.loaded.read(), &self.0.settings);
         let [own, calling] = [&settings.own, &settings.when_calling].map(|files| Some(&*files.as_ref()?.certificate));

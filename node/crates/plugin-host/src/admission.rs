@@ -1,8 +1,8 @@
 //! Calls admission plugins for write requests.
 //!
-//! Instances are pooled and reused. A call on a warm instance takes a microsecond, and a new instance takes ten to fifty. The
-//! pool is an array of slots, each with a lock that calls only try. Each thread starts its search at its own slot, so I/O
-//! workers do not contend.
+//! Instances are pooled and reused. A call on a warm instance takes a microsecond, and a new instance takes ten to
+//! fifty. The pool is an array of slots, each with a lock that calls only try. Each thread starts its search at its own
+//! slot, so I/O workers do not contend.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -28,8 +28,8 @@ pub use super::bindings::kuorum::policy::types::Ctx;
 
 /// Warm instances per plugin. A node has one I/O worker per core, and each makes one call at a time.
 const WARM_MAX: usize = 16;
-/// The limit on the memory of one plugin's warm instances, assuming that each uses its whole limit. On small machines the limit
-/// is 1/[`WARM_DIVISOR`] of their memory.
+/// The limit on the memory of one plugin's warm instances, assuming that each uses its whole limit. On small machines
+/// the limit is 1/[`WARM_DIVISOR`] of their memory.
 const WARM_BYTES_MAX: u64 = 1 << 30;
 const WARM_DIVISOR: u64 = 16;
 
@@ -181,7 +181,8 @@ impl InstancePool {
         self.slots().find_map(|slot| slot.try_lock().and_then(|mut slot| slot.take()))
     }
 
-    /// Returns an instance to the pool. Drops it if all slots are taken, or if memory is scarce and the pool has another.
+    /// Returns an instance to the pool. Drops it if all slots are taken, or if memory is scarce and the pool has
+    /// another.
     fn put(&self, warm: WarmInstance) {
         let is_free = |slot: &Mutex<Option<WarmInstance>>| slot.try_lock().is_some_and(|slot| slot.is_none());
         if warm.store.data().limiter.is_memory_scarce() && !self.0.iter().all(is_free) {
@@ -232,8 +233,8 @@ impl PreparedPlugin {
         self.0.rules.match_op(op)
     }
 
-    /// Whether a call may take more than about ten milliseconds, too long for an I/O worker. That includes starting a new
-    /// instance after a trap, and the control requests before a quarantine.
+    /// Whether a call may take more than about ten milliseconds, too long for an I/O worker. That includes starting a
+    /// new instance after a trap, and the control requests before a quarantine.
     /// Based on the plugin's limits and its recent call times.
     #[inline]
     pub fn may_take_long(&self) -> bool {
@@ -306,12 +307,13 @@ impl PreparedPlugin {
             return outcome;
         }
         let mut live = start(template);
-        // If other plugins keep the memory, waiting calls would occupy every thread of the pool. So only the first waits.
+        // If other plugins keep the memory, waiting calls would occupy every thread of the pool. So only the first
+        // waits.
         let waits = !lacks_memory.load(Ordering::Relaxed);
         let timeout_ms = if waits { template.plugin.limits.deadline_ms } else { 0 };
         let (began, timeout) = (engine::now(), Duration::from_millis(timeout_ms.into()));
-        // Other calls may release memory soon. This polls, since a notification would slow down every call. An I/O worker never
-        // waits here, because `start_inline` does not return `OutOfMemory`.
+        // Other calls may release memory soon. This polls, since a notification would slow down every call. An I/O
+        // worker never waits here, because `start_inline` does not return `OutOfMemory`.
         while matches!(live, Err(PluginFailure::OutOfMemory { .. })) && began.elapsed() < timeout {
             std::thread::sleep(ticker::TICK);
             if let Some(outcome) = self.check_warm(input) {
@@ -402,8 +404,8 @@ impl Verdict {
     }
 }
 
-/// Whether to retry a failed call on a new instance. Some languages never free memory, so earlier calls can exhaust an instance
-/// through no fault of this request.
+/// Whether to retry a failed call on a new instance. Some languages never free memory, so earlier calls can exhaust an
+/// instance through no fault of this request.
 pub(super) fn is_exhausted(is_used: bool, outcome: &CallResult<AdmissionResult>) -> bool {
     is_used && matches!(outcome, Err(PluginFailure::Trapped { .. } | PluginFailure::OutOfMemory { .. }))
 }

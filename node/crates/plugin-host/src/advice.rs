@@ -8,14 +8,14 @@ use super::compile::one_line;
 use super::instance::PluginFailure;
 use super::limits::{DEADLINE_MS_MAX, FUEL_MAX, MEMORY_BYTES_MAX};
 
-const WASM_BINDGEN: &str = "that is wasm-bindgen, which calls JavaScript. It usually comes with getrandom (feature js or wasm_js), \
-    uuid (js, v4), chrono (wasmbind, a default feature) or time (wasm-bindgen). `cargo tree --target wasm32-unknown-unknown -e \
-    features -i wasm-bindgen` shows which. Turn that feature off, with default-features = false. A call's ctx has the time \
-    and a random seed";
-const WASI: &str = "it has the interfaces of wasi:cli 0.2, and `kuorum plugin build` adapts a module of preview 1 to them. For HTTP \
-    and files, use the SDK's host calls";
-const UNDEFINED: &str = "no linked code defines that function. A dependency probably needs a C library or JavaScript: replace it, \
-    or turn that feature off";
+const WASM_BINDGEN: &str = "that is wasm-bindgen, which calls JavaScript. It usually comes with getrandom (feature js \
+    or wasm_js), uuid (js, v4), chrono (wasmbind, a default feature) or time (wasm-bindgen). `cargo tree --target \
+    wasm32-unknown-unknown -e features -i wasm-bindgen` shows which. Turn that feature off, with default-features = \
+    false. A call's ctx has the time and a random seed";
+const WASI: &str = "it has the interfaces of wasi:cli 0.2, and `kuorum plugin build` adapts a module of preview 1 to \
+    them. For HTTP and files, use the SDK's host calls";
+const UNDEFINED: &str = "no linked code defines that function. A dependency probably needs a C library or JavaScript: \
+    replace it, or turn that feature off";
 
 /// A limit that an operator or a manifest sets.
 #[derive(Clone, Copy)]
@@ -36,7 +36,8 @@ impl Limit {
         match limit < max {
             true => {
                 format!(
-                    "raise the limit with --{}, or with {key} under [limits] in its manifest, unless it loops without end",
+                    "raise the limit with --{}, or with {key} under [limits] in its manifest, unless it loops without \
+                     end",
                     key.replace('_', "-")
                 )
             }
@@ -46,8 +47,8 @@ impl Limit {
 }
 
 impl PluginFailure {
-    /// The end of this failure's message, for a request with these operations. It names the size of the largest value, which is
-    /// often the cause. Empty for other failures, and for a request without a value.
+    /// The end of this failure's message, for a request with these operations. It names the size of the largest value,
+    /// which is often the cause. Empty for other failures, and for a request without a value.
     pub fn value_remark(&self, ops: &[Op<'_>]) -> String {
         let sizes = ops.iter().map(|op| if let Op::Put { value, .. } = op { value.len() } else { 0 });
         match (self, sizes.max()) {

@@ -1,5 +1,5 @@
-//! Tools for plugin authors: build a component from a core module and a manifest, describe it, and call single instances of it
-//! against an in-memory store.
+//! Tools for plugin authors: build a component from a core module and a manifest, describe it, and call single
+//! instances of it against an in-memory store.
 //!
 //! The commands of `cli::plugin` use this, and a member uses the instances for trials.
 //! The checks are a node's own, so no member rejects the
@@ -24,8 +24,8 @@ use super::{PolicyKind, PreparedPlugin, backups, check_interfaces, componentize,
 /// The id of a custom section.
 const CUSTOM: u8 = 0;
 
-/// Adds a manifest to a core module with the interface embedded, or to a component without a manifest, which some toolchains
-/// emit. Returns the component.
+/// Adds a manifest to a core module with the interface embedded, or to a component without a manifest, which some
+/// toolchains emit. Returns the component.
 pub fn make_component(module: &[u8], manifest: &str) -> Result<Vec<u8>, String> {
     let mut component = match module {
         component if Parser::is_component(component) => match inspect::inspect(component) {

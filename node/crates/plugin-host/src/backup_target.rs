@@ -1,8 +1,8 @@
 //! Uploads, downloads, lists and deletes backups through backup target plugins.
 //!
-//! Each operation has its own instance, so a trap affects no other. The plugin's fuel and deadline apply to each piece of a
-//! backup separately. Time that the host spends on network and disk I/O does not count against the deadline, and has its own
-//! limit.
+//! Each operation has its own instance, so a trap affects no other. The plugin's fuel and deadline apply to each piece
+//! of a backup separately. Time that the host spends on network and disk I/O does not count against the deadline, and
+//! has its own limit.
 //!
 //! A call may block for minutes, so it must run on a background thread.
 
@@ -22,8 +22,8 @@ use super::{PolicyKind, PreparedPlugin};
 
 pub use super::bindings::exports::kuorum::policy::backup_target::MetaParam as BackupMeta;
 
-/// Bytes that one call may copy between plugin and host: one part of an upload, or a listing. Each backup in a listing takes
-/// about 250.
+/// Bytes that one call may copy between plugin and host: one part of an upload, or a listing. Each backup in a listing
+/// takes about 250.
 const CALL_BYTES_MAX: usize = 64 << 20;
 /// The largest piece of a backup that one call writes or reads.
 const PIECE_BYTES_MAX: usize = 1 << 20;
@@ -110,8 +110,8 @@ impl PreparedPlugin {
 }
 
 impl TargetInstance {
-    /// Makes an idempotent call, and retries after a transient failure. If the plugin has already retried, the host does not, so
-    /// that retries do not multiply.
+    /// Makes an idempotent call, and retries after a transient failure. If the plugin has already retried, the host
+    /// does not, so that retries do not multiply.
     fn invoke_with_retries<R>(
         &mut self,
         call: impl Fn(&mut Store<HostState>, &Guest) -> wasmtime::Result<Result<R, types::Failure>>,

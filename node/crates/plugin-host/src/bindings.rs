@@ -1,5 +1,5 @@
-//! Host bindings for the plugin interface, generated from `plugin-sdk/wit`. Parameters are borrowed, so a call copies keys and
-//! values only once, into the plugin's memory. Recordings serialize inputs and results as JSON.
+//! Host bindings for the plugin interface, generated from `plugin-sdk/wit`. Parameters are borrowed, so a call copies
+//! keys and values only once, into the plugin's memory. Recordings serialize inputs and results as JSON.
 
 #![allow(
     clippy::all,

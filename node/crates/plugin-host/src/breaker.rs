@@ -1,8 +1,8 @@
 //! The circuit breaker: after consecutive failures a plugin is quarantined for a cooldown, and then one call probes it.
 //!
-//! Each trap costs a new instance, and each missed deadline costs the whole budget, so calling a broken plugin only slows the
-//! member down. During the quarantine, every call fails at once, and the manifest's `on_failure` applies. Callers pass in the
-//! time.
+//! Each trap costs a new instance, and each missed deadline costs the whole budget, so calling a broken plugin only
+//! slows the member down. During the quarantine, every call fails at once, and the manifest's `on_failure` applies.
+//! Callers pass in the time.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
@@ -42,7 +42,8 @@ struct Cooldown {
 }
 
 impl CircuitBreaker {
-    /// Whether a call is allowed. After `true` the caller must report the outcome. Reads the clock only if the breaker is open.
+    /// Whether a call is allowed. After `true` the caller must report the outcome. Reads the clock only if the breaker
+    /// is open.
     #[inline]
     pub(super) fn permits(&self, now: impl FnOnce() -> Instant) -> bool {
         self.failures.load(Ordering::Relaxed) < FAILURES_MAX || self.begin_probe(now())

@@ -4,13 +4,13 @@
 //! <data-dir>/member/plugins/<key>.code    magic, sha256 of what follows, compiled code
 //! ```
 //!
-//! The key is the SHA-256 of the engine's fingerprint and the plugin's file. So code for another wasmtime version, CPU or
-//! configuration is never found. Nothing here comes from another member. Code is verified against its checksum before it runs.
-//! A corrupt entry is removed, and its plugin is recompiled. An unwritable cache only costs time. Entries are renamed into
-//! place without an fsync, because the checksum detects a torn write.
+//! The key is the SHA-256 of the engine's fingerprint and the plugin's file. So code for another wasmtime version, CPU
+//! or configuration is never found. Nothing here comes from another member. Code is verified against its checksum
+//! before it runs. A corrupt entry is removed, and its plugin is recompiled. An unwritable cache only costs time.
+//! Entries are renamed into place without an fsync, because the checksum detects a torn write.
 //!
-//! Commands such as `plugin test` share a directory of the user, without a lock. Each writes its own temporary file. If another
-//! removes a file meanwhile, that costs at most a compilation.
+//! Commands such as `plugin test` share a directory of the user, without a lock. Each writes its own temporary file. If
+//! another removes a file meanwhile, that costs at most a compilation.
 
 use std::fs;
 use std::io;
@@ -49,7 +49,8 @@ pub(super) enum CacheLookup {
 }
 
 impl CodeCache {
-    /// Opens the cache and removes temporary files that a crash left. Nothing is cached while the directory is unusable.
+    /// Opens the cache and removes temporary files that a crash left. Nothing is cached while the directory is
+    /// unusable.
     pub(super) fn open(dir: &Path, fingerprint: [u8; 32]) -> Self {
         let cache = Self { dir: dir.to_owned(), fingerprint };
         if let Err(error) = unless_gone(cache.remove_temp_files()) {

@@ -1,4 +1,5 @@
-//! What the calls of a revision came to on this member: the last failure of each kind, and the notices of the last answer.
+//! What the calls of a revision came to on this member: the last failure of each kind, and the notices of the last
+//! answer.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -16,8 +16,8 @@ pub struct CompactionResult {
 
 /// Members that a plan may name.
 const DEFRAGMENT_MAX: usize = 64;
-const FUTURE_REVISION: &str = "it asks to compact to a revision that does not exist, which deletes all history but the last minute: \
-                               if that number is a time, look up its revision in the timeline";
+const FUTURE_REVISION: &str = "it asks to compact to a revision that does not exist, which deletes all history but the \
+    last minute: if that number is a time, look up its revision in the timeline";
 
 impl PreparedPlugin {
     pub fn compaction(&self, input: &Input<'_>) -> CallResult<CompactionResult> {

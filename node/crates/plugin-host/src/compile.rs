@@ -1,15 +1,16 @@
-//! Compiles plugins in a child process. The node runs its own binary as `kuorum plugin-compile`, pipes the plugin's file to it,
-//! and reads the compiled code back.
+//! Compiles plugins in a child process. The node runs its own binary as `kuorum plugin-compile`, pipes the plugin's
+//! file to it, and reads the compiled code back.
 //!
-//! The compiler handles untrusted input, and some files cost it far more than their size suggests (see `inspect`). So the child
-//! first sets rlimits on address space, CPU time and file size. It dies with the node. It has no wall-clock limit, so a busy
-//! machine only delays it. An error in the plugin comes back as one line.
+//! The compiler handles untrusted input, and some files cost it far more than their size suggests (see `inspect`). So
+//! the child first sets rlimits on address space, CPU time and file size. It dies with the node. It has no wall-clock
+//! limit, so a busy machine only delays it. An error in the plugin comes back as one line.
 //!
-//! In a container the OOM killer may end all processes together. So the node kills the child before the memory limit is reached.
+//! In a container the OOM killer may end all processes together. So the node kills the child before the memory limit is
+//! reached.
 //!
-//! The child runs under SCHED_IDLE, because even a niced process delays requests by some milliseconds. On a machine without idle
-//! time it would never finish, so a child that starves is restarted with only a higher nice value. Code that requests are
-//! waiting for is compiled at the node's own priority.
+//! The child runs under SCHED_IDLE, because even a niced process delays requests by some milliseconds. On a machine
+//! without idle time it would never finish, so a child that starves is restarted with only a higher nice value. Code
+//! that requests are waiting for is compiled at the node's own priority.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Read, Write};
@@ -40,20 +41,22 @@ const OWN_BINARY: &str = "/proc/self/exe";
 /// How often the node polls for the child's exit. A pidfd would need Linux 5.3, and some seccomp profiles deny it.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The child's address space limit. An 18 MB Python component needs about 1.5 GiB, on small machines too. If memory runs out,
-/// the OOM killer picks the child first.
+/// The child's address space limit. An 18 MB Python component needs about 1.5 GiB, on small machines too. If memory
+/// runs out, the OOM killer picks the child first.
 const ADDRESS_SPACE_BYTES_MAX: u64 = 3 << 30;
 const ADDRESS_SPACE_BYTES_MIN: u64 = 2 << 30;
 const MEMORY_DIVISOR: u64 = 2;
 /// The memory that must stay free. It covers the growth of the child and the node between two polls.
 const HEADROOM_DIVISOR: u64 = 8;
 const HEADROOM_BYTES_MAX: u64 = 256 << 20;
-/// The CPU time limit: a base, plus an amount per MiB of the file. An interpreter or a program in Go takes up to 5 s per MiB.
+/// The CPU time limit: a base, plus an amount per MiB of the file. An interpreter or a program in Go takes up to 5 s
+/// per MiB.
 const CPU_SECONDS_BASE: u64 = 10;
 const CPU_SECONDS_PER_MIB: u64 = 12;
 /// Unoptimized, Cranelift needs this much longer.
 const CPU_FACTOR: u64 = if cfg!(slow_compiler) { 10 } else { 1 };
-/// The SCHED_IDLE attempt may wait for a CPU for the CPU time limit divided by this. That is three seconds for a small component.
+/// The SCHED_IDLE attempt may wait for a CPU for the CPU time limit divided by this. That is three seconds for a small
+/// component.
 const IDLE_DIVISOR: u64 = 3;
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 /// The size limit of compiled code, which is about five times the size of its source.
@@ -166,7 +169,8 @@ fn drain(pipe: Option<impl Read>, bytes_max: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Waits for the child, kills it if it starves or memory runs out, and reaps it in any case. Returns `None` if it starved.
+/// Waits for the child, kills it if it starves or memory runs out, and reaps it in any case. Returns `None` if it
+/// starved.
 fn wait(child: &mut Child, timeout: Duration, memory_bytes: u64) -> Result<Option<ExitStatus>, CompileError> {
     let ended_in_time = wait_for_end(child, timeout, memory_bytes);
     if !matches!(ended_in_time, Ok(true)) {
@@ -184,7 +188,8 @@ fn wait_for_end(child: &mut Child, timeout: Duration, memory_bytes: u64) -> Resu
         if memory::anonymous_bytes(child.id()) > used_bytes_max {
             let mib = memory_bytes >> 20;
             return Err(CompileError::Transient(format!(
-                "the compiler needs more memory than is left below the limit of {mib} MiB: raise the limit, or use a smaller plugin"
+                "the compiler needs more memory than is left below the limit of {mib} MiB: raise the limit, or use a \
+                 smaller plugin"
             )));
         }
         if began.elapsed() >= timeout && is_starved(began.elapsed(), metrics::cpu_time_of(child.id()), timeout) {
@@ -195,7 +200,8 @@ fn wait_for_end(child: &mut Child, timeout: Duration, memory_bytes: u64) -> Resu
     Ok(true)
 }
 
-/// Whether a child has spent `timeout` without a CPU. Time in which it computes does not count, since a restart loses its work.
+/// Whether a child has spent `timeout` without a CPU. Time in which it computes does not count, since a restart loses
+/// its work.
 fn is_starved(age: Duration, cpu_time: Option<Duration>, timeout: Duration) -> bool {
     age.saturating_sub(cpu_time.unwrap_or_default()) >= timeout
 }
@@ -242,8 +248,8 @@ pub(super) fn one_line(text: &str) -> String {
     line
 }
 
-/// The main function of the child. It sets its limits, reads the file from stdin, compiles it and writes the code to stdout.
-/// `args` are the arguments after the first.
+/// The main function of the child. It sets its limits, reads the file from stdin, compiles it and writes the code to
+/// stdout. `args` are the arguments after the first.
 pub fn compile_child(mut args: impl Iterator<Item = OsString>) -> ExitCode {
     let lowered = lower_priority(args.next().as_deref().and_then(OsStr::to_str));
     let outcome = lowered.and_then(|()| set_rlimits()).map_err(|error| error.to_string()).and_then(|()| {

@@ -1,4 +1,5 @@
-//! Makes a component of a core module on the author's machine. Go's toolchain knows neither WIT nor WASI 0.2, so this adds both.
+//! Makes a component of a core module on the author's machine. Go's toolchain knows neither WIT nor WASI 0.2, so this
+//! adds both.
 
 use std::collections::BTreeSet;
 

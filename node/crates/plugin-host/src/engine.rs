@@ -19,8 +19,8 @@ use super::ticker::EpochTicker;
 /// How much of the caller's stack a plugin may use. All of the node's threads have far more.
 const STACK_BYTES: usize = 512 * 1024;
 
-/// The size of the pooling allocator. 32 plugins with three revisions each and 16 warm instances per revision make 1,536. The
-/// rest is for calls in flight. An unused slot costs address space, but no memory.
+/// The size of the pooling allocator. 32 plugins with three revisions each and 16 warm instances per revision make
+/// 1,536. The rest is for calls in flight. An unused slot costs address space, but no memory.
 const INSTANCES_MAX: u32 = 2_048;
 const INSTANCE_BYTES_MAX: usize = 4 << 20;
 
@@ -42,8 +42,8 @@ pub(super) struct WasmRuntime {
 
 impl WasmRuntime {
     pub(super) fn start() -> wasmtime::Result<Self> {
-        // The pooling allocator reserves address space up front, which an operator may have limited. The on-demand allocator
-        // is the fallback. It is slower, but works the same.
+        // The pooling allocator reserves address space up front, which an operator may have limited. The on-demand
+        // allocator is the fallback. It is slower, but works the same.
         let engine = Engine::new(&configuration(true)).or_else(|_| Engine::new(&configuration(false)))?;
         let ticker = Arc::new(EpochTicker::default());
         let thread = std::thread::Builder::new().name("plugin-clock".into()).spawn({
@@ -62,8 +62,8 @@ impl WasmRuntime {
         Arc::clone(&self.ticker)
     }
 
-    /// Checks that an endless loop is interrupted at its deadline. Retries, since a busy machine may be late. The error says what
-    /// happened instead.
+    /// Checks that an endless loop is interrupted at its deadline. Retries, since a busy machine may be late. The error
+    /// says what happened instead.
     pub(super) fn self_test(&self) -> Result<Duration, String> {
         let mut tested = self.test();
         for _ in 1..SELF_TESTS {
@@ -107,8 +107,8 @@ impl Drop for WasmRuntime {
     }
 }
 
-/// The engine of the compiler process. It has no pooling allocator, since it instantiates nothing and its address space is
-/// limited.
+/// The engine of the compiler process. It has no pooling allocator, since it instantiates nothing and its address space
+/// is limited.
 pub(super) fn compiler() -> wasmtime::Result<Engine> {
     Engine::new(&configuration(false))
 }
@@ -132,7 +132,8 @@ pub(super) fn fingerprint(engine: &Engine) -> [u8; 32] {
 fn configuration(pooled: bool) -> Config {
     let mut config = Config::new();
     config.wasm_component_model(true).consume_fuel(true).epoch_interruption(true).max_wasm_stack(STACK_BYTES);
-    // A plugin must be deterministic. So NaNs are canonicalized, and relaxed SIMD, whose results depend on the CPU, is off.
+    // A plugin must be deterministic. So NaNs are canonicalized, and relaxed SIMD, whose results depend on the CPU, is
+    // off.
     config.cranelift_nan_canonicalization(true).wasm_relaxed_simd(false);
     // No plugin language needs these features, and turning them off reduces the attack surface.
     config.wasm_memory64(false).wasm_gc(false);

@@ -7,9 +7,9 @@
 //!  [[files]] name = "backups"   --files backups=archive               the path of "archive" (--plugin-dirs)
 //! ```
 //!
-//! Grants are replicated. Secrets and paths are not, and a plugin never sees them. A member that cannot provide a grant reports
-//! that when it prepares the plugin. Only backup target plugins have access, and only on background threads, since network and
-//! disk I/O may take minutes.
+//! Grants are replicated. Secrets and paths are not, and a plugin never sees them. A member that cannot provide a grant
+//! reports that when it prepares the plugin. Only backup target plugins have access, and only on background threads,
+//! since network and disk I/O may take minutes.
 
 mod aws;
 mod azure;

@@ -1,9 +1,9 @@
 //! Keeps one client's requests from quarantining an admission plugin for the others.
 //!
-//! Before the circuit breaker opens, the plugin gets two control requests: one that it has answered before, and a generated one.
-//! If it answers either, the failures were the requests'. While the breaker is open, each connection still gets a probe of its own.
-//! An error that the plugin returns, such as a script's exception, costs no more than a verdict. So it uses up no probe, and
-//! clients that share a connection do not fail with each other.
+//! Before the circuit breaker opens, the plugin gets two control requests: one that it has answered before, and a
+//! generated one. If it answers either, the failures were the requests'. While the breaker is open, each connection
+//! still gets a probe of its own. An error that the plugin returns, such as a script's exception, costs no more than a
+//! verdict. So it uses up no probe, and clients that share a connection do not fail with each other.
 
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
@@ -24,7 +24,8 @@ const LARGE_BYTES: usize = 64 << 10;
 #[derive(Default)]
 pub(super) struct GuardQuarantine {
     answered: OnceLock<SampleRequest>,
-    /// The connections that have had their probe. A lock, since all I/O workers ask. They do only while the breaker is open.
+    /// The connections that have had their probe. A lock, since all I/O workers ask. They do only while the breaker is
+    /// open.
     probed: Mutex<BTreeSet<String>>,
 }
 

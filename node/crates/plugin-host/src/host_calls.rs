@@ -1,8 +1,8 @@
 //! The host functions that plugins import, with one file per interface, as in the SDK.
 //!
-//! Host calls consume no fuel, so they are counted, and too many trap the plugin. They block only on reads of the store, except
-//! that backup target plugins also wait for network and disk I/O. That time does not count against the plugin's deadline, and
-//! has its own limit.
+//! Host calls consume no fuel, so they are counted, and too many trap the plugin. They block only on reads of the
+//! store, except that backup target plugins also wait for network and disk I/O. That time does not count against the
+//! plugin's deadline, and has its own limit.
 
 pub(super) mod backup_rules;
 pub(super) mod backup_status;
@@ -70,8 +70,8 @@ impl HostState {
         Ok(())
     }
 
-    /// Runs network or disk I/O, and extends the plugin's deadline by its duration. Returns `None` without running it unless this
-    /// is a backup target call.
+    /// Runs network or disk I/O, and extends the plugin's deadline by its duration. Returns `None` without running it
+    /// unless this is a backup target call.
     fn external_io<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> wasmtime::Result<Option<T>> {
         if self.call.kind != CallKind::BackupTarget {
             return Ok(None);

@@ -1,9 +1,9 @@
 //! Inspects a plugin's file without compiling it: its format, its manifest, and its complexity.
 //!
-//! This is one pass over the bytes, linear in time and memory. Some small files keep a compiler busy for long. A loop has to
-//! carry every local that is used in it, so a few thousand uses inside a thousand nested loops take half a minute, in only 20 KB.
-//! Such a compile bomb is refused here, with a message that names the function. The limits of the compiler process stop whatever
-//! gets past (see `compile`). Validating the code is left to the compiler.
+//! This is one pass over the bytes, linear in time and memory. Some small files keep a compiler busy for long. A loop
+//! has to carry every local that is used in it, so a few thousand uses inside a thousand nested loops take half a
+//! minute, in only 20 KB. Such a compile bomb is refused here, with a message that names the function. The limits of
+//! the compiler process stop whatever gets past (see `compile`). Validating the code is left to the compiler.
 
 use std::collections::BTreeSet;
 
@@ -106,8 +106,8 @@ pub(super) fn inspect(bytes: &[u8]) -> Result<Inspected, String> {
         });
     } else {
         return Err(format!(
-            "the file is no wasm component: it does not begin as one; a script begins with its manifest in \"{SCRIPT_MARK}\", in \
-             UTF-8, as `kuorum plugin new --lang js` writes it"
+            "the file is no wasm component: it does not begin as one; a script begins with its manifest in \
+             \"{SCRIPT_MARK}\", in UTF-8, as `kuorum plugin new --lang js` writes it"
         ));
     };
     let mut totals = FileTotals::default();
@@ -233,8 +233,8 @@ impl FileTotals {
     }
 }
 
-/// Accepts only plain function types. Subtypes belong to the Wasm GC proposal, which is disabled for plugins. A host that
-/// compiled them anyway could be made to abort (CVE-2026-140416).
+/// Accepts only plain function types. Subtypes belong to the Wasm GC proposal, which is disabled for plugins. A host
+/// that compiled them anyway could be made to abort (CVE-2026-140416).
 fn check_types(group: Result<RecGroup, BinaryReaderError>) -> Result<(), String> {
     for ty in group.map_err(parse_error)?.into_types() {
         let CompositeInnerType::Func(function) = &ty.composite_type.inner else {
@@ -270,7 +270,8 @@ fn check_function(body: &FunctionBody<'_>) -> Result<(), String> {
     let looped_uses_max = LOOPED_USES_FREE + LOOPED_USES_PER_BYTE * bytes as u64;
     if looped_uses > looped_uses_max {
         return Err(format!(
-            "its {bytes} bytes use locals {looped_uses} times, counted once for each loop around, {looped_uses_max} at most"
+            "its {bytes} bytes use locals {looped_uses} times, counted once for each loop around, {looped_uses_max} at \
+             most"
         ));
     }
     Ok(())

@@ -1,7 +1,7 @@
 //! Plugin instances: instantiation, host state, the limits of a call, and its failures.
 //!
-//! An instance is a wasmtime store with the configured component in it. Each call gets fresh fuel and a fresh deadline. A trap
-//! leaves the plugin's memory in an undefined state, so the store is dropped, and the next call gets a new one.
+//! An instance is a wasmtime store with the configured component in it. Each call gets fresh fuel and a fresh deadline.
+//! A trap leaves the plugin's memory in an undefined state, so the store is dropped, and the next call gets a new one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -219,7 +219,8 @@ pub(crate) type CallResult<T> = Result<T, PluginFailure>;
 pub enum PluginFailure {
     /// The circuit breaker is open.
     Quarantined,
-    /// The call has to move to a thread pool. An I/O worker can wait neither for a new instance nor for a damaged value.
+    /// The call has to move to a thread pool. An I/O worker can wait neither for a new instance nor for a damaged
+    /// value.
     StartsSlowly,
     OutOfFuel {
         fuel: u64,
@@ -390,8 +391,8 @@ impl LiveInstance {
 }
 
 impl InstanceTemplate {
-    /// Makes a configured instance. The budget applies to its start functions, and again to `configure`. Fails at once if less
-    /// memory is free than the last instance needed.
+    /// Makes a configured instance. The budget applies to its start functions, and again to `configure`. Fails at once
+    /// if less memory is free than the last instance needed.
     pub(super) fn start(&self, budget: CallBudget) -> CallResult<LiveInstance> {
         let free = self.plugin.memory.check(self.plugin.start_bytes.load(Ordering::Relaxed));
         free.map_err(|NoMemoryLeft { bytes_max }| PluginFailure::OutOfMemory { bytes_max })?;
@@ -471,7 +472,8 @@ impl InstanceTemplate {
         Ok(())
     }
 
-    /// Makes one call within its budget. Returns the result and the cost. The plugin's own result may still be a failure.
+    /// Makes one call within its budget. Returns the result and the cost. The plugin's own result may still be a
+    /// failure.
     pub(super) fn run<R>(
         &self,
         store: &mut Store<HostState>,

@@ -24,8 +24,8 @@ pub enum KvError {
     Failed(String),
 }
 
-/// The error that ends a call whose read has failed on an I/O worker. A thread pool repeats the call, since it may fetch a
-/// damaged value from a peer.
+/// The error that ends a call whose read has failed on an I/O worker. A thread pool repeats the call, since it may
+/// fetch a damaged value from a peer.
 #[derive(Debug)]
 pub(super) struct ReadNeedsPool;
 

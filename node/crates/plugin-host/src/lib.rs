@@ -7,11 +7,13 @@
 //!                                         circuit breaker -> budget -> call -> result or failure <--+
 //! ```
 //!
-//! A plugin is untrusted code. Fuel, epoch interruption and a memory limit bound it, and it sees only its input and its grants.
-//! Every call ends in bounded time, with a result or a [`PluginFailure`]. A circuit breaker quarantines a plugin that keeps failing.
+//! A plugin is untrusted code. Fuel, epoch interruption and a memory limit bound it, and it sees only its input and its
+//! grants. Every call ends in bounded time, with a result or a [`PluginFailure`]. A circuit breaker quarantines a
+//! plugin that keeps failing.
 //!
-//! Calls are synchronous, on the caller's thread. The host's only permanent thread is the epoch ticker. The host changes no
-//! replicated state. It knows nothing of modes, policy epochs, other members, or what a failure means for a request.
+//! Calls are synchronous, on the caller's thread. The host's only permanent thread is the epoch ticker. The host
+//! changes no replicated state. It knows nothing of modes, policy epochs, other members, or what a failure means for a
+//! request.
 
 mod admission;
 mod advice;
@@ -229,7 +231,8 @@ impl fmt::Display for PrepareError {
 
 impl std::error::Error for PrepareError {}
 
-/// The plugin host of a process. It must outlive the calls of its plugins, because its epoch ticker enforces their deadlines.
+/// The plugin host of a process. It must outlive the calls of its plugins, because its epoch ticker enforces their
+/// deadlines.
 pub struct PluginHost {
     runtime: WasmRuntime,
     linker: Linker<HostState>,
@@ -240,7 +243,8 @@ pub struct PluginHost {
     external: ExternalConfig,
     /// The memory of all instances.
     memory: Arc<TotalMemory>,
-    /// Prepared revisions, by the hash of their file. Revisions with the same file share its compiled code, which may be large.
+    /// Prepared revisions, by the hash of their file. Revisions with the same file share its compiled code, which may
+    /// be large.
     // The lock also ensures that only one plugin is compiled at a time, since the compiler may take gigabytes.
     prepared: Mutex<Vec<(Digest, Weak<PreparedInner>)>>,
 }
@@ -248,8 +252,8 @@ pub struct PluginHost {
 type Digest = [u8; 32];
 
 impl PluginHost {
-    /// Starts the engine and tests that it enforces deadlines. Compiled code is cached in `cache_dir`. The error is for the
-    /// operator.
+    /// Starts the engine and tests that it enforces deadlines. Compiled code is cached in `cache_dir`. The error is for
+    /// the operator.
     pub fn start(cache_dir: &Path, compiler: Compiler, reader: Arc<dyn KvReader>) -> Result<Self, String> {
         let runtime = WasmRuntime::start().map_err(|error| format!("the plugin engine does not start: {error:#}"))?;
         let took = runtime.self_test().map_err(|problem| format!("the plugin engine is not safe: {problem}"))?;
@@ -305,8 +309,8 @@ impl PluginHost {
         template.validate_config(&mut first).map_err(PrepareError::Start)?.map_err(PrepareError::Config)?;
         template.configure(&mut first, SETUP).map_err(PrepareError::Start)?;
         template.check_exports(&kinds, &mut first).map_err(PrepareError::World)?;
-        // Later instances skip `validate-config`, and may start faster or slower, so one is tried here. The first is the
-        // fallback, for example when there is no memory for two.
+        // Later instances skip `validate-config`, and may start faster or slower, so one is tried here. The first is
+        // the fallback, for example when there is no memory for two.
         let live = match template.start_inline() {
             Err(PluginFailure::StartsSlowly) => first,
             later => later.map_err(PrepareError::Start)?,
@@ -508,8 +512,8 @@ fn kinds_of(exported: &[String]) -> Result<Vec<PolicyKind>, String> {
 }
 
 impl Manifest {
-    /// Reads the manifest of a component or a core module without compiling it. Checks a component's imports and exports too. The
-    /// error is one sentence.
+    /// Reads the manifest of a component or a core module without compiling it. Checks a component's imports and
+    /// exports too. The error is one sentence.
     pub fn of_file(file: &[u8]) -> Result<Self, String> {
         let inspected = inspect::inspect(file)?;
         let manifest = Self::parse(&inspected.manifest)?;

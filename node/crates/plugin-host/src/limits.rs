@@ -1,7 +1,7 @@
 //! A plugin's resource limits: requested, effective, and the `ResourceLimiter` that enforces the memory limit.
 //!
-//! Fuel measures CPU work, the same on every machine. The deadline stops work that costs time but no fuel. Both are per call.
-//! Memory is limited per instance, and for the instances of all plugins together.
+//! Fuel measures CPU work, the same on every machine. The deadline stops work that costs time but no fuel. Both are per
+//! call. Memory is limited per instance, and for the instances of all plugins together.
 
 use std::fmt;
 use std::sync::Arc;
@@ -157,8 +157,8 @@ impl TotalMemory {
     }
 }
 
-/// Counts the memory and table elements of one store, and refuses growth beyond the limits. Releases the memory from the total
-/// when it is dropped with the store.
+/// Counts the memory and table elements of one store, and refuses growth beyond the limits. Releases the memory from
+/// the total when it is dropped with the store.
 pub(super) struct StoreLimiter {
     total: Arc<TotalMemory>,
     memory_bytes_max: usize,
@@ -194,13 +194,15 @@ impl Drop for StoreLimiter {
     }
 }
 
-/// Whether the module's declared maximum allows this size. wasmtime checks that only after the limiter has counted the growth.
+/// Whether the module's declared maximum allows this size. wasmtime checks that only after the limiter has counted the
+/// growth.
 fn is_allowed(desired: usize, max: Option<usize>) -> bool {
     max.is_none_or(|max| desired <= max)
 }
 
 impl ResourceLimiter for StoreLimiter {
-    /// At the total limit this traps instead of failing the growth, so a plugin does not run on after a transient shortage.
+    /// At the total limit this traps instead of failing the growth, so a plugin does not run on after a transient
+    /// shortage.
     fn memory_growing(&mut self, current: usize, desired: usize, max: Option<usize>) -> wasmtime::Result<bool> {
         let bytes = self.memory_bytes.saturating_sub(current).saturating_add(desired);
         if bytes > self.memory_bytes_max {

@@ -13,8 +13,8 @@ use super::compile::one_line;
 use super::limits::{PluginLimits, RequestedLimits};
 
 pub(super) const SECTION: &str = "kuorum-manifest";
-/// In `kv_read`, asks for the old values of the keys that a request writes. It looks like a prefix, so that older hosts load
-/// the plugin, and only deny the reads.
+/// In `kv_read`, asks for the old values of the keys that a request writes. It looks like a prefix, so that older hosts
+/// load the plugin, and only deny the reads.
 const WRITTEN_KEYS: &[u8] = b"{written}";
 
 /// A manifest is a page of text. Anything longer is refused.
@@ -362,7 +362,8 @@ mod tests {
 
     #[test]
     fn what_an_author_writes_becomes_the_section() {
-        let text = "name = \"a\"\nversion = \"1\"\nkv_read = [\"/l/\"]\n[[admission.match]]\nops = [\"put\"]\nprefix = \"\"\n\
+        let text = "name = \"a\"\nversion = \"1\"\nkv_read = [\"/l/\"]\n[[admission.match]]\nops = [\"put\"]\nprefix = \
+                    \"\"\n\
                     [admission]\nvalue = { first = 64 }\n";
         let (manifest, section) = Manifest::parse_toml(text).unwrap();
         assert_eq!(manifest.admission.as_ref().unwrap().value, InlineValue::First(64));

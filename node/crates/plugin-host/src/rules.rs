@@ -50,8 +50,8 @@ impl MatchRules {
 #[derive(Debug, Default)]
 pub(super) struct Prefixes {
     sorted: Vec<Box<[u8]>>,
-    /// Whether one of them is empty. A special case, because comparing an empty slice takes 200 ns: the CPU is slow on its
-    /// dangling address.
+    /// Whether one of them is empty. A special case, because comparing an empty slice takes 200 ns: the CPU is slow on
+    /// its dangling address.
     cover_all: bool,
 }
 
@@ -78,8 +78,8 @@ impl Prefixes {
         after > 0 && key.starts_with(&self.sorted[after - 1])
     }
 
-    /// Whether the range from `start` to `end` can hold a key with one of the prefixes. As in etcd, an `end` of one zero byte
-    /// means all keys from `start` on.
+    /// Whether the range from `start` to `end` can hold a key with one of the prefixes. As in etcd, an `end` of one
+    /// zero byte means all keys from `start` on.
     fn overlap(&self, start: &[u8], end: &[u8]) -> bool {
         if self.cover(start) {
             return true;

@@ -53,7 +53,8 @@ impl PluginScope {
         self.needs_runtime
     }
 
-    /// Whether the file is a strict script, or uses the calls for time, backups or notices. Older builds have none of them.
+    /// Whether the file is a strict script, or uses the calls for time, backups or notices. Older builds have none of
+    /// them.
     pub fn uses_helpers(&self) -> bool {
         self.uses_helpers
     }

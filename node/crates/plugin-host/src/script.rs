@@ -1,7 +1,8 @@
 //! Policy scripts: JavaScript files with their manifest in a comment at the top.
 //!
-//! The cluster stores the script itself as the plugin's file, so signatures, exports and backups cover it. Each member runs it in
-//! the engine that its binary carries, which is compiled once for all scripts. That engine's source is in `plugin-sdk/js/engine`.
+//! The cluster stores the script itself as the plugin's file, so signatures, exports and backups cover it. Each member
+//! runs it in the engine that its binary carries, which is compiled once for all scripts. That engine's source is in
+//! `plugin-sdk/js/engine`.
 
 mod lint;
 #[path = "../../../../plugin-sdk/js/engine/src/spelling.rs"]

@@ -2,13 +2,13 @@
 //!
 //! A month has up to millions of calls, so two shortcuts are taken:
 //!
-//! - A member starts a new instance for each call, which costs far more than the call. Here an instance is reused. Its last
-//!   answer is compared with that of a new instance, and only a new instance can fail. If the answers differ, the plugin keeps
-//!   state, and the caller must start over without reuse.
+//! - A member starts a new instance for each call, which costs far more than the call. Here an instance is reused. Its
+//!   last answer is compared with that of a new instance, and only a new instance can fail. If the answers differ, the
+//!   plugin keeps state, and the caller must start over without reuse.
 //! - While a plugin faults at every call, a growing share of its calls is assumed to fail in the same way.
 //!
-//! The circuit breaker runs on the virtual clock, and CPU time is derived from fuel. So the outcome is the same on every machine,
-//! unless a call misses its deadline.
+//! The circuit breaker runs on the virtual clock, and CPU time is derived from fuel. So the outcome is the same on
+//! every machine, unless a call misses its deadline.
 
 use std::fmt::Debug;
 use std::time::{Duration, Instant};

@@ -1,7 +1,7 @@
 //! Detects admission plugins that are too slow for an I/O worker.
 //!
-//! The default limits allow a call a tenth of a second. That is too long for an I/O worker, where all its connections wait. So a
-//! plugin that is repeatedly slow is called in a thread pool, until it has been fast for a while.
+//! The default limits allow a call a tenth of a second. That is too long for an I/O worker, where all its connections
+//! wait. So a plugin that is repeatedly slow is called in a thread pool, until it has been fast for a while.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Tests of the whole host with well-behaved and hostile plugins, written in WebAssembly text. The host converts their core
-//! modules to components, as it does for uploaded files.
+//! Tests of the whole host with well-behaved and hostile plugins, written in WebAssembly text. The host converts their
+//! core modules to components, as it does for uploaded files.
 
 pub(super) mod guest;
 mod hostile;
@@ -157,10 +157,12 @@ fn a_plugin_decides_about_the_quota() {
         |answer: &str| test.prepare(&TestPlugin::quota("decides").check(answer)).unwrap().quota(&nearly_full());
     let decided = decides("").unwrap().decision;
     assert_eq!((decided.alarm, decided.limits.len()), (quota::Alarm::None, 0));
-    // result: ok at 64; decision: alarm at 68, limits at 72 and 76. Each limit takes 40 bytes, zeros being one on all keys.
+    // result: ok at 64; decision: alarm at 68, limits at 72 and 76. Each limit takes 40 bytes, zeros being one on all
+    // keys.
     let limits = |count: u32| {
         format!(
-            "(i32.store8 (i32.const 68) (i32.const 2)) (i32.store (i32.const 72) (i32.const 8192)) (i32.store (i32.const 76) (i32.const {count}))"
+            "(i32.store8 (i32.const 68) (i32.const 2)) (i32.store (i32.const 72) (i32.const 8192)) (i32.store \
+             (i32.const 76) (i32.const {count}))"
         )
     };
     let decided = decides(&limits(256)).unwrap().decision;

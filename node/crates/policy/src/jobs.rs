@@ -1,7 +1,7 @@
 //! The background work that plugins decide.
 //!
-//! [`preparation`] is a thread that compiles and starts plugins. [`compaction_plan`], [`quota`] and [`notices`] are futures that
-//! share one thread with other jobs, so plugin calls and disk reads go through [`blocking`].
+//! [`preparation`] is a thread that compiles and starts plugins. [`compaction_plan`], [`quota`] and [`notices`] are
+//! futures that share one thread with other jobs, so plugin calls and disk reads go through [`blocking`].
 //! [`backup_plan`] runs on the backup thread.
 
 pub mod backup_plan;

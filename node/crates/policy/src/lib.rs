@@ -1,8 +1,10 @@
 //! Policy at work on a member.
 //!
-//! Owns the set of loaded plugins, their calls for admission, the jobs that they decide, and the simulator of those jobs.
+//! Owns the set of loaded plugins, their calls for admission, the jobs that they decide, and the simulator of those
+//! jobs.
 //!
-//! Changes replicated state only through proposals. Knows nothing of connections, or of the format and storage of backups.
+//! Changes replicated state only through proposals. Knows nothing of connections, or of the format and storage of
+//! backups.
 
 pub mod backup_id;
 pub mod jobs;

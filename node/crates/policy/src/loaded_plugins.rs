@@ -6,9 +6,10 @@
 //!   prepare thread (local: scopes, what is ready) ---+
 //! ```
 //!
-//! The table changes in the same step as the registry, before the policy epoch does. So a caller that reads the epoch first
-//! and the table second applies the policies of that epoch or of a later one. Apply refuses a write that later policies have
-//! to check. An active plugin is in the table even if it is not ready here, so that no request bypasses it.
+//! The table changes in the same step as the registry, before the policy epoch does. So a caller that reads the epoch
+//! first and the table second applies the policies of that epoch or of a later one. Apply refuses a write that later
+//! policies have to check. An active plugin is in the table even if it is not ready here, so that no request bypasses
+//! it.
 
 pub mod admission;
 pub mod reader;
@@ -39,8 +40,8 @@ use sha2::{Digest as _, Sha256};
 use recorder::Recorders;
 use tail::Broadcaster;
 
-/// The input that all kinds of plugins get: the time, the revision and the calling member. `seed` must be unpredictable. The
-/// host sets the deadline.
+/// The input that all kinds of plugins get: the time, the revision and the calling member. `seed` must be
+/// unpredictable. The host sets the deadline.
 pub fn call_context(store: &Store, raft: &RaftStatus, member: MemberId, registry: &PluginRegistry, seed: u64) -> Ctx {
     Ctx {
         now_ms: clock::unix_ms(),
@@ -62,7 +63,8 @@ type PrepareResult = Result<PreparedPlugin, String>;
 /// How far this member has prepared a revision.
 #[derive(Clone, Default)]
 struct RevisionState {
-    /// The requests that the plugin matches. `None` until its manifest is read; until then every request counts as matching.
+    /// The requests that the plugin matches. `None` until its manifest is read; until then every request counts as
+    /// matching.
     scope: Option<Arc<PluginScope>>,
     outcome: Option<PrepareResult>,
     /// Why there is no outcome yet, if the cause is local to this member, such as a lack of memory.
@@ -222,7 +224,8 @@ pub struct LoadedPlugins(Arc<LoadedState>);
 
 #[derive(Default)]
 struct LoadedState {
-    /// How far each revision is prepared, by identity. A lock, since both apply and the prepare thread rebuild the table.
+    /// How far each revision is prepared, by identity. A lock, since both apply and the prepare thread rebuild the
+    /// table.
     state: Mutex<BTreeMap<Bytes, RevisionState>>,
     /// Replaced as a whole. The lock is held only to copy the pointer.
     table: RwLock<Arc<PluginTable>>,

@@ -5,10 +5,11 @@
 //!                                   (real)     (real)
 //! ```
 //!
-//! The plugin runs in the real host. Its plans pass through the functions that a member's jobs call. The store, the members
-//! and the backup target are models: see [`store`]. Time jumps to the next moment at which anything is due.
+//! The plugin runs in the real host. Its plans pass through the functions that a member's jobs call. The store, the
+//! members and the backup target are models: see [`store`]. Time jumps to the next moment at which anything is due.
 //!
-//! Nothing here reads a clock or draws a random number. The work is bounded, and a run that reaches the bound ends early.
+//! Nothing here reads a clock or draws a random number. The work is bounded, and a run that reaches the bound ends
+//! early.
 
 mod backups;
 mod compaction;
@@ -216,7 +217,8 @@ impl<'a> Cluster<'a> {
 
     fn ctx(&self) -> Ctx {
         let revision = self.store.revision().0;
-        // Seeds vary in all bits, as a member's do, but are the same in every run. The factor is that of Fibonacci hashing.
+        // Seeds vary in all bits, as a member's do, but are the same in every run. The factor is that of Fibonacci
+        // hashing.
         let seed = (self.report.calls + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         Ctx {
             now_ms: self.clock_ms(),

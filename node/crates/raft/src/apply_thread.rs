@@ -1,7 +1,8 @@
-//! The apply thread: batches of committed entries in, responses and watch events out. An idle sole voter applies on its raft
-//! thread instead, see [`ApplyQueue::try_apply`].
+//! The apply thread: batches of committed entries in, responses and watch events out. An idle sole voter applies on its
+//! raft thread instead, see [`ApplyQueue::try_apply`].
 //!
-//! A batch ends before an entry that needs corrupt data. The [`CorruptionHandler`] then decides whether it is repeated or refused.
+//! A batch ends before an entry that needs corrupt data. The [`CorruptionHandler`] then decides whether it is repeated
+//! or refused.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,8 +28,8 @@ use crate::consensus::event::RaftEvent;
 use crate::consensus::handle::SharedStatus;
 use crate::consensus::pending::{ResultBatch, Waiter};
 
-/// Entries applied in one batch of the store. Large enough to amortise the batch's fixed cost, and small enough that the first
-/// response of a long backlog does not wait for the last.
+/// Entries applied in one batch of the store. Large enough to amortise the batch's fixed cost, and small enough that
+/// the first response of a long backlog does not wait for the last.
 const BATCH_ENTRIES_MAX: usize = 1_024;
 /// The store is measured after a batch of this size. Its values may be compressed, and the quota counts bytes on disk.
 const MEASURED_BYTES_MIN: u64 = 16 << 10;
@@ -61,8 +62,8 @@ pub trait CorruptionHandler: Send {
     /// The entry that an earlier process has promised not to apply by itself.
     fn given_up(&self) -> Option<Index>;
 
-    /// Decides about an entry whose data can't be read. All entries before it are committed. There is no error for the entry of
-    /// [`CorruptionHandler::given_up`] until that has been tried.
+    /// Decides about an entry whose data can't be read. All entries before it are committed. There is no error for the
+    /// entry of [`CorruptionHandler::given_up`] until that has been tried.
     fn resolve(&mut self, index: Index, error: Option<&StorageError>) -> Resolution;
 
     /// Reports that this entry is committed. If it was refused, the store must be durable on return.
@@ -127,8 +128,9 @@ pub fn start(parts: ApplyParts) -> std::io::Result<(ApplyQueue, JoinHandle<()>)>
 }
 
 /// The task queue of the apply thread.
-// A lock rather than an owner: an idle sole voter applies a single entry on the raft thread. That saves one of the two wakeups
-// that a lone client's put waits for. The lock holder drains the inbox first or finds it empty, so entries stay in order.
+// A lock rather than an owner: an idle sole voter applies a single entry on the raft thread. That saves one of the two
+// wakeups that a lone client's put waits for. The lock holder drains the inbox first or finds it empty, so entries stay
+// in order.
 #[derive(Clone)]
 pub struct ApplyQueue {
     inbox: Arc<Inbox<ApplyTask>>,
@@ -149,8 +151,8 @@ impl ApplyQueue {
         self.inbox.push(task);
     }
 
-    /// Applies on the calling thread. Returns the entries instead if apply is busy, has queued tasks, or would have to wait. Only the
-    /// one thread that pushes may call this, and it needs a stack of [`TXN_STACK_BYTES`].
+    /// Applies on the calling thread. Returns the entries instead if apply is busy, has queued tasks, or would have to
+    /// wait. Only the one thread that pushes may call this, and it needs a stack of [`TXN_STACK_BYTES`].
     pub(crate) fn try_apply(&self, committed: Vec<CommittedEntry>) -> Result<(), Vec<CommittedEntry>> {
         match self.apply_loop.try_lock() {
             Some(mut apply_loop) if self.inbox.is_empty() && apply_loop.unreadable.is_none() => {
@@ -198,7 +200,8 @@ impl ApplyQueue {
         self.inbox.is_empty()
     }
 
-    /// Takes back a [`Resolution::Stop`], so that the next turn asks the handler again. The simulation's handler can't block.
+    /// Takes back a [`Resolution::Stop`], so that the next turn asks the handler again. The simulation's handler can't
+    /// block.
     #[cfg(any(test, feature = "testing"))]
     pub fn resume(&self) {
         if let Some(unreadable) = &mut self.apply_loop.lock().unreadable {

@@ -1,9 +1,9 @@
 //! Raft consensus: who leads, which entries are committed, and when a read is linearizable.
 //!
-//! [`driver`] owns the raft-rs node and is a plain function from events to effects. It does no I/O, reads no clock and draws no
-//! random number, so a simulation can replay it. [`round`] executes the effects (WAL writes, apply, responses) in the order that
-//! safety requires, both in the server and in the simulation. [`runner`] has the server's threads. [`peer_handler`] receives peer
-//! messages, which [`wire`] encodes. All other code holds a [`RaftHandle`].
+//! [`driver`] owns the raft-rs node and is a plain function from events to effects. It does no I/O, reads no clock and
+//! draws no random number, so a simulation can replay it. [`round`] executes the effects (WAL writes, apply, responses)
+//! in the order that safety requires, both in the server and in the simulation. [`runner`] has the server's threads.
+//! [`peer_handler`] receives peer messages, which [`wire`] encodes. All other code holds a [`RaftHandle`].
 //!
 //! Only the modules below name the crate `raft`.
 

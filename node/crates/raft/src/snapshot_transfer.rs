@@ -1,9 +1,9 @@
 //! Raft snapshot transfer, to a member that needs entries which the leader's log has dropped.
 //!
-//! The leader exports all records of its store as of its last commit, and streams them over a dedicated connection at a limited
-//! rate ([`send`]). The receiver imports them into a new store next to the one in use ([`receive`]), and acknowledges once that
-//! is durable. Raft then decides whether to install the snapshot, and the apply thread installs it. An interrupted transfer
-//! starts over. At most one transfer runs in each direction.
+//! The leader exports all records of its store as of its last commit, and streams them over a dedicated connection at a
+//! limited rate ([`send`]). The receiver imports them into a new store next to the one in use ([`receive`]), and
+//! acknowledges once that is durable. Raft then decides whether to install the snapshot, and the apply thread installs
+//! it. An interrupted transfer starts over. At most one transfer runs in each direction.
 //!
 //! ```text
 //! leader                                       receiver

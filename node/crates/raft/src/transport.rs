@@ -1,7 +1,8 @@
 //! The peer transport: connections between members.
 //!
-//! Every member dials one connection to every peer for each [`PeerStream`], and writes to those. It reads from the connections
-//! that its peers have dialled. If only one of two members can dial the other, it dials the connections of both ([`route`]). Both kinds share the peer URL with the peer HTTP endpoints. They begin with [`MAGIC`] and a
+//! Every member dials one connection to every peer for each [`PeerStream`], and writes to those. It reads from the
+//! connections that its peers have dialled. If only one of two members can dial the other, it dials the connections of
+//! both ([`route`]). Both kinds share the peer URL with the peer HTTP endpoints. They begin with [`MAGIC`] and a
 //! handshake that identifies both sides. This module does not interpret frames: it passes them to a [`PeerHandler`].
 //!
 //! - [`dial`]: dialling a peer
@@ -48,7 +49,8 @@ pub use transfer::TransferConnection;
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the connections to a removed member stay open. If it led, it must still transfer leadership.
 const REMOVAL_GRACE: Duration = Duration::from_secs(1);
-/// How many *guests* may be connected: peers that this member's log does not list yet. They are served, and more are refused.
+/// How many *guests* may be connected: peers that this member's log does not list yet. They are served, and more are
+/// refused.
 const GUESTS_MAX: usize = 16;
 /// etcd's error, which start scripts look for.
 const CLUSTER_MISMATCH: &str = "cluster ID mismatch";
@@ -119,7 +121,8 @@ struct PeersInner {
     handler: Arc<dyn PeerHandler>,
     inbound: Arc<InboundConnections>,
     members: Members,
-    // A lock, because the raft thread sends while links are added and removed. Only membership changes and guests write-lock it.
+    // A lock, because the raft thread sends while links are added and removed. Only membership changes and guests
+    // write-lock it.
     links: RwLock<BTreeMap<MemberId, PeerLinks>>,
     // A lock, because each inbound connection has a thread.
     dropped_caller: Mutex<Vec<String>>,
@@ -208,8 +211,8 @@ impl Peers {
         Ok(())
     }
 
-    /// Dials a member that this member's log does not list yet, as a guest. If nobody can dial this member, it has no other way to
-    /// get that log.
+    /// Dials a member that this member's log does not list yet, as a guest. If nobody can dial this member, it has no
+    /// other way to get that log.
     pub fn introduce(&self, id: MemberId, urls: &[String]) {
         let mut links = self.0.links.write();
         let has_room = links.values().filter(|links| links.is_guest).count() < GUESTS_MAX;
@@ -231,8 +234,9 @@ impl Peers {
         self.0.members.get(id).is_some()
     }
 
-    /// Reports a caller to the handler if this member is the only one of its cluster, and returns whether it is. The only voter
-    /// has every membership change in its own log. So the caller has another history, or will be known after WAL replay.
+    /// Reports a caller to the handler if this member is the only one of its cluster, and returns whether it is. The
+    /// only voter has every membership change in its own log. So the caller has another history, or will be known after
+    /// WAL replay.
     fn report_if_alone(&self, hello: &Handshake) -> bool {
         let is_alone = matches!(&self.0.members.list()[..], [only] if only.id == self.0.identity.member_id);
         if is_alone {
@@ -258,8 +262,8 @@ impl Peers {
         Ok([start(PeerStream::Messages)?, start(PeerStream::Requests)?])
     }
 
-    /// Checks a handshake. An unknown peer may be accepted as a guest: it may have been added while this member was down, or this
-    /// member may have just joined.
+    /// Checks a handshake. An unknown peer may be accepted as a guest: it may have been added while this member was
+    /// down, or this member may have just joined.
     fn admit(&self, hello: &Handshake) -> Result<(), (RefusalReason, String)> {
         self.report_if_alone(hello);
         check(self.0.identity, &self.0.members, hello).map_err(|refusal| match refusal {
@@ -282,8 +286,8 @@ impl Peers {
         Err((RefusalReason::UnknownMember, format!("member {} is not known here, and {obstacle}", hello.from)))
     }
 
-    /// Checks a peer again that was accepted before this member's log had its data directory id, as just after a start. Returns
-    /// whether that id is known now.
+    /// Checks a peer again that was accepted before this member's log had its data directory id, as just after a start.
+    /// Returns whether that id is known now.
     ///
     /// # Errors
     /// Why the peer is refused now.
@@ -382,8 +386,8 @@ impl Peers {
         self.0.local.urls.iter().any(|own| own == url)
     }
 
-    /// The URLs at which any peer may be if members have swapped addresses, which shows in this member having a peer's URL.
-    /// Otherwise there are none.
+    /// The URLs at which any peer may be if members have swapped addresses, which shows in this member having a peer's
+    /// URL. Otherwise there are none.
     fn swapped_urls(&self, others: &[Member]) -> Vec<String> {
         let known = || others.iter().flat_map(|other| &other.peer_urls);
         if !known().any(|url| self.advertises(url)) {
@@ -428,7 +432,8 @@ impl Peers {
         links.get(&to).is_some_and(|links| links.streams[stream as usize].writer.send(urgent, kind, write))
     }
 
-    /// Takes over a connection to the peer URL that begins with [`MAGIC`], which is still unread. Drops `permit` when it ends.
+    /// Takes over a connection to the peer URL that begins with [`MAGIC`], which is still unread. Drops `permit` when
+    /// it ends.
     pub fn accept(&self, connection: PeerSocket, permit: impl Send + 'static) {
         self.0.inbound.accept(connection, permit);
     }
@@ -457,8 +462,8 @@ impl PeerLinks {
 
 fn forced_out(hello: &Handshake) -> (RefusalReason, String) {
     let detail = format!(
-        "member {} has been permanently removed from cluster {} by --force-new-cluster, and may have writes that this cluster \
-         lacks: keep its data, and see `kuorum status`",
+        "member {} has been permanently removed from cluster {} by --force-new-cluster, and may have writes that this \
+         cluster lacks: keep its data, and see `kuorum status`",
         hello.from, hello.cluster
     );
     (RefusalReason::ForcedOut, detail)
@@ -488,8 +493,9 @@ fn check(identity: MemberIdentity, members: &Members, hello: &Handshake) -> Resu
     }
     if members.was_removed(from) {
         let detail = format!(
-            "member {from} has been permanently removed from cluster {cluster_id}: to run it again, add it anew (member add), and \
-             run `kuorum member rebuild` there, which sets its data aside. If a rebuild was cut short there, only run that again"
+            "member {from} has been permanently removed from cluster {cluster_id}: to run it again, add it anew \
+             (member add), and run `kuorum member rebuild` there, which sets its data aside. If a rebuild was cut \
+             short there, only run that again"
         );
         return Err((RefusalReason::Removed, detail));
     }
@@ -499,9 +505,9 @@ fn check(identity: MemberIdentity, members: &Members, hello: &Handshake) -> Resu
     let Some(known) = members.get(from) else { return Ok(()) };
     if known.data_dir != 0 && hello.data_dir != 0 && known.data_dir != hello.data_dir {
         let detail = format!(
-            "member {from} has another data directory than the one it joined with. If that is lost, so is what it acknowledged: \
-             remove the member from the cluster and add it anew, with `kuorum member rebuild`, which sets its data aside. If it has \
-             older data, this cluster was founded beside it: see `kuorum status`"
+            "member {from} has another data directory than the one it joined with. If that is lost, so is what it \
+             acknowledged: remove the member from the cluster and add it anew, with `kuorum member rebuild`, which \
+             sets its data aside. If it has older data, this cluster was founded beside it: see `kuorum status`"
         );
         return Err((RefusalReason::Wiped, detail));
     }

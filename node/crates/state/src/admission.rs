@@ -1,9 +1,9 @@
 //! Admission checks. A request that is malformed, too large or over quota is never proposed.
 //!
-//! Only an [`Admitted`] command can be proposed, and only this module makes one, so the type proves the checks. Their order is
-//! etcd's: space, then validity, then size. A write that admission plugins must check waits in between as [`CheckedWrite`], and is
-//! admitted with an [`AdmissionStamp`]. This module refuses everything that could make apply fail. Apply repeats the checks, because
-//! entries proposed by other members have not passed through here.
+//! Only an [`Admitted`] command can be proposed, and only this module makes one, so the type proves the checks. Their
+//! order is etcd's: space, then validity, then size. A write that admission plugins must check waits in between as
+//! [`CheckedWrite`], and is admitted with an [`AdmissionStamp`]. This module refuses everything that could make apply
+//! fail. Apply repeats the checks, because entries proposed by other members have not passed through here.
 
 pub mod permission;
 pub mod space;
@@ -54,8 +54,8 @@ pub enum WriteRequest {
     LeaseRevoke(LeaseRevokeRequest),
 }
 
-/// Calls `visitor` on the operations of both branches of a transaction, in order, descending into nested transactions. Sets
-/// `conditional` if any transaction has compares. Plugins and apply number a request's deletes in this order.
+/// Calls `visitor` on the operations of both branches of a transaction, in order, descending into nested transactions.
+/// Sets `conditional` if any transaction has compares. Plugins and apply number a request's deletes in this order.
 pub fn visit_operations<'a>(
     request: &'a TxnRequest,
     conditional: &mut bool,
@@ -129,10 +129,12 @@ impl Admitter {
         Self { limits, disk_usage, free_space, epoch: registry.epoch(), quota: registry.quota().clone() }
     }
 
-    /// Checks the space for a write, then validates it. See [`Admitter::read_only_txn`] for a transaction that only reads.
+    /// Checks the space for a write, then validates it. See [`Admitter::read_only_txn`] for a transaction that only
+    /// reads.
     ///
     /// # Errors
-    /// `NoSpace` if the store would exceed its quota, `DiskFull` if its disk is nearly full, or else the validation error.
+    /// `NoSpace` if the store would exceed its quota, `DiskFull` if its disk is nearly full, or else the validation
+    /// error.
     pub fn check(&self, write: WriteRequest) -> Result<CheckedWrite, Refusal> {
         let cost_bytes = match &write {
             WriteRequest::Put(put) => space::put_cost(put),
@@ -167,8 +169,8 @@ impl Admitter {
         Ok(CheckedWrite { command, cost_bytes })
     }
 
-    /// A stamp with the current policy epoch and an empty read set. Take it before calling plugins, so that a policy change
-    /// during the call forces another check.
+    /// A stamp with the current policy epoch and an empty read set. Take it before calling plugins, so that a policy
+    /// change during the call forces another check.
     pub fn stamp(&self) -> AdmissionStamp {
         AdmissionStamp { epoch: self.epoch.get(), ..AdmissionStamp::default() }
     }
@@ -249,8 +251,8 @@ impl Admitter {
         self.admit_plain(Command::Auth(Box::new(change)))
     }
 
-    /// Admits a plugin change, which no plugin checks. Apply validates it against the plugins as of its entry. `note` names the
-    /// operator who requests it, and is `None` if a member does.
+    /// Admits a plugin change, which no plugin checks. Apply validates it against the plugins as of its entry. `note`
+    /// names the operator who requests it, and is `None` if a member does.
     ///
     /// # Errors
     /// Returns `NoSpace` when a chunk of a component would make the store exceed its quota.
@@ -285,7 +287,8 @@ impl Admitter {
         Admitted(Command::Catalog(Box::new(command)), AdmissionStamp::default())
     }
 
-    /// Admits a membership change. Apply validates it against the members as of its entry. The caller must validate its URLs.
+    /// Admits a membership change. Apply validates it against the members as of its entry. The caller must validate its
+    /// URLs.
     pub fn membership(change: MemberChange) -> Admitted {
         Admitted(Command::Membership(change), AdmissionStamp::default())
     }
@@ -295,13 +298,15 @@ impl Admitter {
         Admitted(Command::Version(change), AdmissionStamp::default())
     }
 
-    /// Admits a higher feature level, for which these members have raised their fences. Apply checks that there is no other.
+    /// Admits a higher feature level, for which these members have raised their fences. Apply checks that there is no
+    /// other.
     pub fn level(level: Level, confirmed: impl IntoIterator<Item = MemberId>) -> Admitted {
         let command = LevelCommand { level: level.0, confirmed: confirmed.into_iter().map(|id| id.0).collect() };
         Admitted(Command::Level(Box::new(command)), AdmissionStamp::default())
     }
 
-    /// Admits the attributes that a member publishes at startup. They come from no client, so there is nothing to check.
+    /// Admits the attributes that a member publishes at startup. They come from no client, so there is nothing to
+    /// check.
     pub fn member_attributes(request: ClusterMemberAttrSetRequest) -> Admitted {
         Admitted(Command::MemberAttributes(request), AdmissionStamp::default())
     }

@@ -16,8 +16,9 @@ pub struct Alarms(Arc<RwLock<BTreeSet<(i32, u64)>>>);
 
 /// The member id of a NOSPACE alarm that a quota plugin raised.
 pub const NO_MEMBER: u64 = 0;
-/// The member id of the NOSPACE alarm for low disks. It is the only alarm that members clear by themselves. An id of its own
-/// keeps it apart from those of quotas and operators, and tells every member its cause. Apply treats it like any other id.
+/// The member id of the NOSPACE alarm for low disks. It is the only alarm that members clear by themselves. An id of
+/// its own keeps it apart from those of quotas and operators, and tells every member its cause. Apply treats it like
+/// any other id.
 pub const LOW_DISKS: u64 = 0xd15c;
 
 impl Alarms {

@@ -1,12 +1,13 @@
 //! Applies committed entries to the state machine, identically on every member.
 //!
-//! Apply is deterministic: no await, no clock, no randomness. The effect of an entry depends only on the entries before it.
-//! A refusal is deterministic too: the client gets it, and the entry counts as applied. A storage error is not, so the process
-//! stops: it no longer knows what its store holds. An entry that only a newer build knows stops it too. An entry reads all that
-//! it needs before it changes anything, so one that meets corruption can be repeated, see [`Applier::is_repeatable`].
+//! Apply is deterministic: no await, no clock, no randomness. The effect of an entry depends only on the entries before
+//! it. A refusal is deterministic too: the client gets it, and the entry counts as applied. A storage error is not, so
+//! the process stops: it no longer knows what its store holds. An entry that only a newer build knows stops it too. An
+//! entry reads all that it needs before it changes anything, so one that meets corruption can be repeated, see
+//! [`Applier::is_repeatable`].
 //!
-//! The apply thread takes all committed entries, applies them as one batch, commits the batch to the store together with its
-//! applied index, publishes the events to the watchers, and then responds.
+//! The apply thread takes all committed entries, applies them as one batch, commits the batch to the store together
+//! with its applied index, publishes the events to the watchers, and then responds.
 
 pub mod auth;
 mod compactions;
@@ -56,7 +57,8 @@ pub use compare::needs_whole_value;
 pub use deferred::{DeferredReply, EntryOrigin};
 pub use txn::read_only as read_only_txn;
 
-/// The key of the record in the store's `sys` keyspace that has the index of the last entry that was refused for corruption.
+/// The key of the record in the store's `sys` keyspace that has the index of the last entry that was refused for
+/// corruption.
 const UNREADABLE_KEY: &[u8] = b"unreadable";
 
 pub type ProposalResult = Result<Reply, Refusal>;
@@ -267,7 +269,8 @@ impl Applier {
         self.writer.is_batch_full()
     }
 
-    /// Whether a command would make a new revision, unless it is refused. A point-in-time restore uses this to stop before one.
+    /// Whether a command would make a new revision, unless it is refused. A point-in-time restore uses this to stop
+    /// before one.
     pub fn would_write(&mut self, command: &Command) -> Result<bool, StorageError> {
         match command {
             Command::Put(_) => Ok(true),
@@ -299,8 +302,8 @@ impl Applier {
         }
     }
 
-    /// Applies one entry as part of the open batch. `origin` affects only the data returned in the response, never the state
-    /// change or a refusal.
+    /// Applies one entry as part of the open batch. `origin` affects only the data returned in the response, never the
+    /// state change or a refusal.
     ///
     /// # Errors
     /// A failure of the store, or `TooNew` for an entry that this build does not know. Both are fatal, unless
@@ -319,7 +322,8 @@ impl Applier {
         Ok(result)
     }
 
-    /// Adds an applied entry to the store's [`LogFingerprint`]. Only a member does so: a restored store begins another Raft log.
+    /// Adds an applied entry to the store's [`LogFingerprint`]. Only a member does so: a restored store begins another
+    /// Raft log.
     pub fn sample(&mut self, entry: &LogEntry) {
         if self.fingerprint.is_none() {
             // After a read error the next entry tries again.
@@ -332,18 +336,20 @@ impl Applier {
         }
     }
 
-    /// Whether the last entry failed for data that can't be read, and changed nothing. It may be applied again, or be refused.
+    /// Whether the last entry failed for data that can't be read, and changed nothing. It may be applied again, or be
+    /// refused.
     pub fn is_repeatable(&self) -> bool {
         self.is_repeatable
     }
 
-    /// Whether an entry since the last call has kept a large value, or compared one. Its replay would need the value again.
+    /// Whether an entry since the last call has kept a large value, or compared one. Its replay would need the value
+    /// again.
     pub fn take_needed_large_value(&mut self) -> bool {
         std::mem::take(&mut self.has_needed_large_value)
     }
 
-    /// Refuses an entry whose data no member can read. A replay might decide otherwise, so the batch must end here, and be durable
-    /// before a later entry is applied.
+    /// Refuses an entry whose data no member can read. A replay might decide otherwise, so the batch must end here, and
+    /// be durable before a later entry is applied.
     pub fn refuse_unreadable(&mut self, entry: LastApplied, cause: &str) -> Refusal {
         self.writer.sys_put(UNREADABLE_KEY, entry.index.get().to_be_bytes().to_vec());
         self.applied = entry;
@@ -436,8 +442,8 @@ impl Applier {
         }
     }
 
-    /// Refuses a command that an alarm forbids, whose admission stamp is stale, or that its author may not run. Refuses clients'
-    /// writes when revisions are nearly exhausted.
+    /// Refuses a command that an alarm forbids, whose admission stamp is stale, or that its author may not run. Refuses
+    /// clients' writes when revisions are nearly exhausted.
     fn check(&mut self, command: &Command, header: &RequestHeader) -> Result<(), Refusal> {
         self.check_alarms(command)?;
         let is_write = matches!(command, Command::Put(_) | Command::DeleteRange(_) | Command::Txn(_));
@@ -491,7 +497,8 @@ impl Applier {
         if header.read_set.iter().any(has_changed) { Err(Refusal::StaleReads) } else { Ok(()) }
     }
 
-    /// Refuses the commands that raised alarms forbid. NOSPACE forbids whatever needs space, CORRUPT all that concerns keys.
+    /// Refuses the commands that raised alarms forbid. NOSPACE forbids whatever needs space, CORRUPT all that concerns
+    /// keys.
     fn check_alarms(&self, command: &Command) -> Result<(), Refusal> {
         if self.alarms.corrupt()
             && !matches!(

@@ -1,17 +1,17 @@
 //! RBAC: users, roles and permissions.
 //!
-//! The rules are etcd's. A role grants read or write access to key ranges. A user has the union of the permissions of their
-//! roles. The role `root` permits everything, and alone may change users and roles. Permissions are enforced only while
-//! authentication is enabled.
+//! The rules are etcd's. A role grants read or write access to key ranges. A user has the union of the permissions of
+//! their roles. The role `root` permits everything, and alone may change users and roles. Permissions are enforced only
+//! while authentication is enabled.
 //!
 //! ```text
 //! apply -> AuthWriter -> AuthState, after each commit -> Auth -> the API layer
 //! ```
 //!
-//! Apply owns the [`AuthState`] and changes it entry by entry ([`change`]). Other threads read it through [`Auth`], as of the last
-//! commit. Each change raises the *auth revision*. An entry names its user and the auth revision at which that user was
-//! authenticated ([`Author`]). Apply authorizes the entry again and refuses an older auth revision, so a revoked permission
-//! is never used.
+//! Apply owns the [`AuthState`] and changes it entry by entry ([`change`]). Other threads read it through [`Auth`], as
+//! of the last commit. Each change raises the *auth revision*. An entry names its user and the auth revision at which
+//! that user was authenticated ([`Author`]). Apply authorizes the entry again and refuses an older auth revision, so a
+//! revoked permission is never used.
 //!
 //! Nothing here reads a clock or draws a random number: [`token`] and [`password`] get both from their callers.
 

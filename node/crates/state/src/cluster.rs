@@ -1,8 +1,8 @@
 //! The members of the cluster, and the identity of this member.
 //!
-//! This module owns the member list, the ids, and the member's fields of every response header. Only applied entries change the
-//! list, and readers get copies. The ids are computed exactly like etcd's, so that a data directory or a backup keeps
-//! its identity on either side.
+//! This module owns the member list, the ids, and the member's fields of every response header. Only applied entries
+//! change the list, and readers get copies. The ids are computed exactly like etcd's, so that a data directory or a
+//! backup keeps its identity on either side.
 
 mod change;
 mod fence;
@@ -100,8 +100,8 @@ impl ClusterId {
         Self(id_of(&bytes))
     }
 
-    /// The id of a cluster restored from a snapshot, which `fingerprint` identifies. A member restored from another snapshot, or from
-    /// none, gets another cluster id and is refused.
+    /// The id of a cluster restored from a snapshot, which `fingerprint` identifies. A member restored from another
+    /// snapshot, or from none, gets another cluster id and is refused.
     pub fn restored(self, fingerprint: [u64; 3]) -> Self {
         let bytes: Vec<u8> = [self.0].into_iter().chain(fingerprint).flat_map(u64::to_be_bytes).collect();
         Self(id_of(&bytes))

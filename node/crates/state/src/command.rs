@@ -1,9 +1,9 @@
 //! The commands in log entries, encoded as etcd's `InternalRaftRequest`.
 //!
 //! The field numbers are etcd's, so that etcd's tools can read our log. Kuorum's additions (policy epoch, read set,
-//! plugin, quota and level changes, timeline marks) use numbers from 2000 up in the request header. Decoding never trusts
-//! its input. Nested transactions are the one recursive part of the interface, so this module decodes them with a
-//! bound of its own.
+//! plugin, quota and level changes, timeline marks) use numbers from 2000 up in the request header. Decoding never
+//! trusts its input. Nested transactions are the one recursive part of the interface, so this module decodes them with
+//! a bound of its own.
 
 pub mod envelope;
 #[cfg(any(test, feature = "fuzz"))]
@@ -30,19 +30,20 @@ use self::tags::{op_tag, request_tag, txn_tag};
 use crate::auth::{self, Author};
 use crate::cluster::{Feature, Level, MemberChange, VersionChange};
 
-/// How deep transactions may nest on the wire. The default `max-txn-ops` admits far less, because each level costs at least one
-/// operation. A stack of [`TXN_STACK_BYTES`] holds far more.
+/// How deep transactions may nest on the wire. The default `max-txn-ops` admits far less, because each level costs at
+/// least one operation. A stack of [`TXN_STACK_BYTES`] holds far more.
 pub(crate) const TXN_DEPTH_MAX: usize = 1_024;
 /// The stack of every thread that decodes, checks, applies or answers transactions, because all of that recurses. The
 /// deepest transaction needed between 4 and 6 MiB in a build without optimisation, and a thread gets only 2 MiB by
 /// default. Only the touched part takes memory.
 pub const TXN_STACK_BYTES: usize = 16 << 20;
 
-/// The first byte of an entry with a request id, which is field 1 of `InternalRaftRequest`, a varint. prost writes fields
-/// in the order of their numbers.
+/// The first byte of an entry with a request id, which is field 1 of `InternalRaftRequest`, a varint. prost writes
+/// fields in the order of their numbers.
 const ID_KEY: u8 = 1 << 3;
-/// The "cluster version" that an entry sets whose command is in the header. The WAL reader of etcd's robustness tests panics
-/// at an entry without a request, and skips this one. Builds of level 0 can't parse it, so they refuse a backup that has it.
+/// The "cluster version" that an entry sets whose command is in the header. The WAL reader of etcd's robustness tests
+/// panics at an entry without a request, and skips this one. Builds of level 0 can't parse it, so they refuse a backup
+/// that has it.
 const PLACEHOLDER: &str = "kuorum";
 
 /// The state on which a command's admission depends. Apply refuses the command if any of it has changed.
@@ -54,7 +55,8 @@ pub struct AdmissionStamp {
     pub read_set: Vec<ReadSetEntry>,
     /// The most that plugins let the command's deletes remove. Empty below feature level 2.
     pub delete_bounds: Vec<DeleteBound>,
-    /// For a client's lease revocation: the [digest](crate::lease::keys_digest) of the keys that plugins saw, or 0 for any keys.
+    /// For a client's lease revocation: the [digest](crate::lease::keys_digest) of the keys that plugins saw, or 0 for
+    /// any keys.
     pub lease_keys: Option<u64>,
     /// The requesting user.
     pub author: Author,
@@ -386,8 +388,8 @@ fn decode_op(mut bytes: Bytes, depth: usize) -> Result<RequestOp, DecodeError> {
     Ok(RequestOp { request })
 }
 
-/// Whether a transaction is too wide or too deep. Uses no recursion, and allocates nothing for the excess. `parts_max` bounds
-/// the compares, and the operations of each branch. A malformed part ends the search.
+/// Whether a transaction is too wide or too deep. Uses no recursion, and allocates nothing for the excess. `parts_max`
+/// bounds the compares, and the operations of each branch. A malformed part ends the search.
 pub(crate) fn is_txn_too_large(bytes: &Bytes, depth_max: usize, parts_max: usize) -> bool {
     let mut open = vec![(bytes.clone(), 1)];
     while let Some((mut txn, depth)) = open.pop() {
@@ -550,7 +552,9 @@ mod tests {
         }
 
         #[test]
-        fn mutated_commands_are_decoded_or_refused(at: proptest::sample::Index, byte: u8, cut: proptest::sample::Index) {
+        fn mutated_commands_are_decoded_or_refused(
+            at: proptest::sample::Index, byte: u8, cut: proptest::sample::Index
+        ) {
             let mut bytes = Command::Txn(nested(9)).encode(0, AdmissionStamp::with_epoch(5)).to_vec();
             let at = at.index(bytes.len());
             bytes[at] = byte;

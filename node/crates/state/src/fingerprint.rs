@@ -1,11 +1,11 @@
 //! Tells whether two stores were made from the same Raft log, after that log and the MVCC history are compacted.
 //!
-//! A majority that is rolled back commits other entries at used indexes, often in a used term. Raft takes those for equal. Such a
-//! fork begins with an election. So a store keeps samples of the entries around each change of the term. Proposals have random
-//! ids, so the samples of two forks differ.
+//! A majority that is rolled back commits other entries at used indexes, often in a used term. Raft takes those for
+//! equal. Such a fork begins with an election. So a store keeps samples of the entries around each change of the term.
+//! Proposals have random ids, so the samples of two forks differ.
 //!
-//! Only two samples that no single log can have count as a difference. A missing sample proves nothing. So older builds may
-//! ignore the record, and it needs no feature level.
+//! Only two samples that no single log can have count as a difference. A missing sample proves nothing. So older builds
+//! may ignore the record, and it needs no feature level.
 
 use bytes::Bytes;
 use kuorum_store::mvcc::{LastApplied, Store};
@@ -17,7 +17,8 @@ use serde::{Deserialize, Serialize};
 /// The key in the store's `sys` keyspace.
 pub const RECORD_KEY: &[u8] = b"fingerprint";
 
-/// The first entry of a term is empty, and the leader's own proposals have no id. Members that have started follow at once.
+/// The first entry of a term is empty, and the leader's own proposals have no id. Members that have started follow at
+/// once.
 const SAMPLES_PER_TERM: usize = 4;
 /// About fifty terms, in 4 KB.
 const SAMPLES_MAX: usize = 256;

@@ -1,11 +1,12 @@
 //! The lessor: leases with their TTLs, their attached keys, and their expiry.
 //!
-//! Only apply grants leases, revokes them and attaches keys, so these are the same on every member. Expiry times are local. The
-//! leader computes them from the `now_ms` that it is given, and proposes the revocation of an expired lease. Apply reads no
-//! clock. A granted lease starts at the next expiry check, so it never expires before the promised time.
+//! Only apply grants leases, revokes them and attaches keys, so these are the same on every member. Expiry times are
+//! local. The leader computes them from the `now_ms` that it is given, and proposes the revocation of an expired lease.
+//! Apply reads no clock. A granted lease starts at the next expiry check, so it never expires before the promised time.
 //!
-//! A renewal updates the lease's expiry and leaves the schedule alone. The leader checks a lease at its last known expiry, and
-//! reschedules it then. So a hundred thousand leases that are renewed constantly cost one lookup per renewal.
+//! A renewal updates the lease's expiry and leaves the schedule alone. The leader checks a lease at its last known
+//! expiry, and reschedules it then. So a hundred thousand leases that are renewed constantly cost one lookup per
+//! renewal.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
@@ -22,11 +23,12 @@ use crate::refusal::Refusal;
 
 /// The largest TTL of a lease in seconds (etcd: lease.MaxLeaseTTL).
 pub const TTL_SECONDS_MAX: i64 = 9_000_000_000;
-/// The age from which a quorum's confirmation of leadership reduces the TTL that a renewal reports. An election takes longer.
+/// The age from which a quorum's confirmation of leadership reduces the TTL that a renewal reports. An election takes
+/// longer.
 const CONFIRMATION_FRESH_MS: u64 = 500;
 
-/// Seconds to subtract from a renewed TTL when leadership was confirmed `confirmed_ago_ms` ago. Another member may lead by now,
-/// and it counts the TTL from its own election.
+/// Seconds to subtract from a renewed TTL when leadership was confirmed `confirmed_ago_ms` ago. Another member may lead
+/// by now, and it counts the TTL from its own election.
 pub fn ttl_reduction(confirmed_ago_ms: u64) -> i64 {
     let seconds = if confirmed_ago_ms < CONFIRMATION_FRESH_MS { 0 } else { confirmed_ago_ms.div_ceil(1_000) };
     i64::try_from(seconds).unwrap_or(i64::MAX)
@@ -63,7 +65,8 @@ pub enum Renewal {
     Renewed(i64),
     /// A checkpoint of 0 must be applied first.
     ClearCheckpointFirst,
-    /// The lease has expired. Its keys stay until the revocation is applied, or until the next leader restarts the lease.
+    /// The lease has expired. Its keys stay until the revocation is applied, or until the next leader restarts the
+    /// lease.
     Expired,
     NotFound,
 }
@@ -77,7 +80,8 @@ pub struct LeaseRecord {
 }
 
 /// The leases of this member. Cheap to clone.
-// A lock, because I/O workers renew leases while apply grants, revokes and attaches. It is held only for map operations.
+// A lock, because I/O workers renew leases while apply grants, revokes and attaches. It is held only for map
+// operations.
 #[derive(Clone)]
 pub struct Leases(Arc<Mutex<Lessor>>);
 
@@ -91,8 +95,8 @@ struct Lessor {
     checkpoint_interval_ms: Option<u64>,
     /// Leases by the time of their next checkpoint. Those that expire earlier are omitted.
     checkpoints: BTreeSet<(u64, LeaseId)>,
-    /// Leases that do not run yet, by [`Lease::start`]. The next expiry check starts them. Only a leader checks, so on other
-    /// members granted leases stay here.
+    /// Leases that do not run yet, by [`Lease::start`]. The next expiry check starts them. Only a leader checks, so on
+    /// other members granted leases stay here.
     unstarted: BTreeMap<u64, LeaseId>,
     /// The term in which this member computed the times of the leases.
     term: Term,
@@ -230,8 +234,8 @@ impl Leases {
 
     // ---- expiry, on the leader
 
-    /// Starts the leases that do not run yet. Returns the expired leases to revoke, oldest first. `term` is this leader's term.
-    /// In a new term every lease restarts, because another leader may have renewed it meanwhile.
+    /// Starts the leases that do not run yet. Returns the expired leases to revoke, oldest first. `term` is this
+    /// leader's term. In a new term every lease restarts, because another leader may have renewed it meanwhile.
     pub fn expire(&self, now_ms: u64, term: Term) -> Vec<LeaseId> {
         self.0.lock().enter_term(term);
         let mut expired = Vec::new();
@@ -461,7 +465,8 @@ impl Lease {
     fn info(&self, now_ms: u64) -> LeaseInfo {
         let expiry_ms = self.expiry_ms.unwrap_or_else(|| self.expiry_from(now_ms));
         let ms = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
-        // Truncates to whole seconds, like etcd. etcd's clock is finer, so part of a millisecond has always passed: hence the 1.
+        // Truncates to whole seconds, like etcd. etcd's clock is finer, so part of a millisecond has always passed:
+        // hence the 1.
         let remaining_ttl_seconds = (ms(expiry_ms) - ms(now_ms) - 1) / 1_000;
         LeaseInfo { granted_ttl_seconds: self.ttl_seconds, remaining_ttl_seconds }
     }

@@ -1,10 +1,10 @@
 //! The replicated state machine.
 //!
-//! Owns the commands in Raft entries, their admission checks, and what applying them does to the MVCC store, the lessor, RBAC,
-//! membership, alarms and policies. Owns the watchers of the resulting events.
+//! Owns the commands in Raft entries, their admission checks, and what applying them does to the MVCC store, the
+//! lessor, RBAC, membership, alarms and policies. Owns the watchers of the resulting events.
 //!
-//! Apply is deterministic: it reads no clock, draws no random number, never awaits and calls no plugin. The crate knows nothing of
-//! how entries are replicated, of connections, or of Wasm.
+//! Apply is deterministic: it reads no clock, draws no random number, never awaits and calls no plugin. The crate knows
+//! nothing of how entries are replicated, of connections, or of Wasm.
 
 pub mod admission;
 pub mod alarm;

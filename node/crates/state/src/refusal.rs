@@ -1,7 +1,7 @@
 //! Every reason to refuse a request, shared by the API layer, Raft and apply.
 //!
-//! The API layer's `service::errors` alone turns these into gRPC codes and etcd's texts. Refusals of `apply` are deterministic: every member
-//! refuses the same entry alike, and the entry counts as applied.
+//! The API layer's `service::errors` alone turns these into gRPC codes and etcd's texts. Refusals of `apply` are
+//! deterministic: every member refuses the same entry alike, and the entry counts as applied.
 
 use std::fmt;
 
@@ -112,8 +112,8 @@ pub enum Refusal {
     Stopped,
     /// The policy epoch changed between the admission check and apply. The proposer repeats the check.
     StalePolicy,
-    /// A key in the read set changed between the admission check and apply, or a deleted range outgrew its bound. The proposer
-    /// repeats the check.
+    /// A key in the read set changed between the admission check and apply, or a deleted range outgrew its bound. The
+    /// proposer repeats the check.
     StaleReads,
     /// A plugin call may be slow, so the check moves to a thread pool. Clients never see this.
     SlowPolicy,

@@ -5,15 +5,17 @@
 //! stream's outbox, and the stream's I/O worker sends them from there. There is only one queue into the thread. So a
 //! request made after a write was acknowledged is handled after that write.
 //!
-//! The thread works in *turns* of bounded length. However many requests wait, it notifies watchers of new changes after a few.
-//! A stream's requests are bounded, because it reads the next one only when few wait ([`WatchRequests::wait_ready`]).
+//! The thread works in *turns* of bounded length. However many requests wait, it notifies watchers of new changes after
+//! a few. A stream's requests are bounded, because it reads the next one only when few wait
+//! ([`WatchRequests::wait_ready`]).
 //!
-//! The thread never reads the disk. Two pools run its [`reads`], and writers are slowed while the first falls behind ([`lag`]).
+//! The thread never reads the disk. Two pools run its [`reads`], and writers are slowed while the first falls behind
+//! ([`lag`]).
 //!
-//! Four bounds hold. [`WatchOptions::feed_bytes_max`] limits the changes that wait for the thread. Past it the changes are
-//! not passed on, and their watchers catch up from the store. [`WatchOptions::recent_bytes_max`] limits the recent changes that
-//! are kept. [`WatchOptions::stream_bytes_max`] limits the bytes that wait for one client, and [`WatchOptions::budget`] those
-//! that wait for all clients.
+//! Four bounds hold. [`WatchOptions::feed_bytes_max`] limits the changes that wait for the thread. Past it the changes
+//! are not passed on, and their watchers catch up from the store. [`WatchOptions::recent_bytes_max`] limits the recent
+//! changes that are kept. [`WatchOptions::stream_bytes_max`] limits the bytes that wait for one client, and
+//! [`WatchOptions::budget`] those that wait for all clients.
 
 #[cfg(feature = "testing")]
 pub mod bench;
@@ -88,8 +90,8 @@ pub struct WatchOptions {
     pub feed_bytes_max: usize,
     /// Bytes of recent changes that are cached for slightly unsynced watchers.
     pub recent_bytes_max: usize,
-    /// Bytes that may wait for one client, or more while it reads fast. Past this its watchers become unsynced, and its next
-    /// requests stay unread.
+    /// Bytes that may wait for one client, or more while it reads fast. Past this its watchers become unsynced, and its
+    /// next requests stay unread.
     pub stream_bytes_max: usize,
     /// The memory budget for all unread responses.
     pub budget: Budget,
@@ -193,7 +195,8 @@ pub fn start(
             }
         }
     })?;
-    // The core begins at the store's revision, so no commit may precede its creation. This returns when the sender is dropped.
+    // The core begins at the store's revision, so no commit may precede its creation. This returns when the sender is
+    // dropped.
     ready_rx.recv().ok();
     threads.push(thread);
     Ok((hub, feed, WatchThread { queue, threads }))
@@ -402,7 +405,8 @@ impl WatchHub {
         (slowest != 0).then_some(Revision(slowest))
     }
 
-    /// The longest time that a change has waited for the watch thread or for its `prev_kv`, within the last second or two.
+    /// The longest time that a change has waited for the watch thread or for its `prev_kv`, within the last second or
+    /// two.
     pub fn lag(&self) -> Duration {
         self.queue.lag.recent()
     }

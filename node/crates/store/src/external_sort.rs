@@ -1,8 +1,9 @@
 //! An external merge sort, for records that do not fit into memory.
 //!
-//! etcd keeps the history in revision order, and this store keeps it in key order. Snapshots and hashes need the other order.
-//! An [`ExternalSorter`] sorts as many records as fit into memory, writes them to a file as one run, and continues.
-//! [`SortedRecords`] merges the runs, as often as needed. The file is unlinked, so a crash leaves nothing behind.
+//! etcd keeps the history in revision order, and this store keeps it in key order. Snapshots and hashes need the other
+//! order. An [`ExternalSorter`] sorts as many records as fit into memory, writes them to a file as one run, and
+//! continues. [`SortedRecords`] merges the runs, as often as needed. The file is unlinked, so a crash leaves nothing
+//! behind.
 //!
 //! Each record is written once, unless there are more runs than one merge can read. Then some runs are merged first,
 //! and no more than that takes.
@@ -44,7 +45,8 @@ const CHECKED_BYTES: u64 = 1 << 20;
 /// A paced sorter syncs its file in steps of this size, as a garbage collection does. With steps of 256 KiB, a snapshot
 /// under load spent half of its time in syncs.
 const SYNC_BYTES: u64 = 2 << 20;
-/// An early merge waits until the other runs have the size of the first, divided by this. That bounds the repeated work.
+/// An early merge waits until the other runs have the size of the first, divided by this. That bounds the repeated
+/// work.
 const MERGE_DIVISOR: u64 = 4;
 /// A run that is read for the last time is freed in this many steps.
 const FREE_STEPS: u64 = 16;
@@ -375,7 +377,8 @@ impl SortedRecords {
         self.cursor(Reading::Repeatable)
     }
 
-    /// Returns the last cursor. It frees the disk space of the records that it has passed, so their copy can take that space.
+    /// Returns the last cursor. It frees the disk space of the records that it has passed, so their copy can take that
+    /// space.
     pub fn drain(&mut self) -> io::Result<SortedCursor<'_>> {
         self.cursor(Reading::Last)
     }
@@ -620,7 +623,8 @@ mod tests {
             let mut sorter = ExternalSorter { pace, ..small_sorter(dir.path(), run_bytes, runs_max) };
             // Some values are longer than one block, and some do not compress.
             let noise = crate::storage::tests::Noise(1).bytes(300 * 300);
-            let value = |size: usize| if size % 3 == 1 { noise[..size * size].to_vec() } else { vec![b'v'; size * size] };
+            let value =
+                |size: usize| if size % 3 == 1 { noise[..size * size].to_vec() } else { vec![b'v'; size * size] };
             // Keys with the same first byte differ only after many more.
             let key = |key: Vec<u8>| {
                 let (first, rest) = key.split_at(key.len().min(1));

@@ -10,9 +10,9 @@
 //!   key index now:      b -> 5.0 created 3 version 2,   c -> 5.1 created 5 version 1
 //! ```
 //!
-//! The apply thread owns the only [`StoreWriter`]. Any thread reads through [`Store`]. Readers see whole batches: the writer keeps
-//! a batch's changes in an overlay until the engine has them, and then publishes the key index and the revision together.
-//! Nothing here awaits, reads a clock or draws a random number.
+//! The apply thread owns the only [`StoreWriter`]. Any thread reads through [`Store`]. Readers see whole batches: the
+//! writer keeps a batch's changes in an overlay until the engine has them, and then publishes the key index and the
+//! revision together. Nothing here awaits, reads a clock or draws a random number.
 
 pub mod batch_view;
 pub mod change_log;
@@ -96,10 +96,11 @@ use crate::storage::{CacheSizes, StorageError, StorageLimits};
 /// Bounds on the memory of large writes. They change no result, so the members of a cluster may differ in them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MvccLimits {
-    /// The most bytes buffered until the commit. A request that writes more, such as a delete of a million keys, hands its
-    /// records to the engine early.
+    /// The most bytes buffered until the commit. A request that writes more, such as a delete of a million keys, hands
+    /// its records to the engine early.
     buffered_bytes_max: u64,
-    /// A batch that deletes keys past this many changes returns only a summary of its keys. Their watchers read the store.
+    /// A batch that deletes keys past this many changes returns only a summary of its keys. Their watchers read the
+    /// store.
     changes_max: usize,
     /// A range is deleted in chunks of this many keys.
     delete_chunk_keys: usize,

@@ -1,10 +1,11 @@
 //! The storage interface: keyspaces of records, atomic batches and views. Only this module and its children name fjall.
 //!
-//! Records are opaque bytes here. `mvcc::record` encodes them, and `mvcc::filter` says which versions an LSM compaction may drop.
-//! A commit is not durable, since the WAL makes a write durable. A crash takes the store back to its last flush.
+//! Records are opaque bytes here. `mvcc::record` encodes them, and `mvcc::filter` says which versions an LSM compaction
+//! may drop. A commit is not durable, since the WAL makes a write durable. A crash takes the store back to its last
+//! flush.
 //!
-//! The types here dispatch to one of two engines: `fjall_engine`, or the simulation's `memory`. They wrap enums and not trait
-//! objects. A release build has only fjall's variant, so the dispatch costs nothing.
+//! The types here dispatch to one of two engines: `fjall_engine`, or the simulation's `memory`. They wrap enums and not
+//! trait objects. A release build has only fjall's variant, so the dispatch costs nothing.
 
 mod backpressure;
 mod batch;
@@ -61,10 +62,11 @@ use self::view::{FjallView, MergedScan};
 
 /// The longest record key. fjall panics on a longer one, even in a lookup.
 const RECORD_KEY_BYTES_MAX: usize = u16::MAX as usize;
-/// The marker file of a store without an index checkpoint. An archive brings it along, so a checkpoint beside it is another store's.
-/// After a restore it holds the seal of `first-index`.
+/// The marker file of a store without an index checkpoint. An archive brings it along, so a checkpoint beside it is
+/// another store's. After a restore it holds the seal of `first-index`.
 const NO_CHECKPOINT: &str = "no-checkpoint";
-/// The key index that a restore leaves for the first start. It lies in the store, so it moves with it. Earlier releases ignore it.
+/// The key index that a restore leaves for the first start. It lies in the store, so it moves with it. Earlier releases
+/// ignore it.
 const FIRST_INDEX: &str = "first-index";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -99,7 +101,8 @@ pub(crate) struct BulkLoad<'a> {
     pub(crate) head_bytes: Option<fn(&[u8]) -> usize>,
 }
 
-/// Decides which records an LSM compaction drops. Each compaction gets a new filter, which sees its records in key order.
+/// Decides which records an LSM compaction drops. Each compaction gets a new filter, which sees its records in key
+/// order.
 pub trait RecordFilter: Send {
     fn should_drop(&mut self, key: &[u8]) -> bool;
 }
@@ -126,7 +129,8 @@ enum EngineScan {
     Memory(memory::MemoryScan),
 }
 
-/// Evaluates `$call` on either variant of one of the enums above. With `$from => $to`, wraps the result in that variant of `$to`.
+/// Evaluates `$call` on either variant of one of the enums above. With `$from => $to`, wraps the result in that variant
+/// of `$to`.
 macro_rules! dispatch {
     ($from:ident $(=> $to:ident)?, $value:expr, |$inner:ident| $call:expr) => {
         match $value {
@@ -180,8 +184,8 @@ impl Storage {
         Ok(Self(Engine::Fjall(Arc::new(RunningEngine::open(path, make_filter, limits)?))))
     }
 
-    /// Creates a store, which is durable on return. Returns `CorruptRecord` for unsorted records. After any error, the directory
-    /// is unusable.
+    /// Creates a store, which is durable on return. Returns `CorruptRecord` for unsorted records. After any error, the
+    /// directory is unusable.
     pub(crate) fn bulk_load(
         path: &Path,
         make_filter: FilterFactory,
@@ -201,7 +205,8 @@ impl Storage {
         dispatch!(Engine, &self.0, |engine| engine.commit(writes, large))
     }
 
-    /// A view of all keyspaces as of the last commit. Drop it soon, since it keeps replaced tables and value files alive.
+    /// A view of all keyspaces as of the last commit. Drop it soon, since it keeps replaced tables and value files
+    /// alive.
     pub(crate) fn view(&self) -> StorageView {
         StorageView(dispatch!(Engine => EngineView, &self.0, |engine| engine.view()))
     }
@@ -226,7 +231,8 @@ impl Storage {
         self.fjall().is_some_and(|engine| engine.backlog().l0_runs >= backpressure::L0_RUNS_MANY)
     }
 
-    /// Rewrites all tables without their obsolete records. Reads and writes go on. A census before it tells the space that it needs.
+    /// Rewrites all tables without their obsolete records. Reads and writes go on. A census before it tells the space
+    /// that it needs.
     pub(crate) fn rewrite(&self) -> Result<(), StorageError> {
         self.persist()?;
         dispatch!(Engine, &self.0, |engine| engine.rewrite())
@@ -274,12 +280,14 @@ impl Storage {
         }
     }
 
-    /// The part of [`Storage::allocated_bytes`] that a defragmentation would free, as of the last census and collection.
+    /// The part of [`Storage::allocated_bytes`] that a defragmentation would free, as of the last census and
+    /// collection.
     pub(crate) fn garbage_bytes(&self) -> u64 {
         self.fjall().map_or(0, |engine| engine.garbage_bytes())
     }
 
-    /// Declares the records of `rev` below this key obsolete. Whole tables of them go at once, and the others in later merges.
+    /// Declares the records of `rev` below this key obsolete. Whole tables of them go at once, and the others in later
+    /// merges.
     pub(crate) fn drop_changes(&self, below: &[u8]) -> Result<(), StorageError> {
         dispatch!(Engine, &self.0, |engine| engine.drop_changes(below))
     }
@@ -323,8 +331,8 @@ impl Storage {
         self.fjall().map_or(Ok(()), |engine| engine.check_free_space(needed_bytes))
     }
 
-    /// Fails unless the write buffer can still be flushed after a commit of this size. So that commit never blocks another one.
-    /// May wait a second for the space of replaced files.
+    /// Fails unless the write buffer can still be flushed after a commit of this size. So that commit never blocks
+    /// another one. May wait a second for the space of replaced files.
     pub(crate) fn check_commit_space(&self, bytes: u64) -> Result<(), StorageError> {
         let Some(engine) = self.fjall() else { return Ok(()) };
         engine.await_free_space(engine.flush_space() + bytes)?;
@@ -332,7 +340,8 @@ impl Storage {
         engine.check_free_space(engine.flush_space() + bytes)
     }
 
-    /// Verifies all tables, and calls `pause` with the bytes read since the last call. Returns `CorruptFile` for a corrupt table.
+    /// Verifies all tables, and calls `pause` with the bytes read since the last call. Returns `CorruptFile` for a
+    /// corrupt table.
     pub(crate) fn check_tables(&self, pause: &mut dyn FnMut(usize)) -> Result<(), StorageError> {
         self.fjall().map_or(Ok(()), |engine| engine.trees.all().try_for_each(|tree| tables::check(tree, pause)))
     }
@@ -367,7 +376,8 @@ impl Storage {
         }
     }
 
-    /// Whether the start has found value files with the same addresses. [`Storage::settle_overlaps`] must then follow it.
+    /// Whether the start has found value files with the same addresses. [`Storage::settle_overlaps`] must then follow
+    /// it.
     pub(crate) fn has_overlaps(&self) -> bool {
         self.fjall().is_some_and(|engine| engine.values.has_overlaps)
     }
@@ -449,7 +459,8 @@ impl Storage {
     }
 }
 
-/// All keyspaces as of one commit. A record of `kv` may have a pointer in place of its value, see [`StorageView::inline`].
+/// All keyspaces as of one commit. A record of `kv` may have a pointer in place of its value, see
+/// [`StorageView::inline`].
 pub struct StorageView(EngineView);
 
 /// Records in key order, or in the reverse. It outlives its view, and keeps alive only the tables that it reads.
@@ -517,7 +528,8 @@ impl StorageView {
     }
 }
 
-/// Equivalent bounds of at most [`RECORD_KEY_BYTES_MAX`]. A key that equals the shortened bound sorts below the long one.
+/// Equivalent bounds of at most [`RECORD_KEY_BYTES_MAX`]. A key that equals the shortened bound sorts below the long
+/// one.
 fn shorten_bounds<'a>((low, high): KeyBounds<'a>) -> KeyBounds<'a> {
     let shorten = |bound: Bound<&'a [u8]>| match bound {
         Bound::Included(key) | Bound::Excluded(key) if key.len() > RECORD_KEY_BYTES_MAX => {

@@ -1,7 +1,7 @@
 //! The WAL's file system interface: named files in one directory.
 //!
-//! [`FileDisk`] is the real disk. The simulation uses `MemDisk`, which loses, tears and flips bytes on demand. The WAL reaches
-//! its segments only through these traits, and nothing here knows about records. Every call blocks.
+//! [`FileDisk`] is the real disk. The simulation uses `MemDisk`, which loses, tears and flips bytes on demand. The WAL
+//! reaches its segments only through these traits, and nothing here knows about records. Every call blocks.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
@@ -38,8 +38,8 @@ pub trait DiskFile: Send + Sync {
     fn truncate(&self, size: u64) -> io::Result<()>;
     /// Reserves space up to `size` and makes the file at least that long. New bytes read as zeros.
     fn preallocate(&self, size: u64) -> io::Result<()>;
-    /// Writes zeros to a preallocated range. Syncs of later writes there take half as long, since the file system has no
-    /// metadata left to update.
+    /// Writes zeros to a preallocated range. Syncs of later writes there take half as long, since the file system has
+    /// no metadata left to update.
     fn fill(&self, _: Range<u64>) -> io::Result<()> {
         Ok(())
     }

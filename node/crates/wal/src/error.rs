@@ -8,7 +8,8 @@ use kuorum_base::files;
 /// Why the WAL refused a call or failed.
 #[derive(Debug)]
 pub enum LogError {
-    /// An I/O operation failed. The WAL stays usable after a failed write (see `Log::append`), but not after a failed sync.
+    /// An I/O operation failed. The WAL stays usable after a failed write (see `Log::append`), but not after a failed
+    /// sync.
     Io { op: &'static str, file: String, offset: u64, source: io::Error },
     /// A record is corrupt, and later records are intact. A torn write does not look like that.
     Corrupt { file: String, offset: u64, damage: &'static str, evidence: String },
@@ -54,8 +55,8 @@ impl fmt::Display for LogError {
             Self::Io { op, file, offset, source } => write!(f, "WAL: {op} of {file} at offset {offset}: {source}"),
             Self::Corrupt { file, offset, damage, evidence } => write!(
                 f,
-                "WAL segment {file} is corrupt at offset {offset} ({damage}) and {evidence}, so this is not a torn write, and \
-                 acknowledged records are lost here"
+                "WAL segment {file} is corrupt at offset {offset} ({damage}) and {evidence}, so this is not a torn \
+                 write, and acknowledged records are lost here"
             ),
             Self::Inconsistent { file, offset, reason } => write!(f, "WAL segment {file} at offset {offset}: {reason}"),
             Self::Gap { reason } => write!(f, "WAL: {reason}; put the missing segment back if you have it"),

@@ -1,11 +1,11 @@
 //! The write-ahead log (WAL): the durable Raft log, in etcd's file format.
 //!
-//! Owns the segments in `<data-dir>/member/wal`, their recovery after a crash, and the list of entries that apply refused
-//! ([`RefusedEntries`]). One thread writes through [`Log`]. A [`Reader`] works on any thread. Recovery truncates only records that
-//! nobody can have acknowledged, and refuses all other corruption, a lost end included.
+//! Owns the segments in `<data-dir>/member/wal`, their recovery after a crash, and the list of entries that apply
+//! refused ([`RefusedEntries`]). One thread writes through [`Log`]. A [`Reader`] works on any thread. Recovery
+//! truncates only records that nobody can have acknowledged, and refuses all other corruption, a lost end included.
 //!
-//! Knows nothing of Raft beyond the shape of entries, hard states and snapshot marks, and nothing of the store. It reaches its
-//! segments only through [`Disk`], which the simulation replaces.
+//! Knows nothing of Raft beyond the shape of entries, hard states and snapshot marks, and nothing of the store. It
+//! reaches its segments only through [`Disk`], which the simulation replaces.
 
 mod disk;
 mod error;

@@ -1,8 +1,8 @@
 //! Reads a WAL while another process, a running etcd, appends to it.
 //!
-//! An incomplete record at the end is not an error: the writer is in the middle of it, or has died and will truncate it at its
-//! next start. Either way the next valid record appears at the same offset. Segments are held open until they are read, so the
-//! writer may remove them.
+//! An incomplete record at the end is not an error: the writer is in the middle of it, or has died and will truncate it
+//! at its next start. Either way the next valid record appears at the same offset. Segments are held open until they
+//! are read, so the writer may remove them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -36,8 +36,8 @@ pub struct LiveWal {
 }
 
 impl LiveWal {
-    /// Reads the WAL like [`super::Log::read_visiting`], but keeps all entries after `applied`: the result ends before a later
-    /// snapshot mark. [`LiveWal::read`] continues from there.
+    /// Reads the WAL like [`super::Log::read_visiting`], but keeps all entries after `applied`: the result ends before
+    /// a later snapshot mark. [`LiveWal::read`] continues from there.
     pub fn open(
         disk: Arc<dyn Disk>,
         applied: Index,

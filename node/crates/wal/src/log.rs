@@ -1,4 +1,5 @@
-//! The writer of the WAL: appends and syncs records, rotates segments and releases old ones. `segment` describes the format.
+//! The writer of the WAL: appends and syncs records, rotates segments and releases old ones. `segment` describes the
+//! format.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -18,14 +19,14 @@ use super::{
 
 /// The default segment size. etcd's segments have 64 MB too.
 const SEGMENT_BYTES: u64 = 64 << 20;
-/// A disk with spare space for fewer segments than this is short of space. Its segments are smaller by the divisor. So little
-/// is preallocated there, and the WAL can be released in small steps.
+/// A disk with spare space for fewer segments than this is short of space. Its segments are smaller by the divisor. So
+/// little is preallocated there, and the WAL can be released in small steps.
 const SPARE_SEGMENTS_MIN: u64 = 4;
 const SMALL_SEGMENT_DIVISOR: u64 = 8;
 /// The most bytes of a WAL with the default options that [`Log::shrink`] leaves, unless much is written meanwhile.
 pub const SHRUNK_BYTES_MAX: u64 = 2 * SEGMENT_BYTES / SMALL_SEGMENT_DIVISOR;
-/// Bytes after the last record that are zero-filled at a time, and the largest batch for which that is done. Larger batches take
-/// so long to write that their sync gains little.
+/// Bytes after the last record that are zero-filled at a time, and the largest batch for which that is done. Larger
+/// batches take so long to write that their sync gains little.
 pub const ZERO_FILL_BYTES: u64 = 192 << 10;
 const ZERO_FILL_BATCH_BYTES_MAX: usize = 64 << 10;
 /// The largest WAL that is retained for lagging members. Each start of this member reads all of it.
@@ -37,7 +38,8 @@ const BUFFER_BYTES_KEPT: usize = 4 << 20;
 
 #[derive(Clone, Copy, Debug)]
 pub struct LogOptions {
-    /// The WAL starts a new segment when the last one has reached this size, or a part of it on a disk that is short of space.
+    /// The WAL starts a new segment when the last one has reached this size, or a part of it on a disk that is short of
+    /// space.
     pub segment_bytes: u64,
     /// etcd's `--unsafe-no-fsync`. A power cut may then lose acknowledged writes.
     pub unsafe_no_fsync: bool,
@@ -164,8 +166,8 @@ impl Log {
         recovery::recover_whole(disk).map(|(resume, _)| resume.recovered)
     }
 
-    /// Reads a WAL without changing anything. Of the entries up to `applied`, the result holds only the newest that fit into
-    /// `bytes_max`. Unlike [`Log::read`], it accepts a WAL that has lost its end.
+    /// Reads a WAL without changing anything. Of the entries up to `applied`, the result holds only the newest that fit
+    /// into `bytes_max`. Unlike [`Log::read`], it accepts a WAL that has lost its end.
     pub fn read_behind(disk: &dyn Disk, applied: Index, bytes_max: u64) -> Result<Recovered, LogError> {
         Self::read_visiting(disk, applied, bytes_max, &mut |_| {})
     }
@@ -223,9 +225,9 @@ impl Log {
 
     /// Appends the entries and then the hard state in one write. Syncs if `sync` is set.
     ///
-    /// The first entry replaces the entry of the same index and all later ones. After a failed write (`is_no_space`) the WAL
-    /// is unchanged, and the caller may retry. After a failed sync the state on disk is unknown, so every later call returns
-    /// `Stopped`.
+    /// The first entry replaces the entry of the same index and all later ones. After a failed write (`is_no_space`)
+    /// the WAL is unchanged, and the caller may retry. After a failed sync the state on disk is unknown, so every later
+    /// call returns `Stopped`.
     pub fn append(
         &mut self,
         entries: &[LogEntry],
@@ -299,13 +301,13 @@ impl Log {
         self.sync().map(|_| ())
     }
 
-    /// Restarts the Raft log after `mark`, when a Raft snapshot has replaced the store. The old entries do not lead up to the
-    /// entries after the mark. Durable on return.
+    /// Restarts the Raft log after `mark`, when a Raft snapshot has replaced the store. The old entries do not lead up
+    /// to the entries after the mark. Durable on return.
     pub fn restart_at(&mut self, mark: &SnapshotMark, hard_state: Option<&HardState>) -> Result<(), LogError> {
         let uncommitted = self.hard_state.commit.max(self.mark_index).next();
         if self.last_index >= uncommitted {
-            // An entry at the first uncommitted index truncates the Raft log from there. A crash before the mark leaves it
-            // in the WAL. The caller then repeats the call with the same mark before it uses the WAL.
+            // An entry at the first uncommitted index truncates the Raft log from there. A crash before the mark leaves
+            // it in the WAL. The caller then repeats the call with the same mark before it uses the WAL.
             let cut = LogEntry { term: mark.term, index: uncommitted, kind: EntryKind::Normal, data: Bytes::new() };
             self.append(&[cut], None, false)?;
         }
@@ -316,9 +318,9 @@ impl Log {
         self.mark_snapshot(mark)
     }
 
-    /// Unlinks the oldest segments whose entries are all at or below `index`, and returns their number. Keeps the last segment
-    /// and the segment of the newest mark. Removes a few dozen at most, and the next call continues. Retains the entries that
-    /// [`Reader::retain_after`] asks for, unless the WAL is too long.
+    /// Unlinks the oldest segments whose entries are all at or below `index`, and returns their number. Keeps the last
+    /// segment and the segment of the newest mark. Removes a few dozen at most, and the next call continues. Retains
+    /// the entries that [`Reader::retain_after`] asks for, unless the WAL is too long.
     pub fn release_to(&mut self, index: Index) -> Result<usize, LogError> {
         assert!(index <= self.mark_index, "log released to {index} beyond the snapshot mark {}", self.mark_index);
         let retained = self.reader.retained().filter(|retained| *retained < index && !self.is_too_long());
@@ -339,13 +341,14 @@ impl Log {
         Ok(released.len())
     }
 
-    /// Releases all entries up to the newest mark, like [`Log::release_to`]. Writes nothing, so it works on a full disk.
+    /// Releases all entries up to the newest mark, like [`Log::release_to`]. Writes nothing, so it works on a full
+    /// disk.
     pub fn release_marked(&mut self) -> Result<usize, LogError> {
         self.release_to(self.mark_index)
     }
 
-    /// Ends a large last segment early, if the disk is short of space. Returns whether it is. The next write frees the preallocated
-    /// rest of that segment and begins a small one, so that the large one can be released.
+    /// Ends a large last segment early, if the disk is short of space. Returns whether it is. The next write frees the
+    /// preallocated rest of that segment and begins a small one, so that the large one can be released.
     pub fn shrink(&mut self) -> bool {
         let is_short = self.options.is_short_of_space(&*self.disk);
         if is_short && self.full_at > self.options.small_segment_bytes() {
@@ -373,7 +376,8 @@ impl Log {
         self.last_index
     }
 
-    /// Truncates the rest of a failed write, and starts a new segment if the last one is full. Both must succeed before a write.
+    /// Truncates the rest of a failed write, and starts a new segment if the last one is full. Both must succeed before
+    /// a write.
     fn prepare_append(&mut self) -> Result<(), LogError> {
         match self.tail {
             TailState::Unknown => return Err(LogError::Stopped),
@@ -422,19 +426,20 @@ impl Log {
         self.filled = filled;
     }
 
-    /// Truncates the bytes that a failed write may have left. That drops the preallocated space, so later writes extend the file.
+    /// Truncates the bytes that a failed write may have left. That drops the preallocated space, so later writes extend
+    /// the file.
     fn truncate_failed_write(&mut self) -> Result<(), LogError> {
         self.segment.truncate_to_end().map_err(|source| LogError::io("truncate", &self.name(), self.end(), source))?;
         // The disk may be full. The remaining space is for records and not for zero-filling.
         self.filled = u64::MAX;
-        // It is not known here whether the earlier bytes were synced, so the next append writes no sync marker. Recovery is more
-        // lenient without one, except that it refuses a hole in the first append of a segment.
+        // It is not known here whether the earlier bytes were synced, so the next append writes no sync marker.
+        // Recovery is more lenient without one, except that it refuses a hole in the first append of a segment.
         self.tail = TailState::Unsynced;
         Ok(())
     }
 
-    /// Rotates to the next segment, in etcd's order: truncates and syncs the old segment, writes the new one's header, and then
-    /// renames it.
+    /// Rotates to the next segment, in etcd's order: truncates and syncs the old segment, writes the new one's header,
+    /// and then renames it.
     fn rotate(&mut self) -> Result<(), LogError> {
         let name = self.name();
         self.segment.truncate_to_end().map_err(|source| LogError::io("truncate", &name, self.end(), source))?;
@@ -467,7 +472,8 @@ impl Log {
         Ok(())
     }
 
-    /// Records that all records are durable. Without syncs a power cut may shorten the WAL, and that must not stop the next start.
+    /// Records that all records are durable. Without syncs a power cut may shorten the WAL, and that must not stop the
+    /// next start.
     fn record_end(&mut self) {
         assert!(self.tail == TailState::Synced, "the end of {} is recorded before its sync", self.segment.name);
         if self.options.unsafe_no_fsync {
@@ -547,7 +553,8 @@ fn create_segment(
     Ok(file)
 }
 
-/// Preallocates the rest of a segment that has `size` bytes. Returns false on a full disk, which the next append reports.
+/// Preallocates the rest of a segment that has `size` bytes. Returns false on a full disk, which the next append
+/// reports.
 fn preallocate_rest(file: &dyn DiskFile, size: u64, full_at: u64) -> Result<bool, LogError> {
     let failed = |op, source| LogError::io(op, "the last segment", size, source);
     match file.preallocate(full_at).map_err(|source| failed("preallocate", source)) {

@@ -61,8 +61,8 @@ impl MemDisk {
         Self::default()
     }
 
-    /// Simulates a power cut. Keeps all synced changes and the first `unsynced_bytes_kept` bytes of the others. A change that
-    /// is not a write counts as one byte. Lazy overwrites are kept unless that number is 0.
+    /// Simulates a power cut. Keeps all synced changes and the first `unsynced_bytes_kept` bytes of the others. A
+    /// change that is not a write counts as one byte. Lazy overwrites are kept unless that number is 0.
     pub fn crash(&self, unsynced_bytes_kept: usize) {
         let mut state = self.state.lock();
         let mut budget = unsynced_bytes_kept;

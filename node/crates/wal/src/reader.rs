@@ -1,4 +1,5 @@
-//! Reads entries from a WAL that is being written. A slow follower or a backup may need entries that are no longer in memory.
+//! Reads entries from a WAL that is being written. A slow follower or a backup may need entries that are no longer in
+//! memory.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -62,8 +63,8 @@ impl Reader {
         Self { segments, directory, last: None, retained: Arc::default() }
     }
 
-    /// Writes the segments again that another program has deleted, and checks that none was cut. For an intact WAL this only lists
-    /// the directory and asks for the sizes.
+    /// Writes the segments again that another program has deleted, and checks that none was cut. For an intact WAL this
+    /// only lists the directory and asks for the sizes.
     ///
     /// # Errors
     /// The next start would refuse the WAL. After an error that is not corruption, a later call may succeed.
@@ -105,8 +106,8 @@ impl Reader {
         *self.retained.lock()
     }
 
-    /// Finds the committed entries from `first` to `last`. Of several with one index the last counts, as in recovery. The
-    /// list ends early where the WAL lacks an entry.
+    /// Finds the committed entries from `first` to `last`. Of several with one index the last counts, as in recovery.
+    /// The list ends early where the WAL lacks an entry.
     ///
     /// # Errors
     /// `Released` when the WAL no longer has the first entry.
@@ -165,8 +166,8 @@ impl Reader {
         entry.ok_or_else(|| corrupt(name, offset, "checksum mismatch"))
     }
 
-    /// Reads the entries from `first` to `last` in order, up to [`CHUNK_BYTES`]. The WAL may also hold entries that a later
-    /// leader replaced, and `is_valid` must refuse those.
+    /// Reads the entries from `first` to `last` in order, up to [`CHUNK_BYTES`]. The WAL may also hold entries that a
+    /// later leader replaced, and `is_valid` must refuse those.
     ///
     /// # Errors
     /// `Released` when the WAL no longer has the first entry.

@@ -6,9 +6,10 @@
 //! data    by type: metadata, entry, hard state, (crc: none), snapshot mark; all small protobufs
 //! ```
 //!
-//! The crc covers only the data, so the decoder is strict about all else. It requires fields in ascending order, the shortest
-//! varints, exact lengths and no unknown field, which is what etcd writes. So a flipped bit outside the data makes the record
-//! malformed, and cannot give it another meaning. Nothing here does I/O. The size of the input bounds every allocation.
+//! The crc covers only the data, so the decoder is strict about all else. It requires fields in ascending order, the
+//! shortest varints, exact lengths and no unknown field, which is what etcd writes. So a flipped bit outside the data
+//! makes the record malformed, and cannot give it another meaning. Nothing here does I/O. The size of the input bounds
+//! every allocation.
 
 use bytes::Bytes;
 use crc32c::crc32c_append;
@@ -187,7 +188,8 @@ pub(super) fn frame_bytes(field: u64) -> Option<usize> {
     frame_length(field).map(|(length, padding)| LENGTH_BYTES + length + padding)
 }
 
-/// Checks the structure of the frame at the start of `bytes`, but not its crc. `bytes` may end within an entry's payload.
+/// Checks the structure of the frame at the start of `bytes`, but not its crc. `bytes` may end within an entry's
+/// payload.
 pub(super) fn layout(bytes: &[u8]) -> Option<FrameLayout> {
     let layout = frame_layout(bytes)?;
     let held = &bytes[layout.data_start.min(bytes.len())..layout.data_end.min(bytes.len())];

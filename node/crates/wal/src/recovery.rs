@@ -1,7 +1,7 @@
 //! WAL recovery. Reads every segment once, in order, through a bounded buffer.
 //!
-//! Keeps the newest valid snapshot mark and the entries after it. Truncates a torn tail (see `torn_write`), and refuses all other
-//! corruption. It changes the disk only at the end, to clean the tail, so a refused WAL stays unchanged.
+//! Keeps the newest valid snapshot mark and the entries after it. Truncates a torn tail (see `torn_write`), and refuses
+//! all other corruption. It changes the disk only at the end, to clean the tail, so a refused WAL stays unchanged.
 
 use std::sync::Arc;
 
@@ -80,7 +80,8 @@ pub(super) struct EntryLimit<'a> {
     pub(super) bytes_max: u64,
     /// Receives everything that is not held.
     pub(super) visit: &'a mut dyn FnMut(SkippedItem<'_>),
-    /// Whether another process writes the WAL. Recovery then ends at an incomplete record, or before a mark past `applied`.
+    /// Whether another process writes the WAL. Recovery then ends at an incomplete record, or before a mark past
+    /// `applied`.
     pub(super) is_live: bool,
 }
 
@@ -210,7 +211,8 @@ pub(super) fn corrupt(scanner: &SegmentScanner, damage: &'static str, evidence: 
     LogError::Corrupt { file: scanner.name.clone(), offset: scanner.offset, damage, evidence }
 }
 
-/// Classifies the bytes after the last good record of the last segment. Returns the torn tail, or an error for corruption.
+/// Classifies the bytes after the last good record of the last segment. Returns the torn tail, or an error for
+/// corruption.
 pub(super) fn classify_tail(
     scanner: &mut SegmentScanner,
     damage: Option<&'static str>,
@@ -235,9 +237,9 @@ pub(super) fn classify_tail(
     }
 }
 
-/// Leaves only zeros after the end, and syncs the file. A process that died before its sync may have left records in the page
-/// cache only, and from here on they count as durable. They are rewritten first, because after a failed sync the OS may treat
-/// their pages as clean.
+/// Leaves only zeros after the end, and syncs the file. A process that died before its sync may have left records in
+/// the page cache only, and from here on they count as durable. They are rewritten first, because after a failed sync
+/// the OS may treat their pages as clean.
 pub(super) fn clean_tail(
     file: &dyn DiskFile,
     name: &str,
@@ -263,8 +265,9 @@ pub(super) fn clean_tail(
     Ok(())
 }
 
-/// Whether `entry` may replace a committed one. With --force-new-cluster, a member rewrites its unapplied entries and empties the
-/// conf changes. Nothing else may: the crc does not cover a record's kind, so a corrupt hard state may look like an entry.
+/// Whether `entry` may replace a committed one. With --force-new-cluster, a member rewrites its unapplied entries and
+/// empties the conf changes. Nothing else may: the crc does not cover a record's kind, so a corrupt hard state may look
+/// like an entry.
 fn may_replace(entry: &LogEntry, held: &LogEntry) -> bool {
     let is_emptied = entry.kind == EntryKind::Normal && entry.data.is_empty() && held.kind != EntryKind::Normal;
     entry == held || (is_emptied && entry.term == held.term)
@@ -356,7 +359,8 @@ impl WalReplay<'_> {
         let data = scanner.data(layout);
         match layout.kind {
             RecordKind::Crc => {
-                // The scanner has compared this crc with the chain. The crc at the start of a segment is not a sync marker.
+                // The scanner has compared this crc with the chain. The crc at the start of a segment is not a sync
+                // marker.
                 self.marker_is_read = self.header_is_read;
                 self.synced = scanner.offset;
                 self.newest.has_sync_markers |= self.header_is_read;
@@ -450,13 +454,15 @@ impl WalReplay<'_> {
             return Ok(());
         }
         let last = self.last_index();
-        // The oldest segment may hold marks whose entries were released. `finish` checks that entries follow the newest mark.
+        // The oldest segment may hold marks whose entries were released. `finish` checks that entries follow the newest
+        // mark.
         let is_start = self.newest.index == Index::new(0);
         let follows_mark = self.pending.iter().any(|pending| pending.mark.index.next() == entry.index);
         if entry.index > last.next() && !is_start && !follows_mark {
             return Err(RecordError::Inconsistent(format!("entry {} follows {last}", entry.index)));
         }
-        // An entry at or below a pending mark shows that the Raft log went on without that snapshot. The mark is never confirmed.
+        // An entry at or below a pending mark shows that the Raft log went on without that snapshot. The mark is never
+        // confirmed.
         self.pending.retain(|pending| pending.mark.index < entry.index);
         // The entry of a new leader replaces the one at its index and all later ones.
         let kept = self.entries.partition_point(|held| held.index < entry.index);
@@ -474,7 +480,8 @@ impl WalReplay<'_> {
         Ok(())
     }
 
-    /// Evicts applied entries over the memory limit, but only committed ones: later records may still replace the others.
+    /// Evicts applied entries over the memory limit, but only committed ones: later records may still replace the
+    /// others.
     fn evict_applied(&mut self) {
         let Some(EntryLimit { applied, bytes_max, ref mut visit, .. }) = self.limit else { return };
         if self.read_bytes <= bytes_max / 2 {
@@ -519,11 +526,13 @@ impl WalReplay<'_> {
             let (found, start) = (self.entries[gap].index, snapshot.index);
             if !self.pending.iter().any(|pending| pending.mark.index.next() == found) {
                 let reason = format!(
-                    "entry {found} does not follow the snapshot mark at {start} and the entries after it, from segment {oldest} on"
+                    "entry {found} does not follow the snapshot mark at {start} and the entries after it, from segment \
+                     {oldest} on"
                 );
                 return Err(LogError::Gap { reason });
             }
-            // The hard state that confirms the newest mark never reached the disk, so nothing after that mark was acknowledged.
+            // The hard state that confirms the newest mark never reached the disk, so nothing after that mark was
+            // acknowledged.
             self.entries.truncate(gap);
             self.positions.truncate(gap);
         }

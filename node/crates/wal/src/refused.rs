@@ -1,14 +1,14 @@
 //! The list of Raft log entries that apply refused.
 //!
-//! The WAL does not record the outcome of an entry, and a restore can't recompute it: policies and limits are not in a backup.
-//! So backups can take entries from the WAL only with this list.
+//! The WAL does not record the outcome of an entry, and a restore can't recompute it: policies and limits are not in a
+//! backup. So backups can take entries from the WAL only with this list.
 //!
 //! ```text
 //! 0 u32 | record ...      record: index u64 | crc u32      all little-endian
 //! ```
 //!
-//! The first record is the index after which the list is complete. Each further one is a refused entry. Apply syncs the file
-//! before it commits a batch with a refusal, so the store is never ahead of the list. Other batches cost nothing.
+//! The first record is the index after which the list is complete. Each further one is a refused entry. Apply syncs the
+//! file before it commits a batch with a refusal, so the store is never ahead of the list. Other batches cost nothing.
 //! A file that can't be written is removed, and [`RefusedEntries::drop_through`] creates it again.
 
 use std::collections::BTreeSet;
@@ -140,8 +140,8 @@ impl RefusedList {
         Ok(())
     }
 
-    /// Makes sure that no later process reads the file, which may lack entries. Ends the process if that is impossible, since the
-    /// store must not get ahead of the list.
+    /// Makes sure that no later process reads the file, which may lack entries. Ends the process if that is impossible,
+    /// since the store must not get ahead of the list.
     fn remove_file(&mut self) {
         self.file = None;
         let Some(path) = &self.path else { return };
@@ -155,7 +155,8 @@ impl RefusedList {
         };
         if let Err(error) = removed {
             fatal!(
-                "an outdated list of refused entries can't be removed, and backups must not trust it; remove it and start again",
+                "an outdated list of refused entries can't be removed, and backups must not trust it; remove it and \
+                 start again",
                 path = path.clone(),
                 error = error.to_string()
             );

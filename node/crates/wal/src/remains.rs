@@ -1,7 +1,7 @@
 //! Reads the intact entries of a corrupt WAL, for a salvage. It refuses nothing, and changes nothing.
 //!
-//! Unlike recovery, it goes on after a corrupt record or a missing segment, and keeps the entries before a snapshot mark. So its
-//! entries may have gaps. It holds one segment in memory at a time.
+//! Unlike recovery, it goes on after a corrupt record or a missing segment, and keeps the entries before a snapshot
+//! mark. So its entries may have gaps. It holds one segment in memory at a time.
 
 mod frames;
 
@@ -214,7 +214,8 @@ impl WalRemains {
         }
     }
 
-    /// Whether an entry can be the next after so many unreadable bytes. A corrupt record's value may hold the image of a WAL.
+    /// Whether an entry can be the next after so many unreadable bytes. A corrupt record's value may hold the image of
+    /// a WAL.
     fn may_follow(&self, entry: &Span, skipped_bytes: u64) -> bool {
         let (term, last) = self.spans.last().map_or_else(Default::default, |span| (span.term, span.last));
         (entry.term, entry.first) > (term, last)

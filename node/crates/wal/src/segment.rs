@@ -1,18 +1,20 @@
 //! Segment files: their names, their layout, and a scanner that reads their records.
 //!
-//! A segment's name has its sequence number and the index of the first entry that it may hold (`%016x-%016x.wal`, as in etcd).
-//! The file is preallocated. Its header is a crc, a metadata and a hard state record, and the appended records follow.
+//! A segment's name has its sequence number and the index of the first entry that it may hold (`%016x-%016x.wal`, as in
+//! etcd). The file is preallocated. Its header is a crc, a metadata and a hard state record, and the appended records
+//! follow.
 //!
 //! ```text
 //! 0000000000000000-0000000000000000.wal   crc(0) metadata mark(0) | crc entry entry state | crc entry ...
 //! 0000000000000001-00000000000004d2.wal   crc    metadata state   | crc entry ... 0 0 0 0 (preallocated)
 //! ```
 //!
-//! Invariants: one crc chain runs through all records of all segments. Only zeros follow the last record. A segment gets its name
-//! after its header is synced. An append that follows a sync begins with a crc record, so that recovery can tell which records
-//! were durable (see `torn_write`).
+//! Invariants: one crc chain runs through all records of all segments. Only zeros follow the last record. A segment
+//! gets its name after its header is synced. An append that follows a sync begins with a crc record, so that recovery
+//! can tell which records were durable (see `torn_write`).
 //!
-//! The scanner buffers a window of the file, never all of it. It checks framing and crc, and `recovery` checks the content.
+//! The scanner buffers a window of the file, never all of it. It checks framing and crc, and `recovery` checks the
+//! content.
 
 use std::sync::Arc;
 

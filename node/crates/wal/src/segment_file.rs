@@ -67,7 +67,8 @@ impl SegmentFile {
         self.locked().truncate(self.end())
     }
 
-    /// Checks the size of the file, and reads its records if it has shrunk. A later append may have hidden a cut behind zeros.
+    /// Checks the size of the file, and reads its records if it has shrunk. A later append may have hidden a cut behind
+    /// zeros.
     pub(super) fn check_length(&self) -> Result<(), LogError> {
         let (name, end) = (self.name.to_string(), self.end());
         let mut scanner = SegmentScanner::new(self.shared(), name.clone(), None)?;

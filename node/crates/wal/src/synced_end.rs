@@ -1,14 +1,15 @@
 //! Records how far the WAL was synced, so that recovery notices a lost end.
 //!
-//! A WAL that has lost its newest segment, or its last records, is a valid shorter WAL. So a small file beside the segments names
-//! the newest one and its synced length. It is overwritten after each sync, and is itself synced only once for each segment. So it
-//! may lag, which is harmless: it is never ahead of the durable records.
+//! A WAL that has lost its newest segment, or its last records, is a valid shorter WAL. So a small file beside the
+//! segments names the newest one and its synced length. It is overwritten after each sync, and is itself synced only
+//! once for each segment. So it may lag, which is harmless: it is never ahead of the durable records.
 //!
 //! ```text
 //! node, cluster, data directory | sequence, first index, file id | term | last write, end | CRC-32C u32     u64, little-endian
 //! ```
 //!
-//! etcd and earlier releases ignore the file. It counts for nothing if it names another WAL, or if the WAL has reached a later term.
+//! etcd and earlier releases ignore the file. It counts for nothing if it names another WAL, or if the WAL has reached
+//! a later term.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Tests of the WAL. Golden scripts (`testscripts`) show behaviour, property tests cover crash points and corruption, and a
-//! seeded fuzzer mutates segments.
+//! Tests of the WAL. Golden scripts (`testscripts`) show behaviour, property tests cover crash points and corruption,
+//! and a seeded fuzzer mutates segments.
 
 use std::error::Error;
 use std::fmt::Write as _;
@@ -320,7 +320,9 @@ enum Step {
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     let step = prop_oneof![
-        6 => (0..6_u64, 0..400_usize, any::<bool>()).prop_map(|(count, bytes, sync)| Step::Append { count, bytes, sync }),
+        6 => (0..6_u64, 0..400_usize, any::<bool>()).prop_map(
+            |(count, bytes, sync)| Step::Append { count, bytes, sync }
+        ),
         1 => (1..5_u64).prop_map(|back| Step::Rewrite { back }),
         1 => Just(Step::Mark),
         1 => Just(Step::Release),
@@ -382,7 +384,9 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_crash_keeps_what_was_synced(steps in steps(), kept in any::<prop::sample::Index>(), segment_bytes in 300..3000_u64) {
+    fn a_crash_keeps_what_was_synced(
+        steps in steps(), kept in any::<prop::sample::Index>(), segment_bytes in 300..3000_u64
+    ) {
         let options = LogOptions { segment_bytes, unsafe_no_fsync: false };
         let disk = MemDisk::new();
         let mut log = create(&disk, options);
@@ -401,10 +405,13 @@ proptest! {
         let (mut log, recovered) = open(&disk, options).unwrap();
         prop_assert_eq!(recovered.metadata, METADATA);
         prop_assert!(recovered.snapshot.index >= synced.mark);
-        prop_assert!(recovered.hard_state.commit >= synced.state.commit && recovered.hard_state.term >= synced.state.term);
+        prop_assert!(
+            recovered.hard_state.commit >= synced.state.commit && recovered.hard_state.term >= synced.state.term
+        );
         // Recovery returns appended entries in order, and none that was synced is missing.
         let newest = history.last().unwrap();
-        let expected: Vec<_> = newest.entries.iter().filter(|entry| entry.index > recovered.snapshot.index).cloned().collect();
+        let expected: Vec<_> =
+            newest.entries.iter().filter(|entry| entry.index > recovered.snapshot.index).cloned().collect();
         prop_assert_eq!(&recovered.entries[..], &expected[..recovered.entries.len()]);
         let last_synced = synced.entries.last().map_or(Index::new(0), |entry| entry.index);
         prop_assert!(recovered.entries.last().map_or(recovered.snapshot.index, |entry| entry.index) >= last_synced);

@@ -1,28 +1,29 @@
 //! Decides whether an invalid record in the last segment is a torn write or corruption.
 //!
-//! A power cut tears only records that no sync covered, and these are the end of the WAL. So an invalid record that is followed
-//! by a later record is corruption. Without one, it is a torn tail.
+//! A power cut tears only records that no sync covered, and these are the end of the WAL. So an invalid record that is
+//! followed by a later record is corruption. Without one, it is a torn tail.
 //!
 //! A **later record** is a frame that meets three conditions:
 //! - It is well-formed (length, padding, every inner length, see `record`).
-//! - It starts after the invalid record, if that record's header still shows its end. The value of a torn put may hold the
-//!   image of a WAL, and frames inside that value never count. If the header is malformed, every aligned offset is tried.
-//! - It is newer than all records before the invalid one, or it continues the invalid one. Entries compare by (term, index),
-//!   hard states by (term, commit, vote) and marks by index. A stale frame is not newer.
+//! - It starts after the invalid record, if that record's header still shows its end. The value of a torn put may hold
+//!   the image of a WAL, and frames inside that value never count. If the header is malformed, every aligned offset is
+//!   tried.
+//! - It is newer than all records before the invalid one, or it continues the invalid one. Entries compare by (term,
+//!   index), hard states by (term, commit, vote) and marks by index. A stale frame is not newer.
 //!
-//! A frame continues the invalid record if its crc follows from the crc that this record claims. It also does if its crc follows
-//! from the data itself, because then only the bytes around the data are corrupt. So an unchanged hard state and a bare crc
-//! record count too. The chained crc cannot decide alone: if both the data and the claimed crc are corrupt, the seed of the next
-//! crc is unknown.
+//! A frame continues the invalid record if its crc follows from the crc that this record claims. It also does if its
+//! crc follows from the data itself, because then only the bytes around the data are corrupt. So an unchanged hard
+//! state and a bare crc record count too. The chained crc cannot decide alone: if both the data and the claimed crc are
+//! corrupt, the seed of the next crc is unknown.
 //!
-//! One case looks like corruption and is not. The pages of one unsynced write may reach the disk in any order, leaving a hole
-//! of zeros before intact records. Every append that follows a sync starts with a crc record, the **sync marker**. It says that
-//! all records before it were durable. So a hole of zeroed sectors is a torn write if no marker follows it, and corruption if one
-//! does. A marker counts when the next record continues its crc. The price: bit rot in the last append, in a value that itself
-//! holds a sector of zeros, is taken for a torn write.
+//! One case looks like corruption and is not. The pages of one unsynced write may reach the disk in any order, leaving
+//! a hole of zeros before intact records. Every append that follows a sync starts with a crc record, the **sync
+//! marker**. It says that all records before it were durable. So a hole of zeroed sectors is a torn write if no marker
+//! follows it, and corruption if one does. A marker counts when the next record continues its crc. The price: bit rot
+//! in the last append, in a value that itself holds a sector of zeros, is taken for a torn write.
 //!
-//! A missing marker is evidence only if the writer sets markers. etcd's segments and those written without syncs have none. In
-//! them, a hole that is followed by records is corruption.
+//! A missing marker is evidence only if the writer sets markers. etcd's segments and those written without syncs have
+//! none. In them, a hole that is followed by records is corruption.
 
 use crc32c::crc32c_append;
 
@@ -34,7 +35,8 @@ const SECTOR_BYTES: u64 = 512;
 /// The most bytes before a record's data. They are the length field, the type, the crc and the length of the data,
 /// with the longest varints in use.
 const HEADER_BYTES_MAX: usize = 32;
-/// The longest record whose data is searched for when its header is corrupt. etcd's largest request is 1.5 MiB by default.
+/// The longest record whose data is searched for when its header is corrupt. etcd's largest request is 1.5 MiB by
+/// default.
 const SEARCHED_BYTES_MAX: usize = 2 << 20;
 
 /// The newest values in the records before the invalid one.
@@ -56,8 +58,8 @@ pub(super) enum TailKind {
     Corrupt { later: usize },
 }
 
-/// Classifies the invalid record at the start of `rest`. `offset` is its position in the segment, and `chain` is the crc before
-/// it. `rest` extends past the last byte in use.
+/// Classifies the invalid record at the start of `rest`. `offset` is its position in the segment, and `chain` is the
+/// crc before it. `rest` extends past the last byte in use.
 pub(super) fn classify(rest: &[u8], offset: u64, chain: u32, newest: &NewestSeen) -> TailKind {
     let invalid = record::frame_layout(rest);
     let start = invalid.map_or(FRAME_ALIGN, |layout| layout.end.next_multiple_of(FRAME_ALIGN));
@@ -89,7 +91,8 @@ fn continues(seed: u32, frame: &[u8], layout: &FrameLayout) -> bool {
     frame.get(layout.data_start..layout.data_end).is_some_and(|data| crc32c_append(seed, data) == layout.crc)
 }
 
-/// Whether `frame` continues the data in `gap` as it is. Then only the header of that data is corrupt, and no sector is lost.
+/// Whether `frame` continues the data in `gap` as it is. Then only the header of that data is corrupt, and no sector is
+/// lost.
 fn has_intact_data(gap: &[u8], invalid: Option<&FrameLayout>, chain: u32, frame: &[u8], layout: &FrameLayout) -> bool {
     if let Some(invalid) = invalid {
         let data = gap.get(invalid.data_start..invalid.data_end);

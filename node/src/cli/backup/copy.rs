@@ -1,7 +1,7 @@
 //! `kuorum backup copy`: copies backups to a second place, once or continuously.
 //!
-//! A worker thread does the copy, since a call to a directory on a dead server may never return. The main thread watches it, and
-//! handles the signals.
+//! A worker thread does the copy, since a call to a directory on a dead server may never return. The main thread
+//! watches it, and handles the signals.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -285,7 +285,10 @@ fn to_json(report: &CopyReport) -> Value {
         "copiedPieces": report.copied_pieces,
         "removedPieces": report.removed_pieces,
         "held": report.held,
-        "newest": report.newest.map(|newest| json!({ "revision": newest.revision, "time": date::exact(newest.taken_ms) })),
+        "newest": report.newest.map(|newest| json!({
+            "revision": newest.revision,
+            "time": date::exact(newest.taken_ms)
+        })),
         "faults": report.faults,
         "failures": report.failures,
         "warnings": report.warnings,

@@ -70,7 +70,8 @@ async fn list_at(connection: &MemberConnection) -> Result<BackupListResponse> {
         .into_inner())
 }
 
-/// Calls the other members at their client URLs. Uses only URLs with the endpoint's scheme, so that no password leaves TLS.
+/// Calls the other members at their client URLs. Uses only URLs with the endpoint's scheme, so that no password leaves
+/// TLS.
 async fn list_others(
     members: &ClusterEndpoints,
     connection: &MemberConnection,

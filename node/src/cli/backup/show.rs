@@ -114,7 +114,8 @@ fn list_with(inventory: &Inventory, reports: MemberReports, format: BackupFormat
     problems.iter().for_each(|(label, text)| output::say(&format!("{label}: {text}")));
     if reports.held > 0 {
         output::say(&format!(
-            "{} backups stay only because an earlier schedule has kept them: `kuorum backup now --accept-retention` deletes them",
+            "{} backups stay only because an earlier schedule has kept them: `kuorum backup now --accept-retention` \
+             deletes them",
             reports.held
         ));
     }

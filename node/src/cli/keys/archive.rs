@@ -1,7 +1,7 @@
 //! `--from`: the past as backups or a snapshot have it.
 //!
-//! The source is only read. It is restored into a scratch store, since an incremental backup holds requests, and only a replay
-//! tells their results.
+//! The source is only read. It is restored into a scratch store, since an incremental backup holds requests, and only a
+//! replay tells their results.
 
 mod backups;
 mod scratch_store;
@@ -34,8 +34,9 @@ use crate::policy_file::builtin;
 pub(super) struct ArchiveFlags {
     /// Read backups or a snapshot, and not the cluster's history.
     ///
-    /// DIR is a directory of backups, a backup-target plugin such as builtin:backup-s3, a snapshot of Kuorum or etcd, or the data
-    /// directory of a stopped etcd. It is restored into a temporary directory, which needs as much space as the store.
+    /// DIR is a directory of backups, a backup-target plugin such as builtin:backup-s3, a snapshot of Kuorum or etcd,
+    /// or the data directory of a stopped etcd. It is restored into a temporary directory, which needs as much space as
+    /// the store.
     #[arg(long, value_name = "DIR")]
     pub(super) from: Option<PathBuf>,
     /// The cluster to read, if several share the backups. See `kuorum backup list`.

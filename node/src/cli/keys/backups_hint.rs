@@ -1,7 +1,7 @@
 //! The flags with which `kuorum keys` reads a cluster's backups, for the answer to compacted history.
 //!
-//! Members tell neither their credentials file, nor their secret keys, nor the paths behind `--plugin-dirs`. Those get a
-//! placeholder in capitals.
+//! Members tell neither their credentials file, nor their secret keys, nor the paths behind `--plugin-dirs`. Those get
+//! a placeholder in capitals.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -97,7 +97,8 @@ impl Location {
                 format!("The backups end before that moment. Run `{}`, and then read them", line.backup_now())
             }
             (Reach::EndsBefore, Some(member)) => format!(
-                "The backups end before that moment. Run `kuorum backup now` with the --endpoints of member {member}, and then read them"
+                "The backups end before that moment. Run `kuorum backup now` with the --endpoints of member {member}, \
+                 and then read them"
             ),
             (Reach::Covers | Reach::Doubtful, None) => "Read the backups".to_owned(),
             (Reach::Covers | Reach::Doubtful, Some(member)) => format!("Read the backups of member {member}"),
@@ -297,7 +298,8 @@ mod tests {
             (
                 15,
                 format!(
-                    "{others} /b. The backups end before that moment. Run `kuorum backup now --endpoints h:1`, and then read them"
+                    "{others} /b. The backups end before that moment. Run `kuorum backup now --endpoints h:1`, and \
+                     then read them"
                 ),
                 "/a",
             ),
@@ -315,8 +317,8 @@ mod tests {
         assert_eq!(text("--from /mnt/a.wasm --cluster c1"), "");
         assert_eq!(
             text("--from mine.wasm --files a=DIR --files b=DIR"),
-            " (`kuorum plugin export mine --config-out mine.json` writes the plugin's files; DIR is the path in the members' \
-             --plugin-dirs)"
+            " (`kuorum plugin export mine --config-out mine.json` writes the plugin's files; DIR is the path in the \
+             members' --plugin-dirs)"
         );
     }
 

@@ -1,4 +1,5 @@
-//! Commands for the user to run next. Each is the present command line with some flags changed, so it reaches the same cluster.
+//! Commands for the user to run next. Each is the present command line with some flags changed, so it reaches the same
+//! cluster.
 
 use std::ffi::OsString;
 use std::fmt;

@@ -1,8 +1,8 @@
 //! The keys that were deleted after a plan was made.
 //!
-//! A compare can't tell a key that was deleted since from one that was missing all along. So a restore watches for deletes,
-//! and does not create such a key again. Before each batch, the watcher catches up with the batches that are done. The deletes
-//! are recorded too, since they may be compacted before a rerun.
+//! A compare can't tell a key that was deleted since from one that was missing all along. So a restore watches for
+//! deletes, and does not create such a key again. Before each batch, the watcher catches up with the batches that are
+//! done. The deletes are recorded too, since they may be compacted before a rerun.
 
 use std::collections::HashSet;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! SIGINT, SIGTERM and SIGHUP. They end a command at once and remove its scratch data, unless it is writing: then it stops by itself.
+//! SIGINT, SIGTERM and SIGHUP. They end a command at once and remove its scratch data, unless it is writing: then it
+//! stops by itself.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

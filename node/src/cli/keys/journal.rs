@@ -1,11 +1,13 @@
-//! The journal of a restore: which keys it has written. `--reverse` takes back those and no others, and needs no source.
+//! The journal of a restore: which keys it has written. `--reverse` takes back those and no others, and needs no
+//! source.
 //!
 //! ```text
 //! entry   the key's hash u64, the revision i64, the value's CRC-32C u32, the kind u32
 //! ```
 //!
 //! An entry is appended before its batch is sent, since the outcome may never be known, and again with the batch's
-//! revision. The last entry of a key counts. The file is beside the records of [`super::resume`], and expires like them.
+//! revision. The last entry of a key counts. The file is beside the records of [`super::resume`], and expires like
+//! them.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -56,8 +58,8 @@ impl Entry {
     }
 }
 
-/// Decides how to take back a key, of which the journal has `entry`. `before` is the key at `planned_at`, the revision of the
-/// plan. It is needed only if the restore has overwritten or deleted keys.
+/// Decides how to take back a key, of which the journal has `entry`. `before` is the key at `planned_at`, the revision
+/// of the plan. It is needed only if the restore has overwritten or deleted keys.
 pub(super) fn decide_reverse(
     entry: Option<Entry>,
     before: Option<&KeyValue>,

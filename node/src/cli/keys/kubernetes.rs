@@ -1,4 +1,5 @@
-//! `kuorum keys restore --namespace`: which keys make up a Kubernetes namespace, and how they return while controllers run.
+//! `kuorum keys restore --namespace`: which keys make up a Kubernetes namespace, and how they return while controllers
+//! run.
 //!
 //! ```text
 //! moment   refuses a moment at which the namespace's deletion had begun
@@ -86,7 +87,8 @@ impl Namespace {
 
     /// Splits a key. Returns `None` if it is not an object's.
     ///
-    /// The resource has two segments if the first is an API group, which has a dot, or is `services`. Names have no slash.
+    /// The resource has two segments if the first is an API group, which has a dot, or is `services`. Names have no
+    /// slash.
     fn path<'a>(&self, key: &'a [u8]) -> Option<Path<'a>> {
         let path = str::from_utf8(key.strip_prefix(&self.root[..])?).ok()?;
         let (first, rest) = path.split_once('/')?;
@@ -152,7 +154,10 @@ pub(super) fn prefix_warnings(keys: &Selection, copy: &Spool) -> Result<Vec<Stri
         )
     });
     let owned = owned.map(|key| {
-        format!("objects such as {key} have owners, and Kubernetes deletes them if those are missing: --namespace restores owners first")
+        format!(
+            "objects such as {key} have owners, and Kubernetes deletes them if those are missing: --namespace restores \
+             owners first"
+        )
     });
     Ok(terminating.into_iter().chain(owned).collect())
 }

@@ -1,4 +1,5 @@
-//! `kuorum keys log`: when keys were written, from the live history. It ends with the command that undoes the likely mistake.
+//! `kuorum keys log`: when keys were written, from the live history. It ends with the command that undoes the likely
+//! mistake.
 
 mod undo;
 
@@ -144,7 +145,8 @@ impl LogReader<'_> {
         }
     }
 
-    /// Whether a shown burst of deletes may continue at the next revision. Its first revision would then undo only a part.
+    /// Whether a shown burst of deletes may continue at the next revision. Its first revision would then undo only a
+    /// part.
     fn has_open_deletes(&self, entries: &[LogEntry], next: i64) -> Result<bool> {
         match entries.iter().rposition(|entry| entry.deleted > 0) {
             Some(oldest) if oldest < self.limit => Ok(bursts::may_reach(&entries[oldest], next, self.time_of(next)?)),

@@ -21,17 +21,17 @@ pub(super) struct OtherCluster {
     pub(super) is_certain: bool,
 }
 
-/// Looks for signs of another cluster, first among `keys`. Without one, it warns if the source is read at its end only by default,
-/// and the cluster has gone on.
+/// Looks for signs of another cluster, first among `keys`. Without one, it warns if the source is read at its end only
+/// by default, and the cluster has gone on.
 pub(super) fn check(source: &Source<'_>, cluster: &Cluster, keys: KeyRange<'_>) -> Result<Option<OtherCluster>> {
     let other = other_cluster(source, cluster, keys)?;
     if other.is_none() && source.origin().is_some() && !source.is_moment_named() {
         let (end, current) = (source.revision(), cluster.revision()?);
         if current > end {
             source.warnings.add(format!(
-                "no moment is named, so the source is read at its end, revision {end}. The cluster has gone on to revision \
-                 {current}, and the writes between there and the mistake are missing. Find the moment with `kuorum keys log`, \
-                 and name it without --from"
+                "no moment is named, so the source is read at its end, revision {end}. The cluster has gone on to \
+                 revision {current}, and the writes between there and the mistake are missing. Find the moment with \
+                 `kuorum keys log`, and name it without --from"
             ));
         }
     }

@@ -62,7 +62,8 @@ impl KeyAction {
     }
 }
 
-/// Decides about a key that exists in the past or live, or both. `is_deleted` says that it was deleted after `planned_at`.
+/// Decides about a key that exists in the past or live, or both. `is_deleted` says that it was deleted after
+/// `planned_at`.
 pub(super) fn decide(mode: Mode, key: Versions<'_>, planned_at: i64, is_deleted: bool) -> KeyAction {
     let Versions { past, live } = key;
     let unless_written =
@@ -83,8 +84,9 @@ pub(super) fn decide(mode: Mode, key: Versions<'_>, planned_at: i64, is_deleted:
     }
 }
 
-/// Guesses, without a journal, how to take back what the restore that was planned at `planned_at` has done to a key. `before` is the key at that
-/// revision. Without `--overwrite` and `--delete-new` it may be compacted. The key's create revision then stands in for it.
+/// Guesses, without a journal, how to take back what the restore that was planned at `planned_at` has done to a key.
+/// `before` is the key at that revision. Without `--overwrite` and `--delete-new` it may be compacted. The key's create
+/// revision then stands in for it.
 pub(super) fn decide_reverse(mode: Mode, key: Versions<'_>, before: Option<&KeyValue>, planned_at: i64) -> KeyAction {
     let Versions { past, live } = key;
     let before = before.or(live.filter(|live| live.create_revision <= planned_at));
@@ -191,8 +193,8 @@ pub(super) struct Streams<'a> {
 }
 
 impl Plan {
-    /// Makes a plan in a scratch directory. `copy` is the file that `streams.past` reads. `decide` gets a key's version from
-    /// `streams.before` too.
+    /// Makes a plan in a scratch directory. `copy` is the file that `streams.past` reads. `decide` gets a key's version
+    /// from `streams.before` too.
     pub(super) fn make(
         mut streams: Streams<'_>,
         copy: &Spool,

@@ -169,15 +169,16 @@ impl<'a> Restore<'a> {
         let plan = planner.plan(&copy.keys, &ranges, current, &work)?;
         if let Some(journal) = self.journal.as_ref().filter(|_| plan.counts.foreign > 0) {
             warnings.push(format!(
-                "writes since the plan that are not in the journal stay. If the restore ran elsewhere too, reverse it there \
-                 too, or delete {} to go by the values",
+                "writes since the plan that are not in the journal stay. If the restore ran elsewhere too, reverse it \
+                 there too, or delete {} to go by the values",
                 journal.path.display()
             ));
         }
         Ok(Prepared { run, plan, copy, deletions, survey, work })
     }
 
-    /// Refuses to write from another cluster without a confirmation. Returns the command line that has it, and the warnings.
+    /// Refuses to write from another cluster without a confirmation. Returns the command line that has it, and the
+    /// warnings.
     fn check_origin(&self, source: &Source<'_>) -> Result<(CommandLine, Vec<String>)> {
         let (arguments, line) = (self.arguments, &self.invocation.line);
         let keys = match &self.subject {

@@ -1,10 +1,11 @@
 //! Records of unfinished restores, so that the same command continues with the same moment and the same plan.
 //!
-//! Without one, `--time '10m ago'` would mean a later moment, and `--overwrite` would replace what others wrote during the first
-//! run. A record is a file in the user's cache directory, and holds no key. The printed command does without it.
+//! Without one, `--time '10m ago'` would mean a later moment, and `--overwrite` would replace what others wrote during
+//! the first run. A record is a file in the user's cache directory, and holds no key. The printed command does without
+//! it.
 //!
-//! A second file has the hashes of the keys that the run has seen deleted, 8 bytes each. It stays until it expires, since the
-//! printed command may be run again.
+//! A second file has the hashes of the keys that the run has seen deleted, 8 bytes each. It stays until it expires,
+//! since the printed command may be run again.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};

@@ -34,7 +34,8 @@ pub(in crate::cli) struct ListArgs {
 pub(in crate::cli) struct GetArgs {
     #[command(flatten)]
     keys: KeyFlags,
-    /// Write the exact bytes of one key's value, to a file or a pipe. Otherwise a value that is not text is shown as hex:00ff.
+    /// Write the exact bytes of one key's value, to a file or a pipe. Otherwise a value that is not text is shown as
+    /// hex:00ff.
     #[arg(long)]
     raw: bool,
     #[command(flatten)]

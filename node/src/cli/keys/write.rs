@@ -1,7 +1,7 @@
 //! Carries out a plan, in transactions that compare each key's mod revision.
 //!
-//! A batch is safe to repeat: once it is applied, its compares fail. A batch that is refused is split, so that one key does not
-//! hold back the others.
+//! A batch is safe to repeat: once it is applied, its compares fail. A batch that is refused is split, so that one key
+//! does not hold back the others.
 
 use std::iter::{self, Peekable};
 use std::path::Path;
@@ -40,7 +40,8 @@ const BATCHES_IN_FLIGHT_MAX: usize = 4;
 const REFUSED_KEYS_MAX: u64 = 1_000;
 /// A batch that meets a rate limit is sent again after this pause.
 const THROTTLE_PAUSE: Duration = Duration::from_millis(100);
-/// After this many pauses a batch is split, since it may exceed the limit's burst. A single key waits ten times as long.
+/// After this many pauses a batch is split, since it may exceed the limit's burst. A single key waits ten times as
+/// long.
 const THROTTLE_PAUSES_MAX: u32 = 5;
 /// A longer pause is announced.
 const LONG_PAUSE: Duration = Duration::from_secs(5);
@@ -273,7 +274,8 @@ impl Writer<'_> {
         deleted.into_iter().try_for_each(|write| self.skip(write.step, None))
     }
 
-    /// Finds the keys whose compares have failed. One that is as planned is done: an earlier attempt may have been applied.
+    /// Finds the keys whose compares have failed. One that is as planned is done: an earlier attempt may have been
+    /// applied.
     fn without_changed(&self, batch: Vec<Write>) -> Result<Vec<Write>> {
         let read = |write: &Write| {
             let range = RangeRequest { key: write.step.key.clone(), keys_only: true, ..RangeRequest::default() };

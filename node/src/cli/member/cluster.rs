@@ -1,7 +1,8 @@
-//! Calls a cluster whose members come and go. It logs in again when a token expires, and turns to another voter when one fails.
+//! Calls a cluster whose members come and go. It logs in again when a token expires, and turns to another voter when
+//! one fails.
 //!
-//! One reachable voter is enough, since it asks the others over their peer URLs. The client URLs that members advertise are
-//! tried after `--endpoints`, and count only if the same cluster answers there.
+//! One reachable voter is enough, since it asks the others over their peer URLs. The client URLs that members advertise
+//! are tried after `--endpoints`, and count only if the same cluster answers there.
 
 use std::collections::BTreeSet;
 use std::fmt;

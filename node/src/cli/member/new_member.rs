@@ -49,7 +49,8 @@ impl NewMember {
     pub(super) fn flags(&self, learner: &Member, members: &[Member]) -> Vec<String> {
         let mut cluster = Vec::new();
         for member in members {
-            // Equal names would merge into one member. A joining member finds the others by their URLs, so an id will do.
+            // Equal names would merge into one member. A joining member finds the others by their URLs, so an id will
+            // do.
             let is_unique = members.iter().filter(|other| other.name == member.name).count() == 1;
             let name = if member.id == learner.id {
                 self.name.clone()

@@ -100,7 +100,8 @@ impl Plan {
                 label(view.planned(old))
             ),
             Err(Mistake::NewIsVoter { old, new }) => bail!(
-                "{} is a voter already: name a new member in --with, or shrink the cluster with `etcdctl member remove {old}`",
+                "{} is a voter already: name a new member in --with, or shrink the cluster with `etcdctl member remove \
+                 {old}`",
                 label(view.planned(new))
             ),
             Err(Mistake::OldIsUnknown) => bail!(
@@ -229,8 +230,8 @@ mod tests {
 
     const NOW: u64 = 1_800_000_000;
 
-    /// The first step or the refusal, if any learner is ready. A member is `NAME@HOST`, or one letter for both. Its marks are
-    /// `!` for down, `?` for a learner and `*` for just added. Other ids count from 0x101.
+    /// The first step or the refusal, if any learner is ready. A member is `NAME@HOST`, or one letter for both. Its
+    /// marks are `!` for down, `?` for a learner and `*` for just added. Other ids count from 0x101.
     fn check(members: &str, old: &str, with: &str) -> String {
         let mut view = View::default();
         for (id, text) in (0x101..).zip(members.split(' ')) {

@@ -1,7 +1,7 @@
 //! `kuorum member replace`: takes the steps that [`Plan`] chooses, and reports them.
 //!
-//! Each step starts from a new view of the cluster. So a call with an unknown outcome, a second run at the same time and a run
-//! after an interruption need no special case.
+//! Each step starts from a new view of the cluster. So a call with an unknown outcome, a second run at the same time
+//! and a run after an interruption need no special case.
 
 use std::time::Duration;
 
@@ -135,7 +135,8 @@ impl Replacement {
                 label(new)
             )),
             (_, false) => self.say(&format!(
-                "warning: '{typed}' is no member, and is taken for removed already. Check for a typo: the members are {members}"
+                "warning: '{typed}' is no member, and is taken for removed already. Check for a typo: the members are \
+                 {members}"
             )),
             (Step::Remove(_), true) if self.plan.new_id.is_some() => {
                 self.say(&format!("{} is a voter already", self.plan.new.name));
@@ -250,13 +251,20 @@ impl Replacement {
         let command = flags.iter().fold("kuorum".to_owned(), |command, flag| format!("{command} {}", quoted(flag)));
         let name = self.plan.new.name.clone();
         self.say(&format!(
-            "start {name} with an empty data directory. Check the client URLs, and add the other members' flags for TLS, \
-             tokens and plugins:"
+            "start {name} with an empty data directory. Check the client URLs, and add the other members' flags for \
+             TLS, tokens and plugins:"
         ));
         let id = format!("{:x}", learner.id);
         output::json_or_line(
             self.format,
-            &json!({ "event": "start", "id": id, "name": name, "flags": flags, "command": command, "variables": variables }),
+            &json!({
+                "event": "start",
+                "id": id,
+                "name": name,
+                "flags": flags,
+                "command": command,
+                "variables": variables
+            }),
             &command,
         );
         if self.data_dir.is_none() {

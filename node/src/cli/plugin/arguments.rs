@@ -47,8 +47,8 @@ pub(super) enum PluginCommand {
     Push(PushArgs),
     /// Check that a component starts and answers deterministically.
     ///
-    /// Each input goes to two new instances and to a reused one. The test fails if their answers differ. The plugin gets a
-    /// temporary directory for each one that it requests and --files does not name.
+    /// Each input goes to two new instances and to a reused one. The test fails if their answers differ. The plugin
+    /// gets a temporary directory for each one that it requests and --files does not name.
     Test {
         #[command(flatten)]
         test: TestArgs,
@@ -68,8 +68,8 @@ pub(super) enum PluginCommand {
     Bench(BenchArgs),
     /// Run a compaction, quota or backup-schedule plugin on a virtual clock, within a member's safety limits.
     ///
-    /// Shows what happened, what the host held back, and the history, size, alarms and restore points over time. Fails if
-    /// a call fails.
+    /// Shows what happened, what the host held back, and the history, size, alarms and restore points over time. Fails
+    /// if a call fails.
     Simulate(Box<super::simulate::SimulateArgs>),
     /// Run a component on the requests of a recording, and show those that it decides differently.
     ///
@@ -77,12 +77,13 @@ pub(super) enum PluginCommand {
     Replay(ReplayArgs),
     /// Load a plugin into the cluster as a candidate, and wait until every member has prepared it.
     ///
-    /// A plugin that is loaded already keeps its configuration, grants and limits, unless others are given. Shows the diff,
-    /// and tries the plugin without effects.
+    /// A plugin that is loaded already keeps its configuration, grants and limits, unless others are given. Shows the
+    /// diff, and tries the plugin without effects.
     Load(Box<OnCluster<LoadArgs>>),
     /// Make the cluster match a policy file: plugins, configurations, grants, modes and the quota.
     ///
-    /// Shows the diff first. No mode changes until the members have prepared every plugin. A second run changes nothing.
+    /// Shows the diff first. No mode changes until the members have prepared every plugin. A second run changes
+    /// nothing.
     Apply(OnCluster<ApplyArgs>),
     /// Replace a plugin's configuration, and keep its component, grants, limits and mode.
     ///
@@ -125,8 +126,8 @@ pub(super) enum PluginCommand {
     Tail(OnCluster<PluginName>),
     /// Record requests for `replay`.
     ///
-    /// Records the requests that admission plugins see or could see, and the inputs of other plugins, on all members that
-    /// --endpoints names.
+    /// Records the requests that admission plugins see or could see, and the inputs of other plugins, on all members
+    /// that --endpoints names.
     Record(OnCluster<RecordArgs>),
 }
 

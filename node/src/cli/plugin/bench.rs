@@ -1,7 +1,7 @@
 //! `bench`: measures what a plugin costs, in the same plugin host that members use.
 //!
-//! A member keeps admission instances warm and reuses them. It creates a new instance after a trap, and for each call of
-//! another kind.
+//! A member keeps admission instances warm and reuses them. It creates a new instance after a trap, and for each call
+//! of another kind.
 
 use std::path::Path;
 

@@ -132,9 +132,9 @@ fn advice(project: &Path) -> String {
     let found = ["getrandom", "uuid"].into_iter().find(|name| locked.contains(&format!("name = \"{name}\"")));
     let advice = |name| {
         format!(
-            ". If it is about randomness or {name}: do not turn on a feature js or wasm_js, since a plugin has no JavaScript. \
-             Turn off the feature that needs randomness (`cargo tree -e features -i {name}` shows it), and use the seed in a \
-             call's ctx"
+            ". If it is about randomness or {name}: do not turn on a feature js or wasm_js, since a plugin has no \
+             JavaScript. Turn off the feature that needs randomness (`cargo tree -e features -i {name}` shows it), and \
+             use the seed in a call's ctx"
         )
     };
     found.map(advice).unwrap_or_default()

@@ -72,7 +72,13 @@ pub(super) fn text(granted: &PluginOutside) -> String {
 }
 
 pub(super) fn json(granted: &PluginOutside) -> Value {
-    let server = |PluginHttpGrant { name, url, credentials }: &PluginHttpGrant| json!({ "name": name, "url": url, "credentials": credentials });
+    let server = |PluginHttpGrant { name, url, credentials }: &PluginHttpGrant| {
+        json!({
+            "name": name,
+            "url": url,
+            "credentials": credentials
+        })
+    };
     let directory =
         |PluginFilesGrant { name, directory }: &PluginFilesGrant| json!({ "name": name, "directory": directory });
     json!({

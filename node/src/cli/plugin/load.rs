@@ -1,7 +1,7 @@
 //! `load`: uploads a component to the cluster as a revision, and waits until the members have prepared it.
 //!
-//! Errors that can be found without compiling the file are reported before anything is uploaded. A revision that the members
-//! refuse is withdrawn.
+//! Errors that can be found without compiling the file are reported before anything is uploaded. A revision that the
+//! members refuse is withdrawn.
 
 use std::path::Path;
 
@@ -59,7 +59,8 @@ pub(super) async fn load(
     .await;
     let is_bare = state.get(&name).is_some_and(|plugin| plugin.candidate.is_none());
     if outcome.is_err() && is_bare && state.level().require(Feature::WithdrawnLoads).is_ok() {
-        // The note in the history keeps a following `shadow` from the enforced revision. The first error is the one to report.
+        // The note in the history keeps a following `shadow` from the enforced revision. The first error is the one to
+        // report.
         loading::withdraw(connection, &state, &name, 0).await.ok();
     }
     outcome

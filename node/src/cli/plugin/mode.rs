@@ -71,7 +71,8 @@ pub(super) async fn set(
         revision = revision_to_shadow(plugin, before.level());
         if let (None, Some(PluginRevision { number, .. })) = (revision, &plugin.current) {
             let warning = format!(
-                "{name} has no candidate to put in shadow, and revision {number} stays enforced; to end that, add --revision {number}"
+                "{name} has no candidate to put in shadow, and revision {number} stays enforced; to end that, add \
+                 --revision {number}"
             );
             return show_unchanged(output, &before, name, &Tried { warnings: vec![warning], ..Tried::default() });
         }
@@ -114,7 +115,8 @@ pub(super) async fn remove(connection: &mut MemberConnection, output: OutputForm
     Ok(true)
 }
 
-/// Refuses a second rollback. If two operators roll back at once, the second would reactivate what the first has replaced.
+/// Refuses a second rollback. If two operators roll back at once, the second would reactivate what the first has
+/// replaced.
 fn refuse_second_rollback(plugin: &Plugin, epoch: u64) -> Result<()> {
     let number = |revision: &Option<PluginRevision>| revision.as_ref().map(|revision| revision.number);
     match (number(&plugin.current), number(&plugin.previous)) {

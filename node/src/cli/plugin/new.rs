@@ -21,9 +21,9 @@ const SDK_OF_MEMBER: &str = "../../plugin-sdk";
 /// Names that cargo or the project itself reserves.
 const RESERVED_NAMES: [&str; 6] = ["alloc", "core", "proc-macro", "serde", "std", SDK];
 /// Rust keywords that would be valid plugin names. Cargo refuses them as package names.
-const KEYWORDS: &str = "abstract as async await become box break const continue crate do dyn else enum extern false final \
-    fn for gen if impl in let loop macro match mod move mut override priv pub ref return self static struct super test trait \
-    true try type typeof unsafe unsized use virtual where while yield";
+const KEYWORDS: &str = "abstract as async await become box break const continue crate do dyn else enum extern false \
+    final fn for gen if impl in let loop macro match mod move mut override priv pub ref return self static struct \
+    super test trait true try type typeof unsafe unsized use virtual where while yield";
 
 /// The parts of a new project that depend on the kind.
 struct Template {
@@ -179,7 +179,8 @@ fn script(name: &str, kind: PolicyKind) -> String {
     );
     let source = language::text_of(&format!("js/templates/{kind}.js"));
     format!(
-        "{SCRIPT_MARK}\nname = {name:?}\nkind = {kind:?}\nstrict = true\ndescription = {description:?}\n{settings}*/\n{source}"
+        "{SCRIPT_MARK}\nname = {name:?}\nkind = {kind:?}\nstrict = true\ndescription = \
+         {description:?}\n{settings}*/\n{source}"
     )
 }
 
@@ -228,7 +229,8 @@ fn check_sdk(directory: &Path) -> Result<PathBuf> {
     fs::canonicalize(directory).with_context(|| directory.display().to_string())
 }
 
-/// The SDK of Kuorum's source, if the project is in its directory `plugins`. That makes it a member of Kuorum's workspace.
+/// The SDK of Kuorum's source, if the project is in its directory `plugins`. That makes it a member of Kuorum's
+/// workspace.
 fn sdk_of_workspace(project: &Path) -> Option<PathBuf> {
     let plugins = project.parent().filter(|parent| parent.ends_with("plugins"))?;
     check_sdk(&plugins.with_file_name(SDK_DIRECTORY)).ok()
@@ -258,8 +260,8 @@ fn files(name: &str, kind: PolicyKind, language: Language, sdk: &str) -> Vec<(&'
     };
     let about_sdk = match language != Language::Rust || sdk == sdk::DIRECTORY {
         true => format!(
-            "\n`{sdk}` is a copy of Kuorum's SDK, with its [reference]({sdk}/{manual}.md). Commit it with the project. After an \
-             upgrade of Kuorum,\n`kuorum plugin sdk` replaces it with the newer one.\n"
+            "\n`{sdk}` is a copy of Kuorum's SDK, with its [reference]({sdk}/{manual}.md). Commit it with the project. \
+             After an upgrade of Kuorum,\n`kuorum plugin sdk` replaces it with the newer one.\n"
         ),
         false => String::new(),
     };

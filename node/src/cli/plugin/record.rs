@@ -1,7 +1,7 @@
 //! `record`: saves the actual and potential inputs of plugins on running members to a file, for `replay`.
 //!
-//! Each member sends its own records. If one disconnects, the recording goes on with the others, and includes it again once
-//! it is back. A member that refuses the user ends the recording.
+//! Each member sends its own records. If one disconnects, the recording goes on with the others, and includes it again
+//! once it is back. A member that refuses the user ends the recording.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -84,7 +84,8 @@ async fn write_until(
     }
 }
 
-/// Waits until each member has responded once more, or is unreachable. One that stalled briefly still has records to send.
+/// Waits until each member has responded once more, or is unreachable. One that stalled briefly still has records to
+/// send.
 async fn ping_all(members: &ClusterEndpoints) {
     for endpoint in &members.endpoints {
         if let Ok(connection) = MemberConnection::connect(members, endpoint).await {

@@ -1,7 +1,7 @@
 //! The file of a recording. `proto/proto/kuorum/v1/recording.proto` describes it.
 //!
-//! A file that ends in the middle of a frame is truncated, and is read up to there. One with a wrong checksum is corrupt,
-//! and is refused.
+//! A file that ends in the middle of a frame is truncated, and is read up to there. One with a wrong checksum is
+//! corrupt, and is refused.
 
 use std::fs::{File, OpenOptions};
 use std::io::{BufReader, Read, Write as _};

@@ -1,9 +1,9 @@
-//! `replay`: runs a plugin on recorded requests, and shows those where its verdict differs from the recorded outcome or from
-//! another plugin's.
+//! `replay`: runs a plugin on recorded requests, and shows those where its verdict differs from the recorded outcome or
+//! from another plugin's.
 //!
-//! Plugins get each member's inputs in order, with the recorded time and seed. Each member has an instance of its own, so
-//! plugins that count requests count as they did there. A real member may keep several instances, so such plugins may
-//! still decide a little differently.
+//! Plugins get each member's inputs in order, with the recorded time and seed. Each member has an instance of its own,
+//! so plugins that count requests count as they did there. A real member may keep several instances, so such plugins
+//! may still decide a little differently.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -259,7 +259,8 @@ impl Comparison<'_> {
         }
         if uncounted > 0 {
             output::say(&format!(
-                "the recording does not say what the deletes of {uncounted} requests removed. The plugin counted only recorded keys"
+                "the recording does not say what the deletes of {uncounted} requests removed. The plugin counted only \
+                 recorded keys"
             ));
         }
         match self.output {
@@ -290,8 +291,8 @@ fn no_answer(failure: &str) -> String {
     format!("no answer: {failure}")
 }
 
-/// The outcome of a request, as a verdict of this plugin. `None` if another plugin refused it, since that one would do so
-/// again.
+/// The outcome of a request, as a verdict of this plugin. `None` if another plugin refused it, since that one would do
+/// so again.
 fn recorded_verdict(outcome: &PluginRecordedOutcome, plugin: &str) -> Option<CallResult<Verdict>> {
     match outcome.verdict() {
         PluginRecordedVerdict::Allowed => Some(Ok(Verdict::Allow)),

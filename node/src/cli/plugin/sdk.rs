@@ -89,7 +89,8 @@ pub(super) fn write_file(file: &Path, text: &str) -> Result<()> {
     fs::write(file, text).with_context(|| file.display().to_string())
 }
 
-/// The package, features and dependencies of the SDK's Cargo.toml, with the workspace's line for each `KEY.workspace = true`.
+/// The package, features and dependencies of the SDK's Cargo.toml, with the workspace's line for each
+/// `KEY.workspace = true`.
 fn without_workspace(package: &str) -> String {
     let mut text = MARK.to_owned();
     let mut table = "";

@@ -25,7 +25,9 @@ pub(super) async fn list(connection: &mut MemberConnection, output: OutputFormat
     match output {
         OutputFormat::Json => output::json(&json!({
             "policy_epoch": response.policy_epoch,
-            "plugins": response.plugins.iter().map(|plugin| view::plugin(plugin, &response.standings)).collect::<Vec<_>>(),
+            "plugins": response.plugins.iter().map(
+                |plugin| view::plugin(plugin, &response.standings)
+            ).collect::<Vec<_>>(),
             "decision": response.decision.as_ref().map(decision_json),
         })),
         OutputFormat::Table => {
@@ -112,7 +114,13 @@ pub(super) async fn inspect(connection: &mut MemberConnection, output: OutputFor
     let PluginInspectResponse { policy_epoch, plugin, members, standings: statuses, member_id, decision } = response;
     let plugin = plugin.context("the answer holds no plugin")?;
     if output == OutputFormat::Json {
-        let member = |member: &PluginMember| json!({ "id": format!("{:x}", member.id), "name": member.name, "is_learner": member.is_learner });
+        let member = |member: &PluginMember| {
+            json!({
+                "id": format!("{:x}", member.id),
+                "name": member.name,
+                "is_learner": member.is_learner
+            })
+        };
         output::json(&json!({
             "policy_epoch": policy_epoch,
             "plugin": view::plugin(&plugin, &statuses),

@@ -107,8 +107,8 @@ pub(super) fn simulate(format: OutputFormat, args: &SimulateArgs) -> Result<bool
     if !complete {
         let (done, wanted) = (span_text(end_ms - start_ms), span_text(args.period.0));
         output::say(&format!(
-            "kuorum plugin simulate: stopped after {done} of {wanted} and {calls} calls, at the bound on the work of one run: \
-             shorten --for, or have the plugin called less often"
+            "kuorum plugin simulate: stopped after {done} of {wanted} and {calls} calls, at the bound on the work of \
+             one run: shorten --for, or have the plugin called less often"
         ));
     }
     output::warn(&outcome.warnings);

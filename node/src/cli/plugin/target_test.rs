@@ -22,8 +22,8 @@ const CHUNK_BYTES: usize = 1 << 20;
 const EXCESS_BYTES: u64 = 4 << 20;
 /// The memory limit under which a plugin with twice as much or more is tried first, to keep the test short.
 const LOWERED_MEMORY_BYTES: u64 = 32 << 20;
-const STREAM_ADVICE: &str = "Do not keep a backup in memory: stream it with the SDK's host::http_stream, or store it in parts with backup_target::Parts. \
-    Those are Rust's. A target in Python can't take more than its memory.";
+const STREAM_ADVICE: &str = "Do not keep a backup in memory: stream it with the SDK's host::http_stream, or store it \
+    in parts with backup_target::Parts. Those are Rust's. A target in Python can't take more than its memory.";
 const SERVER_ADVICE: &str = "Check the size limits of its storage, or store parts with the SDK's backup_target::Parts.";
 
 #[derive(Args, Debug)]

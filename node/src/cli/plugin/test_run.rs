@@ -1,8 +1,9 @@
 //! `test`: calls a component as a member would, in the same plugin host.
 //!
-//! Each input goes to two new instances and to one that has already seen all inputs. A member keeps admission instances warm
-//! and drops them at any time, and each member has its own. So if the answers differ, a client's result is nondeterministic.
-//! Some plugins keep state on purpose, for example to limit a rate. Their authors have to write tests of their own.
+//! Each input goes to two new instances and to one that has already seen all inputs. A member keeps admission instances
+//! warm and drops them at any time, and each member has its own. So if the answers differ, a client's result is
+//! nondeterministic. Some plugins keep state on purpose, for example to limit a rate. Their authors have to write tests
+//! of their own.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -174,7 +175,11 @@ fn not_asked(prepared: &PreparedPlugin, ops: &[Op<'_>]) -> Option<&'static str> 
     if ops.iter().any(|op| prepared.matches(op)) {
         return None;
     }
-    let is_missed = |op: &Op<'_>| matches!(*op, Op::PlainDelete { key, range_end } if prepared.matches(&Op::Delete { key, range_end }));
+    let is_missed = |op: &Op<'_>| {
+        matches!(
+            *op, Op::PlainDelete { key, range_end } if prepared.matches(&Op::Delete { key, range_end })
+        )
+    };
     Some(if ops.iter().any(is_missed) { NOT_PLAIN } else { "not asked: no rule of its manifest matches" })
 }
 
@@ -269,7 +274,8 @@ impl CaseResult {
         }
         if self.warm.text != first.text {
             return Some(format!(
-                "it depends on what was asked before: \"{}\" in a new instance, and \"{}\" in one that was asked before",
+                "it depends on what was asked before: \"{}\" in a new instance, and \"{}\" in one that was asked \
+                 before",
                 first.text, self.warm.text
             ));
         }

@@ -1,7 +1,8 @@
 //! The compiler for wasm32-unknown-unknown on this machine.
 //!
-//! The author's own toolchain is used if it has the target. The fallback is Debian's `rustc-web`. It can compile for the
-//! target and has the source of the standard library, but not the compiled library. So the library is built once, and cached.
+//! The author's own toolchain is used if it has the target. The fallback is Debian's `rustc-web`. It can compile for
+//! the target and has the source of the standard library, but not the compiled library. So the library is built once,
+//! and cached.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -102,8 +103,8 @@ impl RustcFlags {
         self.0.push(flag);
     }
 
-    /// Remaps a local directory in the paths that the module keeps for its panics. So a plugin does not reveal who built it,
-    /// and its hash does not depend on the build directory.
+    /// Remaps a local directory in the paths that the module keeps for its panics. So a plugin does not reveal who
+    /// built it, and its hash does not depend on the build directory.
     fn remap(&mut self, directory: &Path, name: &str) {
         let mut renamed = directory.as_os_str().to_owned();
         renamed.push("=");
@@ -149,8 +150,8 @@ impl RustcFlags {
         }
     }
 
-    /// Sets the flags in the variable that overrides all other sources of flags, including the author's cargo configuration.
-    /// It does not apply to build scripts and procedural macros.
+    /// Sets the flags in the variable that overrides all other sources of flags, including the author's cargo
+    /// configuration. It does not apply to build scripts and procedural macros.
     fn set(&self, cargo: &mut Command) {
         cargo.env("CARGO_ENCODED_RUSTFLAGS", &self.0);
     }

@@ -46,7 +46,13 @@ pub(super) fn plugin(plugin: &Plugin, statuses: &[PluginStanding]) -> Value {
 
 fn backup_failure(failure: &PluginBackupFailure) -> Value {
     let PluginBackupFailure { member_id, member_name, cause, since_ms, last_ms, .. } = failure;
-    json!({ "id": format!("{member_id:x}"), "name": member_name, "cause": cause, "since_ms": since_ms, "last_ms": last_ms })
+    json!({
+        "id": format!("{member_id:x}"),
+        "name": member_name,
+        "cause": cause,
+        "since_ms": since_ms,
+        "last_ms": last_ms
+    })
 }
 
 fn call_failure(failure: &PluginCallFailure) -> Value {

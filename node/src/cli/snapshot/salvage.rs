@@ -129,12 +129,15 @@ fn wal_lines(findings: &Findings) -> Vec<String> {
     lines.extend(gaps.iter().map(|gap| {
         let (first, last, after) = (gap.entries.start(), gap.entries.end(), gap.after);
         format!(
-            "The WAL is incomplete: entries {first} to {last} are lost, after revision {after}. Keys, leases and users that they \
-             changed are missing or outdated, and deleted ones are back. Later revisions may be off."
+            "The WAL is incomplete: entries {first} to {last} are lost, after revision {after}. Keys, leases and users \
+             that they changed are missing or outdated, and deleted ones are back. Later revisions may be off."
         )
     }));
     lines.extend((*unchecked > 0).then(|| {
-        format!("In doubt: {unchecked} writes were applied without their checks, since their user, lease or policy may be lost.")
+        format!(
+            "In doubt: {unchecked} writes were applied without their checks, since their user, lease or policy may be \
+             lost."
+        )
     }));
     lines.extend(doubts.iter().map(doubt_text));
     lines.extend(findings.wal_fault.iter().map(|fault| {
@@ -161,7 +164,11 @@ fn doubt_text(Doubt { index, after, compared, written }: &Doubt) -> String {
 fn settings_lines(findings: &Findings) -> Vec<String> {
     let mut lines = Vec::new();
     if let Some(repairs) = &findings.lost_settings {
-        lines.push("Users, roles, leases, plugins and the quota may be missing or outdated, and deleted ones may be back. Check them.".to_owned());
+        lines.push(
+            "Users, roles, leases, plugins and the quota may be missing or outdated, and deleted ones may be back. \
+             Check them."
+                .to_owned(),
+        );
         lines.extend(
             repairs
                 .plugins
@@ -177,8 +184,8 @@ fn settings_lines(findings: &Findings) -> Vec<String> {
     }
     if findings.may_have_lost_auth() {
         lines.push(
-            "WARNING: authentication is off in this snapshot, and may have been on. Add the users and enable it before clients can \
-             reach the restored cluster."
+            "WARNING: authentication is off in this snapshot, and may have been on. Add the users and enable it before \
+             clients can reach the restored cluster."
                 .to_owned(),
         );
     }

@@ -84,7 +84,8 @@ pub(super) fn check_fits(out: &File, bytes: u64) -> Result<()> {
     if bytes > free_bytes {
         let (needed_mib, free_mib) = (bytes.div_ceil(1 << 20), free_bytes >> 20);
         bail!(
-            "the file takes {needed_mib} MiB, since it is not compressed, and {free_mib} are free: save it on another disk"
+            "the file takes {needed_mib} MiB, since it is not compressed, and {free_mib} are free: save it on another \
+             disk"
         );
     }
     Ok(())

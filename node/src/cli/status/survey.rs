@@ -130,13 +130,15 @@ async fn views(members: &ClusterEndpoints, urls: &[String]) -> Finish<View> {
     }
     if !has_answer.get() {
         output::say(
-            "no answer yet: a member may be paused or cut off, or run an older build that has had no quorum since its start",
+            "no answer yet: a member may be paused or cut off, or run an older build that has had no quorum since its \
+             start",
         );
     }
     racing.await
 }
 
-/// Resolves if an endpoint will not serve the status soon. `has_answer` says whether any endpoint has answered anything.
+/// Resolves if an endpoint will not serve the status soon. `has_answer` says whether any endpoint has answered
+/// anything.
 async fn until_hopeless(members: &ClusterEndpoints, url: &str, has_answer: &Cell<bool>) -> anyhow::Error {
     loop {
         sleep(START_GRACE).await;
@@ -156,7 +158,8 @@ fn waiting_text(url: &str) -> String {
     format!("{url} waits, and serves no client yet")
 }
 
-/// Finds a named endpoint that serves under this cluster's ID, but is no member. That needs no state, which older builds lack.
+/// Finds a named endpoint that serves under this cluster's ID, but is no member. That needs no state, which older
+/// builds lack.
 async fn split_brain(members: &ClusterEndpoints, status: &ClusterStatusResponse) -> Option<Problem> {
     let is_listed = |url: &String| status.members.iter().any(|member| member.client_urls.contains(url));
     let unlisted = members.endpoints.iter().filter(|url| members.endpoints.len() > 1 && !is_listed(url));
@@ -196,14 +199,16 @@ async fn ask(members: &ClusterEndpoints, url: &str) -> Result<ClusterStatusRespo
 
 /// All that a member without a quorum tells a caller who can't log in.
 fn without_login(text: String) -> ClusterStatusResponse {
-    let advice = "name all members in --endpoints, since others may serve; if none does, start those that are down, and check the \
-        network and the disks; the metric kuorum_problem names the cause, and root's client certificate needs no login";
+    let advice = "name all members in --endpoints, since others may serve; if none does, start those that are down, \
+        and check the network and the disks; the metric kuorum_problem names the cause, and root's client certificate \
+        needs no login";
     let (severity, code) = (Severity::Critical.into(), "no-quorum".to_owned());
     let problem = Problem { severity, code, member: String::new(), text, advice: advice.to_owned(), steps: Vec::new() };
     ClusterStatusResponse { health: severity, problems: vec![problem], ..Default::default() }
 }
 
-/// Gives the commands in advice the credentials that this command had. etcdctl refuses a flag whose variable is set too.
+/// Gives the commands in advice the credentials that this command had. etcdctl refuses a flag whose variable is set
+/// too.
 fn for_this_shell(advice: &str, members: &ClusterEndpoints, is_set: impl Fn(&str) -> bool) -> String {
     let (tls, calling) = (&members.access.tls, members.access.tls.when_calling.as_ref());
     let files = [
@@ -257,7 +262,8 @@ mod tests {
         };
         assert_eq!(
             check(&["KUORUM_USER"]),
-            "`etcdctl a --endpoints=e --cacert='my ca' --user=\"$KUORUM_USER\"`, `kuorum b --endpoints=e --cacert='my ca'`"
+            "`etcdctl a --endpoints=e --cacert='my ca' --user=\"$KUORUM_USER\"`, `kuorum b --endpoints=e --cacert='my \
+             ca'`"
         );
         assert!(check(&["ETCDCTL_ENDPOINTS", "ETCDCTL_CACERT"]).starts_with("`ETCDCTL_ENDPOINTS=e etcdctl a`,"));
     }

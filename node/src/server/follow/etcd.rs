@@ -1,7 +1,8 @@
 //! The files and ports of the etcd that is followed, and the locks that show whether it runs.
 //!
-//! etcd locks its database, but lets go of it during a defragmentation. It locks the newest WAL segments for as long as it runs,
-//! with a kind of lock that can be tested without taking it. So the database's lock is tried only once those are gone.
+//! etcd locks its database, but lets go of it during a defragmentation. It locks the newest WAL segments for as long as
+//! it runs, with a kind of lock that can be tested without taking it. So the database's lock is tried only once those
+//! are gone.
 
 use std::fs::{self, File, TryLockError};
 use std::io::ErrorKind;
@@ -40,13 +41,15 @@ impl EtcdFiles {
             Ok(()) => Ok(Some(file)),
             Err(TryLockError::WouldBlock) => Ok(None),
             Err(TryLockError::Error(error)) => bail!(
-                "{}: the file system can't tell whether etcd runs ({error}): stop etcd, and start without --follow-etcd",
+                "{}: the file system can't tell whether etcd runs ({error}): stop etcd, and start without \
+                 --follow-etcd",
                 path.display()
             ),
         }
     }
 
-    /// Checks that the flags name the addresses on which this etcd listens. A mistake would otherwise show only once it has stopped.
+    /// Checks that the flags name the addresses on which this etcd listens. A mistake would otherwise show only once it
+    /// has stopped.
     pub(super) fn check_ports(&self, listen: &ListenConfig) -> Result<()> {
         let all = [&listen.peer, &listen.client, &listen.client_http, &listen.metrics];
         for address in all.into_iter().flat_map(|urls| socket_addresses(urls)) {

@@ -21,7 +21,8 @@ use kuorum_store::storage::StorageError;
 use super::status::{HashComparison, Hashes};
 
 const TICK: Duration = Duration::from_millis(100);
-/// The pause between two comparisons. Each reads the whole store and etcd's whole database, and that takes at most 1/N of the time.
+/// The pause between two comparisons. Each reads the whole store and etcd's whole database, and that takes at most 1/N
+/// of the time.
 const HASH_INTERVAL_MIN: Duration = Duration::from_secs(10);
 const HASH_TIME_DIVISOR: u32 = 50;
 /// The same after a comparison that did not find them equal.

@@ -1,8 +1,9 @@
 //! The copy of a running etcd member: a store and a WAL that follow etcd's WAL.
 //!
-//! Entries and hard states are logged as etcd logs them, so the member keeps etcd's promises. The store applies entries only up
-//! to the index that etcd's database has. They are certainly committed, and the two can be compared at any time. At the takeover
-//! the store is what a conversion of that database would be, and Raft deals with the later entries as after a restart.
+//! Entries and hard states are logged as etcd logs them, so the member keeps etcd's promises. The store applies entries
+//! only up to the index that etcd's database has. They are certainly committed, and the two can be compared at any
+//! time. At the takeover the store is what a conversion of that database would be, and Raft deals with the later
+//! entries as after a restart.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -35,12 +36,13 @@ pub(super) const OLD_ENTRIES_BYTES_MAX: u64 = 112 << 20;
 const ENTRY_BYTES: u64 = 256;
 /// The bytes of etcd's WAL that are read at a time.
 const READ_BYTES: usize = 4 << 20;
-/// The memory of all entries past which the committed ones are applied ahead of etcd's database. etcd 3.4 records no index for
-/// entries that write no key.
+/// The memory of all entries past which the committed ones are applied ahead of etcd's database. etcd 3.4 records no
+/// index for entries that write no key.
 const ENTRIES_BYTES_MAX: u64 = 2 * OLD_ENTRIES_BYTES_MAX;
 /// How long etcd's WAL may lack the last entry of its database. etcd logs an entry and applies it in parallel.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// The comparisons in a row that must differ while etcd runs. Up to 3.5.2, its index may be ahead of its data for a moment.
+/// The comparisons in a row that must differ while etcd runs. Up to 3.5.2, its index may be ahead of its data for a
+/// moment.
 const DIFFERENCES_MAX: u32 = 3;
 
 pub(super) struct Replica {
@@ -120,8 +122,8 @@ impl Replica {
         }
     }
 
-    /// Reads some of etcd's WAL, and applies what etcd's database has. With `is_check_due` it also compares the two, and syncs
-    /// the copy. Returns whether there is more to read at once.
+    /// Reads some of etcd's WAL, and applies what etcd's database has. With `is_check_due` it also compares the two,
+    /// and syncs the copy. Returns whether there is more to read at once.
     pub(super) fn advance(&mut self, database: &LiveDatabase, is_check_due: bool) -> Result<bool> {
         // The database comes first, so that the WAL has its entries.
         let state = is_check_due.then(|| database.state()).transpose()?;
@@ -143,7 +145,8 @@ impl Replica {
         Ok(has_read && is_behind)
     }
 
-    /// Reads the rest of a stopped etcd's WAL, and makes it durable. Fails unless the store then agrees with etcd's database.
+    /// Reads the rest of a stopped etcd's WAL, and makes it durable. Fails unless the store then agrees with etcd's
+    /// database.
     pub(super) fn finish(&mut self, database: &LiveDatabase) -> Result<()> {
         let state = database.state()?;
         loop {

@@ -181,8 +181,9 @@ impl StatusReport {
         let is_new = |peer: &&UnreachablePeer| self.unreachable_peers.iter().all(|known| known.id != peer.id);
         for UnreachablePeer { id, name, error } in unreachable.iter().filter(is_new) {
             warn!(
-                "a member's peer URL does not answer: start it, or open its port, before the takeover. While it can't be dialled \
-                 its hashes are not compared, and if it can't dial this member either, the two can't replicate to each other",
+                "a member's peer URL does not answer: start it, or open its port, before the takeover. While it can't \
+                 be dialled its hashes are not compared, and if it can't dial this member either, the two can't \
+                 replicate to each other",
                 "remote-peer-id" = id.as_str(),
                 name = name.as_str(),
                 error = error.as_str()

@@ -1,7 +1,9 @@
-//! Recovery runs: machines lose, regain and corrupt their volumes, and the decisions of the crate `lifecycle` heal the cluster.
+//! Recovery runs: machines lose, regain and corrupt their volumes, and the decisions of the crate `lifecycle` heal the
+//! cluster.
 //!
-//! A machine keeps its peer URL, and restarts its process for ever. The data on its volume says which member it is. The modules
-//! here do in memory what the server's executors do with files and requests. Every decision is the server's own.
+//! A machine keeps its peer URL, and restarts its process for ever. The data on its volume says which member it is. The
+//! modules here do in memory what the server's executors do with files and requests. Every decision is the server's
+//! own.
 //!
 //! | module | has |
 //! |---|---|
@@ -12,8 +14,8 @@
 //! | `ledger` | the check that Kuorum never deletes the last copy of an acknowledged write |
 //! | `healing` | the checks that members which differ are reported, and that an intact quorum heals unaided |
 //!
-//! A rollback, a forced member and a second founding break what Raft assumes. After one of them the ordinary invariants are still
-//! checked until the first fails, and are then suspended. The checks here never are.
+//! A rollback, a forced member and a second founding break what Raft assumes. After one of them the ordinary invariants
+//! are still checked until the first fails, and are then suspended. The checks here never are.
 
 mod comparison;
 mod departure;

@@ -1,7 +1,8 @@
-//! Mixed builds: members are rolled forth and back between level 0 and the highest, while an operator tries to finalize.
+//! Mixed builds: members are rolled forth and back between level 0 and the highest, while an operator tries to
+//! finalize.
 //!
-//! The steps are those of `service::upgrade`, with pauses in which members fail, roll back, join and leave. The rules of
-//! connections are those of `transport`.
+//! The steps are those of `service::upgrade`, with pauses in which members fail, roll back, join and leave. The rules
+//! of connections are those of `transport`.
 
 use std::ops::RangeInclusive;
 

@@ -1,7 +1,7 @@
 //! Extracts the request fields that the audit log shows.
 //!
-//! They are read from the encoded request. Each nested message with such fields becomes an object that names its parent field.
-//! So a transaction shows the keys of all its operations.
+//! They are read from the encoded request. Each nested message with such fields becomes an object that names its parent
+//! field. So a transaction shows the keys of all its operations.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -43,8 +43,8 @@ const LOGGED_FIELDS: [&str; 26] = [
     "mode",
     "rev",
 ];
-/// Bytes that are logged of one request: enough for the longest key and range end. Each visited field costs [`FIELD_BYTES`]
-/// more. The remainder is left out.
+/// Bytes that are logged of one request: enough for the longest key and range end. Each visited field costs
+/// [`FIELD_BYTES`] more. The remainder is left out.
 const LOGGED_BYTES_MAX: usize = 64 << 10;
 const FIELD_BYTES: usize = 4;
 

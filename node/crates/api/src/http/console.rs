@@ -1,11 +1,13 @@
-//! The console's files, its list of calls, and the checks that keep other web pages out. A member and `kuorum console` share them.
+//! The console's files, its list of calls, and the checks that keep other web pages out. A member and `kuorum console`
+//! share them.
 //!
 //! ```text
 //!  GET  /console/FILE                 a file of node/console
 //!  POST /console/api/SERVICE/METHOD   a gRPC call in the gateway's JSON
 //! ```
 //!
-//! These routes send no CORS headers, whatever `--cors` says, and set no cookie. They are no stable API: programs use gRPC.
+//! These routes send no CORS headers, whatever `--cors` says, and set no cookie. They are no stable API: programs use
+//! gRPC.
 
 use std::net::IpAddr;
 
@@ -129,8 +131,8 @@ pub async fn serve<F: Future<Output = Response<Body>>>(
     let mut response = match path.strip_prefix("/console/api/") {
         _ if !is_known_host(host_name(&host)) => {
             let text = format!(
-                "the console is not served under the host {host:?}; use localhost, an advertised client URL, or a name in \
-                 --host-whitelist"
+                "the console is not served under the host {host:?}; use localhost, an advertised client URL, or a name \
+                 in --host-whitelist"
             );
             error(StatusCode::MISDIRECTED_REQUEST, &text)
         }
@@ -149,8 +151,8 @@ pub async fn serve<F: Future<Output = Response<Body>>>(
     response
 }
 
-/// Refuses a call from a page of another origin. Browsers send `Sec-Fetch-Site` only to HTTPS and loopback, and else `Origin`.
-/// A request with neither is not from a browser.
+/// Refuses a call from a page of another origin. Browsers send `Sec-Fetch-Site` only to HTTPS and loopback, and else
+/// `Origin`. A request with neither is not from a browser.
 fn check_call(method: &HttpMethod, headers: &HeaderMap, host: &str) -> Result<(), (StatusCode, &'static str)> {
     let is_own = |origin: &HeaderValue| {
         origin

@@ -5,8 +5,8 @@
 //!  {"header": {"revision": "2"}}        <- the bytes of a PutResponse                 ([`to_json`])
 //! ```
 //!
-//! The gateway has no rules of its own. [`crate::rpc`] dispatches the transcoded request like any gRPC call. Paths, codes and
-//! the shape of the JSON are those of etcd 3.7.3.
+//! The gateway has no rules of its own. [`crate::rpc`] dispatches the transcoded request like any gRPC call. Paths,
+//! codes and the shape of the JSON are those of etcd 3.7.3.
 
 pub mod from_json;
 #[cfg(any(test, feature = "fuzz"))]
@@ -156,8 +156,8 @@ impl ErrorBody<'_> {
     }
 }
 
-/// Refuses a client whose certificate names a user. Browsers present client certificates for any site, which would allow
-/// cross-site request forgery (etcd: accessController). Gateway clients must use a token.
+/// Refuses a client whose certificate names a user. Browsers present client certificates for any site, which would
+/// allow cross-site request forgery (etcd: accessController). Gateway clients must use a token.
 pub(crate) fn refuse_certificate() -> Response<Body> {
     let message = "CommonName of client sending a request against gateway will be ignored and not used as expected";
     error(StatusCode::BAD_REQUEST, message)

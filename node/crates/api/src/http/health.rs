@@ -151,7 +151,8 @@ async fn health(State(node): State<Arc<Node>>, RawQuery(query): RawQuery) -> Res
     describe_health(failure.as_deref())
 }
 
-/// Fails readiness until a member of a new cluster has published its name. None does before the initial policies are in force.
+/// Fails readiness until a member of a new cluster has published its name. None does before the initial policies are in
+/// force.
 fn founding_reason(node: &Node) -> Option<String> {
     let is_founded = node.members.is_founded();
     (!is_founded).then(|| "the new cluster does not serve clients yet".to_owned())

@@ -1,8 +1,8 @@
 //! The Origin check, which protects against cross-site requests from browsers.
 //!
-//! A browser sends the `Origin` header with every POST and WebSocket, and a web page cannot suppress it. CORS headers only
-//! control who may read a response, and a text/plain POST or a WebSocket needs no preflight. So a request from an origin that
-//! `--cors` does not list is refused before routing. Requests without the header are not from browsers.
+//! A browser sends the `Origin` header with every POST and WebSocket, and a web page cannot suppress it. CORS headers
+//! only control who may read a response, and a text/plain POST or a WebSocket needs no preflight. So a request from an
+//! origin that `--cors` does not list is refused before routing. Requests without the header are not from browsers.
 //!
 //! The member's own origin gets no exception: after DNS rebinding a foreign page has the same origin as the member.
 

@@ -1,4 +1,5 @@
-//! Endpoints on peer URLs that members call on each other: KV hashes, as in etcd, the member's state, and member replacement.
+//! Endpoints on peer URLs that members call on each other: KV hashes, as in etcd, the member's state, and member
+//! replacement.
 
 use std::sync::Arc;
 

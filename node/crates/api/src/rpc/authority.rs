@@ -1,12 +1,12 @@
 //! Rewrites the `:authority` header, so that h2 accepts every client that etcd accepts.
 //!
-//! Go's clientv3 3.5.0 sends `#initially=[127.0.0.1:2379]` as `:authority`. h2 rejects a call whose authority is not a valid
-//! host, and has no hook to allow it. Kuorum never uses the authority, so each of its bytes in the HPACK block (RFC 7541)
-//! becomes `a`.
+//! Go's clientv3 3.5.0 sends `#initially=[127.0.0.1:2379]` as `:authority`. h2 rejects a call whose authority is not a
+//! valid host, and has no hook to allow it. Kuorum never uses the authority, so each of its bytes in the HPACK block
+//! (RFC 7541) becomes `a`.
 //!
-//! Both sides keep a dynamic table whose size is counted in decoded bytes. Huffman coding shortens an authority, so the rewritten
-//! one is shorter than the client's. h2 therefore still has every entry that the client refers to. Only `[::1]` without a port
-//! gets longer, by one byte.
+//! Both sides keep a dynamic table whose size is counted in decoded bytes. Huffman coding shortens an authority, so the
+//! rewritten one is shorter than the client's. h2 therefore still has every entry that the client refers to. Only
+//! `[::1]` without a port gets longer, by one byte.
 
 /// The index of `:authority` in HPACK's static table.
 const AUTHORITY: u8 = 1;
@@ -48,7 +48,8 @@ pub(super) enum Text {
 }
 
 impl HeaderBlock {
-    /// The initial state for a HEADERS frame with these flags. Padded frames are left alone: no common client sends them.
+    /// The initial state for a HEADERS frame with these flags. Padded frames are left alone: no common client sends
+    /// them.
     pub(super) fn begin(flags: u8) -> Self {
         match (flags & PADDED, flags & PRIORITY) {
             (0, 0) => Self::Field,

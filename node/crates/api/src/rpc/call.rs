@@ -23,8 +23,8 @@ use super::frame::{Encoding, Inflater};
 use crate::service;
 use crate::service::caller::Caller;
 
-/// Distinct client versions that one I/O worker counts. Clients choose the value, and each becomes a metric series that is
-/// never dropped.
+/// Distinct client versions that one I/O worker counts. Clients choose the value, and each becomes a metric series that
+/// is never dropped.
 const VERSIONS_MAX: usize = 32;
 /// Longer values are not real versions.
 const VERSION_BYTES_MAX: usize = 32;
@@ -279,7 +279,8 @@ impl CallRecorder {
             metrics::get().methods.count_handled(self.method, code as usize, seconds);
             // Most streams end when their client cancels them.
             if code != Code::Ok && (code != Code::Cancelled || self.stream.is_none()) {
-                // A stream that is refused before its first message is a request too. Otherwise errors outnumber requests.
+                // A stream that is refused before its first message is a request too. Otherwise errors outnumber
+                // requests.
                 if let Some(caller) = self.stream.as_ref().filter(|_| !self.has_request.load(Ordering::Relaxed)) {
                     self.sample = service::activity::count(&self.api.node, caller, self.method, &Bytes::new());
                 }

@@ -1,7 +1,8 @@
 //! Per-connection accounting of calls and buffered bytes, and the eviction of clients that do not read.
 //!
-//! A large response counts against the budget until its client has read it. A stalled client may keep that memory as long as
-//! nobody else needs it. Then its whole connection is closed, since HTTP/2 cannot discard the data queued on one stream.
+//! A large response counts against the budget until its client has read it. A stalled client may keep that memory as
+//! long as nobody else needs it. Then its whole connection is closed, since HTTP/2 cannot discard the data queued on
+//! one stream.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -26,8 +27,8 @@ const CALLS_MIN: usize = 10_000;
 const CALLS_PER_CLIENT_MIN: usize = 100;
 /// How often an I/O worker checks its clients' progress.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Consecutive checks with almost no progress before a client counts as stalled: half a minute, longer than usual client
-/// pauses.
+/// Consecutive checks with almost no progress before a client counts as stalled: half a minute, longer than usual
+/// client pauses.
 const SLOW_CHECKS_MAX: u32 = 3;
 /// The limit for a client with few unread bytes, such as a watcher that is paused for a minute.
 const SLOW_CHECKS_SMALL_MAX: u32 = 9;
@@ -36,10 +37,12 @@ const SMALL_BACKLOG_BYTES: usize = 256 << 10;
 const RESERVE_STEP_BYTES: usize = 16 << 10;
 /// A client must read one part in this many of its backlog between two checks. So 500 MB may take twenty minutes.
 const READ_DIVISOR: usize = 128;
-/// The same divisor for a client that holds more than 1/[`GREEDY_DIVISOR`] of the budget, which leaves little to others.
+/// The same divisor for a client that holds more than 1/[`GREEDY_DIVISOR`] of the budget, which leaves little to
+/// others.
 const GREEDY_READ_DIVISOR: usize = 16;
 const GREEDY_DIVISOR: usize = 8;
-/// Each client may have this many inbound bytes that its calls have not consumed. More is counted globally, in these steps.
+/// Each client may have this many inbound bytes that its calls have not consumed. More is counted globally, in these
+/// steps.
 const UNCONSUMED_STEP_BYTES: usize = 256 << 10;
 /// The divisor of the budget that limits that global count.
 const UNCONSUMED_DIVISOR: usize = 8;
@@ -144,8 +147,8 @@ impl ClientState {
         (self.drains.fetch_add(1, Ordering::Relaxed) < DRAINS_MAX).then_some(drains)
     }
 
-    /// Whether this client has much unconsumed input, and all clients together too much. h2 buffers it in memory. A polled call
-    /// consumes its input at once, but a call is not polled while the client does not read its responses.
+    /// Whether this client has much unconsumed input, and all clients together too much. h2 buffers it in memory. A
+    /// polled call consumes its input at once, but a call is not polled while the client does not read its responses.
     pub(super) fn is_flooding(&self) -> bool {
         self.counted_bytes.load(Ordering::Relaxed) > 0
             && UNCONSUMED_BYTES.load(Ordering::Relaxed) > self.budget.bytes_max() / UNCONSUMED_DIVISOR
@@ -175,7 +178,8 @@ impl ClientState {
         self.has_request.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the connection is safe from eviction when all slots are taken. Metrics and peer HTTP connections never are.
+    /// Whether the connection is safe from eviction when all slots are taken. Metrics and peer HTTP connections never
+    /// are.
     pub(super) fn is_active(&self) -> bool {
         let makes_calls = matches!(self.role, ListenerRole::Client | ListenerRole::Grpc | ListenerRole::ClientHttp);
         makes_calls && self.has_request.load(Ordering::Relaxed)

@@ -1,10 +1,11 @@
 //! Serves one client connection: gRPC over HTTP/2, and the HTTP endpoints.
 //!
-//! A client can make this process hold only bounded memory. Until the first byte, a connection is only its socket. The HTTP/2
-//! preface or the request head has a timeout, and waiting for it costs no CPU. HTTP/2 flow control bounds the bytes in flight.
-//! A connection without a request is evicted when all slots are taken ([`super::connection_slots`]).
+//! A client can make this process hold only bounded memory. Until the first byte, a connection is only its socket. The
+//! HTTP/2 preface or the request head has a timeout, and waiting for it costs no CPU. HTTP/2 flow control bounds the
+//! bytes in flight. A connection without a request is evicted when all slots are taken ([`super::connection_slots`]).
 //!
-//! Pings are not rate-limited. etcd disconnects clients that ping more often than every five seconds, which hits legitimate ones.
+//! Pings are not rate-limited. etcd disconnects clients that ping more often than every five seconds, which hits
+//! legitimate ones.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -44,8 +45,8 @@ use crate::service::monitor::own_state;
 
 /// The buffer size of an HTTP/1.1 connection, which bounds the request head.
 const HEAD_BYTES_MAX: usize = 64 << 10;
-/// The timeout for an HTTP/1.1 request head and for idle time between requests, since hyper has one setting for both. The value
-/// is etcd's for the head. Connections without any request are evicted earlier when all slots are taken.
+/// The timeout for an HTTP/1.1 request head and for idle time between requests, since hyper has one setting for both.
+/// The value is etcd's for the head. Connections without any request are evicted earlier when all slots are taken.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(300);
 /// The content type of gRPC requests, which may have an encoding as a suffix.
 const GRPC: &[u8] = b"application/grpc";
@@ -220,8 +221,8 @@ fn is_grpc(request: &Request<CountedBody>) -> bool {
     request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(GRPC))
 }
 
-/// Plaintext HTTP/2 is always gRPC, as in etcd. With TLS, HTTP clients use HTTP/2 too, so the content type decides. All other
-/// requests, and all on an HTTP-only listener, go to the HTTP endpoints.
+/// Plaintext HTTP/2 is always gRPC, as in etcd. With TLS, HTTP clients use HTTP/2 too, so the content type decides. All
+/// other requests, and all on an HTTP-only listener, go to the HTTP endpoints.
 fn route(
     api: &Arc<ApiContext>,
     routes: &Router,

@@ -1,7 +1,8 @@
-//! Connection slots, with a separate limit for each kind of listener. Clients cannot use up those of peers and monitoring.
+//! Connection slots, with a separate limit for each kind of listener. Clients cannot use up those of peers and
+//! monitoring.
 //!
-//! A connection that has sent no request yet is idle. When all slots are taken, the oldest idle connection is evicted for a new
-//! one. Otherwise clients that connect and send nothing could lock all others out.
+//! A connection that has sent no request yet is idle. When all slots are taken, the oldest idle connection is evicted
+//! for a new one. Otherwise clients that connect and send nothing could lock all others out.
 
 use std::collections::BTreeMap;
 use std::pin::{Pin, pin};
@@ -70,7 +71,8 @@ impl ConnectionSlots {
         ConnectionSlot { slots: self.clone(), _permit: permit }
     }
 
-    /// Evicts the oldest idle connection. If there is none, waits for one: the slots' holders may have only just arrived.
+    /// Evicts the oldest idle connection. If there is none, waits for one: the slots' holders may have only just
+    /// arrived.
     async fn evict_oldest_idle(&self) {
         loop {
             let became_idle = self.0.became_idle.notified();

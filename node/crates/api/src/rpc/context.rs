@@ -49,8 +49,8 @@ impl RpcOptions {
     }
 }
 
-/// The state that every call uses. Each I/O worker has its own copy in its own `Arc`, so that cores do not contend on one
-/// reference count.
+/// The state that every call uses. Each I/O worker has its own copy in its own `Arc`, so that cores do not contend on
+/// one reference count.
 #[derive(Clone)]
 pub(super) struct ApiContext {
     pub(super) node: Arc<Node>,

@@ -1,7 +1,7 @@
 //! Errors of a gRPC call, and the status that the client gets for each.
 //!
-//! The texts are those of grpc-go, since clients match on them (seen on etcd 3.7.3). [`crate::service::errors`] has the texts
-//! for the handlers' refusals.
+//! The texts are those of grpc-go, since clients match on them (seen on etcd 3.7.3). [`crate::service::errors`] has the
+//! texts for the handlers' refusals.
 
 use std::fmt;
 use std::io;

@@ -1,11 +1,11 @@
 //! The start of a connection: TLS detection, the TLS handshake, and telling peers from HTTP clients.
 //!
-//! A connection to an `https://` URL must begin with TLS, and one to `http://` must not. If one port serves both, the first byte
-//! decides. A failed handshake is logged in one line, with the presented certificate.
+//! A connection to an `https://` URL must begin with TLS, and one to `http://` must not. If one port serves both, the
+//! first byte decides. A failed handshake is logged in one line, with the presented certificate.
 //!
-//! Limits on unauthenticated clients: no cryptography runs before the whole ClientHello has arrived, and a handshake times out
-//! after ten seconds. An I/O worker computes for one handshake at a time, and runs its other tasks in between. A connection
-//! without a request is evicted when all slots are taken ([`super::connection_slots`]).
+//! Limits on unauthenticated clients: no cryptography runs before the whole ClientHello has arrived, and a handshake
+//! times out after ten seconds. An I/O worker computes for one handshake at a time, and runs its other tasks in
+//! between. A connection without a request is evicted when all slots are taken ([`super::connection_slots`]).
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -143,7 +143,8 @@ async fn establish_tls(socket: TcpStream, credentials: &TlsCredentials, client: 
             Some(Established::StateRequest(HttpSocket::Secure(Box::new(stream))))
         }
         Ok(Ok(mut stream)) => {
-            // Not every HTTP/2 client uses ALPN, so it decides only if the first record is too short to tell PRI from POST.
+            // Not every HTTP/2 client uses ALPN, so it decides only if the first record is too short to tell PRI from
+            // POST.
             let is_announced = stream.get_ref().1.alpn_protocol() == Some(b"h2");
             let first = tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.fill_buf()).await.ok()?.ok()?;
             let has_preface = first.iter().zip(PREFACE).all(|(a, b)| a == b) && (first.len() > 1 || is_announced);

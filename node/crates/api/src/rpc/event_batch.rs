@@ -1,4 +1,5 @@
-//! Watch responses that are sent together. Small ones are copied, and the events of large ones stay shared with other streams.
+//! Watch responses that are sent together. Small ones are copied, and the events of large ones stay shared with other
+//! streams.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! Decodes gRPC's length-prefixed messages from a request body.
 //!
-//! tonic's decoder is not used, since clients match on grpc-go's code and text for an oversized message. This way, framing an
-//! empty call costs a microsecond. A message within one DATA frame is not copied. The buffer holds at most the size limit plus
-//! one DATA frame, and an oversized message is refused by its header alone.
+//! tonic's decoder is not used, since clients match on grpc-go's code and text for an oversized message. This way,
+//! framing an empty call costs a microsecond. A message within one DATA frame is not copied. The buffer holds at most
+//! the size limit plus one DATA frame, and an oversized message is refused by its header alone.
 //!
 //! A partial message is counted until it is complete ([`super::partial`]). A compressed message is inflated in a thread
 //! pool, unless the result is small.
@@ -165,8 +165,8 @@ impl<B: Body<Data = Bytes> + Unpin> MessageDecoder<B> {
         Ok((self.slice[0], self.slice.slice(HEADER_BYTES..HEADER_BYTES + length)))
     }
 
-    /// Takes and inflates the first message, which must be complete. It leaves the buffer only afterwards, for cancellation
-    /// safety.
+    /// Takes and inflates the first message, which must be complete. It leaves the buffer only afterwards, for
+    /// cancellation safety.
     async fn take(&mut self) -> Result<Bytes, RpcError> {
         let (flag, message) = self.first()?;
         let bytes = HEADER_BYTES + message.len();

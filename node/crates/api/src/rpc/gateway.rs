@@ -50,7 +50,8 @@ pub(super) fn routes(api: &Arc<ApiContext>) -> Router {
     routes.with_state(Arc::clone(api))
 }
 
-/// Permits for as many calls as one gRPC connection may have. etcd's gateway is one such connection, which all its clients share.
+/// Permits for as many calls as one gRPC connection may have. etcd's gateway is one such connection, which all its
+/// clients share.
 pub(super) fn permits(options: &RpcOptions) -> Arc<Semaphore> {
     let permits = usize::try_from(options.concurrent_streams_max).unwrap_or(usize::MAX);
     Arc::new(Semaphore::new(permits.min(Semaphore::MAX_PERMITS)))

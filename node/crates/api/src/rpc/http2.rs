@@ -1,7 +1,7 @@
 //! Serves an HTTP/2 connection with the h2 crate.
 //!
-//! A call is first polled on the connection's task. It gets a task of its own only if it has to wait, or if its response has
-//! several pieces.
+//! A call is first polled on the connection's task. It gets a task of its own only if it has to wait, or if its
+//! response has several pieces.
 
 use std::future::poll_fn;
 use std::io;
@@ -29,8 +29,8 @@ const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 const SEND_BUFFER_BYTES: usize = 64 << 10;
 /// Bytes of all headers of one request.
 const HEADER_BYTES_MAX: u32 = 64 << 10;
-/// Streams that a client may reset before they are accepted. h2's default of 20 disconnects legitimate clients that cancel a
-/// burst of calls. Without a limit, a rapid reset attack could keep a core busy.
+/// Streams that a client may reset before they are accepted. h2's default of 20 disconnects legitimate clients that
+/// cancel a burst of calls. Without a limit, a rapid reset attack could keep a core busy.
 const PENDING_RESETS_MAX: usize = 1024;
 
 type Socket = BufferedSocket<HttpSocket>;

@@ -1,9 +1,9 @@
 //! Rewrites a client's input between the socket and h2.
 //!
-//! Each small stream message arrives as its own DATA frame. h2 counts the frames that calls have not consumed, and closes the
-//! connection at about eight thousand. But a client that renews ten thousand leases, or that the server kept waiting, is no
-//! attacker. So adjacent DATA frames of one stream are coalesced here, and reading yields regularly so that calls can consume
-//! them. Header blocks go through [`HeaderBlock`].
+//! Each small stream message arrives as its own DATA frame. h2 counts the frames that calls have not consumed, and
+//! closes the connection at about eight thousand. But a client that renews ten thousand leases, or that the server kept
+//! waiting, is no attacker. So adjacent DATA frames of one stream are coalesced here, and reading yields regularly so
+//! that calls can consume them. Header blocks go through [`HeaderBlock`].
 
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
@@ -18,8 +18,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use super::authority::HeaderBlock;
 use super::client::ClientState;
 
-/// Bytes that are read before yielding to this connection's calls and to other connections. At most six thousand frames fit
-/// into them, which is below h2's limit.
+/// Bytes that are read before yielding to this connection's calls and to other connections. At most six thousand frames
+/// fit into them, which is below h2's limit.
 const POLL_BYTES_MAX: usize = 64 << 10;
 /// The same limit in frames. [`POLL_BYTES_MAX`] alone could start hundreds of calls, which takes milliseconds.
 const POLL_FRAMES_MAX: usize = 64;
@@ -64,8 +64,8 @@ impl<S> InboundSocket<S> {
         }
     }
 
-    /// Must be called before each poll of an HTTP/2 connection. h2 reads again after each accepted stream, so reads alone do not
-    /// mark a new poll.
+    /// Must be called before each poll of an HTTP/2 connection. h2 reads again after each accepted stream, so reads
+    /// alone do not mark a new poll.
     pub(super) fn begin_poll(&mut self) {
         (self.read_bytes, self.read_frames) = (0, 0);
     }
@@ -250,7 +250,8 @@ fn data_frame(bytes: &[u8]) -> Option<usize> {
     (is_plain && bytes.len() >= HEAD_BYTES + payload_bytes).then_some(payload_bytes)
 }
 
-/// Adds the payload length of the frame at `next` to the header at `last`, if both belong to one stream and the sum fits.
+/// Adds the payload length of the frame at `next` to the header at `last`, if both belong to one stream and the sum
+/// fits.
 fn join_heads(bytes: &mut [u8], last: usize, next: usize, more_bytes: usize) -> Option<()> {
     let stream = 5..HEAD_BYTES;
     let is_same = bytes[last..][stream.clone()] == bytes[next..][stream];

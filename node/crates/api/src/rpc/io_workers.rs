@@ -1,10 +1,11 @@
 //! The I/O workers: one single-threaded tokio runtime per core. A connection stays on the worker that it was given to.
 //!
-//! The acceptor distributes sockets round-robin. A multi-threaded runtime has seven times the p99 latency in this workload. The
-//! first worker also runs the few global tasks, such as detecting a lost leader and folding histogram samples.
+//! The acceptor distributes sockets round-robin. A multi-threaded runtime has seven times the p99 latency in this
+//! workload. The first worker also runs the few global tasks, such as detecting a lost leader and folding histogram
+//! samples.
 //!
-//! Shutdown is in reverse order: the listeners close, open streams end, calls in flight get a grace period, and then the
-//! runtimes are dropped.
+//! Shutdown is in reverse order: the listeners close, open streams end, calls in flight get a grace period, and then
+//! the runtimes are dropped.
 
 use std::io;
 use std::net::SocketAddr;
@@ -36,8 +37,8 @@ use crate::service::{self, Node};
 
 /// Accepted sockets that may be queued for one I/O worker. Beyond that the acceptor waits.
 const SOCKETS_QUEUED_MAX: usize = 1024;
-/// The grace period for calls in flight at shutdown. etcd waits up to seven seconds, but a member should exit within a second
-/// and a half, including its leadership transfer.
+/// The grace period for calls in flight at shutdown. etcd waits up to seven seconds, but a member should exit within a
+/// second and a half, including its leadership transfer.
 const STOP_GRACE: Duration = Duration::from_secs(1);
 /// Consecutive checks without a leader after which streams that require one are ended (etcd: maxNoLeaderCnt).
 const LEADERLESS_CHECKS_MAX: u32 = 3;
@@ -62,7 +63,8 @@ pub struct ApiServer {
     audit: Option<AuditLog>,
 }
 
-/// Serves peers and metrics, and clients after [`ClientOpener::open`]. `mailboxes` must be sized for [`workers`] I/O workers.
+/// Serves peers and metrics, and clients after [`ClientOpener::open`]. `mailboxes` must be sized for [`workers`] I/O
+/// workers.
 ///
 /// # Errors
 /// When the OS cannot provide a thread or a runtime.
@@ -133,8 +135,8 @@ pub struct ClientOpener {
 }
 
 impl ClientOpener {
-    /// A plaintext gRPC connection for this process itself, which is served before clients are. It is one end of a socket
-    /// pair, so nobody else can reach it.
+    /// A plaintext gRPC connection for this process itself, which is served before clients are. It is one end of a
+    /// socket pair, so nobody else can reach it.
     pub async fn connect_in_process(&self) -> io::Result<UnixStream> {
         let (client, server) = UnixStream::pair()?;
         client.set_nonblocking(true)?;
@@ -268,8 +270,11 @@ impl IoWorker {
                 }
                 accepted = sockets.recv() => {
                     let Some(accepted) = accepted else { break };
-                    let client = Arc::new(ClientState::new(accepted.address, accepted.endpoint.role, self.api.node.budget.clone()));
-                    let served = connection::serve(Arc::clone(&self.api), routes.clone(), Arc::clone(&client), accepted);
+                    let client = Arc::new(ClientState::new(
+                        accepted.address, accepted.endpoint.role, self.api.node.budget.clone()
+                    ));
+                    let served =
+                        connection::serve(Arc::clone(&self.api), routes.clone(), Arc::clone(&client), accepted);
                     connections.opened(client, tasks.spawn(served));
                     // A new connection may start a thousand calls. This bounds the run queues.
                     run_queued_tasks().await;

@@ -19,8 +19,8 @@ use super::lobby::Lobby;
 
 /// Connections that may wait to be accepted: a thousand clients that start at once are not turned away.
 const BACKLOG: u32 = 1024;
-/// Attempts to bind a port that is in use, and the pause between them: a second in all. An exiting process holds its ports for
-/// a moment, and its replacement may start sooner.
+/// Attempts to bind a port that is in use, and the pause between them: a second in all. An exiting process holds its
+/// ports for a moment, and its replacement may start sooner.
 const BIND_ATTEMPTS_MAX: usize = 101;
 const BIND_PAUSE: Duration = Duration::from_millis(10);
 

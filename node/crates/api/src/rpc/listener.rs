@@ -1,5 +1,5 @@
-//! A listener on a TCP port or a unix socket. Both yield a `TcpStream`: reads and writes are the same system calls, so the code
-//! behind it needs no second type.
+//! A listener on a TCP port or a unix socket. Both yield a `TcpStream`: reads and writes are the same system calls, so
+//! the code behind it needs no second type.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;

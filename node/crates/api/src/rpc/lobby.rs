@@ -1,8 +1,8 @@
 //! Holds the connections of clients until the member serves them, and meanwhile answers each [`state_request`].
 //!
-//! As in etcd, a client hears nothing until the member has caught up. Before that, the member may not even know that auth is
-//! enabled. A held connection is only peeked at, so its client can't tell the lobby from the listen backlog. It takes a slot of the
-//! clients, and the oldest is evicted when none is free.
+//! As in etcd, a client hears nothing until the member has caught up. Before that, the member may not even know that
+//! auth is enabled. A held connection is only peeked at, so its client can't tell the lobby from the listen backlog. It
+//! takes a slot of the clients, and the oldest is evicted when none is free.
 
 use std::future::ready;
 use std::io;

@@ -1,4 +1,5 @@
-//! Buffers what h2 writes during one poll of its connection. h2 itself makes a system call for each frame of a kilobyte or more.
+//! Buffers what h2 writes during one poll of its connection. h2 itself makes a system call for each frame of a kilobyte
+//! or more.
 
 use std::cell::Cell;
 use std::future::poll_fn;

@@ -1,7 +1,7 @@
 //! Partially received requests. Clients decide when the rest arrives, so the total size of these requests is bounded.
 //!
-//! At the bound, the request that has been stalled longest is evicted. So a slow client that keeps sending is served, however
-//! many others stall. A request without progress also times out when there is free capacity.
+//! At the bound, the request that has been stalled longest is evicted. So a slow client that keeps sending is served,
+//! however many others stall. A request without progress also times out when there is free capacity.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Response bodies: framed messages and the trailers that carry the status.
 //!
-//! A response arrives encoded ([`EncodedResponse`]) and is not copied again. Unless it is small, the client's progress in reading it is
-//! tracked (see [`super::client`]).
+//! A response arrives encoded ([`EncodedResponse`]) and is not copied again. Unless it is small, the client's progress
+//! in reading it is tracked (see [`super::client`]).
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -274,8 +274,8 @@ impl Body for OpenReply {
     }
 }
 
-/// Bytes to write: a piece of a message, a header with a message or its first piece, or several messages that share parts with
-/// other streams.
+/// Bytes to write: a piece of a message, a header with a message or its first piece, or several messages that share
+/// parts with other streams.
 pub(crate) enum BodyChunk {
     Whole(Bytes),
     Framed {
@@ -294,7 +294,8 @@ impl BodyChunk {
     }
 }
 
-/// Counts a stream's bytes until its client has read them. Small chunks count too, since h2 buffers some for every stream.
+/// Counts a stream's bytes until its client has read them. Small chunks count too, since h2 buffers some for every
+/// stream.
 pub(super) struct StreamAccount {
     client: Arc<ClientState>,
 }

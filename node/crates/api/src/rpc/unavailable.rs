@@ -29,8 +29,8 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(3);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl BoundListeners {
-    /// Runs `work`. Meanwhile the peer URLs answer [`member_state::ROUTE`] with `state`. Each other HTTP request gets the
-    /// status 503 and the answer of `signpost`. Raft connections are recorded there, and closed.
+    /// Runs `work`. Meanwhile the peer URLs answer [`member_state::ROUTE`] with `state`. Each other HTTP request gets
+    /// the status 503 and the answer of `signpost`. Raft connections are recorded there, and closed.
     ///
     /// # Errors
     /// If the OS can't start a thread.

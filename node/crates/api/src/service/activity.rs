@@ -1,8 +1,9 @@
 //! This member's recent activity: a sample of its calls, its load, and the writes that it refused.
 //!
-//! The sample is a ring of reservoirs, one for each 20 seconds. A reservoir holds a uniform sample of a fixed size, so memory
-//! does not depend on the load or on the number of keys and callers. A call that is not sampled costs an atomic addition and a
-//! random number. Unlike counters by prefix, a sample can be grouped at any depth and filtered by a user's permissions later.
+//! The sample is a ring of reservoirs, one for each 20 seconds. A reservoir holds a uniform sample of a fixed size, so
+//! memory does not depend on the load or on the number of keys and callers. A call that is not sampled costs an atomic
+//! addition and a random number. Unlike counters by prefix, a sample can be grouped at any depth and filtered by a
+//! user's permissions later.
 
 pub(super) mod leases;
 pub(super) mod top;
@@ -58,7 +59,8 @@ pub struct Activity {
     recent: Mutex<Recent>,
     pub(super) refusals: RefusalLog,
     pub(super) leases: Arc<leases::LeaseOwners>,
-    /// Permits for asking all members about their activity, and for ranking this member's sample. Any user may cause both.
+    /// Permits for asking all members about their activity, and for ranking this member's sample. Any user may cause
+    /// both.
     pub(super) queries: Semaphore,
     pub(super) rankings: Semaphore,
     /// The time from which a report lists the backup target again.
@@ -158,7 +160,8 @@ impl Sample {
 
 /// Reads `succeeded` from the beginning of an encoded `TxnResponse`, whose rest may be large or not yet read.
 ///
-/// The header comes first. It has under 128 bytes, so its length takes one byte. `succeeded` follows only if it is true.
+/// The header comes first. It has under 128 bytes, so its length takes one byte. `succeeded` follows only if it is
+/// true.
 fn has_txn_succeeded(response: &[u8]) -> bool {
     let [TXN_HEADER_TAG, header_bytes, fields @ ..] = response else { return false };
     fields.get(usize::from(*header_bytes)) == Some(&TXN_SUCCEEDED_TAG)
@@ -329,9 +332,11 @@ fn keys_of_txn(txn: &TxnRequest) -> Vec<KeyUse> {
     keys
 }
 
-/// Copies a few keys, by priority sampling: large ones nearly always, and their weighted bytes add up to those of all on average.
+/// Copies a few keys, by priority sampling: large ones nearly always, and their weighted bytes add up to those of all
+/// on average.
 ///
-/// A key that is cut becomes the range of its beginning, so it is shown only to a user who may read all that it could have been.
+/// A key that is cut becomes the range of its beginning, so it is shown only to a user who may read all that it could
+/// have been.
 fn shortened(keys: &[KeyUse]) -> Vec<KeyUse> {
     let mut ranked: Vec<_> =
         keys.iter().map(|key| ((key.bytes << 16) / rand::random_range(1..=1 << 16), key)).collect();

@@ -1,7 +1,7 @@
 //! The Auth service: users, roles and logins.
 //!
-//! Changes go through Raft. Queries are served locally after a read barrier. bcrypt takes tens of milliseconds by design, so it
-//! runs on a thread pool. Only the hash of a password is kept, in the Raft log too.
+//! Changes go through Raft. Queries are served locally after a read barrier. bcrypt takes tens of milliseconds by
+//! design, so it runs on a thread pool. Only the hash of a password is kept, in the Raft log too.
 
 use std::sync::Arc;
 
@@ -85,8 +85,10 @@ changes! {
     user_revoke_role: AuthUserRevokeRoleRequest -> AuthUserRevokeRoleResponse, AuthChange::RevokeRole;
     role_add: AuthRoleAddRequest -> AuthRoleAddResponse, AuthChange::AddRole;
     role_delete: AuthRoleDeleteRequest -> AuthRoleDeleteResponse, AuthChange::DeleteRole;
-    role_grant_permission: AuthRoleGrantPermissionRequest -> AuthRoleGrantPermissionResponse, AuthChange::GrantPermission;
-    role_revoke_permission: AuthRoleRevokePermissionRequest -> AuthRoleRevokePermissionResponse, AuthChange::RevokePermission;
+    role_grant_permission: AuthRoleGrantPermissionRequest -> AuthRoleGrantPermissionResponse,
+        AuthChange::GrantPermission;
+    role_revoke_permission: AuthRoleRevokePermissionRequest -> AuthRoleRevokePermissionResponse,
+        AuthChange::RevokePermission;
 }
 
 pub(crate) async fn status(node: Arc<Node>, caller: Arc<Caller>, _: AuthStatusRequest) -> Result<AuthStatusResponse> {

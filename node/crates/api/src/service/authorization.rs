@@ -1,10 +1,10 @@
 //! Authentication and authorization of callers.
 //!
-//! A caller is identified by an auth token, or by the common name of a client certificate. The method table says which methods
-//! need root or an authenticated user. `admission::permission` checks access to keys.
+//! A caller is identified by an auth token, or by the common name of a client certificate. The method table says which
+//! methods need root or an authenticated user. `admission::permission` checks access to keys.
 //!
-//! A refusal may be based on stale users and roles, so the check is repeated after a read barrier. While authentication is off,
-//! each check only reads one number.
+//! A refusal may be based on stale users and roles, so the check is repeated after a read barrier. While authentication
+//! is off, each check only reads one number.
 
 use std::sync::Arc;
 
@@ -202,8 +202,8 @@ pub(super) fn known_name(node: &Node, caller: &Caller, lookup: TokenUse) -> Opti
     Some(author.user).filter(|name| !name.is_empty())
 }
 
-/// The caller for cleanup after a call, when its token or user may be gone. It has the cluster's rights. Plugins are still
-/// called, and see the caller's current name and roles.
+/// The caller for cleanup after a call, when its token or user may be gone. It has the cluster's rights. Plugins are
+/// still called, and see the caller's current name and roles.
 pub(super) fn for_cleanup(node: &Node, caller: &Caller) -> Arc<Caller> {
     let user = node.users.auth.is_enabled().then(|| name_of(node, caller)).flatten();
     let roles = user.as_ref().and_then(|user| Some(node.users.auth.view().roles_of(user).ok()?.to_vec()));
@@ -298,13 +298,15 @@ pub(super) fn refuse_read(node: &Node, caller: &Caller, key: &[u8], range_end: &
     permitted.err().map(Refusal::from)
 }
 
-/// Authenticates the caller of a stream whose later checks use local state only. A token that is invalid here is never verified
-/// again.
+/// Authenticates the caller of a stream whose later checks use local state only. A token that is invalid here is never
+/// verified again.
 ///
 /// # Errors
-/// `Timeout` if the token may be newer than this member's state. Clients log in again after that, but never after `BadToken`.
+/// `Timeout` if the token may be newer than this member's state. Clients log in again after that, but never after
+/// `BadToken`.
 pub(crate) async fn authenticate_stream(node: &Node, caller: &Arc<Caller>) -> Result<Arc<Caller>> {
-    // The barrier brings in permissions that were granted through other members. Without a quorum, local state has to do.
+    // The barrier brings in permissions that were granted through other members. Without a quorum, local state has to
+    // do.
     let is_current = !node.users.auth.is_enabled()
         || (node.consensus.status().leader.is_some() && node.consensus.read_barrier().await.is_ok());
     match permit(node, caller, |_, _| Ok(())).await {

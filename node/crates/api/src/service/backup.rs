@@ -21,9 +21,11 @@ use super::{Node, Result, plugin_health, writes};
 
 /// How long `list` waits for a fresh listing of the backup target.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long `take` waits for the target plugin after a start. The member may have to compile it, and other plugins before it.
+/// How long `take` waits for the target plugin after a start. The member may have to compile it, and other plugins
+/// before it.
 const PREPARATION_TIMEOUT: Duration = Duration::from_secs(120);
-/// A report lists the target too, but at most this often: the console asks every two seconds, and S3 charges for a listing.
+/// A report lists the target too, but at most this often: the console asks every two seconds, and S3 charges for a
+/// listing.
 const REPORT_LIST_INTERVAL_MS: u64 = 30_000;
 const REPORT_LIST_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often the members that share a tail ask each other how far it reaches.

@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Keys that one client's reads may visit on its I/O worker per [`BUSY_WINDOW`], which takes a quarter of that time. Bytes count
-/// as the number of keys that take as long.
+/// Keys that one client's reads may visit on its I/O worker per [`BUSY_WINDOW`], which takes a quarter of that time.
+/// Bytes count as the number of keys that take as long.
 const BUSY_KEYS_MAX: u64 = 5_000;
 const BYTES_AS_KEY: usize = 512;
 const BUSY_WINDOW: Duration = Duration::from_millis(10);
 /// Reads of fewer keys don't count.
 const BUSY_KEYS_MIN: u64 = 64;
-/// Password checks that a connection gets before it moves to the low-priority pool, and how often it earns one more. etcd's
-/// client logs in for each stream that it opens: watches, leases, and each single keep-alive.
+/// Password checks that a connection gets before it moves to the low-priority pool, and how often it earns one more.
+/// etcd's client logs in for each stream that it opens: watches, leases, and each single keep-alive.
 const PASSWORDS_MAX: u64 = 4;
 const PASSWORD_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -90,8 +90,8 @@ impl Caller {
         Arc::new(Self { token: Some(token), ..self.clone() })
     }
 
-    /// The same caller without its certificate, if that has no common name. The gateway does not authenticate by certificate, so
-    /// it must not count as a login with an empty name.
+    /// The same caller without its certificate, if that has no common name. The gateway does not authenticate by
+    /// certificate, so it must not count as a login with an empty name.
     pub(crate) fn without_nameless_certificate(&self) -> Option<Arc<Self>> {
         let is_nameless = self.certificate.as_ref().is_some_and(String::is_empty);
         is_nameless.then(|| Arc::new(Self { certificate: None, ..self.clone() }))

@@ -1,7 +1,7 @@
 //! The Cluster service: lists and changes the membership.
 //!
-//! As in etcd, the member that gets the request checks that the change keeps a quorum. Apply checks the change against the
-//! member list ([`kuorum_state::cluster::MemberChange`]).
+//! As in etcd, the member that gets the request checks that the change keeps a quorum. Apply checks the change against
+//! the member list ([`kuorum_state::cluster::MemberChange`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,8 +24,8 @@ use super::caller::Caller;
 use super::peer_rpc::{self, PeerMethod};
 use super::{Node, Result, errors, unexpected};
 
-/// Attempts of a membership change while another is pending, and the pause between them. A new leader treats all its unapplied
-/// entries as pending.
+/// Attempts of a membership change while another is pending, and the pause between them. A new leader treats all its
+/// unapplied entries as pending.
 const PENDING_POLLS_MAX: u32 = 80;
 const PENDING_POLL: Duration = Duration::from_millis(50);
 
@@ -138,8 +138,8 @@ async fn promote(node: &Node, request: &MemberPromoteRequest) -> Result<MemberPr
     Ok(MemberPromoteResponse { header: Some(node.header_fields.header(0)), members })
 }
 
-/// Proposes a change that passes `check`, and returns the resulting members. While another change is pending, this one waits
-/// and is checked again.
+/// Proposes a change that passes `check`, and returns the resulting members. While another change is pending, this one
+/// waits and is checked again.
 async fn propose_change(node: &Node, change: MemberChange, check: impl Fn(&Node) -> Result<()>) -> Result<Vec<Member>> {
     for _ in 0..PENDING_POLLS_MAX {
         check(node)?;
@@ -147,7 +147,8 @@ async fn propose_change(node: &Node, change: MemberChange, check: impl Fn(&Node)
         if change.id().0 == 0 {
             return Err(Refusal::MemberNotFound);
         }
-        // A proposal would wait for a leader even after its client has given up. The client's retry would then find the change made.
+        // A proposal would wait for a leader even after its client has given up. The client's retry would then find the
+        // change made.
         if node.consensus.read_barrier().await.is_err() && node.consensus.status().leader.is_none() {
             return Err(Refusal::Timeout);
         }
@@ -210,7 +211,8 @@ fn check_remove(node: &Node, id: MemberId) -> Result<()> {
     Ok(())
 }
 
-/// Whether the started voters are a quorum after removing `without` and adding `more` voters, `more_started` of them started.
+/// Whether the started voters are a quorum after removing `without` and adding `more` voters, `more_started` of them
+/// started.
 fn keeps_quorum(members: &[cluster::Member], without: Option<MemberId>, more: usize, more_started: usize) -> bool {
     let voters = members.iter().filter(|member| !member.is_learner && Some(member.id) != without);
     let started = voters.clone().filter(|voter| voter.has_started()).count();

@@ -1,5 +1,5 @@
-//! Refuses a write that needs corrupt data before it is proposed. Apply would have to wait for all members to refuse it, and a
-//! missing `prev_kv` would show only after the write has taken effect.
+//! Refuses a write that needs corrupt data before it is proposed. Apply would have to wait for all members to refuse
+//! it, and a missing `prev_kv` would show only after the write has taken effect.
 
 use bytes::Bytes;
 use kuorum_proto::etcdserverpb::compare::CompareTarget;

@@ -1,4 +1,5 @@
-//! The Election service. The oldest key under an election's name is the leader, with its proclaimed value ([`super::wait_queue`]).
+//! The Election service. The oldest key under an election's name is the leader, with its proclaimed value
+//! ([`super::wait_queue`]).
 
 use std::collections::VecDeque;
 use std::sync::Arc;

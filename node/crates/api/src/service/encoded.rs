@@ -1,8 +1,8 @@
 //! Responses encoded in protobuf, ready for gRPC or the gateway to send.
 //!
-//! Unless a response is small, it counts against the budget while any of it is in memory. A handler whose response may be large
-//! waits for capacity first, and then builds and encodes it without yielding. So memory exceeds the budget by at most one
-//! response per thread.
+//! Unless a response is small, it counts against the budget while any of it is in memory. A handler whose response may
+//! be large waits for capacity first, and then builds and encodes it without yielding. So memory exceeds the budget by
+//! at most one response per thread.
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
@@ -14,8 +14,8 @@ use prost::Message;
 pub(crate) const COUNTED_BYTES_MIN: usize = 4 << 10;
 /// The longest message that grpc-go sends, and so etcd.
 pub(super) const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
-/// Large messages are sent in pieces of this size. h2 asks for the next piece before the client has read the last, and pieces
-/// show how far the client has read.
+/// Large messages are sent in pieces of this size. h2 asks for the next piece before the client has read the last, and
+/// pieces show how far the client has read.
 pub(crate) const PIECE_BYTES: usize = 64 << 10;
 
 pub(crate) struct EncodedResponse {

@@ -1,7 +1,7 @@
 //! Maps every refusal to a gRPC code and a text. No other module knows either.
 //!
-//! Clients match on the texts, so they are exactly etcd's (`rpctypes`, seen on etcd 3.7.3). The JSON gateway uses the same
-//! codes. Kuorum's own refusals say which value is wrong and what is allowed.
+//! Clients match on the texts, so they are exactly etcd's (`rpctypes`, seen on etcd 3.7.3). The JSON gateway uses the
+//! same codes. Kuorum's own refusals say which value is wrong and what is allowed.
 
 use std::borrow::Cow;
 
@@ -38,8 +38,8 @@ pub(crate) fn describe(refusal: &Refusal) -> (Code, Cow<'static, str>) {
         Refusal::DeleteTooLarge { keys, keys_max } => (
             Code::ResourceExhausted,
             format!(
-                "kuorum: this member's disk has no space for the tombstones of {keys} keys; delete at most {keys_max} of them, \
-                 then compact and defragment, and repeat that"
+                "kuorum: this member's disk has no space for the tombstones of {keys} keys; delete at most {keys_max} \
+                 of them, then compact and defragment, and repeat that"
             )
             .into(),
         ),

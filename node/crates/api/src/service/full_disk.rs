@@ -1,8 +1,8 @@
-//! Handles a full disk or an exceeded quota. A member with a full disk refuses the writes that it receives. The others continue
-//! while they are a quorum. Otherwise the NOSPACE alarm stops writes on all members.
+//! Handles a full disk or an exceeded quota. A member with a full disk refuses the writes that it receives. The others
+//! continue while they are a quorum. Otherwise the NOSPACE alarm stops writes on all members.
 //!
-//! That alarm has the id [`LOW_DISKS`], and any member clears it once a quorum has free space again. The alarm for a quota has the
-//! id of its member, and stays until it is disarmed, as in etcd.
+//! That alarm has the id [`LOW_DISKS`], and any member clears it once a quorum has free space again. The alarm for a
+//! quota has the id of its member, and stays until it is disarmed, as in etcd.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,9 +24,11 @@ use super::{Node, Result, member_space};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Consecutive checks after which unresponsive members count as full. A restart takes less time.
 const SILENT_CHECKS_MAX: u32 = 30;
-/// Consecutive checks with free space after which the alarm for low disks is cleared. A merge frees and takes space in turns.
+/// Consecutive checks with free space after which the alarm for low disks is cleared. A merge frees and takes space in
+/// turns.
 const RECOVERED_CHECKS_MIN: u32 = 3;
-/// Pause between leadership transfers for lack of disk space. Equal disks fill together, and leadership should not flap.
+/// Pause between leadership transfers for lack of disk space. Equal disks fill together, and leadership should not
+/// flap.
 const TRANSFER_PAUSE: Duration = Duration::from_mins(10);
 /// Pause after a failed leadership transfer. Each attempt stalls writes.
 const RETRY_PAUSE: Duration = Duration::from_mins(1);
@@ -34,12 +36,13 @@ const RETRY_PAUSE: Duration = Duration::from_mins(1);
 const DELETE_BYTES_MIN: u64 = 1 << 20;
 /// A delete of this many keys is admitted without an estimate.
 const DELETED_KEYS_MIN: u64 = 64;
-/// A flush asks for the size of its records before compression. That is at most this, and at most N times their size on disk.
+/// A flush asks for the size of its records before compression. That is at most this, and at most N times their size on
+/// disk.
 const FLUSH_BYTES: u64 = 10 << 20;
 const SPARE_DIVISOR: u64 = 3;
 
-/// Refuses a delete whose tombstones do not fit on this member's disk. Apply would wait for space, and so would the compaction
-/// that frees it.
+/// Refuses a delete whose tombstones do not fit on this member's disk. Apply would wait for space, and so would the
+/// compaction that frees it.
 pub(super) fn check_deletes(node: &Node, write: &WriteRequest) -> Result<()> {
     let mut deletes: Vec<&DeleteRangeRequest> = Vec::new();
     match write {
@@ -67,8 +70,8 @@ pub(super) fn check_deletes(node: &Node, write: &WriteRequest) -> Result<()> {
     if keys > keys_max { Err(Refusal::DeleteTooLarge { keys, keys_max }) } else { Ok(()) }
 }
 
-/// Passes on the result of an admission check. As in etcd, a refusal for lack of space first raises the alarm, so that the
-/// refused client finds it raised.
+/// Passes on the result of an admission check. As in etcd, a refusal for lack of space first raises the alarm, so that
+/// the refused client finds it raised.
 pub(super) async fn alarm_if_full<T>(node: &Arc<Node>, checked: Result<T>) -> Result<T> {
     match checked {
         Err(Refusal::NoSpace) => Box::pin(raise_quota_alarm(node)).await?,

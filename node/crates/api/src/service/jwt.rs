@@ -1,7 +1,8 @@
 //! JSON Web Tokens (RFC 7519): issuing and verifying.
 //!
-//! The claims are etcd's: `username`, `revision` and `exp`. A token holds the auth revision, so any change to users or roles
-//! invalidates all tokens, and clients log in again. A member with only a public key verifies tokens but issues none.
+//! The claims are etcd's: `username`, `revision` and `exp`. A token holds the auth revision, so any change to users or
+//! roles invalidates all tokens, and clients log in again. A member with only a public key verifies tokens but issues
+//! none.
 //!
 //! Signing and verifying take up to some milliseconds, so verified tokens are cached.
 

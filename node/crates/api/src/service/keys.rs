@@ -1,6 +1,7 @@
 //! The service `kuorum.v1.Keys`: lists a level of the tree, searches, and looks into the history.
 //!
-//! A range read is refused unless the caller may read all of it. These calls instead leave out what the caller may not read.
+//! A range read is refused unless the caller may read all of it. These calls instead leave out what the caller may not
+//! read.
 
 pub mod bursts;
 mod children;

@@ -141,7 +141,8 @@ impl StoreRead for ReadOnlyTxn {
 
 /// Builds the response to an applied write. Previous values and ranges in it are read here, not on the apply thread.
 async fn write_response(node: Arc<Node>, caller: &Arc<Caller>, result: ProposalResult) -> Result<EncodedResponse> {
-    // The write is applied. A response that exceeds the budget becomes a timeout, which clients do not take for a rejection.
+    // The write is applied. A response that exceeds the budget becomes a timeout, which clients do not take for a
+    // rejection.
     let deferred = match result? {
         Reply::Deferred(deferred) => deferred,
         whole => {

@@ -1,8 +1,8 @@
 //! Range responses that are too large for memory.
 //!
-//! gRPC sends a message's length before its first byte. So the range is read twice: once to measure it, and then part by part
-//! at the client's pace. Both passes read one pinned revision ([`RevisionPin`]). Only one part is in memory, however large the response
-//! and however slow the client.
+//! gRPC sends a message's length before its first byte. So the range is read twice: once to measure it, and then part
+//! by part at the client's pace. Both passes read one pinned revision ([`RevisionPin`]). Only one part is in memory,
+//! however large the response and however slow the client.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -64,8 +64,8 @@ impl MeasuredRange {
 
 type PassOutcome = Result<Arc<MeasuredRange>>;
 
-/// Queued measuring passes. Clients that ask for the same range before its pass starts share it. That is common, for example
-/// when many clients have lost their watches. Cheap to clone.
+/// Queued measuring passes. Clients that ask for the same range before its pass starts share it. That is common, for
+/// example when many clients have lost their watches. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct RangeLengths(
     // A lock, since all I/O workers use it. Held for map operations only. Bounded by the thread pool's queue.

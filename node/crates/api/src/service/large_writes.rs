@@ -1,8 +1,8 @@
 //! Backpressure for large writes, so that they do not starve small ones.
 //!
-//! The raft thread refuses all proposals while too many bytes are uncommitted. A few dozen clients with large values are enough
-//! for that. So a semaphore limits the bytes of large writes that each member has in flight. Small writes bypass it: even a
-//! full proposal queue of them stays below the raft thread's limit.
+//! The raft thread refuses all proposals while too many bytes are uncommitted. A few dozen clients with large values
+//! are enough for that. So a semaphore limits the bytes of large writes that each member has in flight. Small writes
+//! bypass it: even a full proposal queue of them stays below the raft thread's limit.
 
 use std::sync::Arc;
 
@@ -14,8 +14,8 @@ use super::caller::{Caller, WriteShare};
 
 /// Smaller writes need no permit.
 const LARGE_BYTES: usize = 4 << 10;
-/// Bytes of large writes that this member has in flight. Fewer saturate the disk, and seven members together stay below the
-/// leader's limit.
+/// Bytes of large writes that this member has in flight. Fewer saturate the disk, and seven members together stay below
+/// the leader's limit.
 const IN_FLIGHT_BYTES_MAX: u32 = 9 << 20;
 /// Bytes of large writes that are queued or in flight. Further ones are refused.
 const HELD_BYTES_MAX: u32 = 256 << 20;

@@ -62,12 +62,12 @@ pub(crate) async fn revoke(
     }
 }
 
-/// The TTL that peers report for a lease that has expired but is not revoked yet. The client is told only after the keys are
-/// deleted, because it could not create them again before that.
+/// The TTL that peers report for a lease that has expired but is not revoked yet. The client is told only after the
+/// keys are deleted, because it could not create them again before that.
 pub(crate) const TTL_EXPIRED: i64 = -1;
 
-/// Renews leases behind one read barrier. Returns their TTLs in order: 0 for an unknown lease, [`TTL_EXPIRED`] for one to retry.
-/// Stops before the first lease that the caller may not renew.
+/// Renews leases behind one read barrier. Returns their TTLs in order: 0 for an unknown lease, [`TTL_EXPIRED`] for one
+/// to retry. Stops before the first lease that the caller may not renew.
 ///
 /// # Errors
 /// Also when the caller may not renew the first.
@@ -99,7 +99,8 @@ pub(super) async fn keep_alive_on_leader(node: &Node, request: &RenewRequest) ->
                 ttls: renewals.into_iter().map(|renewal| ttl_of(renewal, reduction)).collect(),
             });
         }
-        // Clear the lease checkpoints on every member, or the next leader would grant less time than the renewal promises.
+        // Clear the lease checkpoints on every member, or the next leader would grant less time than the renewal
+        // promises.
         for ids in checkpointed.chunks(CHECKPOINTS_MAX) {
             node.consensus.propose(Admitter::clear_checkpoints(ids.iter().copied())).await?;
         }
@@ -115,8 +116,8 @@ fn ttl_of(renewal: Renewal, reduction: i64) -> i64 {
     }
 }
 
-/// Returns the term in which this member leads. A quorum confirms it, since a deposed leader must not renew. On return, every
-/// lease that was granted before the call is applied.
+/// Returns the term in which this member leads. A quorum confirms it, since a deposed leader must not renew. On return,
+/// every lease that was granted before the call is applied.
 async fn confirm_leadership(node: &Node) -> Result<Term> {
     let before = node.consensus.status();
     if !before.is_leader {

@@ -1,7 +1,8 @@
 //! The service `kuorum.v1.Monitor`: the state and the activity of all members in one answer.
 //!
-//! The serving member asks each member for its build, and then for a report if that build has reports. Nothing here needs a
-//! quorum. An answer names the members that it lacks. A member that waits answers no peer RPC, so [`Monitor`] is told its state.
+//! The serving member asks each member for its build, and then for a report if that build has reports. Nothing here
+//! needs a quorum. An answer names the members that it lacks. A member that waits answers no peer RPC, so [`Monitor`]
+//! is told its state.
 
 mod backup_lag;
 mod certificate_problems;
@@ -66,7 +67,8 @@ pub(super) struct MemberAnswer {
     pub(super) report: Option<ReportResponse>,
 }
 
-/// Keeps the health, its metrics and the events up to date. Runs on one I/O worker. `opened` resolves when clients are served.
+/// Keeps the health, its metrics and the events up to date. Runs on one I/O worker. `opened` resolves when clients are
+/// served.
 pub(crate) async fn run(node: Arc<Node>, opened: impl Future<Output = ()>) {
     health::export(&[]);
     let opened = futures::FutureExt::shared(opened);
@@ -299,7 +301,8 @@ pub(crate) async fn identity(
     node.pools.medium.run(JobOwner::of(&node, &caller), describe).await?
 }
 
-/// Asks all members under the caller's permissions. Returns the reports by member name, and the names of the other members.
+/// Asks all members under the caller's permissions. Returns the reports by member name, and the names of the other
+/// members.
 async fn reports_for(
     node: &Node,
     caller: &Caller,

@@ -1,5 +1,6 @@
-//! Request-response RPCs between members. Followers forward to the leader what only it can do: lease renewals, remaining TTLs
-//! and learner promotion. The leader asks members for their space usage, or to defragment (see [`super::member_space`]).
+//! Request-response RPCs between members. Followers forward to the leader what only it can do: lease renewals,
+//! remaining TTLs and learner promotion. The leader asks members for their space usage, or to defragment (see
+//! [`super::member_space`]).
 //!
 //! Requests and responses are frames of the peer transport (see [`kuorum_raft::transport`]):
 //!
@@ -224,8 +225,8 @@ async fn turn_local(node: &Node, request: &TurnRequest) -> Result<TurnResponse> 
     departure::serve(&node.own.lifecycle, request).await
 }
 
-/// Sends a response as soon as there is a connection. A member that has just started can send before it is reachable. If the
-/// response is lost with the connection, the requester notices and retries.
+/// Sends a response as soon as there is a connection. A member that has just started can send before it is reachable.
+/// If the response is lost with the connection, the requester notices and retries.
 async fn deliver(peers: &Peers, to: MemberId, write: impl Fn(&mut Vec<u8>)) {
     while !peers.send(to, PeerStream::Requests, true, FrameKind::RpcResponse, &write) {
         tokio::time::sleep(RETRY_PAUSE).await;
@@ -293,8 +294,8 @@ pub(super) async fn call_member<Q: Message, A: Message + Default>(
     A::decode(response).map_err(|error| Refusal::Internal(error.to_string()))
 }
 
-/// Runs a request on the leader: through `local` if this member leads, else by RPC. Retries across leader changes, since these
-/// requests are safe to repeat.
+/// Runs a request on the leader: through `local` if this member leads, else by RPC. Retries across leader changes,
+/// since these requests are safe to repeat.
 ///
 /// # Errors
 /// `NoLeader` or `Timeout` after the request timeout, and the leader's refusals.

@@ -1,7 +1,7 @@
 //! The service `kuorum.v1.Plugins`: uploads, loads, activates and inspects plugins.
 //!
-//! Every change is proposed, and apply decides it ([`kuorum_state::policy::plugins`]). This module guarantees that a component
-//! matches its SHA-256: the last chunk is proposed only after the hash is verified.
+//! Every change is proposed, and apply decides it ([`kuorum_state::policy::plugins`]). This module guarantees that a
+//! component matches its SHA-256: the last chunk is proposed only after the hash is verified.
 
 pub(crate) mod trial;
 
@@ -265,8 +265,8 @@ async fn with_component<T: Send + 'static>(
     node.pools.long.run(JobOwner::of(node, caller), read).await?
 }
 
-/// Validates the component before the load is proposed. Every member repeats these checks when it prepares the plugin, with the
-/// same result.
+/// Validates the component before the load is proposed. Every member repeats these checks when it prepares the plugin,
+/// with the same result.
 async fn check_file(node: &Arc<Node>, load: &PluginLoad, caller: &Caller) -> Result<()> {
     let (sha256, trusted_keys, load) = (load.sha256.clone(), node.settings.trusted_keys.clone(), load.clone());
     let check = move |component: &[u8]| {
@@ -302,7 +302,8 @@ async fn require_features(node: &Node, scope: &PluginScope) -> Result<()> {
     Ok(())
 }
 
-/// Refuses to put a revision to work that the feature level is too low for. A restore can bring one into such a cluster.
+/// Refuses to put a revision to work that the feature level is too low for. A restore can bring one into such a
+/// cluster.
 async fn check_level(node: &Node, revision: Option<PluginRevision>) -> Result<()> {
     match revision.and_then(|revision| node.loaded_plugins.scope(&revision.identity)) {
         Some(scope) => require_features(node, &scope).await,

@@ -101,8 +101,8 @@ fn quota_member(space: Option<&SpaceResponse>, member: Member) -> QuotaMember {
     }
 }
 
-/// Refuses a put that would exceed a prefix limit, so that it takes no space in the WAL. Apply checks transactions, since their
-/// branch depends on the keys at that time.
+/// Refuses a put that would exceed a prefix limit, so that it takes no space in the WAL. Apply checks transactions,
+/// since their branch depends on the keys at that time.
 pub(super) async fn check_limits(node: &Node, write: &WriteRequest) -> Result<()> {
     let WriteRequest::Put(put) = write else { return Ok(()) };
     if !node.plugins.quota().has_limits() || put.ignore_value {

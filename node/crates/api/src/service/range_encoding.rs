@@ -1,7 +1,7 @@
 //! Encodes a RangeResponse while the range is read. Each KV pair is copied once, from the store into the send buffer.
 //!
-//! Fields are written in the order of their numbers, as other encoders do: header, kvs, more, count. A large response is a list
-//! of pieces, so growing it copies nothing.
+//! Fields are written in the order of their numbers, as other encoders do: header, kvs, more, count. A large response
+//! is a list of pieces, so growing it copies nothing.
 
 use std::ops::ControlFlow;
 
@@ -238,7 +238,9 @@ mod tests {
                 prop_assert!(length.push(KeyValueRef::of(kv)).is_continue());
             }
             let without_kvs = RangeResponse { kvs: Vec::new(), ..message.clone() };
-            prop_assert_eq!((length.keys, length.bytes), (message.kvs.len(), message.encoded_len() - without_kvs.encoded_len()));
+            prop_assert_eq!(
+                (length.keys, length.bytes), (message.kvs.len(), message.encoded_len() - without_kvs.encoded_len())
+            );
             let (first, rest, bytes) = RangeEncoder::new(header, kvs, summary).pieces();
             let encoded = [&[first][..], &rest[..]].concat().concat();
             prop_assert_eq!(&encoded, &message.encode_to_vec());

@@ -3,8 +3,8 @@
 //! The first chunk holds ten keys; each later one twice or half as many as the last, so that chunks come near
 //! --max-request-bytes. Header, `more` and `count` stand in the last chunk alone. A [`RevisionPin`] keeps the revision
 //! readable when a compaction overtakes the stream. etcd ends the stream with "compacted" then. Unlike
-//! in etcd, a sort target without an order, which every check lets through, does not make the stream repeat keys: each chunk
-//! is sorted in itself, and the chunks follow the keys.
+//! in etcd, a sort target without an order, which every check lets through, does not make the stream repeat keys: each
+//! chunk is sorted in itself, and the chunks follow the keys.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -192,8 +192,8 @@ impl RangeSink for RangeChunk {
     }
 }
 
-/// Copies a range bound, truncated so that it still compares the same with every valid key. The original keeps the buffer of
-/// the whole request alive.
+/// Copies a range bound, truncated so that it still compares the same with every valid key. The original keeps the
+/// buffer of the whole request alive.
 fn truncated_bound(key: &Bytes) -> Bytes {
     Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_MAX + 1)])
 }

@@ -1,8 +1,8 @@
 //! Chooses where a read runs, so that it does not delay other clients.
 //!
 //! A read starts on the I/O worker. If it exceeds a small limit, it restarts in the medium thread pool (see
-//! [`super::thread_pool`]). If it exceeds that pool's limit too, it restarts in the pool for long reads. The same thread encodes
-//! the result, once the budget has capacity for it.
+//! [`super::thread_pool`]). If it exceeds that pool's limit too, it restarts in the pool for long reads. The same
+//! thread encodes the result, once the budget has capacity for it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -150,8 +150,8 @@ impl Drop for QueuedReservation {
     }
 }
 
-/// Runs a job in the medium pool, once the budget has capacity for its result. Waits at most `timeout` for that. So memory
-/// exceeds the budget by at most one result per pool thread.
+/// Runs a job in the medium pool, once the budget has capacity for its result. Waits at most `timeout` for that. So
+/// memory exceeds the budget by at most one result per pool thread.
 pub(super) async fn run_with_budget<T: Send + 'static>(
     node: &Node,
     purpose: BudgetUse,

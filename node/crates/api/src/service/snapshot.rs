@@ -1,8 +1,8 @@
 //! Maintenance.Snapshot: streams the whole store as a file that etcd's tools accept.
 //!
-//! A dedicated thread reads the store and builds the file while it is sent. That thread blocks on the client, so no I/O worker
-//! does. If the client disconnects, the thread ends at its next piece, or soon if it is still reading the store. A slow client
-//! loses its slot when others wait ([`super::stream_slots`]).
+//! A dedicated thread reads the store and builds the file while it is sent. That thread blocks on the client, so no I/O
+//! worker does. If the client disconnects, the thread ends at its next piece, or soon if it is still reading the store.
+//! A slow client loses its slot when others wait ([`super::stream_slots`]).
 
 use std::io::{self, Write};
 use std::path::PathBuf;

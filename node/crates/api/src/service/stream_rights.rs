@@ -1,7 +1,8 @@
 //! Re-authorizes streams of Kuorum's own services, which last only while their caller is root.
 //!
-//! The check runs before each message, so nothing is sent that happened after the rights ended. It also runs periodically on
-//! an idle stream. etcd's streams are checked only as etcd checks them: clients rely on watches that outlive their token.
+//! The check runs before each message, so nothing is sent that happened after the rights ended. It also runs
+//! periodically on an idle stream. etcd's streams are checked only as etcd checks them: clients rely on watches that
+//! outlive their token.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Slots that limit the number of expensive streams: snapshots and plugin uploads.
 //!
-//! A client sets the speed of its stream, and so how long it holds its slot. When all slots are taken and a caller waits, the
-//! slowest stream is evicted. A caller that gets no slot is refused before most clients time out.
+//! A client sets the speed of its stream, and so how long it holds its slot. When all slots are taken and a caller
+//! waits, the slowest stream is evicted. A caller that gets no slot is refused before most clients time out.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

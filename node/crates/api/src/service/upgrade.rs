@@ -1,7 +1,7 @@
 //! The service `kuorum.v1.Upgrade`: shows the members' builds, and raises the feature level.
 //!
-//! Any member can raise the level. It asks all members first, so that nobody is fenced while one is down or old. Then it has
-//! each raise its fence, and proposes the level with the list of those that did. Every step is safe to repeat.
+//! Any member can raise the level. It asks all members first, so that nobody is fenced while one is down or old. Then
+//! it has each raise its fence, and proposes the level with the list of those that did. Every step is safe to repeat.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,8 +22,8 @@ use super::caller::Caller;
 use super::peer_rpc::{PeerMethod, call_member};
 use super::{Node, Result, authorization};
 
-/// How often, and how many times, a member is checked for a connection, or for having applied the level. One that has just
-/// started is connected within half a second.
+/// How often, and how many times, a member is checked for a connection, or for having applied the level. One that has
+/// just started is connected within half a second.
 const POLL: Duration = Duration::from_millis(20);
 const POLLS_MAX: u32 = 50;
 /// A connected member that does not answer within this time counts as unreachable. Raising a fence takes three fsyncs.
@@ -63,8 +63,8 @@ pub(crate) async fn finalize(
     Ok(UpgradeFinalizeResponse { previous_level: previous.0, level: level.0 })
 }
 
-/// Takes the first step for a new cluster, and returns the command for the second. `None` if the level is reached, or if only
-/// an operator may raise it, because not all members are founders of this build.
+/// Takes the first step for a new cluster, and returns the command for the second. `None` if the level is reached, or
+/// if only an operator may raise it, because not all members are founders of this build.
 ///
 /// # Errors
 /// While a founder is unreachable.
@@ -82,8 +82,8 @@ pub async fn prepare_founding(node: &Node) -> Result<Option<Admitted>> {
     fence_all(node, &members, level).await.map(Some)
 }
 
-/// Refuses a feature that the cluster's level does not have. A new cluster raises its level moments after it begins to serve, so
-/// a founder waits for that.
+/// Refuses a feature that the cluster's level does not have. A new cluster raises its level moments after it begins to
+/// serve, so a founder waits for that.
 pub(super) async fn require(node: &Node, feature: Feature) -> Result<()> {
     let raised = async {
         while node.members.level().require(feature).is_err() && node.own.build.founder_level.require(feature).is_ok() {
@@ -198,7 +198,9 @@ fn check_ready(members: &[UpgradeMember], level: Level) -> Result<(), LevelError
                 build.level_max
             ),
             None if member.is_reachable => "runs an old build: restart it with the new one".to_owned(),
-            None => "is unreachable: start it with the new build and without --max-feature-level, or remove it from the cluster while the others have a quorum".to_owned(),
+            None => "is unreachable: start it with the new build and without --max-feature-level, or remove it from \
+                     the cluster while the others have a quorum"
+                .to_owned(),
         };
         Some(format!("{} {advice}", label(member)))
     };

@@ -1,8 +1,9 @@
-//! The wait queue behind locks and elections. The oldest key under a name is the holder. When it is deleted, the next follows.
+//! The wait queue behind locks and elections. The oldest key under a name is the holder. When it is deleted, the next
+//! follows.
 //!
-//! As in etcd's client library, a candidate is a key `NAME/LEASE`, attached to that lease. So server-side and client-side
-//! candidates meet in the same election. All steps use the ordinary services, with the caller's rights and limits. Only the key
-//! of a caller that has gone is deleted with the cluster's rights ([`guard`]).
+//! As in etcd's client library, a candidate is a key `NAME/LEASE`, attached to that lease. So server-side and
+//! client-side candidates meet in the same election. All steps use the ordinary services, with the caller's rights and
+//! limits. Only the key of a caller that has gone is deleted with the cluster's rights ([`guard`]).
 
 mod guard;
 
@@ -135,7 +136,8 @@ pub(super) fn revision_of(header: Option<&ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }
 
-/// Wraps a refusal so that it loses its code, as in etcd. Refusals by plugins keep theirs, since etcd has no such refusals.
+/// Wraps a refusal so that it loses its code, as in etcd. Refusals by plugins keep theirs, since etcd has no such
+/// refusals.
 pub(super) fn wrap_refusal(refusal: Refusal) -> Refusal {
     match refusal {
         Refusal::Denied(_) | Refusal::NoVerdict(_) => refusal,
@@ -168,7 +170,8 @@ impl LocalClient {
         Ok(lease::grant(Arc::clone(&self.node), Arc::clone(&self.caller), grant).await.map_err(wrap_refusal)?.id)
     }
 
-    /// Waits until no key in the queue is older than this one. If the call fails or is canceled meanwhile, the key is deleted.
+    /// Waits until no key in the queue is older than this one. If the call fails or is canceled meanwhile, the key is
+    /// deleted.
     pub(super) async fn wait_for(&self, guard: &mut QueueGuard) -> Result<()> {
         let (queue, candidate) = guard.begin_waiting();
         loop {
@@ -189,7 +192,8 @@ impl LocalClient {
         Ok(())
     }
 
-    /// Refuses a caller whose key is gone. Its lease may have expired, or an earlier call with that lease may have deleted it.
+    /// Refuses a caller whose key is gone. Its lease may have expired, or an earlier call with that lease may have
+    /// deleted it.
     pub(super) async fn check(
         &self,
         candidate: &QueueKey,

@@ -8,8 +8,8 @@ use kuorum_state::watch::WatchRequests;
 use super::caller::Caller;
 use super::{Node, authorization, errors};
 
-/// Handles one request of a watch stream. An empty request is ignored, as in etcd. Returns the refusal if the caller may not
-/// read the keys.
+/// Handles one request of a watch stream. An empty request is ignored, as in etcd. Returns the refusal if the caller
+/// may not read the keys.
 pub(crate) fn handle(node: &Node, caller: &Caller, requests: &WatchRequests, request: WatchRequest) -> Option<Refusal> {
     match request.request_union {
         Some(RequestUnion::CreateRequest(create)) => {

@@ -1,8 +1,9 @@
-//! Admission checks of writes. The member that receives a write calls the admission plugins and proposes it. If the policies
-//! change before the write is applied, the member does both again.
+//! Admission checks of writes. The member that receives a write calls the admission plugins and proposes it. If the
+//! policies change before the write is applied, the member does both again.
 //!
-//! An admitted write carries the policy epoch, the keys that plugins read, and bounds on what its deletes remove. Apply checks
-//! them. A denial is based on local state, so it is returned only after a read barrier shows that state to be current.
+//! An admitted write carries the policy epoch, the keys that plugins read, and bounds on what its deletes remove. Apply
+//! checks them. A denial is based on local state, so it is returned only after a read barrier shows that state to be
+//! current.
 
 mod revocation;
 
@@ -39,7 +40,8 @@ use super::{Node, Result, activity, authorization, full_disk, quota, reads, refu
 
 /// Admission attempts of one write while policies, or the keys that they read, keep changing.
 const ATTEMPTS_MAX: usize = 16;
-/// Bytes of existing values that one write may keep (`ignore_value`). They are read for the plugins. Apply has this limit too.
+/// Bytes of existing values that one write may keep (`ignore_value`). They are read for the plugins. Apply has this
+/// limit too.
 const RETAINED_BYTES_MAX: usize = 32 << 20;
 /// Operations of one write that plugins may be called for. A nested transaction may have a hundred thousand.
 const CHECKED_OPERATIONS_MAX: usize = 8_192;
@@ -84,8 +86,8 @@ impl AdmissionPool {
     }
 }
 
-/// Proposes a write that the policies allow. Repeats the check if they change meanwhile. Rare steps are boxed, here and below, since
-/// every write allocates and moves this future.
+/// Proposes a write that the policies allow. Repeats the check if they change meanwhile. Rare steps are boxed, here and
+/// below, since every write allocates and moves this future.
 pub(super) async fn propose(node: &Arc<Node>, caller: &Arc<Caller>, write: WriteRequest) -> ProposalResult {
     let mut retries = AdmissionRetries::new(node);
     let delay = node.watch.write_delay();
@@ -153,7 +155,8 @@ async fn propose_once(
     };
     let stamp = if let WriteRequest::LeaseRevoke(_) = write { revocation::stamp(node, stamp) } else { stamp };
     if !stamp.delete_bounds.is_empty() || matches!(write, WriteRequest::DeleteRange(_)) && !stamp.read_set.is_empty() {
-        // Below this level, apply would not validate the stamp. Such a plugin gets there with a restore, or through an old member.
+        // Below this level, apply would not validate the stamp. Such a plugin gets there with a restore, or through an
+        // old member.
         node.members.level().require(Feature::CheckedDeletes)?;
     }
     let admitted = full_disk::alarm_if_full(node, node.admitter.admit(checked, stamp)).await?;
@@ -198,7 +201,8 @@ impl AdmissionRetries {
         self.record.as_ref().map(Arc::downgrade)
     }
 
-    /// Returns `Ok` when a refused write should be checked again. `before` is the result of [`policy_versions`] before the last check.
+    /// Returns `Ok` when a refused write should be checked again. `before` is the result of [`policy_versions`] before
+    /// the last check.
     ///
     /// # Errors
     /// The refusal, if it is final or the attempts are used up.
@@ -266,8 +270,8 @@ fn admit_inline(
     Ok(AdmissionCheck { node, caller, write, site, has_waited, record, on_verdict: &|_| () }.run()?.add_to(stamp))
 }
 
-/// Calls slow plugins in the thread pool. The request continues as soon as the enforced plugins have answered. Plugins in
-/// shadow mode are called afterwards, or skipped if all threads are busy.
+/// Calls slow plugins in the thread pool. The request continues as soon as the enforced plugins have answered. Plugins
+/// in shadow mode are called afterwards, or skipped if all threads are busy.
 async fn admit_in_pool(
     node: &Arc<Node>,
     caller: &Arc<Caller>,

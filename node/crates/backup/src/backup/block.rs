@@ -5,9 +5,9 @@
 //! entry    length u32 | crc u32 | index u64 | content
 //! ```
 //!
-//! All numbers are little-endian. A length counts the bytes after its checksum. The checksum covers the length too, so a
-//! flipped bit in a length is detected. A block holds the applied entries in the range (`after`, `through`], the store's
-//! revision at `through`, and the Unix time in milliseconds.
+//! All numbers are little-endian. A length counts the bytes after its checksum. The checksum covers the length too, so
+//! a flipped bit in a length is detected. A block holds the applied entries in the range (`after`, `through`], the
+//! store's revision at `through`, and the Unix time in milliseconds.
 
 use std::io::{self, BufReader, Read, Seek};
 
@@ -19,7 +19,8 @@ use kuorum_wal::Index;
 const HEADER_BYTES: usize = 32;
 /// Length and checksum of a block or an entry.
 pub(super) const FRAME_BYTES: usize = 8;
-/// The revision of a block that ends within a run of entries read from the WAL. Only the run's last block has the real one.
+/// The revision of a block that ends within a run of entries read from the WAL. Only the run's last block has the real
+/// one.
 pub(super) const UNKNOWN_REVISION: Revision = Revision(0);
 
 #[derive(Clone, PartialEq, Eq, Debug)]

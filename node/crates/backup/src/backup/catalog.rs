@@ -1,17 +1,18 @@
 //! The rules of the catalog: which backups should exist, and which schedule may delete them. Nothing here does I/O.
 //!
-//! The catalog has one entry for each chain. A chain is *lost* while its last backup can't be restored. Retention shortens an
-//! entry before it deletes anything, so no member takes a deletion for a loss.
+//! The catalog has one entry for each chain. A chain is *lost* while its last backup can't be restored. Retention
+//! shortens an entry before it deletes anything, so no member takes a deletion for a loss.
 //!
-//! An entry also names the rules that have kept its chain. A backup that the present rule would delete and an earlier one may
-//! not is *held*, until an operator agrees.
+//! An entry also names the rules that have kept its chain. A backup that the present rule would delete and an earlier
+//! one may not is *held*, until an operator agrees.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use kuorum_proto::kuorum::v1::CatalogChain;
 use kuorum_state::policy::backup::{ExistingBackup, deletable, newest_full};
 
-/// The chains of one target, at about 100 bytes each in a Raft entry. Further ones are not deleted until they have an entry.
+/// The chains of one target, at about 100 bytes each in a Raft entry. Further ones are not deleted until they have an
+/// entry.
 const CHAINS_MAX: usize = 4_096;
 /// Values of `CatalogChain::schedule` that are no digest.
 pub(super) const NO_SCHEDULE: u64 = 0;

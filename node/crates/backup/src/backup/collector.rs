@@ -1,8 +1,8 @@
 //! The `collect` thread: copies applied entries into the spool.
 //!
-//! Most entries come from the tap. After a burst the tap has only their indexes, and after a crash the store may be ahead of the
-//! spool. Such entries are read from the WAL, except those that apply refused. So the WAL retains every entry that is not yet
-//! durable in the spool, up to the WAL's size limit.
+//! Most entries come from the tap. After a burst the tap has only their indexes, and after a crash the store may be
+//! ahead of the spool. Such entries are read from the WAL, except those that apply refused. So the WAL retains every
+//! entry that is not yet durable in the spool, up to the WAL's size limit.
 
 use std::io;
 use std::sync::Arc;
@@ -40,7 +40,8 @@ pub(super) struct Collector {
     pub(super) wal: Reader,
     pub(super) admitter: Admitter,
     pub(super) store: CurrentStore,
-    // A lock, since the backup and tail threads read what the collect thread writes. They read no segment under the lock.
+    // A lock, since the backup and tail threads read what the collect thread writes. They read no segment under the
+    // lock.
     pub(super) spool: Arc<Mutex<Spool>>,
     pub(super) tail: TailHandle,
 }
@@ -167,7 +168,8 @@ struct WalSource<'a> {
 }
 
 impl WalSource<'_> {
-    /// Fills an empty block from the WAL and adds it to the spool. The inner error says why the WAL can't supply the entries.
+    /// Fills an empty block from the WAL and adds it to the spool. The inner error says why the WAL can't supply the
+    /// entries.
     fn fill(&mut self, spool: &mut Spool, template: Block) -> io::Result<Result<(), String>> {
         let (after, through) = (template.after.max(spool.end().through), template.through);
         if after >= through {

@@ -5,8 +5,8 @@
 //!             --> read back the chain that stays --> delete --> report what a restore reaches
 //! ```
 //!
-//! The two listings are all the state that a copy needs, so a run may be killed at any time. The source is only read. A backup
-//! that vanishes from it stays at the destination until the copy's own retention deletes it, see [`plan`].
+//! The two listings are all the state that a copy needs, so a run may be killed at any time. The source is only read. A
+//! backup that vanishes from it stays at the destination until the copy's own retention deletes it, see [`plan`].
 
 mod check;
 mod place;
@@ -53,7 +53,8 @@ pub struct CopyReport {
     pub held: usize,
     /// The last point that a restore of the destination reaches, in the histories of the source.
     pub newest: Option<NewestCopy>,
-    /// The backups and pieces that are corrupt or missing, and that neither side can replace. Another attempt would not help.
+    /// The backups and pieces that are corrupt or missing, and that neither side can replace. Another attempt would not
+    /// help.
     pub faults: Vec<String>,
     /// All else that has kept a backup from the destination.
     pub failures: Vec<String>,
@@ -189,8 +190,8 @@ fn last_copied(objects: &[ListedObject]) -> Option<String> {
     backups(objects).pop_last().filter(|id| !is_base(id))
 }
 
-/// Returns a warning if the destination has lost backups since the last run. If all are gone, its disk may be unmounted, and a
-/// copy would fill the disk below.
+/// Returns a warning if the destination has lost backups since the last run. If all are gone, its disk may be
+/// unmounted, and a copy would fill the disk below.
 fn check_losses(known: &BTreeSet<String>, listed: &BTreeSet<String>) -> Result<Option<String>, String> {
     let lost: Vec<&String> = known.difference(listed).collect();
     let Some(first) = lost.first() else { return Ok(None) };

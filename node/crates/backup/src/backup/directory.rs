@@ -6,8 +6,8 @@
 //! DIR/ID.part/           a backup that was never finished, or one that is being removed
 //! ```
 //!
-//! A backup is renamed into place once all of it is on disk, so a complete backup never lacks a part. If the disk loses a
-//! part later, the backup is listed as incomplete. Everything else in the directory is left alone.
+//! A backup is renamed into place once all of it is on disk, so a complete backup never lacks a part. If the disk loses
+//! a part later, the backup is listed as incomplete. Everything else in the directory is left alone.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -288,8 +288,8 @@ impl Download for DirectoryDownload {
     }
 }
 
-/// Whether there is no such file. A file in place of a directory, or a pipe in place of a file, is not ours and counts as
-/// missing.
+/// Whether there is no such file. A file in place of a directory, or a pipe in place of a file, is not ours and counts
+/// as missing.
 fn is_missing(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidInput, NotADirectory, NotFound};
     matches!(error.kind(), NotFound | NotADirectory | InvalidInput)

@@ -1,7 +1,7 @@
 //! Downloads backups from a target into a directory, from which a restore reads them.
 //!
-//! A chain may have thousands of small backups, and each costs a round trip. So several are downloaded at once, while the full
-//! backup still runs. A member's backup thread is throttled, and downloads one after the other.
+//! A chain may have thousands of small backups, and each costs a round trip. So several are downloaded at once, while
+//! the full backup still runs. A member's backup thread is throttled, and downloads one after the other.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -26,7 +26,8 @@ use super::writer::BackupError;
 use crate::compression;
 use crate::encryption::{self, DecryptionKeys};
 
-/// The most downloads at a time. They wait for the network, so the number of cores does not matter. Each has a plugin instance.
+/// The most downloads at a time. They wait for the network, so the number of cores does not matter. Each has a plugin
+/// instance.
 const DOWNLOADS_MAX: usize = 8;
 /// The longest file name on common file systems.
 const NAME_BYTES_MAX: usize = 255;
@@ -40,12 +41,13 @@ const CHUNK_BYTES: usize = 256 << 10;
 pub enum CopyForm<'a> {
     /// Byte for byte.
     Exact,
-    /// Decrypted with these keys, and compressed. Such a copy takes about as much space as the store, and only serves a restore.
-    /// It is not durable.
+    /// Decrypted with these keys, and compressed. Such a copy takes about as much space as the store, and only serves a
+    /// restore. It is not durable.
     Compressed(&'a DecryptionKeys),
 }
 
-/// Downloads the backups needed for a restore point into a directory. Returns their ids. The error is a message for the user.
+/// Downloads the backups needed for a restore point into a directory. Returns their ids. The error is a message for the
+/// user.
 pub fn fetch(
     target: &mut dyn Target,
     request: RestoreRequest,
@@ -70,8 +72,8 @@ pub fn fetch_chosen(
     copy(target, objects, chain, dir, form).map_err(|failure| failure.to_string())
 }
 
-/// Copies a chain into a directory. Reads no more than the listed sizes, so that a faulty target can't fill the disk. `objects`
-/// is the target's listing.
+/// Copies a chain into a directory. Reads no more than the listed sizes, so that a faulty target can't fill the disk.
+/// `objects` is the target's listing.
 pub(super) fn copy(
     target: &mut dyn Target,
     objects: &[ListedObject],
@@ -148,7 +150,8 @@ impl Copies<'_> {
     }
 }
 
-/// The name of a backup in the layout of [`super::blobs`], which needs only one file and no sync. `None` if it is too long.
+/// The name of a backup in the layout of [`super::blobs`], which needs only one file and no sync. `None` if it is too
+/// long.
 fn file_name(meta: &ObjectMeta) -> Option<String> {
     let ObjectMeta { id, base, revision, raft_index, cluster, format, .. } = meta;
     let (format, base) = (utf8_percent_encode(format, ESCAPED), base.as_deref().unwrap_or_default());

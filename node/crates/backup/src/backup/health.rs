@@ -1,7 +1,7 @@
 //! Remembers that this member's backups through a target plugin fail, for the plugin's HEALTH.
 //!
-//! A failed backup stays on record until one succeeds, even if none is due meanwhile. Other failures, such as that of a listing,
-//! end with the next step that works.
+//! A failed backup stays on record until one succeeds, even if none is due meanwhile. Other failures, such as that of a
+//! listing, end with the next step that works.
 
 use kuorum_proto::kuorum::v1::{BackupHealthResponse, PluginBackupFailure};
 

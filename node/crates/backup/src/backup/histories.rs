@@ -1,8 +1,8 @@
 //! The histories in a target, and how they are related. Nothing here does I/O.
 //!
 //! A family is all histories that descend from one founding or one restore. A rollback, a copy of a data directory and
-//! `--force-new-cluster` each begin a new history in the same family. Two histories of a cluster id are kin if they name a common
-//! data directory, or the same [`Descent::began_ms`].
+//! `--force-new-cluster` each begin a new history in the same family. Two histories of a cluster id are kin if they
+//! name a common data directory, or the same [`Descent::began_ms`].
 //!
 //! A family that began empty continues no other. Its backups are the newest, but the data may be in the earlier ones.
 

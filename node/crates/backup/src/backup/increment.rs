@@ -6,9 +6,9 @@
 //! header   length u32 | crc u32 | cluster u64 | revision i64 | compacted revision i64 | HashKV u32
 //! ```
 //!
-//! Blocks hold the applied Raft entries, see [`super::block`]. A restore starts from the base backup and replays the entries, up
-//! to any of them. So an increment has every change to keys, leases, users, roles, alarms, plugins and the quota, and a
-//! restore needs no compacted history.
+//! Blocks hold the applied Raft entries, see [`super::block`]. A restore starts from the base backup and replays the
+//! entries, up to any of them. So an increment has every change to keys, leases, users, roles, alarms, plugins and the
+//! quota, and a restore needs no compacted history.
 //!
 //! The header also has the member's HashKV at a revision in the increment, to check a restored store against.
 //! Revision 0 stands for none.

@@ -1,7 +1,8 @@
 //! The backups in a target: which can be restored, and which chain reaches a restore point.
 //!
-//! A target can lose a backup, or a part of one. All backups that build on it are then useless, and the newest restorable state
-//! is older than the one that was saved. A restore falls back to that older state only if the user asks for it.
+//! A target can lose a backup, or a part of one. All backups that build on it are then useless, and the newest
+//! restorable state is older than the one that was saved. A restore falls back to that older state only if the user
+//! asks for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -80,7 +81,8 @@ pub struct Inventory {
 }
 
 impl Inventory {
-    /// Reads a target's listing. `cluster` selects one cluster. `was_completed` tells a corrupt backup from an unfinished one.
+    /// Reads a target's listing. `cluster` selects one cluster. `was_completed` tells a corrupt backup from an
+    /// unfinished one.
     pub(super) fn new(objects: &[ListedObject], cluster: Option<u64>, was_completed: &dyn Fn(&str) -> bool) -> Self {
         let objects_by_id: BTreeMap<&str, &ListedObject> =
             objects.iter().map(|object| (object.meta.id.as_str(), object)).collect();
@@ -228,8 +230,8 @@ impl Inventory {
         })
     }
 
-    /// The first restorable full backup after a revision. Its MVCC history has that revision, unless it was compacted. `None` also
-    /// if several histories had the revision.
+    /// The first restorable full backup after a revision. Its MVCC history has that revision, unless it was compacted.
+    /// `None` also if several histories had the revision.
     pub fn full_after(&self, revision: i64) -> Option<&ExistingBackup> {
         self.check_timeline(revision).ok()?;
         self.fulls().into_iter().rfind(|full| full.revision > revision)
@@ -292,8 +294,8 @@ impl Inventory {
         fulls
     }
 
-    /// Users, leases and alarms change without a new revision. So the chain ends with the first backup that has a later revision,
-    /// or else with the most advanced backup at this revision.
+    /// Users, leases and alarms change without a new revision. So the chain ends with the first backup that has a later
+    /// revision, or else with the most advanced backup at this revision.
     fn chain_to_revision(&self, revision: i64) -> Option<Vec<&ExistingBackup>> {
         let mut furthest: Option<Vec<&ExistingBackup>> = None;
         for full in self.fulls().into_iter().filter(|full| full.revision <= revision) {
@@ -404,8 +406,8 @@ impl Inventory {
         )
     }
 
-    /// Refuses a revision that several histories had. A restored cluster continues from an earlier revision of the old one, and
-    /// reuses the following revisions for other changes.
+    /// Refuses a revision that several histories had. A restored cluster continues from an earlier revision of the old
+    /// one, and reuses the following revisions for other changes.
     fn check_timeline(&self, revision: i64) -> Result<(), String> {
         let of_backups =
             self.items.iter().filter(|item| item.backup.revision >= revision).filter_map(|item| item.history);
@@ -422,16 +424,16 @@ impl Inventory {
         let Some(later) = self.histories.get(history) else { return Ok(()) };
         let Some(earlier) = self.histories.rival_of(later) else { return Ok(()) };
         Err(format!(
-            "there are backups of several clusters: one ends with {}, and a later one with {}. The later one may have lost its \
-             data and begun anew: {}",
+            "there are backups of several clusters: one ends with {}, and a later one with {}. The later one may have \
+             lost its data and begun anew: {}",
             gap::describe_end(&earlier.newest),
             gap::describe_end(&later.newest),
             self.choice_hint(earlier.id, later.id)
         ))
     }
 
-    /// Refuses histories whose backups interleave in time. A restored cluster takes its backups after those of the old one, so in
-    /// that case each time belongs to one history.
+    /// Refuses histories whose backups interleave in time. A restored cluster takes its backups after those of the old
+    /// one, so in that case each time belongs to one history.
     fn check_no_overlap(&self) -> Result<(), String> {
         let now_ms = unix_ms();
         let dated = self.items.iter().filter(|item| check_time(&item.backup, now_ms).is_ok());
@@ -454,8 +456,8 @@ fn check_time(newest: &ExistingBackup, now_ms: u64) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "the newest backup is unclear, since {} is dated in the future: check this machine's clock, or name a cluster by \
-         --cluster, or a revision ({} for this backup)",
+        "the newest backup is unclear, since {} is dated in the future: check this machine's clock, or name a cluster \
+         by --cluster, or a revision ({} for this backup)",
         newest.id, newest.revision
     ))
 }
@@ -482,7 +484,8 @@ mod tests {
         inventory.chain_to(point).map(|chain| (chain[0].revision, chain.len()))
     }
 
-    /// A full backup, two increments, a second full backup, the first chain's last increment, and the second chain's first.
+    /// A full backup, two increments, a second full backup, the first chain's last increment, and the second chain's
+    /// first.
     fn objects() -> Vec<ListedObject> {
         let ids = [
             name(10, 100, BackupKind::Full),
@@ -676,8 +679,8 @@ mod tests {
         objects.remove(1);
         assert_eq!(chain_shape(&inventory(&objects), RestorePoint::Newest), Ok((300, 1)));
         let message = chain_shape(&inventory(&objects), revision(150)).unwrap_err();
-        let nearest = "r200-increment is missing: the nearest that can be restored is revision 100 at 1970-01-01T00:10:00Z, or \
-                       revision 300 at 1970-01-01T00:30:00Z";
+        let nearest = "r200-increment is missing: the nearest that can be restored is revision 100 at \
+            1970-01-01T00:10:00Z, or revision 300 at 1970-01-01T00:30:00Z";
         assert!(message.ends_with(nearest), "{message}");
     }
 

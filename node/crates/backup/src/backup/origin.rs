@@ -1,18 +1,18 @@
 //! The history that a backup belongs to. A history is one line of descent of a Raft log, like a timeline in PostgreSQL.
 //!
-//! The cluster id does not identify it. Two restores of one revision with the same flags have the same id, and so do a copied
-//! data directory and a member started with `--force-new-cluster`. So each backup names its origin. The format is the only free
-//! text that targets store with a backup, so the origin is appended to it:
+//! The cluster id does not identify it. Two restores of one revision with the same flags have the same id, and so do a
+//! copied data directory and a member started with `--force-new-cluster`. So each backup names its origin. The format
+//! is the only free text that targets store with a backup, so the origin is appended to it:
 //!
 //! ```text
 //! etcd-snapshot+h5f0c91d2a4e7b863+t9a41c07e+m1d0b77f3+m80e2c5a9.age
 //! ```
 //!
-//! A full backup also names its [`Descent`], such as `+f3c1e90ab+e1a2b3c4d5e6`. Older builds ignore that. Increments leave it out,
-//! since some targets put the format and the base into a file name.
+//! A full backup also names its [`Descent`], such as `+f3c1e90ab+e1a2b3c4d5e6`. Older builds ignore that. Increments
+//! leave it out, since some targets put the format and the base into a file name.
 //!
-//! A backup without an origin belongs to the history of its chain. A chain without one belongs to that of its neighbours, if
-//! the entries and revisions rise from one to the next.
+//! A backup without an origin belongs to the history of its chain. A chain without one belongs to that of its
+//! neighbours, if the entries and revisions rise from one to the next.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,8 +22,8 @@ use kuorum_state::policy::backup::ExistingBackup;
 use super::encrypted;
 use super::target::ObjectMeta;
 
-/// The most members that an origin names, with and without a descent. Some targets put the format and the base into a file name.
-/// With these bounds that stays within 255 bytes, up to a revision of twelve digits.
+/// The most members that an origin names, with and without a descent. Some targets put the format and the base into a
+/// file name. With these bounds that stays within 255 bytes, up to a revision of twelve digits.
 const FULL_MEMBERS_MAX: usize = 8;
 const INCREMENT_MEMBERS_MAX: usize = 5;
 
@@ -38,7 +38,8 @@ pub(super) struct BackupOrigin {
     pub(super) descent: Option<Descent>,
 }
 
-/// The beginning of the [family](super::histories) that a history belongs to. Each full backup repeats it, so it outlasts retention.
+/// The beginning of the [family](super::histories) that a history belongs to. Each full backup repeats it, so it
+/// outlasts retention.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Descent {
     /// The lower 32 bits of a member id that follows from the cluster's flags.

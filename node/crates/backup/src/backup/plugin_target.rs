@@ -1,7 +1,7 @@
 //! A plugin as a backup target.
 //!
-//! A plugin is untrusted, so its answers are checked where possible. Its receipt must match what was uploaded, and invalid ids
-//! are dropped from its listing. The content is checked only when the backup is read.
+//! A plugin is untrusted, so its answers are checked where possible. Its receipt must match what was uploaded, and
+//! invalid ids are dropped from its listing. The content is checked only when the backup is read.
 
 use kuorum_plugin_host::{
     BackupMeta, ListedBackup, PluginDownload, PluginFailure, PluginRemover, PluginUpload, PreparedPlugin,
@@ -77,8 +77,8 @@ impl Target for PluginTarget {
         let listed = self.prepared.list_backups().map_err(|failure| plugin.error(&failure))?;
         let mut objects: Vec<ListedObject> = listed.into_iter().filter_map(object).collect();
         objects.sort_by(|one, other| one.meta.id.cmp(&other.meta.id));
-        // A server may repeat a part of its listing. If two entries with one id differ, a download could return either, so the
-        // backup counts as unfinished.
+        // A server may repeat a part of its listing. If two entries with one id differ, a download could return either,
+        // so the backup counts as unfinished.
         objects.dedup_by(|later, earlier| {
             let is_duplicate = later.meta.id == earlier.meta.id;
             earlier.is_complete &= !is_duplicate || later == earlier;

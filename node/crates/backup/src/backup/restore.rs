@@ -238,7 +238,8 @@ fn open_chain(
     Ok(source.followed_by(Box::new(follow)))
 }
 
-/// Reads all backups in a directory and verifies their checksums. Returns them, and a message for each corrupt or missing one.
+/// Reads all backups in a directory and verifies their checksums. Returns them, and a message for each corrupt or
+/// missing one.
 ///
 /// # Errors
 /// When the directory can't be read.
@@ -411,7 +412,8 @@ impl ChainReplay {
         Ok(false)
     }
 
-    /// Replays a block, stopping before the first write past the wanted revision. Returns true if it replayed all entries.
+    /// Replays a block, stopping before the first write past the wanted revision. Returns true if it replayed all
+    /// entries.
     fn replay_block(
         &mut self,
         block: Block,
@@ -474,8 +476,8 @@ impl ChainReplay {
     }
 }
 
-/// Finds the last entry of an increment that was applied by `at_ms`. A block dated later than its increment was applied while
-/// the clock was ahead, so it takes the time of the next block.
+/// Finds the last entry of an increment that was applied by `at_ms`. A block dated later than its increment was applied
+/// while the clock was ahead, so it takes the time of the next block.
 fn last_until(mut increment: IncrementReader<'_>, at_ms: u64, taken_ms: u64) -> io::Result<Index> {
     let mut last = Index::new(0);
     while let Some(block) = increment.next_block()? {

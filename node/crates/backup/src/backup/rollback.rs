@@ -1,7 +1,7 @@
 //! Detects that the data directory was rolled back, while the spool or the backup state stayed at a later time.
 //!
-//! An archive that is unpacked over a directory leaves the later files in place. An archive of a running member may have an older
-//! WAL than spool. Raft then reuses the indexes of the undone entries, so the spool must not keep those.
+//! An archive that is unpacked over a directory leaves the later files in place. An archive of a running member may
+//! have an older WAL than spool. Raft then reuses the indexes of the undone entries, so the spool must not keep those.
 
 use std::io;
 
@@ -20,8 +20,8 @@ pub(super) struct WalAtStart<'a> {
     pub(super) end: Index,
 }
 
-/// Drops all that the loaded spool and the state say of undone entries. A lone member then begins a new history. Any other member
-/// may get the same entries again, so the backups decide, see `runner::lineage`.
+/// Drops all that the loaded spool and the state say of undone entries. A lone member then begins a new history. Any
+/// other member may get the same entries again, so the backups decide, see `runner::lineage`.
 pub(super) fn forget_undone(
     spool: &mut Spool,
     state: &mut BackupState,
@@ -48,8 +48,8 @@ pub(super) fn forget_undone(
     spool.truncate(intact).and(forked).and(forgotten)
 }
 
-/// The number of leading segments that the WAL does not contradict. Requests have random ids, so a segment's last change stands
-/// for all before it.
+/// The number of leading segments that the WAL does not contradict. Requests have random ids, so a segment's last
+/// change stands for all before it.
 fn intact_segments(ends: &[SpoolEnd], wal: &WalAtStart<'_>) -> usize {
     let within = ends.iter().take_while(|end| end.through <= wal.end).count();
     let Some(last) = ends[..within].last() else { return 0 };
@@ -78,8 +78,9 @@ mod tests {
     use super::super::state::BackupRef;
     use super::*;
 
-    /// Starts with a spool of the segments 2-3, 4-5 and 6-7, a backup up to `backed_up`, and a WAL that has the same entries up to
-    /// `same` and others up to `end`. Returns the spool's end, whether the backup is still known, and whether a new history begins.
+    /// Starts with a spool of the segments 2-3, 4-5 and 6-7, a backup up to `backed_up`, and a WAL that has the same
+    /// entries up to `same` and others up to `end`. Returns the spool's end, whether the backup is still known, and
+    /// whether a new history begins.
     fn check(backed_up: u64, same: u64, end: u64, member_count: usize) -> (u64, bool, bool) {
         let (dir, mut log) = (tempfile::tempdir().unwrap(), log());
         let (mut spool, mut state) = (opened(dir.path()), BackupState::read(dir.path()));

@@ -1,11 +1,11 @@
 //! The `backup` thread and its loop. Each of its jobs has its own state, and the runner calls them in turn.
 //!
-//! Each step lists the target if needed, plans, and waits for this member's turn ([`scheduling`]). It then takes a backup
-//! ([`taking`]), verifies it ([`verifying`]), and publishes the outcome ([`status`]). After each listing it looks after the
-//! pieces of the tail ([`tailing`]).
+//! Each step lists the target if needed, plans, and waits for this member's turn ([`scheduling`]). It then takes a
+//! backup ([`taking`]), verifies it ([`verifying`]), and publishes the outcome ([`status`]). After each listing it
+//! looks after the pieces of the tail ([`tailing`]).
 //!
-//! Nothing waits for this thread. A failed step is retried with exponential backoff. A member that was killed during an upload
-//! removes the partial backup, and starts again.
+//! Nothing waits for this thread. A failed step is retried with exponential backoff. A member that was killed during an
+//! upload removes the partial backup, and starts again.
 
 mod ancestry;
 mod cataloging;
@@ -190,8 +190,8 @@ impl BackupRunner {
         self.release_spool()
     }
 
-    /// Releases spooled entries that no further backup needs. Those since the newest backup's base stay, because a full backup in
-    /// progress may begin between the two, see [`BackupRunner::take_full`].
+    /// Releases spooled entries that no further backup needs. Those since the newest backup's base stay, because a full
+    /// backup in progress may begin between the two, see [`BackupRunner::take_full`].
     fn release_spool(&self) -> Result<(), BackupError> {
         let Some(newest) = &self.listing.newest else { return Ok(()) };
         let before = self.listing.last_index(newest.base.as_ref().unwrap_or(&newest.id)).unwrap_or_default();

@@ -11,7 +11,8 @@ use super::target::Target;
 
 pub(super) struct ChosenTarget {
     pub(super) target: Box<dyn Target>,
-    /// The directory, if the backups are local files. Backups in any other target are downloaded before they are restored.
+    /// The directory, if the backups are local files. Backups in any other target are downloaded before they are
+    /// restored.
     pub(super) dir: Option<PathBuf>,
     /// Changes when the operator chooses another target.
     pub(super) name: String,

@@ -1,13 +1,14 @@
 //! The entries since the last backup, on this member's disk.
 //!
-//! Clients compact history every few minutes, and the Raft log is truncated. So the entries of an increment are collected as
-//! they are applied, in segment files. A backup copies the entries and then releases them.
+//! Clients compact history every few minutes, and the Raft log is truncated. So the entries of an increment are
+//! collected as they are applied, in segment files. A backup copies the entries and then releases them.
 //!
-//! Every member that could take backups has a spool, so that it can take over from a failed member. Each releases the entries
-//! that it finds in any member's backup.
+//! Every member that could take backups has a spool, so that it can take over from a failed member. Each releases the
+//! entries that it finds in any member's backup.
 //!
-//! A run is a sequence of entries without a gap. A gap arises when the disk is too full, when a Raft snapshot is installed, and
-//! when the spool overflows. The run before a gap stays until it is backed up, and a full backup follows.
+//! A run is a sequence of entries without a gap. A gap arises when the disk is too full, when a Raft snapshot is
+//! installed, and when the spool overflows. The run before a gap stays until it is backed up, and a full backup
+//! follows.
 //!
 //! The spool is synced each second. Entries that a crash cuts off are applied again, or read from the WAL.
 
@@ -33,7 +34,8 @@ pub(super) use heads::{Bookmark, SpoolSlice};
 /// The size at which a new segment is started.
 const SEGMENT_BYTES: u64 = 16 << 20;
 const SUFFIX: &str = "spool";
-/// The file of [`kuorum_wal::RefusedEntries`]. A release that does not maintain it takes it for a torn segment, and removes it.
+/// The file of [`kuorum_wal::RefusedEntries`]. A release that does not maintain it takes it for a torn segment, and
+/// removes it.
 pub(super) const REFUSED_FILE: &str = "refused.spool";
 
 pub(super) struct Spool {
@@ -242,8 +244,8 @@ impl Spool {
         })
     }
 
-    /// Enforces the size bound. Segments that are backed up go first. Then a gap is cut after three quarters of the bound: the
-    /// entries before it continue the last backup, and the newest ones will continue the next.
+    /// Enforces the size bound. Segments that are backed up go first. Then a gap is cut after three quarters of the
+    /// bound: the entries before it continue the last backup, and the newest ones will continue the next.
     fn enforce_limit(&mut self) -> io::Result<()> {
         while self.segments.len() > 1 && self.bytes_after(Index::new(0)) > self.bytes_max {
             let mut bytes = 0;
@@ -295,8 +297,8 @@ impl Spool {
         Some(SpoolRun { files, after, end: self.end_after(after)? })
     }
 
-    /// Removes the segments without an entry after `index`. The last one stays, since it says where the spool ends. `backed_up`
-    /// is the last entry of the newest backup.
+    /// Removes the segments without an entry after `index`. The last one stays, since it says where the spool ends.
+    /// `backed_up` is the last entry of the newest backup.
     pub(super) fn release(&mut self, index: Index, backed_up: Index) -> io::Result<()> {
         self.backed_up = backed_up;
         while self.segments.len() > 1 && self.segments[0].end.through <= index {

@@ -34,8 +34,8 @@ impl fmt::Display for LostBackups {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "backup {} is missing, or one that it builds on ({} in all can't be restored): mount the disk or bring the backups back, \
-             or run `kuorum backup now --accept-loss` for this member",
+            "backup {} is missing, or one that it builds on ({} in all can't be restored): mount the disk or bring the \
+             backups back, or run `kuorum backup now --accept-loss` for this member",
             self.id,
             self.count.max(1)
         )
@@ -125,8 +125,8 @@ impl BackupState {
         self.content.is_forced
     }
 
-    /// Records `--force-new-cluster`: backups by other members may have entries that this member lacks, and no entry records a
-    /// revision bump.
+    /// Records `--force-new-cluster`: backups by other members may have entries that this member lacks, and no entry
+    /// records a revision bump.
     pub(super) fn set_forced(&mut self) -> io::Result<()> {
         self.update(|content| (content.is_forced, content.must_fork) = (true, true))
     }
@@ -177,8 +177,8 @@ impl BackupState {
         self.update(|content| content.gaps_noticed = Some(revision))
     }
 
-    /// Records the target. A new target is not expected to have the backups of the previous one. A plugin's new revision with the
-    /// same settings is the same target.
+    /// Records the target. A new target is not expected to have the backups of the previous one. A plugin's new
+    /// revision with the same settings is the same target.
     pub(super) fn set_target(&mut self, target: &str, settings: u64) -> io::Result<()> {
         self.update(|content| {
             let is_renamed = content.place.replace(target.to_owned()).is_some_and(|before| before != target);
@@ -250,8 +250,8 @@ impl BackupState {
 
     /// Whether a backup without an origin belongs to the history of this member's Raft log.
     ///
-    /// A cluster that lost all its data and was bootstrapped again with the same flags has the same id, and counts its entries
-    /// from 1 again. So chains begun before this member's first listing may belong to another history.
+    /// A cluster that lost all its data and was bootstrapped again with the same flags has the same id, and counts its
+    /// entries from 1 again. So chains begun before this member's first listing may belong to another history.
     pub(super) fn shares_log_with(&self, full: &str) -> bool {
         self.content.found.as_deref().is_some_and(|found| full > found)
     }

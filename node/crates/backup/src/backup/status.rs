@@ -1,4 +1,5 @@
-//! The backup status that operators see, in `kuorum backup list`, Status and the metrics, and their requests for backups.
+//! The backup status that operators see, in `kuorum backup list`, Status and the metrics, and their requests for
+//! backups.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,7 +1,8 @@
 //! Finds a cluster's own backups in a target: those of any cluster that was founded or restored with the same flags.
 //!
-//! A founding with the same flags has the same cluster id. A restore has another, so its full backups name a founder. Older builds
-//! name none, but their verification markers name a member. A restored member has the id that its flags give it.
+//! A founding with the same flags has the same cluster id. A restore has another, so its full backups name a founder.
+//! Older builds name none, but their verification markers name a member. A restored member has the id that its flags
+//! give it.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -96,7 +97,8 @@ pub(super) fn lower_half(number: u64) -> u32 {
     number as u32
 }
 
-/// The member that has verified each history of an older build. A plugin's downloads cost money, so each marker is read once.
+/// The member that has verified each history of an older build. A plugin's downloads cost money, so each marker is read
+/// once.
 #[derive(Default)]
 pub(super) struct Verifiers(BTreeMap<u64, Option<MemberId>>);
 

@@ -5,11 +5,12 @@
 //!                    ... piece piece piece    the tail, by the `tail` thread
 //! ```
 //!
-//! A piece is a small object with the next blocks of the spool. Its upload lists nothing, and waits for no other work. Pieces are
-//! in no catalog, and are never merged: the next increment has the same entries, and they are then removed. A restore appends the
-//! [`pieces`] that continue the newest backup.
+//! A piece is a small object with the next blocks of the spool. Its upload lists nothing, and waits for no other work.
+//! Pieces are in no catalog, and are never merged: the next increment has the same entries, and they are then removed.
+//! A restore appends the [`pieces`] that continue the newest backup.
 //!
-//! One member uploads, by a [`turn`] of its own. The `backup` thread tells it where the backups end, and does the [`upkeep`].
+//! One member uploads, by a [`turn`] of its own. The `backup` thread tells it where the backups end, and does the
+//! [`upkeep`].
 
 mod age;
 mod handle;

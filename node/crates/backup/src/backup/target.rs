@@ -1,15 +1,15 @@
 //! The interface to backup storage. It mirrors the plugin interface `backup-target`.
 //!
-//! A target stores opaque bytes under an id. It may be any plugin, so its claims are trusted only after the backup itself is
-//! checked.
+//! A target stores opaque bytes under an id. It may be any plugin, so its claims are trusted only after the backup
+//! itself is checked.
 
 use std::fmt;
 
 /// The longest id, in bytes.
 pub(crate) const ID_BYTES_MAX: usize = 128;
 
-/// The longest listing. Beyond it only the newest backups are listed, and older ones appear as those are deleted. So a base is
-/// never listed without its increments, and mistaken for unused. An entry takes about 300 bytes.
+/// The longest listing. Beyond it only the newest backups are listed, and older ones appear as those are deleted. So a
+/// base is never listed without its increments, and mistaken for unused. An entry takes about 300 bytes.
 pub(super) const LISTED_MAX: usize = 250_000;
 
 /// The objects in one page of an object store's listing, which costs one request.

@@ -1,7 +1,7 @@
 //! Decides which member takes the next backup.
 //!
-//! The members exchange no messages for this. Each lists the target to see when the next backup is due. Then each waits for its
-//! turn, and lists the target again before it begins:
+//! The members exchange no messages for this. Each lists the target to see when the next backup is due. Then each waits
+//! for its turn, and lists the target again before it begins:
 //!
 //! ```text
 //!   at once       the member that took the newest backup
@@ -12,7 +12,8 @@
 //!
 //! Each turn is longer by the time that the backup takes.
 //!
-//! So the next member takes over when one is down. It builds on the other's last backup, because all members spool the entries.
+//! So the next member takes over when one is down. It builds on the other's last backup, because all members spool the
+//! entries.
 
 use kuorum_state::cluster::MemberId;
 

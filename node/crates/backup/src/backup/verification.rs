@@ -1,7 +1,7 @@
 //! Verifies a backup by restoring it into a temporary directory.
 //!
-//! The restore runs in a child process, `kuorum backup verify`. So it uses none of this member's memory, does not count in its
-//! metrics, and can't crash it. The child dies with this member.
+//! The restore runs in a child process, `kuorum backup verify`. So it uses none of this member's memory, does not count
+//! in its metrics, and can't crash it. The child dies with this member.
 
 use std::io::{self, Write as _};
 use std::os::unix::process::CommandExt as _;
@@ -38,7 +38,8 @@ pub(super) struct VerifyOutput {
     pub(super) verified_revision: i64,
 }
 
-/// Whether a verification has failed for lack of disk space, which says nothing about the backup. The child reports only text.
+/// Whether a verification has failed for lack of disk space, which says nothing about the backup. The child reports
+/// only text.
 pub(super) fn lacked_space(failure: &BackupError) -> bool {
     let text = failure.to_string();
     ["kept free for writes", "No space left", "Disk quota exceeded", "MiB are free"]
@@ -67,8 +68,8 @@ pub(super) fn restore(dir: &Path, id: &str, work_dir: &Path, keys: &str) -> Resu
     serde_json::from_slice(&output.stdout).map_err(|error| BackupError::new(error.to_string()))
 }
 
-/// Lowers the child process's priority and makes it die with the member. It leaves the member's reserve on the disk of `work_dir`
-/// alone. Call it on the thread that does the work.
+/// Lowers the child process's priority and makes it die with the member. It leaves the member's reserve on the disk of
+/// `work_dir` alone. Call it on the thread that does the work.
 pub fn prepare_child(work_dir: &Path) -> io::Result<()> {
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
     // The signal does not come if the member is dead already.
@@ -84,8 +85,8 @@ pub fn prepare_child(work_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The backoff between full backups after this many failed verifications. Each failure triggers a full backup, and the cause may
-/// be in this member. Without exponential backoff those backups would fill any target.
+/// The backoff between full backups after this many failed verifications. Each failure triggers a full backup, and the
+/// cause may be in this member. Without exponential backoff those backups would fill any target.
 pub(super) fn verify_backoff_ms(schedule: &BuiltinBackupSchedule, failures: u32) -> u64 {
     schedule.increment_interval_ms.saturating_mul(1 << (failures - 1).min(16)).min(schedule.full_interval_ms)
 }

@@ -50,7 +50,8 @@ fn a_download_is_decrypted_into_a_compressed_copy() {
     assert!(compression::compress(&mut truncated, &mut Vec::new()).is_err());
 }
 
-/// The fixture is a full backup and an increment, written by a release with its own implementation of age. Never regenerate it.
+/// The fixture is a full backup and an increment, written by a release with its own implementation of age. Never
+/// regenerate it.
 #[test]
 fn released_backups_open_with_a_key_file_from_any_editor() {
     let backups = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/encrypted-backups");

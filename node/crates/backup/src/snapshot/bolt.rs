@@ -22,8 +22,8 @@
 //! page is too small for its records, it continues in overflow pages.
 //!
 //! The headers name the last page, so the writer must know the layout before the first byte leaves. It gets the
-//! layout from a [`FileLayout`], which needs the size of every record beforehand. A size may be overestimated. That costs
-//! free pages, but it saves reading all values twice.
+//! layout from a [`FileLayout`], which needs the size of every record beforehand. A size may be overestimated. That
+//! costs free pages, but it saves reading all values twice.
 //!
 //! The reader trusts nothing. It checks each field of a page before use. Keys must ascend from page to page, so no
 //! file causes an endless read.

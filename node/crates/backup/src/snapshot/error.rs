@@ -114,16 +114,16 @@ impl fmt::Display for RestoreError {
             Self::NoWal(reason) => write!(f, "the database's WAL is missing: {reason}"),
             Self::UnsupportedTxn { index } => write!(
                 f,
-                "entry {index} of the WAL is a transaction that deletes a key and writes it, which Kuorum can't apply: start \
-                 etcd once more and stop it, so that the database has the entry"
+                "entry {index} of the WAL is a transaction that deletes a key and writes it, which Kuorum can't apply: \
+                 start etcd once more and stop it, so that the database has the entry"
             ),
             Self::Backups(reason) => f.write_str(reason),
             Self::Increment { id, reason } => write!(f, "increment {id}: {reason}"),
             Self::Outpaced(reason) => f.write_str(reason),
             Self::NoHash => write!(
                 f,
-                "the file has no hash at its end: it was cut short, or copied from a data directory; --skip-hash-check takes it \
-                 all the same"
+                "the file has no hash at its end: it was cut short, or copied from a data directory; --skip-hash-check \
+                 takes it all the same"
             ),
             Self::NotEtcd => {
                 write!(f, "a bbolt database, but not etcd's: take a file that snapshot save has written")
@@ -145,8 +145,8 @@ impl fmt::Display for RestoreError {
             }
             Self::LongKey { key } => write!(
                 f,
-                "a key in it has {} bytes, and Kuorum takes at most {KEY_BYTES_MAX}: delete it there, compact, and save \
-                 again; it begins with {}",
+                "a key in it has {} bytes, and Kuorum takes at most {KEY_BYTES_MAX}: delete it there, compact, and \
+                 save again; it begins with {}",
                 key.len(),
                 key[..KEY_BYTES_SHOWN].escape_ascii()
             ),
@@ -155,8 +155,9 @@ impl fmt::Display for RestoreError {
             }
             Self::RevisionsExhausted { revision } => write!(
                 f,
-                "its revision is {revision}, which leaves too few for writes; an earlier --bump-revision was too large: take \
-                 a snapshot from before that, or copy the keys into a new cluster with `etcdctl make-mirror`"
+                "its revision is {revision}, which leaves too few for writes; an earlier --bump-revision was too \
+                 large: take a snapshot from before that, or copy the keys into a new cluster with `etcdctl \
+                 make-mirror`"
             ),
             Self::Mismatch => write!(f, "the restored store differs from it; check the disk, and try again"),
             Self::Disk(error) => write!(f, "the restored store can't be written to the disk ({error})"),

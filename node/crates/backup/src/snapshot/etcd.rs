@@ -38,8 +38,8 @@ pub(super) const CONSISTENT_INDEX: &[u8] = b"consistent_index";
 pub(super) const TERM: &[u8] = b"term";
 pub(super) const CONF_STATE: &[u8] = b"confState";
 pub(super) const STORAGE_VERSION: &[u8] = b"storageVersion";
-/// Kuorum's: the feature level that a build must know to restore the file, in decimal. Levels 0 to 2 write none, because older
-/// builds ignore what they add to a snapshot.
+/// Kuorum's: the feature level that a build must know to restore the file, in decimal. Levels 0 to 2 write none,
+/// because older builds ignore what they add to a snapshot.
 pub(super) const FEATURE_LEVEL: &[u8] = b"kuorumFeatureLevel";
 /// Kuorum's: the seal of the bucket [`POLICY`].
 pub(super) const POLICY_SEAL: &[u8] = b"kuorumPolicy";

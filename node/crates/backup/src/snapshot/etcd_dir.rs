@@ -59,7 +59,8 @@ impl EtcdDataDir {
         })
     }
 
-    /// Like [`EtcdDataDir::open`] for a running etcd, whose database has just been copied. Also returns the rest of its WAL.
+    /// Like [`EtcdDataDir::open`] for a running etcd, whose database has just been copied. Also returns the rest of its
+    /// WAL.
     pub fn open_live(
         database: RestoreSource,
         snap_dir: &Path,
@@ -99,8 +100,8 @@ impl EtcdDataDir {
         })?;
         if log.metadata.data_dir != 0 {
             return Err(RestoreError::NoWal(format!(
-                "{} has the WAL of a member of Kuorum, which does not belong to this database; move that away, and restore with the \
-                 --wal-dir that the member is started with",
+                "{} has the WAL of a member of Kuorum, which does not belong to this database; move that away, and \
+                 restore with the --wal-dir that the member is started with",
                 wal_dir.display()
             )));
         }
@@ -122,8 +123,8 @@ impl EtcdDataDir {
         Self { database, index, log, v2 }.without_unsupported()
     }
 
-    /// Drops the entries up to the last one that Kuorum would apply differently. The database has applied it, and other members
-    /// get a Raft snapshot instead of these entries.
+    /// Drops the entries up to the last one that Kuorum would apply differently. The database has applied it, and other
+    /// members get a Raft snapshot instead of these entries.
     fn without_unsupported(mut self) -> Result<Self, RestoreError> {
         let log = &mut self.log;
         if let Some(last) = log.entries.iter().rposition(is_unsupported) {
@@ -142,8 +143,8 @@ impl EtcdDataDir {
         let (mut applied, records) = (self.applied()?, self.member_records()?);
         let reaches = self.log.entries.last().map_or(self.log.snapshot.index, |last| last.index) >= self.index;
         let members = if reaches && self.v2.is_complete() && !self.has_storage_version()? {
-            // etcd 3.4 saves the index only with a write. So its database also covers the later committed entries that would not
-            // change it.
+            // etcd 3.4 saves the index only with a write. So its database also covers the later committed entries that
+            // would not change it.
             let later = self.log.entries.iter().skip_while(|entry| entry.index <= self.index);
             let idle = later.take_while(|entry| entry.index <= self.log.hard_state.commit && v2::is_not_for_v3(entry));
             applied = idle.last().map_or(applied, |last| LastApplied { index: last.index, term: last.term });
@@ -232,8 +233,8 @@ impl EtcdDataDir {
         (reaches && !voters.is_empty()).then_some(Membership { voters, learners })
     }
 
-    /// The source for a new cluster, with all entries of the WAL. All count as committed, as with `--force-new-cluster`: some of
-    /// them may be, and the other members of the old cluster are not asked.
+    /// The source for a new cluster, with all entries of the WAL. All count as committed, as with
+    /// `--force-new-cluster`: some of them may be, and the other members of the old cluster are not asked.
     pub(super) fn into_source(self) -> RestoreSource {
         let mut entries = self.log.entries;
         // The members of the new cluster do not follow from the old cluster's changes.

@@ -359,8 +359,8 @@ fn digest_of(store: &Store, threads: Threads) -> Result<RecordsDigest, StorageEr
     Ok(parts.into_iter().fold(RecordsDigest::default(), RecordsDigest::joined))
 }
 
-/// An order-independent digest of records: the sum of their 128-bit hashes. It finds faults of this code and of the disk. The
-/// author of a file chooses its content anyway, so the hash need not be cryptographic.
+/// An order-independent digest of records: the sum of their 128-bit hashes. It finds faults of this code and of the
+/// disk. The author of a file chooses its content anyway, so the hash need not be cryptographic.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub(super) struct RecordsDigest {
     pub(super) count: u64,

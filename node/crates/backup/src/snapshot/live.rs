@@ -1,12 +1,14 @@
 //! Reads the database of a running etcd, without its help and without a lock.
 //!
-//! A read is consistent if no transaction commits during it, and is repeated otherwise. etcd commits about ten times a second,
-//! so the history is copied in small chunks, each from another transaction. They fit together for three reasons:
+//! A read is consistent if no transaction commits during it, and is repeated otherwise. etcd commits about ten times a
+//! second, so the history is copied in small chunks, each from another transaction. They fit together for three
+//! reasons:
 //!
-//! - A record of the history never changes. etcd appends new ones, and a compaction deletes old ones in ascending order.
-//! - The old records are read in descending order, and the new ones as they appear. So with each version of a key the copy has
-//!   all later ones, and no deleted key can return. It may have versions that etcd has compacted meanwhile, as a snapshot from
-//!   the middle of a compaction has.
+//! - A record of the history never changes. etcd appends new ones, and a compaction deletes old ones in ascending
+//!   order.
+//! - The old records are read in descending order, and the new ones as they appear. So with each version of a key the
+//!   copy has all later ones, and no deleted key can return. It may have versions that etcd has compacted meanwhile, as
+//!   a snapshot from the middle of a compaction has.
 //! - The other buckets come from the transaction of the last chunk.
 
 mod hash;

@@ -5,8 +5,8 @@
 //! kuorumPolicy   the records of `SavedPolicy`, and the chunks of its components; absent if there are none
 //! ```
 //!
-//! The seal has a SHA-256 of the bucket, and the revision of the newest write. etcd keeps both as they are, however long it
-//! runs on the data. A newer write shows that it has, and that the policy is stale.
+//! The seal has a SHA-256 of the bucket, and the revision of the newest write. etcd keeps both as they are, however
+//! long it runs on the data. A newer write shows that it has, and that the policy is stale.
 
 mod report;
 
@@ -243,8 +243,8 @@ impl CarriedPolicy {
 
     /// Switches off what must not run unasked, and adds the policy to the open batch. The chunks must be committed.
     ///
-    /// Returns the cluster id with the policy mixed in. So members that would differ in their policies refuse each other, and
-    /// so does one that an older build restored.
+    /// Returns the cluster id with the policy mixed in. So members that would differ in their policies refuse each
+    /// other, and so does one that an older build restored.
     pub(super) fn install(
         mut self,
         state: PolicyState,

@@ -1,7 +1,7 @@
 //! Replays Raft entries on a store that was restored from a snapshot.
 //!
-//! Only the entries change the store. No lease expires by itself, since no time passes: the entry that revoked it in the source
-//! cluster revokes it here too.
+//! Only the entries change the store. No lease expires by itself, since no time passes: the entry that revoked it in
+//! the source cluster revokes it here too.
 //!
 //! The entries may write many times what the store ever held. So compacted history is removed from the disk on the way.
 
@@ -40,7 +40,8 @@ pub struct Replay {
     has_garbage: bool,
     applier: Applier,
     epoch: PolicyEpoch,
-    /// The plugins and the quota, kept apart from the applier so that they refuse nothing. `None` if they are not restored.
+    /// The plugins and the quota, kept apart from the applier so that they refuse nothing. `None` if they are not
+    /// restored.
     policy: Option<CarriedPolicy>,
     /// The applied index and term of the new store, in its own Raft log.
     applied: LastApplied,

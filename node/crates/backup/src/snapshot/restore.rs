@@ -1,7 +1,8 @@
 //! Restores a store from a snapshot.
 //!
-//! The file is only read. Its MVCC history is sorted by key, which shows what each change replaced. The changes are then sorted
-//! back by revision. Finally the new store's whole history is compared with the file's. See [`super::history`].
+//! The file is only read. Its MVCC history is sorted by key, which shows what each change replaced. The changes are
+//! then sorted back by revision. Finally the new store's whole history is compared with the file's. See
+//! [`super::history`].
 //!
 //! The sort files shrink while the store grows, so a restore needs little more disk space than the store.
 
@@ -75,8 +76,8 @@ pub(crate) type ReplayFn = Box<dyn FnOnce(&mut Replay) -> Result<(), RestoreErro
 /// The member that the store is restored for.
 pub struct RestoreTarget<'a> {
     pub identity: MemberIdentity,
-    /// Whether the restore founds a new cluster. The cluster id is then derived from the snapshot. A restored policy always
-    /// changes it.
+    /// Whether the restore founds a new cluster. The cluster id is then derived from the snapshot. A restored policy
+    /// always changes it.
     pub is_new_cluster: bool,
     pub members: &'a Members,
     /// The applied index and term of the new store.
@@ -117,8 +118,8 @@ impl RestoreSummary {
         let mut lines = vec![format!("Restored revision {revision}{time}. Authentication is {auth}.")];
         if self.is_partial {
             lines.push(format!(
-                "The backups that follow revision {revision} are missing or corrupt. Later changes of users, leases and alarms, \
-                 and of plugins and the quota, at this revision may be missing."
+                "The backups that follow revision {revision} are missing or corrupt. Later changes of users, leases \
+                 and alarms, and of plugins and the quota, at this revision may be missing."
             ));
         }
         lines.extend(self.policy.lines());
@@ -127,8 +128,8 @@ impl RestoreSummary {
 }
 
 impl RestoreSource {
-    /// Opens a snapshot, a copied database, or the data directory of a stopped etcd. A file must end with a matching hash, unless
-    /// `skip_hash_check` is set. `keys` decrypt an encrypted snapshot.
+    /// Opens a snapshot, a copied database, or the data directory of a stopped etcd. A file must end with a matching
+    /// hash, unless `skip_hash_check` is set. `keys` decrypt an encrypted snapshot.
     pub fn open(path: &Path, skip_hash_check: bool, keys: &DecryptionKeys) -> Result<Self, RestoreError> {
         Self::open_with(path, if skip_hash_check { HashCheck::Skipped } else { HashCheck::Now }, keys)
     }
@@ -217,8 +218,8 @@ impl RestoreSource {
         Self { replay_fn: Some(replay_fn), ..self }
     }
 
-    /// Builds a store in the empty `store_dir`, with temporary sort files in `dir`. A bump raises the revision by that amount and
-    /// marks all earlier revisions as compacted. The store is durable when this returns.
+    /// Builds a store in the empty `store_dir`, with temporary sort files in `dir`. A bump raises the revision by that
+    /// amount and marks all earlier revisions as compacted. The store is durable when this returns.
     pub fn restore(
         mut self,
         target: &RestoreTarget<'_>,
@@ -297,7 +298,8 @@ impl RestoreSource {
             (verified_revision, source_revision) = (replay.verified_revision, replay.revision());
             (at_ms, is_partial) = (replay.at_ms, replay.is_partial);
             if target.is_new_cluster {
-                // Members restored to different points must get different cluster ids, though they began with the same file.
+                // Members restored to different points must get different cluster ids, though they began with the same
+                // file.
                 hash = replay.hash().map_err(hash_error)?;
                 cluster_id = cluster_id.restored([hash.revision.0.unsigned_abs(), hash.hash.into(), bump]);
                 // The hash covers keys alone.

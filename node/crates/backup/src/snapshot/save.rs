@@ -31,7 +31,8 @@ use super::policy::{self, PolicyRecords};
 
 /// How many versions are read between two checks for cancellation.
 const VERSIONS_PER_CHECK: u64 = 1_024;
-/// The largest store whose history is sorted on a full disk too, in bytes. It is likely to fit into the sorter's memory.
+/// The largest store whose history is sorted on a full disk too, in bytes. It is likely to fit into the sorter's
+/// memory.
 const SMALL_STORE_BYTES: u64 = 16 << 20;
 
 /// A snapshot that is ready to be written.
@@ -117,8 +118,8 @@ impl fmt::Display for SnapshotError {
 impl std::error::Error for SnapshotError {}
 
 impl PreparedSnapshot {
-    /// Reads the store as of its last commit. Sorts a large history in a file in `dir`, if that fits. Stops early when `is_wanted`
-    /// returns false.
+    /// Reads the store as of its last commit. Sorts a large history in a file in `dir`, if that fits. Stops early when
+    /// `is_wanted` returns false.
     pub fn read(store: &Store, dir: &Path, is_wanted: &dyn Fn() -> bool) -> Result<Self, SnapshotError> {
         Self::prepare(store, SortedAs::Values, None, dir, is_wanted)
     }
@@ -286,8 +287,8 @@ impl History {
             sink(&etcd::change_key(version.id, version.value.is_none()), &[&encoded.head, value, &encoded.tail])
         })?;
         if newest < revision && revision > Revision::INITIAL {
-            // A restore bumped the revision above the last change. etcd then writes a record without a value, which tells
-            // its tools the revision.
+            // A restore bumped the revision above the last change. etcd then writes a record without a value, which
+            // tells its tools the revision.
             sink(&etcd::change_key(ChangeId { main: revision, sub: 0 }, false), &[])?;
         }
         Ok(())

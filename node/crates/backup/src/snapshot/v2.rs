@@ -7,8 +7,8 @@
 //! /1/...                         the keys of clients
 //! ```
 //!
-//! The store is not in the database. It is rebuilt from the newest intact `.snap` file, which has it as JSON, and the later WAL
-//! entries. Without such a file it is rebuilt from a WAL that begins with the first entry.
+//! The store is not in the database. It is rebuilt from the newest intact `.snap` file, which has it as JSON, and the
+//! later WAL entries. Without such a file it is rebuilt from a WAL that begins with the first entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -230,7 +230,8 @@ impl V2Event {
             return Some(Self::Published(etcd::parse_member_key(id.as_bytes())?, attributes));
         }
         let key = path.strip_prefix(KEYS_PREFIX).filter(|key| key.starts_with('/'))?.to_owned();
-        // A conditional request creates no key. Its condition is not evaluated, so a key that it deleted may still be reported.
+        // A conditional request creates no key. Its condition is not evaluated, so a key that it deleted may still be
+        // reported.
         let has_condition = request.must_exist || request.previous_index > 0 || !request.previous_value.is_empty();
         match &*request.method {
             "PUT" | "POST" if !has_condition => Some(Self::Set(key)),

@@ -73,8 +73,8 @@ impl fmt::Display for DateError {
 
 impl std::error::Error for DateError {}
 
-/// Parses a time as people and tools write it: RFC 3339 and its looser forms, the formats of `date` and HTTP, Unix time,
-/// the name of a backup, or a relative time such as `10 minutes ago`.
+/// Parses a time as people and tools write it: RFC 3339 and its looser forms, the formats of `date` and HTTP, Unix
+/// time, the name of a backup, or a relative time such as `10 minutes ago`.
 ///
 /// # Errors
 /// A time without a zone is refused, since machines differ in theirs.
@@ -320,8 +320,10 @@ mod tests {
             );
         }
         assert!(parse("2026-12-19", AT_MS).unwrap_err().to_string().starts_with("lacks a time zone"));
-        let wrong = "|4711|10 ago|-1h ago|1M ago|9999w ago|18:20Z|01/02/2026 18:20Z|2026-02-30T18:20:00Z|ü026-12-19T18:20:00Z|\
-            2026-12-19 18:20 UTC+1|2026-12-19 18:20 UTC +01:00|2026-12-19 18:20 PM Z|2026-12-19 18:20 19:20Z|yesterday at noon";
+        let wrong = "|4711|10 ago|-1h ago|1M ago|9999w ago|18:20Z|01/02/2026 \
+                     18:20Z|2026-02-30T18:20:00Z|ü026-12-19T18:20:00Z|\
+                     2026-12-19 18:20 UTC+1|2026-12-19 18:20 UTC +01:00|2026-12-19 18:20 PM Z|2026-12-19 18:20 \
+                     19:20Z|yesterday at noon";
         for text in wrong.split('|') {
             assert!(parse(text, AT_MS).unwrap_err().to_string().starts_with("is no time"), "{text}");
         }

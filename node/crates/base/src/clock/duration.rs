@@ -1,4 +1,5 @@
-//! Parses and formats durations: everything that Go's `time.ParseDuration` accepts, plus days, weeks and words (`1 hour 30 min`).
+//! Parses and formats durations: everything that Go's `time.ParseDuration` accepts, plus days, weeks and words
+//! (`1 hour 30 min`).
 
 use std::fmt;
 

@@ -1,7 +1,8 @@
 //! Limits the CPU share of a long scan while clients write.
 //!
-//! On a small machine a scan at full speed takes a quarter of the writes, whatever its priority. So once it has used a second of
-//! CPU, it sleeps between time slices. A slice counts with its CPU time, so a thread that waits for a core is not slowed further.
+//! On a small machine a scan at full speed takes a quarter of the writes, whatever its priority. So once it has used a
+//! second of CPU, it sleeps between time slices. A slice counts with its CPU time, so a thread that waits for a core is
+//! not slowed further.
 
 use std::cell::RefCell;
 use std::sync::atomic::{AtomicU64, Ordering};

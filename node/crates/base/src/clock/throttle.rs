@@ -1,8 +1,8 @@
 //! Throttling of threads that do long background work in parallel with requests.
 //!
-//! A low priority alone does not protect requests. While such a thread runs, request threads wake up later and the disk is
-//! busy with its writes. So it works in short time slices. If no caller waits for the result, the thread sleeps for longer than
-//! each slice took. Otherwise it only yields the CPU.
+//! A low priority alone does not protect requests. While such a thread runs, request threads wake up later and the disk
+//! is busy with its writes. So it works in short time slices. If no caller waits for the result, the thread sleeps for
+//! longer than each slice took. Otherwise it only yields the CPU.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +16,8 @@ pub const NICENESS: i32 = 10;
 const SLICE: Duration = Duration::from_millis(1);
 /// A sleep is this many times as long as the slice before it.
 const SLEEP_FACTOR: u32 = 4;
-/// The same factor after a slice in which clients wrote. Writes nearly stall during a slice, and must lose less than 10%.
+/// The same factor after a slice in which clients wrote. Writes nearly stall during a slice, and must lose less than
+/// 10%.
 const BUSY_SLEEP_FACTOR: u32 = 14;
 /// The longest slice that counts toward a sleep. A thread that was blocked did not work all the time.
 const SLICE_MAX: Duration = Duration::from_millis(50);
@@ -37,8 +38,8 @@ thread_local! {
     static CURRENT_SLICE: Cell<Option<(Pause, Stopwatch)>> = const { Cell::new(None) };
 }
 
-/// Lowers the calling thread's priority; on Linux the nice value is per thread. A failure is ignored, since it only makes
-/// requests slower.
+/// Lowers the calling thread's priority; on Linux the nice value is per thread. A failure is ignored, since it only
+/// makes requests slower.
 pub fn lower_priority(niceness: i32) {
     rustix::process::setpriority_process(None, niceness).ok();
 }
@@ -64,7 +65,8 @@ pub fn is_enabled() -> bool {
     CURRENT_SLICE.get().is_some()
 }
 
-/// Pauses if the calling thread is throttled and its time slice has ended. Long loops call this while they hold no lock.
+/// Pauses if the calling thread is throttled and its time slice has ended. Long loops call this while they hold no
+/// lock.
 pub fn pause_if_due() {
     let Some((pause, began)) = CURRENT_SLICE.get() else { return };
     let slice = began.elapsed();

@@ -1,10 +1,12 @@
-//! The ballast: a file that holds disk space for the work that frees space. These functions ask the [owner](super::space) of
-//! this process.
+//! The ballast: a file that holds disk space for the work that frees space. These functions ask the
+//! [owner](super::space) of this process.
 //!
-//! Other programs ignore the reserve, and may take the last free byte. A delete and a compaction then need some space before they
-//! free any. The ballast is released only when such work needs it, since the other program would take that space too.
+//! Other programs ignore the reserve, and may take the last free byte. A delete and a compaction then need some space
+//! before they free any. The ballast is released only when such work needs it, since the other program would take that
+//! space too.
 //!
-//! The file has a length of 0, and its blocks are allocated beyond that. So a copy of the data directory does not grow by it.
+//! The file has a length of 0, and its blocks are allocated beyond that. So a copy of the data directory does not grow
+//! by it.
 
 use std::path::Path;
 

@@ -1,7 +1,8 @@
-//! The reserve: free space on the store's disk for client writes. These functions ask the [owner](super::space) of this process.
+//! The reserve: free space on the store's disk for client writes. These functions ask the [owner](super::space) of this
+//! process.
 //!
-//! A member refuses writes when its disk is nearly full, and if half of the members do, the whole cluster stops. So copies,
-//! caches and backups fail before they use the reserve.
+//! A member refuses writes when its disk is nearly full, and if half of the members do, the whole cluster stops. So
+//! copies, caches and backups fail before they use the reserve.
 
 use std::io;
 use std::path::Path;

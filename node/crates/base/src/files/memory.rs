@@ -8,8 +8,8 @@ pub fn memory_bytes() -> u64 {
     effective_limit(|path| std::fs::read_to_string(path).ok()).unwrap_or(MEMORY_BYTES_ASSUMED)
 }
 
-/// The memory that counts against [`memory_bytes`] and that the kernel can't reclaim: that of this process and a child, or that
-/// of the whole cgroup if it has a limit of its own.
+/// The memory that counts against [`memory_bytes`] and that the kernel can't reclaim: that of this process and a child,
+/// or that of the whole cgroup if it has a limit of its own.
 pub fn anonymous_bytes(child_id: u32) -> u64 {
     anonymous(|path| std::fs::read_to_string(path).ok(), child_id)
 }
@@ -54,8 +54,8 @@ fn effective_limit(read: impl Fn(&str) -> Option<String>) -> Option<u64> {
     limits.chain(machine).min()
 }
 
-/// The lowest limit from a cgroup up to the root, since each applies to all groups below it. In a container the path may
-/// be the host's, and only the root exists.
+/// The lowest limit from a cgroup up to the root, since each applies to all groups below it. In a container the path
+/// may be the host's, and only the root exists.
 fn lowest_limit(read: &impl Fn(&str) -> Option<String>, root: &str, path: &str, file: &str) -> Option<u64> {
     let groups = std::iter::successors(Some(path.trim_end_matches('/')), |group| Some(group.rsplit_once('/')?.0));
     groups.filter_map(|group| read(&format!("{root}{group}/{file}"))?.trim().parse().ok()).min()

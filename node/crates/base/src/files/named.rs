@@ -1,4 +1,5 @@
-//! Opens files that an operator names. Only regular files are accepted, since a pipe or a device can block its reader forever.
+//! Opens files that an operator names. Only regular files are accepted, since a pipe or a device can block its reader
+//! forever.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read as _};

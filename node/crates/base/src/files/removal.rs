@@ -56,8 +56,8 @@ fn run(queue: &Receiver<Arc<File>>) {
     }
 }
 
-/// Queues an unlinked file. Its space is freed in the background once no other clone of the `Arc` exists. A file that still has
-/// a link is not changed.
+/// Queues an unlinked file. Its space is freed in the background once no other clone of the `Arc` exists. A file that
+/// still has a link is not changed.
 pub fn free_in_background(file: Arc<File>) {
     let Some(queue) = QUEUE.as_ref().filter(|_| unlinked_bytes(&file) > STEP_BYTES) else { return };
     if QUEUED.fetch_add(1, Ordering::Relaxed) >= QUEUED_MAX || queue.try_send(file).is_err() {
@@ -77,7 +77,8 @@ pub fn wait_while_busy() {
     }
 }
 
-/// Deletes a file and returns when its space is free. A reader can finish if [`named::open`](super::named::open) opened it.
+/// Deletes a file and returns when its space is free. A reader can finish if [`named::open`](super::named::open) opened
+/// it.
 pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
     // Unlink first: a file with another hard link must not be truncated.
     let file = File::options().write(true).open(path);

@@ -1,7 +1,9 @@
-//! The owner of a member's disk space: its [reserve](super::disk_reserve), its [ballast](super::ballast), and the claims on that.
+//! The owner of a member's disk space: its [reserve](super::disk_reserve), its [ballast](super::ballast), and the
+//! claims on that.
 //!
-//! Every thread that writes asks it, so a server has one for the whole process. It reaches the disks only through [`Disks`]. Tests
-//! make their own, with disks that they fill at will. The space thread decides the sizes of the reserve and the ballast.
+//! Every thread that writes asks it, so a server has one for the whole process. It reaches the disks only through
+//! [`Disks`]. Tests make their own, with disks that they fill at will. The space thread decides the sizes of the
+//! reserve and the ballast.
 
 mod disks;
 

@@ -1,6 +1,7 @@
 //! Decodes text files as editors save them. Every text file that Kuorum reads goes through here.
 //!
-//! A byte order mark (BOM) is dropped, UTF-16 becomes UTF-8, and every line ends with LF. Line numbers stay as they were.
+//! A byte order mark (BOM) is dropped, UTF-16 becomes UTF-8, and every line ends with LF. Line numbers stay as they
+//! were.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -61,7 +62,8 @@ fn detect_utf16(bytes: &[u8]) -> Option<fn([u8; 2]) -> u16> {
 }
 
 fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
-    // Appended PEM or DER would decode to other characters without an error. Dashes or the OID of a common name reveal it.
+    // Appended PEM or DER would decode to other characters without an error. Dashes or the OID of a common name reveal
+    // it.
     if bytes.windows(5).any(|five| five == b"-----" || five == b"\x06\x03\x55\x04\x03") {
         let message = "it mixes UTF-16 with another encoding: save all parts as UTF-8";
         return Err(io::Error::new(ErrorKind::InvalidData, message));

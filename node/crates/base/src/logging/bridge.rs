@@ -1,7 +1,7 @@
 //! Forwards lines of crates that use the `log` facade, at `warn` and above.
 //!
-//! Lower levels describe those crates' internals, which operators don't need. rustls warns of every bad handshake of a remote
-//! host. Its lines are dropped, since the listeners log such failures themselves, with a rate limit.
+//! Lower levels describe those crates' internals, which operators don't need. rustls warns of every bad handshake of a
+//! remote host. Its lines are dropped, since the listeners log such failures themselves, with a rate limit.
 
 use log::{LevelFilter, Log, Metadata, Record};
 

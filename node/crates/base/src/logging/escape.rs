@@ -1,7 +1,7 @@
 //! Makes untrusted text safe for terminals. Log lines, the audit log, metric labels and CLI output all go through here.
 //!
-//! Control characters can start escape sequences, bidi controls reorder a line, and invisible characters make two names look
-//! alike. Each becomes `\uXXXX`. That is JSON's own escape, so a line of JSON keeps its meaning.
+//! Control characters can start escape sequences, bidi controls reorder a line, and invisible characters make two names
+//! look alike. Each becomes `\uXXXX`. That is JSON's own escape, so a line of JSON keeps its meaning.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;

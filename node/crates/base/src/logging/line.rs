@@ -185,8 +185,8 @@ fn push_key(out: &mut Vec<u8>, field: &Field<'_>) {
     out[start..].iter_mut().filter(|byte| **byte == b'_').for_each(|byte| *byte = b'-');
 }
 
-/// The last two segments of a path, as in zap's short caller. A deeper file of Kuorum begins with its top module, so that
-/// a search for `backup/` finds all lines about backups.
+/// The last two segments of a path, as in zap's short caller. A deeper file of Kuorum begins with its top module, so
+/// that a search for `backup/` finds all lines about backups.
 fn short_path(path: &str) -> &str {
     if let Some(ours) = path.strip_prefix("node/crates/").or(path.strip_prefix("node/")) {
         return ours.split_once("src/").map(|(_, below)| below).filter(|below| below.contains('/')).unwrap_or(ours);

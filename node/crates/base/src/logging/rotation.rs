@@ -1,7 +1,7 @@
 //! Log file rotation.
 //!
-//! A full file gets a timestamp in its name, as in etcd: `etcd.log` becomes `etcd-2026-12-01T01-02-03.456.log`. The logging
-//! thread only renames it. Another thread compresses and deletes old files, since that takes seconds.
+//! A full file gets a timestamp in its name, as in etcd: `etcd.log` becomes `etcd-2026-12-01T01-02-03.456.log`. The
+//! logging thread only renames it. Another thread compresses and deletes old files, since that takes seconds.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Write as _};

@@ -1,7 +1,7 @@
 //! The thread that writes log lines, so that a hanging output blocks no other thread.
 //!
-//! A thread that logs waits until its line is written, so that the line survives a kill right after. If that wait times out,
-//! the outputs count as hanging, and no thread waits again until the queue is empty.
+//! A thread that logs waits until its line is written, so that the line survives a kill right after. If that wait times
+//! out, the outputs count as hanging, and no thread waits again until the queue is empty.
 
 use std::collections::VecDeque;
 use std::io;

@@ -1,4 +1,5 @@
-//! Backup metrics. They appear on members that take backups. Their names are Kuorum's own, because etcd has no such feature.
+//! Backup metrics. They appear on members that take backups. Their names are Kuorum's own, because etcd has no such
+//! feature.
 
 use ::metrics::{Counter, Gauge};
 

@@ -1,10 +1,11 @@
-//! `plugin_failing`, which has an error as a label. The registry would keep a series for each text forever, so this is rendered
-//! by itself.
+//! `plugin_failing`, which has an error as a label. The registry would keep a series for each text forever, so this is
+//! rendered by itself.
 
 use std::collections::BTreeSet;
 
-const HEAD: &str = "# HELP plugin_failing 1 for each enforced plugin whose last call has failed, on any member. Absent otherwise.\n\
-                    # TYPE plugin_failing gauge\n";
+const HEAD: &str = "# HELP plugin_failing 1 for each enforced plugin whose last call has failed, on any member. Absent \
+    otherwise.\n\
+    # TYPE plugin_failing gauge\n";
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub struct FailingPlugin {

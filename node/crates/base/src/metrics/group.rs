@@ -21,7 +21,8 @@ macro_rules! groups {
 }
 
 groups! {
-    /// Metrics of Raft, apply and the API layer. Gauges marked "set by the scrape" are updated only when metrics are requested.
+    /// Metrics of Raft, apply and the API layer. Gauges marked "set by the scrape" are updated only when metrics are
+    /// requested.
     ServerMetrics {
         /// Set by the scrape.
         has_leader: Gauge = gauge("etcd_server_has_leader", "1 if this member knows a leader, else 0."),

@@ -1,7 +1,7 @@
 //! Latency histograms for the hot path of every request.
 //!
-//! The recorder's histograms keep each sample until it is folded, which costs memory and another clock read. Here a sample
-//! is two atomic additions. A series appears with its first sample, as in etcd.
+//! The recorder's histograms keep each sample until it is folded, which costs memory and another clock read. Here a
+//! sample is two atomic additions. A series appears with its first sample, as in etcd.
 
 use std::fmt::Write as _;
 use std::sync::OnceLock;
@@ -25,7 +25,8 @@ pub struct Latencies {
     pub applies: LatencyHistogram,
 }
 
-/// A latency histogram by operation and outcome. The first bucket's bound is `first_us`, and each next bound is doubled.
+/// A latency histogram by operation and outcome. The first bucket's bound is `first_us`, and each next bound is
+/// doubled.
 pub struct LatencyHistogram {
     name: &'static str,
     help: &'static str,

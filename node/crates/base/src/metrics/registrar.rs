@@ -10,8 +10,8 @@ use super::per_worker::PerWorkerCounter;
 use super::{CustomMetricKind, CustomSeries};
 use crate::logging::escaped;
 
-/// Histograms with the upper bound of their first bucket, and the number of buckets. Each next bound is doubled. All come from
-/// a running etcd 3.7.3.
+/// Histograms with the upper bound of their first bucket, and the number of buckets. Each next bound is doubled. All
+/// come from a running etcd 3.7.3.
 const DOUBLING: [(&str, f64, i32); 13] = [
     ("etcd_disk_backend_commit_duration_seconds", 0.001, 14),
     ("etcd_disk_wal_fsync_duration_seconds", 0.001, 14),

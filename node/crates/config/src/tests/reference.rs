@@ -61,7 +61,8 @@ fn page() -> String {
         let legacy = legacy::GATES.iter().find(|(_, gate)| *gate == name).map(|(flag, _)| format!("`--{flag}`"));
         [code(name), stage.to_lowercase(), code(&is_on.to_string()), gate.about.to_owned(), legacy.unwrap_or_default()]
     });
-    let intro = "Set gates with `--feature-gates=Name=true,Other=false`. `AllAlpha` and `AllBeta` set all gates of a stage, and a\n\
+    let intro = "Set gates with `--feature-gates=Name=true,Other=false`. `AllAlpha` and `AllBeta` set all gates of a \
+                 stage, and a\n\
                  named gate wins over them.";
     page += &section("Feature gates", intro, ["Gate", "Stage", "Default", "Meaning", "Legacy flag"], rows);
     let rows = REFUSED.iter().map(|argument| [code(argument), super::refused(&[argument], &[]).1]);
@@ -74,7 +75,8 @@ fn page() -> String {
     page += &section("Flags that etcd has removed", intro, ["Flag", "Removed in etcd", "Advice"], rows);
     let removed = flags::REMOVED.map(|name| format!("`--{name}`")).join(", ");
     page + &format!(
-        "\n## Legacy flags\n\nFor the flags of etcd 3.4 to 3.6, `--{}NAME` is an alias of `--NAME`, also as a variable and as a YAML key.\n\
+        "\n## Legacy flags\n\nFor the flags of etcd 3.4 to 3.6, `--{}NAME` is an alias of `--NAME`, also as a variable \
+         and as a YAML key.\n\
          The legacy flags that became [feature gates](#feature-gates) set their gate.\n\n\
          Like etcd, Kuorum ignores these removed flags with a warning: {removed}.\n",
         legacy::EXPERIMENTAL

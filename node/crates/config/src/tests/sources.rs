@@ -100,7 +100,8 @@ fn odd_values_that_etcd_accepts_are_accepted() {
     let (config, _) = served_from_file("initial-cluster: default=http://localhost:2380\ndiscovery-srv: example.test\n");
     assert!(config.cluster.discovery.is_some());
     let (config, _) = served_from_file(
-        "self-signed-cert-validity: 0\nclient-transport-security: {auto-tls: true, skip-client-san-verification: true}\n",
+        "self-signed-cert-validity: 0\nclient-transport-security: {auto-tls: true, skip-client-san-verification: \
+         true}\n",
     );
     assert_eq!(config.tls.clients.self_signed.map(|generated| generated.years), Some(1));
     assert!(config.tls.peers.checks_address);

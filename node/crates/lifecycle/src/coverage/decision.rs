@@ -1,8 +1,9 @@
 //! Decides whether the live store has everything that a copy holds. It reads nothing itself.
 //!
-//! Revisions, terms and indexes prove nothing, since a fork repeats them with other content. So each version of the copy must be in
-//! the live store with the same value, unless a compaction explains its absence. That alone would pass a fork that is compacted
-//! away. So the copy's newest current put, or a later write, must be found too. Whatever precedes it is then the same history.
+//! Revisions, terms and indexes prove nothing, since a fork repeats them with other content. So each version of the
+//! copy must be in the live store with the same value, unless a compaction explains its absence. That alone would pass
+//! a fork that is compacted away. So the copy's newest current put, or a later write, must be found too. Whatever
+//! precedes it is then the same history.
 
 use std::collections::BTreeSet;
 use std::iter::Peekable;
@@ -192,7 +193,8 @@ mod tests {
 
     use super::*;
 
-    /// A store after writes such as `a=1`, `-a` and `a=?`, which is lost. `|` compacts. `~` is a lost entry that wrote nothing.
+    /// A store after writes such as `a=1`, `-a` and `a=?`, which is lost. `|` compacts. `~` is a lost entry that wrote
+    /// nothing.
     fn store(writes: &str) -> (Summary, Vec<Result<Version, Infallible>>) {
         let (mut versions, mut revision, mut compacted, mut exact_through) = (Vec::<Version>::new(), 1, -1, None);
         for write in writes.split_whitespace() {

@@ -90,7 +90,8 @@ impl Summary {
     }
 }
 
-/// The versions of a store, in key order, each key's newest first. Some that a compaction has superseded may be among them.
+/// The versions of a store, in key order, each key's newest first. Some that a compaction has superseded may be among
+/// them.
 pub fn versions(export: StoreExport) -> impl Iterator<Item = Result<Version, StorageError>> {
     versions_without(export, None)
 }

@@ -1,8 +1,9 @@
 //! Tracks which store in the data directory is in use.
 //!
-//! A member's first store is `store`. A received Raft snapshot becomes a second store next to it. The file `current` then names
-//! that store and its snapshot index. The WAL records the snapshot a moment later; after a crash in between, the next start
-//! does so. A start removes the other stores, once it has found that the named one fits the WAL. The file may be stale.
+//! A member's first store is `store`. A received Raft snapshot becomes a second store next to it. The file `current`
+//! then names that store and its snapshot index. The WAL records the snapshot a moment later; after a crash in between,
+//! the next start does so. A start removes the other stores, once it has found that the named one fits the WAL. The
+//! file may be stale.
 
 use std::collections::BTreeMap;
 

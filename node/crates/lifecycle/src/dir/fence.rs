@@ -5,9 +5,9 @@
 //! member/lock/level-N    level N: a directory, with a note for people
 //! ```
 //!
-//! Builds from before feature levels read no marker. But each creates the file `lock` before it changes anything, whether it
-//! serves, rebuilds or restores. That fails on a directory, and does not count as corruption. A marker in the store would be
-//! seen only after the WAL is repaired, and would go with the store. Nothing removes `lock`.
+//! Builds from before feature levels read no marker. But each creates the file `lock` before it changes anything,
+//! whether it serves, rebuilds or restores. That fails on a directory, and does not count as corruption. A marker in
+//! the store would be seen only after the WAL is repaired, and would go with the store. Nothing removes `lock`.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -25,8 +25,8 @@ use crate::flags::level_max;
 /// The name of the directory until it replaces the file.
 pub(super) const TEMPORARY: &str = "lock.new";
 const PREFIX: &str = "level-";
-const NOTE: &str = "The cluster was finalized at the feature level in this file's name. Builds of Kuorum that do not know that \
-                    level would damage the data, so this directory keeps them from starting. Do not remove it.\n";
+const NOTE: &str = "The cluster was finalized at the feature level in this file's name. Builds of Kuorum that do not \
+    know that level would damage the data, so this directory keeps them from starting. Do not remove it.\n";
 
 /// Reads the level of the fence at `lock`. Refuses one that this build does not know.
 pub(super) fn read(lock: &Path) -> Result<Level> {

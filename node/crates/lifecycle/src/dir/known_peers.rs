@@ -1,6 +1,8 @@
-//! Remembers the other members and the history outside the store and the WAL, so that a rebuild knows them when those are corrupt.
+//! Remembers the other members and the history outside the store and the WAL, so that a rebuild knows them when those
+//! are corrupt.
 //!
-//! `--initial-cluster` often names only the member itself: on the first node of a grown cluster, and on all after `kubeadm upgrade`.
+//! `--initial-cluster` often names only the member itself: on the first node of a grown cluster, and on all after
+//! `kubeadm upgrade`.
 
 use kuorum_base::warn;
 use kuorum_config::{Config, Url};

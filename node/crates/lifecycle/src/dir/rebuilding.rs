@@ -55,8 +55,8 @@ impl MemberDir {
         self.record_rebuild(RebuildProgress::Added(Addition { identity, former, reason }))
     }
 
-    /// The new id of an unfinished rebuild. If the member has run under a new id since, the marker is stale, and is removed.
-    /// Another empty WAL would forget the votes of that id.
+    /// The new id of an unfinished rebuild. If the member has run under a new id since, the marker is stale, and is
+    /// removed. Another empty WAL would forget the votes of that id.
     pub(crate) fn unfinished_rebuild(&self) -> Result<Option<MemberIdentity>, FileError> {
         let Some(Addition { identity, former, .. }) = self.addition()? else { return Ok(None) };
         if let Some(log) = self.read_wal()
@@ -104,8 +104,9 @@ impl MemberDir {
         Ok(self.remove(Marker::Rebuilding)?)
     }
 
-    /// Hands files that root created to the data directory's owner, whose service could not start otherwise. If root created that
-    /// directory in a takeover, the owner of etcd's data gets them. Symlinks are skipped, since they may point to foreign files.
+    /// Hands files that root created to the data directory's owner, whose service could not start otherwise. If root
+    /// created that directory in a takeover, the owner of etcd's data gets them. Symlinks are skipped, since they may
+    /// point to foreign files.
     pub(crate) fn chown_to_owner(&self, config: &Config) {
         let owned = [Some(&self.data_dir), config.predecessor.as_ref().map(|etcd| &etcd.snap_dir)];
         let owner = owned.into_iter().flatten().filter_map(|dir| fs::metadata(dir).ok()).find(|owner| owner.uid() != 0);

@@ -1,5 +1,5 @@
-//! The only code that deletes in a data directory. Each function names its proof that no acknowledged write goes with the files,
-//! and checks it. Data without such a proof is set aside.
+//! The only code that deletes in a data directory. Each function names its proof that no acknowledged write goes with
+//! the files, and checks it. Data without such a proof is set aside.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -42,7 +42,8 @@ impl MemberDir {
         if path.is_dir() { Ok(()) } else { remove_entry(&path) }
     }
 
-    /// Makes room for a store from elsewhere. Sets any store aside, and removes the files that would be attributed to the new one.
+    /// Makes room for a store from elsewhere. Sets any store aside, and removes the files that would be attributed to
+    /// the new one.
     pub fn clear_stores(&self) -> Result<(), FileError> {
         self.set_aside_stores(
             &self.stores()?,
@@ -69,8 +70,8 @@ impl MemberDir {
         self.remove(Marker::Restoring)
     }
 
-    /// Proof: the marker of the restore exists, and nothing is served while it does. Keeps the WAL of another member, which may
-    /// have started there meanwhile.
+    /// Proof: the marker of the restore exists, and nothing is served while it does. Keeps the WAL of another member,
+    /// which may have started there meanwhile.
     pub(crate) fn discard_restored_files(&self) -> Result<(), FileError> {
         let Some(marked) = self.read(Marker::Restoring)? else { return Ok(()) };
         if self.wal_dir.exists() {
@@ -100,8 +101,8 @@ impl MemberDir {
         remove_entry(&self.path.join(DOWNLOAD))
     }
 
-    /// Removes the store that a process has copied from a running etcd. Proof: `staged` has its marker, and etcd's files are in
-    /// place. After a takeover `snap` is a file, and the marker is stale.
+    /// Removes the store that a process has copied from a running etcd. Proof: `staged` has its marker, and etcd's
+    /// files are in place. After a takeover `snap` is a file, and the marker is stale.
     pub fn discard_follower_store(&self, staged: &Self) -> Result<(), FileError> {
         if !staged.has(Marker::Following) || self.path.join(SNAP).is_file() {
             return Ok(());
@@ -110,8 +111,8 @@ impl MemberDir {
         self.sync()
     }
 
-    /// Removes the staging directory of a takeover. Proof: it has a follower's marker or no `member`, or the data is in the legacy
-    /// directory. Nothing was served from it then.
+    /// Removes the staging directory of a takeover. Proof: it has a follower's marker or no `member`, or the data is in
+    /// the legacy directory. Nothing was served from it then.
     pub fn discard_staging(&self, staged: &Self) -> Result<(), FileError> {
         assert!(staged.data_dir.starts_with(&self.path), "{} is no staging directory", staged.data_dir.display());
         self.discard_follower_store(staged)?;
@@ -128,7 +129,8 @@ impl MemberDir {
         Ok(is_empty.then_some(FirstStart { inode, has_made_data_dir, has_made_wal_dir, has_made_data: false }))
     }
 
-    /// Removes all that a failed first start has made. Best effort: the next start copes with leftovers. The caller holds the lock.
+    /// Removes all that a failed first start has made. Best effort: the next start copes with leftovers. The caller
+    /// holds the lock.
     pub(crate) fn discard_first_start(&self, first: &FirstStart) {
         let is_same_dir = fs::metadata(&self.path).is_ok_and(|dir| dir.ino() == first.inode);
         let has_data = self.has_stores().unwrap_or(true) || self.has_wal().unwrap_or(true);
@@ -146,8 +148,9 @@ impl MemberDir {
         }
     }
 
-    /// Removes a store that a Raft snapshot has replaced, or one that was never installed. Proof: a snapshot is the committed state at a later
-    /// index. If the two were found to contradict each other, the store is set aside instead.
+    /// Removes a store that a Raft snapshot has replaced, or one that was never installed. Proof: a snapshot is the
+    /// committed state at a later index. If the two were found to contradict each other, the store is set aside
+    /// instead.
     pub fn retire_store(&self, name: &str) -> Result<(), FileError> {
         assert!(current::is_store(name), "{name} is no store");
         if self.read(Marker::Diverged)?.is_some_and(|diverged| diverged == name || !current::is_store(&diverged)) {

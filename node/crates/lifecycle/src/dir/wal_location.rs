@@ -50,8 +50,8 @@ impl MemberDir {
             && end_of(&own) < end_of(&former)
         {
             bail!(
-                "{named}: this WAL lacks writes of the one in {last}, which the last start used: pass --wal-dir={last}. To go back \
-                 to an older copy, move that directory away"
+                "{named}: this WAL lacks writes of the one in {last}, which the last start used: pass \
+                 --wal-dir={last}. To go back to an older copy, move that directory away"
             );
         }
         Ok(())

@@ -80,8 +80,8 @@ fn listed(found: &[SrvMember], name: &str, own: &[(SocketAddr, Scheme)]) -> Resu
     }
     if !has_own {
         bail!(
-            "cannot find local etcd member {name:?} in SRV records: they name {}; --initial-advertise-peer-urls has to lead \
-             to one of these addresses, with its scheme",
+            "cannot find local etcd member {name:?} in SRV records: they name {}; --initial-advertise-peer-urls has to \
+             lead to one of these addresses, with its scheme",
             found.iter().map(|found| format!("{}://{}", found.scheme, found.host_port)).collect::<Vec<_>>().join(", ")
         );
     }

@@ -73,7 +73,8 @@ async fn join_at(
     let is_in = |members: &[KeyValue]| members.len() < size || members.iter().take(size).any(|kv| kv.key == own_key);
     let full = || {
         RegistryError::Refused(format!(
-            "cluster is full: {size} members have come before this one with the token {}; make a new token for each cluster",
+            "cluster is full: {size} members have come before this one with the token {}; make a new token for each \
+             cluster",
             registry.token
         ))
     };

@@ -1,15 +1,16 @@
 //! Decides when a leader compares whole stores without a flag that asks for it.
 //!
-//! A member comes by other data while it is away: its disk is rolled back or restored, or those of the others are. So the leader
-//! compares each member once after it has connected. That reads all stores, so it is rare, and its retries are bounded.
+//! A member comes by other data while it is away: its disk is rolled back or restored, or those of the others are. So
+//! the leader compares each member once after it has connected. That reads all stores, so it is rare, and its retries
+//! are bounded.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 use kuorum_state::cluster::MemberId;
 
-/// How long a connection must have lasted under this leader. The member has caught up by then, and one that crashes in a loop
-/// costs nothing.
+/// How long a connection must have lasted under this leader. The member has caught up by then, and one that crashes in
+/// a loop costs nothing.
 pub const SETTLED_MS_MIN: u64 = 10_000;
 /// How often a member that lags is tried for one connection. The checks after compactions still cover it.
 const ATTEMPTS_MAX: u32 = 5;

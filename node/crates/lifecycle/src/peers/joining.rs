@@ -18,8 +18,8 @@ use crate::dir::{Marker, MemberDir, RebuildProgress, known_peers};
 use crate::flags::url_texts;
 use crate::plan::Blocker;
 
-/// The attempts to have this member re-added, and the delay between them. The others may need a while to notice that it is
-/// down, or that they are healthy.
+/// The attempts to have this member re-added, and the delay between them. The others may need a while to notice that it
+/// is down, or that they are healthy.
 const REPLACE_ATTEMPTS_MAX: usize = 10;
 const REPLACE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -37,8 +37,8 @@ pub(crate) fn fetch_identity(config: &Config) -> Result<MemberIdentity> {
         bail!("{mismatch}");
     }
     response.context(
-        "--initial-cluster-state is \"existing\", but no member of --initial-cluster says who the members are: correct the \
-         peer URLs, or start the others first",
+        "--initial-cluster-state is \"existing\", but no member of --initial-cluster says who the members are: correct \
+         the peer URLs, or start the others first",
     )
 }
 
@@ -47,8 +47,9 @@ fn identity_among(config: &Config, others: &RemoteCluster) -> Result<MemberIdent
     let named = &config.cluster.initial;
     if others.members.len() != named.len() {
         bail!(
-            "error validating peerURLs: member count is unequal: the running cluster {} has {} members, --initial-cluster \
-             names {}; add this member first (member add) and use the --initial-cluster that the answer prints",
+            "error validating peerURLs: member count is unequal: the running cluster {} has {} members, \
+             --initial-cluster names {}; add this member first (member add) and use the --initial-cluster that the \
+             answer prints",
             others.cluster_id,
             others.members.len(),
             named.len()
@@ -58,8 +59,8 @@ fn identity_among(config: &Config, others: &RemoteCluster) -> Result<MemberIdent
     for (name, urls) in named {
         let Some(found) = find(others, urls) else {
             bail!(
-                "error validating peerURLs: no member of the running cluster {} is at {}, as --initial-cluster says of {name}; \
-                 add this member first (member add) and use the --initial-cluster that the answer prints",
+                "error validating peerURLs: no member of the running cluster {} is at {}, as --initial-cluster says of \
+                 {name}; add this member first (member add) and use the --initial-cluster that the answer prints",
                 others.cluster_id,
                 url_texts(urls).join(",")
             );
@@ -117,8 +118,9 @@ pub(crate) fn request_in_place(config: &Config, dir: &MemberDir) -> Result<Membe
                 Ok(None) => {
                     dir.remove(Marker::Rebuilding)?;
                     bail!(
-                        "the cluster has no member at the peer URLs that --initial-cluster gives this one; `etcdctl member list` \
-                         shows where its members are. If this one was removed, add it again first (member add)"
+                        "the cluster has no member at the peer URLs that --initial-cluster gives this one; `etcdctl \
+                         member list` shows where its members are. If this one was removed, add it again first (member \
+                         add)"
                     );
                 }
                 Err(error) => last = error.context(url.text().to_owned()),
@@ -136,8 +138,8 @@ async fn replace(
     credentials: &TlsCredentials,
 ) -> Result<Option<MemberIdentity>> {
     let cluster_id = fetch_members(url, credentials).await?.cluster_id;
-    // A member that was removed for another reason must not add itself again. So an attempt is recorded, and before it is sent,
-    // since it may succeed although its response is lost.
+    // A member that was removed for another reason must not add itself again. So an attempt is recorded, and before it
+    // is sent, since it may succeed although its response is lost.
     let is_again = dir.has(Marker::Rebuilding);
     if !is_again {
         dir.record_rebuild(RebuildProgress::Requested)?;

@@ -120,7 +120,8 @@ fn other_peer_urls(config: &Config) -> Vec<&Url> {
     others.flat_map(|(_, urls)| urls).collect()
 }
 
-/// Queries the other members of --initial-cluster. Returns the first response that `read` accepts, as converted by `read`.
+/// Queries the other members of --initial-cluster. Returns the first response that `read` accepts, as converted by
+/// `read`.
 pub(super) fn query_any<T>(config: &Config, timeout: Duration, read: &dyn Fn(RemoteCluster) -> Result<T>) -> Result<T> {
     query(config, &other_peer_urls(config), timeout, read)
 }
@@ -129,7 +130,8 @@ fn query<T>(config: &Config, urls: &[&Url], timeout: Duration, read: &dyn Fn(Rem
     http::run(config, async |credentials| first_response(urls, timeout, credentials, read).await)?
 }
 
-/// Queries all members concurrently. One that is starting or hung accepts connections too, and would block a sequential loop.
+/// Queries all members concurrently. One that is starting or hung accepts connections too, and would block a sequential
+/// loop.
 async fn first_response<T>(
     urls: &[&Url],
     timeout: Duration,

@@ -11,7 +11,8 @@ const REBUILD: &str = "`kuorum member rebuild` with the flags that it is started
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Blocker {
-    /// No cluster runs, and not all founders say that they have no data. `answers` is empty if they only need another poll.
+    /// No cluster runs, and not all founders say that they have no data. `answers` is empty if they only need another
+    /// poll.
     Founders {
         answers: String,
         caller: Option<String>,
@@ -117,20 +118,21 @@ impl Blocker {
                 format!("the members at {one} and {other} are of different clusters")
             }
             Self::OtherHistory { url, cluster, revision } => format!(
-                "the member at {url} is of another history than the data in {dir}: its cluster {cluster}{} comes from another \
-                 founding or restore",
+                "the member at {url} is of another history than the data in {dir}: its cluster {cluster}{} comes from \
+                 another founding or restore",
                 revision.map_or_else(String::new, |revision| format!(", at revision {revision},"))
             ),
             Self::ForcedOut { url } => format!(
-                "this member has been permanently removed from the cluster of {url} by --force-new-cluster, and {dir} may have \
-                 writes which that cluster lacks"
+                "this member has been permanently removed from the cluster of {url} by --force-new-cluster, and {dir} \
+                 may have writes which that cluster lacks"
             ),
             Self::Fork { url } => format!(
-                "{dir} has other committed Raft entries than the member at {url}, as after a rollback of machines: either side may \
-                 have the only copy of acknowledged writes"
+                "{dir} has other committed Raft entries than the member at {url}, as after a rollback of machines: \
+                 either side may have the only copy of acknowledged writes"
             ),
             Self::DroppedQuorum { url } => format!(
-                "the members that --force-new-cluster has dropped still have a quorum, says the one at {url}: both sides take writes"
+                "the members that --force-new-cluster has dropped still have a quorum, says the one at {url}: both \
+                 sides take writes"
             ),
             Self::NoRoom { finding, shortage: Shortage { dir, needed_bytes, free_bytes } } => format!(
                 "{finding}; a rebuild keeps that data, and needs {} MiB more in {dir}, where {} are free",
@@ -154,58 +156,74 @@ impl Blocker {
                 format!("the cluster {cluster_id} runs already, and member {member_id} is none of it")
             }
             Self::OtherData { others, local } => format!(
-                "the other members of --initial-cluster began with other data, as cluster {others}, and this one would be of \
-                 cluster {local}"
+                "the other members of --initial-cluster began with other data, as cluster {others}, and this one would \
+                 be of cluster {local}"
             ),
             Self::NothingToJoin => "this member has no data, and --initial-cluster-state is \"existing\"".to_owned(),
             Self::NothingToForce => format!("--force-new-cluster: {dir} has no data to go on with"),
             Self::QuorumServes { url } => format!(
-                "--force-new-cluster: the cluster has a quorum, says its member at {url}, and may have writes that this member \
-                 lacks. Nothing was changed"
+                "--force-new-cluster: the cluster has a quorum, says its member at {url}, and may have writes that \
+                 this member lacks. Nothing was changed"
             ),
         }
     }
 
+    #[expect(clippy::too_many_lines, reason = "a table with a remedy for each blocker")]
     fn remedy(&self, data_dir: &Path) -> String {
         let dir = data_dir.display();
         let salvage = format!("`kuorum snapshot salvage --data-dir {dir} FILE`");
         match self {
             Self::Founders { caller: Some(_), .. } => "name it in --initial-cluster, or stop it".into(),
             Self::Founders { .. } => "start the other members, and check that every volume is mounted".into(),
-            Self::NoLeader { .. } => "start the members that have data; `kuorum status` guides through a lost quorum".into(),
-            Self::OwnBackups { .. } => "if the volumes are not mounted, mount them. If they are lost, start all members with \
-                 --restore-from. For an empty cluster, give all members a new --initial-cluster-token, or move the backups away"
+            Self::NoLeader { .. } => {
+                "start the members that have data; `kuorum status` guides through a lost quorum".into()
+            }
+            Self::OwnBackups { .. } => "if the volumes are not mounted, mount them. If they are lost, start all \
+                members with --restore-from. For an empty cluster, give all members a new --initial-cluster-token, or \
+                move the backups away"
                 .into(),
             Self::UnreadableBackups { .. } => "make the backups readable, or name another place for them".into(),
             Self::TwoClusters { .. } => "run `kuorum status` with the endpoints of both, and stop the wrong one".into(),
             Self::OtherHistory { .. } => format!(
-                "keep both, and compare them with `kuorum status` on all endpoints. Stop the members of the wrong history, and \
-                 mount their real volumes. Without those, run {REBUILD} for each, which sets its data aside"
+                "keep both, and compare them with `kuorum status` on all endpoints. Stop the members of the wrong \
+                 history, and mount their real volumes. Without those, run {REBUILD} for each, which sets its data \
+                 aside"
             ),
             Self::ForcedOut { .. } => format!(
-                "decide which side is right, and stop the members of the other. Run {REBUILD} for each, which sets its data aside"
+                "decide which side is right, and stop the members of the other. Run {REBUILD} for each, which sets its \
+                 data aside"
             ),
-            Self::DroppedQuorum { .. } => "keep the data of both sides, stop the clients, and follow \"Recover from two histories\" in \
-                 the manual. If two clusters are intended, remove this member from the other, and its members from --initial-cluster here"
+            Self::DroppedQuorum { .. } => "keep the data of both sides, stop the clients, and follow \"Recover from \
+                two histories\" in the manual. If two clusters are intended, remove this member from the other, and \
+                its members from --initial-cluster here"
                 .into(),
             Self::Fork { .. } => format!(
-                "save this side with {salvage}, and follow \"Recover from two histories\" in the manual. If this side is right, stop \
-                 the other, and this member starts. Otherwise stop this one, and run {REBUILD}, which sets its data aside"
+                "save this side with {salvage}, and follow \"Recover from two histories\" in the manual. If this side \
+                 is right, stop the other, and this member starts. Otherwise stop this one, and run {REBUILD}, which \
+                 sets its data aside"
             ),
             Self::NoRoom { .. } => {
-                format!("enlarge the disk. Or stop the member, move {dir} and any --wal-dir to another disk, and start it again")
+                format!(
+                    "enlarge the disk. Or stop the member, move {dir} and any --wal-dir to another disk, and start it \
+                     again"
+                )
             }
             Self::Unreadable { .. } => "check the disk; the member reads it again every second".into(),
-            Self::Corrupt { .. } => format!("to give this member the data of the others, run {REBUILD}, and start it again"),
+            Self::Corrupt { .. } => {
+                format!("to give this member the data of the others, run {REBUILD}, and start it again")
+            }
             Self::CorruptAlone { .. } | Self::NothingToJoin => format!(
-                "--initial-cluster names no other member that may have the data: name them, or restore a backup, or save what is \
-                 intact with {salvage}"
+                "--initial-cluster names no other member that may have the data: name them, or restore a backup, or \
+                 save what is intact with {salvage}"
             ),
-            Self::Removed(_) => format!("to run it again, add it anew (member add), and run {REBUILD}, which sets its data aside"),
+            Self::Removed(_) => {
+                format!("to run it again, add it anew (member add), and run {REBUILD}, which sets its data aside")
+            }
             Self::SecondCluster { .. } => format!(
-                "put the original data directory in the place of this one, if you have it. Otherwise run {REBUILD}, which sets \
-                 this data aside, and start it again. If the others have no quorum, start one of them with --force-new-cluster \
-                 first. If a new cluster is intended, stop the others, and start this member once with --force-new-cluster"
+                "put the original data directory in the place of this one, if you have it. Otherwise run {REBUILD}, \
+                 which sets this data aside, and start it again. If the others have no quorum, start one of them with \
+                 --force-new-cluster first. If a new cluster is intended, stop the others, and start this member once \
+                 with --force-new-cluster"
             ),
             Self::ForceCutShort => format!(
                 "if the other members have a quorum, run {REBUILD}, which sets this data aside. Otherwise start with \
@@ -213,13 +231,19 @@ impl Blocker {
             ),
             Self::RestoreCutShort => "restore again, with --restore-from or `kuorum snapshot restore`".into(),
             Self::AlreadyBootstrapped(member) => format!(
-                "put the directory back, or run {REBUILD}. By hand: remove the member from the cluster and add it anew (member \
-                 remove {member}, member add), then start it with --initial-cluster-state=existing"
+                "put the directory back, or run {REBUILD}. By hand: remove the member from the cluster and add it anew \
+                 (member remove {member}, member add), then start it with --initial-cluster-state=existing"
             ),
-            Self::NotListed(_) => "add it anew (member add), then start it with --initial-cluster-state=existing".into(),
-            Self::OtherData { .. } => "start all members of a new cluster with the same --restore-from, or all without it".into(),
+            Self::NotListed(_) => {
+                "add it anew (member add), then start it with --initial-cluster-state=existing".into()
+            }
+            Self::OtherData { .. } => {
+                "start all members of a new cluster with the same --restore-from, or all without it".into()
+            }
             Self::NothingToForce => "give the data directory of a member that has survived".into(),
-            Self::QuorumServes { .. } => "start this member without that flag. To force it anyway, stop the others first".into(),
+            Self::QuorumServes { .. } => "start this member without that flag. To force it anyway, stop the others \
+                first"
+                .into(),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Tells an interrupted handover from a mistake in the operator's arguments.
 //!
-//! Nothing records a handover, so its traces can look like a typo. The number of voters tells them apart: one step away from the
-//! usual odd number, it is even. When in doubt, the handover is refused.
+//! Nothing records a handover, so its traces can look like a typo. The number of voters tells them apart: one step away
+//! from the usual odd number, it is even. When in doubt, the handover is refused.
 
 use kuorum_state::cluster::{Member, MemberId};
 
@@ -42,8 +42,8 @@ pub fn check(named: Named, roster: &Roster, unix_seconds: u64) -> Result<(), Mis
     }
 }
 
-/// Whether the one member with the name and the peer URL of both sides is still the old one: a voter that is down, or a learner
-/// beside all the voters.
+/// Whether the one member with the name and the peer URL of both sides is still the old one: a voter that is down, or a
+/// learner beside all the voters.
 pub fn is_old_namesake(id: MemberId, roster: &Roster) -> bool {
     roster.seat(id).is_some_and(|seat| match seat.member.is_learner {
         true => !has_even_voters(roster),

@@ -10,7 +10,8 @@ fn url(host: char) -> String {
     format!("http://{host}:2380")
 }
 
-/// A member is a letter. Its marks are `!` for down, `~` for just connected, `?` for a learner and `-` for unstarted. Ids count from 1.
+/// A member is a letter. Its marks are `!` for down, `~` for just connected, `?` for a learner and `-` for unstarted.
+/// Ids count from 1.
 fn roster(text: &str) -> Roster {
     let seat = |(id, text): (u64, &str)| {
         let host = text.chars().next().unwrap();

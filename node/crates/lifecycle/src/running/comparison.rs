@@ -1,4 +1,5 @@
-//! The corruption check: the leader compares the members, and raises the CORRUPT alarm for those that [differ](crate::divergence).
+//! The corruption check: the leader compares the members, and raises the CORRUPT alarm for those that
+//! [differ](crate::divergence).
 //!
 //! | when | it compares |
 //! |---|---|
@@ -36,7 +37,8 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often each check runs. `None` disables it.
 pub struct CheckIntervals {
-    /// The cheap comparison (etcd: --compact-hash-check-time). Also the least time between two comparisons for new connections.
+    /// The cheap comparison (etcd: --compact-hash-check-time). Also the least time between two comparisons for new
+    /// connections.
     pub compactions: Option<Duration>,
     /// The comparison of whole stores (etcd: --corrupt-check-time).
     pub full: Option<Duration>,
@@ -68,8 +70,9 @@ pub async fn run(node: Arc<LocalNode>, credentials: TlsCredentials, intervals: C
     }
 }
 
-/// Compares this member with the others once it has caught up, before it serves clients (gate InitialCorruptCheck). The check of
-/// the store before that sees neither the writes in the WAL nor those above a peer's revision. A difference ends the process.
+/// Compares this member with the others once it has caught up, before it serves clients (gate InitialCorruptCheck). The
+/// check of the store before that sees neither the writes in the WAL nor those above a peer's revision. A difference
+/// ends the process.
 pub fn check_before_serving(node: &Arc<LocalNode>, credentials: TlsCredentials) {
     let comparer = Comparer::new(Arc::clone(node), credentials);
     let runtime = new_runtime()
@@ -213,7 +216,8 @@ impl Comparer {
         let current = last.positions.iter().filter(|position| position.applied_min >= first.committed);
         let mut covered = Vec::from_iter(current.map(|position| position.member));
         for revision in divergence::common_revisions(&last.positions, first.committed) {
-            // The same call as on the other members: if a compaction recorded a hash for this revision, all return that one.
+            // The same call as on the other members: if a compaction recorded a hash for this revision, all return that
+            // one.
             let store = self.node.handles.store.get();
             let own = spawn_blocking(move || hashes::reply_of(store.hash(revision.0))).await;
             let own = own.unwrap_or(HashReply::Nothing);
@@ -231,7 +235,8 @@ impl Comparer {
         let mut replies = self.hashes.request_hashes(&asked, revision).await;
         replies.extend(unasked.iter().map(|member| (member.id, HashReply::Nothing)));
         replies.push((self.node.id(), own));
-        // A member that can't read its data has served none of it, so writes need not stop. Its scrub decides about its exit.
+        // A member that can't read its data has served none of it, so writes need not stop. Its scrub decides about its
+        // exit.
         for (member, reply) in &mut replies {
             if let HashReply::Damaged(reason) = reply {
                 error!("a member can't read its data", "member-id" = member.to_string(), error = reason.as_str());

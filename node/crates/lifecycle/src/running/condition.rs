@@ -16,7 +16,8 @@ pub(super) const ALARM_TEXT: &str = "the alarm CORRUPT names this member";
 
 #[derive(Default)]
 pub struct Condition {
-    // A lock, since the scrub, apply and auto-join threads write, and every I/O worker may read. It is held only for a copy.
+    // A lock, since the scrub, apply and auto-join threads write, and every I/O worker may read. It is held only for a
+    // copy.
     corruption: Mutex<Corruption>,
     /// Whether the scrub's findings have outlasted a repair.
     is_unrepaired: AtomicBool,
@@ -71,8 +72,8 @@ impl Condition {
         self.announcements.load(Ordering::SeqCst) > 0
     }
 
-    /// Whether the report must deny that the member serves. Older builds overlook an announcement when they give a corrupt member
-    /// its turn, and would count on this one.
+    /// Whether the report must deny that the member serves. Older builds overlook an announcement when they give a
+    /// corrupt member its turn, and would count on this one.
     pub fn has_resigned(&self) -> bool {
         self.is_stopping() && self.is_leaving()
     }

@@ -44,8 +44,8 @@ pub fn start_scrub(node: &Arc<LocalNode>, wal: Reader) -> std::io::Result<()> {
     })
 }
 
-/// Ends the process if the member may leave. Until then the others need it, to serve and to add it again. The caller has
-/// published a lasting fault.
+/// Ends the process if the member may leave. Until then the others need it, to serve and to add it again. The caller
+/// has published a lasting fault.
 pub(super) fn exit_for_rebuild(node: &Arc<LocalNode>, found: &str) {
     assert!(!node.condition.corruption().is_empty(), "the others must know why this member leaves: {found}");
     let room = exit::check_room(node.handles.dir.shortage_for_rebuild());

@@ -1,4 +1,5 @@
-//! Carries out the decisions of [`crate::give_up`] on the apply thread, and tells peers how far this member has come with an entry.
+//! Carries out the decisions of [`crate::give_up`] on the apply thread, and tells peers how far this member has come
+//! with an entry.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -185,7 +186,8 @@ impl CorruptionHandler for UnreadableEntries {
         self.node.condition.set_blocked(None);
     }
 
-    /// Spares a lone member the replay. It would have to refuse an acknowledged write if the value were corrupt by then.
+    /// Spares a lone member the replay. It would have to refuse an acknowledged write if the value were corrupt by
+    /// then.
     fn protect_replay(&mut self) {
         if !self.node.others().is_empty() {
             return;
@@ -199,7 +201,8 @@ impl CorruptionHandler for UnreadableEntries {
         }
     }
 
-    /// Keeps a corrupt voter in Raft until it may exit. A read error can't be tried again here, so the next start does that.
+    /// Keeps a corrupt voter in Raft until it may exit. A read error can't be tried again here, so the next start does
+    /// that.
     fn fail(&mut self, error: &StorageError) {
         let has_other_voters = self.node.others().iter().any(|member| !member.is_learner);
         if !error.is_corruption() || Fault::of(error) == Fault::ReadError || !has_other_voters {

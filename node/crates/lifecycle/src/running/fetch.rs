@@ -1,7 +1,7 @@
 //! Repair from peers: fetches the values that this member can't read, and serves its own to members that can't.
 //!
-//! The store calls [`fetch`] on the thread that reads, and that thread waits. A peer's request is read on a thread that never
-//! fetches. So two corrupt members can't block each other.
+//! The store calls [`fetch`] on the thread that reads, and that thread waits. A peer's request is read on a thread that
+//! never fetches. So two corrupt members can't block each other.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,7 +79,8 @@ pub async fn serve(node: &LocalNode, request: &ValueRequest) -> Result<ValueResp
     if store.revision().0 < revision {
         return Ok(ValueResponse { value: None, is_behind: true });
     }
-    // Not in a pool for reads, whose threads may all wait for this peer. The store notes its own corruption for the scrub thread.
+    // Not in a pool for reads, whose threads may all wait for this peer. The store notes its own corruption for the
+    // scrub thread.
     let read = tokio::task::spawn_blocking(move || store.stored_value(&key, revision, sub_revision).ok().flatten());
     Ok(ValueResponse { value: read.await.map_err(|_| Refusal::Stopped)?, is_behind: false })
 }

@@ -1,7 +1,7 @@
 //! The handles of a running member, and its way to its peers.
 //!
-//! Peer RPCs run on the first I/O worker, which also serves the peers. Other threads hand their calls to it, and wait. No I/O worker
-//! waits: a read that would have to fails, and is repeated in a thread pool.
+//! Peer RPCs run on the first I/O worker, which also serves the peers. Other threads hand their calls to it, and wait.
+//! No I/O worker waits: a read that would have to fails, and is repeated in a thread pool.
 
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
@@ -34,7 +34,8 @@ pub trait PeerCalls: Send + Sync {
     /// Asks all members for their reports, this one too.
     fn reports(&self) -> BoxFuture<'_, Vec<MemberAnswer>>;
 
-    /// Whether a connected member's build knows the [`RepairRequest`]s. It is asked each time, since it may have been rolled back.
+    /// Whether a connected member's build knows the [`RepairRequest`]s. It is asked each time, since it may have been
+    /// rolled back.
     fn has_repair(&self, member: MemberId) -> BoxFuture<'_, Result<bool, Refusal>>;
 
     /// Sends a request to a member that has repair, and returns the encoded response.
@@ -108,7 +109,8 @@ impl LocalNode {
         Some(Session { node: Arc::clone(self), calls: self.worker.get()?.calls.upgrade()? })
     }
 
-    /// Runs calls on the I/O worker, and waits for them. `None` on an I/O worker, and while the member does not serve its peers.
+    /// Runs calls on the I/O worker, and waits for them. `None` on an I/O worker, and while the member does not serve
+    /// its peers.
     pub(super) fn run<F>(self: &Arc<Self>, calls: impl FnOnce(Session) -> F) -> Option<F::Output>
     where
         F: Future<Output: Send + 'static> + Send + 'static,

@@ -1,4 +1,5 @@
-//! A running member with `--auto-join`: it gets itself promoted, removes surplus members, and stops only when it can be spared.
+//! A running member with `--auto-join`: it gets itself promoted, removes surplus members, and stops only when it can be
+//! spared.
 
 mod surplus;
 
@@ -84,7 +85,8 @@ pub fn start(options: &Options, node: &Arc<LocalNode>) -> std::io::Result<()> {
     std::thread::Builder::new().name("auto-join".into()).spawn(run).map(drop)
 }
 
-/// Exits for a rebuild if the alarm CORRUPT names only this member. With several alarms, an operator must decide who is right.
+/// Exits for a rebuild if the alarm CORRUPT names only this member. With several alarms, an operator must decide who is
+/// right.
 fn follow_alarm(node: &Arc<LocalNode>) {
     if matches!(&node.handles.alarms.list(AlarmType::Corrupt.into())[..], [only] if only.member_id == node.id().0) {
         node.condition.raise_alarm();
@@ -172,8 +174,8 @@ async fn run_states(Session { node, calls }: Session, unlisted: Vec<Member>) -> 
     calls.reports().await.into_iter().filter(|answer| unlisted.contains(&answer.member)).map(with_state).collect()
 }
 
-/// Goes on serving for as long as this member's exit would cost the quorum, or until `is_forced` says so. `record` gets the
-/// text of an event when the wait begins.
+/// Goes on serving for as long as this member's exit would cost the quorum, or until `is_forced` says so. `record` gets
+/// the text of an event when the wait begins.
 pub fn wait_until_spare(node: &Arc<LocalNode>, mut is_forced: impl FnMut() -> bool, record: impl FnOnce(String)) {
     let (mut log, mut wait, mut record) = (WaitLog::default(), StopWait::default(), Some(record));
     node.condition.set_stopping();

@@ -1,4 +1,5 @@
-//! Proposes the changes that [`crate::replacement`] plans, for a peer that needs a new id. Poll the futures on an I/O worker.
+//! Proposes the changes that [`crate::replacement`] plans, for a peer that needs a new id. Poll the futures on an I/O
+//! worker.
 
 use std::time::Duration;
 
@@ -12,8 +13,8 @@ use kuorum_state::refusal::Refusal;
 use super::local_node::{CONNECTED_MIN, LocalNode};
 use crate::replacement::{Obstacle, Presence, Replacement, Request, RequestKind, Roster, Seat, Step};
 
-/// The most steps of one request, and the pause while another change is pending. A new leader treats all its unapplied entries as
-/// pending.
+/// The most steps of one request, and the pause while another change is pending. A new leader treats all its unapplied
+/// entries as pending.
 const STEPS_MAX: u32 = 80;
 const PENDING_POLL: Duration = Duration::from_millis(50);
 
@@ -92,8 +93,8 @@ impl Run<'_> {
         handles.consensus.read_barrier().await?;
         // The founders would take the name of a new member for the sign that the initial policies are in force.
         if is_join && !handles.members.is_founded() {
-            let text = "the new cluster serves no client yet; if a founder has lost its data since, move the directories \
-                        of all founders away";
+            let text = "the new cluster serves no client yet; if a founder has lost its data since, move the \
+                        directories of all founders away";
             return Err(Refusal::Invalid(text.to_owned()));
         }
         Ok(())
@@ -111,7 +112,8 @@ impl Run<'_> {
         match obstacle {
             Obstacle::NotFound => Refusal::MemberNotFound,
             Obstacle::OtherName(id) => Refusal::Invalid(format!(
-                "the cluster knows {}, member {id}, at the peer URLs of {}; correct them with `etcdctl member update` first",
+                "the cluster knows {}, member {id}, at the peer URLs of {}; correct them with `etcdctl member update` \
+                 first",
                 roster.seat(id).map_or("", |seat| &seat.member.name),
                 self.request.name
             )),

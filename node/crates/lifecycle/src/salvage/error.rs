@@ -84,8 +84,8 @@ impl fmt::Display for SalvageError {
             Self::InUse(dir) => write!(f, "{}: a member runs on this data directory: stop it first", dir.display()),
             Self::NoWal(dir) => write!(
                 f,
-                "{}: the WAL is not here, and it has the newest writes: name the member's --wal-dir, or an empty directory if the \
-                 WAL is lost",
+                "{}: the WAL is not here, and it has the newest writes: name the member's --wal-dir, or an empty \
+                 directory if the WAL is lost",
                 dir.display()
             ),
             Self::HasOwnWal(dir) => write!(

@@ -1,7 +1,8 @@
 //! Takes lost values from the entries that wrote them.
 //!
-//! An entry does not record its revision, or whether it succeeded. So the puts of a key in the WAL are matched with its versions,
-//! from the newest, by length and checksum. A version without a checksum needs an unbroken WAL up to the applied index.
+//! An entry does not record its revision, or whether it succeeded. So the puts of a key in the WAL are matched with its
+//! versions, from the newest, by length and checksum. A version without a checksum needs an unbroken WAL up to the
+//! applied index.
 
 use std::collections::{BTreeMap, HashMap};
 

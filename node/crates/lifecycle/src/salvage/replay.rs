@@ -1,7 +1,7 @@
 //! Applies the entries of a corrupt WAL to a salvaged store. All count as committed, as with `--force-new-cluster`.
 //!
-//! While nothing is lost, each entry has the outcome that it had on the member. After a loss it may not. The replay then goes on,
-//! since the later writes were acknowledged too, and notes each outcome that is in doubt.
+//! While nothing is lost, each entry has the outcome that it had on the member. After a loss it may not. The replay
+//! then goes on, since the later writes were acknowledged too, and notes each outcome that is in doubt.
 
 use std::ops::RangeInclusive;
 use std::path::Path;

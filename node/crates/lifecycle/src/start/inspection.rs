@@ -17,7 +17,8 @@ use crate::plan::{Blocker, Directory, OwnData};
 use crate::takeover::{self, DataLocation};
 use crate::{discovery, flags, hashes, restore, second_cluster};
 
-/// Set while the data directory is being opened. Some corruption makes the engine panic, which then becomes an error message.
+/// Set while the data directory is being opened. Some corruption makes the engine panic, which then becomes an error
+/// message.
 // A lock, since the thread that panics may not be the one that starts the node.
 static OPENING: Mutex<Option<Config>> = Mutex::new(None);
 

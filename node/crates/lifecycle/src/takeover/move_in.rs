@@ -6,9 +6,10 @@
 //! member/snap                        a text file. It keeps etcd from starting on Kuorum's WAL.
 //! ```
 //!
-//! Each step is one rename, and the files determine the next step, so a start after a crash resumes the move. `member` and the
-//! WAL directory are never removed: they may be mount points, and tools treat a member without them as new. A marker file in
-//! the source says whose segments the WAL directory holds: etcd's with `moving`, Kuorum's with `moving-wal`.
+//! Each step is one rename, and the files determine the next step, so a start after a crash resumes the move. `member`
+//! and the WAL directory are never removed: they may be mount points, and tools treat a member without them as new. A
+//! marker file in the source says whose segments the WAL directory holds: etcd's with `moving`, Kuorum's with
+//! `moving-wal`.
 //!
 //! The stores move first. The release with the legacy layout refuses a store in `member` next to other data, so it
 //! never serves a partial move.

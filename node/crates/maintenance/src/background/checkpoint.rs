@@ -1,7 +1,7 @@
 //! The checkpoint thread: keeps this member's next start short.
 //!
-//! It makes the store durable when the WAL is to be truncated. It also checkpoints the key index, so that the next start need not
-//! rebuild it from all keys. It is separate from the disk thread, which may be busy for minutes.
+//! It makes the store durable when the WAL is to be truncated. It also checkpoints the key index, so that the next
+//! start need not rebuild it from all keys. It is separate from the disk thread, which may be busy for minutes.
 
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -19,15 +19,15 @@ use kuorum_wal::Index;
 const TICK_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the store is made durable, however little is written. Each flush leaves a table that must be merged.
 const PERSIST_INTERVAL: Duration = Duration::from_secs(180);
-/// The least time between two flushes for the sake of the WAL. Under heavy writes the store flushes by itself meanwhile. The
-/// pause is shorter in proportion with a `--snapshot-count` below the default.
+/// The least time between two flushes for the sake of the WAL. Under heavy writes the store flushes by itself
+/// meanwhile. The pause is shorter in proportion with a `--snapshot-count` below the default.
 const TRUNCATION_PAUSE: Duration = Duration::from_secs(2);
 const SNAPSHOT_ENTRIES_DEFAULT: u32 = 10_000;
 /// The longest that such a flush waits for merges that are behind, and how often a waiting one polls.
 const MERGE_WAIT_MAX: Duration = Duration::from_secs(10);
 const DURABLE_POLL: Duration = Duration::from_millis(20);
-/// The key index is checkpointed after this time, or after this many new changes. A start replays that many in about half a
-/// second.
+/// The key index is checkpointed after this time, or after this many new changes. A start replays that many in about
+/// half a second.
 const INDEX_INTERVAL: Duration = Duration::from_secs(180);
 const INDEX_CHANGES_MAX: u64 = 500_000;
 /// Fewer new changes never trigger an index checkpoint, however old the last one is. A large store's has gigabytes.
@@ -100,8 +100,8 @@ fn run(parts: &CheckpointParts) {
     persist_store(parts);
 }
 
-/// Waits a while for the store to flush all that is applied now. Returns the last durable entry if it has. `since` is the time
-/// since the last truncation of the WAL.
+/// Waits a while for the store to flush all that is applied now. Returns the last durable entry if it has. `since` is
+/// the time since the last truncation of the WAL.
 fn await_durable(parts: &CheckpointParts, since: Duration) -> Option<Index> {
     let entries = u32::try_from(parts.snapshot_entries).unwrap_or(u32::MAX).min(SNAPSHOT_ENTRIES_DEFAULT);
     let pause = (TRUNCATION_PAUSE * entries / SNAPSHOT_ENTRIES_DEFAULT).saturating_sub(since);

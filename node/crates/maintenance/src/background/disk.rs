@@ -1,6 +1,7 @@
 //! The disk thread: runs physical compactions, defragmentations and the conversion to value files, one at a time.
 //!
-//! Work that frees space and does not fit is retried when space returns. On a low disk, garbage is freed without a request.
+//! Work that frees space and does not fit is retried when space returns. On a low disk, garbage is freed without a
+//! request.
 
 mod scans;
 
@@ -28,8 +29,8 @@ use crate::background::{DiskJob, checkpoint};
 
 /// How often the free disk space is checked.
 const SPACE_POLL: Duration = Duration::from_secs(1);
-/// Work that did not fit is retried after this pause even without more free space, since a reader may have held its files. It
-/// takes at most 1/N of the time.
+/// Work that did not fit is retried after this pause even without more free space, since a reader may have held its
+/// files. It takes at most 1/N of the time.
 const FULL_DISK_RETRY: Duration = Duration::from_secs(5);
 const RETRY_TIME_DIVISOR: u32 = 10;
 /// After any other failure, a low disk starts no defragmentation for this long.
@@ -356,9 +357,9 @@ fn collect_values(store: &Store) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// The bytes that a defragmentation must free after a compaction; 0 while the store is well below the quota. etcd reuses the
-/// pages that a compaction frees. The engine allocates new space until it merges its tables, and would reach the quota with
-/// little live data.
+/// The bytes that a defragmentation must free after a compaction; 0 while the store is well below the quota. etcd
+/// reuses the pages that a compaction frees. The engine allocates new space until it merges its tables, and would reach
+/// the quota with little live data.
 pub fn bytes_to_free(store: &Store, quota_bytes: Option<u64>) -> u64 {
     let (allocated_bytes, reclaimable_bytes) = (store.sizes().allocated_bytes, store.reclaimable_bytes());
     match quota_bytes {

@@ -1,7 +1,7 @@
 //! The scheduler: one low-priority thread that runs periodic jobs as futures.
 //!
-//! A job may await other members for minutes without delaying another job. It must never block the thread, so plugin calls
-//! and disk reads go through [`kuorum_policy::jobs::blocking`].
+//! A job may await other members for minutes without delaying another job. It must never block the thread, so plugin
+//! calls and disk reads go through [`kuorum_policy::jobs::blocking`].
 
 use kuorum_base::clock::throttle;
 use tokio::runtime::Builder;

@@ -1,9 +1,9 @@
-//! The scrub thread: reads all tables and large values of the store once a day, so that corruption on disk is found early. It also
-//! repairs the corrupt values that it or any read has met, with the copies of other members.
+//! The scrub thread: reads all tables and large values of the store once a day, so that corruption on disk is found
+//! early. It also repairs the corrupt values that it or any read has met, with the copies of other members.
 //!
-//! Each block of a table and each large value has a checksum, so corrupt data is never served. A corrupt table can't be repaired,
-//! but a read error may pass, so a table that has failed is read again. Each poll also looks for files that another program has
-//! deleted or cut.
+//! Each block of a table and each large value has a checksum, so corrupt data is never served. A corrupt table can't be
+//! repaired, but a read error may pass, so a table that has failed is read again. Each poll also looks for files that
+//! another program has deleted or cut.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -47,12 +47,14 @@ pub enum RepairFailure {
     Storage,
 }
 
-/// Starts the thread, which runs for as long as the process does. It calls `report` at each poll, which may end the process.
+/// Starts the thread, which runs for as long as the process does. It calls `report` at each poll, which may end the
+/// process.
 pub fn start(store: CurrentStore, wal: Reader, report: impl FnMut(&Findings) + Send + 'static) -> std::io::Result<()> {
     std::thread::Builder::new().name("scrub".into()).spawn(move || run(&store, &wal, report)).map(|_| ())
 }
 
-/// Writes the files again that another program has deleted. A member that stops calls it last, since it needs their descriptors.
+/// Writes the files again that another program has deleted. A member that stops calls it last, since it needs their
+/// descriptors.
 pub fn rescue_deleted_files(store: &Store, wal: &Reader) {
     store.rescue_deleted_files();
     let table = store.rescue_deleted_tables().err().map(|error| error.to_string());

@@ -1,6 +1,8 @@
-//! The space thread. Ten times a second it measures the disks of the store and of the WAL, and does what the [`planner`] decides.
+//! The space thread. Ten times a second it measures the disks of the store and of the WAL, and does what the
+//! [`planner`] decides.
 //!
-//! It polls because no file system tells when another program fills it. It is a thread of its own because `statvfs` can hang.
+//! It polls because no file system tells when another program fills it. It is a thread of its own because `statvfs` can
+//! hang.
 
 mod planner;
 
@@ -140,7 +142,8 @@ impl<'a> SpaceKeeper<'a> {
         // A full disk is logged where writes are refused.
         if let Some(error) = error.filter(|error| is_news && !files::is_no_space(error)) {
             warn!(
-                "the ballast can't be allocated; if another program fills this disk, deletes and compactions may have to wait",
+                "the ballast can't be allocated; if another program fills this disk, deletes and compactions may have \
+                 to wait",
                 path = self.dirs[disk].join(ballast::FILE),
                 error = error.to_string()
             );

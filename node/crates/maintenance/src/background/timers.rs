@@ -1,5 +1,5 @@
-//! The clock thread. Ten times a second it expires leases, proposes what is due, dates new revisions, and checks for stuck
-//! commits. It never waits for a disk.
+//! The clock thread. Ten times a second it expires leases, proposes what is due, dates new revisions, and checks for
+//! stuck commits. It never waits for a disk.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -30,13 +30,13 @@ use kuorum_wal::{Index, Term};
 
 /// The tick interval. A lease expires at most this late, which is a twentieth of the shortest TTL.
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
-/// A longer gap between two ticks means that the process or the machine was suspended. Load alone does not delay a tick that
-/// much.
+/// A longer gap between two ticks means that the process or the machine was suspended. Load alone does not delay a tick
+/// that much.
 const SUSPENDED_MS: u64 = 1_000;
 /// A store commit that takes longer is logged (see fjall#257 for a commit that hangs forever).
 const STUCK_COMMIT_MS: u64 = 10_000;
-/// A commit that takes longer ends the process. When an engine worker fails, writers wait forever, and only a restart helps.
-/// The limit is twice the time after which a flush counts as hung.
+/// A commit that takes longer ends the process. When an engine worker fails, writers wait forever, and only a restart
+/// helps. The limit is twice the time after which a flush counts as hung.
 const STUCK_COMMIT_STOP_MS: u64 = 120_000;
 /// The probe file that is written to test whether the disk responds.
 const DISK_PROBE_NAME: &str = "disk-test";
@@ -61,7 +61,8 @@ pub struct TimerParts {
     pub tokens: Option<SimpleTokens>,
     pub sizes: DiskUsage,
     pub schedule: CompactionSchedule,
-    /// Shows whether a compaction plugin is enforced. If so, `schedule` applies only as the fallback that `fallback` signals.
+    /// Shows whether a compaction plugin is enforced. If so, `schedule` applies only as the fallback that `fallback`
+    /// signals.
     pub loaded_plugins: LoadedPlugins,
     pub fallback: ScheduleFallback,
     pub registry: PluginRegistry,
@@ -193,8 +194,8 @@ impl ClockThread {
         true
     }
 
-    /// Whether lease renewals get through. They wait until all earlier entries are applied, and one large deletion may take
-    /// longer than a TTL.
+    /// Whether lease renewals get through. They wait until all earlier entries are applied, and one large deletion may
+    /// take longer than a TTL.
     fn renewals_get_through(&mut self, now_ms: u64) -> bool {
         let status = self.parts.consensus.status();
         let LeaseDelay { extend_ms, renewals_get_through } =
@@ -270,7 +271,8 @@ impl ClockThread {
         match progress {
             CommitProgress::Normal => {}
             CommitProgress::Stuck if is_disk_low => error!(
-                "a commit of the store waits and the disk is nearly full; this member falls behind until it has free space",
+                "a commit of the store waits and the disk is nearly full; this member falls behind until it has free \
+                 space",
                 "waited-ms" = waited_ms
             ),
             CommitProgress::Stuck => {
@@ -333,8 +335,8 @@ impl RateSampler {
 }
 
 impl CommitWatchdog {
-    /// Classifies the running commit, if any. While the disk does not respond, a commit never counts as hung: the engine is not at
-    /// fault, and a restart would wait for the disk too.
+    /// Classifies the running commit, if any. While the disk does not respond, a commit never counts as hung: the
+    /// engine is not at fault, and a restart would wait for the disk too.
     fn check(&mut self, running: Option<u64>, disk_responds: bool, now_ms: u64) -> CommitProgress {
         if running != Some(self.sequence) {
             *self = Self { sequence: running.unwrap_or(0), since_ms: now_ms, reported: false };
@@ -402,7 +404,8 @@ pub fn checkpoint_leases(consensus: &RaftHandle, leases: &Leases, now_ms: u64) {
     }
 }
 
-/// Proposes a timeline mark when one is due, if this member leads. `now_ms` is monotonic time, `unix_ms` wall-clock time.
+/// Proposes a timeline mark when one is due, if this member leads. `now_ms` is monotonic time, `unix_ms` wall-clock
+/// time.
 pub fn mark_timeline(
     consensus: &RaftHandle,
     timeline: &Timeline,

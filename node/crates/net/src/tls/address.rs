@@ -17,8 +17,8 @@ pub fn check(names: &AltNames, address: IpAddr) -> Result<()> {
     if names.has_address(address) || (names.ips.is_empty() && dns_names.is_empty()) {
         return Ok(());
     }
-    // A wildcard can't be resolved, so it needs a reverse lookup of the address. Without a name server, that takes longer
-    // than the handshake timeout.
+    // A wildcard can't be resolved, so it needs a reverse lookup of the address. Without a name server, that takes
+    // longer than the handshake timeout.
     let is_named = |host: &String| dns_names.iter().any(|name| san_matches(name, host));
     let resolves_to_address = |name: &String| {
         let addresses = (name.as_str(), 0).to_socket_addrs();
@@ -27,8 +27,8 @@ pub fn check(names: &AltNames, address: IpAddr) -> Result<()> {
     let host = if dns_names.is_empty() { None } else { dns_lookup::lookup_addr(&address).ok() };
     if host.as_ref().is_some_and(is_named)
         || dns_names.iter().filter(|name| !name.starts_with('*')).any(resolves_to_address)
-        // The OS returns one name, but a Kubernetes pod has one for each of its services. If the OS finds none, a second
-        // query would only delay the next connection.
+        // The OS returns one name, but a Kubernetes pod has one for each of its services. If the OS finds none, a
+        // second query would only delay the next connection.
         || (host.is_some() && dns::lookup_ptr(address).is_ok_and(|hosts| hosts.iter().any(is_named)))
     {
         return Ok(());

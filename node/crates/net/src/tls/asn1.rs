@@ -1,7 +1,7 @@
 //! Reads the fields for which the types of `x509-cert` are narrower than Go's parser.
 //!
-//! Those types refuse dates before 1970, OIDs with large arcs such as `2.25.UUID`, path lengths above 255 and CRLs of version 1.
-//! All of these occur in practice, so such fields are decoded one by one with the crate's DER reader.
+//! Those types refuse dates before 1970, OIDs with large arcs such as `2.25.UUID`, path lengths above 255 and CRLs of
+//! version 1. All of these occur in practice, so such fields are decoded one by one with the crate's DER reader.
 
 use time::{Date, Month};
 use x509_cert::der::asn1::AnyRef;

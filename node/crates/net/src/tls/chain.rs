@@ -1,8 +1,8 @@
 //! Path building and validation by the rules of Go's crypto/x509.
 //!
-//! A leaf is accepted if it is in the CA file itself, or if any path leads from it to a certificate of that file and passes
-//! every check. Such a root is checked like any other signer, except for its own signature. The other certificates of a handshake
-//! are only candidates: their order does not matter, and unused ones are ignored.
+//! A leaf is accepted if it is in the CA file itself, or if any path leads from it to a certificate of that file and
+//! passes every check. Such a root is checked like any other signer, except for its own signature. The other
+//! certificates of a handshake are only candidates: their order does not matter, and unused ones are ignored.
 
 use std::collections::HashMap;
 

@@ -30,7 +30,8 @@ pub(super) type TlsWarnings = Vec<String>;
 pub(super) enum Unparsable {
     /// The file is refused. This applies to a member's listeners, as in etcd.
     Refused,
-    /// For outgoing connections only. Their file is often a bundle of public CAs, and old bundles have a negative serial number.
+    /// For outgoing connections only. Their file is often a bundle of public CAs, and old bundles have a negative
+    /// serial number.
     Skipped,
 }
 

@@ -1,4 +1,5 @@
-//! The fuzz target for certificate parsing and path validation. An input is DER certificates: a leaf, intermediates and a root.
+//! The fuzz target for certificate parsing and path validation. An input is DER certificates: a leaf, intermediates and
+//! a root.
 
 use rcgen::{
     BasicConstraints, CertificateParams, CidrSubnet, CustomExtension, DnType, ExtendedKeyUsagePurpose, GeneralSubtree,

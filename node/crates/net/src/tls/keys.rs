@@ -1,7 +1,8 @@
 //! Key files, for TLS and for JWT tokens.
 //!
-//! As in Go, the contents of a block decide its format (PKCS#1, PKCS#8 or SEC 1) and not its label, and a public key is derived
-//! from the private one. ring signs handshakes where it can. The RustCrypto crates sign with P-521 and the remaining RSA keys.
+//! As in Go, the contents of a block decide its format (PKCS#1, PKCS#8 or SEC 1) and not its label, and a public key is
+//! derived from the private one. ring signs handshakes where it can. The RustCrypto crates sign with P-521 and the
+//! remaining RSA keys.
 
 use std::sync::Arc;
 

@@ -89,7 +89,8 @@ impl AltNames {
     }
 }
 
-/// A wildcard must be the whole first label, and matches one label. A pattern that is not a host name matches only itself.
+/// A wildcard must be the whole first label, and matches one label. A pattern that is not a host name matches only
+/// itself.
 fn pattern_matches(pattern: &str, host: &str) -> bool {
     let relative = host.strip_suffix('.').unwrap_or(host);
     match pattern.strip_prefix("*.") {

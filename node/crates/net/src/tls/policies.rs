@@ -1,7 +1,8 @@
-//! Certificate policies (RFC 5280, 6.1). A member requires no policy, so they matter only if a CA of the chain requires one.
+//! Certificate policies (RFC 5280, 6.1). A member requires no policy, so they matter only if a CA of the chain requires
+//! one.
 //!
-//! The result depends only on whether the last level of the policy tree is empty. So one level is kept, as a set, and the work
-//! is linear in the size of the chain.
+//! The result depends only on whether the last level of the policy tree is empty. So one level is kept, as a set, and
+//! the work is linear in the size of the chain.
 
 use std::collections::BTreeSet;
 

@@ -32,7 +32,8 @@ impl TlsRefusal {
 
     pub(super) fn unknown_issuer(issuer: &str) -> Self {
         let message = format!(
-            "no trusted CA has signed its certificate: its chain ends at the issuer {issuer:?}, which is not a trusted CA"
+            "no trusted CA has signed its certificate: its chain ends at the issuer {issuer:?}, which is not a trusted \
+             CA"
         );
         Self::new(Alert::UnknownCa, message)
     }
@@ -68,7 +69,8 @@ impl fmt::Debug for TlsRefusal {
 
 impl std::error::Error for TlsRefusal {}
 
-/// Replaces an error of rustls, which prints most causes as Rust identifiers, by a readable one. Other errors pass unchanged.
+/// Replaces an error of rustls, which prints most causes as Rust identifiers, by a readable one. Other errors pass
+/// unchanged.
 pub fn explain(error: io::Error) -> io::Error {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(reason) => io::Error::new(error.kind(), message(reason)),

@@ -1,7 +1,7 @@
 //! Public keys, and the signatures in certificates and handshakes that they verify.
 //!
-//! ring verifies what it supports. The RustCrypto crates verify the rest of what Go accepts, some milliseconds slower: P-521,
-//! ECDSA with SHA-512, and RSA below 2048 or above 8192 bits.
+//! ring verifies what it supports. The RustCrypto crates verify the rest of what Go accepts, some milliseconds slower:
+//! P-521, ECDSA with SHA-512, and RSA below 2048 or above 8192 bits.
 
 use p256::ecdsa::signature::hazmat::PrehashVerifier as _;
 use ring::signature::{self as fast, RsaPublicKeyComponents, UnparsedPublicKey, VerificationAlgorithm};
@@ -27,8 +27,8 @@ const RSA_BITS_MAX: usize = 16_384;
 const ISO_SHA_1_WITH_RSA: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.14.3.2.29");
 const ECDSA_WITH_SHA_1: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.10045.4.1");
 
-/// The signature schemes of a handshake, in order of preference. P-521 comes last: with TLS 1.2, holders of other curves would
-/// choose its scheme too, and ring does not verify that.
+/// The signature schemes of a handshake, in order of preference. P-521 comes last: with TLS 1.2, holders of other
+/// curves would choose its scheme too, and ring does not verify that.
 pub(super) const SCHEMES: [(SignatureScheme, Algorithm); 10] = [
     (SignatureScheme::ECDSA_NISTP384_SHA384, Algorithm::Ecdsa(Hash::Sha384)),
     (SignatureScheme::ECDSA_NISTP256_SHA256, Algorithm::Ecdsa(Hash::Sha256)),

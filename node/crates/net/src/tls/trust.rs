@@ -39,7 +39,8 @@ pub(super) struct TrustPolicy {
 }
 
 impl TrustPolicy {
-    /// The CA that the CA file stands for: the issuer of `leaf`, or else the one that ends last. A file may keep retired CAs.
+    /// The CA that the CA file stands for: the issuer of `leaf`, or else the one that ends last. A file may keep
+    /// retired CAs.
     pub(super) fn main_ca(&self, leaf: Option<&Certificate>) -> Option<&Certificate> {
         let roots = self.roots.as_ref()?;
         let issuers = leaf.map(|leaf| roots.issuers_of(leaf)).unwrap_or_default();
@@ -63,7 +64,8 @@ impl TrustPolicy {
         let mut seen = HashSet::new();
         let mut subjects: Vec<&[u8]> = roots.iter().flatten().map(|root| &root.subject.der[..]).collect();
         subjects.retain(|subject| seen.insert(*subject));
-        // Each name has two bytes for its length. With only a part of the list, clients of the other CAs would send nothing.
+        // Each name has two bytes for its length. With only a part of the list, clients of the other CAs would send
+        // nothing.
         if subjects.iter().map(|subject| subject.len() + 2).sum::<usize>() > CA_NAMES_BYTES_MAX {
             warnings.extend(settings.authorities.iter().filter(|_| is_served).map(|path| {
                 let (path, count) = (path.display(), subjects.len());

@@ -1,7 +1,7 @@
 //! The `aws` table of the credentials file: which access key signs requests, and for which region.
 //!
-//! The key is in the file, or `from` names its one source. There is no default provider chain, so a member never uses the
-//! identity of its pod or machine by accident. EC2 instance metadata (IMDS) is not supported.
+//! The key is in the file, or `from` names its one source. There is no default provider chain, so a member never uses
+//! the identity of its pod or machine by accident. EC2 instance metadata (IMDS) is not supported.
 
 mod temporary;
 

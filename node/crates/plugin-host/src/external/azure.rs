@@ -1,7 +1,7 @@
 //! The `azure` table of the credentials file: a SAS token for Azure Storage, or workload identity.
 //!
-//! There is no default chain, so a member never uses the identity of its pod or machine by accident. Account keys and the
-//! instance metadata service (IMDS) are not supported.
+//! There is no default chain, so a member never uses the identity of its pod or machine by accident. Account keys and
+//! the instance metadata service (IMDS) are not supported.
 
 mod identity;
 mod sas;
@@ -90,7 +90,8 @@ impl AzureConfig {
 }
 
 impl AzureLogin {
-    /// Adds the credentials to a request. Returns the SAS token, if the query now has one. May have to fetch a token first.
+    /// Adds the credentials to a request. Returns the SAS token, if the query now has one. May have to fetch a token
+    /// first.
     pub(super) fn authorize(
         &self,
         target: &mut RequestTarget,

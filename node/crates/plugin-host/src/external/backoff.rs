@@ -1,7 +1,7 @@
 //! Backoff between the requests in one call of a plugin.
 //!
-//! Only the plugin knows which requests are safe to retry, and it has no clock. So the host waits before a request that repeats
-//! the last one, or that follows a response of a busy server. The wait doubles each time.
+//! Only the plugin knows which requests are safe to retry, and it has no clock. So the host waits before a request that
+//! repeats the last one, or that follows a response of a busy server. The wait doubles each time.
 
 use std::hash::{Hash as _, Hasher as _};
 use std::time::Duration;
@@ -76,7 +76,8 @@ impl Backoff {
 mod tests {
     use super::*;
 
-    /// Takes requests, each with the status and the `Retry-After` of its response, and the pause before it without jitter.
+    /// Takes requests, each with the status and the `Retry-After` of its response, and the pause before it without
+    /// jitter.
     fn check(steps: &[(&str, u16, &str, u64)]) {
         let mut backoff = Backoff::default();
         for (at, (body, status, retry_after, ms)) in steps.iter().copied().enumerate() {

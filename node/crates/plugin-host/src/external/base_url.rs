@@ -1,7 +1,7 @@
 //! The base URL of a grant: scheme, host, port and path prefix.
 //!
-//! The server must see exactly the path that was checked. So a path is compared, signed and sent in one canonical form, and an
-//! ambiguous path is refused.
+//! The server must see exactly the path that was checked. So a path is compared, signed and sent in one canonical form,
+//! and an ambiguous path is refused.
 
 use std::net::{IpAddr, Ipv6Addr};
 

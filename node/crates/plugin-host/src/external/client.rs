@@ -25,7 +25,8 @@ use super::read_ahead::PIECES_MAX;
 use crate::bindings::kuorum::policy::outbound_http::{HttpError, Response};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The size limit of a response. Backups are read in pieces of 1 MiB, and a listing of 1,000 objects is about half of that.
+/// The size limit of a response. Backups are read in pieces of 1 MiB, and a listing of 1,000 objects is about half of
+/// that.
 const RESPONSE_BYTES_MAX: u64 = 4 << 20;
 const RESPONSE_HEADER_BYTES_MAX: usize = 32 << 10;
 
@@ -169,8 +170,8 @@ impl HttpClient {
         self.agent.run(request).map_err(|error| self.failure(error))
     }
 
-    /// Makes an agent for one upload. Its connection is new, since a streamed body can't be sent again if an idle one turns
-    /// out to be closed.
+    /// Makes an agent for one upload. Its connection is new, since a streamed body can't be sent again if an idle one
+    /// turns out to be closed.
     pub(super) fn upload_agent(&self, is_cut_short: Arc<AtomicBool>) -> Agent {
         let early = EarlyResponse { is_tunnelled: self.settings.tunnel.is_some(), is_cut_short };
         self.settings.agent(https::connector(self.settings.tls.clone()).chain(early))

@@ -10,8 +10,8 @@
 //! bearer = "..."
 //! ```
 //!
-//! Credentials are sent only to their own server, whatever a grant says. The file is reloaded when it changes. If the new
-//! content is invalid, that is logged, and the previous credentials stay in use.
+//! Credentials are sent only to their own server, whatever a grant says. The file is reloaded when it changes. If the
+//! new content is invalid, that is logged, and the previous credentials stay in use.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
@@ -187,7 +187,8 @@ fn describe_toml_error(text: &str, error: &toml::de::Error) -> String {
     }
 }
 
-/// Refuses a value with control characters, such as the newline that a template or `echo` leaves. The error omits the value.
+/// Refuses a value with control characters, such as the newline that a template or `echo` leaves. The error omits the
+/// value.
 pub(super) fn check_value(name: &str, value: &Option<String>) -> Result<(), String> {
     match value {
         Some(value) if value.contains(char::is_control) => {
@@ -315,7 +316,8 @@ mod tests {
             ),
             ("[a]\nserver = \"https://a\"\nbearer = \"s3cret\\n\"\n", 0o600, "bearer has a line break"),
             (
-                "[a]\nserver = \"https://a\"\naws = { region = \"r\", access_key_id = \"\", secret_access_key = \"s3cret\" }\n",
+                "[a]\nserver = \"https://a\"\naws = { region = \"r\", access_key_id = \"\", secret_access_key = \
+                 \"s3cret\" }\n",
                 0o600,
                 "aws needs access_key_id and",
             ),

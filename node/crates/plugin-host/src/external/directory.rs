@@ -1,10 +1,11 @@
 //! File access for plugins, confined to a granted directory.
 //!
-//! Each path component is opened with `openat` below its parent, and symlinks are never followed. So a path cannot escape the
-//! directory, even under concurrent changes. A file is written under a temporary name and renamed atomically.
+//! Each path component is opened with `openat` below its parent, and symlinks are never followed. So a path cannot
+//! escape the directory, even under concurrent changes. A file is written under a temporary name and renamed
+//! atomically.
 //!
-//! A temporary file is locked, and its name begins with a dot, which plugins can neither use nor see. One that a killed process
-//! left has no lock, and is removed when a later file is created in its directory.
+//! A temporary file is locked, and its name begins with a dot, which plugins can neither use nor see. One that a killed
+//! process left has no lock, and is removed when a later file is created in its directory.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -34,7 +35,8 @@ const DEPTH_MAX: usize = 8;
 const NAME_BYTES_MAX: usize = 255;
 /// Bytes of a name that its temporary name repeats. The rest is room for the affixes and a unique number.
 const TEMP_STEM_BYTES_MAX: usize = 200;
-/// The pause between searches for stale temporary files. Each reads the whole directory, and a tail creates a file every few seconds.
+/// The pause between searches for stale temporary files. Each reads the whole directory, and a tail creates a file
+/// every few seconds.
 const SWEEP_PAUSE: Duration = Duration::from_secs(600);
 /// Files in one listing, and the total bytes of their paths. [`BoundedListing`] chooses what to drop beyond that.
 const ENTRIES_MAX: usize = 100_000;
@@ -184,8 +186,8 @@ struct ListedFile {
     modified_ms: u64,
 }
 
-/// A bounded listing of files, with sizes and mtimes. It keeps the last in name order, which for backups are the newest. In a
-/// shared directory, other files are dropped first, and then the backups in deeper folders.
+/// A bounded listing of files, with sizes and mtimes. It keeps the last in name order, which for backups are the
+/// newest. In a shared directory, other files are dropped first, and then the backups in deeper folders.
 struct BoundedListing {
     /// Keyed by whether a file is named like a backup, its depth, and its path.
     entries: BTreeMap<(bool, Reverse<usize>, String), ListedFile>,

@@ -1,4 +1,5 @@
-//! A response whose body a plugin reads across many calls. It holds a connection until it ends or is dropped, and no thread.
+//! A response whose body a plugin reads across many calls. It holds a connection until it ends or is dropped, and no
+//! thread.
 
 use std::io::Read as _;
 
@@ -11,8 +12,8 @@ use crate::engine;
 
 /// The largest chunk of one read.
 const CHUNK_BYTES_MAX: u32 = 1 << 20;
-/// The methods whose response may be streamed. After others S3 may echo secrets with the status 200, and only a whole body
-/// can be redacted.
+/// The methods whose response may be streamed. After others S3 may echo secrets with the status 200, and only a whole
+/// body can be redacted.
 const METHODS: [&str; 2] = ["GET", "PROPFIND"];
 
 pub(crate) struct StreamedDownload {
@@ -21,7 +22,8 @@ pub(crate) struct StreamedDownload {
 }
 
 impl StreamedDownload {
-    /// Sends a request. A response with a status of 300 or more comes with the first MiB of its body, and without a stream.
+    /// Sends a request. A response with a status of 300 or more comes with the first MiB of its body, and without a
+    /// stream.
     pub(crate) fn open(server: &GrantedServer, request: &Request) -> Result<(Response, Option<Self>), HttpFailure> {
         let Request { method, body, .. } = request;
         if !METHODS.contains(&method.as_str()) {

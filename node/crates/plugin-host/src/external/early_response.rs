@@ -1,8 +1,8 @@
 //! Notices a response that comes while a request's body is still being sent, such as 401, 413 or 507.
 //!
-//! ureq reads only after it has written the whole body. It would report a broken pipe, or send gigabytes that the server
-//! discards. So this transport looks for input between writes, and after a failed one. Once a response has begun it discards
-//! all output, and ureq soon gets to reading.
+//! ureq reads only after it has written the whole body. It would report a broken pipe, or send gigabytes that the
+//! server discards. So this transport looks for input between writes, and after a failed one. Once a response has begun
+//! it discards all output, and ureq soon gets to reading.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,7 +1,7 @@
 //! A cache for temporary credentials: keys of AWS, and access tokens of Microsoft Entra ID.
 //!
-//! They are fetched by the first request that needs them, and again shortly before they expire. If that fails, the old ones serve
-//! for as long as they are valid.
+//! They are fetched by the first request that needs them, and again shortly before they expire. If that fails, the old
+//! ones serve for as long as they are valid.
 
 use std::path::Path;
 use std::sync::Arc;

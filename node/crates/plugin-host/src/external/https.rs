@@ -52,7 +52,8 @@ impl Transport for TlsTransport {
         self.stream.sock.set_timeout(timeout);
         // A write hides the errors of the socket, and a flush reports them.
         let written = self.stream.write_all(&self.buffers.output()[..amount]).and_then(|()| self.stream.flush());
-        // Unsent records would fail the next read too, and hide a response that says why the server has stopped reading.
+        // Unsent records would fail the next read too, and hide a response that says why the server has stopped
+        // reading.
         while written.is_err() && self.stream.conn.wants_write() {
             self.stream.conn.write_tls(&mut std::io::sink())?;
         }

@@ -1,7 +1,8 @@
 //! Which HTTP proxy a server is reached through, by the rules of Go and of the AWS SDK for Go.
 //!
-//! `HTTPS_PROXY` is for `https://` and `HTTP_PROXY` for `http://`. Neither applies to loopback or to what `NO_PROXY` lists. A
-//! proxy in the credentials file overrides all three. The URL of a proxy may hold a password, so no message repeats it.
+//! `HTTPS_PROXY` is for `https://` and `HTTP_PROXY` for `http://`. Neither applies to loopback or to what `NO_PROXY`
+//! lists. A proxy in the credentials file overrides all three. The URL of a proxy may hold a password, so no message
+//! repeats it.
 
 use std::net::IpAddr;
 
@@ -66,8 +67,8 @@ fn is_in_range(address: IpAddr, network: &str, bits: &str) -> Option<bool> {
     Some(common >= bits.parse::<u32>().ok()?)
 }
 
-/// Puts `http://HOST` before the path in each request line, as a proxy wants it for plain HTTP. ureq would use CONNECT, which
-/// proxies such as Squid allow for port 443 only.
+/// Puts `http://HOST` before the path in each request line, as a proxy wants it for plain HTTP. ureq would use CONNECT,
+/// which proxies such as Squid allow for port 443 only.
 #[derive(Debug)]
 pub(super) struct AbsoluteForm(pub(super) String);
 

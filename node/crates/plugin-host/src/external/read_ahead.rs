@@ -1,8 +1,9 @@
 //! Read-ahead for a plugin that downloads an object range by range.
 //!
-//! A plugin waits for each response, so a download would cost a round trip for each piece. When an instance asks for the range
-//! that follows its last one, the host fetches the next ranges in parallel. The plugin gets a prefetched response only for the
-//! very same request, and needs to know nothing of this. Any other request drops what was prefetched.
+//! A plugin waits for each response, so a download would cost a round trip for each piece. When an instance asks for
+//! the range that follows its last one, the host fetches the next ranges in parallel. The plugin gets a prefetched
+//! response only for the very same request, and needs to know nothing of this. Any other request drops what was
+//! prefetched.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

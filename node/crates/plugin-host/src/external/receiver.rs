@@ -35,8 +35,8 @@ impl ExternalConfig {
         self.server(grant, Vec::new()).map(drop)
     }
 
-    /// Posts JSON to a receiver, and blocks up to the timeout of its credentials. The error is one line without the path, which may
-    /// be a secret.
+    /// Posts JSON to a receiver, and blocks up to the timeout of its credentials. The error is one line without the
+    /// path, which may be a secret.
     pub fn post_notice(&self, grant: &PluginHttpGrant, json: String) -> Result<(), String> {
         let server: GrantedServer = self.server(grant, vec!["POST".to_owned()])?;
         let path = match NoticeFormat::of(grant) {

@@ -1,8 +1,9 @@
 //! Requests of plugins to a server that they were granted.
 //!
-//! The plugin chooses method, path, most headers and the body. The host checks them against the grant, adds credentials, and
-//! sends the request to that server only: redirects are not followed. A total timeout bounds each request, however slowly the
-//! server responds. A streamed body has that timeout for each piece, see [`super::upload`] and [`super::download`].
+//! The plugin chooses method, path, most headers and the body. The host checks them against the grant, adds
+//! credentials, and sends the request to that server only: redirects are not followed. A total timeout bounds each
+//! request, however slowly the server responds. A streamed body has that timeout for each piece, see [`super::upload`]
+//! and [`super::download`].
 
 #[path = "../../../../../plugin-sdk/src/testing/headers.rs"]
 mod headers;
@@ -34,7 +35,8 @@ pub(crate) struct GrantedServer {
     methods: Vec<String>,
     /// The credentials file, and the name of this server's entry in it.
     secrets: Option<(CredentialsFile, String)>,
-    // A lock, since a plugin may be called on several threads. It is held while a client is built, which needs no network.
+    // A lock, since a plugin may be called on several threads. It is held while a client is built, which needs no
+    // network.
     session: Mutex<Option<Arc<ServerSession>>>,
 }
 

@@ -1,10 +1,10 @@
 //! A request whose body a plugin writes across many calls.
 //!
-//! ureq pulls a body from a reader, so each upload has a thread. The plugin hands it one chunk at a time, and waits while the
-//! previous one is being sent.
+//! ureq pulls a body from a reader, so each upload has a thread. The plugin hands it one chunk at a time, and waits
+//! while the previous one is being sent.
 //!
-//! Only `finish` lets the server see a complete request. Until then the last byte of a body of known length is held back, and
-//! a chunked one lacks its terminator. Dropping the upload closes the connection and joins the thread.
+//! Only `finish` lets the server see a complete request. Until then the last byte of a body of known length is held
+//! back, and a chunked one lacks its terminator. Dropping the upload closes the connection and joins the thread.
 
 use std::io::{self, Cursor, Read};
 use std::sync::Arc;
@@ -162,7 +162,8 @@ impl Drop for StreamedUpload {
     fn drop(&mut self) {
         self.agent.clone().shutdown();
         self.chunks = None;
-        // Only a DNS lookup or a connect can still hold the thread up, and both have timeouts. A panic is logged already.
+        // Only a DNS lookup or a connect can still hold the thread up, and both have timeouts. A panic is logged
+        // already.
         if let Some(thread) = self.thread.take() {
             thread.join().ok();
         }

@@ -1,7 +1,7 @@
 //! Keeps the WebDAV headers that name other resources within a grant: `Destination` and `If` (RFC 4918, 10.3 and 10.4).
 //!
-//! A plugin writes a path there, since it does not know the server. The path is checked like that of a request, and is sent as
-//! a canonical absolute URL, which some servers demand.
+//! A plugin writes a path there, since it does not know the server. The path is checked like that of a request, and is
+//! sent as a canonical absolute URL, which some servers demand.
 
 use super::base_url::BaseUrl;
 
@@ -32,7 +32,8 @@ fn granted_url(grant: &BaseUrl, reference: &str) -> Option<String> {
     target.query.is_empty().then(|| format!("{}://{}{}", grant.scheme(), grant.authority(), target.path))
 }
 
-/// Rewrites the resource tags of an `If` header. They stand in angle brackets between the lists, which are in parentheses.
+/// Rewrites the resource tags of an `If` header. They stand in angle brackets between the lists, which are in
+/// parentheses.
 fn conditions(grant: &BaseUrl, value: &str) -> Option<String> {
     let (mut rest, mut parts) = (value.trim(), Vec::new());
     while !rest.is_empty() {

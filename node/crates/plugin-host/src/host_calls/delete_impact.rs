@@ -1,7 +1,7 @@
 //! `delete-impact`: tells an admission call how many keys and bytes the request's deletes would remove.
 //!
-//! Each count leaves a [`DeleteBound`], which is proposed with the write and validated in apply. The bound is the plugin's limit,
-//! not the count, so writes to a range do not starve its delete while the range stays within the limit.
+//! Each count leaves a [`DeleteBound`], which is proposed with the write and validated in apply. The bound is the
+//! plugin's limit, not the count, so writes to a range do not starve its delete while the range stays within the limit.
 
 use std::collections::BTreeMap;
 
@@ -52,7 +52,8 @@ pub(crate) struct CountedDeletes {
     deletes: BTreeMap<u32, SeenDelete>,
     /// By that index, or `None` for all deletes. So each is counted once, however often the plugin asks.
     counts: BTreeMap<Option<u32>, (Impact, DeleteBound)>,
-    /// The impact of the same request's earlier calls. It is added to the total, and to the first delete that is counted alone.
+    /// The impact of the same request's earlier calls. It is added to the total, and to the first delete that is
+    /// counted alone.
     pub(crate) before: Impact,
     /// Empty on a member.
     pub(crate) assumed: AssumedImpacts,

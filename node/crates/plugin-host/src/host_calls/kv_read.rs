@@ -1,5 +1,5 @@
-//! `kv-read`: reads keys under the prefixes that a plugin was granted, at the revision of its call. If its manifest asks
-//! for it, an admission plugin may also read the keys that it is asked about.
+//! `kv-read`: reads keys under the prefixes that a plugin was granted, at the revision of its call. If its manifest
+//! asks for it, an admission plugin may also read the keys that it is asked about.
 
 use kuorum_base::bounds::KEY_BYTES_MAX;
 
@@ -8,7 +8,8 @@ use crate::bindings::kuorum::policy::kv_read::{Host, Kv, ReadError};
 use crate::instance::{CallKind, HostState};
 use crate::kv::{KvError, KvPair};
 
-/// The limits of an admission call's read set, in keys and bytes. It is proposed with the write, and validated in apply.
+/// The limits of an admission call's read set, in keys and bytes. It is proposed with the write, and validated in
+/// apply.
 const READ_SET_MAX: usize = 64;
 const READ_SET_BYTES_MAX: usize = 128 << 10;
 const KV_VALUE_BYTES_MAX: usize = 1 << 20;

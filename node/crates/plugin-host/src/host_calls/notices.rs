@@ -38,7 +38,8 @@ impl Host for HostState {
         let is_part = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
         if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_part) {
             return Err(Error::msg(format!(
-                "the name of the notice '{name:.80}' must have 1 to {NAME_BYTES_MAX} letters, digits, dashes or underscores"
+                "the name of the notice '{name:.80}' must have 1 to {NAME_BYTES_MAX} letters, digits, dashes or \
+                 underscores"
             )));
         }
         if self.call.notices.iter().any(|notice| notice.name == name) {

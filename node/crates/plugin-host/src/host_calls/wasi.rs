@@ -8,8 +8,8 @@
 //! | input, arguments, environment, directories | empty |
 //! | files, sockets | errors |
 //!
-//! Functions are linked by their names and with the types that the component declares, so every patch version fits. wasmtime
-//! checks each result against that type, and traps if a component has declared a wrong one.
+//! Functions are linked by their names and with the types that the component declares, so every patch version fits.
+//! wasmtime checks each result against that type, and traps if a component has declared a wrong one.
 
 use std::time::Duration;
 
@@ -33,7 +33,8 @@ const FLOOD_LINES: u32 = 200;
 const STDOUT: u32 = 0;
 const STDERR: u32 = 1;
 
-/// The type of all resources. The representation of an output stream is its number, and that of a pollable its milliseconds.
+/// The type of all resources. The representation of an output stream is its number, and that of a pollable its
+/// milliseconds.
 struct Handle;
 
 #[derive(Default)]

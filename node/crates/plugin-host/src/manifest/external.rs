@@ -74,8 +74,8 @@ impl Manifest {
         }
     }
 
-    /// Checks that the manifest requests every granted server and directory. A receiver of notices needs no request. The
-    /// error is one sentence.
+    /// Checks that the manifest requests every granted server and directory. A receiver of notices needs no request.
+    /// The error is one sentence.
     pub fn allow_external(&self, granted: &PluginOutside) -> Result<(), String> {
         for grant in &granted.http {
             let requested = self.http.iter().find(|requested| requested.name == grant.name);
@@ -125,7 +125,13 @@ impl Manifest {
         for PluginHttpGrant { name, .. } in
             granted.http.iter().filter(|grant| !is_periodic && self.server_names().all(|name| name != grant.name))
         {
-            all.push((name, format!("the http grant {name} can't be used, since only a compaction, quota or backup-schedule plugin has notices")));
+            all.push((
+                name,
+                format!(
+                    "the http grant {name} can't be used, since only a compaction, quota or backup-schedule plugin has \
+                     notices"
+                ),
+            ));
         }
         all
     }
@@ -214,7 +220,8 @@ mod tests {
         let other = open.allow_external(&http("other", "https://s3.example")).unwrap_err();
         assert_eq!(other, "the plugin asks for no server \"other\"");
 
-        let table = "[[http]]\nname = \"hook\"\nmethods = [\"POST\"]\nscheme = \"https\"\nhost = \"api.example\"\nport = 8443\n\
+        let table = "[[http]]\nname = \"hook\"\nmethods = [\"POST\"]\nscheme = \"https\"\nhost = \"api.example\"\nport \
+                     = 8443\n\
                      path_prefix = \"/v1\"\n";
         let closed = manifest(table).unwrap();
         closed.allow_external(&http("hook", "https://API.example.:8443/v1/alerts")).unwrap();

@@ -203,7 +203,8 @@ impl<'a> Lint<'a> {
         })
     }
 
-    /// Whether a name is that of an input's field here. A plain word such as `revision` occurs in a script's own data too.
+    /// Whether a name is that of an input's field here. A plain word such as `revision` occurs in a script's own data
+    /// too.
     fn is_of_input(&self, at: usize) -> bool {
         let (name, near) = (self.tokens.near(at, 0), |distance| self.tokens.near(at, distance));
         let is_distinct = name.contains(char::is_uppercase) || name == "lease";

@@ -1,4 +1,5 @@
-//! Splits a script into tokens, for the lint. This is no parser: it accepts any text, and only QuickJS says what is valid.
+//! Splits a script into tokens, for the lint. This is no parser: it accepts any text, and only QuickJS says what is
+//! valid.
 
 use std::collections::BTreeMap;
 

@@ -167,8 +167,8 @@ pub(crate) fn deny(message: &str) -> String {
     )
 }
 
-/// A body that denies with the inline part of the first put's value. The pointer to the operations is the second to last word of
-/// the request. In a put, key and size come before the value.
+/// A body that denies with the inline part of the first put's value. The pointer to the operations is the second to
+/// last word of the request. In a put, key and size come before the value.
 pub(crate) const DENY_WITH_VALUE: &str = "
     (local.set $i (i32.load offset=152 (local.get $request)))
     (i32.store8 (i32.const 68) (i32.const 2))

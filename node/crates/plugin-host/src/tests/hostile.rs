@@ -203,8 +203,9 @@ fn another_world_is_refused() {
     let refusal = prepare_text(&test, &format!("(component {manifest} {wasi} {lifecycle} {compaction})"));
     assert_eq!(
         refusal,
-        "the component imports wasi:http/types@0.2.0, which this host does not have: it has the interfaces of wasi:cli 0.2, \
-         and `kuorum plugin build` adapts a module of preview 1 to them. For HTTP and files, use the SDK's host calls"
+        "the component imports wasi:http/types@0.2.0, which this host does not have: it has the interfaces of wasi:cli \
+         0.2, and `kuorum plugin build` adapts a module of preview 1 to them. For HTTP and files, use the SDK's host \
+         calls"
     );
     let refusal = prepare_text(&test, &format!("(component {manifest} {lifecycle} {compaction})"));
     assert!(refusal.contains("the component: ") && refusal.contains("validate-config"), "{refusal}");

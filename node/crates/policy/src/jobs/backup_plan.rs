@@ -1,8 +1,8 @@
 //! Plans the next backup and the deletions, by the active `backup-schedule` plugin or else by the native schedule.
 //!
-//! The first enforced plugin by name decides. Plugins in shadow mode are called too, and their plans are only logged. Each plugin
-//! says when to call it again, within bounds, and its plan holds until then. If the enforced plugin fails, the native schedule
-//! takes over but deletes nothing, since the plugin may want to keep those backups.
+//! The first enforced plugin by name decides. Plugins in shadow mode are called too, and their plans are only logged.
+//! Each plugin says when to call it again, within bounds, and its plan holds until then. If the enforced plugin fails,
+//! the native schedule takes over but deletes nothing, since the plugin may want to keep those backups.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -62,8 +62,8 @@ pub struct CachedPlan {
     owed: Option<OwedBackup>,
 }
 
-/// A full backup that the plugin has asked for, and that no member has taken yet. It stays due whatever the plugin says later:
-/// a plugin may ask only at 02:00, and a takeover or an outage of the target lasts longer.
+/// A full backup that the plugin has asked for, and that no member has taken yet. It stays due whatever the plugin says
+/// later: a plugin may ask only at 02:00, and a takeover or an outage of the target lasts longer.
 #[derive(PartialEq)]
 struct OwedBackup {
     /// The id of the newest full backup at that time.
@@ -71,8 +71,8 @@ struct OwedBackup {
 }
 
 impl CachedPlan {
-    /// Takes the answer to a call that was made for this state and took `cpu_ms`. A backup that comes too soon after the last is
-    /// not kept for later. The plugin is asked again, since it may want none by then.
+    /// Takes the answer to a call that was made for this state and took `cpu_ms`. A backup that comes too soon after
+    /// the last is not kept for later. The plugin is asked again, since it may want none by then.
     pub(crate) fn update(&mut self, mut plan: Option<BackupPlan>, state: PlanInput<'_>, cpu_ms: u64) {
         let pause_ms = plan.as_ref().map_or(plan::RETRY_MS, |plan| plan::next_call_ms(plan.next_call_in_ms));
         let (mut pause_ms, wait_ms) = (plan::on_grid_ms(pause_ms, state.clock_ms), state.ages.wait_ms(state.clock_ms));
@@ -232,7 +232,9 @@ impl BackupPlanner {
 
     /// Records that the enforced plugin can't be called. Otherwise its silence would pass for "no notice".
     pub fn record_no_input(&self) {
-        if let Some(prepared) = self.plugins.table().decider(PolicyKind::BackupSchedule).and_then(|it| it.prepared()) {
+        if let Some(prepared) =
+            self.plugins.table().decider(PolicyKind::BackupSchedule).and_then(|plugin| plugin.prepared())
+        {
             let text = "it is not called, since the backup target can't be listed: check the target";
             prepared.history().record_failure(PolicyKind::BackupSchedule.as_str(), text.to_owned());
         }

@@ -1,8 +1,8 @@
 //! The compaction planning job: calls the compaction plugins for what to compact and which members to defragment, and
 //! executes the plan. [`super::periodic_plugins`] determines which plugins are called, and when.
 //!
-//! A plan is clamped by the guard rails of `policy::plan`. A compaction is proposed in the leader's term, so a deposed leader
-//! compacts nothing. While the enforced plugin gives no answer, history is kept until `plan::falls_back`.
+//! A plan is clamped by the guard rails of `policy::plan`. A compaction is proposed in the leader's term, so a deposed
+//! leader compacts nothing. While the enforced plugin gives no answer, history is kept until `plan::falls_back`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -339,8 +339,9 @@ fn check_space(space: Option<&MemberSpace>) -> Result<(), &'static str> {
     }
 }
 
-/// Defragments members one at a time, unless a defragmentation is already running. Continues after a member that refuses.
-/// Stops after a member that does not answer, since it may still be defragmenting. Returns the successes and the failures.
+/// Defragments members one at a time, unless a defragmentation is already running. Continues after a member that
+/// refuses. Stops after a member that does not answer, since it may still be defragmenting. Returns the successes and
+/// the failures.
 async fn defragment_round(
     rpcs: &Arc<impl MemberRpcs>,
     all: Vec<MemberId>,

@@ -1,4 +1,5 @@
-//! The leader's job that posts the notices of enforced plugins. [`dispatch`] decides what to post, and [`body`] words it.
+//! The leader's job that posts the notices of enforced plugins. [`dispatch`] decides what to post, and [`body`] words
+//! it.
 //!
 //! ```text
 //!   last answers of the plugins --> outbox --> one thread for each receiver that has something to get
@@ -6,8 +7,8 @@
 //!                                     +--> Raft, for the next leader
 //! ```
 //!
-//! Nothing waits for a receiver, and a post does not wait for Raft. A leader that dies right after a post may be followed by one
-//! that repeats it.
+//! Nothing waits for a receiver, and a post does not wait for Raft. A leader that dies right after a post may be
+//! followed by one that repeats it.
 
 mod body;
 mod dispatch;

@@ -1,8 +1,8 @@
 //! Calls the plugins of one kind periodically: which ones, how often, and what happens while none answers.
 //!
 //! Each kind is a scheduled job that acts only on the leader. The first enforced plugin by name decides. Other enforced
-//! plugins are not called, since independent decisions would conflict. Plugins in shadow mode are called, and their answers
-//! are only logged and counted.
+//! plugins are not called, since independent decisions would conflict. Plugins in shadow mode are called, and their
+//! answers are only logged and counted.
 //!
 //! ```text
 //!   the enforced plugin answers ----------> its answer is executed

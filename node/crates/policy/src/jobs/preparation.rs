@@ -1,9 +1,10 @@
-//! The preparation thread: compiles and starts each plugin revision on this member, and reports the result to the cluster.
+//! The preparation thread: compiles and starts each plugin revision on this member, and reports the result to the
+//! cluster.
 //!
-//! It is separate from apply, since a preparation may take many seconds. It wakes when plugins change, and derives its work
-//! from the store's records, so a restart or a Raft snapshot needs no special case. This member's acknowledgements are records
-//! too: one that is missing or outdated is proposed again. Prepared plugins are published in the [`LoadedPlugins`], where requests
-//! find them.
+//! It is separate from apply, since a preparation may take many seconds. It wakes when plugins change, and derives its
+//! work from the store's records, so a restart or a Raft snapshot needs no special case. This member's acknowledgements
+//! are records too: one that is missing or outdated is proposed again. Prepared plugins are published in the
+//! [`LoadedPlugins`], where requests find them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -176,8 +177,8 @@ impl Preparer {
         Ok(is_acknowledged)
     }
 
-    /// Reads which requests each plugin matches, before any plugin is compiled. Other requests then need not wait, whichever
-    /// revision becomes active.
+    /// Reads which requests each plugin matches, before any plugin is compiled. Other requests then need not wait,
+    /// whichever revision becomes active.
     fn find_scopes(&self, store: &Store, stored: &[(&str, &PluginRevision)]) -> Result<(), StorageError> {
         for (name, revision) in stored {
             if self.parts.loaded_plugins.has_scope(&revision.identity) || self.outcomes.contains_key(&revision.identity)
@@ -302,7 +303,8 @@ impl Preparer {
     }
 }
 
-/// Truncates a failure text to fit an acknowledgement. Never returns an empty text, which would mean that the plugin is ready.
+/// Truncates a failure text to fit an acknowledgement. Never returns an empty text, which would mean that the plugin is
+/// ready.
 fn truncate_failure(mut text: String) -> String {
     text.truncate(text.floor_char_boundary(FAILURE_BYTES_MAX));
     if text.is_empty() { "no reason was given".to_owned() } else { text }

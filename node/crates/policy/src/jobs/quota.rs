@@ -1,9 +1,9 @@
 //! The quota job: calls the quota plugins with the cluster's usage, and proposes their decision.
 //! [`super::periodic_plugins`] determines which plugins are called, and when.
 //!
-//! A decision that changes anything becomes a Raft entry. From then on every member enforces its limits and its alarm. The
-//! quota of `--quota-backend-bytes`, or one that an operator has set, applies in addition, whatever a plugin decides. So a
-//! plugin that fails needs no fallback, and its last decision stays.
+//! A decision that changes anything becomes a Raft entry. From then on every member enforces its limits and its alarm.
+//! The quota of `--quota-backend-bytes`, or one that an operator has set, applies in addition, whatever a plugin
+//! decides. So a plugin that fails needs no fallback, and its last decision stays.
 
 use std::sync::Arc;
 
@@ -49,7 +49,8 @@ impl<R: MemberRpcs> PeriodicPolicy for QuotaJob<R> {
         if is_new_term {
             (self.hold, self.logged) = (AlarmHold { since_ms: self.context.now_ms() }, LogDeduplicator::default());
         }
-        // Apply clears the decision of a plugin that is switched off, but cannot see that a new revision has no quota policy.
+        // Apply clears the decision of a plugin that is switched off, but cannot see that a new revision has no quota
+        // policy.
         let has_decision = self.context.registry.quota().decision().is_some();
         if has_decision && self.context.loaded_plugins.table().decider(PolicyKind::Quota).is_none() {
             self.propose(QuotaDecision::default(), self.context.consensus.status().term);

@@ -1,8 +1,8 @@
 //! Calls the active admission plugins for one request.
 //!
-//! Enforced plugins are called first, in name order, until one denies. The keys that they read travel with the request as its
-//! read set. Then the plugins in shadow mode are called. Their verdicts are counted, compared and logged, and have no effect.
-//! A request that matches no plugin's rules costs two comparisons per plugin.
+//! Enforced plugins are called first, in name order, until one denies. The keys that they read travel with the request
+//! as its read set. Then the plugins in shadow mode are called. Their verdicts are counted, compared and logged, and
+//! have no effect. A request that matches no plugin's rules costs two comparisons per plugin.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -93,8 +93,8 @@ impl Preconditions {
     }
 }
 
-/// The values and leases that a request's puts leave unchanged (`ignore_value`, `ignore_lease`). Plugins see them as if they
-/// were written again. Usually empty.
+/// The values and leases that a request's puts leave unchanged (`ignore_value`, `ignore_lease`). Plugins see them as if
+/// they were written again. Usually empty.
 #[derive(Default)]
 pub struct RetainedValues(HashMap<Bytes, KeyValue>);
 
@@ -221,12 +221,12 @@ impl PluginTable {
         self.in_mode(PolicyKind::Admission, mode).filter(move |plugin| input.ops.iter().any(|op| plugin.matches(op)))
     }
 
-    /// Calls the enforced plugins that match a request. Returns what the verdicts depend on: the keys that plugins read or
-    /// counted, and those whose value or lease the request keeps.
+    /// Calls the enforced plugins that match a request. Returns what the verdicts depend on: the keys that plugins read
+    /// or counted, and those whose value or lease the request keeps.
     ///
     /// # Errors
-    /// `Denied` if a plugin denies the request. `NoVerdict` if an enforced plugin gave no verdict. `SlowPolicy` if one must be
-    /// called on another thread.
+    /// `Denied` if a plugin denies the request. `NoVerdict` if an enforced plugin gave no verdict. `SlowPolicy` if one
+    /// must be called on another thread.
     pub fn check(
         &self,
         caller: &AdmissionCaller<'_>,

@@ -5,8 +5,8 @@
 //!   a call of another kind: `record_call` -------------------------------+--> a queue for each recorder --> its stream
 //! ```
 //!
-//! No request waits for a recorder. If a queue is full, records are dropped and counted. While nothing records, a request
-//! costs one atomic load.
+//! No request waits for a recorder. If a queue is full, records are dropped and counted. While nothing records, a
+//! request costs one atomic load.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -37,7 +37,8 @@ const WAITING_BYTES_MAX: usize = 16 << 20;
 const RECORD_BYTES: usize = size_of::<PluginRecord>();
 /// The bytes of records in one message. An I/O worker encodes that in a tenth of a millisecond.
 const MESSAGE_BYTES: usize = 64 << 10;
-/// How long records are batched after the first arrives, so that a busy member wakes the recorder's I/O worker less often.
+/// How long records are batched after the first arrives, so that a busy member wakes the recorder's I/O worker less
+/// often.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
 
 /// The recorders of this member. Cheap to clone.
@@ -127,8 +128,8 @@ fn json(value: &impl Serialize) -> String {
     serde_json::to_string(value).expect("numbers, texts and lists can be written as JSON")
 }
 
-/// The pending record of one request. A request may be checked several times, and the last check counts. So the record is
-/// sent when this is dropped.
+/// The pending record of one request. A request may be checked several times, and the last check counts. So the record
+/// is sent when this is dropped.
 pub struct PendingRecord {
     recorders: Recorders,
     // A lock, since the request may be checked on another thread.

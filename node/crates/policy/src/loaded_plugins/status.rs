@@ -44,7 +44,8 @@ impl LoadedPlugins {
         enforced.find(|plugin| matches!(plugin.readiness(), Readiness::Preparing)).map(|plugin| plugin.name.clone())
     }
 
-    /// Whether this member still prepares a plugin that may be the backup target. Any may be, until its manifest is read.
+    /// Whether this member still prepares a plugin that may be the backup target. Any may be, until its manifest is
+    /// read.
     pub fn is_preparing_backup_target(&self) -> bool {
         let table = self.table();
         table.decider(PolicyKind::BackupTarget).is_some_and(|plugin| matches!(plugin.readiness(), Readiness::Preparing))

@@ -1,7 +1,7 @@
 //! The live feed of what plugins decide and log on this member, for `kuorum plugin tail`.
 //!
-//! No plugin waits for a listener. A slow listener loses the oldest lines and is told how many. Without listeners, a line costs
-//! one atomic load.
+//! No plugin waits for a listener. A slow listener loses the oldest lines and is told how many. Without listeners, a
+//! line costs one atomic load.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

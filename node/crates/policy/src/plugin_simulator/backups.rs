@@ -194,7 +194,8 @@ impl<'a> BackupJob<'a> {
         let (at_ms, revision) = (cluster.load.start_ms + cluster.now_ms, cluster.store.revision());
         let (kind, what, taken_ms, bytes) = match base {
             None => (BackupKind::Full, EventKind::FullBackup, cluster.clock_ms(), cluster.store.in_use_bytes()),
-            // On a member, the end of a chain is dated just after the full backup, and an id sorts after that of its base.
+            // On a member, the end of a chain is dated just after the full backup, and an id sorts after that of its
+            // base.
             Some(base) => {
                 let taken_ms = cluster.clock_ms().max(base.taken_ms) + 1;
                 (BackupKind::Increment, EventKind::IncrementalBackup, taken_ms, self.unsaved_bytes(cluster))

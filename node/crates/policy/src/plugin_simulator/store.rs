@@ -1,7 +1,8 @@
 //! The model of the store: counters in place of keys.
 //!
-//! Each write is one revision and one version. A replaced version is garbage until it is compacted. A member's database is as
-//! large as the data in use has been since its last defragmentation, because freed space is written again. Nothing is compressed.
+//! Each write is one revision and one version. A replaced version is garbage until it is compacted. A member's database
+//! is as large as the data in use has been since its last defragmentation, because freed space is written again.
+//! Nothing is compressed.
 
 use std::collections::VecDeque;
 

@@ -1,14 +1,15 @@
 //! The Raft driver: owns the raft-rs `RawNode`; events in, effects out.
 //!
-//! It is synchronous and free of I/O, clocks and randomness (the election jitter comes from a seed), so a simulated run replays.
-//! Its callers are the runner and the simulation. [`super::proposals`] and [`super::read_index`] are parts of it.
+//! It is synchronous and free of I/O, clocks and randomness (the election jitter comes from a seed), so a simulated run
+//! replays. Its callers are the runner and the simulation. [`super::proposals`] and [`super::read_index`] are parts of
+//! it.
 //!
 //! Invariants:
-//! - Votes and append responses are sent only once the WAL is synced. Heartbeats, reads and a leader's own appends wait for no
-//!   disk, unless a sole voter has just elected itself.
+//! - Votes and append responses are sent only once the WAL is synced. Heartbeats, reads and a leader's own appends wait
+//!   for no disk, unless a sole voter has just elected itself.
 //! - A leader whose disk stalls for an election timeout transfers leadership, because it could answer no client.
-//! - The backlog of the WAL and of apply is bounded. Past the bound a leader refuses proposals, as etcd does, and a follower
-//!   drops appends.
+//! - The backlog of the WAL and of apply is bounded. Past the bound a leader refuses proposals, as etcd does, and a
+//!   follower drops appends.
 //! - Every waiter gets a result: applied, overwritten by another leader's entry, or timed out.
 //! - raft-rs never gets a message that would make it panic.
 
@@ -47,9 +48,11 @@ use crate::consensus::read_index::PendingReads;
 const UNAPPLIED_BYTES_MAX: u64 = 128 << 20;
 /// Messages that may wait for a WAL sync. Past it they are dropped, as on a network.
 const HELD_MESSAGES_MAX: usize = 4_096;
-/// The ticks without an append after which the commit index gets an fsync of its own. A busy member never pays for that.
+/// The ticks without an append after which the commit index gets an fsync of its own. A busy member never pays for
+/// that.
 const IDLE_COMMIT_TICKS: u64 = 3;
-/// Payload of one append message (etcd: maxSizePerMsg). With raft-rs's default of 0, each entry would be its own message.
+/// Payload of one append message (etcd: maxSizePerMsg). With raft-rs's default of 0, each entry would be its own
+/// message.
 const MESSAGE_BYTES_MAX: u64 = 1 << 20;
 /// Append messages in flight to one peer. Together they fit into its queue.
 const INFLIGHT_MESSAGES_MAX: usize = 64;
@@ -59,8 +62,8 @@ const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
 const COMMITTED_BYTES_MAX: u64 = 8 << 20;
 /// The size of the Raft log past which the store is synced and the log is compacted early.
 const LOG_BYTES_MAX: u64 = 128 << 20;
-/// The size up to which applied entries stay in memory: a new leader may need them. For a member that lacks them they stay up to
-/// the second size. Past that they are read from the WAL.
+/// The size up to which applied entries stay in memory: a new leader may need them. For a member that lacks them they
+/// stay up to the second size. Past that they are read from the WAL.
 const KEPT_BYTES_MAX: u64 = 4 << 20;
 const RETAINED_BYTES_MAX: u64 = 64 << 20;
 /// While the log exceeds [`LOG_BYTES_MAX`], it is compacted after this many applied entries, or this much growth.
@@ -120,7 +123,8 @@ pub struct RaftDriver {
     apply_progress: ApplyProgress,
     /// The last tick at which the apply backlog was within its bound.
     short_backlog_ticks: u64,
-    /// The ConfChanges that were handed to apply and are not reported back yet, in index order. Bounded by the apply backlog.
+    /// The ConfChanges that were handed to apply and are not reported back yet, in index order. Bounded by the apply
+    /// backlog.
     reconfigurations: VecDeque<Index>,
     /// A ConfChange and the entries after it. They wait until the WAL has a commit index that covers the ConfChange.
     withheld: Option<WithheldEntries>,
@@ -149,8 +153,8 @@ struct InflightAppends {
     /// The WAL appends in flight.
     outstanding: VecDeque<OutstandingAppend>,
     held_messages: VecDeque<HeldMessage>,
-    /// The append that persists the term in which this member, the sole voter, elected itself. No message is sent before it:
-    /// after a crash the member would lead the same term again, with other entries.
+    /// The append that persists the term in which this member, the sole voter, elected itself. No message is sent
+    /// before it: after a crash the member would lead the same term again, with other entries.
     self_elected: Option<u64>,
     commit_unsaved: Option<UnsavedCommit>,
 }
@@ -194,8 +198,8 @@ impl InflightAppends {
     }
 }
 
-/// Committed entries that are kept secret until their commit index is in the WAL. Once a removal takes effect, the removed member
-/// may be gone for good. A member that restarted and had forgotten the commit would wait for its vote.
+/// Committed entries that are kept secret until their commit index is in the WAL. Once a removal takes effect, the
+/// removed member may be gone for good. A member that restarted and had forgotten the commit would wait for its vote.
 struct WithheldEntries {
     /// The index of the ConfChange.
     index: Index,
@@ -251,7 +255,8 @@ impl RaftDriver {
     pub fn new(tail: MemoryLog, options: DriverOptions) -> anyhow::Result<Self> {
         if options.applied > tail.last() || options.applied.next() < tail.first() {
             bail!(
-                "the store has applied entry {} but the log holds entries {} to {}: log and store do not belong together",
+                "the store has applied entry {} but the log holds entries {} to {}: log and store do not belong \
+                 together",
                 options.applied,
                 tail.first(),
                 tail.last()
@@ -453,8 +458,8 @@ impl RaftDriver {
         self.appends.take_commit().filter(|_| self.installing.is_none())
     }
 
-    /// Writes the commit index once the log is idle. Raft does not need that. But after a crash, a majority that was rolled back
-    /// could overwrite the last acknowledged entries here unnoticed. A sole voter has no such majority.
+    /// Writes the commit index once the log is idle. Raft does not need that. But after a crash, a majority that was
+    /// rolled back could overwrite the last acknowledged entries here unnoticed. A sole voter has no such majority.
     pub(crate) fn save_idle_commit(&mut self) {
         let is_due = |unsaved: &UnsavedCommit| self.now_ticks - unsaved.since_ticks >= IDLE_COMMIT_TICKS;
         if let Some(unsaved) = self.appends.commit_unsaved.as_ref().filter(|unsaved| is_due(unsaved))
@@ -464,8 +469,8 @@ impl RaftDriver {
         }
     }
 
-    /// Whether enough was applied since the last log compaction that the store should be synced now. Returns true once. The
-    /// reply is [`RaftEvent::StoreDurable`].
+    /// Whether enough was applied since the last log compaction that the store should be synced now. Returns true once.
+    /// The reply is [`RaftEvent::StoreDurable`].
     pub(crate) fn wants_store_sync(&mut self, applied: Index) -> bool {
         // The log may stay above the bound for lagging members, so not every entry triggers another request.
         let log_bytes = self.node.store().log_bytes();
@@ -511,8 +516,8 @@ impl RaftDriver {
         self.leader().filter(|leader| *leader != self.options.member_id)
     }
 
-    /// Reports the applied index to Raft, but not past a ConfChange that Raft has not applied. Otherwise it might accept another
-    /// ConfChange, or campaign with a stale configuration.
+    /// Reports the applied index to Raft, but not past a ConfChange that Raft has not applied. Otherwise it might
+    /// accept another ConfChange, or campaign with a stale configuration.
     fn advance_applied(&mut self, applied: Index) {
         self.node.mut_store().set_applied(applied);
         // A snapshot is installed a moment before the WAL records it.
@@ -523,8 +528,8 @@ impl RaftDriver {
         }
     }
 
-    /// Whether ReadIndex is safe here. With a single voter raft-rs skips the quorum check. If this member is a removed leader,
-    /// that voter is another member, which may lead already.
+    /// Whether ReadIndex is safe here. With a single voter raft-rs skips the quorum check. If this member is a removed
+    /// leader, that voter is another member, which may lead already.
     fn may_confirm_reads(&self) -> bool {
         self.node.raft.promotable() || self.node.store().conf_state().get_voters().len() > 1
     }
@@ -545,7 +550,8 @@ impl RaftDriver {
         self.node.read_index(context.iter().flat_map(|part| part.to_be_bytes()).collect());
     }
 
-    /// After a change of term, leader or role: restarts reads, completes a leadership transfer, and submits held proposals.
+    /// After a change of term, leader or role: restarts reads, completes a leadership transfer, and submits held
+    /// proposals.
     fn check_leader_change(&mut self) {
         let now = (self.term(), self.leader(), self.node.raft.state);
         if now == self.last_role {
@@ -607,9 +613,9 @@ impl RaftDriver {
         self.refuse_reads_if_stalled();
     }
 
-    /// Repairs the index and log term of an append. raft-rs 0.7 batches entries into a queued append, and checks continuity only
-    /// if that append has entries (`try_batching`). So an empty append that announced a commit can get entries from another
-    /// position, just after the follower has rejected an append. No member accepts the result.
+    /// Repairs the index and log term of an append. raft-rs 0.7 batches entries into a queued append, and checks
+    /// continuity only if that append has entries (`try_batching`). So an empty append that announced a commit can get
+    /// entries from another position, just after the follower has rejected an append. No member accepts the result.
     fn repair_append(&self, mut message: Message) -> Message {
         let Some(first) = message.entries.first().map(|entry| entry.index) else { return message };
         if message.get_msg_type() != MessageType::MsgAppend || message.index + 1 == first {
@@ -623,7 +629,8 @@ impl RaftDriver {
         message
     }
 
-    /// Sends raft-rs's persisted messages. Those that assert a vote or log contents wait for all outstanding WAL appends.
+    /// Sends raft-rs's persisted messages. Those that assert a vote or log contents wait for all outstanding WAL
+    /// appends.
     fn send_persisted(&mut self, messages: Vec<Message>) {
         let after = self.appends.outstanding.back().map(|append| append.number);
         for message in messages {

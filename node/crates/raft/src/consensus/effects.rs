@@ -142,7 +142,8 @@ pub struct LogCompaction {
     pub(crate) mark: SnapshotMark,
     /// Entries up to here are no longer needed, not even for a member that lags.
     pub(crate) through: Index,
-    /// Entries up to here have left memory. The WAL retains those after `through` for lagging members, unless it is too long.
+    /// Entries up to here have left memory. The WAL retains those after `through` for lagging members, unless it is too
+    /// long.
     pub(crate) evicted: Index,
 }
 

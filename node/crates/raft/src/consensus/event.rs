@@ -25,8 +25,8 @@ pub enum RaftEvent {
     CheckLearner { learner: MemberId, waiter: Waiter },
     /// The store is durable up to this index, so the Raft log may be compacted.
     StoreDurable { index: Index },
-    /// The entry at this index was refused for corruption, and a replay might apply it. So a member that lacks it must get a Raft
-    /// snapshot. The store is durable up to there.
+    /// The entry at this index was refused for corruption, and a replay might apply it. So a member that lacks it must
+    /// get a Raft snapshot. The store is durable up to there.
     Withhold { index: Index },
     /// A decoded Raft message from a peer.
     Message(Box<Message>),
@@ -51,7 +51,8 @@ pub enum RaftEvent {
     PeerUnreachable { member: MemberId },
     /// This peer's process has exited, as far as this member can tell.
     PeerExited { member: MemberId },
-    /// Requests a leadership transfer to `to`, or to the most up-to-date voter. The waiter is told once another member leads.
+    /// Requests a leadership transfer to `to`, or to the most up-to-date voter. The waiter is told once another member
+    /// leads.
     TransferLeader { to: Option<MemberId>, waiter: Waiter },
     /// The process stops. All waiters are refused.
     Stop,

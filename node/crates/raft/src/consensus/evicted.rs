@@ -1,7 +1,7 @@
 //! Entries that were evicted from memory. The WAL still has them, for lagging members.
 //!
-//! Raft fetches them like any others, and gets `LogTemporarilyUnavailable` while a chunk is read from the WAL. So the raft thread
-//! never waits for the disk.
+//! Raft fetches them like any others, and gets `LogTemporarilyUnavailable` while a chunk is read from the WAL. So the
+//! raft thread never waits for the disk.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -22,7 +22,8 @@ pub(super) struct EvictedEntries {
     terms: Vec<EntryId>,
     /// The indexes of ConfChange entries.
     conf_changes: Vec<Index>,
-    /// The index at which each [`STEP_BYTES`] of entries ends, and the bytes after the last such index. The WAL's size bounds it.
+    /// The index at which each [`STEP_BYTES`] of entries ends, and the bytes after the last such index. The WAL's size
+    /// bounds it.
     steps: VecDeque<Index>,
     rest_bytes: u64,
     /// The entries that were read last.
@@ -123,7 +124,8 @@ impl EvictedEntries {
         }
         let is_being_read = self.reading.as_ref().is_some_and(|fetch| fetch.first == low);
         if !is_being_read {
-            // Another member's queued fetch stays, or a member that asks often would starve the others. Raft asks again.
+            // Another member's queued fetch stays, or a member that asks often would starve the others. Raft asks
+            // again.
             let earlier = self.requested.take().filter(|fetch| fetch.first != low);
             self.requested.set(earlier.or(Some(EntryFetch { first: low, context })));
         }
@@ -141,8 +143,8 @@ impl EvictedEntries {
         Some(WalReadRequest { first, last, terms: self.terms.clone(), conf_changes: self.conf_changes.clone() })
     }
 
-    /// Stores entries that were read, and returns the context of their fetch. No entries means that the WAL no longer has the
-    /// first one. It may still have later ones, which other members need.
+    /// Stores entries that were read, and returns the context of their fetch. No entries means that the WAL no longer
+    /// has the first one. It may still have later ones, which other members need.
     pub(super) fn finish_read(&mut self, entries: Vec<LogEntry>) -> Option<GetEntriesContext> {
         let EntryFetch { first, context } = self.reading.take()?;
         if entries.is_empty() {

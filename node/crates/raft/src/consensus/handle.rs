@@ -139,8 +139,8 @@ impl ProposalTimer {
         Self { command: command.name(), begun: Stopwatch::start(), is_decided: false }
     }
 
-    /// Records whether the result came from apply. Other results mean that the outcome is unknown, or that the command was
-    /// never appended.
+    /// Records whether the result came from apply. Other results mean that the outcome is unknown, or that the command
+    /// was never appended.
     fn end(&mut self, result: ProposalResult) -> ProposalResult {
         self.is_decided = !matches!(
             result,
@@ -192,8 +192,8 @@ impl RaftHandle {
         timer.end(receiver.recv_timeout(timeout).map_err(|_| Refusal::Timeout)?)
     }
 
-    /// Proposes the command only if this member still leads in `term`, and does not wait for the result. It serves decisions
-    /// that a leader makes by its own clock, which a later leader does not share.
+    /// Proposes the command only if this member still leads in `term`, and does not wait for the result. It serves
+    /// decisions that a leader makes by its own clock, which a later leader does not share.
     pub fn propose_in_term(&self, command: Admitted, term: Term) -> Result<(), Refusal> {
         let (_, data) = command.at_level(self.shared.level()).into_entry(0);
         self.offer(RaftEvent::ProposeInTerm { data, term })
@@ -225,8 +225,8 @@ impl RaftHandle {
         pending.await.map(drop)
     }
 
-    /// Whether this is the only member and no batch is being applied. During a batch, a lease can be seen as revoked while its
-    /// keys are still being deleted.
+    /// Whether this is the only member and no batch is being applied. During a batch, a lease can be seen as revoked
+    /// while its keys are still being deleted.
     pub fn needs_no_barrier(&self) -> bool {
         self.shared.is_only_member.load(Ordering::Acquire) && !self.shared.is_applying.load(Ordering::Acquire)
     }
@@ -245,7 +245,8 @@ impl RaftHandle {
         receiver.recv_timeout(timeout).map_err(|_| Refusal::Timeout)?.map(|_| ())
     }
 
-    /// Checks that this learner has caught up enough to be promoted. Only the leader can tell. Poll it on an I/O worker.
+    /// Checks that this learner has caught up enough to be promoted. Only the leader can tell. Poll it on an I/O
+    /// worker.
     ///
     /// # Errors
     /// `LearnerNotReady` when it has not, `NotLeader`, or `MemberNotFound`.
@@ -261,7 +262,8 @@ impl RaftHandle {
         RaftStatus {
             leader: (leader != 0).then_some(MemberId(leader)),
             term: Term::new(self.shared.term.load(Ordering::Acquire)),
-            // The raft thread publishes the commit index at the end of its round. The apply thread may be ahead by then.
+            // The raft thread publishes the commit index at the end of its round. The apply thread may be ahead by
+            // then.
             committed: Index::new(self.shared.committed.load(Ordering::Acquire)).max(applied),
             applied,
             last_term: Term::new(self.shared.last_term.load(Ordering::Acquire)),

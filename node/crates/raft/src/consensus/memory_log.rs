@@ -181,8 +181,8 @@ impl MemoryLog {
         self.evicted.compact(through.min(self.before.index));
     }
 
-    /// Evicts the entries up to `through` from memory, until at most `kept_bytes` are left. The WAL keeps them until they are
-    /// compacted.
+    /// Evicts the entries up to `through` from memory, until at most `kept_bytes` are left. The WAL keeps them until
+    /// they are compacted.
     pub(crate) fn evict(&mut self, through: Index, kept_bytes: u64) {
         // Evicted entries are applied, though that may not have been reported here yet.
         self.set_applied(through);
@@ -201,7 +201,8 @@ impl MemoryLog {
         self.evicted.next_read(self.before.index)
     }
 
-    /// Stores entries read from the WAL, none if it has lost the first. Returns the context of the fetch that Raft can retry.
+    /// Stores entries read from the WAL, none if it has lost the first. Returns the context of the fetch that Raft can
+    /// retry.
     pub(crate) fn finish_read(&mut self, entries: Vec<LogEntry>) -> Option<GetEntriesContext> {
         self.evicted.finish_read(entries)
     }

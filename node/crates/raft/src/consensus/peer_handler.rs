@@ -92,7 +92,8 @@ impl transport::PeerHandler for RaftPeerHandler {
             }
             FrameKind::Forward => {
                 let mut entries = wire::decode_forward(payload).map_err(named("commands"))?;
-                // The connection stays: a member that has just joined may lead, and get a level that it was never asked for.
+                // The connection stays: a member that has just joined may lead, and get a level that it was never asked
+                // for.
                 let log = |reason: anyhow::Error| {
                     warn!(
                         "dropped a forwarded proposal",

@@ -1,12 +1,12 @@
 //! Returns results from the raft and apply threads to the requests that wait on I/O workers.
 //!
-//! An I/O worker is one thread with its own runtime. It keeps a table of pending requests. A [`Ticket`] names a slot in it and
-//! travels with the proposal. The thread that completes requests collects their results in a [`ResultBatch`], and posts all results
-//! for a worker at once. So a batch of a hundred results wakes a worker once, not a hundred times. Concurrent linearizable reads
-//! on a worker share one ReadIndex request, see [`coalesce`].
+//! An I/O worker is one thread with its own runtime. It keeps a table of pending requests. A [`Ticket`] names a slot in
+//! it and travels with the proposal. The thread that completes requests collects their results in a [`ResultBatch`],
+//! and posts all results for a worker at once. So a batch of a hundred results wakes a worker once, not a hundred
+//! times. Concurrent linearizable reads on a worker share one ReadIndex request, see [`coalesce`].
 //!
-//! Every request has a timeout. The thread that should complete it may be blocked on a disk, so the worker, which never is,
-//! enforces the timeout itself.
+//! Every request has a timeout. The thread that should complete it may be blocked on a disk, so the worker, which never
+//! is, enforces the timeout itself.
 //!
 //! Bounds: [`WAITING_MAX`] requests per worker. A mailbox never holds more results than its worker has issued tickets.
 
@@ -23,8 +23,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::MissedTickBehavior;
 
-/// Requests that may wait on one I/O worker. It stops a client that opens streams without end. Normally the limit on the apply
-/// backlog refuses long before.
+/// Requests that may wait on one I/O worker. It stops a client that opens streams without end. Normally the limit on
+/// the apply backlog refuses long before.
 const WAITING_MAX: usize = 65_536;
 /// How often an I/O worker checks for requests that timed out.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -34,8 +34,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 pub struct Ticket {
     worker: u16,
     slot: u32,
-    /// Distinguishes this use of the slot from earlier ones. A cancelled request frees its slot, and its late result must not
-    /// reach the next holder.
+    /// Distinguishes this use of the slot from earlier ones. A cancelled request frees its slot, and its late result
+    /// must not reach the next holder.
     generation: u32,
 }
 
@@ -71,9 +71,9 @@ impl Mailboxes {
         u16::try_from(self.0.len()).expect("built from a u16")
     }
 
-    /// Makes the calling thread the I/O worker with this number, and dispatches its results until the runtime stops. A request
-    /// without a result times out at most a second after `timeout`. The raft thread enforces the same timeout to the tick, so
-    /// it gets the chance to report the cause first.
+    /// Makes the calling thread the I/O worker with this number, and dispatches its results until the runtime stops. A
+    /// request without a result times out at most a second after `timeout`. The raft thread enforces the same timeout
+    /// to the tick, so it gets the chance to report the cause first.
     ///
     /// Spawn this once on each worker's runtime, before the worker serves.
     pub async fn run_worker(self, worker: u16, timeout: Duration) {
@@ -268,8 +268,9 @@ impl Drop for PendingResult {
     }
 }
 
-/// Coalesces identical requests: runs one future for all that arrive together, and returns this request's share of the result.
-/// The future starts after every request that the worker has already read has had its turn. Call this on an I/O worker.
+/// Coalesces identical requests: runs one future for all that arrive together, and returns this request's share of the
+/// result. The future starts after every request that the worker has already read has had its turn. Call this on an I/O
+/// worker.
 ///
 /// # Errors
 /// `TooManyRequests` when [`WAITING_MAX`] requests wait already.

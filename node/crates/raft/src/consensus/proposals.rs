@@ -1,10 +1,11 @@
 //! Tracks this member's proposals until they are committed, whichever member leads.
 //!
-//! A leader appends a proposal to its own log, and finds the waiter by the entry's index and term. A follower forwards it with a
-//! request id that is also in the entry, and finds the waiter by that id when the entry is committed. The leader's [`Placement`]
-//! only serves to detect early that another leader overwrote the entry. While there is no leader a proposal is held, as in etcd.
-//! A proposal is forwarded again only if a leader has declined it, because any other retry could apply it twice. If the leader's
-//! process has exited, the waiter is failed once the next leader's log shows that the proposal is not in it.
+//! A leader appends a proposal to its own log, and finds the waiter by the entry's index and term. A follower forwards
+//! it with a request id that is also in the entry, and finds the waiter by that id when the entry is committed. The
+//! leader's [`Placement`] only serves to detect early that another leader overwrote the entry. While there is no leader
+//! a proposal is held, as in etcd. A proposal is forwarded again only if a leader has declined it, because any other
+//! retry could apply it twice. If the leader's process has exited, the waiter is failed once the next leader's log
+//! shows that the proposal is not in it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -201,7 +202,8 @@ impl Proposals {
         Some(sent)
     }
 
-    /// Records that this leader's process exited in `term`. Proposals forwarded to it are in the log by now, or never will be.
+    /// Records that this leader's process exited in `term`. Proposals forwarded to it are in the log by now, or never
+    /// will be.
     pub(super) fn orphan(&mut self, leader: MemberId, term: Term) {
         for sent in self.sent.values_mut().filter(|sent| sent.leader == leader) {
             sent.is_orphan = true;
@@ -209,7 +211,8 @@ impl Proposals {
         }
     }
 
-    /// Handles a leader's response to forwarded proposals. `dispatched` is the last index passed to [`Proposals::waiter_of`].
+    /// Handles a leader's response to forwarded proposals. `dispatched` is the last index passed to
+    /// [`Proposals::waiter_of`].
     pub(super) fn handle_placement(&mut self, placement: &Placement, dispatched: Index, effects: &mut Effects) {
         match placement.outcome {
             Ok(EntryPosition { index, .. }) => {
@@ -244,7 +247,8 @@ impl Proposals {
         }
     }
 
-    /// Skips the entries up to `index`, which a Raft snapshot covers. The outcome of the proposals among them is unknown.
+    /// Skips the entries up to `index`, which a Raft snapshot covers. The outcome of the proposals among them is
+    /// unknown.
     pub(super) fn skip_to(&mut self, index: Index, effects: &mut Effects) {
         while let Some(first) = self.in_log.pop_front_if(|first| first.index <= index) {
             effects.fail_proposal(first.waiter, Refusal::Timeout);

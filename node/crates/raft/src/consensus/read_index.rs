@@ -1,9 +1,9 @@
 //! Linearizable reads by ReadIndex: rounds in which a quorum confirms that the leader still leads.
 //!
-//! All reads that wait when a round begins share it. With several voters, one round runs at a time. Reads that arrive meanwhile
-//! form the next, so one round of messages serves any number of reads. A context (member, boot nonce, counter) is sent only once,
-//! because an older round could answer a resent one (etcd#20418). A read waits while there is no leader or the leader has not
-//! committed in its term, because raft-rs would drop it silently.
+//! All reads that wait when a round begins share it. With several voters, one round runs at a time. Reads that arrive
+//! meanwhile form the next, so one round of messages serves any number of reads. A context (member, boot nonce,
+//! counter) is sent only once, because an older round could answer a resent one (etcd#20418). A read waits while there
+//! is no leader or the leader has not committed in its term, because raft-rs would drop it silently.
 
 use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_state::refusal::Refusal;
@@ -32,8 +32,8 @@ struct WaitingRead {
 
 struct ReadRound {
     waiters: Vec<WaitingRead>,
-    /// The counters of all contexts sent for this round. A round trip may take longer than the retry interval, so a response to
-    /// any of them counts.
+    /// The counters of all contexts sent for this round. A round trip may take longer than the retry interval, so a
+    /// response to any of them counts.
     counters: Vec<u64>,
     retry_ticks: u64,
     /// Whether the round must be retried.
@@ -45,8 +45,8 @@ impl PendingReads {
         self.new.push(WaitingRead { waiter, deadline_ticks });
     }
 
-    /// Retries a late round, or else begins one for all waiting reads. With several voters, no round begins while another runs.
-    /// Returns the counter for the context.
+    /// Retries a late round, or else begins one for all waiting reads. With several voters, no round begins while
+    /// another runs. Returns the counter for the context.
     pub(super) fn begin(&mut self, is_sole_voter: bool, retry_ticks: u64) -> Option<u64> {
         let late = self.inflight.iter().position(|round| round.needs_retry);
         if late.is_none() && (self.new.is_empty() || !(is_sole_voter || self.inflight.is_empty())) {
@@ -67,7 +67,8 @@ impl PendingReads {
         Some(self.counter)
     }
 
-    /// Records a commit in this term. Before its first commit a leader drops ReadIndex requests, so running rounds are retried.
+    /// Records a commit in this term. Before its first commit a leader drops ReadIndex requests, so running rounds are
+    /// retried.
     pub(super) fn record_commit(&mut self, term: Term) {
         if std::mem::replace(&mut self.committed_term, term) != term {
             self.inflight.iter_mut().for_each(|round| round.needs_retry = true);

@@ -1,7 +1,7 @@
 //! One round of the raft thread: it passes the queued events to the driver, and executes the driver's effects.
 //!
-//! Safety depends on the order of the effects, so only this module defines it. The server and the simulation both run this code,
-//! each with its own [`RaftIo`].
+//! Safety depends on the order of the effects, so only this module defines it. The server and the simulation both run
+//! this code, each with its own [`RaftIo`].
 //!
 //! ```text
 //!               messages           appends         committed entries
@@ -10,9 +10,9 @@
 //!               +--------------- persisted      reads at their index
 //! ```
 //!
-//! Entries that arrive during a write form the next round, so batches grow with load. A sole voter with an idle WAL writes and
-//! applies a single entry at once, on the raft thread. The hops to two other threads would cost more than they save (measured
-//! with one client: p50 0.14 ms against 0.23 ms).
+//! Entries that arrive during a write form the next round, so batches grow with load. A sole voter with an idle WAL
+//! writes and applies a single entry at once, on the raft thread. The hops to two other threads would cost more than
+//! they save (measured with one client: p50 0.14 ms against 0.23 ms).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -229,8 +229,8 @@ impl<O: RaftIo> RaftRound<O> {
         wrote
     }
 
-    /// Sends to peers. Proposals that can't be forwarded return as declined. A dropped Raft message is not reported: Raft detects
-    /// the loss at the next one. A report would resend the earlier messages, which may still be queued.
+    /// Sends to peers. Proposals that can't be forwarded return as declined. A dropped Raft message is not reported:
+    /// Raft detects the loss at the next one. A report would resend the earlier messages, which may still be queued.
     fn send(&mut self, messages: &[Message], forwards: Vec<ForwardBatch>, placements: Vec<(MemberId, Placement)>) {
         let RoundParts { io, inbox, .. } = &mut self.parts;
         for message in messages {
@@ -253,7 +253,8 @@ impl<O: RaftIo> RaftRound<O> {
         }
     }
 
-    /// Writes appends inline, or queues them for the WAL thread. Returns true after an inline write: more effects may follow.
+    /// Writes appends inline, or queues them for the WAL thread. Returns true after an inline write: more effects may
+    /// follow.
     fn write(&mut self, appends: Vec<WalAppend>) -> bool {
         let RoundParts { driver, io, shared, .. } = &mut self.parts;
         let mut wrote = false;
@@ -272,8 +273,8 @@ impl<O: RaftIo> RaftRound<O> {
         wrote
     }
 
-    /// Passes committed entries and reads to the apply thread. An idle sole voter applies a single entry inline, because it has
-    /// no peer to serve. Reads whose index is applied already complete at once.
+    /// Passes committed entries and reads to the apply thread. An idle sole voter applies a single entry inline,
+    /// because it has no peer to serve. Reads whose index is applied already complete at once.
     fn dispatch(&mut self, committed: Vec<CommittedEntry>, mut reads: Vec<(Index, Waiter)>) {
         let RoundParts { driver, apply, delivery, shared, io, .. } = &mut self.parts;
         io.before_apply(&committed);

@@ -1,11 +1,11 @@
 //! The raft thread and the WAL thread of the server.
 //!
-//! The raft thread drains its inbox and runs a [`RaftRound`]. The WAL thread writes what rounds queue for it. This module supplies a
-//! round's environment in the server: threads, connections and the clock.
+//! The raft thread drains its inbox and runs a [`RaftRound`]. The WAL thread writes what rounds queue for it. This
+//! module supplies a round's environment in the server: threads, connections and the clock.
 //!
-//! With several voters the raft thread never waits for a disk or for the WAL thread: a leader must send heartbeats, and waiters
-//! must get their timeouts. The driver bounds the WAL's backlog. A sole voter that writes inline may stall with its disk. The
-//! I/O workers then time out its clients (see [`super::pending`]).
+//! With several voters the raft thread never waits for a disk or for the WAL thread: a leader must send heartbeats, and
+//! waiters must get their timeouts. The driver bounds the WAL's backlog. A sole voter that writes inline may stall with
+//! its disk. The I/O workers then time out its clients (see [`super::pending`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -161,8 +161,8 @@ impl WalThread {
         true
     }
 
-    /// Retries a write until the disk has space. Gives up only when the server stops, and then the append was never acknowledged.
-    /// Nothing may be written after that, because the WAL would have a gap.
+    /// Retries a write until the disk has space. Gives up only when the server stops, and then the append was never
+    /// acknowledged. Nothing may be written after that, because the WAL would have a gap.
     fn write(&self, append: &WalAppend) -> bool {
         while !self.writer.write(append).unwrap_or_else(|error| exit_on(&error)) {
             if self.stopping.load(Ordering::Acquire) {
@@ -221,8 +221,8 @@ struct ServerIo {
     local: String,
     /// When the oldest unanswered heartbeat to each member was sent.
     heartbeats: BTreeMap<u64, Instant>,
-    /// The cached metrics of each peer that has answered a heartbeat. A lookup per response is too slow, because ReadIndex causes
-    /// thousands of heartbeats a second.
+    /// The cached metrics of each peer that has answered a heartbeat. A lookup per response is too slow, because
+    /// ReadIndex causes thousands of heartbeats a second.
     peer_metrics: BTreeMap<u64, metrics::PeerMetrics>,
     monitor: HeartbeatMonitor,
     on_conflict: Box<dyn Fn(LogConflict) + Send>,
@@ -290,8 +290,8 @@ impl RaftIo for ServerIo {
     }
 
     fn enqueue(&mut self, job: WalJob) {
-        // Not `expect`, which would print the job's entries. The WAL thread exits first only at a stop on a full disk, and the
-        // remaining appends were never acknowledged.
+        // Not `expect`, which would print the job's entries. The WAL thread exits first only at a stop on a full disk,
+        // and the remaining appends were never acknowledged.
         self.jobs.send(job).ok();
     }
 

@@ -1,7 +1,8 @@
 //! Writes the raft thread's appends and log compactions to the WAL, in order.
 //!
-//! The WAL thread runs one [`WalJob`] after the other. Consecutive queued appends become one write with one sync (group commit).
-//! A sole voter's raft thread writes by itself while the WAL thread is idle. The simulation calls the same code.
+//! The WAL thread runs one [`WalJob`] after the other. Consecutive queued appends become one write with one sync (group
+//! commit). A sole voter's raft thread writes by itself while the WAL thread is idle. The simulation calls the same
+//! code.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +26,8 @@ pub enum WalJob {
     Compact(LogCompaction),
 }
 
-/// Merges the queued appends into `append`. `next` yields the next queued job. Returns the first job that can't be merged.
+/// Merges the queued appends into `append`. `next` yields the next queued job. Returns the first job that can't be
+/// merged.
 pub fn join_queued(append: &mut WalAppend, mut next: impl FnMut() -> Option<WalJob>) -> Option<WalJob> {
     let mut bytes = append.payload_bytes();
     loop {
@@ -40,8 +42,8 @@ pub fn join_queued(append: &mut WalAppend, mut next: impl FnMut() -> Option<WalJ
 }
 
 /// The writing side of the WAL. Cheap to clone.
-// A lock, because a sole voter's raft thread writes by itself while the WAL thread is idle. The numbers of the issued and the
-// persisted appends keep the two from ever contending.
+// A lock, because a sole voter's raft thread writes by itself while the WAL thread is idle. The numbers of the issued
+// and the persisted appends keep the two from ever contending.
 #[derive(Clone)]
 pub struct WalWriter {
     wal: Arc<Mutex<Log>>,
@@ -112,9 +114,9 @@ impl WalWriter {
         wal.append(&append.entries, append.hard_state.as_ref(), append.sync)
     }
 
-    /// Truncates the head of the WAL. On a full disk this waits for the next compaction, and nothing is lost. If the WAL is too
-    /// long, it also drops the entries retained for lagging members, which then get a Raft snapshot. On a low disk it drops all
-    /// that the store has.
+    /// Truncates the head of the WAL. On a full disk this waits for the next compaction, and nothing is lost. If the
+    /// WAL is too long, it also drops the entries retained for lagging members, which then get a Raft snapshot. On a
+    /// low disk it drops all that the store has.
     ///
     /// # Errors
     /// The same as for [`WalWriter::write`].

@@ -1,7 +1,7 @@
 //! The encoding of Raft messages, forwarded proposals and their placements.
 //!
-//! The format is Kuorum's own. raft-rs could write protobuf, but through protobuf 2.x, whose decoder must never see bytes from a
-//! network (RUSTSEC-2024-0437). All numbers are little-endian and of fixed width:
+//! The format is Kuorum's own. raft-rs could write protobuf, but through protobuf 2.x, whose decoder must never see
+//! bytes from a network (RUSTSEC-2024-0437). All numbers are little-endian and of fixed width:
 //!
 //! ```text
 //! message  kind u8, flags u8 (1: reject), to, from, term, log_term, index, commit, commit_term, request_snapshot,
@@ -12,8 +12,8 @@
 //!          index u64, term u64, request ids: u64 each
 //! ```
 //!
-//! [`decode`] trusts nothing. A message that it returns is of a type that peers may send, and its entries follow each other and
-//! the message's index. The driver makes the checks that need the receiver's own log.
+//! [`decode`] trusts nothing. A message that it returns is of a type that peers may send, and its entries follow each
+//! other and the message's index. The driver makes the checks that need the receiver's own log.
 
 use bytes::{Buf, BufMut, Bytes};
 use kuorum_state::cluster::MemberChange;
@@ -227,7 +227,8 @@ pub(crate) fn decode_forward(mut bytes: &[u8]) -> Result<Vec<ProposalPayload>, &
         if data.is_empty() {
             return Err("with an empty command");
         }
-        // Decodes and re-encodes a ConfChange, because raft-rs reads it with a decoder that must see no bytes from a network.
+        // Decodes and re-encodes a ConfChange, because raft-rs reads it with a decoder that must see no bytes from a
+        // network.
         let data = match kind {
             EntryKind::Normal => data,
             _ => MemberChange::decode(&data).map_err(|_| "with a malformed ConfChange")?.encode(request_id),

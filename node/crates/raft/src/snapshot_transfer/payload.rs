@@ -69,8 +69,8 @@ pub(super) fn encode_record((key, value): &Record, out: &mut Vec<u8>) {
     }
 }
 
-/// Encodes the approximate size of the store on disk, under the key of the identity record. No member imports that record, so a
-/// receiver that does not know about the size skips it.
+/// Encodes the approximate size of the store on disk, under the key of the identity record. No member imports that
+/// record, so a receiver that does not know about the size skips it.
 pub(super) fn encode_size(bytes: u64, out: &mut Vec<u8>) {
     encode_keyspace(Keyspace::Sys, out);
     encode_record(&(Bytes::from_static(cluster::IDENTITY_KEY), Bytes::copy_from_slice(&bytes.to_le_bytes())), out);

@@ -165,8 +165,8 @@ impl SnapshotReceiver {
         Ok(())
     }
 
-    /// Takes out an earlier snapshot that Raft no longer needs. The newest one stays unless it is applied: Raft may have just
-    /// accepted it, and the apply thread then needs it.
+    /// Takes out an earlier snapshot that Raft no longer needs. The newest one stays unless it is applied: Raft may
+    /// have just accepted it, and the apply thread then needs it.
     fn take_obsolete(&self) -> Option<ReceivedSnapshot> {
         let applied = self.0.shared.applied();
         let received = &mut self.0.state.lock().received;
@@ -215,8 +215,8 @@ fn no_space(dir: &Path, store_bytes: u64) -> io::Error {
         false => "",
     };
     let text = format!(
-        "{}: it takes about {needed_mib} MiB, and the member has {left_mib} MiB beside the reserve for writes; free space on its \
-         disk or enlarge it{rebuild}",
+        "{}: it takes about {needed_mib} MiB, and the member has {left_mib} MiB beside the reserve for writes; free \
+         space on its disk or enlarge it{rebuild}",
         payload::NO_SPACE
     );
     io::Error::new(io::ErrorKind::StorageFull, text)

@@ -1,4 +1,5 @@
-//! The sender of a Raft snapshot. The leader exports its store when Raft asks, and streams it to the member that Raft names.
+//! The sender of a Raft snapshot. The leader exports its store when Raft asks, and streams it to the member that Raft
+//! names.
 
 use std::io;
 use std::sync::Arc;
@@ -25,7 +26,8 @@ const FRAME_BYTES: usize = 256 << 10;
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The backoff after a failed transfer.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(3);
-/// The backoff after a member lacked disk space, which an operator must free. Other members that need a snapshot wait too.
+/// The backoff after a member lacked disk space, which an operator must free. Other members that need a snapshot wait
+/// too.
 const NO_SPACE_BACKOFF: Duration = Duration::from_secs(30);
 /// How often the sender checks that the receiver is still a member, while it waits for the acknowledgement.
 const ACK_POLL_INTERVAL: Duration = Duration::from_secs(5);

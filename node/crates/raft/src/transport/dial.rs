@@ -130,8 +130,8 @@ impl PeerAddress {
         socket.connect_timeout(&(*address).into(), DIAL_TIMEOUT)?;
         let connection = TcpStream::from(socket);
         connection.set_nodelay(true)?;
-        // A network that drops all packets fails no write. Without this timeout the connection would look alive for a quarter of
-        // an hour, and recover only a minute after the network.
+        // A network that drops all packets fails no write. Without this timeout the connection would look alive for a
+        // quarter of an hour, and recover only a minute after the network.
         let dead_after_ms = u32::try_from(IO_TIMEOUT.as_millis()).expect("seconds fit");
         set_tcp_user_timeout(&connection, dead_after_ms)?;
         // A side that waits for a response writes nothing, so only keepalives detect that the peer has lost power.

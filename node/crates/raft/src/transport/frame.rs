@@ -4,14 +4,15 @@
 //! length u32 (of kind and payload)   crc32c u32 (of kind and payload)   kind u8   payload
 //! ```
 //!
-//! Numbers are little-endian. An invalid frame closes the connection, because the start of the next frame is then unknown.
+//! Numbers are little-endian. An invalid frame closes the connection, because the start of the next frame is then
+//! unknown.
 
 use std::io::{self, Read};
 
 /// Bytes of length and checksum.
 const HEADER_BYTES: usize = 8;
-/// Kind and payload of one frame. An append holds some mebibytes of entries, or a single larger one; a request of more than
-/// this many bytes can't be replicated.
+/// Kind and payload of one frame. An append holds some mebibytes of entries, or a single larger one; a request of more
+/// than this many bytes can't be replicated.
 pub(super) const FRAME_BYTES_MAX: usize = 512 << 20;
 /// Bytes requested in one read. Small under the fuzzer, so that its short inputs make the buffer grow and move.
 const READ_BYTES: usize = if cfg!(fuzzing) { 32 } else { 256 << 10 };
@@ -48,8 +49,8 @@ pub enum FrameKind {
     Taken,
     /// The cluster's feature level, as u32. The receiver raises its fence before it reads on. Never sent at level 0.
     Level,
-    /// Like `Hello`, but the caller offers the connection to the receiver, which answers with a handshake of its own or closes it.
-    /// Only for a peer whose `Welcome` has said that it takes offers.
+    /// Like `Hello`, but the caller offers the connection to the receiver, which answers with a handshake of its own or
+    /// closes it. Only for a peer whose `Welcome` has said that it takes offers.
     Offer,
     /// Asks the peer that has offered this connection to offer another, for a snapshot transfer.
     OfferRequest,
@@ -165,7 +166,8 @@ impl<R: Read> FrameReader<R> {
         Ok(Some(length))
     }
 
-    /// Reads more of the frame at `start`, which is `wanted` bytes long. Allocates as bytes arrive, not by the claimed length.
+    /// Reads more of the frame at `start`, which is `wanted` bytes long. Allocates as bytes arrive, not by the claimed
+    /// length.
     fn fill(&mut self, wanted: usize) -> io::Result<()> {
         if self.start == self.end {
             (self.start, self.end) = (0, 0);

@@ -6,8 +6,8 @@
 //! answered by a Welcome frame: highest feature level u32 and flags u8, or a Refused frame: reason u8 and a sentence
 //! ```
 //!
-//! Builds from before feature levels refuse any other Hello, but skip empty URLs: hence the commas. Their Welcome is empty. Builds
-//! from before [offers](super::route) send no flags, and ignore them.
+//! Builds from before feature levels refuse any other Hello, but skip empty URLs: hence the commas. Their Welcome is
+//! empty. Builds from before [offers](super::route) send no flags, and ignore them.
 
 use bytes::{Buf, BufMut};
 use kuorum_state::cluster::{ClusterId, Level, MemberId};
@@ -74,7 +74,8 @@ pub enum RefusalReason {
     Wiped,
     /// The sender speaks another protocol, or does not know the cluster's feature level.
     Protocol,
-    /// `--force-new-cluster` has dropped the sender, which may be one of a healthy majority. Older builds read this as `Protocol`.
+    /// `--force-new-cluster` has dropped the sender, which may be one of a healthy majority. Older builds read this as
+    /// `Protocol`.
     ForcedOut,
 }
 
@@ -150,8 +151,8 @@ pub fn check_level(peer: MemberId, level_max: Level, level: Level) -> Result<(),
         return Ok(());
     }
     Err(format!(
-        "member {peer} knows feature levels up to {level_max}, and the cluster is finalized at level {level}: start that \
-         member with a newer build of Kuorum, and without --max-feature-level"
+        "member {peer} knows feature levels up to {level_max}, and the cluster is finalized at level {level}: start \
+         that member with a newer build of Kuorum, and without --max-feature-level"
     ))
 }
 

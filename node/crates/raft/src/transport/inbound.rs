@@ -23,10 +23,11 @@ use super::{IO_TIMEOUT, PeerHandler, Peers, PeersInner};
 /// [`HANDSHAKE_TIMEOUT`], or when this many newer ones have come.
 const HANDSHAKES_MAX: usize = 12;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The largest frame from a guest: several appends. A larger one ends the connection. By the next connection, a new member's log
-/// lists the leader.
+/// The largest frame from a guest: several appends. A larger one ends the connection. By the next connection, a new
+/// member's log lists the leader.
 const GUEST_FRAME_BYTES_MAX: usize = 8 << 20;
-/// How long a direct connection waits for the rest of the reversed one that it replaces. The peer closes that after one batch.
+/// How long a direct connection waits for the rest of the reversed one that it replaces. The peer closes that after one
+/// batch.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The inbound connections. Each peer has one for each stream, and a newer one closes the older.

@@ -1,7 +1,7 @@
 //! The outbound link to one peer for one stream: a queue, and the connection to which it is written.
 //!
-//! Sending never blocks. A frame that can't be sent is dropped, as on a network: Raft retries, and the sender of a request is
-//! notified. Urgent frames overtake bulk frames.
+//! Sending never blocks. A frame that can't be sent is dropped, as on a network: Raft retries, and the sender of a
+//! request is notified. Urgent frames overtake bulk frames.
 //!
 //! - [`dialer`]: the link's thread, which dials the peer
 //! - [`reversed`]: connections that the peer offers
@@ -38,8 +38,8 @@ const UNCONNECTED_BYTES_MAX: usize = 1 << 20;
 /// The reconnect backoff. It is short at first, because a member that restarts is soon back.
 pub(super) const BACKOFF_MIN: Duration = Duration::from_millis(50);
 pub const REDIAL_MAX: Duration = Duration::from_millis(500);
-/// The longest backoff while nothing listens at the peer's address. It is etcd's rate of dialling. A member that returns without
-/// its data learns of that only from a call, and waits for one.
+/// The longest backoff while nothing listens at the peer's address. It is etcd's rate of dialling. A member that
+/// returns without its data learns of that only from a call, and waits for one.
 pub const REDIAL_NOT_LISTENING_MAX: Duration = Duration::from_millis(100);
 /// How many claimed URLs are tried. Seven members with two URLs each may have swapped addresses.
 const CLAIMED_MAX: usize = 12;
@@ -80,8 +80,8 @@ struct LinkQueue {
     awaited_transfer: Option<Sender<PeerSocket>>,
     urls: Vec<String>,
     local_urls: Vec<String>,
-    /// URLs that the peer claimed in its handshake, or may have moved to. This member may have missed their ConfChange. But
-    /// anyone can connect and make such a claim.
+    /// URLs that the peer claimed in its handshake, or may have moved to. This member may have missed their ConfChange.
+    /// But anyone can connect and make such a claim.
     claimed_urls: Vec<String>,
     /// The connection must be probed.
     should_probe: bool,
@@ -240,7 +240,8 @@ impl LinkQueue {
         self.connection.as_ref().map(|connection| connection.serial)
     }
 
-    /// The URL for a dial attempt, and whether it is a claimed one. After a failure, every second attempt uses a claimed URL.
+    /// The URL for a dial attempt, and whether it is a claimed one. After a failure, every second attempt uses a
+    /// claimed URL.
     fn url(&self, attempt: usize, failed: usize) -> Option<(&String, bool)> {
         let is_claimed = failed % 2 == 1 && !self.claimed_urls.is_empty();
         let urls = if is_claimed { &self.claimed_urls } else { &self.urls };
@@ -268,8 +269,8 @@ impl LinkShared {
         if std::mem::take(&mut queue.should_probe) { Taken::Suspect } else { Taken::Frames }
     }
 
-    /// Backs off between two attempts. Returns `None` at once when the link stops. An inbound connection from the peer ends the
-    /// backoff after [`BACKOFF_MIN`], which still limits the rate if connections keep failing.
+    /// Backs off between two attempts. Returns `None` at once when the link stops. An inbound connection from the peer
+    /// ends the backoff after [`BACKOFF_MIN`], which still limits the rate if connections keep failing.
     fn backoff(&self, backoff: Duration) -> Option<()> {
         let mut queue = self.queue.lock();
         self.redial.wait_while_for(&mut queue, |queue| !queue.stopping, backoff.min(BACKOFF_MIN));

@@ -1,8 +1,10 @@
-//! Decides which connection carries a member's frames to a peer. These are pure functions, which the simulation runs too.
+//! Decides which connection carries a member's frames to a peer. These are pure functions, which the simulation runs
+//! too.
 //!
-//! A member normally writes to a connection that it has dialled. If a firewall or NAT keeps it from dialling a peer that can dial
-//! it, that peer *offers* a connection. The member then makes the usual handshake on it, and writes to it as if it had dialled. So
-//! each side checks the other as on any connection. The member goes on dialling, and returns to its own connection when it can.
+//! A member normally writes to a connection that it has dialled. If a firewall or NAT keeps it from dialling a peer
+//! that can dial it, that peer *offers* a connection. The member then makes the usual handshake on it, and writes to it
+//! as if it had dialled. So each side checks the other as on any connection. The member goes on dialling, and returns
+//! to its own connection when it can.
 
 /// How long a connected peer may fail to dial back before it gets an offer. It redials within 50 ms of a call.
 pub const OFFER_AFTER_MS: u64 = 1_000;
@@ -29,7 +31,8 @@ impl DialBack {
         Self { missing_since_ms: Some(now_ms) }
     }
 
-    /// Takes the route of the peer's connection to this member, if it has one. Returns whether to offer it a connection.
+    /// Takes the route of the peer's connection to this member, if it has one. Returns whether to offer it a
+    /// connection.
     pub fn needs_offer(&mut self, inbound: Option<Route>, now_ms: u64) -> bool {
         if inbound == Some(Route::Direct) {
             self.missing_since_ms = None;
@@ -41,8 +44,8 @@ impl DialBack {
 }
 
 impl Route {
-    /// Whether a new connection of this route takes the place of the current one. Anyone can make an offer, so none displaces a
-    /// direct connection.
+    /// Whether a new connection of this route takes the place of the current one. Anyone can make an offer, so none
+    /// displaces a direct connection.
     pub fn replaces(self, current: Option<Self>) -> bool {
         self == Self::Direct || current != Some(Self::Direct)
     }

@@ -1,5 +1,5 @@
-//! A TCP or TLS connection to a peer. One thread reads and writes it, so nothing is shared. Other threads can only close it,
-//! through its [`SocketCloser`].
+//! A TCP or TLS connection to a peer. One thread reads and writes it, so nothing is shared. Other threads can only
+//! close it, through its [`SocketCloser`].
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpStream};

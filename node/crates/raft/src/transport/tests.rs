@@ -102,7 +102,8 @@ impl TestPeer {
         let identity = MemberIdentity { cluster_id: ClusterId(cluster), member_id: MemberId(id) };
         let recorder = Arc::clone(&handler);
         let peers = Peers::new(identity, LocalMember::for_tests(data_dir, vec![url.clone()]), members.clone(), handler);
-        // The server keeps this order too. A member that called earlier would be a guest, and be dialled at its claimed URL.
+        // The server keeps this order too. A member that called earlier would be a guest, and be dialled at its claimed
+        // URL.
         peers.sync_members().unwrap();
         std::thread::spawn({
             let peers = peers.clone();

@@ -1,7 +1,7 @@
 //! RBAC authorization of requests, with one check for every request type and nesting depth.
 //!
-//! The services call it before they call plugins, with this member's current users and leases. Apply calls it again with the
-//! state as of the entry, and that result is authoritative.
+//! The services call it before they call plugins, with this member's current users and leases. Apply calls it again
+//! with the state as of the entry, and that result is authoritative.
 
 use std::cell::OnceCell;
 
@@ -10,7 +10,8 @@ use kuorum_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnR
 use crate::auth::{AuthError, AuthState, Author, KeyAccess, KeyRights};
 use crate::lease::{LeaseId, Leases};
 
-/// The authorization of one request. The user is looked up at the first key. A request without keys needs no permission.
+/// The authorization of one request. The user is looked up at the first key. A request without keys needs no
+/// permission.
 pub struct PermissionCheck<'a> {
     state: &'a AuthState,
     author: &'a Author,

@@ -58,7 +58,8 @@ impl DiskUsage {
 
     /// The size of the store, less the bytes that a running defragmentation frees.
     pub(crate) fn allocated_bytes(&self) -> u64 {
-        // They are subtracted twice between the swap of the tables and the end of the defragmentation. That admits a bit more.
+        // They are subtracted twice between the swap of the tables and the end of the defragmentation. That admits a
+        // bit more.
         let reclaimable_bytes = self.0.reclaimable_bytes.load(Ordering::Acquire);
         self.0.allocated_bytes.load(Ordering::Acquire).saturating_sub(reclaimable_bytes)
     }
@@ -94,8 +95,9 @@ impl Default for FreeSpace {
 const WRITE_AMPLIFICATION: u64 = 3;
 /// The largest ordinary write: etcd's default request limit.
 pub(crate) const ORDINARY_WRITE_BYTES_MAX: u64 = 3 << 19;
-/// The free bytes above the reserve from which the alarm for low disks is cleared. They exceed by far what the largest ordinary
-/// write needs, so that the alarm does not flap. On a small disk they are 1/N of the reserve, and at least the minimum.
+/// The free bytes above the reserve from which the alarm for low disks is cleared. They exceed by far what the largest
+/// ordinary write needs, so that the alarm does not flap. On a small disk they are 1/N of the reserve, and at least the
+/// minimum.
 const MARGIN_BYTES_MAX: u64 = 24 << 20;
 const MARGIN_BYTES_MIN: u64 = 2 * WRITE_AMPLIFICATION * ORDINARY_WRITE_BYTES_MAX;
 const MARGIN_DIVISOR: u64 = 8;
@@ -143,8 +145,8 @@ impl FreeSpace {
         let fits = cost_bytes.saturating_mul(WRITE_AMPLIFICATION) < spare_bytes;
         if !fits && !self.0.is_logged.swap(true, Ordering::AcqRel) {
             error!(
-                "writes are refused: the disk is nearly full; free space on it, or delete keys and compact; writes then \
-                 resume by themselves",
+                "writes are refused: the disk is nearly full; free space on it, or delete keys and compact; writes \
+                 then resume by themselves",
                 spare_bytes = spare_bytes
             );
         }

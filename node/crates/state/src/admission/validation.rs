@@ -184,8 +184,8 @@ pub fn is_read_only(request: &TxnRequest) -> bool {
     operations(request).all(|operation| matches!(&operation.request, Some(request_op::Request::RequestRange(_))))
 }
 
-/// Whether the transaction has at least one operation and all are serializable reads. One that only compares, such as a check
-/// of who holds a lock, is linearizable.
+/// Whether the transaction has at least one operation and all are serializable reads. One that only compares, such as a
+/// check of who holds a lock, is linearizable.
 pub fn is_serializable(request: &TxnRequest) -> bool {
     let mut operations = operations(request).peekable();
     let is_serializable_read = |operation: &RequestOp| match &operation.request {

@@ -22,8 +22,8 @@ pub(super) struct AuthApplyState {
 }
 
 impl AuthApplyState {
-    /// Reloads users and roles from another store. A token stays valid if its user's password is unchanged. `switch_readers` switches
-    /// readers to that store.
+    /// Reloads users and roles from another store. A token stays valid if its user's password is unchanged.
+    /// `switch_readers` switches readers to that store.
     pub(super) fn replace(&mut self, store: &Store, switch_readers: impl FnOnce()) -> Result<(), StorageError> {
         let records = store.sys_scan(RECORD_PREFIX)?;
         if let Some(tokens) = &self.tokens {
@@ -51,8 +51,8 @@ impl Applier {
             return Ok(());
         }
         let mut author = Author { user: header.username.clone(), revision: header.auth_revision };
-        // Only etcd puts the request id here. After a takeover, other members have its outcome, so its rules count: a later auth
-        // revision is valid, and root revokes leases at any.
+        // Only etcd puts the request id here. After a takeover, other members have its outcome, so its rules count: a
+        // later auth revision is valid, and root revokes leases at any.
         let is_root_revoke = || matches!(command, Command::LeaseRevoke(_)) && users.check_root(&author).is_ok();
         if header.id != 0 && (author.revision > users.revision() || is_root_revoke()) {
             author.revision = users.revision();
@@ -65,7 +65,8 @@ impl Applier {
             Command::LeaseRevoke(revoke) => check.lease(KeyAccess::Write, LeaseId(revoke.id)),
             // Authorized in `apply_auth_change`.
             Command::Auth(_)
-            // Authorized only in the API layer, as in etcd: only root may request these, or the cluster proposes them itself.
+            // Authorized only in the API layer, as in etcd: only root may request these, or the cluster proposes them
+            // itself.
             | Command::Compact(_)
             | Command::LeaseGrant(_)
             | Command::LeaseCheckpoint(_)

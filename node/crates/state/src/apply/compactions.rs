@@ -22,8 +22,8 @@ impl CompactionQueue {
         compactions
     }
 
-    /// Never blocks, because writes would block too. A full queue drops its oldest compaction: later ones remove the same
-    /// records, and its hash would be evicted before they finish.
+    /// Never blocks, because writes would block too. A full queue drops its oldest compaction: later ones remove the
+    /// same records, and its hash would be evicted before they finish.
     pub fn push(&self, mut to: Revision) {
         while let Err(TrySendError::Full(refused)) = self.sender.try_send(to) {
             self.due.try_recv().ok();

@@ -1,8 +1,8 @@
 //! Evaluates the compares of a transaction, within a budget.
 //!
-//! Every member evaluates the compares of a write transaction on its apply thread, so their cost is bounded. The bound depends
-//! only on the store's contents, so all members refuse the same transactions. Most range compares scan nothing: the key index
-//! knows the minimum and maximum of each numeric field over a range.
+//! Every member evaluates the compares of a write transaction on its apply thread, so their cost is bounded. The bound
+//! depends only on the store's contents, so all members refuse the same transactions. Most range compares scan nothing:
+//! the key index knows the minimum and maximum of each numeric field over a range.
 
 use std::cmp::Ordering;
 use std::ops::ControlFlow;

@@ -1,8 +1,8 @@
 //! Deferred reads for the response to a write: ranges inside a transaction, and `prev_kv` of puts and deletes.
 //!
-//! These results are not replicated state, so only the proposing member computes them. Its apply thread fills in what is in
-//! memory. It records every other read, with the change as of which to read. The waiting request runs those reads after the
-//! commit, see [`DeferredReply::read`].
+//! These results are not replicated state, so only the proposing member computes them. Its apply thread fills in what
+//! is in memory. It records every other read, with the change as of which to read. The waiting request runs those reads
+//! after the commit, see [`DeferredReply::read`].
 
 use std::iter::Peekable;
 use std::slice::Iter;
@@ -113,7 +113,8 @@ impl ResponseReads {
         }
         let last = txn.last_change();
         for read in reads.iter_mut().filter(|read| read.at == last) {
-            // No later change has this revision. So the read can use the path for the current revision, if it still is current.
+            // No later change has this revision. So the read can use the path for the current revision, if it still is
+            // current.
             read.at = ChangeId::end_of(last.main);
         }
         Reply::Deferred(Box::new(DeferredReply { reply, reads, view: txn.batch_view() }))

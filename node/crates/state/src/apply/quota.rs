@@ -1,7 +1,7 @@
 //! Applies quota changes to the store's prefix limits and to the alarms.
 //!
-//! A plugin's decision lasts while a revision of that plugin is enforced. So the entry that switches the plugin off also
-//! removes its limits and its alarm.
+//! A plugin's decision lasts while a revision of that plugin is enforced. So the entry that switches the plugin off
+//! also removes its limits and its alarm.
 
 use kuorum_proto::etcdserverpb::{AlarmType, RequestOp, TxnRequest, request_op};
 use kuorum_proto::kuorum::v1::{QuotaCommand, QuotaDecision, quota_command};
@@ -43,7 +43,8 @@ impl Applier {
         if self.registry.quota().decision().is_some_and(is_stale) { self.decide(None) } else { Ok(()) }
     }
 
-    /// The alarm changes only when the decision does. So a disarmed alarm stays off until the plugin's decision changes.
+    /// The alarm changes only when the decision does. So a disarmed alarm stays off until the plugin's decision
+    /// changes.
     fn decide(&mut self, decision: Option<QuotaDecision>) -> Result<(), StorageError> {
         let quota = self.registry.quota().clone();
         let before = quota.decision();

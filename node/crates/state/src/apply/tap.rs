@@ -1,11 +1,11 @@
 //! Passes applied entries to incremental backups.
 //!
-//! Apply appends to a buffer, and the backup collector drains it several times a second. So a batch costs apply one almost
-//! uncontended lock and no wakeup. Apply never waits for the collector. If the collector is too slow, only index ranges are
-//! buffered, and it reads the entries from the WAL. [`RefusedEntries`] tells it which of those to skip.
+//! Apply appends to a buffer, and the backup collector drains it several times a second. So a batch costs apply one
+//! almost uncontended lock and no wakeup. Apply never waits for the collector. If the collector is too slow, only index
+//! ranges are buffered, and it reads the entries from the WAL. [`RefusedEntries`] tells it which of those to skip.
 //!
-//! Point-in-time restore needs the time of each entry. So entries are grouped into runs, each with its apply time. On a busy
-//! machine the collector may be seconds late without shifting those times.
+//! Point-in-time restore needs the time of each entry. So entries are grouped into runs, each with its apply time. On a
+//! busy machine the collector may be seconds late without shifting those times.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

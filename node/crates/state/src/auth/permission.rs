@@ -1,7 +1,7 @@
 //! A user's key permissions: the union of the permissions of the user's roles.
 //!
-//! Each role merges its own ranges, and its users share them. So memory grows with the sum of permissions and role grants, not
-//! with their product. A check never builds the union: it walks the ranges of all roles.
+//! Each role merges its own ranges, and its users share them. So memory grows with the sum of permissions and role
+//! grants, not with their product. A check never builds the union: it walks the ranges of all roles.
 
 use std::sync::Arc;
 

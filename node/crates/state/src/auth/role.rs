@@ -56,8 +56,8 @@ impl Role {
             return Err(AuthError::BadChange);
         }
         let permissions = self.permissions_mut();
-        // etcd finds an existing permission for the range only if it is the first with that key. Otherwise it keeps both, and the
-        // permission can't be narrowed.
+        // etcd finds an existing permission for the range only if it is the first with that key. Otherwise it keeps
+        // both, and the permission can't be narrowed.
         match permissions.iter_mut().find(|known| known.key == *key && known.range_end == *range_end) {
             Some(known) => known.perm_type = *perm_type,
             None => {

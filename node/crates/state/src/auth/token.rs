@@ -1,9 +1,9 @@
 //! Simple tokens: random strings that identify a logged-in user.
 //!
-//! A login goes through the Raft log, so every member knows its token. A token is a random string plus the index of that entry.
-//! The index tells a member whether it has yet to apply the login. Each member expires tokens by its own clock, passed in as
-//! `now_ms`: a token expires when it is unused on that member for its TTL. Tokens live only in memory, so clients log in again
-//! after a restart.
+//! A login goes through the Raft log, so every member knows its token. A token is a random string plus the index of
+//! that entry. The index tells a member whether it has yet to apply the login. Each member expires tokens by its own
+//! clock, passed in as `now_ms`: a token expires when it is unused on that member for its TTL. Tokens live only in
+//! memory, so clients log in again after a restart.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,8 +1,9 @@
 //! The published RBAC state, and its single writer.
 //!
-//! Permissions and data must be read as of the same commit, or a reader could see new data under old permissions. No lock spans
-//! a commit and a read. So, as with a seqlock, the writer marks the state as changing before the commit and publishes the new
-//! state after it. A reader takes the published state, reads, and then checks that it is [still current](Auth::is_current).
+//! Permissions and data must be read as of the same commit, or a reader could see new data under old permissions. No
+//! lock spans a commit and a read. So, as with a seqlock, the writer marks the state as changing before the commit and
+//! publishes the new state after it. A reader takes the published state, reads, and then checks that it is
+//! [still current](Auth::is_current).
 //!
 //! While authentication is off, a request costs two atomic loads.
 
@@ -26,7 +27,8 @@ pub struct Auth(Arc<PublishedAuth>);
 
 #[derive(Default)]
 struct PublishedAuth {
-    /// [`DISABLED`], [`CHANGING`], or the published auth revision. The only field that is read while authentication is off.
+    /// [`DISABLED`], [`CHANGING`], or the published auth revision. The only field that is read while authentication is
+    /// off.
     stamp: AtomicU64,
     // A lock, because I/O workers read while apply publishes. It is held for one pointer copy.
     state: RwLock<Arc<AuthState>>,
@@ -109,7 +111,8 @@ impl AuthWriter {
         }
     }
 
-    /// Loads another store's records. `switch_readers` switches readers to that store. Returns false if a record is corrupt.
+    /// Loads another store's records. `switch_readers` switches readers to that store. Returns false if a record is
+    /// corrupt.
     pub(crate) fn replace(&mut self, records: Vec<(Bytes, Bytes)>, switch_readers: impl FnOnce()) -> bool {
         let Some(state) = AuthState::from_records(records) else { return false };
         (self.state, self.is_changed) = (Arc::new(state), true);

@@ -1,9 +1,9 @@
 //! Membership changes: their rules, and their encoding as a ConfChange.
 //!
-//! An entry holds etcd's `ConfChange`, with the member as JSON in its context. The change type says only whether a member is
-//! removed, and the context says the rest. The reason is that raft-rs reads the type too, and refuses etcd's numbers for
-//! AddLearnerNode and UpdateNode. Apply validates a change against the members as of its entry, so every member decides alike.
-//! The learner limit is a flag of one member, so it travels in the entry.
+//! An entry holds etcd's `ConfChange`, with the member as JSON in its context. The change type says only whether a
+//! member is removed, and the context says the rest. The reason is that raft-rs reads the type too, and refuses etcd's
+//! numbers for AddLearnerNode and UpdateNode. Apply validates a change against the members as of its entry, so every
+//! member decides alike. The learner limit is a flag of one member, so it travels in the entry.
 
 use std::fmt;
 
@@ -171,8 +171,8 @@ impl MemberChange {
 /// The term of a cluster's bootstrap entries, as in etcd.
 pub const BOOTSTRAP_TERM: Term = Term::new(1);
 
-/// The first term of a cluster restored from a snapshot. It differs from [`BOOTSTRAP_TERM`], so the log of a member that was
-/// started without the snapshot does not match. The leader then sends that member a Raft snapshot.
+/// The first term of a cluster restored from a snapshot. It differs from [`BOOTSTRAP_TERM`], so the log of a member
+/// that was started without the snapshot does not match. The leader then sends that member a Raft snapshot.
 pub const RESTORED_TERM: Term = Term::new(2);
 
 /// The bootstrap entries of a new cluster's Raft log. They add the members one by one.

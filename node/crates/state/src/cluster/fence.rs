@@ -1,5 +1,5 @@
-//! The fence: the feature level for which this member's data directory is marked. Builds that do not know that level refuse
-//! the directory.
+//! The fence: the feature level for which this member's data directory is marked. Builds that do not know that level
+//! refuse the directory.
 //!
 //! The fence is local, and never below the cluster's level. The server supplies the function that writes it.
 

@@ -1,8 +1,9 @@
 //! The feature level: one replicated number that says which commands, records and frames members may use.
 //!
-//! A build knows the levels from 0 to [`Level::MAX`]. It writes and sends nothing of a level above the cluster's, so builds run
-//! side by side, and each can be rolled back. Raising the level takes two steps. First every member raises its
-//! [`Fence`](super::Fence), which keeps older builds off its data. Then a Raft entry sets the level. The level never falls.
+//! A build knows the levels from 0 to [`Level::MAX`]. It writes and sends nothing of a level above the cluster's, so
+//! builds run side by side, and each can be rolled back. Raising the level takes two steps. First every member raises
+//! its [`Fence`](super::Fence), which keeps older builds off its data. Then a Raft entry sets the level. The level
+//! never falls.
 
 use std::fmt;
 
@@ -135,8 +136,8 @@ impl fmt::Display for LevelError {
                 let (needed, name) = feature.describe();
                 write!(
                     f,
-                    "{name} needs feature level {needed}, and the cluster is at level {level}: upgrade all members, then run \
-                     `kuorum upgrade finalize`"
+                    "{name} needs feature level {needed}, and the cluster is at level {level}: upgrade all members, \
+                     then run `kuorum upgrade finalize`"
                 )
             }
             Self::Unconfirmed(member) => {
@@ -156,8 +157,8 @@ mod tests {
         assert_eq!(Level::MAX.require(Feature::PlaceholderRequest), Ok(()));
         assert_eq!(
             Level(0).require(Feature::PlaceholderRequest).unwrap_err().to_string(),
-            "a WAL for etcd's tools needs feature level 1, and the cluster is at level 0: upgrade all members, then run \
-             `kuorum upgrade finalize`"
+            "a WAL for etcd's tools needs feature level 1, and the cluster is at level 0: upgrade all members, then \
+             run `kuorum upgrade finalize`"
         );
     }
 }

@@ -1,8 +1,8 @@
 //! The cluster version, and downgrades to the previous minor version.
 //!
-//! An operator enables a downgrade, and the leader then lowers the cluster version, as in etcd. Running members do not change
-//! their behaviour. Snapshots then carry the lower version, so that the older etcd accepts them. Cancelling the downgrade
-//! raises the version again.
+//! An operator enables a downgrade, and the leader then lowers the cluster version, as in etcd. Running members do not
+//! change their behaviour. Snapshots then carry the lower version, so that the older etcd accepts them. Cancelling the
+//! downgrade raises the version again.
 
 use std::fmt;
 

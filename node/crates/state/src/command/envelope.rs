@@ -1,8 +1,8 @@
 //! Checks the outermost fields of an entry, without decoding its request.
 //!
-//! Protobuf drops unknown fields silently, and a member that applied the rest would diverge. So an entry counts as known only
-//! if this build knows each outermost field, and everything in the header, where all of Kuorum's additions are. Unknown fields
-//! inside a request are allowed: etcd logs those that its clients send, and ignores them.
+//! Protobuf drops unknown fields silently, and a member that applied the rest would diverge. So an entry counts as
+//! known only if this build knows each outermost field, and everything in the header, where all of Kuorum's additions
+//! are. Unknown fields inside a request are allowed: etcd logs those that its clients send, and ignores them.
 
 use bytes::{Buf as _, Bytes};
 use kuorum_proto::etcdserverpb::RequestHeader;
@@ -13,8 +13,8 @@ use super::tags::{header_tag, request_tag};
 use super::{DecodeError, PLACEHOLDER, next_delimited, take_delimited};
 use crate::cluster::Level;
 
-/// Checks that an entry has a command, and nothing that this build does not know. Returns the feature level that the entry
-/// sets, if any. Does not recurse, so any thread may call it.
+/// Checks that an entry has a command, and nothing that this build does not know. Returns the feature level that the
+/// entry sets, if any. Does not recurse, so any thread may call it.
 ///
 /// # Errors
 /// `Unknown` for exactly those entries that would stop a member.

@@ -7,11 +7,11 @@
 //!     a day                                     today
 //! ```
 //!
-//! A backup is deleted only when no retained backup needs it. The newest verified backup and the newest backup of all are
-//! always retained, whatever a plugin requests.
+//! A backup is deleted only when no retained backup needs it. The newest verified backup and the newest backup of all
+//! are always retained, whatever a plugin requests.
 //!
-//! The wall clock may be wrong for a while. So backups are ordered by their content, intervals use the monotonic clock (see
-//! [`BackupAge`]), and retention has a clock of its own (see [`RetentionClock`]).
+//! The wall clock may be wrong for a while. So backups are ordered by their content, intervals use the monotonic clock
+//! (see [`BackupAge`]), and retention has a clock of its own (see [`RetentionClock`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,11 +22,12 @@ const NEXT_CALL_MS: u32 = 1_000;
 
 /// The minimum interval between backups that a plugin requests.
 const INTERVAL_MS_MIN: u64 = 60_000;
-/// By this much the interval may be shorter once the next minute has begun. Otherwise a backup in each minute would drift.
+/// By this much the interval may be shorter once the next minute has begun. Otherwise a backup in each minute would
+/// drift.
 const INTERVAL_SLACK_MS: u64 = 5_000;
 
-/// At this many backups the interval is stretched, so that at most twice as many are retained. A member lists all backups
-/// repeatedly, which costs time and memory.
+/// At this many backups the interval is stretched, so that at most twice as many are retained. A member lists all
+/// backups repeatedly, which costs time and memory.
 const BACKUPS_MAX: usize = 50_000;
 
 /// The tolerated clock skew between members.
@@ -35,8 +36,8 @@ pub(crate) const CLOCK_SKEW_MS_MAX: u64 = 3_600_000;
 /// How far a backup may be dated in the future. Past that a new chain begins, so that its times are right.
 pub(crate) const MISDATED_MS_MAX: u64 = 60_000;
 
-/// How long the wall clock must stay ahead of the retention clock before it is trusted. Then plugins may delete backups again,
-/// and a long gap without backups is skipped. Operators have this long to notice a wrong clock.
+/// How long the wall clock must stay ahead of the retention clock before it is trusted. Then plugins may delete backups
+/// again, and a long gap without backups is skipped. Operators have this long to notice a wrong clock.
 pub(crate) const DISTRUST_MS: u64 = 43_200_000;
 
 /// A complete backup in the target.
@@ -138,7 +139,8 @@ pub struct BackupPlan {
 }
 
 impl BackupPlan {
-    /// Applies the guard rails to a plugin's plan: a minimum interval, and no deletion while the wall clock is distrusted.
+    /// Applies the guard rails to a plugin's plan: a minimum interval, and no deletion while the wall clock is
+    /// distrusted.
     pub fn clamp(self, ages: BackupAges, retention: &RetentionClock, clock_ms: u64) -> Self {
         let action = if ages.wait_ms(clock_ms) > 0 { BackupAction::Nothing } else { self.action };
         let delete = if retention.is_distrusted() { Vec::new() } else { self.delete };
@@ -186,8 +188,8 @@ impl BackupPlan {
 ///   backups age by   12:00:00  12:00:01  12:00:03          12:00:05  12:00:04
 /// ```
 ///
-/// So a clock that is ahead for some seconds deletes no history, and one that is ahead for a day deletes another day of it.
-/// After a long downtime, old backups are deleted gradually.
+/// So a clock that is ahead for some seconds deletes no history, and one that is ahead for a day deletes another day of
+/// it. After a long downtime, old backups are deleted gradually.
 #[derive(Clone, Default, Debug)]
 pub struct RetentionClock {
     /// Unix milliseconds.
@@ -233,7 +235,8 @@ pub struct BuiltinBackupSchedule {
 }
 
 impl BuiltinBackupSchedule {
-    /// Plans the next step. A store that has not changed since the last backup needs no other one. `existing` is sorted.
+    /// Plans the next step. A store that has not changed since the last backup needs no other one. `existing` is
+    /// sorted.
     pub fn plan(
         &self,
         ages: BackupAges,
@@ -283,7 +286,8 @@ pub fn deletable(existing: &[ExistingBackup], delete: &[String]) -> Vec<String> 
     unneeded.map(|backup| backup.id.clone()).collect()
 }
 
-/// The backups from a full one to this one. `None` if one of them is missing. Here and below, `existing` is sorted by id.
+/// The backups from a full one to this one. `None` if one of them is missing. Here and below, `existing` is sorted by
+/// id.
 pub fn chain<'a>(existing: &'a [ExistingBackup], id: &str) -> Option<Vec<&'a ExistingBackup>> {
     let mut chain: Vec<&ExistingBackup> = bases(existing, find(existing, id)?).collect();
     chain.reverse();

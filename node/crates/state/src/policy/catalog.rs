@@ -1,4 +1,5 @@
-//! The replicated catalog of the backups that should exist. Members change it by compare-and-swap, and apply only stores it.
+//! The replicated catalog of the backups that should exist. Members change it by compare-and-swap, and apply only
+//! stores it.
 //!
 //! No snapshot or backup has it, since a restored cluster begins a history of its own.
 

@@ -1,8 +1,8 @@
 //! The policy epoch: a version number of the enforced plugins, the same on every member at the same entry.
 //!
-//! Plugins check a write before it is proposed, and its entry records the epoch of that check. Apply accepts the entry only if
-//! that epoch is still current. Otherwise the proposer repeats the check. So once an epoch change is acknowledged, no write can
-//! follow that only the earlier plugins would have allowed.
+//! Plugins check a write before it is proposed, and its entry records the epoch of that check. Apply accepts the entry
+//! only if that epoch is still current. Otherwise the proposer repeats the check. So once an epoch change is
+//! acknowledged, no write can follow that only the earlier plugins would have allowed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,5 @@
-//! The parts of a plugin's plan that a guard rail changed, with the reasons. `plugin tail` and `plugin simulate` show them.
+//! The parts of a plugin's plan that a guard rail changed, with the reasons. `plugin tail` and `plugin simulate` show
+//! them.
 
 use std::fmt;
 

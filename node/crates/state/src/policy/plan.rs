@@ -14,8 +14,8 @@ use super::held_back::{HeldBack, PlanPart};
 use super::timeline;
 use crate::cluster::MemberId;
 
-/// The newest history, which no plugin may compact. A client that paginates, or whose watch lost its connection, has this long
-/// to resume.
+/// The newest history, which no plugin may compact. A client that paginates, or whose watch lost its connection, has
+/// this long to resume.
 pub const HISTORY_MS_MIN: u64 = 60_000;
 /// The shortest and the longest pause that a plugin may choose before its next call.
 const NEXT_CALL_MS: RangeInclusive<u64> = 1_000..=3_600_000;
@@ -23,20 +23,22 @@ const NEXT_CALL_MS: RangeInclusive<u64> = 1_000..=3_600_000;
 const THROTTLE_FACTOR: u64 = 10;
 /// The delay before a failed plugin is called again.
 pub const RETRY_MS: u64 = 60_000;
-/// A failing plugin holds off the built-in schedule this long, which covers a weekend, and up to this share of the quota.
+/// A failing plugin holds off the built-in schedule this long, which covers a weekend, and up to this share of the
+/// quota.
 pub const FALLBACK_AFTER_HOURS: u64 = 72;
 pub const FALLBACK_QUOTA_PERCENT: u64 = 80;
 const MINUTE_MS: u64 = 60_000;
 /// The window of the mean write rate.
 const WRITE_WINDOW_MS: u64 = 60_000;
-/// The window of the store's mean growth rate, and its minimum. The first second of a process says little about the next hour.
+/// The window of the store's mean growth rate, and its minimum. The first second of a process says little about the
+/// next hour.
 const GROWTH_WINDOW_MS: u64 = 600_000;
 const GROWTH_WINDOW_MS_MIN: u64 = 10_000;
 
 /// Whether the built-in schedule is the fallback for an enforced plugin that has no plan. Cheap to clone.
 ///
-/// Each new leader must establish this anew, because the schedule may keep less history than the plugin would, and compaction
-/// is irreversible. So the value is the term in which the fallback began, or 0 for none.
+/// Each new leader must establish this anew, because the schedule may keep less history than the plugin would, and
+/// compaction is irreversible. So the value is the term in which the fallback began, or 0 for none.
 #[derive(Clone, Default)]
 pub struct ScheduleFallback(Arc<AtomicU64>);
 
@@ -54,8 +56,8 @@ impl ScheduleFallback {
     }
 }
 
-/// Whether the built-in schedule takes over from a plugin that has failed for this long. It may keep less history than the plugin
-/// would. A quota of 0 is none.
+/// Whether the built-in schedule takes over from a plugin that has failed for this long. It may keep less history than
+/// the plugin would. A quota of 0 is none.
 pub fn falls_back(failing_ms: u64, db_bytes: u64, quota_bytes: u64) -> bool {
     is_near_quota(db_bytes, quota_bytes) || failing_ms >= FALLBACK_AFTER_HOURS * 60 * MINUTE_MS
 }
@@ -127,8 +129,8 @@ pub fn pause_ms(requested_ms: u32, cpu_ms: u64) -> (u64, Option<HeldBack>) {
     (allowed_ms, (allowed_ms != u64::from(requested_ms)).then_some(held_back))
 }
 
-/// Shortens a pause of whole minutes, so that it ends as a minute of the wall clock begins. Otherwise the calls would drift, and a
-/// plugin that waits for 02:00 would miss that minute on some days.
+/// Shortens a pause of whole minutes, so that it ends as a minute of the wall clock begins. Otherwise the calls would
+/// drift, and a plugin that waits for 02:00 would miss that minute on some days.
 pub fn on_grid_ms(pause_ms: u64, clock_ms: u64) -> u64 {
     let late_ms = if pause_ms.is_multiple_of(MINUTE_MS) { clock_ms % MINUTE_MS } else { 0 };
     pause_ms.saturating_sub(late_ms).max(*NEXT_CALL_MS.start())

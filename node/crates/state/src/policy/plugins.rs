@@ -1,4 +1,5 @@
-//! The replicated plugin registry: the plugins, their revisions, which members have prepared them, and which are active.
+//! The replicated plugin registry: the plugins, their revisions, which members have prepared them, and which are
+//! active.
 //!
 //! A plugin has up to three revisions: the *current* one; the one *previous* to it, kept for a rollback; and a
 //! *candidate*, which was loaded and is not current yet. Each has a mode:
@@ -9,9 +10,10 @@
 //!                +------- enforce --------------------+   +--> previous (off), which a rollback puts back
 //! ```
 //!
-//! So a candidate can be observed in shadow mode while the current revision is enforced, and a single Raft entry swaps them.
-//! [`change`] holds the rules, which are pure. Apply calls them with the members and the policy epoch as of the entry, and
-//! writes the records that they return. The policy epoch changes whenever the set of enforced revisions does.
+//! So a candidate can be observed in shadow mode while the current revision is enforced, and a single Raft entry swaps
+//! them. [`change`] holds the rules, which are pure. Apply calls them with the members and the policy epoch as of the
+//! entry, and writes the records that they return. The policy epoch changes whenever the set of enforced revisions
+//! does.
 //!
 //! Members read the [`PluginRegistry`]. Other modules run the plugins.
 
@@ -49,8 +51,8 @@ pub const COMPONENT_BYTES_MAX: u64 = 64 << 20;
 pub(crate) const COMPONENTS_BYTES_MAX: u64 = 256 << 20;
 /// Unreferenced components, complete or partly uploaded. A new one evicts the oldest.
 pub(crate) const UNUSED_COMPONENTS_MAX: usize = 4;
-/// Bytes of each chunk of a component but the last. A chunk is one Raft entry, small enough that concurrent writes wait only a
-/// millisecond or two.
+/// Bytes of each chunk of a component but the last. A chunk is one Raft entry, small enough that concurrent writes wait
+/// only a millisecond or two.
 pub const CHUNK_BYTES: usize = 256 << 10;
 pub const CONFIG_BYTES_MAX: usize = 64 << 10;
 /// Prefixes that one revision may be granted to read.
@@ -157,7 +159,8 @@ pub(crate) fn is_ready(revision: &PluginRevision, member: MemberId) -> bool {
     revision.acks.iter().any(|ack| ack.member_id == member.0 && ack.failure.is_empty())
 }
 
-/// The plugins, the policy epoch, the timeline and the quota as of the last applied entry. Cheap to clone. Only apply changes it.
+/// The plugins, the policy epoch, the timeline and the quota as of the last applied entry. Cheap to clone. Only apply
+/// changes it.
 // A lock, because I/O workers read while apply writes. It is held for the copy of one result.
 #[derive(Clone, Default)]
 pub struct PluginRegistry {

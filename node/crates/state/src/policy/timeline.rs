@@ -1,8 +1,9 @@
 //! The timeline: which revision was current at which time. Policies that keep history by its age need it.
 //!
-//! A revision has no timestamp. So the leader records both in a *mark*, at most once every [`MARK_INTERVAL_MS`] and only while
-//! new revisions arrive. An idle cluster stays idle. Marks change only through the Raft log and are stored in a `sys` record,
-//! so a new leader has them too. Their number is bounded. Past the bound, the least useful mark is dropped:
+//! A revision has no timestamp. So the leader records both in a *mark*, at most once every [`MARK_INTERVAL_MS`] and
+//! only while new revisions arrive. An idle cluster stays idle. Marks change only through the Raft log and are stored
+//! in a `sys` record, so a new leader has them too. Their number is bounded. Past the bound, the least useful mark is
+//! dropped:
 //!
 //! ```text
 //!   oldest                                             newest
@@ -14,7 +15,8 @@
 //! time are dropped. History is then kept for longer than asked for. If a leader's clock was behind the true time,
 //! history is kept for that much shorter. Nothing can detect that.
 //!
-//! People who look for the moment before a mistake need finer times. For them, each member adds local marks, see `local`.
+//! People who look for the moment before a mistake need finer times. For them, each member adds local marks, see
+//! `local`.
 
 mod local;
 mod moment;

@@ -4,15 +4,16 @@
 //! All responses of a stream go through its one outbox, in the order in which this core puts them there. So a progress
 //! notification never overtakes an event of an earlier revision (etcd#15220): one thread queues both, the event first.
 //!
-//! A watcher is *synced* when it has all published changes that it asked for. The groups of synced watchers then match new
-//! changes by key. Any other watcher is *unsynced* and catches up ([`unsynced`]). The outbox of a slow client must not grow without
-//! bound, so its watchers become unsynced, and catch up when the outbox has drained.
+//! A watcher is *synced* when it has all published changes that it asked for. The groups of synced watchers then match
+//! new changes by key. Any other watcher is *unsynced* and catches up ([`unsynced`]). The outbox of a slow client must
+//! not grow without bound, so its watchers become unsynced, and catch up when the outbox has drained.
 //!
-//! A watcher that keeps up gets one response for each revision, as from etcd. Revisions are packed only for one that is behind
-//! ([`Pace`]).
+//! A watcher that keeps up gets one response for each revision, as from etcd. Revisions are packed only for one that is
+//! behind ([`Pace`]).
 //!
-//! All clients share this core, so none may occupy it for long. Each input costs O(log n) in the number of watchers. Only changes
-//! cost more, by the watchers that they match. Work that grows with a client's backlog is split over several turns.
+//! All clients share this core, so none may occupy it for long. Each input costs O(log n) in the number of watchers.
+//! Only changes cost more, by the watchers that they match. Work that grows with a client's backlog is split over
+//! several turns.
 
 mod history;
 mod lagging;
@@ -273,8 +274,9 @@ impl WatchCore {
         rest.map(|rest| self.mark_unsynced(number, rest)).is_none()
     }
 
-    /// Sends a watcher the wanted changes of these revisions until its outbox is full, or only one run of responses if `bytes_max` is
-    /// below [`RESPONSE_BYTES`]. Returns the first revision that was left out, and the failure that did so.
+    /// Sends a watcher the wanted changes of these revisions until its outbox is full, or only one run of responses if
+    /// `bytes_max` is below [`RESPONSE_BYTES`]. Returns the first revision that was left out, and the failure that did
+    /// so.
     fn send_events(
         &mut self,
         number: u64,
@@ -307,7 +309,8 @@ impl WatchCore {
         (None, None)
     }
 
-    /// Advances without the changes. The watchers of the touched keys read them from the store. `None` stands for all keys.
+    /// Advances without the changes. The watchers of the touched keys read them from the store. `None` stands for all
+    /// keys.
     fn skip(&mut self, revision: Revision, compacted: Revision, touched: Option<&TouchedKeys>) {
         let next = self.revision.next();
         (self.revision, self.compacted) = (revision, compacted);

@@ -1,4 +1,5 @@
-//! Encodes watch responses. A response is a small head of its own, and events that it shares with the responses to others.
+//! Encodes watch responses. A response is a small head of its own, and events that it shares with the responses to
+//! others.
 
 use std::collections::HashMap;
 
@@ -198,7 +199,8 @@ impl EventWriter {
     }
 }
 
-/// Calls `send` with a response that holds these events. Splits it into several responses if it reaches `fragment_bytes`.
+/// Calls `send` with a response that holds these events. Splits it into several responses if it reaches
+/// `fragment_bytes`.
 ///
 /// A fragment ends before the event that would take it to `fragment_bytes`, but it holds at least one event. Every
 /// fragment except the last says that more follow (etcd: sendFragments).

@@ -1,4 +1,5 @@
-//! Encoded events, as a cursor over pieces. Large values are pieces of their own, so that nothing copies them before the socket.
+//! Encoded events, as a cursor over pieces. Large values are pieces of their own, so that nothing copies them before
+//! the socket.
 
 use std::sync::Arc;
 

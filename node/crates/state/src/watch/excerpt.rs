@@ -26,7 +26,8 @@ pub(super) struct GroupChanges {
 /// How events are divided among responses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Grouping {
-    /// One response for each revision. Some clients read only the first event of a response, and get away with it on etcd.
+    /// One response for each revision. Some clients read only the first event of a response, and get away with it on
+    /// etcd.
     ByRevision,
     /// Many revisions in one response, which a client reads faster.
     Packed,

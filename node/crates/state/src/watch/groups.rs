@@ -110,7 +110,8 @@ impl WatcherGroups {
         is_watched
     }
 
-    /// Collects the changes for each group that has any. The order of the groups is fixed, so that simulations are reproducible.
+    /// Collects the changes for each group that has any. The order of the groups is fixed, so that simulations are
+    /// reproducible.
     pub(super) fn changes_by_group(&self, changes: &[Rc<CachedChange>]) -> BTreeMap<u32, GroupChanges> {
         let mut by_group: BTreeMap<u32, GroupChanges> = BTreeMap::new();
         for change in changes {

@@ -1,8 +1,9 @@
 //! An interval tree over watched ranges. Finds the ranges that contain a key.
 //!
-//! The ranges form a binary search tree, ordered by start. Each node knows the greatest end in its subtree, so a lookup walks
-//! only subtrees that can contain the key. The tree is a treap: each node has a pseudo-random priority that no descendant
-//! exceeds. That keeps the depth near log n for any order of inserts and removals. The tree is never rebuilt.
+//! The ranges form a binary search tree, ordered by start. Each node knows the greatest end in its subtree, so a lookup
+//! walks only subtrees that can contain the key. The tree is a treap: each node has a pseudo-random priority that no
+//! descendant exceeds. That keeps the depth near log n for any order of inserts and removals. The tree is never
+//! rebuilt.
 
 use std::hash::{DefaultHasher, Hasher as _};
 
@@ -162,7 +163,9 @@ mod tests {
             let mut intervals = IntervalTree::default();
             let mut model = Vec::new();
             for (number, (start, length, unbounded)) in ranges.iter().enumerate() {
-                let end = if *unbounded { IntervalEnd::Unbounded } else { IntervalEnd::Before(vec![start.saturating_add(*length)].into()) };
+                let end = if *unbounded { IntervalEnd::Unbounded } else {
+                    IntervalEnd::Before(vec![start.saturating_add(*length)].into())
+                };
                 intervals.insert(vec![*start].into(), end.clone(), number);
                 model.push((number, *start, end));
             }

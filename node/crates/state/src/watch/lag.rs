@@ -1,7 +1,7 @@
 //! The server's own lag behind its commits, and the backpressure on writers that bounds it.
 //!
-//! Only prefetches slow writers. There is at most one for each change, however many watch it. Unread responses, fan-out and
-//! catching up depend on clients, and never count.
+//! Only prefetches slow writers. There is at most one for each change, however many watch it. Unread responses, fan-out
+//! and catching up depend on clients, and never count.
 
 use std::time::Duration;
 

@@ -81,8 +81,8 @@ pub(super) struct PolledResponse<R> {
 }
 
 impl Outbox {
-    /// Adds responses. Returns true if events may follow, which needs few unread bytes and memory from the budget. After
-    /// a false, `PolledResponse::resumes` says when events may follow again.
+    /// Adds responses. Returns true if events may follow, which needs few unread bytes and memory from the budget.
+    /// After a false, `PolledResponse::resumes` says when events may follow again.
     pub(super) fn push(&self, queued: QueuedRun, options: &WatchOptions) -> bool {
         let mut state = self.0.lock();
         if state.closed {
@@ -112,8 +112,8 @@ impl Outbox {
         state.read_bytes[1] == 0 && (state.resume_bytes.is_some() || !state.has_capacity(options))
     }
 
-    /// Reclaims the events at the end of the queue. Stops at the last control response, and at events up to the revision `kept`.
-    /// Returns for each run the watcher and the revision from which it must get its events again.
+    /// Reclaims the events at the end of the queue. Stops at the last control response, and at events up to the
+    /// revision `kept`. Returns for each run the watcher and the revision from which it must get its events again.
     pub(super) fn reclaim(&self, kept: Revision) -> Vec<(u64, Revision)> {
         let mut state = self.0.lock();
         let stays = |queued: &QueuedRun| queued.events.is_none() || queued.run.first_revision() <= kept;
@@ -146,8 +146,8 @@ impl Outbox {
         }
     }
 
-    /// Waits until few requests wait, and while events are held back, until at most [`GUARANTEED_BYTES`] are unread. Returns at once
-    /// if the outbox is closed.
+    /// Waits until few requests wait, and while events are held back, until at most [`GUARANTEED_BYTES`] are unread.
+    /// Returns at once if the outbox is closed.
     pub(super) async fn wait_ready(&self) {
         poll_fn(|context| {
             let mut state = self.0.lock();
@@ -252,7 +252,8 @@ impl OutboxState {
         false
     }
 
-    /// Takes out the next response, and more of its run up to `bytes_max`. Also returns memory that is no longer needed.
+    /// Takes out the next response, and more of its run up to `bytes_max`. Also returns memory that is no longer
+    /// needed.
     fn take(&mut self, bytes_max: usize) -> (PolledResponse<ResponseRun>, Option<Reservation>) {
         let taken = match self.responses.front_mut().and_then(|front| front.run.split_first(bytes_max)) {
             Some(part) => Some((part.event_bytes(), part)),

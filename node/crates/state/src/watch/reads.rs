@@ -1,4 +1,5 @@
-//! The reads of the store that watchers need. The core requests them, another thread runs them, and the results are inputs.
+//! The reads of the store that watchers need. The core requests them, another thread runs them, and the results are
+//! inputs.
 
 use std::collections::HashMap;
 
@@ -12,8 +13,8 @@ use kuorum_store::storage::StorageError;
 use crate::watch::groups::WatcherGroups;
 use crate::watch::recent::{CachedChange, NoPrevious};
 
-/// Bytes of `prev_kv` that are read for one revision. Deleting all keys puts every old value into one message, which must stay
-/// below 4 GiB.
+/// Bytes of `prev_kv` that are read for one revision. Deleting all keys puts every old value into one message, which
+/// must stay below 4 GiB.
 const PREVIOUS_BYTES_MAX: usize = 1 << 30;
 
 pub(super) enum StoreRead {

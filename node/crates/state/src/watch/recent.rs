@@ -1,4 +1,5 @@
-//! The recent changes in revision order. Watchers that are a little behind catch up from here without a read of the store.
+//! The recent changes in revision order. Watchers that are a little behind catch up from here without a read of the
+//! store.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;

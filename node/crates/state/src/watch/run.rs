@@ -1,5 +1,5 @@
-//! A run of responses for one watcher. All watchers with the same keys and options share the responses, so a run costs the watch
-//! thread one step for each watcher, however many revisions it has.
+//! A run of responses for one watcher. All watchers with the same keys and options share the responses, so a run costs
+//! the watch thread one step for each watcher, however many revisions it has.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -82,13 +82,14 @@ impl ResponseRun {
         last.offset + last.response.rest().remaining() - first.offset
     }
 
-    /// The approximate memory that the run holds. Counts shared events in full, and the responses that were split off too.
+    /// The approximate memory that the run holds. Counts shared events in full, and the responses that were split off
+    /// too.
     pub(super) fn held_bytes(&self) -> usize {
         self.shared.len() * RESPONSE_OVERHEAD_BYTES + self.event_bytes()
     }
 
-    /// Splits off the first responses: one, and as many more as take at most `bytes_max` with their overhead. `None` if that
-    /// would leave nothing.
+    /// Splits off the first responses: one, and as many more as take at most `bytes_max` with their overhead. `None` if
+    /// that would leave nothing.
     pub(super) fn split_first(&mut self, bytes_max: usize) -> Option<Self> {
         let mut bytes = 0;
         let fits = |shared: &&SharedResponse| {

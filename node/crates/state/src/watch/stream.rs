@@ -76,8 +76,8 @@ impl ProgressNotifications {
         begins
     }
 
-    /// The next watchers of this round, up to `count_max`, and whether each is due a notification. Fewer than `count_max` means that
-    /// the round is over.
+    /// The next watchers of this round, up to `count_max`, and whether each is due a notification. Fewer than
+    /// `count_max` means that the round is over.
     pub(super) fn next(&mut self, count_max: usize) -> Vec<(WatchId, bool)> {
         let Some(from) = self.round_from.take() else { return Vec::new() };
         let wanted = self.wanted.range_mut(from..).take(count_max);

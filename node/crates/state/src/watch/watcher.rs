@@ -26,7 +26,8 @@ impl WatchId {
 
 /// The approximate memory of a watcher, without its keys.
 const WATCHER_BYTES: usize = 256;
-/// A few large events fill an outbox, so a watcher counts as behind only if it lacks more changes than this (etcd: chanBufLen).
+/// A few large events fill an outbox, so a watcher counts as behind only if it lacks more changes than this (etcd:
+/// chanBufLen).
 const UNPACKED_CHANGES_MAX: usize = 128;
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -132,7 +133,8 @@ pub(super) struct Watcher {
     pub(super) id: WatchId,
     pub(super) watched: WatchedKeys,
     pub(super) options: WatcherOptions,
-    /// The compacted revision when the watcher was created. Later compactions take nothing from it while its client reads.
+    /// The compacted revision when the watcher was created. Later compactions take nothing from it while its client
+    /// reads.
     pub(super) compacted: Revision,
     pub(super) created_ms: u64,
     /// The first revision that the watcher gets.

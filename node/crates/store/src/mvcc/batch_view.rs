@@ -1,8 +1,8 @@
 //! A view of the store as of one batch, for deferred reads.
 //!
-//! The apply thread does not read data that only a response needs. It notes the change id at which to read. After the batch
-//! commits, the thread that waits for the response reads the data. Other requests may write meanwhile, and a compaction may
-//! overtake that change. The records then come from a view of the engine that was opened at the commit.
+//! The apply thread does not read data that only a response needs. It notes the change id at which to read. After the
+//! batch commits, the thread that waits for the response reads the data. Other requests may write meanwhile, and a
+//! compaction may overtake that change. The records then come from a view of the engine that was opened at the commit.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};

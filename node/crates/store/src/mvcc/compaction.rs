@@ -6,12 +6,12 @@
 //! 3. lets the engine drop superseded versions whenever it rewrites tables;
 //! 4. drops the changes below the compacted revision.
 //!
-//! A tombstone ends a generation of its key. It is removed together with the versions since the key was created. The pass visits
-//! every tombstone, so it never looks for a record below a later one. That needs each tombstone to stay until the pass removes
-//! it. So the engine may drop nothing up to the revision until the pass is finished and durable.
+//! A tombstone ends a generation of its key. It is removed together with the versions since the key was created. The
+//! pass visits every tombstone, so it never looks for a record below a later one. That needs each tombstone to stay
+//! until the pass removes it. So the engine may drop nothing up to the revision until the pass is finished and durable.
 //!
-//! A tombstone exactly at the compacted revision stays until the next compaction, since a watch may start there (etcd#19179).
-//! The pass is idempotent. After a crash it runs again from the start.
+//! A tombstone exactly at the compacted revision stays until the next compaction, since a watch may start there
+//! (etcd#19179). The pass is idempotent. After a crash it runs again from the start.
 
 use std::ops::Bound;
 use std::sync::atomic::Ordering;
@@ -121,7 +121,8 @@ impl Store {
         };
         pass.run(before.revision, to)?;
         let stats = pass.finish(before, to)?;
-        // A pass that resumes after a crash or a full disk has hashed a partly removed history. etcd keeps no hash then either.
+        // A pass that resumes after a crash or a full disk has hashed a partly removed history. etcd keeps no hash then
+        // either.
         if let Some(hash) = hash.filter(|_| !is_resumed) {
             let compact_revision = before.revision.0;
             self.store_compaction_hash(KvHash { hash, compact_revision, hash_revision: to.0, revision: to });
@@ -143,7 +144,8 @@ impl Store {
         batch.put(Keyspace::Sys, RETAINED_RECORD, below.main.0.to_be_bytes());
         self.0.storage.check_commit_space(0)?;
         batch.commit()?;
-        // Drops by the filter and of whole tables are durable at once, so this record and the pass must be durable first.
+        // Drops by the filter and of whole tables are durable at once, so this record and the pass must be durable
+        // first.
         self.persist()?;
         self.0.floor.raise(to.0);
         self.0.storage.drop_changes(&record::rev_key(below))
@@ -157,7 +159,8 @@ impl Store {
         let _alone = self.0.rewriting.lock();
         let floor = Revision(self.0.floor.get());
         if floor.0 > 0 {
-            // An older checkpoint is useless without its changes. If no new one fits, the next start scans the store instead.
+            // An older checkpoint is useless without its changes. If no new one fits, the next start scans the store
+            // instead.
             if (2..floor.0).contains(&self.checkpointed().next().0) {
                 self.checkpoint_index().ok();
             }
@@ -247,8 +250,8 @@ impl CompactionPass<'_> {
 
     /// The first change of the generation that this tombstone ends. `None` when all its versions are gone.
     ///
-    /// The engine keeps every version newer than the last compaction, and the newest one at or below it. So all versions can be
-    /// gone only for a tombstone that this last compaction kept, and then everything older is gone too.
+    /// The engine keeps every version newer than the last compaction, and the newest one at or below it. So all
+    /// versions can be gone only for a tombstone that this last compaction kept, and then everything older is gone too.
     fn generation_start(
         &mut self,
         view: &StorageView,

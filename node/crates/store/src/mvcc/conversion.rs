@@ -27,9 +27,9 @@ pub struct ExportedVersion<'a> {
 }
 
 impl StoreExport {
-    /// Visits the versions that a compaction to `compacted` keeps, whether or not it has physically removed the others. At or
-    /// below that revision, it keeps each key's newest version, but a tombstone only exactly at the revision. The keys come in
-    /// order, each with its newest version first.
+    /// Visits the versions that a compaction to `compacted` keeps, whether or not it has physically removed the others.
+    /// At or below that revision, it keeps each key's newest version, but a tombstone only exactly at the revision. The
+    /// keys come in order, each with its newest version first.
     pub fn visit_versions<E: From<StorageError>>(
         &self,
         compacted: Revision,
@@ -58,8 +58,9 @@ impl StoreExport {
         })
     }
 
-    /// Visits the versions that the export's own compaction keeps, in revision order and without a temporary file. Each scan
-    /// of the store finds the next versions whose keys fit into memory, so a store with many keys takes many scans.
+    /// Visits the versions that the export's own compaction keeps, in revision order and without a temporary file. Each
+    /// scan of the store finds the next versions whose keys fit into memory, so a store with many keys takes many
+    /// scans.
     pub fn visit_by_revision<E: From<StorageError>>(
         &self,
         visit: &mut dyn FnMut(ExportedVersion<'_>) -> Result<(), E>,

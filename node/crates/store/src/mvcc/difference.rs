@@ -1,6 +1,7 @@
 //! Compares a range at two revisions, in one scan of the keyspace `kv`.
 //!
-//! A key's versions are adjacent, the newest first. Values are compared only if the key was rewritten and their lengths are equal.
+//! A key's versions are adjacent, the newest first. Values are compared only if the key was rewritten and their lengths
+//! are equal.
 
 use std::ops::Bound;
 

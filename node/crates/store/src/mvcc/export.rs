@@ -48,8 +48,8 @@ impl StoreExport {
         records.take_while(|record| record.as_ref().map_or(true, |(name, _)| name.starts_with(prefix))).collect()
     }
 
-    /// All records but obsolete versions, with their values inline. The caller may read slowly: only the files of this export
-    /// stay alive for it.
+    /// All records but obsolete versions, with their values inline. The caller may read slowly: only the files of this
+    /// export stay alive for it.
     pub fn into_records(self) -> impl Iterator<Item = Result<(Keyspace, Record), StorageError>> {
         let [rev, sys] = [Keyspace::Rev, Keyspace::Sys]
             .map(|keyspace| self.view.all(keyspace).map(move |record| Ok((keyspace, record?))));

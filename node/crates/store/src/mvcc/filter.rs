@@ -1,9 +1,9 @@
 //! The filter for the engine's LSM compactions. It drops versions that were superseded at or below the floor.
 //!
-//! The engine passes in the records of some tables in key order, so a key's versions come newest first. A version below the
-//! floor is dropped when the same run has a newer version of its key at or below the floor. The newest version at or below the floor always
-//! stays, even a tombstone: dropping it could resurrect an older version in another table. `compaction` removes deleted keys
-//! record by record instead.
+//! The engine passes in the records of some tables in key order, so a key's versions come newest first. A version below
+//! the floor is dropped when the same run has a newer version of its key at or below the floor. The newest version at
+//! or below the floor always stays, even a tombstone: dropping it could resurrect an older version in another table.
+//! `compaction` removes deleted keys record by record instead.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};

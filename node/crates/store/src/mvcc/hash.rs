@@ -1,14 +1,15 @@
 //! HashKV: one number for the history up to a revision, equal to etcd's for the same history.
 //!
-//! etcd feeds every stored record, in revision order, into one CRC-32C. Our records are in key order. So a scan computes the CRC
-//! and length of each record, and these are then combined in revision order: the CRC of a concatenation follows from the CRCs
-//! and lengths of its parts. For a large store they are sorted on disk.
+//! etcd feeds every stored record, in revision order, into one CRC-32C. Our records are in key order. So a scan
+//! computes the CRC and length of each record, and these are then combined in revision order: the CRC of a
+//! concatenation follows from the CRCs and lengths of its parts. For a large store they are sorted on disk.
 //!
 //! A large value is not read: its pointer has its CRC.
 //!
-//! The hash covers what etcd's covers (storage/mvcc/hash.go). At or below the compacted revision, that is only the version of
-//! each key that is visible at the requested revision. It never covers a tombstone exactly at the compacted revision, which
-//! older versions of etcd remove. When no key is visible at all, etcd skips nothing, and so hashes all that its compaction kept.
+//! The hash covers what etcd's covers (storage/mvcc/hash.go). At or below the compacted revision, that is only the
+//! version of each key that is visible at the requested revision. It never covers a tombstone exactly at the compacted
+//! revision, which older versions of etcd remove. When no key is visible at all, etcd skips nothing, and so hashes all
+//! that its compaction kept.
 
 use kuorum_proto::mvccpb::KeyValue;
 use prost::Message as _;
@@ -207,7 +208,8 @@ impl KeyScan {
     }
 }
 
-/// The CRC and the length of etcd's record of a version: its revision as a key, then the key-value. `out` is scratch space.
+/// The CRC and the length of etcd's record of a version: its revision as a key, then the key-value. `out` is scratch
+/// space.
 fn record_crc(
     out: &mut Vec<u8>,
     key: &[u8],
@@ -274,7 +276,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn combined_crcs_equal_the_crc_of_the_concatenation(first: Vec<u8>, second in prop::collection::vec(any::<u8>(), 0..5_000)) {
+        fn combined_crcs_equal_the_crc_of_the_concatenation(
+            first: Vec<u8>, second in prop::collection::vec(any::<u8>(), 0..5_000)
+        ) {
             let whole = [first.as_slice(), &second].concat();
             let length = u32::try_from(second.len()).unwrap();
             let combined = combine(crc32c::crc32c(&first), crc32c::crc32c(&second), length);

@@ -1,7 +1,8 @@
 //! Reads of a range at an older revision.
 //!
-//! Such a read scans the engine and skips all other versions of each key. Most such reads are later pages of a list, just after
-//! the first page. Few keys have changed since, so a page takes as many as it can from the key index and the value cache.
+//! Such a read scans the engine and skips all other versions of each key. Most such reads are later pages of a list,
+//! just after the first page. Few keys have changed since, so a page takes as many as it can from the key index and the
+//! value cache.
 
 use std::ops::{Bound, ControlFlow};
 use std::sync::atomic::Ordering;
@@ -117,7 +118,8 @@ impl HistoricalRead<'_> {
         Ok(count)
     }
 
-    /// Passes `left` keys to `sink`. `indexed` are index keys that include every key of that revision. A scan finds the rest.
+    /// Passes `left` keys to `sink`. `indexed` are index keys that include every key of that revision. A scan finds the
+    /// rest.
     fn read_page<'k>(
         &self,
         inner: &StoreInner,
@@ -160,8 +162,8 @@ impl HistoricalRead<'_> {
     }
 }
 
-/// Counts the keys that the range held at an older change, from the creates and deletes since. `None` if there are more than
-/// `changes_max`.
+/// Counts the keys that the range held at an older change, from the creates and deletes since. `None` if there are more
+/// than `changes_max`.
 fn count_from_changes(
     view: &StorageView,
     keys: KeyRange<'_>,

@@ -86,7 +86,8 @@ impl HistoryView {
         read(&self.view, self.from, through.min(*self.revisions.end()), limit, wanted)
     }
 
-    /// The version of a key before a revision. `id` names it, if that is known. `None` if the view lacks it, or there was none.
+    /// The version of a key before a revision. `id` names it, if that is known. `None` if the view lacks it, or there
+    /// was none.
     pub fn previous(
         &self,
         key: &[u8],

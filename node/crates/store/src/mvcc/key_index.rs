@@ -12,9 +12,10 @@
 //!     leaf      leaf      leaf: a packed page of about 4 KiB, keys without their common prefix
 //! ```
 //!
-//! The tree is a B+tree of packed leaves (`leaf`) under inner nodes (`inner`). An inner node knows the number of keys below each
-//! child and their bytes, so a count or a sum takes two walks from the root. Keys may have any length, and one that does not fit
-//! a page gets a page of its own. `bulk` builds an index from sorted keys. `checkpoint` writes it to a file and reads it back.
+//! The tree is a B+tree of packed leaves (`leaf`) under inner nodes (`inner`). An inner node knows the number of keys
+//! below each child and their bytes, so a count or a sum takes two walks from the root. Keys may have any length, and
+//! one that does not fit a page gets a page of its own. `bulk` builds an index from sorted keys. `checkpoint` writes it
+//! to a file and reads it back.
 
 mod bulk;
 mod checkpoint;
@@ -131,8 +132,8 @@ impl KeyIndex {
         self.root.key_at_byte(self.root.bytes_before(from) + bytes)
     }
 
-    /// The minimum and maximum of each field over the keys in `range`. `None` when there are no keys. A repeated call takes
-    /// time logarithmic in the number of keys, plus a scan of the leaves that have changed.
+    /// The minimum and maximum of each field over the keys in `range`. `None` when there are no keys. A repeated call
+    /// takes time logarithmic in the number of keys, plus a scan of the leaves that have changed.
     pub(crate) fn field_bounds(&self, range: KeyRange<'_>) -> Option<FieldBounds> {
         match range {
             KeyRange::One(key) => self.get(key).map(FieldBounds::from),

@@ -12,7 +12,8 @@ use crate::mvcc::key_range::KeyRange;
 
 /// A set of keys that consists of ranges. The ranges may touch or overlap.
 pub trait KeySet {
-    /// The exclusive end of a range that contains `key`. `None` when no range does, `Some(None)` when the range is unbounded.
+    /// The exclusive end of a range that contains `key`. `None` when no range does, `Some(None)` when the range is
+    /// unbounded.
     fn containing_end(&self, key: &[u8]) -> Option<Option<&[u8]>>;
 
     /// Whether all keys of a range are in the set. An empty range counts as its first key.
@@ -177,8 +178,11 @@ mod tests {
             there.iter().for_each(|range| other.insert(*range));
             set.append(other);
             let keys: Vec<Vec<u8>> =
-                (0..4_u8).flat_map(|a| (0..4_u8).flat_map(move |b| [vec![], vec![a], vec![a, b], vec![a, b, 0]])).collect();
-            let mut inside: Vec<Bytes> = keys.iter().filter(|key| set.contains(key)).cloned().map(Bytes::from).collect();
+                (0..4_u8).flat_map(|a| (0..4_u8).flat_map(move |b| [
+                    vec![], vec![a], vec![a, b], vec![a, b, 0]
+                ])).collect();
+            let mut inside: Vec<Bytes> =
+                keys.iter().filter(|key| set.contains(key)).cloned().map(Bytes::from).collect();
             inside.sort_unstable();
             prop_assert!(set.contains_all(&inside));
             for key in &keys {

@@ -1,7 +1,9 @@
-//! The maintenance of value files: which values are live, their garbage collection, and the conversion of an older store.
+//! The maintenance of value files: which values are live, their garbage collection, and the conversion of an older
+//! store.
 //!
-//! A value is live unless its version is superseded at or below the floor. The engine knows nothing of that. So one scan of `kv`
-//! marks the live pointers, and no count of garbage has to survive a crash. The same scan measures the garbage in the tables.
+//! A value is live unless its version is superseded at or below the floor. The engine knows nothing of that. So one
+//! scan of `kv` marks the live pointers, and no count of garbage has to survive a crash. The same scan measures the
+//! garbage in the tables.
 
 use std::ops::Bound;
 
@@ -17,7 +19,8 @@ use crate::mvcc::writer::{STATE_RECORD, StoreState};
 use crate::storage::values::{self, Layout, Pointer, Tolerance};
 use crate::storage::{CollectionStats, Keyspace, StorageError, UnscannedHistory};
 
-/// How far this process has come with a conversion. After a restart it scans from the first key, and finds less to move.
+/// How far this process has come with a conversion. After a restart it scans from the first key, and finds less to
+/// move.
 #[derive(Default)]
 pub(super) struct ConversionCursor {
     /// The last record that was read.
@@ -40,7 +43,8 @@ pub enum Conversion {
 }
 
 impl Store {
-    /// Frees the values of versions that physical compactions have made obsolete. At most half of any file is garbage then.
+    /// Frees the values of versions that physical compactions have made obsolete. At most half of any file is garbage
+    /// then.
     pub fn collect_values(&self) -> Result<CollectionStats, StorageError> {
         let _alone = self.0.rewriting.lock();
         self.collect(Tolerance::Half)
@@ -95,8 +99,8 @@ impl Store {
         Ok(())
     }
 
-    /// The live pointers by address. They are sorted in memory, since a full disk is when a collection is needed most. Calls
-    /// `visit` with each live record of `kv`.
+    /// The live pointers by address. They are sorted in memory, since a full disk is when a collection is needed most.
+    /// Calls `visit` with each live record of `kv`.
     pub(super) fn live_values(&self, visit: &mut dyn FnMut(&[u8], &[u8])) -> Result<Vec<Pointer>, StorageError> {
         let (mut live, mut obsolete) = (Vec::new(), self.0.floor.filters()());
         let all = (Bound::Unbounded, Bound::Unbounded);
@@ -111,10 +115,12 @@ impl Store {
         Ok(live)
     }
 
-    /// Takes one step toward a store that has all large values in value files. Earlier releases can't read it after the first.
+    /// Takes one step toward a store that has all large values in value files. Earlier releases can't read it after the
+    /// first.
     ///
     /// # Errors
-    /// `NoSpace` while the disk has no space for a second copy of the tables. New values go to value files all the same.
+    /// `NoSpace` while the disk has no space for a second copy of the tables. New values go to value files all the
+    /// same.
     pub fn convert_values(&self) -> Result<Conversion, StorageError> {
         let storage = &self.0.storage;
         match storage.layout() {

@@ -1,11 +1,11 @@
 //! Limits on the keys and bytes under a prefix, and the rule by which they refuse a request.
 //!
-//! A request is refused if it would leave more under a prefix than the limit allows, and more than there was before. So deletes
-//! pass, and so do values that are no longer than the ones they replace, even where usage is already above the limit.
-//! Limits may overlap. A key counts for each of its prefixes.
+//! A request is refused if it would leave more under a prefix than the limit allows, and more than there was before. So
+//! deletes pass, and so do values that are no longer than the ones they replace, even where usage is already above the
+//! limit. Limits may overlap. A key counts for each of its prefixes.
 //!
-//! The key index knows the usage of any prefix as of the last commit. A [`BatchUsage`] holds the current batch's changes since then.
-//! It is empty after each commit, so no counter has to survive a restart.
+//! The key index knows the usage of any prefix as of the last commit. A [`BatchUsage`] holds the current batch's
+//! changes since then. It is empty after each commit, so no counter has to survive a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -112,7 +112,8 @@ struct UsageDelta {
 }
 
 impl UsageDelta {
-    /// Adds the change of a key. Each side is the bytes of the key with its value, or `None` while there is no such key.
+    /// Adds the change of a key. Each side is the bytes of the key with its value, or `None` while there is no such
+    /// key.
     fn add_key(&mut self, before: Option<u64>, now: Option<u64>) {
         let bytes =
             |pair: Option<u64>| pair.map_or(0, |bytes| i64::try_from(bytes).expect("a pair is far below 4 GiB"));
@@ -148,7 +149,8 @@ impl PrefixLimits {
 
     /// The indexes of the limits that a key counts for.
     fn matching(&self, key: &[u8]) -> impl Iterator<Item = usize> {
-        // All prefixes of the key sort before it, and everything between such a prefix and the key starts with that prefix.
+        // All prefixes of the key sort before it, and everything between such a prefix and the key starts with that
+        // prefix.
         let last = self.0.partition_point(|node| node.limit.prefix[..] <= *key).checked_sub(1);
         std::iter::successors(last, move |slot| self.0[*slot].parent)
             .filter(move |slot| key.starts_with(&self.0[*slot].limit.prefix))
@@ -212,7 +214,8 @@ pub(super) trait UsageSource {
     fn usage_in(&self, range: KeyRange<'_>) -> Usage;
 }
 
-/// Caches the usage of each limited prefix as of the last commit. So the key index counts once a commit, not once a put.
+/// Caches the usage of each limited prefix as of the last commit. So the key index counts once a commit, not once a
+/// put.
 #[derive(Default)]
 pub(super) struct UsageCache(Vec<OnceLock<Usage>>);
 

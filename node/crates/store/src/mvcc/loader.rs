@@ -1,8 +1,8 @@
 //! Loads the values of keys from the key index, in key order: from the value cache if possible, else from the engine.
 //!
-//! A cache miss is a point lookup. After several misses in a row, the loader opens an iterator and advances it along with the
-//! keys: a step costs half a microsecond, and a lookup five to eighteen. If the iterator meets many superseded versions of one
-//! key, the loader falls back to a lookup. So keys that are written often cost no more than others.
+//! A cache miss is a point lookup. After several misses in a row, the loader opens an iterator and advances it along
+//! with the keys: a step costs half a microsecond, and a lookup five to eighteen. If the iterator meets many superseded
+//! versions of one key, the loader falls back to a lookup. So keys that are written often cost no more than others.
 
 use std::cmp::Ordering;
 use std::ops::Bound;
@@ -31,8 +31,8 @@ impl<'a> ValueLoader<'a> {
         ValueLoader { inner, misses: 0, scan: None }
     }
 
-    /// Calls `visit` with the value of this version. Keys must come in ascending order. Returns false when the record is gone,
-    /// which happens only after a compaction past a newer write.
+    /// Calls `visit` with the value of this version. Keys must come in ascending order. Returns false when the record
+    /// is gone, which happens only after a compaction past a newer write.
     pub(super) fn load(
         &mut self,
         key: &[u8],

@@ -1,8 +1,8 @@
 //! Scans that take seconds. They reopen their view at intervals.
 //!
-//! While a view is open, the engine deletes no table or value file that it replaces. With one view, a scan of a large store
-//! could double its size on disk. Callers must tolerate records that appear or vanish between two views: versions above the
-//! requested revision, and records that a compaction removes.
+//! While a view is open, the engine deletes no table or value file that it replaces. With one view, a scan of a large
+//! store could double its size on disk. Callers must tolerate records that appear or vanish between two views: versions
+//! above the requested revision, and records that a compaction removes.
 
 use std::ops::Bound;
 

@@ -1,7 +1,8 @@
 //! The uncommitted key changes of a batch. Readers do not see them.
 //!
-//! The requests of the batch see the key index with these changes on top. The commit writes them into the index under one lock.
-//! It holds the lock only briefly, however many keys were deleted, because deleted ranges are removed as ranges.
+//! The requests of the batch see the key index with these changes on top. The commit writes them into the index under
+//! one lock. It holds the lock only briefly, however many keys were deleted, because deleted ranges are removed as
+//! ranges.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};

@@ -1,7 +1,8 @@
 //! Remembers how many keys are left after each page of a list, so that the next page need not count them again.
 //!
-//! Every page reports the count of its whole range, at the revision of the first page. That count follows from the changes since
-//! then, and they grow with the time that the list takes. A range's count at a revision never changes, so no entry goes stale.
+//! Every page reports the count of its whole range, at the revision of the first page. That count follows from the
+//! changes since then, and they grow with the time that the list takes. A range's count at a revision never changes, so
+//! no entry goes stale.
 
 use std::ops::{Bound, ControlFlow};
 

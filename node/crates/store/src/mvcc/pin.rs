@@ -1,11 +1,12 @@
 //! Pins keep a revision readable while a client receives it in parts.
 //!
-//! Each part is a separate read, so a pin holds no view and usually costs nothing. A physical compaction never waits for a pin.
-//! Before it removes anything that pins need, it opens one view for all of them, and their reads go on in that *held view*.
-//! Watchers that are behind keep their history in the same way, see [`Store::retain_history`].
+//! Each part is a separate read, so a pin holds no view and usually costs nothing. A physical compaction never waits
+//! for a pin. Before it removes anything that pins need, it opens one view for all of them, and their reads go on in
+//! that *held view*. Watchers that are behind keep their history in the same way, see [`Store::retain_history`].
 //!
-//! A held view keeps its write buffers, and every table and value file that is replaced meanwhile. So held views are bounded in
-//! time and in number, and give way when the disk is low on space. Their readers then fail with a [`PinLoss`].
+//! A held view keeps its write buffers, and every table and value file that is replaced meanwhile. So held views are
+//! bounded in time and in number, and give way when the disk is low on space. Their readers then fail with a
+//! [`PinLoss`].
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -32,8 +33,8 @@ const HELD_MINUTES_MAX: u64 = 10;
 const HELD_VIEWS_MAX: usize = 16;
 
 pub(super) struct RevisionPins {
-    // A lock, because readers pin on any thread while the disk and clock threads hold and release views. It is held for map
-    // operations, and to open a view.
+    // A lock, because readers pin on any thread while the disk and clock threads hold and release views. It is held for
+    // map operations, and to open a view.
     state: Mutex<PinState>,
     /// The oldest revision whose changes a watcher still needs.
     watched: AtomicI64,
@@ -145,7 +146,8 @@ impl Store {
         Ok(RevisionPin { store: self.clone(), at, current })
     }
 
-    /// Keeps the changes since `from` readable, with the versions that they replaced. Each call replaces the one before.
+    /// Keeps the changes since `from` readable, with the versions that they replaced. Each call replaces the one
+    /// before.
     pub fn retain_history(&self, from: Revision) {
         self.0.pins.watched.store(from.0, Ordering::Release);
     }
@@ -181,8 +183,8 @@ impl Store {
         }
     }
 
-    /// Releases the held views that nobody reads or that are too old, and all if the disk is low on space. Call it several
-    /// times a second.
+    /// Releases the held views that nobody reads or that are too old, and all if the disk is low on space. Call it
+    /// several times a second.
     pub fn release_views(&self, now_ms: u64) {
         if self.0.pins.state.lock().views.is_empty() {
             return;
@@ -207,13 +209,14 @@ impl RevisionPin {
         self.current
     }
 
-    /// Pins the same revision in the store that has replaced this pin's, whose files are soon deleted. `None` if `store` is the
-    /// same, or lacks the revision.
+    /// Pins the same revision in the store that has replaced this pin's, whose files are soon deleted. `None` if
+    /// `store` is the same, or lacks the revision.
     pub fn moved_to(&self, store: &Store) -> Option<Self> {
         (*store != self.store).then(|| store.pin(self.at.0).ok()).flatten()
     }
 
-    /// Like [`Store::visit_within`], at the pinned revision. The summary has the store's revision when the pin was made.
+    /// Like [`Store::visit_within`], at the pinned revision. The summary has the store's revision when the pin was
+    /// made.
     pub fn visit_within(
         &self,
         query: &RangeQuery,
@@ -245,7 +248,8 @@ impl RevisionPin {
         ReadParams { at: Some(ChangeId::end_of(self.at)), limit, is_pinned: true, is_counted: true }
     }
 
-    /// Reads from the store, with its key index and its value cache, unless a compaction has overtaken the pin by the end.
+    /// Reads from the store, with its key index and its value cache, unless a compaction has overtaken the pin by the
+    /// end.
     fn read(
         &self,
         query: &RangeQuery,

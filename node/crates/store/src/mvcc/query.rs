@@ -27,7 +27,8 @@ pub struct RangeQuery {
 }
 
 impl RangeQuery {
-    /// Whether the result is simply the keys of the range, in key order and up to the limit, with no sort and no filter.
+    /// Whether the result is simply the keys of the range, in key order and up to the limit, with no sort and no
+    /// filter.
     pub fn is_plain(&self) -> bool {
         self.target == SortTarget::Key && self.order != SortOrder::Descend && !self.has_bounds()
     }

@@ -4,7 +4,8 @@ use kuorum_base::clock::throttle;
 
 use crate::mvcc::ReadError;
 
-/// A long read checks whether to yield after this many keys, or after a value this large. A check costs some nanoseconds.
+/// A long read checks whether to yield after this many keys, or after a value this large. A check costs some
+/// nanoseconds.
 const KEYS_BETWEEN_YIELDS: usize = 16;
 const BYTES_BETWEEN_YIELDS: usize = 8 << 10;
 

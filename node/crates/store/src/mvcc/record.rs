@@ -49,8 +49,8 @@ pub struct ChangeRecord {
     pub record_bytes: u32,
     /// The size of the record that this version superseded. 0 when there was none.
     pub superseded_bytes: u32,
-    /// Lets startup replay changes without reading their versions. `None` for a delete, in records restored from a snapshot,
-    /// and in any stored record without the flag [`HAS_PUT`].
+    /// Lets startup replay changes without reading their versions. `None` for a delete, in records restored from a
+    /// snapshot, and in any stored record without the flag [`HAS_PUT`].
     pub put: Option<PutMetadata>,
     pub key: Bytes,
 }
@@ -289,7 +289,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn records_sort_by_key_then_newest_first(a in keys(), b in keys(), x in 1i64..5, y in 1i64..5, s in 0u32..3, t in 0u32..3) {
+        fn records_sort_by_key_then_newest_first(
+            a in keys(), b in keys(), x in 1i64..5, y in 1i64..5, s in 0u32..3, t in 0u32..3
+        ) {
             let by_records = kv_key(&a, id(x, s)).cmp(&kv_key(&b, id(y, t)));
             prop_assert_eq!(by_records, a.cmp(&b).then(id(y, t).cmp(&id(x, s))));
             prop_assert_eq!(rev_key(id(x, s)).cmp(&rev_key(id(y, t))), id(x, s).cmp(&id(y, t)));
@@ -311,24 +313,38 @@ mod tests {
 
         #[test]
         fn values_round_trip(created in 1i64.., version in 1i64.., lease: i64, value: Vec<u8>) {
-            let stored = VersionRecord::Value { created: Revision(created), version, lease, value: value.clone().into() }.encode();
-            prop_assert_eq!(value_record(&stored), Some(ValueRecord { created: Revision(created), version, lease, value: &value }));
+            let stored = VersionRecord::Value {
+                created: Revision(created),
+                version,
+                lease,
+                value: value.clone().into()
+            }.encode();
+            prop_assert_eq!(
+                value_record(&stored), Some(ValueRecord { created: Revision(created), version, lease, value: &value })
+            );
             prop_assert_eq!((head_bytes(&stored) + value.len(), inline_bytes(&stored)), (stored.len(), stored.len()));
         }
 
         #[test]
-        fn record_size_gives_the_size_of_key_and_value(key in keys(), created in 1i64.., version in 1i64.., lease: i64, value: Vec<u8>) {
+        fn record_size_gives_the_size_of_key_and_value(
+            key in keys(), created in 1i64.., version in 1i64.., lease: i64, value: Vec<u8>
+        ) {
             let metadata = PutMetadata { created: Revision(created), version, lease };
             let pair = (key.len() + value.len()) as u64;
-            let record = VersionRecord::Value { created: Revision(created), version, lease, value: value.into() }.encode();
+            let record =
+                VersionRecord::Value { created: Revision(created), version, lease, value: value.into() }.encode();
             let record_bytes = u32::try_from(kv_key(&key, id(7, 1)).len() + record.len()).unwrap();
             prop_assert_eq!(pair_bytes(record_bytes, escapes(&key), metadata), pair);
         }
 
         #[test]
-        fn changes_round_trip(record_bytes: u32, superseded_bytes: u32, metadata: Option<(i64, i64, i64)>, key: Vec<u8>) {
-            let put = metadata.map(|(created, version, lease)| PutMetadata { created: Revision(created), version, lease });
-            let change = ChangeRecord { tombstone: put.is_none(), record_bytes, superseded_bytes, put, key: key.into() };
+        fn changes_round_trip(
+            record_bytes: u32, superseded_bytes: u32, metadata: Option<(i64, i64, i64)>, key: Vec<u8>
+        ) {
+            let put =
+                metadata.map(|(created, version, lease)| PutMetadata { created: Revision(created), version, lease });
+            let change =
+                ChangeRecord { tombstone: put.is_none(), record_bytes, superseded_bytes, put, key: key.into() };
             prop_assert_eq!(ChangeRecord::decode(&change.encode().into()), Some(change));
         }
 

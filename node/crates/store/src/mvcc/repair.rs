@@ -1,7 +1,8 @@
 //! Finds damaged values, and replaces them with good copies.
 //!
-//! A read that meets a damaged value notes it and asks the [`ValueSource`], so it does not wait for a repair. A repair writes the
-//! version's record again, with a pointer to a new copy. The damaged bytes are garbage then, and are never read again.
+//! A read that meets a damaged value notes it and asks the [`ValueSource`], so it does not wait for a repair. A repair
+//! writes the version's record again, with a pointer to a new copy. The damaged bytes are garbage then, and are never
+//! read again.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -131,8 +132,9 @@ impl Store {
         Ok(newer.next().transpose()?.is_some())
     }
 
-    /// Verifies all tables and live values, and calls `pause` with the bytes read since the last call. Damaged values are noted,
-    /// see [`Store::damaged_values`]. A value file that was deleted while it was open, or whose index is damaged, is written anew.
+    /// Verifies all tables and live values, and calls `pause` with the bytes read since the last call. Damaged values
+    /// are noted, see [`Store::damaged_values`]. A value file that was deleted while it was open, or whose index is
+    /// damaged, is written anew.
     ///
     /// # Errors
     /// `CorruptFile` for a table that is corrupt or can't be read.
@@ -171,8 +173,8 @@ impl Store {
         self.0.storage.rescue_deleted_tables()
     }
 
-    /// Writes anew the value files that another program has deleted, which works only while they are open. Returns whether
-    /// there were any.
+    /// Writes anew the value files that another program has deleted, which works only while they are open. Returns
+    /// whether there were any.
     pub fn rescue_deleted_files(&self) -> bool {
         let has_deleted = self.0.storage.view().values().has_deleted_files();
         if has_deleted {

@@ -1,7 +1,7 @@
 //! Replays the changes since the index checkpoint into the key index, at startup.
 //!
-//! In a large index, most time goes to CPU cache misses. So the changes are applied in chunks, each sorted by key. The next chunk
-//! is read in parallel.
+//! In a large index, most time goes to CPU cache misses. So the changes are applied in chunks, each sorted by key. The
+//! next chunk is read in parallel.
 
 use std::ops::{Bound, Range};
 

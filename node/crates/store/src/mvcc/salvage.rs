@@ -1,8 +1,8 @@
 //! Copies what remains of a damaged store into a new one. The damaged store need not open, and stays as it is.
 //!
-//! A put whose value is lost keeps its place and its metadata, and gets a placeholder. So no older version becomes current, and
-//! Raft entries can be replayed on the new store at their own revisions. The changes and the index checkpoint say which versions
-//! a lost block had, and which keys it had deleted.
+//! A put whose value is lost keeps its place and its metadata, and gets a placeholder. So no older version becomes
+//! current, and Raft entries can be replayed on the new store at their own revisions. The changes and the index
+//! checkpoint say which versions a lost block had, and which keys it had deleted.
 
 mod draft;
 mod versions;

@@ -1,5 +1,5 @@
-//! Filters and trims the key-values of a result during the read. Values outside the revision bounds are not loaded. For a sorted
-//! result, only the top candidates for the limit are kept.
+//! Filters and trims the key-values of a result during the read. Values outside the revision bounds are not loaded. For
+//! a sorted result, only the top candidates for the limit are kept.
 
 use std::cmp::Ordering;
 use std::ops::ControlFlow;

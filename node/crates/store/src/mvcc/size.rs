@@ -16,7 +16,8 @@ const RECORD_OVERHEAD_BYTES: u64 = 24;
 const UNCOMPRESSED_BYTES_MAX: u64 = 14 << 20;
 /// The keys from which the cost of a delete is estimated.
 const SAMPLED_KEYS_MAX: usize = 512;
-/// The records with a deleted key: its tombstone, its change, and a compaction's removals of the tombstone and of a version.
+/// The records with a deleted key: its tombstone, its change, and a compaction's removals of the tombstone and of a
+/// version.
 const RECORDS_PER_DELETE: u64 = 4;
 
 #[derive(Clone, Copy, Debug)]
@@ -46,7 +47,8 @@ impl Store {
         allocated_bytes - in_use_bytes
     }
 
-    /// Estimates the part of [`StoreSizes::in_use_bytes`] that a compaction would free, by its share before compression.
+    /// Estimates the part of [`StoreSizes::in_use_bytes`] that a compaction would free, by its share before
+    /// compression.
     pub fn history_bytes(&self) -> u64 {
         let (live, all) = (self.usage_below(b""), self.in_use_bytes());
         let history = all.saturating_sub(live.bytes + live.keys * RECORD_OVERHEAD_BYTES + SYS_RECORDS_BYTES);
@@ -59,7 +61,8 @@ impl Store {
         self.0.record_bytes() + SYS_RECORDS_BYTES
     }
 
-    /// Estimates the disk space that each deleted key of this range takes, until a compaction and a defragmentation free it.
+    /// Estimates the disk space that each deleted key of this range takes, until a compaction and a defragmentation
+    /// free it.
     pub fn bytes_per_delete(&self, range: KeyRange<'_>) -> u64 {
         let published = self.0.published.read();
         let (sample, main) = (KeyStates::collect(&published.index, range, SAMPLED_KEYS_MAX), published.revision);

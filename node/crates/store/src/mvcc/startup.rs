@@ -1,8 +1,9 @@
 //! Opens the store, and writes the index checkpoint that makes opening fast.
 //!
-//! The checkpoint is fuzzy: it is written in blocks while writes go on, so parts of it are newer than its revision. Startup loads
-//! it and replays the changes after that revision in order. Each change overwrites its key's state, so the newer parts come out
-//! the same. If the checkpoint is missing, corrupt, or older than the retained changes, a full scan builds the index.
+//! The checkpoint is fuzzy: it is written in blocks while writes go on, so parts of it are newer than its revision.
+//! Startup loads it and replays the changes after that revision in order. Each change overwrites its key's state, so
+//! the newer parts come out the same. If the checkpoint is missing, corrupt, or older than the retained changes, a full
+//! scan builds the index.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, BufWriter};
@@ -190,8 +191,8 @@ fn load(
     Ok((store, writer, state.applied))
 }
 
-/// Removes the records above the store's revision, which a crash has left. WAL replay usually writes the same ones again. But if
-/// the WAL has lost those entries too, other changes get their revisions.
+/// Removes the records above the store's revision, which a crash has left. WAL replay usually writes the same ones
+/// again. But if the WAL has lost those entries too, other changes get their revisions.
 fn remove_uncommitted(storage: &Storage, view: &StorageView, revision: Revision) -> Result<(), StorageError> {
     let after = record::rev_key(ChangeId::end_of(revision));
     // The changes go last, since they name the versions.
@@ -227,8 +228,8 @@ pub(super) fn read_state(view: &StorageView) -> Result<(StoreState, Revision), S
     Ok((state, read_revision(view, COMPACTED_RECORD, "the compacted revision's record")?.unwrap_or(Revision(-1))))
 }
 
-/// Finds that `kv` or `rev` lacks the last committed change, which the other has. No crash leaves that, since `sys` is flushed
-/// last. For an intact store this takes two lookups.
+/// Finds that `kv` or `rev` lacks the last committed change, which the other has. No crash leaves that, since `sys` is
+/// flushed last. For an intact store this takes two lookups.
 pub(super) fn stale_keyspace(view: &StorageView) -> Result<Option<Keyspace>, StorageError> {
     let (StoreState { revision, .. }, compacted) = read_state(view)?;
     let mut checked = compacted.max(read_retained(view)?).max(Revision(1));
@@ -271,8 +272,8 @@ fn read_revision(view: &StorageView, name: &[u8], what: &'static str) -> Result<
     Ok(Some(Revision(i64::from_be_bytes(bytes))))
 }
 
-/// Reads and removes the index that a restore has left. `None` if there is none, if it is another store's, or if the store has
-/// changed since.
+/// Reads and removes the index that a restore has left. `None` if there is none, if it is another store's, or if the
+/// store has changed since.
 fn take_first_index(storage: &Storage) -> Option<KeyIndex> {
     let (path, seal_path) = (storage.first_index_path()?, storage.first_index_seal_path()?);
     let is_sealed = || seal(storage, &path).is_some_and(|seal| fs::read(seal_path).is_ok_and(|found| found == seal));
@@ -285,8 +286,8 @@ fn take_first_index(storage: &Storage) -> Option<KeyIndex> {
     Some(loaded?.index)
 }
 
-/// Hashes an index file with the store's state record, which has the revision and the applied entry. The store keeps the result
-/// outside `sys`, whose records are compared between members.
+/// Hashes an index file with the store's state record, which has the revision and the applied entry. The store keeps
+/// the result outside `sys`, whose records are compared between members.
 fn seal(storage: &Storage, index_path: &Path) -> Option<[u8; 16]> {
     let mut hasher = Xxh3::new();
     hasher.update(&storage.get(Keyspace::Sys, STATE_RECORD).ok()??);
@@ -300,8 +301,8 @@ fn seal(storage: &Storage, index_path: &Path) -> Option<[u8; 16]> {
 
 /// Returns the key index and the revision of its checkpoint, which is 0 when no checkpoint is usable.
 ///
-/// Compaction drops only changes that the newest checkpoint covers. A crash or a copy may bring back an older checkpoint. `retained_from`,
-/// the first revision from which all changes are retained, detects that.
+/// Compaction drops only changes that the newest checkpoint covers. A crash or a copy may bring back an older
+/// checkpoint. `retained_from`, the first revision from which all changes are retained, detects that.
 ///
 /// Records above `revision` are skipped, see [`remove_uncommitted`].
 fn load_index(
@@ -364,8 +365,8 @@ impl Store {
         Ok(())
     }
 
-    /// Saves the next start its scan, without a checkpoint beside the store. Call it after the last write is durable. If the
-    /// disk has no room for the file, that start only takes longer.
+    /// Saves the next start its scan, without a checkpoint beside the store. Call it after the last write is durable.
+    /// If the disk has no room for the file, that start only takes longer.
     pub fn leave_index(&self) {
         let storage = &self.0.storage;
         let Some((path, seal_path)) = storage.first_index_path().zip(storage.first_index_seal_path()) else { return };
@@ -376,7 +377,8 @@ impl Store {
         }
     }
 
-    /// Writes the index block by block. Filling a block holds the index lock for under a millisecond. Writing it holds no lock.
+    /// Writes the index block by block. Filling a block holds the index lock for under a millisecond. Writing it holds
+    /// no lock.
     fn write_checkpoint(&self, path: &Path, revision: Revision) -> io::Result<()> {
         let file = File::create(path)?;
         let mut checkpoint = CheckpointWriter::new(BufWriter::new(&file))?;
@@ -472,7 +474,8 @@ mod tests {
             store.leave_index();
             (dir, store)
         };
-        // A file that is copied by hand, and those that stay when the archive of a started member is unpacked over them.
+        // A file that is copied by hand, and those that stay when the archive of a started member is unpacked over
+        // them.
         for (names, applied) in [(&["first-index"][..], 1), (&["first-index", "no-checkpoint"], 2)] {
             let ((other, _other_store), (dir, store)) = (restored(7, 1), restored(8, applied));
             for name in names {

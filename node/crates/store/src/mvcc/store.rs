@@ -1,8 +1,9 @@
 //! Reads of the store, from any thread.
 //!
-//! A read at the current revision takes its keys from the key index under a short lock, and their values from the value cache or
-//! the engine. A very large read is one scan of the engine. For older revisions see [`super::historical_read`]. A result always belongs to
-//! one revision: newer records are skipped, and a read that a compaction overtakes starts over or is refused.
+//! A read at the current revision takes its keys from the key index under a short lock, and their values from the value
+//! cache or the engine. A very large read is one scan of the engine. For older revisions see
+//! [`super::historical_read`]. A result always belongs to one revision: newer records are skipped, and a read that a
+//! compaction overtakes starts over or is refused.
 
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
@@ -37,11 +38,12 @@ use crate::mvcc::{LastApplied, MvccLimits, MvccOptions, ReadError};
 use crate::storage::values::{self, VersionName};
 use crate::storage::{Keyspace, Storage, StorageError, StorageView};
 
-/// The most keys copied from the index under its lock, in about half a millisecond. Larger reads scan the engine, without a lock.
+/// The most keys copied from the index under its lock, in about half a millisecond. Larger reads scan the engine,
+/// without a lock.
 pub(super) const INDEX_KEYS_MAX: usize = 16_384;
 pub(super) const NO_VALUE: StorageError = StorageError::CorruptRecord { what: "a live key's record holds no value" };
-/// Versions of one key that a scan skips before it seeks to the next key. A seek costs about ten steps. Each [`STEP_BYTES`] of a
-/// value count as one more step.
+/// Versions of one key that a scan skips before it seeks to the next key. A seek costs about ten steps. Each
+/// [`STEP_BYTES`] of a value count as one more step.
 const STEPS_MAX: usize = 16;
 const STEP_BYTES: usize = 4 << 10;
 /// The most attempts at a read that compactions overtake.
@@ -76,8 +78,8 @@ pub(super) struct StoreInner {
     /// Total bytes of records written, and total bytes that compactions made obsolete. The difference is in use.
     pub(super) written_bytes: AtomicU64,
     pub(super) freed_bytes: AtomicU64,
-    /// Held by whatever removes or moves old records, and by an index checkpoint. Locks, since a takeover from etcd passes this
-    /// work to other threads and can't wait for it to end.
+    /// Held by whatever removes or moves old records, and by an index checkpoint. Locks, since a takeover from etcd
+    /// passes this work to other threads and can't wait for it to end.
     pub(super) rewriting: parking_lot::Mutex<ConversionCursor>,
     pub(super) checkpointing: parking_lot::Mutex<()>,
     pub(super) options: MvccOptions,
@@ -174,7 +176,8 @@ impl Store {
     /// Like [`Store::range`], within a budget.
     ///
     /// # Errors
-    /// `OverBudget` when the read may have to scan more than the budget allows, `ResultTooLarge` when its result exceeds the budget.
+    /// `OverBudget` when the read may have to scan more than the budget allows, `ResultTooLarge` when its result
+    /// exceeds the budget.
     pub fn range_within(&self, query: &RangeQuery, budget: &mut ReadBudget) -> Result<RangeResult, ReadError> {
         let mut selection = Selection::new(query, budget);
         let params = ReadParams { at: None, limit: query.fetch_limit(), is_pinned: false, is_counted: true };
@@ -195,7 +198,8 @@ impl Store {
         Ok(plain_summary(query, &read, read.current))
     }
 
-    /// Like [`Store::visit_within`], but does not count the keys past the limit. `sink` may get one key more than the limit.
+    /// Like [`Store::visit_within`], but does not count the keys past the limit. `sink` may get one key more than the
+    /// limit.
     pub fn visit_uncounted(
         &self,
         query: &RangeQuery,
@@ -208,7 +212,8 @@ impl Store {
         Ok(plain_summary(query, &read, read.current))
     }
 
-    /// Passes a range as of one change to `sink`, whatever revision the query names. Returns the count, ignoring the limit.
+    /// Passes a range as of one change to `sink`, whatever revision the query names. Returns the count, ignoring the
+    /// limit.
     pub(super) fn visit_as_of(
         &self,
         query: &RangeQuery,
@@ -301,13 +306,14 @@ impl Store {
         ReadError::Refused(BadRevision::Compacted { compacted: self.compacted() })
     }
 
-    /// Whether a compaction may remove versions that are current at this change. That includes a change of the compacted
-    /// revision itself, if the same request made later changes.
+    /// Whether a compaction may remove versions that are current at this change. That includes a change of the
+    /// compacted revision itself, if the same request made later changes.
     fn is_compacted(&self, at: ChangeId) -> bool {
         at < ChangeId::end_of(self.compacted())
     }
 
-    /// Passes index keys to `sink`. Returns false when a record is gone, which only a compaction past a newer write causes.
+    /// Passes index keys to `sink`. Returns false when a record is gone, which only a compaction past a newer write
+    /// causes.
     fn load(
         &self,
         states: &KeyStates,

@@ -1,7 +1,7 @@
 //! The keys as a tree whose levels end at `/`.
 //!
-//! A level is read from the key index alone. Each child costs a few walks from the root, however many keys it has. The index is
-//! locked for one child at a time, so children may be counted at different revisions.
+//! A level is read from the key index alone. Each child costs a few walks from the root, however many keys it has. The
+//! index is locked for one child at a time, so children may be counted at different revisions.
 
 use std::ops::ControlFlow;
 
@@ -11,7 +11,8 @@ use crate::mvcc::key_ranges::KeyRanges;
 use crate::mvcc::store::Store;
 use crate::mvcc::usage::Usage;
 
-/// Children that a search for the largest visits one by one. It then covers the rest in as many jumps. Each takes up to 30 ms.
+/// Children that a search for the largest visits one by one. It then covers the rest in as many jumps. Each takes up to
+/// 30 ms.
 const VISITS_MAX: u64 = 2_048;
 
 /// The keys below a prefix, as far as they are in a set of ranges.
@@ -30,8 +31,8 @@ pub struct TreeChild {
     pub state: Option<KeyState>,
 }
 
-/// The length of the prefix of `key` that is one level below its first `parent_bytes`. `None` if the key itself is on that
-/// level. A leading slash ends no level, or the top level of most stores would have one child.
+/// The length of the prefix of `key` that is one level below its first `parent_bytes`. `None` if the key itself is on
+/// that level. A leading slash ends no level, or the top level of most stores would have one child.
 pub fn level_end(key: &[u8], parent_bytes: usize) -> Option<usize> {
     let from = parent_bytes.max(1);
     Some(from + key.get(from..)?.iter().position(|byte| *byte == b'/')? + 1)
@@ -64,10 +65,11 @@ impl Store {
         Some(TreeChild { usage: self.subtree_usage(Subtree { prefix: &name, ..tree }), name, state: None })
     }
 
-    /// The largest children, in descending order of bytes. Also returns the size of the largest child that may be missing.
+    /// The largest children, in descending order of bytes. Also returns the size of the largest child that may be
+    /// missing.
     ///
-    /// A level may have millions of children. A child with more than `step` bytes can't lie between two keys that are `step`
-    /// bytes apart, so jumps of that size find it.
+    /// A level may have millions of children. A child with more than `step` bytes can't lie between two keys that are
+    /// `step` bytes apart, so jumps of that size find it.
     pub fn largest_children(&self, tree: Subtree<'_>, limit: usize) -> (Vec<TreeChild>, u64) {
         let (mut largest, mut from, mut step) = (Vec::new(), Vec::new(), 0);
         let mut left_bytes = self.subtree_usage(tree).bytes;

@@ -15,7 +15,8 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// The usage of the keys that are in any of these ranges. `usage_in` gets parts that do not overlap. Single keys stay single.
+    /// The usage of the keys that are in any of these ranges. `usage_in` gets parts that do not overlap. Single keys
+    /// stay single.
     pub(super) fn of_union(ranges: &[KeyRange<'_>], usage_in: impl Fn(KeyRange<'_>) -> Self) -> Self {
         let (mut spans, mut keys) = (KeyRanges::default(), BTreeSet::new());
         for range in ranges {

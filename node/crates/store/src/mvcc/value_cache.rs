@@ -9,8 +9,8 @@ use quick_cache::sync::Cache;
 use crate::mvcc::revision::ChangeId;
 use crate::storage::LARGE_BYTES;
 
-/// The overhead of an entry: its slot, its map entry, and the few bytes of the Raft log entry whose allocation the key and
-/// value share. Measured: 172 bytes of resident memory, with half a million values of eight bytes.
+/// The overhead of an entry: its slot, its map entry, and the few bytes of the Raft log entry whose allocation the key
+/// and value share. Measured: 172 bytes of resident memory, with half a million values of eight bytes.
 const ENTRY_BYTES: usize = 176;
 /// The initial capacity. The cache holds more or fewer items, by their weight.
 const ITEMS_ESTIMATED: usize = 100_000;
@@ -59,8 +59,9 @@ impl ValueCache {
         self.values.insert(key, (id, value));
     }
 
-    /// Caches a value that a read has missed, if that is likely to pay. For a small value an eviction costs about half as much
-    /// as the read, and in a large store most values leave unread. A hot key is missed often, so it gets in soon.
+    /// Caches a value that a read has missed, if that is likely to pay. For a small value an eviction costs about half
+    /// as much as the read, and in a large store most values leave unread. A hot key is missed often, so it gets in
+    /// soon.
     pub(super) fn offer(&self, key: &[u8], id: ChangeId, value: &Bytes, store_bytes: u64) {
         if value.len() < LARGE_BYTES && store_bytes / LARGE_STORE_FACTOR > self.bytes {
             MISSES.set((MISSES.get() + 1) % MISSES_PER_INSERT);

@@ -60,7 +60,8 @@ impl Store {
             let (record_key, value) = found?;
             let (_, id) = record::split_kv_key(&record_key).ok_or(BAD_KV_KEY)?;
             let (is_delete, is_last) = (record::is_tombstone(&value), id.main <= compacted);
-            // Records beyond the compacted revision stay on disk for a while. They must not show, or members would differ.
+            // Records beyond the compacted revision stay on disk for a while. They must not show, or members would
+            // differ.
             if is_last && is_delete {
                 break;
             }

@@ -42,8 +42,8 @@ impl<'a> WriteTxn<'a> {
         WriteTxn { writer, base, changed: 0, buffer_bytes: 0 }
     }
 
-    /// Declares that keys and values are slices of a Raft log entry of this size. Small slices are then copied, so that the
-    /// value cache and the watchers' recent changes do not keep the whole entry alive.
+    /// Declares that keys and values are slices of a Raft log entry of this size. Small slices are then copied, so that
+    /// the value cache and the watchers' recent changes do not keep the whole entry alive.
     pub fn with_buffer_bytes(self, buffer_bytes: usize) -> Self {
         WriteTxn { buffer_bytes, ..self }
     }
@@ -173,8 +173,8 @@ impl<'a> WriteTxn<'a> {
         self.writer.has_limits()
     }
 
-    /// Refuses a request that would exceed a prefix limit. One that deletes a range must start with an empty overlay, see
-    /// [`StoreWriter::commit_early`].
+    /// Refuses a request that would exceed a prefix limit. One that deletes a range must start with an empty overlay,
+    /// see [`StoreWriter::commit_early`].
     pub fn check_limits(&self, write_set: &WriteSet<'_>) -> Result<(), Box<OverLimit>> {
         self.writer.limits.check(write_set, self)
     }
@@ -291,7 +291,8 @@ impl<'a> WriteTxn<'a> {
         id
     }
 
-    /// Adds the two records of a change to the batch. `put` is `None` for a delete. Returns the size of the version's record.
+    /// Adds the two records of a change to the batch. `put` is `None` for a delete. Returns the size of the version's
+    /// record.
     fn write(
         &mut self,
         key: &Bytes,

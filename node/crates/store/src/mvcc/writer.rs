@@ -1,8 +1,8 @@
 //! Writes batches of applied requests to the store. Only the apply thread writes.
 //!
-//! A batch's changes stay in an overlay on the key index. The batch's own requests see them, and readers do not. A commit writes
-//! the records, the applied index and the counters as one batch of the engine. Then it merges the overlay into the index and
-//! advances the revision, under one short lock.
+//! A batch's changes stay in an overlay on the key index. The batch's own requests see them, and readers do not. A
+//! commit writes the records, the applied index and the counters as one batch of the engine. Then it merges the overlay
+//! into the index and advances the revision, under one short lock.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -26,8 +26,8 @@ use crate::storage::{Keyspace, StorageError, WriteBatch};
 pub(super) const STATE_RECORD: &[u8] = b"state";
 pub(super) const COMPACTED_RECORD: &[u8] = b"compacted";
 
-/// The deleted keys at which a batch is full. They stay in the key index until the commit, so each range in the batch must skip
-/// them. A crafted request could do that tens of thousands of times.
+/// The deleted keys at which a batch is full. They stay in the key index until the commit, so each range in the batch
+/// must skip them. A crafted request could do that tens of thousands of times.
 const DELETIONS_MAX: usize = 64;
 /// The bytes of records at which a batch is full. Its puts stay in memory until the commit.
 const BATCH_BYTES_MAX: u64 = 8 << 20;
@@ -271,8 +271,8 @@ impl StoreWriter {
         Ok(committed)
     }
 
-    /// Commits the batch so far, so that the key index has all keys and the overlay is empty. The batch then counts as full,
-    /// and its final commit returns all its changes.
+    /// Commits the batch so far, so that the key index has all keys and the overlay is empty. The batch then counts as
+    /// full, and its final commit returns all its changes.
     ///
     /// # Errors
     /// Fatal, like those of [`StoreWriter::commit`].

@@ -1,7 +1,8 @@
 //! Slows commits down while flushes or merges are behind.
 //!
-//! Two things have a bound: the write buffer, and the runs in L0. Each leaves headroom for some more bytes. Below a threshold, commits
-//! get a rate in proportion to that headroom. So the delay grows smoothly, and a commit stops only if the disk does.
+//! Two things have a bound: the write buffer, and the runs in L0. Each leaves headroom for some more bytes. Below a
+//! threshold, commits get a rate in proportion to that headroom. So the delay grows smoothly, and a commit stops only
+//! if the disk does.
 
 use std::time::Duration;
 

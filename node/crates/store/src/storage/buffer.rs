@@ -2,8 +2,8 @@
 //!
 //! Commits are numbered, and a row never replaces one of an earlier commit. So a view is just a commit number.
 //!
-//! A commit only appends its rows. The next reader sorts them in, and without one the flush sorts them all at once. That takes a
-//! fraction of the time, since inserts between other work miss the CPU cache at each comparison.
+//! A commit only appends its rows. The next reader sorts them in, and without one the flush sorts them all at once.
+//! That takes a fraction of the time, since inserts between other work miss the CPU cache at each comparison.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeSet, VecDeque};
@@ -20,7 +20,8 @@ use super::{KeyBounds, Keyspace, ScanOrder};
 const ROW_BYTES: u64 = 72;
 /// Values in value files take no memory, but a start must replay them. They count for this fraction of their size.
 const VALUE_DIVISOR: u64 = 16;
-/// New rows are inserted one by one while the sorted ones are this many times as many. Otherwise the B-tree is built anew.
+/// New rows are inserted one by one while the sorted ones are this many times as many. Otherwise the B-tree is built
+/// anew.
 const INSERT_RATIO_MIN: usize = 8;
 /// The most rows that a scan fetches under one lock. It begins with one, and doubles that.
 const FETCHED_MAX: usize = 128;
@@ -34,7 +35,8 @@ pub(super) struct WriteBuffer {
     weight_bytes: AtomicU64,
 }
 
-// Two locks, so that a commit never waits for a reader. They are held for one batch, and for one sort or one fetch of a scan.
+// Two locks, so that a commit never waits for a reader. They are held for one batch, and for one sort or one fetch of a
+// scan.
 #[derive(Default)]
 struct KeyspaceRows {
     unsorted: Mutex<Vec<Row>>,

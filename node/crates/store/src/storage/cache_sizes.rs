@@ -1,7 +1,7 @@
 //! The sizes of the store's caches, from the memory of the machine or container.
 //!
-//! The page cache holds the rest of the store, and the kernel can reclaim it. So the caches of values and blocks stop growing at
-//! 1 GiB of memory. Only the budget for indexes keeps growing, since a get is slow without them.
+//! The page cache holds the rest of the store, and the kernel can reclaim it. So the caches of values and blocks stop
+//! growing at 1 GiB of memory. Only the budget for indexes keeps growing, since a get is slow without them.
 
 use std::sync::LazyLock;
 

@@ -1,8 +1,8 @@
 //! Detects corruption in the store's files that fjall would silently ignore.
 //!
-//! Before fjall opens the store, [`check_before_open`] reads its manifests (the lists of tables). Tables have a checksum for each
-//! block, so fjall never serves a corrupt block. [`check_table`] scrubs a whole table, to find corruption before a client needs
-//! the data.
+//! Before fjall opens the store, [`check_before_open`] reads its manifests (the lists of tables). Tables have a
+//! checksum for each block, so fjall never serves a corrupt block. [`check_table`] scrubs a whole table, to find
+//! corruption before a client needs the data.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -27,8 +27,8 @@ const CURRENT_BYTES: usize = 8 + 16 + 1;
 
 /// Bytes of a table read at a time.
 pub(super) const CHUNK_BYTES: usize = 1 << 20;
-/// A block begins with "LSM" 3, its kind u8, the checksum u128 and the length u32 of its data, the length before compression
-/// u32, and four bytes of a checksum over all that.
+/// A block begins with "LSM" 3, its kind u8, the checksum u128 and the length u32 of its data, the length before
+/// compression u32, and four bytes of a checksum over all that.
 const BLOCK_MAGIC: &[u8] = b"LSM\x03";
 const BLOCK_HEADER_BYTES: usize = 4 + 1 + 16 + 4 + 4 + 4;
 
@@ -70,7 +70,8 @@ fn check_listed(store: &Path, check: impl Fn(&Path, u128) -> Result<(), StorageE
     let keyspaces = KEYSPACE_DIRS.map(|keyspace| store.join(KEYSPACES_DIR).join(keyspace));
     for keyspace in keyspaces {
         check_keyspace(&keyspace, &check)?;
-        // The last process may have ended before it synced `current`. fjall deletes the tables that the manifest does not list.
+        // The last process may have ended before it synced `current`. fjall deletes the tables that the manifest does
+        // not list.
         super::sync_dir(&keyspace)?;
     }
     Ok(())
@@ -95,7 +96,8 @@ fn check_keyspace(
     Ok(())
 }
 
-/// Verifies a manifest, and returns its tables. fjall ignores its checksum, and deletes a keyspace whose manifest is missing.
+/// Verifies a manifest, and returns its tables. fjall ignores its checksum, and deletes a keyspace whose manifest is
+/// missing.
 fn read_manifest(keyspace: &Path) -> Result<Vec<ListedTable>, StorageError> {
     let path = keyspace.join(CURRENT);
     let current = match fs::read(&path) {

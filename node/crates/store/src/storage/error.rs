@@ -8,7 +8,8 @@ use kuorum_base::files::{self, disk_reserve};
 
 use super::DamagedValue;
 
-/// How often a read is tried before an I/O error counts as corruption. A disk has retried by itself before it reports one.
+/// How often a read is tried before an I/O error counts as corruption. A disk has retried by itself before it reports
+/// one.
 const READ_ATTEMPTS_MAX: usize = 3;
 const UNREADABLE: &str = "the disk can't read it (Input/output error)";
 
@@ -132,7 +133,8 @@ pub(super) fn io_error(path: &Path) -> impl FnOnce(io::Error) -> StorageError {
     move |source| StorageError::Io { path: path.to_owned(), source }
 }
 
-/// Repeats a read of a file while the disk fails it. A lasting failure is a bad sector, or rot that the file system has found.
+/// Repeats a read of a file while the disk fails it. A lasting failure is a bad sector, or rot that the file system has
+/// found.
 pub(super) fn retry_read<T>(
     path: &Path,
     offset: u64,

@@ -16,7 +16,8 @@ thread_local! {
 }
 
 /// The key below which the records of `rev` are obsolete.
-// A lock, since the disk thread raises it and merges read it. fjall wants it to be unwind safe, which parking_lot's is not.
+// A lock, since the disk thread raises it and merges read it. fjall wants it to be unwind safe, which parking_lot's is
+// not.
 #[derive(Clone, Default)]
 pub(super) struct RevFloor(Arc<RwLock<Vec<u8>>>);
 

@@ -6,8 +6,8 @@
 //!           +--> write buffer --flush--> trees <-- merges
 //! ```
 //!
-//! A flush that meets a full disk is retried, and so is any failed merge. After any other failure of a flush, every commit fails
-//! and the process must stop.
+//! A flush that meets a full disk is retried, and so is any failed merge. After any other failure of a flush, every
+//! commit fails and the process must stop.
 
 use std::fs;
 use std::ops::{Bound, Deref};
@@ -60,7 +60,8 @@ pub(super) struct FjallEngine {
     pub(super) values: Arc<ValueDir>,
     // A lock, since any thread reads. It is held to copy or replace a pointer.
     sources: RwLock<Arc<Sources>>,
-    // A lock, since the apply thread and the disk thread both commit. It is held for a commit, and to freeze the buffer.
+    // A lock, since the apply thread and the disk thread both commit. It is held for a commit, and to freeze the
+    // buffer.
     pub(super) appender: Mutex<Appender>,
     flushes: Sender<FlushRequest>,
     /// Held while a flush adds tables.
@@ -355,7 +356,8 @@ impl FjallEngine {
         let Sources { active, frozen, trees, value_files } = &*self.sources();
         let buffered: u64 = [active].into_iter().chain(frozen).map(|buffer| buffer.record_bytes()).sum();
         match self.values.layout() {
-            // The buffers and trees still have the values that were moved. Counting them twice could raise a NOSPACE alarm.
+            // The buffers and trees still have the values that were moved. Counting them twice could raise a NOSPACE
+            // alarm.
             Layout::Converting => (buffered + trees.table_bytes).max(value_files.bytes()),
             Layout::Inline | Layout::Apart | Layout::Converted => buffered + trees.table_bytes + value_files.bytes(),
         }

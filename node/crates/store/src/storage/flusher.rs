@@ -1,7 +1,8 @@
 //! The thread that writes the buffer to tables: when it is full, on request, and when the store is closed.
 //!
-//! A flush makes four things durable, one after the other: the value files, `rev`, `kv`, and `sys` with the applied index. A crash
-//! in between leaves records above the store's revision. `rev` names all of them, and the next start removes them.
+//! A flush makes four things durable, one after the other: the value files, `rev`, `kv`, and `sys` with the applied
+//! index. A crash in between leaves records above the store's revision. `rev` names all of them, and the next start
+//! removes them.
 //!
 //! A flush that meets a full disk keeps its frozen buffer, and later goes on with the step that failed.
 
@@ -66,8 +67,8 @@ impl FjallEngine {
         self.flush(&mut begun).ok();
     }
 
-    /// Makes all commits so far durable. After `NoSpace`, `begun` has what is left of a flush. After any other error the store
-    /// must stop.
+    /// Makes all commits so far durable. After `NoSpace`, `begun` has what is left of a flush. After any other error
+    /// the store must stop.
     fn flush(&self, begun: &mut Option<Flush>) -> Result<(), StorageError> {
         self.check()?;
         if let Some(flush) = begun {
@@ -135,8 +136,9 @@ impl FjallEngine {
         self.trees.ingest(keyspace, overlap.map(|key| (key, None)).into_iter().chain(writes).map(Ok))
     }
 
-    /// The tables of `rev` do not overlap, so fjall would never merge them, however small they are. The removal of this key makes
-    /// a new table overlap the last one. No record has it, and it keeps neither table from being dropped as a whole.
+    /// The tables of `rev` do not overlap, so fjall would never merge them, however small they are. The removal of this
+    /// key makes a new table overlap the last one. No record has it, and it keeps neither table from being dropped as a
+    /// whole.
     fn overlap_before(&self, first: &[u8]) -> Option<Bytes> {
         let last = self.trees.last_l0_key(Keyspace::Rev).filter(|_| self.trees.l0_runs(Keyspace::Rev) == 1)?;
         (last.len() == first.len() && last.len() > 1 && *last < *first).then(|| last.slice(..last.len() - 1))

@@ -6,8 +6,8 @@ use std::path::Path;
 use super::StorageError;
 use super::trees::{KEYSPACE_DIRS, KEYSPACES_DIR, TABLES_DIR};
 
-/// Refuses foreign entries among the journals, the keyspace directories and their tables. On opening, fjall would panic on them,
-/// report corruption, or delete them. Other files are ignored.
+/// Refuses foreign entries among the journals, the keyspace directories and their tables. On opening, fjall would panic
+/// on them, report corruption, or delete them. Other files are ignored.
 pub(super) fn refuse(store: &Path) -> Result<(), StorageError> {
     let is_journal = |name: &str| name.strip_suffix(".jnl").is_some_and(|number| number.parse::<u64>().is_ok());
     refuse_unless(store, |name, kind| {

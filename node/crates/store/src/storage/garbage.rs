@@ -1,7 +1,8 @@
 //! Estimates how many bytes of the tables a defragmentation would free.
 //!
-//! Live and dead records may compress very differently, and a scan does not see removed ones. So a census encodes the live records
-//! as a table would, and counts the rest of the tables as garbage. Later merges reduce that by what they free.
+//! Live and dead records may compress very differently, and a scan does not see removed ones. So a census encodes the
+//! live records as a table would, and counts the rest of the tables as garbage. Later merges reduce that by what they
+//! free.
 //!
 //! Between two censuses, each compaction adds an estimate for what it has made obsolete.
 
@@ -21,7 +22,8 @@ const BLOCK_BYTES: usize = 4 << 10;
 const RESTART_INTERVAL: usize = 16;
 /// A block's header, and its trailer after compression.
 const BLOCK_OVERHEAD_BYTES: u64 = 33 + 28;
-/// A census compresses this many blocks of a tree, about 20 MB. Of the later ones it compresses one in [`BLOCKS_PER_SAMPLE`].
+/// A census compresses this many blocks of a tree, about 20 MB. Of the later ones it compresses one in
+/// [`BLOCKS_PER_SAMPLE`].
 const UNSAMPLED_BLOCKS: u64 = 4_096;
 const BLOCKS_PER_SAMPLE: u64 = 7;
 
@@ -243,7 +245,8 @@ impl FjallEngine {
         self.garbage.estimated_value_bytes.store(0, Ordering::Relaxed);
     }
 
-    /// Estimates the garbage of a compaction. It is taken to compress as well as all `plain_bytes` that were in use before.
+    /// Estimates the garbage of a compaction. It is taken to compress as well as all `plain_bytes` that were in use
+    /// before.
     pub(super) fn estimate_garbage(&self, obsolete: ObsoleteRecords, plain_bytes: u64) {
         let ObsoleteRecords { changes, change_bytes, small_version_bytes, large_version_bytes } = obsolete;
         let stored_bytes = self.allocated_bytes().saturating_sub(self.garbage_bytes()).min(plain_bytes);

@@ -1,7 +1,8 @@
-//! fjall's journals, which only earlier releases write. A start checks them, has fjall flush their records, and empties them.
+//! fjall's journals, which only earlier releases write. A start checks them, has fjall flush their records, and empties
+//! them.
 //!
-//! fjall truncates a journal at the first unreadable batch, and silently loses the rest. That is right only for a torn tail. So
-//! this module parses a journal as fjall does, and reports where it is corrupt.
+//! fjall truncates a journal at the first unreadable batch, and silently loses the rest. That is right only for a torn
+//! tail. So this module parses a journal as fjall does, and reports where it is corrupt.
 //!
 //! ```text
 //! batch   1 u8   items u32   number u64   the items   2 + 1 u8   xxh3 of the items u64   "FJL" 3
@@ -45,7 +46,8 @@ enum JournalTail {
     Torn { offset: u64 },
     /// Unreadable bytes, and then an intact batch with this sequence number.
     Hole { offset: u64, next: u64 },
-    /// A sequence number that does not increase, or is far too high. No crash causes that, and no checksum covers the number.
+    /// A sequence number that does not increase, or is far too high. No crash causes that, and no checksum covers the
+    /// number.
     OutOfOrder { offset: u64 },
 }
 
@@ -67,16 +69,16 @@ pub(super) fn check(store: &Path) -> Result<bool, StorageError> {
             JournalTail::Hole { offset, next } if is_flushed(store, next)? => {
                 return Err(corrupt_file(path, offset, "a batch can't be read, and later ones are in the tables"));
             }
-            // A power cut tears a journal like this, and the WAL has the entries that follow. fjall truncates it too, but misses
-            // a batch that has its trailer and lost part of a value.
+            // A power cut tears a journal like this, and the WAL has the entries that follow. fjall truncates it too,
+            // but misses a batch that has its trailer and lost part of a value.
             JournalTail::Torn { offset } | JournalTail::Hole { offset, .. } => truncate(path, offset)?,
         }
     }
     Ok(newest_batch.is_some())
 }
 
-/// Empties the journals, whose records must all be in tables. The newest file stays: without one, fjall would not recover its
-/// sequence number.
+/// Empties the journals, whose records must all be in tables. The newest file stays: without one, fjall would not
+/// recover its sequence number.
 pub(super) fn clear(store: &Path) -> Result<(), StorageError> {
     let mut journals = journals(store)?;
     let newest = journals.pop();

@@ -1,11 +1,11 @@
 //! Point lookups in a tree that is larger than the block cache.
 //!
-//! fjall keeps data blocks, index blocks and Bloom filters in one cache. Random gets evict the indexes with data that nobody reads
-//! again, and then each get reads three blocks or more. Here a table's index and filter stay in memory, in a compact form, for as
-//! long as the table lives. So a get reads one data block, which is left to the page cache.
+//! fjall keeps data blocks, index blocks and Bloom filters in one cache. Random gets evict the indexes with data that
+//! nobody reads again, and then each get reads three blocks or more. Here a table's index and filter stay in memory, in
+//! a compact form, for as long as the table lives. So a get reads one data block, which is left to the page cache.
 //!
-//! Each partition of an index or a filter is loaded by the first get that needs it. Once their budget is spent, fjall serves the
-//! gets that need further ones. So it does for the unpartitioned tables of early releases.
+//! Each partition of an index or a filter is loaded by the first get that needs it. Once their budget is spent, fjall
+//! serves the gets that need further ones. So it does for the unpartitioned tables of early releases.
 
 mod directory;
 

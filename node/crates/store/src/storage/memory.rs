@@ -1,8 +1,10 @@
-//! The storage engine of the simulation: ordered maps in memory, with simulated power cuts. It is not in a release build.
+//! The storage engine of the simulation: ordered maps in memory, with simulated power cuts. It is not in a release
+//! build.
 //!
-//! It behaves like the real one where callers can tell. A batch is atomic, and a view shows one commit. A crash keeps the batches
-//! up to the last persist and a prefix of the later ones. A merge passes records to the filter in key order, at times only those
-//! of some tables. All values are inline. Only the read of a value by apply can be made to fail.
+//! It behaves like the real one where callers can tell. A batch is atomic, and a view shows one commit. A crash keeps
+//! the batches up to the last persist and a prefix of the later ones. A merge passes records to the filter in key
+//! order, at times only those of some tables. All values are inline. Only the read of a value by apply can be made to
+//! fail.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

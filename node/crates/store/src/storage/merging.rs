@@ -1,7 +1,8 @@
 //! Merges of tables (leveled LSM compaction).
 //!
-//! No merge begins unless it fits on the disk, and one that fails leaves the tree as it was. If the usual merge of L0 does not fit
-//! or meets a corrupt table, L0 alone is joined into a new level. That level is joined with the next one when there is space again.
+//! No merge begins unless it fits on the disk, and one that fails leaves the tree as it was. If the usual merge of L0
+//! does not fit or meets a corrupt table, L0 alone is joined into a new level. That level is joined with the next one
+//! when there is space again.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
@@ -17,7 +18,8 @@ use super::fjall_engine::FjallEngine;
 use super::trees::{LAST_LEVEL, LEVEL_BYTES, Merge};
 use super::{KeyBounds, Keyspace, StorageError};
 
-/// The thread's nice value. On two busy cores, p99 of puts from 100 clients is 4.5 ms with this value and 5.6 ms with 0.
+/// The thread's nice value. On two busy cores, p99 of puts from 100 clients is 4.5 ms with this value and 5.6 ms
+/// with 0.
 const NICENESS: i32 = 5;
 /// The L0 tables at which they are merged. More of them cost writes less, and reads more. So an idle store keeps fewer.
 const L0_TABLES_BUSY: u8 = 12;
@@ -138,7 +140,8 @@ impl FjallEngine {
         })
     }
 
-    /// The disk space that a merge needs. It writes no more than it reads, and no more than the tree has of live records.
+    /// The disk space that a merge needs. It writes no more than it reads, and no more than the tree has of live
+    /// records.
     pub(super) fn merge_space(&self, keyspace: Keyspace, merge: Merge) -> u64 {
         self.table_space(self.trees.merged_bytes(keyspace, merge).min(self.live_table_bytes(keyspace)))
     }

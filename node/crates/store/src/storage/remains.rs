@@ -1,8 +1,8 @@
 //! Reads the records that remain in the files of a store that need not open. Changes nothing.
 //!
-//! A manifest says which tables count and how new their records are. If it is lost, all tables count, and the caller ranks them.
-//! The journal of an earlier release counts too. A record that a lost block has replaced or removed comes back: the caller must
-//! judge that by the [`FileDamage`].
+//! A manifest says which tables count and how new their records are. If it is lost, all tables count, and the caller
+//! ranks them. The journal of an earlier release counts too. A record that a lost block has replaced or removed comes
+//! back: the caller must judge that by the [`FileDamage`].
 
 mod table;
 
@@ -61,8 +61,8 @@ impl FileDamage {
     }
 }
 
-/// Verifies every block of the trees of [`Keyspace::ALL`]. Tables without a manifest are in the order of their ids, unless
-/// `ranking` ranks those of `sys`.
+/// Verifies every block of the trees of [`Keyspace::ALL`]. Tables without a manifest are in the order of their ids,
+/// unless `ranking` ranks those of `sys`.
 ///
 /// # Errors
 /// Failures that say nothing about the files, such as a missing permission.

@@ -1,12 +1,13 @@
 //! The rewrite of whole trees, for a defragmentation.
 //!
-//! A rewrite joins the levels one by one, from level 2 down. Meanwhile the merge thread joins L0 into level 1, so that commits
-//! never wait for the rewrite. Afterwards that level moves down to the others. fjall would leave the gap, and then keep obsolete
-//! records in the last level for a long time.
+//! A rewrite joins the levels one by one, from level 2 down. Meanwhile the merge thread joins L0 into level 1, so that
+//! commits never wait for the rewrite. Afterwards that level moves down to the others. fjall would leave the gap, and
+//! then keep obsolete records in the last level for a long time.
 //!
-//! That takes a second copy of all live records. If the disk has no space for it, the tree is rewritten in steps. fjall can't
-//! merge chosen tables, but it can drop all that lie within a range of keys. So a step takes the range of one table, ingests what
-//! the tables in that range still contribute, and drops them. The ingestion changes no answer, so a crash may come in between.
+//! That takes a second copy of all live records. If the disk has no space for it, the tree is rewritten in steps. fjall
+//! can't merge chosen tables, but it can drop all that lie within a range of keys. So a step takes the range of one
+//! table, ingests what the tables in that range still contribute, and drops them. The ingestion changes no answer, so a
+//! crash may come in between.
 
 use std::ops::Bound;
 
@@ -171,8 +172,8 @@ impl FjallEngine {
         Ok((old.bytes() > 0 && range.1.len() < RECORD_KEY_BYTES_MAX).then(|| size.bytes()))
     }
 
-    /// The records that the tree would lack without these tables: the present state of their keys, less obsolete records. Their removals stay,
-    /// since a table that reaches beyond the range may have the removed record.
+    /// The records that the tree would lack without these tables: the present state of their keys, less obsolete
+    /// records. Their removals stay, since a table that reaches beyond the range may have the removed record.
     fn contribution(
         &self,
         keyspace: Keyspace,

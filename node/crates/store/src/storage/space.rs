@@ -32,8 +32,8 @@ impl FjallEngine {
         record_bytes + record_bytes / INDEX_DIVISOR + self.limits.spare_bytes
     }
 
-    /// Runs an ingestion, a merge or a drop. If it fails, its files are deleted and the tree is as before. The store stops only if
-    /// that is in doubt, since the new manifest may count after a crash.
+    /// Runs an ingestion, a merge or a drop. If it fails, its files are deleted and the tree is as before. The store
+    /// stops only if that is in doubt, since the new manifest may count after a crash.
     pub(super) fn change_tree<T>(
         &self,
         keyspace: Keyspace,
@@ -80,7 +80,8 @@ impl FjallEngine {
         self.space.is_freeing.store(true, Ordering::Relaxed);
     }
 
-    /// Like [`FjallEngine::check_free_space`]. If files were replaced since a wait last timed out, waits a moment for their space.
+    /// Like [`FjallEngine::check_free_space`]. If files were replaced since a wait last timed out, waits a moment for
+    /// their space.
     pub(super) fn await_free_space(&self, needed_bytes: u64) -> Result<(), StorageError> {
         let fits = || self.free_bytes() >= needed_bytes;
         if !fits() && self.space.is_freeing.swap(false, Ordering::Relaxed) && self.await_release(fits) {

@@ -1,7 +1,7 @@
 //! Verifies the table of contents at the end of each table, before fjall reads it.
 //!
-//! fjall uses its offset and its number of entries before it compares the checksum. A bad offset gives EINVAL without a file
-//! name, and a bad number aborts the process in an allocation.
+//! fjall uses its offset and its number of entries before it compares the checksum. A bad offset gives EINVAL without a
+//! file name, and a bad number aborts the process in an allocation.
 
 use std::fs::File;
 use std::io::{Cursor, ErrorKind};

@@ -1,4 +1,5 @@
-//! Notices tables that another program deletes or cuts while the store is open. A deleted one is written again from its descriptor.
+//! Notices tables that another program deletes or cuts while the store is open. A deleted one is written again from its
+//! descriptor.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;

@@ -18,7 +18,8 @@ use super::StorageError;
 use super::corruption::{check_table, manifest_number, probe_table};
 use super::trees::{KEYSPACE_DIRS, KEYSPACES_DIR, TABLES_DIR};
 
-/// The approximate size of a table's trailer, which locates its blocks. Its Bloom filter adds under two bytes for each record.
+/// The approximate size of a table's trailer, which locates its blocks. Its Bloom filter adds under two bytes for each
+/// record.
 const TRAILER_BYTES: u64 = 32 << 10;
 const TRAILER_BYTES_MAX: u64 = 8 << 20;
 /// With less free disk space, startup waits until old tables are deleted.
@@ -204,8 +205,8 @@ pub(super) fn dirs(store: &Path) -> [PathBuf; KEYSPACE_DIRS.len()] {
     KEYSPACE_DIRS.map(|keyspace| store.join(KEYSPACES_DIR).join(keyspace).join(TABLES_DIR))
 }
 
-/// Opens a store, and frees the space of the tables that fjall deletes on opening in the background. A killed process may leave
-/// gigabytes of them.
+/// Opens a store, and frees the space of the tables that fjall deletes on opening in the background. A killed process
+/// may leave gigabytes of them.
 pub(super) fn with_deferred_deletes<T>(store: &Path, open: impl FnOnce() -> T) -> T {
     if disk_reserve::available_bytes(store) < START_FREE_BYTES_MIN {
         return open();

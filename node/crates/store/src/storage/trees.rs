@@ -45,7 +45,8 @@ pub(super) const LAST_LEVEL: u8 = 6;
 pub(super) const UNUSED_KEY: &[u8] = &[0xff];
 /// The size of the first level below L0, from which on a further level is added. This is fjall's default.
 pub(super) const LEVEL_BYTES: u64 = 256 << 20;
-/// The L0 tables at which the worker of an earlier release would merge `kv`. Those releases merge in a thread of their own.
+/// The L0 tables at which the worker of an earlier release would merge `kv`. Those releases merge in a thread of their
+/// own.
 const WORKER_L0_THRESHOLD: u8 = u8::MAX;
 
 /// Gives the filter for the merges of a keyspace, by its name.
@@ -141,7 +142,8 @@ impl Trees {
         let versions = (self.table_bytes(Keyspace::Kv) > self.unindexed_bytes_max).then(|| {
             let earlier = states.iter().rev().find_map(Weak::upgrade);
             let earlier = earlier.as_ref().and_then(|earlier| earlier.versions.as_ref());
-            // These tables may be newer than `seqno`. They then have records of the frozen buffer, or lack obsolete ones.
+            // These tables may be newer than `seqno`. They then have records of the frozen buffer, or lack obsolete
+            // ones.
             IndexedTree::new(self.tree(Keyspace::Kv), earlier, &self.index_budget)
         });
         let state = Arc::new(TreeState { seqno, versions, table_bytes, l0_runs });
@@ -176,7 +178,8 @@ impl Trees {
         TreeScan { records, order, saw_corruption: Arc::clone(&self.saw_corruption), small_tree }
     }
 
-    /// The tree, if a failed read can afford to verify all its tables. A start fails on those of `sys` before any scrub names them.
+    /// The tree, if a failed read can afford to verify all its tables. A start fails on those of `sys` before any scrub
+    /// names them.
     fn if_small(&self, keyspace: Keyspace) -> Option<&AnyTree> {
         (keyspace == Keyspace::Sys).then(|| self.tree(keyspace))
     }
@@ -203,7 +206,8 @@ impl Trees {
         ingestion.finish().map_err(failed())
     }
 
-    /// Runs one merge. Returns the bytes by which the tables have shrunk, or `None` if the tree has not changed meanwhile.
+    /// Runs one merge. Returns the bytes by which the tables have shrunk, or `None` if the tree has not changed
+    /// meanwhile.
     pub(super) fn merge(&self, keyspace: Keyspace, merge: Merge) -> Result<Option<u64>, StorageError> {
         let (tree, failed) = (self.tree(keyspace), engine_error("tables can't be merged"));
         if let Merge::Join(from, into) | Merge::Move(from, into) = merge {
@@ -383,17 +387,18 @@ pub(super) fn flushed_seqno(keyspace: &Path) -> lsm_tree::Result<Option<u64>> {
     Ok(tree.get_highest_persisted_seqno())
 }
 
-/// The options of all keyspaces. fjall persists them, so an existing store keeps its own. Earlier releases need the first two.
+/// The options of all keyspaces. fjall persists them, so an existing store keeps its own. Earlier releases need the
+/// first two.
 fn options() -> KeyspaceCreateOptions {
     KeyspaceCreateOptions::default()
         .manual_journal_persist(true)
         .max_memtable_size(u64::MAX)
         .data_block_compression_policy(CompressionPolicy::all(CompressionType::Lz4))
-        // Otherwise a merge keeps every block of a table in memory until the table is complete. Each index entry holds its
-        // block's last key, which fjall does not copy.
+        // Otherwise a merge keeps every block of a table in memory until the table is complete. Each index entry holds
+        // its block's last key, which fjall does not copy.
         .index_block_partitioning_policy(PartitioningPolicy::all(true))
-        // Otherwise a table's Bloom filter is one block of megabytes. Reads load it whole, and a merge builds its last one
-        // under the lock that every read takes.
+        // Otherwise a table's Bloom filter is one block of megabytes. Reads load it whole, and a merge builds its last
+        // one under the lock that every read takes.
         .filter_block_partitioning_policy(PartitioningPolicy::new([false, true]))
 }
 

@@ -1,8 +1,8 @@
 //! Value files: large values are written once, and stay out of the trees' merges.
 //!
-//! Values are appended to one endless address space, compressed if that pays. The record in `kv` ends in a [`Pointer`] instead
-//! of the value. An address never changes: garbage collection copies live values into a file that maps their addresses to new
-//! offsets. So it never writes to a tree, and has nothing to replay after a crash.
+//! Values are appended to one endless address space, compressed if that pays. The record in `kv` ends in a [`Pointer`]
+//! instead of the value. An address never changes: garbage collection copies live values into a file that maps their
+//! addresses to new offsets. So it never writes to a tree, and has nothing to replay after a crash.
 //!
 //! The record of an obsolete version may outlive its value. Nobody may follow its pointer.
 //!
@@ -47,7 +47,8 @@ use super::sync_dir;
 
 /// The directory below the store's.
 pub(super) const VALUES_DIR: &str = "values";
-/// The smallest large value. A block of a table holds at most two of them, so reading them one by one costs little more.
+/// The smallest large value. A block of a table holds at most two of them, so reading them one by one costs little
+/// more.
 pub const LARGE_BYTES: usize = 2 << 10;
 /// The flag in the first byte of a record that ends in a pointer.
 const HAS_POINTER: u8 = 0x80;
@@ -150,8 +151,8 @@ pub(super) struct ValueDirOptions {
 }
 
 impl ValueDir {
-    /// Opens the value files of a store, which may have none. Deletes the values that a crash has left behind. `seqno` is
-    /// the highest sequence number in `kv`.
+    /// Opens the value files of a store, which may have none. Deletes the values that a crash has left behind. `seqno`
+    /// is the highest sequence number in `kv`.
     pub(super) fn open(
         store: &Path,
         seqno: u64,

@@ -12,7 +12,8 @@ use super::trees::{TreeScan, TreeState};
 use super::values::{ValueFiles, ValueReader};
 use super::{KeyBounds, Keyspace, Record, ScanOrder, StorageError};
 
-/// Everything that holds records at one time. The engine replaces it as a whole, and views keep the one that they began with.
+/// Everything that holds records at one time. The engine replaces it as a whole, and views keep the one that they began
+/// with.
 #[derive(Clone)]
 pub(super) struct Sources {
     pub(super) active: Arc<WriteBuffer>,

@@ -1,11 +1,11 @@
 //! The thread that syncs tables and value files while they grow.
 //!
-//! fjall syncs the last table of each merge under a lock that every read takes, and a flush syncs the value files. The OS may hold
-//! tens of megabytes of dirty pages until then, and WAL syncs stall while the disk takes them. This thread syncs these files
-//! continuously, so that little is left.
+//! fjall syncs the last table of each merge under a lock that every read takes, and a flush syncs the value files. The
+//! OS may hold tens of megabytes of dirty pages until then, and WAL syncs stall while the disk takes them. This thread
+//! syncs these files continuously, so that little is left.
 //!
-//! A merge may write faster than the disk. Each sync would then be larger than the last. So merges and flushes wait for this
-//! thread, see [`WritePacer`].
+//! A merge may write faster than the disk. Each sync would then be larger than the last. So merges and flushes wait for
+//! this thread, see [`WritePacer`].
 
 use std::fs::{self, File};
 use std::io;
@@ -26,8 +26,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// A file is synced when it has grown by this. That may delay a WAL sync by about a millisecond.
 const GROWN_BYTES: u64 = 256 << 10;
-/// The bytes that a writer may be ahead of the syncs, and the longest that it waits for them. So a disk with slow syncs still
-/// gets 40 MB a second.
+/// The bytes that a writer may be ahead of the syncs, and the longest that it waits for them. So a disk with slow syncs
+/// still gets 40 MB a second.
 const AHEAD_BYTES: usize = 1 << 20;
 const WAIT_MAX: Duration = Duration::from_millis(25);
 /// How many of the newest files in a directory are tracked: those of a rewrite, a merge and a flush.

@@ -1,8 +1,8 @@
 //! A model of what a power cut leaves of a directory.
 //!
-//! This program defines `fsync` and `fdatasync` itself, so the linker gives it every sync of the store and of fjall. A sync of a
-//! file makes its content durable, and a sync of a directory its names. Nothing else does. Just before each sync, the model takes
-//! images of what a crash would leave.
+//! This program defines `fsync` and `fdatasync` itself, so the linker gives it every sync of the store and of fjall. A
+//! sync of a file makes its content durable, and a sync of a directory its names. Nothing else does. Just before each
+//! sync, the model takes images of what a crash would leave.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ffi::{OsString, c_int};
@@ -93,7 +93,8 @@ pub(crate) fn record(root: &Path, work: impl FnOnce()) -> Vec<Cut> {
     std::mem::take(&mut disk.cuts)
 }
 
-/// Runs `work` on a durable copy of an image. Returns what a power cut and a kill leave at its end, before its result is dropped.
+/// Runs `work` on a durable copy of an image. Returns what a power cut and a kill leave at its end, before its result
+/// is dropped.
 pub(crate) fn crash_after<T>(image: &Image, root: &Path, work: impl FnOnce() -> T) -> (T, [Image; 2]) {
     write(image, root);
     let mut disk = Disk { root: root.canonicalize().unwrap(), cuts_at_end: true, ..Disk::default() };

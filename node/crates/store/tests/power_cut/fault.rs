@@ -1,7 +1,7 @@
 //! Fails one read, write or sync of the files below a directory.
 //!
-//! This program defines `write`, `pwrite64` and `pread64` itself, like the syncs of [`super::disk`]. Appends to value files do not
-//! go through libc. Their failure only keeps a value in its record.
+//! This program defines `write`, `pwrite64` and `pread64` itself, like the syncs of [`super::disk`]. Appends to value
+//! files do not go through libc. Their failure only keeps a value in its record.
 
 use std::ffi::{c_int, c_void};
 use std::fs;
@@ -29,8 +29,8 @@ struct Armed {
     failed: Option<(Call, PathBuf)>,
 }
 
-/// Runs `work`, in which the step after `skipped` others fails with `errno`. Also returns that call, if it came. Reads never meet
-/// a full disk.
+/// Runs `work`, in which the step after `skipped` others fails with `errno`. Also returns that call, if it came. Reads
+/// never meet a full disk.
 pub(crate) fn inject<T>(
     root: &Path,
     errno: c_int,

@@ -1,9 +1,11 @@
-//! Cuts the power before every sync of a store that is created, flushed, converted, compacted, collected and defragmented.
+//! Cuts the power before every sync of a store that is created, flushed, converted, compacted, collected and
+//! defragmented.
 //!
-//! Each image must open at an entry that is no older than promised, with exactly that entry's data. It must then take the rest
-//! of the log and of the maintenance, and end like the store that never crashed.
+//! Each image must open at an entry that is no older than promised, with exactly that entry's data. It must then take
+//! the rest of the log and of the maintenance, and end like the store that never crashed.
 //!
-//! A second test fails each read, write and sync of such work in turn, with ENOSPC and with EIO, and then cuts the power.
+//! A second test fails each read, write and sync of such work in turn, with ENOSPC and with EIO, and then cuts the
+//! power.
 
 #![cfg(test)]
 

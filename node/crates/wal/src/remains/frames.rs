@@ -1,7 +1,8 @@
 //! Finds the records of one segment that pass their checksum, also behind a corrupt one.
 //!
-//! Each crc continues the one before it. After a corrupt record there are two candidates: the crc that it claims, and the one of
-//! its data. The next record shows which is right. If that is the second, only the frame was corrupt, and the data counts.
+//! Each crc continues the one before it. After a corrupt record there are two candidates: the crc that it claims, and
+//! the one of its data. The next record shows which is right. If that is the second, only the frame was corrupt, and
+//! the data counts.
 
 use crc32c::crc32c_append;
 

@@ -1,7 +1,7 @@
 //! Reads the backups in a directory, or behind a backup-target plugin.
 //!
-//! Each command lists the target and chooses its chain anew. Only then does it look for a kept store, so newer backups never
-//! lead to a stale answer.
+//! Each command lists the target and chooses its chain anew. Only then does it look for a kept store, so newer backups
+//! never lead to a stale answer.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -22,7 +22,8 @@ use crate::cli::keys::cluster::Cluster;
 use crate::cli::plugin::local_target::LocalTarget;
 use crate::client::output;
 
-/// A running cluster removes the pieces of its tail, and old backups, also while they are read. The command then starts over.
+/// A running cluster removes the pieces of its tail, and old backups, also while they are read. The command then starts
+/// over.
 const ATTEMPTS_MAX: usize = 3;
 
 pub(super) fn open(request: ArchiveRequest<'_>) -> Result<Archive> {
@@ -162,7 +163,8 @@ impl BackupReader<'_> {
         let mut warnings = listing.warnings(full, flags.cluster);
         if built.facts.is_partial {
             warnings.push(format!(
-                "the backups right after revision {revision} are missing or corrupt; the keys at that revision are complete"
+                "the backups right after revision {revision} are missing or corrupt; the keys at that revision are \
+                 complete"
             ));
         }
         warnings.into_iter().for_each(|warning| self.request.warnings.add(warning));
@@ -252,8 +254,8 @@ impl Listing {
             }
             (Err(refusal), _) if self.ends_before(moment) => {
                 format!(
-                    "{refusal}, which lacks the later writes; if the cluster still runs, `kuorum backup now` adds them, also \
-                     after a compaction: run it, and then this command again"
+                    "{refusal}, which lacks the later writes; if the cluster still runs, `kuorum backup now` adds \
+                     them, also after a compaction: run it, and then this command again"
                 )
             }
             (Err(refusal), _) => refusal,
@@ -304,7 +306,8 @@ impl Listing {
         if named.is_none() && !others.is_empty() {
             let chosen = self.names(|history| history == full.history);
             warnings.push(format!(
-                "there are backups of several clusters, and those of {chosen} are read; for another, give --cluster {others}"
+                "there are backups of several clusters, and those of {chosen} are read; for another, give --cluster \
+                 {others}"
             ));
         }
         if let Some(fault) = self.inventory.items.iter().rev().find_map(|item| item.fault.as_ref()) {

@@ -1,7 +1,7 @@
 //! The stores that `--from` builds, and that `--work-dir` keeps for further commands.
 //!
-//! A store gets its label only when it is complete. Before a later command reads it, its HashKV must be the one that it was built
-//! with. Otherwise it is built anew.
+//! A store gets its label only when it is complete. Before a later command reads it, its HashKV must be the one that it
+//! was built with. Otherwise it is built anew.
 
 use std::fs;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
@@ -92,7 +92,8 @@ impl Workspace {
         Ok(ScratchStore { store: restore::open_alone(&config, &dir.0)?, facts, dir })
     }
 
-    /// Keeps a new store, if there is a `--work-dir`. A failure costs only the time of the next command, so it is a warning.
+    /// Keeps a new store, if there is a `--work-dir`. A failure costs only the time of the next command, so it is a
+    /// warning.
     pub(super) fn keep(&self, built: &mut ScratchStore, label: &Label) {
         let Some(work_dir) = &self.work_dir else { return };
         // Another time may have led to the same revision.
@@ -101,7 +102,8 @@ impl Workspace {
         built.store.checkpoint_index().ok();
         match keep_with_record(&mut built.dir, label, &built.facts) {
             Ok(()) => output::say(&format!(
-                "The restored store is kept in {} for {KEPT_DAYS_MAX} days, unencrypted. Further commands with this --work-dir use it.",
+                "The restored store is kept in {} for {KEPT_DAYS_MAX} days, unencrypted. Further commands with this \
+                 --work-dir use it.",
                 built.dir.root().display()
             )),
             Err(error) => self.warnings.add(format!("the restored store can't be kept: {error:#}")),

@@ -23,8 +23,8 @@ pub(super) fn open(request: ArchiveRequest<'_>) -> Result<Archive> {
         Moment::Newest => None,
         Moment::Revision(revision) => Some(revision),
         Moment::Time(_) => bail!(
-            "{name} is a snapshot, which records no times: give --revision N instead of --time; `kuorum keys list` without either \
-             prints its last revision"
+            "{name} is a snapshot, which records no times: give --revision N instead of --time; `kuorum keys list` \
+             without either prints its last revision"
         ),
     };
     if request.flags.cluster.is_some() {

@@ -141,7 +141,8 @@ pub(super) fn may_store(resource: &str, kind: &str) -> bool {
     resource.split('/').any(|segment| segment.starts_with(&stem))
 }
 
-/// Leaves out the disposable objects whose controller was never deleted. It has removed them on purpose, or replaced them.
+/// Leaves out the disposable objects whose controller was never deleted. It has removed them on purpose, or replaced
+/// them.
 pub(super) fn omit_disposed(entries: &mut [Entry]) {
     for index in 0..entries.len() {
         let entry = &entries[index];

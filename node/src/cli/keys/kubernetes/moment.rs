@@ -1,6 +1,7 @@
 //! Refuses a moment at which the namespace was being deleted or was gone, and finds an earlier one.
 //!
-//! Kubernetes would delete a namespace again that returns with a deletionTimestamp. Some of its objects are gone by then, too.
+//! Kubernetes would delete a namespace again that returns with a deletionTimestamp. Some of its objects are gone by
+//! then, too.
 
 use anyhow::{Result, anyhow, bail};
 use kuorum_base::clock::date;
@@ -61,8 +62,8 @@ pub(in crate::cli::keys) fn check_moment(
     let problem = format!("the namespace {name} {state} at revision {revision}");
     let versions = match source.versions(&key) {
         Err(error) if source::is_unimplemented(&error) => bail!(
-            "{problem}. Name a --revision before its deletion began. The server is an etcd or an older release of Kuorum, \
-             and can't find it"
+            "{problem}. Name a --revision before its deletion began. The server is an etcd or an older release of \
+             Kuorum, and can't find it"
         ),
         versions => versions?,
     };
@@ -78,7 +79,8 @@ impl Check<'_> {
         let (versions, name) = (self.live_versions()?, &self.namespace.name);
         Ok(match last_deletion(&versions) {
             [] => anyhow!(
-                "the namespace {name} exists: name a moment with --time or --revision. To see when keys were deleted: {}",
+                "the namespace {name} exists: name a moment with --time or --revision. To see when keys were deleted: \
+                 {}",
                 self.log(&self.namespace.root).with_switch("--deletes")
             ),
             deletion => anyhow!("the namespace {name} was deleted and created again. {}", self.advice(deletion)),
@@ -129,8 +131,8 @@ impl Check<'_> {
             (false, Some(Origin::Members(_) | Origin::Unknown)) => {
                 let began = begun_ms.map(|at_ms| format!(", at about {}", date::text(at_ms))).unwrap_or_default();
                 format!(
-                    "With --from, name a snapshot or backups from before its deletion began{began}. They lack what was written \
-                     after their end, unless they reach revision {revision}"
+                    "With --from, name a snapshot or backups from before its deletion began{began}. They lack what was \
+                     written after their end, unless they reach revision {revision}"
                 )
             }
             (false, None) => {
@@ -159,8 +161,8 @@ impl Check<'_> {
             }
         };
         Ok(format!(
-            "A deletion up to revision {compacted} is compacted, and only backups have it. Find the latest TIME at which \
-             `{list}` shows the namespace; `kuorum backup list` has the times of the backups. {restore}"
+            "A deletion up to revision {compacted} is compacted, and only backups have it. Find the latest TIME at \
+             which `{list}` shows the namespace; `kuorum backup list` has the times of the backups. {restore}"
         ))
     }
 

@@ -1,16 +1,19 @@
 //! The order in which objects return, as a pure decision.
 //!
-//! 1. **The Namespace comes last.** While it is missing, the API server refuses to create or update anything in it. So no
-//!    controller can make a ReplicaSet, a Pod or a default ServiceAccount before the old one is back.
-//! 2. **Owners come before their dependents**, because the garbage collector deletes an object whose owners are missing.
-//! 3. **Each further level of ownership comes after a pause.** The garbage collector remembers the UIDs of deleted owners,
-//!    also once they are back. If it sees a Pod before that Pod's ReplicaSet, it checks the ReplicaSet, believes the
-//!    Deployment to be gone, and deletes the ReplicaSet. One transaction does not help: each resource has its own watch.
-//! 4. **An owner that has no owner shares a transaction with its direct dependents.** Rule 3 is not needed for them. In a
-//!    namespace that exists, a Deployment then finds its ReplicaSet, and does not make another.
+//! 1. **The Namespace comes last.** While it is missing, the API server refuses to create or update anything in it. So
+//!    no controller can make a ReplicaSet, a Pod or a default ServiceAccount before the old one is back.
+//! 2. **Owners come before their dependents**, because the garbage collector deletes an object whose owners are
+//!    missing.
+//! 3. **Each further level of ownership comes after a pause.** The garbage collector remembers the UIDs of deleted
+//!    owners, also once they are back. If it sees a Pod before that Pod's ReplicaSet, it checks the ReplicaSet,
+//!    believes the Deployment to be gone, and deletes the ReplicaSet. One transaction does not help: each resource has
+//!    its own watch.
+//! 4. **An owner that has no owner shares a transaction with its direct dependents.** Rule 3 is not needed for them. In
+//!    a namespace that exists, a Deployment then finds its ReplicaSet, and does not make another.
 //!
-//! Definitions come first. Objects whose owners can't be read come late. Of these, custom resources are in the order of their
-//! creation, since an owner is usually the older one. Built-in resources follow, in their usual order of ownership.
+//! Definitions come first. Objects whose owners can't be read come late. Of these, custom resources are in the order of
+//! their creation, since an owner is usually the older one. Built-in resources follow, in their usual order of
+//! ownership.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
@@ -56,7 +59,8 @@ pub(in crate::cli::keys) struct Order {
 }
 
 impl Order {
-    /// Orders the entries that are not left out. Those that exist get a place too, since they may go before the plan is made.
+    /// Orders the entries that are not left out. Those that exist get a place too, since they may go before the plan is
+    /// made.
     pub(super) fn of(namespace: &Namespace, entries: &[Entry]) -> Self {
         let dependents = graph::dependents(entries);
         let Levels { levels, sequence } = Levels::of(entries, &dependents);

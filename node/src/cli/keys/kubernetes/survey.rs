@@ -64,7 +64,8 @@ impl Survey {
         self.order.slot(key).map(|slot| slot.stage)
     }
 
-    /// Waits for the controllers after a restore. Returns a complaint if they have deleted objects that it has brought back.
+    /// Waits for the controllers after a restore. Returns a complaint if they have deleted objects that it has brought
+    /// back.
     pub(in crate::cli::keys) fn check_outcome(&self, cluster: &Cluster) -> Result<Option<String>> {
         let expected = || self.entries.iter().filter(|entry| entry.returns() && !entry.is_disposable());
         if expected().next().is_none() {
@@ -141,7 +142,8 @@ impl<'a> Surveyor<'a> {
         Ok(())
     }
 
-    /// Looks for the missing owners among the cluster-scoped objects. A reference has no resource, so all keys are searched.
+    /// Looks for the missing owners among the cluster-scoped objects. A reference has no resource, so all keys are
+    /// searched.
     fn find_outside_owners(&mut self) -> Result<()> {
         let returning = self.entries.iter().filter(|entry| entry.returns());
         let owners = returning.flat_map(|entry| entry.references().iter().zip(&entry.owners));
@@ -179,7 +181,8 @@ impl<'a> Surveyor<'a> {
         Ok(())
     }
 
-    /// Leaves out the Services whose cluster IP or node port another Service has now. They would take that one's traffic.
+    /// Leaves out the Services whose cluster IP or node port another Service has now. They would take that one's
+    /// traffic.
     fn omit_taken_addresses(&mut self) -> Result<()> {
         if !self.services.keys().any(|index| self.entries[*index].returns()) {
             return Ok(());
@@ -224,8 +227,8 @@ impl<'a> Surveyor<'a> {
         };
         if entry.live.as_ref().is_some_and(|live| live.is_terminating) {
             bail!(
-                "the namespace {name} is still being deleted, and Kubernetes would delete what returns: wait until it is gone. \
-                 `kubectl describe namespace {name}` shows what it waits for"
+                "the namespace {name} is still being deleted, and Kubernetes would delete what returns: wait until it \
+                 is gone. `kubectl describe namespace {name}` shows what it waits for"
             );
         }
         match (entry.omission, entry.references().first()) {

@@ -59,10 +59,12 @@ impl Findings<'_> {
                 format!("left out, because they were being deleted at that moment: {names}. An earlier moment has them")
             }
             Omission::AddressTaken => format!(
-                "left out, because another Service has their cluster IP or node port now: {names}. Apply their manifests again"
+                "left out, because another Service has their cluster IP or node port now: {names}. Apply their \
+                 manifests again"
             ),
             Omission::Undefined => format!(
-                "left out, because their CustomResourceDefinition is left out, is being deleted, or lacks their version: {names}"
+                "left out, because their CustomResourceDefinition is left out, is being deleted, or lacks their \
+                 version: {names}"
             ),
             Omission::Ownerless => {
                 let owned = |entry: &Entry| match entry.references().first() {
@@ -125,8 +127,8 @@ impl Findings<'_> {
         vec![
             about(self.claims(VolumeFate::Deleted), |names| {
                 format!(
-                    "the volumes of these claims are deleted, or being deleted, and their contents do not return: {names}. \
-                     Restore them from your storage's snapshots, or delete the claims to get empty volumes"
+                    "the volumes of these claims are deleted, or being deleted, and their contents do not return: \
+                     {names}. Restore them from your storage's snapshots, or delete the claims to get empty volumes"
                 )
             }),
             about(self.claims(VolumeFate::Taken), |names| {
@@ -152,7 +154,8 @@ impl Findings<'_> {
                 format!("these get new load balancers, perhaps with other addresses: {names}")
             }),
             has_pods.then(|| {
-                "running processes do not return: Pods start anew, with empty local volumes, and unfinished Jobs run again"
+                "running processes do not return: Pods start anew, with empty local volumes, and unfinished Jobs run \
+                 again"
                     .to_owned()
             }),
         ]

@@ -1,7 +1,7 @@
 //! The copy of the past keys in a scratch directory, where no compaction reaches them.
 //!
-//! A copy of the live history may become the only one at any time. So it outlasts a restore that is left half done. A later
-//! run reads it only if the history is compacted.
+//! A copy of the live history may become the only one at any time. So it outlasts a restore that is left half done. A
+//! later run reads it only if the history is compacted.
 
 use std::fs;
 
@@ -119,7 +119,8 @@ impl PastCopy {
         if self.label.is_some() {
             let dir = self.dir.0.display();
             output::say(&format!(
-                "A copy of the past keys stays in {dir} for up to {KEPT_DAYS_MAX} days. A later restore reads it if the history is compacted."
+                "A copy of the past keys stays in {dir} for up to {KEPT_DAYS_MAX} days. A later restore reads it if \
+                 the history is compacted."
             ));
         }
     }

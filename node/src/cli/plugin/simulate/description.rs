@@ -271,8 +271,8 @@ fn sentence(load: &Load, pattern: &str, retention_ms: u64) -> String {
     let retention = if retention_ms == 0 { "off".to_owned() } else { span_text(retention_ms) };
     let phases = if load.phases.is_empty() { String::new() } else { format!(", phases {}", load.phases.len()) };
     format!(
-        "{rate} writes/s of {value}{pattern}, {keys} keys and {new_keys_per_day} more a day; members {members}, quota {quota}, \
-         auto-compaction {retention}{phases}"
+        "{rate} writes/s of {value}{pattern}, {keys} keys and {new_keys_per_day} more a day; members {members}, quota \
+         {quota}, auto-compaction {retention}{phases}"
     )
 }
 
@@ -287,10 +287,11 @@ mod tests {
     #[test]
     fn flags_override_the_file_and_the_file_the_defaults() {
         let flags = LoadDescription { keys: Some(5), ..LoadDescription::default() };
-        let text = "keys = 9\nquota = '8GiB'\nstart = 2027-03-01\ndaily = [1, 0.5]\n[[phase]]\nfrom = '1w'\nclock_behind = '2s'";
+        let text = "keys = 9\nquota = '8GiB'\nstart = 2027-03-01\ndaily = [1, 0.5]\n[[phase]]\nfrom = \
+                    '1w'\nclock_behind = '2s'";
         let (load, sentence) = resolved(flags, text).unwrap();
-        let expected = "20 writes/s of 1.0 KiB in a daily pattern, 5 keys and 1000 more a day; members 3, quota 8.0 GiB, \
-                        auto-compaction 1h, phases 1";
+        let expected = "20 writes/s of 1.0 KiB in a daily pattern, 5 keys and 1000 more a day; members 3, quota 8.0 \
+            GiB, auto-compaction 1h, phases 1";
         assert_eq!((sentence.as_str(), load.start_ms), (expected, 1_803_859_200_000));
         assert_eq!((load.phases[0].from_ms, load.phases[0].clock_offset_ms), (7 * DAY_MS, Some(-2_000)));
     }

@@ -1,7 +1,7 @@
 //! Derives a load from a recording.
 //!
-//! Each record has the time and the store's revision. So the write rate is that of the whole cluster, even if the recording
-//! covers one member or one prefix, or has dropped records.
+//! Each record has the time and the store's revision. So the write rate is that of the whole cluster, even if the
+//! recording covers one member or one prefix, or has dropped records.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};

@@ -53,8 +53,8 @@ pub(super) fn draw(outcome: &Outcome<'_>) -> String {
     canvas.events();
     let (height, title) = (canvas.top + 12, escaped(&outcome.title()));
     format!(
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{IMAGE_WIDTH}\" height=\"{height}\" viewBox=\"0 0 {IMAGE_WIDTH} {height}\" \
-         font-family=\"sans-serif\" font-size=\"11\" role=\"img\">\n<title>{title}</title>\n\
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{IMAGE_WIDTH}\" height=\"{height}\" viewBox=\"0 0 \
+         {IMAGE_WIDTH} {height}\" font-family=\"sans-serif\" font-size=\"11\" role=\"img\">\n<title>{title}</title>\n\
          <rect width=\"100%\" height=\"100%\" fill=\"white\"/>\n{}</svg>\n",
         canvas.body
     )

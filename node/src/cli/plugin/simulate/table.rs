@@ -85,7 +85,8 @@ fn tally_row(report: &Report, tally: &Tally, name: Option<&str>) -> Vec<String> 
 
 /// Lists what can be restored at the end.
 fn print_chains(report: &Report) {
-    // The full backup, the last one, and the number and size of all. The end of a chain is taken before the next full backup.
+    // The full backup, the last one, and the number and size of all. The end of a chain is taken before the next full
+    // backup.
     let mut chains: Vec<(&SimulatedBackup, &SimulatedBackup, u64, u64)> = Vec::new();
     for backup in report.backups.iter().filter(|backup| backup.deleted_ms.is_none()) {
         match chains.last_mut().filter(|_| backup.base.is_some()) {

@@ -1,5 +1,5 @@
-//! The leader compares the members by the [rules](divergence) of the server, and raises the alarm. Members of one history
-//! must never get it.
+//! The leader compares the members by the [rules](divergence) of the server, and raises the alarm. Members of one
+//! history must never get it.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! The end of a recovery run. The faults stop, and every machine must become a voter with the same data as the others.
 //!
-//! With `--auto-join` and an intact quorum nobody helps. Otherwise an operator does, who knows only what members report. So
-//! members that differ in silence stay so, and fail the run.
+//! With `--auto-join` and an intact quorum nobody helps. Otherwise an operator does, who knows only what members
+//! report. So members that differ in silence stay so, and fail the run.
 
 use kuorum_lifecycle::replacement::quorum;
 use kuorum_state::cluster::Member;

@@ -1,11 +1,11 @@
 //! Checks that Kuorum never deletes the last copy of an acknowledged write.
 //!
-//! A writer puts keys that nobody overwrites or deletes. An *audit* looks for each on all disks: mounted, unmounted, set aside or
-//! moved away. There is one before each fault, around each deletion, and at the end. What a fault has destroyed is *written off*
-//! right after it. So a write that an audit misses was deleted by Kuorum.
+//! A writer puts keys that nobody overwrites or deletes. An *audit* looks for each on all disks: mounted, unmounted,
+//! set aside or moved away. There is one before each fault, around each deletion, and at the end. What a fault has
+//! destroyed is *written off* right after it. So a write that an audit misses was deleted by Kuorum.
 //!
-//! Once Raft's assumptions are broken, a leader may overwrite entries that a member does not know to be committed. No member can
-//! prevent that. So a write is owed then only if a member has it durably as committed, or has set it aside.
+//! Once Raft's assumptions are broken, a leader may overwrite entries that a member does not know to be committed. No
+//! member can prevent that. So a write is owed then only if a member has it durably as committed, or has set it aside.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -118,8 +118,8 @@ impl World {
         Ok(())
     }
 
-    /// Forgets the writes that a fault has destroyed or exposed. An audit must have come just before that fault. Returns whether
-    /// any write has no copy left.
+    /// Forgets the writes that a fault has destroyed or exposed. An audit must have come just before that fault.
+    /// Returns whether any write has no copy left.
     pub(super) fn write_off(&mut self) -> bool {
         let (holdings, is_single) = (self.holdings(), self.recovery.lineage == Lineage::Single);
         let owed = &mut self.recovery.ledger.owed;

@@ -1,4 +1,5 @@
-//! The two ways in which Kuorum deletes a member's data: the disposal of a copy that was set aside, and a Raft snapshot.
+//! The two ways in which Kuorum deletes a member's data: the disposal of a copy that was set aside, and a Raft
+//! snapshot.
 
 use kuorum_lifecycle::coverage;
 use kuorum_lifecycle::disposal::{self, Disposal, Evidence};

@@ -1,8 +1,8 @@
 //! JSON to protobuf, as etcd's gateway reads it.
 //!
-//! Field names may be in snake case or camel case, numbers may be quoted, and bytes may use either base64 alphabet. Unknown
-//! fields and enum names are ignored. Error texts are those of Go's `protojson`, with line and column. serde_json parses the
-//! syntax and limits the depth.
+//! Field names may be in snake case or camel case, numbers may be quoted, and bytes may use either base64 alphabet.
+//! Unknown fields and enum names are ignored. Error texts are those of Go's `protojson`, with line and column.
+//! serde_json parses the syntax and limits the depth.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -31,8 +31,8 @@ static BASE64: [[GeneralPurpose; 2]; 2] = {
     [readers(&alphabet::STANDARD), readers(&alphabet::URL_SAFE)]
 };
 
-/// Decodes base64 of either alphabet, as Go does. Line breaks are ignored. Padding is expected only if the length is a multiple
-/// of four.
+/// Decodes base64 of either alphabet, as Go does. Line breaks are ignored. Padding is expected only if the length is a
+/// multiple of four.
 fn from_base64(encoded: &str) -> Option<Vec<u8>> {
     let readers = &BASE64[usize::from(encoded.contains(['-', '_']))];
     let reader = &readers[usize::from(encoded.len().is_multiple_of(4))];

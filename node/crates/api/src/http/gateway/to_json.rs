@@ -1,10 +1,11 @@
 //! Streaming conversion of protobuf to JSON.
 //!
-//! A response may be larger than memory, so no tree is built. Each scalar is written as soon as it is complete, and a nested
-//! message is opened without waiting for its end. At most one value is buffered, and the request size limit bounds it.
+//! A response may be larger than memory, so no tree is built. Each scalar is written as soon as it is complete, and a
+//! nested message is opened without waiting for its end. At most one value is buffered, and the request size limit
+//! bounds it.
 //!
-//! The input is this node's own responses. It relies on two properties of prost's encoding: the values of a repeated field are
-//! adjacent, and default values are omitted.
+//! The input is this node's own responses. It relies on two properties of prost's encoding: the values of a repeated
+//! field are adjacent, and default values are omitted.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

@@ -71,8 +71,8 @@ impl JsonObjects {
         self.framed(text.unwrap_or_default()).await
     }
 
-    /// Drains the request body. Some clients read the response only after sending everything, and hyper closes the connection if
-    /// it responds before the body has ended.
+    /// Drains the request body. Some clients read the response only after sending everything, and hyper closes the
+    /// connection if it responds before the body has ended.
     async fn drain_body(&mut self) {
         let mut left = DRAIN_BYTES_MAX;
         let drain = async {

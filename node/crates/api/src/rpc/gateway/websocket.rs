@@ -1,7 +1,8 @@
-//! The JSON gateway over WebSocket, for browsers. Each inbound message is one JSON request, and each response line is sent as one
-//! message.
+//! The JSON gateway over WebSocket, for browsers. Each inbound message is one JSON request, and each response line is
+//! sent as one message.
 //!
-//! The connection's own task serves the WebSocket after the upgrade. So it keeps its connection slot, and ends at shutdown.
+//! The connection's own task serves the WebSocket after the upgrade. So it keeps its connection slot, and ends at
+//! shutdown.
 
 use std::convert::Infallible;
 use std::sync::Arc;

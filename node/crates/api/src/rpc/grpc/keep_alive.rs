@@ -5,8 +5,8 @@
 //!         <- responses, from the front of the queue <- their TTLs
 //! ```
 //!
-//! While a round is in flight, the next renewals are read and form the next round. An expired lease is retried until its keys
-//! are deleted. Only its own response is sent out of order.
+//! While a round is in flight, the next renewals are read and form the next round. An expired lease is retried until
+//! its keys are deleted. Only its own response is sent out of order.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,8 +27,8 @@ use crate::service::Node;
 use crate::service::caller::Caller;
 use crate::service::lease::{TTL_EXPIRED, keep_alive};
 
-/// Renewals of one stream that wait for the leader, or for the client to read their responses. At this limit reading stops, and
-/// HTTP/2 flow control makes the client wait.
+/// Renewals of one stream that wait for the leader, or for the client to read their responses. At this limit reading
+/// stops, and HTTP/2 flow control makes the client wait.
 const QUEUED_MAX: usize = 32_768;
 /// Responses per chunk, about 20 KiB.
 const BATCH_MAX: usize = 512;
@@ -59,7 +59,8 @@ struct QueuedRenewal {
     id: i64,
     /// In seconds. [`TTL_EXPIRED`] while the renewal is unanswered.
     ttl: i64,
-    /// The store's revision before the lease was renewed: no client may see a renewal at a later revision than a revocation.
+    /// The store's revision before the lease was renewed: no client may see a renewal at a later revision than a
+    /// revocation.
     revision: i64,
 }
 

@@ -1,5 +1,5 @@
-//! Streaming calls. Each is a state machine that is polled for its next message only when flow control allows it. So a client
-//! that does not read causes no buffering here.
+//! Streaming calls. Each is a state machine that is polled for its next message only when flow control allows it. So a
+//! client that does not read causes no buffering here.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -362,8 +362,8 @@ pub(super) async fn upload(call: Call, mut messages: Messages) -> Response<Reply
     }
 }
 
-/// The limit on one pause of an upload and on the sum of all pauses, since upload slots are few. The sum may grow by one second
-/// for each [`SLOW_LINK_BYTES_PER_SECOND`] received.
+/// The limit on one pause of an upload and on the sum of all pauses, since upload slots are few. The sum may grow by
+/// one second for each [`SLOW_LINK_BYTES_PER_SECOND`] received.
 const UPLOAD_PAUSE_MAX: Duration = Duration::from_secs(60);
 const SLOW_LINK_BYTES_PER_SECOND: u64 = 16 << 10;
 

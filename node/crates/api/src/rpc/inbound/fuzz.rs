@@ -1,5 +1,5 @@
-//! Fuzzes the rewriting of HTTP/2. The input is a byte for the size of the reads, and then what a client sends behind its
-//! preface.
+//! Fuzzes the rewriting of HTTP/2. The input is a byte for the size of the reads, and then what a client sends behind
+//! its preface.
 
 use super::*;
 

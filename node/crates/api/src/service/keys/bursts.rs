@@ -1,9 +1,10 @@
 //! Groups revisions into bursts, the rows of `Keys/Log`. It reads no clock and no store.
 //!
-//! Revisions that deleted a key are grouped apart from the others, so steady puts neither hide nor split a burst of deletes.
-//! Within each kind:
+//! Revisions that deleted a key are grouped apart from the others, so steady puts neither hide nor split a burst of
+//! deletes. Within each kind:
 //! 1. The revisions of one second form a *slice*.
-//! 2. Slices with only short pauses between them form a *run*. If there are many runs, longer pauses are bridged in the older ones.
+//! 2. Slices with only short pauses between them form a *run*. If there are many runs, longer pauses are bridged in the
+//!    older ones.
 //! 3. A long run is steady traffic. Its *spikes*, which write far more than its median slice, are bursts of their own.
 //! 4. A bulk delete or a loop of deletes is set apart from the smaller deletes around it.
 //!
@@ -19,7 +20,8 @@ use kuorum_proto::kuorum::v1::{LogEntry, LogRequest};
 pub use self::mistakes::{earlier_part, likely_mistake};
 use super::PAGE_BYTES_MAX;
 
-/// A longer pause ends a run. It is above the interval of the replicated marks, which alone date what came before a restart.
+/// A longer pause ends a run. It is above the interval of the replicated marks, which alone date what came before a
+/// restart.
 const PAUSE_SECONDS_MAX: u64 = 15;
 /// The most runs of one kind in a page, and how many of the newest are never widened.
 const RUNS_MAX: usize = 32;
@@ -154,8 +156,8 @@ fn group_by_time(pieces: &[Piece]) -> Vec<&[Piece]> {
     groups.filter(|group| !group.is_empty()).collect()
 }
 
-/// The request for the writes within a burst of deletes. A put among them is missing from the revision before the burst.
-/// One revision needs none, since it can't put a key and delete it.
+/// The request for the writes within a burst of deletes. A put among them is missing from the revision before the
+/// burst. One revision needs none, since it can't put a key and delete it.
 pub fn inside(burst: &LogEntry) -> Option<LogRequest> {
     (burst.first_revision < burst.last_revision).then(|| LogRequest {
         prefix: burst.common_prefix.clone(),

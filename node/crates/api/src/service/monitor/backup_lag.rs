@@ -7,8 +7,8 @@ use kuorum_proto::kuorum::v1::{BackupReport, ClusterStatusResponse, MemberStatus
 use super::problems::problem;
 use super::remedies::Remedies;
 
-/// The least age that a current member reports: the others have not heard of the newest backup yet. A member that is cut off
-/// does not know the newest writes, so it counts only if all are.
+/// The least age that a current member reports: the others have not heard of the newest backup yet. A member that is
+/// cut off does not know the newest writes, so it counts only if all are.
 pub(super) fn unsaved_age_ms(status: &ClusterStatusResponse) -> Option<u64> {
     let is_current = |member: &MemberStatus| member.report.as_ref().is_some_and(|report| report.serves_reads);
     let ages = reports(status).filter_map(|(member, report)| Some((!is_current(member), report.unsaved_age_ms?)));
@@ -49,7 +49,8 @@ pub(super) fn problems(remedies: &Remedies<'_>) -> Vec<Problem> {
     all
 }
 
-/// Adds to the note `no-backups` that a target is loaded. `off` are the plugins that are off, as a restore leaves a target.
+/// Adds to the note `no-backups` that a target is loaded. `off` are the plugins that are off, as a restore leaves a
+/// target.
 pub(super) fn name_idle_target(problems: &mut [Problem], off: &[PolicyStatus]) {
     let target = off.iter().find(|policy| policy.kinds.iter().any(|kind| kind == PolicyKind::BackupTarget.as_str()));
     if let Some((note, target)) = problems.iter_mut().find(|problem| problem.code == "no-backups").zip(target) {

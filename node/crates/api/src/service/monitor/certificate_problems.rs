@@ -1,6 +1,7 @@
 //! The problems of a member's certificates and CAs.
 //!
-//! The warning begins at a share of the lifetime. So a certificate for a day is no problem until its renewal is overdue.
+//! The warning begins at a share of the lifetime. So a certificate for a day is no problem until its renewal is
+//! overdue.
 
 use kuorum_base::clock::date;
 use kuorum_proto::kuorum::v1::Severity::{Critical, Warning};

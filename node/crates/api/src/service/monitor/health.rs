@@ -108,8 +108,8 @@ impl Monitor {
         }
     }
 
-    /// Turns an assessment into metrics and events. A member speaks for itself and for the cluster. It speaks for a member that can't,
-    /// unless it may be the one that is cut off.
+    /// Turns an assessment into metrics and events. A member speaks for itself and for the cluster. It speaks for a
+    /// member that can't, unless it may be the one that is cut off.
     pub(super) fn publish(&self, status: &ClusterStatusResponse) {
         let own = status.members.iter().find(|member| member.id == status.member_id).map_or("", |own| &own.name);
         let is_silent = |name: &str| status.members.iter().any(|member| member.name == name && member.report.is_none());

@@ -5,8 +5,8 @@ use kuorum_lifecycle::member_state::{DataSummary, MemberState, Phase};
 
 use super::{Node, serves_reads};
 
-/// The state, after a read index has shown whether a leader has a quorum. A member may still name a leader that has lost it.
-/// Takes up to a second. Poll it on an I/O worker.
+/// The state, after a read index has shown whether a leader has a quorum. A member may still name a leader that has
+/// lost it. Takes up to a second. Poll it on an I/O worker.
 pub(crate) async fn confirmed(node: &Node) -> MemberState {
     let phase = if serves_reads(node).await { Phase::Running } else { Phase::NoLeader };
     in_phase(node, phase)

@@ -39,8 +39,8 @@ pub(super) fn find(remedies: &Remedies<'_>, report: &MemberReport) -> Vec<Proble
         .collect()
 }
 
-/// The ongoing failures of enforced plugins, for `/metrics`. Anybody may read that, so a text that may quote a request, the
-/// configuration, or a key that needs a permission, is reduced to its place in the source.
+/// The ongoing failures of enforced plugins, for `/metrics`. Anybody may read that, so a text that may quote a request,
+/// the configuration, or a key that needs a permission, is reduced to its place in the source.
 pub(super) fn failing(status: &ClusterStatusResponse, is_auth_enabled: bool) -> BTreeSet<FailingPlugin> {
     let mut all = BTreeSet::new();
     for policy in status.policies.iter().filter(|policy| policy.mode() == PluginMode::Enforce) {
@@ -120,7 +120,8 @@ impl Subject<'_> {
                 format!(", so the flags have taken over, and keep only {kept} of history")
             }
             ("compaction", kept) => format!(
-                ", so the flags compact to {kept} of history from {FALLBACK_QUOTA_PERCENT}% of the quota on, or after {FALLBACK_AFTER_HOURS} hours"
+                ", so the flags compact to {kept} of history from {FALLBACK_QUOTA_PERCENT}% of the quota on, or after \
+                 {FALLBACK_AFTER_HOURS} hours"
             ),
             ("quota", _) => ", so its last alarm and limits stay".to_owned(),
             ("backup-schedule", _) => ", so no backup is deleted".to_owned(),

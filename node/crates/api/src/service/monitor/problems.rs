@@ -17,8 +17,8 @@ use kuorum_state::alarm::LOW_DISKS;
 use super::remedies::{QUOTA_PERCENT_MAX, Remedies, mebibytes, quota_percent, shell_word};
 use super::{certificate_problems, plugin_problems, quorum_loss, states};
 
-/// Every code, with its highest severity. A lint demands a drill, an alert rule and a section of the manual for those above a note.
-/// These also need their words in [`super::sentences`].
+/// Every code, with its highest severity. A lint demands a drill, an alert rule and a section of the manual for those
+/// above a note. These also need their words in [`super::sentences`].
 pub(super) const CODES: &[(&str, Severity)] = &[
     ("split-brain", Critical),
     ("no-quorum", Critical),
@@ -64,12 +64,14 @@ pub(super) const CODES: &[(&str, Severity)] = &[
 
 /// etcd refuses proposals on a member that is further behind (maxGapBetweenApplyAndCommitIndex).
 const LAG_MAX: u64 = 5_000;
-/// A disk hangs if an fsync of the WAL takes this long, or a flush of the store, which writes up to a hundred megabytes.
+/// A disk hangs if an fsync of the WAL takes this long, or a flush of the store, which writes up to a hundred
+/// megabytes.
 const WAL_WAIT_MS_MAX: u64 = 2_000;
 const FLUSH_WAIT_MS_MAX: u64 = 30_000;
 /// An API server waits this long for its watch.
 const WATCH_LAG_MS_MAX: u64 = 3_000;
-/// One slow fsync decides the p99 of an idle member, so this is a note. From the second value on, elections are at risk.
+/// One slow fsync decides the p99 of an idle member, so this is a note. From the second value on, elections are at
+/// risk.
 const FSYNC_NOTE_US: u32 = 100_000;
 const FSYNC_WARNING_US: u32 = 500_000;
 /// The time after a start within which members dial each other.
@@ -289,8 +291,8 @@ fn for_unreachable(remedies: &Remedies<'_>, member: &MemberStatus) -> String {
         advice += &format!("; {} is still connected to it", other.name);
     } else if remedies.commits {
         advice += &format!(
-            "; if its data is lost or corrupt, start it with --auto-join, or first run kuorum member rebuild with its usual \
-            flags; only if its machine is lost for good, {} it with {}",
+            "; if its data is lost or corrupt, start it with --auto-join, or first run kuorum member rebuild with its \
+             usual flags; only if its machine is lost for good, {} it with {}",
             if member.is_learner { "remove" } else { "replace" },
             remedies.replace(member)
         );
@@ -371,8 +373,9 @@ fn of_blocked_port(status: &ClusterStatusResponse, member: &MemberStatus) -> Opt
     };
     let text = format!("can't be dialled by {callers} ({error}): it serves, but {effect}");
     let advice = format!(
-        "let {callers} reach {}: check the firewall, DNS, and that member's --listen-peer-urls and peer certificate; if it has \
-        moved, change its peer URL; until then, see the risks under \"A member that can only call out\" in the manual",
+        "let {callers} reach {}: check the firewall, DNS, and that member's --listen-peer-urls and peer certificate; \
+         if it has moved, change its peer URL; until then, see the risks under \"A member that can only call out\" in \
+         the manual",
         member.peer_urls.join(",")
     );
     Some(problem(Warning, "peer-blocked", text, advice))
@@ -437,7 +440,8 @@ fn of_watchers(remedies: &Remedies<'_>, member: &MemberStatus, report: &MemberRe
     );
     let (seconds, revisions, port) = (watcher.lag_ms / 1_000, watcher.revisions, watcher.port);
     let text = format!(
-        "has a watcher that is {seconds} s and {revisions} revisions behind: its client at {address}, port {port}, {cause}"
+        "has a watcher that is {seconds} s and {revisions} revisions behind: its client at {address}, port {port}, \
+         {cause}"
     );
     let advice =
         format!("if this lasts, restart that client; {} lists the watchers that lag", remedies.command("kuorum top"));
@@ -504,7 +508,8 @@ fn of_earlier_history(remedies: &Remedies<'_>) -> Option<Problem> {
         Some((member, report, report.backups.as_ref()?.earlier_history.as_ref()?))
     })?;
     let text = format!(
-        "the cluster was founded anew and is at revision {}, but its backups of an earlier history reach revision {}, from {}",
+        "the cluster was founded anew and is at revision {}, but its backups of an earlier history reach revision {}, \
+         from {}",
         report.revision,
         earlier.revision,
         date::text(earlier.taken_ms)
@@ -513,13 +518,14 @@ fn of_earlier_history(remedies: &Remedies<'_>) -> Option<Problem> {
     let restore = match target.plugin.as_str() {
         "" => format!("start them with --restore-from={} --restore-cluster={history:x}", shell_word(&target.directory)),
         plugin => format!(
-            "start them with --restore-cluster={history:x}, with the component of the plugin {plugin} in --restore-from, and with \
-            its policy file in --restore-settings"
+            "start them with --restore-cluster={history:x}, with the component of the plugin {plugin} in \
+             --restore-from, and with its policy file in --restore-settings"
         ),
     };
     let advice = format!(
-        "stop the clients; if the members' disks are only not mounted, mount them and restart the members; to restore the \
-        backups, stop all members, move their data directories away, and {restore}; only if the new cluster is intended, run {}",
+        "stop the clients; if the members' disks are only not mounted, mount them and restart the members; to restore \
+         the backups, stop all members, move their data directories away, and {restore}; only if the new cluster is \
+         intended, run {}",
         remedies.at([member], "kuorum backup accept-history")
     );
     Some(problem(Critical, "earlier-history", text, advice))

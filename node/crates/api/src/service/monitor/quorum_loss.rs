@@ -50,8 +50,8 @@ fn advice_text(remedies: &Remedies<'_>, advice: &Advice) -> String {
             )
         }
         Advice::Wait(names) => format!(
-            "wait for {}: a start or an election takes a moment; if this lasts, check the network between the peer URLs, and \
-            the members' logs",
+            "wait for {}: a start or an election takes a moment; if this lasts, check the network between the peer \
+             URLs, and the members' logs",
             names.join(", ")
         ),
         Advice::BringBack { absent, otherwise } => format!(
@@ -63,8 +63,8 @@ fn advice_text(remedies: &Remedies<'_>, advice: &Advice) -> String {
         Advice::ChooseHistory(survivors) => {
             let side = |survivor: &Survivor| format!("{} at revision {}", survivor.name, survivor.revision);
             format!(
-                "the members have data of different histories: {}; keep all data directories, and follow \"Recover from two \
-                histories\" in the manual",
+                "the members have data of different histories: {}; keep all data directories, and follow \"Recover \
+                 from two histories\" in the manual",
                 Vec::from_iter(survivors.iter().map(side)).join(", and ")
             )
         }
@@ -73,14 +73,14 @@ fn advice_text(remedies: &Remedies<'_>, advice: &Advice) -> String {
             bring_back(remedies, &untold, "may have the only intact data")
         ),
         Advice::Salvage(names) => format!(
-            "no member that answers can start on its data; {MOUNT}; otherwise keep the data directories of {}, and follow \"Salvage \
-            a damaged member\" in the manual",
+            "no member that answers can start on its data; {MOUNT}; otherwise keep the data directories of {}, and \
+             follow \"Salvage a damaged member\" in the manual",
             names.join(", ")
         ),
         Advice::Restore => format!(
-            "no member that answers has data; name all members in --endpoints, and get back those that did not answer, since one with \
-            data is newer than any backup; {MOUNT}; only if all data is lost, follow \"Restore the cluster from backups\" in \
-            the manual"
+            "no member that answers has data; name all members in --endpoints, and get back those that did not answer, \
+             since one with data is newer than any backup; {MOUNT}; only if all data is lost, follow \"Restore the \
+             cluster from backups\" in the manual"
         ),
     }
 }
@@ -104,8 +104,8 @@ fn bring_back(remedies: &Remedies<'_>, absent: &[String], claim: &str) -> String
 
 fn continue_with(Survivor { name, last_term, last_index, .. }: &Survivor) -> String {
     format!(
-        "continue with {name}, the best survivor (term {last_term}, last index {last_index}), which loses the writes that it \
-        lacks: take these steps of \"Recover from quorum loss\" in the manual"
+        "continue with {name}, the best survivor (term {last_term}, last index {last_index}), which loses the writes \
+         that it lacks: take these steps of \"Recover from quorum loss\" in the manual"
     )
 }
 

@@ -17,7 +17,8 @@ pub(super) struct Remedies<'a> {
     pub(super) commits: bool,
 }
 
-/// Quotes a word for a POSIX shell, if it needs that. A backtick would end the command in the advice, so it is spelled out.
+/// Quotes a word for a POSIX shell, if it needs that. A backtick would end the command in the advice, so it is spelled
+/// out.
 pub fn shell_word(word: &str) -> Cow<'_, str> {
     match !word.is_empty()
         && word.chars().all(|character| character.is_ascii_alphanumeric() || "_-+=:,./@%".contains(character))
@@ -89,7 +90,8 @@ impl Remedies<'_> {
             false => "delete nothing, since a rebuild sets its data aside",
         };
         Some(format!(
-            "unless --auto-join rebuilds it: stop it, {keeping}, run `kuorum member rebuild {}` on its machine, and start it",
+            "unless --auto-join rebuilds it: stop it, {keeping}, run `kuorum member rebuild {}` on its machine, and \
+             start it",
             words.join(" ")
         ))
     }
@@ -157,7 +159,8 @@ impl Remedies<'_> {
                 format!("see with {top} which keys are large, and delete some, or raise the quota with {raise}")
             }
             _ => format!(
-                "the disks are too small for a larger quota, so delete keys that {top} shows, and ask for the status again"
+                "the disks are too small for a larger quota, so delete keys that {top} shows, and ask for the status \
+                 again"
             ),
         })
     }

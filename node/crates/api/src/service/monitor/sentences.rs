@@ -1,7 +1,7 @@
 //! Events as sentences, for `kuorum status` and the console.
 //!
-//! A sentence is derived from the event's text. That text is the same in every release, so that the lists of older members
-//! merge with ours, and their events get sentences too.
+//! A sentence is derived from the event's text. That text is the same in every release, so that the lists of older
+//! members merge with ours, and their events get sentences too.
 
 use kuorum_proto::kuorum::v1::ClusterEvent;
 

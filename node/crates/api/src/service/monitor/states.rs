@@ -1,4 +1,5 @@
-//! The problems that follow from what members say of themselves: waits, data that was set aside, and histories that differ.
+//! The problems that follow from what members say of themselves: waits, data that was set aside, and histories that
+//! differ.
 
 use std::path::Path;
 
@@ -76,8 +77,8 @@ fn of_copy(name: &str, SetAsideCopy { path, reason, revision, coverage }: &SetAs
     let text = format!("has set aside its former data, at {revision}, in {path} ({reason}); {verdict}");
     let copy = Path::new(path).file_name().unwrap_or_default().to_string_lossy();
     let advice = format!(
-        "on its machine, `kuorum snapshot salvage {} --data-dir={}` turns it into a snapshot; see \"Recover data that was set \
-        aside\" in the manual; once nothing of it is needed, delete that directory, which ends this report",
+        "on its machine, `kuorum snapshot salvage {} --data-dir={}` turns it into a snapshot; see \"Recover data that \
+         was set aside\" in the manual; once nothing of it is needed, delete that directory, which ends this report",
         shell_word(&format!("./{}-{copy}.db", name.replace('/', "-"))),
         shell_word(path)
     );

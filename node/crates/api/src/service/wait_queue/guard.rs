@@ -1,11 +1,11 @@
-//! A guard for a caller's key in the queue of a lock or an election. It deletes the key if the call ends without acquiring,
-//! because others would otherwise wait until the lease expires.
+//! A guard for a caller's key in the queue of a lock or an election. It deletes the key if the call ends without
+//! acquiring, because others would otherwise wait until the lease expires.
 //!
-//! By then the caller's token, permission or user may be gone, so the key is deleted with the cluster's rights. A [`QueueGuard`]
-//! exists only for a key that the caller was permitted to write.
+//! By then the caller's token, permission or user may be gone, so the key is deleted with the cluster's rights. A
+//! [`QueueGuard`] exists only for a key that the caller was permitted to write.
 //!
-//! A client may retry with the same lease and acquire through the same key. So a deletion that can run after such a retry
-//! spares a key that is first in the queue.
+//! A client may retry with the same lease and acquire through the same key. So a deletion that can run after such a
+//! retry spares a key that is first in the queue.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -52,8 +52,8 @@ enum GuardStage {
 }
 
 impl LocalClient {
-    /// Runs a txn that creates `key` on success, and otherwise reads it as its first operation. The txn continues if the caller
-    /// cancels, since only its response tells whether there is a key to delete.
+    /// Runs a txn that creates `key` on success, and otherwise reads it as its first operation. The txn continues if
+    /// the caller cancels, since only its response tells whether there is a key to delete.
     pub(in crate::service) async fn enqueue(
         &self,
         queue: WaitQueue,

@@ -48,7 +48,8 @@ impl AdmissionCheck<'_> {
             preconditions.read_set.extend(checked?.read_set);
             if preconditions.read_set.len() > CHECKED_OPERATIONS_MAX {
                 return Err(Refusal::Invalid(format!(
-                    "the policies read more than {CHECKED_OPERATIONS_MAX} keys for this lease: delete its keys first, or let it expire"
+                    "the policies read more than {CHECKED_OPERATIONS_MAX} keys for this lease: delete its keys first, \
+                     or let it expire"
                 )));
             }
             let deleted = impact_in(&self.node.store.get(), &part.iter().filter_map(Op::deleted).collect::<Vec<_>>());

@@ -36,7 +36,8 @@ impl Place<'_> {
         identity(self).is_some_and(|one| identity(other) == Some(one))
     }
 
-    /// Keeps other copies out of a directory for one run. A plugin needs no lock, since two copies store the same bytes under one name.
+    /// Keeps other copies out of a directory for one run. A plugin needs no lock, since two copies store the same bytes
+    /// under one name.
     pub(super) fn lock(&self) -> Result<Option<File>, String> {
         let Self::Directory(dir) = self else { return Ok(None) };
         let file = OpenOptions::new().write(true).create(true).truncate(false).open(dir.join(LOCK_FILE));

@@ -1,18 +1,18 @@
 //! Decides what a copy brings to the destination, and what it deletes there. Nothing here does I/O.
 //!
-//! A copy keeps no state between runs, so it has no clock that it could trust. A backup's age is therefore read from the later
-//! backups of its history: it is the sum of the pauses between them.
+//! A copy keeps no state between runs, so it has no clock that it could trust. A backup's age is therefore read from
+//! the later backups of its history: it is the sum of the pauses between them.
 //!
 //! ```text
 //!   --keep 8h     taken at   01:00   02:00   03:00   a year later
 //!                 age        4 h     3 h     2 h     0
 //! ```
 //!
-//! So a wrong clock costs a part of the retention at most, and a history without new backups does not age. Ages are taken from
-//! both listings together. They only rise, so a backup that was deleted is not copied again.
+//! So a wrong clock costs a part of the retention at most, and a history without new backups does not age. Ages are
+//! taken from both listings together. They only rise, so a backup that was deleted is not copied again.
 //!
-//! Anything is deleted only in a history that the source has just advanced. That shows that the source is alive, and that it is
-//! neither the second place nor the destination under another name.
+//! Anything is deleted only in a history that the source has just advanced. That shows that the source is alive, and
+//! that it is neither the second place nor the destination under another name.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,7 +63,8 @@ pub(super) struct Lead {
     /// The destination's newest backup.
     pub(super) newest: ExistingBackup,
     pub(super) source_revision: i64,
-    /// The source's backups from before the destination's oldest one, except its bases. They have probably expired there.
+    /// The source's backups from before the destination's oldest one, except its bases. They have probably expired
+    /// there.
     pub(super) left_out: BTreeSet<String>,
 }
 
@@ -205,7 +206,8 @@ fn lead(situation: &Situation<'_>, history: &[ExistingBackup]) -> Option<Lead> {
     Some(Lead { newest: newest.clone(), source_revision: last.revision, left_out })
 }
 
-/// Plans to delete the unwanted backups that the destination can spare by itself, whatever the source has. Markers go first.
+/// Plans to delete the unwanted backups that the destination can spare by itself, whatever the source has. Markers go
+/// first.
 fn expire(
     plan: &mut CopyPlan,
     situation: &Situation<'_>,
@@ -223,7 +225,8 @@ fn expire(
         if !advanced.contains(&history[0].history) {
             plan.held += expired.len();
         } else if !expired.is_empty() {
-            // The last increment of the chain before may reach further than the newest full backup. A restore then takes it.
+            // The last increment of the chain before may reach further than the newest full backup. A restore then
+            // takes it.
             let ends = tip(&own).into_iter().chain(own.iter().max_by_key(|backup| backup.order()));
             let staying = ends.filter_map(|end| chain(&own, &end.id)).flatten();
             plan.staying.extend(staying.map(|backup| backup.id.clone()).collect::<BTreeSet<_>>());

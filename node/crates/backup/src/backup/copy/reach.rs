@@ -47,7 +47,8 @@ impl<'a> Reach<'a> {
         Self { source, destination, own: own.collect() }
     }
 
-    /// The last point that a restore of the destination reaches. Of several histories, the one that was backed up last counts.
+    /// The last point that a restore of the destination reaches. Of several histories, the one that was backed up last
+    /// counts.
     pub(super) fn newest(&self, destination: &Inventory) -> Option<NewestCopy> {
         let own = destination.items.iter().filter(|item| item.fault.is_none() && self.own.contains(&item.backup.id));
         let restorable: Vec<ExistingBackup> = own.map(|item| item.backup.clone()).collect();

@@ -145,7 +145,8 @@ impl Run<'_, '_> {
         Ok(false)
     }
 
-    /// Reads back the copies that this run has not made, and replaces the corrupt ones. Returns whether all are sound then.
+    /// Reads back the copies that this run has not made, and replaces the corrupt ones. Returns whether all are sound
+    /// then.
     fn are_sound(&mut self, ids: &[String]) -> Result<bool, Ended> {
         self.findings.sound.retain(|id| has(&self.destination.objects, id));
         let fresh: BTreeSet<String> = self.report.copied.iter().map(|backup| backup.id.clone()).collect();

@@ -1,7 +1,7 @@
 //! Places this cluster among the [histories](crate::backup::histories) in its target.
 //!
-//! A cluster that has lost all its data and was founded anew finds its own earlier backups there. It reports them until an
-//! operator restores them, moves them away, or accepts the new history.
+//! A cluster that has lost all its data and was founded anew finds its own earlier backups there. It reports them until
+//! an operator restores them, moves them away, or accepts the new history.
 
 use kuorum_base::clock::{date, unix_ms};
 use kuorum_base::{error, info};
@@ -30,7 +30,8 @@ impl Ancestry {
 }
 
 impl BackupRunner {
-    /// Works out this cluster's descent from the cached listing, and publishes an earlier history that it does not continue.
+    /// Works out this cluster's descent from the cached listing, and publishes an earlier history that it does not
+    /// continue.
     pub(super) fn trace_ancestry(&mut self, target: &mut dyn Target) {
         let Self { deps, listing, ancestry, .. } = self;
         let histories = Histories::of(&listing.objects, None);
@@ -50,7 +51,8 @@ impl BackupRunner {
         let abandoned = histories.likeliest(own).map(OwnBackups::of);
         match (deps.handle.set_earlier_history(abandoned), abandoned) {
             (None, Some(backups)) => error!(
-                "this cluster was founded anew beside its own earlier backups, and lacks their data: see `kuorum status`",
+                "this cluster was founded anew beside its own earlier backups, and lacks their data: see `kuorum \
+                 status`",
                 "backup-revision" = backups.revision,
                 "backup-time" = date::exact(backups.taken_ms),
                 revision = deps.store.get().revision().0

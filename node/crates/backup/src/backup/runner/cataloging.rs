@@ -1,7 +1,7 @@
 //! Reads and writes the [catalog](crate::backup::catalog) of this member's target.
 //!
-//! A listing is compared only with a catalog that has not changed since the listing began. Members find their common catalog by
-//! the backups that it names. Below its feature level, each member keeps one in a file.
+//! A listing is compared only with a catalog that has not changed since the listing began. Members find their common
+//! catalog by the backups that it names. Below its feature level, each member keeps one in a file.
 //!
 //! An accepted loss begins a new catalog. So members that still have those backups keep the old one, with its rules.
 
@@ -59,8 +59,8 @@ impl TargetRecord {
         self.seen = self.current(deps);
     }
 
-    /// Selects the catalog that names the newest listed chain, or else the last one, or else a new one. Returns whether it is
-    /// known to have the deletions of the other members.
+    /// Selects the catalog that names the newest listed chain, or else the last one, or else a new one. Returns whether
+    /// it is known to have the deletions of the other members.
     pub(super) fn select(&mut self, deps: &BackupParts, listed: &Restorable<'_>, last_id: Option<u64>) -> bool {
         let find = |catalog: &BackupCatalog| {
             let overlaps = catalog.targets.iter().filter_map(|target| {

@@ -1,8 +1,9 @@
 //! Decides which backups in the target belong to this member's history.
 //!
-//! A member compares the newest backup and piece of each history with its Raft log. If the entries differ, it leaves that history and
-//! starts a new one. If they match, it joins that history. So the members of a cluster agree without exchanging messages, and no
-//! chain mixes two histories. If several match, the one that began last counts: it has forked from the others.
+//! A member compares the newest backup and piece of each history with its Raft log. If the entries differ, it leaves
+//! that history and starts a new one. If they match, it joins that history. So the members of a cluster agree without
+//! exchanging messages, and no chain mixes two histories. If several match, the one that began last counts: it has
+//! forked from the others.
 
 use std::collections::BTreeSet;
 
@@ -97,8 +98,8 @@ impl Lineage<'_> {
         BackupOrigin::of(&self.listing.object(id)?.meta)
     }
 
-    /// Whether another member took a backup as the only one of its cluster. After `--force-new-cluster`, its first backup may
-    /// still match the Raft log of the members that it has left.
+    /// Whether another member took a backup as the only one of its cluster. After `--force-new-cluster`, its first
+    /// backup may still match the Raft log of the members that it has left.
     fn is_of_another_lone_member(&self, backup: &ExistingBackup) -> bool {
         let members = self.deps.members.list();
         let own = members.iter().find(|member| member.id == self.deps.header.member_id);

@@ -1,7 +1,7 @@
 //! The cached listing of the target.
 //!
-//! Listing many backups is slow, and costs a request for each page. So a longer listing is repeated less often, and the requests
-//! of an hour do not grow with the number of backups. This member's own changes update the cache.
+//! Listing many backups is slow, and costs a request for each page. So a longer listing is repeated less often, and the
+//! requests of an hour do not grow with the number of backups. This member's own changes update the cache.
 
 use std::time::Instant;
 

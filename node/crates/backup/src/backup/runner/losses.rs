@@ -26,8 +26,8 @@ const CATALOG_RETRY_MS: u64 = 1_000;
 const CATALOG_FAILURES_MAX: u32 = 5;
 
 impl BackupRunner {
-    /// Checks for gaps before full backups that are new to this member. Fills those whose entries are in the spool, and reports
-    /// each other gap once.
+    /// Checks for gaps before full backups that are new to this member. Fills those whose entries are in the spool, and
+    /// reports each other gap once.
     pub(super) fn check_gaps(&mut self, target: &mut dyn Target) -> Result<(), BackupError> {
         let Some(newest) = newest_full(&self.listing.backups).map(|full| full.revision) else { return Ok(()) };
         // Gaps older than this member's first listing are not reported.
@@ -65,8 +65,8 @@ impl BackupRunner {
         self.write_increment(target, (&base, &backup), &run, None).map(drop)
     }
 
-    /// Compares the listing with the catalog, reports what is lost, and records what is new. Returns false if the catalog could
-    /// not be updated. The target is then listed again soon.
+    /// Compares the listing with the catalog, reports what is lost, and records what is new. Returns false if the
+    /// catalog could not be updated. The target is then listed again soon.
     pub(super) fn update_catalog(&mut self, consent: Consent) -> Result<bool, BackupError> {
         let all = self.all_backups();
         let listed = Restorable::of(&all);

@@ -27,7 +27,8 @@ impl BackupRunner {
         }
     }
 
-    /// Reduces the deletions that a rule requests to those that the catalog allows, and publishes how many backups are held.
+    /// Reduces the deletions that a rule requests to those that the catalog allows, and publishes how many backups are
+    /// held.
     pub(super) fn allowed(&self, rule: Option<Rule>, requested: &[String]) -> Vec<String> {
         let is_current = rule == self.record.rule && rule == self.rule() && self.record.failures == 0;
         let Some(rule) = rule.filter(|_| is_current) else { return Vec::new() };
@@ -35,7 +36,8 @@ impl BackupRunner {
         let Deletions { ids, held } =
             catalog::deletions(&self.record.target.chains, &self.listing.backups, requested, rule, time_ms);
         if self.deps.handle.set_held(held) == 0 && held > 0 {
-            let message = "backups that an earlier schedule has kept are not deleted until `kuorum backup now --accept-retention`";
+            let message = "backups that an earlier schedule has kept are not deleted until `kuorum backup now \
+                --accept-retention`";
             warn!(message, count = u64::from(held));
         }
         ids
@@ -86,8 +88,8 @@ impl BackupRunner {
         }
     }
 
-    /// Removes backups and markers in the given order, dependents first. Returns the first refusal. A target may enforce a
-    /// retention period for a backup. Then all bases of that backup stay too.
+    /// Removes backups and markers in the given order, dependents first. Returns the first refusal. A target may
+    /// enforce a retention period for a backup. Then all bases of that backup stay too.
     pub(super) fn remove(&mut self, target: &mut dyn Target, ids: &[String]) -> Option<TargetError> {
         let (mut removed, mut retained) = (BTreeSet::new(), BTreeSet::new());
         let mut refusal = None;

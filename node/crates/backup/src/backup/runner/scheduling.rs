@@ -16,8 +16,8 @@ use crate::backup::writer::BackupError;
 
 /// A listing younger than this is not repeated before a backup.
 const LIST_FRESH_MS: u64 = 1_000;
-/// The most time that a member gets for a backup before another takes over. A full backup gets extra time by the store's size,
-/// at half the rate that a member reaches under constant writes.
+/// The most time that a member gets for a backup before another takes over. A full backup gets extra time by the
+/// store's size, at half the rate that a member reaches under constant writes.
 const TURN_MS_MAX: u64 = 600_000;
 const FULL_BYTES_PER_MS: u64 = 3_000;
 /// By this much another member may have seen a slot earlier.
@@ -34,7 +34,8 @@ pub(super) struct Pace {
     pub(super) delete_at_ms: u64,
     /// The time since which a backup has been due.
     pub(super) due_since_ms: Option<u64>,
-    /// The backup that the due one is to follow. If that changes, another member has taken it, and the turns begin anew.
+    /// The backup that the due one is to follow. If that changes, another member has taken it, and the turns begin
+    /// anew.
     due_after: Option<String>,
     /// The same by the catalog, which shows such a backup without a listing.
     cataloged: Option<String>,
@@ -80,7 +81,8 @@ impl BackupRunner {
             Some(base) => self.take(&mut *chosen.target, Some(&base)).map(drop),
             None => self.take_if_due(&mut chosen, &plan),
         };
-        // Verify after a failure too. The last verified chain keeps its space in a full target until a newer one is verified.
+        // Verify after a failure too. The last verified chain keeps its space in a full target until a newer one is
+        // verified.
         let verified = if self.owns_newest() { self.verify(&mut chosen) } else { Ok(()) };
         taken.and(verified)
     }
@@ -94,7 +96,8 @@ impl BackupRunner {
         self.turn_delay_ms(&BackupAction::Increment(base.clone())).map(|_| base)
     }
 
-    /// Whether the cached listing serves for this backup. If backups are lost meanwhile, the next regular listing tells.
+    /// Whether the cached listing serves for this backup. If backups are lost meanwhile, the next regular listing
+    /// tells.
     fn may_skip_listing(&self, due: &BackupAction) -> bool {
         *due != BackupAction::Full
             && self.listing.is_too_long_for(self.clocks.ages(self.now_ms()).tip_ms)
@@ -201,7 +204,8 @@ impl BackupRunner {
         newest.revision != self.revision().0 || changed.get() > newest.index
     }
 
-    /// Whether the newest backup suggests that its member is alive. That member takes an increment right before each full backup.
+    /// Whether the newest backup suggests that its member is alive. That member takes an increment right before each
+    /// full backup.
     fn is_newest_recent(&self, due: &BackupAction) -> bool {
         if matches!(self.rule(), Some(Rule::Plugin(_))) && self.planner.failing_plugin().is_none() {
             return self.is_planned_full_under_way();
@@ -214,7 +218,8 @@ impl BackupRunner {
         !is_full_late && ages.tip_ms < recent_ms
     }
 
-    /// The same for a plugin's schedule, whose intervals are unknown: whether an increment has followed its call for a full backup.
+    /// The same for a plugin's schedule, whose intervals are unknown: whether an increment has followed its call for a
+    /// full backup.
     fn is_planned_full_under_way(&self) -> bool {
         let (Some(due_ms), Some(newest)) = (self.planner.full_due_since_ms(), &self.listing.newest) else {
             return false;

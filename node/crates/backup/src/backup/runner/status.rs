@@ -101,7 +101,8 @@ impl BackupRunner {
         }
     }
 
-    /// Checks that the target lists a backup that it has accepted. An operator may rely on the backup before it is verified.
+    /// Checks that the target lists a backup that it has accepted. An operator may rely on the backup before it is
+    /// verified.
     fn check_listed(&mut self, chosen: &mut ChosenTarget, taken: TakenBackup) -> Result<TakenBackup, BackupError> {
         let list_failed = |failure| {
             BackupError::new(format!("the target accepted {}, but listing it failed: {failure}", taken.location))

@@ -1,5 +1,5 @@
-//! The `backup` thread's part in the [tail](crate::backup::tail): it says where the backups end, replaces lost pieces, and removes
-//! old ones.
+//! The `backup` thread's part in the [tail](crate::backup::tail): it says where the backups end, replaces lost pieces,
+//! and removes old ones.
 
 use kuorum_base::clock::unix_ms;
 use kuorum_base::{error, metrics, warn};
@@ -75,7 +75,8 @@ impl BackupRunner {
             deps.handle.tail.report_loss(format!("the target has lost the piece after revision {revision}"));
         }
         (tailing.hole, tailing.length) = (hole, tail.as_ref().map_or(0, |tail| tail.pieces.len()));
-        // A member that misses other backups than its peers may write to another disk, such as the one below a mount point.
+        // A member that misses other backups than its peers may write to another disk, such as the one below a mount
+        // point.
         let loss = state.loss().map_or(0, |loss| crc32c::crc32c(loss.id.as_bytes()));
         let newest = listing.newest.as_ref().and_then(|newest| BackupId::parse(&newest.id));
         deps.handle.tail.set_anchor(tail.as_ref().zip(newest).map(|(tail, newest)| Anchor {

@@ -71,16 +71,16 @@ impl BackupRunner {
         Ok(taken)
     }
 
-    /// The newest backup, if the spool has the entries that follow it, up to the present or a gap. All members have the same Raft
-    /// log, so each can build on another's backup.
+    /// The newest backup, if the spool has the entries that follow it, up to the present or a gap. All members have the
+    /// same Raft log, so each can build on another's backup.
     pub(super) fn base(&self) -> Option<BackupRef> {
         let newest = self.listing.newest.as_ref().filter(|_| !self.state.needs_full())?;
         let end = self.collector.spool.lock().end_after(Index::new(newest.index));
         end.map(|_| BackupRef { id: newest.id.clone(), raft_index: newest.index })
     }
 
-    /// Takes a full backup. The previous chain first gets a last increment, so that no restore point between the two is missing,
-    /// even if this member fails during the full backup.
+    /// Takes a full backup. The previous chain first gets a last increment, so that no restore point between the two is
+    /// missing, even if this member fails during the full backup.
     fn take_full(&mut self, target: &mut dyn Target) -> Result<TakenBackup, BackupError> {
         let mut before = self.base();
         let has_gap = |base: &mut BackupRef| !self.collector.spool.lock().has_all_after(Index::new(base.raft_index));
@@ -115,7 +115,8 @@ impl BackupRunner {
         self.finish(tip, BackupKind::Full, revision, receipt)
     }
 
-    /// Backs up the entries between the newest backup and a gap. The spool then releases them, since its disk may be full.
+    /// Backs up the entries between the newest backup and a gap. The spool then releases them, since its disk may be
+    /// full.
     fn end_at_gap(&mut self, target: &mut dyn Target, base: &BackupRef) -> Result<(), BackupError> {
         let run = self.collector.spool.lock().run_after(Index::new(base.raft_index));
         let Some(run) = run.filter(|run| run.end.changed.get() > base.raft_index) else { return Ok(()) };

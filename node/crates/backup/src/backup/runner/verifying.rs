@@ -47,8 +47,8 @@ impl ChainDownload {
         }
     }
 
-    /// A new chain is downloaded at once. The same chain is downloaded again when it has doubled, or after a part of the
-    /// interval.
+    /// A new chain is downloaded at once. The same chain is downloaded again when it has doubled, or after a part of
+    /// the interval.
     fn is_due_after(&self, last: &Self, full_interval_ms: u64) -> bool {
         self.full != last.full
             || (self.bytes <= SMALL_BYTES_MAX && self.length <= SMALL_LENGTH_MAX)
@@ -232,13 +232,19 @@ impl BackupRunner {
         }
     }
 
-    /// Writes a verification marker next to a backup. It supersedes the earlier markers of the chain, which are removed.
+    /// Writes a verification marker next to a backup. It supersedes the earlier markers of the chain, which are
+    /// removed.
     fn write_marker(&mut self, target: &mut dyn Target, restored: &VerifyOutput) -> Result<(), BackupError> {
         let id = BackupId { taken_ms: unix_ms(), revision: Revision(restored.revision), kind: BackupKind::Marker }
             .to_string();
         let VerifyOutput { revision, compacted, hash, .. } = restored;
         let member = self.deps.header.member_id;
-        let text = serde_json::json!({ "member": member.to_string(), "revision": revision, "compactRevision": compacted, "hash": hash });
+        let text = serde_json::json!({
+            "member": member.to_string(),
+            "revision": revision,
+            "compactRevision": compacted,
+            "hash": hash
+        });
         self.write(target, "", |writer| writer.marker(id, &restored.id, restored.revision, &text.to_string()))?;
         let chain = chain(&self.listing.backups, &restored.id).unwrap_or_default();
         let is_older = |base: &str| base != restored.id && chain.iter().any(|backup| backup.id == base);

@@ -72,7 +72,8 @@ impl SpoolView {
         Ok(first_ms)
     }
 
-    /// The first blocks, until they have `bytes_max`. `None` if they have no change, or no end with a known revision yet.
+    /// The first blocks, until they have `bytes_max`. `None` if they have no change, or no end with a known revision
+    /// yet.
     pub(in crate::backup) fn slice(&self, bookmark: &mut Bookmark, bytes_max: u64) -> io::Result<Option<SpoolSlice>> {
         let (mut extents, mut bytes) = (Vec::<Extent>::new(), 0);
         let (mut last, mut last_change) = (None, None);
@@ -95,7 +96,8 @@ impl SpoolView {
         Ok(Some(SpoolSlice { extents, last, checksum, is_cut }))
     }
 
-    /// Calls the visitor with the file, offset and header of each block after the index. Returns whether the visitor stopped that.
+    /// Calls the visitor with the file, offset and header of each block after the index. Returns whether the visitor
+    /// stopped that.
     fn visit(
         &self,
         bookmark: &mut Bookmark,

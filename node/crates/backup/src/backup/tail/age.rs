@@ -43,7 +43,8 @@ impl AgeMeter {
             self.found = None;
         } else if self.found.is_none_or(|search| search.saved != saved) {
             let view = spool.lock().view_all_after(saved);
-            // If the spool lacks the write or can't be read, its age counts from now. The next upload reports such an error.
+            // If the spool lacks the write or can't be read, its age counts from now. The next upload reports such an
+            // error.
             let at_ms = view.first_change_ms(&mut self.bookmark).ok().flatten();
             let age_ms = at_ms.map_or(0, |at_ms| unix_ms().saturating_sub(at_ms));
             self.found = Some(LastSearch { saved, oldest: OldestWrite { age_ms, seen_ms: tail.now_ms() } });

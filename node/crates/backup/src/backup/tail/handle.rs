@@ -1,4 +1,5 @@
-//! The state of the tail that the `backup`, `collect` and `tail` threads and the API share, and its status for operators.
+//! The state of the tail that the `backup`, `collect` and `tail` threads and the API share, and its status for
+//! operators.
 
 use std::sync::Arc;
 use std::time::Instant;

@@ -7,8 +7,8 @@
 //! format   kuorum-tail-1+h5f0c91d2a4e7b863+t9a41c07e+s12f0+p77c1d0b3
 //! ```
 //!
-//! `s` is the index of the entry before the piece, and `p` the checksum of the last change up to that entry. Pieces may overlap
-//! each other and the backups. Older builds do not take such an id for a backup's, and leave pieces alone.
+//! `s` is the index of the entry before the piece, and `p` the checksum of the last change up to that entry. Pieces may
+//! overlap each other and the backups. Older builds do not take such an id for a backup's, and leave pieces alone.
 
 use std::fmt;
 

@@ -1,8 +1,9 @@
 //! Decides which member uploads the next piece, and where it begins. Nothing here does I/O or reads a clock.
 //!
-//! Each second, the members ask each other how far the tail reaches. All rank themselves in the same order, and the first one
-//! uploads. It stays the first until it fails, lags or stops answering. The others wait for progress, each longer than the one
-//! before, and then take over. Two members may upload the same entries, which costs a request and does no harm.
+//! Each second, the members ask each other how far the tail reaches. All rank themselves in the same order, and the
+//! first one uploads. It stays the first until it fails, lags or stops answering. The others wait for progress, each
+//! longer than the one before, and then take over. Two members may upload the same entries, which costs a request and
+//! does no harm.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
@@ -16,7 +17,8 @@ use super::pieces::LogPoint;
 const TAKEOVER_MS: u64 = 3_000;
 /// A member lags if it lacks entries that this one had so many rounds of questions ago.
 const LAG_ROUNDS: usize = 2;
-/// The backoff after a failed upload. It doubles up to the bound, which is also how long a target may ask to be left alone.
+/// The backoff after a failed upload. It doubles up to the bound, which is also how long a target may ask to be left
+/// alone.
 const BACKOFF_MS: u64 = 1_000;
 const BACKOFF_MS_MAX: u64 = 8_000;
 const RETRY_AFTER_MS_MAX: u64 = 60_000;

@@ -6,7 +6,8 @@ use super::pieces::{PieceId, Pieces};
 use crate::backup::catalog::Restorable;
 use crate::backup::target::{ListedObject, UNFINISHED_MS_MIN};
 
-/// A tail of this many pieces is replaced by an increment, whatever the schedule says. That bounds listings and restores.
+/// A tail of this many pieces is replaced by an increment, whatever the schedule says. That bounds listings and
+/// restores.
 pub(in crate::backup) const TAIL_PIECES_MAX: usize = 1_000;
 /// With this many pieces in the target no more are uploaded, since they would push backups out of the listing.
 pub(in crate::backup) const PIECES_MAX: usize = 10_000;
@@ -35,7 +36,8 @@ impl MissingEnd {
 
 /// The backup that a restore continues with pieces. `backups` are those of one history.
 ///
-/// It may be the last increment of the previous chain. During a long full backup, the pieces before its end may have been removed.
+/// It may be the last increment of the previous chain. During a long full backup, the pieces before its end may have
+/// been removed.
 pub(in crate::backup) fn base(backups: &[ExistingBackup]) -> Option<&ExistingBackup> {
     let restorable = Restorable::of(backups);
     backups.iter().filter(|backup| restorable.has(&backup.id)).max_by_key(|backup| backup.order())
@@ -43,8 +45,8 @@ pub(in crate::backup) fn base(backups: &[ExistingBackup]) -> Option<&ExistingBac
 
 /// The ids of the pieces that no restore needs. `backups` are those of one history.
 ///
-/// A piece goes once an increment or a verified full backup has its entries, and was taken before `before_ms`. The delay is for
-/// restores and copies that have listed the piece.
+/// A piece goes once an increment or a verified full backup has its entries, and was taken before `before_ms`. The
+/// delay is for restores and copies that have listed the piece.
 pub(in crate::backup) fn removable(pieces: &Pieces, backups: &[ExistingBackup], before_ms: u64) -> Vec<String> {
     let restorable = Restorable::of(backups);
     let replaces_pieces = |backup: &&ExistingBackup| {

@@ -25,7 +25,8 @@ use crate::backup::writer::{BackupError, BackupWriter};
 
 /// How often the thread checks whether a piece is due.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The size at which a piece ends. One request takes it, and the other members see progress while a backlog is uploaded.
+/// The size at which a piece ends. One request takes it, and the other members see progress while a backlog is
+/// uploaded.
 const PIECE_BYTES: u64 = 6 << 20;
 /// How long a member that stops waits for its last pieces.
 const LAST_UPLOAD_TIMEOUT: Duration = Duration::from_secs(3);
@@ -45,7 +46,8 @@ impl Uploader {
         std::thread::Builder::new().name("tail".into()).spawn(move || self.run(&stop)).map(drop)
     }
 
-    /// Uploads the writes that no piece has, when the member stops. The target may hang, so that runs on a thread of its own.
+    /// Uploads the writes that no piece has, when the member stops. The target may hang, so that runs on a thread of
+    /// its own.
     pub(in crate::backup) fn finish(self) {
         let (done, outcome) = crossbeam_channel::bounded(1);
         // The member may have given up waiting.

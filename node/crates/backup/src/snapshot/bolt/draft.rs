@@ -47,7 +47,8 @@ impl PageBuilder {
         pages_of(PAGE_HEADER_BYTES + self.entries.len() * ENTRY_BYTES + self.data.len())
     }
 
-    /// Writes the page into `out`, up to its last byte in use. Replaces the old content of `out` and empties the builder.
+    /// Writes the page into `out`, up to its last byte in use. Replaces the old content of `out` and empties the
+    /// builder.
     pub(super) fn encode_into(&mut self, kind: PageKind, id: u64, out: &mut Vec<u8>) {
         let count = u16::try_from(self.entries.len()).expect("a plan ends pages long before they have 65,536 entries");
         let overflow = u32::try_from(self.pages() - 1).expect("a record is shorter than 4 GiB");

@@ -5,9 +5,9 @@ use super::format::{BUCKET_BYTES, ENTRY_BYTES, HEADER_PAGES, PAGE_HEADER_BYTES};
 /// The page size in bytes. etcd on x86 writes this size and reads any. Its tools want whole sectors of 512 bytes.
 /// Larger pages make etcd copy more for each change.
 pub(crate) const PAGE_BYTES: usize = 4096;
-/// Bounds the unused part of a leaf. If the next record does not fit, the leaf ends when its free space is at most an eighth of
-/// its content. Otherwise the leaf continues in an overflow page. So at worst a ninth of the file is wasted, and a leaf has at
-/// most eight pages and one record.
+/// Bounds the unused part of a leaf. If the next record does not fit, the leaf ends when its free space is at most an
+/// eighth of its content. Otherwise the leaf continues in an overflow page. So at worst a ninth of the file is wasted,
+/// and a leaf has at most eight pages and one record.
 const FREE_DIVISOR: usize = 8;
 /// The minimum capacity of a branch, in children. A full branch can then leave two for the next one.
 const CHILDREN_MIN: usize = 3;

@@ -75,8 +75,8 @@ impl BoltReader {
         self.header.transaction
     }
 
-    /// Whether no transaction has committed since the file was opened. All reads so far were then consistent, even beside a
-    /// writer: bbolt overwrites the pages of a tree only after the next commit.
+    /// Whether no transaction has committed since the file was opened. All reads so far were then consistent, even
+    /// beside a writer: bbolt overwrites the pages of a tree only after the next commit.
     pub(crate) fn is_unchanged(&self) -> Result<bool, BoltReadError> {
         Ok(newest_header(&self.content)?.transaction == self.header.transaction)
     }

@@ -48,8 +48,8 @@ fn bucket<'a>(reader: &'a BoltReader, name: &str) -> BoltBucket<'a> {
     reader.root().unwrap().bucket(name.as_bytes()).unwrap().unwrap()
 }
 
-/// Checks bbolt's rules for a file (`Tx.Check`, `node.rebalance`). No page may be referenced twice, and no branch may have a
-/// single child. Returns the number of free pages.
+/// Checks bbolt's rules for a file (`Tx.Check`, `node.rebalance`). No page may be referenced twice, and no branch may
+/// have a single child. Returns the number of free pages.
 fn free_pages(reader: &BoltReader, pages: u64) -> u64 {
     fn visit(reader: &BoltReader, page: &BoltPage, seen: &mut [bool]) {
         for id in page.pages() {
@@ -121,7 +121,9 @@ proptest! {
     }
 
     #[test]
-    fn sizes_may_be_too_large_and_records_missing(records in records(1..300), extra in 0_usize..30, missing in 1_usize..5) {
+    fn sizes_may_be_too_large_and_records_missing(
+        records in records(1..300), extra in 0_usize..30, missing in 1_usize..5
+    ) {
         let size = |key: &[u8], value: &[u8]| RecordSize { key: key.len(), value: value.len() + extra };
         let mut plan = FileLayout::default();
         plan.bucket("a");

@@ -14,8 +14,8 @@ const VALUE_BYTES_MAX: usize = (1 << 31) - 2;
 /// How many bytes of a key an error shows.
 const KEY_BYTES_SHOWN: usize = 100;
 
-/// Writes the planned records as pages, bucket by bucket. Holds one leaf, and the children of one branch for each level of the
-/// tree. That takes some 100 KiB and twice the largest record.
+/// Writes the planned records as pages, bucket by bucket. Holds one leaf, and the children of one branch for each level
+/// of the tree. That takes some 100 KiB and twice the largest record.
 pub(crate) struct BoltWriter<W> {
     layout: FileLayout,
     /// The root pages of the complete buckets.

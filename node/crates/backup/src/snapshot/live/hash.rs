@@ -1,7 +1,9 @@
-//! Computes etcd's HashKV from its live database. etcd applies no entry while it computes one itself, which takes seconds.
+//! Computes etcd's HashKV from its live database. etcd applies no entry while it computes one itself, which takes
+//! seconds.
 //!
-//! The hash is a CRC-32C over the records up to a revision, in ascending order. At or below the compacted revision it covers only
-//! the versions that are visible at that revision. A descending scan meets those first, and so prepends each chunk to the CRC.
+//! The hash is a CRC-32C over the records up to a revision, in ascending order. At or below the compacted revision it
+//! covers only the versions that are visible at that revision. A descending scan meets those first, and so prepends
+//! each chunk to the CRC.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher as _, RandomState};
@@ -36,7 +38,8 @@ impl SuffixCrc {
 }
 
 impl LiveDatabase {
-    /// The hash up to `at`. `None` if etcd's compacted revision is not `compacted` throughout, or if `goes_on` turns false.
+    /// The hash up to `at`. `None` if etcd's compacted revision is not `compacted` throughout, or if `goes_on` turns
+    /// false.
     pub fn hash(
         &self,
         at: Revision,

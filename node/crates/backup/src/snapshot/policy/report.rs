@@ -160,14 +160,15 @@ impl PolicyReport {
     pub fn lines(&self) -> Vec<String> {
         let heading = match self.state {
             PolicyState::Absent => Some(
-                "No plugins and no quota are restored: etcd or an older Kuorum wrote the snapshot or full backup, and it has \
-                 none. Load and set them again if you use them."
+                "No plugins and no quota are restored: etcd or an older Kuorum wrote the snapshot or full backup, and \
+                 it has none. Load and set them again if you use them."
                     .to_owned(),
             ),
             PolicyState::Skipped => Some("No plugins and no quota are restored, as asked.".to_owned()),
             _ if self.is_empty() => Some("The cluster had no plugins, and no quota of `kuorum quota set`.".to_owned()),
             PolicyState::Stale { saved_at } => Some(format!(
-                "The plugins and the quota date from revision {saved_at}, and etcd has run on the data since. None is in force."
+                "The plugins and the quota date from revision {saved_at}, and etcd has run on the data since. None is \
+                 in force."
             )),
             PolicyState::Current => None,
         };

@@ -93,8 +93,8 @@ impl Disks for SystemDisks {
     }
 }
 
-/// Whether a file with this many blocks holds the bytes. ZFS accepts `fallocate`, allocates nothing, and counts a block for an
-/// empty file.
+/// Whether a file with this many blocks holds the bytes. ZFS accepts `fallocate`, allocates nothing, and counts a block
+/// for an empty file.
 fn is_allocated(blocks: u64, bytes: u64) -> bool {
     blocks * BLOCK_BYTES >= bytes
 }

@@ -8,12 +8,16 @@ use crate::metrics::{Metrics, ServerIdentity, TransferDirection};
 
 const HEAD: &str = "# Metrics reference
 
-<!-- Generated from node/crates/base/src/metrics. To update: UPDATE_GOLDENFILES=1 cargo test -p kuorum-base reference -->
+<!-- Generated from node/crates/base/src/metrics. To update: UPDATE_GOLDENFILES=1 cargo test -p kuorum-base reference \
+-->
 
-A member serves these Prometheus metrics at `/metrics` on its client URLs and on `--listen-metrics-urls`. Names that begin with
-`kuorum_` or `plugin_` are Kuorum's own. All others have etcd's names, types and buckets, so etcd's dashboards and alerts can read them.
+A member serves these Prometheus metrics at `/metrics` on its client URLs and on `--listen-metrics-urls`. Names that \
+begin with
+`kuorum_` or `plugin_` are Kuorum's own. All others have etcd's names, types and buckets, so etcd's dashboards and \
+alerts can read them.
 
-Most series exist from the start. Those of a peer, a plugin, backups, alarms, health checks, request latencies and rare failures
+Most series exist from the start. Those of a peer, a plugin, backups, alarms, health checks, request latencies and \
+rare failures
 appear on first use. A histogram has the usual `_bucket`, `_sum` and `_count` series.
 
 Plugins can also define counters, gauges and histograms of their own, which are exported as `plugin_user_NAME`.
@@ -111,7 +115,8 @@ fn source(file: &Path) -> String {
     children.fold(text.split("#[cfg(test)]\nmod tests").next().unwrap().to_owned(), |all, path| all + &source(&path))
 }
 
-/// Catches a metric that `full_scrape` forgets. Only this module can register metrics, and it spells their names in full.
+/// Catches a metric that `full_scrape` forgets. Only this module can register metrics, and it spells their names in
+/// full.
 #[test]
 fn every_snake_case_literal_of_the_source_is_in_the_scrape() {
     let scrape = full_scrape();

@@ -1,8 +1,9 @@
-//! Decides which of the members that `--desired-members` does not list the leader removes. It does no I/O, and reads no clock.
+//! Decides which of the members that `--desired-members` does not list the leader removes. It does no I/O, and reads no
+//! clock.
 //!
-//! The leader's copy of that file may lag. A member that has just been added is then unlisted, and looks down until it listens.
-//! So an unlisted learner is spared for a while, which costs nothing: it has no vote. A voter is not spared, since one that is
-//! down counts against the quorum, and others may put off their stop for it.
+//! The leader's copy of that file may lag. A member that has just been added is then unlisted, and looks down until it
+//! listens. So an unlisted learner is spared for a while, which costs nothing: it has no vote. A voter is not spared,
+//! since one that is down counts against the quorum, and others may put off their stop for it.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +30,8 @@ pub(super) enum SurplusDecision<'a> {
     Spared,
 }
 
-/// When this leader first found each learner unlisted. A new leader has a copy of the file of its own, and so counts anew.
+/// When this leader first found each learner unlisted. A new leader has a copy of the file of its own, and so counts
+/// anew.
 #[derive(Default)]
 pub(super) struct UnlistedLearners {
     term: Term,

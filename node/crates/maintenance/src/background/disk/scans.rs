@@ -1,14 +1,15 @@
 //! Decides which scans of the whole store a physical compaction runs.
 //!
-//! The compaction itself reads only the changes that it covers. Two scans go with it: one for the hash that members compare, and
-//! one that finds the garbage. In a large store, each runs only when enough was compacted to pay for it. Leaving one out deletes
-//! nothing.
+//! The compaction itself reads only the changes that it covers. Two scans go with it: one for the hash that members
+//! compare, and one that finds the garbage. In a large store, each runs only when enough was compacted to pay for it.
+//! Leaving one out deletes nothing.
 
 use kuorum_store::mvcc::compaction::{CompactionHash, UnscannedHistory};
 
 /// A store with up to this many versions is scanned at each compaction. That takes about 0.1 s.
 const SMALL_STORE_VERSIONS_MAX: u64 = 50_000;
-/// Beyond this many versions a scan takes seconds. If it would only measure garbage and free none, it runs once an hour at most.
+/// Beyond this many versions a scan takes seconds. If it would only measure garbage and free none, it runs once an hour
+/// at most.
 const MEDIUM_STORE_VERSIONS_MAX: u64 = 1_000_000;
 /// A scan may read this many versions for each change that was compacted.
 const VERSIONS_PER_CHANGE_MAX: u64 = 8;
@@ -40,8 +41,8 @@ pub(super) struct CollectionFacts {
     pub(super) is_first_of_hour: bool,
 }
 
-/// Takes the times of the last compaction, or of the start, and of this one. The hours are those of the wall clock, so that all
-/// members choose the same compaction.
+/// Takes the times of the last compaction, or of the start, and of this one. The hours are those of the wall clock, so
+/// that all members choose the same compaction.
 pub(super) fn is_first_of_hour(last_unix_ms: u64, now_unix_ms: u64) -> bool {
     last_unix_ms / HOUR_MS != now_unix_ms / HOUR_MS
 }

@@ -1,23 +1,23 @@
 //! The decisions about disk space. Nothing here measures, reads a clock or does I/O.
 //!
-//! The ballast counts as a part of the reserve, and follows its size. While work has a claim on a low disk, the WAL shrinks, and
-//! the ballast is released if little else is free.
+//! The ballast counts as a part of the reserve, and follows its size. While work has a claim on a low disk, the WAL
+//! shrinks, and the ballast is released if little else is free.
 
 use kuorum_base::files::space::{Demand, Volume};
 use kuorum_state::admission::space::FreeSpace;
 use kuorum_wal::{Index, SHRUNK_BYTES_MAX};
 
-/// The free disk space below which writes are refused. It is for the writes that are admitted already or come from other members,
-/// for flushes, and for the ballast.
+/// The free disk space below which writes are refused. It is for the writes that are admitted already or come from
+/// other members, for flushes, and for the ballast.
 const DISK_RESERVE_BYTES: u64 = 192 << 20;
-/// Merges of tables wait for free space, and the store slows down without them. So the reserve grows by 1/N of the store's size,
-/// up to a limit.
+/// Merges of tables wait for free space, and the store slows down without them. So the reserve grows by 1/N of the
+/// store's size, up to a limit.
 const MERGE_DIVISOR: u64 = 8;
 const MERGE_BYTES_MAX: u64 = 768 << 20;
 /// On a small disk the reserve is at most 1/N of its size.
 const DISK_RESERVE_DIVISOR: u64 = 3;
-/// The ballast is 1/N of the reserve, since a larger store has more keys to delete. The minimum fits a flush of the fullest write
-/// buffer.
+/// The ballast is 1/N of the reserve, since a larger store has more keys to delete. The minimum fits a flush of the
+/// fullest write buffer.
 const BALLAST_DIVISOR: u64 = 6;
 const BALLAST_BYTES_MIN: u64 = 32 << 20;
 /// The ballast is resized in steps of this size.
@@ -59,7 +59,8 @@ pub(super) struct Observation<'a> {
 pub(super) enum SpaceAction {
     /// Claim and release the ballast. A commit waits for a flush that does not fit, and all deletes wait behind it.
     UnblockCommit,
-    /// Have the WAL release all that the store has. Under load that takes two requests: the first ends the last segment.
+    /// Have the WAL release all that the store has. Under load that takes two requests: the first ends the last
+    /// segment.
     ShrinkWal(ShrinkCause),
     ReleaseBallast,
     ResizeBallast {
@@ -68,7 +69,8 @@ pub(super) enum SpaceAction {
     },
 }
 
-/// The reason for a request to shrink the WAL. The flush for an earlier one may not have fitted, so each new cause repeats it.
+/// The reason for a request to shrink the WAL. The flush for an earlier one may not have fitted, so each new cause
+/// repeats it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ShrinkCause {
     WorkRuns {
@@ -199,8 +201,8 @@ impl DiskLevel {
         self.spare_bytes() < FreeSpace::margin_bytes(self.reserve_bytes)
     }
 
-    /// The size that the ballast should have, if it differs. It grows to half of the unused space at most. It shrinks only with
-    /// the reserve, and not on a low disk.
+    /// The size that the ballast should have, if it differs. It grows to half of the unused space at most. It shrinks
+    /// only with the reserve, and not on a low disk.
     fn new_ballast_bytes(self) -> Option<u64> {
         let whole_bytes = (self.reserve_bytes / BALLAST_DIVISOR).max(BALLAST_BYTES_MIN).min(self.reserve_bytes / 2);
         let bytes = whole_bytes.min(self.unused_bytes() / 2) / BALLAST_STEP_BYTES * BALLAST_STEP_BYTES;

@@ -1,4 +1,5 @@
-//! Temporary access keys, from STS for a web identity token (IRSA) or from a container endpoint (ECS, EKS Pod Identity).
+//! Temporary access keys, from STS for a web identity token (IRSA) or from a container endpoint (ECS, EKS Pod
+//! Identity).
 //!
 //! Token files are reread for each key, since the kubelet rotates them.
 

@@ -1,4 +1,5 @@
-//! Workload identity: the federated token of a pod is exchanged at Microsoft Entra ID for an access token to Azure Storage.
+//! Workload identity: the federated token of a pod is exchanged at Microsoft Entra ID for an access token to Azure
+//! Storage.
 //!
 //! The exchange is OAuth's client credentials grant, with the federated token as the client assertion (RFC 7523).
 

@@ -44,7 +44,8 @@ struct TokenInUse {
 }
 
 impl SasToken {
-    /// Parses a token as the portal and `az` print it: alone, after `?` or a URL, or in quotes. The error quotes none of it.
+    /// Parses a token as the portal and `az` print it: alone, after `?` or a URL, or in quotes. The error quotes none
+    /// of it.
     pub(super) fn parse(text: &str, place: &str) -> Result<Self, String> {
         let wrong = |why: &str| format!("{place} is no SAS token, since {why}; write all of it, as in sv=...&sig=...");
         let text = text.trim().trim_matches(['"', '\'']);

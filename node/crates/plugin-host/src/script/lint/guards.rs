@@ -37,7 +37,8 @@ impl Lint<'_> {
         })
     }
 
-    /// The place of `b` for that of the text in `a.b === 'text'`, `switch (a.b) { case 'text'` or `['text'].includes(a.b)`.
+    /// The place of `b` for that of the text in `a.b === 'text'`, `switch (a.b) { case 'text'` or
+    /// `['text'].includes(a.b)`.
     fn compared_field(&self, at: usize) -> Option<usize> {
         let tokens = self.tokens;
         if EQUALITIES.contains(&tokens.near(at, -1)) {

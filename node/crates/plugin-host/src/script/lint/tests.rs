@@ -2,7 +2,8 @@ use crate::Manifest;
 use crate::script::Script;
 
 fn lint(source: &str) -> Vec<String> {
-    let header = "name = 'a'\nkind = 'admission'\nadmission.match = [{ ops = ['plain-delete'], prefix = '/p/' }]\nkv_read = ['']";
+    let header = "name = 'a'\nkind = 'admission'\nadmission.match = [{ ops = ['plain-delete'], prefix = '/p/' \
+        }]\nkv_read = ['']";
     let file = format!("/* kuorum\n{header}\n*/\n{source}");
     let warnings = Script::parse(file.as_bytes()).unwrap().lint(&Manifest::of_file(file.as_bytes()).unwrap());
     warnings.iter().map(|warning| format!("{}: {}", warning.line - 6, warning.text)).collect()
@@ -64,8 +65,10 @@ fn sound_code_has_no_warning() {
         "// op.value_bytes\n'op.value_bytes'; /* ctx.nowMs - 1 */",
         "op.json().value_bytes; const doc = op.json(); doc.spec.revision === 1 && doc.type === 'deleted'",
         "export const defaults = { value_bytes: 4 }; op.valueBytes > config.value_bytes",
-        "const kb = (a, dbBytes) => dbBytes / 1024; const isBad = (doc) => doc.revision === 0 || doc.type === 'deleted';",
-        "op.touches('/p/a') || op.touches('/') || op.type !== 'put' || kuorum.get('/a') === undefined || day > '2026-01'",
+        "const kb = (a, dbBytes) => dbBytes / 1024; const isBad = (doc) => doc.revision === 0 || doc.type === \
+         'deleted';",
+        "op.touches('/p/a') || op.touches('/') || op.type !== 'put' || kuorum.get('/a') === undefined || day > \
+         '2026-01'",
         "ops.forEach((op) => { verdict = { deny: 'no' }; }); switch (op.type) { case 'delete': }",
         "const defaults = { max: 4 }; export { defaults };",
         "op.lease === 0n || op.lease == 0 || ctx.revision > 5 || Number(ctx.nowMs) / 1000; 2 * Object.keys(a).length",

@@ -17,7 +17,13 @@ pub(super) fn of(outgoing: &OutgoingNotice, cluster_id: u64, clock_ms: u64) -> V
     let since = date::exact(*since_ms.min(if *ended_ms > 0 { ended_ms } else { &clock_ms }));
     match receiver.as_ref().and_then(NoticeFormat::of) {
         Some(NoticeFormat::Alertmanager) => json!([{
-            "labels": { "alertname": name, "severity": severity, "plugin": plugin, "kind": kind, "cluster_id": cluster_id },
+            "labels": {
+                "alertname": name,
+                "severity": severity,
+                "plugin": plugin,
+                "kind": kind,
+                "cluster_id": cluster_id
+            },
             "annotations": { "summary": text },
             "startsAt": since,
             "endsAt": ended.unwrap_or_else(|| date::exact(clock_ms + ALERT_LIFE_MS)),

@@ -1,7 +1,7 @@
 //! Decides which notices are posted, and when. Nothing here does I/O or reads a clock.
 //!
-//! A notice is posted when it begins, changes and ends. It ends only on evidence: an answer that lacks it, or the end of its plugin
-//! or grant. A plugin that has not answered, or fails, ends none.
+//! A notice is posted when it begins, changes and ends. It ends only on evidence: an answer that lacks it, or the end
+//! of its plugin or grant. A plugin that has not answered, or fails, ends none.
 
 #[cfg(test)]
 mod tests;
@@ -11,7 +11,8 @@ use kuorum_proto::kuorum::v1::{NoticeOutbox, OutgoingNotice, PluginHttpGrant, Pl
 
 use crate::jobs::backup_plan::Backoff;
 
-/// Three plugins with two receivers each have up to 102 standing notices. Beyond the bound, the oldest ends are dropped.
+/// Three plugins with two receivers each have up to 102 standing notices. Beyond the bound, the oldest ends are
+/// dropped.
 const OUTBOX_MAX: usize = 160;
 /// Failures in a row, after which a receiver is given up. With the backoff, that is a day.
 const ATTEMPTS_MAX: usize = 300;

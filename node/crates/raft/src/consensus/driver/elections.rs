@@ -1,13 +1,13 @@
 //! When this member campaigns, and when and to whom it transfers leadership.
 //!
-//! As usual in Raft, a member campaigns after an election timeout without a leader. If the leader's process has exited, the
-//! others need not wait: the OS closes its connections, and `transport` finds nothing listening there. They then campaign one
-//! after the other, in the order of their ids, to avoid a split vote.
+//! As usual in Raft, a member campaigns after an election timeout without a leader. If the leader's process has exited,
+//! the others need not wait: the OS closes its connections, and `transport` finds nothing listening there. They then
+//! campaign one after the other, in the order of their ids, to avoid a split vote.
 //!
 //! Members that have just started need not wait either. Each campaigns in its turn, once it is connected to a quorum.
 //!
-//! A member may be wrong: it may be the only one that lost the leader. So these early campaigns always begin with a pre-vote,
-//! whatever `--pre-vote` says. Only members that have lost the leader too grant it.
+//! A member may be wrong: it may be the only one that lost the leader. So these early campaigns always begin with a
+//! pre-vote, whatever `--pre-vote` says. Only members that have lost the leader too grant it.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,8 @@ use raft::eraftpb::{Message, MessageType};
 use super::{RaftDriver, ticks_to_usize};
 use crate::consensus::pending::Waiter;
 
-/// The delay between the campaigns of successive members. An election takes two writes and two round trips: a few milliseconds.
+/// The delay between the campaigns of successive members. An election takes two writes and two round trips: a few
+/// milliseconds.
 const STAGGER_TICKS: u64 = 2;
 
 /// The seeded source of election jitter, which replaces raft-rs's own random numbers.
@@ -132,8 +133,8 @@ impl RaftDriver {
             voters.contains(&me.0).then_some(self.now_ticks + STAGGER_TICKS * before_me);
     }
 
-    /// Campaigns when this member's turn has come. Retries an unanswered pre-vote, because the others may have noticed the
-    /// leader's exit a moment later.
+    /// Campaigns when this member's turn has come. Retries an unanswered pre-vote, because the others may have noticed
+    /// the leader's exit a moment later.
     pub(super) fn campaign_if_due(&mut self) {
         if let Some(leader) = self.leader() {
             self.early_election.leader = Some(Leadership { term: self.term(), member: leader });
@@ -148,7 +149,8 @@ impl RaftDriver {
         }
     }
 
-    /// Whether raft-rs can campaign without a panic. A sole voter wins at once, and its whole log must then be persisted.
+    /// Whether raft-rs can campaign without a panic. A sole voter wins at once, and its whole log must then be
+    /// persisted.
     pub(super) fn can_campaign(&self) -> bool {
         let log = &self.node.raft.raft_log;
         !self.is_installing() && (!self.is_sole_voter() || log.persisted == log.last_index())
@@ -167,8 +169,8 @@ impl RaftDriver {
         self.draw_election_timeout();
     }
 
-    /// Records a vote request. Returns true if the leader has exited and the candidate's log is behind this member's. That
-    /// candidate does not get this vote, so this member need not wait for its turn.
+    /// Records a vote request. Returns true if the leader has exited and the candidate's log is behind this member's.
+    /// That candidate does not get this vote, so this member need not wait for its turn.
     pub(super) fn record_vote_request(&mut self, message: &Message) -> bool {
         if !matches!(message.get_msg_type(), MessageType::MsgRequestPreVote | MessageType::MsgRequestVote) {
             return false;

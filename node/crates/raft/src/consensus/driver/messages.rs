@@ -1,7 +1,8 @@
 //! Validates peer messages before raft-rs gets them, because some would make it panic.
 //!
-//! Without TLS, anyone who reaches the peer port can send any message in any member's name. So an invalid message is dropped, and
-//! this member continues. Only a leader that keeps contradicting the local log proves that this log is wrong.
+//! Without TLS, anyone who reaches the peer port can send any message in any member's name. So an invalid message is
+//! dropped, and this member continues. Only a leader that keeps contradicting the local log proves that this log is
+//! wrong.
 
 use kuorum_state::cluster::MemberId;
 use kuorum_wal::Term;
@@ -10,8 +11,8 @@ use raft::eraftpb::{Message, MessageType};
 use super::{RaftDriver, UNAPPLIED_BYTES_MAX};
 use crate::consensus::effects::LogConflict;
 
-/// Election timeouts for which a leader must contradict the log before the log counts as wrong. An impostor loses its connection
-/// as soon as the real leader sends its next heartbeat.
+/// Election timeouts for which a leader must contradict the log before the log counts as wrong. An impostor loses its
+/// connection as soon as the real leader sends its next heartbeat.
 const CONTRADICTED_TIMEOUTS: u64 = 5;
 /// Terms up to this are accepted whatever the wall clock says. One election a second reaches it in 136 years.
 const TRUSTED_TERM_MAX: u64 = 1 << 32;
@@ -53,9 +54,9 @@ impl RaftDriver {
         }
     }
 
-    /// Whether a cluster can have reached this term. Each term needs an election, which takes more than a millisecond. So no
-    /// honest term exceeds the Unix time in milliseconds. That bound grows faster than terms do, so a forged term below it can't
-    /// exhaust the remaining terms.
+    /// Whether a cluster can have reached this term. Each term needs an election, which takes more than a millisecond.
+    /// So no honest term exceeds the Unix time in milliseconds. That bound grows faster than terms do, so a forged term
+    /// below it can't exhaust the remaining terms.
     pub(super) fn is_plausible(&mut self, from: MemberId, term: Term) -> bool {
         let unix_ms = self.options.started_unix_ms + self.now_ticks * self.options.tick_ms;
         if term.get() <= unix_ms.max(TRUSTED_TERM_MAX) {
@@ -83,7 +84,8 @@ impl RaftDriver {
             // This member has not requested votes yet. It does so once its log is persisted.
             MessageType::MsgRequestVoteResponse => raft.raft_log.persisted == last,
             MessageType::MsgTimeoutNow => self.can_campaign(),
-            // raft-rs would forward it in the sender's name, which peers refuse. The sender retries with the next leader itself.
+            // raft-rs would forward it in the sender's name, which peers refuse. The sender retries with the next
+            // leader itself.
             MessageType::MsgReadIndex => self.is_leader() && self.may_confirm_reads(),
             _ => true,
         }
@@ -96,12 +98,17 @@ impl RaftDriver {
             self.contradictions.commit = None;
             return true;
         }
-        self.contradicted(message, |contradictions| &mut contradictions.commit, || {
-            format!(
-                "the leader {:x} knows of entry {} that this member acknowledged, but the log here ends at entry {last}",
-                message.from, message.commit
-            )
-        });
+        self.contradicted(
+            message,
+            |contradictions| &mut contradictions.commit,
+            || {
+                format!(
+                    "the leader {:x} knows of entry {} that this member acknowledged, but the log here ends at entry \
+                     {last}",
+                    message.from, message.commit
+                )
+            },
+        );
         self.effects.conflict = self.effects.fatal.as_ref().map(|_| LogConflict::LostEntries);
         false
     }
@@ -123,7 +130,8 @@ impl RaftDriver {
         };
         self.contradicted(message, |contradictions| &mut contradictions.entries, || {
             format!(
-                "entry {index} that the leader {:x} sent differs from the one committed here: the logs do not belong together",
+                "entry {index} that the leader {:x} sent differs from the one committed here: the logs do not belong \
+                 together",
                 message.from
             )
         });
@@ -131,8 +139,9 @@ impl RaftDriver {
         false
     }
 
-    /// Whether this member can accept more entries. A dropped append looks like a lost one, which the leader detects at the next
-    /// append. An idle member always accepts entries, because only further entries can advance its commit index.
+    /// Whether this member can accept more entries. A dropped append looks like a lost one, which the leader detects at
+    /// the next append. An idle member always accepts entries, because only further entries can advance its commit
+    /// index.
     fn has_capacity(&self, message: &Message) -> bool {
         let log = &self.node.raft.raft_log;
         let is_idle = log.persisted == log.last_index() && log.applied == log.committed;
@@ -160,9 +169,9 @@ impl RaftDriver {
             return self.warn_dropped(what);
         }
         self.effects.fatal = Some(format!(
-            "{}. The data directory was lost or restored from a copy, or those of the others were. This one may then have the only \
-             copy of acknowledged writes: save it with `kuorum snapshot salvage`. If a restart does not fix it, run `kuorum member \
-             rebuild`, which sets the data aside",
+            "{}. The data directory was lost or restored from a copy, or those of the others were. This one may then \
+             have the only copy of acknowledged writes: save it with `kuorum snapshot salvage`. If a restart does not \
+             fix it, run `kuorum member rebuild`, which sets the data aside",
             what()
         ));
     }

@@ -1,5 +1,5 @@
-//! Raft snapshots and log compaction in the driver. A member that needs compacted entries gets the leader's whole store, which
-//! replaces its own. raft-rs sees only the snapshot's index, term and configuration.
+//! Raft snapshots and log compaction in the driver. A member that needs compacted entries gets the leader's whole
+//! store, which replaces its own. raft-rs sees only the snapshot's index, term and configuration.
 
 use kuorum_state::cluster::MemberId;
 use kuorum_wal::{HardState, Index, LogEntry, SnapshotMark, Term};
@@ -83,8 +83,8 @@ impl RaftDriver {
         self.effects.install = Some(index);
     }
 
-    /// Whether Raft has accepted a snapshot that is not installed yet. It must not campaign then: it would look for unapplied
-    /// entries before the start of its log, and panic.
+    /// Whether Raft has accepted a snapshot that is not installed yet. It must not campaign then: it would look for
+    /// unapplied entries before the start of its log, and panic.
     pub(super) fn is_installing(&self) -> bool {
         self.installed > self.applied()
     }
@@ -98,8 +98,8 @@ impl RaftDriver {
         done.committed.into_iter().for_each(|committed| self.dispatch(committed));
     }
 
-    /// Whether a message repeats a probe of this tick. raft-rs probes at each heartbeat response, and ReadIndex causes thousands
-    /// of those a second.
+    /// Whether a message repeats a probe of this tick. raft-rs probes at each heartbeat response, and ReadIndex causes
+    /// thousands of those a second.
     fn repeats_probe(&mut self, message: &Message) -> bool {
         if message.get_msg_type() != MessageType::MsgAppend || message.entries.is_empty() {
             return false;
@@ -160,8 +160,8 @@ impl RaftDriver {
         // A few entries may be large.
         let is_large = tail.log_bytes() > LOG_BYTES_MAX;
         self.forget_sent_snapshots(is_large);
-        // Raft may learn the applied index only later in this round, and campaign before. It then scans for ConfChanges after
-        // the applied index that it knows, so those entries must stay.
+        // Raft may learn the applied index only later in this round, and campaign before. It then scans for ConfChanges
+        // after the applied index that it knows, so those entries must stay.
         let durable = index.min(self.applied());
         let through = self.not_lacked(if is_large { durable } else { durable - self.options.catch_up_entries });
         self.node.mut_store().compact(through);
@@ -200,8 +200,8 @@ impl RaftDriver {
         self.is_leader() && self.last_active.get(&id).is_some_and(is_recent)
     }
 
-    /// The last entry up to `index` that no active member lacks, and that follows no snapshot in flight. A member whose next entry
-    /// is compacted needs a snapshot anyway, so nothing is retained for it.
+    /// The last entry up to `index` that no active member lacks, and that follows no snapshot in flight. A member whose
+    /// next entry is compacted needs a snapshot anyway, so nothing is retained for it.
     fn not_lacked(&self, index: Index) -> Index {
         let raft = &self.node.raft;
         let matched = |to: &MemberId| Index::new(raft.prs().get(to.0).map_or(0, |to| to.matched));

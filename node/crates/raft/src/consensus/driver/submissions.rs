@@ -88,7 +88,8 @@ impl RaftDriver {
         let before = Index::new(raft.raft_log.last_index());
         let term = self.term();
         if self.node.step(message).is_err() {
-            // Too much is uncommitted, and nothing of the batch was appended. A part without the large commands may fit.
+            // Too much is uncommitted, and nothing of the batch was appended. A part without the large commands may
+            // fit.
             if submissions.len() > 1 && submissions.iter().map(Submission::bytes).sum::<usize>() > SPLIT_BYTES {
                 let rest = submissions.split_off(submissions.len() / 2);
                 self.propose_batch(submissions);

@@ -205,7 +205,8 @@ impl DriverHarness {
         receiver
     }
 
-    /// Persists the commit of a ConfChange, and applies all committed entries. The last is the ConfChange, with this effect.
+    /// Persists the commit of a ConfChange, and applies all committed entries. The last is the ConfChange, with this
+    /// effect.
     fn apply_change(&mut self, reconfiguration: Reconfiguration) {
         self.write();
         let CommittedEntry { entry, waiter } = self.committed.pop().unwrap();
@@ -1047,7 +1048,8 @@ fn log_compaction_stops_at_rafts_applied_index() {
     harness.follow(2, entry_id(0, 0), vec![change, entry(2, 2, put(2))], 2);
     let CommittedEntry { entry, waiter } = harness.committed.remove(0);
     harness.applied = Index::new(2);
-    // In one round: the ConfChange is applied, the store is durable, and the leader transfers leadership to this member.
+    // In one round: the ConfChange is applied, the store is durable, and the leader transfers leadership to this
+    // member.
     let mut message = Message::default();
     message.set_msg_type(MessageType::MsgTimeoutNow);
     (message.from, message.to, message.term) = (2, ME, 2);

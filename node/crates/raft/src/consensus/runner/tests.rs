@@ -219,7 +219,8 @@ fn a_stop_on_a_full_disk_leaves_no_gap_in_the_wal() {
     // This is more than a segment has preallocated. The next proposal would fit.
     let mut large = node.propose_value(1, 2 << 20);
     while !node.free_space.is_wal_blocked() {
-        // Without responses it leads for only some milliseconds. On a busy machine that may end before the proposal arrives.
+        // Without responses it leads for only some milliseconds. On a busy machine that may end before the proposal
+        // arrives.
         node.vote();
         if !large.is_empty() {
             large = node.propose_value(1, 2 << 20);

@@ -1,8 +1,8 @@
 //! The thread of a link: it dials the peer, writes to the connection, and dials again.
 //!
-//! The exit of a peer's process is detected at once. The OS closes its connections. The end of the inbound one makes the link
-//! probe its own ([`super::PeerLink::probe`]), and redialling the same address finds nothing listening. A peer that is only slow still
-//! accepts the connection, and a partitioned one does not respond at all.
+//! The exit of a peer's process is detected at once. The OS closes its connections. The end of the inbound one makes
+//! the link probe its own ([`super::PeerLink::probe`]), and redialling the same address finds nothing listening. A peer
+//! that is only slow still accepts the connection, and a partitioned one does not respond at all.
 
 use std::io;
 use std::sync::Arc;
@@ -28,8 +28,8 @@ pub(super) struct Dialer {
     writer: LinkWriter,
     inbound: Arc<InboundConnections>,
     started: Instant,
-    /// The last warnings about this link, so that each is logged once. The second is for claimed URLs, which are dialled in
-    /// turn with the others.
+    /// The last warnings about this link, so that each is logged once. The second is for claimed URLs, which are
+    /// dialled in turn with the others.
     last_warnings: [String; 2],
     /// The address of the last connection, if it should be redialled at once.
     last_peer: Option<ResolvedPeer>,
@@ -111,8 +111,8 @@ impl Dialer {
         self.writer.disconnect(None);
     }
 
-    /// Writes to a connection until it ends. One that lasted a while is redialled at once, at the same address. Returns `None`
-    /// when the link stops.
+    /// Writes to a connection until it ends. One that lasted a while is redialled at once, at the same address. Returns
+    /// `None` when the link stops.
     fn write_all(&mut self, dialed: Dialed, peer: ResolvedPeer) -> Option<()> {
         let (begun, takes_offers) = (now(), dialed.welcome.takes_offers);
         let target = OfferTarget { params: self.writer.params.clone(), peer: peer.clone() };
@@ -151,7 +151,8 @@ impl Dialer {
 
     fn warn_once(&mut self, what: &str) {
         let hello = &self.writer.params.hello;
-        // Start scripts empty a member whose log has exactly this error. One that other members call is not the stale one.
+        // Start scripts empty a member whose log has exactly this error. One that other members call is not the stale
+        // one.
         let is_stale = || self.started.elapsed() >= CALLED_WITHIN && self.inbound.is_empty();
         let detail =
             what.strip_prefix(CLUSTER_MISMATCH).and_then(|rest| rest.strip_prefix(": ")).filter(|_| is_stale());

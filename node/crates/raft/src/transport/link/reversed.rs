@@ -49,7 +49,8 @@ impl LinkWriter {
         }
     }
 
-    /// Asks the peer to offer a connection for a snapshot transfer. `None` unless this link writes to an offered connection.
+    /// Asks the peer to offer a connection for a snapshot transfer. `None` unless this link writes to an offered
+    /// connection.
     pub(in crate::transport) fn request_transfer(&self) -> Option<io::Result<Dialed>> {
         let (awaited, offered) = crossbeam_channel::bounded(1);
         let mut queue = self.shared.queue.lock();

@@ -23,7 +23,8 @@ const BULK_BYTES: usize = 256 << 10;
 const REQUEST_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The idle time after which a ping is sent. It fits several times into [`crate::transport::IO_TIMEOUT`].
 const PING_AFTER: Duration = Duration::from_secs(1);
-/// The first interval between probes of a suspect connection. An exiting process closes its connections one after another.
+/// The first interval between probes of a suspect connection. An exiting process closes its connections one after
+/// another.
 const PROBE_AFTER: Duration = Duration::from_millis(1);
 
 /// A link's queue and settings, shared by the threads that write for it.
@@ -62,7 +63,8 @@ impl LinkWriter {
         queue.connections += 1;
         let serial = queue.connections;
         let new = Connection { serial, route, closer: socket.closer(), since: now(), level_max: welcome.level_max };
-        // A reversed connection that gives way to a direct one still works. Its writer finishes its batch, so nothing is lost.
+        // A reversed connection that gives way to a direct one still works. Its writer finishes its batch, so nothing
+        // is lost.
         if let Some(older) = queue.connection.replace(new).filter(|_| route == Route::Reversed) {
             older.closer.close();
         }
@@ -84,8 +86,8 @@ impl LinkWriter {
         Some(Attached { socket, serial, level_max: welcome.level_max.unwrap_or_default() })
     }
 
-    /// Writes queued frames until the connection ends, and then reports what may be lost. `check` runs at least once a second,
-    /// and can end the connection.
+    /// Writes queued frames until the connection ends, and then reports what may be lost. `check` runs at least once a
+    /// second, and can end the connection.
     pub(super) fn write_all(&self, mut attached: Attached, mut check: impl FnMut() -> io::Result<()>) -> WriteEnd {
         let (mut urgent, mut bulk) = (Vec::new(), Vec::new());
         let (mut timeout, mut announced) = (PING_AFTER, Level(0));
@@ -125,8 +127,8 @@ impl LinkWriter {
         WriteEnd::Failed(error)
     }
 
-    /// Reports the end of the connection with this serial, or with `None` a failed dial, and drops the queued frames. Returns false
-    /// and does nothing if another connection carries the queue.
+    /// Reports the end of the connection with this serial, or with `None` a failed dial, and drops the queued frames.
+    /// Returns false and does nothing if another connection carries the queue.
     pub(super) fn disconnect(&self, serial: Option<u64>) -> bool {
         let mut queue = self.shared.queue.lock();
         if queue.serial() != serial {
@@ -157,8 +159,8 @@ impl LinkWriter {
         self.shared.peer_metrics.get().filter(|_| self.params.hello.stream == PeerStream::Messages)
     }
 
-    /// Tells the peer the cluster's feature level, if that is above `announced`. This precedes every entry of that level, so a
-    /// member that joins raises its fence before it stores one. Fails if the peer does not know the level.
+    /// Tells the peer the cluster's feature level, if that is above `announced`. This precedes every entry of that
+    /// level, so a member that joins raises its fence before it stores one. Fails if the peer does not know the level.
     fn announce_level(&self, attached: &mut Attached, announced: &mut Level) -> io::Result<()> {
         let level = self.params.members.level();
         if level <= *announced {
@@ -171,8 +173,8 @@ impl LinkWriter {
         attached.socket.write_all(&bytes)
     }
 
-    /// Writes both buffers, and inserts newly queued urgent frames between bulk frames. Returns requests as unsent if the
-    /// connection is too slow: their waiters may have timed out, and they would still be executed.
+    /// Writes both buffers, and inserts newly queued urgent frames between bulk frames. Returns requests as unsent if
+    /// the connection is too slow: their waiters may have timed out, and they would still be executed.
     fn write(&self, connection: &mut PeerSocket, urgent: &mut Vec<u8>, mut bulk: &[u8]) -> io::Result<()> {
         let begun = now();
         loop {

@@ -170,8 +170,8 @@ impl RegistryState {
         if used_bytes + bytes > COMPONENTS_BYTES_MAX { Err(PluginChangeError::ComponentsTooLarge) } else { Ok(()) }
     }
 
-    /// Drops components that no revision refers to, oldest first, until `bytes` more fit. `check_capacity` made sure that
-    /// they will.
+    /// Drops components that no revision refers to, oldest first, until `bytes` more fit. `check_capacity` made sure
+    /// that they will.
     fn evict_unused(&mut self, bytes: u64, changed: &mut AppliedChange) {
         loop {
             let unused = self.components.iter().filter(|component| !self.is_used(&component.sha256)).count();
@@ -359,7 +359,8 @@ impl RegistryState {
         self.plugins.get(name).cloned().ok_or_else(|| PluginChangeError::NoPlugin(name.to_owned()))
     }
 
-    /// Replaces a plugin by its changed copy, which gets the note of the change. Raises the epoch if another revision is enforced now.
+    /// Replaces a plugin by its changed copy, which gets the note of the change. Raises the epoch if another revision
+    /// is enforced now.
     fn put(&mut self, mut plugin: Plugin, changed: &mut AppliedChange) {
         plugin.changes.extend(changed.note.take());
         let excess = plugin.changes.len().saturating_sub(CHANGES_MAX);
@@ -398,8 +399,8 @@ pub(super) fn displace(plugin: &mut Plugin) {
         plugin.candidate.take().map(|candidate| PluginRevision { mode: PluginMode::Off.into(), ..candidate });
 }
 
-/// The revision that `shadow` means if none is named. `None` if that would end an enforcement after a load, which made no
-/// candidate since it changed nothing or was refused. Below the feature level, the history does not show such loads.
+/// The revision that `shadow` means if none is named. `None` if that would end an enforcement after a load, which made
+/// no candidate since it changed nothing or was refused. Below the feature level, the history does not show such loads.
 pub fn revision_to_shadow(plugin: &Plugin, level: Level) -> Option<u64> {
     let follows_load = plugin.changes.last().is_some_and(|last| last.change.ends_with("load"));
     let may_follow_load = follows_load || level.require(Feature::WithdrawnLoads).is_err();
@@ -472,7 +473,8 @@ pub(super) fn enforced(plugin: &Plugin) -> Option<&Bytes> {
     current.map(|revision| &revision.identity)
 }
 
-/// The revision that a mode change targets, and whether it is the candidate. 0 means the candidate if any, else the current one.
+/// The revision that a mode change targets, and whether it is the candidate. 0 means the candidate if any, else the
+/// current one.
 fn target_revision(plugin: &mut Plugin, number: u64) -> Result<(bool, &mut PluginRevision)> {
     let name = plugin.name.clone();
     let is = |revision: &PluginRevision| number == 0 || revision.number == number;

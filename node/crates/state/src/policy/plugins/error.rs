@@ -99,8 +99,8 @@ impl fmt::Display for PluginChangeError {
             Self::GrantTooLarge => write!(f, "a prefix that is granted is longer than {GRANT_BYTES_MAX} bytes"),
             Self::OutsideTooLarge => write!(
                 f,
-                "up to {EXTERNAL_GRANTS_MAX} servers and {EXTERNAL_GRANTS_MAX} directories can be granted, each in texts of \
-                 up to {GRANT_BYTES_MAX} bytes"
+                "up to {EXTERNAL_GRANTS_MAX} servers and {EXTERNAL_GRANTS_MAX} directories can be granted, each in \
+                 texts of up to {GRANT_BYTES_MAX} bytes"
             ),
             Self::BadComponentSize(bytes) => {
                 write!(f, "a component has 1 to {COMPONENT_BYTES_MAX} bytes; this one has {bytes}")
@@ -117,7 +117,8 @@ impl fmt::Display for PluginChangeError {
             Self::NoRevision { name, revision } => write!(f, "plugin {name} has no revision {revision}"),
             Self::IsPrevious { name, revision } => write!(
                 f,
-                "revision {revision} of plugin {name} is the one before the current one: roll back to it, or load it anew"
+                "revision {revision} of plugin {name} is the one before the current one: roll back to it, or load it \
+                 anew"
             ),
             Self::NoPrevious(name) => write!(f, "plugin {name} has no revision to go back to"),
             Self::NoComponent => write!(f, "the component is missing or incomplete: upload it first"),
@@ -127,7 +128,8 @@ impl fmt::Display for PluginChangeError {
             Self::TooManyPlugins => write!(f, "there are {PLUGINS_MAX} plugins already: remove one first"),
             Self::ComponentsTooLarge => write!(
                 f,
-                "with this component there would be more than {COMPONENTS_BYTES_MAX} bytes of them: remove a plugin first"
+                "with this component there would be more than {COMPONENTS_BYTES_MAX} bytes of them: remove a plugin \
+                 first"
             ),
             Self::NoMember => write!(f, "the acknowledgement is not from a member"),
             Self::EpochMoved { expected, epoch } => write!(

@@ -1,10 +1,11 @@
 //! The policy of a cluster apart from that cluster: its plugins and its quota, as snapshots carry them.
 //!
-//! The records are those of the store's `sys` keyspace. Whatever concerns the members is left out: their acknowledgements, and
-//! the alarm of the quota plugin. The chunks of components stay with the caller, since they may not fit into memory.
+//! The records are those of the store's `sys` keyspace. Whatever concerns the members is left out: their
+//! acknowledgements, and the alarm of the quota plugin. The chunks of components stay with the caller, since they may
+//! not fit into memory.
 //!
-//! A restore replays the changes of incremental backups on it. Those passed every check in their cluster, so the checks of
-//! members and of the policy epoch are not repeated.
+//! A restore replays the changes of incremental backups on it. Those passed every check in their cluster, so the checks
+//! of members and of the policy epoch are not repeated.
 
 use bytes::Bytes;
 use kuorum_proto::kuorum::v1::{
@@ -39,8 +40,8 @@ impl SavedPolicy {
         Self::from_records(records).ok_or(StorageError::CorruptRecord { what: "a record of a plugin or the quota" })
     }
 
-    /// The records to write and to remove, so that a corrupt store has only whole components, and only plugins that have theirs.
-    /// Also returns the names of the plugins that this removes.
+    /// The records to write and to remove, so that a corrupt store has only whole components, and only plugins that
+    /// have theirs. Also returns the names of the plugins that this removes.
     pub fn without_broken(export: &StoreExport) -> Result<(Vec<RecordChange>, Vec<String>), StorageError> {
         let state =
             RegistryState::from_records(export.sys_get(COMPONENTS_KEY)?.as_deref(), export.sys_scan(PLUGIN_PREFIX)?);
@@ -140,8 +141,9 @@ impl SavedPolicy {
         Ok(records)
     }
 
-    /// Loading the same content again makes a new revision only if a current member failed to prepare the old one. Backups do
-    /// not say who was a member. So the first acknowledgement of that revision is what shows that it was made.
+    /// Loading the same content again makes a new revision only if a current member failed to prepare the old one.
+    /// Backups do not say who was a member. So the first acknowledgement of that revision is what shows that it was
+    /// made.
     fn replay_acknowledge(&mut self, acknowledge: &PluginAcknowledge) -> Result<Vec<RecordChange>, PluginChangeError> {
         let (name, number) = (&acknowledge.name, acknowledge.revision);
         if self.registry.revisions().any(|(_, revision)| revision.identity == acknowledge.identity) {

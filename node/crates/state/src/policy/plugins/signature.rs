@@ -91,8 +91,10 @@ mod tests {
 
     /// Made by openssl 3: genpkey, pkey -pubout, pkeyutl -sign -rawin over these bytes.
     const COMPONENT: &[u8] = b"a component";
-    const PEM: &str = "-----BEGIN PUBLIC KEY-----\nMCowBQYDK2VwAyEAFGyemQ/pCmX1ON/boL4joiwK7wwumDkgjFpt6wNLUXk=\n-----END PUBLIC KEY-----";
-    const OTHER_PEM: &str = "-----BEGIN PUBLIC KEY-----\nMCowBQYDK2VwAyEAAAAihD0gpwqsaYTdzsphIFs0YO7Y/5GFoMuDOn5+ROs=\n-----END PUBLIC KEY-----";
+    const PEM: &str = "-----BEGIN PUBLIC \
+        KEY-----\nMCowBQYDK2VwAyEAFGyemQ/pCmX1ON/boL4joiwK7wwumDkgjFpt6wNLUXk=\n-----END PUBLIC KEY-----";
+    const OTHER_PEM: &str = "-----BEGIN PUBLIC \
+        KEY-----\nMCowBQYDK2VwAyEAAAAihD0gpwqsaYTdzsphIFs0YO7Y/5GFoMuDOn5+ROs=\n-----END PUBLIC KEY-----";
     const SIGNATURE: &str = "x7BOVF+DEUSgrjbx9/Lrd4nFa9VNR6ulpRtTJTLxVke0Tnh8kZdcjRdQikqVxWnNuNZmB5ZfZGmZ/jvHqXAbCA==";
 
     fn keys(pem: &str) -> TrustedKeys {

@@ -1,7 +1,9 @@
-//! Local marks: when this member first saw its revisions. They refine the replicated marks to a tick of the clock thread.
+//! Local marks: when this member first saw its revisions. They refine the replicated marks to a tick of the clock
+//! thread.
 //!
-//! They are kept in memory only, differ between members, and never reach apply or a plugin. A member that is cut off, suspended
-//! or catching up sees revisions late. So each mark also has the earliest time at which its revisions may have been written.
+//! They are kept in memory only, differ between members, and never reach apply or a plugin. A member that is cut off,
+//! suspended or catching up sees revisions late. So each mark also has the earliest time at which its revisions may
+//! have been written.
 
 use std::collections::VecDeque;
 
@@ -9,7 +11,8 @@ use kuorum_store::mvcc::revision::Revision;
 
 /// The number of marks that are kept. That is 1.5 MiB, and nearly two hours of continuous writes.
 const LOCAL_MARKS_MAX: usize = 65_536;
-/// A mark that may be later than this counts as late, and a greater change of the wall clock as a step. It is five ticks.
+/// A mark that may be later than this counts as late, and a greater change of the wall clock as a step. It is five
+/// ticks.
 pub(super) const PRECISION_MS: u64 = 500;
 /// A follower cannot tell when it has caught up. It counts as current after it has followed one leader for this long.
 const CATCH_UP_MS: u64 = 1_000;
@@ -81,7 +84,8 @@ impl LocalMarks {
         }
     }
 
-    /// Records that the member may have missed revisions. It notices that late, so it trusts nothing after its newest mark.
+    /// Records that the member may have missed revisions. It notices that late, so it trusts nothing after its newest
+    /// mark.
     pub(super) fn interrupt(&mut self) {
         self.current_ms = self.current_ms.min(self.marks.back().map_or(0, |mark| mark.at_ms));
         self.interrupted_ms = self.last.map_or(0, |last| last.monotonic_ms);
@@ -100,7 +104,8 @@ impl LocalMarks {
         self.current_ms = self.current_ms.saturating_sub(back_ms);
     }
 
-    /// Drops compacted marks except the last, which dates the oldest history. Drops the oldest mark if the ring is full.
+    /// Drops compacted marks except the last, which dates the oldest history. Drops the oldest mark if the ring is
+    /// full.
     fn make_room(&mut self, compacted: Revision) {
         let compacted_away = self.marks.partition_point(|mark| mark.revision <= compacted).saturating_sub(1);
         self.marks.drain(..compacted_away.max(usize::from(self.marks.len() == LOCAL_MARKS_MAX)));

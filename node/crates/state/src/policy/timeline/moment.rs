@@ -1,7 +1,7 @@
 //! Converts between times and revisions, by the replicated marks and the local ones.
 //!
-//! Either kind of mark proves that its revision existed at its time. A time resolves to the newest revision with such a proof, so
-//! never to a write that came later. That takes the leader's clock and this member's as true.
+//! Either kind of mark proves that its revision existed at its time. A time resolves to the newest revision with such a
+//! proof, so never to a write that came later. That takes the leader's clock and this member's as true.
 
 use kuorum_proto::kuorum::v1::TimelineMark;
 use kuorum_store::mvcc::revision::Revision;

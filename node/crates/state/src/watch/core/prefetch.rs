@@ -1,5 +1,6 @@
-//! Prefetches the previous values that were not in memory at a write: once for each change, as soon as it is published, and only
-//! for keys that a reading client watches with `prev_kv`. Without a prefetch, such a watcher reads its history.
+//! Prefetches the previous values that were not in memory at a write: once for each change, as soon as it is published,
+//! and only for keys that a reading client watches with `prev_kv`. Without a prefetch, such a watcher reads its
+//! history.
 
 use std::rc::Rc;
 

@@ -1,6 +1,7 @@
 //! The work of once a second: finds the clients that have stopped reading, and takes back what is held for them.
 //!
-//! First they lose their queued events and their prefetches. Later the store no longer retains compacted history for them.
+//! First they lose their queued events and their prefetches. Later the store no longer retains compacted history for
+//! them.
 
 use kuorum_store::mvcc::revision::Revision;
 
@@ -9,7 +10,8 @@ use crate::watch::groups::trim;
 
 /// How many watchers lose their prefetches in one sweep.
 const UNPREFETCHED_PER_SWEEP: usize = 4_096;
-/// A compaction may cancel the watchers of a client that has read nothing for this many sweeps. Usual pauses are shorter.
+/// A compaction may cancel the watchers of a client that has read nothing for this many sweeps. Usual pauses are
+/// shorter.
 pub(super) const STALLED_SWEEPS_MAX: u32 = 30;
 
 impl WatchCore {
@@ -60,8 +62,8 @@ impl WatchCore {
         self.store.retain_history(self.retained.unwrap_or(self.revision.next()));
     }
 
-    /// Reclaims queued events from stalled streams. Their watchers catch up when the clients read again. Returns true if more
-    /// streams remain.
+    /// Reclaims queued events from stalled streams. Their watchers catch up when the clients read again. Returns true
+    /// if more streams remain.
     pub(super) fn reclaim_some(&mut self) -> bool {
         for _ in 0..self.options.limits.reclaimed_per_turn {
             let Some(id) = self.stalled.pop() else { return false };

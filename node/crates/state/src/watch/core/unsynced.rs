@@ -1,8 +1,8 @@
 //! Syncs unsynced watchers: they get the changes that they missed, some in each turn of the watch thread.
 //!
-//! The changes come from the cache of recent ones, or from the store if the cache does not reach back far enough. Streams are
-//! served round robin, and so are the watchers of a stream. So no client waits for one that has many watchers far behind. A stream
-//! whose watchers all wait for a read gets no turns until such a read ends.
+//! The changes come from the cache of recent ones, or from the store if the cache does not reach back far enough.
+//! Streams are served round robin, and so are the watchers of a stream. So no client waits for one that has many
+//! watchers far behind. A stream whose watchers all wait for a read gets no turns until such a read ends.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -20,7 +20,8 @@ use crate::watch::recent::{CachedChange, NoPrevious};
 use crate::watch::stream::WatchStream;
 use crate::watch::watcher::{Pace, ReadKind, ReadWait, SyncState, Watcher};
 
-/// A response, or a run of them, ends with the revision that brings it to this size. gRPC clients accept up to 4 MiB by default.
+/// A response, or a run of them, ends with the revision that brings it to this size. gRPC clients accept up to 4 MiB by
+/// default.
 pub(super) const RESPONSE_BYTES: usize = 1 << 20;
 /// Bytes encoded in one turn for watchers with different options. That takes a few milliseconds. Once they are used
 /// up, the other watchers get [`GUARANTEED_BYTES`] each.
@@ -107,8 +108,8 @@ impl SyncQueue {
     }
 }
 
-/// The first revision of a turn's changes. Every second turn starts at the watcher that is farthest behind, which serves the most
-/// watchers. The turns between start at another watcher, so that it need not wait for the farthest one.
+/// The first revision of a turn's changes. Every second turn starts at the watcher that is farthest behind, which
+/// serves the most watchers. The turns between start at another watcher, so that it need not wait for the farthest one.
 pub(super) fn first_revision(watchers: &[(Revision, u64)], turn: usize) -> Option<Revision> {
     if turn.is_multiple_of(2) {
         return watchers.get(turn / 2 % watchers.len().max(1)).map(|(next, _)| *next);

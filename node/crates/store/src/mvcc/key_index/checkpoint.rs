@@ -6,10 +6,10 @@
 //! leaf   = varints: length of the page, length of the prefix, keys, 1 if there may be leases | bytes in the store u64 | page
 //! ```
 //!
-//! Numbers are little-endian. The pages are copies of the leaves in memory, so neither writing nor loading works key by key.
-//! A block's checksum covers its number too, so reordered blocks are detected. A load holds at most one unverified block in
-//! memory. It refuses leaves that are out of order or miscounted, and trailing bytes. Inside a page it trusts the checksum.
-//! A checkpoint is only a cache. If it is refused, the caller builds the index from the store.
+//! Numbers are little-endian. The pages are copies of the leaves in memory, so neither writing nor loading works key by
+//! key. A block's checksum covers its number too, so reordered blocks are detected. A load holds at most one unverified
+//! block in memory. It refuses leaves that are out of order or miscounted, and trailing bytes. Inside a page it trusts
+//! the checksum. A checkpoint is only a cache. If it is refused, the caller builds the index from the store.
 
 use std::fmt;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
@@ -138,7 +138,8 @@ impl<W: Write + Seek> CheckpointWriter<W> {
         Ok(Self { out, keys: 0, number: 0, leaves: Vec::new(), next_key: Vec::new() })
     }
 
-    /// Copies the next keys into the block, without I/O. Returns true when [`CheckpointWriter::write_block`] is due, false at the end.
+    /// Copies the next keys into the block, without I/O. Returns true when [`CheckpointWriter::write_block`] is due,
+    /// false at the end.
     pub(crate) fn fill_block(&mut self, index: &KeyIndex) -> bool {
         let start = std::mem::take(&mut self.next_key);
         let mut copy = |leaf: &Leaf| {

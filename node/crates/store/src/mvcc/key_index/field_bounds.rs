@@ -1,7 +1,7 @@
 //! The minimum and maximum of each field over many keys, for a transaction's compares on a range.
 //!
-//! Leaves and inner nodes compute them on the first call, and cache them until one of their keys changes. So a compare on a
-//! million keys costs a walk along the edges of the range. Requests without such compares pay nothing.
+//! Leaves and inner nodes compute them on the first call, and cache them until one of their keys changes. So a compare
+//! on a million keys costs a walk along the edges of the range. Requests without such compares pay nothing.
 
 use super::KeyState;
 use crate::mvcc::revision::{ChangeId, Revision};

@@ -128,7 +128,8 @@ impl InnerNode {
         }
     }
 
-    /// Sums a quantity over the keys before `key`: over whole leaves and branches, and over the first keys of `key`'s leaf.
+    /// Sums a quantity over the keys before `key`: over whole leaves and branches, and over the first keys of `key`'s
+    /// leaf.
     #[inline]
     fn sum_before<T: Sum + AddAssign + Default>(
         &self,
@@ -266,7 +267,8 @@ impl InnerNode {
         Some(previous)
     }
 
-    /// Removes the keys from `start` up to but not including `end`. Returns their usage. The node may have no child afterwards.
+    /// Removes the keys from `start` up to but not including `end`. Returns their usage. The node may have no child
+    /// afterwards.
     pub(super) fn remove_range(&mut self, start: Option<&[u8]>, end: Option<&[u8]>) -> Usage {
         let first = start.map_or(0, |start| self.separators.route(start));
         let last = end.map_or(self.len() - 1, |end| self.separators.route(end));

@@ -13,7 +13,8 @@
 //! Index checkpoints hold the pages as they are. A change of their layout must raise `FORMAT_VERSION` in `checkpoint`.
 //!
 //! Invariant: a leaf of two keys or more is at most [`UPDATE_BYTES_MAX`] long. A key too large for that has a leaf to
-//! itself, so an offset always fits 16 bits. A full leaf refuses the change and stays unchanged. `inner` then splits it.
+//! itself, so an offset always fits 16 bits. A full leaf refuses the change and stays unchanged. `inner` then splits
+//! it.
 
 use std::cmp::Ordering;
 use std::ops::{ControlFlow, Range};
@@ -29,8 +30,8 @@ use crate::mvcc::record;
 /// splice more expensive, and smaller ones repeat the prefix and the separators more often.
 pub(super) const INSERT_BYTES_MAX: usize = 4096;
 
-/// The size up to which a leaf takes longer states for its keys. A full leaf has some 110 keys, and the first update of each
-/// needs 4 to 6 more bytes. The headroom above [`INSERT_BYTES_MAX`] covers that, so these updates split no leaf.
+/// The size up to which a leaf takes longer states for its keys. A full leaf has some 110 keys, and the first update of
+/// each needs 4 to 6 more bytes. The headroom above [`INSERT_BYTES_MAX`] covers that, so these updates split no leaf.
 pub(super) const UPDATE_BYTES_MAX: usize = INSERT_BYTES_MAX + 1024;
 
 /// Two neighbours are merged when they fit this size together. It is below the size at which a leaf splits. So a key
@@ -103,7 +104,8 @@ impl Leaf {
         block.extend_from_slice(&self.page);
     }
 
-    /// Decodes a leaf from the start of a checkpoint's block. `None` if there is none. Checks only its first and last entry.
+    /// Decodes a leaf from the start of a checkpoint's block. `None` if there is none. Checks only its first and last
+    /// entry.
     pub(super) fn decode_from(block: &mut &[u8]) -> Option<Self> {
         let mut at = 0;
         let mut number = || varint::read(block, &mut at);

@@ -1,7 +1,7 @@
 //! Finds the block for a key, among blocks that are sorted by their last keys.
 //!
-//! In a large store the search waits mostly for cache misses. So it leaves out the prefix that all keys share, and compares the
-//! next eight bytes as an integer, the head. Only keys with equal heads are compared in full.
+//! In a large store the search waits mostly for cache misses. So it leaves out the prefix that all keys share, and
+//! compares the next eight bytes as an integer, the head. Only keys with equal heads are compared in full.
 
 pub(super) struct BlockDirectory<Block> {
     /// The length of the prefix that is left out.
@@ -14,8 +14,8 @@ pub(super) struct BlockDirectory<Block> {
 }
 
 impl<Block> BlockDirectory<Block> {
-    /// Takes blocks with their last keys, in order. Those keys, and all that are searched later, must agree in their first
-    /// `shared_bytes`.
+    /// Takes blocks with their last keys, in order. Those keys, and all that are searched later, must agree in their
+    /// first `shared_bytes`.
     pub(super) fn new<'a>(shared_bytes: usize, listed: impl Iterator<Item = (&'a [u8], Block)>) -> Self {
         let (mut heads, mut blocks, mut suffixes, mut suffix_ends) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         for (last_key, block) in listed {

@@ -1,7 +1,7 @@
 //! Reads the intact data blocks of one table, without its index.
 //!
-//! A table begins with its data blocks, and each has a header with its length and checksum. So they can be found in a file that is
-//! cut or corrupt. lsm-tree decodes a block only after its checksum has passed.
+//! A table begins with its data blocks, and each has a header with its length and checksum. So they can be found in a
+//! file that is cut or corrupt. lsm-tree decodes a block only after its checksum has passed.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -127,7 +127,8 @@ fn header(mut bytes: &[u8]) -> Option<Header> {
     bytes.starts_with(MAGIC).then(|| Header::decode_from(&mut bytes).ok())?
 }
 
-/// The records of a block whose data passes its checksum. The rest of the header may be corrupt, and only its kind must not.
+/// The records of a block whose data passes its checksum. The rest of the header may be corrupt, and only its kind must
+/// not.
 fn decode(block: &[u8]) -> Option<Vec<InternalValue>> {
     let (head, stored) = block.split_first_chunk::<HEADER_BYTES>()?;
     let (checksum, lengths) = head[CHECKSUM_OFFSET..].split_first_chunk::<16>()?;

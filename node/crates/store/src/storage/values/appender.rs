@@ -118,7 +118,8 @@ impl Appender {
 }
 
 impl UnsyncedFiles {
-    /// Makes the values durable. Only `NoSpace` may be retried: after a failed sync, the next one would succeed without the data.
+    /// Makes the values durable. Only `NoSpace` may be retried: after a failed sync, the next one would succeed without
+    /// the data.
     pub(in crate::storage) fn sync(&self) -> Result<(), StorageError> {
         for (file, opened) in &self.files {
             let metadata = opened.sync_data().and_then(|()| opened.metadata()).map_err(io_error(&file.path))?;
@@ -152,7 +153,8 @@ impl UnsyncedFiles {
         sync_dir(&self.dir.path)
     }
 
-    /// Notes that no table up to this sequence number points to a later value. A failure only leaves garbage after a crash.
+    /// Notes that no table up to this sequence number points to a later value. A failure only leaves garbage after a
+    /// crash.
     pub(in crate::storage) fn write_end(&self, seqno: u64) {
         if self.dir.layout() != Layout::Inline
             && let Ok(written) = synced::write(&self.dir.path, self.end, seqno)

@@ -1,10 +1,11 @@
 //! Garbage collection of value files. The caller marks, and this module sweeps.
 //!
-//! A file without live values is deleted. Neighbouring files with too much garbage, and small ones, are replaced by one copy of
-//! their live values. A copy is durable before those files are deleted. So a collection needs the space of one copy at a time.
+//! A file without live values is deleted. Neighbouring files with too much garbage, and small ones, are replaced by one
+//! copy of their live values. A copy is durable before those files are deleted. So a collection needs the space of one
+//! copy at a time.
 //!
-//! The emptiest files go first. If a copy does not fit, its files are copied one by one. If that fails too, holes are punched
-//! where their garbage is, which needs no space. Such a file counts with its whole length until it is copied.
+//! The emptiest files go first. If a copy does not fit, its files are copied one by one. If that fails too, holes are
+//! punched where their garbage is, which needs no space. Such a file counts with its whole length until it is copied.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -18,7 +19,8 @@ use super::{Pointer, ValueFile, ValueFiles, sync_dir};
 use crate::storage::error::{StorageError, io_error};
 use crate::storage::fjall_engine::FjallEngine;
 
-/// A file below the full size divided by this is joined with its neighbours, if they are small too or are copied anyway.
+/// A file below the full size divided by this is joined with its neighbours, if they are small too or are copied
+/// anyway.
 const SMALL_DIVISOR: u64 = 16;
 /// A defragmentation leaves a file alone unless its garbage exceeds its size divided by this.
 const PERCENT_DIVISOR: u64 = 100;
@@ -55,7 +57,8 @@ impl FjallEngine {
     /// Frees the garbage in sealed files. `live` has the pointers of all live versions, by address.
     ///
     /// # Errors
-    /// `NoSpace` for the smallest copy that did not fit, or the error of one that failed. All other files are still collected.
+    /// `NoSpace` for the smallest copy that did not fit, or the error of one that failed. All other files are still
+    /// collected.
     pub(in crate::storage) fn collect_values(
         &self,
         sealed: ValueFiles,
@@ -113,7 +116,8 @@ impl FjallEngine {
         Ok(())
     }
 
-    /// Frees the blocks that hold only garbage. Returns false if an older view may still read them, or the file system can't.
+    /// Frees the blocks that hold only garbage. Returns false if an older view may still read them, or the file system
+    /// can't.
     fn punch_holes(&self, marked: &MarkedFile) -> bool {
         // Older views keep their own list of files. Without them, only the new list and `marked` have this one.
         self.publish(|sources| sources.value_files = sources.value_files.replaced(&[], None));
@@ -128,7 +132,8 @@ impl FjallEngine {
         holes.all(|(from, to)| fallocate(&opened, flags, from, to - from).is_ok()) && opened.sync_data().is_ok()
     }
 
-    /// The values are not verified here. Their checksums are in their pointers, so a read or a scrub still finds corruption.
+    /// The values are not verified here. Their checksums are in their pointers, so a read or a scrub still finds
+    /// corruption.
     fn write_copy(&self, group: &[MarkedFile]) -> Result<ValueFile, StorageError> {
         let temporary = self.values.path.join(TEMPORARY_NAME);
         let mut out =

@@ -61,9 +61,9 @@ impl DamagedValue {
 
     /// Whether these bytes are the lost value. `None` if that can't be known.
     ///
-    /// A different checksum proves that they are not. An equal one proves nothing: all records that end in their own CRC-32C have
-    /// the same. But two values with one checksum differ in more than 32 consecutive bits. So bytes that differ from the damaged
-    /// ones only within such a run are the value.
+    /// A different checksum proves that they are not. An equal one proves nothing: all records that end in their own
+    /// CRC-32C have the same. But two values with one checksum differ in more than 32 consecutive bits. So bytes that
+    /// differ from the damaged ones only within such a run are the value.
     pub fn is_equal(&self, value: &[u8]) -> Option<bool> {
         if !self.matches(value) {
             return Some(false);

@@ -6,10 +6,11 @@
 //!                        extents (address u64, offset u32, length u32), first and end address u64, extents u32, CRC-32C u32
 //! ```
 //!
-//! Numbers are big-endian. The checksum covers the extents and the numbers after them. A copy replaces all older files that begin
-//! within its addresses, if it has their live values (see [`super::overlap`]).
+//! Numbers are big-endian. The checksum covers the extents and the numbers after them. A copy replaces all older files
+//! that begin within its addresses, if it has their live values (see [`super::overlap`]).
 //!
-//! A copy with a damaged index replaces nothing. Its plausible extents are used all the same, since each value has a checksum.
+//! A copy with a damaged index replaces nothing. Its plausible extents are used all the same, since each value has a
+//! checksum.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -213,7 +214,8 @@ impl ValueFile {
         Ok(Some(file))
     }
 
-    /// Keeps those extents of a damaged index that lie in the file, and in the same gap between other files as most of them.
+    /// Keeps those extents of a damaged index that lie in the file, and in the same gap between other files as most of
+    /// them.
     fn with_plausible_extents(mut self, others: &[Arc<ValueFile>]) -> Self {
         let (value_bytes, copy) = (self.value_bytes(), self.copy.as_mut().expect("only a copy has an index"));
         let mut extents = std::mem::take(&mut copy.extents).into_vec();
@@ -306,7 +308,8 @@ impl CopyIndex {
 }
 
 impl ValueFiles {
-    /// Loads a directory. Deletes the values that no table up to `seqno` points to. Of overlapping files it takes the newest copy.
+    /// Loads a directory. Deletes the values that no table up to `seqno` points to. Of overlapping files it takes the
+    /// newest copy.
     pub(super) fn load(dir: &Path, seqno: u64) -> Result<LoadedFiles, StorageError> {
         let synced = synced::read(dir);
         let current = synced.filter(|synced| synced.seqno.is_some_and(|synced| synced >= seqno));

@@ -1,8 +1,8 @@
 //! Decides between value files that have the same addresses.
 //!
-//! A crash during a garbage collection leaves a copy beside the files that it replaces. An archive that is unpacked over a used
-//! directory leaves files of another time, which look the same. So no name or generation is trusted: the live pointers decide, by
-//! their checksums. Until they are known, nothing is deleted.
+//! A crash during a garbage collection leaves a copy beside the files that it replaces. An archive that is unpacked
+//! over a used directory leaves files of another time, which look the same. So no name or generation is trusted: the
+//! live pointers decide, by their checksums. Until they are known, nothing is deleted.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -22,7 +22,8 @@ pub(super) struct Candidate {
 }
 
 impl Candidate {
-    /// The addresses that no other file may have. Appended values may end in the bytes of a failed write, which have none.
+    /// The addresses that no other file may have. Appended values may end in the bytes of a failed write, which have
+    /// none.
     fn claim(&self) -> Range<u64> {
         let Range { start, end } = self.file.addresses();
         let last_held = self.held.last().map(|pointer| pointer.address + u64::from(pointer.stored_bytes));
@@ -35,7 +36,8 @@ pub(super) struct Choice {
     pub(super) dropped: Vec<Candidate>,
 }
 
-/// Chooses files with disjoint claims. It prefers those that alone have a value, then those that have any, and then newer copies.
+/// Chooses files with disjoint claims. It prefers those that alone have a value, then those that have any, and then
+/// newer copies.
 pub(super) fn choose(mut candidates: Vec<Candidate>) -> Choice {
     let mut holders: BTreeMap<Pointer, usize> = BTreeMap::new();
     for pointer in candidates.iter().flat_map(|candidate| &candidate.held) {
@@ -89,8 +91,8 @@ impl ValueDir {
 }
 
 impl FjallEngine {
-    /// Takes the files into use that have the live values, and deletes those that overlap them. No value may have been written
-    /// since the store was opened.
+    /// Takes the files into use that have the live values, and deletes those that overlap them. No value may have been
+    /// written since the store was opened.
     ///
     /// # Errors
     /// `CorruptFile` if two files with the same addresses are needed. No file is changed then, nor after a failed read.

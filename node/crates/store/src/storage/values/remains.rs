@@ -59,7 +59,8 @@ impl ValueRemains {
             && self.files.iter().all(|file| file.is_damaged() || file.offset_of(pointer).is_none())
     }
 
-    /// Looks for these values in the copies whose index is corrupt. A copy has its values in the order of their addresses.
+    /// Looks for these values in the copies whose index is corrupt. A copy has its values in the order of their
+    /// addresses.
     pub(crate) fn search(&mut self, mut pointers: Vec<Pointer>) {
         pointers.sort_unstable();
         for (position, file) in self.files.iter().enumerate().filter(|(_, file)| file.is_damaged()) {

@@ -1,8 +1,8 @@
-//! The file `synced`: an address that no table points beyond. A start cuts off what a crash has left there. Otherwise those values
-//! would count twice against the quota, since WAL replay appends them again.
+//! The file `synced`: an address that no table points beyond. A start cuts off what a crash has left there. Otherwise
+//! those values would count twice against the quota, since WAL replay appends them again.
 //!
-//! The file may be stale, after a lost write or a careless copy. So it names the tables that it speaks of, by their highest
-//! sequence number. With newer tables nothing is cut off, and garbage collection frees the space.
+//! The file may be stale, after a lost write or a careless copy. So it names the tables that it speaks of, by their
+//! highest sequence number. With newer tables nothing is cut off, and garbage collection frees the space.
 //!
 //! ```text
 //! address u64, sequence number u64, CRC-32C u32      (an earlier release has no sequence number, and ignores a file with one)

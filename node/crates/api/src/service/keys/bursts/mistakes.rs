@@ -1,5 +1,5 @@
-//! Finds the likely mistakes among deletes that are close in time. The revision before an unrelated earlier delete would lack
-//! the keys that were put in between.
+//! Finds the likely mistakes among deletes that are close in time. The revision before an unrelated earlier delete
+//! would lack the keys that were put in between.
 //!
 //! Every list here has the newest writes first.
 
@@ -21,7 +21,8 @@ const BREAK_MS: u64 = 2_000;
 /// How often the deletes beside a bulk delete are searched for smaller ones.
 const DEPTH_MAX: usize = 2;
 
-/// The burst that the user most likely wants to undo: the newest that deleted many keys quickly, else the newest of the large ones.
+/// The burst that the user most likely wants to undo: the newest that deleted many keys quickly, else the newest of the
+/// large ones.
 pub fn likely_mistake(entries: &[LogEntry]) -> Option<&LogEntry> {
     let largest = entries.iter().map(|entry| entry.deleted).max()?;
     let is_large = |entry: &&LogEntry| entry.deleted * SPIKE_FACTOR > largest;
@@ -32,7 +33,8 @@ fn is_sudden(burst: &LogEntry) -> bool {
     burst.deleted >= (LOOP_KEYS as u64).max(SPIKE_FACTOR.saturating_mul(seconds(burst)))
 }
 
-/// The sum of the deletes that lead up to a burst, if they may be the start of the same mistake: an uneven script spans several.
+/// The sum of the deletes that lead up to a burst, if they may be the start of the same mistake: an uneven script spans
+/// several.
 pub fn earlier_part(entries: &[LogEntry], burst: &LogEntry) -> Option<LogEntry> {
     let (mut newer, mut sum, mut found) = (burst, None, None);
     for older in entries.iter().filter(|older| older.deleted > 0 && older.last_revision < burst.first_revision) {
@@ -57,8 +59,8 @@ pub(super) fn dwarfs(bulk: &LogEntry, other: &LogEntry) -> bool {
     bulk.first_revision == bulk.last_revision && bulk.deleted >= BULK_KEYS.max(SPIKE_FACTOR * other.deleted)
 }
 
-/// Moves the ends of groups out of short streaks of deletes, so that no loop is cut at the turn of a second. A streak goes to
-/// the side that has more of its keys. The ends are ascending, and stay so.
+/// Moves the ends of groups out of short streaks of deletes, so that no loop is cut at the turn of a second. A streak
+/// goes to the side that has more of its keys. The ends are ascending, and stay so.
 pub(super) fn keep_streaks_whole(deletes: &[Piece], ends: &mut [usize]) {
     let keys = |part: &[Piece]| part.iter().map(|piece| piece.entry.deleted).sum::<u64>();
     let mut from = 0;
@@ -98,7 +100,8 @@ fn split_into<'a>(parts: &mut Vec<&'a [Piece]>, deletes: &'a [Piece], depth: usi
     split_into(parts, &deletes[from..], depth - 1);
 }
 
-/// The largest bulk deletes, and the scripts of them. There are none if they are so many that they are ordinary traffic.
+/// The largest bulk deletes, and the scripts of them. There are none if they are so many that they are ordinary
+/// traffic.
 fn bulks_of(deletes: &[Piece]) -> Vec<Range<usize>> {
     let keys = |at: usize| deletes[at].entry.deleted;
     let gap_seconds = |newer: usize, older: usize| pause(&deletes[newer].entry, &deletes[older].entry);
@@ -143,7 +146,8 @@ fn bulks_of(deletes: &[Piece]) -> Vec<Range<usize>> {
     if found.len() > SPIKES_MAX { Vec::new() } else { found }
 }
 
-/// Splits where a loop begins or ends: at a gap that has puts, and is far longer or has far more of them than the others.
+/// Splits where a loop begins or ends: at a gap that has puts, and is far longer or has far more of them than the
+/// others.
 fn split_at_loops(deletes: &[Piece]) -> Vec<&[Piece]> {
     if deletes.len() <= LOOP_KEYS {
         return vec![deletes];

@@ -11,6 +11,7 @@ mod documents;
 mod layers;
 mod problems;
 mod speech;
+mod width;
 
 use std::path::{Path, PathBuf};
 

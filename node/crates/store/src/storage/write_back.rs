@@ -16,7 +16,6 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use kuorum_base::files::removal;
 
 use super::tables;
 use super::values::VALUES_DIR;
@@ -161,9 +160,8 @@ impl SyncedDir {
         }
         numbers.sort_unstable_by(|one, other| other.cmp(one));
         numbers.truncate(FILES_MAX);
-        for old in self.newest.extract_if(.., |growing| numbers.iter().all(|(number, _)| *number != growing.number)) {
-            removal::free_in_background(Arc::new(old.file));
-        }
+        // The others are only closed, never truncated. If another program has deleted one, the store still reads it.
+        self.newest.retain(|growing| numbers.iter().any(|(number, _)| *number == growing.number));
         for (number, name) in numbers {
             if self.newest.iter().all(|growing| growing.number != number) {
                 // A file that was deleted meanwhile needs no sync.
@@ -178,6 +176,8 @@ impl SyncedDir {
 #[cfg(test)]
 mod tests {
     use std::io::Write as _;
+
+    use kuorum_base::files::removal;
 
     use super::*;
 
@@ -233,5 +233,28 @@ mod tests {
         pacer.add(AHEAD_BYTES);
         drop(write_back);
         assert_eq!(wakes.iter().count(), 3 + 2);
+    }
+
+    #[test]
+    fn a_file_that_another_program_deletes_keeps_its_bytes() {
+        const FILE_BYTES: usize = 3 << 20;
+        let dir = tempfile::tempdir().unwrap();
+        let (mut synced_dir, paths) =
+            (SyncedDir::new(dir.path().to_owned()), ["1", "larger"].map(|name| dir.path().join(name)));
+        fs::write(&paths[0], vec![1; FILE_BYTES]).unwrap();
+        fs::write(&paths[1], vec![1; 2 * FILE_BYTES]).unwrap();
+        let [table, larger] = paths.each_ref().map(|path| File::options().write(true).open(path).unwrap());
+        synced_dir.sync().unwrap();
+        paths.iter().for_each(|path| fs::remove_file(path).unwrap());
+        synced_dir.sync().and_then(|_| synced_dir.sync()).unwrap();
+
+        // Smaller files are truncated first. So once this one is freed, the table would be too.
+        let larger = Arc::new(larger);
+        let queued = Arc::downgrade(&larger);
+        removal::free_in_background(larger);
+        while queued.strong_count() > 0 {
+            std::thread::sleep(PAUSE_MIN);
+        }
+        assert_eq!(table.metadata().unwrap().len(), FILE_BYTES as u64);
     }
 }

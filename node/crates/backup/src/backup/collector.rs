@@ -82,7 +82,12 @@ impl Collector {
         let mut spool = self.spool.lock();
         let batches = if spool.is_loaded { self.tap.take() } else { Vec::new() };
         let Some(last) = batches.last().map(|last| last.through) else { return };
-        spool.fit_store(self.store.get().in_use_bytes());
+        let available_bytes = match self.admitter.disk_free_bytes() {
+            // Free space is not measured yet.
+            0 => u64::MAX,
+            free_bytes => free_bytes.saturating_sub(disk_reserve::reserved_bytes()),
+        };
+        spool.fit_store(self.store.get().in_use_bytes(), available_bytes);
         let outcome = match self.has_free_space(&spool) {
             true => add(&mut spool, batches, &self.tap, &self.wal),
             false => Err(io::Error::other("the disk of the data directory is nearly full")),

@@ -101,8 +101,11 @@ impl Spool {
 
     /// Lets the spool grow to the size of a full backup. No increment is taken during such a backup and its
     /// verification. With a fixed bound, each full backup of a large store would leave a gap, and so cause the next.
-    pub(super) fn fit_store(&mut self, store_bytes: u64) {
-        self.bytes_max = SPOOL_BYTES_MAX.max(store_bytes);
+    ///
+    /// It grows so only into half of the space that it and `available_bytes` are together.
+    pub(super) fn fit_store(&mut self, store_bytes: u64, available_bytes: u64) {
+        let share_bytes = available_bytes.saturating_add(self.bytes_after(Index::new(0))) / 2;
+        self.bytes_max = SPOOL_BYTES_MAX.max(store_bytes.min(share_bytes));
     }
 
     /// Loads the segments on disk. Call it first.
@@ -492,18 +495,19 @@ pub(super) mod tests {
 
     #[test]
     fn the_spool_of_a_large_store_holds_as_much_as_the_store() {
-        let has_all_of_3_gib = |store_bytes| {
+        let has_all_of_3_gib = |store_bytes: u64, disk_bytes: u64| {
             let dir = tempfile::tempdir().unwrap();
             let mut spool = opened(dir.path());
-            spool.fit_store(store_bytes);
             for after in 1..=12 {
+                spool.fit_store(store_bytes, disk_bytes - spool.bytes_after(Index::new(0)));
                 spool.add(block(after, after + 1, "a")).unwrap();
                 spool.run_after(Index::new(after));
                 spool.segments.back_mut().unwrap().bytes = 256 << 20;
             }
             spool.has_all_after(Index::new(1))
         };
-        assert_eq!([0, 2 << 30, 3 << 30].map(has_all_of_3_gib), [false, false, true]);
+        assert_eq!([0, 2 << 30, 3 << 30].map(|bytes| has_all_of_3_gib(bytes, 6 << 30)), [false, false, true]);
+        assert!(!has_all_of_3_gib(3 << 30, 5 << 30));
     }
 
     #[test]

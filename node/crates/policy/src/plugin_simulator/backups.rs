@@ -158,7 +158,7 @@ impl<'a> BackupJob<'a> {
 
     fn take(&mut self, cluster: &mut Cluster<'_>, plan: &BackupPlan, cause: &'static str) {
         let clock_ms = cluster.clock_ms();
-        let has_gap = self.unsaved_bytes(cluster) > SPOOL_BYTES_MAX;
+        let has_gap = self.unsaved_bytes(cluster) > SPOOL_BYTES_MAX.max(cluster.store.in_use_bytes());
         let newest = self.newest.as_ref().map(|newest| newest.backup.clone()).filter(|_| !has_gap);
         let is_increment =
             matches!(&plan.action, BackupAction::Increment(base) if is_base(&self.backups, base, clock_ms));

@@ -82,6 +82,12 @@ impl Budget {
         Some(Reservation { budget: self.clone(), bytes })
     }
 
+    /// Like [`Budget::try_reserve`] for a large response, but fails while others wait. A run of small reservations
+    /// would otherwise keep a larger one from ever fitting.
+    pub fn try_reserve_in_turn(&self, bytes: usize) -> Option<Reservation> {
+        if self.has_waiters() { None } else { self.try_reserve(BudgetUse::LargeResponse, bytes) }
+    }
+
     /// Reserves capacity for bytes that exist already, even beyond the budget.
     pub fn reserve(&self, bytes: usize) -> Reservation {
         self.0.reserved.fetch_add(bytes, SeqCst);
@@ -295,5 +301,17 @@ mod tests {
         assert_eq!(poll_ready(), [0, 2, 3]);
         assert_eq!((budget.reserved_bytes(), budget.shortages()), (0, 4));
         assert_eq!(budget.wait_for_capacity(BudgetUse::LargeResponse).now_or_never(), Some(()));
+    }
+
+    #[test]
+    fn a_reservation_in_turn_does_not_pass_a_larger_one_that_waits() {
+        let budget = Budget::new(100);
+        let held = budget.try_reserve_in_turn(20).unwrap();
+        let mut larger = Box::pin(budget.reserve_large(70));
+        assert!(larger.as_mut().now_or_never().is_none());
+        assert!(budget.try_reserve_in_turn(20).is_none());
+        drop(held);
+        drop(larger.now_or_never().unwrap());
+        assert!(budget.try_reserve_in_turn(20).is_some());
     }
 }

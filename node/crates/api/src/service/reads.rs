@@ -111,9 +111,8 @@ pub(super) async fn long<R: StoreRead>(node: &Node, caller: &Caller, read: Arc<R
     }
 }
 
-/// Runs a job in the long pool, with a reservation in the budget. The job reserves when its turn comes, so that a
-/// client's queued jobs take no capacity from others. If there is none then, it waits for a reservation, and is queued
-/// again.
+/// Runs a job in the long pool, with a reservation in the budget. The job reserves when its turn comes. If there is no
+/// capacity then, or others wait for some, it takes its turn in that wait, and is queued again with its reservation.
 async fn run_with_reservation<T: Send + 'static>(
     node: &Node,
     caller: &Caller,
@@ -122,7 +121,7 @@ async fn run_with_reservation<T: Send + 'static>(
 ) -> Result<T> {
     let owner = JobOwner::of(node, caller);
     let (budget, attempt) = (node.budget.clone(), work.clone());
-    let attempt = move || budget.try_reserve(BudgetUse::LargeResponse, bytes).map(|_reservation| attempt());
+    let attempt = move || budget.try_reserve_in_turn(bytes).map(|_reservation| attempt());
     if let Some(done) = node.pools.long.run(owner.clone(), attempt).await? {
         return Ok(done);
     }

@@ -67,3 +67,27 @@ fn a_call_leaves_no_byte_of_the_heap_changed() {
     let printed = plugin(&[&words[..], &FAR_DEADLINE].concat());
     assert_eq!(printed.code, 0, "{}", printed.err);
 }
+
+#[test]
+#[ignore = "slow"]
+fn a_script_fits_into_the_memory_that_it_needed_without_a_write_barrier() {
+    // The engine of 0.2.0 runs this in 8 MiB.
+    const SCRIPT: &str = r#"/* kuorum
+name = "half"
+kind = "admission"
+admission.match = [{ ops = ["put"], prefix = "/" }]
+*/
+let all = Array.from({ length: 6000 }, (_, at) => String(at).padEnd(1000, "x"));
+const kept = all.filter((_, at) => at % 2);
+all = null;
+export function check() {}
+"#;
+    let home = tempfile::tempdir().unwrap();
+    let [script, questions] = ["half.js", "questions.json"].map(|name| home.path().join(name).display().to_string());
+    fs::write(&script, SCRIPT).unwrap();
+    let question = json!({ "ops": [{ "put": { "key": "/a", "value": "1" } }], "expect": "allow" });
+    fs::write(&questions, json!({ "admission": [question] }).to_string()).unwrap();
+    let words = ["test", &script, "--questions", &questions, "--memory-bytes=8388608"];
+    let printed = plugin(&[&words[..], &FAR_DEADLINE].concat());
+    assert_eq!(printed.code, 0, "{}", printed.err);
+}

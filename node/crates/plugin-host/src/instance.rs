@@ -53,6 +53,8 @@ pub(super) struct RevisionShared {
     /// Whether it is a script, or imports WASI.
     pub(super) has_runtime: bool,
     pub(super) instructions_per_fuel: u64,
+    /// The memory that an instance may have beyond its limit.
+    pub(super) memory_overhead_bytes: u64,
     pub(super) is_target: bool,
     pub(super) warnings: Warnings,
     pub(super) grants: Prefixes,
@@ -160,7 +162,8 @@ impl HostState {
             writers,
             streams,
             read_ahead: ReadAhead::default(),
-            limiter: StoreLimiter::new(&plugin.limits, Arc::clone(&plugin.memory)),
+            limiter: StoreLimiter::new(&plugin.limits, Arc::clone(&plugin.memory))
+                .with_overhead(plugin.memory_overhead_bytes),
             wasi: WasiState::default(),
             is_trial: false,
             running: None,

@@ -449,6 +449,10 @@ impl PluginHost {
             has_runtime: is_script(&revision.component)
                 || component.component_type().imports(component.engine()).any(|(name, _)| wasi::has(name)),
             instructions_per_fuel: if is_script(&revision.component) { script::INSTRUCTIONS_PER_FUEL } else { 1 },
+            memory_overhead_bytes: match is_script(&revision.component) {
+                true => limits.memory_bytes / script::MEMORY_OVERHEAD_DIVISOR,
+                false => 0,
+            },
             is_target: kinds.contains(&PolicyKind::BackupTarget),
             warnings: Warnings::default(),
             grants: Prefixes::of(revision.grants.iter().map(Vec::as_slice)),

@@ -13,7 +13,7 @@ use wasmtime::ResourceLimiter;
 
 use super::advice::Limit;
 
-/// About 10 ms of a slow plugin. A check written in Rust uses a few thousand.
+/// About 10 ms of a slow plugin, and 20 ms of a script. A check written in Rust uses a few thousand.
 pub(super) const FUEL_DEFAULT: u64 = 20_000_000;
 /// Some seconds. Interpreted languages need a hundred times the fuel of compiled ones.
 pub(super) const FUEL_MAX: u64 = 5_000_000_000;
@@ -162,6 +162,8 @@ impl TotalMemory {
 pub(super) struct StoreLimiter {
     total: Arc<TotalMemory>,
     memory_bytes_max: usize,
+    /// The memory beyond that for the script engine's own tables.
+    overhead_bytes: usize,
     memory_bytes: usize,
     table_elements: usize,
     /// The last refusal, for the text of the trap that usually follows.
@@ -171,7 +173,12 @@ pub(super) struct StoreLimiter {
 impl StoreLimiter {
     pub(super) fn new(limits: &PluginLimits, total: Arc<TotalMemory>) -> Self {
         let memory_bytes_max = usize::try_from(limits.memory_bytes).unwrap_or(usize::MAX);
-        Self { total, memory_bytes_max, memory_bytes: 0, table_elements: 0, refused: None }
+        Self { total, memory_bytes_max, overhead_bytes: 0, memory_bytes: 0, table_elements: 0, refused: None }
+    }
+
+    pub(super) fn with_overhead(mut self, bytes: u64) -> Self {
+        self.overhead_bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
+        self
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
@@ -205,7 +212,7 @@ impl ResourceLimiter for StoreLimiter {
     /// shortage.
     fn memory_growing(&mut self, current: usize, desired: usize, max: Option<usize>) -> wasmtime::Result<bool> {
         let bytes = self.memory_bytes.saturating_sub(current).saturating_add(desired);
-        if bytes > self.memory_bytes_max {
+        if bytes.saturating_sub(self.overhead_bytes) > self.memory_bytes_max {
             let (limit, advice) = (self.memory_bytes_max, Limit::Memory.advice(self.memory_bytes_max as u64));
             self.refused = Some(format!("it asked for {bytes} bytes of memory, and its limit is {limit} ({advice})"));
             return Ok(false);

@@ -23,6 +23,9 @@ const SCRIPT_BYTES_MAX: usize = 1 << 20;
 /// The engine's instructions for a unit of a script's fuel. The write barrier adds a fifth to most work, and two thirds
 /// to a loop that only stores. So a script gets as far with its fuel as in the engine of 0.2.0, which had no barrier.
 pub(super) const INSTRUCTIONS_PER_FUEL: u64 = 2;
+/// An instance may exceed a script's memory limit by that limit divided by this. The barrier's tables and alignment
+/// take up to a tenth, which the engine of 0.2.0 did not need.
+pub(super) const MEMORY_OVERHEAD_DIVISOR: u64 = 8;
 /// The default limits of a script that no request waits for. Its input may list thousands of backups.
 const PERIODIC_LIMITS: [(&str, u64); 3] = [("fuel", 2_000_000_000), ("memory_bytes", 64 << 20), ("deadline_ms", 5_000)];
 

@@ -162,7 +162,8 @@ impl<'a> SimulatedPlugin<'a> {
             Some(_) => self.breaker.record_failure(now).then_some(true),
             None => self.breaker.record_success().then_some(false),
         };
-        let cpu_ms = outcome.as_ref().map_or(0, |(_, spent)| (self.start_fuel + spent.fuel) / FUEL_PER_MS);
+        let fuel_per_ms = FUEL_PER_MS / self.prepared.0.template.plugin.instructions_per_fuel;
+        let cpu_ms = outcome.as_ref().map_or(0, |(_, spent)| (self.start_fuel + spent.fuel) / fuel_per_ms);
         let (outcome, notices) = match outcome {
             Ok((Answer { answer, notices }, _)) => (Ok(answer), notices),
             Err(failure) => (Err(failure), Vec::new()),

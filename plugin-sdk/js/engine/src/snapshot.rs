@@ -20,8 +20,6 @@ use crate::heap::{self, LINE_BYTES};
 const CARD_COUNT: usize = 16_384;
 /// Cards that are scanned together, one for each bit of a `u64`.
 const GROUP_CARDS: usize = 64;
-/// The slot of a line that is not QuickJS's.
-const FOREIGN: u32 = u32::MAX;
 
 type Line = [u64; LINE_BYTES / 8];
 /// Each byte is a card: 1 if marked, or else 0.
@@ -33,9 +31,8 @@ static mut CARDS: [CardGroup; CARD_COUNT / GROUP_CARDS] = [[0; _]; _];
 pub(crate) struct Snapshot {
     /// The number of the heap's first line, which is its address divided by [`LINE_BYTES`].
     first_line: usize,
-    /// For each line from there on, its index in `saved`, or [`FOREIGN`].
-    slots: Vec<u32>,
-    saved: Vec<Line>,
+    /// For each line from there on, its copy. `None` for a line that is not QuickJS's.
+    saved: Vec<Option<&'static Line>>,
 }
 
 impl Snapshot {
@@ -43,12 +40,12 @@ impl Snapshot {
         let blocks = heap::freeze();
         let first_line = blocks.iter().map(|lines| lines.start).min().expect("QuickJS has a heap");
         let end_line = blocks.iter().map(|lines| lines.end).max().expect("QuickJS has a heap");
-        let mut slots = vec![FOREIGN; end_line - first_line];
-        let mut saved = Vec::with_capacity(blocks.iter().map(|lines| lines.len()).sum());
-        for line in blocks.into_iter().flatten() {
-            slots[line - first_line] = saved.len() as u32;
-            // SAFETY: the line is in a live block, and Wasm memory is always initialized.
-            saved.push(unsafe { *line_at(line) });
+        let mut saved = vec![None; end_line - first_line];
+        // Each block has a copy of its own. Those fit into the holes that the script's garbage has left.
+        for lines in blocks {
+            // SAFETY: the lines are in a live block, and Wasm memory is always initialized.
+            let copy: &[Line] = Vec::from_iter(lines.clone().map(|line| unsafe { *line_at(line) })).leak();
+            lines.zip(copy).for_each(|(line, copy)| saved[line - first_line] = Some(copy));
         }
         // SAFETY: there is one thread, and no reference to the cards.
         unsafe {
@@ -57,7 +54,7 @@ impl Snapshot {
             line.write_volatile(line.read_volatile());
             assert_eq!(card_of(first_line).read_volatile(), 1, "the engine has no write barrier: run `make builtins`");
         }
-        Self { first_line, slots, saved }
+        Self { first_line, saved }
     }
 
     /// # Safety
@@ -74,8 +71,7 @@ impl Snapshot {
     pub(crate) fn is_restored(&self) -> bool {
         // SAFETY: the blocks of the snapshot are never freed.
         let is_same = |line: usize, saved: &Line| unsafe { *line_at(line) == *saved };
-        let mut lines = (self.first_line..).zip(&self.slots);
-        lines.all(|(line, slot)| self.saved.get(*slot as usize).is_none_or(|saved| is_same(line, saved)))
+        (self.first_line..).zip(&self.saved).all(|(line, saved)| saved.is_none_or(|saved| is_same(line, saved)))
     }
 }
 
@@ -104,10 +100,10 @@ extern "C" fn mark_range(address: usize, bytes: usize) {
 #[unsafe(no_mangle)]
 #[inline(never)]
 unsafe extern "C" fn restore_lines(snapshot: &Snapshot) {
-    let (first_line, slots, saved) = (snapshot.first_line, &snapshot.slots[..], &snapshot.saved[..]);
+    let (first_line, saved) = (snapshot.first_line, &snapshot.saved[..]);
     // Cards that stand for no line of the heap may stay marked.
-    let (first_group, end_group) = (first_line / GROUP_CARDS, (first_line + slots.len()).div_ceil(GROUP_CARDS));
-    // SAFETY: there is one thread, and nothing here marks a card. The lines with a slot are QuickJS's alone.
+    let (first_group, end_group) = (first_line / GROUP_CARDS, (first_line + saved.len()).div_ceil(GROUP_CARDS));
+    // SAFETY: there is one thread, and nothing here marks a card. The lines with a copy are QuickJS's alone.
     unsafe {
         let mut follows_mark = u64::from(card_of((first_group * GROUP_CARDS).wrapping_sub(1)).read());
         for group in first_group..end_group.min(first_group + CARD_COUNT / GROUP_CARDS) {
@@ -118,8 +114,8 @@ unsafe extern "C" fn restore_lines(snapshot: &Snapshot) {
                 let card = group * GROUP_CARDS + dirty.trailing_zeros() as usize;
                 dirty &= dirty - 1;
                 let mut index = card.wrapping_sub(first_line) % CARD_COUNT;
-                while let Some(slot) = slots.get(index) {
-                    if let Some(line) = saved.get(*slot as usize) {
+                while let Some(copy) = saved.get(index) {
+                    if let Some(line) = *copy {
                         *line_at(first_line + index) = *line;
                     }
                     index += CARD_COUNT;

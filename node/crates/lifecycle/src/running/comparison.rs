@@ -31,6 +31,8 @@ const TICK: Duration = Duration::from_secs(2);
 /// How often, and how many times, a survey asks again for members that lag.
 const SURVEY_PAUSE: Duration = Duration::from_millis(200);
 const SURVEY_ROUNDS_MAX: u32 = 5;
+/// The checks that ask for the hash of one compaction. A member that lacks it may scan its store for each of them.
+const HASH_ATTEMPTS_MAX: u32 = 10;
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a leader that differs waits for its leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -50,8 +52,7 @@ pub async fn run(node: Arc<LocalNode>, credentials: TlsCredentials, intervals: C
     let timer = |interval: Option<Duration>| Box::pin(sleep(interval.unwrap_or(Duration::MAX)));
     let (mut compactions, mut full) = (timer(intervals.compactions), timer(intervals.full));
     let mut ticks = timer(intervals.compactions.map(|_| TICK));
-    // The newest compaction whose hash all members agreed on.
-    let mut checked = Revision(0);
+    let mut checked = CheckedCompactions::default();
     loop {
         tokio::select! {
             () = &mut compactions => {
@@ -88,6 +89,27 @@ pub fn check_before_serving(node: &Arc<LocalNode>, credentials: TlsCredentials) 
     }
     if named.contains(&UNKNOWN_MEMBER) {
         fatal!("no quorum has the same data; start the other members, or decide which member is right", error = found);
+    }
+}
+
+/// The progress of the comparison of compaction hashes.
+#[derive(Default)]
+struct CheckedCompactions {
+    /// No hash up to this compaction is asked for again.
+    through: Revision,
+    /// The newest compaction with a hash, and the checks that have asked for it.
+    newest: Revision,
+    attempts: u32,
+}
+
+impl CheckedCompactions {
+    /// Counts a check that has found no difference. A member that lacks a hash for so long has not taken it.
+    fn count_attempt(&mut self, newest: Revision) {
+        self.attempts = if newest == self.newest { self.attempts + 1 } else { 1 };
+        self.newest = newest;
+        if self.attempts >= HASH_ATTEMPTS_MAX {
+            self.through = newest;
+        }
     }
 }
 
@@ -145,7 +167,7 @@ impl Comparer {
         }
     }
 
-    async fn check_cheaply(&self, checked: &mut Revision, schedule: &Schedule) {
+    async fn check_cheaply(&self, checked: &mut CheckedCompactions, schedule: &Schedule) {
         let is_suspect = self.do_compactions_differ(checked).await
             || (schedule.is_settled(self.node.now_ms())
                 && self.survey(Scope::Settled).await.is_some_and(|rounds| !self.compare_positions(&rounds).agrees()));
@@ -155,9 +177,10 @@ impl Comparer {
     }
 
     /// Compares compaction hashes, newest first, until it finds one that all members have.
-    async fn do_compactions_differ(&self, checked: &mut Revision) -> bool {
+    async fn do_compactions_differ(&self, checked: &mut CheckedCompactions) -> bool {
         let mut hashes = self.node.handles.store.get().compaction_hashes();
-        hashes.retain(|hash| hash.hash_revision > checked.0);
+        hashes.retain(|hash| hash.hash_revision > checked.through.0);
+        let newest = hashes.last().map(|hash| Revision(hash.hash_revision));
         let (mut compared, mut agreement) = (0, Agreement::Agree { all: false });
         while let Some(local) = hashes.pop().filter(|_| agreement == Agreement::Agree { all: false }) {
             compared += 1;
@@ -165,11 +188,14 @@ impl Comparer {
             let replies = self.replies(own, &self.node.others(), revision).await;
             agreement = divergence::compare_hashes(&replies);
             if agreement == (Agreement::Agree { all: true }) {
-                *checked = revision;
+                checked.through = revision;
             } else if !agreement.agrees() {
                 let (agreement, told) = (format!("{agreement:?}"), format!("{replies:?}"));
                 error!("Detected compaction hash mismatch", revision = revision.0, verdict = agreement, told = told);
             }
+        }
+        if let Some(newest) = newest.filter(|_| agreement.agrees()) {
+            checked.count_attempt(newest);
         }
         if compared > 0 {
             info!("finished compaction hash check", "number-of-hashes-checked" = compared);

@@ -24,7 +24,7 @@ use kuorum_store::mvcc::{Conversion, CurrentStore, Store};
 use kuorum_store::storage::{CollectionStats, StorageError};
 use tokio::sync::watch;
 
-use self::scans::{CollectionFacts, HashFacts};
+use self::scans::{Collection, CollectionFacts, HashFacts};
 use crate::background::{DiskJob, checkpoint};
 
 /// How often the free disk space is checked.
@@ -147,7 +147,9 @@ impl Reclaimer<'_> {
             let (store, admitter) = (self.parts.store.get(), self.parts.admitter.clone());
             let (jobs, compactions) = (self.parts.jobs.clone(), self.parts.compactions.due().clone());
             let is_urgent = move || {
-                !jobs.is_empty() || !compactions.is_empty() || is_short_of_space(&store, admitter.quota_bytes())
+                // The repair of a value waits for this work too.
+                let is_awaited = !jobs.is_empty() || !compactions.is_empty() || !store.damaged_values().is_empty();
+                is_awaited || is_short_of_space(&store, admitter.quota_bytes())
             };
             // A failure is logged.
             pacing::paced(is_urgent, || self.run(Reclaim::AsNeeded).ok());
@@ -159,20 +161,28 @@ impl Reclaimer<'_> {
             versions: count_versions(store),
             covered_revisions: to.0.abs_diff(store.physically_compacted().0),
             has_peers: self.parts.members.list().len() > 1,
+            has_older_peers: self.parts.members.level().require(Feature::SkippedHashes).is_err(),
             is_first_of_hour: self.is_first_of_hour,
         })
     }
 
-    /// Collects garbage, unless a compaction has left too little for a scan of the store.
-    fn collect_if_due(&self, store: &Store) -> Result<(), StorageError> {
-        let facts = CollectionFacts {
+    fn choose_collection(&self, store: &Store) -> Collection {
+        if self.compaction.is_none() {
+            return Collection::BeforeReply;
+        }
+        scans::collection(CollectionFacts {
             versions: count_versions(store),
             allocated_bytes: store.sizes().allocated_bytes,
             unscanned: store.unscanned_history(),
             is_short_of_space: is_short_of_space(store, self.parts.admitter.quota_bytes()),
-            is_first_of_hour: self.is_first_of_hour,
-        };
-        if self.compaction.is_none() || scans::is_collection_due(facts) { collect_values(store) } else { Ok(()) }
+        })
+    }
+
+    /// Answers the clients that wait for the compaction.
+    fn report_compaction(&mut self) {
+        if let Some(to) = self.compaction.take() {
+            self.parts.compacted.send_replace(to.0);
+        }
     }
 
     fn poll(&mut self) {
@@ -245,14 +255,19 @@ impl Reclaimer<'_> {
         } else if extent == Reclaim::All {
             return defragment(parts);
         }
-        let collected = self.collect_if_due(&store);
+        let collected = match self.choose_collection(&store) {
+            Collection::BeforeReply => collect_values(&store),
+            Collection::AfterReply => {
+                self.report_compaction();
+                collect_values(&store)
+            }
+            Collection::Later => Ok(()),
+        };
         let reclaimable_bytes = bytes_to_free(&store, parts.admitter.quota_bytes());
         // These bytes stop counting against the quota, so a client that waits for the compaction can write at once.
         parts.sizes.set_allocated_bytes(store.sizes().allocated_bytes);
         parts.sizes.set_reclaimable_bytes(reclaimable_bytes);
-        if let Some(to) = self.compaction.take() {
-            parts.compacted.send_replace(to.0);
-        }
+        self.report_compaction();
         let is_needed = extent == Reclaim::All || reclaimable_bytes > 0 || relieves_low_disk(&store);
         let outcome = if is_needed { defragment(parts) } else { collected };
         parts.sizes.set_reclaimable_bytes(0);
@@ -265,10 +280,15 @@ fn count_versions(store: &Store) -> u64 {
     store.key_count() + store.revision().0.abs_diff(store.physically_compacted().0)
 }
 
-/// Whether the store has three quarters of its quota, or its disk has no room for a quarter more.
+/// Whether the store nears its quota, or its disk has no room for a quarter more. Garbage that no scan has seen counts
+/// with its upper bound, since its estimate may be far too low.
 fn is_short_of_space(store: &Store, quota_bytes: Option<u64>) -> bool {
     let allocated_bytes = store.sizes().allocated_bytes;
-    quota_bytes.is_some_and(|quota_bytes| allocated_bytes >= quota_bytes / 4 * 3)
+    let garbage_bytes_max = store.reclaimable_bytes() + store.unscanned_history().map_or(0, |history| history.bytes);
+    let nears = |quota_bytes| {
+        allocated_bytes >= quota_bytes / 4 * 3 || may_reach_quota(quota_bytes, allocated_bytes, garbage_bytes_max)
+    };
+    quota_bytes.is_some_and(nears)
         || store.check_free_space(2 * disk_reserve::reserved_bytes() + allocated_bytes / 4).is_err()
 }
 
@@ -336,7 +356,7 @@ fn compact(parts: &DiskParts, to: Revision, hash: CompactionHash) -> Result<(), 
         "compact-revision" = to.0,
         "removed-rows" = done.records_removed,
         "read-rows" = done.records_read,
-        hashed = hash == CompactionHash::Record,
+        hashed = store.compaction_hashes().iter().any(|hash| hash.hash_revision == to.0),
         took = format!("{seconds:.3}s")
     );
     Ok(())

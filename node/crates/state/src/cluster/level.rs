@@ -46,6 +46,8 @@ pub enum Feature {
     PolicyHelpers,
     /// The leader posts notices, and records them in the outbox.
     Notices,
+    /// A large store may take no hash of a compaction. An older leader would ask for each one again and again.
+    SkippedHashes,
 }
 
 impl Feature {
@@ -65,6 +67,7 @@ impl Feature {
                 (Level(5), "a strict script, or a plugin that uses the calls for time, backups or notices")
             }
             Self::Notices => (Level(5), "a webhook for notices"),
+            Self::SkippedHashes => (Level(5), "a compaction without a hash"),
         }
     }
 }

@@ -8,8 +8,7 @@ use kuorum_store::mvcc::compaction::{CompactionHash, UnscannedHistory};
 
 /// A store with up to this many versions is scanned at each compaction. That takes about 0.1 s.
 const SMALL_STORE_VERSIONS_MAX: u64 = 50_000;
-/// Beyond this many versions a scan takes seconds. If it would only measure garbage and free none, it runs once an hour
-/// at most.
+/// Beyond this many versions a scan takes seconds. If it would free little, no client waits for it.
 const MEDIUM_STORE_VERSIONS_MAX: u64 = 1_000_000;
 /// A scan may read this many versions for each change that was compacted.
 const VERSIONS_PER_CHANGE_MAX: u64 = 8;
@@ -26,6 +25,8 @@ pub(super) struct HashFacts {
     pub(super) covered_revisions: u64,
     /// Whether there is another member to compare the hash with.
     pub(super) has_peers: bool,
+    /// Whether a member may run a release that asks for the hash of every compaction.
+    pub(super) has_older_peers: bool,
     pub(super) is_first_of_hour: bool,
 }
 
@@ -38,7 +39,16 @@ pub(super) struct CollectionFacts {
     pub(super) unscanned: Option<UnscannedHistory>,
     /// Whether the store nears its quota or fills its disk.
     pub(super) is_short_of_space: bool,
-    pub(super) is_first_of_hour: bool,
+}
+
+/// When the garbage collection of a compaction runs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Collection {
+    /// Before a client that waits for the compaction is answered.
+    BeforeReply,
+    AfterReply,
+    /// With a later compaction.
+    Later,
 }
 
 /// Takes the times of the last compaction, or of the start, and of this one. The hours are those of the wall clock, so
@@ -48,21 +58,26 @@ pub(super) fn is_first_of_hour(last_unix_ms: u64, now_unix_ms: u64) -> bool {
 }
 
 pub(super) fn compaction_hash(facts: HashFacts) -> CompactionHash {
-    let is_due = facts.is_first_of_hour || is_paid_for(facts.versions, facts.covered_revisions);
+    let is_due =
+        facts.has_older_peers || facts.is_first_of_hour || is_paid_for(facts.versions, facts.covered_revisions);
     let is_small = facts.versions <= SMALL_STORE_VERSIONS_MAX;
     if is_small || (facts.has_peers && is_due) { CompactionHash::Record } else { CompactionHash::Skip }
 }
 
-pub(super) fn is_collection_due(facts: CollectionFacts) -> bool {
-    let Some(unscanned) = facts.unscanned else { return true };
+pub(super) fn collection(facts: CollectionFacts) -> Collection {
+    let Some(unscanned) = facts.unscanned else { return Collection::BeforeReply };
     let bytes_max = facts.allocated_bytes / UNSCANNED_DIVISOR;
     let frees_much = unscanned.value_file_bytes >= bytes_max;
     let measures_much = unscanned.bytes >= bytes_max || is_paid_for(facts.versions, unscanned.changes);
-    let may_measure = facts.versions <= MEDIUM_STORE_VERSIONS_MAX || facts.is_first_of_hour;
-    facts.versions <= SMALL_STORE_VERSIONS_MAX
-        || facts.is_short_of_space
-        || frees_much
-        || (measures_much && may_measure)
+    if facts.versions <= SMALL_STORE_VERSIONS_MAX || facts.is_short_of_space || frees_much {
+        Collection::BeforeReply
+    } else if !measures_much {
+        Collection::Later
+    } else if facts.versions <= MEDIUM_STORE_VERSIONS_MAX {
+        Collection::BeforeReply
+    } else {
+        Collection::AfterReply
+    }
 }
 
 fn is_paid_for(versions: u64, changes: u64) -> bool {
@@ -85,26 +100,23 @@ mod tests {
             let (version_bytes, has_value_files) = [(100, false), (15_000, true)][random.random_range(0..2)];
             let (allocated_bytes, changes_max) = (versions * version_bytes, random.random_range(2..200_000));
             let (mut unscanned, mut compacted, mut scanned) = (UnscannedHistory::default(), 0, 0);
-            for number in 0..500 {
+            for _ in 0..500 {
                 let changes = random.random_range(1..changes_max);
                 compacted += changes;
                 unscanned.changes += changes;
                 unscanned.bytes += changes * version_bytes;
                 unscanned.value_file_bytes += if has_value_files { changes * version_bytes } else { 0 };
-                let facts = CollectionFacts {
-                    versions,
-                    allocated_bytes,
-                    unscanned: Some(unscanned),
-                    is_short_of_space: false,
-                    is_first_of_hour: number % 12 == 0,
-                };
-                assert!(is_collection_due(CollectionFacts { is_short_of_space: true, ..facts }));
-                assert!(is_collection_due(CollectionFacts { unscanned: None, ..facts }));
-                if is_collection_due(facts) {
+                let facts =
+                    CollectionFacts { versions, allocated_bytes, unscanned: Some(unscanned), is_short_of_space: false };
+                let short = CollectionFacts { is_short_of_space: true, ..facts };
+                let unknown = CollectionFacts { unscanned: None, ..facts };
+                assert_eq!([short, unknown].map(collection), [Collection::BeforeReply; 2]);
+                let is_answered_early = collection(facts) != Collection::BeforeReply;
+                assert!(!is_answered_early || unscanned.value_file_bytes <= allocated_bytes / 16, "{facts:?}");
+                if collection(facts) != Collection::Later {
                     (unscanned, scanned) = (UnscannedHistory::default(), scanned + versions);
                 }
-                assert!(unscanned.value_file_bytes <= allocated_bytes / 16, "{facts:?}");
-                assert!(unscanned.bytes <= allocated_bytes / 16 || !facts.is_first_of_hour, "{facts:?}");
+                assert!(unscanned.bytes <= allocated_bytes / 16, "{facts:?}");
                 assert!(scanned <= 17 * compacted, "{facts:?}");
             }
         }
@@ -127,9 +139,15 @@ mod tests {
     #[test]
     fn a_large_store_hashes_large_compactions_and_one_an_hour_if_it_has_peers() {
         let is_hashed = |facts| compaction_hash(facts) == CompactionHash::Record;
-        let skipped =
-            HashFacts { versions: 800_000, covered_revisions: 99_000, has_peers: true, is_first_of_hour: false };
+        let skipped = HashFacts {
+            versions: 800_000,
+            covered_revisions: 99_000,
+            has_peers: true,
+            has_older_peers: false,
+            is_first_of_hour: false,
+        };
         assert!(!is_hashed(skipped));
+        assert!(is_hashed(HashFacts { has_older_peers: true, ..skipped }));
         assert!(is_hashed(HashFacts { versions: 50_000, covered_revisions: 1, has_peers: false, ..skipped }));
         assert!(is_hashed(HashFacts { covered_revisions: 100_000, ..skipped }));
         assert!(is_hashed(HashFacts { is_first_of_hour: true, ..skipped }));

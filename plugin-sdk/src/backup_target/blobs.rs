@@ -109,10 +109,11 @@ impl<T: Blobs> BackupTarget for T {
         // The remains of another attempt must not hide a complete backup.
         let remains: Vec<_> = blobs.extract_if(.., |blob| !blob.is_committed).collect();
         let is_whole_piece =
-            |blob: &&ListedBlob| blob.name.contains(PIECE_MARK) && remains.iter().all(|it| it.name != blob.name);
+            |blob: &&ListedBlob| blob.name.contains(PIECE_MARK) && remains.iter().all(|other| other.name != blob.name);
         let keyed = |blob: &ListedBlob| Some((meta_of(&blob.name, 0)?.id, blob.key.clone()));
         LISTED_PIECES.set(blobs.iter().filter(is_whole_piece).filter_map(keyed).collect());
-        let remains: Vec<_> = remains.into_iter().filter(|it| blobs.iter().all(|blob| blob.name != it.name)).collect();
+        let remains: Vec<_> =
+            remains.into_iter().filter(|other| blobs.iter().all(|blob| blob.name != other.name)).collect();
         // A blob with another name does not belong to the plugin.
         let object = |ListedBlob { name, bytes, is_committed, .. }: ListedBlob| {
             Some(Object { meta: meta_of(&name, bytes)?, bytes, complete: is_committed })

@@ -187,7 +187,7 @@ impl WrittenRule {
         }
         let checks_value = [Variable::Value, Variable::ValueText, Variable::ValueBytes, Variable::Object]
             .iter()
-            .any(|it| check.uses(*it));
+            .any(|variable| check.uses(*variable));
         let code = if checks_value { Code::InvalidArgument } else { Code::PermissionDenied };
         let one_line = || brief(self.expression.split_whitespace().collect::<Vec<_>>().join(" "));
         let message = bounded(self.message)?.or_else(|| Some(format!("{} must be true", one_line())));
@@ -224,7 +224,7 @@ fn bounded(message: Option<String>) -> Result<Option<String>, Mistake> {
 fn default_operations(expression: &Expression) -> Result<Vec<Operation>, String> {
     let tells_apart = expression.uses(Variable::Operation);
     let has_leases = expression.uses(Variable::Ttl) || (tells_apart && expression.names_lease_grants);
-    let candidates = Operation::ALL.into_iter().filter(|it| has_leases || *it != Operation::LeaseGrant);
+    let candidates = Operation::ALL.into_iter().filter(|operation| has_leases || *operation != Operation::LeaseGrant);
     let has_variables = |operation| expression.variables().iter().all(|variable| variable.exists_in(operation));
     let operations: Vec<_> = candidates.filter(|operation| tells_apart || has_variables(*operation)).collect();
     if operations.is_empty() {
@@ -238,8 +238,9 @@ fn check_operations(expression: &Expression, listed: &[Operation]) -> Result<(),
         return Err("name put, delete or lease-grant, or leave the field out".into());
     }
     for variable in expression.variables() {
-        let is_guarded = expression.uses(Variable::Operation) && listed.iter().any(|it| variable.exists_in(*it));
-        if let Some(operation) = listed.iter().find(|it| !is_guarded && !variable.exists_in(**it)) {
+        let is_guarded =
+            expression.uses(Variable::Operation) && listed.iter().any(|operation| variable.exists_in(*operation));
+        if let Some(operation) = listed.iter().find(|operation| !is_guarded && !variable.exists_in(**operation)) {
             return Err(format!("a {} has no `{}`", operation.name(), variable.name()));
         }
     }

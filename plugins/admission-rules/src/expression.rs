@@ -57,8 +57,10 @@ impl Expression {
 
     /// The result is the same for all values of a count up to this one.
     pub(crate) fn constant_up_to(&self, count: Variable) -> u64 {
-        let thresholds = || self.thresholds.iter().filter(|(it, _)| *it == count).map(|(_, threshold)| *threshold);
-        let has_other_uses = self.variables.iter().filter(|it| **it == count).count() > thresholds().count();
+        let thresholds =
+            || self.thresholds.iter().filter(|(variable, _)| *variable == count).map(|(_, threshold)| *threshold);
+        let has_other_uses =
+            self.variables.iter().filter(|variable| **variable == count).count() > thresholds().count();
         if has_other_uses { 0 } else { thresholds().min().unwrap_or(u64::MAX) }
     }
 

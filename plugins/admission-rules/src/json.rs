@@ -82,7 +82,8 @@ impl<'v> Numerals<'v> {
             is_in_string ^= *first == b'"';
             rest = if *first == b'\\' { tail.get(1..).unwrap_or_default() } else { tail };
         }
-        let length = rest.iter().take_while(|it| matches!(it, b'0'..=b'9' | b'.' | b'e' | b'E' | b'+' | b'-')).count();
+        let length =
+            rest.iter().take_while(|byte| matches!(byte, b'0'..=b'9' | b'.' | b'e' | b'E' | b'+' | b'-')).count();
         self.rest.set(&rest[length..]);
         &rest[..length]
     }
@@ -189,8 +190,11 @@ impl<'v> Tree<'v> for Value {
 
     /// Turns `-0` and large doubles into integers where that is exact. boon's `uniqueItems` is right for those.
     fn scalar(scalar: Value) -> Self {
-        let double = Number::of_json(&scalar).filter(|it| scalar.is_f64() && (it.is_large() || it.double() == 0.0));
-        double.and_then(|it| serde_json::Number::from_i128(it.exact().ok()?.integer())).map_or(scalar, Self::Number)
+        let double =
+            Number::of_json(&scalar).filter(|number| scalar.is_f64() && (number.is_large() || number.double() == 0.0));
+        double
+            .and_then(|number| serde_json::Number::from_i128(number.exact().ok()?.integer()))
+            .map_or(scalar, Self::Number)
     }
 
     fn string(text: Cow<'v, str>) -> Self {

@@ -42,8 +42,8 @@ pub(crate) fn add_rounded(rounded: &Rounded) {
 /// Records a large double unless it has the digits of its text.
 pub(crate) fn record(double: f64, text: &[u8]) -> Result<(), budget::Exceeded> {
     budget::spend(DIGITS_FUEL)?;
-    let mantissa = text.iter().take_while(|it| !it.eq_ignore_ascii_case(&b'e'));
-    let written: String = mantissa.filter(|it| it.is_ascii_digit()).map(|it| char::from(*it)).collect();
+    let mantissa = text.iter().take_while(|byte| !byte.eq_ignore_ascii_case(&b'e'));
+    let written: String = mantissa.filter(|byte| byte.is_ascii_digit()).map(|byte| char::from(*byte)).collect();
     if written.trim_matches('0') != Number::Double(double).decimal().0.to_string().trim_matches('0') {
         ROUNDED.with_borrow_mut(|rounded| rounded.insert(double.to_bits()));
     }
@@ -144,5 +144,5 @@ pub(crate) fn all_equal(pairs: impl Iterator<Item = Result<bool, &'static str>>)
 
 /// Whether some pair is equal, even if another has no result.
 pub(crate) fn any_equal(pairs: impl Iterator<Item = Result<bool, &'static str>>) -> Result<bool, &'static str> {
-    all_equal(pairs.map(|pair| pair.map(|it| !it))).map(|it| !it)
+    all_equal(pairs.map(|pair| pair.map(|truth| !truth))).map(|truth| !truth)
 }

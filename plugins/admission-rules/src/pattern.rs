@@ -81,7 +81,9 @@ fn states(hir: &Hir) -> u64 {
         HirKind::Empty | HirKind::Look(_) => 0,
         HirKind::Literal(_) | HirKind::Class(_) => 1,
         HirKind::Capture(group) => states(&group.sub),
-        HirKind::Repetition(it) => states(&it.sub).max(1).saturating_mul(it.max.unwrap_or(it.min).max(1).into()),
+        HirKind::Repetition(repetition) => {
+            states(&repetition.sub).max(1).saturating_mul(repetition.max.unwrap_or(repetition.min).max(1).into())
+        }
         HirKind::Alternation(parts) => parts.iter().map(states).fold(0, u64::saturating_add),
         HirKind::Concat(parts) => {
             let is_text = |part: &Hir| matches!(part.kind(), HirKind::Literal(_) | HirKind::Class(_));

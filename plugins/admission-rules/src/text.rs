@@ -17,7 +17,8 @@ pub(crate) fn brief(text: impl Display) -> String {
 /// The beginning of a key, in quotes. Bytes that are not UTF-8 appear as `\xff`.
 pub(crate) fn quote(key: &[u8]) -> String {
     let escaped = fmt::from_fn(|f| {
-        key.utf8_chunks().try_for_each(|it| write!(f, "{}{}", it.valid().escape_debug(), it.invalid().escape_ascii()))
+        key.utf8_chunks()
+            .try_for_each(|chunk| write!(f, "{}{}", chunk.valid().escape_debug(), chunk.invalid().escape_ascii()))
     });
     format!("\"{}\"", brief(escaped))
 }

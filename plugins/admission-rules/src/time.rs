@@ -55,7 +55,7 @@ impl Time {
         let parts = unsigned.as_bytes().chunk_by(|a, b| is_numeral(a) || !is_numeral(b));
         let sum: Option<i128> = parts.map(|part| nanoseconds(str::from_utf8(part).ok()?)).sum();
         let signed = sum.filter(|_| !unsigned.is_empty()).map(|sum| if text.starts_with('-') { -sum } else { sum });
-        signed.and_then(|it| it.try_into().ok()).map(Self::Duration).ok_or(NO_DURATION)
+        signed.and_then(|signed| signed.try_into().ok()).map(Self::Duration).ok_or(NO_DURATION)
     }
 
     fn mismatch(&self, verb: &str, other: &dyn Val) -> ExecutionError {
@@ -68,7 +68,7 @@ pub(crate) fn offset_at(text: &str, unix_s: i64) -> Result<FixedOffset, &'static
     let offset = if ["UTC", ""].contains(&text) { "00:00" } else { text };
     let sign = if offset.starts_with('-') { -1 } else { 1 };
     let zone = offset.strip_prefix('-').unwrap_or(offset).split_once(':').and_then(|(hours, minutes)| {
-        let (hours, minutes) = (hours.parse::<u8>().ok()?, minutes.parse::<u8>().ok().filter(|it| *it < 60)?);
+        let (hours, minutes) = (hours.parse::<u8>().ok()?, minutes.parse::<u8>().ok().filter(|minutes| *minutes < 60)?);
         FixedOffset::east_opt(sign * 60 * (60 * i32::from(hours) + i32::from(minutes)))
     });
     zone.or_else(|| FixedOffset::east_opt(Zone::named(text).ok()?.offset_s(unix_s)))
@@ -77,7 +77,7 @@ pub(crate) fn offset_at(text: &str, unix_s: i64) -> Result<FixedOffset, &'static
 
 /// Reads one part of a duration, such as `1.5h`.
 fn nanoseconds(part: &str) -> Option<i128> {
-    let (number, unit) = part.split_at(part.find(|it: char| !it.is_ascii_digit() && it != '.')?);
+    let (number, unit) = part.split_at(part.find(|character: char| !character.is_ascii_digit() && character != '.')?);
     let unit = match unit {
         "ns" => 1,
         "us" | "\u{b5}s" | "\u{3bc}s" => 1_000,

@@ -187,7 +187,7 @@ fn a_listing_finds_every_backup_and_skips_runs_of_foreign_names() {
         for (count, end) in [(0, ""), (5, ""), (500, ""), (500, "/")] {
             let foreign = (0..count).map(|number| format!("a/{start}{number}{end}"));
             let asked = container(ids.iter().map(|id| format!("a/{id}@0@0@0@@")).chain(foreign).collect());
-            let listed: Vec<String> = azure.list_objects().unwrap().into_iter().map(|it| it.meta.id).collect();
+            let listed: Vec<String> = azure.list_objects().unwrap().into_iter().map(|object| object.meta.id).collect();
             assert_eq!(listed, ids, "{count} of {start}{end}");
             assert!(asked.take().len() <= 7 || start.starts_with("20"), "{count} of {start}{end}");
         }

@@ -54,7 +54,8 @@ fn the_defaults_keep_hours_days_weeks_and_months() {
     let existing = follow("{}", 0..=98 * 24 + 5);
     // January 31, February 28, two Sundays, March 31, and the last seven days, which include a Sunday.
     assert_eq!(days_of_full_backups(&existing), [30, 58, 80, 87, 89, 92, 93, 94, 95, 96, 97, 98]);
-    let increments: Vec<i64> = existing.iter().filter(|it| it.base.is_some()).map(|it| it.revision - 97 * 24).collect();
+    let increments: Vec<i64> =
+        existing.iter().filter(|backup| backup.base.is_some()).map(|backup| backup.revision - 97 * 24).collect();
     assert_eq!(increments, (1..=29).filter(|hour| *hour != 24).collect::<Vec<_>>());
 }
 

@@ -107,7 +107,7 @@ pub(crate) fn verdict(answer: Value<'_>) -> Result<Verdict> {
         ("failed-precondition", Code::FailedPrecondition),
         ("resource-exhausted", Code::ResourceExhausted),
     ];
-    Ok(Verdict::deny(code.optional(|it| it.choice(&codes))?.unwrap_or(Code::InvalidArgument), deny.message()?))
+    Ok(Verdict::deny(code.optional(|field| field.choice(&codes))?.unwrap_or(Code::InvalidArgument), deny.message()?))
 }
 
 pub(crate) fn compaction(answer: Value<'_>, plugin: &str) -> Result<compaction::Plan> {
@@ -121,7 +121,7 @@ pub(crate) fn compaction(answer: Value<'_>, plugin: &str) -> Result<compaction::
     raise_all(notice, plugin)?;
     Ok(compaction::Plan {
         compact_to: to.optional(Named::integer)?,
-        defragment: members.optional(|it| it.list(Named::integer))?.unwrap_or_default(),
+        defragment: members.optional(|field| field.list(Named::integer))?.unwrap_or_default(),
         next_call_in_ms: next.optional(Named::integer)?.unwrap_or(NEXT_CALL_MS_DEFAULT),
         reason: reason.optional(Named::message)?.unwrap_or_default(),
     })
@@ -141,7 +141,7 @@ pub(crate) fn quota(answer: Value<'_>, plugin: &str) -> Result<Decision> {
     };
     Ok(Decision {
         alarm: alarm.choice(&[("none", Alarm::None), ("warn", Alarm::Warn), ("nospace", Alarm::Nospace)])?,
-        limits: limits.optional(|it| it.list(limit))?.unwrap_or_default(),
+        limits: limits.optional(|field| field.list(limit))?.unwrap_or_default(),
         next_call_in_ms: next.optional(Named::integer)?.unwrap_or(NEXT_CALL_MS_DEFAULT),
         reason: reason.optional(Named::message)?.unwrap_or_default(),
     })
@@ -161,7 +161,7 @@ pub(crate) fn backups(answer: Value<'_>, plugin: &str) -> Result<backup_schedule
     Ok(backup_schedule::Plan {
         action: action
             .map_or_else(|| base.optional(Named::text).map(|base| Action::Incremental(base.unwrap_or_default())), Ok)?,
-        delete: delete.optional(|it| it.list(Named::text))?.unwrap_or_default(),
+        delete: delete.optional(|field| field.list(Named::text))?.unwrap_or_default(),
         next_call_in_ms: next.optional(Named::integer)?.unwrap_or(NEXT_CALL_MS_DEFAULT),
         reason: reason.optional(Named::message)?.unwrap_or_default(),
     })
@@ -182,7 +182,7 @@ fn raise(notice: Named<'_>, plugin: &str) -> Result<()> {
     }
     let [name, severity, text] = notice.fields(["name", "severity", "text"])?;
     let severities = [("info", Severity::Info), ("warning", Severity::Warning), ("critical", Severity::Critical)];
-    let severity = severity.optional(|it| it.choice(&severities))?.unwrap_or(Severity::Warning);
+    let severity = severity.optional(|field| field.choice(&severities))?.unwrap_or(Severity::Warning);
     notices::raise(name.optional(Named::text)?.as_deref().unwrap_or(plugin), severity, &text.message()?);
     Ok(())
 }

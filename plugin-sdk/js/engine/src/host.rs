@@ -221,7 +221,8 @@ fn unread(js: &Ctx<'_>, error: ReadError) -> Error {
 }
 
 fn impact<'js>(js: Ctx<'js>, limit: Value<'js>, index: Option<u32>) -> Result<Value<'js>> {
-    let [keys, bytes] = Named("the limit", limit).fields(["keys", "bytes"])?.map(|it| it.optional(Named::integer));
+    let [keys, bytes] =
+        Named("the limit", limit).fields(["keys", "bytes"])?.map(|field| field.optional(Named::integer));
     let limit = Impact { keys: keys?.unwrap_or(u64::MAX), bytes: bytes?.unwrap_or(u64::MAX) };
     request::read(&js, |_| {
         index.map_or_else(|| delete_impact::of_all(limit), |index| delete_impact::of(index, limit)).to_js(&js)

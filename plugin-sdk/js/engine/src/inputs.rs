@@ -33,10 +33,10 @@ pub(crate) trait Input {
 
 /// Implements [`Input`] by an expression for each type.
 macro_rules! scalars {
-    (|$it:ident, $js:ident| $($type:ty => $value:expr,)+) => {$(
+    (|$this:ident, $js:ident| $($type:ty => $value:expr,)+) => {$(
         impl Input for $type {
             fn to_js<'js>(&self, $js: &Ctx<'js>) -> Result<Value<'js>> {
-                let $it = self;
+                let $this = self;
                 $value.into_js($js)
             }
         }
@@ -63,16 +63,16 @@ macro_rules! records {
     )+};
 }
 
-scalars! { |it, js|
-    bool => it,
-    u32 => it,
-    u64 => BigInt::from_u64(js.clone(), *it)?,
-    i64 => BigInt::from_i64(js.clone(), *it)?,
-    String => it.as_str(),
+scalars! { |scalar, js|
+    bool => scalar,
+    u32 => scalar,
+    u64 => BigInt::from_u64(js.clone(), *scalar)?,
+    i64 => BigInt::from_i64(js.clone(), *scalar)?,
+    String => scalar.as_str(),
     // The strict check takes far less fuel.
-    Vec<u8> => &*str::from_utf8(it).map_or_else(|_| String::from_utf8_lossy(it), Into::into),
-    Due => ["full", "incremental", "none"][*it as usize],
-    quota::Alarm => ["none", "warn", "nospace"][*it as usize],
+    Vec<u8> => &*str::from_utf8(scalar).map_or_else(|_| String::from_utf8_lossy(scalar), Into::into),
+    Due => ["full", "incremental", "none"][*scalar as usize],
+    quota::Alarm => ["none", "warn", "nospace"][*scalar as usize],
 }
 
 records! {
@@ -117,12 +117,12 @@ impl Input for LocalTime {
 
 impl<T: Input> Input for Option<T> {
     fn to_js<'js>(&self, js: &Ctx<'js>) -> Result<Value<'js>> {
-        self.as_ref().map(|it| it.to_js(js)).transpose()?.into_js(js)
+        self.as_ref().map(|inner| inner.to_js(js)).transpose()?.into_js(js)
     }
 }
 
 impl<T: Input> Input for Vec<T> {
     fn to_js<'js>(&self, js: &Ctx<'js>) -> Result<Value<'js>> {
-        self.iter().map(|it| it.to_js(js)).collect::<Result<Vec<_>>>()?.into_js(js)
+        self.iter().map(|element| element.to_js(js)).collect::<Result<Vec<_>>>()?.into_js(js)
     }
 }

@@ -5,7 +5,11 @@ const LISTED_MAX: usize = 20;
 
 /// A name without its case and its separators.
 pub(crate) fn normalized(name: &str) -> String {
-    name.chars().filter(|it| !matches!(it, '_' | '-')).take(NAME_CHARS_MAX).collect::<String>().to_ascii_lowercase()
+    name.chars()
+        .filter(|character| !matches!(character, '_' | '-'))
+        .take(NAME_CHARS_MAX)
+        .collect::<String>()
+        .to_ascii_lowercase()
 }
 
 /// The known name that is probably meant.

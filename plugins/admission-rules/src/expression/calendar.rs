@@ -23,37 +23,37 @@ const FUEL_PER_BYTE: u64 = 300;
 const ZONE_FUEL: u64 = 150_000;
 
 const CONVERSIONS: [(&str, Type, Function); 8] = [
-    ("timestamp", STRING_TYPE, |it| parse(&*it[0], Time::parse_timestamp)),
-    ("timestamp", TIMESTAMP_TYPE, |mut it| Ok(it.swap_remove(0))),
-    ("timestamp", INT_TYPE, |it| {
-        let at = it[0].downcast_ref::<CelInt>().and_then(|seconds| DateTime::from_timestamp(*seconds.inner(), 0));
+    ("timestamp", STRING_TYPE, |args| parse(&*args[0], Time::parse_timestamp)),
+    ("timestamp", TIMESTAMP_TYPE, |mut args| Ok(args.swap_remove(0))),
+    ("timestamp", INT_TYPE, |args| {
+        let at = args[0].downcast_ref::<CelInt>().and_then(|seconds| DateTime::from_timestamp(*seconds.inner(), 0));
         Time::timestamp(at).map(CowVal::owned).map_err(failure)
     }),
-    ("duration", STRING_TYPE, |it| parse(&*it[0], Time::parse_duration)),
-    ("duration", DURATION_TYPE, |mut it| Ok(it.swap_remove(0))),
-    ("string", TIMESTAMP_TYPE, |it| print(&*it[0])),
-    ("string", DURATION_TYPE, |it| print(&*it[0])),
-    ("int", TIMESTAMP_TYPE, |it| part(&it, |at| at.and_utc().timestamp())),
+    ("duration", STRING_TYPE, |args| parse(&*args[0], Time::parse_duration)),
+    ("duration", DURATION_TYPE, |mut args| Ok(args.swap_remove(0))),
+    ("string", TIMESTAMP_TYPE, |args| print(&*args[0])),
+    ("string", DURATION_TYPE, |args| print(&*args[0])),
+    ("int", TIMESTAMP_TYPE, |args| part(&args, |at| at.and_utc().timestamp())),
 ];
 
 const TIMESTAMP_GETTERS: [(&str, Function); 10] = [
-    ("getFullYear", |it| part(&it, |at| at.year().into())),
-    ("getMonth", |it| part(&it, |at| at.month0().into())),
-    ("getDate", |it| part(&it, |at| at.day().into())),
-    ("getDayOfMonth", |it| part(&it, |at| at.day0().into())),
-    ("getDayOfWeek", |it| part(&it, |at| at.weekday().num_days_from_sunday().into())),
-    ("getDayOfYear", |it| part(&it, |at| at.ordinal0().into())),
-    ("getHours", |it| part(&it, |at| at.hour().into())),
-    ("getMinutes", |it| part(&it, |at| at.minute().into())),
-    ("getSeconds", |it| part(&it, |at| at.second().into())),
-    ("getMilliseconds", |it| part(&it, |at| at.and_utc().timestamp_subsec_millis().into())),
+    ("getFullYear", |args| part(&args, |at| at.year().into())),
+    ("getMonth", |args| part(&args, |at| at.month0().into())),
+    ("getDate", |args| part(&args, |at| at.day().into())),
+    ("getDayOfMonth", |args| part(&args, |at| at.day0().into())),
+    ("getDayOfWeek", |args| part(&args, |at| at.weekday().num_days_from_sunday().into())),
+    ("getDayOfYear", |args| part(&args, |at| at.ordinal0().into())),
+    ("getHours", |args| part(&args, |at| at.hour().into())),
+    ("getMinutes", |args| part(&args, |at| at.minute().into())),
+    ("getSeconds", |args| part(&args, |at| at.second().into())),
+    ("getMilliseconds", |args| part(&args, |at| at.and_utc().timestamp_subsec_millis().into())),
 ];
 
 const DURATION_GETTERS: [(&str, Function); 4] = [
-    ("getHours", |it| count(&*it[0], 3600 * SECOND_NS)),
-    ("getMinutes", |it| count(&*it[0], 60 * SECOND_NS)),
-    ("getSeconds", |it| count(&*it[0], SECOND_NS)),
-    ("getMilliseconds", |it| count(&*it[0], SECOND_NS / 1000)),
+    ("getHours", |args| count(&*args[0], 3600 * SECOND_NS)),
+    ("getMinutes", |args| count(&*args[0], 60 * SECOND_NS)),
+    ("getSeconds", |args| count(&*args[0], SECOND_NS)),
+    ("getMilliseconds", |args| count(&*args[0], SECOND_NS / 1000)),
 ];
 
 pub(super) fn declare(environment: &mut Env) -> Result<(), DeclarationError> {
@@ -101,7 +101,7 @@ fn print<'b, 'v>(time: &dyn Val) -> Outcome<'b, 'v> {
 
 fn part<'b, 'v>(arguments: &[CowVal<'b, 'v>], of: fn(NaiveDateTime) -> i64) -> Outcome<'b, 'v> {
     let Some(Time::Timestamp(at)) = arguments[0].downcast_ref() else { return Err(failure("a timestamp is needed")) };
-    let zone = arguments.get(1).and_then(|it| it.downcast_ref::<CelString>()).map_or("UTC", CelString::inner);
+    let zone = arguments.get(1).and_then(|zone| zone.downcast_ref::<CelString>()).map_or("UTC", CelString::inner);
     if zone != "UTC" && zone.starts_with(char::is_alphabetic) {
         budget::spend(ZONE_FUEL).map_err(failure)?;
     }

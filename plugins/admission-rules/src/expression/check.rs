@@ -150,17 +150,17 @@ impl Checker {
         matches!(&node.expr, Expr::Ident(name) if name == variable.name()) && !self.is_local(variable.name())
     }
 
-    fn comprehension(&mut self, it: &mut ComprehensionExpr) -> Result<Type, Mistake> {
-        let range = self.node(&mut it.iter_range)?;
+    fn comprehension(&mut self, expr: &mut ComprehensionExpr) -> Result<Type, Mistake> {
+        let range = self.node(&mut expr.iter_range)?;
         if !range.may_be(Type::List) && !range.may_be(Type::Map) {
-            return Err(mistake(&it.iter_range, format!("a list or a map is needed, and this is {range}")));
+            return Err(mistake(&expr.iter_range, format!("a list or a map is needed, and this is {range}")));
         }
-        let element = if self.is(&it.iter_range, Variable::Roles) { Type::String } else { Type::Any };
-        let shape = if let Some(Shape::List(shape)) = self.shape(&it.iter_range)? { Some(*shape) } else { None };
-        let accumulator = self.node(&mut it.accu_init)?;
-        self.locals.extend([(it.accu_var.clone(), accumulator, None), (it.iter_var.clone(), element, shape)]);
-        self.node(&mut it.loop_step)?;
-        let result = self.node(&mut it.result)?;
+        let element = if self.is(&expr.iter_range, Variable::Roles) { Type::String } else { Type::Any };
+        let shape = if let Some(Shape::List(shape)) = self.shape(&expr.iter_range)? { Some(*shape) } else { None };
+        let accumulator = self.node(&mut expr.accu_init)?;
+        self.locals.extend([(expr.accu_var.clone(), accumulator, None), (expr.iter_var.clone(), element, shape)]);
+        self.node(&mut expr.loop_step)?;
+        let result = self.node(&mut expr.result)?;
         self.locals.truncate(self.locals.len() - 2);
         Ok(result)
     }
@@ -174,7 +174,9 @@ impl Checker {
         let operands = call.target.as_deref_mut().into_iter().chain(&mut call.args);
         let types = operands.map(|operand| self.node(operand)).collect::<Result<Vec<_>, _>>()?;
         let Some(function) = function else {
-            if let Some((operand, other)) = conditions(call).iter().zip(&types).find(|(_, it)| !it.may_be(Type::Bool)) {
+            if let Some((operand, other)) =
+                conditions(call).iter().zip(&types).find(|(_, found)| !found.may_be(Type::Bool))
+            {
                 return Err(mistake(operand, format!("a condition must be true or false, and this is {other}")));
             }
             self.operation_names(call)?;
@@ -203,7 +205,8 @@ impl Checker {
         let [left, IdedExpr { expr: Expr::Literal(LiteralValue::Int(number)), .. }] = &call.args[..] else {
             return None;
         };
-        let variable = [Variable::DeletedKeys, Variable::DeletedBytes].into_iter().find(|it| self.is(left, *it))?;
+        let variable =
+            [Variable::DeletedKeys, Variable::DeletedBytes].into_iter().find(|variable| self.is(left, *variable))?;
         let number = u64::try_from(*number.inner()).ok()?;
         match call.func_name.as_str() {
             operators::LESS_EQUALS | operators::GREATER => Some((variable, number)),
@@ -234,9 +237,10 @@ impl Checker {
         if function.meter != Meter::Product && function.name != "matches" {
             return Ok(());
         }
-        let parameters = function.overloads.iter().find(|it| it.len() == types.len()).copied().unwrap_or_default();
+        let parameters =
+            function.overloads.iter().find(|overload| overload.len() == types.len()).copied().unwrap_or_default();
         let operands = call.target.as_deref().into_iter().chain(&call.args);
-        for (operand, _) in operands.zip(parameters).skip(1).filter(|(_, it)| **it == Type::String) {
+        for (operand, _) in operands.zip(parameters).skip(1).filter(|(_, parameter)| **parameter == Type::String) {
             let message = || format!("this argument of `{}` must be a string in quotes", function.name);
             let text = string_of(operand).ok_or_else(|| mistake(operand, message()))?;
             if function.name == "matches" {

@@ -18,13 +18,13 @@ use crate::number::{Number, all_equal, any_equal};
 
 /// Each operator, with the name and the code of its replacement.
 const COMPARISONS: [(&str, &str, Function); 7] = [
-    (operators::EQUALS, "@eq", |it| answer(equal(&*it[0], &*it[1]))),
-    (operators::NOT_EQUALS, "@ne", |it| answer(equal(&*it[0], &*it[1]).map(|is_equal| !is_equal))),
-    (operators::LESS, "@lt", |it| answer(order(&*it[0], &*it[1]).map(Ordering::is_lt))),
-    (operators::LESS_EQUALS, "@le", |it| answer(order(&*it[0], &*it[1]).map(Ordering::is_le))),
-    (operators::GREATER, "@gt", |it| answer(order(&*it[0], &*it[1]).map(Ordering::is_gt))),
-    (operators::GREATER_EQUALS, "@ge", |it| answer(order(&*it[0], &*it[1]).map(Ordering::is_ge))),
-    (operators::IN, "@within", |it| answer(is_within(&*it[0], &*it[1]))),
+    (operators::EQUALS, "@eq", |args| answer(equal(&*args[0], &*args[1]))),
+    (operators::NOT_EQUALS, "@ne", |args| answer(equal(&*args[0], &*args[1]).map(|is_equal| !is_equal))),
+    (operators::LESS, "@lt", |args| answer(order(&*args[0], &*args[1]).map(Ordering::is_lt))),
+    (operators::LESS_EQUALS, "@le", |args| answer(order(&*args[0], &*args[1]).map(Ordering::is_le))),
+    (operators::GREATER, "@gt", |args| answer(order(&*args[0], &*args[1]).map(Ordering::is_gt))),
+    (operators::GREATER_EQUALS, "@ge", |args| answer(order(&*args[0], &*args[1]).map(Ordering::is_ge))),
+    (operators::IN, "@within", |args| answer(is_within(&*args[0], &*args[1]))),
 ];
 
 pub(super) fn declare(environment: &mut Env) -> Result<(), DeclarationError> {
@@ -39,13 +39,13 @@ pub(super) fn replace(call: &mut CallExpr) {
         Expr::Literal(literal) => !number_of(&*literal.to_val()).is_some_and(Number::is_large),
         _ => false,
     });
-    if !is_exact && let Some((_, name, _)) = COMPARISONS.iter().find(|it| it.0 == call.func_name) {
+    if !is_exact && let Some((_, name, _)) = COMPARISONS.iter().find(|(operator, ..)| *operator == call.func_name) {
         call.func_name = (*name).into();
     }
 }
 
 pub(super) fn number_of(value: &dyn Val) -> Option<Number> {
-    let int = value.downcast_ref::<CelInt>().map(|it| Number::Integer((*it.inner()).into()));
+    let int = value.downcast_ref::<CelInt>().map(|int| Number::Integer((*int.inner()).into()));
     int.or_else(|| Some(Number::Integer((*value.downcast_ref::<CelUInt>()?.inner()).into())))
         .or_else(|| Some(Number::Double(*value.downcast_ref::<CelDouble>()?.inner())))
 }
@@ -80,8 +80,8 @@ fn equal(a: &dyn Val, b: &dyn Val) -> Result<bool, &'static str> {
             a.inner().iter().map(|(key, a)| Indexer::get(b, key.inner()).map_or(Ok(false), |b| equal(a.as_ref(), &*b)));
         return Ok(a.len() == b.len() && all_equal(pairs)?);
     }
-    if let Some(a) = a.downcast_ref::<CelOptional>().and_then(|it| it.option())
-        && let Some(b) = b.downcast_ref::<CelOptional>().and_then(|it| it.option())
+    if let Some(a) = a.downcast_ref::<CelOptional>().and_then(|optional| optional.option())
+        && let Some(b) = b.downcast_ref::<CelOptional>().and_then(|optional| optional.option())
     {
         return equal(a, b);
     }
@@ -90,9 +90,9 @@ fn equal(a: &dyn Val, b: &dyn Val) -> Result<bool, &'static str> {
 
 fn is_within(element: &dyn Val, container: &dyn Val) -> Result<bool, String> {
     if let Some(list) = container.downcast_ref::<CelList>() {
-        return Ok(any_equal(list.iter().map(|it| equal(it.as_ref(), element)))?);
+        return Ok(any_equal(list.iter().map(|member| equal(member.as_ref(), element)))?);
     }
     number_of(element).map(Number::exact).transpose()?;
-    let found = container.as_container().and_then(|it| it.contains(element).ok());
+    let found = container.as_container().and_then(|container| container.contains(element).ok());
     found.ok_or_else(|| format!("cannot look for {} in {}", element.get_type().name(), container.get_type().name()))
 }

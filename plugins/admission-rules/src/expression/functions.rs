@@ -129,7 +129,7 @@ pub(crate) fn environment() -> Arc<Env> {
 pub(super) fn context(environment: &Arc<Env>, patterns: Patterns) -> Context<'static, 'static> {
     type Closure = Box<dyn for<'b, 'v> Fn(&mut FunctionContext<'b, 'v>) -> Outcome<'b, 'v> + Send + Sync>;
     let matches: Closure = Box::new(move |call| {
-        let mut texts = call.this.iter().chain(&call.args).map(|it| it.downcast_ref::<CelString>());
+        let mut texts = call.this.iter().chain(&call.args).map(|operand| operand.downcast_ref::<CelString>());
         let subject = texts.next().flatten().ok_or_else(|| failure("matches needs a string"))?;
         let pattern = texts.next().flatten().and_then(|source| patterns.get(source.inner()));
         let Pattern { regex, cost } = pattern.expect("the check compiled each pattern");

@@ -65,15 +65,15 @@ impl Meter {
 
     fn function(self) -> (&'static str, Function) {
         match self {
-            Self::Peek => ("@peek", |it| pay(it, |operand, _| peek(operand))),
-            Self::Scalar => ("@scalar", |it| pay(it, |operand, _| scalar(operand))),
-            Self::Index => ("@index", |it| pay(it, |operand, _| index(operand))),
-            Self::Read => ("@read", |it| pay(it, |operand, _| Ok(read(operand).map(drop)?))),
-            Self::Search => ("@search", |it| pay(it, |operand, _| search(operand))),
-            Self::Copy => ("@copy", |it| pay(it, copy)),
-            Self::Integer => ("@integer", |it| pay(it, integer)),
-            Self::Product => ("@product", |it| pay(it, copy)),
-            Self::Split => ("@split", |it| pay(it, |operand, _| split(operand))),
+            Self::Peek => ("@peek", |args| pay(args, |operand, _| peek(operand))),
+            Self::Scalar => ("@scalar", |args| pay(args, |operand, _| scalar(operand))),
+            Self::Index => ("@index", |args| pay(args, |operand, _| index(operand))),
+            Self::Read => ("@read", |args| pay(args, |operand, _| Ok(read(operand).map(drop)?))),
+            Self::Search => ("@search", |args| pay(args, |operand, _| search(operand))),
+            Self::Copy => ("@copy", |args| pay(args, copy)),
+            Self::Integer => ("@integer", |args| pay(args, integer)),
+            Self::Product => ("@product", |args| pay(args, copy)),
+            Self::Split => ("@split", |args| pay(args, |operand, _| split(operand))),
             Self::Loop => ("@loop", iterate),
         }
     }
@@ -97,20 +97,24 @@ pub(super) fn instrument(node: &mut IdedExpr) -> u64 {
         Expr::List(list) if list.elements.len() == 1 => {
             STEP_FUEL + instrument(&mut list.elements[0]) + wrap(&mut list.elements[0], Meter::Copy, 1)
         }
-        Expr::List(list) => STEP_FUEL + list.elements.iter_mut().map(|it| operand(it, Meter::Copy, 1)).sum::<u64>(),
+        Expr::List(list) => {
+            STEP_FUEL + list.elements.iter_mut().map(|element| operand(element, Meter::Copy, 1)).sum::<u64>()
+        }
         Expr::Map(map) => {
             let entries = map.entries.iter_mut().map(|entry| match &mut entry.expr {
-                EntryExpr::MapEntry(it) => {
-                    operand(&mut it.key, Meter::Copy, 1) + operand(&mut it.value, Meter::Copy, 1)
+                EntryExpr::MapEntry(pair) => {
+                    operand(&mut pair.key, Meter::Copy, 1) + operand(&mut pair.value, Meter::Copy, 1)
                 }
                 EntryExpr::StructField(_) => 0,
             });
             entries.map(|fuel| STEP_FUEL + fuel).sum::<u64>() + STEP_FUEL
         }
-        Expr::Comprehension(it) => {
+        Expr::Comprehension(comprehension) => {
             // The crate recognizes a macro by the shape of its condition and step. Neither has a payment at its top.
-            let iteration = STEP_FUEL + instrument(&mut it.loop_step);
-            3 * STEP_FUEL + instrument(&mut it.iter_range) + wrap(&mut it.iter_range, Meter::Loop, iteration)
+            let iteration = STEP_FUEL + instrument(&mut comprehension.loop_step);
+            3 * STEP_FUEL
+                + instrument(&mut comprehension.iter_range)
+                + wrap(&mut comprehension.iter_range, Meter::Loop, iteration)
         }
         Expr::Call(call) => {
             let copies_result = [operators::OPT_INDEX, operators::OPT_SELECT].contains(&call.func_name.as_str());
@@ -123,7 +127,7 @@ pub(super) fn instrument(node: &mut IdedExpr) -> u64 {
 
 fn instrument_call(call: &mut CallExpr) -> u64 {
     use operators::*;
-    let has_literal = call.args.iter().any(|it| matches!(it.expr, Expr::Literal(_)));
+    let has_literal = call.args.iter().any(|argument| matches!(argument.expr, Expr::Literal(_)));
     let appends = matches!(&call.args[..], [IdedExpr { expr: Expr::Ident(name), .. }, _] if name.starts_with('@'));
     // The meters of the first operand, and of the others.
     let meters = match call.func_name.as_str() {
@@ -226,7 +230,7 @@ fn read(operand: &dyn Val) -> Result<u64, Exceeded> {
         let entries = map.inner().iter().map(|(key, member)| Ok(read(key.inner())? + read(member.as_ref())?));
         MAP_BYTES + entries.sum::<Result<u64, _>>()?
     } else {
-        operand.downcast_ref::<CelOptional>().and_then(|it| it.option()).map_or(Ok(0), read)?
+        operand.downcast_ref::<CelOptional>().and_then(|optional| optional.option()).map_or(Ok(0), read)?
     };
     Ok(ELEMENT_BYTES + text_bytes + parts)
 }
@@ -247,7 +251,8 @@ fn iterate<'b, 'v>(mut arguments: Vec<CowVal<'b, 'v>>) -> Outcome<'b, 'v> {
         let list = list.ok_or_else(|| format!("a list or a map is needed, not a {}", range.get_type().name()))?;
         budget::spend(iteration_fuel * list.len() as u64)?;
         // The crate copies one element at a time.
-        let largest = list.iter().try_fold(0, |largest, element| read(element.as_ref()).map(|it| it.max(largest)))?;
+        let largest =
+            list.iter().try_fold(0, |largest, element| read(element.as_ref()).map(|fuel| fuel.max(largest)))?;
         Ok(budget::hold(largest)?)
     })
 }

@@ -50,7 +50,9 @@ fn check_tokens(source: &str) -> Result<(), String> {
         let refuse = |message: &str| Err(at(source, token.start, message));
         match token.kind {
             TokEnd => return Ok(()),
-            TokError => return refuse(&format!("syntax error: {}", lexer.get_error().map_or("", |it| &it.message))),
+            TokError => {
+                return refuse(&format!("syntax error: {}", lexer.get_error().map_or("", |error| &error.message)));
+            }
             TokEqual => return refuse("syntax error: compare with ==, not with ="),
             TokWhitespace | TokComment | TokComma | TokIdent | TokString | TokInt | TokFloat => continue,
             TokLeftParen | TokLeftBracket | TokLeftBrace => nesting += 1,

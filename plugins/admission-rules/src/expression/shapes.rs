@@ -19,7 +19,7 @@ pub(super) fn shape_of(node: &IdedExpr, of_name: &dyn Fn(&str) -> Option<Shape>)
             (INDEX | OPT_INDEX | OPT_SELECT, _, [whole, name]) => part_of(whole, string_of(name))?,
             (IN, _, [name, whole]) => part_of(whole, string_of(name))?.and(None),
             (CONDITIONAL, _, [_, a, b]) => {
-                shape_of(a, of_name)?.zip(shape_of(b, of_name)?).filter(|(a, b)| a == b).map(|it| it.0)
+                shape_of(a, of_name)?.zip(shape_of(b, of_name)?).filter(|(a, b)| a == b).map(|(shape, _)| shape)
             }
             // The default of a scalar may have another type, such as null.
             ("value" | "or" | "orValue", Some(optional), _) => {
@@ -44,7 +44,7 @@ pub(super) fn type_of(shape: Shape) -> Type {
 fn part(whole: Shape, name: Option<&str>) -> Result<Option<Shape>, String> {
     match (whole, name) {
         (Shape::Record(fields), Some(name)) => {
-            fields.iter().find(|it| it.0 == name).map(|it| Some(it.2)).ok_or_else(|| {
+            fields.iter().find(|(field, ..)| *field == name).map(|(.., shape)| Some(*shape)).ok_or_else(|| {
                 let names: Vec<&str> = fields.iter().map(|field| field.0).collect();
                 format!("rules see no field `{name}` here, only {}", names.join(", "))
             })

@@ -46,8 +46,8 @@ impl ast::Visitor for AsciiClasses<'_> {
     fn visit_pre(&mut self, ast: &Ast) -> Result<(), Ambiguous> {
         match ast {
             Ast::ClassPerl(class) => self.replace_class(class),
-            Ast::Assertion(it) => match it.kind {
-                AssertionKind::WordBoundary => self.replace(it.span, r"(?-u:\b)"),
+            Ast::Assertion(assertion) => match assertion.kind {
+                AssertionKind::WordBoundary => self.replace(assertion.span, r"(?-u:\b)"),
                 AssertionKind::WordBoundaryStartAngle | AssertionKind::WordBoundaryEndAngle => return Err(Ambiguous),
                 _ => {}
             },

@@ -17,15 +17,19 @@ struct Flags {
 }
 
 pub(super) fn translate(source: &str, dialect: Dialect) -> Result<String, String> {
-    let mut it = Translator { rest: source, dialect, ..Translator::default() };
-    while !it.rest.is_empty() {
-        it.step()?;
+    let mut translator = Translator { rest: source, dialect, ..Translator::default() };
+    while !translator.rest.is_empty() {
+        translator.step()?;
     }
-    if !it.groups.is_empty() {
+    if !translator.groups.is_empty() {
         return Err("unclosed group".into());
     }
     // The crate also finds an ASCII `\B` between the bytes of a character, and may then miss a true match.
-    Ok(if it.output.contains(r"(?-u:\B)") { format!("^(?s:.)*(?:{})", it.output) } else { it.output })
+    Ok(if translator.output.contains(r"(?-u:\B)") {
+        format!("^(?s:.)*(?:{})", translator.output)
+    } else {
+        translator.output
+    })
 }
 
 #[derive(Default)]
@@ -114,11 +118,11 @@ impl<'a> Translator<'a> {
 
     fn open_group(&mut self) -> Result<(), String> {
         let outside = self.flags;
-        if ["?=", "?!", "?<=", "?<!"].iter().any(|it| self.rest.starts_with(it)) {
+        if ["?=", "?!", "?<=", "?<!"].iter().any(|prefix| self.rest.starts_with(prefix)) {
             return Err("look-around is not supported".into());
         }
         if self.skip("?P<") || self.skip("?<") {
-            let is_word = |name: &&str| name.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_');
+            let is_word = |name: &&str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
             self.until(">").filter(|name| !name.is_empty()).filter(is_word).ok_or("invalid name of a group")?;
         } else if self.skip("?") && self.read_flags()? == ')' {
             return Ok(());
@@ -157,7 +161,7 @@ impl<'a> Translator<'a> {
     }
 
     fn member(&mut self) -> Result<String, String> {
-        if let Some((name, rest)) = self.rest.strip_prefix("[:").and_then(|it| it.split_once(":]")) {
+        if let Some((name, rest)) = self.rest.strip_prefix("[:").and_then(|inner| inner.split_once(":]")) {
             self.rest = rest;
             let is_known = POSIX_CLASSES.split(' ').any(|known| known == name.strip_prefix('^').unwrap_or(name));
             return if is_known { Ok(format!("[:{name}:]")) } else { Err(format!("unknown class [:{name}:]")) };
@@ -207,7 +211,7 @@ impl<'a> Translator<'a> {
 
     /// Reads the code point after a backslash. RE2 lacks `\u`, which schemas need.
     fn escape(&mut self) -> Result<u32, String> {
-        let octal_digits = self.rest.bytes().take(3).take_while(|it| (b'0'..=b'7').contains(it)).count();
+        let octal_digits = self.rest.bytes().take(3).take_while(|byte| (b'0'..=b'7').contains(byte)).count();
         if octal_digits > 1 || self.rest.starts_with('0') {
             return code_point(self.take(octal_digits), 8);
         }
@@ -256,14 +260,15 @@ impl<'a> Translator<'a> {
 /// The inside of a leading `{2}`, `{2,}` or `{2,3}`.
 fn counts(text: &str) -> Option<&str> {
     let text = text.strip_prefix('{')?;
-    let (inside, after) = text.split_at(text.find(|it: char| !it.is_ascii_digit() && it != ',')?);
+    let (inside, after) = text.split_at(text.find(|character: char| !character.is_ascii_digit() && character != ',')?);
     let (least, most) = inside.split_once(',').unwrap_or((inside, ""));
     let is_padded = [least, most].iter().any(|count| count.len() > 1 && count.starts_with('0'));
     (after.starts_with('}') && !least.is_empty() && !most.contains(',') && !is_padded).then_some(inside)
 }
 
 fn code_point(digits: Option<&str>, radix: u32) -> Result<u32, String> {
-    let code = digits.filter(|it| !it.starts_with('+')).and_then(|it| u32::from_str_radix(it, radix).ok());
+    let code =
+        digits.filter(|digits| !digits.starts_with('+')).and_then(|digits| u32::from_str_radix(digits, radix).ok());
     code.filter(|code| *code <= char::MAX.into()).ok_or_else(|| "invalid code of a character".into())
 }
 

@@ -59,7 +59,7 @@ impl Numbers {
             if keywords.is_empty() {
                 continue;
             }
-            let slot = table.iter().position(|it| *it == keywords).unwrap_or(table.len());
+            let slot = table.iter().position(|known| *known == keywords).unwrap_or(table.len());
             if slot + 1 < SLOTS.len() {
                 subschema.retain(|keyword, _| keyword == "uniqueItems" || !keywords.contains_key(keyword));
                 table.resize(table.len().max(slot + 1), keywords);
@@ -106,7 +106,9 @@ fn add_format(subschema: &mut Keywords, name: &str) {
 
 fn check(slot: usize, value: &Value) -> Result<(), Box<dyn Error>> {
     let found = TABLE.with_borrow(|table| match table.get(slot) {
-        Some(keywords) => keywords.keys().find_map(|it| violation(it, keywords, value).transpose()).transpose(),
+        Some(keywords) => {
+            keywords.keys().find_map(|keyword| violation(keyword, keywords, value).transpose()).transpose()
+        }
         None => {
             // The outline has not paid for a walk through the value.
             pay_for_hash(value)?;
@@ -130,7 +132,9 @@ fn violation(keyword: &str, keywords: &Keywords, value: &Value) -> Result<Option
     let (holds, demand) = match (keyword, Number::of_json(value).zip(Number::of_json(argument))) {
         ("uniqueItems", _) if value.is_array() => return check_ties(value).map(|()| None),
         ("const", _) => (equal(value, argument)?, ""),
-        ("enum", _) => (any_equal(argument.as_array().into_iter().flatten().map(|it| equal(value, it)))?, "one of "),
+        ("enum", _) => {
+            (any_equal(argument.as_array().into_iter().flatten().map(|allowed| equal(value, allowed)))?, "one of ")
+        }
         (_, None) => return Ok(None),
         ("multipleOf", Some((number, factor))) => (number.is_multiple_of(factor)?, "a multipleOf "),
         (_, Some((number, bound))) => {
@@ -172,7 +176,7 @@ fn check_ties(list: &Value) -> Result<(), String> {
     let mut numbers = large_numbers(list);
     budget::spend(NUMBER_FUEL * numbers.len() as u64)?;
     numbers.sort_unstable_by_key(|number| number.double().to_bits());
-    for pair in numbers.windows(2).filter(|pair| pair.iter().any(|it| matches!(it, Number::Double(_)))) {
+    for pair in numbers.windows(2).filter(|pair| pair.iter().any(|number| matches!(number, Number::Double(_)))) {
         if pair[0].double() == pair[1].double() && pair[0].compare(pair[1])? != Some(Ordering::Equal) {
             return Err(INEXACT.into());
         }
@@ -183,8 +187,8 @@ fn check_ties(list: &Value) -> Result<(), String> {
 fn large_numbers(value: &Value) -> Vec<Number> {
     fn collect(value: &Value, found: &mut Vec<Number>) {
         match value {
-            Value::Array(items) => items.iter().for_each(|it| collect(it, found)),
-            Value::Object(members) => members.values().for_each(|it| collect(it, found)),
+            Value::Array(items) => items.iter().for_each(|item| collect(item, found)),
+            Value::Object(members) => members.values().for_each(|member| collect(member, found)),
             _ => found.extend(Number::of_json(value).filter(|number| number.is_large())),
         }
     }

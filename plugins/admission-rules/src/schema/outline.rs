@@ -75,7 +75,8 @@ impl Outline {
         reader.subschema(schema, String::new(), 0)?;
         let Reader { mut subschemas, indexes, references, .. } = reader;
         for (from, pointer, target) in references {
-            let to = percent_decode_str(&target[1..]).decode_utf8().ok().and_then(|it| indexes.get(it.as_ref()));
+            let to =
+                percent_decode_str(&target[1..]).decode_utf8().ok().and_then(|decoded| indexes.get(decoded.as_ref()));
             subschemas[from]
                 .in_place
                 .push(*to.ok_or_else(|| format!("{}: {target} is no subschema", place(&pointer)))?);
@@ -98,34 +99,36 @@ impl Outline {
         if depth.subschemas == DEPTH_MAX {
             return Err(Exceeded);
         }
-        let it = &self.0[index];
-        budget::spend(VISIT_FUEL + it.fuel + LEVEL_FUEL * depth.subschemas as u64)?;
+        let subschema = &self.0[index];
+        budget::spend(VISIT_FUEL + subschema.fuel + LEVEL_FUEL * depth.subschemas as u64)?;
         budget::hold(VISIT_BYTES + LEVEL_BYTES * depth.levels)?;
         let here = Depth { subschemas: depth.subschemas + 1, ..depth };
         let below = Depth { levels: depth.levels + 1, ..here };
-        it.in_place.iter().try_for_each(|index| self.visit(*index, value, here))?;
+        subschema.in_place.iter().try_for_each(|index| self.visit(*index, value, here))?;
         match value {
             Value::String(text) => {
-                budget::spend(text.len() as u64 * if it.has_format { FORMAT_FUEL_PER_BYTE } else { FUEL_PER_BYTE })?;
-                it.pattern.map_or(Ok(()), |pattern| pattern.pay(text))
+                let fuel_per_byte = if subschema.has_format { FORMAT_FUEL_PER_BYTE } else { FUEL_PER_BYTE };
+                budget::spend(text.len() as u64 * fuel_per_byte)?;
+                subschema.pattern.map_or(Ok(()), |pattern| pattern.pay(text))
             }
             Value::Array(items) => items.iter().enumerate().try_for_each(|(at, item)| {
-                if it.has_unique_items { pay_for_hash(item) } else { budget::spend(ELEMENT_FUEL) }?;
-                it.first_items.get(at).into_iter().chain(&it.all_items).try_for_each(|it| self.visit(*it, item, below))
+                if subschema.has_unique_items { pay_for_hash(item) } else { budget::spend(ELEMENT_FUEL) }?;
+                let mut applied = subschema.first_items.get(at).into_iter().chain(&subschema.all_items);
+                applied.try_for_each(|index| self.visit(*index, item, below))
             }),
             Value::Object(members) => {
-                members.iter().try_for_each(|(name, member)| self.visit_member(it, name, member, below))
+                members.iter().try_for_each(|(name, member)| self.visit_member(subschema, name, member, below))
             }
             Value::Null | Value::Bool(_) | Value::Number(_) => Ok(()),
         }
     }
 
-    fn visit_member(&self, it: &Subschema, name: &str, member: &Value, depth: Depth) -> Result<(), Exceeded> {
+    fn visit_member(&self, subschema: &Subschema, name: &str, member: &Value, depth: Depth) -> Result<(), Exceeded> {
         budget::spend(2 * ELEMENT_FUEL + FUEL_PER_BYTE * name.len() as u64)?;
-        it.name_patterns.iter().try_for_each(|pattern| pattern.pay(name))?;
-        it.names.iter().try_for_each(|index| self.visit(*index, &name.into(), depth))?;
-        let own = it.properties.get(name).map_or(&it.other_members[..], std::slice::from_ref);
-        own.iter().chain(&it.all_members).try_for_each(|index| self.visit(*index, member, depth))
+        subschema.name_patterns.iter().try_for_each(|pattern| pattern.pay(name))?;
+        subschema.names.iter().try_for_each(|index| self.visit(*index, &name.into(), depth))?;
+        let own = subschema.properties.get(name).map_or(&subschema.other_members[..], std::slice::from_ref);
+        own.iter().chain(&subschema.all_members).try_for_each(|index| self.visit(*index, member, depth))
     }
 }
 
@@ -159,7 +162,7 @@ impl<'a> Reader<'a> {
             return Err(format!("there are more than {SUBSCHEMAS_MAX} subschemas: share some through $defs"));
         }
         self.subschemas.push(Subschema::default());
-        let mut it = Subschema::default();
+        let mut subschema = Subschema::default();
         for (keyword, argument) in schema.as_object().into_iter().flatten() {
             let pointer = child(&pointer, keyword);
             let refuse = |why: String| format!("{}: {why}", place(&pointer));
@@ -169,14 +172,14 @@ impl<'a> Reader<'a> {
                 }
                 ("$ref", _) => return Err(refuse("only references within the schema work, such as #/$defs/a".into())),
                 ("$schema" | "$id" | "id", _) if nesting == 0 => {}
-                _ if self.applicator(&mut it, (keyword, argument), &pointer, nesting + 1)? => {}
-                _ => assertion(&mut it, keyword, argument).map_err(refuse)?,
+                _ if self.applicator(&mut subschema, (keyword, argument), &pointer, nesting + 1)? => {}
+                _ => assertion(&mut subschema, keyword, argument).map_err(refuse)?,
             }
             if let Some(siblings) = schema.as_object().filter(|_| constrains(keyword)) {
                 self.draft.check(keyword, siblings).map_err(|why| format!("{}: {why}", place(&pointer)))?;
             }
         }
-        self.subschemas[index] = it;
+        self.subschemas[index] = subschema;
         self.indexes.insert(pointer, index);
         Ok(index)
     }
@@ -184,7 +187,7 @@ impl<'a> Reader<'a> {
     /// Reads a keyword that has subschemas. Returns false for any other.
     fn applicator(
         &mut self,
-        it: &mut Subschema,
+        subschema: &mut Subschema,
         (keyword, argument): (&str, &'a Value),
         pointer: &str,
         nesting: usize,
@@ -192,14 +195,17 @@ impl<'a> Reader<'a> {
         let mut read = |schema: &'a Value, pointer: String| self.subschema(schema, pointer, nesting);
         let (list, members) = (argument.as_array().into_iter().flatten(), argument.as_object().into_iter().flatten());
         match keyword {
-            "not" | "if" | "then" | "else" => it.in_place.push(read(argument, pointer.into())?),
-            "additionalProperties" | "unevaluatedProperties" => it.other_members.push(read(argument, pointer.into())?),
-            "propertyNames" => it.names.push(read(argument, pointer.into())?),
+            "not" | "if" | "then" | "else" => subschema.in_place.push(read(argument, pointer.into())?),
+            "additionalProperties" | "unevaluatedProperties" => {
+                subschema.other_members.push(read(argument, pointer.into())?);
+            }
+            "propertyNames" => subschema.names.push(read(argument, pointer.into())?),
             "items" | "additionalItems" | "unevaluatedItems" | "contains" if !argument.is_array() => {
-                it.all_items.push(read(argument, pointer.into())?);
+                subschema.all_items.push(read(argument, pointer.into())?);
             }
             "allOf" | "anyOf" | "oneOf" | "items" | "prefixItems" => {
-                let applied = if keyword.ends_with("Of") { &mut it.in_place } else { &mut it.first_items };
+                let applied =
+                    if keyword.ends_with("Of") { &mut subschema.in_place } else { &mut subschema.first_items };
                 for (at, schema) in list.enumerate() {
                     applied.push(read(schema, format!("{pointer}/{at}"))?);
                 }
@@ -208,13 +214,13 @@ impl<'a> Reader<'a> {
                 for (name, schema) in members {
                     let index = read(schema, child(pointer, name))?;
                     match keyword {
-                        "properties" => drop(it.properties.insert(name.clone(), index)),
+                        "properties" => drop(subschema.properties.insert(name.clone(), index)),
                         "patternProperties" => {
                             let pattern = Pattern::compile(name).map_err(|why| format!("{}: {why}", place(pointer)))?;
-                            it.name_patterns.push(pattern.cost);
-                            it.all_members.push(index);
+                            subschema.name_patterns.push(pattern.cost);
+                            subschema.all_members.push(index);
                         }
-                        "dependencies" | "dependentSchemas" => it.in_place.push(index),
+                        "dependencies" | "dependentSchemas" => subschema.in_place.push(index),
                         _ => {}
                     }
                 }
@@ -225,11 +231,11 @@ impl<'a> Reader<'a> {
     }
 }
 
-fn assertion(it: &mut Subschema, keyword: &str, argument: &Value) -> Result<(), String> {
+fn assertion(subschema: &mut Subschema, keyword: &str, argument: &Value) -> Result<(), String> {
     match (keyword, argument.as_str().unwrap_or_default()) {
-        ("pattern", source) => it.pattern = Some(Pattern::compile(source)?.cost),
-        ("uniqueItems", _) => it.has_unique_items = true,
-        ("format", name) if is_enforced_format(name) => it.has_format = true,
+        ("pattern", source) => subschema.pattern = Some(Pattern::compile(source)?.cost),
+        ("uniqueItems", _) => subschema.has_unique_items = true,
+        ("format", name) if is_enforced_format(name) => subschema.has_format = true,
         ("format", name) if has(OPENAPI_FORMATS, name) => {}
         ("format", _) => return Err(format!("unknown format: there are {}", FORMATS.replace(' ', ", "))),
         // Fractions are doubles, so 19.99 would be no multiple of 0.01.
@@ -238,7 +244,7 @@ fn assertion(it: &mut Subschema, keyword: &str, argument: &Value) -> Result<(), 
         }
         ("multipleOf", _) => {}
         ("nullable", _) => return Err(r#"this is OpenAPI: add "null" to the type instead"#.into()),
-        _ if has(ASSERTIONS, keyword) => it.fuel += FUEL_PER_BYTE * argument.to_string().len() as u64,
+        _ if has(ASSERTIONS, keyword) => subschema.fuel += FUEL_PER_BYTE * argument.to_string().len() as u64,
         _ if has(ANNOTATIONS, keyword) || keyword.starts_with("x-") => {}
         _ if keyword.starts_with('$') => return Err("this keyword is not supported here".into()),
         _ => return Err("unknown keyword: correct it, or begin it with x- to have it ignored".into()),

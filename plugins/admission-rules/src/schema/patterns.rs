@@ -48,7 +48,7 @@ pub(super) fn rewrite(schema: &mut Value, pointers: &[String]) -> Result<(), Str
 fn follow(pointer: &str, moves: &[Vec<(String, String)>]) -> String {
     moves.iter().fold(pointer.to_owned(), |pointer, renamed| {
         let moved = renamed.iter().find_map(|(old, new)| {
-            let below = pointer.strip_prefix(old).filter(|it| it.is_empty() || it.starts_with('/'))?;
+            let below = pointer.strip_prefix(old).filter(|rest| rest.is_empty() || rest.starts_with('/'))?;
             Some(format!("{new}{below}"))
         });
         moved.unwrap_or(pointer)

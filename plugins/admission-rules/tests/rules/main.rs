@@ -73,7 +73,7 @@ fn check_mistake(config: Value, expected: &str) {
 
 /// The lines of the README's code block number `at` in a language.
 fn readme_block(language: &str, at: usize) -> &'static str {
-    README.split(&format!("```{language}\n")).nth(at + 1).and_then(|it| it.split("```").next()).expect("a block")
+    README.split(&format!("```{language}\n")).nth(at + 1).and_then(|block| block.split("```").next()).expect("a block")
 }
 
 #[test]
@@ -218,8 +218,10 @@ fn a_denial_wins_over_warnings_and_has_a_code() {
     assert!(matches!(&warned, Verdict::Warn(message) if message == both), "{warned:?}");
     let costly = || put("x", json!(vec![0; 2000]).to_string());
     assert!(matches!(check(vec![costly(), put("v", "1")]), Verdict::Warn(message) if message.contains(TOO_EXPENSIVE)));
-    assert!(matches!(check(vec![costly(), put("v", "2")]), Verdict::Deny(it) if it.code == Code::InvalidArgument));
-    assert!(matches!(check(vec![put("u", "1")]), Verdict::Deny(it) if it.code == Code::PermissionDenied));
+    assert!(
+        matches!(check(vec![costly(), put("v", "2")]), Verdict::Deny(denial) if denial.code == Code::InvalidArgument)
+    );
+    assert!(matches!(check(vec![put("u", "1")]), Verdict::Deny(denial) if denial.code == Code::PermissionDenied));
 }
 
 #[test]

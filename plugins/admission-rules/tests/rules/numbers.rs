@@ -31,7 +31,11 @@ fn a_schema_compares_exactly_also_under_not() {
     ] {
         for (keywords, expected) in [(keywords, [true, false]), (&format!(r#""not": {{{keywords}}}"#), [false, true])] {
             let mut rules = schema_of(&format!(r#""$schema": "{draft}", {keywords}"#));
-            assert_eq!([good, bad].map(|it| verdict(&mut rules, [put("k", it)]) == "allow"), expected, "{keywords}");
+            assert_eq!(
+                [good, bad].map(|value| verdict(&mut rules, [put("k", value)]) == "allow"),
+                expected,
+                "{keywords}"
+            );
         }
     }
     let mut rules = schema(json!({"items": {"maximum": i64::MAX}}));

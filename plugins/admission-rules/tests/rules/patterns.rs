@@ -9,7 +9,11 @@ fn matching(pattern: &str) -> Value {
 #[track_caller]
 fn check_pattern(pattern: &str, matched: &str, other: &str) {
     let mut rules = rules(matching(pattern));
-    assert_eq!([matched, other].map(|it| verdict(&mut rules, [put("k", it)]) == "allow"), [true, false], "{pattern}");
+    assert_eq!(
+        [matched, other].map(|value| verdict(&mut rules, [put("k", value)]) == "allow"),
+        [true, false],
+        "{pattern}"
+    );
 }
 
 #[test]

@@ -33,7 +33,8 @@ use kuorum_base::files::{disk_reserve, removal};
 use rustix::fs::{FallocateFlags, fallocate};
 
 /// The memory of a sorter beside a server: about 16 MiB. One pass sorts 8 GiB, the largest store that etcd advises.
-const PACED_LIMITS: SortLimits = SortLimits { first_run_bytes: 16 << 20, run_bytes_max: 16 << 20, runs_max: 512 };
+const PACED_LIMITS: SortLimits =
+    SortLimits { first_run_bytes: 16 << 20, run_bytes_max: 16 << 20, runs_max: 512, cached_bytes_max: 2 << 30 };
 /// The memory of a sorter that has the machine to itself: about 64 MiB. One pass sorts 118 GiB.
 const UNPACED_LIMITS: SortLimits = SortLimits { run_bytes_max: 64 << 20, runs_max: 2_048, ..PACED_LIMITS };
 /// The size of a run doubles after each this many runs, up to its bound. So only a large sort takes more memory.
@@ -52,10 +53,14 @@ const MERGE_DIVISOR: u64 = 4;
 const FREE_STEPS: u64 = 16;
 const LENGTH_BYTES: usize = 4;
 const BLOCK_HEADER_BYTES: usize = 2 * LENGTH_BYTES;
-/// A sorter stores this many blocks uncompressed after one that did not shrink by half.
+/// A sorter stores this many blocks uncompressed after one that did not shrink enough.
 const PLAIN_BLOCKS_MAX: u32 = 15;
 /// It does so while the disk has this much free, and twice the size of the file.
 const PLAIN_FREE_BYTES_MIN: u64 = 1 << 30;
+/// While the file is in the page cache, a block must shrink by half for its compression to pay.
+const CACHED_SAVING_DIVISOR: usize = 2;
+/// A larger file is written to the disk and read back, so an eighth pays.
+const UNCACHED_SAVING_DIVISOR: usize = 8;
 /// The prefix of the temporary file's name, which exists only for a moment.
 pub const FILE_PREFIX: &str = "sorting.";
 
@@ -75,6 +80,8 @@ struct SortLimits {
     run_bytes_max: usize,
     /// The most runs of one merge. It holds a block of each in memory.
     runs_max: usize,
+    /// The size up to which the file is expected to stay in the page cache.
+    cached_bytes_max: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -103,6 +110,8 @@ struct RunWriter<'a> {
     compressed: Vec<u8>,
     /// The blocks to store before the next attempt to compress. `None` if every block gets one.
     plain_blocks: Option<u32>,
+    /// A block has shrunk enough if it has lost its size, divided by this.
+    saving_divisor: usize,
     pace: Pace,
 }
 
@@ -241,7 +250,8 @@ fn disk_bytes(runs: &[Run]) -> u64 {
 impl<'a> RunWriter<'a> {
     /// Begins a run of this sorter at the offset `end`.
     fn new(sorter: &'a ExternalSorter, file: Arc<UnlinkedFile>, end: u64) -> Self {
-        let ExternalSorter { dir, pace, runs, .. } = sorter;
+        let ExternalSorter { dir, pace, runs, limits, .. } = sorter;
+        let is_cached = disk_bytes(runs) <= limits.cached_bytes_max;
         let may_skip = disk_reserve::available_bytes(dir) >= PLAIN_FREE_BYTES_MIN + 2 * disk_bytes(runs);
         Self {
             dir,
@@ -251,6 +261,7 @@ impl<'a> RunWriter<'a> {
             block: vec![0; BLOCK_HEADER_BYTES],
             compressed: Vec::new(),
             plain_blocks: may_skip.then_some(0),
+            saving_divisor: if is_cached { CACHED_SAVING_DIVISOR } else { UNCACHED_SAVING_DIVISOR },
             pace: *pace,
         }
     }
@@ -298,7 +309,7 @@ impl<'a> RunWriter<'a> {
         self.compressed.resize(BLOCK_HEADER_BYTES + lz4_flex::block::get_maximum_output_size(records.len()), 0);
         let bytes = lz4_flex::block::compress_into(records, &mut self.compressed[BLOCK_HEADER_BYTES..])
             .map_err(io::Error::other)?;
-        if bytes > records.len() / 2 {
+        if bytes > records.len() - records.len() / self.saving_divisor {
             self.plain_blocks = self.plain_blocks.and(Some(PLAIN_BLOCKS_MAX));
         }
         Ok((bytes < records.len()).then_some(bytes))
@@ -553,7 +564,8 @@ mod tests {
 
     /// A sorter whose runs do not grow.
     fn small_sorter(dir: &Path, run_bytes: usize, runs_max: usize) -> ExternalSorter {
-        ExternalSorter::with_limits(dir, SortLimits { first_run_bytes: run_bytes, run_bytes_max: run_bytes, runs_max })
+        let limits = SortLimits { first_run_bytes: run_bytes, run_bytes_max: run_bytes, runs_max, ..PACED_LIMITS };
+        ExternalSorter::with_limits(dir, limits)
     }
 
     /// The bytes that this thread has passed to `write`.
@@ -578,6 +590,23 @@ mod tests {
             (written_bytes() - before) / (2 * LENGTH_BYTES + size_of::<u32>() + VALUE_BYTES)
         };
         assert_eq!([8, 9, 20, 64].map(written_runs), [8, 9 + 2, 20 + 14, 2 * 64]);
+    }
+
+    #[test]
+    fn a_file_beyond_the_page_cache_is_compressed_for_a_smaller_saving() {
+        const VALUE_BYTES: usize = 15_000;
+        const NOISE_BYTES: usize = 9_000;
+        const RECORDS: usize = 1_000;
+        let dir = tempfile::tempdir().unwrap();
+        let mut sorter = small_sorter(dir.path(), 1 << 20, 512);
+        sorter.limits.cached_bytes_max = 0;
+        let noise = crate::storage::tests::Noise(1).bytes(RECORDS * NOISE_BYTES);
+        for (key, noise) in noise.chunks(NOISE_BYTES).enumerate() {
+            sorter.push(&key.to_be_bytes(), &[noise, &[b' '; VALUE_BYTES - NOISE_BYTES]]).unwrap();
+        }
+        let percent = disk_bytes(&sorter.runs) * 100 / (RECORDS * VALUE_BYTES) as u64;
+        assert!(percent < 70, "{percent}%");
+        assert_eq!(read(&sorter.finish().unwrap()).len(), RECORDS);
     }
 
     #[test]

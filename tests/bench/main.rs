@@ -74,7 +74,10 @@ fn bench() -> Result<(), String> {
     stages::run(&plan, &mut report)?;
     let path = save(&format!("{circumstances}\n{}", report.table()))?;
     println!("\nsaved as {}", path.display());
-    Ok(())
+    match plan.only.iter().find(|selector| !report.has_row(selector)) {
+        Some(selector) => Err(format!("--row '{selector}' selected no row that was measured")),
+        None => Ok(()),
+    }
 }
 
 /// Makes the plan from the arguments, and the certificates that it needs in their directory.

@@ -106,6 +106,11 @@ impl Report {
         self.said.push(sentence);
     }
 
+    /// Whether a row was measured that this `--row` selects. Some rows get a suffix, so `$` is ignored.
+    pub(crate) fn has_row(&self, selector: &str) -> bool {
+        self.entries.iter().any(|entry| format!("^{}", entry.row).contains(selector.trim_end_matches('$')))
+    }
+
     /// The medians of a row for one server.
     fn medians(&self, row: &str, server: &str) -> Option<[Option<f64>; COLUMNS.len()]> {
         let entry = self.entries.iter().find(|entry| entry.row == row && entry.server == server)?;
@@ -199,6 +204,14 @@ mod tests {
         assert!(table.contains("| put | etcd | 12.0 |"), "{table}");
         assert!(table.contains("| put | Kuorum | 24.0 |"), "{table}");
         assert!(table.contains("| put | ratio | **2.00** |"), "{table}");
+    }
+
+    #[test]
+    fn a_selector_with_a_typo_has_no_row() {
+        let mut report = Report::default();
+        report.add("put, 100 clients", "kuorum", Measure::default());
+        let found = ["^put, 100 clients$", "100", "^100", "put 100"].map(|selector| report.has_row(selector));
+        assert_eq!(found, [true, true, false, false]);
     }
 
     #[test]

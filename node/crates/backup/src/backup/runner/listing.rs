@@ -22,6 +22,8 @@ const LIST_INTERVAL_MS_MAX: u64 = 60_000;
 const LIST_TIME_DIVISOR: u64 = 100;
 /// Listings for operators take at most one part in this many of the time.
 const OPERATOR_LIST_DIVISOR: u64 = 4;
+/// A longer listing counts as this long. The target has hung, or the process was suspended.
+const TOOK_MS_MAX: u64 = 60_000;
 
 #[derive(Default)]
 pub(super) struct Listing {
@@ -43,7 +45,8 @@ pub(super) struct Listing {
 }
 
 impl Listing {
-    /// Reads the objects, and settles this member's interrupted backup. Returns the milliseconds that the target took.
+    /// Reads the objects, and settles this member's interrupted backup. Returns the milliseconds that the target took,
+    /// up to [`TOOK_MS_MAX`].
     pub(super) fn read(
         &mut self,
         target: &mut dyn Target,
@@ -52,7 +55,7 @@ impl Listing {
     ) -> Result<u64, BackupError> {
         let started_ms = now_ms(started);
         let listed = target.list();
-        let took_ms = now_ms(started) - started_ms;
+        let took_ms = (now_ms(started) - started_ms).min(TOOK_MS_MAX);
         self.operator_list_at_ms = started_ms + took_ms * OPERATOR_LIST_DIVISOR;
         self.objects = listed?;
         self.objects.sort_by(|one, other| one.meta.id.cmp(&other.meta.id));

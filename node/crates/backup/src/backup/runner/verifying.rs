@@ -23,6 +23,8 @@ use crate::encryption::{DecryptionKeys, FileKey};
 
 /// Verification restores a backup. It takes at most one part in this many of the time.
 const VERIFY_TIME_DIVISOR: u64 = 10;
+/// The longest pause after a verification. Its duration includes any time in which the process was suspended.
+const VERIFY_PAUSE_MS_MAX: u64 = 6 * 3_600_000;
 /// How often a chain that hardly grows is downloaded again in the interval between two full backups.
 const DOWNLOADS_MAX: u64 = 4;
 /// A chain of this size and length may be downloaded after each backup. Each of its backups costs requests.
@@ -86,6 +88,11 @@ impl Verifier {
     /// The current HashKV, if a verification is due.
     pub(super) fn hash_if_due(&self, deps: &BackupParts) -> Option<MemberHash> {
         if now_ms(deps.started) >= self.verify_at_ms { hash(&deps.store.get(), 0) } else { None }
+    }
+
+    /// Sets the time of the next verification, after one that took `took_ms`.
+    fn postpone(&mut self, now_ms: u64, took_ms: u64) {
+        self.verify_at_ms = now_ms + (took_ms * (VERIFY_TIME_DIVISOR - 1)).min(VERIFY_PAUSE_MS_MAX);
     }
 
     /// Takes the backup to verify now, with its chain and the expected hash. It is to be restored in `dir`.
@@ -201,7 +208,7 @@ impl BackupRunner {
         let started_ms = self.now_ms();
         let restored = self.verifier.restore(&self.dir, chosen, &self.listing.objects, &chain);
         let took_ms = self.now_ms() - started_ms;
-        self.verifier.verify_at_ms = self.now_ms() + took_ms * (VERIFY_TIME_DIVISOR - 1);
+        self.verifier.postpone(self.now_ms(), took_ms);
         let is_equal = restored.and_then(|restored| Ok((is_equal(&restored, expected)?, restored)));
         match is_equal {
             Ok((false, _)) => Ok(()),
@@ -259,6 +266,16 @@ impl BackupRunner {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_suspension_during_a_verification_does_not_stop_verifications_for_days() {
+        let next_ms = |took_ms| {
+            let mut verifier = Verifier::default();
+            verifier.postpone(0, took_ms);
+            verifier.verify_at_ms
+        };
+        assert_eq!([60_000, 86_400_000].map(next_ms), [540_000, 6 * 3_600_000]);
+    }
 
     #[test]
     fn a_day_of_verifications_downloads_a_chain_a_few_times() {

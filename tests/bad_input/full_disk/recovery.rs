@@ -26,8 +26,9 @@ const DELETED: &str = "/registry/events/";
 const KEPT: &str = "/registry/pods/";
 /// The member id of the alarm for low disks.
 const LOW_DISKS: u64 = 0xd15c;
-/// A disk with a reserve of 32 MiB, of which the ballast holds 16.
+/// A disk with a reserve of 32 MiB, of which the ballast holds half.
 const DISK_MIB: u64 = 96;
+const BALLAST_BYTES: u64 = 16 << 20;
 /// The bytes to delete that do not compress. They free space on such a disk, even if it has no free byte.
 const DELETED_BYTES: u64 = 36 << 20;
 /// Rounds that run at once. Each spends half of its time waiting for the alarm to clear.
@@ -156,6 +157,10 @@ async fn a_delete_whose_tombstones_do_not_fit_is_refused_and_works_in_parts() {
         metric_sum(member, "kuorum_disk_free_bytes") < 1e6
     })
     .await;
+    // A flush may have released the ballast meanwhile. Then the filler took that space, which the parts need.
+    if !member.data_dir().join("member/ballast").exists() {
+        disk.fill(BALLAST_BYTES);
+    }
     let mut client = member.ready().await;
     let delete = |prefix: &str| pb::DeleteRangeRequest {
         key: prefix.to_owned().into(),

@@ -277,6 +277,11 @@ async fn three_members_follow_a_schedule_as_simulated_across_a_failover() {
         let simulated = Decided::simulated(&report, seconds).backups;
         let real = || Decided::real(&cluster.members[0], backups.path()).backups;
         eventually!(real() == simulated, "after {seconds} s: {:?}, and not {simulated:?}", real());
+        // A verification that the next jump interrupts seems to take a day, and so postpones the next one.
+        let newest = simulated.iter().rfind(|id| id.ends_with("-full")).unwrap();
+        let says_verified = |line: &str| line.contains("\"verified backup\"") && line.contains(newest);
+        let is_verified = || cluster.members.iter().any(|member| member.log().lines().any(says_verified));
+        eventually!(is_verified(), "after {seconds} s: {newest} is not verified");
     };
     agree(&cluster, 0).await;
     for day in 0..5 {

@@ -39,17 +39,35 @@ check_advisories() { # check_advisories SOURCE
   done
 }
 
+# A profile finds functions by names that have a hash of their crate. If the hashes differ, LLVM ignores it without a warning.
+check_profile() { # check_profile PROFDATA RLIB
+  local unit
+  unit=$(ar t "$2" | grep -oP '\w+\.[0-9a-f]+-cgu\.0')
+  grep -qF "$unit" <("$(rustc --print target-libdir)/../bin/llvm-profdata" show --all-functions "$1") ||
+    fail "$1 is the profile of another build, and has optimized nothing: train again, or set PGO=off"
+}
+
 build() ( # build ARCHITECTURE prints the path of the binary
-  local triple=${TRIPLES[$1]} changes
+  local triple=${TRIPLES[$1]} changes counts='' flags=() artifacts
   cd "$root"
   changes=$(git status --porcelain)
   [ -z "$changes" ] || fail "the tree has changes, and the binary would name a commit without them: commit them"
   [ -d "$(rustc --print target-libdir --target "$triple")" ] || rustup target add "$triple" >&2
   # jemalloc aborts if the kernel's pages are larger than those that it was built for. RHEL 8 has 64 KiB on arm64.
   if [ "$1" = arm64 ]; then export JEMALLOC_SYS_WITH_LG_PAGE=16; fi
-  RUSTFLAGS=$(printf -- '--remap-path-prefix=%s ' "$root=/kuorum" "$target=/target" "$cargo_home=/cargo" "$(rustc --print sysroot)=/rust") \
-    CFLAGS=-ffile-prefix-map=$cargo_home=/cargo CARGO_TARGET_DIR=$target \
-    cargo zigbuild --locked --profile "$PROFILE" -p kuorum --bin kuorum --target "$triple.$GLIBC" >&2
+  RUSTFLAGS=$(printf -- '--remap-path-prefix=%s ' "$root=/kuorum" "$target=/target" "$cargo_home=/cargo" "$(rustc --print sysroot)=/rust")
+  export RUSTFLAGS CFLAGS=-ffile-prefix-map=$cargo_home=/cargo
+  # A profile fits one target and one Cargo profile, and arm64 can't be trained here.
+  if [[ $1 = amd64 && $PROFILE =~ ^(release|dist)$ && ${PGO:-} != off ]]; then
+    [ -x "$(rustc --print target-libdir)/../bin/llvm-profdata" ] || rustup component add llvm-tools >&2
+    counts=${PGO:-$("$here/train.sh")}
+    RUSTFLAGS+=" -Cprofile-use=$(realpath -e "$counts")"
+    # cargo-zigbuild turns this off, and that changes the hashes of crates from those of the training.
+    flags=(--config target-applies-to-host=true)
+  fi
+  artifacts=$(cargo zigbuild --locked --profile "$PROFILE" -p kuorum --bin kuorum --target "$triple.$GLIBC" "${flags[@]}" \
+    --message-format json-render-diagnostics)
+  if [ -n "$counts" ]; then check_profile "$counts" "$(grep -oP '[^"]*/libkuorum_api-\w+\.rlib' <<<"$artifacts")"; fi
   echo "$target/$triple/${PROFILE/#dev/debug}/kuorum"
 )
 
@@ -58,6 +76,7 @@ check_binary() { # check_binary FILE MACHINE
   [[ $(readelf --file-header "$1") = *"$2"* ]] || fail "$1 is no binary for $2"
   needed=$({ echo "$GLIBC" && readelf --version-info "$1" | grep -oP 'GLIBC_\K[0-9.]+'; } | sort -V | tail -n 1)
   [ "$needed" = "$GLIBC" ] || fail "$1 needs glibc $needed, and a release must run on $GLIBC"
+  [[ $(readelf --sections --wide "$1") != *__llvm_prf* ]] || fail "$1 is the instrumented binary of train.sh"
   llvm-strip -o "$work/stripped" "$1"
   if grep -qF -e "$cargo_home/registry/" -e "$target/${TRIPLES[amd64]}" -e "$target/${TRIPLES[arm64]}" "$work/stripped"; then
     fail "$1 has paths of this machine: build it with $0 --build"
@@ -96,7 +115,7 @@ root=$(realpath "$here/../..")
 target=$(realpath -m "${CARGO_TARGET_DIR:-$root/target}")
 cargo_home=${CARGO_HOME:-$HOME/.cargo}
 tools=$target/tools
-export PATH=$tools/zig/bin:$tools/cargo/bin:$PATH
+export PATH=$tools/zig/bin:$tools/cargo/bin:$PATH CARGO_TARGET_DIR=$target
 
 if [[ $* =~ ^--build\ (amd64|arm64)$ ]]; then
   install_zig

@@ -304,6 +304,11 @@ impl Member {
 
 impl Drop for Member {
     fn drop(&mut self) {
+        // An instrumented binary writes its profile when it exits, and so not after SIGKILL.
+        if std::env::var_os("LLVM_PROFILE_FILE").is_some() && self.is_running() {
+            self.signal("TERM");
+            self.exited_within(HANG_TIMEOUT);
+        }
         if let Some(mut child) = self.child.take() {
             // A member that has ended already can't be killed, and needs no wait.
             if child.kill().is_ok() {

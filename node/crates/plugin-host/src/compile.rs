@@ -288,7 +288,9 @@ fn set_rlimits() -> io::Result<()> {
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
     memory::prefer_oom_kill();
     limit(Resource::As, address_space_bytes_max())?;
-    // The process writes only to its pipe, and leaves no core dump.
+    // The process writes only to its pipe, and leaves no core dump. The instrumented binary that trains a release must
+    // also write its profile.
+    #[cfg(not(instrumented))]
     limit(Resource::Fsize, 0)?;
     limit(Resource::Core, 0)?;
     limit(Resource::Cpu, CPU_SECONDS_BASE)

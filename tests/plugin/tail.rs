@@ -170,7 +170,7 @@ async fn count_requests(backups: u64) {
         tokio::time::sleep(crate::POLL).await;
     }
     assert!(!cluster.members[0].log().contains("there is a gap"), "writes right after the first backup are in none");
-    let pages = count(&|asked| asked.target.split('&').any(|part| part == "prefix="));
+    let pages = count(&|asked| asked.target.contains("list-type") && asked.target.split('&').any(|p| p == "prefix="));
     // The member lists one page every 5 s and before each increment, of which one may be under way. It lists eleven every 55 s.
     let (listing_pages, scheduled_max) = match backups < 1_000 {
         true => (1, clock.elapsed().as_secs() / 5 + uploads("-increment%40") + 1),

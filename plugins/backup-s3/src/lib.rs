@@ -53,7 +53,7 @@ impl Blobs for S3 {
         }
         let now = listed.now?;
         // A failed cleanup must not prevent the backup.
-        if kind == Kind::Full
+        if matches!(kind, Kind::Full | Kind::Increment)
             && let Err(Failure::Transient((why, _)) | Failure::Permanent(why) | Failure::Internal(why)) =
                 self.bucket.abort_unfinished(now)
         {

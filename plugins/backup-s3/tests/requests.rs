@@ -55,7 +55,9 @@ fn keep(s3: &mut S3, base: Option<&str>, pieces: usize) -> Result<(), Failure> {
 fn a_small_backup_is_one_object_with_a_lock_and_so_is_its_base() {
     let config = r#"{"bucket": "backups", "prefix": "a/", "lock": {"mode": "compliance", "days": 7}}"#;
     let mut s3: S3 = testing::plugin(config);
-    let asked = server(|request| match request.path.ends_with("=a%2F") || request.path.ends_with("=a%2Fb1%40") {
+    let lists_the_base =
+        |path: &str| path.contains("list-type") && (path.ends_with("=a%2F") || path.ends_with("=a%2Fb1%40"));
+    let asked = server(move |request| match lists_the_base(request.path) {
         true => {
             (200, "<ListBucketResult><Contents><Key>a/b1@3@0@0@@</Key><Size>5</Size></Contents></ListBucketResult>")
         }
@@ -65,6 +67,7 @@ fn a_small_backup_is_one_object_with_a_lock_and_so_is_its_base() {
     let lock = "x-amz-object-lock-mode=COMPLIANCE x-amz-object-lock-retain-until-date=2026-12-28T00:00:00Z";
     let expected = [
         "GET /backups?list-type=2&delimiter=%2F&prefix=a%2Fb2%407%400%400%40%40b1 0".to_string(),
+        "GET /backups?uploads&delimiter=%2F&prefix=a%2F 0".to_string(),
         "GET /backups?list-type=2&delimiter=%2F&prefix=a%2Fb1%40 0".to_string(),
         "HEAD /backups/a/b1%403%400%400%40%40 0".to_string(),
         "GET /backups?list-type=2&delimiter=%2F&prefix=a%2F 0".to_string(),

@@ -134,8 +134,8 @@ fn extensions(requests: &[&str]) -> usize {
 #[test]
 fn requests_are_the_same_after_ten_and_after_ten_thousand_backups() {
     for (bucket, days, increment, removal) in [
-        (Bucket::default(), None, &["LIST", "PUT"][..], &["LIST", "DELETE"][..]),
-        (versioned(), Some(7), &["LIST", "LIST", "HEAD", "PUT"], &["LIST", "HEAD", "DELETE"]),
+        (Bucket::default(), None, &["LIST", "UPLOADS", "PUT"][..], &["LIST", "DELETE"][..]),
+        (versioned(), Some(7), &["LIST", "UPLOADS", "LIST", "HEAD", "PUT"], &["LIST", "HEAD", "DELETE"]),
     ] {
         let mut chain = Chain::new(bucket, days);
         assert_eq!(chain.back_up(), ["LIST", "UPLOADS", "PUT"]);
@@ -254,7 +254,7 @@ fn a_chain_with_other_locks_or_none_is_extended_once() {
         assert_eq!(extensions(&chain.back_up()), 10);
         let until = |number| chain.lock(number).expect("a lock").until;
         assert!((0..10).all(|number| until(number) >= until(10)), "{default_retention_days:?}");
-        assert_eq!(chain.back_up().len(), 4);
+        assert_eq!(chain.back_up().len(), 5);
     }
 }
 

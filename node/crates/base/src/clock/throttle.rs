@@ -21,14 +21,18 @@ const SLEEP_FACTOR: u32 = 4;
 const BUSY_SLEEP_FACTOR: u32 = 14;
 /// The longest slice that counts toward a sleep. A thread that was blocked did not work all the time.
 const SLICE_MAX: Duration = Duration::from_millis(50);
-/// The length of a time slice before a yield. The OS scheduler alone lets other threads wait for milliseconds.
+/// The usual length of a time slice before a yield. The OS scheduler alone lets other threads wait for milliseconds.
 const YIELDING_SLICE: Duration = Duration::from_micros(200);
+/// After a long yield, the next slice is the yield's duration divided by this.
+const YIELD_PER_SLICE: u32 = 8;
+/// The longest slice before a yield. The OS scheduler preempts the thread sooner.
+const YIELDING_SLICE_MAX: Duration = Duration::from_millis(10);
 
 /// The action of a thread when its time slice ends.
 #[derive(Clone, Copy)]
 enum Pause {
     Sleep,
-    Yield,
+    Yield { after: Duration },
 }
 
 /// Whether the WAL was written since the last sleep. A process has only one thread that sleeps this way.
@@ -57,7 +61,7 @@ pub fn enable_sleeping() {
 
 /// Makes the calling thread yield after each time slice.
 pub fn enable_yielding() {
-    CURRENT_SLICE.set(Some((Pause::Yield, Stopwatch::start())));
+    CURRENT_SLICE.set(Some((Pause::Yield { after: YIELDING_SLICE }, Stopwatch::start())));
 }
 
 /// Whether the calling thread is throttled.
@@ -70,21 +74,41 @@ pub fn is_enabled() -> bool {
 pub fn pause_if_due() {
     let Some((pause, began)) = CURRENT_SLICE.get() else { return };
     let slice = began.elapsed();
-    match pause {
+    let next = match pause {
         Pause::Sleep if slice >= SLICE => {
             let factor = if HAS_WAL_WRITE.load(Ordering::Relaxed) { BUSY_SLEEP_FACTOR } else { SLEEP_FACTOR };
             std::thread::sleep(slice.min(SLICE_MAX) * factor);
             HAS_WAL_WRITE.store(false, Ordering::Relaxed);
+            Pause::Sleep
         }
-        Pause::Yield if slice >= YIELDING_SLICE => std::thread::yield_now(),
-        Pause::Sleep | Pause::Yield => return,
-    }
-    CURRENT_SLICE.set(Some((pause, Stopwatch::start())));
+        Pause::Yield { after } if slice >= after => {
+            let yielded = Stopwatch::start();
+            std::thread::yield_now();
+            Pause::Yield { after: slice_after_yield(yielded.elapsed()) }
+        }
+        Pause::Sleep | Pause::Yield { .. } => return,
+    };
+    CURRENT_SLICE.set(Some((next, Stopwatch::start())));
+}
+
+/// The length of the slice after a yield of this duration.
+///
+/// Linux charges a thread that yields for its whole turn. Beside threads that never block, a thread with short slices
+/// would get a fifth of the CPU that its priority grants, and its caller would time out. Request threads block soon, so
+/// beside them a yield is short and so is the slice.
+fn slice_after_yield(yielded: Duration) -> Duration {
+    (yielded / YIELD_PER_SLICE).clamp(YIELDING_SLICE, YIELDING_SLICE_MAX)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_long_yield_earns_a_longer_slice() {
+        let slice_us = |yielded_us| slice_after_yield(Duration::from_micros(yielded_us)).as_micros();
+        assert_eq!([0, 1_600, 4_000, 72_000, 60_000_000].map(slice_us), [200, 200, 500, 9_000, 10_000]);
+    }
 
     #[test]
     fn only_throttled_threads_sleep() {

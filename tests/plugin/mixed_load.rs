@@ -63,8 +63,20 @@ impl Load {
     }
 
     pub(crate) fn enter(&mut self, phase: &str) {
+        self.send(phase);
+    }
+
+    fn pause(&mut self) {
+        self.send("pause");
+    }
+
+    fn resume(&mut self) {
+        self.send("resume");
+    }
+
+    fn send(&mut self, line: &str) {
         let mut phases = self.phases.as_ref().expect("the load's input is a pipe");
-        writeln!(phases, "{phase}").expect("the load runs until its input ends");
+        writeln!(phases, "{line}").expect("the load runs until its input ends");
     }
 
     pub(crate) fn ended(mut self) -> Report {
@@ -94,13 +106,14 @@ fn late(phases: &[Phase]) -> String {
 }
 
 /// Checks that all members have the same policy epoch, the same compacted revision, and the same hash at one revision.
-async fn agree(cluster: &Cluster, epoch: u64) {
+async fn agree(cluster: &Cluster, epoch: u64, load: &mut Load) {
     for member in &cluster.members {
         assert_eq!(ask(member, &["list"]).json()["policy_epoch"], epoch);
     }
     let deadline = Deadline::after(AGREED_WITHIN);
     loop {
-        let revision = put(cluster, 0, "/elsewhere-too", "v").await.unwrap();
+        let read = cluster.client(0).kv.range(kv::get("/elsewhere-too")).await.unwrap().into_inner();
+        let revision = read.header.unwrap().revision;
         let hash_of = async |asked: usize| {
             let mut client = cluster.client(asked);
             // A read waits until the member has applied the revision.
@@ -108,14 +121,17 @@ async fn agree(cluster: &Cluster, epoch: u64) {
             let hash = client.maintenance.hash_kv(pb::HashKvRequest { revision }).await.ok()?.into_inner();
             Some((hash.compact_revision, hash.hash))
         };
-        // All at once: a hash takes seconds on a busy machine, and a compaction between two makes them incomparable.
+        // All at once: a compaction between two hashes makes them incomparable.
         let hashes = futures::future::join_all((0..cluster.members.len()).map(hash_of)).await;
         let hashes: Vec<_> = hashes.into_iter().flatten().collect();
         let comparable = hashes.len() == cluster.members.len() && hashes.iter().all(|hash| hash.0 == hashes[0].0);
         if comparable {
             assert!(hashes.iter().all(|hash| *hash == hashes[0]), "members diverged at {revision}: {hashes:?}");
+            load.resume();
             return;
         }
+        // On a slow machine a compaction overtakes every hash. Compactions end when the writes do.
+        load.pause();
         assert!(!deadline.has_passed(), "members stay apart at {revision}: {hashes:?}");
         tokio::time::sleep(POLL).await;
     }
@@ -141,7 +157,7 @@ impl Operator {
             assert_eq!(printed["policy_epoch"], self.epoch + 1, "{words:?}: {printed}");
             self.epoch += 1;
         }
-        agree(cluster, self.epoch).await;
+        agree(cluster, self.epoch, &mut self.load).await;
         let endpoint = cluster.members[self.changes % cluster.members.len()].endpoint();
         let shown = etcdctl(&endpoint, &["put", "/guarded/by-etcdctl", words[0]]);
         assert!(shown.success, "{shown:?}");

@@ -3,8 +3,9 @@
 //
 //	mixedload ENDPOINT...
 //
-// Each line of its input names the phase that begins. At the end it prints one JSON object: by phase how many requests
-// there were and how long they took, what failed, and what the watches missed.
+// Each line of its input names the phase that begins. The line "pause" instead stops the requests until the line
+// "resume". At the end it prints one JSON object: by phase how many requests there were and how long they took, what
+// failed, and what the watches missed.
 package main
 
 import (
@@ -78,6 +79,7 @@ type load struct {
 	phase    atomic.Int32
 	names    []string
 	written  atomic.Int64
+	paused   atomic.Bool
 	stopping atomic.Bool
 
 	mutex    sync.Mutex
@@ -125,10 +127,15 @@ func run(endpoints []string) error {
 		running.Go(team[number].work)
 	}
 	for lines.Scan() {
-		l.mutex.Lock()
-		l.names = append(l.names, lines.Text())
-		l.mutex.Unlock()
-		l.phase.Add(1)
+		switch line := lines.Text(); line {
+		case "pause", "resume":
+			l.paused.Store(line == "pause")
+		default:
+			l.mutex.Lock()
+			l.names = append(l.names, line)
+			l.mutex.Unlock()
+			l.phase.Add(1)
+		}
 	}
 	if err := lines.Err(); err != nil {
 		return err
@@ -193,7 +200,9 @@ type worker struct {
 
 func (w *worker) work() {
 	for !w.stopping.Load() {
-		w.next()
+		if !w.paused.Load() {
+			w.next()
+		}
 		time.Sleep(time.Duration(w.chance.Int64N(int64(restMax))))
 	}
 }

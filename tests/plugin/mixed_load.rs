@@ -5,14 +5,13 @@ use std::process::{ChildStdin, Command, Stdio};
 use std::time::Duration;
 
 use kuorum_proto::etcdserverpb as pb;
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::etcdctl::etcdctl;
-use kuorum_tests::kv;
 use kuorum_tests::plugin_command::ask;
 use kuorum_tests::plugin_file::{PluginFile, golden_path};
 use kuorum_tests::process::KillOnDrop;
 use kuorum_tests::subject::{Subject, oracle};
+use kuorum_tests::{eventually, kv};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -23,8 +22,6 @@ const KEEPER: &str = "compaction-load-aware";
 const USUAL: Duration = Duration::from_secs(5);
 /// The time for which the load goes on between two changes.
 const BETWEEN: Duration = Duration::from_millis(500);
-const AGREED_WITHIN: Duration = Duration::from_secs(60);
-const POLL: Duration = Duration::from_millis(20);
 
 /// A running `tests/oracle/mixedload`. It ends when its input does.
 pub(crate) struct Load {
@@ -110,31 +107,33 @@ async fn agree(cluster: &Cluster, epoch: u64, load: &mut Load) {
     for member in &cluster.members {
         assert_eq!(ask(member, &["list"]).json()["policy_epoch"], epoch);
     }
-    let deadline = Deadline::after(AGREED_WITHIN);
-    loop {
-        let read = cluster.client(0).kv.range(kv::get("/elsewhere-too")).await.unwrap().into_inner();
-        let revision = read.header.unwrap().revision;
-        let hash_of = async |asked: usize| {
-            let mut client = cluster.client(asked);
-            // A read waits until the member has applied the revision.
-            client.kv.range(kv::get("/elsewhere-too")).await.ok()?;
-            let hash = client.maintenance.hash_kv(pb::HashKvRequest { revision }).await.ok()?.into_inner();
-            Some((hash.compact_revision, hash.hash))
-        };
-        // All at once: a compaction between two hashes makes them incomparable.
-        let hashes = futures::future::join_all((0..cluster.members.len()).map(hash_of)).await;
-        let hashes: Vec<_> = hashes.into_iter().flatten().collect();
-        let comparable = hashes.len() == cluster.members.len() && hashes.iter().all(|hash| hash.0 == hashes[0].0);
-        if comparable {
-            assert!(hashes.iter().all(|hash| *hash == hashes[0]), "members diverged at {revision}: {hashes:?}");
-            load.resume();
-            return;
-        }
-        // On a slow machine a compaction overtakes every hash. Compactions end when the writes do.
-        load.pause();
-        assert!(!deadline.has_passed(), "members stay apart at {revision}: {hashes:?}");
-        tokio::time::sleep(POLL).await;
+    if compare_hashes(cluster).await.is_ok() {
+        return;
     }
+    // On a slow machine a compaction overtakes every hash. Compactions end when the writes do.
+    load.pause();
+    eventually!(compare_hashes(cluster).await.is_ok(), "members stay apart: {:?}", compare_hashes(cluster).await);
+    load.resume();
+}
+
+/// Asserts that all members have the same hash. Returns an error if a hash is missing, or is of another compaction.
+async fn compare_hashes(cluster: &Cluster) -> Result<(), String> {
+    let read = cluster.client(0).kv.range(kv::get("/elsewhere-too")).await.unwrap().into_inner();
+    let revision = read.header.unwrap().revision;
+    let hash_of = async |asked: usize| {
+        let mut client = cluster.client(asked);
+        // A read waits until the member has applied the revision.
+        client.kv.range(kv::get("/elsewhere-too")).await?;
+        client.maintenance.hash_kv(pb::HashKvRequest { revision }).await.map(tonic::Response::into_inner)
+    };
+    // All at once: a compaction between two hashes makes them incomparable.
+    let answers = futures::future::try_join_all((0..cluster.members.len()).map(hash_of)).await;
+    let answers = answers.map_err(|status| format!("no hash at {revision}: {status}"))?;
+    if answers.iter().any(|answer| answer.compact_revision != answers[0].compact_revision) {
+        return Err(format!("the compacted revisions differ: {answers:?}"));
+    }
+    assert!(answers.iter().all(|answer| answer.hash == answers[0].hash), "members diverged at {revision}: {answers:?}");
+    Ok(())
 }
 
 /// An operator who changes plugins, through one member after the other.

@@ -58,7 +58,7 @@ struct Noise {
 impl Noise {
     fn new(seed: u64) -> Self {
         let mut random = Random::new(seed);
-        let pool = (0..1 << 19).flat_map(|_| random.number().to_le_bytes()).collect();
+        let pool = random.bytes(4 << 20).into();
         Self { random, pool }
     }
 

@@ -28,7 +28,7 @@ fn all() -> pb::RangeRequest {
 async fn fill(client: &mut Client) -> Vec<Bytes> {
     let (mut random, mut values) = (Random::new(1), Vec::new());
     for number in 0..VALUES {
-        let value: Bytes = (0..VALUE_BYTES / 8).flat_map(|_| random.number().to_le_bytes()).collect();
+        let value: Bytes = random.bytes(VALUE_BYTES).into();
         let key = format!("k{number:02}").into();
         client.kv.put(pb::PutRequest { key, value: value.clone(), ..pb::PutRequest::default() }).await.unwrap();
         values.push(value);

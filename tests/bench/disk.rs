@@ -31,7 +31,7 @@ pub(crate) fn used_bytes(dir: &Path) -> u64 {
 /// Writes and syncs this many bytes, evenly over this time or as fast as the disk allows. Returns the longest write with its sync.
 pub(crate) fn bare_pause(bytes: u64, time: Duration) -> io::Result<Duration> {
     let mut random = Random::new(1);
-    let noise: Vec<u8> = (0..WRITE_BYTES / 8).flat_map(|_| random.number().to_le_bytes()).collect();
+    let noise = random.bytes(WRITE_BYTES as usize);
     let writes = u32::try_from(bytes / u64::from(WRITE_BYTES)).unwrap_or(u32::MAX).max(1);
     let (begun, mut files, mut longest) = (now(), VecDeque::new(), Duration::ZERO);
     for number in (0..writes).take_while(|_| now() - begun < time) {

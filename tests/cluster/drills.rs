@@ -68,7 +68,7 @@ fn each_problem_is_named_reaches_the_pager_and_ends_with_its_remedy() {
 /// A put of a value that does not compress.
 fn put_of(key: &str, bytes: usize, seed: u64) -> pb::PutRequest {
     let mut random = Random::new(seed);
-    let value = (0..bytes / 8).flat_map(|_| random.number().to_le_bytes()).collect();
+    let value = random.bytes(bytes).into();
     pb::PutRequest { key: key.to_owned().into(), value, ..Default::default() }
 }
 

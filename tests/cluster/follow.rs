@@ -120,7 +120,7 @@ fn check_no_copy_was_wrong(follower: &Member) {
 /// Writes values that do not compress.
 async fn fill(client: &Client, megabytes: u64) {
     let mut random = Random::new(megabytes);
-    let noise: Bytes = (0..VALUE_BYTES * 10).flat_map(|_| random.number().to_le_bytes()).collect();
+    let noise: Bytes = random.bytes(VALUE_BYTES * 80).into();
     let write = async |number: u64| {
         let puts = noise.chunks(VALUE_BYTES).cycle().skip(usize::try_from(number % 8).unwrap() * 10).zip(0..10);
         let puts = puts.map(|(value, part)| {

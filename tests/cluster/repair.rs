@@ -72,7 +72,7 @@ fn key(number: usize) -> Bytes {
 /// A value that does not compress, so that it can be found in a file.
 fn value(number: usize, bytes: usize) -> Bytes {
     let mut random = Random::new(number as u64 + 1);
-    (0..bytes / 8).flat_map(|_| random.number().to_le_bytes()).collect()
+    random.bytes(bytes).into()
 }
 
 /// Stops the members in order, which flushes their stores. Forgets their logs.

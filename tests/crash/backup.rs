@@ -344,7 +344,7 @@ async fn old_backups_are_deleted_for_new_ones() {
     let mut member = Member::started(&Subject::kuorum(), &flags).await;
     let (mut client, mut random) = (member.client(), Random::new(random::seed("backup space")));
     for number in 0..10 {
-        let value: Vec<u8> = (0..125_000).flat_map(|_| random.number().to_le_bytes()).collect();
+        let value = random.bytes(1_000_000);
         client.kv.put(kv::put(number.to_string(), value)).await.unwrap();
     }
     let named = |suffix: &str| -> BTreeSet<PathBuf> {

@@ -318,7 +318,7 @@ async fn a_full_scratch_disk_names_the_work_dir() {
     let member = target.member().await;
     let mut random = Random::new(random::seed("full scratch disk"));
     for _ in 0..3 {
-        let value: Vec<u8> = (0..125_000).flat_map(|_| random.number().to_le_bytes()).collect();
+        let value = random.bytes(1_000_000);
         member.client().put_for_sure(kuorum_tests::kv::put("key", value)).await;
     }
     // The disk fills up in the replay of an increment, and then in the import of a full backup.

@@ -33,9 +33,8 @@ fn key(number: usize) -> Bytes {
 /// Every third value compresses well.
 fn value(number: usize, version: u64) -> Bytes {
     let mut random = Random::new(version << 32 | number as u64);
-    let noise =
-        (0..VALUE_BYTES / if version.is_multiple_of(3) { 32 } else { 8 }).flat_map(|_| random.number().to_le_bytes());
-    noise.chain(std::iter::repeat(0)).take(VALUE_BYTES).collect()
+    let noise_bytes = if version.is_multiple_of(3) { VALUE_BYTES / 4 } else { VALUE_BYTES };
+    [random.bytes(noise_bytes), vec![0; VALUE_BYTES - noise_bytes]].concat().into()
 }
 
 impl Versions {

@@ -14,17 +14,12 @@ const KEYS: usize = 8;
 /// How much less than the quota and etcd, or more than both, a member may take, in percent.
 const TOLERANCE: usize = 15;
 
-/// Values that no engine can compress.
-fn value(random: &mut Random) -> Vec<u8> {
-    (0..VALUE_BYTES).map(|_| u8::try_from(random.below(256)).unwrap()).collect()
-}
-
 /// Puts until one is refused. Returns how many were not.
 async fn puts_until_full(client: &mut Client, quota_bytes: usize) -> usize {
     let mut random = Random::new(7);
     for number in 0..2 * quota_bytes / VALUE_BYTES {
         let key = format!("k{}", number % KEYS).into();
-        let put = PutRequest { key, value: value(&mut random).into(), ..PutRequest::default() };
+        let put = PutRequest { key, value: random.bytes(VALUE_BYTES).into(), ..PutRequest::default() };
         if let Err(refusal) = client.kv.put(put).await {
             assert_eq!(refusal.message(), "etcdserver: mvcc: database space exceeded");
             return number;
@@ -87,7 +82,7 @@ async fn space_that_compactions_free_is_used_again_without_a_defragmentation() {
     let mut client = Client::new(&member.endpoint());
     let mut random = Random::new(7);
     for number in 1..=4 * PUTS_UNDER_QUOTA {
-        let put = kv::put("k", value(&mut random));
+        let put = kv::put("k", random.bytes(VALUE_BYTES));
         let revision = client.kv.put(put).await.unwrap().into_inner().header.unwrap().revision;
         if number % (PUTS_UNDER_QUOTA / 4) == 0 {
             client.kv.compact(CompactionRequest { revision, physical: true }).await.unwrap();

@@ -71,9 +71,7 @@ async fn status_tells_when_the_flags_take_over_and_when_a_write_passes_unchecked
         ask(member, &["activate", name, "--force"]).json();
     }
     let mut random = Random::new(1);
-    put(&cluster, 0, "/prod/a", Vec::from_iter((0..1 << 17).flat_map(|_| random.number().to_le_bytes())))
-        .await
-        .unwrap();
+    put(&cluster, 0, "/prod/a", random.bytes(1 << 20)).await.unwrap();
     eventually!(status_of(member).contains("the request passed unchecked"), "{}", status_of(member));
 
     let db_bytes = cluster.client(0).maintenance.status(pb::StatusRequest {}).await.unwrap().into_inner().db_size;

@@ -175,7 +175,7 @@ async fn a_target_in_go_takes_a_backup_and_a_cluster_is_restored_from_it() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[&format!("--plugin-dirs=archive={archive}")]).await;
     let mut random = Random::new(1);
     for number in 0..random::count("KUORUM_TARGET_MIB", 5) {
-        let value = Vec::from_iter((0..1 << 17).flat_map(|_| random.number().to_le_bytes()));
+        let value = random.bytes(1 << 20);
         put(&cluster, 0, &number.to_string(), value).await.unwrap();
     }
     load(&cluster, 0, &file, &["--files=backups=archive", LONG_TIMEOUT]).json();

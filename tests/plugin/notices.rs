@@ -27,7 +27,7 @@ async fn cluster_with(members: usize, home: &Path, server: &str) -> Cluster {
     fs::write(&file, format!("[hook]\nserver = '{server}'\nbearer = 'secret'\ntimeout_seconds = 600")).unwrap();
     let flags = [&format!("--plugin-credentials={}", file.display()), "--quota-backend-bytes=50000000"];
     let (cluster, mut random) = (Cluster::started(&Subject::kuorum(), members, &flags).await, Random::new(1));
-    put(&cluster, 0, "k", Vec::from_iter((0..1 << 17).flat_map(|_| random.number().to_le_bytes()))).await.unwrap();
+    put(&cluster, 0, "k", random.bytes(1 << 20)).await.unwrap();
     cluster
 }
 

@@ -44,7 +44,7 @@ async fn write(mut client: Client, writer: usize, clock: Deadline, acknowledged:
     let (mut ticks, mut random) = (tokio::time::interval(WRITE_INTERVAL), Random::new(writer as u64));
     for number in 0_u64.. {
         ticks.tick().await;
-        let value = Vec::from_iter((0..32).flat_map(|_| random.number().to_le_bytes()));
+        let value = random.bytes(256);
         if let Ok(put) = client.kv.put(kv::put(format!("{writer}/{number}"), value)).await {
             acknowledged.lock().unwrap().insert(put.into_inner().header.unwrap().revision, clock.elapsed());
         }

@@ -22,7 +22,13 @@ impl Random {
 
     /// Bytes that do not compress.
     pub fn bytes(&mut self, count: usize) -> Vec<u8> {
-        std::iter::repeat_with(|| self.number().to_le_bytes()).flatten().take(count).collect()
+        // The suites are not optimized, so an iterator over single bytes would take most of a test's time.
+        let mut bytes = vec![0; count.next_multiple_of(8)];
+        for word in bytes.as_chunks_mut().0 {
+            *word = self.number().to_le_bytes();
+        }
+        bytes.truncate(count);
+        bytes
     }
 
     /// A number below `bound`, which must be at least 1.

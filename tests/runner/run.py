@@ -111,8 +111,10 @@ class Runner:
         environment = self.environment | ({"KUORUM_LIMITS": "small"} if test.limits == "small" else {})
         began, note = time.monotonic(), ""
         with tempfile.TemporaryFile("w+", errors="replace") as log:
+            # With autogroup scheduling, Linux shares the CPU equally between sessions. In one session, other tests would starve
+            # the work that a member does at a low priority, such as a hash or a compilation.
             process = subprocess.Popen(
-                command, cwd=test.directory, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log, process_group=0
+                command, cwd=test.directory, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
             )
             self.running.add(process.pid)
             try:

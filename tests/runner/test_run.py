@@ -26,6 +26,9 @@ class RunnerTest(unittest.TestCase):
         self.assertFalse(passes("echo 'test result: ok. 0 passed; 0 failed; 1 ignored'"))
         self.assertFalse(passes(f"sleep 600; {PASSED}", timeout_seconds=0.1))
 
+    def test_each_test_leads_its_own_session(self) -> None:
+        self.assertTrue(passes(f"[ $(ps -o sid= -p $$) = $$ ] && {PASSED}"))
+
     def test_a_pattern_without_a_test_fails(self) -> None:
         with self.assertRaisesRegex(SystemExit, "renamed"):
             run.matching([], ["renamed"])

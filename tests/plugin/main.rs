@@ -140,7 +140,7 @@ fn load(cluster: &Cluster, asked: usize, component: &std::path::Path, words: &[&
 fn load_script(cluster: &Cluster, asked: usize, text: &str, words: &[&str]) -> Printed {
     let file = cluster.members[asked].home().join("script.js");
     std::fs::write(&file, text).unwrap();
-    load(cluster, asked, &file, &[words, &["--wait=600", "--timeout=15m"], &FAR_DEADLINE].concat())
+    load(cluster, asked, &file, &[words, &["--timeout=15m"], &FAR_DEADLINE].concat())
 }
 
 /// Uploads a file to a member without the command line. Returns its hash.

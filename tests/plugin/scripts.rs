@@ -123,7 +123,7 @@ async fn the_script_of_the_front_page_loads_into_a_running_member_and_refuses_a_
     let script = cluster.members[0].home().join("replicas.js");
     fs::write(&script, front_page_script()).unwrap();
     put(&cluster, 0, "/apps/web", "300").await.unwrap();
-    load(&cluster, 0, &script, &["--wait=600", "--timeout=15m"]).json();
+    load(&cluster, 0, &script, &["--timeout=15m"]).json();
     ask(&cluster.members[0], &["activate", "replicas"]).json();
     put(&cluster, 0, "/apps/web", "3").await.unwrap();
     for value in [b"300".to_vec(), vec![b'3'; 1 << 20], vec![0xff], Vec::new()] {

@@ -34,7 +34,7 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(40);
 type Acknowledged = Arc<Mutex<BTreeMap<i64, Duration>>>;
 
 fn activate(cluster: &Cluster, settings: &[&str]) {
-    load(cluster, 0, PLUGIN.as_ref(), &[settings, &["--wait=600", "--timeout=15m"]].concat()).json();
+    load(cluster, 0, PLUGIN.as_ref(), &[settings, &["--timeout=15m"]].concat()).json();
     ask(&cluster.members[0], &["activate", "backup-s3"]).json();
     assert_eq!(kuorum(&["backup", "now", "--endpoints", &cluster.members[0].endpoint()]).code, 0);
 }

@@ -99,7 +99,12 @@ pub fn run_printed_keys_command(refused: &Printed) -> Printed {
 /// Runs `kuorum plugin` against one member, with JSON output.
 pub fn ask(member: &Member, words: &[&str]) -> Printed {
     let endpoint = member.endpoint();
-    plugin(&[words, &["--endpoints", &endpoint, "--output", "json"]].concat())
+    let mut words = [words, &["--endpoints", &endpoint, "--output", "json"]].concat();
+    // On a busy machine, a compilation may outlast the default wait.
+    if words[0] == "load" && !words.iter().any(|word| word.starts_with("--wait")) {
+        words.push("--wait=600");
+    }
+    plugin(&words)
 }
 
 /// A running `kuorum plugin tail` and its output. It ends when dropped.

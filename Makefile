@@ -54,7 +54,7 @@ KUORUM_PLUGIN_RELOADS ?= 60
 # Our own Go tools in the oracle: a WAL directory reader, a load generator on etcd's client, an image registry, and a
 # generator of certificate chains.
 ORACLE_OWN := walcheck mixedload registry chains
-ORACLE_SOURCES := $(wildcard tests/oracle/*.* tests/oracle/*/*.go)
+ORACLE_SOURCES := $(wildcard tests/tools/oracle/*.* tests/tools/oracle/*/*.go)
 
 .PHONY: builtins builtins-test package package-test chart-test deployment-test lint-scripts webdav-test azure-test console-test kubernetes-rules kubernetes-undo languages-test
 .PHONY: help tail-test test-all long-test sim-test script-test suite-binary advisories
@@ -94,7 +94,7 @@ test: ## the tests that need only Rust and a C compiler
 	$(CARGO) test $(RULES_FLAGS) --no-run
 	@{ $(CARGO_TEST) --no-fail-fast -- --test-threads=$(JOBS) && $(CARGO) test $(RULES_FLAGS); } \
 		2> >(tee $(TARGET)/test.stderr | grep --line-buffered -av '^{"level"' >&2) | tee $(TARGET)/test.log; \
-	status=$$?; awk -v status=$$status -f tests/runner/summary.awk $(TARGET)/test.log && exit $$status
+	status=$$?; awk -v status=$$status -f tests/tools/runner/summary.awk $(TARGET)/test.log && exit $$status
 
 # Cheap checks first; the suites that start processes come last.
 test-all: setup lint alerts script-test oracle compile package-test chart-test console-test sim-test long-test ## the linters and all tests that `test` ignores; installs what they need
@@ -150,23 +150,23 @@ advisories: ## check the dependencies against the RustSec database
 GLIBC_ROOT ?= $(TARGET)/tools/glibc/x86_64-conda-linux-gnu/sysroot
 
 release-test: ## run a release on glibc 2.28 and under qemu-user
-	tests/clients/release.py "$(PACKAGE_DIR)" "$(GLIBC_ROOT)"
+	tests/suites/clients/release.py "$(PACKAGE_DIR)" "$(GLIBC_ROOT)"
 
 ##@ Parts of the tests
 
 # Packages the binary twice, and has each package serve a put.
 package-test: suite-binary ## have each package serve a put
-	KUORUM_BIN=$(KUORUM_BIN) tests/clients/packages.py
+	KUORUM_BIN=$(KUORUM_BIN) tests/suites/clients/packages.py
 
 # Needs no Kubernetes. `make setup` installs helm if it is missing.
 chart-test: ## render the Helm chart, also as a dependency
-	PATH="$$PATH:$(TARGET)/tools" tests/clients/chart.py
+	PATH="$$PATH:$(TARGET)/tools" tests/suites/clients/chart.py
 
 # The console in headless Chromium, against three members. Only some: make console-test CONSOLE='-k login'
 CONSOLE ?=
 
 console-test: suite-binary ## the console in Chromium: CONSOLE='-k login'
-	KUORUM_BIN=$(KUORUM_BIN) $(PYTHON_TOOLS)/python tests/clients/console.py $(CONSOLE)
+	KUORUM_BIN=$(KUORUM_BIN) $(PYTHON_TOOLS)/python tests/suites/clients/console.py $(CONSOLE)
 
 setup: ## install the tools that are missing
 	.ci/setup
@@ -182,7 +182,7 @@ lint: lint-scripts ## all formatters, linters and source rules
 SCRIPTS = $(shell find .ci node plugin-sdk plugins tests -name target -prune -o -type f -print | sort)
 SHELL_SCRIPTS = $(shell grep -lIE '^.!/.*\b(ba)?sh$$' $(filter-out %.rs %.md,$(SCRIPTS)))
 # Each has a module `app`, so each is checked alone.
-PYTHON_PLUGINS := $(wildcard plugin-sdk/python/templates/*) tests/plugin/languages/python tests/plugin/languages/python/schedule
+PYTHON_PLUGINS := $(wildcard plugin-sdk/python/templates/*) tests/suites/plugin/languages/python tests/suites/plugin/languages/python/schedule
 PYTHON_TOOLS := $(TARGET)/tools/python/bin
 NODE_TOOLS := $(TARGET)/tools/node/node_modules
 
@@ -194,12 +194,12 @@ lint-scripts: ## the linters of shell, Python, Go and JavaScript
 	for plugin in $(PYTHON_PLUGINS); do \
 		$(PYTHON_TOOLS)/mypy --cache-dir $(TARGET)/mypy plugin-sdk/python/kuorum_sdk $$plugin/app.py || exit 1; \
 	done
-	! "$$($(GO) env GOROOT)/bin/gofmt" -l plugin-sdk/go tests/plugin/languages/go | grep .
+	! "$$($(GO) env GOROOT)/bin/gofmt" -l plugin-sdk/go tests/suites/plugin/languages/go | grep .
 	cd plugin-sdk/go && $(GO) vet ./...
 	cd node/console && NODE_PATH=$(NODE_TOOLS) $(NODE_TOOLS)/.bin/eslint --max-warnings 0
 	$(NODE_TOOLS)/.bin/tsc --project node/console
 	NODE_PATH=$(NODE_TOOLS) $(NODE_TOOLS)/.bin/eslint --max-warnings 0 --config plugin-sdk/js/eslint.config.cjs \
-		$(filter plugin-sdk/%.js tests/plugin/%.js,$(SCRIPTS))
+		$(filter plugin-sdk/%.js tests/suites/plugin/%.js,$(SCRIPTS))
 	$(NODE_TOOLS)/.bin/tsc --project plugin-sdk/js/jsconfig.json
 
 # Checks the Prometheus alerting rules. `make setup` unpacks promtool if it is not installed.
@@ -223,7 +223,7 @@ RUN_TESTS = $(CARGO_TEST) --tests --no-run --message-format=json-render-diagnost
 	KUORUM_FAULT_ROUNDS=$(KUORUM_FAULT_ROUNDS) KUORUM_PLUGIN_RELOADS=$(KUORUM_PLUGIN_RELOADS) \
 	KUORUM_DAMAGE_ROUNDS=$(KUORUM_DAMAGE_ROUNDS) KUORUM_BACKUP_MOMENTS=$(KUORUM_BACKUP_MOMENTS) \
 	KUORUM_BACKUP_KILLS=$(KUORUM_BACKUP_KILLS) KUORUM_DISK_ROUNDS=$(KUORUM_DISK_ROUNDS) \
-	tests/runner/run.py --jobs $(JOBS) --timeout-minutes $(TEST_TIMEOUT_MINUTES) $(TESTS)
+	tests/tools/runner/run.py --jobs $(JOBS) --timeout-minutes $(TEST_TIMEOUT_MINUTES) $(TESTS)
 
 long-test: compile oracle ## the ignored and the black-box tests, with fresh seeds: TESTS=full_disk
 	$(RUN_TESTS)
@@ -245,7 +245,7 @@ unit: oracle script-test ## only the tests without a server
 	$(CARGO) test $(RULES_FLAGS)
 
 script-test: ## the unit tests in Go and Python
-	python3 -B -m unittest discover -q -s tests/runner
+	python3 -B -m unittest discover -q -s tests/tools/runner
 	cd plugin-sdk/go && $(GO) test ./...
 	for plugin in $(PYTHON_PLUGINS); do PYTHONPATH=plugin-sdk/python python3 -B -m unittest discover -q -s $$plugin || exit 1; done
 
@@ -315,13 +315,13 @@ upgrade-test: compile $(PREVIOUS_BIN) ## a rolling upgrade from a release, and b
 
 # Compares the public interfaces with the previous release's. Only some: make compat COMPAT='flags json'
 compat: compile $(PREVIOUS_BIN) ## compare the public interfaces with a release: COMPAT='flags json'
-	KUORUM_BIN=$(KUORUM_BIN) PREVIOUS=$(PREVIOUS) PREVIOUS_BIN=$(PREVIOUS_BIN) tests/clients/compat.py $(COMPAT)
+	KUORUM_BIN=$(KUORUM_BIN) PREVIOUS=$(PREVIOUS) PREVIOUS_BIN=$(PREVIOUS_BIN) tests/suites/clients/compat.py $(COMPAT)
 
 # The image under kubeadm, and the Helm chart on a real kube-apiserver and controllers: ten minutes. Says what it needs.
 # DEPLOYMENTS chooses among kubeadm, helm and template.
 deployment-test: compile oracle $(PREVIOUS_BIN) ## the image under kubeadm, and the Helm chart
 	KUORUM_BIN=$(KUORUM_BIN) PREVIOUS=$(PREVIOUS) PREVIOUS_BIN=$(PREVIOUS_BIN) PATH=$(ORACLE):$$PATH:$(TARGET)/tools \
-		tests/clients/deployments.py $(DEPLOYMENTS)
+		tests/suites/clients/deployments.py $(DEPLOYMENTS)
 
 $(TARGET)/releases/%/kuorum:
 	mkdir -p $(@D)/source
@@ -387,34 +387,34 @@ microbench: ## the inner loops
 
 # Patroni and PostgreSQL on three members, of which some are killed: two minutes. Says what it needs.
 patroni: compile ## Patroni and PostgreSQL on Kuorum
-	KUORUM_BIN=$(KUORUM_BIN) tests/clients/patroni.py
+	KUORUM_BIN=$(KUORUM_BIN) tests/suites/clients/patroni.py
 
 # Kubernetes on three members whose certificates change and whose leader is killed: two minutes. The first time it builds
 # Kubernetes, which takes half an hour, and sees how etcd does.
 KUBERNETES := $(TARGET)/kubernetes
-KUBERNETES_MODULE := tests/clients/kubernetes
+KUBERNETES_MODULE := tests/suites/clients/kubernetes
 KUBERNETES_VERSION = $(shell cd $(KUBERNETES_MODULE) && $(GO) list -m -f '{{.Version}}' k8s.io/kubernetes)
 # Without these linker settings the binaries report version 0.
 KUBERNETES_FACTS = gitVersion=$(KUBERNETES_VERSION) gitMajor=$(word 1,$(subst ., ,$(KUBERNETES_VERSION:v%=%))) \
 	gitMinor=$(word 2,$(subst ., ,$(KUBERNETES_VERSION)))
 
 kubernetes: compile $(KUBERNETES)/etcd.json ## Kubernetes on Kuorum
-	KUORUM_BIN=$(KUORUM_BIN) tests/clients/kubernetes.py $(KUBERNETES)
+	KUORUM_BIN=$(KUORUM_BIN) tests/suites/clients/kubernetes.py $(KUBERNETES)
 
 # The manual's rules for Kubernetes objects, under a kube-apiserver: a minute. Says what it needs.
 kubernetes-rules: compile ## the manual's CEL rules under a kube-apiserver
-	KUORUM_BIN=$(KUORUM_BIN) tests/clients/kubernetes_rules.py
+	KUORUM_BIN=$(KUORUM_BIN) tests/suites/clients/kubernetes_rules.py
 
 # A deleted namespace returns from the backups, and must outlast five minutes of controllers: seven minutes. Says what it needs.
 kubernetes-undo: compile ## restore a deleted namespace under a kube-apiserver and its controllers
-	KUORUM_BIN=$(KUORUM_BIN) tests/clients/kubernetes_undo.py
+	KUORUM_BIN=$(KUORUM_BIN) tests/suites/clients/kubernetes_undo.py
 
 # Kubernetes starts on three etcd members, which Kuorum follows and takes over.
 kubernetes-takeover: build $(KUBERNETES)/kubeadm $(ORACLE)/etcd ## take over the etcd of a running Kubernetes
-	KUORUM_BIN=$(TARGET)/$(PROFILE_DIR)/kuorum tests/clients/kubernetes.py $(KUBERNETES) --take-over $(ORACLE)/etcd
+	KUORUM_BIN=$(TARGET)/$(PROFILE_DIR)/kuorum tests/suites/clients/kubernetes.py $(KUBERNETES) --take-over $(ORACLE)/etcd
 
 $(KUBERNETES)/etcd.json: $(KUBERNETES)/kubeadm $(ORACLE)/etcd
-	tests/clients/kubernetes.py $(KUBERNETES) --etcd $(ORACLE)/etcd
+	tests/suites/clients/kubernetes.py $(KUBERNETES) --etcd $(ORACLE)/etcd
 
 $(KUBERNETES)/kubeadm: $(KUBERNETES_MODULE)/go.mod $(KUBERNETES_MODULE)/go.sum | go-present
 	mkdir -p $(KUBERNETES)
@@ -423,24 +423,24 @@ $(KUBERNETES)/kubeadm: $(KUBERNETES_MODULE)/go.mod $(KUBERNETES_MODULE)/go.sum |
 
 # The client libraries' own test suites: four minutes. Says what it needs.
 client-libraries: compile oracle ## the test suites of client libraries
-	KUORUM_BIN=$(KUORUM_BIN) PATH=$(ORACLE):$$PATH tests/clients/libraries.py $(TARGET)/clients
+	KUORUM_BIN=$(KUORUM_BIN) PATH=$(ORACLE):$$PATH tests/suites/clients/libraries.py $(TARGET)/clients
 
 oracle: $(ORACLE)/etcd $(ORACLE)/etcdctl $(ORACLE)/etcdutl $(ORACLE)/versitygw $(ORACLE_OWN:%=$(ORACLE)/%) ## build etcd, its tools and an S3 server
 
-GO_BUILD = cd tests/oracle && CGO_ENABLED=0 $(GO) build -trimpath -buildvcs=false -o $@
+GO_BUILD = cd tests/tools/oracle && CGO_ENABLED=0 $(GO) build -trimpath -buildvcs=false -o $@
 
-$(ORACLE)/etcd: tests/oracle/go.mod tests/oracle/go.sum | go-present
+$(ORACLE)/etcd: tests/tools/oracle/go.mod tests/tools/oracle/go.sum | go-present
 	$(GO_BUILD) go.etcd.io/etcd/server/v3
 
-$(ORACLE)/etcdctl: tests/oracle/go.mod tests/oracle/go.sum | go-present
+$(ORACLE)/etcdctl: tests/tools/oracle/go.mod tests/tools/oracle/go.sum | go-present
 	$(GO_BUILD) go.etcd.io/etcd/etcdctl/v3
 
-$(ORACLE)/etcdutl: tests/oracle/go.mod tests/oracle/go.sum | go-present
+$(ORACLE)/etcdutl: tests/tools/oracle/go.mod tests/tools/oracle/go.sum | go-present
 	$(GO_BUILD) go.etcd.io/etcd/etcdutl/v3
 
 # An S3-compatible server for backup target plugins. It has its own Go module, so that etcd's does not share its dependencies.
-$(ORACLE)/versitygw: tests/oracle/s3/go.mod tests/oracle/s3/go.sum | go-present
-	cd tests/oracle/s3 && CGO_ENABLED=0 $(GO) build -trimpath -buildvcs=false -o $@ github.com/versity/versitygw/cmd/versitygw
+$(ORACLE)/versitygw: tests/tools/oracle/s3/go.mod tests/tools/oracle/s3/go.sum | go-present
+	cd tests/tools/oracle/s3 && CGO_ENABLED=0 $(GO) build -trimpath -buildvcs=false -o $@ github.com/versity/versitygw/cmd/versitygw
 
 $(ORACLE_OWN:%=$(ORACLE)/%): $(ORACLE)/%: $(ORACLE_SOURCES) | go-present
 	$(GO_BUILD) ./$*
@@ -448,7 +448,7 @@ $(ORACLE_OWN:%=$(ORACLE)/%): $(ORACLE)/%: $(ORACLE_SOURCES) | go-present
 go-present: ## check that Go is new enough
 	@command -v $(GO) >/dev/null || { \
 		echo "Go $(GO_MIN) or newer is needed to build the etcd the suites compare with: no '$(GO)' on PATH; run make setup" >&2; exit 1; }
-	@have=$$(cd tests/oracle && $(GO) env GOVERSION 2>/dev/null | sed 's/^go//'); \
+	@have=$$(cd tests/tools/oracle && $(GO) env GOVERSION 2>/dev/null | sed 's/^go//'); \
 	oldest=$$(printf '%s\n%s\n' "$(GO_MIN)" "$$have" | sort -V | head -n 1); \
 	[ -n "$$have" ] && [ "$$oldest" = "$(GO_MIN)" ] || { \
 		echo "Go $(GO_MIN) or newer is needed to build the etcd the suites compare with: '$(GO)' is $$($(GO) version); run make setup" >&2; exit 1; }

@@ -5,7 +5,7 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 
-/// The same size as in the comparison with etcd (`tests/bench`).
+/// The same size as in the comparison with etcd (`tests/tools/bench`).
 pub(crate) const VALUE_BYTES: usize = 256;
 
 /// The prefix of all keys.

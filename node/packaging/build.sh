@@ -119,7 +119,7 @@ make_deb() {
 # Builds etcd's own tools at the version that the suites use, and adds the licence of each module that is linked into them.
 stage_etcd_tools() ( # stage_etcd_tools DIRECTORY
   local licences=$1/usr/share/doc/etcd-tools tools=(go.etcd.io/etcd/etcd{ctl,utl}/v3) modules module source
-  cd "$root/tests/oracle"
+  cd "$root/tests/tools/oracle"
   export CGO_ENABLED=0 GOARCH=$architecture
   "$GO" build -trimpath -buildvcs=false -ldflags=-s -o "$1/usr/local/bin/" "${tools[@]}"
   modules=$("$GO" list -deps -f '{{with .Module}}{{.Path}} {{.Dir}}{{end}}' "${tools[@]}" | sort -u)

@@ -1,4 +1,4 @@
-//! Kuorum's WAL and etcd's WAL package read each other's segments. The oracle is `tests/oracle/walcheck`, which
+//! Kuorum's WAL and etcd's WAL package read each other's segments. The oracle is `tests/tools/oracle/walcheck`, which
 //! `make oracle` builds.
 
 #![expect(clippy::unwrap_used, reason = "a test stops at the first thing that fails")]

@@ -1,4 +1,4 @@
-//! The requests that the plugin makes, and what it says when they are refused. `tests/plugin` of the workspace has Azurite.
+//! The requests that the plugin makes, and what it says when they are refused. `tests/suites/plugin` has Azurite.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;

@@ -8,7 +8,7 @@
 //! <data-dir>/member/...            the files of `Marker`
 //! ```
 //!
-//! Only `removal` deletes anything. `tests/tidy` enforces that.
+//! Only `removal` deletes anything. `tests/suites/tidy` enforces that.
 
 pub mod current;
 pub mod fence;

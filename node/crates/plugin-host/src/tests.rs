@@ -175,7 +175,7 @@ fn a_plugin_decides_about_the_quota() {
 #[test]
 fn kinds_are_known_before_compiling() {
     let golden = |name: &str| {
-        let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../tests/golden");
+        let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../tests/data/golden");
         PluginScope::of(&std::fs::read(format!("{directory}/{name}.wasm")).unwrap()).unwrap()
     };
     for (name, kind) in [

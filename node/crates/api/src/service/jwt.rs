@@ -311,8 +311,8 @@ mod tests {
         macro_rules! pair {
             ($name:literal) => {
                 [
-                    include_str!(concat!("../../../../../tests/wire/keys/", $name, ".pem")),
-                    include_str!(concat!("../../../../../tests/wire/keys/", $name, ".pub")),
+                    include_str!(concat!("../../../../../tests/suites/wire/keys/", $name, ".pem")),
+                    include_str!(concat!("../../../../../tests/suites/wire/keys/", $name, ".pub")),
                 ]
                 .map(saved)
             };

@@ -1,4 +1,5 @@
-//! Builds directories from fake files, and checks where the files end up. `tests/cluster` does the same with real data.
+//! Builds directories from fake files, and checks where the files end up. `tests/suites/cluster` does the same with
+//! real data.
 
 use std::collections::BTreeMap;
 

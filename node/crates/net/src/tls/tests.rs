@@ -96,7 +96,7 @@ impl TestCa {
 }
 
 fn fixture(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/wire/keys").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/suites/wire/keys").join(name)
 }
 
 fn write(dir: &Path, name: &str, contents: impl AsRef<[u8]>) -> PathBuf {

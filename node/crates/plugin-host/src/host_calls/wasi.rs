@@ -276,7 +276,7 @@ mod tests {
     #[test]
     fn only_a_target_gets_other_numbers_in_each_instance() {
         let (test, guard) = (TestHost::new(), TestPlugin::new("guard"));
-        let component = include_bytes!("../../../../../tests/golden/tiny-backup-target.wasm").to_vec().into();
+        let component = include_bytes!("../../../../../tests/data/golden/tiny-backup-target.wasm").to_vec().into();
         let target = test.host.prepare(&PluginSource { component, config: "{}".into(), ..guard.revision() }).unwrap();
         let guard = test.prepare(&guard).unwrap();
         for (plugin, kind, differs) in [

@@ -1,4 +1,5 @@
-//! The models of the load and the store. `tests/plugin/simulated.rs` runs plugins, and compares with a real member.
+//! The models of the load and the store. `tests/suites/plugin/simulated.rs` runs plugins, and compares with a real
+//! member.
 
 use kuorum_proto::kuorum::v1::PrefixLimit;
 use kuorum_state::policy::backup::BuiltinBackupSchedule;

@@ -1,4 +1,5 @@
-//! Chain verification in both directions, with its messages. `tests/wire/chains.rs` compares many more cases with etcd.
+//! Chain verification in both directions, with its messages. `tests/suites/wire/chains.rs` compares many more cases
+//! with etcd.
 
 use rcgen::{CustomExtension, GeneralSubtree, Issuer, NameConstraints};
 

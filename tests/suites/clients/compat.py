@@ -1,0 +1,368 @@
+#!/usr/bin/env python3
+"""Checks that what was written against the previous release still works: compat.py [PART]...
+
+Compares this tree and KUORUM_BIN with the commit PREVIOUS and its binary PREVIOUS_BIN. Version numbers excuse nothing.
+Each part lists facts about a release, such as "this flag has that default". Every fact of the previous release must still hold.
+cargo-semver-checks and buf add their rules.
+"""
+
+import functools
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import urllib.request
+from collections import UserDict
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from kuorum import Cluster
+
+WORKSPACE = Path(__file__).resolve().parents[3]
+TARGET = Path(os.environ.get("CARGO_TARGET_DIR", WORKSPACE / "target")).resolve()
+BUF = ("npx", "--yes", f"--cache={TARGET}/tools/npx", "@bufbuild/buf@1.76.0")
+# It must know the rustdoc format of the compiler.
+SEMVER_CHECKS = TARGET / "tools/cargo/bin/cargo-semver-checks"
+INSTALL = f"cargo install --debug --locked --root {TARGET}/tools/cargo cargo-semver-checks@0.51.0"
+CRATES = ("kuorum", "kuorum_plugin_sdk")
+# The keys under which rustdoc has the ids of items.
+ID_KEYS = {"id", "root", "items", "impls", "fields", "variants", "implementations", "tuple"}
+# Rustdoc lists these, but no program on stable Rust can name them.
+UNSTABLE_TRAITS = {"Freeze", "UnsafeUnpin", "TrivialClone"}
+
+# These run in order, beside one member. Those that end in "json" have their fields compared.
+SESSION = """
+plugin builtins --output json
+plugin new demo --kind admission --output json
+plugin sdk --path demo --output json
+plugin test golden/c-guard.wasm --output json
+plugin bench golden/c-guard.wasm --output json
+plugin simulate golden/tiny-compaction.wasm --config-json {"revisions":100} --for 1h --writes-per-second 10 --output json
+plugin replay recording --new golden/tiny-admission.wasm --config-json {"value_bytes_max":0} --output json
+plugin load golden/c-guard.wasm --output json
+plugin shadow c-guard --output json
+plugin activate c-guard --output json
+plugin configure c-guard --config-json {"second":true} --output json
+plugin list --output json
+plugin inspect c-guard --output json
+plugin export c-guard --out exported.wasm --output json
+plugin record --out recorded --for 1s --output json
+plugin rollback c-guard --output json
+plugin off c-guard --output json
+plugin remove c-guard --output json
+plugin apply --file policies.toml --dry-run --output json
+plugin apply --file policies.toml --output json
+quota set 64MiB --output json
+quota show --prefix /a/ --output json
+quota reset --output json
+backup now --full --output json
+backup list --output json
+backup list backups --output json
+backup verify backups --output json
+backup restore --from backups --data-dir from-backups --write-out json
+snapshot save snapshot.db
+snapshot status snapshot.db --write-out json
+snapshot verify snapshot.db --write-out json
+snapshot restore snapshot.db --data-dir from-snapshot --write-out json
+upgrade status --output json
+upgrade finalize --output json
+top --output json
+check disk . --duration 1 --output json
+status --output json
+"""
+POLICIES = 'quota = "1GiB"\n[plugins.c-guard]\ncomponent = "golden/c-guard.wasm"\nmode = "enforce"\n'
+
+
+class Release(NamedTuple):
+    # A temporary copy of the sources, which also takes the files of the check.
+    tree: Path
+    binary: Path
+
+
+def run(*command: str | Path, **options: Any) -> str:
+    """The output of a command that must succeed."""
+    done = subprocess.run(command, text=True, capture_output=True, check=False, **options)
+    if done.returncode != 0:
+        sys.exit(f"FAILED: {' '.join(map(str, command))}\n{done.stdout}{done.stderr}")
+    return str(done.stdout)
+
+
+def rustdoc(tree: Path) -> dict[str, Any]:
+    """Rustdoc's JSON of the public crates, and of those that they re-export from."""
+    # Cargo takes both trees for the same one, and would keep the other's results if these files were older.
+    for path in tree.rglob("*"):
+        os.utime(path, follow_symlinks=False)
+    inner = sorted(set(re.findall(r"pub use (kuorum_\w+)", (tree / "node/src/lib.rs").read_text())))
+    packages = [f"--package={crate.replace('_', '-')}" for crate in (*CRATES, *inner)]
+    options = "-Zunstable-options --output-format=json --document-private-items --document-hidden-items --cap-lints=allow"
+    environment = os.environ | {"RUSTC_BOOTSTRAP": "1", "RUSTDOCFLAGS": options, "CARGO_PROFILE_DEV_OPT_LEVEL": "0"}
+    build = TARGET / "compat/build"
+    run("cargo", "doc", "--lib", "--no-deps", "--no-default-features", "--target-dir", build, *packages, cwd=tree, env=environment)
+    return {crate: json.loads((build / f"doc/{crate}.json").read_text()) for crate in (*CRATES, *inner)}
+
+
+def link(docs: dict[str, Any]) -> dict[str, Any]:
+    """Gives each public crate the items of all crates, so that a re-export leads to its definition."""
+    ids: dict[Any, int] = {}
+
+    def renumber(crate: str, value: Any, key: str = "id") -> Any:
+        if isinstance(value, dict):
+            return {key: renumber(crate, inner, key) for key, inner in value.items()}
+        if isinstance(value, list):
+            return [renumber(crate, inner, key) for inner in value]
+        if not isinstance(value, int) or key not in ID_KEYS:
+            return value
+        known = docs[crate]["paths"].get(str(value))
+        return ids.setdefault((known["kind"], *known["path"]) if known else (crate, value), len(ids))
+
+    # Few items are public, and renumbering all of them takes a minute.
+    class Index(UserDict[int, Any]):
+        def __getitem__(self, number: int) -> Any:
+            return renumber(*self.data[number])
+
+    index, paths = Index(), {}
+    for crate, doc in docs.items():
+        index |= {renumber(crate, item["id"]): (crate, item) for item in doc["index"].values()}
+        for number, path in doc["paths"].items():
+            paths[renumber(crate, int(number))] = path
+    return {crate: {"root": renumber(crate, docs[crate]["root"]), "index": index, "paths": paths} for crate in CRATES}
+
+
+def is_public(item: Any) -> bool:
+    return item["visibility"] in ("public", "default") and "doc(hidden)" not in str(item["attrs"])
+
+
+def has_default(item: Any) -> bool:
+    ((kind, inner),) = item["inner"].items()
+    return bool(inner[{"function": "has_body", "assoc_const": "value", "assoc_type": "type"}[kind]])
+
+
+def exports(index: Any, module: int, path: str) -> Iterator[tuple[str, int]]:
+    for item in filter(is_public, map(index.get, index[module]["inner"]["module"]["items"])):
+        named = item["inner"].get("use", item)
+        if named["id"] not in index:
+            sys.exit(f"FAILED: {path}::{named['name']} comes from a crate that is not compared")
+        if "module" in index[named["id"]]["inner"]:
+            yield from exports(index, named["id"], path if named.get("is_glob") else f"{path}::{named['name']}")
+        else:
+            yield f"{path}::{named['name']}", named["id"]
+
+
+def signatures(crate: str, doc: Any) -> Iterator[str]:
+    """The exported items, and the types that they mention. cargo-semver-checks sees neither types nor items of other crates."""
+    index, reached = doc["index"], sorted(exports(doc["index"], doc["root"], crate))
+    names = {number: path.split("::")[-1] for path, number in reached}
+
+    def show(value: Any) -> str:
+        if isinstance(value, list):
+            return f"({', '.join(map(show, value))})"
+        if not isinstance(value, dict):
+            return str(value)
+        if "id" not in value:
+            return " ".join(f"{key} {show(inner)}" for key, inner in value.items() if inner)
+        number, (origin, *_, name) = value["id"], doc["paths"][value["id"]]["path"]
+        if number not in index and origin.startswith("kuorum"):
+            sys.exit(f"FAILED: a public item mentions {name} of {origin}, which is not compared")
+        if number in index and number not in names:
+            names[number] = name
+            reached.append((name, number))
+        return f"{names.get(number, name)} {show(value['args'] or '')}".strip()
+
+    def describe(path: str, item: Any) -> Iterator[str]:
+        ((kind, inner),) = item["inner"].items()
+        if kind == "function":
+            inputs = [each for _, each in inner["sig"]["inputs"]]
+            yield f"{path}{show(inputs)} -> {show(inner['sig']['output'])} {show(inner['generics'])}"
+            yield f"{path} has {show(inner['header'] | {'is_const': False})}"
+            if inner["header"]["is_const"]:
+                yield f"{path} is const"
+        elif kind == "impl" and inner["trait"]:
+            is_internal = inner["trait"]["id"] in index and inner["trait"]["id"] not in names
+            if not (is_internal or inner["is_negative"] or inner["blanket_impl"] or inner["trait"]["path"] in UNSTABLE_TRAITS):
+                types = [index[number]["inner"].get("assoc_type") for number in inner["items"]]
+                yield f"{path}: {show(inner['for'])} implements {show(inner['trait'])} {show(list(filter(None, types)))}"
+        elif kind in ("struct", "enum", "variant", "trait", "impl"):
+            # The ids of the fields are the only numbers in a "kind", whatever its shape.
+            fields = [index[int(number)] for number in re.findall(r"\d+", str(inner.get("variants") or inner.get("kind")))]
+            yield f"{path} {show(inner.get('generics', ''))}".strip()
+            if kind == "trait":
+                required = [each["name"] for each in map(index.get, inner["items"]) if not has_default(each)]
+                yield f"{path} demands only {sorted(required)} {show(inner['bounds'])}, dyn: {inner['is_dyn_compatible']}"
+            # Literals and patterns list all fields or variants.
+            if kind not in ("trait", "impl") and all(map(is_public, fields)) and "non_exhaustive" not in item["attrs"]:
+                yield f"{path} has only {', '.join(sorted(field['name'] for field in fields))}"
+            for member in filter(is_public, [*fields, *map(index.get, inner.get("items", []) + inner.get("impls", []))]):
+                yield from describe(f"{path}::{member['name']}" if member["name"] else path, member)
+        else:
+            yield f"{path}!" if kind == "macro" else f"{path}: {show(inner.get('type', inner))}"
+
+    for path, number in reached:
+        yield from (re.sub("resolved_path |primitive |angle_bracketed args ", "", fact) for fact in describe(path, index[number]))
+
+
+def rust(release: Release) -> Iterator[str]:
+    docs = rustdoc(release.tree)
+    (release.tree / "sdk.json").write_text(json.dumps(docs["kuorum_plugin_sdk"]))
+    for crate, doc in link(docs).items():
+        yield from signatures(crate, doc)
+
+
+def protobuf(release: Release) -> Iterator[str]:
+    yield from run(*BUF, "ls-files", cwd=release.tree / "proto/proto").split()
+
+
+def wit(release: Release) -> Iterator[str]:
+    """Each declaration with its scope. A type is one fact, because the component model has no subtyping."""
+    text = "".join(path.read_text() for path in sorted(release.tree.glob("plugin-sdk/wit/*.wit")))
+    text = " ".join(re.findall(r"[\w%@-]+|\S", re.sub("//.*", "", text))).replace(", }", "}")
+    scope: list[str] = []
+    demanded: dict[str, list[str]] = {}
+    for declaration in re.findall(r"(?:record|variant|enum|flags) [^}]*}|use [^;]*;|}|\S[^{;]*[{;]", text):
+        if declaration.endswith("{"):
+            scope.append(declaration)
+        elif declaration == "}":
+            scope.pop()
+        elif not declaration.startswith("use "):
+            yield " ".join([*scope, declaration])
+            is_exported = scope and f"export {scope[0].split()[1]} ;" in text
+            if declaration.startswith(("export ", "include ")) or (is_exported and "func (" in declaration):
+                demanded.setdefault(scope[0], []).append(declaration.split(" :")[0])
+    # An existing plugin would lack a new export.
+    yield from (f"{where} demands only {sorted(what)}" for where, what in demanded.items())
+
+
+def flags(release: Release) -> Iterator[str]:
+    text = run(release.binary, "--help")
+    yield from re.findall(r"^  (--\S+ '.*')$", text, re.M)
+    yield from (f"gate {name}={default}" for name, default in re.findall(r"(\w+)=true\|false \(.*?default=(\w+)", text))
+
+
+def commands(release: Release, *words: str) -> Iterator[str]:
+    text, command = run(release.binary, "help", *words), " ".join(("kuorum", *words))
+    required = re.sub(r"\[.*?\]", "", text.splitlines()[0])
+    yield f"{command} requires {required.count('<')} arguments"
+    position = 0
+    for entry in re.split(r"\n(?= {2,6}[-<\[])", text)[1:]:
+        head = re.split("  |\n", entry.strip())[0]
+        position += not head.startswith("-")
+        for name in re.findall(r"(?<!\S)-[\w-]+", head) or [f"argument {position}"]:
+            yield f"{command} {name}{' VALUE' if ' <' in head else ''}"
+            yield from (f"{command} {name} {default}" for default in re.findall(r"\[default: .*?\]", entry))
+            values = "".join(re.findall(r"\[possible values: (.*?)\]", entry)).replace(",", "").split()
+            yield from (f"{command} {name}={value}" for value in values + re.findall(r"^ +- ([\w-]+)", entry, re.M))
+    for word in re.findall(r"^  (\S+)", text.partition("\nCommands:\n")[2].split("\n\n")[0], re.M):
+        yield from commands(release, *words, word)
+
+
+@functools.cache
+def session(release: Release) -> tuple[dict[str, str], str]:
+    """The output of each command of SESSION, and the member's metrics after them."""
+    home = release.tree / "session"
+    (home / "backups").mkdir(parents=True)
+    (home / "golden").symlink_to(WORKSPACE / "tests/data/golden")
+    (home / "policies.toml").write_text(POLICIES)
+    run("tar", "-xzf", "golden/releases/level-3/recording.tar.gz", cwd=home)
+    os.environ["KUORUM_BIN"] = str(release.binary)
+    cluster = Cluster(home, 1, flags=[f"--backup-dir={home}/backups", "--metrics=extensive"])
+    address = os.environ["KUORUM_ENDPOINTS"] = f"127.0.0.1:{cluster.ports[0]}"
+    outputs = {}
+    for line in SESSION.strip().splitlines():
+        cluster.ask(0, "kv/put", key="L2EvYi9j", value="MQ==")  # /a/b/c=1
+        if line.startswith("status"):
+            member = cluster.ask(0, "maintenance/status")["header"]["member_id"]
+            cluster.ask(0, "maintenance/alarm", action="ACTIVATE", alarm="NOSPACE", memberID=member)
+        # The exit code 1 may be a finding, such as that alarm.
+        done = subprocess.run([release.binary, *line.split()], cwd=home, text=True, capture_output=True, check=False)
+        if line.endswith("json"):
+            outputs[line] = done.stdout.strip() or sys.exit(f"FAILED: {release.binary} {line}\n{done.stderr}")
+    with urllib.request.urlopen(f"http://{address}/metrics", timeout=10) as response:
+        scraped = response.read().decode()
+    cluster.stop()
+    return outputs, scraped
+
+
+def json_fields(release: Release) -> Iterator[str]:
+    def fields(path: str, value: Any) -> Iterator[str]:
+        yield path
+        if value is not None:
+            yield f"{path} is {type(value).__name__}"
+        if isinstance(value, dict):
+            yield from (fact for key in value for fact in fields(f"{path}.{key}", value[key]))
+        if isinstance(value, list):
+            yield from (fact for inner in value for fact in fields(f"{path}[]", inner))
+
+    for line, text in session(release)[0].items():
+        while text:
+            value, end = json.JSONDecoder().raw_decode(text)
+            yield from fields(f"{line}: ", value)
+            text = text[end:].lstrip()
+
+
+def metrics(release: Release) -> Iterator[str]:
+    """The reference has the metrics that appear on first use, and a unit test keeps it true. A member adds the buckets."""
+    reference, scraped = (release.tree / "node/docs/reference/metrics.md").read_text(), session(release)[1]
+    for name, kind, labels in re.findall(r"^\| `(\w+)` \| (\w+) \|(.*?)\|", reference, re.M):
+        yield f"{name} is a {kind}"
+        yield from (f"{name} has the label {label}" for label in re.findall(r"\w+", labels))
+    yield from (f"served: {metric}" for metric in re.findall("^# TYPE (.*)", scraped, re.M))
+    yield from (f"served: {name} {bound}" for name, bound in re.findall(r'^(\w+_bucket)\{.*\b(le=".*?")', scraped, re.M))
+
+
+def tool_commands(part: str, old: Path, new: Path) -> Iterator[list[str | Path]]:
+    if part == "protobuf":
+        yield [*BUF, "breaking", new / "proto/proto", "--against", old / "proto/proto"]
+    if part == "rust":
+        files = [f"--baseline-rustdoc={old}/sdk.json", f"--current-rustdoc={new}/sdk.json"]
+        yield [SEMVER_CHECKS, "semver-checks", "--release-type=minor", *files]
+
+
+# Each part with facts that every release has. Without one of them, the part has failed to read its input.
+PARTS: dict[str, Any] = {
+    "protobuf": (protobuf, ["kuorum/v1/plugins.proto"]),
+    "wit": (wit, ["interface admission { demands only ['check']"]),
+    "flags": (flags, ["--name 'default'", "gate AllAlpha=false"]),
+    "commands": (commands, ["kuorum plugin load --output=json"]),
+    "json": (json_fields, ["plugin list --output json: .policy_epoch is int"]),
+    "metrics": (metrics, ["etcd_server_has_leader is a gauge", "served: etcd_server_has_leader gauge"]),
+    "rust": (rust, ["kuorum::config::RestoreConfig::skip_hash_check: bool", "kuorum_plugin_sdk::Plugin"]),
+}
+
+
+def holds(part: str, old: Release, new: Release) -> bool:
+    facts, known = PARTS[part]
+    promised = set(facts(old))
+    breaks = [f"not found in the previous release: {fact}" for fact in known if fact not in promised]
+    breaks += [f"no longer holds: {fact}" for fact in sorted(promised - set(facts(new)))]
+    codes = [subprocess.call(command) for command in tool_commands(part, old.tree, new.tree)]
+    is_kept = not breaks and not any(codes)
+    print(f"{part}: {'ok' if is_kept else 'FAILED'}, {len(promised)} facts", *breaks, sep="\n  ", flush=True)
+    return is_kept
+
+
+def main(scratch: Path) -> None:
+    parts = sys.argv[1:] or list(PARTS)
+    if set(parts) - PARTS.keys() or {"PREVIOUS", "PREVIOUS_BIN", "KUORUM_BIN"} - os.environ.keys():
+        sys.exit(f"{__doc__}\nThe parts: {' '.join(PARTS)}")
+    old = Release(scratch / "previous", Path(os.environ["PREVIOUS_BIN"]).resolve())
+    new = Release(scratch / "current", Path(os.environ["KUORUM_BIN"]).resolve())
+    if "rust" in parts and not SEMVER_CHECKS.exists():
+        sys.exit(f"cargo-semver-checks is missing: run {INSTALL}")
+    if old.binary.samefile(new.binary):
+        sys.exit("FAILED: PREVIOUS_BIN and KUORUM_BIN are the same file")
+    run("git", "archive", "--prefix=previous/", "--output", scratch / "previous.tar", os.environ["PREVIOUS"], cwd=WORKSPACE)
+    run("tar", "-xf", "previous.tar", cwd=scratch)
+    for name in run("git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", cwd=WORKSPACE).split("\0"):
+        if (WORKSPACE / name).is_file():
+            (new.tree / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(WORKSPACE / name, new.tree / name)
+    if broken := [part for part in parts if not holds(part, old, new)]:
+        sys.exit(f"FAILED: {', '.join(broken)}")
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as directory:
+        main(Path(directory))

@@ -1,0 +1,105 @@
+#!/usr/bin/env python3
+"""Usage: release.py PACKAGES ROOT
+
+Checks the packages of `make release`. The amd64 members run in a copy of ROOT/lib64, which has glibc 2.28. The arm64 member runs
+under qemu-user, on the glibc of its image.
+"""
+
+import filecmp
+import os
+import shutil
+import sys
+import tempfile
+from pathlib import Path
+from urllib.error import HTTPError
+
+from kuorum import Cluster, wait_for
+from packages import WORKSPACE, check_deb, check_image, check_tarball, only, run, unpack_image
+
+# One of each kind of part that the binary has.
+PARTS = ["tokio", "boon", "quickjs", "wasi-libc", "jemalloc", "rust-std", "preact"]
+# A member compiles plugins in a child, /proc/self/exe. So the root needs /proc, and qemu needs binfmt_misc, of which a user
+# namespace has its own since Linux 6.7. The data directories have the same relative paths in the root and outside.
+MEMBER = r"""#!/bin/sh
+[ "$1" = "--name=$ARM64_MEMBER" ] || exec unshare --map-root-user --pid --fork --root=. --mount-proc /bin/kuorum "$@"
+# qemu 7 takes memory for each reserved page, and the pooling allocator reserves 8 TiB. Within 64 GiB the member does without it.
+ulimit -v 67108864
+exec unshare --map-root-user --mount sh -ec '
+  mount -t binfmt_misc none proc
+  printf %s ":arm64:M:18:\xb7\x00::$PWD/qemu:" >proc/register
+  exec ./qemu "$PWD/../arm64/bin/kuorum" "$@"' sh "$@"
+"""
+
+
+def unpack(packages: Path, number: int, architecture: str) -> None:
+    """Unpacks the tarball into the directory `architecture`, and compares the .deb and the image with it."""
+    prefix, deb = Path(architecture), Path(f"deb-{architecture}")
+    prefix.mkdir()
+    run("tar", "-xf", only(packages, f"*-{architecture}.tar.gz"), "-C", prefix, "--strip-components=1")
+    run("dpkg-deb", "--extract", only(packages, f"*_{architecture}.deb"), deb)
+    image = unpack_image(packages, Path(f"image-{architecture}"), number)
+    assert all(filecmp.cmp(prefix / "bin/kuorum", other / "bin/kuorum", shallow=False) for other in [deb / "usr", image / "usr/local"])
+    for root in [prefix, deb / "usr", image / "usr"]:
+        for name in ["THIRD-PARTY-NOTICES", "sbom.cdx.json"]:
+            text = (root / "share/doc/kuorum" / name).read_text()
+            assert all(part in text for part in PARTS), f"{name} in {root} lacks a part"
+            assert "/.cargo/" not in text and "/tmp/" not in text, f"{name} has a path of the build machine"
+    print(f"ok: the packages for {architecture} have one binary, the notices and the SBOM")
+
+
+def put(cluster: Cluster, number: int, value: str) -> str:
+    """Returns "ok", or the reason of the failure."""
+    try:
+        cluster.ask(number, "kv/put", key="YQ==", value=value)
+    except OSError as error:
+        return error.read().decode() if isinstance(error, HTTPError) else str(error)
+    return "ok"
+
+
+def check_members(cluster: Cluster) -> None:
+    wait_for("each member serves a put", lambda: all(put(cluster, number, "Yg==") == "ok" for number in range(3)), 120)
+    wait_for("each enforces the plugin", lambda: all("longer than" in put(cluster, number, "AAAA" * 400) for number in range(3)), 120)
+    assert all(cluster.ask(number, "kv/range", key="YQ==", revision=2)["kvs"][0]["value"] == "Yw==" for number in range(3))
+    assert len({cluster.ask(number, "maintenance/hashkv", revision=5)["hash"] for number in range(3)}) == 1
+    cluster.stop()
+
+
+def check_cluster() -> None:
+    os.environ.update(KUORUM_BIN="./member", ARM64_MEMBER="n0")
+    cluster = Cluster(".", 3)
+    assert put(cluster, 0, "Yw==") == "ok"
+    for arguments in [["load", f"{WORKSPACE}/tests/data/golden/c-guard.wasm", "--wait=180", "--deadline-ms=1000"], ["activate", "c-guard"]]:
+        run("bin/kuorum", "plugin", *arguments, f"--endpoints=127.0.0.1:{cluster.ports[1]}")
+    check_members(cluster)
+    print("ok: one arm64 and two amd64 members form a cluster, and each compiles a plugin")
+    os.environ["ARM64_MEMBER"] = "n1"
+    for member in cluster.members:
+        member.start()
+    check_members(cluster)
+    print("ok: each architecture opens the data of the other")
+
+
+def main(packages: Path, old_root: Path) -> None:
+    if not (old_root / "lib64/libc-2.28.so").exists():
+        sys.exit(f"{old_root} has no lib64/libc-2.28.so: set GLIBC_ROOT as node/docs/installing.md says")
+    assert run("sha256sum", "--check", "SHA256SUMS", cwd=packages).count(": OK") == 7
+    scratch = Path(tempfile.mkdtemp())
+    print(f"After a failure, the logs stay in {scratch}")
+    os.chdir(scratch)
+    for check in [check_tarball, check_deb, check_image]:
+        check(packages, scratch)
+    for number, architecture in enumerate(["amd64", "arm64"]):
+        unpack(packages, number, architecture)
+    os.chdir("amd64")
+    shutil.copytree(old_root / "lib64", "lib64", symlinks=True)
+    Path("proc").mkdir()
+    for name, script in [("member", MEMBER), ("qemu", f'#!/bin/sh\nexec qemu-aarch64 -L {scratch}/image-arm64/rootfs "$@"\n')]:
+        Path(name).write_text(script)
+        Path(name).chmod(0o755)
+    run("./qemu", "../image-arm64/rootfs/usr/local/bin/etcdctl", "version")
+    check_cluster()
+    shutil.rmtree(scratch)
+
+
+if __name__ == "__main__":
+    main(*(Path(argument).resolve() for argument in sys.argv[1:]))

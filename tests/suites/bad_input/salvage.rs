@@ -15,7 +15,7 @@ use kuorum_tests::random::Random;
 use kuorum_tests::subject::{Subject, workspace};
 use kuorum_tests::{files, kv};
 
-use crate::copies::put_all;
+use crate::bad_input::copies::put_all;
 
 type Pairs = BTreeMap<Vec<u8>, Vec<u8>>;
 

@@ -11,7 +11,7 @@ use kuorum_tests::block_on;
 use kuorum_tests::member::Member;
 use kuorum_tests::subject::Subject;
 
-use crate::refused;
+use crate::bad_input::refused;
 
 /// The exit code of Go's flag package for a bad flag. etcd has it too.
 const USAGE_EXIT: i32 = 2;
@@ -123,7 +123,7 @@ async fn a_data_directory_of_another_cluster_is_refused() {
         return;
     }
     second.start();
-    match second.ready_within(crate::REFUSED_WITHIN).await {
+    match second.ready_within(crate::bad_input::REFUSED_WITHIN).await {
         // The data directory decides, as in etcd, and the member answers under its old identity.
         Ok(_) => {
             let log = second.log();

@@ -7,7 +7,7 @@ use kuorum_tests::cluster::Cluster;
 use kuorum_tests::subject::Subject;
 use tonic::Code;
 
-use crate::get;
+use crate::cluster::get;
 
 const WRITES: usize = 50;
 

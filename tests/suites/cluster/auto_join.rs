@@ -12,8 +12,8 @@ use kuorum_tests::member::Member;
 use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, kv};
 
-use crate::get;
-use crate::second_cluster::wipe;
+use crate::cluster::get;
+use crate::cluster::second_cluster::wipe;
 
 const DONE_WITHIN: Duration = Duration::from_secs(120);
 
@@ -207,7 +207,7 @@ async fn a_member_that_is_removed_before_its_first_entry_joins_again() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &["--auto-join"]).await;
     write(&cluster).await;
     wipe(&mut cluster.members[0]);
-    crate::corruption::rebuild(&cluster.members[0]);
+    crate::cluster::corruption::rebuild(&cluster.members[0]);
     let mut client = cluster.client(1);
     let listed = client.cluster.member_list(pb::MemberListRequest { linearizable: true }).await.unwrap().into_inner();
     let id = listed.members.iter().find(|member| member.name.is_empty()).unwrap().id;

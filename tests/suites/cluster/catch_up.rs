@@ -9,7 +9,7 @@ use kuorum_tests::cluster::Cluster;
 use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, kv};
 
-use crate::{Watching, get};
+use crate::cluster::{Watching, get};
 
 /// The Raft log is compacted every hundred entries and keeps ten. A member that misses a few hundred therefore needs a Raft
 /// snapshot, once the leader has forgotten it.

@@ -8,8 +8,8 @@ use kuorum_tests::ports::free_ports;
 use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, kv};
 
-use crate::catch_up::{SHORT_LOG, fill};
-use crate::get;
+use crate::cluster::catch_up::{SHORT_LOG, fill};
+use crate::cluster::get;
 
 /// From its next start on, the member listens at another port than the one that its peers dial.
 pub(super) fn close_port(member: &mut Member) {

@@ -15,7 +15,7 @@ use kuorum_tests::random::{self, Random};
 use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, files, kv};
 
-use crate::get;
+use crate::cluster::get;
 
 /// Flipped bytes in a run; a full run takes 200.
 const ROUNDS_VARIABLE: &str = "KUORUM_DAMAGE_ROUNDS";

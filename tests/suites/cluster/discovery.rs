@@ -10,7 +10,7 @@ use kuorum_tests::member::Member;
 use kuorum_tests::name_server::NameServer;
 use kuorum_tests::subject::Subject;
 
-use crate::get;
+use crate::cluster::get;
 
 /// A member that is refused says so within this time.
 const REFUSED_WITHIN: Duration = Duration::from_secs(60);

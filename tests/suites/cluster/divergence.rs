@@ -8,8 +8,8 @@ use kuorum_tests::cluster::Cluster;
 use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, files};
 
-use crate::corruption::corrupt_members;
-use crate::only_copy::{copy_of, salvaged, status};
+use crate::cluster::corruption::corrupt_members;
+use crate::cluster::only_copy::{copy_of, salvaged, status};
 
 const DONE_WITHIN: Duration = Duration::from_secs(60);
 /// A split vote gives the two histories different terms, and Raft then tells them apart by itself.
@@ -157,7 +157,7 @@ async fn a_follower_that_was_rolled_back_under_the_same_leader_heals_with_auto_j
     }
     // A learner refuses this read, and the hashes below.
     kuorum_tests::eventually!(
-        crate::get(&mut cluster.client(number), "k", false).await.is_ok(),
+        crate::cluster::get(&mut cluster.client(number), "k", false).await.is_ok(),
         "it is never promoted"
     );
     cluster.aligned().await;

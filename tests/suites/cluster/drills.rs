@@ -21,8 +21,8 @@ use kuorum_tests::subject::Subject;
 use serde_json::{Value, json};
 
 use self::site::Site;
-use crate::closed_port::{close_port, open_port};
-use crate::{Watching, corruption, repair, waiting};
+use crate::cluster::closed_port::{close_port, open_port};
+use crate::cluster::{Watching, corruption, repair, waiting};
 
 /// The drills of `make test-all`. The variable KUORUM_DRILLS names others, or `all`.
 const QUICK: &str = "quorum,hung-disks,history,watcher,backups,closed-port";

@@ -17,7 +17,7 @@ use kuorum_tests::subject::{Subject, target_dir};
 use kuorum_tests::{block_on, linearizability};
 use kuorum_tests::{eventually, watches};
 
-use crate::get;
+use crate::cluster::get;
 
 const ROUNDS_VARIABLE: &str = "KUORUM_FAULT_ROUNDS";
 /// The number of rounds of each kind. All kinds together take about a minute.

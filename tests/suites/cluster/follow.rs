@@ -27,8 +27,8 @@ use kuorum_tests::{eventually, files, kv};
 use pb::request_op::Request;
 
 use self::site::{BEGINS_AGAIN, Content, DONE_WITHIN, Site, TOOK_OVER, follower_of, logs};
-use crate::get;
-use crate::run_books::go_back_to_etcd;
+use crate::cluster::get;
+use crate::cluster::run_books::go_back_to_etcd;
 
 /// The size of the values that fill a store. Ten make a txn.
 const VALUE_BYTES: usize = 10_000;
@@ -98,7 +98,7 @@ async fn three_members_under_load_become_kuorum() {
 #[ignore = "needs etcd"]
 async fn a_closed_peer_port_and_a_placeholder_are_reported_before_the_takeover_and_cost_no_member() {
     let mut etcd = Cluster::new(&Subject::etcd(), 3, &[]);
-    crate::closed_port::close_port(&mut etcd.members[2]);
+    crate::cluster::closed_port::close_port(&mut etcd.members[2]);
     let mut site = Site::of(etcd).await;
     site.kuorum.members[1].flags.push("--initial-cluster=placeholder".to_owned());
     site.follow_all().await;

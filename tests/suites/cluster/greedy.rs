@@ -16,7 +16,7 @@ use kuorum_tests::subject::Subject;
 use pb::request_op::Request;
 use tonic::Code;
 
-use crate::get;
+use crate::cluster::get;
 
 const VALUES: usize = 200;
 const VALUE_BYTES: usize = 100_000;

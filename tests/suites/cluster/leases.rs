@@ -13,7 +13,7 @@ use kuorum_tests::plugin_command::metrics;
 use kuorum_tests::random::{Random, seed};
 use kuorum_tests::subject::Subject;
 
-use crate::get;
+use crate::cluster::get;
 
 /// The number of leases. Renewed several times, they need more frames than HTTP/2 lets wait until a call takes them.
 const LEASES: i64 = 4_000;

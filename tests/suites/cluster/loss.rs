@@ -12,7 +12,7 @@ use kuorum_tests::random::Random;
 use kuorum_tests::subject::Subject;
 use tonic::Code;
 
-use crate::get;
+use crate::cluster::get;
 
 /// A member that waits for others gives up a request after ten seconds. This is far more.
 const GIVES_UP_WITHIN: Duration = Duration::from_secs(60);

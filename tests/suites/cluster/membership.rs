@@ -8,7 +8,7 @@ use kuorum_tests::cluster::Cluster;
 use kuorum_tests::subject::Subject;
 use tonic::{Code, Status};
 
-use crate::get;
+use crate::cluster::get;
 
 /// The etcd message that startup scripts wait for.
 const REMOVED: &str = "the member has been permanently removed from the cluster";

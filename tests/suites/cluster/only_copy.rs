@@ -12,10 +12,10 @@ use kuorum_tests::plugin_command::run_with;
 use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, files, kv};
 
-use crate::auto_join::settles;
-use crate::corruption::rebuild;
-use crate::get;
-use crate::second_cluster::wipe;
+use crate::cluster::auto_join::settles;
+use crate::cluster::corruption::rebuild;
+use crate::cluster::get;
+use crate::cluster::second_cluster::wipe;
 
 const ENDED_WITHIN: Duration = Duration::from_secs(60);
 const FORCE: &str = "--force-new-cluster";

@@ -19,8 +19,8 @@ use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, files, kv};
 use serde_json::json;
 
-use crate::corruption::READ;
-use crate::get;
+use crate::cluster::corruption::READ;
+use crate::cluster::get;
 
 const DONE_WITHIN: Duration = Duration::from_secs(90);
 /// Values of the first size go to value files, and those of the second stay in tables.

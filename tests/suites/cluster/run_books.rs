@@ -12,7 +12,7 @@ use kuorum_tests::ports::free_ports;
 use kuorum_tests::small_disk::SmallDisk;
 use kuorum_tests::subject::{Subject, oracle};
 
-use crate::get;
+use crate::cluster::get;
 
 const ENDED_WITHIN: Duration = Duration::from_secs(60);
 /// A lone member need not wait a second for its election.

@@ -11,7 +11,7 @@ use kuorum_tests::cluster::Cluster;
 use kuorum_tests::member::Member;
 use kuorum_tests::subject::Subject;
 
-use crate::get;
+use crate::cluster::get;
 
 /// Clients that write while certificates change.
 const CLIENTS: usize = 8;

@@ -11,7 +11,7 @@ use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::metrics;
 use kuorum_tests::subject::{Subject, isolated};
 
-use crate::get;
+use crate::cluster::get;
 
 const ENDED_WITHIN: Duration = Duration::from_secs(60);
 const QUICK: [&str; 2] = ["--heartbeat-interval=20", "--election-timeout=200"];

@@ -13,8 +13,8 @@ use kuorum_tests::random::{Random, seed};
 use kuorum_tests::subject::Subject;
 use kuorum_tests::{block_on, eventually, files};
 
-use crate::corruption::rebuild;
-use crate::get;
+use crate::cluster::corruption::rebuild;
+use crate::cluster::get;
 
 const DONE_WITHIN: Duration = Duration::from_secs(60);
 /// A client turns to the next member when one takes longer.

@@ -16,9 +16,9 @@ use kuorum_tests::subject::Subject;
 use prost::Message as _;
 use serde_json::{Value, json};
 
-use crate::corruption::rebuild;
-use crate::get;
-use crate::unknown_peers::{FORWARD, frame, greet};
+use crate::cluster::corruption::rebuild;
+use crate::cluster::get;
+use crate::cluster::unknown_peers::{FORWARD, frame, greet};
 
 const OLD: &str = "--max-feature-level=0";
 /// Lets members be added and rebuilt without five seconds of good health.

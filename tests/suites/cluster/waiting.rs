@@ -17,8 +17,8 @@ use kuorum_tests::ports::free_ports;
 use kuorum_tests::subject::Subject;
 use serde_json::{Value, json};
 
-use crate::corruption;
-use crate::second_cluster::wipe;
+use crate::cluster::corruption;
+use crate::cluster::second_cluster::wipe;
 
 const SEEN_WITHIN: Duration = Duration::from_secs(90);
 /// Keeps the alarm CORRUPT from coming first.

@@ -18,7 +18,7 @@ use kuorum_tests::small_disk::SmallDisk;
 use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, kv};
 
-use crate::snapshot::{done, kuorum, restore_flags, words};
+use crate::crash::snapshot::{done, kuorum, restore_flags, words};
 
 /// The time without a write around a point that is restored by timestamp. Members record times to a twentieth of a second.
 const QUIET: Duration = Duration::from_millis(300);

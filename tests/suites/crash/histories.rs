@@ -10,8 +10,8 @@ use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, files};
 use serde_json::Value;
 
-use crate::restore_points::{POLL, Target, list, live, now, put};
-use crate::snapshot::{done, kuorum};
+use crate::crash::restore_points::{POLL, Target, list, live, now, put};
+use crate::crash::snapshot::{done, kuorum};
 
 /// Copies the files of one directory over those of another, as `tar` does.
 fn overlay(from: &Path, to: &Path) {

@@ -14,7 +14,7 @@ use kuorum_tests::member::Member;
 use kuorum_tests::random::{Random, count, seed};
 use kuorum_tests::subject::Subject;
 
-use crate::snapshot::{done, kuorum, restore_flags, words};
+use crate::crash::snapshot::{done, kuorum, restore_flags, words};
 
 /// Does some work once. Returns random times that are shorter than it took.
 async fn moments_of(work: impl AsyncFnOnce()) -> Vec<Duration> {

@@ -17,8 +17,8 @@ use kuorum_tests::random::{self, Random};
 use kuorum_tests::small_disk::SmallDisk;
 use kuorum_tests::subject::{Subject, isolated};
 
-use crate::backup::{PUBLIC_KEY, SECRET_KEY};
-use crate::restore_points::{Target, now, put};
+use crate::crash::backup::{PUBLIC_KEY, SECRET_KEY};
+use crate::crash::restore_points::{Target, now, put};
 
 /// The time without a write around a moment that is read by `--time`. Members record times to a twentieth of a second.
 const QUIET: Duration = Duration::from_millis(200);

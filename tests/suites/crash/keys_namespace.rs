@@ -11,8 +11,8 @@ use kuorum_tests::subject::Subject;
 use kuorum_tests::{kv, login};
 use serde_json::{Value, json};
 
-use crate::backup::PUBLIC_KEY;
-use crate::restore_points::{Target, now};
+use crate::crash::backup::PUBLIC_KEY;
+use crate::crash::restore_points::{Target, now};
 
 const DEFINITIONS: &str = "apiextensions.k8s.io/customresourcedefinitions";
 

@@ -15,7 +15,7 @@ use kuorum_tests::random::{Random, count, seed};
 use kuorum_tests::subject::{SMALL_LIMITS, Subject};
 use kuorum_tests::{eventually, files, kv};
 
-use crate::snapshot::{done, kuorum};
+use crate::crash::snapshot::{done, kuorum};
 
 const VALUE_BYTES: usize = 15_000;
 const WRITERS: usize = 4;

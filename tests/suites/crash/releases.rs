@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use kuorum_tests::subject::workspace;
 
-use crate::block_on;
+use crate::crash::block_on;
 use steps::Stage;
 
 /// The variable with the directory of a new release. Only its transcripts run then, and missing answers are filled in.

@@ -25,8 +25,8 @@ use kuorum_tests::{eventually, files, kv};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::backup::{hash_at, restored};
-use crate::snapshot::{done, kuorum, restore_flags, words};
+use crate::crash::backup::{hash_at, restored};
+use crate::crash::snapshot::{done, kuorum, restore_flags, words};
 
 /// Kills of a run; a full run takes 30.
 const KILLS_VARIABLE: &str = "KUORUM_BACKUP_KILLS";

@@ -13,7 +13,7 @@ use kuorum_tests::random::{Random, count, seed};
 use kuorum_tests::subject::Subject;
 use prost::Message;
 
-use crate::snapshot::{done, kuorum, restore_flags, words};
+use crate::crash::snapshot::{done, kuorum, restore_flags, words};
 
 const FLAGS: [&str; 1] = ["--quota-backend-bytes=8000000000"];
 /// Transactions after all keys are there. The first quarter of them is compacted.

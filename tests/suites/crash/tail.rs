@@ -9,9 +9,9 @@ use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, files};
 use serde_json::{Value, json};
 
-use crate::backup::{PUBLIC_KEY, SECRET_KEY};
-use crate::restore_points::{POLL, Target, list, now, put};
-use crate::snapshot::{done, kuorum};
+use crate::crash::backup::{PUBLIC_KEY, SECRET_KEY};
+use crate::crash::restore_points::{POLL, Target, list, now, put};
+use crate::crash::snapshot::{done, kuorum};
 
 const TAIL: &str = "--backup-tail-interval=100ms";
 

@@ -15,7 +15,7 @@ use kuorum_tests::{eventually, kv};
 use serde_json::json;
 use tonic::Code;
 
-use crate::{load, write_file};
+use crate::plugin::{load, write_file};
 
 /// The number of rounds. A release runs 50. A round takes some three seconds.
 const ROUNDS_VARIABLE: &str = "KUORUM_FAULT_ROUNDS";

@@ -12,7 +12,7 @@ use kuorum_tests::subject::Subject;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
-use crate::{load, put, write_file};
+use crate::plugin::{load, put, write_file};
 
 /// Rounds in which two writers race to violate the invariant of two policies (write skew).
 const SKEW_ROUNDS: usize = 150;
@@ -199,7 +199,7 @@ async fn policies_that_read_each_others_keys_stay_serializable() {
 
 /// How often a member repeated an admission check because a key in the read set had changed.
 fn admission_retries(cluster: &Cluster, asked: usize) -> f64 {
-    let metrics = crate::metrics(&cluster.members[asked]);
+    let metrics = crate::plugin::metrics(&cluster.members[asked]);
     let line = metrics.lines().find(|line| line.starts_with("plugin_judged_again_total{cause=\"read-set\"}"));
     line.and_then(|line| line.split(' ').nth(1)?.parse().ok()).expect("the series is always there")
 }
@@ -217,7 +217,7 @@ async fn warnings_and_shadows_change_nothing() {
     load(&cluster, 0, &probe(&cluster, "shadow", "/"), &words).json();
     ask(&cluster.members[0], &["shadow", "shadow"]).json();
     put(&cluster, 0, "/warn/k", "v").await.unwrap();
-    let metrics = crate::metrics(&cluster.members[0]);
+    let metrics = crate::plugin::metrics(&cluster.members[0]);
     for line in [
         "plugin_verdicts_total{mode=\"enforce\",plugin=\"warns\",verdict=\"warn\"} 2",
         "plugin_verdicts_total{mode=\"shadow\",plugin=\"shadow\",verdict=\"deny\"} 1",

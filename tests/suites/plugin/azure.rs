@@ -12,7 +12,7 @@ use kuorum_tests::random::{Random, count};
 use kuorum_tests::s3::write_private;
 use kuorum_tests::subject::Subject;
 
-use crate::{load, put};
+use crate::plugin::{load, put};
 
 const AZURE: &str = "builtin:backup-azure";
 const QUOTA: &str = "--quota-backend-bytes=8589934592";

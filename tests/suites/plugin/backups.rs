@@ -9,7 +9,7 @@ use kuorum_tests::plugin_command::{ask, kuorum};
 use kuorum_tests::plugin_file::golden_path;
 use kuorum_tests::subject::Subject;
 
-use crate::{POLL, load, put};
+use crate::plugin::{POLL, load, put};
 
 /// The time for the backup thread to call a plugin that was just activated.
 const ASKED_WITHIN: Duration = Duration::from_secs(60);

@@ -13,7 +13,7 @@ use kuorum_tests::ports::free_ports;
 use kuorum_tests::subject::Subject;
 use serde_json::json;
 
-use crate::{component, inspected, load, upload, write_file};
+use crate::plugin::{component, inspected, load, upload, write_file};
 
 #[test]
 fn mistakes_are_told_in_a_line_each() {
@@ -236,6 +236,7 @@ fn a_file_size_limit_only_keeps_compiled_code_out_of_the_cache() {
     let cache = tempfile::tempdir().unwrap();
     let mut command = Command::new("prlimit");
     command.arg("--fsize=16384").arg(Subject::kuorum().binary).args(["plugin", "test"]).arg(golden_path("c-guard"));
-    let printed = kuorum_tests::etcdctl::run(command.args(crate::FAR_DEADLINE).env("XDG_CACHE_HOME", cache.path()));
+    let printed =
+        kuorum_tests::etcdctl::run(command.args(crate::plugin::FAR_DEADLINE).env("XDG_CACHE_HOME", cache.path()));
     assert!(printed.success && printed.stderr.contains("file too large"), "{printed:?}");
 }

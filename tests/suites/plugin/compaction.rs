@@ -12,7 +12,7 @@ use kuorum_tests::random::Random;
 use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, kv};
 
-use crate::load;
+use crate::plugin::load;
 
 const KEEPS: &str = "compaction-load-aware";
 /// A native schedule that would leave next to nothing.

@@ -11,8 +11,8 @@ use kuorum_tests::{eventually, kv};
 use serde_json::{Value, json};
 use tonic::Code;
 
-use crate::offline::{Workbench, answers};
-use crate::{load_script, put};
+use crate::plugin::offline::{Workbench, answers};
+use crate::plugin::{load_script, put};
 
 fn recipes() -> impl Iterator<Item = &'static str> {
     include_str!("../../../plugin-sdk/README.md").split("```js\n").skip(1).map(|rest| rest.split_once("```").unwrap().0)

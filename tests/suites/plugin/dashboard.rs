@@ -11,7 +11,7 @@ use kuorum_tests::plugin_file::golden_path;
 use kuorum_tests::subject::{Subject, workspace};
 use serde_json::{Value, json};
 
-use crate::{POLL, component, load, put};
+use crate::plugin::{POLL, component, load, put};
 
 /// A compaction plugin.
 const KEEPER: &str = "compaction-load-aware";

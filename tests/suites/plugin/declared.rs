@@ -13,7 +13,7 @@ use kuorum_tests::subject::Subject;
 use serde_json::{Value, json};
 use tonic::Code;
 
-use crate::{PREPARED_WITHIN, inspected, load, put, slot, stands};
+use crate::plugin::{PREPARED_WITHIN, inspected, load, put, slot, stands};
 
 const GUARD: &str = "admission-guard";
 

@@ -15,8 +15,8 @@ use kuorum_tests::{eventually, kv};
 use serde_json::json;
 use tonic::Code;
 
-use crate::admission::{delete, enforce, put_op, told};
-use crate::{load, put, write_file};
+use crate::plugin::admission::{delete, enforce, put_op, told};
+use crate::plugin::{load, put, write_file};
 
 const GUARD: &str = "builtin:admission-guard";
 

@@ -17,7 +17,7 @@ use kuorum_tests::s3::write_private;
 use kuorum_tests::subject::Subject;
 use rustls::pki_types::PrivateKeyDer;
 
-use crate::{POLL, load, put};
+use crate::plugin::{POLL, load, put};
 
 pub(super) const CONFIG: &str = r#"{"bucket": "backups", "checksums": false}"#;
 /// Keys in the environment that no entry asks for.

@@ -5,7 +5,7 @@ use kuorum_tests::plugin_command::{ask, plugin};
 use kuorum_tests::plugin_file::{KEY, PluginFile};
 use kuorum_tests::subject::Subject;
 
-use crate::{component, inspected, load};
+use crate::plugin::{component, inspected, load};
 
 #[tokio::test]
 #[ignore = "slow"]

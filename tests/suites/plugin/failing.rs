@@ -8,8 +8,8 @@ use kuorum_tests::random::Random;
 use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, kv};
 
-use crate::cookbook::recipe;
-use crate::{inspected, load_script, put};
+use crate::plugin::cookbook::recipe;
+use crate::plugin::{inspected, load_script, put};
 
 #[tokio::test]
 #[ignore = "slow"]

@@ -9,7 +9,7 @@ use kuorum_tests::plugin_command::{Tail, ask};
 use kuorum_tests::subject::Subject;
 use serde_json::Value;
 
-use crate::{component, inspected, load, metrics, put};
+use crate::plugin::{component, inspected, load, metrics, put};
 
 const COMES_WITHIN: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(50);

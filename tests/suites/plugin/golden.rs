@@ -9,8 +9,8 @@ use kuorum_tests::plugin_file::golden_path;
 use kuorum_tests::subject::{Subject, workspace};
 use serde_json::{Value, json};
 
-use crate::offline::{Workbench, answers};
-use crate::{load, put};
+use crate::plugin::offline::{Workbench, answers};
+use crate::plugin::{load, put};
 
 /// Every component, with a configuration that it takes.
 const COMPONENTS: [(&str, &str); 14] = [

@@ -71,7 +71,7 @@ fn the_front_page_tells_the_truth() {
         let asked = format!("curl -s --noproxy '*' -o /dev/null -w '%{{http_code}}\\n' -H '{header}' {client}/version");
         assert_eq!(shell.run(&asked).0.concat(), code, "{header}");
     }
-    std::fs::write(home.path().join("replicas.js"), crate::scripts::front_page_script()).unwrap();
+    std::fs::write(home.path().join("replicas.js"), crate::plugin::scripts::front_page_script()).unwrap();
     shell.run(&format!("cp {}/replicas.js .", home.path().display()));
     shell.follow(page, others);
 }

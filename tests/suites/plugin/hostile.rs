@@ -24,7 +24,7 @@ use serde_json::{Value, json};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
-use crate::{FAR_DEADLINE, inspected, load, prepared, put, upload, write_file};
+use crate::plugin::{FAR_DEADLINE, inspected, load, prepared, put, upload, write_file};
 
 /// Far more than any call may take, on a machine that does other things too.
 const BOUND: Duration = Duration::from_secs(60);
@@ -99,7 +99,7 @@ async fn a_plugin_that_goes_on_breaking_is_left_alone_for_a_while() {
     assert!(last.ends_with("it failed too often and is quarantined for a while"), "{last}");
     let refused = put("/good/k").await.unwrap_err();
     assert!(refused.message().ends_with("it failed too often and is quarantined for a while"), "{refused}");
-    let metrics = crate::metrics(&cluster.members[0]);
+    let metrics = crate::plugin::metrics(&cluster.members[0]);
     assert!(metrics.contains("plugin_quarantined{plugin=\"probe\"} 1"), "{metrics}");
 
     let deadline = Deadline::after(3 * BOUND);
@@ -107,7 +107,7 @@ async fn a_plugin_that_goes_on_breaking_is_left_alone_for_a_while() {
         assert!(!deadline.has_passed(), "it is never asked again");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    let metrics = crate::metrics(&cluster.members[0]);
+    let metrics = crate::plugin::metrics(&cluster.members[0]);
     assert!(metrics.contains("plugin_quarantined{plugin=\"probe\"} 0"), "{metrics}");
 
     // Now there is a control request that it answers.
@@ -375,7 +375,7 @@ async fn a_member_that_could_not_prepare_a_plugin_tries_again() {
     // The plugin fails open. A member that mistook its own failure for the plugin's would let everything pass.
     let file = write_file(&cluster, "probe", &PluginFile::golden("probe").with_manifest(&manifest("open")));
     let killing = kill_compilers(cluster.members[0].id(), |killed| killed > 0);
-    let failure = crate::load_by_api(&cluster, &file, "probe", "{\"value_bytes_max\":0}").await;
+    let failure = crate::plugin::load_by_api(&cluster, &file, "probe", "{\"value_bytes_max\":0}").await;
     killing.join().unwrap();
     assert!(failure.contains("the compiler was killed"), "{failure}");
     prepared(&cluster, 0, "probe", "candidate", 1).await;
@@ -411,7 +411,7 @@ async fn a_member_that_could_not_prepare_a_plugin_tries_again() {
 #[ignore = "slow"]
 async fn a_member_is_not_ready_while_it_compiles_an_enforced_guard() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
-    crate::load_script(&cluster, 0, crate::scripts::front_page_script(), &[]).json();
+    crate::plugin::load_script(&cluster, 0, crate::plugin::scripts::front_page_script(), &[]).json();
     ask(&cluster.members[0], &["activate", "replicas"]).json();
     restart_uncompiled(&mut cluster);
     let (id, port) = (cluster.members[0].id(), cluster.members[0].client_port);

@@ -8,8 +8,8 @@ use kuorum_tests::plugin_command::plugin;
 use kuorum_tests::subject::workspace;
 use serde_json::{Value, json};
 
-use crate::FAR_DEADLINE;
-use crate::languages::fixture;
+use crate::plugin::FAR_DEADLINE;
+use crate::plugin::languages::fixture;
 
 /// The answer of `leaks.js` if it finds nothing of an earlier call.
 const CLEAN: &str = r#"warn: [1,1,0,1,false,100,0,2,0,[],["ops"],6,1,0,false,false,"function",false,"function"]"#;

@@ -10,7 +10,7 @@ use kuorum_tests::plugin_command::ask;
 use kuorum_tests::subject::Subject;
 use serde_json::Value;
 
-use crate::{component, inspected, load, prepared, slot, stands};
+use crate::plugin::{component, inspected, load, prepared, slot, stands};
 
 /// The Raft log is compacted every hundred entries and keeps ten. A member that misses a few hundred needs a Raft snapshot,
 /// once the leader has forgotten it.

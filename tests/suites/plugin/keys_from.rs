@@ -7,8 +7,8 @@ use kuorum_tests::http_mock::Mock;
 use kuorum_tests::plugin_command::{ask, kuorum, run_printed_keys_command, run_with};
 use kuorum_tests::subject::Subject;
 
-use crate::deployed::{CONFIG, bucket};
-use crate::load;
+use crate::plugin::deployed::{CONFIG, bucket};
+use crate::plugin::load;
 
 #[tokio::test]
 #[ignore = "slow"]

@@ -13,7 +13,7 @@ use kuorum_tests::random::{self, Random};
 use kuorum_tests::subject::{Subject, target_dir, workspace};
 use serde_json::{Value, json};
 
-use crate::{FAR_DEADLINE, load, put};
+use crate::plugin::{FAR_DEADLINE, load, put};
 
 /// Python takes minutes to compile on a slow machine.
 const LONG_TIMEOUT: &str = "--timeout=15m";

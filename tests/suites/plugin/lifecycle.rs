@@ -8,7 +8,7 @@ use kuorum_tests::plugin_file::PluginFile;
 use kuorum_tests::subject::Subject;
 use serde_json::json;
 
-use crate::{component, inspected, load, prepared, slot, stands, write_file};
+use crate::plugin::{component, inspected, load, prepared, slot, stands, write_file};
 
 /// Larger than two Raft log entries can hold.
 const LARGE_BYTES: usize = 600_000;
@@ -83,7 +83,7 @@ async fn what_can_not_be_prepared_is_not_put_in_force() {
     let printed: serde_json::Value = serde_json::from_str(&failed.out).unwrap();
     assert_eq!((&printed["ready"], &printed["members"][0]["state"]), (&json!(false), &json!("failed")));
     assert_eq!(ask(&cluster.members[1], &["list"]).json()["plugins"], json!([]));
-    crate::load_by_api(&cluster, &path, "tiny-admission", "").await;
+    crate::plugin::load_by_api(&cluster, &path, "tiny-admission", "").await;
     assert!(ask(&cluster.members[1], &["inspect", "tiny-admission"]).out.contains(why));
     let force = ["activate", "tiny-admission", "--allow-missing-members"];
     for words in [&["shadow", "tiny-admission"][..], &force[..2], &force] {

@@ -9,7 +9,7 @@ use kuorum_tests::plugin_file::golden_path;
 use kuorum_tests::s3::S3;
 use kuorum_tests::subject::Subject;
 
-use crate::{load, put};
+use crate::plugin::{load, put};
 
 /// The end of the lock of each backup, oldest first. Empty if it has none.
 fn lock_dates(s3: &S3) -> Vec<String> {

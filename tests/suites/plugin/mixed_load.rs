@@ -15,7 +15,7 @@ use kuorum_tests::{eventually, kv};
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::{put, write_file};
+use crate::plugin::{put, write_file};
 
 const KEEPER: &str = "compaction-load-aware";
 /// The time before the first change, which shows what is usual.

@@ -18,8 +18,8 @@ use kuorum_tests::random::Random;
 use kuorum_tests::subject::{Subject, target_dir};
 use serde_json::{Value, json};
 
-use crate::cookbook::recipe;
-use crate::{PREPARED_WITHIN, inspected, load_script, put};
+use crate::plugin::cookbook::recipe;
+use crate::plugin::{PREPARED_WITHIN, inspected, load_script, put};
 
 /// A cluster with 2% of its quota in use, and with the credentials `hook` for a server.
 async fn cluster_with(members: usize, home: &Path, server: &str) -> Cluster {

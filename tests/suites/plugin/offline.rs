@@ -7,7 +7,7 @@ use kuorum_tests::plugin_command::{Printed, run_with};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::FAR_DEADLINE;
+use crate::plugin::FAR_DEADLINE;
 
 pub(crate) struct Workbench(TempDir);
 

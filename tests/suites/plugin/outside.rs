@@ -12,7 +12,7 @@ use kuorum_tests::s3::{S3, write_private};
 use kuorum_tests::subject::Subject;
 use serde_json::json;
 
-use crate::{POLL, inspected, load, put};
+use crate::plugin::{POLL, inspected, load, put};
 
 #[tokio::test]
 #[ignore = "slow"]

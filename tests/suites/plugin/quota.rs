@@ -16,7 +16,7 @@ use kuorum_tests::subject::Subject;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
-use crate::{FAR_DEADLINE, load, put, write_file};
+use crate::plugin::{FAR_DEADLINE, load, put, write_file};
 
 const MIB: usize = 1 << 20;
 const QUOTA_BYTES: usize = 64 * MIB;

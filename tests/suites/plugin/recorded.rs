@@ -13,9 +13,9 @@ use kuorum_tests::plugin_file::golden_path;
 use kuorum_tests::subject::Subject;
 use serde_json::{Value, json};
 
-use crate::followed::first_line;
-use crate::mixed_load::Load;
-use crate::{load, put};
+use crate::plugin::followed::first_line;
+use crate::plugin::mixed_load::Load;
+use crate::plugin::{load, put};
 
 const GUARD: &str = "admission-guard";
 /// The load goes on up to this revision. Each configuration refuses a few puts in a hundred.

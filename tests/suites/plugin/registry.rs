@@ -12,7 +12,7 @@ use kuorum_tests::process::KillOnDrop;
 use kuorum_tests::subject::{Subject, oracle};
 use serde_json::json;
 
-use crate::inspected;
+use crate::plugin::inspected;
 
 /// A running `tests/tools/oracle/registry`. It ends when dropped.
 struct Registry {

@@ -13,7 +13,7 @@ use kuorum_tests::plugin_command::ask;
 use kuorum_tests::plugin_file::golden_path;
 use kuorum_tests::subject::Subject;
 
-use crate::load;
+use crate::plugin::load;
 
 /// The number of reloads. A release runs 1000, which take some two minutes.
 const RELOADS_VARIABLE: &str = "KUORUM_PLUGIN_RELOADS";

@@ -10,7 +10,7 @@ use kuorum_tests::plugin_file::golden_path;
 use kuorum_tests::subject::Subject;
 use serde_json::{Value, json};
 
-use crate::{component, inspected, load, prepared, put, slot, stands};
+use crate::plugin::{component, inspected, load, prepared, put, slot, stands};
 
 /// The flags of a restore for a member that has not started.
 fn flags_of(member: &Member) -> Vec<String> {

@@ -10,7 +10,7 @@ use kuorum_tests::plugin_command::{ask, backup, kuorum, metrics, run_with};
 use kuorum_tests::subject::Subject;
 use serde_json::Value;
 
-use crate::{POLL, put};
+use crate::plugin::{POLL, put};
 
 pub(super) fn backups(member: &Member, words: &[&str]) -> Value {
     backup(&[words, &["--endpoints", &member.endpoint(), "--output", "json"]].concat()).json()

@@ -7,7 +7,7 @@ use kuorum_tests::subject::Subject;
 use serde_json::json;
 use tonic::Code;
 
-use crate::put;
+use crate::plugin::put;
 
 #[tokio::test]
 #[ignore = "slow"]

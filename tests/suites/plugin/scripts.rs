@@ -11,9 +11,9 @@ use kuorum_tests::plugin_file::{KEY, PluginFile};
 use kuorum_tests::subject::Subject;
 use serde_json::{Value, json};
 
-use crate::cookbook::recipe;
-use crate::languages::fixture;
-use crate::{load, load_script, put};
+use crate::plugin::cookbook::recipe;
+use crate::plugin::languages::fixture;
+use crate::plugin::{load, load_script, put};
 
 #[tokio::test]
 #[ignore = "slow"]

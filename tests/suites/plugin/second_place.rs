@@ -12,7 +12,7 @@ use kuorum_tests::subject::{Subject, isolated};
 use kuorum_tests::{eventually, files, kv};
 use serde_json::Value;
 
-use crate::{POLL, put};
+use crate::plugin::{POLL, put};
 
 const PLUGIN: &str = "builtin:backup-dir";
 

@@ -7,7 +7,7 @@ use kuorum_tests::plugin_file::{KEY, OTHER_KEY, PluginFile};
 use kuorum_tests::subject::Subject;
 use serde_json::json;
 
-use crate::{load, write_file};
+use crate::plugin::{load, write_file};
 
 /// Writes a file beside the member's data.
 fn file_of(member: &Member, name: &str, content: impl AsRef<[u8]>) -> String {
@@ -76,7 +76,7 @@ async fn a_plugin_is_not_smuggled_in_by_way_of_a_member_without_keys() {
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
     let other = &cluster.members[0];
-    let failure = crate::inspected(&cluster, 0, "c-guard")["current"]["here"]["call_failures"][0].take();
+    let failure = crate::plugin::inspected(&cluster, 0, "c-guard")["current"]["here"]["call_failures"][0].take();
     assert!(failure["kind"] == "preparation" && failure["text"].as_str().unwrap().contains("sign"), "{failure}");
     let is_alerted = || kuorum_tests::plugin_command::metrics(other).contains("kind=\"preparation\"");
     kuorum_tests::eventually!(is_alerted(), "no alert");

@@ -14,9 +14,9 @@ use kuorum_tests::subject::Subject;
 use kuorum_tests::{block_on, eventually};
 use serde_json::Value;
 
-use crate::cookbook::recipe;
-use crate::offline::{Workbench, events};
-use crate::{load, load_script, put};
+use crate::plugin::cookbook::recipe;
+use crate::plugin::offline::{Workbench, events};
+use crate::plugin::{load, load_script, put};
 
 const DONE_WITHIN: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);

@@ -12,8 +12,8 @@ use kuorum_tests::subject::Subject;
 use serde_json::{Value, json};
 use tonic::Code;
 
-use crate::retention::{backups, files, take_full};
-use crate::{inspected, put, slot, stands};
+use crate::plugin::retention::{backups, files, take_full};
+use crate::plugin::{inspected, put, slot, stands};
 
 const GUARD: &str = "admission-guard";
 const BUILTIN: &str = "builtin:admission-guard";

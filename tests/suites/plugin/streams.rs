@@ -19,7 +19,7 @@ use tokio::task::JoinHandle;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use crate::{component, load};
+use crate::plugin::{component, load};
 
 const ENDED_WITHIN: Duration = Duration::from_secs(60);
 

@@ -18,7 +18,7 @@ use kuorum_tests::{eventually, kv};
 use serde_json::Value;
 use tokio::task::JoinSet;
 
-use crate::{load, put};
+use crate::plugin::{load, put};
 
 const PLUGIN: &str = "builtin:backup-s3";
 const PIECES: &str = "kuorum_backup_tail_pieces_total";
@@ -66,7 +66,7 @@ async fn lose_cluster(s3: &S3, round: usize, random: &mut Random, kills_uploader
         writers.spawn(write(cluster.client(writer % 3), writer, clock, Arc::clone(&acknowledged)));
     }
     let uploader = |cluster: &Cluster| cluster.members.iter().position(|member| metric_sum(member, PIECES) >= 2.0);
-    eventually!(every = crate::POLL, uploader(&cluster).is_some(), "{}", cluster.members[0].log_tail());
+    eventually!(every = crate::plugin::POLL, uploader(&cluster).is_some(), "{}", cluster.members[0].log_tail());
     if kills_uploader {
         let dead = uploader(&cluster).unwrap();
         cluster.members[dead].kill();
@@ -167,7 +167,7 @@ async fn count_requests(backups: u64) {
     while uploads("-increment%40") < 6 || uploads("-tail-") == 0 {
         assert!(!cluster.members[0].log().contains("there is no new backup"), "{}", cluster.members[0].log_tail());
         put(&cluster, 0, "key", "value").await.unwrap();
-        tokio::time::sleep(crate::POLL).await;
+        tokio::time::sleep(crate::plugin::POLL).await;
     }
     assert!(!cluster.members[0].log().contains("there is a gap"), "writes right after the first backup are in none");
     let pages = count(&|asked| asked.target.contains("list-type") && asked.target.split('&').any(|p| p == "prefix="));

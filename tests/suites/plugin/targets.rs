@@ -10,8 +10,8 @@ use kuorum_tests::webdav::WebDav;
 use kuorum_tests::{block_on, eventually};
 use serde_json::json;
 
-use crate::deployed::{CONFIG, bucket};
-use crate::{POLL, inspected, load, put};
+use crate::plugin::deployed::{CONFIG, bucket};
+use crate::plugin::{POLL, inspected, load, put};
 
 const WEBDAV: &str = "builtin:backup-webdav";
 

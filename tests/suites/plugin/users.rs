@@ -12,7 +12,7 @@ use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, kv};
 use serde_json::json;
 
-use crate::{load, put};
+use crate::plugin::{load, put};
 
 #[tokio::test]
 #[ignore = "slow"]

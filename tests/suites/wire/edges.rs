@@ -7,7 +7,7 @@ use kuorum_tests::lockstep::Pair;
 use kuorum_tests::script::{Script, scripts_in};
 use kuorum_tests::subject::Subject;
 
-use crate::own_directory;
+use crate::wire::own_directory;
 
 /// The silence after which a script's watchers have no more events.
 const QUIET: Duration = Duration::from_millis(150);

@@ -91,7 +91,7 @@ async fn clients_are_let_in_by_their_certificates_as_by_etcd() {
 #[test]
 #[ignore = "needs etcd"]
 fn keys_may_have_the_curve_p521() {
-    let file = |name: &str| crate::own_directory("keys").join(name);
+    let file = |name: &str| crate::wire::own_directory("keys").join(name);
     let pair = Pair { certificate: file("p521.pem"), key: file("p521.key") };
     let secured = Secured { authorities: file("p521-ca.pem"), member: pair.clone(), client: pair.clone() };
     for subject in [Subject::kuorum(), Subject::etcd()] {

@@ -485,7 +485,7 @@ const METHODS: [(&str, &str); 13] = [
 
 /// Both servers take a token of the other that was signed by this method.
 async fn exchange(method: &str, key: &str) {
-    let path = |end| crate::own_directory("keys").join(format!("{key}.{end}")).display().to_string();
+    let path = |end| crate::wire::own_directory("keys").join(format!("{key}.{end}")).display().to_string();
     let keys = match key {
         "secret" => format!("priv-key={}", path("txt")),
         _ => format!("priv-key={},pub-key={}", path("pem"), path("pub")),

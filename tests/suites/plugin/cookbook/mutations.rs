@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::json;
 
-use crate::offline::{Workbench, answers};
+use crate::plugin::offline::{Workbench, answers};
 
 const REPLACEMENTS: [(&str, &str); 26] = [
     ("export const defaults", "const defaults"),

@@ -9,7 +9,7 @@ use kuorum_tests::plugin_command::plugin;
 use serde_json::Value;
 
 use super::recipe;
-use crate::offline::{Workbench, events};
+use crate::plugin::offline::{Workbench, events};
 
 const START_MS: u64 = 1_767_225_600_000;
 const HOUR: u64 = 60;

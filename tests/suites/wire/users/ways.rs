@@ -60,7 +60,7 @@ const PATHS: [(&str, &str); 34] = [
 #[tokio::test]
 #[ignore = "needs etcd"]
 async fn users_with_signed_tokens_may_do_the_same() {
-    let key = crate::own_directory("keys").join("secret.txt");
+    let key = crate::wire::own_directory("keys").join("secret.txt");
     let tokens = format!("--auth-token=jwt,sign-method=HS256,ttl=1h,priv-key={}", key.display());
     let mut pair = Pair::started(&["--bcrypt-cost=4", &tokens]).await;
     fill(&pair).await;

@@ -36,8 +36,6 @@
 //! | `export` | components that are copied out of a cluster |
 //! | `guide` | the commands of the plugin guide and of the front page |
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 mod activation;
 mod admission;
 mod azure;

@@ -6,8 +6,6 @@
 //! `copies` saves, copies and restores stores on small volumes, and `salvage` saves corrupt ones.
 //! `slow_lists` has clients that stall beside a compaction, and `fair_shares` one with many connections.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 mod connections;
 mod copies;
 mod fair_shares;

@@ -7,8 +7,6 @@
 //! `chains` compares the verification of generated certificate chains.
 //! `origins` sends cross-origin requests, and `waiters` checks the queues of locks and elections.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 mod audit;
 mod chains;
 mod directed;

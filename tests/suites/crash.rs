@@ -7,8 +7,6 @@
 //! `releases` opens the data that earlier releases wrote. `large_values` has kills and corruption of value files.
 //! `corrupt_files` deletes, cuts and flips each file of a member, and unpacks archives over it.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 mod backup;
 mod corrupt_files;
 mod corruption;

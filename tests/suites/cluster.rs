@@ -16,8 +16,6 @@
 //! `drills` provokes each problem of `status`, and follows its remedy.
 //! `undo` has `kuorum keys` on the live history.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 mod agreement;
 mod auto_join;
 mod catch_up;

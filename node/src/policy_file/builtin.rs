@@ -10,18 +10,18 @@ use anyhow::{Context as _, Result, anyhow};
 use bytes::Bytes;
 use flate2::read::GzDecoder;
 use kuorum_base::hex;
+use kuorum_embedded::{BUILTINS, BuiltinFiles};
 use kuorum_plugin_host::{PolicyKind, describe_component};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 pub(crate) const SCHEME: &str = "builtin:";
 
-pub(crate) static BUILTINS: &[Builtin] = include!(concat!(env!("OUT_DIR"), "/builtins.rs"));
+#[derive(Clone, Copy)]
+pub(crate) struct Builtin(&'static BuiltinFiles);
 
-pub(crate) struct Builtin {
-    name: &'static str,
-    compressed: &'static [u8],
-    pub(crate) readme: &'static str,
+pub(crate) fn all() -> impl Iterator<Item = Builtin> {
+    BUILTINS.iter().map(Builtin)
 }
 
 /// Whether a path is `builtin:NAME`. A file with such a name is written as `./builtin:NAME`.
@@ -30,10 +30,10 @@ pub(crate) fn is_named(path: &Path) -> bool {
 }
 
 /// Finds a plugin by `NAME` or `builtin:NAME`.
-pub(crate) fn find(name: &str) -> Result<&'static Builtin> {
+pub(crate) fn find(name: &str) -> Result<Builtin> {
     let name = name.strip_prefix(SCHEME).unwrap_or(name);
-    BUILTINS.iter().find(|builtin| builtin.name == name).with_context(|| {
-        let known: Vec<&str> = BUILTINS.iter().map(|builtin| builtin.name).collect();
+    all().find(|builtin| builtin.name() == name).with_context(|| {
+        let known: Vec<&str> = all().map(|builtin| builtin.name()).collect();
         format!("no built-in plugin is named {name:?}; there are {}", known.join(", "))
     })
 }
@@ -41,7 +41,7 @@ pub(crate) fn find(name: &str) -> Result<&'static Builtin> {
 /// A remark for an unreadable file that has the name of a built-in plugin. Otherwise empty.
 pub(crate) fn hint(path: &Path) -> String {
     let builtin = path.to_str().and_then(|path| find(path.trim_end_matches(".wasm")).ok());
-    builtin.map(|builtin| format!(" (the built-in plugin is {SCHEME}{})", builtin.name)).unwrap_or_default()
+    builtin.map(|builtin| format!(" (the built-in plugin is {SCHEME}{})", builtin.name())).unwrap_or_default()
 }
 
 /// Adds the way to sign a built-in plugin to a member's refusal of an unsigned one.
@@ -54,19 +54,23 @@ pub(crate) fn explain_unsigned(error: anyhow::Error, source: &str) -> anyhow::Er
 
 impl Builtin {
     pub(crate) fn name(&self) -> &'static str {
-        self.name
+        self.0.name
+    }
+
+    pub(crate) fn readme(&self) -> &'static str {
+        self.0.readme
     }
 
     pub(crate) fn component(&self) -> Result<Bytes> {
         let mut component = Vec::new();
-        let read = GzDecoder::new(self.compressed).read_to_end(&mut component);
-        read.with_context(|| format!("{SCHEME}{} is corrupt in this binary: install Kuorum again", self.name))?;
+        let read = GzDecoder::new(self.0.compressed).read_to_end(&mut component);
+        read.with_context(|| format!("{SCHEME}{} is corrupt in this binary: install Kuorum again", self.0.name))?;
         Ok(component.into())
     }
 
     /// The plugin as a row of the table, and as JSON.
     pub(crate) fn describe(&self) -> Result<(Vec<String>, Value)> {
-        let (component, source) = (self.component()?, format!("{SCHEME}{}", self.name));
+        let (component, source) = (self.component()?, format!("{SCHEME}{}", self.0.name));
         let (manifest, kinds) = describe_component(&component).map_err(|problem| anyhow!("{source}: {problem}"))?;
         let kinds: Vec<&str> = kinds.into_iter().map(PolicyKind::as_str).collect();
         let value = json!({
@@ -90,12 +94,12 @@ mod tests {
     #[test]
     fn each_plugin_has_its_name_and_the_recorded_bytes() {
         assert!(BUILTINS.len() >= 5);
-        for builtin in BUILTINS {
-            let record = format!("{}/builtin/{}.json", env!("CARGO_MANIFEST_DIR"), builtin.name);
+        for builtin in all() {
+            let record = format!("{}/builtin/{}.json", env!("CARGO_MANIFEST_DIR"), builtin.name());
             let record: Value = serde_json::from_slice(&std::fs::read(record).unwrap()).unwrap();
             let (_, described) = builtin.describe().unwrap();
-            assert_eq!((&described["name"], &described["sha256"]), (&json!(builtin.name), &record["sha256"]));
-            assert!(builtin.readme.contains(builtin.name));
+            assert_eq!((&described["name"], &described["sha256"]), (&json!(builtin.name()), &record["sha256"]));
+            assert!(builtin.readme().contains(builtin.name()));
         }
     }
 

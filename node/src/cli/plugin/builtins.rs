@@ -5,7 +5,7 @@ use clap::Args;
 use serde_json::json;
 
 use crate::client::output::{self, OutputFormat};
-use crate::policy_file::builtin::{BUILTINS, Builtin, find};
+use crate::policy_file::builtin::{self, find};
 
 #[derive(Args, Debug)]
 pub(super) struct BuiltinsArgs {
@@ -15,12 +15,12 @@ pub(super) struct BuiltinsArgs {
 
 /// Lists the plugins, or prints the documentation of one.
 pub(super) fn show(output: OutputFormat, name: Option<&str>) -> Result<bool> {
-    let described = || BUILTINS.iter().map(Builtin::describe).collect::<Result<Vec<_>>>();
+    let described = || builtin::all().map(|builtin| builtin.describe()).collect::<Result<Vec<_>>>();
     match (name.map(find).transpose()?, output) {
-        (Some(builtin), OutputFormat::Table) => builtin.readme.lines().for_each(output::line),
+        (Some(builtin), OutputFormat::Table) => builtin.readme().lines().for_each(output::line),
         (Some(builtin), OutputFormat::Json) => {
             let mut value = builtin.describe()?.1;
-            value["readme"] = builtin.readme.into();
+            value["readme"] = builtin.readme().into();
             output::json(&value);
         }
         (None, OutputFormat::Table) => {

@@ -6,12 +6,11 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::ValueEnum;
+use kuorum_embedded::{OTHER_SDKS, RUST_SDK};
 use kuorum_plugin_host::PolicyKind;
 
 use super::sdk::{self, write_file};
 
-/// Paths below `plugin-sdk`, and texts.
-static FILES: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/languages.rs"));
 /// Only a directory with this file is ever replaced.
 const MARK: (&str, &str) =
     ("DO-NOT-EDIT", "A copy of Kuorum's SDK. `kuorum plugin sdk` replaces this whole directory.\n");
@@ -29,11 +28,11 @@ pub(super) enum Language {
 
 /// The files below a directory, by their paths from there.
 fn below(directory: &str) -> impl Iterator<Item = (&'static str, &'static str)> {
-    FILES.iter().filter_map(move |(file, text)| Some((file.strip_prefix(directory)?, *text)))
+    OTHER_SDKS.iter().filter_map(move |(file, text)| Some((file.strip_prefix(directory)?, *text)))
 }
 
 pub(super) fn text_of(file: &str) -> &'static str {
-    FILES.iter().chain(sdk::FILES).find(|(path, _)| *path == file).expect("the binary carries it").1
+    OTHER_SDKS.iter().chain(RUST_SDK).find(|(path, _)| *path == file).expect("the binary carries it").1
 }
 
 impl Language {

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use kuorum_base::files;
+use kuorum_embedded::{RUST_SDK, WORKSPACE};
 use serde_json::json;
 
 use super::build::MANIFEST;
@@ -20,11 +21,6 @@ pub(super) const DIRECTORY: &str = "sdk";
 const PACKAGE: &str = "Cargo.toml";
 /// The first line of a copy's Cargo.toml. Only a directory with it is ever replaced.
 const MARK: &str = "# A copy of Kuorum's SDK. Do not edit it: `kuorum plugin sdk` replaces this whole directory.\n";
-
-/// Paths and texts.
-pub(super) static FILES: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/sdk.rs"));
-/// The Cargo.toml that the SDK inherits versions from.
-const WORKSPACE: &str = include_str!("../../../../Cargo.toml");
 
 #[derive(Args, Debug)]
 pub(super) struct SdkArgs {
@@ -75,7 +71,7 @@ pub(super) fn update(output: OutputFormat, SdkArgs { path: project }: &SdkArgs) 
 
 /// Writes the SDK into a project. Cargo.toml comes first, so that an interrupted copy can be replaced.
 pub(super) fn write(project: &Path) -> Result<()> {
-    FILES.iter().try_for_each(|&(file, text)| {
+    RUST_SDK.iter().try_for_each(|&(file, text)| {
         let path = project.join(DIRECTORY).join(file);
         if file == PACKAGE { write_file(&path, &without_workspace(text)) } else { write_file(&path, text) }
     })
@@ -125,8 +121,8 @@ mod tests {
         let (copy, workspace): (toml::Table, toml::Table) = (text.parse().unwrap(), WORKSPACE.parse().unwrap());
         assert_eq!(copy["package"]["edition"], workspace["workspace"]["package"]["edition"]);
         assert_eq!(copy["dependencies"]["wit-bindgen"], workspace["workspace"]["dependencies"]["wit-bindgen"]);
-        assert_eq!(FILES[0].0, PACKAGE);
-        let original: toml::Table = FILES[0].1.parse().unwrap();
+        assert_eq!(RUST_SDK[0].0, PACKAGE);
+        let original: toml::Table = RUST_SDK[0].1.parse().unwrap();
         let left_out: Vec<&String> = original.keys().filter(|table| !copy.contains_key(*table)).collect();
         assert!(
             left_out.iter().all(|table| ["example", "lints", "dev-dependencies"].contains(&table.as_str())),

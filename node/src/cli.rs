@@ -6,13 +6,13 @@
 //! The doc comments of types that derive clap's traits are the help texts. `docs/reference/cli.md` is generated from
 //! them.
 
-mod access;
 pub mod backup;
 mod check;
 mod console;
 mod keys;
 mod manual;
 pub mod member;
+mod mistyped;
 pub mod plugin;
 pub mod quota;
 pub mod snapshot;
@@ -22,10 +22,8 @@ mod syntax;
 mod tests;
 mod top;
 mod upgrade;
-mod usage;
 
 use std::ffi::OsString;
-use std::io::{self, Write as _};
 use std::iter;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -33,12 +31,11 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result};
 use clap::{FromArgMatches as _, Parser};
 use kuorum_base::progress::{self, LineOutput};
+pub use kuorum_client::say;
+use kuorum_client::usage::UsageError;
+use kuorum_client::{UNWRITABLE, output, print};
 
-use self::usage::UsageError;
-use crate::client::output;
-
-pub use self::usage::server_flag_hint;
-pub use crate::client::say;
+pub use self::mistyped::server_flag_hint;
 
 /// A replicated key-value store that speaks the etcd v3.7 API.
 ///
@@ -106,7 +103,7 @@ enum Cli {
 /// Runs the command that the first argument names or resembles. Returns `None` if the arguments are for the server.
 pub fn run(arguments: &[OsString], environment: impl Iterator<Item = (String, String)>) -> Option<ExitCode> {
     let (first, rest) = arguments.split_first()?;
-    let name = first.to_str().filter(|name| !name.starts_with('-') && usage::resembles_command(name))?;
+    let name = first.to_str().filter(|name| !name.starts_with('-') && mistyped::resembles_command(name))?;
     Some(run_command(name, rest.iter().cloned(), environment))
 }
 
@@ -190,15 +187,5 @@ fn print_help(command: impl IntoIterator<Item = OsString>) -> Result<()> {
         Err(error) if error.use_stderr() => Err(UsageError::from(error).into()),
         Err(help) => print(&help.to_string()),
         Ok(_) => Err(UsageError("too many arguments".to_owned()).into()),
-    }
-}
-
-const UNWRITABLE: &str = "standard output can't be written";
-
-/// Writes to standard output, with control characters escaped. A closed pipe is not an error.
-fn print(text: &str) -> Result<()> {
-    match io::stdout().write_all(kuorum_base::logging::escaped_lines(text).as_bytes()) {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error).context(UNWRITABLE),
-        Ok(()) | Err(_) => Ok(()),
     }
 }

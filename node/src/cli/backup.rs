@@ -1,7 +1,6 @@
 //! `kuorum backup`: takes, lists, verifies, copies and restores backups.
 
 mod copy;
-pub(super) mod member;
 mod show;
 
 use std::collections::BTreeSet;
@@ -14,17 +13,18 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use kuorum_backup::backup::{self, CHILD_FLAG, CopyForm, Inventory, RestoreRequest};
 use kuorum_backup::encryption::DecryptionKeys;
+use kuorum_client::access::ClusterFlags;
+use kuorum_client::backups;
+use kuorum_client::output;
+use kuorum_client::scratch_dir::ScratchDir;
+use kuorum_client::usage::UsageError;
 use kuorum_lifecycle::restore::{RestoreInput, is_plugin};
 use kuorum_proto::kuorum::v1::BackupTakeRequest;
 use kuorum_state::policy::backup::ExistingBackup;
 
-use super::UsageError;
-use super::access::ClusterFlags;
 use super::plugin::arguments::PluginSetup;
 use super::plugin::local_target::{self, LocalTarget, NEWEST_BACKUP};
 use super::snapshot::{self, RestoreArgs, SnapshotCommand, VerifyFlags};
-use crate::client::output;
-use crate::client::scratch_dir::ScratchDir;
 
 /// The most faults of backups that an error names.
 const FAULTS_SHOWN: usize = 10;
@@ -122,11 +122,11 @@ pub(super) fn execute(command: BackupCommand) -> Result<()> {
     match command {
         BackupCommand::Now { full, accept_loss, accept_retention, output, member } => {
             let request = BackupTakeRequest { full, accept_loss, accept_retention, accept_history: false };
-            show::taken(member::take(&member.resolve()?, request)?, output.format);
+            show::taken(backups::take(&member.resolve()?, request)?, output.format);
         }
         BackupCommand::AcceptHistory { output, member } => {
             let request = BackupTakeRequest { accept_history: true, ..BackupTakeRequest::default() };
-            let taken = member::take(&member.resolve()?, request)?;
+            let taken = backups::take(&member.resolve()?, request)?;
             ensure!(taken.is_history_accepted, "this member's build can't accept a history: name an upgraded member");
             show::taken(taken, output.format);
         }
@@ -134,7 +134,7 @@ pub(super) fn execute(command: BackupCommand) -> Result<()> {
             bail!(UsageError("the flags of a backup-target plugin need its file as DIR".to_owned()));
         }
         BackupCommand::List { dir: None, output, member, .. } => {
-            show::list_of_member(member::list(&member.resolve()?)?, output.format);
+            show::list_of_member(backups::list(&member.resolve()?)?, output.format);
         }
         BackupCommand::List { dir: Some(component), output, plugin, .. } if is_plugin(&component) => {
             show::list(&LocalTarget::open(&component, &plugin)?.list()?, output.format);

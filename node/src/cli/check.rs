@@ -8,13 +8,12 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use clap::{Args, Subcommand};
 use kuorum_base::clock::Stopwatch;
+use kuorum_client::output::{self, OutputFormat, millis_text};
+use kuorum_client::scratch_dir::ScratchDir;
+use kuorum_client::units;
 use kuorum_wal::{Disk as _, FileDisk, ZERO_FILL_BYTES};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
-
-use crate::client::output::{self, OutputFormat, millis_text};
-use crate::client::scratch_dir::ScratchDir;
-use crate::client::units;
 
 /// etcd's advice for the p99 of the WAL's fsyncs.
 const P99_MAX: Duration = Duration::from_millis(10);
@@ -55,7 +54,7 @@ pub(super) fn execute(CheckCommand::Disk(DiskArgs { dir, duration, output }): Ch
     }
     let kind = rustix::fs::statfs(&dir).with_context(|| dir.display().to_string())?.f_type;
     let is_in_memory = u32::try_from(kind).is_ok_and(|kind| IN_MEMORY.contains(&kind));
-    let syncs = crate::client::block_on(measure_until_signal(dir.clone(), duration))?;
+    let syncs = kuorum_client::block_on(measure_until_signal(dir.clone(), duration))?;
     let [p50, p99, longest] = percentiles(syncs.clone());
     let problem = assess(p99, is_in_memory);
     let [p50_us, p99_us, max_us] = [p50, p99, longest].map(|time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX));

@@ -22,14 +22,14 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use kuorum_api::http::console;
 use kuorum_base::clock::date;
+use kuorum_client::access::ClusterFlags;
+use kuorum_client::output::{self, OutputFormat};
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 use tokio::net::{TcpListener, TcpStream};
 use tonic::Code;
 
 use self::upstream::Upstream;
-use super::access::ClusterFlags;
-use crate::client::output::{self, OutputFormat};
 
 /// A browser opens six. Further ones wait to be accepted.
 const CONNECTIONS_MAX: usize = 256;
@@ -59,7 +59,7 @@ struct Proxy {
 
 pub(super) fn execute(ConsoleArgs { port, output, cluster }: ConsoleArgs) -> Result<()> {
     let members = cluster.resolve()?;
-    crate::client::block_on(async {
+    kuorum_client::block_on(async {
         let upstream = Upstream::open(members).await?;
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
         let listener = listener.with_context(|| format!("port {port} can't be used; choose another with --port"))?;

@@ -10,10 +10,11 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::Subcommand;
+use kuorum_client::usage::UsageError;
 use kuorum_config::{self as config, Command};
 use kuorum_lifecycle::rebuild;
 
-use super::{UsageError, server_flag_hint};
+use super::server_flag_hint;
 
 #[derive(Subcommand, Debug)]
 pub(super) enum MemberCommand {

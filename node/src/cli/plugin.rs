@@ -34,14 +34,13 @@ mod view;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+use kuorum_client::access::ClusterFlags;
+use kuorum_client::block_on;
 use kuorum_proto::kuorum::v1::PluginMode;
 
 use self::arguments::{ChangeArgs, PluginArgs, PluginCommand, SetModeArgs};
-use super::access::ClusterFlags;
-use crate::client::block_on;
-use crate::policy_file::builtin;
-
 pub use super::quota;
+use crate::policy_file::builtin;
 
 /// Runs `kuorum plugin` with these arguments.
 pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {

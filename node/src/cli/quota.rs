@@ -6,16 +6,15 @@ use std::process::ExitCode;
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
+use kuorum_client::access::ClusterFlags;
+use kuorum_client::output::{self, OutputFormat, key_text, member_label};
+use kuorum_client::units::{size, size_text, time_text};
+use kuorum_client::usage;
 use kuorum_proto::kuorum::v1::{
     PrefixLimit, PrefixUsage, QuotaAlarm, QuotaDecision, QuotaMember, QuotaSetRequest, QuotaShowRequest,
     QuotaShowResponse,
 };
 use serde_json::{Value, json};
-
-use super::access::ClusterFlags;
-use super::usage;
-use crate::client::output::{self, OutputFormat, key_text, member_label};
-use crate::client::units::{size, size_text, time_text};
 
 #[derive(Args, Debug)]
 pub(super) struct QuotaArgs {

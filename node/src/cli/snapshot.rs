@@ -14,14 +14,14 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use kuorum_backup::snapshot::{PolicyReport, RestoreSummary, SnapshotStatus};
+use kuorum_client::access::ClusterFlags;
+use kuorum_client::scratch_dir::ScratchDir;
+use kuorum_client::usage::UsageError;
 use kuorum_config::{Command, Config, RestoreConfig, RestoreMoment};
 use kuorum_lifecycle::restore::{self, RestoreInput};
 
-use super::UsageError;
-use super::access::ClusterFlags;
 use super::plugin::arguments::PluginSetup;
 use super::plugin::local_target::{self, LocalTarget};
-use crate::client::scratch_dir::ScratchDir;
 
 #[derive(Subcommand, Debug)]
 pub(super) enum SnapshotCommand {

@@ -7,6 +7,9 @@ use anyhow::Result;
 use clap::{Args, ValueEnum};
 use kuorum_api::service::monitor::{sentence_of, state_of};
 use kuorum_base::clock::date;
+use kuorum_client::access::ClusterFlags;
+use kuorum_client::output::{self, OutputFormat};
+use kuorum_client::units::{size_text, time_text};
 use kuorum_lifecycle::member_state::{Phase, SetAsideCopy};
 use kuorum_proto::kuorum::v1::{
     Backup, CertificateStatus, ClusterAlarm, ClusterEvent, ClusterStatusResponse, MemberReport, MemberStatus,
@@ -15,9 +18,6 @@ use kuorum_proto::kuorum::v1::{
 use serde_json::{Value, json};
 
 use self::survey::Survey;
-use super::access::ClusterFlags;
-use crate::client::output::{self, OutputFormat};
-use crate::client::units::{size_text, time_text};
 
 const EVENTS_SHOWN: usize = 8;
 
@@ -45,7 +45,7 @@ enum FailOn {
 
 /// Returns whether the cluster is healthy.
 pub(super) fn execute(StatusArgs { fail_on, events, output, cluster }: StatusArgs) -> Result<bool> {
-    let Survey { mut status, unknown } = crate::client::block_on(survey::survey(&cluster.resolve()?))?;
+    let Survey { mut status, unknown } = kuorum_client::block_on(survey::survey(&cluster.resolve()?))?;
     if events.is_none() && output == OutputFormat::Table {
         // Scripts search the table for a problem's name, and must not find one that has ended.
         status.events.retain(|event| event.kind != "problem");

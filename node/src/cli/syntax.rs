@@ -6,14 +6,13 @@
 //! positional arguments, unless the subcommand has that short flag. `keys` has short flags and `--`, and refuses a flag
 //! with two different values.
 
-use std::any::TypeId;
 use std::ffi::OsString;
-use std::path::PathBuf;
 
-use clap::builder::{OsStringValueParser, TypedValueParser as _};
 use clap::{Arg, ArgAction, Command, CommandFactory as _};
+use kuorum_client::flag_values::configure_argument;
+use kuorum_client::usage::UsageError;
 
-use super::{Cli, UsageError, plugin};
+use super::{Cli, plugin};
 
 const HELP_HEAD: &str = "{usage-heading} {usage}\n\n{about-with-newline}\n";
 
@@ -29,20 +28,6 @@ fn configure(mut command: Command, parent: &str) -> Command {
     let body = if path == "kuorum plugin " { plugin::help::body(&command) } else { "{all-args}".to_owned() };
     let command = command.help_template(format!("{HELP_HEAD}{body}")).arg_required_else_help(false);
     command.mut_args(configure_argument).mut_subcommands(|subcommand| configure(subcommand, &path))
-}
-
-fn configure_argument(argument: Arg) -> Arg {
-    if matches!(argument.get_action(), ArgAction::SetTrue) {
-        let default = argument.get_default_values().first().cloned().unwrap_or_else(|| "false".into());
-        let argument = argument.action(ArgAction::Set).num_args(0..=1).require_equals(true).value_name("BOOL");
-        let argument = argument.default_missing_value("true").default_value(default).hide_default_value(true);
-        argument.value_parser(|text: &str| kuorum_config::boolean(text).ok_or("expected true or false"))
-    } else if argument.get_value_parser().type_id() == TypeId::of::<PathBuf>() {
-        // clap's own parser refuses an empty path, but `--cacert=` is how a script overrides KUORUM_CACERT.
-        argument.value_parser(OsStringValueParser::new().map(PathBuf::from))
-    } else {
-        argument
-    }
 }
 
 /// Rewrites the arguments of the command `name` as `NAME SUBCOMMAND --flag=value... -- POSITIONAL...`, for clap.

@@ -8,9 +8,10 @@ use std::path::Path;
 
 use clap::{Command, ValueEnum as _};
 use clap_complete::Shell;
+use kuorum_client::usage::UsageError;
 
 use super::snapshot::SnapshotCommand;
-use super::{Cli, UsageError, execute, manual, parse, server_flag_hint, syntax, usage};
+use super::{Cli, execute, manual, mistyped, parse, server_flag_hint, syntax};
 
 pub(super) fn parsed(line: &str) -> anyhow::Result<Cli> {
     let mut arguments = line.split(' ');
@@ -148,7 +149,7 @@ fn a_usage_error_is_one_line_with_a_hint_and_no_password() {
 #[test]
 fn other_arguments_are_left_to_the_server() {
     for argument in ["foo", "", "gateway", "grpc-proxy", "true"] {
-        assert!(!usage::resembles_command(argument), "{argument}");
+        assert!(!mistyped::resembles_command(argument), "{argument}");
     }
     let hint = |flag: &str| {
         server_flag_hint(&kuorum_config::parse([flag.into()].into_iter(), std::iter::empty()).err().unwrap())

@@ -7,6 +7,10 @@ use std::time::Duration;
 use anyhow::Result;
 use bytes::Bytes;
 use clap::Args;
+use kuorum_client::access::ClusterFlags;
+use kuorum_client::output::{self, OutputFormat, key_text};
+use kuorum_client::units::{self, size_text, time_text};
+use kuorum_client::usage;
 use kuorum_net::channel::AuthChannel;
 use kuorum_proto::kuorum::v1::keys_client::KeysClient;
 use kuorum_proto::kuorum::v1::monitor_client::MonitorClient;
@@ -16,11 +20,6 @@ use kuorum_proto::kuorum::v1::{
 };
 use serde_json::{Value, json};
 use tonic::{Response, Status};
-
-use super::access::ClusterFlags;
-use super::usage;
-use crate::client::output::{self, OutputFormat, key_text};
-use crate::client::units::{self, size_text, time_text};
 
 const WINDOW_MAX: Duration = Duration::from_secs(300);
 /// Longer names are cut in tables, and whole in JSON.
@@ -54,7 +53,7 @@ fn window(text: &str) -> Result<Duration, &'static str> {
 pub(super) fn execute(TopArgs { prefix, depth, limit, window, output, cluster }: TopArgs) -> Result<()> {
     let window_s = u32::try_from(window.as_secs())?;
     let request = TopRequest { prefix: prefix.unwrap_or_default(), depth, window_s, limit };
-    let (large, top) = crate::client::block_on(async {
+    let (large, top) = kuorum_client::block_on(async {
         // First, so that it does not count the calls below.
         let top = async |service| MonitorClient::new(service).top(request.clone()).await;
         let (connection, top) = cluster.open_upgraded("this command", top).await?;

@@ -2,6 +2,8 @@
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
+use kuorum_client::access::ClusterFlags;
+use kuorum_client::output::{self, OutputFormat};
 use kuorum_net::channel::AuthChannel;
 use kuorum_proto::kuorum::v1::upgrade_client::UpgradeClient;
 use kuorum_proto::kuorum::v1::{
@@ -10,9 +12,6 @@ use kuorum_proto::kuorum::v1::{
 };
 use serde_json::{Value, json};
 use tonic::{Response, Status};
-
-use super::access::ClusterFlags;
-use crate::client::output::{self, OutputFormat};
 
 #[derive(Args, Debug)]
 pub(super) struct UpgradeArgs {

@@ -7,13 +7,13 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::Bytes;
 use clap::Args;
 use kuorum_base::files;
+use kuorum_client::output;
 use kuorum_plugin_host::{Manifest, PluginSource, RequestedLimits, Urgency};
 use kuorum_proto::kuorum::v1::{PluginLimits, PluginOutside};
 use kuorum_state::policy::plugins::{CONFIG_BYTES_MAX, PluginChangeError, SIGNATURE_BYTES, check_json};
 
 use super::registry::{self, Reference};
 use super::{builtin, wildcard};
-use crate::client::output;
 
 #[derive(Clone, Debug)]
 pub(crate) enum ComponentLocation {

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use kuorum_base::hex;
+use kuorum_client::{output, units};
 use kuorum_proto::kuorum::v1::{Plugin, PluginLimits, PluginLoad, PluginMode, PluginRevision, QuotaSize};
 use serde_json::{Map, Value, json};
 
 use super::plan::{self, Plan, PluginPlan, Unnamed};
-use crate::client::{output, units};
 
 /// A field whose value changes. `None` means that it is absent.
 #[derive(PartialEq, Debug)]

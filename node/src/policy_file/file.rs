@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Error, Result, anyhow, bail};
 use bytes::Bytes;
+use kuorum_client::units;
 use kuorum_plugin_host::ManifestKey;
 use kuorum_proto::kuorum::v1::{PluginFilesGrant, PluginHttpGrant, PluginLimits, PluginMode, PluginOutside, QuotaSize};
 use kuorum_state::policy::plugins::check_name;
@@ -16,7 +17,6 @@ use toml::Spanned;
 
 use super::builtin;
 use super::content::{ComponentLocation, location};
-use crate::client::units;
 
 /// A parsed file, whose paths are resolved.
 #[derive(Debug)]

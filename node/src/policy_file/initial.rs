@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use kuorum_base::{files, warn};
+use kuorum_client::block_on;
+use kuorum_client::connection::MemberConnection;
 use kuorum_plugin_host::{ExternalConfig, PolicyKind};
 use kuorum_proto::kuorum::v1::{Plugin, PluginMode, QuotaSize};
 use kuorum_state::policy::plugins::TrustedKeys;
@@ -14,8 +16,6 @@ use kuorum_state::policy::plugins::TrustedKeys;
 use super::plan::{self, ClusterState, Plan, Unnamed};
 use super::policies::{self, Policies, WantedPlugin};
 use super::rollout::{self, Rollout, RolloutFlags};
-use crate::client::block_on;
-use crate::client::connection::MemberConnection;
 
 /// The time for the founders to prepare one plugin. All of them compile at once, maybe on one machine.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(120);

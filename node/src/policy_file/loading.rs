@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
+use kuorum_client::connection::MemberConnection;
+use kuorum_client::output::{self, OutputFormat, member_label};
 use kuorum_proto::kuorum::v1::{
     PluginLoad, PluginLoadProgress, PluginLoadRequest, PluginMode, PluginPreparation, PluginRemoveRequest,
     PluginSetModeRequest, PluginUploadBegin, PluginUploadRequest, plugin_upload_request,
@@ -12,8 +14,6 @@ use kuorum_proto::kuorum::v1::{
 use kuorum_state::cluster::Feature;
 
 use super::plan::{self, ClusterState};
-use crate::client::connection::MemberConnection;
-use crate::client::output::{self, OutputFormat, member_label};
 
 /// The size of an upload message, which is what a member puts into one Raft log entry.
 const MESSAGE_BYTES: usize = 256 << 10;

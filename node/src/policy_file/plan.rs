@@ -5,6 +5,7 @@
 //! grants does not count, and neither does the place that a component came from.
 
 use anyhow::{Result, bail};
+use kuorum_client::{output, units};
 use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginLoad, PluginMode, PluginRevision, PluginStanding, PolicyFacts, QuotaDecision, QuotaSize,
@@ -15,7 +16,6 @@ use serde_json::Value;
 
 use super::effects::{self, InForce};
 use super::policies::{Policies, WantedPlugin};
-use crate::client::{output, units};
 
 #[derive(Default)]
 pub(crate) struct ClusterState {

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use anyhow::{Context as _, Error, Result, anyhow, bail};
 use bytes::Bytes;
 use kuorum_base::files;
+use kuorum_client::output;
+use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_plugin_host::{
     Compiler, ExternalConfig, Manifest, MemoryKv, PluginHost, PluginScope, PolicyKind, PrepareError, PreparedPlugin,
     RequestedLimits,
@@ -17,8 +19,6 @@ use sha2::{Digest as _, Sha256};
 use super::content::{self, ComponentLocation, ConfigFlags};
 use super::file::{self, EntryConfig, PluginEntry};
 use super::{unmatched, wildcard};
-use crate::client::output;
-use crate::client::scratch_dir::ScratchDir;
 
 /// A cache directory that can't exist. The host then compiles without a cache.
 const NO_CACHE: &str = "/dev/null/cache";
@@ -110,7 +110,7 @@ impl WantedPlugin {
         manifest.allow(&kv_read, &requested).map_err(Error::msg)?;
         manifest.allow_external(&outside).map_err(Error::msg)?;
         wildcard::check_manifest(&manifest);
-        kv_read.iter().for_each(|prefix| wildcard::check("kv_read", prefix));
+        kv_read.iter().for_each(|prefix| kuorum_client::usage::warn_of_wildcard("kv_read", prefix));
         let scope = PluginScope::of(&component).map_err(in_component)?;
         let kinds = Vec::from_iter(PolicyKind::ALL.into_iter().filter(|kind| scope.declares(*kind)));
         let (has_config, warnings) = (config.is_some(), missing_grants(&manifest, &kinds, &kv_read, &outside));

@@ -6,6 +6,9 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
 use kuorum_base::clock::Stopwatch;
+use kuorum_client::connection::MemberConnection;
+use kuorum_client::output::{self, OutputFormat};
+use kuorum_client::units::seconds;
 use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::{
     PluginListRequest, PluginListResponse, PluginMode, PluginPreparation, PluginRemoveRequest, PluginSetModeRequest,
@@ -18,9 +21,6 @@ use super::plan::{self, ClusterState, Plan, PluginPlan, Step};
 use super::policies::Policies;
 use super::trial::{TrialFlags, Tried};
 use super::{diff, loading};
-use crate::client::connection::MemberConnection;
-use crate::client::output::{self, OutputFormat};
-use crate::client::units::seconds;
 
 const CHANGED_MEANWHILE: &str = "somebody changed the policies meanwhile; check them again";
 /// How often a command looks for the decision of a quota plugin. The leader calls one within a second.

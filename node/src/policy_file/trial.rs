@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::Args;
+use kuorum_client::connection::MemberConnection;
+use kuorum_client::output::{self, OutputFormat};
 use kuorum_proto::kuorum::v1::{PluginNotice, PluginTrialPlan, PluginTrialRequest, PluginTrialResponse};
 use serde_json::{Value, json};
 
 use super::plan::Plan;
-use crate::client::connection::MemberConnection;
-use crate::client::output::{self, OutputFormat};
 
 /// A trial lists the backup target, and makes calls of up to ten seconds.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -4,10 +4,9 @@
 //! rule, and the words "put" and "delete" in its lists name operations. A text `expression` is CEL, as in
 //! admission-rules.
 
+use kuorum_client::output::{self, key_text};
 use kuorum_plugin_host::{Manifest, ManifestKey, MatchRule, OpKind, PluginScope};
 use serde_json::{Map, Value};
-
-use crate::client::output::{self, key_text};
 
 /// A large configuration may repeat one mistake in every rule.
 const WARNINGS_MAX: usize = 16;

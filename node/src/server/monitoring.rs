@@ -14,6 +14,7 @@ use kuorum_api::service::Node;
 use kuorum_api::service::monitor::events::EventLog;
 use kuorum_api::service::monitor::{Monitor, Sighting};
 use kuorum_base::warn;
+use kuorum_client::units::time_text;
 use kuorum_config::{AutoCompaction, Config, Url};
 use kuorum_lifecycle::advice;
 use kuorum_lifecycle::member_state::{self, MemberState, Phase};
@@ -23,7 +24,6 @@ use kuorum_state::cluster::Member;
 use prost::Message as _;
 
 use super::url_texts;
-use crate::client::units::time_text;
 
 /// The least time between two saves, and between two attempts on a disk that fails.
 const SAVE_PAUSE: Duration = Duration::from_millis(200);

@@ -7,11 +7,11 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow};
 use kuorum_backup::backup::PluginTarget;
+use kuorum_client::block_on;
 use kuorum_config::{Config, Options, RestoreConfig};
 use kuorum_lifecycle::restore;
 
 use super::plugins::PluginSettings;
-use crate::client::block_on;
 use crate::policy_file::policies::{TrialHost, WantedPlugin};
 
 pub(super) struct RestoreTarget<'a> {

@@ -96,7 +96,8 @@ def rustdoc(tree: Path) -> dict[str, Any]:
     # Cargo takes both trees for the same one, and would keep the other's results if these files were older.
     for path in tree.rglob("*"):
         os.utime(path, follow_symlinks=False)
-    inner = sorted(set(re.findall(r"pub use (kuorum_\w+)", (tree / "node/src/lib.rs").read_text())))
+    source = "".join((tree / "node/src" / name).read_text() for name in ["lib.rs", "cli.rs"])
+    inner = sorted(set(re.findall(r"pub use (kuorum_\w+)::", source)))
     packages = [f"--package={crate.replace('_', '-')}" for crate in (*CRATES, *inner)]
     options = "-Zunstable-options --output-format=json --document-private-items --document-hidden-items --cap-lints=allow"
     environment = os.environ | {"RUSTC_BOOTSTRAP": "1", "RUSTDOCFLAGS": options, "CARGO_PROFILE_DEV_OPT_LEVEL": "0"}

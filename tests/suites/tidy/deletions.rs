@@ -30,7 +30,7 @@ const OWNERS: &[&str] = &[
     "node/server/follow/status",
     "lifecycle/salvage",
     "lifecycle/coverage",
-    "node/client/scratch_dir",
+    "client/scratch_dir",
     "node/cli/snapshot/save",
     "node/cli/plugin",
     "node/cli/check",

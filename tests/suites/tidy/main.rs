@@ -27,7 +27,7 @@ struct Edge {
 
 const EDGES: [Edge; 8] = [
     // Wire protocols end at the API layer.
-    Edge { name: "tonic", allowed: &["net/channel", "node/cli", "node/client", "api/rpc", "api/service/errors"] },
+    Edge { name: "tonic", allowed: &["net/channel", "node/cli", "client", "api/rpc", "api/service/errors"] },
     Edge {
         name: "axum",
         allowed: &["api/rpc", "api/http", "lifecycle/peers", "lifecycle/hashes", "node/server", "node/cli/console"],
@@ -40,7 +40,7 @@ const EDGES: [Edge; 8] = [
             "api/http",
             "node/server",
             "node/cli/console",
-            "node/client",
+            "client",
             "node/policy_file/registry",
         ],
     },
@@ -73,7 +73,7 @@ const EDGES: [Edge; 8] = [
             "lifecycle/coverage",
             "api/audit/writer",
             "node/cli",
-            "node/client",
+            "client",
             "node/policy_file",
             "node/server",
         ],
@@ -98,7 +98,7 @@ const EDGES: [Edge; 8] = [
             "api/service",
             "api/http",
             "node/cli",
-            "node/client",
+            "client",
             "node/policy_file",
             "node/server",
         ],
@@ -141,7 +141,7 @@ const EDGES: [Edge; 8] = [
             "node/cli/check",
             "node/cli/console",
             "node/cli/plugin",
-            "node/client/scratch_dir",
+            "client/scratch_dir",
         ],
     },
 ];

@@ -13,6 +13,8 @@ use clap::{Args, FromArgMatches as _};
 use crossbeam_channel::{Receiver, RecvTimeoutError, TryRecvError};
 use kuorum_backup::backup::{Copier, CopyReport, CopySettings, NewestCopy, Place};
 use kuorum_base::clock::{Stopwatch, date};
+use kuorum_client::usage::UsageError;
+use kuorum_client::{block_on, output, units};
 use kuorum_lifecycle::restore::is_plugin;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -20,10 +22,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
 use super::{BackupFormat, FAULTS_SHOWN, OutputFlag};
-use crate::cli::UsageError;
 use crate::cli::plugin::arguments::PluginSetup;
 use crate::cli::plugin::local_target::{self, LocalTarget};
-use crate::client::{block_on, output, units};
 
 /// The longest pause after failures, unless the interval is longer.
 const BACKOFF_MAX: Duration = Duration::from_mins(5);

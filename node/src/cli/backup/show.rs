@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use kuorum_backup::backup::{BackupGap, BackupId, Inventory, InventoryItem, RestorableTail};
 use kuorum_backup::snapshot::RestoreSummary;
 use kuorum_base::clock::date;
+use kuorum_client::backups::MemberBackupLists;
+use kuorum_client::output;
 use kuorum_proto::kuorum::v1::{Backup, BackupListResponse, BackupTail, BackupTakeResponse};
 use kuorum_state::policy::backup::ExistingBackup;
 use serde_json::{Value, json};
 
 use super::BackupFormat;
-use super::member::MemberBackupLists;
-use crate::client::output;
 
 /// The problems that members report.
 #[derive(Default)]

@@ -14,6 +14,7 @@ use hyper::header::AUTHORIZATION;
 use kuorum_api::http::console;
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::method::{Method, StreamingType};
+use kuorum_client::connection::{ClusterEndpoints, MemberConnection, has_stale_token, is_transport_error};
 use kuorum_net::channel::{AuthChannel, TokenInterceptor};
 use kuorum_proto::kuorum::v1::IdentityRequest;
 use kuorum_proto::kuorum::v1::monitor_client::MonitorClient;
@@ -22,8 +23,6 @@ use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Status, Streaming};
-
-use crate::client::connection::{ClusterEndpoints, MemberConnection, has_stale_token, is_transport_error};
 
 /// The largest request is a component in base64.
 #[expect(clippy::cast_possible_truncation, reason = "a component has some megabytes")]

@@ -15,6 +15,8 @@ use anyhow::{Result, anyhow, bail};
 use clap::Args;
 use kuorum_backup::snapshot::RestoreError;
 use kuorum_base::logging;
+use kuorum_client::scratch_dir::ScratchDir;
+use kuorum_client::usage::UsageError;
 use kuorum_lifecycle::restore::{is_backups, is_plugin};
 use kuorum_store::mvcc::Store;
 use kuorum_store::storage::StorageError;
@@ -24,10 +26,8 @@ use self::scratch_store::{ScratchStore, Workspace};
 use super::arguments::Moment;
 use super::cluster::Cluster;
 use super::source::Warnings;
-use crate::cli::UsageError;
 use crate::cli::plugin::arguments::PluginSetup;
 use crate::cli::plugin::local_target;
-use crate::client::scratch_dir::ScratchDir;
 use crate::policy_file::builtin;
 
 #[derive(Args, Debug)]

@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use clap::Args;
 use kuorum_base::clock::{date, unix_ms};
+use kuorum_client::access::ClusterFlags;
+use kuorum_client::output::{OutputFormat, key_text};
+use kuorum_client::usage::{self, UsageError};
 use kuorum_plugin_host::ManifestKey;
 use kuorum_store::mvcc::key_range::{KeyRange, prefix_end};
 
 use super::archive::ArchiveFlags;
-use crate::cli::access::ClusterFlags;
-use crate::cli::usage::{self, UsageError};
-use crate::client::output::{OutputFormat, key_text};
 
 #[derive(Args, Debug)]
 pub(super) struct KeyFlags {

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use kuorum_backup::backup::{self, Inventory};
+use kuorum_client::backups::{self, MemberBackupLists};
 use kuorum_plugin_host::NoticeFormat;
 use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
 use kuorum_proto::kuorum::v1::{Backup, BackupListResponse, PluginInspectRequest, PluginLimits, PluginRevision};
@@ -14,7 +15,6 @@ use kuorum_proto::kuorum::v1::{Backup, BackupListResponse, PluginInspectRequest,
 use super::arguments::Moment;
 use super::cluster::Cluster;
 use super::command::CommandLine;
-use crate::cli::backup::member::{self, MemberBackupLists};
 use crate::policy_file::builtin;
 
 #[derive(Debug)]
@@ -50,7 +50,7 @@ enum Reach {
 impl BackupsHint {
     /// [`Moment::Newest`] stands for a moment that is not known.
     pub(super) fn of(cluster: &Cluster, moment: Moment) -> Self {
-        let Ok(lists) = member::list(cluster.endpoints()) else { return Self::Unknown };
+        let Ok(lists) = backups::list(cluster.endpoints()) else { return Self::Unknown };
         let inspect = |name: &str| {
             let request = PluginInspectRequest { name: name.to_owned(), serializable: true };
             let inspected = cluster.call(async |service| PluginsClient::new(service).inspect(request.clone()).await);
@@ -109,7 +109,7 @@ impl Location {
 
 /// The history in a target that the live cluster continues, if its members say so.
 pub(super) fn live_history(cluster: &Cluster, inventory: &Inventory) -> Option<u64> {
-    listed_history(&member::list(cluster.endpoints()).ok()?, inventory)
+    listed_history(&backups::list(cluster.endpoints()).ok()?, inventory)
 }
 
 fn listed_history(lists: &MemberBackupLists, inventory: &Inventory) -> Option<u64> {

@@ -6,6 +6,8 @@ use std::{fmt, thread, vec};
 use anyhow::{Result, anyhow, bail};
 use bytes::Bytes;
 use kuorum_base::clock::Stopwatch;
+use kuorum_client::access::ClusterFlags;
+use kuorum_client::connection::{ClusterEndpoints, MemberConnection, has_stale_token, is_transport_error};
 use kuorum_net::channel::AuthChannel;
 use kuorum_proto::etcdserverpb::kv_client::KvClient;
 use kuorum_proto::etcdserverpb::{RangeRequest, RangeStreamResponse, ResponseHeader, TxnRequest};
@@ -17,8 +19,6 @@ use tonic::{Code, Response, Status, Streaming};
 
 use super::Invocation;
 use super::interrupt::Interrupt;
-use crate::cli::access::ClusterFlags;
-use crate::client::connection::{ClusterEndpoints, MemberConnection, has_stale_token, is_transport_error};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use futures::FutureExt as _;
+use kuorum_client::output;
 use kuorum_proto::etcdserverpb::watch_client::WatchClient;
 use kuorum_proto::etcdserverpb::watch_create_request::FilterType;
 use kuorum_proto::etcdserverpb::watch_request::RequestUnion;
@@ -20,7 +21,6 @@ use tonic::{Status, Streaming};
 
 use super::cluster::{self, Cluster, Link, Retry};
 use super::resume::{self, DeletionLog, Run, key_hash};
-use crate::client::output;
 
 /// The most deleted keys that are remembered. Their hashes then take 18 MiB.
 const KEYS_MAX: usize = 1_000_000;

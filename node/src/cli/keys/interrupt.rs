@@ -6,11 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::{panic, thread};
 
 use anyhow::{Context as _, Result, bail};
+use kuorum_client::{block_on, output, scratch_dir};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
-
-use crate::client::{block_on, output, scratch_dir};
 
 #[derive(Clone, Default)]
 pub(super) struct Interrupt(Arc<Flags>);

@@ -14,11 +14,11 @@ use std::io::{self, Write as _};
 use std::path::PathBuf;
 
 use bytes::{Buf as _, BufMut as _};
+use kuorum_client::output;
 use kuorum_proto::mvccpb::KeyValue;
 
 use super::plan::KeyAction;
 use super::resume::{self, Run, key_hash};
-use crate::client::output;
 
 const ENTRY_BYTES: usize = 24;
 /// A larger journal, of over five million keys, is not read into memory. The reverse then compares with the source.

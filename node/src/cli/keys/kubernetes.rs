@@ -23,6 +23,7 @@ mod warnings;
 use anyhow::Result;
 use bytes::Bytes;
 use kuorum_base::progress::Progress;
+use kuorum_client::output::key_text;
 use kuorum_store::mvcc::key_range::KeyRange;
 use kuorum_store::mvcc::key_ranges::KeyRanges;
 
@@ -34,7 +35,6 @@ use super::arguments::Selection;
 use super::cluster::Fields;
 use super::source::Source;
 use super::spool::{Spool, SpoolWriter};
-use crate::client::output::key_text;
 
 /// The default of the API server's `--etcd-prefix`.
 pub(super) const DEFAULT_ROOT: &str = "/registry/";

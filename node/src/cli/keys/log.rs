@@ -11,6 +11,10 @@ use clap::Args;
 use kuorum_api::service::keys::bursts;
 use kuorum_base::clock::date;
 use kuorum_base::progress::Progress;
+use kuorum_client::access::ClusterFlags;
+use kuorum_client::output::{self, OutputFormat, key_text};
+use kuorum_client::units::positive;
+use kuorum_client::usage::UsageError;
 use kuorum_proto::kuorum::v1::keys_client::KeysClient;
 use kuorum_proto::kuorum::v1::{HistoryRequest, LogEntry, LogRequest, MomentRequest, MomentResponse};
 use kuorum_proto::mvccpb::event::EventType;
@@ -21,10 +25,6 @@ use super::Invocation;
 use super::arguments::{self, KeyFlags, Selection};
 use super::cluster::{self, Cluster};
 use super::source::{is_unimplemented, moment};
-use crate::cli::UsageError;
-use crate::cli::access::ClusterFlags;
-use crate::client::output::{self, OutputFormat, key_text};
-use crate::client::units::positive;
 
 /// The most entries that a member returns in one page.
 const PAGE_ENTRIES_MAX: u32 = 1_000;

@@ -7,9 +7,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kuorum_base::hex;
 use kuorum_base::logging::{escaped, escaped_lines};
+use kuorum_client::UNWRITABLE;
 use serde_json::{Value, json};
-
-use crate::cli::UNWRITABLE;
 
 pub(super) struct Printer {
     out: BufWriter<Stdout>,

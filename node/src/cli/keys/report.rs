@@ -1,14 +1,14 @@
 //! The output of `kuorum keys restore`: the plan, and then the outcome.
 
 use anyhow::Result;
+use kuorum_client::output::{self, OutputFormat, key_text};
+use kuorum_client::units::size_text;
 use serde_json::json;
 
 use super::plan::{KeyAction, Plan, PlanCounts};
 use super::printer::{Printer, keys_text};
 use super::source::Source;
 use super::write::{Outcome, Problem, Written};
-use crate::client::output::{self, OutputFormat, key_text};
-use crate::client::units::size_text;
 
 pub(super) struct Report<'a> {
     pub(super) format: OutputFormat,

@@ -5,6 +5,8 @@ mod flags;
 mod planner;
 
 use anyhow::{Result, bail};
+use kuorum_client::output;
+use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_store::mvcc::key_range::KeyRange;
 use kuorum_store::mvcc::key_ranges::KeyRanges;
 
@@ -25,8 +27,6 @@ use super::resume::{self, Run};
 use super::source::{self, Source};
 use super::write::{self, Outcome, Written};
 use super::{Invocation, origin};
-use crate::client::output;
-use crate::client::scratch_dir::ScratchDir;
 
 const NO_JOURNAL: &str = "this user has no journal of that restore on this machine, \
     so every key that has got its past state since the plan counts as restored, whoever has written it";

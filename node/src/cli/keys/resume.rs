@@ -14,12 +14,12 @@ use std::path::{Path, PathBuf};
 
 use kuorum_base::clock::unix_ms;
 use kuorum_base::{files, hex};
+use kuorum_client::scratch_dir::has_expired;
+use kuorum_client::{output, user_cache_dir};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use super::command::CommandLine;
-use crate::client::scratch_dir::has_expired;
-use crate::client::{output, user_cache_dir};
 
 /// After this time, the same command is more likely about a new mistake.
 const AGE_MS_MAX: u64 = 3_600_000;

@@ -5,6 +5,9 @@ use std::io::{self, IsTerminal as _};
 use anyhow::{Result, bail};
 use clap::Args;
 use kuorum_base::progress::Progress;
+use kuorum_client::output::{self, OutputFormat, key_text};
+use kuorum_client::units::{positive, size_text};
+use kuorum_client::usage::UsageError;
 use kuorum_proto::mvccpb::KeyValue;
 use serde_json::{Value, json};
 
@@ -15,9 +18,6 @@ use super::cursor::{Cursor, first_key};
 use super::origin;
 use super::printer::{Printer, keys_text, value_json};
 use super::source::{self, Source};
-use crate::cli::UsageError;
-use crate::client::output::{self, OutputFormat, key_text};
-use crate::client::units::{positive, size_text};
 
 #[derive(Args, Debug)]
 pub(in crate::cli) struct ListArgs {

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use anyhow::{Result, anyhow, bail};
 use bytes::Bytes;
 use kuorum_base::clock::{date, unix_ms};
+use kuorum_client::output;
+use kuorum_client::units::time_text;
 use kuorum_proto::kuorum::v1::keys_client::KeysClient;
 use kuorum_proto::kuorum::v1::{HistoryRequest, MomentRequest, MomentResponse};
 use kuorum_proto::mvccpb::{Event, KeyValue};
@@ -24,8 +26,6 @@ use super::arguments::{Moment, PastFlags};
 use super::backups_hint::BackupsHint;
 use super::cluster::{self, Cluster, Fields, ReadAt};
 use super::command::CommandLine;
-use crate::client::output;
-use crate::client::units::time_text;
 
 const VERSIONS_MAX: u32 = 1_000;
 /// A page of a scratch store ends at either bound.

@@ -13,6 +13,7 @@ use anyhow::{Result, bail};
 use bytes::Bytes;
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::progress::Progress;
+use kuorum_client::output;
 use kuorum_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kuorum_proto::etcdserverpb::request_op::Request;
 use kuorum_proto::etcdserverpb::response_op::Response;
@@ -28,7 +29,6 @@ use super::journal::{Entry, JournalWriter};
 use super::kubernetes::Order;
 use super::plan::{DELETE_STAGE, KeyAction, Plan, Step};
 use super::spool::{Spool, SpoolReader, SpoolWriter};
-use crate::client::output;
 
 /// The default of `--max-txn-ops`.
 const BATCH_KEYS_MAX: usize = 128;

@@ -8,6 +8,9 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
+use kuorum_client::connection::{ClusterEndpoints, MemberConnection, has_stale_token};
+use kuorum_client::race::{Candidate, race};
+use kuorum_client::tls::CONNECT_TIMEOUT;
 use kuorum_config::Url;
 use kuorum_net::channel::{AuthChannel, TokenInterceptor};
 use kuorum_proto::etcdserverpb::cluster_client::ClusterClient;
@@ -20,9 +23,6 @@ use tokio::time::{sleep, timeout};
 use tonic::{Code, Response, Status};
 
 use super::plan::View;
-use crate::client::connection::{ClusterEndpoints, MemberConnection, has_stale_token};
-use crate::client::race::{Candidate, race};
-use crate::client::tls::CONNECT_TIMEOUT;
 
 /// Longer than a member's default request timeout of 7 s, so that the member can say what is wrong.
 const CALL_TIMEOUT: Duration = Duration::from_secs(12);

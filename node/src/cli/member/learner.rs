@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::progress::Progress;
+use kuorum_client::output;
 use kuorum_net::channel::AuthChannel;
 use kuorum_proto::etcdserverpb::Member;
 use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
@@ -13,7 +14,6 @@ use kuorum_proto::kuorum::v1::{Plugin, PluginListRequest, PluginMode};
 
 use super::cluster::{CallError, Cluster, LearnerStatus};
 use super::plan::View;
-use crate::client::output;
 
 /// The entries by which a learner may trail and count as caught up. Under load it always trails a little.
 const LAG_ENTRIES_MAX: u64 = 1_000;

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 
 use anyhow::{Error, Result, anyhow, bail, ensure};
 use kuorum_base::logging::escaped;
+use kuorum_client::usage::redact;
 use kuorum_lifecycle::replacement::resume::{self, Mistake, Named};
 use kuorum_lifecycle::replacement::{self, Address, Obstacle, Presence, Replacement, Roster, Seat};
 use kuorum_proto::etcdserverpb::Member;
 use kuorum_state::cluster::{self, MemberId};
 
 use super::new_member::NewMember;
-use crate::cli::usage::redact;
 
 /// The cluster as one voter sees it.
 #[derive(Default)]

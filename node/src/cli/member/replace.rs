@@ -9,6 +9,10 @@ use anyhow::{Result, anyhow, bail};
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use kuorum_base::clock::{Stopwatch, unix_ms};
+use kuorum_client::access::ClusterFlags;
+use kuorum_client::connection::ClusterEndpoints;
+use kuorum_client::output::{self, OutputFormat};
+use kuorum_client::usage::redact;
 use kuorum_proto::etcdserverpb::cluster_client::ClusterClient;
 use kuorum_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kuorum_proto::etcdserverpb::{AlarmRequest, Member, MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest};
@@ -18,10 +22,6 @@ use super::cluster::{CallError, Cluster};
 use super::learner::{self, Lack, WaitProgress};
 use super::new_member::{NewMember, quoted};
 use super::plan::{Plan, Step, View, label, labels};
-use crate::cli::access::ClusterFlags;
-use crate::cli::usage::redact;
-use crate::client::connection::ClusterEndpoints;
-use crate::client::output::{self, OutputFormat};
 
 /// The pause between steps. It also lets the members apply a change: none takes over leadership before that.
 const STEP_PAUSE: Duration = Duration::from_millis(250);
@@ -51,7 +51,7 @@ pub(in crate::cli) struct ReplaceArgs {
 
 pub(super) fn execute(ReplaceArgs { old, with, data_dir, output, cluster }: ReplaceArgs) -> Result<()> {
     let members @ ClusterEndpoints { timeout, .. } = cluster.resolve()?;
-    crate::client::block_on(async {
+    kuorum_client::block_on(async {
         let mut cluster = Cluster::open(members).await.map_err(|error| {
             let is_gone = error.text.contains("Connection refused");
             anyhow!("{error}{}", if is_gone { "; name a member that stays in --endpoints" } else { "" })

@@ -6,10 +6,10 @@ use anyhow::{Context as _, Result};
 use clap::Args;
 use kuorum_base::files;
 use kuorum_base::logging::Level;
+use kuorum_client::connection::MemberConnection;
+use kuorum_client::output::{self, OutputFormat};
 
 use super::local_host::init_logging;
-use crate::client::connection::MemberConnection;
-use crate::client::output::{self, OutputFormat};
 use crate::policy_file::diff;
 use crate::policy_file::plan::{self, Plan, Unnamed};
 use crate::policy_file::policies::{self, Policies};
@@ -36,7 +36,7 @@ impl ApplyArgs {
         let is_stdin = self.file == Path::new("-");
         let text = files::text::read(if is_stdin { Path::new("/dev/stdin") } else { &self.file });
         let text = text.with_context(|| format!("policy file {}", self.file.display()))?;
-        crate::client::block_on(Policies::read(&self.file, &text))
+        kuorum_client::block_on(Policies::read(&self.file, &text))
     }
 }
 

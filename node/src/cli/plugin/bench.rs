@@ -6,6 +6,7 @@
 use std::path::Path;
 
 use anyhow::{Result, anyhow, bail};
+use kuorum_client::output::{self, OutputFormat};
 use kuorum_plugin_host::{CallCost, MemoryKv, PluginFailure, PolicyKind, PreparedPlugin, TestInstance};
 use kuorum_policy::loaded_plugins::recorded;
 use kuorum_proto::kuorum::v1::PluginRecordedRequest;
@@ -17,7 +18,6 @@ use super::cases::{AdmissionCase, CompactionCase, TestCases};
 use super::local_host::LocalHost;
 use super::recording::{self, RecordingReader};
 use super::test_run::micros;
-use crate::client::output::{self, OutputFormat};
 
 const CALLS_MAX: usize = 20_000;
 /// Seconds that the calls of one series may take together.

@@ -12,6 +12,8 @@ use std::process::Stdio;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use kuorum_base::hex;
+use kuorum_client::output::{self, OutputFormat};
+use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_plugin_host::{Manifest, PolicyKind, describe_component, make_component};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
@@ -19,8 +21,6 @@ use sha2::{Digest as _, Sha256};
 use super::arguments::BuildArgs;
 use super::language::Language;
 use super::toolchain::{self, TARGET, Toolchain};
-use crate::client::output::{self, OutputFormat};
-use crate::client::scratch_dir::ScratchDir;
 use crate::policy_file::content::read;
 use crate::policy_file::{unmatched, wildcard};
 

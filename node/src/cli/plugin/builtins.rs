@@ -2,9 +2,9 @@
 
 use anyhow::Result;
 use clap::Args;
+use kuorum_client::output::{self, OutputFormat};
 use serde_json::json;
 
-use crate::client::output::{self, OutputFormat};
 use crate::policy_file::builtin::{self, find};
 
 #[derive(Args, Debug)]

@@ -17,6 +17,7 @@
 mod quota;
 
 use bytes::Bytes;
+use kuorum_client::output::key_text;
 use kuorum_plugin_host::{
     AdmissionInput, AssumedImpacts, Ctx, Impact, Input, LastRun, Manifest, ManifestKey, Mark, MemberSpace, MemoryKv,
     Op, OpKind, PolicyKind, Space, backups,
@@ -24,8 +25,6 @@ use kuorum_plugin_host::{
 use kuorum_policy::loaded_plugins::admission::mark_plain_deletes;
 use kuorum_store::mvcc::key_range::prefix_end;
 use serde::Deserialize;
-
-use crate::client::output::key_text;
 
 pub(super) use self::quota::QuotaCase;
 

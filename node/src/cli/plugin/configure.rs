@@ -2,6 +2,8 @@
 
 use anyhow::{Result, anyhow};
 use clap::{ArgGroup, Args};
+use kuorum_client::connection::MemberConnection;
+use kuorum_client::output::{self, OutputFormat};
 use kuorum_plugin_host::Manifest;
 use kuorum_proto::kuorum::v1::{PluginLoad, PluginMode};
 use kuorum_state::policy::plugins::PluginChangeError;
@@ -9,8 +11,6 @@ use serde_json::json;
 
 use super::view;
 use crate::cli::plugin::export;
-use crate::client::connection::MemberConnection;
-use crate::client::output::{self, OutputFormat};
 use crate::policy_file::content::ConfigFlags;
 use crate::policy_file::plan::{self, Plan, Unnamed};
 use crate::policy_file::policies::{self, Policies, WantedPlugin};

@@ -10,14 +10,14 @@ use anyhow::{Context as _, Result, bail};
 use bytes::{Bytes, BytesMut};
 use clap::Args;
 use kuorum_base::hex;
+use kuorum_client::access::ClusterFlags;
+use kuorum_client::connection::MemberConnection;
+use kuorum_client::output::{self, OutputFormat};
+use kuorum_client::units::positive;
 use kuorum_proto::kuorum::v1::{Plugin, PluginExportRequest, PluginInspectRequest, PluginRevision};
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
-use crate::cli::access::ClusterFlags;
-use crate::client::connection::MemberConnection;
-use crate::client::output::{self, OutputFormat};
-use crate::client::units::positive;
 use crate::policy_file::builtin;
 
 /// The value of --out that stands for standard output.

@@ -8,6 +8,8 @@ use std::path::Path;
 use anyhow::{Result, anyhow};
 use bytes::Bytes;
 use kuorum_base::hex;
+use kuorum_client::connection::MemberConnection;
+use kuorum_client::output::{self, OutputFormat};
 use kuorum_plugin_host::{Manifest, PluginScope, PolicyKind, RequestedLimits, describe_component, read_interfaces};
 use kuorum_proto::kuorum::v1::{
     PluginHttpGrant, PluginLoad, PluginLoadProgress, PluginMode, PluginOutside, PluginPreparation,
@@ -18,8 +20,6 @@ use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
 use super::arguments::{LoadArgs, PushArgs};
-use crate::client::connection::MemberConnection;
-use crate::client::output::{self, OutputFormat};
 use crate::policy_file::content::{ComponentLocation, ConfigFlags, fetch, read, read_signature};
 use crate::policy_file::diff::{self, FieldChange};
 use crate::policy_file::effects::{self, InForce};

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use anyhow::{Result, anyhow};
 use kuorum_base::logging::{self, Level, LogConfig, LogFormat, LogOutput};
+use kuorum_client::code_cache::CodeCacheDir;
 use kuorum_plugin_host::{Compiler, MemoryKv, PluginHost, PreparedPlugin, describe_component};
 use kuorum_proto::kuorum::v1::PluginOutside;
 
 use super::arguments::LocalPlugin;
-use crate::client::code_cache::CodeCacheDir;
 use crate::policy_file::content::{read, source};
 
 pub(super) struct LocalHost {

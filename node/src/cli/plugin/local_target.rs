@@ -7,11 +7,11 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, anyhow, bail};
 use kuorum_backup::backup::{self, CopyForm, Inventory, PluginTarget, RestorePoint, RestoreRequest, Target};
 use kuorum_base::logging::Level;
+use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_plugin_host::{Compiler, MemoryKv, PluginHost, describe_component};
 
 use super::arguments::PluginSetup;
 use super::local_host::init_logging;
-use crate::client::scratch_dir::ScratchDir;
 use crate::policy_file::content::{read, source};
 
 /// The heading of [`PluginSetup`] in the help of `backup` and `snapshot`.

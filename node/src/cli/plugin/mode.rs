@@ -1,6 +1,8 @@
 //! `shadow`, `activate`, `off`, `rollback`, `remove`: change what a plugin may do.
 
 use anyhow::{Context as _, Result, bail};
+use kuorum_client::connection::MemberConnection;
+use kuorum_client::output::{self, OutputFormat, mode_text};
 use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginChangeResponse, PluginMode, PluginRemoveRequest, PluginRevision, PluginRollbackRequest,
@@ -11,8 +13,6 @@ use serde_json::json;
 
 use super::arguments::{ActivateArgs, ChangeArgs, SetModeArgs};
 use super::view;
-use crate::client::connection::MemberConnection;
-use crate::client::output::{self, OutputFormat, mode_text};
 use crate::policy_file::effects::{self, InForce};
 use crate::policy_file::plan::{self, ClusterState};
 use crate::policy_file::rollout::{await_limits, read_plugins};

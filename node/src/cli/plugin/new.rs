@@ -6,6 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use kuorum_client::output::{self, OutputFormat};
 use kuorum_plugin_host::{PolicyKind, SCRIPT_MARK, check_name};
 use serde_json::json;
 
@@ -13,7 +14,6 @@ use super::arguments::NewArgs;
 use super::build::MANIFEST;
 use super::language::{self, Language};
 use super::sdk::{self, SDK};
-use crate::client::output::{self, OutputFormat};
 
 const SDK_DIRECTORY: &str = "plugin-sdk";
 /// The path from a project in Kuorum's workspace to the SDK.

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use futures::stream::{self, Stream, StreamExt as _};
+use kuorum_client::connection::{ClusterEndpoints, MemberConnection, is_auth_error};
+use kuorum_client::output::{self, OutputFormat};
 use kuorum_proto::etcdserverpb::RangeRequest;
 use kuorum_proto::etcdserverpb::kv_client::KvClient;
 use kuorum_proto::kuorum::v1::plugin_record::What;
@@ -20,8 +22,6 @@ use tonic::Streaming;
 
 use super::arguments::RecordArgs;
 use super::recording::RecordingWriter;
-use crate::client::connection::{ClusterEndpoints, MemberConnection, is_auth_error};
-use crate::client::output::{self, OutputFormat};
 
 /// The most bytes that are recorded of a value. A request hands plugins no more than this.
 const VALUE_BYTES_MAX: u32 = 8 << 10;

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use anyhow::{Context as _, Result, anyhow};
+use kuorum_client::output::{self, OutputFormat};
 use kuorum_plugin_host::{
     AdmissionInput, AssumedImpacts, Code, Manifest, OnFailure, PolicyKind, PreparedPlugin, TestInstance, Verdict,
     is_same_notice,
@@ -27,7 +28,6 @@ use super::local_host::LocalHost;
 use super::recording::{self, RecordingReader};
 use super::tail::time_of_day;
 use super::test_run::verdict_text;
-use crate::client::output::{self, OutputFormat};
 
 /// The most instances of a plugin. If a recording has more members, instances are evicted.
 const INSTANCES_MAX: usize = 16;

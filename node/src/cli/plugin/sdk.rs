@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use kuorum_base::files;
+use kuorum_client::output::{self, OutputFormat};
 use kuorum_embedded::{RUST_SDK, WORKSPACE};
 use serde_json::json;
 
 use super::build::MANIFEST;
 use super::language::Language;
-use crate::client::output::{self, OutputFormat};
 
 pub(super) const SDK: &str = "kuorum-plugin-sdk";
 /// The directory of the copy in a project.

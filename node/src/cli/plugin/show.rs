@@ -3,6 +3,8 @@
 use anyhow::{Context as _, Result};
 use kuorum_base::clock::date;
 use kuorum_base::hex;
+use kuorum_client::connection::MemberConnection;
+use kuorum_client::output::{self, OutputFormat, member_label, mode_text};
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginBackupFailure, PluginCallFailure, PluginChange, PluginHealth, PluginInspectRequest,
     PluginInspectResponse, PluginLimits, PluginListRequest, PluginMember, PluginMode, PluginRevision, PluginStanding,
@@ -13,8 +15,6 @@ use serde_json::json;
 
 use super::{grants, view};
 use crate::cli::quota::{decision_json, decision_text};
-use crate::client::connection::MemberConnection;
-use crate::client::output::{self, OutputFormat, member_label, mode_text};
 
 /// Digits of a hash in a table.
 const HASH_SHOWN_DIGITS: usize = 12;

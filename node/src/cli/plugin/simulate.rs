@@ -13,6 +13,8 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
 use kuorum_base::logging::Level;
+use kuorum_client::code_cache::CodeCacheDir;
+use kuorum_client::output::{self, OutputFormat};
 use kuorum_plugin_host::{Compiler, PluginHost, PluginLogListener, PolicyKind, describe_component};
 use kuorum_policy::plugin_simulator::{self, EventKind, Report};
 use kuorum_proto::kuorum::v1::PluginOutside;
@@ -23,8 +25,6 @@ use self::description::LoadDescription;
 use self::units::{Span, span_text};
 use super::arguments::LocalPlugin;
 use super::local_host::init_logging;
-use crate::client::code_cache::CodeCacheDir;
-use crate::client::output::{self, OutputFormat};
 use crate::policy_file::content::{self, source};
 
 /// The number of the plugin's own error lines that are shown.
@@ -96,7 +96,7 @@ pub(super) fn simulate(format: OutputFormat, args: &SimulateArgs) -> Result<bool
     };
 
     match format {
-        _ if is_svg_output => crate::cli::print(&svg::draw(&outcome))?,
+        _ if is_svg_output => kuorum_client::print(&svg::draw(&outcome))?,
         OutputFormat::Json => drop(output::try_line(&serde_json::to_string(&outcome)?)),
         OutputFormat::Table => table::print(&outcome),
     }

@@ -2,12 +2,11 @@
 
 mod callers;
 
+use kuorum_client::connection::{MemberConnection, is_auth_error};
+use kuorum_client::output::{self, OutputFormat, key_text, mode_text};
 use kuorum_proto::kuorum::v1::{PluginTailLine, PluginTailRequest, PluginTailWhat};
 use serde_json::json;
 use tonic::{Status, Streaming};
-
-use crate::client::connection::{MemberConnection, is_auth_error};
-use crate::client::output::{self, OutputFormat, key_text, mode_text};
 
 /// Runs until the member stops, the user is no longer root, or standard output is closed.
 pub(super) async fn tail(connection: &mut MemberConnection, output: OutputFormat, name: &str) -> anyhow::Result<bool> {

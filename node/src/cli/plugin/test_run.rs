@@ -13,6 +13,9 @@ use anyhow::{Context as _, Result, anyhow};
 use kuorum_backup::backup::CopyForm;
 use kuorum_base::files;
 use kuorum_base::logging::{self, Level};
+use kuorum_client::code_cache::CodeCacheDir;
+use kuorum_client::output::{self, OutputFormat, key_text};
+use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_plugin_host::quota::{Alarm, Decision, PrefixLimit};
 use kuorum_plugin_host::{
     CallCost, Compiler, FieldProblem, Manifest, Op, Plan, PluginFailure, PluginHost, PolicyKind, PrepareError,
@@ -26,9 +29,6 @@ use super::cases::{AdmissionCase, BackupCase, CompactionCase, QuotaCase, TestCas
 use super::local_host::init_logging;
 use super::local_target::{LocalTarget, NEWEST_BACKUP};
 use super::target_test::{self, LargeBackup, TargetTestFlags};
-use crate::client::code_cache::CodeCacheDir;
-use crate::client::output::{self, OutputFormat, key_text};
-use crate::client::scratch_dir::ScratchDir;
 use crate::policy_file::content::{read, source};
 use crate::policy_file::{unmatched, wildcard};
 

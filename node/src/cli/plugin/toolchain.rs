@@ -11,11 +11,10 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, bail};
 use kuorum_base::hex;
+use kuorum_client::output;
+use kuorum_client::{path_variable, user_cache_dir};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
-
-use crate::client::output;
-use crate::client::{path_variable, user_cache_dir};
 
 pub(super) const TARGET: &str = "wasm32-unknown-unknown";
 

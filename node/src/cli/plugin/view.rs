@@ -1,6 +1,7 @@
 //! A plugin's state as JSON and in words.
 
 use kuorum_base::hex;
+use kuorum_client::output::{keys, mode_text, status_of};
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginAck, PluginBackupFailure, PluginCallFailure, PluginChange, PluginHealth, PluginLimits, PluginOutside,
     PluginRevision, PluginStanding,
@@ -8,7 +9,6 @@ use kuorum_proto::kuorum::v1::{
 use serde_json::{Value, json};
 
 use super::grants;
-use crate::client::output::{keys, mode_text, status_of};
 use crate::policy_file::trial::notice_json;
 
 pub(super) fn health_text(status: &PluginStanding) -> &'static str {

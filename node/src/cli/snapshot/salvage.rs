@@ -7,14 +7,14 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use kuorum_backup::snapshot::{HashingWriter, PreparedSnapshot};
+use kuorum_client::output::key_text;
+use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_lifecycle::dir::MemberDir;
 use kuorum_lifecycle::salvage::{self, Doubt, Findings, LeftOut, Restored, SalvageSource, WalReplay};
 use kuorum_store::mvcc::salvage::{Base, Unnamed, UnreadableRange};
 use kuorum_store::storage::FileDamage;
 
 use super::{parse_server_flags, save};
-use crate::client::output::key_text;
-use crate::client::scratch_dir::ScratchDir;
 
 #[derive(Args, Debug)]
 pub(in crate::cli) struct SalvageArgs {

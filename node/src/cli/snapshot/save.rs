@@ -8,17 +8,16 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail};
 use kuorum_base::files::disk_reserve;
 use kuorum_base::progress::Progress;
+use kuorum_client::connection::{ClusterEndpoints, MemberConnection};
 use kuorum_proto::etcdserverpb::SnapshotRequest;
 use kuorum_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use sha2::{Digest as _, Sha256};
-
-use crate::client::connection::{ClusterEndpoints, MemberConnection};
 
 const HASH_BYTES: usize = 32;
 
 /// Saves a snapshot. Returns etcdctl's message.
 pub(super) fn save(members: &ClusterEndpoints, file: &Path) -> Result<String> {
-    let version = write_file(file, |out| crate::client::block_on(receive(members, out)))?;
+    let version = write_file(file, |out| kuorum_client::block_on(receive(members, out)))?;
     Ok(format!("Snapshot saved at {}\nServer version {version}\n", file.display()))
 }
 

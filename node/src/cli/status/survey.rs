@@ -8,17 +8,16 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, ensure};
 use futures::future::{join, join_all};
 use kuorum_api::service::monitor::{self, shell_word};
+use kuorum_client::connection::{ClusterEndpoints, MemberConnection, NoLogin};
+use kuorum_client::login::USER_VARIABLE;
+use kuorum_client::output;
+use kuorum_client::probe::{self, Answer, Probe};
+use kuorum_client::race::{Candidate, Finish, race};
 use kuorum_lifecycle::member_state::Phase;
 use kuorum_proto::kuorum::v1::monitor_client::MonitorClient;
 use kuorum_proto::kuorum::v1::{ClusterStatusRequest, ClusterStatusResponse, Problem, Severity};
 use tokio::time::sleep;
 use tonic::Code;
-
-use crate::client::connection::{ClusterEndpoints, MemberConnection, NoLogin};
-use crate::client::login::USER_VARIABLE;
-use crate::client::output;
-use crate::client::probe::{self, Answer, Probe};
-use crate::client::race::{Candidate, Finish, race};
 
 /// The time that a member gets to begin serving, since it may have just started.
 const START_GRACE: Duration = Duration::from_secs(2);
@@ -242,10 +241,10 @@ fn for_this_shell(advice: &str, members: &ClusterEndpoints, is_set: impl Fn(&str
 
 #[cfg(test)]
 mod tests {
+    use kuorum_client::tls::ClientTls;
     use kuorum_config::SecurityConfig;
 
     use super::*;
-    use crate::client::tls::ClientTls;
 
     #[test]
     fn commands_get_the_credentials_but_no_password_and_no_flag_twice() {

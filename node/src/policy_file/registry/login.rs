@@ -12,10 +12,10 @@ use http_body_util::Full;
 use hyper::Request;
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
 use kuorum_base::files;
+use kuorum_client::path_variable;
 use serde::Deserialize;
 
 use super::http;
-use crate::client::path_variable;
 
 const NOT_SUPPORTED: &str = "which is not supported: log in with a name and a password";
 /// The key of Docker Hub in `config.json`.

@@ -9,18 +9,18 @@ use std::path::Path;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use kuorum_backup::backup::{self, CopyForm, Inventory, ListedObject, RestorePoint};
 use kuorum_backup::encryption::DecryptionKeys;
+use kuorum_client::output;
+use kuorum_client::usage::UsageError;
 use kuorum_lifecycle::restore::{RestoreInput, is_plugin};
 use kuorum_state::policy::backup::ExistingBackup;
 use kuorum_store::mvcc::revision::Revision;
 
 use super::scratch_store::{Label, ResolvedTime, ScratchStore};
 use super::{Archive, ArchiveRequest, Origin, is_disk_full};
-use crate::cli::UsageError;
 use crate::cli::keys::arguments::Moment;
 use crate::cli::keys::backups_hint;
 use crate::cli::keys::cluster::Cluster;
 use crate::cli::plugin::local_target::LocalTarget;
-use crate::client::output;
 
 /// A running cluster removes the pieces of its tail, and old backups, also while they are read. The command then starts
 /// over.

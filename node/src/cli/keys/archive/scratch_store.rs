@@ -8,6 +8,8 @@ use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use kuorum_client::output;
+use kuorum_client::scratch_dir::{KEPT_DAYS_MAX, ScratchDir};
 use kuorum_config::Config;
 use kuorum_lifecycle::restore::{self, RestoreInput};
 use kuorum_store::mvcc::Store;
@@ -16,8 +18,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::cli::keys::source::Warnings;
 use crate::cli::snapshot::parse_server_flags;
-use crate::client::output;
-use crate::client::scratch_dir::{KEPT_DAYS_MAX, ScratchDir};
 
 /// The file with the [`StoreFacts`] or the [`ResolvedTime`] of a kept directory.
 const RECORD: &str = "record.json";

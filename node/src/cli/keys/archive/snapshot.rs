@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use kuorum_client::usage::UsageError;
 use kuorum_config::{RestoreConfig, RestoreMoment};
 use kuorum_lifecycle::restore;
 
 use super::scratch_store::{Label, ScratchStore};
 use super::{Archive, ArchiveRequest, Origin};
-use crate::cli::UsageError;
 use crate::cli::keys::arguments::Moment;
 use crate::cli::keys::source::revisions_text;
 

@@ -5,6 +5,7 @@
 
 use anyhow::{Result, anyhow, bail};
 use kuorum_base::clock::date;
+use kuorum_client::output::key_text;
 use kuorum_proto::mvccpb::Event;
 use kuorum_proto::mvccpb::event::EventType;
 use kuorum_store::mvcc::key_range::KeyRange;
@@ -20,7 +21,6 @@ use crate::cli::keys::cluster::{self, Cluster, Fields, ReadAt};
 use crate::cli::keys::command::CommandLine;
 use crate::cli::keys::origin;
 use crate::cli::keys::source::{self, Source};
-use crate::client::output::key_text;
 
 /// The revision before the oldest known step of a namespace's deletion.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

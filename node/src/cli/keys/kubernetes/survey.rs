@@ -5,6 +5,7 @@ use std::thread;
 
 use anyhow::{Result, bail};
 use bytes::Bytes;
+use kuorum_client::output::key_text;
 use kuorum_proto::mvccpb::KeyValue;
 use kuorum_store::mvcc::key_range::KeyRange;
 use kuorum_store::mvcc::key_ranges::KeyRanges;
@@ -17,7 +18,6 @@ use super::{DEFINITIONS, NAMESPACES, Namespace, SERVICES};
 use crate::cli::keys::arguments::Selection;
 use crate::cli::keys::cluster::{Cluster, Fields, ReadAt};
 use crate::cli::keys::spool::Spool;
-use crate::client::output::key_text;
 
 pub(in crate::cli::keys) struct Survey {
     /// In key order.

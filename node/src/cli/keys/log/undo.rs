@@ -2,6 +2,7 @@
 
 use anyhow::Result;
 use kuorum_api::service::keys::bursts;
+use kuorum_client::output::{self, key_text};
 use kuorum_proto::etcdserverpb::RangeRequest;
 use kuorum_proto::etcdserverpb::kv_client::KvClient;
 use kuorum_proto::kuorum::v1::LogEntry;
@@ -14,7 +15,6 @@ use crate::cli::keys::arguments::Selection;
 use crate::cli::keys::cluster::{self, Cluster};
 use crate::cli::keys::command::CommandLine;
 use crate::cli::keys::printer::keys_text;
-use crate::client::output::{self, key_text};
 
 pub(super) struct Undo {
     heading: String,

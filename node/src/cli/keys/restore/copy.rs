@@ -7,6 +7,8 @@ use std::fs;
 
 use anyhow::{Result, bail};
 use kuorum_base::progress::Progress;
+use kuorum_client::output;
+use kuorum_client::scratch_dir::{KEPT_DAYS_MAX, ScratchDir};
 
 use super::Restore;
 use super::flags::Subject;
@@ -15,8 +17,6 @@ use crate::cli::keys::kubernetes;
 use crate::cli::keys::show::pair_bytes;
 use crate::cli::keys::source::{self, Source};
 use crate::cli::keys::spool::{Spool, SpoolWriter};
-use crate::client::output;
-use crate::client::scratch_dir::{KEPT_DAYS_MAX, ScratchDir};
 
 const FILE: &str = "keys";
 /// The file that says which restore has kept the copy. A restore of the same keys to another prefix may read it too.

@@ -4,12 +4,12 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use clap::Args;
+use kuorum_client::output;
+use kuorum_client::usage::{self, UsageError};
 
 use crate::cli::keys::arguments::{self, KeyFlags, Moment, PastFlags, Selection};
 use crate::cli::keys::kubernetes::{self, Namespace};
 use crate::cli::keys::plan::Mode;
-use crate::cli::usage::{self, UsageError};
-use crate::client::output;
 
 #[derive(Args, Debug)]
 pub(in crate::cli) struct RestoreArgs {

@@ -2,6 +2,7 @@
 
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
+use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_proto::mvccpb::KeyValue;
 use kuorum_store::mvcc::key_ranges::KeyRanges;
 
@@ -18,7 +19,6 @@ use crate::cli::keys::origin;
 use crate::cli::keys::plan::{self, Decision, KeyAction, Plan, Streams, Versions};
 use crate::cli::keys::source::{self, Source};
 use crate::cli::keys::spool::{Placed, Spool};
-use crate::client::scratch_dir::ScratchDir;
 
 pub(super) struct Planner<'a> {
     pub(super) restore: &'a Restore<'a>,

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
 use kuorum_base::files;
+use kuorum_client::units::size_text;
 use kuorum_config::Command;
 use kuorum_plugin_host::{ManifestKey, PolicyKind};
 use kuorum_policy::plugin_simulator::{Load, ManualBackup, Pattern, Phase};
@@ -15,7 +16,6 @@ use serde::Deserialize;
 
 use super::recorded::RecordedLoad;
 use super::units::{DAY_MS, Moment, Rate, Size, Span, span_text};
-use crate::client::units::size_text;
 
 pub(super) const HEADING: &str = "Load";
 

@@ -8,13 +8,13 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::Path;
 
 use anyhow::{Result, bail};
+use kuorum_client::output;
 use kuorum_plugin_host::MemoryKv;
 use kuorum_proto::kuorum::v1::plugin_record::What;
 use kuorum_proto::kuorum::v1::plugin_recorded_op::Op;
 use serde_json::Value;
 
 use crate::cli::plugin::recording::{self, RecordingReader};
-use crate::client::output;
 
 /// The parts in which the write rate is measured. Each is a second long at least.
 const PARTS_MAX: u64 = 1_440;

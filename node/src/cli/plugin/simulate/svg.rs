@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use kuorum_client::output::sanitize;
+use kuorum_client::units::size_text;
 use kuorum_policy::plugin_simulator::{AlarmLevel, EventKind, Report, Sample};
 
 use super::Outcome;
 use super::table::kind_text;
 use super::units::{DAY_MS, span_text, time_text};
-use crate::client::output::sanitize;
-use crate::client::units::size_text;
 
 /// The layout, in pixels: the image, the left edge and the size of a chart, and the height of a row of events.
 const IMAGE_WIDTH: u64 = 980;

@@ -1,11 +1,11 @@
 //! A simulation as tables with sparklines.
 
+use kuorum_client::output;
+use kuorum_client::units::size_text;
 use kuorum_policy::plugin_simulator::{AlarmLevel, EventKind, Report, Sample, SimulatedBackup, Tally};
 
 use super::Outcome;
 use super::units::{span_text, time_text};
-use crate::client::output;
-use crate::client::units::size_text;
 
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 /// The characters of a sparkline. Over 30 days, each covers half a day.

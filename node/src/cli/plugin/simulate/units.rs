@@ -3,9 +3,8 @@
 use std::str::FromStr;
 
 use kuorum_base::clock::{date, duration};
+use kuorum_client::units;
 use serde::Deserialize;
-
-use crate::client::units;
 
 pub(super) const DAY_MS: u64 = 86_400_000;
 const YEAR_MS: u64 = 365 * DAY_MS;

@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
+use kuorum_client::output::{self, OutputFormat, member_label};
 use kuorum_net::channel::AuthChannel;
 use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::etcdserverpb::StatusRequest;
 use kuorum_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
 use kuorum_proto::kuorum::v1::{PluginInspectRequest, PluginInspectResponse};
-
-use crate::client::output::{self, OutputFormat, member_label};
 
 /// How often the leader is looked up.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);

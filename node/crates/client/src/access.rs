@@ -9,15 +9,14 @@ use kuorum_config::{CertificateFiles, SecurityConfig};
 use kuorum_net::channel::AuthChannel;
 use tonic::{Code, Response, Status};
 
-use super::UsageError;
-use super::usage::redact;
-use crate::client::connection::{ClusterEndpoints, MemberConnection};
-use crate::client::tls::ClientTls;
-use crate::client::units::seconds;
-use crate::client::{block_on, output};
+use crate::connection::{ClusterEndpoints, MemberConnection};
+use crate::tls::ClientTls;
+use crate::units::seconds;
+use crate::usage::{UsageError, redact};
+use crate::{block_on, output};
 
 #[derive(Args, Debug)]
-pub(super) struct TlsFlags {
+pub struct TlsFlags {
     /// Use TLS, and trust these CAs (default: KUORUM_CACERT, or the system's CAs).
     #[arg(long, value_name = "FILE")]
     cacert: Option<PathBuf>,
@@ -37,7 +36,7 @@ pub(super) struct TlsFlags {
 
 impl TlsFlags {
     /// Completes the flags from the environment.
-    pub(super) fn resolve(&self) -> Result<ClientTls, UsageError> {
+    pub fn resolve(&self) -> Result<ClientTls, UsageError> {
         let file = |flag: &Option<PathBuf>, variable: &str| {
             let path = flag.clone().or_else(|| std::env::var(variable).ok().map(PathBuf::from));
             path.filter(|path| !path.as_os_str().is_empty())
@@ -54,10 +53,10 @@ impl TlsFlags {
     }
 }
 
-pub(super) const CONNECTION_HEADING: &str = "Connection (with authentication on, set KUORUM_USER to NAME:PASSWORD)";
+pub(crate) const CONNECTION_HEADING: &str = "Connection (with authentication on, set KUORUM_USER to NAME:PASSWORD)";
 
 /// The value of `--endpoints`, or its default.
-pub(super) fn endpoints(flag: Option<&str>) -> String {
+pub fn endpoints(flag: Option<&str>) -> String {
     let named = flag.map(str::to_owned).or_else(|| std::env::var("KUORUM_ENDPOINTS").ok());
     if named.is_none() && std::env::var("ETCDCTL_ENDPOINTS").is_ok_and(|value| !value.ends_with("127.0.0.1:2379")) {
         output::say("warning: ETCDCTL_ENDPOINTS does not apply, so this goes to 127.0.0.1:2379; set KUORUM_ENDPOINTS");
@@ -67,7 +66,7 @@ pub(super) fn endpoints(flag: Option<&str>) -> String {
 
 #[derive(Args, Debug)]
 #[command(next_help_heading = CONNECTION_HEADING)]
-pub(super) struct ClusterFlags {
+pub struct ClusterFlags {
     /// Members as host:port, comma-separated. The first that serves is used (default: KUORUM_ENDPOINTS, or
     /// 127.0.0.1:2379).
     #[arg(long, value_name = "LIST")]
@@ -80,7 +79,7 @@ pub(super) struct ClusterFlags {
 }
 
 impl ClusterFlags {
-    pub(super) fn resolve(&self) -> Result<ClusterEndpoints, UsageError> {
+    pub fn resolve(&self) -> Result<ClusterEndpoints, UsageError> {
         let access = self.tls.resolve()?;
         let url = |text: &str| {
             let bare = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://")).unwrap_or(text);
@@ -98,14 +97,14 @@ impl ClusterFlags {
     }
 
     /// Runs a command over a connection to the first member that serves.
-    pub(super) fn run<T>(&self, command: impl AsyncFnOnce(&mut MemberConnection) -> Result<T>) -> Result<T> {
+    pub fn run<T>(&self, command: impl AsyncFnOnce(&mut MemberConnection) -> Result<T>) -> Result<T> {
         let members = self.resolve()?;
         block_on(async { command(&mut MemberConnection::open(&members).await?).await })
     }
 
     /// Calls the first member that serves and has the service. During an upgrade, some lack it. `feature` names it in
     /// the error.
-    pub(super) fn call_upgraded<T>(
+    pub fn call_upgraded<T>(
         &self,
         feature: &str,
         call: impl AsyncFn(AuthChannel) -> Result<Response<T>, Status>,
@@ -114,7 +113,7 @@ impl ClusterFlags {
     }
 
     /// Like [`ClusterFlags::call_upgraded`], and keeps the connection.
-    pub(super) async fn open_upgraded<T>(
+    pub async fn open_upgraded<T>(
         &self,
         feature: &str,
         call: impl AsyncFn(AuthChannel) -> Result<Response<T>, Status>,

@@ -1,16 +1,20 @@
-//! The client of a cluster: its connection, and its output for people.
+//! The client of a cluster: its connection, the flags that describe it, and its output for people.
 //!
 //! The commands use it. So does a founding member, which applies its policy file over a connection to itself.
 
-pub(crate) mod code_cache;
-pub(crate) mod connection;
-pub(crate) mod login;
-pub(crate) mod output;
-pub(crate) mod probe;
-pub(crate) mod race;
-pub(crate) mod scratch_dir;
-pub(crate) mod tls;
-pub(crate) mod units;
+pub mod access;
+pub mod backups;
+pub mod code_cache;
+pub mod connection;
+pub mod flag_values;
+pub mod login;
+pub mod output;
+pub mod probe;
+pub mod race;
+pub mod scratch_dir;
+pub mod tls;
+pub mod units;
+pub mod usage;
 
 use std::io::{self, Write as _};
 use std::path::PathBuf;
@@ -23,18 +27,28 @@ pub fn say(line: &str) {
     writeln!(io::stderr(), "{}", kuorum_base::logging::escaped_lines(line)).ok();
 }
 
+pub const UNWRITABLE: &str = "standard output can't be written";
+
+/// Writes to standard output, with control characters escaped. A closed pipe is not an error.
+pub fn print(text: &str) -> Result<()> {
+    match io::stdout().write_all(kuorum_base::logging::escaped_lines(text).as_bytes()) {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error).context(UNWRITABLE),
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
 /// Runs a command's network I/O on a runtime of its own.
-pub(crate) fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+pub fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     let runtime = Builder::new_current_thread().enable_all().build().context("the async runtime can't be started")?;
     runtime.block_on(work)
 }
 
-pub(crate) fn path_variable(name: &str) -> Option<PathBuf> {
+pub fn path_variable(name: &str) -> Option<PathBuf> {
     std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 
 /// Kuorum's directory among the user's caches. `None` if the user has no home.
-pub(crate) fn user_cache_dir() -> Option<PathBuf> {
+pub fn user_cache_dir() -> Option<PathBuf> {
     let caches = path_variable("XDG_CACHE_HOME").or_else(|| Some(path_variable("HOME")?.join(".cache")));
     Some(caches?.join("kuorum"))
 }

@@ -14,27 +14,27 @@ use serde_json::Value;
 const GAP: usize = 2;
 
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum OutputFormat {
+pub enum OutputFormat {
     Table,
     Json,
 }
 
 /// Makes untrusted text safe for one terminal line. Control characters become spaces, and bidi controls are escaped.
-pub(crate) fn sanitize(text: &str) -> String {
+pub fn sanitize(text: &str) -> String {
     escaped(&text.replace(char::is_control, " ")).into_owned()
 }
 
 /// Writes untrusted text to standard error, as one line.
-pub(crate) fn say(text: &str) {
+pub fn say(text: &str) {
     super::say(&sanitize(text));
 }
 
-pub(crate) fn warn(warnings: &[String]) {
+pub fn warn(warnings: &[String]) {
     warnings.iter().for_each(|warning| say(&format!("warning: {warning}")));
 }
 
 /// Writes a line for people.
-pub(crate) fn line(text: &str) {
+pub fn line(text: &str) {
     try_line(&sanitize(text));
 }
 
@@ -42,13 +42,13 @@ pub(crate) fn line(text: &str) {
 static FAILURE: Mutex<Option<io::Error>> = Mutex::new(None);
 
 /// Returns the error if something could not be written.
-pub(crate) fn check_written() -> io::Result<()> {
+pub fn check_written() -> io::Result<()> {
     FAILURE.lock().take().map_or(Ok(()), Err)
 }
 
 /// Writes a line, with control characters escaped. Returns whether that worked. If not, [`check_written`] has the
 /// error.
-pub(crate) fn try_line(text: &str) -> bool {
+pub fn try_line(text: &str) -> bool {
     let mut out = io::stdout();
     let outcome = writeln!(out, "{}", escaped(text)).and_then(|()| out.flush());
     let is_written = outcome.is_ok();
@@ -61,24 +61,24 @@ pub(crate) fn try_line(text: &str) -> bool {
 }
 
 /// Writes JSON on one line. Escaping does not change its meaning.
-pub(crate) fn json(value: &Value) {
+pub fn json(value: &Value) {
     try_line(&value.to_string());
 }
 
 /// Writes a command's result in the chosen format.
-pub(crate) fn json_or_line(format: OutputFormat, value: &Value, text: &str) {
+pub fn json_or_line(format: OutputFormat, value: &Value, text: &str) {
     match format {
         OutputFormat::Json => json(value),
         OutputFormat::Table => line(text),
     }
 }
 
-pub(crate) fn headed_table(headings: &[&str], rows: impl Iterator<Item = Vec<String>>) {
+pub fn headed_table(headings: &[&str], rows: impl Iterator<Item = Vec<String>>) {
     table(std::iter::once(headings.iter().map(ToString::to_string).collect()).chain(rows).collect());
 }
 
 /// Writes rows of equal length as a table.
-pub(crate) fn table(rows: Vec<Vec<String>>) {
+pub fn table(rows: Vec<Vec<String>>) {
     let rows: Vec<Vec<String>> = rows.into_iter().map(|row| row.iter().map(|cell| sanitize(cell)).collect()).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let widths: Vec<usize> = (0..rows.first().map_or(0, Vec::len)).map(width).collect();
@@ -89,11 +89,11 @@ pub(crate) fn table(rows: Vec<Vec<String>>) {
 }
 
 /// Microseconds as milliseconds, with two decimals.
-pub(crate) fn millis_text(micros: u64) -> String {
+pub fn millis_text(micros: u64) -> String {
     format!("{}.{:02} ms", micros / 1_000, micros % 1_000 / 10)
 }
 
-pub(crate) fn mode_text(mode: PluginMode) -> &'static str {
+pub fn mode_text(mode: PluginMode) -> &'static str {
     match mode {
         PluginMode::Off => "off",
         PluginMode::Shadow => "shadow",
@@ -101,12 +101,12 @@ pub(crate) fn mode_text(mode: PluginMode) -> &'static str {
     }
 }
 
-pub(crate) fn status_of<'a>(statuses: &'a [PluginStanding], name: &str, revision: u64) -> Option<&'a PluginStanding> {
+pub fn status_of<'a>(statuses: &'a [PluginStanding], name: &str, revision: u64) -> Option<&'a PluginStanding> {
     statuses.iter().find(|status| status.name == name && status.revision == revision)
 }
 
 /// A key as `--kv-read` takes it.
-pub(crate) fn key_text(key: &[u8]) -> String {
+pub fn key_text(key: &[u8]) -> String {
     match std::str::from_utf8(key) {
         Ok(text) if !text.starts_with("hex:") && !text.contains(char::is_control) => text.to_owned(),
         Ok(_) | Err(_) => format!("hex:{}", hex(key)),
@@ -114,18 +114,18 @@ pub(crate) fn key_text(key: &[u8]) -> String {
 }
 
 /// Prefixes as text. The empty one stands for all keys.
-pub(crate) fn prefixes_text(prefixes: &[Bytes]) -> String {
+pub fn prefixes_text(prefixes: &[Bytes]) -> String {
     let text = |prefix: &Bytes| if prefix.is_empty() { "all keys".to_owned() } else { key_text(prefix) };
     if prefixes.is_empty() { "nothing".to_owned() } else { prefixes.iter().map(text).collect::<Vec<_>>().join(" ") }
 }
 
 /// A member's name, or its id if it has no name.
-pub(crate) fn member_label(id: u64, name: &str, is_learner: bool) -> String {
+pub fn member_label(id: u64, name: &str, is_learner: bool) -> String {
     let name = if name.is_empty() { format!("{id:x}") } else { name.to_owned() };
     if is_learner { format!("{name} (learner)") } else { name }
 }
 
-pub(crate) fn keys(keys: &[Bytes]) -> Vec<String> {
+pub fn keys(keys: &[Bytes]) -> Vec<String> {
     keys.iter().map(|key| key_text(key)).collect()
 }
 

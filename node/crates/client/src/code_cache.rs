@@ -14,13 +14,13 @@ use rustix::process::{getegid, geteuid};
 use super::scratch_dir::ScratchDir;
 use super::{say, user_cache_dir};
 
-pub(crate) enum CodeCacheDir {
+pub enum CodeCacheDir {
     OfUser(PathBuf),
     Temporary(ScratchDir),
 }
 
 impl CodeCacheDir {
-    pub(crate) fn open() -> Result<Self> {
+    pub fn open() -> Result<Self> {
         match user_cache_dir().context("HOME is not set").and_then(|dir| create_private(&dir.join("code"))) {
             Ok(dir) => Ok(Self::OfUser(dir)),
             Err(error) => {
@@ -32,7 +32,7 @@ impl CodeCacheDir {
         }
     }
 
-    pub(crate) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         match self {
             Self::OfUser(path) => path,
             Self::Temporary(scratch) => &scratch.0,

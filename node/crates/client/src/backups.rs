@@ -10,23 +10,23 @@ use kuorum_proto::etcdserverpb::cluster_client::ClusterClient;
 use kuorum_proto::kuorum::v1::backups_client::BackupsClient;
 use kuorum_proto::kuorum::v1::{BackupListRequest, BackupListResponse, BackupTakeRequest, BackupTakeResponse};
 
-use crate::client::block_on;
-use crate::client::connection::{ClusterEndpoints, MemberConnection};
+use crate::block_on;
+use crate::connection::{ClusterEndpoints, MemberConnection};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The timeout for calls to the other members.
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(in crate::cli) struct MemberBackupLists {
+pub struct MemberBackupLists {
     /// The response of the member that the command has connected to.
-    pub(in crate::cli) own: BackupListResponse,
+    pub own: BackupListResponse,
     /// The names of the others, each with its response or error.
-    pub(in crate::cli) others: Vec<(String, Result<BackupListResponse>)>,
+    pub others: Vec<(String, Result<BackupListResponse>)>,
 }
 
 /// Has the member take a backup. Shows progress on standard error.
-pub(super) fn take(members: &ClusterEndpoints, request: BackupTakeRequest) -> Result<BackupTakeResponse> {
+pub fn take(members: &ClusterEndpoints, request: BackupTakeRequest) -> Result<BackupTakeResponse> {
     block_on(async {
         let connection = MemberConnection::open(members).await?;
         let mut client = BackupsClient::new(connection.service.clone());
@@ -52,7 +52,7 @@ pub(super) fn take(members: &ClusterEndpoints, request: BackupTakeRequest) -> Re
 }
 
 /// Calls the member and the others of its cluster: any of them may be the one that takes the backups.
-pub(in crate::cli) fn list(members: &ClusterEndpoints) -> Result<MemberBackupLists> {
+pub fn list(members: &ClusterEndpoints) -> Result<MemberBackupLists> {
     block_on(async {
         let connection = MemberConnection::open(members).await?;
         // The others come first, so that this member's list includes the backups that they add.

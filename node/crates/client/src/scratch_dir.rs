@@ -28,7 +28,7 @@ const PREFIX: &str = "kuorum-";
 const LOCK: &str = "lock";
 const FILES: &str = "files";
 const LABEL: &str = "label";
-pub(crate) const KEPT_DAYS_MAX: u64 = 7;
+pub const KEPT_DAYS_MAX: u64 = 7;
 /// Another thread may still create files in a directory that is being removed.
 const REMOVAL_ATTEMPTS_MAX: usize = 20;
 /// More than any text of [`proof`].
@@ -40,14 +40,14 @@ static TEMPORARY: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
 /// An empty temporary directory for compiled code, backups or keys, and its lock. It is removed on drop, unless it is
 /// kept.
-pub(crate) struct ScratchDir(pub(crate) PathBuf, Option<File>);
+pub struct ScratchDir(pub PathBuf, Option<File>);
 
 impl ScratchDir {
-    pub(crate) fn new() -> Result<Self> {
+    pub fn new() -> Result<Self> {
         Self::within(&std::env::temp_dir())
     }
 
-    pub(crate) fn within(dir: &Path) -> Result<Self> {
+    pub fn within(dir: &Path) -> Result<Self> {
         fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
         remove_abandoned(dir);
         // The name is random, because processes in different containers can have the same PID.
@@ -66,7 +66,7 @@ impl ScratchDir {
     }
 
     /// Locks the directory in `parent` that an earlier command has kept with this label. It stays kept.
-    pub(crate) fn kept(parent: &Path, label: &str) -> Option<Self> {
+    pub fn kept(parent: &Path, label: &str) -> Option<Self> {
         let has_label =
             |root: &PathBuf| fs::read_to_string(root.join(LABEL)).is_ok_and(|stored| stored == label_hash(label));
         let is_owned = |root: &PathBuf| fs::symlink_metadata(root).is_ok_and(|found| is_private(&found));
@@ -75,7 +75,7 @@ impl ScratchDir {
     }
 
     /// Lets the files outlast the command, however it ends. [`Self::kept`] finds them by the label.
-    pub(crate) fn keep(&mut self, label: &str) -> Result<()> {
+    pub fn keep(&mut self, label: &str) -> Result<()> {
         let (path, mut temporary) = (self.root().join(LABEL), TEMPORARY.lock());
         fs::write(&path, label_hash(label)).with_context(|| path.display().to_string())?;
         temporary.retain(|root| root != self.root());
@@ -83,17 +83,17 @@ impl ScratchDir {
     }
 
     /// Has a kept directory removed on drop.
-    pub(crate) fn discard(&mut self) {
+    pub fn discard(&mut self) {
         TEMPORARY.lock().push(self.root().to_owned());
     }
 
-    pub(crate) fn root(&self) -> &Path {
+    pub fn root(&self) -> &Path {
         self.0.parent().expect("the files are in a directory")
     }
 }
 
 /// Ends the process while other threads still use their directories.
-pub(crate) fn remove_all_and_exit(code: i32) -> ! {
+pub fn remove_all_and_exit(code: i32) -> ! {
     // The lock is held to the end, so that no directory is added.
     let temporary = TEMPORARY.lock();
     for root in temporary.iter() {
@@ -141,7 +141,7 @@ fn is_kept(root: &Path) -> bool {
 }
 
 /// Whether a file was last written over [`KEPT_DAYS_MAX`] ago.
-pub(crate) fn has_expired(file: &Path) -> io::Result<bool> {
+pub fn has_expired(file: &Path) -> io::Result<bool> {
     let age = fs::metadata(file)?.modified()?.elapsed().unwrap_or_default();
     Ok(age >= Duration::from_secs(KEPT_DAYS_MAX * 86_400))
 }

@@ -23,12 +23,12 @@ const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// How many URLs are asked that only the answers name.
 const UNNAMED_MAX: usize = 32;
 
-pub(crate) struct Probe {
-    pub(crate) url: String,
-    pub(crate) answer: Answer,
+pub struct Probe {
+    pub url: String,
+    pub answer: Answer,
 }
 
-pub(crate) enum Answer {
+pub enum Answer {
     Serves(MemberState),
     /// It leaves all other requests unanswered.
     Waits(MemberState),
@@ -39,7 +39,7 @@ pub(crate) enum Answer {
 }
 
 impl Probe {
-    pub(crate) fn state(&self) -> Option<&MemberState> {
+    pub fn state(&self) -> Option<&MemberState> {
         match &self.answer {
             Answer::Serves(state) | Answer::Waits(state) => Some(state),
             Answer::Silent | Answer::Failed => None,
@@ -47,17 +47,17 @@ impl Probe {
     }
 }
 
-pub(crate) async fn ask_one(members: &ClusterEndpoints, url: &str) -> Answer {
+pub async fn ask_one(members: &ClusterEndpoints, url: &str) -> Answer {
     timeout(ANSWER_TIMEOUT, ask(members, url)).await.map_or(Answer::Silent, |answer| answer.unwrap_or(Answer::Failed))
 }
 
-pub(crate) async fn ask_all(members: &ClusterEndpoints, urls: &[String]) -> Vec<Probe> {
+pub async fn ask_all(members: &ClusterEndpoints, urls: &[String]) -> Vec<Probe> {
     join_all(urls.iter().map(|url| async move { Probe { url: url.clone(), answer: ask_one(members, url).await } }))
         .await
 }
 
 /// Asks the members that the answers list, and that have not been asked.
-pub(crate) async fn ask_unnamed(members: &ClusterEndpoints, probes: &[Probe]) -> Vec<Probe> {
+pub async fn ask_unnamed(members: &ClusterEndpoints, probes: &[Probe]) -> Vec<Probe> {
     let states = Vec::from_iter(probes.iter().filter_map(Probe::state));
     let listed = states.iter().flat_map(|state| &state.data).flat_map(|data| &data.members);
     let unheard = listed.filter(|member| !states.iter().any(|state| state.is_of(member)));
@@ -70,7 +70,7 @@ pub(crate) async fn ask_unnamed(members: &ClusterEndpoints, probes: &[Probe]) ->
 }
 
 /// The state of each member once, since several URLs may lead to it.
-pub(crate) fn states(probes: &[Probe]) -> Vec<MemberState> {
+pub fn states(probes: &[Probe]) -> Vec<MemberState> {
     let mut states: Vec<MemberState> = Vec::new();
     let identity =
         |state: &MemberState| (state.name.clone(), state.data.as_ref().map(|data| (data.member, data.history.clone())));

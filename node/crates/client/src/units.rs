@@ -5,7 +5,7 @@ use std::time::Duration;
 const UNITS: [(&str, u32); 4] = [("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 40)];
 
 /// Parses a number of bytes, or of binary units.
-pub(crate) fn size(text: &str) -> Result<u64, &'static str> {
+pub fn size(text: &str) -> Result<u64, &'static str> {
     let unit = UNITS.into_iter().find_map(|(unit, shift)| Some((text.strip_suffix(unit)?, shift)));
     let (digits, shift) = unit.unwrap_or((text, 0));
     let bytes = digits.parse::<u64>().ok().and_then(|number| number.checked_mul(1 << shift));
@@ -13,7 +13,7 @@ pub(crate) fn size(text: &str) -> Result<u64, &'static str> {
 }
 
 /// A size in the largest unit that fits, with one decimal.
-pub(crate) fn size_text(bytes: u64) -> String {
+pub fn size_text(bytes: u64) -> String {
     match UNITS.into_iter().rev().find(|(_, shift)| bytes >> shift > 0) {
         None => format!("{bytes} B"),
         Some((unit, shift)) => {
@@ -24,7 +24,7 @@ pub(crate) fn size_text(bytes: u64) -> String {
 }
 
 /// A duration in its two largest units.
-pub(crate) fn time_text(seconds: u64) -> String {
+pub fn time_text(seconds: u64) -> String {
     let (days, hours, minutes) = (seconds / 86_400, seconds / 3_600 % 24, seconds / 60 % 60);
     match (days, hours, minutes) {
         (0, 0, 0) => format!("{seconds} s"),
@@ -34,16 +34,16 @@ pub(crate) fn time_text(seconds: u64) -> String {
     }
 }
 
-pub(crate) fn positive(text: &str) -> Result<u64, &'static str> {
+pub fn positive(text: &str) -> Result<u64, &'static str> {
     text.parse().ok().filter(|number| *number > 0).ok_or("expected a whole number of at least 1")
 }
 
-pub(crate) fn duration(text: &str) -> Result<Duration, &'static str> {
+pub fn duration(text: &str) -> Result<Duration, &'static str> {
     let nanoseconds = kuorum_base::clock::duration::parse(text).ok().and_then(|time| u64::try_from(time).ok());
     nanoseconds.filter(|time| *time > 0).map(Duration::from_nanos).ok_or("expected a duration such as 90s, 10m or 1h")
 }
 
-pub(crate) fn seconds(text: &str) -> Result<Duration, &'static str> {
+pub fn seconds(text: &str) -> Result<Duration, &'static str> {
     let time = text.parse().map(Duration::from_secs).or_else(|_| duration(text)).ok();
     time.filter(|time| time.as_secs() > 0).ok_or("expected seconds or a duration such as 2m, and at least 1s")
 }

@@ -28,17 +28,17 @@ const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 type Client = PluginsClient<AuthChannel>;
 
 /// The members to call, and how long to wait for them.
-pub(crate) struct ClusterEndpoints {
+pub struct ClusterEndpoints {
     /// URLs.
-    pub(crate) endpoints: Vec<String>,
-    pub(crate) access: ClientTls,
-    pub(crate) timeout: Duration,
+    pub endpoints: Vec<String>,
+    pub access: ClientTls,
+    pub timeout: Duration,
 }
 
 impl ClusterEndpoints {
     /// Those of a member's client URLs that may be called. If `--endpoints` has TLS, no password or token is sent
     /// without it.
-    pub(crate) fn usable(&self, urls: &[String]) -> Vec<String> {
+    pub fn usable(&self, urls: &[String]) -> Vec<String> {
         let needs_tls = self.endpoints.iter().any(|url| url.starts_with("https://"));
         urls.iter()
             .filter(|url| url.starts_with("https://") || (!needs_tls && url.starts_with("http://")))
@@ -49,7 +49,7 @@ impl ClusterEndpoints {
 
 /// The error of a login at this endpoint, which has no quorum.
 #[derive(Debug)]
-pub(crate) struct NoLogin(String);
+pub struct NoLogin(String);
 
 impl fmt::Display for NoLogin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -67,19 +67,19 @@ impl Candidate for (MemberConnection, bool) {
 }
 
 #[derive(Clone)]
-pub(crate) struct MemberConnection {
-    pub(crate) client: Client,
+pub struct MemberConnection {
+    pub client: Client,
     /// For clients of other services.
-    pub(crate) service: AuthChannel,
-    pub(crate) channel: Channel,
-    pub(crate) token: TokenInterceptor,
-    pub(crate) endpoint: String,
-    pub(crate) timeout: Duration,
+    pub service: AuthChannel,
+    pub channel: Channel,
+    pub token: TokenInterceptor,
+    pub endpoint: String,
+    pub timeout: Duration,
 }
 
 impl MemberConnection {
     /// Connects to the first member that serves, or else to the first that responds, and logs in.
-    pub(crate) async fn open(members: &ClusterEndpoints) -> Result<Self> {
+    pub async fn open(members: &ClusterEndpoints) -> Result<Self> {
         if let [endpoint] = &members.endpoints[..] {
             return Self::to(members, endpoint).await;
         }
@@ -101,13 +101,13 @@ impl MemberConnection {
         }
     }
 
-    pub(crate) async fn to(members: &ClusterEndpoints, endpoint: &str) -> Result<Self> {
+    pub async fn to(members: &ClusterEndpoints, endpoint: &str) -> Result<Self> {
         let mut connection = Self::connect(members, endpoint).await?;
         connection.log_in().await.map(|()| connection)
     }
 
     /// Connects without a login.
-    pub(crate) async fn connect(members: &ClusterEndpoints, endpoint: &str) -> Result<Self> {
+    pub async fn connect(members: &ClusterEndpoints, endpoint: &str) -> Result<Self> {
         let settings = |member: Endpoint| {
             let member = member.connect_timeout(CONNECT_TIMEOUT);
             member.http2_keep_alive_interval(PING_INTERVAL).keep_alive_timeout(members.timeout)
@@ -117,7 +117,7 @@ impl MemberConnection {
     }
 
     /// Connects a member to itself. Authentication must be off.
-    pub(crate) async fn over_socket(socket: UnixStream, timeout: Duration) -> Result<Self> {
+    pub async fn over_socket(socket: UnixStream, timeout: Duration) -> Result<Self> {
         let channel = kuorum_net::channel::over_socket(socket).await?;
         Ok(Self::with_login(channel, TokenInterceptor::default(), "this member".to_owned(), timeout))
     }
@@ -129,7 +129,7 @@ impl MemberConnection {
     }
 
     /// Logs in, if the environment names a user. Fails with [`NoLogin`] without a quorum.
-    pub(crate) async fn log_in(&mut self) -> Result<()> {
+    pub async fn log_in(&mut self) -> Result<()> {
         let token = tokio::select! {
             token = self.in_time(login::from_environment(&self.channel)) => match token? {
                 Err(error) if error.to_string().contains("etcdserver: request timed out") => {
@@ -148,7 +148,7 @@ impl MemberConnection {
 
     /// Keeps a simple token alive until the result is dropped. An open stream does not refresh its token, and ends with
     /// it.
-    pub(crate) fn keep_token_alive(&self) -> JoinSet<()> {
+    pub fn keep_token_alive(&self) -> JoinSet<()> {
         let (mut tasks, mut client) = (JoinSet::new(), self.client.clone());
         if self.token.has_token() {
             tasks.spawn(async move {
@@ -164,7 +164,7 @@ impl MemberConnection {
 
     /// Whether the member serves linearizable reads. Fails if it does not respond: a paused process still accepts
     /// connections.
-    pub(crate) async fn serves(&self) -> Result<bool> {
+    pub async fn serves(&self) -> Result<bool> {
         let mut request = Request::new(IdentityRequest { checks_reads: true });
         // An older build does not try the read, but obeys this.
         request.metadata_mut().insert("hasleader", tonic::metadata::AsciiMetadataValue::from_static("true"));
@@ -196,22 +196,19 @@ impl MemberConnection {
     }
 
     /// Waits up to the command's timeout.
-    pub(crate) async fn in_time<T>(&self, call: impl Future<Output = T>) -> Result<T> {
+    pub async fn in_time<T>(&self, call: impl Future<Output = T>) -> Result<T> {
         let late = |_| anyhow!("{} did not answer within {} s", self.endpoint, self.timeout.as_secs());
         tokio::time::timeout(self.timeout, call).await.map_err(late)
     }
 
     /// Makes a call, and waits for its response up to the command's timeout.
-    pub(crate) async fn call<T>(
-        &mut self,
-        call: impl AsyncFnOnce(&mut Client) -> Result<Response<T>, Status>,
-    ) -> Result<T> {
+    pub async fn call<T>(&mut self, call: impl AsyncFnOnce(&mut Client) -> Result<Response<T>, Status>) -> Result<T> {
         let response = self.in_time(call(&mut self.client.clone())).await?;
         response.map(Response::into_inner).map_err(|status| self.error_of(&status))
     }
 
     /// Makes a call that older builds lack. Returns `None` if the member does.
-    pub(crate) async fn call_if_known<T>(
+    pub async fn call_if_known<T>(
         &mut self,
         call: impl AsyncFnOnce(&mut Client) -> Result<Response<T>, Status>,
     ) -> Result<Option<T>> {
@@ -223,10 +220,7 @@ impl MemberConnection {
     }
 
     /// Makes a linearizable read. Without a quorum it warns, and passes true for a serializable one.
-    pub(crate) async fn read<T>(
-        &self,
-        read: impl AsyncFn(&mut Client, bool) -> Result<Response<T>, Status>,
-    ) -> Result<T> {
+    pub async fn read<T>(&self, read: impl AsyncFn(&mut Client, bool) -> Result<Response<T>, Status>) -> Result<T> {
         let mut connection = self.clone();
         tokio::select! {
             response = connection.call(async |client| read(client, false).await) => return response,
@@ -243,7 +237,7 @@ impl MemberConnection {
     }
 
     /// Like [`MemberConnection::warn_of_stale`], if the member says so.
-    pub(crate) async fn warn_if_stale(&self) -> Result<()> {
+    pub async fn warn_if_stale(&self) -> Result<()> {
         let identity = self
             .in_time(MonitorClient::new(self.channel.clone()).identity(IdentityRequest { checks_reads: true }))
             .await?;
@@ -254,7 +248,7 @@ impl MemberConnection {
     }
 
     /// The error of a call, with the member's message if there is one.
-    pub(crate) fn error_of(&self, status: &Status) -> anyhow::Error {
+    pub fn error_of(&self, status: &Status) -> anyhow::Error {
         if is_transport_error(status) {
             let (endpoint, hint) = (&self.endpoint, certificate_hint(&self.endpoint));
             anyhow!(
@@ -268,18 +262,18 @@ impl MemberConnection {
 }
 
 /// Whether a stream has ended because its token expired, or its user is missing, deleted or no longer root.
-pub(crate) fn is_auth_error(status: &Status) -> bool {
+pub fn is_auth_error(status: &Status) -> bool {
     let codes = [Code::Unauthenticated, Code::FailedPrecondition, Code::PermissionDenied, Code::InvalidArgument];
     codes.contains(&status.code())
 }
 
 /// Whether a call was refused for its token, so that it is safe to repeat after a new login.
-pub(crate) fn has_stale_token(status: &Status) -> bool {
+pub fn has_stale_token(status: &Status) -> bool {
     status.code() == Code::Unauthenticated || status.message().ends_with("revision of auth store is old")
 }
 
 /// Whether the connection failed, and not the member. Only transport errors have a source.
-pub(crate) fn is_transport_error(status: &Status) -> bool {
+pub fn is_transport_error(status: &Status) -> bool {
     std::error::Error::source(status).is_some()
 }
 

@@ -5,17 +5,17 @@ use std::time::Duration;
 use kuorum_config::SecurityConfig;
 
 /// How long each endpoint may take to accept a connection.
-pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-pub(crate) struct ClientTls {
-    pub(crate) tls: SecurityConfig,
+pub struct ClientTls {
+    pub tls: SecurityConfig,
     /// Whether endpoints without a scheme use TLS.
-    pub(crate) uses_tls: bool,
+    pub uses_tls: bool,
 }
 
 impl ClientTls {
     /// The URL of an endpoint. Adds the scheme if it is missing.
-    pub(crate) fn url(&self, endpoint: &str) -> String {
+    pub fn url(&self, endpoint: &str) -> String {
         match (endpoint.contains("://"), self.uses_tls) {
             (true, _) => endpoint.to_owned(),
             (false, true) => format!("https://{endpoint}"),

@@ -14,7 +14,7 @@ const GRACE: Duration = Duration::from_millis(1_500);
 const NAMED_GRACE: Duration = Duration::from_millis(2_500);
 
 /// The answer of an endpoint.
-pub(crate) trait Candidate {
+pub trait Candidate {
     /// Whether no other endpoint can be better.
     fn is_good(&self) -> bool;
 
@@ -24,21 +24,21 @@ pub(crate) trait Candidate {
     }
 }
 
-pub(crate) struct Finish<T> {
+pub struct Finish<T> {
     /// The good answer alone, or else all, in the order of the endpoints.
-    pub(crate) answers: Vec<T>,
-    pub(crate) failures: Vec<String>,
+    pub answers: Vec<T>,
+    pub failures: Vec<String>,
 }
 
 impl<T> Finish<T> {
     /// The first answer, or the failure of every endpoint in one line.
-    pub(crate) fn first(self) -> Result<T> {
+    pub fn first(self) -> Result<T> {
         self.answers.into_iter().next().ok_or_else(|| anyhow!("{}", self.failures.join("; ")))
     }
 }
 
 /// Returns at the first good answer. `attempt` must end by itself.
-pub(crate) async fn race<T: Candidate>(endpoints: &[String], attempt: impl AsyncFn(&str) -> Result<T>) -> Finish<T> {
+pub async fn race<T: Candidate>(endpoints: &[String], attempt: impl AsyncFn(&str) -> Result<T>) -> Finish<T> {
     let (mut urls, mut outcomes, mut running) = (endpoints.to_vec(), Vec::new(), FuturesUnordered::new());
     let (begin, mut grace) = (async |number: usize, url: String| (number, attempt(&url).await), None);
     loop {

@@ -6,7 +6,7 @@ use anyhow::{Result, anyhow};
 use kuorum_net::channel::{Channel, TokenInterceptor};
 
 /// `NAME:PASSWORD`, like etcdctl's ETCDCTL_USER.
-pub(crate) const USER_VARIABLE: &str = "KUORUM_USER";
+pub const USER_VARIABLE: &str = "KUORUM_USER";
 
 /// Logs in as the user that the variable names, if it is set.
 pub(crate) async fn from_environment(channel: &Channel) -> Result<TokenInterceptor> {

@@ -5,7 +5,6 @@
 //! are internal and may change in any release. `ARCHITECTURE.md` has the map.
 
 pub mod cli;
-mod policy_file;
 pub mod server;
 
 #[cfg(feature = "bench")]

@@ -36,11 +36,11 @@ use std::process::ExitCode;
 
 use kuorum_client::access::ClusterFlags;
 use kuorum_client::block_on;
+use kuorum_policy_file::builtin;
 use kuorum_proto::kuorum::v1::PluginMode;
 
 use self::arguments::{ChangeArgs, PluginArgs, PluginCommand, SetModeArgs};
 pub use super::quota;
-use crate::policy_file::builtin;
 
 /// Runs `kuorum plugin` with these arguments.
 pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {

@@ -9,9 +9,8 @@ use kuorum_base::clock::date;
 use kuorum_config::Config;
 use kuorum_lifecycle::plan::Backups;
 use kuorum_plugin_host::ExternalConfig;
-
-use crate::policy_file::initial::InitialPolicies;
-use crate::policy_file::policies::{TrialHost, WantedPlugin};
+use kuorum_policy_file::initial::InitialPolicies;
+use kuorum_policy_file::policies::{TrialHost, WantedPlugin};
 
 pub(super) struct FoundingSurvey<'a> {
     config: &'a Config,

@@ -21,12 +21,12 @@ use kuorum_base::{info, metrics, warn};
 use kuorum_config::{Config, MetricsDetail};
 use kuorum_lifecycle::dir::{Marker, MemberDir};
 use kuorum_lifecycle::takeover_layout::LEGACY_DIR;
+use kuorum_policy_file::initial::InitialPolicies;
 use kuorum_state::cluster::Member;
 use kuorum_state::refusal::Refusal;
 
 use super::plugins::PluginSettings;
 use super::{founding, new_runtime};
-use crate::policy_file::initial::InitialPolicies;
 
 /// Failed attempts of a leader that reaches all founders. After that many, the member exits.
 const ATTEMPTS_MAX: u32 = 3;

@@ -10,9 +10,9 @@ use kuorum_backup::backup::PluginTarget;
 use kuorum_client::block_on;
 use kuorum_config::{Config, Options, RestoreConfig};
 use kuorum_lifecycle::restore;
+use kuorum_policy_file::policies::{TrialHost, WantedPlugin};
 
 use super::plugins::PluginSettings;
-use crate::policy_file::policies::{TrialHost, WantedPlugin};
 
 pub(super) struct RestoreTarget<'a> {
     /// The policy file with the plugin's entry.

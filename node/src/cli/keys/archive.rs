@@ -18,6 +18,7 @@ use kuorum_base::logging;
 use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_client::usage::UsageError;
 use kuorum_lifecycle::restore::{is_backups, is_plugin};
+use kuorum_policy_file::builtin;
 use kuorum_store::mvcc::Store;
 use kuorum_store::storage::StorageError;
 use rustix::io::Errno;
@@ -28,7 +29,6 @@ use super::cluster::Cluster;
 use super::source::Warnings;
 use crate::cli::plugin::arguments::PluginSetup;
 use crate::cli::plugin::local_target;
-use crate::policy_file::builtin;
 
 #[derive(Args, Debug)]
 pub(super) struct ArchiveFlags {

@@ -9,13 +9,13 @@ use std::path::Path;
 use kuorum_backup::backup::{self, Inventory};
 use kuorum_client::backups::{self, MemberBackupLists};
 use kuorum_plugin_host::NoticeFormat;
+use kuorum_policy_file::builtin;
 use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
 use kuorum_proto::kuorum::v1::{Backup, BackupListResponse, PluginInspectRequest, PluginLimits, PluginRevision};
 
 use super::arguments::Moment;
 use super::cluster::Cluster;
 use super::command::CommandLine;
-use crate::policy_file::builtin;
 
 #[derive(Debug)]
 pub(super) enum BackupsHint {

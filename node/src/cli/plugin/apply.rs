@@ -8,12 +8,12 @@ use kuorum_base::files;
 use kuorum_base::logging::Level;
 use kuorum_client::connection::MemberConnection;
 use kuorum_client::output::{self, OutputFormat};
+use kuorum_policy_file::diff;
+use kuorum_policy_file::plan::{self, Plan, Unnamed};
+use kuorum_policy_file::policies::{self, Policies};
+use kuorum_policy_file::rollout::{Rollout, RolloutFlags, RolloutOutcome, await_limits};
 
 use super::local_host::init_logging;
-use crate::policy_file::diff;
-use crate::policy_file::plan::{self, Plan, Unnamed};
-use crate::policy_file::policies::{self, Policies};
-use crate::policy_file::rollout::{Rollout, RolloutFlags, RolloutOutcome, await_limits};
 
 #[derive(Args, Debug)]
 pub(super) struct ApplyArgs {

@@ -11,15 +11,15 @@ use kuorum_client::output::OutputFormat;
 use kuorum_client::units::{duration, positive};
 use kuorum_client::usage::{UsageError, prefix};
 use kuorum_plugin_host::PolicyKind;
+use kuorum_policy_file::content::{ComponentLocation, ConfigFlags, location};
+use kuorum_policy_file::registry::Reference;
+use kuorum_policy_file::rollout::wait;
+use kuorum_policy_file::trial::TrialFlags;
 use kuorum_proto::kuorum::v1::PluginLimits;
 
 use super::apply::ApplyArgs;
 use super::configure::ConfigureArgs;
 use super::grants::{GrantFlags, LocalGrants};
-use crate::policy_file::content::{ComponentLocation, ConfigFlags, location};
-use crate::policy_file::registry::Reference;
-use crate::policy_file::rollout::wait;
-use crate::policy_file::trial::TrialFlags;
 
 #[derive(Args, Debug)]
 pub(in crate::cli) struct PluginArgs {

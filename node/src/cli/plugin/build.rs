@@ -15,14 +15,14 @@ use kuorum_base::hex;
 use kuorum_client::output::{self, OutputFormat};
 use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_plugin_host::{Manifest, PolicyKind, describe_component, make_component};
+use kuorum_policy_file::content::read;
+use kuorum_policy_file::{unmatched, wildcard};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::arguments::BuildArgs;
 use super::language::Language;
 use super::toolchain::{self, TARGET, Toolchain};
-use crate::policy_file::content::read;
-use crate::policy_file::{unmatched, wildcard};
 
 pub(super) const MANIFEST: &str = "plugin.toml";
 

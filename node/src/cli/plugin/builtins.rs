@@ -3,9 +3,8 @@
 use anyhow::Result;
 use clap::Args;
 use kuorum_client::output::{self, OutputFormat};
+use kuorum_policy_file::builtin::{self, find};
 use serde_json::json;
-
-use crate::policy_file::builtin::{self, find};
 
 #[derive(Args, Debug)]
 pub(super) struct BuiltinsArgs {

@@ -5,17 +5,17 @@ use clap::{ArgGroup, Args};
 use kuorum_client::connection::MemberConnection;
 use kuorum_client::output::{self, OutputFormat};
 use kuorum_plugin_host::Manifest;
+use kuorum_policy_file::content::ConfigFlags;
+use kuorum_policy_file::plan::{self, Plan, Unnamed};
+use kuorum_policy_file::policies::{self, Policies, WantedPlugin};
+use kuorum_policy_file::rollout::{self, Rollout, RolloutFlags};
+use kuorum_policy_file::{diff, unmatched};
 use kuorum_proto::kuorum::v1::{PluginLoad, PluginMode};
 use kuorum_state::policy::plugins::PluginChangeError;
 use serde_json::json;
 
 use super::view;
 use crate::cli::plugin::export;
-use crate::policy_file::content::ConfigFlags;
-use crate::policy_file::plan::{self, Plan, Unnamed};
-use crate::policy_file::policies::{self, Policies, WantedPlugin};
-use crate::policy_file::rollout::{self, Rollout, RolloutFlags};
-use crate::policy_file::{diff, unmatched};
 
 #[derive(Args, Debug)]
 #[command(group(ArgGroup::new("new").args(["config", "config_json"]).required(true)))]

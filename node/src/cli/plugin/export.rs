@@ -14,11 +14,10 @@ use kuorum_client::access::ClusterFlags;
 use kuorum_client::connection::MemberConnection;
 use kuorum_client::output::{self, OutputFormat};
 use kuorum_client::units::positive;
+use kuorum_policy_file::builtin;
 use kuorum_proto::kuorum::v1::{Plugin, PluginExportRequest, PluginInspectRequest, PluginRevision};
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
-
-use crate::policy_file::builtin;
 
 /// The value of --out that stands for standard output.
 const STDOUT: &str = "-";

@@ -11,6 +11,14 @@ use kuorum_base::hex;
 use kuorum_client::connection::MemberConnection;
 use kuorum_client::output::{self, OutputFormat};
 use kuorum_plugin_host::{Manifest, PluginScope, PolicyKind, RequestedLimits, describe_component, read_interfaces};
+use kuorum_policy_file::content::{ComponentLocation, ConfigFlags, fetch, read, read_signature};
+use kuorum_policy_file::diff::{self, FieldChange};
+use kuorum_policy_file::effects::{self, InForce};
+use kuorum_policy_file::loading::{self, is_ready, label, state, upload};
+use kuorum_policy_file::plan::{self, ClusterState};
+use kuorum_policy_file::rollout::read_plugins;
+use kuorum_policy_file::trial::Tried;
+use kuorum_policy_file::{builtin, policies, registry, unmatched, wildcard};
 use kuorum_proto::kuorum::v1::{
     PluginHttpGrant, PluginLoad, PluginLoadProgress, PluginMode, PluginOutside, PluginPreparation,
 };
@@ -20,14 +28,6 @@ use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
 use super::arguments::{LoadArgs, PushArgs};
-use crate::policy_file::content::{ComponentLocation, ConfigFlags, fetch, read, read_signature};
-use crate::policy_file::diff::{self, FieldChange};
-use crate::policy_file::effects::{self, InForce};
-use crate::policy_file::loading::{self, is_ready, label, state, upload};
-use crate::policy_file::plan::{self, ClusterState};
-use crate::policy_file::rollout::read_plugins;
-use crate::policy_file::trial::Tried;
-use crate::policy_file::{builtin, policies, registry, unmatched, wildcard};
 
 pub(super) async fn load(
     connection: &mut MemberConnection,

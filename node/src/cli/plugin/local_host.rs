@@ -6,10 +6,10 @@ use anyhow::{Result, anyhow};
 use kuorum_base::logging::{self, Level, LogConfig, LogFormat, LogOutput};
 use kuorum_client::code_cache::CodeCacheDir;
 use kuorum_plugin_host::{Compiler, MemoryKv, PluginHost, PreparedPlugin, describe_component};
+use kuorum_policy_file::content::{read, source};
 use kuorum_proto::kuorum::v1::PluginOutside;
 
 use super::arguments::LocalPlugin;
-use crate::policy_file::content::{read, source};
 
 pub(super) struct LocalHost {
     host: PluginHost,

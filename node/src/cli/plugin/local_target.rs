@@ -9,10 +9,10 @@ use kuorum_backup::backup::{self, CopyForm, Inventory, PluginTarget, RestorePoin
 use kuorum_base::logging::Level;
 use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_plugin_host::{Compiler, MemoryKv, PluginHost, describe_component};
+use kuorum_policy_file::content::{read, source};
 
 use super::arguments::PluginSetup;
 use super::local_host::init_logging;
-use crate::policy_file::content::{read, source};
 
 /// The heading of [`PluginSetup`] in the help of `backup` and `snapshot`.
 pub(in crate::cli) const HEADING: &str = "Backup-target plugin (if DIR is a component)";

@@ -4,6 +4,10 @@ use anyhow::{Context as _, Result, bail};
 use kuorum_client::connection::MemberConnection;
 use kuorum_client::output::{self, OutputFormat, mode_text};
 use kuorum_plugin_host::PolicyKind;
+use kuorum_policy_file::effects::{self, InForce};
+use kuorum_policy_file::plan::{self, ClusterState};
+use kuorum_policy_file::rollout::{await_limits, read_plugins};
+use kuorum_policy_file::trial::{TrialFlags, Tried};
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginChangeResponse, PluginMode, PluginRemoveRequest, PluginRevision, PluginRollbackRequest,
     PluginSetModeRequest,
@@ -13,10 +17,6 @@ use serde_json::json;
 
 use super::arguments::{ActivateArgs, ChangeArgs, SetModeArgs};
 use super::view;
-use crate::policy_file::effects::{self, InForce};
-use crate::policy_file::plan::{self, ClusterState};
-use crate::policy_file::rollout::{await_limits, read_plugins};
-use crate::policy_file::trial::{TrialFlags, Tried};
 
 pub(super) async fn activate(
     connection: &mut MemberConnection,

@@ -17,6 +17,7 @@ use kuorum_client::code_cache::CodeCacheDir;
 use kuorum_client::output::{self, OutputFormat};
 use kuorum_plugin_host::{Compiler, PluginHost, PluginLogListener, PolicyKind, describe_component};
 use kuorum_policy::plugin_simulator::{self, EventKind, Report};
+use kuorum_policy_file::content::{self, source};
 use kuorum_proto::kuorum::v1::PluginOutside;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -25,7 +26,6 @@ use self::description::LoadDescription;
 use self::units::{Span, span_text};
 use super::arguments::LocalPlugin;
 use super::local_host::init_logging;
-use crate::policy_file::content::{self, source};
 
 /// The number of the plugin's own error lines that are shown.
 const ERRORS_MAX: usize = 5;

@@ -21,6 +21,8 @@ use kuorum_plugin_host::{
     CallCost, Compiler, FieldProblem, Manifest, Op, Plan, PluginFailure, PluginHost, PolicyKind, PrepareError,
     PreparedPlugin, TestInstance, Verdict, backups, describe_component, notices_text,
 };
+use kuorum_policy_file::content::{read, source};
+use kuorum_policy_file::{unmatched, wildcard};
 use kuorum_proto::kuorum::v1::PluginLimits;
 use serde_json::{Value, json};
 
@@ -29,8 +31,6 @@ use super::cases::{AdmissionCase, BackupCase, CompactionCase, QuotaCase, TestCas
 use super::local_host::init_logging;
 use super::local_target::{LocalTarget, NEWEST_BACKUP};
 use super::target_test::{self, LargeBackup, TargetTestFlags};
-use crate::policy_file::content::{read, source};
-use crate::policy_file::{unmatched, wildcard};
 
 /// The most characters of a verdict in a table.
 const SHOWN_CHARS_MAX: usize = 72;

@@ -2,6 +2,7 @@
 
 use kuorum_base::hex;
 use kuorum_client::output::{keys, mode_text, status_of};
+use kuorum_policy_file::trial::notice_json;
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginAck, PluginBackupFailure, PluginCallFailure, PluginChange, PluginHealth, PluginLimits, PluginOutside,
     PluginRevision, PluginStanding,
@@ -9,7 +10,6 @@ use kuorum_proto::kuorum::v1::{
 use serde_json::{Value, json};
 
 use super::grants;
-use crate::policy_file::trial::notice_json;
 
 pub(super) fn health_text(status: &PluginStanding) -> &'static str {
     match status.health() {

@@ -15,7 +15,7 @@ const PLAIN_DELETES: &str = "`etcdctl del` and deletes by Kubernetes";
 const PUT_VARIABLES: [&str; 5] = ["value", "value_text", "value_bytes", "lease", "object"];
 
 /// Prints a line for each such rule of a component. `config` is JSON, or empty.
-pub(crate) fn warn(component: &[u8], manifest: &Manifest, config: &str) {
+pub fn warn(component: &[u8], manifest: &Manifest, config: &str) {
     let counts_deletes = PluginScope::of(component).is_ok_and(|scope| scope.counts_deletes());
     let mut warnings = of_manifest(manifest, counts_deletes);
     if manifest.admission.is_some() {

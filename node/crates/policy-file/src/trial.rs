@@ -15,25 +15,25 @@ use super::plan::Plan;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Args, Clone, Copy, Debug)]
-pub(crate) struct TrialFlags {
+pub struct TrialFlags {
     /// Proceed even if a compaction, quota or backup-schedule plugin fails on the cluster's input, or a plugin changes
     /// its kind.
     #[arg(long)]
-    pub(crate) force: bool,
+    pub force: bool,
 }
 
 /// The outcome of a trial that does not stop the command.
 #[derive(Default)]
-pub(crate) struct Tried {
-    pub(crate) name: String,
-    pub(crate) plans: Vec<PluginTrialPlan>,
-    pub(crate) warnings: Vec<String>,
+pub struct Tried {
+    pub name: String,
+    pub plans: Vec<PluginTrialPlan>,
+    pub warnings: Vec<String>,
     /// Whether it goes on against an objection. A quota plugin may then never decide.
-    pub(crate) is_forced: bool,
+    pub is_forced: bool,
 }
 
 impl TrialFlags {
-    pub(crate) async fn try_revision(self, connection: &MemberConnection, name: &str, revision: u64) -> Result<Tried> {
+    pub async fn try_revision(self, connection: &MemberConnection, name: &str, revision: u64) -> Result<Tried> {
         let PluginTrialResponse { plans, warnings, objections } =
             ask(connection, name, revision).await.unwrap_or_else(|error| PluginTrialResponse {
                 objections: vec![format!("it could not be tried: {error:#}")],
@@ -53,7 +53,7 @@ impl TrialFlags {
     }
 
     /// The part of the trials that a dry run can make, which loads nothing: it refuses a change of kind.
-    pub(crate) fn check_kinds(self, plan: &Plan<'_>) -> Result<()> {
+    pub fn check_kinds(self, plan: &Plan<'_>) -> Result<()> {
         for plugin in plan.plugins.iter().filter(|plugin| !self.force && plugin.needs_load()) {
             let current = plugin.found.and_then(|found| found.current.as_ref());
             let old = current.map(|current| plan.state.kinds(plugin.name(), current)).unwrap_or_default();
@@ -75,15 +75,15 @@ async fn ask(connection: &MemberConnection, name: &str, revision: u64) -> Result
 
 impl Tried {
     /// Says what the revision would do first, in a line for each kind.
-    pub(crate) fn lines(&self) -> impl Iterator<Item = String> {
+    pub fn lines(&self) -> impl Iterator<Item = String> {
         self.plans.iter().map(|plan| format!("{} would first {}", self.name, plan.text))
     }
 
-    pub(crate) fn show_plans(&self, format: OutputFormat) {
+    pub fn show_plans(&self, format: OutputFormat) {
         self.lines().filter(|_| format == OutputFormat::Table).for_each(|line| output::say(&line));
     }
 
-    pub(crate) fn plans_json(&self) -> Vec<Value> {
+    pub fn plans_json(&self) -> Vec<Value> {
         let plan = |PluginTrialPlan { kind, text, compact_to, delete, notices }: &PluginTrialPlan| {
             let notices = Vec::from_iter(notices.iter().map(notice_json));
             json!({
@@ -99,6 +99,6 @@ impl Tried {
     }
 }
 
-pub(crate) fn notice_json(PluginNotice { name, severity, text }: &PluginNotice) -> Value {
+pub fn notice_json(PluginNotice { name, severity, text }: &PluginNotice) -> Value {
     json!({ "name": name, "severity": severity, "text": text })
 }

@@ -33,23 +33,23 @@ const ALARM_RAISED: &str = "warning: the alarm NOSPACE is raised, so writes and 
 const WAIT_MAX: Duration = Duration::from_secs(600);
 
 #[derive(Args, Clone, Copy, Debug)]
-pub(crate) struct RolloutFlags {
+pub struct RolloutFlags {
     /// Refuse the change unless this policy epoch is active (default: the one that is active when the command starts).
     #[arg(long, value_name = "N")]
-    pub(crate) expected_epoch: Option<u64>,
+    pub expected_epoch: Option<u64>,
     /// Proceed even if not every voter has prepared a revision, as long as one has.
     #[arg(long)]
-    pub(crate) allow_missing_members: bool,
+    pub allow_missing_members: bool,
     /// The time to wait for the members to prepare a revision, at most 600.
     #[arg(long, value_name = "SECONDS", default_value = "60", value_parser = wait)]
-    pub(crate) wait: Duration,
+    pub wait: Duration,
     #[command(flatten)]
-    pub(crate) trial: TrialFlags,
+    pub trial: TrialFlags,
 }
 
 impl RolloutFlags {
     /// Reads the state that a command starts from.
-    pub(crate) async fn read_state(&self, connection: &mut MemberConnection) -> Result<ClusterState> {
+    pub async fn read_state(&self, connection: &mut MemberConnection) -> Result<ClusterState> {
         let state = read_state(connection).await?;
         match self.expected_epoch.filter(|expected| *expected != state.epoch) {
             Some(expected) => bail!(PluginChangeError::EpochMoved { expected, epoch: state.epoch }),
@@ -62,33 +62,33 @@ impl RolloutFlags {
     }
 }
 
-pub(crate) fn wait(text: &str) -> Result<Duration, String> {
+pub fn wait(text: &str) -> Result<Duration, String> {
     Some(seconds(text)?).filter(|time| *time <= WAIT_MAX).ok_or(format!("expected at most {}", WAIT_MAX.as_secs()))
 }
 
-pub(crate) struct Rollout<'a> {
-    pub(crate) flags: RolloutFlags,
+pub struct Rollout<'a> {
+    pub flags: RolloutFlags,
     /// Called with a description of each change before it is made. An error stops the rollout.
-    pub(crate) before_step: &'a dyn Fn(&str) -> Result<()>,
+    pub before_step: &'a dyn Fn(&str) -> Result<()>,
 }
 
-pub(crate) struct RolloutOutcome {
+pub struct RolloutOutcome {
     /// The policy epoch at which the cluster was seen to be as the policies say.
-    pub(crate) epoch: u64,
-    pub(crate) trials: Vec<Tried>,
+    pub epoch: u64,
+    pub trials: Vec<Tried>,
 }
 
 impl RolloutOutcome {
-    pub(crate) fn warnings(&self) -> Vec<String> {
+    pub fn warnings(&self) -> Vec<String> {
         self.trials.iter().flat_map(|tried| tried.warnings.clone()).collect()
     }
 
-    pub(crate) fn plans_json(&self) -> Vec<serde_json::Value> {
+    pub fn plans_json(&self) -> Vec<serde_json::Value> {
         self.trials.iter().flat_map(Tried::plans_json).collect()
     }
 }
 
-pub(crate) async fn read_state(connection: &mut MemberConnection) -> Result<ClusterState> {
+pub async fn read_state(connection: &mut MemberConnection) -> Result<ClusterState> {
     let quota = connection.call(async |client| client.show_quota(QuotaShowRequest::default()).await).await?;
     Ok(ClusterState {
         member_ids: quota.members.iter().map(|member| member.id).collect(),
@@ -101,7 +101,7 @@ pub(crate) async fn read_state(connection: &mut MemberConnection) -> Result<Clus
 }
 
 /// Reads the state without the quota, for which all members are asked.
-pub(crate) async fn read_plugins(connection: &mut MemberConnection) -> Result<ClusterState> {
+pub async fn read_plugins(connection: &mut MemberConnection) -> Result<ClusterState> {
     let list = connection.call(async |client| client.list(PluginListRequest { serializable: false }).await).await?;
     let PluginListResponse { policy_epoch: epoch, plugins, standings, decision, facts } = list;
     Ok(ClusterState { epoch, plugins, standings, decision, facts, ..ClusterState::default() })
@@ -109,7 +109,7 @@ pub(crate) async fn read_plugins(connection: &mut MemberConnection) -> Result<Cl
 
 /// Waits for the first decision of the enforced quota plugin, which brings its prefix limits. `is_meant` tells by the
 /// plugin's name whether the command has to do with it.
-pub(crate) async fn await_limits(
+pub async fn await_limits(
     connection: &mut MemberConnection,
     timeout: Duration,
     is_meant: impl Fn(&str) -> bool,
@@ -134,7 +134,7 @@ pub(crate) async fn await_limits(
 }
 
 impl Rollout<'_> {
-    pub(crate) async fn run(
+    pub async fn run(
         &self,
         connection: &mut MemberConnection,
         policies: &Policies,

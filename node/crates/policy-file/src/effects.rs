@@ -16,10 +16,10 @@ const FIELDS_SHOWN_MAX: usize = 8;
 
 /// The enforced plugins by name, each with its content and its kinds.
 #[derive(Clone)]
-pub(crate) struct InForce(pub(crate) BTreeMap<String, (PluginLoad, Vec<PolicyKind>)>);
+pub struct InForce(pub BTreeMap<String, (PluginLoad, Vec<PolicyKind>)>);
 
 impl InForce {
-    pub(crate) fn of(state: &ClusterState) -> Self {
+    pub fn of(state: &ClusterState) -> Self {
         let enforced = state.plugins.iter().filter_map(|plugin| {
             let current = plugin.current.as_ref().filter(|current| current.mode() == PluginMode::Enforce)?;
             let kinds = state.kinds(&plugin.name, current);
@@ -35,7 +35,7 @@ impl InForce {
 }
 
 /// The warnings for a change from `state` to `after`.
-pub(crate) fn of_change(state: &ClusterState, after: &InForce) -> Vec<String> {
+pub fn of_change(state: &ClusterState, after: &InForce) -> Vec<String> {
     let (before, mut warnings) = (InForce::of(state), Vec::new());
     for (name, (_, kinds)) in before.0.iter().filter(|(name, _)| !after.0.contains_key(*name)) {
         let ends = kinds.iter().filter(|kind| **kind == PolicyKind::Admission || after.decider(**kind).is_none());
@@ -110,12 +110,7 @@ fn of_schedule(state: &ClusterState, sides: [Option<&PluginLoad>; 2]) -> Option<
 }
 
 /// The warnings for a revision that can't take effect in this cluster, beside the plugins of `after`.
-pub(crate) fn of_revision(
-    state: &ClusterState,
-    after: &InForce,
-    content: &PluginLoad,
-    kinds: &[PolicyKind],
-) -> Vec<String> {
+pub fn of_revision(state: &ClusterState, after: &InForce, content: &PluginLoad, kinds: &[PolicyKind]) -> Vec<String> {
     let (Some(facts), name, mut warnings) = (state.facts, &content.name, Vec::new()) else { return Vec::new() };
     if kinds.contains(&PolicyKind::Admission)
         && !facts.auth_enabled

@@ -22,25 +22,25 @@ use super::content::{ComponentLocation, location};
 #[derive(Debug)]
 pub(crate) struct PolicyFile {
     /// Sorted by name.
-    pub(crate) plugins: Vec<PluginEntry>,
+    pub plugins: Vec<PluginEntry>,
     /// `None` leaves the quota as it is.
-    pub(crate) quota: Option<QuotaSize>,
+    pub quota: Option<QuotaSize>,
     /// Why the file may have been cut off, if there is a sign of that.
-    pub(crate) doubt: Option<String>,
+    pub doubt: Option<String>,
 }
 
 #[derive(Debug)]
 pub(crate) struct PluginEntry {
-    pub(crate) name: String,
+    pub name: String,
     /// The file, the line and the name, which begin each error about the plugin.
-    pub(crate) place: String,
-    pub(crate) component: ComponentLocation,
-    pub(crate) mode: PluginMode,
-    pub(crate) config: Option<EntryConfig>,
-    pub(crate) kv_read: Vec<Bytes>,
-    pub(crate) outside: PluginOutside,
-    pub(crate) limits: PluginLimits,
-    pub(crate) signature: Option<PathBuf>,
+    pub place: String,
+    pub component: ComponentLocation,
+    pub mode: PluginMode,
+    pub config: Option<EntryConfig>,
+    pub kv_read: Vec<Bytes>,
+    pub outside: PluginOutside,
+    pub limits: PluginLimits,
+    pub signature: Option<PathBuf>,
 }
 
 #[derive(Debug, PartialEq)]

@@ -18,52 +18,52 @@ use super::effects::{self, InForce};
 use super::policies::{Policies, WantedPlugin};
 
 #[derive(Default)]
-pub(crate) struct ClusterState {
-    pub(crate) epoch: u64,
-    pub(crate) plugins: Vec<Plugin>,
-    pub(crate) standings: Vec<PluginStanding>,
-    pub(crate) member_ids: Vec<u64>,
+pub struct ClusterState {
+    pub epoch: u64,
+    pub plugins: Vec<Plugin>,
+    pub standings: Vec<PluginStanding>,
+    pub member_ids: Vec<u64>,
     /// The quota that is set for all members.
-    pub(crate) quota: QuotaSize,
+    pub quota: QuotaSize,
     /// The quota in effect, which may come from a flag. 0 if there is none.
-    pub(crate) quota_bytes: u64,
+    pub quota_bytes: u64,
     /// The size of the largest member's database.
-    pub(crate) db_bytes: u64,
+    pub db_bytes: u64,
     /// Whether the alarm NOSPACE is raised.
-    pub(crate) is_full: bool,
-    pub(crate) decision: Option<QuotaDecision>,
+    pub is_full: bool,
+    pub decision: Option<QuotaDecision>,
     /// `None` from a member of an older release.
-    pub(crate) facts: Option<PolicyFacts>,
+    pub facts: Option<PolicyFacts>,
 }
 
 /// The treatment of plugins that the policies do not name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Unnamed {
+pub enum Unnamed {
     Keep,
     Remove,
 }
 
-pub(crate) struct Plan<'a> {
-    pub(crate) state: &'a ClusterState,
-    pub(crate) plugins: Vec<PluginPlan<'a>>,
+pub struct Plan<'a> {
+    pub state: &'a ClusterState,
+    pub plugins: Vec<PluginPlan<'a>>,
     /// The plugins that the policies do not name.
-    pub(crate) others: Vec<&'a Plugin>,
-    pub(crate) unnamed: Unnamed,
+    pub others: Vec<&'a Plugin>,
+    pub unnamed: Unnamed,
     /// The new quota, if it changes.
-    pub(crate) quota: Option<QuotaSize>,
-    pub(crate) warnings: Vec<String>,
+    pub quota: Option<QuotaSize>,
+    pub warnings: Vec<String>,
 }
 
-pub(crate) struct PluginPlan<'a> {
-    pub(crate) wanted: &'a WantedPlugin,
-    pub(crate) found: Option<&'a Plugin>,
+pub struct PluginPlan<'a> {
+    pub wanted: &'a WantedPlugin,
+    pub found: Option<&'a Plugin>,
     /// The revision that has the wanted content. `None` until one is loaded.
-    pub(crate) target: Option<&'a PluginRevision>,
+    pub target: Option<&'a PluginRevision>,
 }
 
 /// A change after the loads.
 #[derive(PartialEq, Debug)]
-pub(crate) enum Step<'a> {
+pub enum Step<'a> {
     /// Revision 0 stands for all.
     SetMode {
         name: &'a str,
@@ -79,7 +79,7 @@ pub(crate) enum Step<'a> {
 }
 
 impl ClusterState {
-    pub(crate) fn get(&self, name: &str) -> Option<&Plugin> {
+    pub fn get(&self, name: &str) -> Option<&Plugin> {
         self.plugins.iter().find(|plugin| plugin.name == name)
     }
 
@@ -96,20 +96,20 @@ impl ClusterState {
     }
 
     /// A revision's kinds. Empty until the member has prepared it.
-    pub(crate) fn kinds(&self, name: &str, revision: &PluginRevision) -> Vec<PolicyKind> {
+    pub fn kinds(&self, name: &str, revision: &PluginRevision) -> Vec<PolicyKind> {
         let names =
             output::status_of(&self.standings, name, revision.number).map_or(&[][..], |standing| &standing.kinds);
         PolicyKind::ALL.into_iter().filter(|kind| names.iter().any(|name| name == kind.as_str())).collect()
     }
 
     /// The feature level. 0 if the member does not tell it.
-    pub(crate) fn level(&self) -> Level {
+    pub fn level(&self) -> Level {
         Level(self.facts.map_or(0, |facts| facts.feature_level))
     }
 }
 
 impl<'a> Plan<'a> {
-    pub(crate) fn of(policies: &'a Policies, state: &'a ClusterState, unnamed: Unnamed) -> Self {
+    pub fn of(policies: &'a Policies, state: &'a ClusterState, unnamed: Unnamed) -> Self {
         let plugins: Vec<_> = policies.plugins.iter().map(|wanted| PluginPlan::of(wanted, state)).collect();
         let others = state.plugins.iter().filter(|plugin| policies.get(&plugin.name).is_none()).collect();
         let quota = policies.quota.filter(|size| *size != state.quota);
@@ -130,7 +130,7 @@ impl<'a> Plan<'a> {
     }
 
     /// The warnings of what the plan weakens, and of what can't take effect.
-    pub(crate) fn effects(&self) -> Vec<String> {
+    pub fn effects(&self) -> Vec<String> {
         let (mut after, wanted) = (InForce::of(self.state), || self.plugins.iter().map(|plan| plan.wanted));
         after.0.retain(|name, _| self.unnamed == Unnamed::Keep && wanted().all(|wanted| wanted.content.name != *name));
         let enforced = wanted().filter(|wanted| wanted.mode == PluginMode::Enforce);
@@ -142,7 +142,7 @@ impl<'a> Plan<'a> {
         effects::of_change(self.state, &after).into_iter().chain(idle).collect()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.changed_names().next().is_none() && self.quota.is_none()
     }
 
@@ -152,7 +152,7 @@ impl<'a> Plan<'a> {
     }
 
     /// The plugins whose wanted content no member has accepted so far.
-    pub(crate) fn new_revisions(&self) -> impl Iterator<Item = &'a WantedPlugin> {
+    pub fn new_revisions(&self) -> impl Iterator<Item = &'a WantedPlugin> {
         let is_accepted = |target: &PluginRevision| target.acks.iter().any(|ack| ack.failure.is_empty());
         self.plugins.iter().filter(move |plan| !plan.target.is_some_and(is_accepted)).map(|plan| plan.wanted)
     }
@@ -165,7 +165,7 @@ impl<'a> Plan<'a> {
 
     /// The changes after the loads. Whatever is to be enforced comes first, so no policy lapses in between: of two
     /// enforced plugins of an exclusive kind, one always decides.
-    pub(crate) fn steps(&self) -> Vec<Step<'a>> {
+    pub fn steps(&self) -> Vec<Step<'a>> {
         let mut steps: Vec<Step<'a>> = self.plugins.iter().flat_map(PluginPlan::steps).collect();
         for plugin in self.removed().iter().copied() {
             if revisions(plugin).any(is_active) {
@@ -195,7 +195,7 @@ impl<'a> PluginPlan<'a> {
         Self { wanted, found, target }
     }
 
-    pub(crate) fn name(&self) -> &'a str {
+    pub fn name(&self) -> &'a str {
         &self.wanted.content.name
     }
 
@@ -230,7 +230,7 @@ impl<'a> PluginPlan<'a> {
 }
 
 /// Refuses policies that could not all take effect in this cluster.
-pub(crate) fn check(policies: &Policies, state: &ClusterState, unnamed: Unnamed) -> Result<()> {
+pub fn check(policies: &Policies, state: &ClusterState, unnamed: Unnamed) -> Result<()> {
     let others = Plan::of(policies, state, unnamed).others;
     let count = policies.plugins.len() + others.len();
     if count > PLUGINS_MAX {
@@ -262,7 +262,7 @@ pub(crate) fn check(policies: &Policies, state: &ClusterState, unnamed: Unnamed)
 }
 
 /// Refuses to take anything away on the word of a file that may have been cut off.
-pub(crate) fn check_is_whole(policies: &Policies, state: &ClusterState, unnamed: Unnamed) -> Result<()> {
+pub fn check_is_whole(policies: &Policies, state: &ClusterState, unnamed: Unnamed) -> Result<()> {
     if let (Some(doubt), Some(first)) = (&policies.doubt, Plan::of(policies, state, unnamed).removed().first()) {
         bail!("--prune would remove {}, but the file may have been cut off: {doubt}", first.name);
     }
@@ -279,17 +279,17 @@ pub(crate) fn check_is_whole(policies: &Policies, state: &ClusterState, unnamed:
 }
 
 /// The revision that stands for a plugin: the enforced one, else the newest in shadow, else the newest.
-pub(crate) fn leading_revision(plugin: &Plugin) -> Option<&PluginRevision> {
+pub fn leading_revision(plugin: &Plugin) -> Option<&PluginRevision> {
     revisions(plugin).max_by_key(|revision| (revision.mode() == PluginMode::Enforce, is_active(revision)))
 }
 
 /// The load that gives exactly this revision.
-pub(crate) fn content_of(name: &str, revision: &PluginRevision) -> PluginLoad {
+pub fn content_of(name: &str, revision: &PluginRevision) -> PluginLoad {
     let PluginRevision { sha256, config, kv_read, limits, signature, source, outside, .. } = revision.clone();
     PluginLoad { name: name.to_owned(), sha256, config, kv_read, limits, signature, source, outside }
 }
 
-pub(crate) fn config_value(config: &str) -> Value {
+pub fn config_value(config: &str) -> Value {
     serde_json::from_str(config).unwrap_or_else(|_| config.into())
 }
 
@@ -302,7 +302,7 @@ fn is_active(revision: &PluginRevision) -> bool {
     revision.mode() != PluginMode::Off
 }
 
-pub(crate) fn has_content(revision: &PluginRevision, content: &PluginLoad) -> bool {
+pub fn has_content(revision: &PluginRevision, content: &PluginLoad) -> bool {
     normalized(content_of(&content.name, revision)) == normalized(content.clone())
 }
 

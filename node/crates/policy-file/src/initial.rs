@@ -21,11 +21,11 @@ use super::rollout::{self, Rollout, RolloutFlags};
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(120);
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub(crate) struct InitialPolicies(Policies);
+pub struct InitialPolicies(Policies);
 
 impl InitialPolicies {
     /// Reads the file and its components, and checks that this member can run each plugin.
-    pub(crate) fn read(path: &Path, trusted_keys: &TrustedKeys, external: &ExternalConfig) -> Result<Self> {
+    pub fn read(path: &Path, trusted_keys: &TrustedKeys, external: &ExternalConfig) -> Result<Self> {
         let text = files::named::read_text(path).with_context(|| path.display().to_string())?;
         let policies = block_on(Policies::read(path, &text))?;
         plan::check(&policies, &ClusterState::default(), Unnamed::Remove)?;
@@ -40,14 +40,14 @@ impl InitialPolicies {
     }
 
     /// The plugin that is to store the backups.
-    pub(crate) fn backup_target(&self) -> Option<&WantedPlugin> {
+    pub fn backup_target(&self) -> Option<&WantedPlugin> {
         let mut enforced = self.0.plugins.iter().filter(|wanted| wanted.mode == PluginMode::Enforce);
         enforced.find(|wanted| wanted.kinds.contains(&PolicyKind::BackupTarget))
     }
 
     /// Applies the policies through `socket`, and removes what an attempt with another file has left. An error of
     /// `before_step` stops that.
-    pub(crate) fn apply(&self, socket: UnixStream, before_step: &dyn Fn(&str) -> Result<()>) -> Result<()> {
+    pub fn apply(&self, socket: UnixStream, before_step: &dyn Fn(&str) -> Result<()>) -> Result<()> {
         block_on(async {
             let mut connection = MemberConnection::over_socket(socket, CALL_TIMEOUT).await?;
             let state = rollout::read_state(&mut connection).await?;
@@ -65,7 +65,7 @@ impl InitialPolicies {
     }
 
     /// Names the plugins, and the quota, in which a cluster differs from the file.
-    pub(crate) fn differences(&self, plugins: Vec<Plugin>, quota_bytes: Option<u64>) -> Vec<String> {
+    pub fn differences(&self, plugins: Vec<Plugin>, quota_bytes: Option<u64>) -> Vec<String> {
         let state = ClusterState { plugins, quota: QuotaSize { bytes: quota_bytes }, ..ClusterState::default() };
         let plan = Plan::of(&self.0, &state, Unnamed::Remove);
         plan.changed_names().chain(plan.quota.map(|_| "the quota")).map(str::to_owned).collect()

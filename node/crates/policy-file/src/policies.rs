@@ -25,31 +25,31 @@ const NO_CACHE: &str = "/dev/null/cache";
 
 /// The state that a cluster is to have.
 #[derive(Default)]
-pub(crate) struct Policies {
-    pub(crate) plugins: Vec<WantedPlugin>,
+pub struct Policies {
+    pub plugins: Vec<WantedPlugin>,
     /// `None` leaves the quota as it is.
-    pub(crate) quota: Option<QuotaSize>,
+    pub quota: Option<QuotaSize>,
     /// Why the file may have been cut off, if there is a sign of that.
-    pub(crate) doubt: Option<String>,
+    pub doubt: Option<String>,
 }
 
 #[derive(Default)]
-pub(crate) struct WantedPlugin {
+pub struct WantedPlugin {
     /// The start of each error about this plugin.
-    pub(crate) place: String,
-    pub(crate) content: PluginLoad,
-    pub(crate) mode: PluginMode,
+    pub place: String,
+    pub content: PluginLoad,
+    pub mode: PluginMode,
     /// `None` if the cluster is known to have it.
-    pub(crate) component: Option<Bytes>,
-    pub(crate) kinds: Vec<PolicyKind>,
+    pub component: Option<Bytes>,
+    pub kinds: Vec<PolicyKind>,
     /// Whether the file gives a configuration, even an empty one.
-    pub(crate) has_config: bool,
-    pub(crate) warnings: Vec<String>,
+    pub has_config: bool,
+    pub warnings: Vec<String>,
 }
 
 impl Policies {
     /// Parses the text of the file at `path`, fetches the components, and checks each against its manifest.
-    pub(crate) async fn read(path: &Path, text: &str) -> Result<Self> {
+    pub async fn read(path: &Path, text: &str) -> Result<Self> {
         let file = file::parse(path, text)?;
         let mut plugins = Vec::new();
         for entry in file.plugins {
@@ -59,14 +59,14 @@ impl Policies {
         Ok(Self { plugins, quota: file.quota, doubt: file.doubt })
     }
 
-    pub(crate) fn get(&self, name: &str) -> Option<&WantedPlugin> {
+    pub fn get(&self, name: &str) -> Option<&WantedPlugin> {
         self.plugins.iter().find(|wanted| wanted.content.name == name)
     }
 }
 
 impl WantedPlugin {
     /// Reads the backup target in a policy file that has this component. Of several, it takes the enforced one.
-    pub(crate) async fn of_component(path: &Path, component: &Path) -> Result<Self> {
+    pub async fn of_component(path: &Path, component: &Path) -> Result<Self> {
         let (text, wanted) = (files::named::read_text(path), content::read(component)?);
         let mut entries = file::parse(path, &text.with_context(|| path.display().to_string())?)?.plugins;
         entries.retain(|entry| match &entry.component {
@@ -93,7 +93,7 @@ impl WantedPlugin {
     }
 
     /// Checks the signature, as a member with these keys does.
-    pub(crate) fn check_signature(&self, trusted_keys: &TrustedKeys) -> Result<()> {
+    pub fn check_signature(&self, trusted_keys: &TrustedKeys) -> Result<()> {
         let signed = trusted_keys.check(self.component.as_deref().unwrap_or_default(), &self.content.signature);
         signed.map_err(|problem| anyhow!("{}: {problem}", self.place))
     }
@@ -135,7 +135,7 @@ impl WantedPlugin {
 }
 
 /// Reads a configuration that was given. An empty one is refused, since it would switch off a plugin's rules.
-pub(crate) fn config_text(flags: &ConfigFlags) -> Result<String> {
+pub fn config_text(flags: &ConfigFlags) -> Result<String> {
     let text = flags.text()?;
     if text.is_empty() {
         let path = flags.config.as_ref().map(|path| format!(" {}", path.display())).unwrap_or_default();
@@ -166,7 +166,7 @@ fn missing_grants(
 }
 
 /// A plugin host outside a member. Its plugins run for as long as it lives.
-pub(crate) struct TrialHost {
+pub struct TrialHost {
     host: PluginHost,
     resolves_grants: bool,
     _scratch: Option<ScratchDir>,
@@ -174,13 +174,13 @@ pub(crate) struct TrialHost {
 
 impl TrialHost {
     /// Grants of servers and directories are resolved only with a member's `external`.
-    pub(crate) fn start(external: Option<&ExternalConfig>) -> Result<Self> {
+    pub fn start(external: Option<&ExternalConfig>) -> Result<Self> {
         // A container may have no writable directory for temporary files.
         Self::with_cache(ScratchDir::new().ok(), external)
     }
 
     /// A member's host that keeps its compiled code in `dir`.
-    pub(crate) fn within(dir: &Path, external: &ExternalConfig) -> Result<Self> {
+    pub fn within(dir: &Path, external: &ExternalConfig) -> Result<Self> {
         Self::with_cache(Some(ScratchDir::within(dir)?), Some(external))
     }
 
@@ -193,7 +193,7 @@ impl TrialHost {
     }
 
     /// Compiles and configures a plugin, as a member would. The outer error is about its file.
-    pub(crate) fn prepare(&self, wanted: &WantedPlugin) -> Result<Result<PreparedPlugin, PrepareError>> {
+    pub fn prepare(&self, wanted: &WantedPlugin) -> Result<Result<PreparedPlugin, PrepareError>> {
         let WantedPlugin { place, content, component, .. } = wanted;
         let component = component.clone().with_context(|| format!("{place}: only the cluster has the component"))?;
         let manifest = Manifest::of_file(&component).map_err(Error::msg).with_context(|| place.clone())?;
@@ -204,7 +204,7 @@ impl TrialHost {
 }
 
 /// Checks plugins on a [`TrialHost`]. Returns the likely mistakes that their files show.
-pub(crate) fn try_out<'a>(
+pub fn try_out<'a>(
     plugins: impl Iterator<Item = &'a WantedPlugin>,
     external: Option<&ExternalConfig>,
 ) -> Result<Vec<String>> {

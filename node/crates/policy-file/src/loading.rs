@@ -23,7 +23,7 @@ const MIB: usize = 1 << 20;
 pub(crate) const NO_WAIT: Duration = Duration::from_millis(1);
 
 /// Uploads a component. Returns whether the cluster needed its bytes.
-pub(crate) async fn upload(
+pub async fn upload(
     connection: &mut MemberConnection,
     output: OutputFormat,
     component: Bytes,
@@ -59,7 +59,7 @@ pub(crate) async fn upload(
 }
 
 /// Loads a revision, and follows the members until all have acknowledged or the wait is over. Returns their last state.
-pub(crate) async fn load(
+pub async fn load(
     connection: &mut MemberConnection,
     output: OutputFormat,
     content: PluginLoad,
@@ -80,7 +80,7 @@ pub(crate) async fn load(
 }
 
 /// Takes back the load of a revision, so that the plugin is as in `before`.
-pub(crate) async fn withdraw(
+pub async fn withdraw(
     connection: &mut MemberConnection,
     before: &ClusterState,
     name: &str,
@@ -122,15 +122,15 @@ fn show_progress(before: Option<&PluginLoadProgress>, now: &PluginLoadProgress) 
     }
 }
 
-pub(crate) fn is_ready(member: &PluginPreparation) -> bool {
+pub fn is_ready(member: &PluginPreparation) -> bool {
     member.acknowledged && member.failure.is_empty()
 }
 
-pub(crate) fn label(member: &PluginPreparation) -> String {
+pub fn label(member: &PluginPreparation) -> String {
     member_label(member.member_id, &member.member_name, member.is_learner)
 }
 
-pub(crate) fn state(member: &PluginPreparation) -> String {
+pub fn state(member: &PluginPreparation) -> String {
     match (member.acknowledged, member.failure.as_str()) {
         (true, "") => "is ready".to_owned(),
         (true, failure) => format!("can't prepare it: {failure}"),

@@ -11,7 +11,7 @@ use super::plan::{self, Plan, PluginPlan, Unnamed};
 
 /// A field whose value changes. `None` means that it is absent.
 #[derive(PartialEq, Debug)]
-pub(crate) struct FieldChange {
+pub struct FieldChange {
     /// A path, such as `config.protected[0].prefix`.
     field: String,
     before: Option<Value>,
@@ -19,7 +19,7 @@ pub(crate) struct FieldChange {
 }
 
 impl FieldChange {
-    pub(crate) fn line(&self) -> String {
+    pub fn line(&self) -> String {
         match (&self.before, &self.after) {
             (Some(before), Some(after)) => format!("    ~ {}: {before} -> {after}", self.field),
             (None, Some(after)) => format!("    + {}: {after}", self.field),
@@ -27,14 +27,14 @@ impl FieldChange {
         }
     }
 
-    pub(crate) fn json(self) -> Value {
+    pub fn json(self) -> Value {
         let sides = [("field", Some(self.field.into())), ("before", self.before), ("after", self.after)];
         Value::Object(sides.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect())
     }
 }
 
 /// The differences between two revisions.
-pub(crate) fn between(before: &PluginLoad, after: &PluginLoad) -> Vec<FieldChange> {
+pub fn between(before: &PluginLoad, after: &PluginLoad) -> Vec<FieldChange> {
     let [before, after] = [before, after].map(|content| fields(content.clone(), PluginMode::Off));
     let mut changes = Vec::new();
     compare("", Some(&before), Some(&after), &mut changes);
@@ -83,7 +83,7 @@ impl Action {
     }
 }
 
-pub(crate) fn lines(plan: &Plan<'_>) -> Vec<String> {
+pub fn lines(plan: &Plan<'_>) -> Vec<String> {
     let mut lines = Vec::new();
     for PluginDiff { name, action, changes } in plugins(plan) {
         let (sign, words, _) = action.texts();
@@ -98,7 +98,7 @@ pub(crate) fn lines(plan: &Plan<'_>) -> Vec<String> {
     lines
 }
 
-pub(crate) fn json(plan: &Plan<'_>) -> Value {
+pub fn json(plan: &Plan<'_>) -> Value {
     let plugin = |PluginDiff { name, action, changes }| {
         let changes = changes.into_iter().filter(|_| !matches!(action, Action::Unnamed));
         json!({
@@ -116,14 +116,14 @@ pub(crate) fn json(plan: &Plan<'_>) -> Value {
 }
 
 /// The number of plugins that change, and the quota if it does.
-pub(crate) fn count(plan: &Plan<'_>) -> String {
+pub fn count(plan: &Plan<'_>) -> String {
     match plan.changed_names().count() + usize::from(plan.quota.is_some()) {
         1 => "1 change".to_owned(),
         count => format!("{count} changes"),
     }
 }
 
-pub(crate) fn quota_text(size: QuotaSize) -> String {
+pub fn quota_text(size: QuotaSize) -> String {
     size.bytes.map_or_else(|| "each member's --quota-backend-bytes".to_owned(), units::size_text)
 }
 

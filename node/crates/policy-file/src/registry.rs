@@ -38,7 +38,7 @@ const OCTET_STREAM: &str = "application/octet-stream";
 const CALLS_MAX: usize = 10;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Reference {
+pub struct Reference {
     /// Host, and port if there is one.
     registry: String,
     name: String,
@@ -63,7 +63,7 @@ impl fmt::Display for Reference {
 
 impl Reference {
     /// Parses a reference. Returns `None` if the text lacks the scheme, and so is a file name.
-    pub(crate) fn parse(text: &str) -> Option<Result<Self, String>> {
+    pub fn parse(text: &str) -> Option<Result<Self, String>> {
         let address = text.strip_prefix(SCHEME)?;
         Some(Self::read(address).ok_or_else(|| "it is not oci://REGISTRY/NAME:TAG".to_owned()))
     }
@@ -144,7 +144,7 @@ pub(crate) async fn pull(reference: &Reference) -> Result<(Bytes, Reference)> {
 }
 
 /// Pushes a component. Returns the reference that names its digest.
-pub(crate) async fn push(
+pub async fn push(
     reference: &Reference,
     component: Bytes,
     manifest: &Manifest,

@@ -16,7 +16,7 @@ use super::registry::{self, Reference};
 use super::{builtin, wildcard};
 
 #[derive(Clone, Debug)]
-pub(crate) enum ComponentLocation {
+pub enum ComponentLocation {
     /// A path, or `builtin:NAME`.
     File(PathBuf),
     Registry(Reference),
@@ -32,18 +32,18 @@ impl fmt::Display for ComponentLocation {
 }
 
 #[derive(Args, Clone, Default, PartialEq, Debug)]
-pub(crate) struct ConfigFlags {
+pub struct ConfigFlags {
     /// A file with the plugin's configuration (default: {}; `load` keeps the present one).
     #[arg(long, value_name = "FILE")]
-    pub(crate) config: Option<PathBuf>,
+    pub config: Option<PathBuf>,
     /// The plugin's configuration, inline.
     #[arg(long, value_name = "TEXT", conflicts_with = "config")]
-    pub(crate) config_json: Option<String>,
+    pub config_json: Option<String>,
 }
 
 impl ConfigFlags {
     /// The JSON that the plugin is given. Empty if there is no configuration.
-    pub(crate) fn text(&self) -> Result<String> {
+    pub fn text(&self) -> Result<String> {
         let text = match &self.config {
             Some(path) => files::text::read(path).with_context(|| format!("configuration {}", path.display()))?,
             None => self.config_json.clone().unwrap_or_default(),
@@ -62,13 +62,13 @@ impl ConfigFlags {
     }
 }
 
-pub(crate) fn location(text: &str) -> Result<ComponentLocation, String> {
+pub fn location(text: &str) -> Result<ComponentLocation, String> {
     let reference = Reference::parse(text).transpose()?;
     Ok(reference.map_or_else(|| ComponentLocation::File(text.into()), ComponentLocation::Registry))
 }
 
 /// Reads a component. Also returns its source: `builtin:NAME`, a reference by digest, or nothing for a file.
-pub(crate) async fn fetch(location: &ComponentLocation) -> Result<(Bytes, String)> {
+pub async fn fetch(location: &ComponentLocation) -> Result<(Bytes, String)> {
     match location {
         ComponentLocation::File(path) if builtin::is_named(path) => Ok((read(path)?, location.to_string())),
         ComponentLocation::File(path) => Ok((read(path)?, String::new())),
@@ -81,7 +81,7 @@ pub(crate) async fn fetch(location: &ComponentLocation) -> Result<(Bytes, String
 }
 
 /// Reads the component in a file, or the one that `builtin:NAME` names.
-pub(crate) fn read(path: &Path) -> Result<Bytes> {
+pub fn read(path: &Path) -> Result<Bytes> {
     if builtin::is_named(path) {
         return builtin::find(&path.to_string_lossy())?.component();
     }
@@ -92,7 +92,7 @@ pub(crate) fn read(path: &Path) -> Result<Bytes> {
     Ok(component.into())
 }
 
-pub(crate) fn read_signature(path: &Path) -> Result<Bytes> {
+pub fn read_signature(path: &Path) -> Result<Bytes> {
     let named = || format!("signature {}", path.display());
     let signature = fs::read(path).with_context(named)?;
     if signature.len() != SIGNATURE_BYTES {
@@ -102,7 +102,7 @@ pub(crate) fn read_signature(path: &Path) -> Result<Bytes> {
 }
 
 /// The plugin to prepare, with read access to all prefixes that it requests.
-pub(crate) fn source(
+pub fn source(
     manifest: &Manifest,
     component: Bytes,
     config: String,

@@ -4,7 +4,7 @@ use kuorum_client::usage::warn_of_wildcard;
 use kuorum_plugin_host::Manifest;
 use serde_json::Value;
 
-pub(crate) fn check_manifest(manifest: &Manifest) {
+pub fn check_manifest(manifest: &Manifest) {
     let rules = manifest.admission.iter().flat_map(|admission| &admission.rules);
     let prefixes =
         rules.filter_map(|rule| rule.prefix.as_ref()).chain(&manifest.kv_read).chain(manifest.quota_prefixes());

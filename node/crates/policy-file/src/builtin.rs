@@ -15,22 +15,22 @@ use kuorum_plugin_host::{PolicyKind, describe_component};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-pub(crate) const SCHEME: &str = "builtin:";
+pub const SCHEME: &str = "builtin:";
 
 #[derive(Clone, Copy)]
-pub(crate) struct Builtin(&'static BuiltinFiles);
+pub struct Builtin(&'static BuiltinFiles);
 
-pub(crate) fn all() -> impl Iterator<Item = Builtin> {
+pub fn all() -> impl Iterator<Item = Builtin> {
     BUILTINS.iter().map(Builtin)
 }
 
 /// Whether a path is `builtin:NAME`. A file with such a name is written as `./builtin:NAME`.
-pub(crate) fn is_named(path: &Path) -> bool {
+pub fn is_named(path: &Path) -> bool {
     path.as_os_str().as_encoded_bytes().starts_with(SCHEME.as_bytes())
 }
 
 /// Finds a plugin by `NAME` or `builtin:NAME`.
-pub(crate) fn find(name: &str) -> Result<Builtin> {
+pub fn find(name: &str) -> Result<Builtin> {
     let name = name.strip_prefix(SCHEME).unwrap_or(name);
     all().find(|builtin| builtin.name() == name).with_context(|| {
         let known: Vec<&str> = all().map(|builtin| builtin.name()).collect();
@@ -39,13 +39,13 @@ pub(crate) fn find(name: &str) -> Result<Builtin> {
 }
 
 /// A remark for an unreadable file that has the name of a built-in plugin. Otherwise empty.
-pub(crate) fn hint(path: &Path) -> String {
+pub fn hint(path: &Path) -> String {
     let builtin = path.to_str().and_then(|path| find(path.trim_end_matches(".wasm")).ok());
     builtin.map(|builtin| format!(" (the built-in plugin is {SCHEME}{})", builtin.name())).unwrap_or_default()
 }
 
 /// Adds the way to sign a built-in plugin to a member's refusal of an unsigned one.
-pub(crate) fn explain_unsigned(error: anyhow::Error, source: &str) -> anyhow::Error {
+pub fn explain_unsigned(error: anyhow::Error, source: &str) -> anyhow::Error {
     if !source.starts_with(SCHEME) || !error.to_string().contains("is not signed") {
         return error;
     }
@@ -53,15 +53,15 @@ pub(crate) fn explain_unsigned(error: anyhow::Error, source: &str) -> anyhow::Er
 }
 
 impl Builtin {
-    pub(crate) fn name(&self) -> &'static str {
+    pub fn name(&self) -> &'static str {
         self.0.name
     }
 
-    pub(crate) fn readme(&self) -> &'static str {
+    pub fn readme(&self) -> &'static str {
         self.0.readme
     }
 
-    pub(crate) fn component(&self) -> Result<Bytes> {
+    pub fn component(&self) -> Result<Bytes> {
         let mut component = Vec::new();
         let read = GzDecoder::new(self.0.compressed).read_to_end(&mut component);
         read.with_context(|| format!("{SCHEME}{} is corrupt in this binary: install Kuorum again", self.0.name))?;
@@ -69,7 +69,7 @@ impl Builtin {
     }
 
     /// The plugin as a row of the table, and as JSON.
-    pub(crate) fn describe(&self) -> Result<(Vec<String>, Value)> {
+    pub fn describe(&self) -> Result<(Vec<String>, Value)> {
         let (component, source) = (self.component()?, format!("{SCHEME}{}", self.0.name));
         let (manifest, kinds) = describe_component(&component).map_err(|problem| anyhow!("{source}: {problem}"))?;
         let kinds: Vec<&str> = kinds.into_iter().map(PolicyKind::as_str).collect();
@@ -89,13 +89,13 @@ impl Builtin {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::policy_file::content::read;
+    use crate::content::read;
 
     #[test]
     fn each_plugin_has_its_name_and_the_recorded_bytes() {
         assert!(BUILTINS.len() >= 5);
         for builtin in all() {
-            let record = format!("{}/builtin/{}.json", env!("CARGO_MANIFEST_DIR"), builtin.name());
+            let record = format!("{}/../../builtin/{}.json", env!("CARGO_MANIFEST_DIR"), builtin.name());
             let record: Value = serde_json::from_slice(&std::fs::read(record).unwrap()).unwrap();
             let (_, described) = builtin.describe().unwrap();
             assert_eq!((&described["name"], &described["sha256"]), (&json!(builtin.name()), &record["sha256"]));

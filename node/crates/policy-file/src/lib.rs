@@ -9,17 +9,17 @@
 //! A plan depends only on the file and the cluster's state, so a run that was interrupted leaves nothing that the next
 //! does not see. `apply`, `configure` and a founding member ([`initial`]) use the same plan and rollout.
 
-pub(crate) mod builtin;
-pub(crate) mod content;
-pub(crate) mod diff;
-pub(crate) mod effects;
+pub mod builtin;
+pub mod content;
+pub mod diff;
+pub mod effects;
 mod file;
-pub(crate) mod initial;
-pub(crate) mod loading;
-pub(crate) mod plan;
-pub(crate) mod policies;
-pub(crate) mod registry;
-pub(crate) mod rollout;
-pub(crate) mod trial;
-pub(crate) mod unmatched;
-pub(crate) mod wildcard;
+pub mod initial;
+pub mod loading;
+pub mod plan;
+pub mod policies;
+pub mod registry;
+pub mod rollout;
+pub mod trial;
+pub mod unmatched;
+pub mod wildcard;

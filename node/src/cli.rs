@@ -63,7 +63,7 @@ enum Cli {
     #[command(subcommand)]
     Check(check::CheckCommand),
     /// Write, test and operate plugins.
-    Plugin(Box<plugin::arguments::PluginArgs>),
+    Plugin(Box<kuorum_plugin_tools::arguments::PluginArgs>),
     /// Show and set the storage quota of a running cluster.
     Quota(Box<quota::QuotaArgs>),
     /// Save, inspect, verify and restore snapshots in etcd's format.
@@ -167,7 +167,7 @@ fn execute(cli: Cli, environment: impl Iterator<Item = (String, String)>) -> Res
         Cli::Top(arguments) => top::execute(*arguments)?,
         Cli::Console(arguments) => console::execute(*arguments)?,
         Cli::Check(command) => return check::execute(command),
-        Cli::Plugin(arguments) => return plugin::execute(*arguments),
+        Cli::Plugin(arguments) => return kuorum_plugin_tools::execute(*arguments),
         Cli::Quota(arguments) => quota::execute(*arguments)?,
         Cli::Snapshot(command) => snapshot::execute(*command)?,
         Cli::Backup(command) => backup::execute(*command)?,

@@ -19,11 +19,11 @@ use kuorum_client::output;
 use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_client::usage::UsageError;
 use kuorum_lifecycle::restore::{RestoreInput, is_plugin};
+use kuorum_plugin_tools::arguments::PluginSetup;
+use kuorum_plugin_tools::local_target::{self, LocalTarget, NEWEST_BACKUP};
 use kuorum_proto::kuorum::v1::BackupTakeRequest;
 use kuorum_state::policy::backup::ExistingBackup;
 
-use super::plugin::arguments::PluginSetup;
-use super::plugin::local_target::{self, LocalTarget, NEWEST_BACKUP};
 use super::snapshot::{self, RestoreArgs, SnapshotCommand, VerifyFlags};
 
 /// The most faults of backups that an error names.

@@ -1,94 +1,11 @@
-//! `kuorum plugin`: the commands for authors and operators of plugins.
-//!
-//! The authors' commands (`new`, `build`, `push`, `test`, `fetch`, `bench`, `simulate`, `replay`) run locally. The
-//! others call a cluster.
-
-mod apply;
-pub(super) mod arguments;
-mod bench;
-mod build;
-mod builtins;
-mod cases;
-mod configure;
-mod export;
-mod grants;
-pub(super) mod help;
-mod language;
-mod load;
-mod local_host;
-pub(super) mod local_target;
-mod mode;
-mod new;
-mod record;
-mod recording;
-mod replay;
-mod sdk;
-mod show;
-mod simulate;
-mod tail;
-mod target_test;
-mod test_run;
-mod toolchain;
-mod view;
+//! The entry point of `kuorum plugin`. The commands are in the crate `kuorum-plugin-tools`.
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use kuorum_client::access::ClusterFlags;
-use kuorum_client::block_on;
-use kuorum_policy_file::builtin;
-use kuorum_proto::kuorum::v1::PluginMode;
-
-use self::arguments::{ChangeArgs, PluginArgs, PluginCommand, SetModeArgs};
 pub use super::quota;
 
 /// Runs `kuorum plugin` with these arguments.
 pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     super::run_command("plugin", arguments, std::iter::empty())
-}
-
-/// Returns false if the command has failed and has already printed why.
-pub(super) fn execute(PluginArgs { output, command }: PluginArgs) -> anyhow::Result<bool> {
-    let set_mode = |cluster: &ClusterFlags, mode: PluginMode, set: &SetModeArgs| {
-        cluster.run(async |member| mode::set(member, output, mode, set).await)
-    };
-    match command {
-        PluginCommand::New(new) => new::create(output, &new),
-        PluginCommand::Build(build) => build::build(output, &build),
-        PluginCommand::Sdk(sdk) => sdk::update(output, &sdk),
-        PluginCommand::Builtins(builtins) => builtins::show(output, builtins.name.as_deref()),
-        PluginCommand::Push(push) => block_on(load::push(output, &push)),
-        PluginCommand::Test { test, target } => test_run::test(output, &test, &target),
-        PluginCommand::Fetch { from, to } => test_run::fetch(output, &from, &to),
-        PluginCommand::Bench(bench) => bench::bench(output, &bench),
-        PluginCommand::Simulate(simulate) => simulate::simulate(output, &simulate),
-        PluginCommand::Replay(replay) => replay::replay(output, &replay),
-        PluginCommand::Load(on) => {
-            let granted = on.args.grants.granted()?;
-            on.cluster.run(async |member| load::load(member, output, &on.args, granted).await)
-        }
-        PluginCommand::Apply(on) => {
-            let policies = on.args.read()?;
-            on.cluster.run(async |member| apply::apply(member, output, &on.args, &policies).await)
-        }
-        PluginCommand::Configure(on) => {
-            on.cluster.run(async |member| configure::configure(member, output, &on.args).await)
-        }
-        PluginCommand::List(cluster) => cluster.run(async |member| show::list(member, output).await),
-        PluginCommand::Inspect(on) if on.args.name.starts_with(builtin::SCHEME) => {
-            builtins::show(output, Some(&on.args.name))
-        }
-        PluginCommand::Inspect(on) => on.cluster.run(async |member| show::inspect(member, output, &on.args.name).await),
-        PluginCommand::Export(on) => export::export(&on.cluster, output, &on.args),
-        PluginCommand::Shadow(on) => set_mode(&on.cluster, PluginMode::Shadow, &on.args),
-        PluginCommand::Activate(on) => on.cluster.run(async |member| mode::activate(member, output, &on.args).await),
-        PluginCommand::Off { name, revision, expected_epoch, cluster } => {
-            let change = ChangeArgs { name, expected_epoch, allow_missing_members: false };
-            set_mode(&cluster, PluginMode::Off, &SetModeArgs { revision, change })
-        }
-        PluginCommand::Rollback(on) => on.cluster.run(async |member| mode::roll_back(member, output, &on.args).await),
-        PluginCommand::Remove(on) => on.cluster.run(async |member| mode::remove(member, output, &on.args.name).await),
-        PluginCommand::Tail(on) => on.cluster.run(async |member| tail::tail(member, output, &on.args.name).await),
-        PluginCommand::Record(on) => block_on(record::record(&on.cluster.resolve()?, output, &on.args)),
-    }
 }

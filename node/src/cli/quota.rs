@@ -10,9 +10,9 @@ use kuorum_client::access::ClusterFlags;
 use kuorum_client::output::{self, OutputFormat, key_text, member_label};
 use kuorum_client::units::{size, size_text, time_text};
 use kuorum_client::usage;
+use kuorum_plugin_tools::quota_decision::{decision_json, decision_text};
 use kuorum_proto::kuorum::v1::{
-    PrefixLimit, PrefixUsage, QuotaAlarm, QuotaDecision, QuotaMember, QuotaSetRequest, QuotaShowRequest,
-    QuotaShowResponse,
+    PrefixLimit, PrefixUsage, QuotaMember, QuotaSetRequest, QuotaShowRequest, QuotaShowResponse,
 };
 use serde_json::{Value, json};
 
@@ -141,38 +141,6 @@ fn row_of_prefix(usage: &PrefixUsage, limits: &[PrefixLimit]) -> Vec<String> {
     let limits = limits.collect::<Vec<_>>().join(", ");
     let prefix = if prefix.is_empty() { "all keys".to_owned() } else { key_text(prefix) };
     vec![prefix, keys.to_string(), bytes.to_string(), if limits.is_empty() { "-".to_owned() } else { limits }]
-}
-
-pub(super) fn decision_text(decision: &QuotaDecision) -> String {
-    let QuotaDecision { plugin, revision, reason, limits, .. } = decision;
-    let (alarm, limits) = (alarm_text(decision.alarm()), limits.len());
-    format!("{plugin}/{revision} decided: alarm {alarm}; {limits} limits; {reason}")
-}
-
-pub(super) fn decision_json(decision: &QuotaDecision) -> Value {
-    let limit = |PrefixLimit { prefix, max_keys, max_bytes }: &PrefixLimit| {
-        json!({
-            "prefix": key_text(prefix),
-            "max_keys": max_keys,
-            "max_bytes": max_bytes
-        })
-    };
-    json!({
-        "plugin": decision.plugin,
-        "revision": decision.revision,
-        "alarm": alarm_text(decision.alarm()),
-        "limits": decision.limits.iter().map(limit).collect::<Vec<_>>(),
-        "reason": decision.reason,
-        "unix_ms": decision.at_ms,
-    })
-}
-
-fn alarm_text(alarm: QuotaAlarm) -> &'static str {
-    match alarm {
-        QuotaAlarm::None => "none",
-        QuotaAlarm::Warn => "warn",
-        QuotaAlarm::Nospace => "nospace",
-    }
 }
 
 fn as_json(shown: &QuotaShowResponse) -> Value {

@@ -19,9 +19,8 @@ use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_client::usage::UsageError;
 use kuorum_config::{Command, Config, RestoreConfig, RestoreMoment};
 use kuorum_lifecycle::restore::{self, RestoreInput};
-
-use super::plugin::arguments::PluginSetup;
-use super::plugin::local_target::{self, LocalTarget};
+use kuorum_plugin_tools::arguments::PluginSetup;
+use kuorum_plugin_tools::local_target::{self, LocalTarget};
 
 #[derive(Subcommand, Debug)]
 pub(super) enum SnapshotCommand {

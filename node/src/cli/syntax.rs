@@ -12,7 +12,7 @@ use clap::{Arg, ArgAction, Command, CommandFactory as _};
 use kuorum_client::flag_values::configure_argument;
 use kuorum_client::usage::UsageError;
 
-use super::{Cli, plugin};
+use super::Cli;
 
 const HELP_HEAD: &str = "{usage-heading} {usage}\n\n{about-with-newline}\n";
 
@@ -25,7 +25,8 @@ fn configure(mut command: Command, parent: &str) -> Command {
     if command.has_subcommands() {
         command = command.override_usage(format!("{path}COMMAND [ARGUMENTS]"));
     }
-    let body = if path == "kuorum plugin " { plugin::help::body(&command) } else { "{all-args}".to_owned() };
+    let body =
+        if path == "kuorum plugin " { kuorum_plugin_tools::help::body(&command) } else { "{all-args}".to_owned() };
     let command = command.help_template(format!("{HELP_HEAD}{body}")).arg_required_else_help(false);
     command.mut_args(configure_argument).mut_subcommands(|subcommand| configure(subcommand, &path))
 }

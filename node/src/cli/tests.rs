@@ -13,7 +13,7 @@ use kuorum_client::usage::UsageError;
 use super::snapshot::SnapshotCommand;
 use super::{Cli, execute, manual, mistyped, parse, server_flag_hint, syntax};
 
-pub(super) fn parsed(line: &str) -> anyhow::Result<Cli> {
+fn parsed(line: &str) -> anyhow::Result<Cli> {
     let mut arguments = line.split(' ');
     parse(arguments.next().unwrap(), arguments.map(OsString::from).collect()).1
 }

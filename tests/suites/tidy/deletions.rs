@@ -32,7 +32,7 @@ const OWNERS: &[&str] = &[
     "lifecycle/coverage",
     "client/scratch_dir",
     "node/cli/snapshot/save",
-    "node/cli/plugin",
+    "plugin-tools",
     "node/cli/check",
     "node/cli/keys/journal",
     "node/cli/keys/resume",

@@ -27,7 +27,10 @@ struct Edge {
 
 const EDGES: [Edge; 8] = [
     // Wire protocols end at the API layer.
-    Edge { name: "tonic", allowed: &["net/channel", "node/cli", "client", "api/rpc", "api/service/errors"] },
+    Edge {
+        name: "tonic",
+        allowed: &["net/channel", "node/cli", "plugin-tools", "client", "api/rpc", "api/service/errors"],
+    },
     Edge {
         name: "axum",
         allowed: &["api/rpc", "api/http", "lifecycle/peers", "lifecycle/hashes", "node/server", "node/cli/console"],
@@ -73,6 +76,7 @@ const EDGES: [Edge; 8] = [
             "lifecycle/coverage",
             "api/audit/writer",
             "node/cli",
+            "plugin-tools",
             "client",
             "policy-file",
             "node/server",
@@ -98,6 +102,7 @@ const EDGES: [Edge; 8] = [
             "api/service",
             "api/http",
             "node/cli",
+            "plugin-tools",
             "client",
             "policy-file",
             "node/server",
@@ -140,7 +145,7 @@ const EDGES: [Edge; 8] = [
             "node/server",
             "node/cli/check",
             "node/cli/console",
-            "node/cli/plugin",
+            "plugin-tools",
             "client/scratch_dir",
         ],
     },

@@ -16,14 +16,14 @@ use kuorum_base::clock::{Stopwatch, date};
 use kuorum_client::usage::UsageError;
 use kuorum_client::{block_on, output, units};
 use kuorum_lifecycle::restore::is_plugin;
+use kuorum_plugin_tools::arguments::PluginSetup;
+use kuorum_plugin_tools::local_target::{self, LocalTarget};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
 use super::{BackupFormat, FAULTS_SHOWN, OutputFlag};
-use crate::cli::plugin::arguments::PluginSetup;
-use crate::cli::plugin::local_target::{self, LocalTarget};
 
 /// The longest pause after failures, unless the interval is longer.
 const BACKOFF_MAX: Duration = Duration::from_mins(5);

@@ -18,6 +18,8 @@ use kuorum_base::logging;
 use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_client::usage::UsageError;
 use kuorum_lifecycle::restore::{is_backups, is_plugin};
+use kuorum_plugin_tools::arguments::PluginSetup;
+use kuorum_plugin_tools::local_target;
 use kuorum_policy_file::builtin;
 use kuorum_store::mvcc::Store;
 use kuorum_store::storage::StorageError;
@@ -27,8 +29,6 @@ use self::scratch_store::{ScratchStore, Workspace};
 use super::arguments::Moment;
 use super::cluster::Cluster;
 use super::source::Warnings;
-use crate::cli::plugin::arguments::PluginSetup;
-use crate::cli::plugin::local_target;
 
 #[derive(Args, Debug)]
 pub(super) struct ArchiveFlags {

@@ -12,6 +12,7 @@ use kuorum_backup::encryption::DecryptionKeys;
 use kuorum_client::output;
 use kuorum_client::usage::UsageError;
 use kuorum_lifecycle::restore::{RestoreInput, is_plugin};
+use kuorum_plugin_tools::local_target::LocalTarget;
 use kuorum_state::policy::backup::ExistingBackup;
 use kuorum_store::mvcc::revision::Revision;
 
@@ -20,7 +21,6 @@ use super::{Archive, ArchiveRequest, Origin, is_disk_full};
 use crate::cli::keys::arguments::Moment;
 use crate::cli::keys::backups_hint;
 use crate::cli::keys::cluster::Cluster;
-use crate::cli::plugin::local_target::LocalTarget;
 
 /// A running cluster removes the pieces of its tail, and old backups, also while they are read. The command then starts
 /// over.

@@ -8,9 +8,9 @@ use super::{CtxCase, QUOTA_BYTES};
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub(in crate::cli::plugin) struct QuotaCase {
+pub(crate) struct QuotaCase {
     name: String,
-    pub(in crate::cli::plugin) expect: Option<String>,
+    pub(crate) expect: Option<String>,
     ctx: CtxCase,
     quota_bytes: u64,
     members: Vec<UsageCase>,
@@ -79,7 +79,7 @@ fn prefix<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ManifestKey, D::
 }
 
 impl QuotaCase {
-    pub(in crate::cli::plugin) fn title(&self) -> String {
+    pub(crate) fn title(&self) -> String {
         if self.name.is_empty() {
             let fullest = self.members.iter().map(|member| member.db_bytes).max().unwrap_or(0);
             return format!("{fullest} of {} bytes", self.quota_bytes);
@@ -88,7 +88,7 @@ impl QuotaCase {
     }
 
     /// Calls `call` with the plugin's input, which borrows from the case.
-    pub(in crate::cli::plugin) fn with<R>(&self, call: impl FnOnce(&Input<'_>) -> R) -> R {
+    pub(crate) fn with<R>(&self, call: impl FnOnce(&Input<'_>) -> R) -> R {
         let members = self.members.iter().map(|case| MemberUsage {
             member: case.member,
             db_bytes: case.db_bytes,

@@ -111,7 +111,7 @@ impl LoadDescription {
     pub(super) fn read(path: &Path) -> Result<Self> {
         let shown = path.display();
         let bytes = std::fs::read(path).with_context(|| format!("load {shown}"))?;
-        if bytes.starts_with(crate::cli::plugin::recording::MAGIC.as_bytes()) {
+        if bytes.starts_with(crate::recording::MAGIC.as_bytes()) {
             bail!("{shown} is a recording: name it with --recording");
         }
         let text = files::text::decode(&bytes).with_context(|| format!("load {shown}"))?;

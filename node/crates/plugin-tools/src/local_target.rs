@@ -15,18 +15,18 @@ use super::arguments::PluginSetup;
 use super::local_host::init_logging;
 
 /// The heading of [`PluginSetup`] in the help of `backup` and `snapshot`.
-pub(in crate::cli) const HEADING: &str = "Backup-target plugin (if DIR is a component)";
+pub const HEADING: &str = "Backup-target plugin (if DIR is a component)";
 
-pub(in crate::cli) const NEWEST_BACKUP: RestoreRequest = RestoreRequest { point: RestorePoint::Newest, cluster: None };
+pub const NEWEST_BACKUP: RestoreRequest = RestoreRequest { point: RestorePoint::Newest, cluster: None };
 
-pub(in crate::cli) struct LocalTarget {
+pub struct LocalTarget {
     target: PluginTarget,
     _host: PluginHost,
     _scratch: ScratchDir,
 }
 
 /// Fails if flags for a plugin were given for `dir`, which is not a component.
-pub(in crate::cli) fn refuse_flags(dir: &Path, setup: &PluginSetup) -> Result<()> {
+pub fn refuse_flags(dir: &Path, setup: &PluginSetup) -> Result<()> {
     if *setup != PluginSetup::default() {
         bail!("{} is not a plugin: leave out --config, --http, --files and the other plugin flags", dir.display());
     }
@@ -35,7 +35,7 @@ pub(in crate::cli) fn refuse_flags(dir: &Path, setup: &PluginSetup) -> Result<()
 
 impl LocalTarget {
     /// Starts the plugin in a file.
-    pub(in crate::cli) fn open(path: &Path, setup: &PluginSetup) -> Result<Self> {
+    pub fn open(path: &Path, setup: &PluginSetup) -> Result<Self> {
         let (grants, component) = (setup.local_grants()?, read(path)?);
         let in_file = |problem: String| anyhow!("{}: {problem}", path.display());
         let (manifest, _) = describe_component(&component).map_err(in_file)?;
@@ -49,21 +49,16 @@ impl LocalTarget {
         Ok(Self { target: PluginTarget::new(prepared), _host: host, _scratch: scratch })
     }
 
-    pub(in crate::cli) fn target(&mut self) -> &mut dyn Target {
+    pub fn target(&mut self) -> &mut dyn Target {
         &mut self.target
     }
 
-    pub(in crate::cli) fn list(&mut self) -> Result<Inventory> {
+    pub fn list(&mut self) -> Result<Inventory> {
         Ok(backup::inventory_of(&self.target.list()?, None))
     }
 
     /// Copies the backups that a restore point needs into a directory. Returns their ids.
-    pub(in crate::cli) fn fetch(
-        &mut self,
-        wanted: RestoreRequest,
-        to: &Path,
-        form: CopyForm<'_>,
-    ) -> Result<Vec<String>> {
+    pub fn fetch(&mut self, wanted: RestoreRequest, to: &Path, form: CopyForm<'_>) -> Result<Vec<String>> {
         fs::create_dir_all(to).with_context(|| to.display().to_string())?;
         backup::fetch(&mut self.target, wanted, to, form).map_err(anyhow::Error::msg)
     }

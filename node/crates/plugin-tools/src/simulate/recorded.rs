@@ -14,7 +14,7 @@ use kuorum_proto::kuorum::v1::plugin_record::What;
 use kuorum_proto::kuorum::v1::plugin_recorded_op::Op;
 use serde_json::Value;
 
-use crate::cli::plugin::recording::{self, RecordingReader};
+use crate::recording::{self, RecordingReader};
 
 /// The parts in which the write rate is measured. Each is a second long at least.
 const PARTS_MAX: u64 = 1_440;
@@ -111,7 +111,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::cli::plugin::recording::RecordingWriter;
+    use crate::recording::RecordingWriter;
 
     #[test]
     fn the_rate_follows_the_revisions() {

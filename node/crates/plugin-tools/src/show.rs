@@ -14,7 +14,7 @@ use kuorum_state::policy::plugins::revisions_of;
 use serde_json::json;
 
 use super::{grants, view};
-use crate::cli::quota::{decision_json, decision_text};
+use crate::quota_decision::{decision_json, decision_text};
 
 /// Digits of a hash in a table.
 const HASH_SHOWN_DIGITS: usize = 12;

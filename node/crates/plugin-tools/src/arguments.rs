@@ -22,7 +22,7 @@ use super::configure::ConfigureArgs;
 use super::grants::{GrantFlags, LocalGrants};
 
 #[derive(Args, Debug)]
-pub(in crate::cli) struct PluginArgs {
+pub struct PluginArgs {
     /// The output format.
     #[arg(long, global = true, value_name = "FORMAT", default_value = "table")]
     pub(super) output: OutputFormat,
@@ -187,7 +187,7 @@ pub(super) struct TestArgs {
 
 /// The configuration, grants and limits of a plugin that runs locally.
 #[derive(Args, Default, PartialEq, Debug)]
-pub(in crate::cli) struct PluginSetup {
+pub struct PluginSetup {
     #[command(flatten)]
     pub(super) config: ConfigFlags,
     #[command(flatten)]
@@ -402,15 +402,16 @@ fn reference(text: &str) -> Result<Reference, String> {
 
 #[cfg(test)]
 mod tests {
+    use clap::FromArgMatches as _;
+    use kuorum_client::flag_values::configure_argument;
     use kuorum_proto::kuorum::v1::{PluginFilesGrant, PluginHttpGrant, PluginOutside};
 
     use super::*;
-    use crate::cli::Cli;
-    use crate::cli::tests::parsed;
 
     fn command(line: &str) -> PluginCommand {
-        let Ok(Cli::Plugin(arguments)) = parsed(&format!("plugin {line}")) else { panic!("{line} is refused") };
-        arguments.command
+        let tree = PluginArgs::augment_args(clap::Command::new("plugin").no_binary_name(true));
+        let tree = tree.mut_subcommands(|command| command.mut_args(configure_argument));
+        PluginArgs::from_arg_matches(&tree.try_get_matches_from(line.split(' ')).unwrap()).unwrap().command
     }
 
     #[test]

@@ -15,7 +15,7 @@ use kuorum_state::policy::plugins::PluginChangeError;
 use serde_json::json;
 
 use super::view;
-use crate::cli::plugin::export;
+use crate::export;
 
 #[derive(Args, Debug)]
 #[command(group(ArgGroup::new("new").args(["config", "config_json"]).required(true)))]

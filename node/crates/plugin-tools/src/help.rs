@@ -12,7 +12,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
 ];
 
 /// The part of clap's template with the commands and the options.
-pub(in crate::cli) fn body(plugin: &Command) -> String {
+pub fn body(plugin: &Command) -> String {
     debug_assert_eq!(
         plugin.get_subcommands().count(),
         GROUPS.iter().map(|(_, names)| names.len()).sum::<usize>(),

@@ -291,7 +291,7 @@ mod tests {
     use super::*;
 
     fn new(name: &str, kind: PolicyKind, path: &Path) -> NewArgs {
-        let sdk = Path::new(env!("CARGO_MANIFEST_DIR")).join("../plugin-sdk");
+        let sdk = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../plugin-sdk");
         NewArgs { name: name.to_owned(), kind, lang: Language::Rust, path: Some(path.to_owned()), sdk: Some(sdk) }
     }
 

@@ -9,7 +9,6 @@
 pub mod backup;
 mod check;
 mod console;
-mod keys;
 mod manual;
 pub mod member;
 mod mistyped;
@@ -73,7 +72,7 @@ enum Cli {
     #[command(subcommand)]
     Backup(Box<backup::BackupCommand>),
     /// Read keys as they were, and undo a mistake while the cluster serves.
-    Keys(Box<keys::KeysArgs>),
+    Keys(Box<kuorum_undo::KeysArgs>),
     /// Replace a member, or repair one that is stopped.
     #[command(subcommand)]
     Member(member::MemberCommand),
@@ -171,7 +170,7 @@ fn execute(cli: Cli, environment: impl Iterator<Item = (String, String)>) -> Res
         Cli::Quota(arguments) => quota::execute(*arguments)?,
         Cli::Snapshot(command) => snapshot::execute(*command)?,
         Cli::Backup(command) => backup::execute(*command)?,
-        Cli::Keys(arguments) => return keys::execute(*arguments),
+        Cli::Keys(arguments) => return kuorum_undo::execute(*arguments),
         Cli::Member(command) => member::execute(command, environment)?,
         Cli::Upgrade(arguments) => upgrade::execute(*arguments)?,
         Cli::Version => print(&crate::config::version_text())?,

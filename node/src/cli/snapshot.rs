@@ -265,7 +265,7 @@ fn restore_from_plugin(
     })
 }
 
-pub(super) fn parse_server_flags(flags: Vec<OsString>) -> Result<Config> {
+fn parse_server_flags(flags: Vec<OsString>) -> Result<Config> {
     match kuorum_config::parse(flags.into_iter(), std::iter::empty()) {
         Ok(Command::Serve(config, _)) => Ok(*config),
         Ok(Command::PrintVersion | Command::PrintHelp(_)) => bail!("no snapshot is named"),

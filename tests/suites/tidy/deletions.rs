@@ -34,8 +34,8 @@ const OWNERS: &[&str] = &[
     "node/cli/snapshot/save",
     "plugin-tools",
     "node/cli/check",
-    "node/cli/keys/journal",
-    "node/cli/keys/resume",
+    "undo/journal",
+    "undo/resume",
 ];
 
 fn deletions_of(source: &Source) -> Vec<String> {

@@ -29,7 +29,7 @@ const EDGES: [Edge; 8] = [
     // Wire protocols end at the API layer.
     Edge {
         name: "tonic",
-        allowed: &["net/channel", "node/cli", "plugin-tools", "client", "api/rpc", "api/service/errors"],
+        allowed: &["net/channel", "node/cli", "undo", "plugin-tools", "client", "api/rpc", "api/service/errors"],
     },
     Edge {
         name: "axum",
@@ -76,6 +76,7 @@ const EDGES: [Edge; 8] = [
             "lifecycle/coverage",
             "api/audit/writer",
             "node/cli",
+            "undo",
             "plugin-tools",
             "client",
             "policy-file",
@@ -102,6 +103,7 @@ const EDGES: [Edge; 8] = [
             "api/service",
             "api/http",
             "node/cli",
+            "undo",
             "plugin-tools",
             "client",
             "policy-file",

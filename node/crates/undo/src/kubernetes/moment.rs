@@ -14,13 +14,13 @@ use tonic::Code;
 use super::object::Object;
 use super::warnings::list;
 use super::{NAMESPACES, Namespace};
-use crate::cli::keys::archive::Origin;
-use crate::cli::keys::arguments::Moment;
-use crate::cli::keys::backups_hint::BackupsHint;
-use crate::cli::keys::cluster::{self, Cluster, Fields, ReadAt};
-use crate::cli::keys::command::CommandLine;
-use crate::cli::keys::origin;
-use crate::cli::keys::source::{self, Source};
+use crate::archive::Origin;
+use crate::arguments::Moment;
+use crate::backups_hint::BackupsHint;
+use crate::cluster::{self, Cluster, Fields, ReadAt};
+use crate::command::CommandLine;
+use crate::origin;
+use crate::source::{self, Source};
 
 /// The revision before the oldest known step of a namespace's deletion.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -41,7 +41,7 @@ struct Check<'a> {
 }
 
 /// Fails unless the source has the namespace, and its deletion had not begun. `line` is the present command.
-pub(in crate::cli::keys) fn check_moment(
+pub(crate) fn check_moment(
     source: &Source<'_>,
     namespace: &Namespace,
     cluster: &Cluster,

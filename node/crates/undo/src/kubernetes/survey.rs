@@ -15,25 +15,25 @@ use super::object::{self, Object, Service, Volume};
 use super::order::{Order, PAUSE};
 use super::warnings::{Findings, VolumeFate, labels};
 use super::{DEFINITIONS, NAMESPACES, Namespace, SERVICES};
-use crate::cli::keys::arguments::Selection;
-use crate::cli::keys::cluster::{Cluster, Fields, ReadAt};
-use crate::cli::keys::spool::Spool;
+use crate::arguments::Selection;
+use crate::cluster::{Cluster, Fields, ReadAt};
+use crate::spool::Spool;
 
-pub(in crate::cli::keys) struct Survey {
+pub(crate) struct Survey {
     /// In key order.
     entries: Vec<Entry>,
     ranges: KeyRanges,
-    pub(in crate::cli::keys) order: Order,
+    pub(crate) order: Order,
     /// Says what is left out, and what can't return.
-    pub(in crate::cli::keys) warnings: Vec<String>,
+    pub(crate) warnings: Vec<String>,
     /// Lines for the plan.
-    pub(in crate::cli::keys) summary: Vec<String>,
-    pub(in crate::cli::keys) is_namespace_missing: bool,
+    pub(crate) summary: Vec<String>,
+    pub(crate) is_namespace_missing: bool,
 }
 
 impl Survey {
     /// Fails if Kubernetes would delete the namespace again.
-    pub(in crate::cli::keys) fn of(namespace: &Namespace, copy: &Spool, cluster: &Cluster) -> Result<Self> {
+    pub(crate) fn of(namespace: &Namespace, copy: &Spool, cluster: &Cluster) -> Result<Self> {
         let mut surveyor = Surveyor::read(namespace, copy, cluster)?;
         surveyor.read_live()?;
         graph::link(&mut surveyor.entries);
@@ -53,20 +53,20 @@ impl Survey {
     }
 
     /// The ranges that cover the keys of the copy.
-    pub(in crate::cli::keys) fn ranges(&self) -> KeyRanges {
+    pub(crate) fn ranges(&self) -> KeyRanges {
         let mut ranges = KeyRanges::default();
         self.ranges.iter().for_each(|range| ranges.insert(range));
         ranges
     }
 
     /// The stage in which a key of the copy is written. `None` if it is left out.
-    pub(in crate::cli::keys) fn stage(&self, key: &[u8]) -> Option<u32> {
+    pub(crate) fn stage(&self, key: &[u8]) -> Option<u32> {
         self.order.slot(key).map(|slot| slot.stage)
     }
 
     /// Waits for the controllers after a restore. Returns a complaint if they have deleted objects that it has brought
     /// back.
-    pub(in crate::cli::keys) fn check_outcome(&self, cluster: &Cluster) -> Result<Option<String>> {
+    pub(crate) fn check_outcome(&self, cluster: &Cluster) -> Result<Option<String>> {
         let expected = || self.entries.iter().filter(|entry| entry.returns() && !entry.is_disposable());
         if expected().next().is_none() {
             return Ok(None);

@@ -45,14 +45,14 @@ enum Level {
 
 /// The place of a key in the order. Slots compare in the order of the writes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(in crate::cli::keys) struct Slot {
-    pub(in crate::cli::keys) stage: u32,
+pub(crate) struct Slot {
+    pub(crate) stage: u32,
     /// The keys of a stage that have the same group belong into one transaction.
-    pub(in crate::cli::keys) group: usize,
+    pub(crate) group: usize,
     position: usize,
 }
 
-pub(in crate::cli::keys) struct Order {
+pub(crate) struct Order {
     slots: HashMap<Bytes, Slot>,
     /// The pause before each stage.
     pauses: Vec<Duration>,
@@ -93,12 +93,12 @@ impl Order {
     }
 
     /// Returns `None` for a key that is left out.
-    pub(in crate::cli::keys) fn slot(&self, key: &[u8]) -> Option<Slot> {
+    pub(crate) fn slot(&self, key: &[u8]) -> Option<Slot> {
         self.slots.get(key).copied()
     }
 
     /// The time that must pass between two stages, if those between them have nothing to write.
-    pub(in crate::cli::keys) fn pause(&self, earlier: u32, later: u32) -> Duration {
+    pub(crate) fn pause(&self, earlier: u32, later: u32) -> Duration {
         self.pauses[earlier as usize + 1..=later as usize].iter().copied().max().unwrap_or_default()
     }
 }

@@ -18,9 +18,9 @@ use kuorum_store::mvcc::revision::Revision;
 
 use super::scratch_store::{Label, ResolvedTime, ScratchStore};
 use super::{Archive, ArchiveRequest, Origin, is_disk_full};
-use crate::cli::keys::arguments::Moment;
-use crate::cli::keys::backups_hint;
-use crate::cli::keys::cluster::Cluster;
+use crate::arguments::Moment;
+use crate::backups_hint;
+use crate::cluster::Cluster;
 
 /// A running cluster removes the pieces of its tail, and old backups, also while they are read. The command then starts
 /// over.

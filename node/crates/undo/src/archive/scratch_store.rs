@@ -16,8 +16,7 @@ use kuorum_store::mvcc::Store;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::cli::keys::source::Warnings;
-use crate::cli::snapshot::parse_server_flags;
+use crate::source::Warnings;
 
 /// The file with the [`StoreFacts`] or the [`ResolvedTime`] of a kept directory.
 const RECORD: &str = "record.json";
@@ -141,7 +140,10 @@ impl Workspace {
 }
 
 fn default_config() -> Config {
-    parse_server_flags(Vec::new()).expect("the default flags are valid")
+    match kuorum_config::parse(std::iter::empty(), std::iter::empty()) {
+        Ok(kuorum_config::Command::Serve(config, _)) => *config,
+        _ => unreachable!("the default flags are valid"),
+    }
 }
 
 fn open_intact(dir: &ScratchDir) -> Result<(Store, StoreFacts)> {

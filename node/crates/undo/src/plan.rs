@@ -244,7 +244,7 @@ mod tests {
     use rand::prelude::*;
 
     use super::*;
-    use crate::cli::keys::journal::{self, Entry};
+    use crate::journal::{self, Entry};
 
     /// One key of a cluster.
     #[derive(Clone, Default)]

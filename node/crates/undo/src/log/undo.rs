@@ -11,10 +11,10 @@ use kuorum_store::mvcc::key_range::prefix_end;
 use tonic::Code;
 
 use super::revisions_text;
-use crate::cli::keys::arguments::Selection;
-use crate::cli::keys::cluster::{self, Cluster};
-use crate::cli::keys::command::CommandLine;
-use crate::cli::keys::printer::keys_text;
+use crate::arguments::Selection;
+use crate::cluster::{self, Cluster};
+use crate::command::CommandLine;
+use crate::printer::keys_text;
 
 pub(super) struct Undo {
     heading: String,

@@ -39,12 +39,12 @@ use self::command::CommandLine;
 use self::interrupt::Interrupt;
 
 #[derive(Args, Debug)]
-pub(super) struct KeysArgs {
+pub struct KeysArgs {
     #[command(subcommand)]
     command: KeysCommand,
     /// The normalized command line, from which further commands are derived.
     #[arg(skip)]
-    pub(super) words: Vec<OsString>,
+    pub words: Vec<OsString>,
 }
 
 #[derive(Subcommand, Debug)]
@@ -73,7 +73,7 @@ struct Invocation {
 }
 
 /// Returns false if the command has failed and has already printed why.
-pub(super) fn execute(KeysArgs { command, words }: KeysArgs) -> Result<bool> {
+pub fn execute(KeysArgs { command, words }: KeysArgs) -> Result<bool> {
     let line = CommandLine::of(&words);
     interrupt::run_on_worker(move |runtime, interrupt| {
         let invocation = Invocation { runtime, line, interrupt };

@@ -11,8 +11,8 @@ use kuorum_lifecycle::restore;
 
 use super::scratch_store::{Label, ScratchStore};
 use super::{Archive, ArchiveRequest, Origin};
-use crate::cli::keys::arguments::Moment;
-use crate::cli::keys::source::revisions_text;
+use crate::arguments::Moment;
+use crate::source::revisions_text;
 
 /// The directories of an etcd data directory that a restore reads.
 const ETCD_DIRS: [&str; 2] = ["member/snap", "member/wal"];

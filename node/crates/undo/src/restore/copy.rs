@@ -12,11 +12,11 @@ use kuorum_client::scratch_dir::{KEPT_DAYS_MAX, ScratchDir};
 
 use super::Restore;
 use super::flags::Subject;
-use crate::cli::keys::cluster::Fields;
-use crate::cli::keys::kubernetes;
-use crate::cli::keys::show::pair_bytes;
-use crate::cli::keys::source::{self, Source};
-use crate::cli::keys::spool::{Spool, SpoolWriter};
+use crate::cluster::Fields;
+use crate::kubernetes;
+use crate::show::pair_bytes;
+use crate::source::{self, Source};
+use crate::spool::{Spool, SpoolWriter};
 
 const FILE: &str = "keys";
 /// The file that says which restore has kept the copy. A restore of the same keys to another prefix may read it too.

@@ -8,17 +8,17 @@ use kuorum_store::mvcc::key_ranges::KeyRanges;
 
 use super::Restore;
 use super::flags::Subject;
-use crate::cli::keys::arguments::Moment;
-use crate::cli::keys::backups_hint::BackupsHint;
-use crate::cli::keys::cluster::{Fields, ReadAt};
-use crate::cli::keys::cursor::Cursor;
-use crate::cli::keys::deletions::Deletions;
-use crate::cli::keys::journal::{self, Journal};
-use crate::cli::keys::kubernetes::Survey;
-use crate::cli::keys::origin;
-use crate::cli::keys::plan::{self, Decision, KeyAction, Plan, Streams, Versions};
-use crate::cli::keys::source::{self, Source};
-use crate::cli::keys::spool::{Placed, Spool};
+use crate::arguments::Moment;
+use crate::backups_hint::BackupsHint;
+use crate::cluster::{Fields, ReadAt};
+use crate::cursor::Cursor;
+use crate::deletions::Deletions;
+use crate::journal::{self, Journal};
+use crate::kubernetes::Survey;
+use crate::origin;
+use crate::plan::{self, Decision, KeyAction, Plan, Streams, Versions};
+use crate::source::{self, Source};
+use crate::spool::{Placed, Spool};
 
 pub(super) struct Planner<'a> {
     pub(super) restore: &'a Restore<'a>,

@@ -20,7 +20,7 @@ use super::printer::{Printer, keys_text, value_json};
 use super::source::{self, Source};
 
 #[derive(Args, Debug)]
-pub(in crate::cli) struct ListArgs {
+pub(crate) struct ListArgs {
     #[command(flatten)]
     keys: KeyFlags,
     /// Stop after this many keys.
@@ -31,7 +31,7 @@ pub(in crate::cli) struct ListArgs {
 }
 
 #[derive(Args, Debug)]
-pub(in crate::cli) struct GetArgs {
+pub(crate) struct GetArgs {
     #[command(flatten)]
     keys: KeyFlags,
     /// Write the exact bytes of one key's value, to a file or a pipe. Otherwise a value that is not text is shown as
@@ -43,7 +43,7 @@ pub(in crate::cli) struct GetArgs {
 }
 
 #[derive(Args, Debug)]
-pub(in crate::cli) struct DiffArgs {
+pub(crate) struct DiffArgs {
     #[command(flatten)]
     keys: KeyFlags,
     /// Show the values too.

@@ -7,12 +7,12 @@ use clap::Args;
 use kuorum_client::output;
 use kuorum_client::usage::{self, UsageError};
 
-use crate::cli::keys::arguments::{self, KeyFlags, Moment, PastFlags, Selection};
-use crate::cli::keys::kubernetes::{self, Namespace};
-use crate::cli::keys::plan::Mode;
+use crate::arguments::{self, KeyFlags, Moment, PastFlags, Selection};
+use crate::kubernetes::{self, Namespace};
+use crate::plan::Mode;
 
 #[derive(Args, Debug)]
-pub(in crate::cli) struct RestoreArgs {
+pub(crate) struct RestoreArgs {
     #[command(flatten)]
     keys: KeyFlags,
     /// A Kubernetes namespace, with its objects and the definitions of its custom resources.

@@ -30,7 +30,7 @@ use super::source::{is_unimplemented, moment};
 const PAGE_ENTRIES_MAX: u32 = 1_000;
 
 #[derive(Args, Debug)]
-pub(in crate::cli) struct LogArgs {
+pub(crate) struct LogArgs {
     #[command(flatten)]
     keys: KeyFlags,
     /// Show only writes after a time, such as 2026-12-19T18:20:00Z or '10m ago'.

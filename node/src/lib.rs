@@ -11,10 +11,10 @@ pub mod server;
 pub mod bench;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
-#[cfg(any(test, feature = "sim"))]
-pub mod sim;
 
 pub use kuorum_base::{debug, error, fatal, info, log_at, warn};
+#[cfg(feature = "sim")]
+pub use kuorum_sim as sim;
 
 /// The version of Kuorum, and the commit that `build.rs` found.
 const VERSION: &str = env!("CARGO_PKG_VERSION");

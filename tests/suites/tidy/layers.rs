@@ -26,7 +26,7 @@ const CYCLES: [(&str, &str); 2] =
     [("raft/apply_thread", "raft/consensus"), ("raft/snapshot_transfer", "raft/consensus")];
 
 /// Crates that are one component. Their files share the types of `lib.rs` and may import each other.
-const FLAT: [&str; 3] = ["config", "wal", "plugin-host"];
+const FLAT: [&str; 4] = ["config", "wal", "plugin-host", "sim"];
 
 /// The crates in the order of the table in `ARCHITECTURE.md`, highest first.
 fn layers() -> Vec<String> {
@@ -77,7 +77,7 @@ fn lower_crates_build_and_test_without_heavy_libraries() {
 
 #[test]
 fn a_release_has_no_failpoints_or_test_doubles() {
-    let has_testing = |edges| tree(&["--workspace", edges])["kuorum-base"].contains("testing");
+    let has_testing = |edges| tree(&["--package=kuorum", edges])["kuorum-base"].contains("testing");
     assert!(!has_testing("--edges=normal,build"));
     assert!(has_testing("--edges=normal,build,dev"));
 }
@@ -87,7 +87,10 @@ fn make_check_reuses_the_dependencies_of_make_test() {
     let lines = |selection: &str| BTreeSet::from_iter(tree_lines(&[selection, "--no-default-features"]));
     let (of_check, of_test) = (lines("--package=kuorum-features"), lines("--workspace"));
     let differing: Vec<_> = of_check.difference(&of_test).collect();
-    assert!(differing.is_empty(), "add to tests/tools/features/Cargo.toml what gives these more features: {differing:#?}");
+    assert!(
+        differing.is_empty(),
+        "add to tests/tools/features/Cargo.toml what gives these more features: {differing:#?}"
+    );
 }
 
 /// Pairs of a top module and a top module that it imports by `crate::`, both as `CRATE/MODULE`.

@@ -1,0 +1,185 @@
+//! What a running member does beside Raft: it publishes its directory, gets itself promoted, and watches its standing.
+
+use std::collections::BTreeMap;
+
+use kuorum_lifecycle::history::DirectoryId;
+use kuorum_lifecycle::plan::{self, OwnData, Standing};
+use kuorum_lifecycle::standing::{Place, must_exit};
+use kuorum_proto::etcdserverpb::alarm_request::AlarmAction;
+use kuorum_proto::etcdserverpb::{AlarmRequest, AlarmType};
+use kuorum_proto::membershippb::{Attributes, ClusterMemberAttrSetRequest};
+use kuorum_raft::transport::handshake::RefusalReason;
+use kuorum_state::admission::Admitter;
+use kuorum_state::cluster::{MemberChange, MemberId};
+
+use super::comparison::Comparison;
+use super::departure::Departure;
+use super::values::Values;
+use super::{Asked, Mode, Order, World, name, urls};
+use crate::checker::Violation;
+
+/// The interval of the server's periodic threads.
+const TICK_MS: u64 = 1_000;
+/// How often a peer refuses a member's connections in that time.
+const REFUSALS_PER_TICK: u32 = 4;
+
+/// The state of a process that takes part in Raft.
+#[derive(Default)]
+pub(super) struct Serving {
+    /// Whether a quorum has recorded its start. Only then does it accept clients.
+    pub(super) is_published: bool,
+    publication: Option<Asked>,
+    /// The read barrier before a promotion or a review.
+    barrier: Option<Asked>,
+    next_tick_ms: u64,
+    removal_reports: u32,
+    /// Since when it is connected to each process, which is named by its member and boot number.
+    connections: BTreeMap<(MemberId, u64), u64>,
+    pub(super) values: Values,
+    pub(super) departure: Departure,
+    pub(super) comparison: Comparison,
+}
+
+impl World {
+    pub(super) fn serving_turn(&mut self, number: usize) -> Result<(), Violation> {
+        let (id, now_ms, members) = (self.id_at(number), self.now_ms(), self.serving_process(number).members().clone());
+        self.publish(number);
+        self.values_turn(number)?;
+        self.catch_up(number)?;
+        if now_ms >= self.machine(number).serving.next_tick_ms {
+            self.machine(number).serving.next_tick_ms = now_ms + TICK_MS;
+            self.serving_data(number).history.observe(&members);
+            self.note_connections(number);
+            self.disarm_if_ordered(number);
+            self.comparison_turn(number)?;
+            if let Some(exit) = self.watch_standing(number) {
+                self.fail(number, exit);
+                return Ok(());
+            }
+        }
+        self.departure_turn(number)?;
+        self.wake_pending(id.0)
+    }
+
+    pub(super) fn boot_at(&self, number: usize) -> (MemberId, u64) {
+        (self.id_at(number), self.members[&self.id_at(number).0].boots)
+    }
+
+    /// For how long a member has been connected to another one.
+    pub(super) fn connected_ms(&self, number: usize, other: MemberId) -> Option<u64> {
+        let process = self.boot_at(self.linked(number, other)?);
+        Some(self.recovery.machines[number].serving.connections.get(&process).map_or(0, |since| self.now_ms() - since))
+    }
+
+    pub(super) fn propose_alarm(&mut self, number: usize, action: AlarmAction, member: MemberId) {
+        let request = AlarmRequest { action: action.into(), member_id: member.0, alarm: AlarmType::Corrupt.into() };
+        // Whoever needs the change finds it missing, and proposes it again.
+        if let Ok(command) = self.serving_process(number).admitter.alarm(request) {
+            self.propose_at(number, command);
+        }
+    }
+
+    /// The members that the alarm CORRUPT names, as a running member sees it.
+    pub(super) fn alarmed(&self, number: usize) -> Vec<MemberId> {
+        let alarms = self.serving_process(number).alarms.list(AlarmType::Corrupt.into());
+        alarms.into_iter().map(|alarm| MemberId(alarm.member_id)).collect()
+    }
+
+    fn publish(&mut self, number: usize) {
+        let now_ms = self.now_ms();
+        let serving = &mut self.machine(number).serving;
+        if let Some(answer) = serving.publication.as_ref().and_then(|asked| asked.poll(now_ms)) {
+            (serving.is_published, serving.publication) = (answer.is_ok(), None);
+        }
+        if serving.is_published || serving.publication.is_some() || !self.has_leader(number) {
+            return;
+        }
+        let attributes =
+            Attributes { name: name(number), client_urls: urls(number), data_dir: self.serving_data(number).id };
+        let request =
+            ClusterMemberAttrSetRequest { member_id: self.id_at(number).0, member_attributes: Some(attributes) };
+        self.machine(number).serving.publication = Some(self.propose_at(number, Admitter::member_attributes(request)));
+    }
+
+    pub(super) fn has_leader(&self, number: usize) -> bool {
+        self.process_at(number).is_some_and(|process| process.raft_state().leader.is_some())
+    }
+
+    /// Once the member has passed a read barrier, it promotes itself, and reviews what it has set aside.
+    fn catch_up(&mut self, number: usize) -> Result<(), Violation> {
+        let (id, now_ms) = (self.id_at(number), self.now_ms());
+        let is_learner = self.serving_process(number).members().is_learner(id);
+        let Some(barrier) = &self.machine(number).serving.barrier else {
+            if self.machine(number).serving.is_published && (is_learner || self.has_pending_copy(number)) {
+                self.machine(number).serving.barrier = Some(Asked::new(self.serving_process(number).read(), now_ms));
+            }
+            return Ok(());
+        };
+        let Some(answer) = barrier.poll(now_ms) else { return Ok(()) };
+        self.machine(number).serving.barrier = None;
+        if answer.is_err() {
+            return Ok(());
+        }
+        if is_learner {
+            self.count_at(number, "a learner promotes itself");
+            self.propose_at(number, Admitter::membership(MemberChange::Promote(id)));
+        }
+        self.review(number)
+    }
+
+    fn note_connections(&mut self, number: usize) {
+        let (known, now_ms) = (&self.recovery.machines[number].serving.connections, self.now_ms());
+        let linked = self.others(number).into_iter().filter_map(|member| self.linked(number, member.id));
+        let processes = linked.map(|other| self.boot_at(other));
+        let connections = processes.map(|process| (process, known.get(&process).copied().unwrap_or(now_ms))).collect();
+        self.machine(number).serving.connections = connections;
+    }
+
+    fn disarm_if_ordered(&mut self, number: usize) {
+        if self.machine(number).order != Some(Order::Disarm) || !self.machine(number).serving.is_published {
+            return;
+        }
+        let alarmed = self.alarmed(number);
+        if alarmed.is_empty() {
+            self.machine(number).order = None;
+        }
+        alarmed.into_iter().for_each(|member| self.propose_alarm(number, AlarmAction::Deactivate, member));
+    }
+
+    /// Does what `StandingWatch` does. Returns the reason if the member must exit.
+    fn watch_standing(&mut self, number: usize) -> Option<&'static str> {
+        let (member, has_leader, others) = (self.id_at(number), self.has_leader(number), self.others(number));
+        let data = self.serving_data(number);
+        let (own, directory) =
+            (OwnData { member, history: data.history.clone() }, DirectoryId { member, random: data.id });
+        let is_any_absent = others.iter().any(|other| self.linked(number, other.id).is_none());
+        let polls = is_any_absent || !has_leader || !own.history.forced_out.is_empty();
+        let standing = if polls { plan::standing(&own, &self.poll(number)) } else { Standing::Member };
+        match &standing {
+            Standing::Disputed(blocker) => self.block(number, blocker.clone()),
+            Standing::Member | Standing::Removed => self.machine(number).blocker = None,
+        }
+        let knows_removal = own.history.removed.contains(&member);
+        if standing == Standing::Removed && self.recovery.mode == Mode::AutoJoin && !has_leader && !knows_removal {
+            return Some("exit: removed");
+        }
+        let dialled =
+            others.iter().filter_map(|other| self.machine_of(other.id.0)).filter(|to| self.can_dial(number, *to));
+        let refusals = Vec::from_iter(dialled.filter_map(|to| self.refusal(number, to)));
+        let reports = &mut self.machine(number).serving.removal_reports;
+        for _ in refusals.iter().filter(|reason| **reason == RefusalReason::Removed) {
+            *reports += REFUSALS_PER_TICK;
+        }
+        if has_leader {
+            *reports = 0;
+        }
+        let place = Place {
+            has_served: own.history.directories.contains(&directory),
+            has_leader,
+            knows_removal,
+            is_disputed: matches!(standing, Standing::Disputed(_)) || refusals.contains(&RefusalReason::ForcedOut),
+            removal_reports: *reports,
+        };
+        refusals.into_iter().any(|reason| must_exit(reason, place)).then_some("exit: refused by a peer")
+    }
+}

@@ -1,0 +1,382 @@
+//! A starting machine: looks at its volume, asks [`plan::plan`], and executes the answer. It may crash after each step.
+
+use kuorum_lifecycle::history::History;
+use kuorum_lifecycle::member_state::Coverage;
+use kuorum_lifecycle::plan::{
+    self, Backups, Blocker, ClusterView, Directory, Flags, FounderSlot, OwnData, Peer, PeerAnswer, Plan, Rebuild,
+    Shortage, Situation,
+};
+use kuorum_lifecycle::{force, recovery};
+use kuorum_state::cluster::{ClusterId, Member, MemberId, MemberIdentity};
+
+use super::replace::Asking;
+use super::volume::{Data, Rebuilding, SetAside};
+use super::{BackupTarget, Lineage, Mode, Order, Stage, World, founder, urls};
+use crate::checker::Violation;
+use crate::member::{MemberFiles, ProcessEnd, SimMember, identity};
+use crate::snapshots;
+
+/// How many steps in a thousand are followed by a crash.
+const CRASH_PERMILLE: u64 = 100;
+/// The pause before unreadable data is read again, as in the server.
+const READ_RETRY_MS: u64 = 1_000;
+
+/// The state of a process that does not serve yet.
+#[derive(Default)]
+pub(super) struct Start {
+    nonce: u64,
+    pub(super) earlier_peers: Option<Vec<Peer>>,
+    /// The data, once it has been opened.
+    opened: Option<OwnData>,
+    failed_reads: u32,
+    pause_until_ms: u64,
+    pub(super) asking: Option<Asking>,
+}
+
+impl Start {
+    pub(super) fn new(nonce: u64) -> Self {
+        Self { nonce, ..Self::default() }
+    }
+}
+
+impl World {
+    pub(super) fn start_turn(&mut self, number: usize) -> Result<(), Violation> {
+        if self.now_ms() < self.machine(number).start.pause_until_ms {
+            return Ok(());
+        }
+        if let Some(asking) = self.machine(number).start.asking.take() {
+            return self.continue_request(number, asking);
+        }
+        let (directory, flags) = (self.inspect(number), self.flags(number));
+        if self.machine(number).order == Some(Order::Rebuild) && !matches!(directory, Directory::Replaced(_)) {
+            self.rebuild_on_command(number);
+            return Ok(());
+        }
+        let peers = if plan::needs_peers(&directory, &flags) { self.poll(number) } else { Vec::new() };
+        let has_backups = matches!(self.recovery.backups, BackupTarget::Filled(_));
+        let is_surveyed = has_backups && plan::needs_backups(&directory, &flags, &peers);
+        let plan = plan::plan(&Situation {
+            directory: &directory,
+            flags: &flags,
+            peers: &peers,
+            earlier_peers: self.recovery.machines[number].start.earlier_peers.as_deref(),
+            caller: None,
+            backups: &if is_surveyed { Backups::Own("one backup".to_owned()) } else { Backups::None },
+            shortage: self.shortage(number).as_ref(),
+        });
+        let is_beside_backups = has_backups && flags.auto_join && peers.iter().all(|peer| peer.member().is_none());
+        if plan == Plan::Found && is_beside_backups {
+            return Err(format!("machine {} founds an empty cluster beside its backups", founder(number)));
+        }
+        if plan::needs_peers(&directory, &flags) {
+            self.machine(number).start.earlier_peers = Some(peers);
+        }
+        self.execute(number, plan)
+    }
+
+    /// The answers at the other machines' peer URLs.
+    pub(super) fn poll(&self, number: usize) -> Vec<Peer> {
+        let answer = |other: usize| {
+            let machine = &self.recovery.machines[other];
+            let is_waiting = self.flags(other).joins_by_itself()
+                && (machine.stage, machine.order) == (Stage::Starting, None)
+                && machine.volume.data.is_none()
+                && !matches!(machine.volume.rebuilding, Rebuilding::Added(_));
+            match self.view(number, other) {
+                _ if !self.can_dial(number, other) => PeerAnswer::Silent("timeout".to_owned()),
+                Some(cluster) => PeerAnswer::Member(cluster),
+                None if is_waiting => {
+                    PeerAnswer::Waiting { nonce: machine.start.nonce, has_agreed: machine.volume.has_agreed }
+                }
+                None => PeerAnswer::Silent("no answer".to_owned()),
+            }
+        };
+        let others = self.numbers().filter(|other| *other != number);
+        others.map(|other| Peer { url: urls(other).remove(0), answer: answer(other) }).collect()
+    }
+
+    pub(super) fn shortage(&self, number: usize) -> Option<Shortage> {
+        let is_short = self.recovery.machines[number].is_full && self.data_at(number).is_some();
+        is_short.then(|| Shortage { dir: "the volume".to_owned(), needed_bytes: 1, free_bytes: 0 })
+    }
+
+    /// Whether the process has crashed after a step.
+    pub(super) fn may_crash(&mut self, number: usize) -> bool {
+        let crashes = !self.is_calm && self.random.permille(CRASH_PERMILLE);
+        if crashes {
+            self.count_at(number, "fault: crash after a step");
+            self.halt(number, ProcessEnd::PowerLost);
+        }
+        crashes
+    }
+
+    /// Publishes why the member waits or refuses.
+    pub(super) fn block(&mut self, number: usize, blocker: Blocker) {
+        let known = self.machine(number).blocker.as_ref().map(std::mem::discriminant);
+        if known != Some(std::mem::discriminant(&blocker)) {
+            self.count_at(number, label(&blocker));
+        }
+        self.machine(number).blocker = Some(blocker);
+    }
+
+    fn inspect(&mut self, number: usize) -> Directory {
+        let (now_ms, limits) = (self.now_ms(), self.plan.mvcc_limits);
+        let machine = self.machine(number);
+        let data = match (machine.volume.rebuilding, &machine.volume.data) {
+            (Rebuilding::Added(identity), _) if machine.order != Some(Order::Force) => {
+                return Directory::Replaced(identity);
+            }
+            (_, None) => return Directory::Empty { has_agreed: machine.volume.has_agreed },
+            (_, Some(data)) => data,
+        };
+        let (start, history) = (&mut machine.start, Some(data.history.clone()));
+        if now_ms < machine.read_errors_until_ms {
+            (start.failed_reads, start.pause_until_ms) = (start.failed_reads + 1, now_ms + READ_RETRY_MS);
+            return Directory::Unreadable { finding: "a read error".to_owned(), history, attempts: start.failed_reads };
+        }
+        start.failed_reads = 0;
+        if data.is_corrupt {
+            return Directory::Corrupt { finding: "a corrupt file".to_owned(), history };
+        }
+        let open = || OwnData { member: data.identity.member_id, history: data.summary(limits).history };
+        let own = start.opened.get_or_insert_with(open).clone();
+        if own.history.removed.contains(&own.member) {
+            return Directory::Removed(own);
+        }
+        match data.conflict {
+            _ if data.is_forcing => Directory::ForceCutShort(own),
+            Some(conflict) => Directory::InConflict(own, conflict),
+            None => Directory::Intact(own),
+        }
+    }
+
+    fn flags(&self, number: usize) -> Flags {
+        let (mode, count, restores) = (self.recovery.mode, self.numbers().len(), self.recovery.restore_from.is_some());
+        Flags {
+            auto_join: mode == Mode::AutoJoin,
+            rebuild_if_damaged: mode == Mode::RebuildIfDamaged,
+            force_new: self.recovery.machines[number].order == Some(Order::Force),
+            joins_existing: false,
+            restores,
+            restores_backups: restores,
+            founder: identity(founder(number)),
+            founder_count: count,
+            has_others: count > 1,
+        }
+    }
+
+    /// The cluster of the member that runs on the other machine.
+    fn view(&self, number: usize, other: usize) -> Option<ClusterView> {
+        let (process, mut history) = (self.answering(other)?, self.data_at(other)?.history.clone());
+        history.observe(process.members());
+        let members = process.members().list();
+        let lists = |number| members.iter().any(|member| member.peer_urls == urls(number));
+        Some(ClusterView {
+            member: Some(self.id_at(other)),
+            history,
+            founder: match members.iter().find(|member| member.id.0 == founder(number)) {
+                None => FounderSlot::Absent,
+                Some(member) if member.has_started() => FounderSlot::Started,
+                Some(_) => FounderSlot::Unstarted,
+            },
+            has_served: members.iter().any(Member::has_started),
+            has_quorum: process.raft_state().leader.is_some(),
+            lists_asked_url: lists(other),
+            lists_own_url: lists(number),
+            revision: Some(process.store().revision().0),
+            peer_urls: members.iter().flat_map(|member| member.peer_urls.clone()).collect(),
+        })
+    }
+
+    fn execute(&mut self, number: usize, plan: Plan) -> Result<(), Violation> {
+        match plan {
+            Plan::Serve => return self.serve(number),
+            Plan::Force => return self.force(number),
+            Plan::Wait(blocker) => {
+                self.block(number, blocker);
+                return Ok(());
+            }
+            Plan::Refuse(blocker) => {
+                self.block(number, blocker);
+                self.machine(number).order = None;
+                self.fail(number, "plan: refuse");
+                return Ok(());
+            }
+            Plan::Rebuild(Rebuild { request, .. }) => {
+                self.request_place(number, &request);
+                return Ok(());
+            }
+            Plan::Agree => {
+                self.count_at(number, "plan: agree");
+                self.machine(number).volume.has_agreed = true;
+            }
+            Plan::Found => self.found(number)?,
+            Plan::Restore { running } => self.restore(number, running)?,
+            Plan::JoinRestored(cluster_id) => {
+                self.count_at(number, "plan: join a restored cluster");
+                self.begin_empty(number, MemberIdentity { cluster_id, member_id: MemberId(founder(number)) });
+            }
+            Plan::FinishRebuild(identity) => self.finish_rebuild(number, identity),
+            Plan::JoinAsAdded => {
+                return Err("a member without --initial-cluster-state=existing joins as added".to_owned());
+            }
+        }
+        self.may_crash(number);
+        Ok(())
+    }
+
+    fn serve(&mut self, number: usize) -> Result<(), Violation> {
+        self.count_at(number, "plan: serve");
+        let (former, data) = (self.id_at(number).0, self.serving_data(number));
+        data.conflict = None;
+        let (MemberId(id), files) = (data.identity.member_id, data.files.clone());
+        self.member(former).is_gone = true;
+        self.members.entry(id).or_insert_with(|| SimMember::new(id, files.clone())).mount(files);
+        let machine = self.machine(number);
+        (machine.member, machine.stage, machine.blocker) = (id, Stage::Serving, None);
+        machine.volume.has_agreed = false;
+        self.launch(id)
+    }
+
+    fn found(&mut self, number: usize) -> Result<(), Violation> {
+        if std::mem::replace(&mut self.machine(number).has_founded, true) {
+            self.count_at(number, "plan: found anew");
+            self.break_lineage(Lineage::Forked)?;
+        } else {
+            self.count_at(number, "plan: found");
+        }
+        let (id, founders) = (founder(number), Vec::from_iter(self.numbers().map(founder)));
+        let data = Data::new(identity(id), self.random.next(), MemberFiles::new(id, &founders, &self.plan));
+        self.machine(number).volume.data = Some(data);
+        Ok(())
+    }
+
+    fn restore(&mut self, number: usize, running: Option<ClusterId>) -> Result<(), Violation> {
+        let backup = self.recovery.restore_from.clone().ok_or("a member restores without --restore-from")?;
+        if running.is_some_and(|running| running != backup.cluster) {
+            self.fail(number, "exit: the others have restored other data");
+            return Ok(());
+        }
+        self.count_at(number, "plan: restore");
+        self.break_lineage(Lineage::Forked)?;
+        let (id, founders) = (founder(number), Vec::from_iter(self.numbers().map(founder)));
+        let files = MemberFiles::restored(id, &founders, backup.records.copy(), &self.plan);
+        let identity = MemberIdentity { cluster_id: backup.cluster, member_id: MemberId(id) };
+        self.machine(number).volume.data = Some(Data::new(identity, self.random.next(), files));
+        Ok(())
+    }
+
+    /// Takes one step: sets the data aside, or begins without any.
+    fn finish_rebuild(&mut self, number: usize, identity: MemberIdentity) {
+        let machine = self.machine(number);
+        (machine.order, machine.start.opened) = (None, None);
+        if let Some(Data { files, history, .. }) = machine.volume.data.take() {
+            machine.volume.set_aside.push(SetAside { files, history: Some(history), coverage: Coverage::Pending });
+            return self.count_at(number, "plan: set the data aside");
+        }
+        (machine.volume.rebuilding, machine.volume.has_agreed) = (Rebuilding::No, false);
+        self.count_at(number, "plan: finish the rebuild");
+        self.begin_empty(number, identity);
+    }
+
+    /// Makes an empty WAL, and inherits the history that the last poll has told.
+    fn begin_empty(&mut self, number: usize, identity: MemberIdentity) {
+        let mut data = Data::new(identity, self.random.next(), MemberFiles::new(identity.member_id.0, &[], &self.plan));
+        let machine = self.machine(number);
+        let told =
+            machine.start.earlier_peers.iter().flatten().filter_map(Peer::member).map(|cluster| &cluster.history);
+        if let Some(history) = History::agreed(told.filter(|history| history.cluster == identity.cluster_id)) {
+            data.history = History { removed: Vec::new(), ..history };
+        }
+        machine.volume.data = Some(data);
+    }
+
+    fn force(&mut self, number: usize) -> Result<(), Violation> {
+        let id = self.serving_data(number).identity.member_id;
+        let has_majority = self.numbers().filter(|other| self.can_dial(number, *other)).any(|other| {
+            self.answering(other)
+                .is_some_and(|process| process.raft_state().is_settled && process.members().get(id).is_some())
+        });
+        if has_majority && self.recovery.lineage == Lineage::Single {
+            return Err(format!("m{} is forced while it can see that its cluster has a quorum", id.0));
+        }
+        self.break_lineage(Lineage::Forked)?;
+        match self.drop_others(number, id).map_err(|error| format!("m{} can't be forced: {error:#}", id.0))? {
+            Forced::Done => {
+                self.count_at(number, "plan: force");
+                self.machine(number).order = Some(Order::Disarm);
+                self.machine(number).volume.rebuilding = Rebuilding::No;
+                self.serve(number)
+            }
+            Forced::NoMember => {
+                self.machine(number).order = None;
+                self.fail(number, "exit: the store does not know its member");
+                Ok(())
+            }
+            Forced::Crashed => {
+                self.serving_data(number).files.lose_power();
+                Ok(())
+            }
+        }
+    }
+
+    /// The steps of `force::run`.
+    fn drop_others(&mut self, number: usize, id: MemberId) -> anyhow::Result<Forced> {
+        let files = self.serving_data(number).files.clone();
+        files.disk.set_capacity(None);
+        let (mut log, mut recovered) = files.open_wal(&self.plan)?;
+        let (store, mut writer, applied) = snapshots::open(&files.directory, self.plan.mvcc_limits)?;
+        let members = recovery::members(&store)?;
+        force::add_logged_members(id, &members, &recovered, applied);
+        if members.get(id).is_none() {
+            return Ok(Forced::NoMember);
+        }
+        let others = members.list().into_iter().map(|member| member.id).filter(|other| *other != id);
+        self.serving_data(number).is_forcing = true;
+        self.serving_data(number).history.forced_out.extend(others);
+        force::keep_only(id, &members, &mut writer, applied)?;
+        if self.may_crash(number) {
+            return Ok(Forced::Crashed);
+        }
+        store.persist()?;
+        if self.may_crash(number) {
+            return Ok(Forced::Crashed);
+        }
+        force::blank_conf_changes(&mut log, &mut recovered, applied)?;
+        if self.may_crash(number) {
+            return Ok(Forced::Crashed);
+        }
+        force::drop_applied_entries(&mut log, &mut recovered, members.snapshot_mark(applied.index, applied.term))?;
+        if self.may_crash(number) {
+            return Ok(Forced::Crashed);
+        }
+        self.serving_data(number).is_forcing = false;
+        Ok(Forced::Done)
+    }
+}
+
+enum Forced {
+    Done,
+    /// It has joined, and has not applied its own addition yet.
+    NoMember,
+    Crashed,
+}
+
+fn label(blocker: &Blocker) -> &'static str {
+    match blocker {
+        Blocker::Founders { .. } => "blocker: founders",
+        Blocker::NoLeader { .. } => "blocker: no leader",
+        Blocker::OwnBackups { .. } => "blocker: own backups",
+        Blocker::TwoClusters { .. } => "blocker: two clusters",
+        Blocker::OtherHistory { .. } => "blocker: other history",
+        Blocker::ForcedOut { .. } => "blocker: forced out",
+        Blocker::DroppedQuorum { .. } => "blocker: a dropped quorum serves",
+        Blocker::Fork { .. } => "blocker: fork",
+        Blocker::NoRoom { .. } => "blocker: no room",
+        Blocker::Unreadable { .. } => "blocker: unreadable",
+        Blocker::Corrupt { .. } | Blocker::CorruptAlone { .. } => "blocker: corrupt",
+        Blocker::AlreadyBootstrapped(_) => "blocker: already bootstrapped",
+        Blocker::QuorumServes { .. } => "blocker: a quorum serves",
+        _ => "blocker: other",
+    }
+}

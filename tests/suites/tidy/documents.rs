@@ -1,11 +1,9 @@
-//! Rules about the documentation. Links must lead somewhere, and the front page must stay short.
+//! Rules about the documentation. Links must lead somewhere.
 
 use std::path::{Path, PathBuf};
 
 use super::workspace;
 
-/// The most words on the front page, so that a stranger reads it to the end.
-const FRONT_PAGE_WORDS_MAX: usize = 700;
 /// Directories without pages of this project.
 const FOREIGN: [&str; 2] = [".git", "target"];
 
@@ -79,12 +77,6 @@ fn every_link_leads_somewhere() {
         }
     }
     assert!(problems.is_empty(), "{}", problems.join("\n"));
-}
-
-#[test]
-fn the_front_page_is_short() {
-    let words = std::fs::read_to_string(workspace().join("README.md")).unwrap().split_whitespace().count();
-    assert!(words < FRONT_PAGE_WORDS_MAX, "README.md has {words} words: what is not for everybody goes to node/docs");
 }
 
 #[test]

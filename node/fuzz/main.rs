@@ -11,3 +11,10 @@ libfuzzer_sys::fuzz_target!(
     },
     |input: &[u8]| kuorum::fuzz::check(NAME, input)
 );
+
+/// Only cargo-fuzz links libFuzzer, which has the real `main`. CI builds the programs without it.
+#[cfg(not(fuzzing))]
+fn main() -> std::process::ExitCode {
+    eprintln!("this program was built without libFuzzer: run `make fuzz FUZZ={NAME}`");
+    std::process::ExitCode::FAILURE
+}

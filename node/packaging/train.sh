@@ -28,7 +28,7 @@ target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 counts=$target/pgo/counts
 profdata=$(rustc --print target-libdir)/../bin/llvm-profdata
 
-env -u RUSTFLAGS -u CFLAGS cargo build --locked --release -p kuorum-tests --bin bench
+env -u RUSTFLAGS -u CFLAGS cargo build --locked --release -p kuorum-tests --features programs --bin bench
 # Zig can't link the profiler's runtime, so this build uses the system's linker.
 # Each crate is instrumented before LTO, so the quicker kind of LTO gives the same counts.
 RUSTFLAGS="${RUSTFLAGS:-} -Cprofile-generate=$counts --cfg instrumented" \

@@ -33,7 +33,7 @@ const LINES_MAX: usize = 10_000;
 /// Stands for text that a page leaves out.
 const ANYTHING: &str = "...";
 /// The parts of a source clone that the pages mention.
-const CLONED: [&str; 2] = ["Makefile", "plugin-sdk"];
+const CLONED: [&str; 5] = ["Makefile", "node/packaging/packages.mk", "tests/long.mk", "tests/parts.mk", "plugin-sdk"];
 
 /// A command on a page, with its expected output.
 #[derive(PartialEq, Eq, Debug)]

@@ -1,7 +1,7 @@
 //! Random numbers from a seed. The generator is our own (splitmix64), so that a seed printed today still works after
 //! any upgrade of a crate.
 
-/// The variable with the seed of a run. `make test-all` sets a fresh one.
+/// The variable with the seed of a run. `make test-fresh` sets a fresh one.
 const SEED_VARIABLE: &str = "KUORUM_SEED";
 
 #[derive(Clone, Debug)]

@@ -115,5 +115,6 @@ fn conclude(check: &SelfCheck, outcome: Result<String, String>) -> ! {
 
 fn report(out: &mut dyn Write, seed: u64, violation: &str) -> io::Result<()> {
     writeln!(out, "seed {seed}: {violation}")?;
-    writeln!(out, "replay it with: cargo run --profile fast --features sim --bin sim -- --seed {seed}")
+    let program = std::env::args().next().unwrap_or_else(|| "sim".to_owned());
+    writeln!(out, "replay it with: {program} --seed {seed}")
 }

@@ -24,7 +24,7 @@ struct Bare(Shell);
 impl Bare {
     fn start(home: &Path) -> Bare {
         let mut bare = Bare(Shell::start(home, Vec::new()));
-        bare.run("mkdir bin empty && cp target/release/kuorum bin && rm -r target Makefile plugin-sdk");
+        bare.run("mkdir bin empty && cp target/release/kuorum bin && rm -r target Makefile node tests plugin-sdk");
         bare.run("export PATH=$PWD/bin:$PATH && cd empty");
         bare
     }

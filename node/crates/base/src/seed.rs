@@ -34,8 +34,7 @@ fn offset() -> u64 {
         panic!("{VARIABLE}={} is not a u64", text.display());
     };
     let thread = std::thread::current();
-    let arguments = "--workspace --no-default-features --lib -- --include-ignored";
-    eprintln!("replay with: {VARIABLE}={seed} cargo test {arguments} {}", thread.name().unwrap_or_default());
+    eprintln!("replay with: make long-test {VARIABLE}={seed} TESTS={}", thread.name().unwrap_or_default());
     // Fibonacci hashing puts the ranges of consecutive numbers far apart. The shift leaves room to add a fixed seed.
     seed.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16
 }

@@ -1,0 +1,187 @@
+# The runs that take too long for CI, or need other programs. The Makefile includes this file.
+
+# $(call show_test,PROFILE) FILTER runs black-box tests with their output in view.
+show_test = $(call cargo.$1,test) --test suites -- --include-ignored --nocapture
+
+##@ Long runs, outside of test-all
+
+# The same plugins in all four languages, and a backup of 200 MiB through Go. `make test-all` leaves out Python. Needs
+# componentize-py in the PATH.
+languages-test: suite-binary ## the same plugins in Rust, JavaScript, Go and Python
+	KUORUM_BIN=$(KUORUM_BIN) KUORUM_LANGUAGES=rust,js,go,python KUORUM_TARGET_MIB=200 $(call show_test,$(SUITE_PROFILE)) plugin::languages::
+
+# The lost seconds have a bound here, so this needs an idle machine. A round is some 20 seconds.
+TAIL_ROUNDS ?= 20
+
+tail-test: suite-binary oracle ## lose a cluster 20 times under load, and restore its backup tail from S3
+	KUORUM_BIN=$(KUORUM_BIN) KUORUM_ORACLE_DIR=$(ORACLE) KUORUM_TAIL_ROUNDS=$(TAIL_ROUNDS) \
+		$(call show_test,$(SUITE_PROFILE)) plugin::tail::a_lost_cluster
+
+# More simulation seeds than the unit tests run. Stops at the first seed that violates an invariant and says
+# how to replay it. With SEEDS=1000000..1010000, volumes are lost, unmounted, rolled back and damaged, and the members recover.
+# From 2000000 to 3000000 they have the shipped limits.
+SEEDS ?= 0..10000
+
+sim: ## simulate 10,000 clusters: SEEDS=0..500
+	$(BUILD_FAST)
+	$(TARGET)/fast/sim --seeds $(SEEDS)
+
+# The parsers under libFuzzer, one after the other. `make test` runs the same targets on a few thousand mutations. Needs a C++
+# compiler and `cargo install cargo-fuzz`. An input that breaks a rule is kept in node/fuzz/artifacts.
+FUZZ ?= $(basename $(notdir $(wildcard node/fuzz/targets/*.rs)))
+FUZZ_SECONDS ?= 600
+
+# No sanitizer: the parsers have no unsafe code, and it would take a nightly compiler.
+fuzz: ## the parsers under libFuzzer: FUZZ=wal FUZZ_SECONDS=60
+	@$(CARGO) fuzz --version >/dev/null 2>&1 || { echo "cargo-fuzz is missing: run cargo install cargo-fuzz" >&2; exit 1; }
+	for target in $(FUZZ); do \
+		$(CARGO) fuzz run --fuzz-dir node/fuzz --dev --sanitizer none --target-dir $(TARGET) \
+			--features programs,libfuzzer-sys/link_libfuzzer $$target -- -max_total_time=$(FUZZ_SECONDS) -timeout=20 || exit 1; \
+	done
+
+# Provokes each problem of `kuorum status`, and follows its remedy; then random faults. Ten minutes. Needs root, for small disks.
+# `make test-all` runs the quick drills. Only some: make drills DRILLS=lag,quota
+DRILLS ?= all
+
+drills: suite-binary oracle ## provoke each problem of `kuorum status`: DRILLS=lag,quota
+	KUORUM_BIN=$(KUORUM_BIN) KUORUM_ORACLE_DIR=$(ORACLE) KUORUM_DRILLS=$(DRILLS) KUORUM_STATUS_ROUNDS=20 $(FRESH_SEED) \
+		$(call show_test,$(SUITE_PROFILE)) cluster::drills::
+
+# tests/README.md explains the variables.
+blackbox-full: oracle ## the tests of the binary, with many more kills and faults
+	$(FRESH_SEED) $(MAKE) blackbox KUORUM_KILL_ROUNDS=200 KUORUM_FAULT_ROUNDS=100 KUORUM_PLUGIN_RELOADS=1000 KUORUM_DAMAGE_ROUNDS=200 \
+		KUORUM_BACKUP_MOMENTS=100 KUORUM_BACKUP_KILLS=30 KUORUM_INTERRUPTIONS=25 KUORUM_USER_REQUESTS=100000 \
+		KUORUM_DISK_ROUNDS=200 KUORUM_RANDOM_REQUESTS=100000 TEST_TIMEOUT_MINUTES=240
+
+# Three members under one attack after the other, beside clients that must not notice: thirty minutes.
+# Shorter: make soak SOAK='--minutes 5'
+SOAK ?=
+
+soak: build ## three members beside hostile clients: SOAK='--minutes 5'
+	$(CARGO) build --release -p kuorum-tests --features programs --bin soak
+	KUORUM_BIN=$(TARGET)/$(PROFILE_DIR)/kuorum $(TARGET)/release/soak $(SOAK)
+
+# Three members go from the previous release to this build and back under load: about three minutes. They finalize only if that
+# release has a lower feature level. The first run builds the release from git, unless PREVIOUS_BIN names its binary.
+PREVIOUS ?= 8bb2da90
+PREVIOUS_BIN ?= $(TARGET)/releases/$(PREVIOUS)/kuorum
+
+upgrade-test: suite-binary $(PREVIOUS_BIN) ## a rolling upgrade from a release, and back: PREVIOUS=COMMIT
+	$(call cargo.$(SUITE_PROFILE),build) --features programs --bin upgrade --test tidy
+	KUORUM_BIN=$(KUORUM_BIN) $(FRESH_SEED) $(TARGET)/$(SUITE_PROFILE:dev=debug)/upgrade $(PREVIOUS_BIN)
+
+# Compares the public interfaces with the previous release's. Only some: make compat COMPAT='flags json'
+compat: suite-binary $(PREVIOUS_BIN) ## compare the public interfaces with a release: COMPAT='flags json'
+	KUORUM_BIN=$(KUORUM_BIN) PREVIOUS=$(PREVIOUS) PREVIOUS_BIN=$(PREVIOUS_BIN) tests/suites/clients/compat.py $(COMPAT)
+
+# The image under kubeadm, and the Helm chart on a real kube-apiserver and controllers: ten minutes. Says what it needs.
+# DEPLOYMENTS chooses among kubeadm, helm and template.
+deployment-test: suite-binary oracle $(PREVIOUS_BIN) ## the image under kubeadm, and the Helm chart
+	KUORUM_BIN=$(KUORUM_BIN) PREVIOUS=$(PREVIOUS) PREVIOUS_BIN=$(PREVIOUS_BIN) PATH=$(ORACLE):$$PATH:$(TARGET)/tools \
+		tests/suites/clients/deployments.py $(DEPLOYMENTS)
+
+$(TARGET)/releases/%/kuorum:
+	mkdir -p $(@D)/source
+	git archive --output $(@D)/source.tar $*
+	tar -xf $(@D)/source.tar -C $(@D)/source
+	cd $(@D)/source && $(CARGO) build --locked --profile $$(grep -q '^.profile.trial' Cargo.toml && echo trial || echo dev) \
+		--package kuorum --bin kuorum --no-default-features --target-dir target
+	mv $(@D)/source/target/*/kuorum $@
+	rm -r $(@D)/source $(@D)/source.tar
+
+# Three etcd members with TLS and users become Kuorum under load. Fails if writes pause for over a second. Needs disk space of
+# fifteen times the store's size. `make test-all` runs the same test on 1 MB without that limit.
+TAKEOVER_MB ?= 2000
+
+takeover-test: oracle build ## take over three etcd members under load: TAKEOVER_MB=50
+	KUORUM_BIN=$(TARGET)/$(PROFILE_DIR)/kuorum KUORUM_ORACLE_DIR=$(ORACLE) KUORUM_TAKEOVER_MB=$(TAKEOVER_MB) KUORUM_TAKEOVER_PAUSE_MS=1000 \
+		$(call show_test,dev) follow::three_members
+
+# A member backs up 1 GB to a WebDAV server, and a restore gets it back. Needs rclone, and disk space of ten times the size.
+# `make test-all` runs the same test on 6 MB.
+WEBDAV_MB ?= 1000
+
+webdav-test: build ## back up to WebDAV, and restore: WEBDAV_MB=100
+	KUORUM_BIN=$(TARGET)/$(PROFILE_DIR)/kuorum KUORUM_WEBDAV_MB=$(WEBDAV_MB) $(call show_test,dev) from_a_webdav_server
+
+# The same with Azurite, and equal hashes. `make test-all` runs it on 4 MB.
+AZURE_MB ?= 200
+
+azure-test: build ## back up to Azurite, and restore: AZURE_MB=100
+	KUORUM_BIN=$(TARGET)/$(PROFILE_DIR)/kuorum KUORUM_AZURE_MB=$(AZURE_MB) $(call show_test,dev) from_azurite
+
+##@ Benchmarks
+
+# Compares Kuorum with a real etcd under the same load: hours for all rows. The table goes to $(TARGET)/bench.
+# One row: make bench BENCH='--row "put, 100"'
+BENCH ?=
+
+bench: oracle build bench-client ## measure Kuorum and etcd: BENCH='--row "put, 100"'
+	KUORUM_BIN=$(TARGET)/$(PROFILE_DIR)/kuorum KUORUM_ORACLE_DIR=$(ORACLE) $(TARGET)/release/bench $(BENCH)
+
+bench-quick: ## the same with shorter turns
+	$(MAKE) bench BENCH='--quick $(BENCH)'
+
+# A flame graph of Kuorum under the rows whose name contains ROW, in $(TARGET)/bench. Needs perf (Debian: linux-perf).
+# Built apart, with the frame pointers that perf walks.
+ROW ?= put, 100 clients
+
+profile: bench-client ## a flame graph of a row: ROW='put, 100'
+	CARGO_TARGET_DIR=$(TARGET)/profile RUSTFLAGS="-C force-frame-pointers=yes" $(CARGO) build --profile $(CARGO_PROFILE) --bin kuorum
+	KUORUM_BIN=$(TARGET)/profile/$(PROFILE_DIR)/kuorum $(TARGET)/release/bench --profile --row "$(ROW)"
+
+bench-client: ## build the load generator
+	$(CARGO) build --release -p kuorum-tests --features programs --bin bench
+
+# The inner loops of the node by themselves: about two minutes on an idle machine. `make lint`
+# compiles them. Only some: make microbench MICROBENCH='--bench mvcc -- range'
+MICROBENCH ?=
+
+microbench: ## the inner loops
+	$(CARGO) bench -p kuorum --features bench $(MICROBENCH)
+
+##@ Other programs
+
+# Patroni and PostgreSQL on three members, of which some are killed: two minutes. Says what it needs.
+patroni: suite-binary ## Patroni and PostgreSQL on Kuorum
+	KUORUM_BIN=$(KUORUM_BIN) tests/suites/clients/patroni.py
+
+# Kubernetes on three members whose certificates change and whose leader is killed: two minutes. The first time it builds
+# Kubernetes, which takes half an hour, and sees how etcd does.
+KUBERNETES := $(TARGET)/kubernetes
+KUBERNETES_MODULE := tests/suites/clients/kubernetes
+KUBERNETES_VERSION = $(shell cd $(KUBERNETES_MODULE) && $(GO) list -m -f '{{.Version}}' k8s.io/kubernetes)
+# Without these linker settings the binaries report version 0.
+KUBERNETES_FACTS = gitVersion=$(KUBERNETES_VERSION) gitMajor=$(word 1,$(subst ., ,$(KUBERNETES_VERSION:v%=%))) \
+	gitMinor=$(word 2,$(subst ., ,$(KUBERNETES_VERSION)))
+
+kubernetes: suite-binary $(KUBERNETES)/etcd.json ## Kubernetes on Kuorum
+	KUORUM_BIN=$(KUORUM_BIN) tests/suites/clients/kubernetes.py $(KUBERNETES)
+
+# The manual's rules for Kubernetes objects, under a kube-apiserver: a minute. Says what it needs.
+kubernetes-rules: suite-binary ## the manual's CEL rules under a kube-apiserver
+	KUORUM_BIN=$(KUORUM_BIN) tests/suites/clients/kubernetes_rules.py
+
+# A deleted namespace returns from the backups, and must outlast five minutes of controllers: seven minutes. Says what it needs.
+kubernetes-undo: suite-binary ## restore a deleted namespace under a kube-apiserver and its controllers
+	KUORUM_BIN=$(KUORUM_BIN) tests/suites/clients/kubernetes_undo.py
+
+# Kubernetes starts on three etcd members, which Kuorum follows and takes over.
+kubernetes-takeover: build $(KUBERNETES)/kubeadm $(ORACLE)/etcd ## take over the etcd of a running Kubernetes
+	KUORUM_BIN=$(TARGET)/$(PROFILE_DIR)/kuorum tests/suites/clients/kubernetes.py $(KUBERNETES) --take-over $(ORACLE)/etcd
+
+$(KUBERNETES)/etcd.json: $(KUBERNETES)/kubeadm $(ORACLE)/etcd
+	tests/suites/clients/kubernetes.py $(KUBERNETES) --etcd $(ORACLE)/etcd
+
+$(KUBERNETES)/kubeadm: $(KUBERNETES_MODULE)/go.mod $(KUBERNETES_MODULE)/go.sum | go-present
+	mkdir -p $(KUBERNETES)
+	cd $(KUBERNETES_MODULE) && CGO_ENABLED=0 $(GO) build -trimpath -buildvcs=false -o $(KUBERNETES)/ \
+		-ldflags "-s -w $(KUBERNETES_FACTS:%=-X k8s.io/component-base/version.%)" tool
+
+# The client libraries' own test suites: four minutes. Says what it needs.
+client-libraries: suite-binary oracle ## the test suites of client libraries
+	KUORUM_BIN=$(KUORUM_BIN) PATH=$(ORACLE):$$PATH tests/suites/clients/libraries.py $(TARGET)/clients
+
+.PHONY: languages-test tail-test sim fuzz drills blackbox-full soak upgrade-test compat deployment-test takeover-test webdav-test
+.PHONY: azure-test bench bench-quick profile bench-client microbench patroni kubernetes kubernetes-rules kubernetes-undo
+.PHONY: kubernetes-takeover client-libraries

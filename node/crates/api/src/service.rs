@@ -15,8 +15,8 @@
 //!   responses.
 //! - [`activity`] samples the calls, for [`monitor`].
 //! - [`stream_slots`] limits the number of expensive streams.
-//! - [`peer_rpc`], [`member_space`] and [`plugin_health`] are the peer RPCs. [`peer_calls`] lends them to
-//!   [`kuorum_lifecycle`].
+//! - [`peer_rpc`] carries the RPCs between members, and each service registers its handlers there. [`member_space`] and
+//!   [`plugin_health`] ask all members. [`peer_calls`] lends the RPCs to [`kuorum_lifecycle`].
 //!
 //! Apart from open streams and that sample, handlers keep no state between requests.
 
@@ -83,6 +83,7 @@ use kuorum_state::refusal::Refusal;
 use kuorum_state::watch::WatchHub;
 use kuorum_store::mvcc::{CurrentStore, KvHash, ReadError, StoreSizes};
 
+use self::peer_rpc::PeerHandlers;
 use self::stream_slots::StreamSlots;
 
 pub use self::cluster::MembershipRules;
@@ -184,6 +185,25 @@ pub fn upload_slots() -> StreamSlots {
     StreamSlots::new(UPLOADS_MAX)
 }
 
+/// Serves the peer RPCs until the node stops. Runs on one I/O worker.
+pub(crate) async fn serve_peers(node: Arc<Node>) {
+    // The handlers for repair call other members in turn.
+    node.own.lifecycle.attach(Arc::<Node>::downgrade(&node));
+    node.peers.rpcs.clone().serve(node, peer_handlers()).await;
+}
+
+fn peer_handlers() -> PeerHandlers {
+    let mut handlers = PeerHandlers::default();
+    cluster::register_peer_handlers(&mut handlers);
+    lease::register_peer_handlers(&mut handlers);
+    member_space::register_peer_handlers(&mut handlers);
+    monitor::register_peer_handlers(&mut handlers);
+    peer_calls::register_peer_handlers(&mut handlers);
+    plugin_health::register_peer_handlers(&mut handlers);
+    upgrade::register_peer_handlers(&mut handlers);
+    handlers
+}
+
 impl Node {
     pub fn job_context(&self) -> JobContext {
         JobContext {
@@ -267,4 +287,14 @@ pub(crate) fn refusal_of(error: ReadError) -> Refusal {
 
 fn unexpected(request: &str, reply: &Reply) -> Refusal {
     Refusal::Internal(format!("{request} got an unexpected reply: {reply:?}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_peer_rpc_has_one_handler() {
+        assert_eq!(peer_handlers().missing(), []);
+    }
 }

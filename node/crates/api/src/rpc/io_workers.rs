@@ -248,7 +248,7 @@ impl IoWorker {
             tokio::spawn(watch_leader(Arc::clone(&self.api), leaderless));
             tokio::spawn(fold_samples());
             let node = Arc::clone(&self.api.node);
-            tokio::spawn(node.peers.rpcs.clone().serve(Arc::clone(&node)));
+            tokio::spawn(service::serve_peers(Arc::clone(&node)));
             tokio::spawn(service::activity::keep_time(Arc::clone(&node)));
             tokio::spawn(service::monitor::run(Arc::clone(&node), becomes_true(self.opened)));
             tokio::spawn(service::backup::share_tail(Arc::clone(&node)));

@@ -21,7 +21,7 @@ use kuorum_state::cluster::{self, MemberChange, MemberId};
 use kuorum_state::refusal::Refusal;
 
 use super::caller::Caller;
-use super::peer_rpc::{self, PeerMethod};
+use super::peer_rpc::{self, PeerHandlers, PeerMethod};
 use super::{Node, Result, errors, unexpected};
 
 /// Attempts of a membership change while another is pending, and the pause between them. A new leader treats all its
@@ -35,6 +35,10 @@ pub struct MembershipRules {
     pub strict: bool,
     /// The maximum number of learners (etcd: --max-learners).
     pub learners_max: usize,
+}
+
+pub(super) fn register_peer_handlers(handlers: &mut PeerHandlers) {
+    handlers.register(PeerMethod::Promote, |node, request| Box::pin(promote_on_leader(node, request)));
 }
 
 pub(crate) async fn member_list(

@@ -20,9 +20,14 @@ use prost::Message as _;
 
 use super::caller::Caller;
 use super::encoded::{EncodedResponse, MESSAGE_BYTES_MAX};
-use super::peer_rpc::{self, PeerMethod};
+use super::peer_rpc::{self, PeerHandlers, PeerMethod};
 use super::reads::run_with_budget;
 use super::{Node, Result, authorization, unexpected, writes};
+
+pub(super) fn register_peer_handlers(handlers: &mut PeerHandlers) {
+    handlers.register(PeerMethod::Renew, |node, request| Box::pin(keep_alive_on_leader(node, request)));
+    handlers.register(PeerMethod::TimeToLive, |node, request| Box::pin(time_to_live_on_leader(node, request)));
+}
 
 pub(crate) async fn grant(
     node: Arc<Node>,
@@ -82,7 +87,7 @@ pub(crate) async fn keep_alive(node: &Node, caller: &Caller, mut ids: Vec<i64>) 
 }
 
 /// The leader's part of renewals.
-pub(super) async fn keep_alive_on_leader(node: &Node, request: &RenewRequest) -> Result<RenewResponse> {
+async fn keep_alive_on_leader(node: &Node, request: &RenewRequest) -> Result<RenewResponse> {
     let ids: Vec<LeaseId> = request.ids.iter().map(|id| LeaseId(*id)).collect();
     loop {
         let started_ms = now_ms(node.started);
@@ -166,10 +171,7 @@ pub(crate) async fn time_to_live(
 }
 
 /// The leader's part of the response, without header and keys.
-pub(super) async fn time_to_live_on_leader(
-    node: &Node,
-    request: &LeaseTimeToLiveRequest,
-) -> Result<LeaseTimeToLiveResponse> {
+async fn time_to_live_on_leader(node: &Node, request: &LeaseTimeToLiveRequest) -> Result<LeaseTimeToLiveResponse> {
     let term = confirm_leadership(node).await?;
     let lease = node.leases.time_to_live(LeaseId(request.id), now_ms(node.started), term);
     let Some(lease) = lease else { return Ok(unknown(request.id)) };

@@ -12,13 +12,18 @@ use kuorum_state::refusal::Refusal;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::peer_rpc::{PeerMethod, call_member};
+use super::peer_rpc::{PeerHandlers, PeerMethod, call_member};
 use super::{Node, Result};
 
 /// A member that does not report its space usage within this time counts as unhealthy.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Defragmenting 8 GiB, the largest advised store, takes some minutes on a slow disk.
 const DEFRAGMENT_TIMEOUT: Duration = Duration::from_secs(600);
+
+pub(super) fn register_peer_handlers(handlers: &mut PeerHandlers) {
+    handlers.register(PeerMethod::Space, |node, request| Box::pin(space_local(node, request)));
+    handlers.register(PeerMethod::Defragment, |node, request| Box::pin(defragment_local(node, request)));
+}
 
 impl MemberRpcs for Node {
     async fn spaces(self: &Arc<Self>, members: Vec<MemberId>) -> Vec<(MemberId, SpaceResponse)> {
@@ -49,7 +54,7 @@ pub(super) async fn spaces(node: &Arc<Node>, members: Vec<MemberId>) -> Vec<(Mem
     calls.join_all().await.into_iter().flatten().collect()
 }
 
-pub(super) async fn space_local(node: &Node, _: &SpaceRequest) -> Result<SpaceResponse> {
+async fn space_local(node: &Node, _: &SpaceRequest) -> Result<SpaceResponse> {
     let sizes = node.sizes();
     Ok(SpaceResponse {
         db_bytes: sizes.allocated_bytes,
@@ -63,7 +68,7 @@ pub(super) async fn space_local(node: &Node, _: &SpaceRequest) -> Result<SpaceRe
     })
 }
 
-pub(super) async fn defragment_local(node: &Node, _: &DefragmentRequest) -> Result<DefragmentResponse> {
+async fn defragment_local(node: &Node, _: &DefragmentRequest) -> Result<DefragmentResponse> {
     node.own.disk.defragment().await?;
     Ok(DefragmentResponse::default())
 }

@@ -48,7 +48,7 @@ pub use self::sentences::sentence_of;
 pub use self::states::state_of;
 use super::activity::top::{self, Viewer};
 use super::caller::Caller;
-use super::peer_rpc::{PeerMethod, call_member};
+use super::peer_rpc::{PeerHandlers, PeerMethod, call_member};
 use super::thread_pool::JobOwner;
 use super::{Node, Result, authorization, backup, keys, upgrade};
 
@@ -65,6 +65,10 @@ pub(super) struct MemberAnswer {
     pub(super) is_reachable: bool,
     pub(super) build: Option<MemberBuild>,
     pub(super) report: Option<ReportResponse>,
+}
+
+pub(super) fn register_peer_handlers(handlers: &mut PeerHandlers) {
+    handlers.register(PeerMethod::Report, |node, request| Box::pin(report_local(node, request)));
 }
 
 /// Keeps the health, its metrics and the events up to date. Runs on one I/O worker. `opened` resolves when clients are
@@ -339,7 +343,7 @@ async fn report_of(node: &Node, member: MemberId, request: &ReportRequest) -> Op
     timeout(ANSWER_TIMEOUT, call_member(node, member, PeerMethod::Report, request, report_local)).await.ok()?.ok()
 }
 
-pub(super) async fn report_local(node: &Node, request: &ReportRequest) -> Result<ReportResponse> {
+async fn report_local(node: &Node, request: &ReportRequest) -> Result<ReportResponse> {
     let mut response = ReportResponse::default();
     // The name as the sample has it.
     let user = request.user.as_deref().map(|user| caller_name(Some(user), None, ([0; 4], 0).into()).user);

@@ -1,15 +1,23 @@
-//! The peer RPCs and reports with which this member heals itself and leaves.
+//! The peer RPCs and reports with which this member heals itself and leaves, and its answers to those of others.
+
+use std::future::ready;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use kuorum_lifecycle::running::{MemberAnswer, PeerCalls, RepairRequest};
+use kuorum_lifecycle::running::{MemberAnswer, PeerCalls, RepairRequest, departure, entries, fetch};
 use kuorum_proto::etcdserverpb::MemberPromoteRequest;
 use kuorum_proto::kuorum::v1::{ClusterStatusRequest, ReportRequest};
 use kuorum_state::cluster::{Level, MemberId};
 use kuorum_state::refusal::Refusal;
 
-use super::peer_rpc::{PeerMethod, call_leader};
-use super::{Node, Result, cluster, monitor, upgrade};
+use super::peer_rpc::{PeerHandlers, PeerMethod, call_leader};
+use super::{Node, PeerLinks, Result, cluster, monitor, upgrade};
+
+pub(super) fn register_peer_handlers(handlers: &mut PeerHandlers) {
+    handlers.register(PeerMethod::Value, |node, request| Box::pin(fetch::serve(&node.own.lifecycle, request)));
+    handlers.register(PeerMethod::Entry, |node, request| Box::pin(ready(entries::serve(&node.own.lifecycle, request))));
+    handlers.register(PeerMethod::Turn, |node, request| Box::pin(departure::serve(&node.own.lifecycle, request)));
+}
 
 impl PeerCalls for Node {
     fn reports(&self) -> BoxFuture<'_, Vec<MemberAnswer>> {
@@ -34,12 +42,12 @@ impl PeerCalls for Node {
     }
 
     fn call(&self, member: MemberId, request: RepairRequest) -> BoxFuture<'_, Result<Bytes>> {
-        let (rpcs, peers) = (&self.peers.rpcs, &self.peers.transport);
+        let PeerLinks { rpcs, transport } = &self.peers;
         Box::pin(async move {
             match request {
-                RepairRequest::Value(request) => rpcs.call(peers, member, PeerMethod::Value, &request).await,
-                RepairRequest::Entry(request) => rpcs.call(peers, member, PeerMethod::Entry, &request).await,
-                RepairRequest::Turn(request) => rpcs.call(peers, member, PeerMethod::Turn, &request).await,
+                RepairRequest::Value(request) => rpcs.call(transport, member, PeerMethod::Value, &request).await,
+                RepairRequest::Entry(request) => rpcs.call(transport, member, PeerMethod::Entry, &request).await,
+                RepairRequest::Turn(request) => rpcs.call(transport, member, PeerMethod::Turn, &request).await,
             }
         })
     }

@@ -1,6 +1,8 @@
 //! Request-response RPCs between members. Followers forward to the leader what only it can do: lease renewals,
-//! remaining TTLs and learner promotion. The leader asks members for their space usage, or to defragment (see
-//! [`super::member_space`]).
+//! remaining TTLs and learner promotion. Members also ask each other for their state, and for data to repair their own.
+//!
+//! This module owns the wire format and knows no service. Each service registers its handlers in [`PeerHandlers`].
+//! Requests that arrive before [`PeerRpcs::serve`] has the handlers wait in a queue.
 //!
 //! Requests and responses are frames of the peer transport (see [`kuorum_raft::transport`]):
 //!
@@ -15,8 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
-use kuorum_lifecycle::running::{departure, entries, fetch};
-use kuorum_proto::kuorum::v1::{EntryRequest, EntryResponse, TurnRequest, TurnResponse, ValueRequest, ValueResponse};
+use futures::future::BoxFuture;
 use kuorum_raft::consensus::peer_handler;
 use kuorum_raft::transport::{FrameKind, PeerStream, Peers};
 use kuorum_state::cluster::MemberId;
@@ -25,7 +26,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 
-use super::{Node, Result, cluster, lease, member_space, monitor, plugin_health, upgrade};
+use super::{Node, Result};
 
 /// Outgoing requests that may await a response.
 const PENDING_MAX: usize = 16_384;
@@ -37,7 +38,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 const LEADER_POLL: Duration = Duration::from_millis(500);
 const HEAD_BYTES: usize = 8 + 1;
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// The position of a method is its code on the wire.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) enum PeerMethod {
     Renew,
     TimeToLive,
@@ -70,7 +72,38 @@ const METHODS: [PeerMethod; 11] = [
     PeerMethod::Turn,
 ];
 
-pub(super) struct PeerRequest {
+/// Serves one method. It is a function pointer, so it captures nothing that could keep the node alive.
+type Handler<Q, A> = for<'a> fn(&'a Node, &'a Q) -> BoxFuture<'a, Result<A>>;
+/// A [`Handler`] that takes and returns protobuf.
+type WireHandler = Box<dyn for<'a> Fn(&'a Node, Bytes) -> BoxFuture<'a, Result<Vec<u8>>> + Send + Sync>;
+
+/// The handler of each method.
+#[derive(Default)]
+pub(super) struct PeerHandlers(HashMap<PeerMethod, WireHandler>);
+
+impl PeerHandlers {
+    pub(super) fn register<Q, A>(&mut self, method: PeerMethod, handler: Handler<Q, A>)
+    where
+        Q: Message + Default + 'static,
+        A: Message + 'static,
+    {
+        let on_wire: WireHandler = Box::new(move |node, request| {
+            Box::pin(async move {
+                let request = Q::decode(request).map_err(|error| Refusal::Internal(error.to_string()))?;
+                handler(node, &request).await.map(|response| response.encode_to_vec())
+            })
+        });
+        let earlier = self.0.insert(method, on_wire);
+        assert!(earlier.is_none(), "the peer RPC {method:?} has two handlers");
+    }
+
+    /// The methods without a handler.
+    pub(super) fn missing(&self) -> Vec<PeerMethod> {
+        METHODS.into_iter().filter(|method| !self.0.contains_key(method)).collect()
+    }
+}
+
+struct PeerRequest {
     from: MemberId,
     number: u64,
     method: PeerMethod,
@@ -105,11 +138,14 @@ impl PeerRpcs {
     }
 
     /// Serves incoming requests until the node stops. Runs on one I/O worker.
-    pub(crate) async fn serve(self, node: Arc<Node>) {
+    pub(super) async fn serve(self, node: Arc<Node>, handlers: PeerHandlers) {
+        // Peers send every method that this build advertises.
+        let missing = handlers.missing();
+        assert!(missing.is_empty(), "the peer RPCs {missing:?} have no handler");
         let Some(mut incoming_rx) = self.0.incoming_rx.lock().take() else { return };
-        node.own.lifecycle.attach(Arc::<Node>::downgrade(&node));
+        let handlers = Arc::new(handlers);
         while let Some(incoming) = incoming_rx.recv().await {
-            tokio::spawn(serve_request(Arc::clone(&node), incoming));
+            tokio::spawn(serve_request(Arc::clone(&node), Arc::clone(&handlers), incoming));
         }
     }
 
@@ -162,7 +198,8 @@ impl peer_handler::PeerRpcHandler for PeerRpcs {
         if payload.len() < HEAD_BYTES {
             return Err("a truncated peer RPC".to_owned());
         }
-        let (number, code) = (payload.get_u64_le(), payload.get_u8());
+        let number = payload.get_u64_le();
+        let code = payload.get_u8();
         let rest = Bytes::copy_from_slice(payload);
         if kind == FrameKind::RpcResponse {
             let response = if code == 0 { Ok(rest) } else { Err(refusal_of(code)) };
@@ -185,22 +222,10 @@ impl peer_handler::PeerRpcHandler for PeerRpcs {
     }
 }
 
-async fn serve_request(node: Arc<Node>, incoming: PeerRequest) {
+async fn serve_request(node: Arc<Node>, handlers: Arc<PeerHandlers>, incoming: PeerRequest) {
     let PeerRequest { from, number, method, request } = incoming;
-    let response = match method {
-        PeerMethod::Renew => call_local(&node, request, lease::keep_alive_on_leader).await,
-        PeerMethod::TimeToLive => call_local(&node, request, lease::time_to_live_on_leader).await,
-        PeerMethod::Promote => call_local(&node, request, cluster::promote_on_leader).await,
-        PeerMethod::Space => call_local(&node, request, member_space::space_local).await,
-        PeerMethod::Defragment => call_local(&node, request, member_space::defragment_local).await,
-        PeerMethod::Build => call_local(&node, request, upgrade::build_local).await,
-        PeerMethod::BackupHealth => call_local(&node, request, plugin_health::health_local).await,
-        PeerMethod::Report => call_local(&node, request, monitor::report_local).await,
-        PeerMethod::Value => call_local(&node, request, value_local).await,
-        PeerMethod::Entry => call_local(&node, request, entry_local).await,
-        PeerMethod::Turn => call_local(&node, request, turn_local).await,
-    };
-    let (code, bytes) = match response {
+    let handler = handlers.0.get(&method).expect("`serve` has checked that each method has a handler");
+    let (code, bytes) = match handler(&node, request).await {
         Ok(bytes) => (0, bytes),
         Err(refusal) => (code_of(&refusal), Vec::new()),
     };
@@ -213,33 +238,12 @@ async fn serve_request(node: Arc<Node>, incoming: PeerRequest) {
     tokio::time::timeout(node.request_timeout, deliver).await.ok();
 }
 
-async fn value_local(node: &Node, request: &ValueRequest) -> Result<ValueResponse> {
-    fetch::serve(&node.own.lifecycle, request).await
-}
-
-async fn entry_local(node: &Node, request: &EntryRequest) -> Result<EntryResponse> {
-    entries::serve(&node.own.lifecycle, request)
-}
-
-async fn turn_local(node: &Node, request: &TurnRequest) -> Result<TurnResponse> {
-    departure::serve(&node.own.lifecycle, request).await
-}
-
 /// Sends a response as soon as there is a connection. A member that has just started can send before it is reachable.
 /// If the response is lost with the connection, the requester notices and retries.
 async fn deliver(peers: &Peers, to: MemberId, write: impl Fn(&mut Vec<u8>)) {
     while !peers.send(to, PeerStream::Requests, true, FrameKind::RpcResponse, &write) {
         tokio::time::sleep(RETRY_PAUSE).await;
     }
-}
-
-async fn call_local<Q: Message + Default, A: Message>(
-    node: &Node,
-    request: Bytes,
-    local: impl AsyncFn(&Node, &Q) -> Result<A>,
-) -> Result<Vec<u8>> {
-    let request = Q::decode(request).map_err(|error| Refusal::Internal(error.to_string()))?;
-    local(node, &request).await.map(|response| response.encode_to_vec())
 }
 
 /// The refusals that the requester can act on, with their wire codes. Any other is sent as a timeout.

@@ -10,11 +10,15 @@ use kuorum_proto::kuorum::v1::{BackupHealthRequest, BackupHealthResponse, Plugin
 use kuorum_state::cluster::Feature;
 use tokio::time::timeout;
 
-use super::peer_rpc::{PeerMethod, call_member};
+use super::peer_rpc::{PeerHandlers, PeerMethod, call_member};
 use super::{Node, Result};
 
 /// A member that does not answer within this time is left out.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(super) fn register_peer_handlers(handlers: &mut PeerHandlers) {
+    handlers.register(PeerMethod::BackupHealth, |node, request| Box::pin(health_local(node, request)));
+}
 
 pub(super) async fn add_failures(node: &Arc<Node>, mut standings: Vec<PluginStanding>) -> Vec<PluginStanding> {
     let table = node.loaded_plugins.table();
@@ -99,7 +103,7 @@ fn failures(answers: &[BackupHealthResponse], plugin: &str) -> Vec<PluginBackupF
     failures
 }
 
-pub(super) async fn health_local(node: &Node, _: &BackupHealthRequest) -> Result<BackupHealthResponse> {
+async fn health_local(node: &Node, _: &BackupHealthRequest) -> Result<BackupHealthResponse> {
     let mut standings = node.loaded_plugins.statuses(&node.plugins.list());
     standings.retain(|standing| {
         !standing.call_failures.is_empty() || !standing.warnings.is_empty() || !standing.notices.is_empty()

@@ -19,7 +19,7 @@ use kuorum_state::refusal::Refusal;
 use tokio::time::{sleep, timeout};
 
 use super::caller::Caller;
-use super::peer_rpc::{PeerMethod, call_member};
+use super::peer_rpc::{PeerHandlers, PeerMethod, call_member};
 use super::{Node, Result, authorization};
 
 /// How often, and how many times, a member is checked for a connection, or for having applied the level. One that has
@@ -36,6 +36,10 @@ pub struct LocalBuild {
     pub fence: Fence,
     /// The level at which this member meant to found its cluster. 0 if it is no founder.
     pub founder_level: Level,
+}
+
+pub(super) fn register_peer_handlers(handlers: &mut PeerHandlers) {
+    handlers.register(PeerMethod::Build, |node, request| Box::pin(build_local(node, request)));
 }
 
 pub(crate) async fn status(node: Arc<Node>, _: Arc<Caller>, _: UpgradeStatusRequest) -> Result<UpgradeStatusResponse> {
@@ -150,7 +154,7 @@ pub(super) async fn ask(node: &Node, member: MemberId, mark: Level) -> Result<Op
     Err(Refusal::Timeout)
 }
 
-pub(super) async fn build_local(node: &Node, request: &MemberBuildRequest) -> Result<MemberBuild> {
+async fn build_local(node: &Node, request: &MemberBuildRequest) -> Result<MemberBuild> {
     let LocalBuild { version, commit, fence, founder_level } = &node.own.build;
     let (mark, mut failure) = (Level(request.mark_level), None);
     if mark > fence.marked() {

@@ -119,6 +119,14 @@ impl Authorization {
     }
 }
 
+impl JobOwner {
+    /// The caller's user if it is authenticated, else [`Self::of_connection`]. An invalid token counts as none.
+    pub(crate) fn of(node: &Node, caller: &Caller) -> Self {
+        let user = caller.user.clone().or_else(|| current_user(node, caller));
+        user.map_or_else(|| Self::of_connection(caller), |user| Self::named(&user, caller))
+    }
+}
+
 pub(super) fn readable(users: &AuthState, author: &Author) -> Result<KeyRanges> {
     Ok(match users.rights(author)? {
         KeyRights::All => KeyRanges::all(),

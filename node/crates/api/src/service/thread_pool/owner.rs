@@ -4,7 +4,6 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use crate::service::caller::Caller;
-use crate::service::{Node, authorization};
 
 /// The client and the connection that a job is done for.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -30,12 +29,6 @@ impl JobOwner {
     pub(crate) const CLUSTER: Self =
         Self { client: ClientId::Cluster, connection: SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0) };
 
-    /// The caller's user if it is authenticated, else [`Self::of_connection`]. An invalid token counts as none.
-    pub(crate) fn of(node: &Node, caller: &Caller) -> Self {
-        let user = caller.user.clone().or_else(|| authorization::current_user(node, caller));
-        user.map_or_else(|| Self::of_connection(caller), |user| Self::named(&user, caller))
-    }
-
     /// The owner of work that comes before authentication: the name in the caller's certificate, else its address.
     pub(crate) fn of_connection(caller: &Caller) -> Self {
         match caller.certificate.as_deref() {
@@ -44,7 +37,7 @@ impl JobOwner {
         }
     }
 
-    fn named(name: &str, caller: &Caller) -> Self {
+    pub(in crate::service) fn named(name: &str, caller: &Caller) -> Self {
         Self { client: ClientId::Name(name.into()), connection: caller.peer }
     }
 

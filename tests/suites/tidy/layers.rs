@@ -140,19 +140,43 @@ fn the_modules_of_a_crate_form_no_cycle() {
     assert_eq!(cycles_of(&sources()), BTreeSet::new());
 }
 
+/// The files below a top module of `api`, rewritten as if its children were the top modules of the crate.
+fn lifted(parent: &str, sources: &[Source]) -> Vec<Source> {
+    let lift = |source: &Source| {
+        let module = source.module()?.strip_prefix(&format!("api/{parent}/"))?.to_owned();
+        let code: String = source.statements().map(|(_, code)| code).collect();
+        let code = code.replace("crate::", "other::").replace(&format!("other::{parent}::"), "crate::");
+        let up_to_parent = "super::".repeat(module.split('/').count());
+        Some(Source::of_text(&format!("node/crates/api/src/{module}"), &code.replace(&up_to_parent, "crate::")))
+    };
+    sources.iter().filter_map(lift).collect()
+}
+
 #[test]
 fn the_modules_of_rpc_form_no_cycle() {
-    // Reads them as if they were the top modules of their crate.
-    let lift = |source: &Source| {
-        let module = source.module()?.strip_prefix("api/rpc/")?.to_owned();
-        let code: String = source.statements().map(|(_, code)| code).collect();
-        let code = code.replace("crate::", "other::").replace("other::rpc::", "crate::");
-        let code = if module.contains('/') { code } else { code.replace("super::", "crate::") };
-        Some(Source::of_text(&format!("node/crates/api/src/{module}"), &code))
-    };
-    let modules: Vec<_> = sources().iter().filter_map(lift).collect();
+    let modules = lifted("rpc", &sources());
     assert!(modules.iter().flat_map(imports_of).any(|(from, to)| from == "api/grpc" && to == "api/call"));
     assert_eq!(cycles_of(&modules), BTreeSet::new());
+}
+
+#[test]
+fn the_modules_of_service_form_no_cycle() {
+    let modules = lifted("service", &sources());
+    assert!(modules.iter().flat_map(imports_of).any(|(from, to)| from == "api/lease" && to == "api/peer_rpc"));
+    assert_eq!(cycles_of(&modules), BTreeSet::new());
+}
+
+#[test]
+fn a_cycle_below_a_top_module_is_seen() {
+    let check = |path: &str, text: &str| {
+        let lease = Source::of_text("node/crates/api/src/service/lease.rs", "use super::peer_rpc::PeerMethod;");
+        let other = Source::of_text(&format!("node/crates/api/src/service/{path}"), text);
+        cycles_of(&lifted("service", &[lease, other])).len()
+    };
+    assert_eq!(check("peer_rpc.rs", "use super::{Node, lease};"), 2);
+    assert_eq!(check("peer_rpc/codes.rs", "use super::super::lease;"), 2);
+    assert_eq!(check("peer_rpc/codes.rs", "use crate::service::lease;"), 2);
+    assert_eq!(check("peer_rpc/codes.rs", "use super::lease; use crate::lease;"), 0);
 }
 
 #[test]

@@ -6,15 +6,19 @@
 
 mod backup_lag;
 mod certificate_problems;
+mod codes;
 pub mod events;
 mod health;
 pub(crate) mod own_state;
 mod plugin_problems;
 mod problems;
+mod quorum;
 mod quorum_loss;
 mod remedies;
+mod reporting;
 mod sentences;
 mod states;
+mod timeline;
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -109,7 +113,7 @@ async fn assess(node: &Node, request: ClusterStatusRequest) -> ClusterStatusResp
     let mut members: Vec<MemberStatus> = answers.into_iter().map(member_status).collect();
     members.sort_by(|one, other| one.name.cmp(&other.name));
     node.monitor.recall(&mut members, &request);
-    let events = events::merge(
+    let events = timeline::merge_events(
         members.iter_mut().flat_map(|member| &mut member.report).map(|report| std::mem::take(&mut report.events)),
     );
     let reports = || members.iter().filter_map(|member| member.report.as_ref());
@@ -171,7 +175,7 @@ pub fn reassess(status: &mut ClusterStatusResponse, endpoint: &str, told: &[Memb
     }
     let found = problems::find(status, endpoint, &outsiders);
     // A later build may know more problems.
-    status.problems.retain(|problem| problems::CODES.iter().all(|(code, _)| *code != problem.code));
+    status.problems.retain(|problem| codes::CODES.iter().all(|(code, _)| *code != problem.code));
     status.problems.splice(..0, found);
     status.problems.sort_by_key(|problem| Reverse(problem.severity));
     set_health(status);

@@ -4,7 +4,7 @@ use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::Severity::{Note, Warning};
 use kuorum_proto::kuorum::v1::{BackupReport, ClusterStatusResponse, MemberStatus, PolicyStatus, Problem};
 
-use super::problems::problem;
+use super::codes::problem;
 use super::remedies::Remedies;
 
 /// The least age that a current member reports: the others have not heard of the newest backup yet. A member that is

@@ -7,7 +7,7 @@ use kuorum_base::clock::date;
 use kuorum_proto::kuorum::v1::Severity::{Critical, Warning};
 use kuorum_proto::kuorum::v1::{CertificateStatus, Problem};
 
-use super::problems::problem;
+use super::codes::problem;
 
 const DAY_S: i64 = 86_400;
 const NOTICE_S_MAX: i64 = 30 * DAY_S;

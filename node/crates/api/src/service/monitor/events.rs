@@ -3,7 +3,6 @@
 //! A member finds the events by comparing its state ten times a second. So the WAL replay of a start repeats none.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -16,7 +15,8 @@ use kuorum_proto::kuorum::v1::{ClusterEvent, Plugin, PluginChange};
 use kuorum_state::cluster::MemberId;
 use parking_lot::Mutex;
 
-use super::{cluster_alarm, label, sentence_of};
+use super::reporting::ProblemChange;
+use super::{cluster_alarm, label};
 use crate::service::Node;
 
 /// The events that are kept of each kind. So frequent compactions push out no election.
@@ -77,44 +77,6 @@ impl EventLog {
         }
         open
     }
-}
-
-/// The text of an event of the kind `problem`.
-#[derive(Clone, Copy)]
-pub(super) struct ProblemChange<'a> {
-    pub(super) code: &'a str,
-    pub(super) member: &'a str,
-    pub(super) has_begun: bool,
-}
-
-impl<'a> ProblemChange<'a> {
-    pub(super) fn parse(text: &'a str) -> Option<Self> {
-        let (code, rest) = text.split_once(' ')?;
-        let (change, member) = rest.split_once(" on ")?;
-        Some(Self { code, member, has_begun: change == "began" })
-    }
-}
-
-impl fmt::Display for ProblemChange<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {} on {}", self.code, if self.has_begun { "began" } else { "ended" }, self.member)
-    }
-}
-
-/// Joins the members' lists, the newest first. An event that several have seen appears once.
-pub(super) fn merge(lists: impl Iterator<Item = Vec<ClusterEvent>>) -> Vec<ClusterEvent> {
-    let numbered = lists.enumerate().flat_map(|(member, list)| list.into_iter().map(move |event| (member, event)));
-    let (mut all, mut witnesses) = (Vec::from_iter(numbered), BTreeMap::<String, BTreeSet<usize>>::new());
-    all.sort_by_key(|(_, event)| event.at_ms);
-    all.retain(|(member, event)| {
-        let seen_by = witnesses.entry(event.text.clone()).or_default();
-        // A term has one election. An older build records it again at each start.
-        if seen_by.contains(member) && event.kind != "election" {
-            seen_by.clear();
-        }
-        seen_by.insert(*member) && seen_by.len() == 1
-    });
-    all.into_iter().rev().map(|(_, event)| ClusterEvent { sentence: sentence_of(&event), ..event }).collect()
 }
 
 /// By kind and subject.
@@ -194,6 +156,7 @@ fn facts(node: &Node) -> Facts {
 
 #[cfg(test)]
 mod tests {
+    use super::super::timeline::merge_events;
     use super::*;
 
     #[test]
@@ -206,14 +169,6 @@ mod tests {
     }
 
     #[test]
-    fn an_event_appears_once_for_each_time_that_it_happened() {
-        let list =
-            |times: &[u64]| times.iter().map(|at_ms| ClusterEvent { at_ms: *at_ms, ..Default::default() }).collect();
-        let merged = merge([list(&[11, 50]), list(&[10, 52]), list(&[51])].into_iter());
-        assert_eq!(merged.iter().map(|event| event.at_ms).collect::<Vec<_>>(), [50, 10]);
-    }
-
-    #[test]
     fn a_restart_repeats_no_election() {
         let (log, _) = EventLog::new(Vec::new());
         ["a leads in term 2", "b leads in term 3"].into_iter().for_each(|text| log.record("election", text.into()));
@@ -221,6 +176,6 @@ mod tests {
         restarted.record("election", "b leads in term 3".into());
         assert_eq!(restarted.list(), log.list());
         let of_older_build = [log.list(), log.list()].concat();
-        assert_eq!(merge([of_older_build, log.list()].into_iter()).len(), 2);
+        assert_eq!(merge_events([of_older_build, log.list()].into_iter()).len(), 2);
     }
 }

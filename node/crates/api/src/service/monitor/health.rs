@@ -11,8 +11,10 @@ use kuorum_proto::kuorum::v1::{
 use kuorum_state::cluster::MemberId;
 use parking_lot::Mutex;
 
-use super::events::{EventLog, ProblemChange};
-use super::problems::{self, CODES};
+use super::codes::CODES;
+use super::events::EventLog;
+use super::quorum;
+use super::reporting::ProblemChange;
 
 pub struct Monitor {
     pub events: EventLog,
@@ -116,7 +118,7 @@ impl Monitor {
         let exported = status.problems.iter().filter(|problem| {
             problem.member.is_empty()
                 || problem.member == own
-                || (is_silent(problem.member.as_str()) && problems::has_quorum(status))
+                || (is_silent(problem.member.as_str()) && quorum::has_quorum(status))
         });
         let (exported, mut memory) = (Vec::from_iter(exported), self.memory.lock());
         export(&exported);
@@ -127,7 +129,7 @@ impl Monitor {
         let mut now: BTreeSet<_> = bad.map(|problem| (problem.code.clone(), name(problem))).collect();
         // These are only left out for a worse problem, and have not ended.
         let is_hidden = |(code, member): &&(String, String)| {
-            (member != own && is_silent(member) && !problems::has_quorum(status))
+            (member != own && is_silent(member) && !quorum::has_quorum(status))
                 || (code == "quota" && status.alarms.iter().any(|alarm| alarm.alarm == "NOSPACE"))
         };
         now.extend(memory.problems.iter().filter(is_hidden).cloned());

@@ -12,7 +12,7 @@ use kuorum_proto::kuorum::v1::{
 };
 use kuorum_state::policy::plan::{FALLBACK_AFTER_HOURS, FALLBACK_QUOTA_PERCENT, falls_back};
 
-use super::problems::problem;
+use super::codes::problem;
 use super::remedies::{Remedies, shell_word};
 
 /// How long a guard's failure is shown while it answers other requests.

@@ -8,59 +8,16 @@ use std::collections::BTreeSet;
 use kuorum_base::clock::date;
 use kuorum_lifecycle::member_state::{MemberState, Phase};
 use kuorum_policy::jobs::backup_plan::NO_PLAN;
-use kuorum_proto::kuorum::v1::Severity::{self, Critical, Note, Warning};
+use kuorum_proto::kuorum::v1::Severity::{Critical, Note, Warning};
 use kuorum_proto::kuorum::v1::{
     BackupReport, ClusterAlarm, ClusterStatusResponse, MemberReport, MemberStatus, Problem,
 };
 use kuorum_state::alarm::LOW_DISKS;
 
+use super::codes::{CODES, problem};
+use super::quorum::{has_quorum, serves_reads, voters};
 use super::remedies::{QUOTA_PERCENT_MAX, Remedies, mebibytes, quota_percent, shell_word};
-use super::{certificate_problems, plugin_problems, quorum_loss, states};
-
-/// Every code, with its highest severity. A lint demands a drill, an alert rule and a section of the manual for those
-/// above a note. These also need their words in [`super::sentences`].
-pub(super) const CODES: &[(&str, Severity)] = &[
-    ("split-brain", Critical),
-    ("no-quorum", Critical),
-    ("no-leader", Critical),
-    ("stalled", Critical),
-    ("alarm-nospace", Critical),
-    ("alarm-corrupt", Critical),
-    ("alarm", Critical),
-    ("diverged", Critical),
-    ("data-corrupt", Critical),
-    ("set-aside", Critical),
-    ("earlier-history", Critical),
-    ("disk-full", Critical),
-    ("certificate-expired", Critical),
-    ("plugin", Critical),
-    ("member-unreachable", Warning),
-    ("peer-blocked", Warning),
-    ("member-waiting", Warning),
-    ("two-voters", Warning),
-    ("runs-etcd", Warning),
-    ("no-fsync", Warning),
-    ("disk-hung", Warning),
-    ("member-stalled", Warning),
-    ("slow-disk", Warning),
-    ("lag", Warning),
-    ("quota", Warning),
-    ("quota-warning", Warning),
-    ("watch-lag", Warning),
-    ("certificate-ending", Warning),
-    ("backup-failed", Warning),
-    ("backup-lost", Warning),
-    ("backup-behind", Warning),
-    ("backup-tail", Warning),
-    ("backup-old", Warning),
-    ("no-backups", Note),
-    ("no-backup-yet", Note),
-    ("backup-gap", Note),
-    ("backup-held", Note),
-    ("backup-recipients", Note),
-    ("upgrade", Note),
-    ("old-build", Note),
-];
+use super::{backup_lag, certificate_problems, plugin_problems, quorum_loss, states};
 
 /// etcd refuses proposals on a member that is further behind (maxGapBetweenApplyAndCommitIndex).
 const LAG_MAX: u64 = 5_000;
@@ -108,29 +65,10 @@ pub(super) fn find(status: &ClusterStatusResponse, endpoint: &str, outsiders: &[
     }
     all.extend(of_voters(remedies));
     all.extend(of_earlier_history(remedies).or_else(|| of_backup_age(remedies)));
-    all.extend(super::backup_lag::problems(remedies));
+    all.extend(backup_lag::problems(remedies));
     all.extend(of_builds(remedies));
     all.sort_by_key(|problem| (Reverse(problem.severity), CODES.iter().position(|(code, _)| *code == problem.code)));
     all
-}
-
-pub(super) fn problem(severity: Severity, code: &str, text: impl Into<String>, advice: impl Into<String>) -> Problem {
-    debug_assert!(CODES.iter().any(|(known, worst)| *known == code && severity <= *worst), "{code} is not listed so");
-    let (code, member) = (code.to_owned(), String::new());
-    Problem { severity: severity.into(), code, member, text: text.into(), advice: advice.into(), steps: Vec::new() }
-}
-
-pub(super) fn voters(status: &ClusterStatusResponse) -> impl Iterator<Item = &MemberStatus> {
-    status.members.iter().filter(|member| !member.is_learner)
-}
-
-fn serves_reads(status: &ClusterStatusResponse) -> bool {
-    status.members.iter().flat_map(|member| &member.report).any(|report| report.serves_reads)
-}
-
-/// A linearizable read proves a quorum, even if the serving member itself does not reach one.
-pub(super) fn has_quorum(status: &ClusterStatusResponse) -> bool {
-    serves_reads(status) || voters(status).filter(|member| member.is_reachable).count() > voters(status).count() / 2
 }
 
 /// The reason why no write commits, if there is one.

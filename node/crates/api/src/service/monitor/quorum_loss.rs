@@ -5,7 +5,8 @@ use kuorum_lifecycle::member_state::{MemberState, Phase};
 use kuorum_proto::kuorum::v1::Severity::Critical;
 use kuorum_proto::kuorum::v1::{MemberStatus, Problem};
 
-use super::problems::{problem, voters};
+use super::codes::problem;
+use super::quorum::voters;
 use super::remedies::{Remedies, shell_word};
 use super::states::state_of;
 

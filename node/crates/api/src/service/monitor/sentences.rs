@@ -5,7 +5,7 @@
 
 use kuorum_proto::kuorum::v1::ClusterEvent;
 
-use super::events::ProblemChange;
+use super::reporting::ProblemChange;
 
 /// A problem's code, and what is said of the member when it begins and when it ends. For a problem of the cluster, that
 /// member is the one that saw it.
@@ -91,7 +91,7 @@ fn of_plugin_change(text: &str) -> Option<String> {
 mod tests {
     use kuorum_proto::kuorum::v1::Severity;
 
-    use super::super::problems::CODES;
+    use super::super::codes::CODES;
     use super::*;
 
     #[test]

@@ -8,7 +8,7 @@ use kuorum_lifecycle::member_state::{Coverage, MemberState, Obstacle, Phase, Set
 use kuorum_proto::kuorum::v1::Severity::{Critical, Note, Warning};
 use kuorum_proto::kuorum::v1::{AppliedRevision, ClusterStatusResponse, MemberStatus, Problem};
 
-use super::problems::problem;
+use super::codes::problem;
 use super::remedies::{Remedies, shell_word};
 
 const TWO_HISTORIES: &str = "follow \"Recover from two histories\" in the manual";

@@ -1,0 +1,55 @@
+//! The codes of problems. They are stable names, which metrics, alert rules and the manual use.
+
+use kuorum_proto::kuorum::v1::Problem;
+use kuorum_proto::kuorum::v1::Severity::{self, Critical, Note, Warning};
+
+/// Every code, with its highest severity. A lint demands a drill, an alert rule and a section of the manual for those
+/// above a note. These also need their words in `sentences.rs`.
+pub(super) const CODES: &[(&str, Severity)] = &[
+    ("split-brain", Critical),
+    ("no-quorum", Critical),
+    ("no-leader", Critical),
+    ("stalled", Critical),
+    ("alarm-nospace", Critical),
+    ("alarm-corrupt", Critical),
+    ("alarm", Critical),
+    ("diverged", Critical),
+    ("data-corrupt", Critical),
+    ("set-aside", Critical),
+    ("earlier-history", Critical),
+    ("disk-full", Critical),
+    ("certificate-expired", Critical),
+    ("plugin", Critical),
+    ("member-unreachable", Warning),
+    ("peer-blocked", Warning),
+    ("member-waiting", Warning),
+    ("two-voters", Warning),
+    ("runs-etcd", Warning),
+    ("no-fsync", Warning),
+    ("disk-hung", Warning),
+    ("member-stalled", Warning),
+    ("slow-disk", Warning),
+    ("lag", Warning),
+    ("quota", Warning),
+    ("quota-warning", Warning),
+    ("watch-lag", Warning),
+    ("certificate-ending", Warning),
+    ("backup-failed", Warning),
+    ("backup-lost", Warning),
+    ("backup-behind", Warning),
+    ("backup-tail", Warning),
+    ("backup-old", Warning),
+    ("no-backups", Note),
+    ("no-backup-yet", Note),
+    ("backup-gap", Note),
+    ("backup-held", Note),
+    ("backup-recipients", Note),
+    ("upgrade", Note),
+    ("old-build", Note),
+];
+
+pub(super) fn problem(severity: Severity, code: &str, text: impl Into<String>, advice: impl Into<String>) -> Problem {
+    debug_assert!(CODES.iter().any(|(known, worst)| *known == code && severity <= *worst), "{code} is not listed so");
+    let (code, member) = (code.to_owned(), String::new());
+    Problem { severity: severity.into(), code, member, text: text.into(), advice: advice.into(), steps: Vec::new() }
+}

@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, ensure};
 use futures::future::{join, join_all};
 use kuorum_api::service::monitor::{self, shell_word};
+use kuorum_base::clock::unix_ms;
 use kuorum_client::connection::{ClusterEndpoints, MemberConnection, NoLogin};
 use kuorum_client::login::USER_VARIABLE;
 use kuorum_client::output;
@@ -98,7 +99,7 @@ fn conclude(mut finish: Finish<View>, probes: &[Probe]) -> Result<Survey> {
     let lacks_quorum = !told.is_empty() && told.iter().all(|state| state.phase != Phase::Running);
     if lacks_quorum && finish.answers.iter().all(|view| view.status.members.is_empty()) {
         unknown.extend(finish.answers.into_iter().flat_map(|view| view.status.problems).map(|problem| problem.text));
-        return Ok(Survey { status: monitor::status_of_states(&told), unknown });
+        return Ok(Survey { status: monitor::assess_states(&told, unix_ms()), unknown });
     }
     let View { url, mut status, .. } = finish.first()?;
     if !status.members.is_empty() {

@@ -4,6 +4,7 @@
 //! needs a quorum. An answer names the members that it lacks. A member that waits answers no peer RPC, so [`Monitor`]
 //! is told its state.
 
+mod assessment;
 mod backup_lag;
 mod certificate_problems;
 mod codes;
@@ -28,15 +29,15 @@ use futures::future::join_all;
 use kuorum_base::clock::{now_ms, unix_ms};
 use kuorum_base::{files, metrics};
 pub(super) use kuorum_lifecycle::advice::label;
-use kuorum_lifecycle::member_state::{MemberState, Phase};
+use kuorum_lifecycle::member_state::Phase;
 use kuorum_plugin_host::LastBackup;
 use kuorum_policy::loaded_plugins::refusals::caller_name;
 use kuorum_proto::etcdserverpb::{AlarmMember, AlarmType};
 use kuorum_proto::kuorum::v1::{
     AppliedRevision, BlockedPeer, CertificateStatus, ClusterAlarm, ClusterStatusRequest, ClusterStatusResponse,
-    IdentityRequest, IdentityResponse, MemberBuild, MemberReport, MemberStatus, PluginMode, PluginRevision,
-    PolicyStatus, QuotaAlarm, ReadableRange, RefusalsRequest, RefusalsResponse, RefusedWrite, ReportRequest,
-    ReportResponse, Severity, TopRequest, TopResponse,
+    IdentityRequest, IdentityResponse, MemberBuild, MemberReport, MemberStatus, PluginRevision, PolicyStatus,
+    QuotaAlarm, ReadableRange, RefusalsRequest, RefusalsResponse, RefusedWrite, ReportRequest, ReportResponse,
+    Severity, TopRequest, TopResponse,
 };
 use kuorum_state::auth::Author;
 use kuorum_state::cluster::{Level, Member, MemberId};
@@ -46,7 +47,10 @@ use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::key_ranges::KeyRanges;
 use tokio::time::timeout;
 
+use self::assessment::Observation;
+pub use self::assessment::{assess_states, reassess};
 pub use self::health::{Monitor, Sighting};
+use self::plugin_problems::KeyVisibility;
 pub use self::remedies::shell_word;
 pub use self::sentences::sentence_of;
 pub use self::states::state_of;
@@ -107,98 +111,41 @@ pub(crate) async fn status(
 }
 
 async fn assess(node: &Node, request: ClusterStatusRequest) -> ClusterStatusResponse {
+    let status = assessment::assess(observe(node, request).await);
+    publish(node, &status);
+    status
+}
+
+async fn observe(node: &Node, request: ClusterStatusRequest) -> Observation {
     // Taken before the members are asked, so that entries committed meanwhile do not count as lag.
     let raft = node.consensus.status();
     let answers = ask_all(node, &ReportRequest { status: Some(request.clone()), ..ReportRequest::default() }).await;
     let mut members: Vec<MemberStatus> = answers.into_iter().map(member_status).collect();
-    members.sort_by(|one, other| one.name.cmp(&other.name));
     node.monitor.recall(&mut members, &request);
-    let events = timeline::merge_events(
-        members.iter_mut().flat_map(|member| &mut member.report).map(|report| std::mem::take(&mut report.events)),
-    );
-    let reports = || members.iter().filter_map(|member| member.report.as_ref());
-    let newest = reports().max_by_key(|report| (report.term, report.leader != 0));
-    let leader = newest.map_or(raft.leader.map_or(0, |leader| leader.0), |report| report.leader);
-    // The serving member may lag itself. Then the others' commit indexes show it.
-    let own = members.iter().find(|member| member.id == node.header_fields.member_id.0);
-    let is_current = own.and_then(|own| own.report.as_ref()).is_some_and(|report| report.serves_reads);
-    let newest_commit = reports().map(|report| report.committed).max().unwrap_or(0);
-    let committed = if is_current { raft.committed.get() } else { newest_commit };
-    let backups = || reports().filter_map(|report| report.backups.as_ref());
-    let last_backup =
-        backups().filter_map(|backups| backups.last.clone()).max_by_key(|backup| (backup.revision, backup.taken_ms));
-    let verified = backups().filter_map(|backups| backups.last_verified.clone());
-    let last_verified_backup = verified.max_by_key(|backup| (backup.revision, backup.taken_ms));
-    node.loaded_plugins.set_last_verified_backup(
-        last_verified_backup.as_ref().map(|backup| LastBackup { revision: backup.revision, taken_ms: backup.taken_ms }),
-    );
-    for member in &mut members {
-        member.is_leader = member.id == leader;
-        member.lag = member.report.as_ref().map_or(0, |report| committed.saturating_sub(report.applied));
-    }
     let warning = node.plugins.quota().decision().filter(|decision| decision.alarm() == QuotaAlarm::Warn);
-    let (off, policies): (Vec<_>, Vec<_>) =
-        policies(node).into_iter().partition(|policy| policy.mode() == PluginMode::Off);
-    let mut status = ClusterStatusResponse {
-        cluster_id: node.header().cluster_id,
-        member_id: node.header_fields.member_id.0,
+    Observation {
+        now_ms: unix_ms(),
+        cluster_id: node.header_fields.cluster_id,
+        member_id: node.header_fields.member_id,
+        leader: raft.leader,
+        committed: raft.committed.get(),
         members,
         alarms: node.alarms.list(AlarmType::None.into()).iter().map(cluster_alarm).collect(),
         quota_warning: warning.map(|decision| decision.reason),
-        policies,
-        last_backup,
-        last_verified_backup,
-        now_ms: unix_ms(),
-        events,
-        ..ClusterStatusResponse::default()
-    };
-    status.unsaved_age_ms = backup_lag::unsaved_age_ms(&status);
-    status.problems = problems::find(&status, &request.endpoint, &[]);
-    backup_lag::name_idle_target(&mut status.problems, &off);
-    set_health(&mut status);
-    node.monitor.publish(&status);
-    metrics::get().set_failing_plugins(plugin_problems::failing(&status, node.users.auth.is_enabled()));
-    status
-}
-
-fn set_health(status: &mut ClusterStatusResponse) {
-    let worst = status.problems.first().map(|problem| problem.severity());
-    status.set_health(worst.filter(|worst| *worst != Severity::Note).unwrap_or(Severity::Ok));
-}
-
-/// Assesses a status again if members have told a client more than they told the serving member.
-pub fn reassess(status: &mut ClusterStatusResponse, endpoint: &str, told: &[MemberState]) {
-    let before = status.members.clone();
-    let outsiders = states::merge(status, told);
-    if outsiders.is_empty() && status.members == before {
-        return;
+        policies: policies(node),
+        endpoint: request.endpoint,
     }
-    let found = problems::find(status, endpoint, &outsiders);
-    // A later build may know more problems.
-    status.problems.retain(|problem| codes::CODES.iter().all(|(code, _)| *code != problem.code));
-    status.problems.splice(..0, found);
-    status.problems.sort_by_key(|problem| Reverse(problem.severity));
-    set_health(status);
 }
 
-/// The status of a cluster in which no member serves it, from the states that members have told a client.
-pub fn status_of_states(told: &[MemberState]) -> ClusterStatusResponse {
-    let best = told.iter().flat_map(|state| &state.data).max_by_key(|data| (data.last_term, data.last_index));
-    let unreached = |member: &Member| {
-        member_status(MemberAnswer { member: member.clone(), is_reachable: false, build: None, report: None })
-    };
-    let mut members = match best {
-        Some(data) => Vec::from_iter(data.members.iter().map(unreached)),
-        None => Vec::from_iter(
-            told.iter().map(|state| MemberStatus { name: state.name.clone(), ..MemberStatus::default() }),
-        ),
-    };
-    members.sort_by(|one, other| one.name.cmp(&other.name));
-    let cluster_id = best.map_or(0, |data| data.history.cluster.0);
-    let mut status =
-        ClusterStatusResponse { cluster_id, members, now_ms: unix_ms(), ..ClusterStatusResponse::default() };
-    reassess(&mut status, "", told);
-    status
+/// Passes an assessment on to the plugins, the metrics and the events.
+fn publish(node: &Node, status: &ClusterStatusResponse) {
+    let verified = status.last_verified_backup.as_ref();
+    node.loaded_plugins.set_last_verified_backup(
+        verified.map(|backup| LastBackup { revision: backup.revision, taken_ms: backup.taken_ms }),
+    );
+    node.monitor.publish(status);
+    let visibility = if node.users.auth.is_enabled() { KeyVisibility::ByPermission } else { KeyVisibility::Public };
+    metrics::get().set_failing_plugins(plugin_problems::failing_plugins(status, visibility));
 }
 
 fn member_status(MemberAnswer { member, is_reachable, build, report }: MemberAnswer) -> MemberStatus {
@@ -206,11 +153,6 @@ fn member_status(MemberAnswer { member, is_reachable, build, report }: MemberAns
     let report = report.and_then(|report| report.status);
     let mut report = report.map(|report| MemberReport { log_fingerprint: bytes::Bytes::new(), ..report });
     MemberStatus {
-        id: member.id.0,
-        name: label(&member),
-        is_learner: member.is_learner,
-        client_urls: member.client_urls,
-        peer_urls: member.peer_urls,
         is_reachable,
         version,
         commit,
@@ -219,7 +161,7 @@ fn member_status(MemberAnswer { member, is_reachable, build, report }: MemberAns
         has_reports,
         state_json: report.as_mut().map(|report| std::mem::take(&mut report.state_json)).unwrap_or_default(),
         report,
-        ..MemberStatus::default()
+        ..assessment::unreached_member(&member)
     }
 }
 

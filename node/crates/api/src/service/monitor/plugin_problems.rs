@@ -18,6 +18,14 @@ use super::remedies::{Remedies, shell_word};
 /// How long a guard's failure is shown while it answers other requests.
 const GUARD_NOTE_MS: u64 = 600_000;
 
+/// Who may read the keys of the store.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum KeyVisibility {
+    /// Authentication is off.
+    Public,
+    ByPermission,
+}
+
 struct Subject<'a> {
     remedies: &'a Remedies<'a>,
     report: &'a MemberReport,
@@ -41,7 +49,7 @@ pub(super) fn find(remedies: &Remedies<'_>, report: &MemberReport) -> Vec<Proble
 
 /// The ongoing failures of enforced plugins, for `/metrics`. Anybody may read that, so a text that may quote a request,
 /// the configuration, or a key that needs a permission, is reduced to its place in the source.
-pub(super) fn failing(status: &ClusterStatusResponse, is_auth_enabled: bool) -> BTreeSet<FailingPlugin> {
+pub fn failing_plugins(status: &ClusterStatusResponse, visibility: KeyVisibility) -> BTreeSet<FailingPlugin> {
     let mut all = BTreeSet::new();
     for policy in status.policies.iter().filter(|policy| policy.mode() == PluginMode::Enforce) {
         let standings = status.members.iter().filter_map(|member| standing_of(member.report.as_ref()?, policy));
@@ -51,7 +59,7 @@ pub(super) fn failing(status: &ClusterStatusResponse, is_auth_enabled: bool) -> 
             {
                 let is_private = kind == "admission"
                     || kind == PREPARATION
-                    || (is_auth_enabled && !standing.kv_read_asked.is_empty());
+                    || (visibility == KeyVisibility::ByPermission && !standing.kv_read_asked.is_empty());
                 let error = if is_private { place_of(&policy.name, text) } else { text.clone() };
                 all.insert(FailingPlugin { plugin: policy.name.clone(), kind: kind.clone(), error });
             }

@@ -1,4 +1,4 @@
-//! Assesses a cluster's status. `kuorum status` and the console both show these problems, so they can't disagree.
+//! Finds the problems in a status. `kuorum status` and the console both show these problems, so they can't disagree.
 //!
 //! Advice that needs a quorum is given only with one. None discards what may be the only copy of a write.
 

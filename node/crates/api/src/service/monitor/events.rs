@@ -15,7 +15,7 @@ use kuorum_proto::kuorum::v1::{ClusterEvent, Plugin, PluginChange};
 use kuorum_state::cluster::MemberId;
 use parking_lot::Mutex;
 
-use super::reporting::ProblemChange;
+use super::reporting::{OpenProblem, ProblemChange};
 use super::{cluster_alarm, label};
 use crate::service::Node;
 
@@ -62,13 +62,13 @@ impl EventLog {
         self.events.lock().clone()
     }
 
-    /// The code and the member of each problem that has begun and not ended.
-    pub(super) fn open_problems(&self) -> BTreeSet<(String, String)> {
+    /// The problems that have begun and not ended.
+    pub(super) fn open_problems(&self) -> BTreeSet<OpenProblem> {
         let (events, mut open) = (self.events.lock(), BTreeSet::new());
         for change in
             events.iter().filter(|event| event.kind == "problem").filter_map(|event| ProblemChange::parse(&event.text))
         {
-            let problem = (change.code.to_owned(), change.member.to_owned());
+            let problem = OpenProblem { code: change.code.to_owned(), member: change.member.to_owned() };
             if change.has_begun {
                 open.insert(problem);
             } else {

@@ -13,8 +13,7 @@ use parking_lot::Mutex;
 
 use super::codes::CODES;
 use super::events::EventLog;
-use super::quorum;
-use super::reporting::ProblemChange;
+use super::reporting::{OpenProblem, ProblemChange, open_problems, reported_problems};
 
 pub struct Monitor {
     pub events: EventLog,
@@ -29,9 +28,7 @@ pub struct Monitor {
 #[derive(Default)]
 struct Memory {
     health: Option<Health>,
-    /// The code and the member of each exported problem that is a warning or worse. A problem of the cluster has this
-    /// member's name.
-    problems: BTreeSet<(String, String)>,
+    problems: BTreeSet<OpenProblem>,
     members: HashMap<u64, LastSeen>,
 }
 
@@ -110,35 +107,31 @@ impl Monitor {
         }
     }
 
-    /// Turns an assessment into metrics and events. A member speaks for itself and for the cluster. It speaks for a
-    /// member that can't, unless it may be the one that is cut off.
+    /// Turns an assessment into metrics and events.
     pub(super) fn publish(&self, status: &ClusterStatusResponse) {
-        let own = status.members.iter().find(|member| member.id == status.member_id).map_or("", |own| &own.name);
-        let is_silent = |name: &str| status.members.iter().any(|member| member.name == name && member.report.is_none());
-        let exported = status.problems.iter().filter(|problem| {
-            problem.member.is_empty()
-                || problem.member == own
-                || (is_silent(problem.member.as_str()) && quorum::has_quorum(status))
-        });
-        let (exported, mut memory) = (Vec::from_iter(exported), self.memory.lock());
-        export(&exported);
-        let is_bad = |problem: &&Problem| problem.severity() >= Severity::Warning;
-        // Alarms have events of their own.
-        let bad = exported.into_iter().filter(is_bad).filter(|problem| !problem.code.starts_with("alarm"));
-        let name = |problem: &Problem| if problem.member.is_empty() { own.to_owned() } else { problem.member.clone() };
-        let mut now: BTreeSet<_> = bad.map(|problem| (problem.code.clone(), name(problem))).collect();
-        // These are only left out for a worse problem, and have not ended.
-        let is_hidden = |(code, member): &&(String, String)| {
-            (member != own && is_silent(member) && !quorum::has_quorum(status))
-                || (code == "quota" && status.alarms.iter().any(|alarm| alarm.alarm == "NOSPACE"))
-        };
-        now.extend(memory.problems.iter().filter(is_hidden).cloned());
-        for problem @ (code, member) in now.symmetric_difference(&memory.problems) {
-            self.events.record("problem", ProblemChange { code, member, has_begun: now.contains(problem) }.to_string());
+        // Held throughout, so that concurrent assessments do not mix their metrics or repeat an event.
+        let mut memory = self.memory.lock();
+        export(&reported_problems(status));
+        let open = open_problems(status, &memory.problems);
+        self.record_changes(&memory.problems, &open);
+        memory.problems = open;
+        memory.health = Some(Health::of(status));
+    }
+
+    /// Records an event for each problem that has begun or ended.
+    fn record_changes(&self, before: &BTreeSet<OpenProblem>, now: &BTreeSet<OpenProblem>) {
+        for problem in now.symmetric_difference(before) {
+            let change =
+                ProblemChange { code: &problem.code, member: &problem.member, has_begun: now.contains(problem) };
+            self.events.record("problem", change.to_string());
         }
-        memory.problems = now;
-        memory.health =
-            Some(Health { severity: status.health(), problem: status.problems.first().filter(is_bad).cloned() });
+    }
+}
+
+impl Health {
+    fn of(status: &ClusterStatusResponse) -> Self {
+        let worst = status.problems.first().filter(|problem| problem.severity() >= Severity::Warning);
+        Self { severity: status.health(), problem: worst.cloned() }
     }
 }
 

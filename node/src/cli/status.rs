@@ -5,11 +5,11 @@ mod survey;
 
 use anyhow::Result;
 use clap::{Args, ValueEnum};
-use kuorum_api::service::monitor::{sentence_of, state_of};
 use kuorum_base::clock::date;
 use kuorum_client::access::ClusterFlags;
 use kuorum_client::output::{self, OutputFormat};
 use kuorum_client::units::{size_text, time_text};
+use kuorum_diagnosis::{sentence_of, state_of};
 use kuorum_lifecycle::member_state::{Phase, SetAsideCopy};
 use kuorum_proto::kuorum::v1::{
     Backup, CertificateStatus, ClusterAlarm, ClusterEvent, ClusterStatusResponse, MemberReport, MemberStatus,

@@ -155,6 +155,7 @@ const EDGES: [Edge; 8] = [
 
 /// Modules whose result depends on their input alone.
 const PURE: &[&str] = &[
+    "diagnosis",
     "lifecycle/plan",
     "lifecycle/disposal",
     "lifecycle/history",

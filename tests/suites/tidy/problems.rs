@@ -5,7 +5,7 @@ use crate::documents::problem_of;
 use crate::workspace;
 
 const RULES: &str = "node/docs/grafana/alerts.yaml";
-const PROBLEMS: &str = "node/crates/api/src/service/monitor/codes.rs";
+const PROBLEMS: &str = "node/crates/diagnosis/src/codes.rs";
 
 fn read(path: &str) -> String {
     std::fs::read_to_string(workspace().join(path)).unwrap()

@@ -4,9 +4,9 @@
 use std::ffi::OsString;
 use std::fmt;
 
-use kuorum_api::service::monitor::shell_word;
 use kuorum_base::hex;
 use kuorum_base::logging::escaped;
+use kuorum_diagnosis::shell_word;
 
 /// The flags whose value is a key.
 const KEY_FLAGS: [&str; 3] = ["--prefix", "--to-prefix", "--kubernetes-prefix"];

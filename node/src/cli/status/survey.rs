@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use futures::future::{join, join_all};
-use kuorum_api::service::monitor::{self, shell_word};
 use kuorum_base::clock::unix_ms;
 use kuorum_client::connection::{ClusterEndpoints, MemberConnection, NoLogin};
 use kuorum_client::login::USER_VARIABLE;
 use kuorum_client::output;
 use kuorum_client::probe::{self, Answer, Probe};
 use kuorum_client::race::{Candidate, Finish, race};
+use kuorum_diagnosis::{assess_states, reassess, shell_word};
 use kuorum_lifecycle::member_state::Phase;
 use kuorum_proto::kuorum::v1::monitor_client::MonitorClient;
 use kuorum_proto::kuorum::v1::{ClusterStatusRequest, ClusterStatusResponse, Problem, Severity};
@@ -99,11 +99,11 @@ fn conclude(mut finish: Finish<View>, probes: &[Probe]) -> Result<Survey> {
     let lacks_quorum = !told.is_empty() && told.iter().all(|state| state.phase != Phase::Running);
     if lacks_quorum && finish.answers.iter().all(|view| view.status.members.is_empty()) {
         unknown.extend(finish.answers.into_iter().flat_map(|view| view.status.problems).map(|problem| problem.text));
-        return Ok(Survey { status: monitor::assess_states(&told, unix_ms()), unknown });
+        return Ok(Survey { status: assess_states(&told, unix_ms()), unknown });
     }
     let View { url, mut status, .. } = finish.first()?;
     if !status.members.is_empty() {
-        monitor::reassess(&mut status, &url, &told);
+        reassess(&mut status, &url, &told);
     }
     Ok(Survey { status, unknown })
 }

@@ -3,23 +3,12 @@
 //! The serving member asks each member for its build, and then for a report if that build has reports. Nothing here
 //! needs a quorum. An answer names the members that it lacks. A member that waits answers no peer RPC, so [`Monitor`]
 //! is told its state.
+//!
+//! This module gathers the reports and publishes the results. [`kuorum_diagnosis`] draws the conclusions.
 
-mod assessment;
-mod backup_lag;
-mod certificate_problems;
-mod codes;
 pub mod events;
 mod health;
 pub(crate) mod own_state;
-mod plugin_problems;
-mod problems;
-mod quorum;
-mod quorum_loss;
-mod remedies;
-mod reporting;
-mod sentences;
-mod states;
-mod timeline;
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -28,6 +17,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use kuorum_base::clock::{now_ms, unix_ms};
 use kuorum_base::{files, metrics};
+use kuorum_diagnosis::{KeyVisibility, Observation};
 pub(super) use kuorum_lifecycle::advice::label;
 use kuorum_lifecycle::member_state::Phase;
 use kuorum_plugin_host::LastBackup;
@@ -47,13 +37,7 @@ use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::key_ranges::KeyRanges;
 use tokio::time::timeout;
 
-use self::assessment::Observation;
-pub use self::assessment::{assess_states, reassess};
 pub use self::health::{Monitor, Sighting};
-use self::plugin_problems::KeyVisibility;
-pub use self::remedies::shell_word;
-pub use self::sentences::sentence_of;
-pub use self::states::state_of;
 use super::activity::top::{self, Viewer};
 use super::caller::Caller;
 use super::peer_rpc::{PeerHandlers, PeerMethod, call_member};
@@ -111,7 +95,7 @@ pub(crate) async fn status(
 }
 
 async fn assess(node: &Node, request: ClusterStatusRequest) -> ClusterStatusResponse {
-    let status = assessment::assess(observe(node, request).await);
+    let status = kuorum_diagnosis::assess(observe(node, request).await);
     publish(node, &status);
     status
 }
@@ -145,7 +129,7 @@ fn publish(node: &Node, status: &ClusterStatusResponse) {
     );
     node.monitor.publish(status);
     let visibility = if node.users.auth.is_enabled() { KeyVisibility::ByPermission } else { KeyVisibility::Public };
-    metrics::get().set_failing_plugins(plugin_problems::failing_plugins(status, visibility));
+    metrics::get().set_failing_plugins(kuorum_diagnosis::failing_plugins(status, visibility));
 }
 
 fn member_status(MemberAnswer { member, is_reachable, build, report }: MemberAnswer) -> MemberStatus {
@@ -161,7 +145,7 @@ fn member_status(MemberAnswer { member, is_reachable, build, report }: MemberAns
         has_reports,
         state_json: report.as_mut().map(|report| std::mem::take(&mut report.state_json)).unwrap_or_default(),
         report,
-        ..assessment::unreached_member(&member)
+        ..kuorum_diagnosis::unreached_member(&member)
     }
 }
 

@@ -10,12 +10,12 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, Sender};
 use kuorum_base::clock::unix_ms;
 use kuorum_base::metrics;
+use kuorum_diagnosis::{OpenProblem, ProblemChange};
 use kuorum_proto::etcdserverpb::AlarmType;
 use kuorum_proto::kuorum::v1::{ClusterEvent, Plugin, PluginChange};
 use kuorum_state::cluster::MemberId;
 use parking_lot::Mutex;
 
-use super::reporting::{OpenProblem, ProblemChange};
 use super::{cluster_alarm, label};
 use crate::service::Node;
 
@@ -156,7 +156,8 @@ fn facts(node: &Node) -> Facts {
 
 #[cfg(test)]
 mod tests {
-    use super::super::timeline::merge_events;
+    use kuorum_diagnosis::merge_events;
+
     use super::*;
 
     #[test]

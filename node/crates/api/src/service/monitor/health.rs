@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use kuorum_base::clock::unix_ms;
 use kuorum_base::metrics;
+use kuorum_diagnosis::{CODES, OpenProblem, ProblemChange, open_problems, reported_problems};
 use kuorum_lifecycle::member_state::MemberState;
 use kuorum_proto::kuorum::v1::{
     ClusterStatusRequest, ClusterStatusResponse, LoadPoint, MemberStatus, Problem, Severity,
@@ -11,9 +12,7 @@ use kuorum_proto::kuorum::v1::{
 use kuorum_state::cluster::MemberId;
 use parking_lot::Mutex;
 
-use super::codes::CODES;
 use super::events::EventLog;
-use super::reporting::{OpenProblem, ProblemChange, open_problems, reported_problems};
 
 pub struct Monitor {
     pub events: EventLog,

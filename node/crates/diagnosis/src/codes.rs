@@ -5,7 +5,7 @@ use kuorum_proto::kuorum::v1::Severity::{self, Critical, Note, Warning};
 
 /// Every code, with its highest severity. A lint demands a drill, an alert rule and a section of the manual for those
 /// above a note. These also need their words in `sentences.rs`.
-pub(super) const CODES: &[(&str, Severity)] = &[
+pub const CODES: &[(&str, Severity)] = &[
     ("split-brain", Critical),
     ("no-quorum", Critical),
     ("no-leader", Critical),
@@ -48,7 +48,7 @@ pub(super) const CODES: &[(&str, Severity)] = &[
     ("old-build", Note),
 ];
 
-pub(super) fn problem(severity: Severity, code: &str, text: impl Into<String>, advice: impl Into<String>) -> Problem {
+pub(crate) fn problem(severity: Severity, code: &str, text: impl Into<String>, advice: impl Into<String>) -> Problem {
     debug_assert!(CODES.iter().any(|(known, worst)| *known == code && severity <= *worst), "{code} is not listed so");
     let (code, member) = (code.to_owned(), String::new());
     Problem { severity: severity.into(), code, member, text: text.into(), advice: advice.into(), steps: Vec::new() }

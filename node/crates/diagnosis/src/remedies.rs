@@ -5,16 +5,16 @@ use std::borrow::Cow;
 use kuorum_proto::kuorum::v1::{ClusterStatusResponse, MemberReport, MemberStatus, PluginMode};
 
 /// The share of the quota from which a store counts as nearly full.
-pub(super) const QUOTA_PERCENT_MAX: u64 = 80;
+pub(crate) const QUOTA_PERCENT_MAX: u64 = 80;
 /// A volume needs this many times the quota.
 const DISK_PER_QUOTA: u64 = 3;
 
-pub(super) struct Remedies<'a> {
-    pub(super) status: &'a ClusterStatusResponse,
+pub(crate) struct Remedies<'a> {
+    pub(crate) status: &'a ClusterStatusResponse,
     /// The URL at which the operator reaches the serving member. May be empty.
-    pub(super) endpoint: &'a str,
+    pub(crate) endpoint: &'a str,
     /// Whether writes commit, which most commands need.
-    pub(super) commits: bool,
+    pub(crate) commits: bool,
 }
 
 /// Quotes a word for a POSIX shell, if it needs that. A backtick would end the command in the advice, so it is spelled
@@ -28,13 +28,13 @@ pub fn shell_word(word: &str) -> Cow<'_, str> {
     }
 }
 
-pub(super) fn mebibytes(bytes: u64) -> String {
+pub(crate) fn mebibytes(bytes: u64) -> String {
     format!("{}.{} MiB", bytes >> 20, ((bytes % (1 << 20)) * 10) >> 20)
 }
 
 impl Remedies<'_> {
     /// A command for these members.
-    pub(super) fn at<'m>(&self, members: impl IntoIterator<Item = &'m MemberStatus>, command: &str) -> String {
+    pub(crate) fn at<'m>(&self, members: impl IntoIterator<Item = &'m MemberStatus>, command: &str) -> String {
         let url = |member: &MemberStatus| match member.id == self.status.member_id && !self.endpoint.is_empty() {
             true => Some(self.endpoint.to_owned()),
             false => member.client_urls.first().cloned(),
@@ -47,13 +47,13 @@ impl Remedies<'_> {
     }
 
     /// A command for the cluster, through a voter that serves.
-    pub(super) fn command(&self, command: &str) -> String {
+    pub(crate) fn command(&self, command: &str) -> String {
         let serves = |member: &MemberStatus| member.report.as_ref().is_some_and(|report| report.serves_reads);
         self.at(self.voters().max_by_key(|member| (serves(member), member.id == self.status.member_id)), command)
     }
 
     /// Replaces advice that needs a quorum while there is none.
-    pub(super) fn with_quorum(&self, advice: String) -> String {
+    pub(crate) fn with_quorum(&self, advice: String) -> String {
         if self.commits {
             advice
         } else {
@@ -65,7 +65,7 @@ impl Remedies<'_> {
         self.status.members.iter().filter(|member| member.is_reachable && !member.is_learner)
     }
 
-    pub(super) fn check_disk(member: &MemberStatus) -> String {
+    pub(crate) fn check_disk(member: &MemberStatus) -> String {
         let flag = |name| member.report.as_ref()?.rebuild_flags.iter().find_map(|flag| flag.strip_prefix(name));
         match flag("--wal-dir=").or_else(|| flag("--data-dir=")) {
             Some(dir) => format!("run `kuorum check disk {}` on its machine", shell_word(dir)),
@@ -74,7 +74,7 @@ impl Remedies<'_> {
     }
 
     /// `None` unless the others can commit the change without this member.
-    pub(super) fn rebuild(&self, member: &MemberStatus) -> Option<String> {
+    pub(crate) fn rebuild(&self, member: &MemberStatus) -> Option<String> {
         let all = self.status.members.iter().filter(|member| !member.is_learner).count();
         let flags = &member.report.as_ref()?.rebuild_flags;
         if !self.commits || flags.is_empty() || self.voters().filter(|other| other.id != member.id).count() <= all / 2 {
@@ -96,7 +96,7 @@ impl Remedies<'_> {
         ))
     }
 
-    pub(super) fn replace(&self, member: &MemberStatus) -> String {
+    pub(crate) fn replace(&self, member: &MemberStatus) -> String {
         let with = format!("--with={}={}", member.name, member.peer_urls.first().map_or("", String::as_str));
         self.command(&match member.is_learner {
             true => format!("etcdctl member remove {:x}", member.id),
@@ -105,13 +105,13 @@ impl Remedies<'_> {
     }
 
     /// The report of the member that has used the most of its quota.
-    pub(super) fn fullest(&self) -> Option<&MemberReport> {
+    pub(crate) fn fullest(&self) -> Option<&MemberReport> {
         let reports = self.status.members.iter().flat_map(|member| &member.report);
         reports.max_by_key(|report| (quota_percent(report, report.db_bytes), report.db_bytes))
     }
 
     /// Says how much of a store is history, and what compacts it.
-    pub(super) fn history(&self, report: &MemberReport) -> String {
+    pub(crate) fn history(&self, report: &MemberReport) -> String {
         let Some(history) = report.history_bytes else { return "its build does not report its history".to_owned() };
         let mut policies = self.status.policies.iter().filter(|policy| policy.mode() == PluginMode::Enforce);
         let plugin = policies.find(|policy| policy.kinds.iter().any(|kind| kind == "compaction"));
@@ -130,7 +130,7 @@ impl Remedies<'_> {
     }
 
     /// Compacts all history, and defragments. Leaves out a compaction that would fail.
-    pub(super) fn compact(&self, report: &MemberReport) -> String {
+    pub(crate) fn compact(&self, report: &MemberReport) -> String {
         let compact = self.command(&format!("etcdctl compact {} --physical --command-timeout=10m", report.revision));
         match report.compacted_revision < report.revision {
             true => format!("run {compact}, which drops all older revisions, and {}", self.defragment()),
@@ -143,7 +143,7 @@ impl Remedies<'_> {
     }
 
     /// The mildest way to get the fullest store well below its quota. `None` if it is there.
-    pub(super) fn free_quota(&self) -> Option<String> {
+    pub(crate) fn free_quota(&self) -> Option<String> {
         let report = self.fullest()?;
         let fits = |bytes| quota_percent(report, bytes) < QUOTA_PERCENT_MAX;
         let quota = 2 * report.quota_bytes.max(report.db_bytes);
@@ -167,6 +167,6 @@ impl Remedies<'_> {
 }
 
 /// 0 without a quota.
-pub(super) fn quota_percent(report: &MemberReport, bytes: u64) -> u64 {
+pub(crate) fn quota_percent(report: &MemberReport, bytes: u64) -> u64 {
     bytes.saturating_mul(100).checked_div(report.quota_bytes).unwrap_or(0)
 }

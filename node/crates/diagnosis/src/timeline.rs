@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kuorum_proto::kuorum::v1::ClusterEvent;
 
-use super::sentences::sentence_of;
+use crate::sentences::sentence_of;
 
 /// Joins the members' lists, the newest first. An event that several have seen appears once.
-pub(super) fn merge_events(lists: impl Iterator<Item = Vec<ClusterEvent>>) -> Vec<ClusterEvent> {
+pub fn merge_events(lists: impl Iterator<Item = Vec<ClusterEvent>>) -> Vec<ClusterEvent> {
     let numbered = lists.enumerate().flat_map(|(member, list)| list.into_iter().map(move |event| (member, event)));
     let (mut all, mut witnesses) = (Vec::from_iter(numbered), BTreeMap::<String, BTreeSet<usize>>::new());
     all.sort_by_key(|(_, event)| event.at_ms);

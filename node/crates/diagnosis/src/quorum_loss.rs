@@ -5,16 +5,16 @@ use kuorum_lifecycle::member_state::{MemberState, Phase};
 use kuorum_proto::kuorum::v1::Severity::Critical;
 use kuorum_proto::kuorum::v1::{MemberStatus, Problem};
 
-use super::codes::problem;
-use super::quorum::voters;
-use super::remedies::{Remedies, shell_word};
-use super::states::state_of;
+use crate::codes::problem;
+use crate::quorum::voters;
+use crate::remedies::{Remedies, shell_word};
+use crate::states::state_of;
 
 /// The bump keeps revisions from being used twice, and the mark makes watchers list again.
 const FORCE_FLAGS: &str = "--force-new-cluster --bump-revision=1000000000 --mark-compacted";
 const MOUNT: &str = "if a volume is only unmounted, mount it and restart its member, which loses nothing";
 
-pub(super) fn describe(remedies: &Remedies<'_>) -> Problem {
+pub(crate) fn describe(remedies: &Remedies<'_>) -> Problem {
     let status = remedies.status;
     let states = Vec::from_iter(status.members.iter().filter_map(state_of));
     let (reached, all) = (voters(status).filter(|member| member.is_reachable).count(), voters(status).count());

@@ -14,10 +14,10 @@ use kuorum_proto::kuorum::v1::{
 };
 use kuorum_state::alarm::LOW_DISKS;
 
-use super::codes::{CODES, problem};
-use super::quorum::{has_quorum, serves_reads, voters};
-use super::remedies::{QUOTA_PERCENT_MAX, Remedies, mebibytes, quota_percent, shell_word};
-use super::{backup_lag, certificate_problems, plugin_problems, quorum_loss, states};
+use crate::codes::{CODES, problem};
+use crate::quorum::{has_quorum, serves_reads, voters};
+use crate::remedies::{QUOTA_PERCENT_MAX, Remedies, mebibytes, quota_percent, shell_word};
+use crate::{backup_lag, certificate_problems, plugin_problems, quorum_loss, states};
 
 /// etcd refuses proposals on a member that is further behind (maxGapBetweenApplyAndCommitIndex).
 const LAG_MAX: u64 = 5_000;
@@ -37,7 +37,7 @@ const BACKUP_AGE_MS_MAX: u64 = 48 * 3_600_000;
 
 /// The problems, the worst first. `endpoint` is the operator's URL of the serving member, or empty. `outsiders` are
 /// the states of the operator's endpoints that are no members.
-pub(super) fn find(status: &ClusterStatusResponse, endpoint: &str, outsiders: &[MemberState]) -> Vec<Problem> {
+pub(crate) fn find(status: &ClusterStatusResponse, endpoint: &str, outsiders: &[MemberState]) -> Vec<Problem> {
     let mut all = Vec::from_iter(of_quorum(&Remedies { status, endpoint, commits: false }));
     let remedies = &Remedies { status, endpoint, commits: all.is_empty() };
     all.extend(status.alarms.iter().map(|alarm| of_alarm(remedies, alarm)));

@@ -12,8 +12,8 @@ use kuorum_proto::kuorum::v1::{
 };
 use kuorum_state::policy::plan::{FALLBACK_AFTER_HOURS, FALLBACK_QUOTA_PERCENT, falls_back};
 
-use super::codes::problem;
-use super::remedies::{Remedies, shell_word};
+use crate::codes::problem;
+use crate::remedies::{Remedies, shell_word};
 
 /// How long a guard's failure is shown while it answers other requests.
 const GUARD_NOTE_MS: u64 = 600_000;
@@ -33,7 +33,7 @@ struct Subject<'a> {
     standing: &'a PluginStanding,
 }
 
-pub(super) fn find(remedies: &Remedies<'_>, report: &MemberReport) -> Vec<Problem> {
+pub(crate) fn find(remedies: &Remedies<'_>, report: &MemberReport) -> Vec<Problem> {
     let subjects = remedies
         .status
         .policies

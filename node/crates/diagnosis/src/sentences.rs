@@ -5,7 +5,7 @@
 
 use kuorum_proto::kuorum::v1::ClusterEvent;
 
-use super::reporting::ProblemChange;
+use crate::reporting::ProblemChange;
 
 /// A problem's code, and what is said of the member when it begins and when it ends. For a problem of the cluster, that
 /// member is the one that saw it.
@@ -91,8 +91,8 @@ fn of_plugin_change(text: &str) -> Option<String> {
 mod tests {
     use kuorum_proto::kuorum::v1::Severity;
 
-    use super::super::codes::CODES;
     use super::*;
+    use crate::codes::CODES;
 
     #[test]
     fn each_problem_that_has_events_has_its_words() {

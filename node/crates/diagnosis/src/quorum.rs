@@ -2,15 +2,15 @@
 
 use kuorum_proto::kuorum::v1::{ClusterStatusResponse, MemberStatus};
 
-pub(super) fn voters(status: &ClusterStatusResponse) -> impl Iterator<Item = &MemberStatus> {
+pub(crate) fn voters(status: &ClusterStatusResponse) -> impl Iterator<Item = &MemberStatus> {
     status.members.iter().filter(|member| !member.is_learner)
 }
 
-pub(super) fn serves_reads(status: &ClusterStatusResponse) -> bool {
+pub(crate) fn serves_reads(status: &ClusterStatusResponse) -> bool {
     status.members.iter().flat_map(|member| &member.report).any(|report| report.serves_reads)
 }
 
 /// A linearizable read proves a quorum, even if the serving member itself does not reach one.
-pub(super) fn has_quorum(status: &ClusterStatusResponse) -> bool {
+pub(crate) fn has_quorum(status: &ClusterStatusResponse) -> bool {
     serves_reads(status) || voters(status).filter(|member| member.is_reachable).count() > voters(status).count() / 2
 }

@@ -10,9 +10,9 @@ use kuorum_proto::kuorum::v1::{
 };
 use kuorum_state::cluster::{ClusterId, Member, MemberId};
 
-use super::codes::CODES;
-use super::timeline::merge_events;
-use super::{backup_lag, problems, states};
+use crate::codes::CODES;
+use crate::timeline::merge_events;
+use crate::{backup_lag, problems, states};
 
 /// The facts that the serving member has gathered for one status.
 pub struct Observation {

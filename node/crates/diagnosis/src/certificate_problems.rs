@@ -7,7 +7,7 @@ use kuorum_base::clock::date;
 use kuorum_proto::kuorum::v1::Severity::{Critical, Warning};
 use kuorum_proto::kuorum::v1::{CertificateStatus, Problem};
 
-use super::codes::problem;
+use crate::codes::problem;
 
 const DAY_S: i64 = 86_400;
 const NOTICE_S_MAX: i64 = 30 * DAY_S;
@@ -15,7 +15,7 @@ const NOTICE_S_MAX: i64 = 30 * DAY_S;
 const LIFETIME_PARTS: i64 = 5;
 
 /// One problem for each certificate that ends, however many roles it has.
-pub(super) fn find(certificates: &[CertificateStatus], now_ms: u64) -> Vec<Problem> {
+pub(crate) fn find(certificates: &[CertificateStatus], now_ms: u64) -> Vec<Problem> {
     let mut all = Vec::new();
     for (at, certificate) in certificates.iter().enumerate() {
         let is_same = |other: &&CertificateStatus| identity(other) == identity(certificate);

@@ -4,18 +4,18 @@ use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::Severity::{Note, Warning};
 use kuorum_proto::kuorum::v1::{BackupReport, ClusterStatusResponse, MemberStatus, PolicyStatus, Problem};
 
-use super::codes::problem;
-use super::remedies::Remedies;
+use crate::codes::problem;
+use crate::remedies::Remedies;
 
 /// The least age that a current member reports: the others have not heard of the newest backup yet. A member that is
 /// cut off does not know the newest writes, so it counts only if all are.
-pub(super) fn unsaved_age_ms(status: &ClusterStatusResponse) -> Option<u64> {
+pub(crate) fn unsaved_age_ms(status: &ClusterStatusResponse) -> Option<u64> {
     let is_current = |member: &MemberStatus| member.report.as_ref().is_some_and(|report| report.serves_reads);
     let ages = reports(status).filter_map(|(member, report)| Some((!is_current(member), report.unsaved_age_ms?)));
     ages.min().map(|(_, age_ms)| age_ms)
 }
 
-pub(super) fn problems(remedies: &Remedies<'_>) -> Vec<Problem> {
+pub(crate) fn problems(remedies: &Remedies<'_>) -> Vec<Problem> {
     let status = remedies.status;
     let troubled = reports(status).filter(|(_, report)| !report.tail_trouble.is_empty());
     let mut all = Vec::from_iter(troubled.map(|(member, report)| {
@@ -51,7 +51,7 @@ pub(super) fn problems(remedies: &Remedies<'_>) -> Vec<Problem> {
 
 /// Adds to the note `no-backups` that a target is loaded. `off` are the plugins that are off, as a restore leaves a
 /// target.
-pub(super) fn name_idle_target(problems: &mut [Problem], off: &[PolicyStatus]) {
+pub(crate) fn name_idle_target(problems: &mut [Problem], off: &[PolicyStatus]) {
     let target = off.iter().find(|policy| policy.kinds.iter().any(|kind| kind == PolicyKind::BackupTarget.as_str()));
     if let Some((note, target)) = problems.iter_mut().find(|problem| problem.code == "no-backups").zip(target) {
         note.text = format!("{}, since its backup target {} is off", note.text, target.name);

@@ -5,7 +5,7 @@ use std::fmt;
 
 use kuorum_proto::kuorum::v1::{ClusterStatusResponse, Problem, Severity};
 
-use super::quorum::has_quorum;
+use crate::quorum::has_quorum;
 
 /// A problem whose beginning is an event, and that has not ended.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -8,8 +8,8 @@ use kuorum_lifecycle::member_state::{Coverage, MemberState, Obstacle, Phase, Set
 use kuorum_proto::kuorum::v1::Severity::{Critical, Note, Warning};
 use kuorum_proto::kuorum::v1::{AppliedRevision, ClusterStatusResponse, MemberStatus, Problem};
 
-use super::codes::problem;
-use super::remedies::{Remedies, shell_word};
+use crate::codes::problem;
+use crate::remedies::{Remedies, shell_word};
 
 const TWO_HISTORIES: &str = "follow \"Recover from two histories\" in the manual";
 
@@ -19,7 +19,7 @@ pub fn state_of(member: &MemberStatus) -> Option<MemberState> {
 }
 
 /// Adds the states that a client has got from the members. Returns those that belong to no listed member.
-pub(super) fn merge(status: &mut ClusterStatusResponse, told: &[MemberState]) -> Vec<MemberState> {
+pub(crate) fn merge(status: &mut ClusterStatusResponse, told: &[MemberState]) -> Vec<MemberState> {
     let mut outsiders = Vec::new();
     for state in told {
         let id = state.data.as_ref().map(|data| data.member.0);
@@ -44,7 +44,7 @@ pub(super) fn merge(status: &mut ClusterStatusResponse, told: &[MemberState]) ->
 }
 
 /// The problems of one member, without its name.
-pub(super) fn of_state(state: &MemberState) -> impl Iterator<Item = Problem> {
+pub(crate) fn of_state(state: &MemberState) -> impl Iterator<Item = Problem> {
     of_wait(state).into_iter().chain(state.set_aside.iter().map(|copy| of_copy(&state.name, copy)))
 }
 
@@ -86,7 +86,7 @@ fn of_copy(name: &str, SetAsideCopy { path, reason, revision, coverage }: &SetAs
 }
 
 /// Finds two members whose data can never be merged.
-pub(super) fn of_histories(states: &[MemberState]) -> Option<Problem> {
+pub(crate) fn of_histories(states: &[MemberState]) -> Option<Problem> {
     let mut pairs =
         states.iter().enumerate().flat_map(|(at, one)| states[at + 1..].iter().map(move |other| (one, other)));
     let (one, other) = pairs.find(|(one, other)| are_split(one, other))?;
@@ -108,7 +108,7 @@ pub(super) fn of_histories(states: &[MemberState]) -> Option<Problem> {
 }
 
 /// Finds a member that has applied as many entries as another, and has a lower revision.
-pub(super) fn of_revisions(remedies: &Remedies<'_>) -> Option<Problem> {
+pub(crate) fn of_revisions(remedies: &Remedies<'_>) -> Option<Problem> {
     let members = &remedies.status.members;
     let known = || members.iter().filter_map(|member| Some((member, member.report.as_ref()?.applied_revision?)));
     let mut pairs = known().flat_map(|one| known().map(move |other| [one, other]));

@@ -4,7 +4,7 @@
 //! the cluster, with each problem and its remedy.
 //!
 //! - A client may learn more than the serving member. [`reassess`] adds the states that members have told it, and
-//!   [`assess_states`] needs nothing else.
+//!   [`assess_states`] needs nothing else. [`commits_writes`] and [`split_brain_with`] judge an endpoint's answer.
 //! - [`reported_problems`], [`open_problems`] and [`failing_plugins`] select what a member puts into its metrics and
 //!   events. [`sentence_of`] words an event.
 //! - [`CODES`] lists every problem.
@@ -29,8 +29,9 @@ mod timeline;
 pub use self::assessment::{Observation, assess, assess_states, reassess, unreached_member};
 pub use self::codes::CODES;
 pub use self::plugin_problems::{KeyVisibility, failing_plugins};
+pub use self::quorum::commits_writes;
 pub use self::remedies::shell_word;
 pub use self::reporting::{OpenProblem, ProblemChange, open_problems, reported_problems};
 pub use self::sentences::sentence_of;
-pub use self::states::state_of;
+pub use self::states::{split_brain_with, state_of};
 pub use self::timeline::merge_events;

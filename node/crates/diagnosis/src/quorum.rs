@@ -2,6 +2,11 @@
 
 use kuorum_proto::kuorum::v1::{ClusterStatusResponse, MemberStatus};
 
+/// Whether writes commit, by the problems of an assessed status.
+pub fn commits_writes(status: &ClusterStatusResponse) -> bool {
+    !status.problems.iter().any(|problem| ["no-quorum", "no-leader", "stalled"].contains(&problem.code.as_str()))
+}
+
 pub(crate) fn voters(status: &ClusterStatusResponse) -> impl Iterator<Item = &MemberStatus> {
     status.members.iter().filter(|member| !member.is_learner)
 }

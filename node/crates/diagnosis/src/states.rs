@@ -99,12 +99,22 @@ pub(crate) fn of_histories(states: &[MemberState]) -> Option<Problem> {
         _ => "either may have the only copy of acknowledged writes",
     };
     let text = format!("{} and {} have different histories: {effect}", side(one)?, side(other)?);
-    Some(problem(
-        Critical,
-        "split-brain",
-        text,
-        format!("keep the data of both sides, stop the clients, and {TWO_HISTORIES}"),
-    ))
+    Some(split_brain(text))
+}
+
+/// Finds a split brain in the `other` status, which `url` serves: the same cluster ID, but a leader that is no member.
+pub fn split_brain_with(status: &ClusterStatusResponse, url: &str, other: &ClusterStatusResponse) -> Option<Problem> {
+    let leader = other.members.iter().find(|member| member.is_leader && member.is_reachable)?.id;
+    if other.cluster_id != status.cluster_id || status.members.iter().any(|member| member.id == leader) {
+        return None;
+    }
+    let text = format!("{url} has the same cluster ID, but other members and another leader: both sides take writes");
+    Some(split_brain(text))
+}
+
+fn split_brain(text: String) -> Problem {
+    let advice = format!("keep the data of both sides, stop the clients, and {TWO_HISTORIES}");
+    problem(Critical, "split-brain", text, advice)
 }
 
 /// Finds a member that has applied as many entries as another, and has a lower revision.

@@ -13,7 +13,7 @@ use kuorum_client::login::USER_VARIABLE;
 use kuorum_client::output;
 use kuorum_client::probe::{self, Answer, Probe};
 use kuorum_client::race::{Candidate, Finish, race};
-use kuorum_diagnosis::{assess_states, reassess, shell_word};
+use kuorum_diagnosis::{assess_states, commits_writes, reassess, shell_word, split_brain_with};
 use kuorum_lifecycle::member_state::Phase;
 use kuorum_proto::kuorum::v1::monitor_client::MonitorClient;
 use kuorum_proto::kuorum::v1::{ClusterStatusRequest, ClusterStatusResponse, Problem, Severity};
@@ -42,11 +42,7 @@ struct View {
 
 impl Candidate for View {
     fn is_good(&self) -> bool {
-        !self
-            .status
-            .problems
-            .iter()
-            .any(|problem| ["no-quorum", "no-leader", "stalled"].contains(&problem.code.as_str()))
+        commits_writes(&self.status)
     }
 
     fn others(&self) -> Vec<String> {
@@ -165,21 +161,9 @@ async fn split_brain(members: &ClusterEndpoints, status: &ClusterStatusResponse)
     let unlisted = members.endpoints.iter().filter(|url| members.endpoints.len() > 1 && !is_listed(url));
     let views = unlisted.map(async |url| {
         let other = tokio::time::timeout(UNLISTED_TIMEOUT, ask(members, url)).await.ok()?.ok()?;
-        let leader = other.members.iter().find(|member| member.is_leader && member.is_reachable)?.id;
-        (other.cluster_id == status.cluster_id && status.members.iter().all(|member| member.id != leader))
-            .then_some(url)
+        split_brain_with(status, url, &other)
     });
-    let url = join_all(views).await.into_iter().flatten().next()?;
-    Some(Problem {
-        severity: Severity::Critical.into(),
-        code: "split-brain".to_owned(),
-        member: String::new(),
-        text: format!("{url} has the same cluster ID, but other members and another leader: both sides take writes"),
-        advice:
-            "keep the data of both sides, stop the clients, and follow \"Recover from two histories\" in the manual"
-                .to_owned(),
-        steps: Vec::new(),
-    })
+    join_all(views).await.into_iter().flatten().next()
 }
 
 async fn ask(members: &ClusterEndpoints, url: &str) -> Result<ClusterStatusResponse> {

@@ -51,7 +51,8 @@ fn of_certificate(certificate: &CertificateStatus, role: &str, now_ms: u64) -> O
         let advice = "check the clocks of the members and of the CA, or put the previous certificate back until then";
         return Some(problem(Critical, "certificate-expired", text, advice));
     }
-    let (left_s, end) = (not_after_s.saturating_sub(now_s), text(*not_after_s));
+    let left_s = not_after_s.saturating_sub(now_s);
+    let end = text(*not_after_s);
     let (severity, code, when) = match left_s / DAY_S {
         _ if left_s < 0 => (Critical, "certificate-expired", format!("expired at {end}: new connections fail")),
         _ if left_s >= notice_s(certificate) => return None,
@@ -78,11 +79,11 @@ mod tests {
     const NOW_S: i64 = 1_000 * DAY_S;
 
     fn certificate(role: &str, file: &str, lifetime_s: Option<i64>, left_s: i64) -> CertificateStatus {
-        let (role, file, subject, not_after_s) = (role.into(), file.into(), "CN=a".into(), NOW_S + left_s);
+        let not_after_s = NOW_S + left_s;
         CertificateStatus {
-            role,
-            file,
-            subject,
+            role: role.into(),
+            file: file.into(),
+            subject: "CN=a".into(),
             not_after_s,
             not_before_s: lifetime_s.map(|lifetime_s| not_after_s - lifetime_s),
         }

@@ -50,6 +50,12 @@ pub const CODES: &[(&str, Severity)] = &[
 
 pub(crate) fn problem(severity: Severity, code: &str, text: impl Into<String>, advice: impl Into<String>) -> Problem {
     debug_assert!(CODES.iter().any(|(known, worst)| *known == code && severity <= *worst), "{code} is not listed so");
-    let (code, member) = (code.to_owned(), String::new());
-    Problem { severity: severity.into(), code, member, text: text.into(), advice: advice.into(), steps: Vec::new() }
+    Problem {
+        severity: severity.into(),
+        code: code.to_owned(),
+        member: String::new(),
+        text: text.into(),
+        advice: advice.into(),
+        steps: Vec::new(),
+    }
 }

@@ -77,7 +77,8 @@ fn of_quorum(remedies: &Remedies<'_>) -> Option<Problem> {
     let named = |is_so: &dyn Fn(&MemberStatus) -> bool| {
         Vec::from_iter(voters(status).filter(|voter| is_so(voter)).map(|voter| voter.name.as_str()))
     };
-    let (all, silent) = (voters(status).count(), named(&|member| !member.is_reachable));
+    let all = voters(status).count();
+    let silent = named(&|member| !member.is_reachable);
     if !has_quorum(status) {
         return Some(quorum_loss::describe(remedies));
     }
@@ -255,9 +256,10 @@ fn for_corruption(status: &ClusterStatusResponse) -> String {
 }
 
 fn of_report(remedies: &Remedies<'_>, member: &MemberStatus, report: &MemberReport) -> Vec<Problem> {
-    let (status, mut all) = (remedies.status, of_disk(member, report));
-    let (check_disk, is_stuck) =
-        (Remedies::check_disk(member), report.wal_wait_ms >= WAL_WAIT_MS_MAX || report.is_wal_blocked);
+    let status = remedies.status;
+    let mut all = of_disk(member, report);
+    let check_disk = Remedies::check_disk(member);
+    let is_stuck = report.wal_wait_ms >= WAL_WAIT_MS_MAX || report.is_wal_blocked;
     // If no member serves, that is one problem of the cluster.
     if !report.serves_reads && serves_reads(status) {
         let text = if report.leader == 0 { "knows no leader" } else { "serves no linearizable read within a second" };
@@ -304,7 +306,8 @@ fn of_blocked_port(status: &ClusterStatusResponse, member: &MemberStatus) -> Opt
         let blocked = caller.report.as_ref()?.blocked_peers.iter().find(|blocked| blocked.id == member.id)?;
         Some((caller.name.as_str(), &blocked.error))
     }));
-    let (error, callers) = (failures.first()?.1, Vec::from_iter(failures.iter().map(|(name, _)| *name)).join(", "));
+    let error = failures.first()?.1;
+    let callers = Vec::from_iter(failures.iter().map(|(name, _)| *name)).join(", ");
     let effect = match member.is_leader {
         true => "while it leads, no member can join by --auto-join (etcdctl move-leader helps)",
         false => "hash comparisons leave it out",
@@ -372,11 +375,11 @@ fn of_watchers(remedies: &Remedies<'_>, member: &MemberStatus, report: &MemberRe
         ));
     }
     let watcher = report.slowest_watcher.as_ref().filter(|watcher| watcher.lag_ms >= WATCH_LAG_MS_MAX)?;
-    let (address, cause) = (
-        &watcher.caller.as_ref()?.address,
-        if watcher.is_stalled { "does not read, or too slowly" } else { "is catching up" },
-    );
-    let (seconds, revisions, port) = (watcher.lag_ms / 1_000, watcher.revisions, watcher.port);
+    let address = &watcher.caller.as_ref()?.address;
+    let cause = if watcher.is_stalled { "does not read, or too slowly" } else { "is catching up" };
+    let seconds = watcher.lag_ms / 1_000;
+    let revisions = watcher.revisions;
+    let port = watcher.port;
     let text = format!(
         "has a watcher that is {seconds} s and {revisions} revisions behind: its client at {address}, port {port}, \
          {cause}"
@@ -402,7 +405,8 @@ fn of_recipients(status: &ClusterStatusResponse, report: &BackupReport) -> Optio
 }
 
 fn of_backups(remedies: &Remedies<'_>, member: &MemberStatus, report: &BackupReport) -> Vec<Problem> {
-    let (BackupReport { trouble, loss, gaps, held, .. }, mut all) = (report, Vec::new());
+    let BackupReport { trouble, loss, gaps, held, .. } = report;
+    let mut all = Vec::new();
     let backup = |words: &str| remedies.at([member], &format!("kuorum backup {words}"));
     if trouble.ends_with(NO_PLAN) {
         let advice = format!(
@@ -452,7 +456,8 @@ fn of_earlier_history(remedies: &Remedies<'_>) -> Option<Problem> {
         earlier.revision,
         date::text(earlier.taken_ms)
     );
-    let (target, history) = (earlier.target.clone().unwrap_or_default(), earlier.history);
+    let target = earlier.target.clone().unwrap_or_default();
+    let history = earlier.history;
     let restore = match target.plugin.as_str() {
         "" => format!("start them with --restore-from={} --restore-cluster={history:x}", shell_word(&target.directory)),
         plugin => format!(
@@ -533,7 +538,8 @@ mod tests {
             report: Some(report.clone()),
             ..MemberStatus::default()
         };
-        let (members, now_ms) = ([1, 2, 3].map(member).to_vec(), NOW_S.cast_unsigned() * 1_000);
+        let members = [1, 2, 3].map(member).to_vec();
+        let now_ms = NOW_S.cast_unsigned() * 1_000;
         let last_backup = Some(Backup::default());
         let mut status = ClusterStatusResponse { members, now_ms, last_backup, ..Default::default() };
         change(&mut status);

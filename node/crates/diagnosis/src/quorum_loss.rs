@@ -17,7 +17,8 @@ const MOUNT: &str = "if a volume is only unmounted, mount it and restart its mem
 pub(crate) fn describe(remedies: &Remedies<'_>) -> Problem {
     let status = remedies.status;
     let states = Vec::from_iter(status.members.iter().filter_map(state_of));
-    let (reached, all) = (voters(status).filter(|member| member.is_reachable).count(), voters(status).count());
+    let reached = voters(status).filter(|member| member.is_reachable).count();
+    let all = voters(status).count();
     let mut text = match status.member_id {
         0 => "no member that answers has a quorum: requests fail".to_owned(),
         _ => format!("this member reaches {reached} of {all} voters, which is no quorum: its requests fail"),
@@ -111,7 +112,8 @@ fn continue_with(Survivor { name, last_term, last_index, .. }: &Survivor) -> Str
 }
 
 fn steps(remedies: &Remedies<'_>, survivor: &Survivor, states: &[MemberState]) -> Vec<String> {
-    let (name, members) = (&survivor.name, &remedies.status.members);
+    let name = &survivor.name;
+    let members = &remedies.status.members;
     let (own, others): (Vec<_>, Vec<_>) = members.iter().partition(|member| member.id == survivor.member.0);
     let holders = states.iter().filter(|state| state.phase != Phase::NoData).map(|state| state.name.as_str());
     let copy = |path: &String| format!("cp -a {} {}", shell_word(path), shell_word(&format!("{path}.before-force")));
@@ -132,7 +134,8 @@ fn steps(remedies: &Remedies<'_>, survivor: &Survivor, states: &[MemberState]) -
         remedies.at(own.iter().copied(), "kuorum status")
     ));
     steps.extend(others.iter().map(|other| {
-        let (word, urls) = (shell_word(&other.name), other.peer_urls.join(","));
+        let word = shell_word(&other.name);
+        let urls = other.peer_urls.join(",");
         let add = format!("etcdctl member add {word} --peer-urls={}", shell_word(&urls));
         let is_empty = state_of(other).is_some_and(|state| state.phase == Phase::NoData);
         let first = if is_empty { "" } else { "move its data directory and any --wal-dir aside, and keep them; " };

@@ -123,8 +123,8 @@ impl Remedies<'_> {
             }
             (None, retention, _) => format!("auto compaction keeps {retention}"),
         };
-        let (live, garbage) =
-            (report.in_use_bytes.saturating_sub(history), report.db_bytes.saturating_sub(report.in_use_bytes));
+        let live = report.in_use_bytes.saturating_sub(history);
+        let garbage = report.db_bytes.saturating_sub(report.in_use_bytes);
         let [all, live, garbage, history] = [report.db_bytes, live, garbage, history].map(mebibytes);
         format!("of {all}, {live} are live keys, {garbage} are garbage and {history} are history; {compactor}")
     }

@@ -9,7 +9,8 @@ use crate::sentences::sentence_of;
 /// Joins the members' lists, the newest first. An event that several have seen appears once.
 pub fn merge_events(lists: impl Iterator<Item = Vec<ClusterEvent>>) -> Vec<ClusterEvent> {
     let numbered = lists.enumerate().flat_map(|(member, list)| list.into_iter().map(move |event| (member, event)));
-    let (mut all, mut witnesses) = (Vec::from_iter(numbered), BTreeMap::<String, BTreeSet<usize>>::new());
+    let mut all = Vec::from_iter(numbered);
+    let mut witnesses = BTreeMap::<String, BTreeSet<usize>>::new();
     all.sort_by_key(|(_, event)| event.at_ms);
     all.retain(|(member, event)| {
         let seen_by = witnesses.entry(event.text.clone()).or_default();

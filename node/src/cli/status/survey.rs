@@ -85,7 +85,8 @@ pub(super) async fn survey(members: &ClusterEndpoints) -> Result<Survey> {
 
 /// Completes the best view with the members' states.
 fn conclude(mut finish: Finish<View>, probes: &[Probe]) -> Result<Survey> {
-    let (told, mut unknown) = (probe::states(probes), finish.failures.clone());
+    let told = probe::states(probes);
+    let mut unknown = finish.failures.clone();
     let waits =
         |failure: &String| probes.iter().any(|probe| probe.state().is_some() && *failure == waiting_text(&probe.url));
     unknown.retain(|failure| !waits(failure));
@@ -105,7 +106,8 @@ fn conclude(mut finish: Finish<View>, probes: &[Probe]) -> Result<Survey> {
 }
 
 async fn views(members: &ClusterEndpoints, urls: &[String]) -> Finish<View> {
-    let (cluster_id, has_answer) = (Cell::new(0), Cell::new(false));
+    let cluster_id = Cell::new(0);
+    let has_answer = Cell::new(false);
     let attempt = async |url: &str| {
         let status = tokio::select! {
             status = ask(members, url) => status?,
@@ -186,7 +188,8 @@ fn without_login(text: String) -> ClusterStatusResponse {
     let advice = "name all members in --endpoints, since others may serve; if none does, start those that are down, \
         and check the network and the disks; the metric kuorum_problem names the cause, and root's client certificate \
         needs no login";
-    let (severity, code) = (Severity::Critical.into(), "no-quorum".to_owned());
+    let severity = Severity::Critical.into();
+    let code = "no-quorum".to_owned();
     let problem = Problem { severity, code, member: String::new(), text, advice: advice.to_owned(), steps: Vec::new() };
     ClusterStatusResponse { health: severity, problems: vec![problem], ..Default::default() }
 }
@@ -194,7 +197,8 @@ fn without_login(text: String) -> ClusterStatusResponse {
 /// Gives the commands in advice the credentials that this command had. etcdctl refuses a flag whose variable is set
 /// too.
 fn for_this_shell(advice: &str, members: &ClusterEndpoints, is_set: impl Fn(&str) -> bool) -> String {
-    let (tls, calling) = (&members.access.tls, members.access.tls.when_calling.as_ref());
+    let tls = &members.access.tls;
+    let calling = members.access.tls.when_calling.as_ref();
     let files = [
         ("cacert", tls.authorities.as_ref()),
         ("cert", calling.map(|files| &files.certificate)),

@@ -179,7 +179,9 @@ async fn checked(
     let author = match (&node.users.token_provider, &caller.token) {
         // Verifying a signature that is not cached may take milliseconds.
         (TokenProvider::Signed(jwt), Some(token)) if users.is_enabled() && !jwt.is_cached(token) => {
-            let (jwt, token, now) = (Arc::clone(jwt), token.clone(), unix_ms() / 1_000);
+            let jwt = Arc::clone(jwt);
+            let token = token.clone();
+            let now = unix_ms() / 1_000;
             let verify = move || jwt.author_of(&token, now);
             let known = node.pools.medium.run(JobOwner::of_connection(caller), verify).await?;
             known.ok_or(AuthError::BadToken)?

@@ -175,7 +175,8 @@ async fn time_to_live_on_leader(node: &Node, request: &LeaseTimeToLiveRequest) -
     let term = confirm_leadership(node).await?;
     let lease = node.leases.time_to_live(LeaseId(request.id), now_ms(node.started), term);
     let Some(lease) = lease else { return Ok(unknown(request.id)) };
-    let (ttl, granted_ttl) = (lease.remaining_ttl_seconds, lease.granted_ttl_seconds);
+    let ttl = lease.remaining_ttl_seconds;
+    let granted_ttl = lease.granted_ttl_seconds;
     Ok(LeaseTimeToLiveResponse { id: request.id, ttl, granted_ttl, ..LeaseTimeToLiveResponse::default() })
 }
 

@@ -75,7 +75,8 @@ pub(crate) async fn run(node: Arc<Node>, opened: impl Future<Output = ()>) {
         loop {
             let is_healthy = assess(&node, request.clone()).await.health() == Severity::Ok;
             if node.activity.leases.has_fresh() {
-                let (owners, leases) = (Arc::clone(&node.activity.leases), node.leases.clone());
+                let owners = Arc::clone(&node.activity.leases);
+                let leases = node.leases.clone();
                 let census = node.pools.medium.run(JobOwner::CLUSTER, move || owners.census(&leases));
                 // A busy pool only puts this off.
                 timeout(ANSWER_TIMEOUT, census).await.ok();
@@ -207,7 +208,8 @@ pub(crate) async fn identity(
     let is_stalled = problem.as_ref().is_some_and(|problem| problem.code == "stalled")
         || if request.checks_reads { !serves_reads(&node).await } else { node.consensus.status().leader.is_none() };
     let permit = authorization::permit(&node, &caller, |_, _| Ok(())).await?;
-    let (auth_enabled, refuses_calls) = (node.users.auth.is_enabled(), node.is_learner() || node.is_corrupt());
+    let auth_enabled = node.users.auth.is_enabled();
+    let refuses_calls = node.is_learner() || node.is_corrupt();
     let public = IdentityResponse { auth_enabled, is_stalled, refuses_calls, ..IdentityResponse::default() };
     let member = node.members.get(node.header_fields.member_id).as_ref().map(label).unwrap_or_default();
     let describe = move || {
@@ -218,7 +220,8 @@ pub(crate) async fn identity(
             let ranges = keys.iter().take(READABLE_RANGES_MAX).map(keys::wire_range);
             ranges.map(|(key, range_end)| ReadableRange { key, range_end }).collect::<Vec<_>>()
         };
-        let (writable, is_root) = (permit.writable()?, permit.limited_user().is_none());
+        let writable = permit.writable()?;
+        let is_root = permit.limited_user().is_none();
         let knows_writable = writable.iter().nth(READABLE_RANGES_MAX).is_none();
         Ok(IdentityResponse {
             readable: listed(permit.readable()?),
@@ -247,7 +250,8 @@ async fn reports_for(
     let request = ReportRequest { user, auth_revision: permit.author.revision, ..request };
     let _turn =
         timeout(node.request_timeout, node.activity.queries.acquire()).await.map_err(|_| Refusal::TooManyRequests)?;
-    let (mut reports, mut missing) = (Vec::new(), Vec::new());
+    let mut reports = Vec::new();
+    let mut missing = Vec::new();
     for MemberAnswer { member, report, .. } in ask_all(node, &request).await {
         match report {
             Some(report) => reports.push((label(&member), report)),
@@ -289,11 +293,15 @@ async fn report_local(node: &Node, request: &ReportRequest) -> Result<ReportResp
     if let Some(top) = request.top.clone() {
         // The member that asks can't cancel this work.
         let _turn = node.activity.rankings.try_acquire().map_err(|_| Refusal::TooManyRequests)?;
-        let (mut window, users) = (node.activity.window(&top, now_ms(node.started)), node.users.auth.view());
+        let mut window = node.activity.window(&top, now_ms(node.started));
+        let users = node.users.auth.view();
         let author = request.user.clone().map(|user| Author { user, revision: request.auth_revision });
-        let (owners, leases, watch) = (Arc::clone(&node.activity.leases), node.leases.clone(), node.watch.clone());
+        let owners = Arc::clone(&node.activity.leases);
+        let leases = node.leases.clone();
+        let watch = node.watch.clone();
         let rank = move || -> Result<_> {
-            (window.holders, window.watchers) = (owners.census(&leases), watch.lagging());
+            window.holders = owners.census(&leases);
+            window.watchers = watch.lagging();
             // Fails if this member's users are not those that the serving member checked.
             let readable = author.map(|author| authorization::readable(&users, &author)).transpose()?;
             let viewer = user.zip(readable).map(|(user, readable)| Viewer { user, readable });
@@ -319,8 +327,10 @@ fn blocked_peers(node: &Node) -> Vec<BlockedPeer> {
 async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<MemberReport> {
     let (serves_reads, backups) = tokio::join!(serves_reads(node), backup::report(node, request));
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    let (raft, sizes, store, uptime_ms) =
-        (node.consensus.status(), node.sizes(), node.store.get(), now_ms(node.started));
+    let raft = node.consensus.status();
+    let sizes = node.sizes();
+    let store = node.store.get();
+    let uptime_ms = now_ms(node.started);
     let others = node.members.list().into_iter().filter(|member| member.id != node.header_fields.member_id);
     let (connected, unconnected) =
         others.map(|other| other.id.0).partition(|id| node.peers.transport.connected_for(MemberId(*id)).is_some());

@@ -55,7 +55,8 @@ pub(crate) async fn finalize(
     // Without a quorum the barrier fails. The names of the members that are down help more, so they come first.
     let barrier = timeout(ANSWER_TIMEOUT, node.consensus.read_barrier()).await.unwrap_or(Err(Refusal::Timeout));
     let members = ask_all(&node, node.members.list(), Level(0)).await;
-    let (previous, level) = (node.members.level(), target(&members));
+    let previous = node.members.level();
+    let level = target(&members);
     if previous < level {
         check_ready(&members, level)?;
         barrier?;
@@ -138,7 +139,8 @@ async fn ask_all(node: &Node, members: Vec<Member>, mark: Level) -> Vec<UpgradeM
 
 /// Asks one member. `None` for a build from before feature levels.
 pub(super) async fn ask(node: &Node, member: MemberId, mark: Level) -> Result<Option<MemberBuild>> {
-    let (request, is_local) = (MemberBuildRequest { mark_level: mark.0 }, member == node.header_fields.member_id);
+    let request = MemberBuildRequest { mark_level: mark.0 };
+    let is_local = member == node.header_fields.member_id;
     for _ in 0..POLLS_MAX {
         match is_local.then_some(true).or_else(|| node.peers.transport.knows_levels(member)) {
             Some(false) => return Ok(None),
@@ -156,7 +158,8 @@ pub(super) async fn ask(node: &Node, member: MemberId, mark: Level) -> Result<Op
 
 async fn build_local(node: &Node, request: &MemberBuildRequest) -> Result<MemberBuild> {
     let LocalBuild { version, commit, fence, founder_level } = &node.own.build;
-    let (mark, mut failure) = (Level(request.mark_level), None);
+    let mark = Level(request.mark_level);
+    let mut failure = None;
     if mark > fence.marked() {
         let fence = fence.clone();
         failure = tokio::task::spawn_blocking(move || fence.raise(mark)).await.map_err(|_| Refusal::Stopped)?.err();
@@ -224,12 +227,14 @@ fn labels_of(members: &[UpgradeMember], matches: impl Fn(&MemberBuild) -> bool) 
 }
 
 fn summarize(members: Vec<UpgradeMember>) -> UpgradeStatusResponse {
-    let (level, target) = (builds(&members).map(|build| build.level).max().unwrap_or(0), target(&members));
+    let level = builds(&members).map(|build| build.level).max().unwrap_or(0);
+    let target = target(&members);
     let known =
         |member: &UpgradeMember| member.is_reachable.then(|| member.build.as_ref().map_or(0, |build| build.level_max));
     // `None` sorts first.
     let level_max = members.iter().map(known).min().flatten();
-    let (is_final, ready) = (level >= target.0, check_ready(&members, target));
+    let is_final = level >= target.0;
+    let ready = check_ready(&members, target);
     let can_finalize = !is_final && ready.is_ok();
     let is_begun = builds(&members).any(|build| build.marked_level > level);
     let lagging = labels_of(&members, |build| build.level < level);
@@ -263,7 +268,8 @@ mod tests {
             build: Some(MemberBuild { level, marked_level, level_max, ..MemberBuild::default() }),
             ..UpgradeMember::default()
         };
-        let (max, down) = (Level::MAX.0, UpgradeMember { id: 0xa, name: "n2".into(), ..UpgradeMember::default() });
+        let max = Level::MAX.0;
+        let down = UpgradeMember { id: 0xa, name: "n2".into(), ..UpgradeMember::default() };
         let old = UpgradeMember { is_reachable: true, ..down.clone() };
         for (other, expected, next) in [
             (down, (0, None, false), "member n2 (a) is unreachable: start it"),

@@ -64,7 +64,8 @@ impl EventLog {
 
     /// The problems that have begun and not ended.
     pub(super) fn open_problems(&self) -> BTreeSet<OpenProblem> {
-        let (events, mut open) = (self.events.lock(), BTreeSet::new());
+        let events = self.events.lock();
+        let mut open = BTreeSet::new();
         for change in
             events.iter().filter(|event| event.kind == "problem").filter_map(|event| ProblemChange::parse(&event.text))
         {
@@ -91,7 +92,8 @@ struct Fact {
 
 pub(super) async fn observe(node: &Node, opened: impl Future<Output = ()>) {
     opened.await;
-    let (mut known, mut seen) = (facts(node), None);
+    let mut known = facts(node);
+    let mut seen = None;
     known.retain(|(kind, _), _| !matches!(*kind, "election" | "repair"));
     loop {
         let state = Some((node.consensus.status(), repaired_values()));
@@ -116,7 +118,8 @@ fn repaired_values() -> u64 {
 }
 
 fn facts(node: &Node) -> Facts {
-    let (mut facts, raft) = (Facts::new(), node.consensus.status());
+    let mut facts = Facts::new();
+    let raft = node.consensus.status();
     let mut add =
         |kind, subject: &dyn ToString, text, end| drop(facts.insert((kind, subject.to_string()), Fact { text, end }));
     let name = |id: MemberId| node.members.get(id).as_ref().map(label);
@@ -130,7 +133,8 @@ fn facts(node: &Node) -> Facts {
         add("alarm", &format!("{} {}", alarm.alarm, alarm.member_id), raised, Some(cleared));
     }
     for member in node.members.list() {
-        let (role, urls) = (if member.is_learner { "learner" } else { "voter" }, member.peer_urls.join(","));
+        let role = if member.is_learner { "learner" } else { "voter" };
+        let urls = member.peer_urls.join(",");
         let removed = format!("the member {} at {urls} was removed", member.id);
         add("member", &member.id, format!("the member {} is now a {role} at {urls}", member.id), Some(removed));
     }
@@ -145,8 +149,8 @@ fn facts(node: &Node) -> Facts {
     node.plugins.visit(&mut |Plugin { name, changes, .. }| {
         add("policy", name, format!("the plugin {name} was added"), Some(format!("the plugin {name} was removed")));
         for PluginChange { change, revision, user, remote, at_ms } in changes {
-            let (which, who) =
-                ((*revision > 0).then(|| format!(" revision {revision}")), if user.is_empty() { remote } else { user });
+            let which = (*revision > 0).then(|| format!(" revision {revision}"));
+            let who = if user.is_empty() { remote } else { user };
             let text = format!("the plugin {name}: {change}{}, by {who}", which.unwrap_or_default());
             add("policy", &format!("{name} {at_ms} {change}"), text, None);
         }

@@ -80,7 +80,8 @@ impl Monitor {
 
     /// Remembers the members that have answered, and adds to the others what is remembered.
     pub(super) fn recall(&self, members: &mut [MemberStatus], request: &ClusterStatusRequest) {
-        let (known, now_ms) = (&mut self.memory.lock().members, unix_ms());
+        let known = &mut self.memory.lock().members;
+        let now_ms = unix_ms();
         known.retain(|id, _| members.iter().any(|member| member.id == *id));
         for member in members {
             let last = known.entry(member.id).or_default();

@@ -5,6 +5,7 @@
 //! - [`logging`] and [`metrics`]: log lines and Prometheus metrics, in etcd's formats
 //! - [`inbox`] and [`budget`]: the raft thread's bounded queue, and the memory budget for responses
 //! - [`position`], [`method`] and [`bounds`]: types and constants that layers share without depending on each other
+//! - [`child`]: the node's own binary as a child process
 //! - [`parallel`]: further threads for work that a user waits for
 //! - [`io_worker`]: whether the calling thread may wait for peers
 //! - [`failpoint`]: failpoints for the simulation, absent from releases
@@ -14,6 +15,7 @@
 
 pub mod bounds;
 pub mod budget;
+pub mod child;
 pub mod clock;
 pub mod failpoint;
 pub mod files;

@@ -9,14 +9,15 @@ mod listing;
 
 use std::ffi::OsString;
 use std::io::{self, BufRead, BufReader, BufWriter, Write};
-use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{ExitCode, Stdio};
 
+use kuorum_base::child;
 use kuorum_base::clock::throttle;
-use kuorum_base::files::{disk_reserve, memory, removal};
+use kuorum_base::files::removal;
 use kuorum_store::mvcc::{Store, StoreExport};
-use rustix::process::{Resource, Rlimit, Signal};
+use rustix::process::{Resource, Signal};
 
 pub use self::decision::{Content, Settings, Summary, Version, decide};
 use self::listing::Head;
@@ -26,8 +27,6 @@ use crate::salvage::{self, Salvage, SalvageError, SalvageSource, WalFault};
 
 /// The hidden first argument that makes the binary list a copy.
 pub const LIST_ARGUMENT: &str = "list-set-aside";
-/// The path of the running binary. It works even after the file was replaced.
-const OWN_BINARY: &str = "/proc/self/exe";
 /// The directory of the salvaged store, below the caller's.
 const SCRATCH_DIR: &str = "comparison";
 
@@ -70,9 +69,9 @@ fn remove_scratch(scratch: &Path) -> io::Result<()> {
 }
 
 fn compare_in_child(copy: &Path, live: StoreExport, scratch: &Path) -> io::Result<Comparison> {
-    let mut command = Command::new(OWN_BINARY);
-    command.arg0("kuorum").arg(LIST_ARGUMENT).args([copy, scratch]).arg(disk_reserve::reserved_bytes().to_string());
-    let mut child = command.env_clear().stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
+    let mut command = child::command();
+    command.arg(LIST_ARGUMENT).args([copy, scratch]).stdin(Stdio::null()).stderr(Stdio::null());
+    let mut child = command.spawn()?;
     // The pipe is closed on return, which ends a child that still writes.
     let compared = judge(BufReader::new(child.stdout.take().expect("it is piped")), live);
     let status = child.wait()?;
@@ -95,26 +94,20 @@ fn judge(mut listing: impl BufRead, live: StoreExport) -> io::Result<Comparison>
     };
     // The error of a corrupt value names its key.
     let unreadable = |_| io::Error::other("the live store can't be read");
-    let (live, live_versions) =
-        (summary(&live).map_err(unreadable)?, versions(live).map(|found| found.map_err(unreadable)));
+    let live_summary = summary(&live).map_err(unreadable)?;
+    let live_versions = versions(live).map(|found| found.map_err(unreadable));
     let copy_versions = std::iter::from_fn(|| listing::read_version(&mut listing).transpose());
-    let coverage = decide(&copy, copy_versions, &live, live_versions)?;
+    let coverage = decide(&copy, copy_versions, &live_summary, live_versions)?;
     Ok(Comparison { revision: Some(revision), coverage, is_transient: false })
 }
 
 /// Runs the child of [`compare`] with the arguments after [`LIST_ARGUMENT`].
 pub fn list_in_child(arguments: &[OsString]) -> ExitCode {
-    let [copy, scratch, reserved_bytes] = arguments else { return ExitCode::FAILURE };
-    let Some(reserved_bytes) = reserved_bytes.to_str().and_then(|text| text.parse().ok()) else {
-        return ExitCode::FAILURE;
-    };
-    disk_reserve::inherit(Path::new(scratch), reserved_bytes);
+    let [copy, scratch] = arguments else { return ExitCode::FAILURE };
+    child::inherit_disk_reserve(Path::new(scratch));
     throttle::lower_priority(throttle::NICENESS);
-    memory::prefer_oom_kill();
-    let limited = rustix::process::set_parent_process_death_signal(Some(Signal::KILL))
-        .and_then(|()| rustix::process::setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) }));
-    let listed = limited
-        .map_err(io::Error::from)
+    let listed = child::attach()
+        .and_then(|()| child::limit(Resource::Core, 0))
         .and_then(|()| list(Path::new(copy), Path::new(scratch), BufWriter::new(io::stdout().lock())));
     if listed.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -170,7 +163,8 @@ mod tests {
 
     /// Makes a data directory whose WAL puts these keys, and whose store has applied the first `applied` of them.
     fn member(dir: &Path, keys: &str, applied: usize) -> Store {
-        let (term, disk) = (Term::new(2), FileDisk::open(&dir.join("member/wal")).unwrap());
+        let term = Term::new(2);
+        let disk = FileDisk::open(&dir.join("member/wal")).unwrap();
         let entry = |(key, index): (char, u64)| {
             let put = PutRequest {
                 key: key.to_string().into(),
@@ -207,7 +201,8 @@ mod tests {
     }
 
     fn listed(copy: &Path) -> Vec<u8> {
-        let (scratch, mut listing) = (tempfile::tempdir().unwrap(), Vec::new());
+        let scratch = tempfile::tempdir().unwrap();
+        let mut listing = Vec::new();
         list(copy, scratch.path(), &mut listing).unwrap();
         listing
     }
@@ -241,7 +236,8 @@ mod tests {
 
     #[test]
     fn a_copy_whose_last_record_is_corrupt_is_kept() {
-        let (copy, live) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let copy = tempfile::tempdir().unwrap();
+        let live = tempfile::tempdir().unwrap();
         drop(member(copy.path(), "abc", 1));
         corrupt(copy.path(), b"value of c");
         let fork = member(live.path(), "abx", 3);

@@ -14,15 +14,15 @@
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Read, Write};
-use std::os::unix::process::CommandExt as _;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitCode, ExitStatus, Stdio};
+use std::path::PathBuf;
+use std::process::{Child, Command, ExitCode, ExitStatus};
 use std::thread::ScopedJoinHandle;
 use std::time::Duration;
 
+use kuorum_base::child::{self, limit};
 use kuorum_base::files::memory::{self, memory_bytes};
 use kuorum_base::metrics;
-use rustix::process::{Resource, Rlimit, Signal, setrlimit};
+use rustix::process::{Resource, Signal};
 use wasmtime::component::Component;
 use wit_component::ComponentEncoder;
 
@@ -36,8 +36,6 @@ pub const COMPILE_ARGUMENT: &str = "plugin-compile";
 const WHEN_IDLE: &str = "when-idle";
 /// The hidden second argument for a higher nice value.
 const NICER: &str = "nicer";
-/// The path of the running binary. It works even after the file was replaced.
-const OWN_BINARY: &str = "/proc/self/exe";
 /// How often the node polls for the child's exit. A pidfd would need Linux 5.3, and some seccomp profiles deny it.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -108,8 +106,8 @@ impl Compiler {
             Self::Process { program, arguments } => {
                 let idle_timeout = Duration::from_secs(cpu_seconds(file.len()) / IDLE_DIVISOR).min(IDLE_TIME_MAX);
                 let compiled_within = |timeout, args: &[&str]| {
-                    let mut command = Command::new(program.as_deref().unwrap_or(Path::new(OWN_BINARY)));
-                    command.arg0("kuorum").args(arguments).args(args);
+                    let mut command = program.as_deref().map_or_else(child::command, child::command_of);
+                    command.args(arguments).args(args);
                     run(command, file, timeout, memory_bytes())
                 };
                 let code = match urgency {
@@ -138,9 +136,10 @@ fn run(
     timeout: Duration,
     memory_bytes: u64,
 ) -> Result<Option<Vec<u8>>, CompileError> {
-    command.env_clear().stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().map_err(CompileError::Io)?;
-    let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+    let stdin = child.stdin.take();
+    let stdout = child.stdout.take();
+    let stderr = child.stderr.take();
     // Three pipes can fill at once, so each has a thread. All threads end when the child is gone.
     std::thread::scope(|scope| {
         let input = scope.spawn(move || stdin.map(|mut pipe| pipe.write_all(file)));
@@ -172,19 +171,22 @@ fn drain(pipe: Option<impl Read>, bytes_max: u64) -> io::Result<Vec<u8>> {
 /// Waits for the child, kills it if it starves or memory runs out, and reaps it in any case. Returns `None` if it
 /// starved.
 fn wait(child: &mut Child, timeout: Duration, memory_bytes: u64) -> Result<Option<ExitStatus>, CompileError> {
-    let ended_in_time = wait_for_end(child, timeout, memory_bytes);
-    if !matches!(ended_in_time, Ok(true)) {
+    let ended = wait_for_end(child, timeout, memory_bytes);
+    if !matches!(ended, Ok(Some(_))) {
         // It may have just exited.
         child.kill().ok();
     }
-    let status = child.wait().map_err(CompileError::Io)?;
-    Ok(ended_in_time?.then_some(status))
+    child.wait().map_err(CompileError::Io)?;
+    ended
 }
 
-fn wait_for_end(child: &mut Child, timeout: Duration, memory_bytes: u64) -> Result<bool, CompileError> {
+fn wait_for_end(child: &mut Child, timeout: Duration, memory_bytes: u64) -> Result<Option<ExitStatus>, CompileError> {
     let began = engine::now();
     let used_bytes_max = memory_bytes - HEADROOM_BYTES_MAX.min(memory_bytes / HEADROOM_DIVISOR);
-    while child.try_wait().map_err(CompileError::Io)?.is_none() {
+    loop {
+        if let Some(status) = child.try_wait().map_err(CompileError::Io)? {
+            return Ok(Some(status));
+        }
         if memory::anonymous_bytes(child.id()) > used_bytes_max {
             let mib = memory_bytes >> 20;
             return Err(CompileError::Transient(format!(
@@ -193,11 +195,10 @@ fn wait_for_end(child: &mut Child, timeout: Duration, memory_bytes: u64) -> Resu
             )));
         }
         if began.elapsed() >= timeout && is_starved(began.elapsed(), metrics::cpu_time_of(child.id()), timeout) {
-            return Ok(false);
+            return Ok(None);
         }
         std::thread::sleep(POLL_INTERVAL);
     }
-    Ok(true)
 }
 
 /// Whether a child has spent `timeout` without a CPU. Time in which it computes does not count, since a restart loses
@@ -285,8 +286,7 @@ fn address_space_bytes_max() -> u64 {
 }
 
 fn set_rlimits() -> io::Result<()> {
-    rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
-    memory::prefer_oom_kill();
+    child::attach()?;
     limit(Resource::As, address_space_bytes_max())?;
     // The process writes only to its pipe, and leaves no core dump. The instrumented binary that trains a release must
     // also write its profile.
@@ -304,13 +304,6 @@ fn run_when_idle() -> io::Result<()> {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
-}
-
-/// Sets a soft limit. The hard limit stays, so that the CPU limit can be raised once the file's size is known.
-fn limit(resource: Resource, max: u64) -> io::Result<()> {
-    let hard = rustix::process::getrlimit(resource).maximum;
-    let current = hard.map_or(max, |hard| hard.min(max));
-    Ok(setrlimit(resource, Rlimit { current: Some(current), maximum: hard })?)
 }
 
 /// Compiles a component. A core module is made a component first.
@@ -406,7 +399,7 @@ mod tests {
 
     #[test]
     fn it_is_killed_before_the_memory_limit() {
-        let mut command = Command::new("/bin/sleep");
+        let mut command = child::command_of("/bin/sleep".as_ref());
         command.arg("3600");
         let error = run(command, b"", Duration::MAX, 4_096).unwrap_err();
         assert!(matches!(&error, CompileError::Transient(text) if text.contains("raise the limit")), "{error:?}");

@@ -4,21 +4,17 @@
 //! in its metrics, and can't crash it. The child dies with this member.
 
 use std::io::{self, Write as _};
-use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::process::{Command, Stdio};
 
+use kuorum_base::child;
 use kuorum_base::clock::throttle;
-use kuorum_base::files::{disk_reserve, removal};
+use kuorum_base::files::removal;
 use kuorum_state::policy::backup::BuiltinBackupSchedule;
-use rustix::process::Signal;
 use serde::Deserialize;
 
 use super::increment::MemberHash;
 use super::writer::BackupError;
 
-/// The path of the running binary. It works even after the file is replaced.
-const OWN_BINARY: &str = "/proc/self/exe";
 /// The nice value of the child, added to that of this thread.
 const NICE_INCREMENT: i32 = 15;
 /// The hidden flag that marks the child process. Its value is the backup to restore.
@@ -49,12 +45,9 @@ pub(super) fn lacked_space(failure: &BackupError) -> bool {
 
 /// Restores backup `id` from `dir` into `work_dir`. `keys` has the file keys of encrypted backups, one per line.
 pub(super) fn restore(dir: &Path, id: &str, work_dir: &Path, keys: &str) -> Result<VerifyOutput, BackupError> {
-    let mut command = Command::new(OWN_BINARY);
-    command.arg0("kuorum").args(["backup", "verify", "--output=json", CHILD_FLAG, id]);
+    let mut command = child::command();
+    command.args(["backup", "verify", "--output=json", CHILD_FLAG, id]);
     command.arg("--work-dir").arg(work_dir).arg(dir);
-    command.env_clear().env(MEMBER_PID, std::process::id().to_string());
-    command.env(RESERVED_BYTES, disk_reserve::reserved_bytes().to_string());
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn()?;
     // If the child exits before reading the keys, its stderr says why.
     child.stdin.take().expect("stdin is piped").write_all(keys.as_bytes()).ok();
@@ -71,16 +64,9 @@ pub(super) fn restore(dir: &Path, id: &str, work_dir: &Path, keys: &str) -> Resu
 /// Lowers the child process's priority and makes it die with the member. It leaves the member's reserve on the disk of
 /// `work_dir` alone. Call it on the thread that does the work.
 pub fn prepare_child(work_dir: &Path) -> io::Result<()> {
-    rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
-    // The signal does not come if the member is dead already.
-    if std::env::var(MEMBER_PID).is_ok_and(|pid| pid != std::os::unix::process::parent_id().to_string()) {
-        return Err(io::Error::other("the member has ended"));
-    }
-    if let Some(bytes) = std::env::var(RESERVED_BYTES).ok().and_then(|bytes| bytes.parse().ok()) {
-        disk_reserve::inherit(work_dir, bytes);
-    }
+    child::attach()?;
+    child::inherit_disk_reserve(work_dir);
     rustix::process::nice(NICE_INCREMENT)?;
-    kuorum_base::files::memory::prefer_oom_kill();
     throttle::enable_sleeping();
     Ok(())
 }
@@ -102,10 +88,6 @@ pub(super) fn is_equal(restored: &VerifyOutput, expected: MemberHash) -> Result<
 
 /// The directory for the restore, below this member's backup state directory.
 pub(super) const WORK_DIR: &str = "work";
-/// The variable that tells the child which process has started it.
-const MEMBER_PID: &str = "MEMBER_PID";
-/// The variable that tells the child how much of the disk only client writes may use.
-const RESERVED_BYTES: &str = "RESERVED_BYTES";
 
 pub(super) fn remove_work_dir(work_dir: &Path) -> io::Result<()> {
     super::ignore_not_found(removal::remove_dir_all(work_dir))

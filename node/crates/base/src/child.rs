@@ -1,0 +1,61 @@
+//! Runs the node's own binary as a child process, for work that must not crash the member or use its memory.
+//!
+//! The member starts the child with [`command`], and the child first calls [`attach`]. Its priority, its further limits
+//! and the meaning of its output are up to the caller.
+
+use std::io;
+use std::os::unix::process::{CommandExt as _, parent_id};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use rustix::process::{Resource, Rlimit, Signal, getrlimit, set_parent_process_death_signal, setrlimit};
+
+use crate::files::{disk_reserve, memory};
+
+/// The path of the running binary. It works even after the file was replaced.
+const OWN_BINARY: &str = "/proc/self/exe";
+/// The variable that tells the child which process has started it.
+const MEMBER_PID: &str = "MEMBER_PID";
+/// The variable that tells the child how much of the disk only client writes may use.
+const RESERVED_BYTES: &str = "RESERVED_BYTES";
+
+/// A command for this binary, with all three streams piped. The child gets none of the member's environment, which may
+/// hold credentials.
+pub fn command() -> Command {
+    command_of(Path::new(OWN_BINARY))
+}
+
+/// Like [`command`], with another program in place of this binary.
+pub fn command_of(program: &Path) -> Command {
+    let mut command = Command::new(program);
+    command.arg0("kuorum").env_clear();
+    command.env(MEMBER_PID, std::process::id().to_string());
+    command.env(RESERVED_BYTES, disk_reserve::reserved_bytes().to_string());
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+}
+
+/// Makes the calling child die with the thread that has started it, and makes the OOM killer pick it first.
+pub fn attach() -> io::Result<()> {
+    set_parent_process_death_signal(Some(Signal::KILL))?;
+    // The signal does not come if the member is dead already.
+    if std::env::var(MEMBER_PID).is_ok_and(|pid| pid != parent_id().to_string()) {
+        return Err(io::Error::other("the member has ended"));
+    }
+    memory::prefer_oom_kill();
+    Ok(())
+}
+
+/// Makes the calling child leave the member's reserve on the disk of `work_dir` alone.
+pub fn inherit_disk_reserve(work_dir: &Path) {
+    if let Some(bytes) = std::env::var(RESERVED_BYTES).ok().and_then(|bytes| bytes.parse().ok()) {
+        disk_reserve::inherit(work_dir, bytes);
+    }
+}
+
+/// Sets a soft limit of the calling child. The hard limit stays, so that a later call can raise the soft one.
+pub fn limit(resource: Resource, max: u64) -> io::Result<()> {
+    let hard = getrlimit(resource).maximum;
+    let current = hard.map_or(max, |hard| hard.min(max));
+    Ok(setrlimit(resource, Rlimit { current: Some(current), maximum: hard })?)
+}

@@ -5,6 +5,7 @@
 //! - [`logging`] and [`metrics`]: log lines and Prometheus metrics, in etcd's formats
 //! - [`inbox`] and [`budget`]: the raft thread's bounded queue, and the memory budget for responses
 //! - [`position`], [`method`] and [`bounds`]: types and constants that layers share without depending on each other
+//! - [`backoff`]: the delays between retries
 //! - [`child`]: the node's own binary as a child process
 //! - [`parallel`]: further threads for work that a user waits for
 //! - [`io_worker`]: whether the calling thread may wait for peers
@@ -13,6 +14,7 @@
 //!
 //! Has the names and bounds that layers share, but none of their logic, and opens no network connection.
 
+pub mod backoff;
 pub mod bounds;
 pub mod budget;
 pub mod child;

@@ -17,10 +17,10 @@ const BACKOFF_MS: u64 = 5_000;
 
 /// The peers that fetches have waited for in vain. It has one entry for each member at most.
 #[derive(Default)]
-pub struct SlowPeers(BTreeMap<MemberId, Backoff>);
+pub struct SlowPeers(BTreeMap<MemberId, SlowPeer>);
 
 #[derive(Clone, Copy)]
-struct Backoff {
+struct SlowPeer {
     slowness: Slowness,
     until_ms: u64,
 }
@@ -62,8 +62,8 @@ pub enum Next {
 impl SlowPeers {
     /// Chooses the peers for one value: all other members that do not hang, learners too.
     pub fn fetches(&mut self, members: &[Member], own: MemberId, now_ms: u64) -> Vec<Fetch> {
-        self.0.retain(|_, backoff| backoff.until_ms > now_ms);
-        let fetch = |member: &Member| match self.0.get(&member.id).map(|backoff| backoff.slowness) {
+        self.0.retain(|_, peer| peer.until_ms > now_ms);
+        let fetch = |member: &Member| match self.0.get(&member.id).map(|peer| peer.slowness) {
             None => Some(Fetch { peer: member.id, polls_left: Some(POLLS_MAX) }),
             Some(Slowness::Absent) => Some(Fetch { peer: member.id, polls_left: None }),
             Some(Slowness::Hanging) => None,
@@ -81,7 +81,7 @@ impl SlowPeers {
             (Miss::NotReady, Some(_)) => Slowness::Absent,
             (Miss::Silence, _) => Slowness::Hanging,
         };
-        self.0.insert(fetch.peer, Backoff { slowness, until_ms: now_ms + BACKOFF_MS });
+        self.0.insert(fetch.peer, SlowPeer { slowness, until_ms: now_ms + BACKOFF_MS });
         Next::Stop
     }
 }

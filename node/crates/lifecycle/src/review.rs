@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use kuorum_base::backoff::Backoff;
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::{info, warn};
 use kuorum_proto::etcdserverpb::AlarmType;
@@ -35,19 +36,27 @@ pub struct Review {
 }
 
 /// The pause since the last comparison.
-struct Backoff {
-    delay: Duration,
+struct Pause {
+    length: Duration,
     since: Stopwatch,
+    backoff: Backoff,
+}
+
+impl Pause {
+    fn none() -> Self {
+        let backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+        Self { length: Duration::ZERO, since: Stopwatch::start(), backoff }
+    }
 }
 
 impl Review {
     /// Starts the thread, which runs until the process ends.
     pub fn start(self) -> std::io::Result<()> {
         let run = move || {
-            let (mut log, mut backoff) =
-                (WaitLog::default(), Backoff { delay: Duration::ZERO, since: Stopwatch::start() });
+            let mut log = WaitLog::default();
+            let mut pause = Pause::none();
             loop {
-                if let Err(error) = self.round(&mut backoff) {
+                if let Err(error) = self.round(&mut pause) {
                     log.say("the data that was set aside can't be reviewed", error.to_string());
                 }
                 std::thread::sleep(TICK);
@@ -56,20 +65,20 @@ impl Review {
         std::thread::Builder::new().name("review".into()).spawn(run).map(drop)
     }
 
-    fn round(&self, backoff: &mut Backoff) -> Result<(), FileError> {
+    fn round(&self, pause: &mut Pause) -> Result<(), FileError> {
         self.dir.finish_discarding()?;
         let mut copies = publish(&self.dir, &self.state)?;
         copies.retain(|copy| !copy.record.is_final);
         if copies.is_empty() {
-            backoff.delay = Duration::ZERO;
+            *pause = Pause::none();
             return Ok(());
         }
-        if backoff.since.elapsed() < backoff.delay || self.consensus.read_index_and_wait(BARRIER_TIMEOUT).is_err() {
+        if pause.since.elapsed() < pause.length || self.consensus.read_index_and_wait(BARRIER_TIMEOUT).is_err() {
             return Ok(());
         }
         let reviewed = copies.into_iter().try_for_each(|copy| self.review(copy));
-        *backoff =
-            Backoff { delay: (2 * backoff.delay).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX), since: Stopwatch::start() };
+        pause.length = pause.backoff.advance();
+        pause.since = Stopwatch::start();
         reviewed.and_then(|()| publish(&self.dir, &self.state).map(drop))
     }
 

@@ -36,7 +36,7 @@ use std::sync::Arc;
 
 use kuorum_proto::kuorum::v1::{PluginFilesGrant, PluginHttpGrant, PluginOutside};
 
-pub(super) use self::backoff::Backoff;
+pub(super) use self::backoff::RequestPacer;
 pub(super) use self::base_url::BaseUrl;
 pub(super) use self::client::HttpFailure;
 pub(super) use self::directory::{GrantedDirectory, Writer};

@@ -26,7 +26,7 @@ use super::bindings::kuorum::policy::types;
 use super::compile::one_line;
 use super::deadline::CallDeadline;
 use super::engine;
-use super::external::{Backoff, ExternalAccess, HttpFailure, ReadAhead};
+use super::external::{ExternalAccess, HttpFailure, ReadAhead, RequestPacer};
 use super::host_calls::backup_rules::ScheduleInput;
 use super::host_calls::delete_impact::CountedDeletes;
 use super::host_calls::diagnostics::Warnings;
@@ -107,7 +107,7 @@ pub(super) struct CallState {
     pub(super) read_bytes: usize,
     /// Time that the host has spent on network and disk I/O.
     pub(super) io_time: Duration,
-    pub(super) backoff: Backoff,
+    pub(super) backoff: RequestPacer,
     /// Why the last HTTP request got no response.
     pub(super) http_failure: Option<HttpFailure>,
 }
@@ -117,7 +117,7 @@ impl CallState {
         (self.kind, self.revision) = (kind, revision);
         (self.host_calls, self.copied_bytes, self.read_bytes) = (0, 0, 0);
         self.io_time = Duration::ZERO;
-        (self.backoff, self.http_failure) = (Backoff::default(), None);
+        (self.backoff, self.http_failure) = (RequestPacer::default(), None);
         self.schedule_input = None;
         self.notices.clear();
         self.reads.clear();

@@ -12,6 +12,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use clap::{Args, FromArgMatches as _};
 use crossbeam_channel::{Receiver, RecvTimeoutError, TryRecvError};
 use kuorum_backup::backup::{Copier, CopyReport, CopySettings, NewestCopy, Place};
+use kuorum_base::backoff;
 use kuorum_base::clock::{Stopwatch, date};
 use kuorum_client::usage::UsageError;
 use kuorum_client::{block_on, output, units};
@@ -234,7 +235,7 @@ fn place<'a>(path: &'a Path, plugin: &'a mut Option<LocalTarget>) -> Place<'a> {
 /// The pause before the next run. It grows with the listing, so that the requests of an hour do not.
 fn pause(interval: Duration, pages: u32, failures: u32) -> Duration {
     let regular = interval.saturating_mul(pages.max(1));
-    regular.saturating_mul(2_u32.saturating_pow(failures)).min(BACKOFF_MAX).max(regular)
+    backoff::doubled(regular, failures, BACKOFF_MAX).max(regular)
 }
 
 fn time_text(time: Duration) -> String {

@@ -6,9 +6,9 @@
 use std::io::{self, Write as _};
 use std::path::Path;
 
-use kuorum_base::child;
 use kuorum_base::clock::throttle;
 use kuorum_base::files::removal;
+use kuorum_base::{backoff, child};
 use kuorum_state::policy::backup::BuiltinBackupSchedule;
 use serde::Deserialize;
 
@@ -74,7 +74,7 @@ pub fn prepare_child(work_dir: &Path) -> io::Result<()> {
 /// The backoff between full backups after this many failed verifications. Each failure triggers a full backup, and the
 /// cause may be in this member. Without exponential backoff those backups would fill any target.
 pub(super) fn verify_backoff_ms(schedule: &BuiltinBackupSchedule, failures: u32) -> u64 {
-    schedule.increment_interval_ms.saturating_mul(1 << (failures - 1).min(16)).min(schedule.full_interval_ms)
+    backoff::doubled_ms(schedule.increment_interval_ms, (failures - 1).min(16), schedule.full_interval_ms)
 }
 
 /// Whether a restored backup is known to match the member's data. False if a compaction prevented the comparison.

@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
+use kuorum_base::backoff::Backoff;
 use kuorum_base::{info, warn};
 use kuorum_config::RegistryConfig;
 use kuorum_net::channel::{self, Endpoint, TokenInterceptor};
@@ -42,7 +43,7 @@ impl From<anyhow::Error> for RegistryError {
 /// # Errors
 /// If the operator has not prepared the token, or another cluster has used it.
 pub(super) async fn join(registry: &RegistryConfig, member: MemberId, own_entry: &str) -> Result<String> {
-    let mut backoff = BACKOFF_MIN;
+    let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
     loop {
         let mut last = anyhow!("no endpoint is named");
         for endpoint in &registry.endpoints {
@@ -52,9 +53,9 @@ pub(super) async fn join(registry: &RegistryConfig, member: MemberId, own_entry:
                 Err(RegistryError::Transient(error)) => last = error.context(endpoint.clone()),
             }
         }
-        warn!("retry connecting to discovery service", error = format!("{last:#}"), backoff = backoff);
-        sleep(backoff).await;
-        backoff = (backoff * 2).min(BACKOFF_MAX);
+        let delay = backoff.advance();
+        warn!("retry connecting to discovery service", error = format!("{last:#}"), backoff = delay);
+        sleep(delay).await;
     }
 }
 

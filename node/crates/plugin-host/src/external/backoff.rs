@@ -6,7 +6,7 @@
 use std::hash::{Hash as _, Hasher as _};
 use std::time::Duration;
 
-use kuorum_base::clock;
+use kuorum_base::{backoff, clock};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::client::header;
@@ -20,7 +20,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(4);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub(crate) struct Backoff {
+pub(crate) struct RequestPacer {
     /// The hash of the last request.
     last: Option<u64>,
     /// The minimum pause that the last response calls for, if the server was busy.
@@ -31,7 +31,7 @@ pub(crate) struct Backoff {
     has_retried: bool,
 }
 
-impl Backoff {
+impl RequestPacer {
     /// Records a request, and returns how long to wait before sending it.
     pub(crate) fn before(&mut self, request: &Request) -> Duration {
         let Request { grant, method, path, headers, body } = request;
@@ -48,7 +48,7 @@ impl Backoff {
                 return Duration::ZERO;
             }
         };
-        let pause = first.saturating_mul(2_u32.saturating_pow(self.pauses)).min(PAUSE_MAX);
+        let pause = backoff::doubled(first, self.pauses, PAUSE_MAX);
         self.pauses += 1;
         // Up to an eighth of jitter keeps clusters that share a server from retrying in step.
         let jitter = pause * u32::from(clock::unix_ms().to_le_bytes()[0]) / (8 * 256);
@@ -79,7 +79,7 @@ mod tests {
     /// Takes requests, each with the status and the `Retry-After` of its response, and the pause before it without
     /// jitter.
     fn check(steps: &[(&str, u16, &str, u64)]) {
-        let mut backoff = Backoff::default();
+        let mut backoff = RequestPacer::default();
         for (at, (body, status, retry_after, ms)) in steps.iter().copied().enumerate() {
             let text = String::new;
             let request = Request { grant: text(), method: text(), path: text(), headers: vec![], body: body.into() };

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use kuorum_base::{info, warn};
+use kuorum_base::{backoff, info, warn};
 use kuorum_plugin_host::{CallCost, Ctx, PolicyKind, backups, notices_text, with_cpu_ms};
 use kuorum_raft::consensus;
 use kuorum_state::cluster::MemberId;
@@ -304,21 +304,16 @@ impl BackupPlanner {
     }
 }
 
-/// The exponential backoff of consecutive failures.
-pub struct Backoff(u64);
+/// The consecutive failures of a backup or a notice.
+#[derive(Default)]
+pub struct FailureStreak(u32);
 
-impl Default for Backoff {
-    fn default() -> Self {
-        Self(BACKOFF_MS)
-    }
-}
-
-impl Backoff {
+impl FailureStreak {
     /// The delay after one more failure. The hint comes from a plugin or a server, so it is capped.
     pub fn next_ms(&mut self, hint_ms: u32) -> u64 {
-        let delay_ms = self.0.max(hint_ms.into()).min(BACKOFF_MS_MAX);
-        self.0 = (2 * self.0).min(BACKOFF_MS_MAX);
-        delay_ms
+        let delay_ms = backoff::doubled_ms(BACKOFF_MS, self.0, BACKOFF_MS_MAX);
+        self.0 = self.0.saturating_add(1);
+        delay_ms.max(hint_ms.into()).min(BACKOFF_MS_MAX)
     }
 }
 
@@ -409,7 +404,7 @@ mod tests {
     #[test]
     fn a_retry_hint_is_capped() {
         assert_eq!(
-            [0, 30_000, u32::MAX].map(|hint_ms| Backoff::default().next_ms(hint_ms)),
+            [0, 30_000, u32::MAX].map(|hint_ms| FailureStreak::default().next_ms(hint_ms)),
             [BACKOFF_MS, 30_000, BACKOFF_MS_MAX]
         );
     }

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, after, never, select};
+use kuorum_base::backoff::Backoff;
 use kuorum_base::{debug, info, warn};
 use kuorum_plugin_host::{
     Compiler, ExternalConfig, KvReader, PluginHost, PluginScope, PluginSource, PreparedPlugin, RequestedLimits, Urgency,
@@ -105,7 +106,8 @@ impl PrepareFailure {
 
 impl Preparer {
     fn run(mut self) {
-        let (mut retry, mut backoff) = (None, BACKOFF_MIN);
+        let mut retry = None;
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         // The revisions to retry.
         let mut retrying = BTreeSet::new();
         loop {
@@ -118,11 +120,12 @@ impl Preparer {
             let retrying_now: BTreeSet<Bytes> = outcomes.map(|(identity, _)| identity.clone()).collect();
             if retrying_now.is_empty() || !retrying_now.is_subset(&retrying) {
                 // A newly failed revision does not inherit the long backoff of another.
-                (retry, backoff) = (None, BACKOFF_MIN);
+                retry = None;
+                backoff.reset();
             }
             retrying = retrying_now;
             if !retrying.is_empty() {
-                retry.get_or_insert_with(|| after(backoff));
+                retry.get_or_insert_with(|| after(backoff.delay()));
             }
             select! {
                 recv(self.parts.stop) -> _ => return,
@@ -130,7 +133,8 @@ impl Preparer {
                 recv(ack_retry) -> _ => {}
                 recv(retry.as_ref().unwrap_or(&never())) -> _ => {
                     self.outcomes.retain(|_, outcome| !outcome.is_transient);
-                    (retry, backoff) = (None, BACKOFF_MAX.min(2 * backoff));
+                    retry = None;
+                    backoff.advance();
                 }
             }
         }

@@ -12,7 +12,7 @@ use super::store::whole;
 use super::{Cluster, Event, EventKind, ManualBackup, SimulatedBackup};
 use crate::backup_id::{BackupId, BackupKind};
 use crate::jobs::backup_plan::{
-    Backoff, CachedPlan, POLL_INTERVAL, PlanInput, SPOOL_BYTES_MAX, ScheduleClocks, URGENT_BYTES,
+    CachedPlan, FailureStreak, POLL_INTERVAL, PlanInput, SPOOL_BYTES_MAX, ScheduleClocks, URGENT_BYTES,
 };
 
 /// The cost of each existing backup in one step, in fuel that takes as long.
@@ -34,7 +34,7 @@ pub(super) struct BackupJob<'a> {
     newest: Option<NewestBackup>,
     clocks: ScheduleClocks,
     cached: CachedPlan,
-    backoff: Backoff,
+    backoff: FailureStreak,
     retry_at_ms: u64,
     due_ms: u64,
     pub(super) restorable: Restorable,
@@ -58,7 +58,7 @@ impl<'a> BackupJob<'a> {
             newest: None,
             clocks: ScheduleClocks::default(),
             cached: CachedPlan::default(),
-            backoff: Backoff::default(),
+            backoff: FailureStreak::default(),
             retry_at_ms: 0,
             due_ms: 0,
             restorable: Restorable::default(),
@@ -67,7 +67,8 @@ impl<'a> BackupJob<'a> {
 
     /// Forgets what only a running member knows.
     pub(super) fn restart(&mut self) {
-        (self.due_ms, self.retry_at_ms, self.cached, self.backoff) = (0, 0, CachedPlan::default(), Backoff::default());
+        (self.due_ms, self.retry_at_ms, self.cached, self.backoff) =
+            (0, 0, CachedPlan::default(), FailureStreak::default());
     }
 
     /// Does what is due. Returns when to look again. A member looks every second, but finds nothing to do before that.
@@ -101,7 +102,7 @@ impl<'a> BackupJob<'a> {
             self.plan(cluster)?;
             return Ok(self.retry_at_ms.min(self.cached.until_ms).saturating_sub(cluster.now_ms));
         }
-        self.backoff = Backoff::default();
+        self.backoff = FailureStreak::default();
         let mut plan = self.plan(cluster)?;
         if self.delete(cluster, &plan) && plan.action != BackupAction::Nothing {
             plan = self.plan(cluster)?;

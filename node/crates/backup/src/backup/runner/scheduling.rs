@@ -1,7 +1,7 @@
 //! Decides whether a backup is due, and whether it is this member's turn to take it.
 
 use kuorum_base::clock::unix_ms;
-use kuorum_policy::jobs::backup_plan::{Backoff, PlanInput, URGENT_BYTES};
+use kuorum_policy::jobs::backup_plan::{FailureStreak, PlanInput, URGENT_BYTES};
 use kuorum_state::cluster::MemberId;
 use kuorum_state::policy::backup::{BackupAction, BackupPlan, newest_full, tip};
 use kuorum_wal::Index;
@@ -41,7 +41,7 @@ pub(super) struct Pace {
     cataloged: Option<String>,
     /// The earliest time of the next attempt, and the backoff after the next failure.
     pub(super) retry_at_ms: u64,
-    pub(super) backoff: Backoff,
+    pub(super) backoff: FailureStreak,
 }
 
 impl BackupRunner {

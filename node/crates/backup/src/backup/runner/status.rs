@@ -3,7 +3,7 @@
 use kuorum_base::clock::{date, unix_ms};
 use kuorum_base::{error, info, metrics};
 use kuorum_policy::backup_id::BackupKind;
-use kuorum_policy::jobs::backup_plan::{Backoff, NO_PLAN};
+use kuorum_policy::jobs::backup_plan::{FailureStreak, NO_PLAN};
 use kuorum_state::policy::backup::ExistingBackup;
 
 use super::BackupRunner;
@@ -136,7 +136,7 @@ impl BackupRunner {
             Some(format!("the plugin {plugin} {NO_PLAN}"))
         });
         match outcome {
-            Ok(()) => self.pace.backoff = Backoff::default(),
+            Ok(()) => self.pace.backoff = FailureStreak::default(),
             Err(failure) => {
                 metrics::get().backups().failures.increment(1);
                 self.pace.retry_at_ms = now_ms + self.pace.backoff.next_ms(failure.retry_ms);

@@ -8,6 +8,7 @@
 use std::cmp::Reverse;
 use std::collections::VecDeque;
 
+use kuorum_base::backoff;
 use kuorum_policy::backup_id::BackupId;
 use kuorum_proto::kuorum::v1::TailProgress;
 
@@ -226,8 +227,9 @@ impl Turn {
             PieceOutcome::Unable => 0,
             PieceOutcome::Failed { retry_ms } => u64::from(retry_ms).min(RETRY_AFTER_MS_MAX),
         };
-        let backoff_ms = BACKOFF_MS.saturating_mul(1 << self.failures.min(16)).min(BACKOFF_MS_MAX);
-        (self.next_ms, self.failures) = (now_ms + backoff_ms.max(retry_ms), self.failures.saturating_add(1));
+        let backoff_ms = backoff::doubled_ms(BACKOFF_MS, self.failures, BACKOFF_MS_MAX);
+        self.next_ms = now_ms + backoff_ms.max(retry_ms);
+        self.failures = self.failures.saturating_add(1);
     }
 }
 

@@ -9,7 +9,7 @@ mod tests;
 use kuorum_plugin_host::{NoticeFormat, is_same_notice};
 use kuorum_proto::kuorum::v1::{NoticeOutbox, OutgoingNotice, PluginHttpGrant, PluginNotice};
 
-use crate::jobs::backup_plan::Backoff;
+use crate::jobs::backup_plan::FailureStreak;
 
 /// Three plugins with two receivers each have up to 102 standing notices. Beyond the bound, the oldest ends are
 /// dropped.
@@ -48,7 +48,7 @@ pub(super) struct Dispatch {
 struct Pace {
     receiver: PluginHttpGrant,
     failures: usize,
-    backoff: Backoff,
+    backoff: FailureStreak,
     retry_at_ms: u64,
     /// When Alertmanager last got its standing alerts. `None` before the first look in this term.
     renewed_ms: Option<u64>,
@@ -129,7 +129,7 @@ impl Dispatch {
             if posted.is_delivered {
                 pace.renewed_ms = Some(now_ms);
             } else {
-                pace.backoff = Backoff::default();
+                pace.backoff = FailureStreak::default();
             }
         }
     }

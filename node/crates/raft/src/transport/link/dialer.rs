@@ -8,6 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kuorum_base::backoff::Backoff;
 use kuorum_base::clock::now_ms;
 use kuorum_base::warn;
 
@@ -40,23 +41,31 @@ pub(super) struct Dialer {
 
 impl Dialer {
     pub(super) fn new(writer: LinkWriter, inbound: Arc<InboundConnections>) -> Self {
-        let (started, last_warnings, url) = (now(), Default::default(), String::new());
-        Self { writer, inbound, started, last_warnings, last_peer: None, url, is_claimed: false }
+        Self {
+            writer,
+            inbound,
+            started: now(),
+            last_warnings: Default::default(),
+            last_peer: None,
+            url: String::new(),
+            is_claimed: false,
+        }
     }
 
     pub(super) fn run(mut self) {
-        let mut backoff = BACKOFF_MIN;
-        let (mut attempt, mut failed) = (0, 0);
+        let mut backoff = Backoff::new(BACKOFF_MIN, REDIAL_MAX);
+        let mut attempt = 0;
+        let mut failed = 0;
         loop {
             let last_peer = self.last_peer.take();
             let dialed = self.dial(last_peer.as_ref(), attempt, failed);
             failed = if dialed.is_ok() && !self.is_claimed { 0 } else { failed + 1 };
             if matches!(dialed, Err(DialError::NotListening(_))) {
-                backoff = backoff.min(REDIAL_NOT_LISTENING_MAX);
+                backoff.shorten_to(REDIAL_NOT_LISTENING_MAX);
             }
             match dialed {
                 Ok((dialed, peer)) => {
-                    backoff = BACKOFF_MIN;
+                    backoff.reset();
                     if self.write_all(dialed, peer).is_none() {
                         return;
                     }
@@ -64,11 +73,11 @@ impl Dialer {
                 Err(error) => self.dial_failed(&error, last_peer.as_ref()),
             }
             attempt += 1;
-            let delay = if self.last_peer.is_some() { Duration::ZERO } else { backoff };
+            let delay = if self.last_peer.is_some() { Duration::ZERO } else { backoff.delay() };
             if self.writer.shared.backoff(delay).is_none() {
                 return;
             }
-            backoff = (backoff * 2).min(REDIAL_MAX);
+            backoff.advance();
         }
     }
 

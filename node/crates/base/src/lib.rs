@@ -5,6 +5,7 @@
 //! - [`logging`] and [`metrics`]: log lines and Prometheus metrics, in etcd's formats
 //! - [`inbox`] and [`budget`]: the raft thread's bounded queue, and the memory budget for responses
 //! - [`position`], [`method`] and [`bounds`]: types and constants that layers share without depending on each other
+//! - [`size`]: sizes as text
 //! - [`backoff`]: the delays between retries
 //! - [`child`]: the node's own binary as a child process
 //! - [`parallel`]: further threads for work that a user waits for
@@ -31,6 +32,7 @@ pub mod position;
 pub mod progress;
 #[cfg(any(test, feature = "testing"))]
 pub mod seed;
+pub mod size;
 
 /// Bytes in lower-case hexadecimal.
 pub fn hex(bytes: &[u8]) -> String {

@@ -2,25 +2,15 @@
 
 use std::time::Duration;
 
-const UNITS: [(&str, u32); 4] = [("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 40)];
+use kuorum_base::size::BINARY_UNITS;
+pub use kuorum_base::size::size_text;
 
 /// Parses a number of bytes, or of binary units.
 pub fn size(text: &str) -> Result<u64, &'static str> {
-    let unit = UNITS.into_iter().find_map(|(unit, shift)| Some((text.strip_suffix(unit)?, shift)));
+    let unit = BINARY_UNITS.into_iter().find_map(|(unit, shift)| Some((text.strip_suffix(unit)?, shift)));
     let (digits, shift) = unit.unwrap_or((text, 0));
     let bytes = digits.parse::<u64>().ok().and_then(|number| number.checked_mul(1 << shift));
     bytes.ok_or("expected bytes, or a whole number of KiB, MiB, GiB or TiB")
-}
-
-/// A size in the largest unit that fits, with one decimal.
-pub fn size_text(bytes: u64) -> String {
-    match UNITS.into_iter().rev().find(|(_, shift)| bytes >> shift > 0) {
-        None => format!("{bytes} B"),
-        Some((unit, shift)) => {
-            let tenths = (u128::from(bytes) * 10) >> shift;
-            format!("{}.{} {unit}", tenths / 10, tenths % 10)
-        }
-    }
 }
 
 /// A duration in its two largest units.
@@ -61,8 +51,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_and_times_are_short() {
-        assert_eq!([900, 1_536, 5 << 30].map(size_text), ["900 B", "1.5 KiB", "5.0 GiB"]);
+    fn times_are_short() {
         assert_eq!([59, 3_599, 90_000, 200_000].map(time_text), ["59 s", "59 min 59 s", "1 days 1 h", "2 days 7 h"]);
     }
 }

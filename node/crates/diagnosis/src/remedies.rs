@@ -28,9 +28,7 @@ pub fn shell_word(word: &str) -> Cow<'_, str> {
     }
 }
 
-pub(crate) fn mebibytes(bytes: u64) -> String {
-    format!("{}.{} MiB", bytes >> 20, ((bytes % (1 << 20)) * 10) >> 20)
-}
+pub(crate) use kuorum_base::size::mebibytes;
 
 impl Remedies<'_> {
     /// A command for these members.

@@ -6,6 +6,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::Args;
 use kuorum_base::logging::{self, Level};
+use kuorum_base::size::whole_mebibytes;
 use kuorum_plugin_host::{BackupMeta, Manifest, PluginFailure, PreparedPlugin};
 use kuorum_proto::kuorum::v1::PluginFilesGrant;
 use serde_json::{Value, json};
@@ -95,11 +96,11 @@ impl LargeBackup {
             // The failure is what the author needs to know, and a failed cleanup adds nothing to it.
             prepared.remove_backup(&backup.id).ok();
             let limit = match backup.written {
-                written if written < bytes => format!("it holds backups of only about {}", mib(written)),
-                _ => format!("it fails on a backup of {}", mib(bytes)),
+                written if written < bytes => format!("it holds backups of only about {}", whole_mebibytes(written)),
+                _ => format!("it fails on a backup of {}", whole_mebibytes(bytes)),
             };
             let advice = if backup.has_run_out { STREAM_ADVICE } else { SERVER_ADVICE };
-            format!("{limit}, with {} of memory. {advice} The cause: {cause}", mib(memory_bytes))
+            format!("{limit}, with {} of memory. {advice} The cause: {cause}", whole_mebibytes(memory_bytes))
         });
         Self { bytes, memory_bytes, problem }
     }
@@ -113,17 +114,14 @@ impl LargeBackup {
 
     /// The line for a backup that has passed.
     pub(super) fn text(&self) -> Option<String> {
-        let (backup, memory) = (mib(self.bytes), mib(self.memory_bytes));
+        let backup = whole_mebibytes(self.bytes);
+        let memory = whole_mebibytes(self.memory_bytes);
         self.problem.is_none().then(|| format!("a backup of {backup} goes through {memory} of memory, and comes back"))
     }
 
     pub(super) fn json(&self) -> Value {
         json!({ "bytes": self.bytes, "memory_bytes": self.memory_bytes, "passed": self.problem.is_none() })
     }
-}
-
-fn mib(bytes: u64) -> String {
-    format!("{} MiB", bytes.div_ceil(1 << 20))
 }
 
 /// A backup that is generated while it is written: one block again and again, each time stamped with its offset.

@@ -2,6 +2,7 @@
 
 use kuorum_backup::snapshot::{RestoreSummary, SnapshotStatus};
 use kuorum_base::clock::date;
+use kuorum_base::size;
 use serde_json::json;
 
 use super::SnapshotFormat;
@@ -33,7 +34,7 @@ pub(super) fn contents(contents: &SnapshotStatus, format: SnapshotFormat) -> Str
         Column { exact: Some(hash.to_string()), ..column("HASH", "Hash", format!("{hash:x}")) },
         column("REVISION", "Revision", revision),
         column("TOTAL KEYS", "Keys", keys),
-        Column { exact: Some(file_bytes.to_string()), ..column("TOTAL SIZE", "Size", size(*file_bytes)) },
+        Column { exact: Some(file_bytes.to_string()), ..column("TOTAL SIZE", "Size", size::etcdutl(*file_bytes)) },
         column("VERSION", "Version", version),
     ];
     render(&cells, format)
@@ -92,26 +93,6 @@ fn table(cells: &[Column]) -> String {
         .concat()
 }
 
-/// Bytes in powers of 1000, with a decimal below ten. As in Go, they are first rounded to tenths, and then a half goes
-/// to the even number.
-fn size(bytes: u64) -> String {
-    const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
-    let (mut unit, mut scale) = (0, 1_u64);
-    while bytes / scale >= 1_000 {
-        (unit, scale) = (unit + 1, scale * 1_000);
-    }
-    let tenths = (u128::from(bytes) * 10 + u128::from(scale) / 2) / u128::from(scale);
-    match tenths {
-        _ if unit == 0 => format!("{bytes} B"),
-        0..100 => format!("{}.{} {}", tenths / 10, tenths % 10, UNITS[unit]),
-        _ => {
-            let (whole, rest) = (tenths / 10, tenths % 10);
-            let is_up = rest > 5 || (rest == 5 && whole % 2 == 1);
-            format!("{} {}", whole + u128::from(is_up), UNITS[unit])
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use kuorum_backup::snapshot::{PolicyReport, PolicyState};
@@ -148,10 +129,6 @@ mod tests {
         assert_eq!(
             contents(&file, SnapshotFormat::Fields),
             "\"Hash\" : 1103537375\n\"Revision\" : 6\n\"Keys\" : 2\n\"Size\" : 20480\n\"Version\" : 3.7.0\n"
-        );
-        assert_eq!(
-            [999, 9_949, 20_480, 106_496, 913_408, 1_000_000].map(size),
-            ["999 B", "9.9 kB", "20 kB", "106 kB", "913 kB", "1.0 MB"]
         );
     }
 }

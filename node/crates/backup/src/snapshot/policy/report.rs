@@ -1,6 +1,7 @@
 //! Decides in which mode each plugin comes back, and words that for the operator.
 
 use bytes::Bytes;
+use kuorum_base::size;
 use kuorum_plugin_host::{PluginScope, PolicyKind};
 use kuorum_proto::kuorum::v1::{Plugin, PluginMode, PluginRevision};
 use kuorum_state::apply::plugin::component;
@@ -173,8 +174,8 @@ impl PolicyReport {
             PolicyState::Current => None,
         };
         let quota = self.quota_bytes.map(|bytes| match self.quota_command() {
-            Some(command) => format!("The quota was {}. To set it again: {command}", size_text(bytes)),
-            None => format!("Restored the quota of {}.", size_text(bytes)),
+            Some(command) => format!("The quota was {}. To set it again: {command}", size::exact(bytes)),
+            None => format!("Restored the quota of {}.", size::exact(bytes)),
         });
         heading.into_iter().chain(self.revisions.iter().map(RevisionReport::line)).chain(quota).collect()
     }
@@ -182,7 +183,7 @@ impl PolicyReport {
     /// One line that says what a file holds. `None` if it has no plugin and no quota.
     pub fn summary(&self) -> Option<String> {
         let plugin = |revision: &RevisionReport| format!("{} ({})", revision.label(), mode_name(revision.saved_mode));
-        let quota = self.quota_bytes.map(|bytes| format!("a quota of {}", size_text(bytes)));
+        let quota = self.quota_bytes.map(|bytes| format!("a quota of {}", size::exact(bytes)));
         let parts: Vec<String> = self.revisions.iter().map(plugin).chain(quota).collect();
         let stale = if self.state == PolicyState::Current { "" } else { ", from before etcd ran on the data" };
         (!self.is_empty()).then(|| format!("Policy{stale}: {}.", parts.join("; ")))
@@ -202,10 +203,4 @@ impl PolicyReport {
             "quotaCommand": self.quota_command(),
         })
     }
-}
-
-/// A size in bytes, and in the largest unit that divides it.
-fn size_text(bytes: u64) -> String {
-    let unit = [("TiB", 40), ("GiB", 30), ("MiB", 20)].into_iter().find(|(_, shift)| bytes.trailing_zeros() >= *shift);
-    unit.map_or_else(|| format!("{bytes} bytes"), |(unit, shift)| format!("{} {unit} ({bytes} bytes)", bytes >> shift))
 }

@@ -111,7 +111,7 @@ pub const OTHER_KEY: Key = Key {
 
 /// Reads a number. Also returns its size in bytes.
 fn leb128(bytes: &[u8]) -> (usize, usize) {
-    let length = 1 + bytes.iter().position(|byte| byte & 0x80 == 0).expect("a whole file has whole numbers");
-    let number = bytes[..length].iter().rev().fold(0, |number, byte| (number << 7) | usize::from(byte & 0x7f));
-    (number, length)
+    let mut rest = bytes;
+    let number = prost::decode_length_delimiter(&mut rest).expect("a whole file has whole numbers");
+    (number, bytes.len() - rest.len())
 }

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kuorum_proto::kuorum::v1::PluginNotice;
+use prost::encoding::encode_varint;
 use wasmparser::Parser;
 
 use super::admission::{AdmissionInput, AdmissionResult, guest_of, is_exhausted};
@@ -37,25 +38,14 @@ pub fn make_component(module: &[u8], manifest: &str) -> Result<Vec<u8>, String> 
     };
     let name = manifest::SECTION.as_bytes();
     let mut section = Vec::with_capacity(manifest.len() + name.len() + 2);
-    write_leb128(&mut section, name.len());
+    // Wasm's unsigned LEB128 is the same as protobuf's varint.
+    encode_varint(name.len() as u64, &mut section);
     section.extend_from_slice(name);
     section.extend_from_slice(manifest.as_bytes());
     component.push(CUSTOM);
-    write_leb128(&mut component, section.len());
+    encode_varint(section.len() as u64, &mut component);
     component.extend_from_slice(&section);
     Ok(component)
-}
-
-fn write_leb128(bytes: &mut Vec<u8>, mut number: usize) {
-    loop {
-        let low = u8::try_from(number & 0x7f).expect("seven bits fit");
-        number >>= 7;
-        if number == 0 {
-            bytes.push(low);
-            return;
-        }
-        bytes.push(low | 0x80);
-    }
 }
 
 /// Reads the manifest and the kinds of a component without compiling it, and checks that they fit each other. The error
@@ -243,7 +233,7 @@ mod tests {
     fn sizes_are_written_as_the_format_has_them() {
         for (number, expected) in [(0, &[0][..]), (127, &[127]), (128, &[0x80, 1]), (16_384, &[0x80, 0x80, 1])] {
             let mut bytes = Vec::new();
-            write_leb128(&mut bytes, number);
+            encode_varint(number, &mut bytes);
             assert_eq!(bytes, expected);
         }
     }

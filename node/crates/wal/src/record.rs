@@ -1,4 +1,4 @@
-//! Encodes and decodes one WAL record in etcd's framing, without a protobuf library.
+//! Encodes and decodes one WAL record in etcd's framing, without generated protobuf code.
 //!
 //! ```text
 //! frame   length u64 LE (low 56 bits: record bytes; top byte 0x80 | padding when there is padding) | record | zero padding to 8 bytes
@@ -13,6 +13,7 @@
 
 use bytes::Bytes;
 use crc32c::crc32c_append;
+use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 
 use super::{EntryKind, HardState, Index, LogEntry, Metadata, SnapshotMark, Term};
 
@@ -146,12 +147,9 @@ impl FieldBuffer {
         self.len += 1;
     }
 
-    fn varint(&mut self, mut value: u64) {
-        while value >= 0x80 {
-            self.push((value & 0x7f) as u8 | 0x80);
-            value >>= 7;
-        }
-        self.push((value & 0x7f) as u8);
+    fn varint(&mut self, value: u64) {
+        encode_varint(value, &mut &mut self.bytes[self.len..]);
+        self.len += encoded_len_varint(value);
     }
 
     fn field(&mut self, number: u8, value: u64) {
@@ -331,20 +329,10 @@ struct FieldReader<'a> {
 impl<'a> FieldReader<'a> {
     /// Reads a varint. `None` unless it has its shortest form.
     fn varint(&mut self) -> Option<u64> {
-        let mut value = 0;
-        for position in 0..VARINT_BYTES_MAX {
-            let byte = *self.bytes.get(self.at)?;
-            self.at += 1;
-            let bits = u64::from(byte & 0x7f);
-            if position == VARINT_BYTES_MAX - 1 && bits > 1 {
-                return None;
-            }
-            value |= bits << (7 * position);
-            if byte < 0x80 {
-                return (byte != 0 || position == 0).then_some(value);
-            }
-        }
-        None
+        let mut rest = self.bytes.get(self.at..)?;
+        let value = decode_varint(&mut rest).ok()?;
+        self.at += encoded_len_varint(value);
+        (self.at == self.bytes.len() - rest.len()).then_some(value)
     }
 
     fn tag(&mut self, field: u64, wire_type: u64) -> Option<()> {

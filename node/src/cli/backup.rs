@@ -11,7 +11,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::{Args, Subcommand, ValueEnum};
-use kuorum_backup::backup::{self, CHILD_FLAG, CopyForm, Inventory, RestoreRequest};
+use kuorum_backup::backup::{self, BackupFault, CHILD_FLAG, CopyForm, FetchError, Inventory, RestoreRequest};
 use kuorum_backup::encryption::DecryptionKeys;
 use kuorum_client::access::ClusterFlags;
 use kuorum_client::backups;
@@ -162,9 +162,8 @@ pub(super) fn execute(command: BackupCommand) -> Result<()> {
             let request = RestoreRequest { cluster, ..NEWEST_BACKUP };
             // The download decrypts, so it is the first to find a corrupt encrypted backup.
             target.fetch(request, &copies.0, CopyForm::Compressed(&keys)).map_err(|error| {
-                let text = format!("{error:#}");
-                let is_corrupt = text.contains("corrupt") || text.contains("decryption error");
-                if is_corrupt { anyhow!("{text}; {COPY_REMEDY}") } else { error }
+                let is_corrupt = error.downcast_ref().is_some_and(FetchError::is_corrupt);
+                if is_corrupt { anyhow!("{error:#}; {COPY_REMEDY}") } else { error }
             })?;
             verify_all(&copies.0, &dir, &verify, output.format)?;
         }
@@ -201,11 +200,12 @@ fn verify_all(dir: &Path, name: &Path, flags: &VerifyFlags, format: BackupFormat
 }
 
 /// The faults on one line, with the remedy. Each increment repeats the fault of its base, which is named once.
-fn faults_text(mut faults: Vec<String>) -> String {
-    let mut seen = BTreeSet::new();
-    faults.retain(|fault| seen.insert(fault.clone()));
+fn faults_text(faults: Vec<BackupFault>) -> String {
     // A backup for which the key is lacking is sound, and must not be deleted.
-    let lacks_key = faults.iter().any(|fault| fault.contains("--identity") || fault.contains("none of the keys"));
+    let lacks_key = faults.iter().any(|fault| fault.lacks_key);
+    let mut seen = BTreeSet::new();
+    let mut faults: Vec<String> = faults.into_iter().map(|fault| fault.text).collect();
+    faults.retain(|fault| seen.insert(fault.clone()));
     let more = faults.len().saturating_sub(FAULTS_SHOWN);
     faults.truncate(FAULTS_SHOWN);
     faults.extend((more > 0).then(|| format!("and {more} more")));
@@ -229,13 +229,13 @@ mod tests {
 
     #[test]
     fn a_fault_is_named_once_and_a_lacking_key_gets_no_advice_to_delete() {
-        let text = |faults: &[&str]| faults_text(faults.iter().map(ToString::to_string).collect());
+        let text = |faults: &[&str]| faults_text(faults.iter().map(BackupFault::new).collect());
         assert_eq!(
             text(&["a is missing", "b is damaged", "a is missing"]),
             format!("a is missing; b is damaged; {COPY_REMEDY}")
         );
         for fault in ["it is encrypted: name the file with the secret key by --identity", "none of the keys opens it"] {
-            assert_eq!(text(&[fault]), fault);
+            assert_eq!(faults_text(vec![BackupFault { text: fault.to_owned(), lacks_key: true }]), fault);
         }
     }
 }

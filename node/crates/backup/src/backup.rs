@@ -74,12 +74,14 @@ use self::state::BackupState;
 use self::tail::Uploader;
 
 pub use copy::{CopiedBackup, Copier, CopyReport, CopySettings, NewestCopy, OnCall, Place};
-pub use fetch::{CopyForm, fetch, fetch_chosen};
+pub use fetch::{CopyForm, FetchError, fetch, fetch_chosen};
 pub use gap::BackupGap;
 pub use inventory::{Inventory, InventoryItem};
 pub use kuorum_policy::backup_id::BackupId;
 pub use plugin_target::PluginTarget;
-pub use restore::{RestorePoint, RestoreRequest, check, inventory, inventory_of, open, open_chosen, open_one};
+pub use restore::{
+    BackupFault, RestorePoint, RestoreRequest, check, inventory, inventory_of, open, open_chosen, open_one,
+};
 pub use runner::BackupParts;
 pub use selection::BackupTargets;
 pub use status::{BackupHandle, BackupRequest, Consent, TakenBackup};

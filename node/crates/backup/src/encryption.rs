@@ -270,10 +270,8 @@ fn decrypt<R: Read>(head: &[u8], source: R, keys: &DecryptionKeys) -> io::Result
     let decrypted = Decryptor::new_buffered(BufReader::new(source))
         .and_then(|decryptor| decryptor.decrypt(std::iter::once(keys as &dyn age::Identity)));
     decrypted.map_err(|error| match error {
-        DecryptError::NoMatchingKeys if keys.is_empty() => {
-            invalid("it is encrypted: name the file with the secret key by --identity")
-        }
-        DecryptError::NoMatchingKeys => invalid("it is encrypted, and none of the keys opens it"),
+        DecryptError::NoMatchingKeys if keys.is_empty() => invalid(NoKey::NoneGiven),
+        DecryptError::NoMatchingKeys => invalid(NoKey::NoneFits),
         DecryptError::Io(error) => reworded(error),
         _ => corrupt(),
     })
@@ -292,8 +290,36 @@ fn corrupt() -> io::Error {
     invalid("it is encrypted, and corrupt or cut short")
 }
 
-fn invalid(text: &'static str) -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, text)
+fn invalid(cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, cause)
+}
+
+/// Why a file that may be sound can't be decrypted.
+#[derive(Debug)]
+enum NoKey {
+    NoneGiven,
+    NoneFits,
+}
+
+impl fmt::Display for NoKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::NoneGiven => "it is encrypted: name the file with the secret key by --identity",
+            Self::NoneFits => "it is encrypted, and none of the keys opens it",
+        })
+    }
+}
+
+impl std::error::Error for NoKey {}
+
+/// Whether a file could not be opened for lack of its key.
+pub(crate) fn lacks_key(error: &io::Error) -> bool {
+    error.get_ref().is_some_and(|cause| cause.is::<NoKey>())
+}
+
+/// Whether a file could not be decrypted because of its content.
+pub(crate) fn is_corrupt(error: &io::Error) -> bool {
+    error.kind() == ErrorKind::InvalidData && !lacks_key(error)
 }
 
 #[cfg(test)]

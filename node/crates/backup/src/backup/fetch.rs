@@ -3,6 +3,7 @@
 //! A chain may have thousands of small backups, and each costs a round trip. So several are downloaded at once, while
 //! the full backup still runs. A member's backup thread is throttled, and downloads one after the other.
 
+use std::fmt;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -46,17 +47,35 @@ pub enum CopyForm<'a> {
     Compressed(&'a DecryptionKeys),
 }
 
-/// Downloads the backups needed for a restore point into a directory. Returns their ids. The error is a message for the
-/// user.
+/// Why backups were not downloaded. Its text is a message for the user.
+#[derive(Debug)]
+pub struct FetchError(BackupError);
+
+impl FetchError {
+    /// Whether a backup is corrupt. Only the download of a [`CopyForm::Compressed`] notices that, as it decrypts.
+    pub fn is_corrupt(&self) -> bool {
+        self.0.is_corrupt
+    }
+}
+
+impl fmt::Display for FetchError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl std::error::Error for FetchError {}
+
+/// Downloads the backups needed for a restore point into a directory. Returns their ids.
 pub fn fetch(
     target: &mut dyn Target,
     request: RestoreRequest,
     dir: &Path,
     form: CopyForm<'_>,
-) -> Result<Vec<String>, String> {
-    let objects = target.list().map_err(|error| error.to_string())?;
+) -> Result<Vec<String>, FetchError> {
+    let objects = target.list().map_err(|error| FetchError(BackupError::new(error.to_string())))?;
     let inventory = inventory_of(&objects, request.cluster);
-    let chain = chain_to(&inventory, request)?;
+    let chain = chain_to(&inventory, request).map_err(|text| FetchError(BackupError::new(text)))?;
     fetch_chosen(target, &objects, &chain, dir, form)?;
     Ok(chain.iter().map(|backup| backup.id.clone()).collect())
 }
@@ -68,8 +87,8 @@ pub fn fetch_chosen(
     chain: &[&ExistingBackup],
     dir: &Path,
     form: CopyForm<'_>,
-) -> Result<(), String> {
-    copy(target, objects, chain, dir, form).map_err(|failure| failure.to_string())
+) -> Result<(), FetchError> {
+    copy(target, objects, chain, dir, form).map_err(FetchError)
 }
 
 /// Copies a chain into a directory. Reads no more than the listed sizes, so that a faulty target can't fill the disk.
@@ -132,7 +151,11 @@ impl Copies<'_> {
                 compression::compress(&mut encryption::plaintext_of(&mut source, keys)?, sink)
             }
         };
-        let failed = |error: io::Error| BackupError::new(format!("backup {}: {error}", meta.id));
+        let failed = |error: io::Error| {
+            let mut failure = BackupError::new(format!("backup {}: {error}", meta.id));
+            failure.is_corrupt = encryption::is_corrupt(&error);
+            failure
+        };
         let is_exact = matches!(self.form, CopyForm::Exact);
         if let Some(name) = file_name(meta).filter(|_| !is_exact) {
             return write_temporary(self.dir, &name, &mut write).map_err(failed);
@@ -154,7 +177,8 @@ impl Copies<'_> {
 /// long.
 fn file_name(meta: &ObjectMeta) -> Option<String> {
     let ObjectMeta { id, base, revision, raft_index, cluster, format, .. } = meta;
-    let (format, base) = (utf8_percent_encode(format, ESCAPED), base.as_deref().unwrap_or_default());
+    let format = utf8_percent_encode(format, ESCAPED);
+    let base = base.as_deref().unwrap_or_default();
     Some(format!("{id}@{revision}@{raft_index}@{cluster:x}@{format}@{base}"))
         .filter(|name| name.len() <= NAME_BYTES_MAX)
 }
@@ -293,12 +317,15 @@ mod tests {
 
     #[test]
     fn the_newest_backups_are_downloaded_beside_the_full_one() {
-        let (dir, keys, mut objects) = (tempfile::tempdir().unwrap(), DecryptionKeys::default(), chain(30));
+        let dir = tempfile::tempdir().unwrap();
+        let keys = DecryptionKeys::default();
+        let mut objects = chain(30);
         objects[3].meta.format = "a/b@c%20ä".to_owned();
         objects[4].meta.format = "x".repeat(NAME_BYTES_MAX);
         let first = objects.iter().rev().take(DOWNLOADS_MAX - 1).chain(&objects[..1]);
         let first: Vec<String> = first.map(|object| object.meta.id.clone()).collect();
-        let (all_open, opened) = (Barrier::new(DOWNLOADS_MAX), AtomicUsize::new(0));
+        let all_open = Barrier::new(DOWNLOADS_MAX);
+        let opened = AtomicUsize::new(0);
         let content = move |id: &str| {
             let number = opened.fetch_add(1, Ordering::Relaxed) + 1;
             if number <= DOWNLOADS_MAX {
@@ -320,7 +347,8 @@ mod tests {
 
     #[test]
     fn the_failure_that_ends_the_other_downloads_is_reported() {
-        let (dir, objects) = (tempfile::tempdir().unwrap(), chain(30));
+        let dir = tempfile::tempdir().unwrap();
+        let objects = chain(30);
         let lost = objects[25].meta.id.clone();
         let content =
             move |id: &str| if id == lost { Err(TargetError::Permanent("lost".into())) } else { Ok(&b"1"[..]) };

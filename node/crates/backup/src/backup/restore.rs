@@ -23,7 +23,7 @@ use super::inventory::{Inventory, InventoryItem};
 use super::origin;
 use super::tail::pieces::PieceId;
 use super::target::{Download, ListedObject, ObjectMeta, Target, TargetError};
-use crate::encryption::{DecryptionKeys, Plaintext};
+use crate::encryption::{self, DecryptionKeys, Plaintext};
 use crate::snapshot::{Replay, RestoreError, RestoreSource};
 
 /// The point in a store's history to restore.
@@ -238,36 +238,58 @@ fn open_chain(
     Ok(source.followed_by(Box::new(follow)))
 }
 
-/// Reads all backups in a directory and verifies their checksums. Returns them, and a message for each corrupt or
-/// missing one.
+/// A backup that [`check`] can't read.
+#[derive(PartialEq, Eq, Debug)]
+pub struct BackupFault {
+    pub text: String,
+    /// Whether its key is lacking. The backup may then be sound.
+    pub lacks_key: bool,
+}
+
+impl BackupFault {
+    pub fn new(text: impl ToString) -> Self {
+        Self { text: text.to_string(), lacks_key: false }
+    }
+
+    fn named(self, noun: &str, id: &str) -> Self {
+        Self { text: format!("{noun} {id}: {}", self.text), ..self }
+    }
+}
+
+/// Reads all backups in a directory and verifies their checksums. Returns them, and a fault for each corrupt or missing
+/// one.
 ///
 /// # Errors
 /// When the directory can't be read.
-pub fn check(dir: &Path, keys: &DecryptionKeys) -> Result<(Inventory, Vec<String>), RestoreError> {
+pub fn check(dir: &Path, keys: &DecryptionKeys) -> Result<(Inventory, Vec<BackupFault>), RestoreError> {
     let inventory = inventory(dir, None).map_err(unreadable)?;
     let directory = DirectoryTarget::for_reading(dir).map_err(unreadable)?;
+    let fault_of =
+        |noun, backup: &ExistingBackup| Some(check_one(&directory, backup, keys).err()?.named(noun, &backup.id));
     let fault = |InventoryItem { backup, fault, .. }: &InventoryItem| match fault {
-        Some(fault) => Some(format!("backup {fault}")),
-        None => Some(format!("backup {}: {}", backup.id, check_one(&directory, backup, keys).err()?)),
+        Some(fault) => Some(BackupFault::new(format!("backup {fault}"))),
+        None => fault_of("backup", backup),
     };
-    let mut faults: Vec<String> = inventory.items.iter().filter_map(fault).collect();
+    let mut faults: Vec<BackupFault> = inventory.items.iter().filter_map(fault).collect();
     for tail in &inventory.tails {
-        let corrupt = |piece| Some((piece, check_one(&directory, piece, keys).err()?));
-        faults.extend(
-            tail.pieces.iter().filter_map(corrupt).map(|(piece, error)| format!("piece {}: {error}", piece.id)),
-        );
-        faults.extend(tail.hole.map(|_| format!("the piece after {} is lost", tail.end().id)));
+        faults.extend(tail.pieces.iter().filter_map(|piece| fault_of("piece", piece)));
+        faults.extend(tail.hole.map(|_| BackupFault::new(format!("the piece after {} is lost", tail.end().id))));
     }
     Ok((inventory, faults))
 }
 
-fn check_one(directory: &DirectoryTarget, backup: &ExistingBackup, keys: &DecryptionKeys) -> Result<(), RestoreError> {
+fn check_one(directory: &DirectoryTarget, backup: &ExistingBackup, keys: &DecryptionKeys) -> Result<(), BackupFault> {
     if backup.base.is_none() {
-        return RestoreSource::open(&directory.file(&backup.id).map_err(unreadable)?, false, keys).map(drop);
+        let file = directory.file(&backup.id).map_err(BackupFault::new)?;
+        return RestoreSource::open(&file, false, keys).map(drop).map_err(|error| BackupFault {
+            text: error.to_string(),
+            lacks_key: matches!(&error, RestoreError::Open(cause) if encryption::lacks_key(cause)),
+        });
     }
-    let mut increment =
-        IncrementReader::open(open_download(directory, &backup.id, keys).map_err(unreadable)?).map_err(unreadable)?;
-    while increment.next_block().map_err(unreadable)?.is_some() {}
+    let download = open_download(directory, &backup.id, keys)
+        .map_err(|error| BackupFault { text: error.to_string(), lacks_key: encryption::lacks_key(&error) })?;
+    let mut increment = IncrementReader::open(download).map_err(BackupFault::new)?;
+    while increment.next_block().map_err(BackupFault::new)?.is_some() {}
     Ok(())
 }
 

@@ -31,11 +31,13 @@ pub(super) struct BackupError {
     pub(super) is_spool_error: bool,
     /// Whether the target definitely has no valid backup, as opposed to an unknown outcome.
     pub(super) is_permanent: bool,
+    /// Whether a download has found the backup corrupt.
+    pub(super) is_corrupt: bool,
 }
 
 impl BackupError {
     pub(super) fn new(text: impl Into<String>) -> Self {
-        Self { text: text.into(), retry_ms: 0, is_spool_error: false, is_permanent: false }
+        Self { text: text.into(), retry_ms: 0, is_spool_error: false, is_permanent: false, is_corrupt: false }
     }
 }
 

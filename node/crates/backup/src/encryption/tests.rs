@@ -63,7 +63,8 @@ fn released_backups_open_with_a_key_file_from_any_editor() {
         assert_eq!((inventory.items.len(), faults), (2, Vec::new()));
     }
     let (_, faults) = crate::backup::check(&backups, &DecryptionKeys::default()).unwrap();
-    assert!(faults.len() == 2 && faults.iter().all(|fault| fault.contains("by --identity")), "{faults:?}");
+    assert!(faults.len() == 2 && faults.iter().all(|fault| fault.text.contains("by --identity")), "{faults:?}");
+    assert!(faults.iter().all(|fault| fault.lacks_key), "{faults:?}");
 }
 
 #[test]

@@ -38,8 +38,20 @@ pub async fn connect(
         }
         _ => endpoint.connect().await,
     };
-    // tonic's error chain repeats the root cause.
-    channel.map_err(|error| anyhow!("{url} takes no connection: {}", anyhow::Error::new(error).root_cause()))
+    channel.map_err(|error| {
+        // tonic's error chain repeats the root cause.
+        let error = anyhow::Error::new(error);
+        let text = format!("{url} takes no connection: {}", error.root_cause());
+        match error.root_cause().downcast_ref::<Error>().map(Error::kind) {
+            Some(kind @ ErrorKind::ConnectionRefused) => Error::new(kind, text).into(),
+            _ => anyhow!(text),
+        }
+    })
+}
+
+/// Whether [`connect`] has failed because nothing listens at the address.
+pub fn is_refused(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<Error>().is_some_and(|error| error.kind() == ErrorKind::ConnectionRefused)
 }
 
 /// A channel over a connected, nonblocking socket. It does not reconnect.

@@ -4,6 +4,7 @@
 //! One reachable voter is enough, since it asks the others over their peer URLs. The client URLs that members advertise
 //! are tried after `--endpoints`, and count only if the same cluster answers there.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use kuorum_client::connection::{ClusterEndpoints, MemberConnection, has_stale_to
 use kuorum_client::race::{Candidate, race};
 use kuorum_client::tls::CONNECT_TIMEOUT;
 use kuorum_config::Url;
-use kuorum_net::channel::{AuthChannel, TokenInterceptor};
+use kuorum_net::channel::{self, AuthChannel, TokenInterceptor};
 use kuorum_proto::etcdserverpb::cluster_client::ClusterClient;
 use kuorum_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kuorum_proto::etcdserverpb::{Member, MemberListRequest, MoveLeaderRequest, StatusRequest};
@@ -36,11 +37,13 @@ const RECHECK_DELAY: Duration = Duration::from_secs(1);
 pub(super) struct CallError {
     code: Code,
     pub(super) text: String,
+    /// Whether nothing listens at one of the URLs that were tried.
+    pub(super) is_refused: bool,
 }
 
 impl From<anyhow::Error> for CallError {
     fn from(error: anyhow::Error) -> Self {
-        Self { code: Code::Unavailable, text: format!("{error:#}") }
+        Self { code: Code::Unavailable, text: format!("{error:#}"), is_refused: channel::is_refused(&error) }
     }
 }
 
@@ -184,12 +187,14 @@ impl Voter {
         urls: &[String],
         is_wanted: impl Fn(&Self) -> bool,
     ) -> Result<Self, CallError> {
+        let is_refused = Cell::new(false);
         let attempt = async |url: &str| {
-            Some(Self::open(members, url).await?)
+            let opened = Self::open(members, url).await;
+            Some(opened.inspect_err(|error| is_refused.set(is_refused.get() || error.is_refused))?)
                 .filter(&is_wanted)
                 .ok_or_else(|| anyhow::anyhow!("{url} belongs to another member"))
         };
-        Ok(race(urls, attempt).await.first()?)
+        race(urls, attempt).await.first().map_err(|error| CallError { is_refused: is_refused.get(), ..error.into() })
     }
 
     async fn open(members: &ClusterEndpoints, url: &str) -> Result<Self, CallError> {
@@ -227,8 +232,10 @@ impl Voter {
             connection.log_in().await?;
             response = connection.in_time(call(connection.service.clone())).await?;
         }
-        response
-            .map(Response::into_inner)
-            .map_err(|status| CallError { code: status.code(), text: connection.error_of(&status).to_string() })
+        response.map(Response::into_inner).map_err(|status| CallError {
+            code: status.code(),
+            text: connection.error_of(&status).to_string(),
+            is_refused: false,
+        })
     }
 }

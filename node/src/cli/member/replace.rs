@@ -53,8 +53,7 @@ pub(super) fn execute(ReplaceArgs { old, with, data_dir, output, cluster }: Repl
     let members @ ClusterEndpoints { timeout, .. } = cluster.resolve()?;
     kuorum_client::block_on(async {
         let mut cluster = Cluster::open(members).await.map_err(|error| {
-            let is_gone = error.text.contains("Connection refused");
-            anyhow!("{error}{}", if is_gone { "; name a member that stays in --endpoints" } else { "" })
+            anyhow!("{error}{}", if error.is_refused { "; name a member that stays in --endpoints" } else { "" })
         })?;
         let view = cluster.view().await?;
         let plan = Plan::new(&old, with.in_place_among(&view.members), &view, unix_ms() / 1_000)?;

@@ -12,6 +12,7 @@ use flate2::read::GzDecoder;
 use kuorum_base::hex;
 use kuorum_embedded::{BUILTINS, BuiltinFiles};
 use kuorum_plugin_host::{PolicyKind, describe_component};
+use kuorum_state::policy::plugins::NOT_SIGNED;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
@@ -46,7 +47,7 @@ pub fn hint(path: &Path) -> String {
 
 /// Adds the way to sign a built-in plugin to a member's refusal of an unsigned one.
 pub fn explain_unsigned(error: anyhow::Error, source: &str) -> anyhow::Error {
-    if !source.starts_with(SCHEME) || !error.to_string().contains("is not signed") {
+    if !source.starts_with(SCHEME) || !error.to_string().contains(NOT_SIGNED) {
         return error;
     }
     anyhow!("{error}: `kuorum plugin export {source}` writes the file to sign, and --signature takes its signature")

@@ -15,6 +15,10 @@ const PEM_END: &str = "-----END PUBLIC KEY-----";
 /// The fixed DER prefix before the 32 bytes of an Ed25519 key in a SubjectPublicKeyInfo (RFC 8410).
 const DER_PREFIX: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
 
+/// How the refusal of an unsigned plugin begins. The CLI recognizes it, since PermissionDenied has other causes too.
+/// Members of all releases send it, so it must not change.
+pub const NOT_SIGNED: &str = "the plugin is not signed";
+
 /// The keys that a member trusts. A member without keys accepts every component. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct TrustedKeys(Arc<[VerifyingKey]>);
@@ -30,9 +34,7 @@ impl TrustedKeys {
             return Ok(());
         }
         if signature.is_empty() {
-            return Err(
-                "the plugin is not signed, and this member takes only those that a trusted key has signed".into()
-            );
+            return Err(format!("{NOT_SIGNED}, and this member takes only those that a trusted key has signed"));
         }
         let signature = Signature::from_slice(signature).map_err(|_| {
             format!("an Ed25519 signature has {} bytes; this one has {}", Signature::BYTE_SIZE, signature.len())

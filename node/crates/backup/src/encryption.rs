@@ -120,7 +120,8 @@ pub(crate) struct Encryptor {
 impl Encryptor {
     /// Begins a file, and returns its key too. Panics without a recipient.
     pub(crate) fn new(recipients: &[Recipient]) -> (Self, FileKey) {
-        let (capture, output) = (KeyCapture { recipients, key: OnceCell::new() }, SharedBuffer::default());
+        let capture = KeyCapture { recipients, key: OnceCell::new() };
+        let output = SharedBuffer::default();
         let encryptor = age::Encryptor::with_recipients(std::iter::once(&capture as &dyn age::Recipient));
         let stream = encryptor.expect("X25519 recipients can be combined").wrap_output(output.clone());
         let key = capture.key.into_inner().expect("there is a recipient");

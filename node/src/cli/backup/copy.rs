@@ -133,11 +133,14 @@ struct Worker {
 }
 
 pub(super) fn execute(arguments: CopyArgs) -> Result<()> {
-    let (follows, timeout, call) = (arguments.follow, arguments.timeout, Arc::new(Mutex::new(None::<Call>)));
+    let follows = arguments.follow;
+    let timeout = arguments.timeout;
+    let call = Arc::new(Mutex::new(None::<Call>));
     let (stop, stopped) = crossbeam_channel::bounded(0);
     let worker = Worker { arguments, call: Arc::clone(&call), stop: stopped };
     block_on(async {
-        let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut terminate = signal(SignalKind::terminate())?;
         let (done, mut outcome) = oneshot::channel();
         // Nobody waits for the outcome of a worker that has hung.
         std::thread::Builder::new().name("copy".into()).spawn(move || drop(done.send(worker.run())))?;
@@ -167,7 +170,8 @@ pub(super) fn execute(arguments: CopyArgs) -> Result<()> {
 impl Worker {
     fn run(self) -> Result<()> {
         let CopyArgs { source, destination, plugin, to, keep, without_tail, .. } = &self.arguments;
-        let (to, none) = (to.setup()?, PluginSetup::default());
+        let to = to.setup()?;
+        let none = PluginSetup::default();
         let (source_setup, destination_setup) = match (is_plugin(source), *plugin == none, to == none) {
             (false, false, true) => (&none, plugin),
             _ => (plugin, &to),
@@ -178,7 +182,8 @@ impl Worker {
         }
         let mut source_plugin = open(source, source_setup).context("the source")?;
         let mut destination_plugin = open(destination, destination_setup).context("the destination")?;
-        let (from, to) = (place(source, &mut source_plugin), place(destination, &mut destination_plugin));
+        let from = place(source, &mut source_plugin);
+        let to = place(destination, &mut destination_plugin);
         self.announce("looking at the directories");
         if from.is_same_directory(&to) {
             return Err(same());
@@ -195,7 +200,8 @@ impl Worker {
     }
 
     fn follow(&self, copier: &mut Copier<'_>) {
-        let (mut failures, mut is_first) = (0, true);
+        let mut failures = 0;
+        let mut is_first = true;
         loop {
             let report = copier.run(&|call| self.announce(call));
             *self.call.lock() = None;

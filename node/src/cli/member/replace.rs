@@ -97,7 +97,8 @@ struct Replacement {
 impl Replacement {
     async fn run(&mut self, first: View) -> Result<()> {
         self.announce(&first)?;
-        let (mut first, mut failing) = (Some(first), None::<Stopwatch>);
+        let mut first = Some(first);
+        let mut failing = None::<Stopwatch>;
         loop {
             let view = match first.take() {
                 Some(view) => Ok(view),
@@ -127,7 +128,8 @@ impl Replacement {
 
     /// Says so if the run starts in the middle. The arguments may then be a mistake, which only the user can tell.
     fn announce(&mut self, view: &View) -> Result<()> {
-        let (typed, members) = (self.typed.clone(), labels(view.members.iter()));
+        let typed = self.typed.clone();
+        let members = labels(view.members.iter());
         match (self.plan.next(view)?, self.plan.old.is_some()) {
             (Step::Done(new), _) if new.name == typed => self.say(&format!(
                 "warning: {} runs at that peer URL, and is taken for the new member. To replace it, stop it first",
@@ -184,7 +186,9 @@ impl Replacement {
             added => added?,
         };
         let learner = added.member.unwrap_or_default();
-        (self.plan.new_id, self.learner_id, self.has_changed) = (Some(learner.id), Some(learner.id), true);
+        self.plan.new_id = Some(learner.id);
+        self.learner_id = Some(learner.id);
+        self.has_changed = true;
         self.say(&format!("added {} ({:x}) as a learner", self.plan.new.name, learner.id));
         self.print_start(&learner, &View { members: added.members, ..View::default() });
         Ok(())
@@ -206,7 +210,8 @@ impl Replacement {
             Err(error) if error.text.contains("in sync with leader") => return self.wait(&Lack::Data, learner, view),
             promoted => promoted?,
         };
-        (self.learner_id, self.has_changed) = (None, true);
+        self.learner_id = None;
+        self.has_changed = true;
         self.say(&format!("promoted {}", label(learner)));
         Ok(())
     }
@@ -286,7 +291,8 @@ impl Replacement {
             .call(async |service| MaintenanceClient::new(service).alarm(AlarmRequest::default()).await);
         // This fails if the removed member was the only reachable one. The replacement is complete all the same.
         for alarm in list.await.map(|listed| listed.alarms).unwrap_or_default() {
-            let (kind, id) = (alarm.alarm().as_str_name(), alarm.member_id);
+            let kind = alarm.alarm().as_str_name();
+            let id = alarm.member_id;
             self.say(&format!(
                 "warning: the {kind} alarm of member {id:x} is active; `etcdctl alarm disarm` clears it"
             ));

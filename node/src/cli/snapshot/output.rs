@@ -43,7 +43,8 @@ pub(super) fn contents(contents: &SnapshotStatus, format: SnapshotFormat) -> Str
 pub(super) fn restored(restored: &RestoreSummary, format: SnapshotFormat) -> String {
     let RestoreSummary { revision, compacted, keys, hash, .. } = restored;
     if format == SnapshotFormat::Json {
-        let (revision, compacted) = (revision.0, compacted.0);
+        let revision = revision.0;
+        let compacted = compacted.0;
         let value = json!({
             "hash": hash,
             "revision": revision,

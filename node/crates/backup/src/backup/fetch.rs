@@ -360,7 +360,8 @@ mod tests {
     fn a_throttled_thread_downloads_everything_itself() {
         let download = || {
             throttle::enable_yielding();
-            let (dir, own) = (tempfile::tempdir().unwrap(), std::thread::current().id());
+            let dir = tempfile::tempdir().unwrap();
+            let own = std::thread::current().id();
             let content = move |_: &str| Ok(if std::thread::current().id() == own { &b"1"[..] } else { b"" });
             check(&chain(20), dir.path(), CopyForm::Compressed(&DecryptionKeys::default()), Arc::new(content))
         };

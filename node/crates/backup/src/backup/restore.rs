@@ -170,7 +170,8 @@ pub(super) fn chain_to(inventory: &Inventory, request: RestoreRequest) -> Result
     if let Some(cluster) = request.cluster.filter(|_| inventory.items.is_empty()) {
         return Err(format!("no backup is of cluster {cluster:x}: `kuorum backup list` shows the clusters"));
     }
-    let (chain, mut names) = (inventory.chain_to(request.point)?, inventory.cluster_names());
+    let chain = inventory.chain_to(request.point)?;
+    let mut names = inventory.cluster_names();
     if let Some(chosen) = names.remove(&chain[0].history).filter(|_| !names.is_empty()) {
         warn!(
             "there are backups of several clusters; name another one by --cluster if this is not the one that you mean",
@@ -201,7 +202,8 @@ pub fn open_one(dir: &Path, id: &str, keys: DecryptionKeys) -> Result<RestoreSou
 
 /// A backup and all its bases. Avoids listing the directory, which may hold very many backups.
 fn with_bases(directory: &DirectoryTarget, id: &str) -> Result<Vec<ExistingBackup>, TargetError> {
-    let (mut objects, mut next) = (Vec::new(), Some(id.to_owned()));
+    let mut objects = Vec::new();
+    let mut next = Some(id.to_owned());
     while let Some(id) = next {
         let Some(object) = directory.object(&id)? else { break };
         next = object.meta.base.clone().filter(|base| *base < id);
@@ -226,7 +228,8 @@ fn open_chain(
     let mut cursor = ChainReplay { point, reached: source.index()?, last: None, last_change: None };
     let chain: Vec<ExistingBackup> = chain.iter().copied().cloned().collect();
     let follow = move |replay: &mut Replay| {
-        (replay.at_ms, replay.is_partial) = (Some(chain[0].taken_ms), is_partial);
+        replay.at_ms = Some(chain[0].taken_ms);
+        replay.is_partial = is_partial;
         let start = || {
             let mut reader =
                 ChainReader { directory: &directory, keys: &keys, point, left: chain[1..].iter(), open: None };

@@ -83,7 +83,8 @@ mod tests {
         for (at, (body, status, retry_after, ms)) in steps.iter().copied().enumerate() {
             let text = String::new;
             let request = Request { grant: text(), method: text(), path: text(), headers: vec![], body: body.into() };
-            let (pause, least) = (backoff.before(&request), Duration::from_millis(ms));
+            let pause = backoff.before(&request);
+            let least = Duration::from_millis(ms);
             assert!((least..=least * 9 / 8).contains(&pause), "step {at}: {pause:?}");
             let headers = vec![("retry-after".to_owned(), retry_after.to_owned())];
             backoff.after(&Response { status, headers, body: Vec::new() });

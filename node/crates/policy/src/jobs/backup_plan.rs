@@ -75,7 +75,8 @@ impl CachedPlan {
     /// the last is not kept for later. The plugin is asked again, since it may want none by then.
     pub(crate) fn update(&mut self, mut plan: Option<BackupPlan>, state: PlanInput<'_>, cpu_ms: u64) {
         let pause_ms = plan.as_ref().map_or(plan::RETRY_MS, |plan| plan::next_call_ms(plan.next_call_in_ms));
-        let (mut pause_ms, wait_ms) = (plan::on_grid_ms(pause_ms, state.clock_ms), state.ages.wait_ms(state.clock_ms));
+        let mut pause_ms = plan::on_grid_ms(pause_ms, state.clock_ms);
+        let wait_ms = state.ages.wait_ms(state.clock_ms);
         let next = OwedBackup { after: newest_full(state.backups).map(|newest| newest.id.clone()) };
         self.owed.take_if(|owed| *owed != next);
         if let Some(plan) = plan.as_mut().filter(|_| self.owed.is_some()) {
@@ -87,9 +88,11 @@ impl CachedPlan {
         }
         self.full_since_ms = is_full.then(|| self.full_since_ms.unwrap_or(state.clock_ms));
         if let Some(plan) = plan.as_mut().filter(|plan| plan.action != BackupAction::Nothing && wait_ms > 0) {
-            (plan.action, pause_ms) = (BackupAction::Nothing, pause_ms.min(wait_ms));
+            plan.action = BackupAction::Nothing;
+            pause_ms = pause_ms.min(wait_ms);
         }
-        (self.plan, self.until_ms) = (plan, state.now_ms + pause_ms.max(cpu_ms + plan::throttle_ms(cpu_ms)));
+        self.plan = plan;
+        self.until_ms = state.now_ms + pause_ms.max(cpu_ms + plan::throttle_ms(cpu_ms));
     }
 
     /// Makes the plugin due if its plan calls for a backup. Call it when the set of backups has changed.
@@ -147,7 +150,8 @@ impl ScheduleClocks {
         backups: &'a [ExistingBackup],
     ) -> PlanInput<'a> {
         self.retention.advance(now_ms, clock_ms, keep_ms, backups);
-        let (retention, ages) = (&self.retention, self.ages(now_ms));
+        let retention = &self.retention;
+        let ages = self.ages(now_ms);
         PlanInput { now_ms, clock_ms, retention, ages, has_changes: false, is_urgent: false, backups }
     }
 }
@@ -255,7 +259,8 @@ impl BackupPlanner {
         }
         let (outcome, cpu_ms) = with_cpu_ms(|| self.call(active, state));
         self.broadcast(active, &outcome, state, cpu_ms);
-        let (is_first, plugin) = (!self.plans.contains_key(&key), active.name.as_str());
+        let is_first = !self.plans.contains_key(&key);
+        let plugin = active.name.as_str();
         let cached = self.plans.entry(key).or_default();
         let before = cached.plan.take();
         if let Some(reason) = outcome.as_ref().err().filter(|_| is_first || before.is_some()) {
@@ -354,7 +359,8 @@ mod tests {
 
     #[test]
     fn a_change_without_a_revision_counts_as_a_write() {
-        let (retention, backups) = (&RetentionClock::default(), &[full("a")]);
+        let retention = &RetentionClock::default();
+        let backups = &[full("a")];
         let writes = |revision, has_changes| {
             let ctx = Ctx {
                 now_ms: 1,
@@ -378,9 +384,11 @@ mod tests {
     #[test]
     fn a_full_backup_stays_due_until_one_is_taken() {
         use BackupAction::{Full, Nothing};
-        let (mut cached, retention) = (CachedPlan::default(), &RetentionClock::default());
+        let mut cached = CachedPlan::default();
+        let retention = &RetentionClock::default();
         let mut answer = |action, tip_ms, newest| {
-            let (ages, backups) = (BackupAges { full_ms: tip_ms, tip_ms }, &[full(newest)]);
+            let ages = BackupAges { full_ms: tip_ms, tip_ms };
+            let backups = &[full(newest)];
             let state =
                 PlanInput { now_ms: 0, clock_ms: 0, retention, ages, has_changes: true, is_urgent: false, backups };
             cached.update(

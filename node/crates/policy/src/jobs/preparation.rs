@@ -225,7 +225,8 @@ impl Preparer {
             }
         };
         self.outcomes.insert(revision.identity.clone(), outcome);
-        let (registry, loaded_plugins) = (&self.parts.registry, &self.parts.loaded_plugins);
+        let registry = &self.parts.registry;
+        let loaded_plugins = &self.parts.loaded_plugins;
         match prepared {
             Ok(prepared) => {
                 if revision.mode() == PluginMode::Off {

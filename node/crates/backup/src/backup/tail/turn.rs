@@ -163,7 +163,8 @@ impl Turn {
         self.is_leader = leader == self.member;
         self.collected.push_back(collected_index);
         let expected_index = if self.collected.len() > LAG_ROUNDS { self.collected.pop_front() } else { None };
-        let (member, mut peers) = (self.member, Vec::new());
+        let member = self.member;
+        let mut peers = Vec::new();
         let shares_tail = |answer: &&TailProgress| (answer.history, answer.catalog) == (anchor.history, anchor.catalog);
         for answer in answers.iter().filter(shares_tail).filter(|answer| answer.member_id != member) {
             self.grow(LogPoint { index: answer.saved_index, checksum: answer.saved_checksum }, now_ms);
@@ -180,7 +181,8 @@ impl Turn {
 
     fn grow(&mut self, end: LogPoint, now_ms: u64) {
         if end.index > self.reported.index {
-            (self.reported, self.grew_ms) = (end, now_ms);
+            self.reported = end;
+            self.grew_ms = now_ms;
         }
     }
 
@@ -192,7 +194,8 @@ impl Turn {
     /// Whether this member uploads a piece now. `age_ms` is the age of the oldest write that no backup has.
     pub(super) fn order(&mut self, age_ms: u64, now_ms: u64) -> Option<PieceOrder> {
         let order = self.last_order().filter(|_| now_ms >= self.next_ms)?;
-        let (own, peers) = (self.standing(), self.peers.as_ref()?);
+        let own = self.standing();
+        let peers = self.peers.as_ref()?;
         let rank = peers.iter().filter(|peer| **peer > own).count() as u64;
         let waited_ms = age_ms.min(now_ms.saturating_sub(self.grew_ms));
         if rank > 0 && waited_ms < self.interval_ms.saturating_add(rank * TAKEOVER_MS) {
@@ -219,7 +222,9 @@ impl Turn {
         let retry_ms = match outcome {
             PieceOutcome::Uploaded { end, is_cut } => {
                 self.grow(end, now_ms);
-                (self.own, self.term, self.failures) = (end, order.term, 0);
+                self.own = end;
+                self.term = order.term;
+                self.failures = 0;
                 self.next_ms = if is_cut { now_ms } else { self.next_ms };
                 return;
             }

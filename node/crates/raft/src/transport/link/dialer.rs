@@ -123,7 +123,8 @@ impl Dialer {
     /// Writes to a connection until it ends. One that lasted a while is redialled at once, at the same address. Returns
     /// `None` when the link stops.
     fn write_all(&mut self, dialed: Dialed, peer: ResolvedPeer) -> Option<()> {
-        let (begun, takes_offers) = (now(), dialed.welcome.takes_offers);
+        let begun = now();
+        let takes_offers = dialed.welcome.takes_offers;
         let target = OfferTarget { params: self.writer.params.clone(), peer: peer.clone() };
         let attached = self.writer.attach(dialed, Route::Direct).expect("a direct connection replaces any other");
         self.last_warnings = Default::default();
@@ -133,7 +134,8 @@ impl Dialer {
         queue.dial_error.take_if(|_| !self.is_claimed);
         drop(queue);
         let mut offers = Offers { target, takes_offers, dial_back: DialBack::new(0), has_warned: false };
-        let (mut checked, mut is_confirmed) = (Duration::ZERO, !self.is_claimed);
+        let mut checked = Duration::ZERO;
+        let mut is_confirmed = !self.is_claimed;
         let end = self.writer.write_all(attached, || {
             let age = begun.elapsed();
             if age < checked + DIAL_BACK_CHECK {
@@ -170,7 +172,8 @@ impl Dialer {
             return;
         }
         detail.unwrap_or(what).clone_into(last_warning);
-        let (peer, stream) = (hello.to.to_string(), format!("{:?}", hello.stream));
+        let peer = hello.to.to_string();
+        let stream = format!("{:?}", hello.stream);
         match detail {
             Some(detail) => warn!(
                 "request sent was ignored by remote peer due to cluster ID mismatch",

@@ -12,6 +12,8 @@
 //! Commands such as `plugin test` share a directory of the user, without a lock. Each writes its own temporary file. If
 //! another removes a file meanwhile, that costs at most a compilation.
 
+mod shared;
+
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -23,6 +25,8 @@ use rustix::event::Timespec;
 use rustix::fs::{AtFlags, CWD, Timestamps, UTIME_NOW, utimensat};
 use rustix::process::{Resource, getrlimit};
 use sha2::{Digest, Sha256};
+
+pub(super) use self::shared::SharedCode;
 
 const MAGIC: &[u8; 8] = b"KUOCODE1";
 const CHECKSUM_BYTES: usize = 32;
@@ -38,6 +42,7 @@ pub(super) struct CodeCache {
     dir: PathBuf,
     /// The fingerprint of the engine.
     fingerprint: [u8; 32],
+    entries_max: usize,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -52,7 +57,7 @@ impl CodeCache {
     /// Opens the cache and removes temporary files that a crash left. Nothing is cached while the directory is
     /// unusable.
     pub(super) fn open(dir: &Path, fingerprint: [u8; 32]) -> Self {
-        let cache = Self { dir: dir.to_owned(), fingerprint };
+        let cache = Self { dir: dir.to_owned(), fingerprint, entries_max: ENTRIES_MAX };
         if let Err(error) = unless_gone(cache.remove_temp_files()) {
             warn!("the cache of compiled code is unusable", path = dir.to_owned(), error = error.to_string());
         }
@@ -141,11 +146,12 @@ impl CodeCache {
         let mut left = entries.len();
         for (_, entry_bytes, path) in entries {
             // The newest entry stays whatever its size, because it was just stored.
-            if (left <= ENTRIES_MAX && bytes <= BYTES_MAX) || left == 1 {
+            if (left <= self.entries_max && bytes <= BYTES_MAX) || left == 1 {
                 break;
             }
             fs::remove_file(path)?;
-            (left, bytes) = (left - 1, bytes - entry_bytes);
+            left -= 1;
+            bytes -= entry_bytes;
         }
         Ok(())
     }

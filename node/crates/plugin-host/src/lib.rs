@@ -107,7 +107,7 @@ use kuorum_base::{debug, info, metrics, warn};
 use self::admission::InstancePool;
 use self::bindings::exports::kuorum::policy as exports;
 use self::breaker::CircuitBreaker;
-use self::cache::{CacheLookup, CodeCache};
+use self::cache::{CacheLookup, CodeCache, SharedCode};
 use self::compile::{CompileError, one_line};
 use self::engine::WasmRuntime;
 use self::external::ExternalAccess;
@@ -237,6 +237,8 @@ pub struct PluginHost {
     runtime: WasmRuntime,
     linker: Linker<HostState>,
     cache: CodeCache,
+    /// Only in Kuorum's own tests.
+    shared_code: Option<SharedCode>,
     compiler: Compiler,
     reader: Arc<dyn KvReader>,
     listener: Option<Arc<dyn PluginLogListener>>,
@@ -258,13 +260,24 @@ impl PluginHost {
         let runtime = WasmRuntime::start().map_err(|error| format!("the plugin engine does not start: {error:#}"))?;
         let took = runtime.self_test().map_err(|problem| format!("the plugin engine is not safe: {problem}"))?;
         debug!("an endless loop was stopped in time", took = took);
-        let cache = CodeCache::open(cache_dir, engine::fingerprint(runtime.engine()));
+        let fingerprint = engine::fingerprint(runtime.engine());
+        let cache = CodeCache::open(cache_dir, fingerprint);
+        let shared_code = SharedCode::from_environment(fingerprint);
         let mut linker = Linker::new(runtime.engine());
         bindings::AnyPlugin::add_to_linker::<HostState, HasSelf<HostState>>(&mut linker, |state| state)
             .map_err(|error| format!("the host functions can't be linked: {error:#}"))?;
-        let (listener, external, prepared) = (None, ExternalConfig::default(), Mutex::default());
-        let memory = Arc::new(TotalMemory::of_machine());
-        Ok(Self { runtime, linker, cache, compiler, reader, listener, external, memory, prepared })
+        Ok(Self {
+            runtime,
+            linker,
+            cache,
+            shared_code,
+            compiler,
+            reader,
+            listener: None,
+            external: ExternalConfig::default(),
+            memory: Arc::new(TotalMemory::of_machine()),
+            prepared: Mutex::default(),
+        })
     }
 
     /// Sets the credentials and directories for the grants of plugins that are prepared afterwards.
@@ -367,7 +380,7 @@ impl PluginHost {
             return Ok(component);
         }
         let began = engine::now();
-        let code = self.compiler.compile(file, urgency).map_err(|error| match error {
+        let code = self.compile(file, urgency).map_err(|error| match error {
             CompileError::Refused(text) | CompileError::OverLimit(text) => PrepareError::File(text),
             CompileError::Transient(text) => PrepareError::Member(text),
             CompileError::Io(error) => PrepareError::Member(error.to_string()),
@@ -382,6 +395,14 @@ impl PluginHost {
             warn!("compiled code can't be cached, and will be recompiled", error = error.to_string());
         }
         Ok(component)
+    }
+
+    fn compile(&self, file: &[u8], urgency: Urgency) -> Result<Vec<u8>, CompileError> {
+        let compile = || self.compiler.compile(file, urgency);
+        match &self.shared_code {
+            Some(shared) => shared.get_or_compile(file, compile),
+            None => compile(),
+        }
     }
 
     fn find_cached(&self, file: &[u8]) -> Option<Component> {
@@ -405,7 +426,7 @@ impl PluginHost {
     #[expect(
         unsafe_code,
         reason = "wasmtime runs these bytes as they are: they come from this member's own compiler, through a pipe or \
-                  through a file whose sum was checked after it was read"
+                  through a file whose sum was checked after it was read; in tests, from that of the same binary"
     )]
     fn load_code(&self, code: &[u8]) -> wasmtime::Result<Component> {
         // SAFETY: see the reason above. Nothing that a client or another member sent gets here.

@@ -16,7 +16,7 @@ use crate::client::Client;
 use crate::clock::{Deadline, HANG_TIMEOUT, POLL};
 use crate::ports::free_ports;
 use crate::process::{allow_many_files, signal};
-use crate::subject::{SMALL_LIMITS, Subject, isolated};
+use crate::subject::{CODE_CACHE_VARIABLE, Compilation, SMALL_LIMITS, Subject, isolated};
 
 /// How many lines of the log a failure prints.
 const LOG_TAIL_LINES: usize = 30;
@@ -205,6 +205,9 @@ impl Member {
                 command
             }
         };
+        if self.subject.compilation == Compilation::Own {
+            command.env_remove(CODE_CACHE_VARIABLE);
+        }
         let child = command
             .args(arguments)
             .stdin(Stdio::null())

@@ -14,6 +14,9 @@ const ORACLE_VARIABLE: &str = "KUORUM_ORACLE_DIR";
 const LIMITS_VARIABLE: &str = "KUORUM_LIMITS";
 /// Shrinks a member's batches and turns, so that a few requests cross their bounds. Members have the shipped limits otherwise.
 pub const SMALL_LIMITS: &str = "--test-small-limits";
+/// The variable that names the directory in which members and commands share compiled plugins. etcd and older releases
+/// ignore it.
+pub(crate) const CODE_CACHE_VARIABLE: &str = "KUORUM_TEST_CODE_CACHE";
 
 #[derive(Clone, Debug)]
 pub struct Subject {
@@ -24,6 +27,16 @@ pub struct Subject {
     pub is_etcd: bool,
     /// Whether its members get [`SMALL_LIMITS`]. etcd has none.
     pub has_small_limits: bool,
+    pub compilation: Compilation,
+}
+
+/// Who compiles a member's plugins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Compilation {
+    /// The member itself, as shipped.
+    Own,
+    /// The first process of any test that needs the plugin.
+    Shared,
 }
 
 impl Subject {
@@ -42,11 +55,27 @@ impl Subject {
                 "small" => true,
                 other => panic!("{LIMITS_VARIABLE}={other} is neither shipped nor small"),
             },
+            compilation: Compilation::Shared,
         }
     }
 
+    /// Kuorum for measurements: its members work as shipped.
+    pub fn shipped() -> Subject {
+        Subject::kuorum().with_own_compilation()
+    }
+
     pub fn etcd() -> Subject {
-        Subject { binary: oracle("etcd"), name: "etcd", is_etcd: true, has_small_limits: false }
+        Subject { is_etcd: true, ..Subject::other("etcd", oracle("etcd")) }
+    }
+
+    /// A binary that gets none of the switches for tests.
+    pub fn other(name: &'static str, binary: PathBuf) -> Subject {
+        Subject { binary, name, is_etcd: false, has_small_limits: false, compilation: Compilation::Own }
+    }
+
+    /// For tests that need the compiler process, or the time that it takes.
+    pub fn with_own_compilation(self) -> Subject {
+        Subject { compilation: Compilation::Own, ..self }
     }
 }
 
@@ -62,8 +91,10 @@ pub fn oracle(program: &str) -> PathBuf {
 }
 
 /// Makes a command without this machine's AWS, Azure and proxy variables, so that no test uses its identity or leaves it.
+/// It shares compiled plugins with all tests.
 pub fn isolated(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
+    command.env(CODE_CACHE_VARIABLE, code_cache_dir());
     for (name, _) in std::env::vars_os() {
         let upper = name.to_string_lossy().to_ascii_uppercase();
         if upper.starts_with("AWS_") || upper.starts_with("AZURE_") || upper.ends_with("_PROXY") {
@@ -84,6 +115,11 @@ pub fn target_dir() -> PathBuf {
         Some(path) => PathBuf::from(path),
         None => workspace().join("target"),
     }
+}
+
+/// The directory of the compiled plugins that tests share. Kuorum bounds it, and keys each entry by its own binary.
+pub(crate) fn code_cache_dir() -> PathBuf {
+    std::path::absolute(target_dir().join("test-code")).expect("a test has a working directory")
 }
 
 /// The directory of the Cargo profile that this program was built with. A test lies below it, in `deps`.

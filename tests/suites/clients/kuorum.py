@@ -10,9 +10,13 @@ import subprocess
 import sys
 import time
 import urllib.request
+from pathlib import Path
 
 
 GIVEN = set()
+TARGET = Path(os.environ.get("CARGO_TARGET_DIR", Path(__file__).resolve().parents[3] / "target")).resolve()
+# Members share compiled plugins with all tests. Older releases ignore the variable.
+TEST_VARIABLES = (f"KUORUM_TEST_CODE_CACHE={TARGET}/test-code",)
 
 
 def free_port():
@@ -60,7 +64,7 @@ class Process:
 class Cluster:
     scheme = "http"
 
-    def __init__(self, directory, count, first_port=None, flags=()):
+    def __init__(self, directory, count, first_port=None, flags=(), variables=TEST_VARIABLES):
         binary = os.environ.get("KUORUM_BIN") or sys.exit("KUORUM_BIN has to name the program kuorum")
         self.ports = [first_port or free_port(), *(free_port() for _ in range(count - 1))]
         peers = [f"http://127.0.0.1:{free_port()}" for _ in self.ports]
@@ -68,6 +72,8 @@ class Cluster:
         self.members = [
             Process(
                 [
+                    "env",
+                    *variables,
                     binary,
                     f"--name=n{number}",
                     f"--data-dir={directory}/n{number}",

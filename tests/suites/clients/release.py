@@ -66,7 +66,7 @@ def check_members(cluster: Cluster) -> None:
 
 def check_cluster() -> None:
     os.environ.update(KUORUM_BIN="./member", ARM64_MEMBER="n0")
-    cluster = Cluster(".", 3)
+    cluster = Cluster(".", 3, variables=())
     assert put(cluster, 0, "Yw==") == "ok"
     for arguments in [["load", f"{WORKSPACE}/tests/data/golden/c-guard.wasm", "--wait=180", "--deadline-ms=1000"], ["activate", "c-guard"]]:
         run("bin/kuorum", "plugin", *arguments, f"--endpoints=127.0.0.1:{cluster.ports[1]}")

@@ -47,7 +47,7 @@ async fn a_plugin_in_force_decides_when_to_back_up() {
 async fn a_member_with_a_plugin_for_backups_goes_on_after_a_restart() {
     let archive = tempfile::tempdir().unwrap();
     let flag = format!("--plugin-dirs=archive={}", archive.path().display());
-    let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[&flag]).await;
+    let mut cluster = Cluster::started(&Subject::kuorum().with_own_compilation(), 1, &[&flag]).await;
     load(&cluster, 0, &golden_path("backup-dir"), &["--files", "backups=archive"]).json();
     ask(&cluster.members[0], &["activate", "backup-dir"]).json();
     put(&cluster, 0, "key", "1").await.unwrap();

@@ -24,7 +24,8 @@ struct Bare(Shell);
 impl Bare {
     fn start(home: &Path) -> Bare {
         let mut bare = Bare(Shell::start(home, Vec::new()));
-        bare.run("mkdir bin empty && cp target/release/kuorum bin && rm -r target Makefile node tests plugin-sdk");
+        // With the same mtime, the copy finds the plugins that other tests have compiled.
+        bare.run("mkdir bin empty && cp -p target/release/kuorum bin && rm -r target Makefile node tests plugin-sdk");
         bare.run("export PATH=$PWD/bin:$PATH && cd empty");
         bare
     }

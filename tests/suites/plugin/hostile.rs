@@ -288,7 +288,7 @@ fn a_plugin_that_starts_slowly_later_holds_up_nobody_else() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_corrupt_cache_is_made_again() {
-    let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[LONG_REQUEST_TIMEOUT]).await;
+    let mut cluster = Cluster::started(&Subject::kuorum().with_own_compilation(), 1, &[LONG_REQUEST_TIMEOUT]).await;
     load(&cluster, 0, &golden_path("probe"), &["--name", "probe", "--config-json", "{\"value_bytes_max\":0}"]).json();
     ask(&cluster.members[0], &["activate", "probe"]).json();
     cluster.members[0].kill();
@@ -371,7 +371,7 @@ fn kill_compilers(
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_member_that_could_not_prepare_a_plugin_tries_again() {
-    let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[LONG_REQUEST_TIMEOUT]).await;
+    let mut cluster = Cluster::started(&Subject::kuorum().with_own_compilation(), 1, &[LONG_REQUEST_TIMEOUT]).await;
     // The plugin fails open. A member that mistook its own failure for the plugin's would let everything pass.
     let file = write_file(&cluster, "probe", &PluginFile::golden("probe").with_manifest(&manifest("open")));
     let killing = kill_compilers(cluster.members[0].id(), |killed| killed > 0);
@@ -410,7 +410,7 @@ async fn a_member_that_could_not_prepare_a_plugin_tries_again() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_member_is_not_ready_while_it_compiles_an_enforced_guard() {
-    let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
+    let mut cluster = Cluster::started(&Subject::kuorum().with_own_compilation(), 1, &[]).await;
     crate::plugin::load_script(&cluster, 0, crate::plugin::scripts::front_page_script(), &[]).json();
     ask(&cluster.members[0], &["activate", "replicas"]).json();
     restart_uncompiled(&mut cluster);

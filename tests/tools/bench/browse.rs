@@ -50,7 +50,7 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
     if !levels.iter().map(|(row, _)| row).chain(searches.iter().map(|(row, _)| row)).any(|row| plan.wants(row)) {
         return Ok(());
     }
-    let member = servers::member(&Subject::kuorum(), None);
+    let member = servers::member(&Subject::shipped(), None);
     let written = Keys { prefix: "/written/", count: 10_000 };
     let source = Source::with_values_of(plan.upkeep_value_bytes, written, plan.seed);
     run_load(&member, CLIENTS, &mut TreeFill { plan, source, next: 0 }, Length::Whole)?;

@@ -75,7 +75,7 @@ impl Read {
 
 impl FilledStore {
     fn new(count: u64, value_bytes: usize, plan: &Plan) -> Result<Self, String> {
-        let (member, keys) = (servers::member(&Subject::kuorum(), None), Keys { prefix: "/bench/s/", count });
+        let (member, keys) = (servers::member(&Subject::shipped(), None), Keys { prefix: "/bench/s/", count });
         let source = || Source::with_values_of(value_bytes, keys, plan.seed);
         let filled = run_load(&member, CLIENTS, &mut BulkFill(Fill::new(source())), Length::Whole)?;
         let mut overwrites = Puts { source: source(), left: count / OVERWRITTEN_ONE_IN };

@@ -165,7 +165,7 @@ fn circumstances(plan: &Plan) -> String {
          Kuorum to etcd as a ratio\n\nBoth stores have default flags, except: {}\n",
         clock::date(),
         if plan.secured.is_some() { ", TLS with client certificates" } else { "" },
-        version(Subject::kuorum()),
+        version(Subject::shipped()),
         plan.seed,
         plan.alternations,
         plan.measured,

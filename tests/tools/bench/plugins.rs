@@ -80,7 +80,7 @@ fn measure_puts(plan: &Plan, clients: usize, report: &mut Report) -> Result<(), 
     if !Asked::ALL.iter().any(|asked| plan.wants(&asked.row(clients))) {
         return Ok(());
     }
-    let member = servers::member(&Subject::kuorum(), None);
+    let member = servers::member(&Subject::shipped(), None);
     let [mut ratios, mut call_us]: [[Vec<f64>; 5]; 2] = Default::default();
     for turn in 0..PAIRS_PER_TURN * plan.alternations {
         let mut rates = [0.0; 5];
@@ -179,7 +179,7 @@ fn measure_activation(plan: &Plan, report: &mut Report) -> Result<(), String> {
         return Ok(());
     }
     for _ in 0..plan.alternations {
-        let cluster = servers::cluster(&Subject::kuorum(), 3, None);
+        let cluster = servers::cluster(&Subject::shipped(), 3, None);
         let path = golden_path("probe");
         let begun = now();
         succeed(&cluster.members[0], &["load", &path.to_string_lossy()])?;
@@ -207,7 +207,7 @@ fn measure_compiling(plan: &Plan, report: &mut Report) -> Result<(), String> {
 }
 
 fn compile(file: &PluginFile) -> Result<(Duration, u64), String> {
-    let binary: PathBuf = Subject::kuorum().binary;
+    let binary: PathBuf = Subject::shipped().binary;
     let begun = now();
     let mut command = Command::new(binary);
     command.arg("plugin-compile").stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::inherit());

@@ -37,7 +37,7 @@ mod tests {
 
     #[test]
     fn a_server_gets_no_flag_that_the_report_does_not_name() {
-        let subject = Subject::kuorum();
+        let subject = Subject::shipped();
         for member in &mut configure(&subject, 3, None).members {
             member.flags.retain(|flag| !flag.starts_with("--initial-cluster="));
             assert_eq!(member.flags, settings(std::iter::empty()));

@@ -87,7 +87,7 @@ impl Plan {
 
     pub(crate) fn subjects(&self) -> Vec<Subject> {
         let etcd = (!self.kuorum_alone).then(Subject::etcd);
-        etcd.into_iter().chain([Subject::kuorum()]).collect()
+        etcd.into_iter().chain([Subject::shipped()]).collect()
     }
 }
 

@@ -41,7 +41,7 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
 }
 
 fn measure(plan: &Plan, row: &str, backups: Backups, report: &mut Report) -> Result<(), String> {
-    let (s3, subject) = (S3::started(), Subject::kuorum());
+    let (s3, subject) = (S3::started(), Subject::shipped());
     s3.curl("/backups", &["-X", "PUT"]);
     let credentials = format!("--plugin-credentials={}", s3.credentials().display());
     let tail = if backups == Backups::WithTail { "--backup-tail-interval=2s" } else { "--backup-tail-interval=0s" };

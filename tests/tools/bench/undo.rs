@@ -80,7 +80,7 @@ fn measure(row: &str, keys: Keys, seed: u64, report: &mut Report) -> Result<(), 
 
 /// Starts an empty member and fills it.
 fn load(row: &str, clients: usize, fill: &mut dyn Workload) -> Result<(Member, Taken), String> {
-    let member = servers::member(&Subject::kuorum(), None);
+    let member = servers::member(&Subject::shipped(), None);
     std::thread::sleep(SETTLE);
     let run = run_load(&member, clients, fill, Length::Whole).map_err(in_row(row, &member))?;
     Ok((member, run.taken))

@@ -120,7 +120,7 @@ pub(crate) fn run_backup(plan: &Plan, report: &mut Report) -> Result<(), String>
     if !rows.iter().any(|(row, _)| plan.wants(row)) {
         return Ok(());
     }
-    let mut member = servers::member(&Subject::kuorum(), None);
+    let mut member = servers::member(&Subject::shipped(), None);
     let stored = Source::with_values_of(plan.upkeep_value_bytes, keys, plan.seed);
     run_load(&member, CLIENTS, &mut BulkFill(Fill::new(stored)), Length::Whole)?;
     let place = tempfile::tempdir().map_err(|error| format!("no room for backups: {error}"))?;

@@ -65,7 +65,7 @@ fn main() -> ExitCode {
 
 fn plan(mut arguments: impl Iterator<Item = String>) -> Result<Plan, String> {
     let mut plan =
-        Plan { length: Duration::from_secs(30 * 60), only: None, memory_mib: MEMORY_MIB, subject: Subject::kuorum() };
+        Plan { length: Duration::from_secs(30 * 60), only: None, memory_mib: MEMORY_MIB, subject: Subject::shipped() };
     while let Some(argument) = arguments.next() {
         let mut value = || arguments.next().ok_or(format!("{argument} needs a value; {USAGE}"));
         let number = |text: String| text.parse::<u64>().map_err(|_| format!("{text} is not a number; {USAGE}"));

@@ -43,7 +43,7 @@ fn main() -> ExitCode {
         eprintln!("usage: upgrade BINARY_OF_THE_PREVIOUS_RELEASE");
         return ExitCode::from(2);
     };
-    let previous = Subject { binary, name: "previous", is_etcd: false, has_small_limits: false };
+    let previous = Subject::other("previous", binary);
     let pause = block_on(upgrade(&previous, &Subject::kuorum()));
     eprintln!("upgrade: writes paused for {:.3} s; the limit is {} s", pause.as_secs_f64(), PAUSE_MAX.as_secs_f64());
     if pause <= PAUSE_MAX { ExitCode::SUCCESS } else { ExitCode::FAILURE }

@@ -72,7 +72,7 @@ impl<'a> LargeStore<'a> {
     pub(super) fn start(plan: &'a Plan, bytes: u64) -> Result<Self, String> {
         let copies = tempfile::tempdir().map_err(|error| format!("no room for copies: {error}"))?;
         let pods = lag::pods(bytes / lag::POD_BYTES as u64);
-        Ok(Self { plan, member: servers::member(&Subject::kuorum(), None), pods, copies, saved: None })
+        Ok(Self { plan, member: servers::member(&Subject::shipped(), None), pods, copies, saved: None })
     }
 
     pub(super) fn log_tail(&self) -> String {

@@ -39,6 +39,7 @@ use crossbeam_channel::Sender;
 use kuorum_api::audit::AuditLog;
 use kuorum_api::rpc;
 use kuorum_api::service::Node;
+use kuorum_base::clock::throttle;
 use kuorum_base::files::ballast;
 use kuorum_base::progress::{self, LineOutput};
 use kuorum_base::{error, files, info, metrics, warn};
@@ -75,6 +76,9 @@ pub fn run(config: Config) -> Result<()> {
 pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
     let config = &config;
     abort_on_panic();
+    if options.test_normal_priority {
+        throttle::keep_normal_priority();
+    }
     let started = Instant::now();
     files::raise_limit();
     metrics::calibrate_clock();

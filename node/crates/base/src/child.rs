@@ -10,6 +10,7 @@ use std::process::{Command, Stdio};
 
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, set_parent_process_death_signal, setrlimit};
 
+use crate::clock::throttle;
 use crate::files::{disk_reserve, memory};
 
 /// The path of the running binary. It works even after the file was replaced.
@@ -28,7 +29,7 @@ pub fn command() -> Command {
 /// Like [`command`], with another program in place of this binary.
 pub fn command_of(program: &Path) -> Command {
     let mut command = Command::new(program);
-    command.arg0("kuorum").env_clear();
+    command.arg0("kuorum").env_clear().envs(throttle::child_environment());
     command.env(MEMBER_PID, std::process::id().to_string());
     command.env(RESERVED_BYTES, disk_reserve::reserved_bytes().to_string());
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());

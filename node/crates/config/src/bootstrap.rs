@@ -63,6 +63,7 @@ pub(super) fn options(settings: &Settings, config: &Config) -> Result<Options> {
         backup_tail_interval: tail_interval(settings)?,
         restore_settings: settings.path("restore-settings"),
         test_small_limits: settings.bool("test-small-limits"),
+        test_normal_priority: settings.bool("test-normal-priority"),
     })
 }
 

@@ -75,6 +75,8 @@ pub(super) const REMOVED: [&str; 15] = [
 const HIDDEN: &[Flag] = &[
     works("test-small-limits", Bool, "false", "Shrink the limits of write batches and watch turns, so that a test \
         reaches them."),
+    works("test-normal-priority", Bool, "false", "Run background work at normal priority, so that other tests do not \
+        starve it."),
 ];
 
 /// All flags but the hidden ones.

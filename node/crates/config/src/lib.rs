@@ -130,6 +130,9 @@ pub struct Options {
     /// Whether write batches and watch turns have small limits. Only for Kuorum's own tests.
     #[doc(hidden)]
     pub test_small_limits: bool,
+    /// Whether background work runs at normal priority. Only for Kuorum's own tests.
+    #[doc(hidden)]
+    pub test_normal_priority: bool,
 }
 
 /// This member's name and directories.
@@ -381,6 +384,9 @@ pub fn parse(
         (command, options) if options == Options::default() => Ok(command),
         (_, options) if options.test_small_limits => {
             Err(error::refused("--test-small-limits is not supported here: leave it out"))
+        }
+        (_, options) if options.test_normal_priority => {
+            Err(error::refused("--test-normal-priority is not supported here: leave it out"))
         }
         (_, options) if options.force_bump_revision > 0 => {
             Err(error::refused("--bump-revision with --force-new-cluster is not supported here: leave it out"))

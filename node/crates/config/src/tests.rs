@@ -715,3 +715,16 @@ fn small_limits_take_a_hidden_flag_and_get_one_warning() {
     assert_eq!([check(&[]), check(&["--test-small-limits"])], [(false, 0), (true, 1)]);
     assert!(!usage::full().contains("test-small-limits"));
 }
+
+#[test]
+fn normal_priority_takes_a_hidden_flag_and_gets_no_warning() {
+    let check = |arguments: &[&str]| {
+        let parsed = parse_with_options(arguments.iter().map(OsString::from), std::iter::empty());
+        let Ok((Command::Serve(_, warnings), options)) = parsed else { panic!("{arguments:?}") };
+        (options.test_normal_priority, warnings.len())
+    };
+    let (is_default, warnings) = check(&[]);
+    assert!(!is_default);
+    assert_eq!(check(&["--test-normal-priority"]), (true, warnings));
+    assert!(!usage::full().contains("test-normal-priority"));
+}

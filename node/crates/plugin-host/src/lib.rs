@@ -102,6 +102,7 @@ pub use self::sample_request::{SampleRequest, Surroundings};
 pub use self::scope::PluginScope;
 pub use self::script::{SCRIPT_MARK, is_script};
 
+use kuorum_base::clock::throttle;
 use kuorum_base::{debug, info, metrics, warn};
 
 use self::admission::InstancePool;
@@ -398,6 +399,7 @@ impl PluginHost {
     }
 
     fn compile(&self, file: &[u8], urgency: Urgency) -> Result<Vec<u8>, CompileError> {
+        let urgency = if throttle::keeps_normal_priority() { Urgency::Now } else { urgency };
         let compile = || self.compiler.compile(file, urgency);
         match &self.shared_code {
             Some(shared) => shared.get_or_compile(file, compile),

@@ -66,7 +66,7 @@ pub(super) fn restore(dir: &Path, id: &str, work_dir: &Path, keys: &str) -> Resu
 pub fn prepare_child(work_dir: &Path) -> io::Result<()> {
     child::attach()?;
     child::inherit_disk_reserve(work_dir);
-    rustix::process::nice(NICE_INCREMENT)?;
+    throttle::lower_priority_by(NICE_INCREMENT)?;
     throttle::enable_sleeping();
     Ok(())
 }

@@ -3,8 +3,13 @@
 //! A low priority alone does not protect requests. While such a thread runs, request threads wake up later and the disk
 //! is busy with its writes. So it works in short time slices. If no caller waits for the result, the thread sleeps for
 //! longer than each slice took. Otherwise it only yields the CPU.
+//!
+//! In Kuorum's own tests, work at a low priority would starve beside other tests. So they [`keep_normal_priority`].
+//! Sleeps stay as they are, since they end on any machine.
 
 use std::cell::Cell;
+use std::io;
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -27,6 +32,8 @@ const YIELDING_SLICE: Duration = Duration::from_micros(200);
 const YIELD_PER_SLICE: u32 = 8;
 /// The longest slice before a yield. The OS scheduler preempts the thread sooner.
 const YIELDING_SLICE_MAX: Duration = Duration::from_millis(10);
+/// If it is `1`, a process begins with [`keep_normal_priority`]. For child processes and unit tests, which have no flag.
+const NORMAL_PRIORITY_VARIABLE: &str = "KUORUM_TEST_NORMAL_PRIORITY";
 
 /// The action of a thread when its time slice ends.
 #[derive(Clone, Copy)]
@@ -37,15 +44,41 @@ enum Pause {
 
 /// Whether the WAL was written since the last sleep. A process has only one thread that sleeps this way.
 static HAS_WAL_WRITE: AtomicBool = AtomicBool::new(false);
+static KEEPS_NORMAL_PRIORITY: LazyLock<AtomicBool> =
+    LazyLock::new(|| AtomicBool::new(std::env::var_os(NORMAL_PRIORITY_VARIABLE).is_some_and(|value| value == "1")));
 
 thread_local! {
     static CURRENT_SLICE: Cell<Option<(Pause, Stopwatch)>> = const { Cell::new(None) };
 }
 
+/// Makes all later background work of this process run at normal priority, without yields. Only for tests.
+pub fn keep_normal_priority() {
+    KEEPS_NORMAL_PRIORITY.store(true, Ordering::Relaxed);
+}
+
+pub fn keeps_normal_priority() -> bool {
+    KEEPS_NORMAL_PRIORITY.load(Ordering::Relaxed)
+}
+
+/// The variable, if any, that passes [`keep_normal_priority`] on to a child process.
+pub fn child_environment() -> Option<(&'static str, &'static str)> {
+    keeps_normal_priority().then_some((NORMAL_PRIORITY_VARIABLE, "1"))
+}
+
 /// Lowers the calling thread's priority; on Linux the nice value is per thread. A failure is ignored, since it only
 /// makes requests slower.
 pub fn lower_priority(niceness: i32) {
-    rustix::process::setpriority_process(None, niceness).ok();
+    if !keeps_normal_priority() {
+        rustix::process::setpriority_process(None, niceness).ok();
+    }
+}
+
+/// Adds to the calling thread's nice value.
+pub fn lower_priority_by(increment: i32) -> io::Result<()> {
+    if !keeps_normal_priority() {
+        rustix::process::nice(increment)?;
+    }
+    Ok(())
 }
 
 /// Records a WAL write, which means that clients are waiting for the disk.
@@ -81,7 +114,7 @@ pub fn pause_if_due() {
             HAS_WAL_WRITE.store(false, Ordering::Relaxed);
             Pause::Sleep
         }
-        Pause::Yield { after } if slice >= after => {
+        Pause::Yield { after } if slice >= after && !keeps_normal_priority() => {
             let yielded = Stopwatch::start();
             std::thread::yield_now();
             Pause::Yield { after: slice_after_yield(yielded.elapsed()) }

@@ -20,7 +20,9 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
 use crate::etcdctl::TIMEOUTS;
-use crate::subject::{CODE_CACHE_VARIABLE, Subject, code_cache_dir, oracle, target_dir, workspace};
+use crate::subject::{
+    CODE_CACHE_VARIABLE, NORMAL_PRIORITY_VARIABLE, Subject, code_cache_dir, oracle, target_dir, workspace,
+};
 
 /// The longest wait for a command. On a slow machine the first build of a plugin takes minutes, and so does Rust's
 /// standard library where it must be built.
@@ -184,7 +186,7 @@ impl Shell {
         }
         // Keeps the builds from run to run, because the first build of a plugin takes a minute.
         command.env("CARGO_TARGET_DIR", target_dir().join("guide"));
-        command.env(CODE_CACHE_VARIABLE, code_cache_dir());
+        command.env(CODE_CACHE_VARIABLE, code_cache_dir()).env(NORMAL_PRIORITY_VARIABLE, "1");
         // Gives the shell its own process group, so that its background processes end with it.
         command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().expect("this machine has bash");

@@ -16,7 +16,10 @@ use crate::client::Client;
 use crate::clock::{Deadline, HANG_TIMEOUT, POLL};
 use crate::ports::free_ports;
 use crate::process::{allow_many_files, signal};
-use crate::subject::{CODE_CACHE_VARIABLE, Compilation, SMALL_LIMITS, Subject, isolated};
+use crate::subject::{
+    CODE_CACHE_VARIABLE, Compilation, NORMAL_PRIORITY, NORMAL_PRIORITY_VARIABLE, Priority, SMALL_LIMITS, Subject,
+    isolated,
+};
 
 /// How many lines of the log a failure prints.
 const LOG_TAIL_LINES: usize = 30;
@@ -209,6 +212,8 @@ impl Member {
             command.env_remove(CODE_CACHE_VARIABLE);
         }
         let child = command
+            .env_remove(NORMAL_PRIORITY_VARIABLE)
+            .args((self.subject.priority == Priority::Normal).then_some(NORMAL_PRIORITY))
             .args(arguments)
             .stdin(Stdio::null())
             .stdout(log)

@@ -3,6 +3,7 @@
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::OnceLock;
 
 /// The variable with the path of the binary under test. Without it, the suites use the one that Cargo built with them.
 const BINARY_VARIABLE: &str = "KUORUM_BIN";
@@ -14,6 +15,10 @@ const ORACLE_VARIABLE: &str = "KUORUM_ORACLE_DIR";
 const LIMITS_VARIABLE: &str = "KUORUM_LIMITS";
 /// Shrinks a member's batches and turns, so that a few requests cross their bounds. Members have the shipped limits otherwise.
 pub const SMALL_LIMITS: &str = "--test-small-limits";
+/// Keeps a member's background work at normal priority, so that other tests do not starve it.
+pub(crate) const NORMAL_PRIORITY: &str = "--test-normal-priority";
+/// Does the same if it is `1`, for members whose command line the harness does not write.
+pub const NORMAL_PRIORITY_VARIABLE: &str = "KUORUM_TEST_NORMAL_PRIORITY";
 /// The variable that names the directory in which members and commands share compiled plugins. etcd and older releases
 /// ignore it.
 pub(crate) const CODE_CACHE_VARIABLE: &str = "KUORUM_TEST_CODE_CACHE";
@@ -28,6 +33,15 @@ pub struct Subject {
     /// Whether its members get [`SMALL_LIMITS`]. etcd has none.
     pub has_small_limits: bool,
     pub compilation: Compilation,
+    pub priority: Priority,
+}
+
+/// The priority of a member's background work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Priority {
+    /// The shipped priorities.
+    Low,
+    Normal,
 }
 
 /// Who compiles a member's plugins.
@@ -46,6 +60,11 @@ impl Subject {
             None => profile_dir().join("kuorum"),
         };
         require(&binary, "cargo build");
+        // etcd and older releases refuse the flag.
+        static HAS_FLAG: OnceLock<bool> = OnceLock::new();
+        let has_flag = *HAS_FLAG.get_or_init(|| {
+            Command::new(&binary).args([NORMAL_PRIORITY, "--version"]).output().is_ok_and(|ran| ran.status.success())
+        });
         Subject {
             binary,
             name: "kuorum",
@@ -56,12 +75,13 @@ impl Subject {
                 other => panic!("{LIMITS_VARIABLE}={other} is neither shipped nor small"),
             },
             compilation: Compilation::Shared,
+            priority: if has_flag { Priority::Normal } else { Priority::Low },
         }
     }
 
     /// Kuorum for measurements: its members work as shipped.
     pub fn shipped() -> Subject {
-        Subject::kuorum().with_own_compilation()
+        Subject::kuorum().with_own_compilation().with_low_priority()
     }
 
     pub fn etcd() -> Subject {
@@ -70,12 +90,24 @@ impl Subject {
 
     /// A binary that gets none of the switches for tests.
     pub fn other(name: &'static str, binary: PathBuf) -> Subject {
-        Subject { binary, name, is_etcd: false, has_small_limits: false, compilation: Compilation::Own }
+        Subject {
+            binary,
+            name,
+            is_etcd: false,
+            has_small_limits: false,
+            compilation: Compilation::Own,
+            priority: Priority::Low,
+        }
     }
 
     /// For tests that need the compiler process, or the time that it takes.
     pub fn with_own_compilation(self) -> Subject {
         Subject { compilation: Compilation::Own, ..self }
+    }
+
+    /// For tests of priorities, such as those that bound a latency beside long work.
+    pub fn with_low_priority(self) -> Subject {
+        Subject { priority: Priority::Low, ..self }
     }
 }
 

@@ -20,6 +20,7 @@
 //! | `registry` | plugins from a registry of images |
 //! | `dashboard` | the metrics that the dashboard shows |
 //! | `hostile` | plugins that break |
+//! | `priority` | the priority of a member's threads and of its compiler |
 //! | `outside` | servers and directories that plugins are granted |
 //! | `targets` | backups to WebDAV, backups larger than a plugin's memory, and failed backups in HEALTH |
 //! | `deployed` | credentials, proxies, retries and read-ahead for S3 |
@@ -64,6 +65,7 @@ mod mixed_load;
 mod notices;
 mod offline;
 mod outside;
+mod priority;
 mod quota;
 mod recorded;
 mod registry;

@@ -107,7 +107,7 @@ async fn values_that_compress_well_take_no_more_memory_than_others() {
 async fn answers_that_nobody_reads_take_next_to_no_memory() {
     const VALUES: usize = 60;
     const CLIENTS: usize = 60;
-    let mut member = Member::started(&Subject::kuorum(), &[LONG_REQUEST_TIMEOUT]).await;
+    let mut member = Member::started(&Subject::kuorum().with_low_priority(), &[LONG_REQUEST_TIMEOUT]).await;
     let client = member.ready().await;
     fill(&client, VALUES, 1 << 20).await;
     // All answers together would take 3.6 GB.
@@ -142,7 +142,7 @@ async fn answers_that_nobody_reads_take_next_to_no_memory() {
 async fn large_answers_wait_for_buffer_space_and_small_ones_do_not() {
     // The buffer has space for four of the answers. The short timeouts make the wait short.
     let flags = ["--max-client-buffer-bytes=32000000", "--heartbeat-interval=10", "--election-timeout=100"];
-    let mut member = Member::started(&Subject::kuorum(), &flags).await;
+    let mut member = Member::started(&Subject::kuorum().with_low_priority(), &flags).await;
     let client = member.ready().await;
     fill(&client, 60, 100_000).await;
     let request = all();
@@ -168,7 +168,7 @@ async fn large_answers_wait_for_buffer_space_and_small_ones_do_not() {
 #[ignore = "slow"]
 async fn reads_of_large_values_hold_up_nobody() {
     const READS: usize = 80;
-    let mut member = Member::started(&Subject::kuorum(), &[LONG_REQUEST_TIMEOUT]).await;
+    let mut member = Member::started(&Subject::kuorum().with_low_priority(), &[LONG_REQUEST_TIMEOUT]).await;
     fill(&member.ready().await, 60, 1 << 20).await;
     // Each read scans 60 MB and returns next to nothing.
     let by_value = pb::RangeRequest {

@@ -91,7 +91,7 @@ async fn floods_of_requests_on_a_watch_stream_hold_up_nobody() {
         ),
         ("watches that are refused", (0..REQUESTS).map(|_| create("b".to_owned(), "a", 0)).collect()),
     ];
-    let member = Member::started(&Subject::kuorum(), &[]).await;
+    let member = Member::started(&Subject::kuorum().with_low_priority(), &[]).await;
     let client = Client::new(&member.endpoint());
     let mut watched = watch(&client, create("watched".to_owned(), "", 0)).await;
     assert!(next(&mut watched, "nothing").await.created);
@@ -117,7 +117,7 @@ async fn floods_of_requests_on_a_watch_stream_hold_up_nobody() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn watchers_that_never_read_cost_little_and_hold_up_nobody() {
-    let member = Member::started(&Subject::kuorum(), &[]).await;
+    let member = Member::started(&Subject::kuorum().with_low_priority(), &[]).await;
     let client = Client::new(&member.endpoint());
     let mut read = watch(&client, create("w".to_owned(), "x", 0)).await;
     assert!(next(&mut read, "nothing").await.created);

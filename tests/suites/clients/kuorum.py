@@ -15,8 +15,8 @@ from pathlib import Path
 
 GIVEN = set()
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", Path(__file__).resolve().parents[3] / "target")).resolve()
-# Members share compiled plugins with all tests. Older releases ignore the variable.
-TEST_VARIABLES = (f"KUORUM_TEST_CODE_CACHE={TARGET}/test-code",)
+# Members share compiled plugins with all tests, and run background work at normal priority. Older releases ignore both variables.
+TEST_VARIABLES = (f"KUORUM_TEST_CODE_CACHE={TARGET}/test-code", "KUORUM_TEST_NORMAL_PRIORITY=1")
 
 
 def free_port():

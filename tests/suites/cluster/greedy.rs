@@ -47,7 +47,7 @@ async fn fill(client: &mut Client) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_write_that_reads_the_store_a_hundred_times_harms_nobody() {
-    let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
+    let mut cluster = Cluster::started(&Subject::kuorum().with_low_priority(), 3, &[]).await;
     let leader = cluster.leader().await;
     let mut client = cluster.client(leader);
     fill(&mut client).await;

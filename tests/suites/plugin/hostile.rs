@@ -194,7 +194,7 @@ const ATTEMPTS: usize = 8;
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_slow_plugin_holds_up_nobody_else() {
-    let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
+    let cluster = Cluster::started(&Subject::kuorum().with_low_priority(), 1, &[]).await;
     let config = json!({"trigger": "/bad/", "act": "loop"}).to_string();
     let limits = ["--fuel", "5000000000", "--deadline-ms", "10000"];
     let words = [&["--name", "probe", "--config-json", &config][..], &limits].concat();
@@ -257,7 +257,7 @@ fn a_plugin_that_starts_slowly_later_holds_up_nobody_else() {
     // Each attempt has its own member, since a plugin that keeps failing is quarantined.
     block_on(holds_up_nobody(Duration::from_secs(1), async || {
         let mut longest = Duration::ZERO;
-        let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
+        let cluster = Cluster::started(&Subject::kuorum().with_low_priority(), 1, &[]).await;
         let mut manifest = manifest("closed");
         manifest["admission"]["match"][0]["prefix"] = json!("/bad/");
         let file = PluginFile::of_module(&wat::parse_str(TWO_FACED).unwrap(), &manifest);
@@ -339,7 +339,7 @@ async fn uploads_that_do_not_go_on_are_evicted_for_others() {
 }
 
 /// The process that compiles for this member, if there is one.
-fn compiler_of(member: u32) -> Option<String> {
+pub(super) fn compiler_of(member: u32) -> Option<String> {
     let tasks = std::fs::read_dir(format!("/proc/{member}/task")).ok()?;
     let children = tasks.filter_map(|task| std::fs::read_to_string(task.ok()?.path().join("children")).ok());
     children.flat_map(|line| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>()).find(|child| {

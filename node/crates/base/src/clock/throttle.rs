@@ -32,7 +32,7 @@ const YIELDING_SLICE: Duration = Duration::from_micros(200);
 const YIELD_PER_SLICE: u32 = 8;
 /// The longest slice before a yield. The OS scheduler preempts the thread sooner.
 const YIELDING_SLICE_MAX: Duration = Duration::from_millis(10);
-/// If it is `1`, a process begins with [`keep_normal_priority`]. For child processes and unit tests, which have no flag.
+/// At `1`, a process begins with [`keep_normal_priority`]. For child processes and unit tests, which have no flag.
 const NORMAL_PRIORITY_VARIABLE: &str = "KUORUM_TEST_NORMAL_PRIORITY";
 
 /// The action of a thread when its time slice ends.

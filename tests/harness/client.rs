@@ -10,7 +10,7 @@ use tokio_stream::StreamExt as _;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Status, Streaming};
 
-use crate::clock::Deadline;
+use crate::hang::HangDeadline;
 use crate::kv;
 
 /// The timeout of a unary call. A healthy member never takes this long.
@@ -86,7 +86,7 @@ impl Client {
 
     /// Makes a put while a quorum is up. A busy machine may cause a leader change, so a refused put is retried.
     pub async fn put_for_sure(&self, put: PutRequest) {
-        let deadline = Deadline::after(TAKEN_WITHIN);
+        let deadline = HangDeadline::after(TAKEN_WITHIN);
         while let Err(refused) = self.kv.clone().put(put.clone()).await {
             assert!(!deadline.has_passed(), "a majority takes no write: {refused}");
         }

@@ -2,29 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-/// A wait that takes this long counts as a hang, even on a busy machine.
-pub const HANG_TIMEOUT: Duration = Duration::from_secs(120);
 /// The usual interval at which a condition is polled.
 pub const POLL: Duration = Duration::from_millis(20);
 
-/// Like `assert!`, but polls the condition for up to [`HANG_TIMEOUT`]. `every = INTERVAL` in front replaces [`POLL`].
-///
-/// It is a macro so that the message can show the state at the time of the failure.
-#[macro_export]
-macro_rules! eventually {
-    (every = $interval:expr, $condition:expr, $($message:tt)+) => {{
-        let deadline = $crate::clock::Deadline::after($crate::clock::HANG_TIMEOUT);
-        while !$condition {
-            assert!(!deadline.has_passed(), $($message)+);
-            tokio::time::sleep($interval).await;
-        }
-    }};
-    ($condition:expr, $($message:tt)+) => {
-        $crate::eventually!(every = $crate::clock::POLL, $condition, $($message)+)
-    };
-}
-
-/// The moment at which waiting becomes a failure.
+/// A fixed moment: the end of a load, or a time that a test asserts. A wait for something that must happen takes a
+/// [`HangDeadline`](crate::hang::HangDeadline).
 #[derive(Clone, Copy, Debug)]
 pub struct Deadline {
     start: Instant,

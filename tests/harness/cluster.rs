@@ -6,14 +6,15 @@ use kuorum_proto::etcdserverpb as pb;
 
 use crate::certificates::Secured;
 use crate::client::Client;
-use crate::clock::{Deadline, POLL};
+use crate::clock::POLL;
+use crate::hang::HangDeadline;
 use crate::member::Member;
 use crate::network::Network;
 use crate::subject::Subject;
 
 /// A cluster that has no leader within this time counts as hanging. An election takes a second or two.
 const LEADER_WITHIN: Duration = Duration::from_secs(60);
-/// A member that is still behind after this time counts as hanging.
+/// A member that is behind and applies nothing for this time counts as hanging.
 const ALIGNED_WITHIN: Duration = Duration::from_secs(60);
 /// How long the Raft log is retained for a silent member, with an election timeout of a second.
 pub const FORGOTTEN_AFTER: Duration = Duration::from_secs(10);
@@ -122,7 +123,7 @@ impl Cluster {
 
     /// The number of the leader, by its own account.
     pub async fn leader(&mut self) -> usize {
-        let deadline = Deadline::after(LEADER_WITHIN);
+        let deadline = HangDeadline::after(LEADER_WITHIN);
         loop {
             for number in 0..self.members.len() {
                 if self.members[number].is_running() && self.leads(number).await {
@@ -158,7 +159,7 @@ impl Cluster {
     /// A leader counts the silence of a member in ticks, and skips some on a busy machine. So this transfers leadership instead
     /// of waiting: a new leader retains nothing for a member that it has not heard from.
     pub async fn forget(&self, down: usize) -> usize {
-        let deadline = Deadline::after(LEADER_WITHIN);
+        let deadline = HangDeadline::after(LEADER_WITHIN);
         let (mut from, mut to) = ((down + 1) % 3, (down + 2) % 3);
         loop {
             let request = pb::MoveLeaderRequest { target_id: self.id(to).await };
@@ -172,7 +173,7 @@ impl Cluster {
     /// Waits until all members are at one revision. Works for learners too, which tell no hash, unlike
     /// [`Cluster::aligned`].
     pub async fn aligned_by_status(&mut self) {
-        let deadline = Deadline::after(ALIGNED_WITHIN);
+        let mut deadline = HangDeadline::after(ALIGNED_WITHIN);
         loop {
             let mut revisions = Vec::new();
             for number in 0..self.members.len() {
@@ -184,6 +185,7 @@ impl Cluster {
             if revisions.iter().all(|revision| *revision == revisions[0]) {
                 return;
             }
+            deadline.observe(revisions.iter().copied().min().unwrap_or(0));
             assert!(!deadline.has_passed(), "members stay apart: {revisions:?}");
             tokio::time::sleep(POLL).await;
         }
@@ -194,7 +196,7 @@ impl Cluster {
     /// # Panics
     /// Panics when members at the same revision have different hashes, or never reach the same revision.
     pub async fn aligned(&mut self) -> (i64, u32) {
-        let deadline = Deadline::after(ALIGNED_WITHIN);
+        let mut deadline = HangDeadline::after(ALIGNED_WITHIN);
         loop {
             let mut hashes = Vec::new();
             for number in 0..self.members.len() {
@@ -208,6 +210,7 @@ impl Cluster {
                 assert!(hashes.iter().all(|hash| *hash == hashes[0]), "members diverged: {hashes:?}");
                 return hashes[0];
             }
+            deadline.observe(hashes.iter().map(|(revision, _)| *revision).min().unwrap_or(0));
             assert!(!deadline.has_passed(), "members stay apart: {hashes:?}");
             tokio::time::sleep(POLL).await;
         }

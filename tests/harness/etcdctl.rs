@@ -1,8 +1,9 @@
 //! Runs the real etcdctl and etcdutl.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 
+use crate::process::output_unless_hung;
 use crate::subject::oracle;
 
 /// The output of a command, and whether it succeeded.
@@ -14,15 +15,15 @@ pub struct Printed {
 }
 
 /// By default etcdctl gives up after two seconds without a connection, and after five without an answer. That is too soon
-/// on a busy machine. Arguments of a test may say otherwise.
-pub(crate) const TIMEOUTS: [(&str, &str); 2] = [("dial-timeout", "60s"), ("command-timeout", "60s")];
+/// on a busy machine, so the harness detects hangs itself. Arguments of a test may say otherwise.
+pub(crate) const TIMEOUTS: [(&str, &str); 2] = [("dial-timeout", "15m"), ("command-timeout", "15m")];
 
-/// Runs etcdctl against `endpoint` (host:port).
+/// Runs etcdctl against `endpoint` (host:port). It may run until it hangs.
 pub fn etcdctl(endpoint: &str, arguments: &[&str]) -> Printed {
     let mut command = Command::new(oracle("etcdctl"));
     command.args(TIMEOUTS.map(|(flag, time)| format!("--{flag}={time}")));
     command.arg("--endpoints").arg(endpoint).args(arguments);
-    run(&mut command)
+    run_through(&mut command, output_unless_hung)
 }
 
 /// Saves a snapshot with etcdctl, and returns its path.
@@ -42,13 +43,17 @@ pub fn etcdutl(directory: &Path, arguments: &[&str]) -> Printed {
 
 /// Runs a command to its end.
 pub fn run(command: &mut Command) -> Printed {
+    run_through(command, |command| command.stdin(Stdio::null()).output().expect("the program runs"))
+}
+
+fn run_through(command: &mut Command, run: fn(&mut Command) -> Output) -> Printed {
     // Variables ETCDCTL_* of the caller's shell must not change the result.
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("ETCDCTL_") {
             command.env_remove(name);
         }
     }
-    let output = command.stdin(Stdio::null()).output().expect("the program runs");
+    let output = run(command);
     Printed {
         success: output.status.success(),
         stdout: String::from_utf8_lossy(&output.stdout).into_owned(),

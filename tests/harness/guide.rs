@@ -19,7 +19,9 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
+use crate::clock::POLL;
 use crate::etcdctl::TIMEOUTS;
+use crate::hang::{CHECK_INTERVAL, HANG_TIMEOUT, HangDeadline};
 use crate::subject::{
     CODE_CACHE_VARIABLE, NORMAL_PRIORITY_VARIABLE, Subject, code_cache_dir, oracle, target_dir, workspace,
 };
@@ -212,8 +214,10 @@ impl Shell {
         let command = self.ports.iter().fold(command.to_owned(), |text, (said, free)| text.replace(said, free));
         writeln!(self.input, "{command}\nprintf '\\n{END} %s\\n' $?").expect("the shell runs");
         let mut printed = Vec::new();
+        let mut deadline = HangDeadline::after(ANSWERED_WITHIN);
         loop {
-            match self.output.recv_timeout(ANSWERED_WITHIN) {
+            deadline.observe(printed.len() as u64);
+            match self.output.recv_timeout(CHECK_INTERVAL) {
                 Ok(line) => match line.strip_prefix(END) {
                     Some(status) => return (printed, status.trim().parse().expect("a shell tells numbers")),
                     None => {
@@ -221,9 +225,28 @@ impl Shell {
                         printed.push(line);
                     }
                 },
-                Err(RecvTimeoutError::Timeout) => panic!("{command}\nhangs; it printed {printed:#?}"),
+                Err(RecvTimeoutError::Timeout) => {
+                    assert!(!deadline.has_passed(), "{command}\nhangs; it printed {printed:#?}")
+                }
                 Err(RecvTimeoutError::Disconnected) => panic!("{command}\nended the shell; it printed {printed:#?}"),
             }
+        }
+    }
+
+    /// Waits until the member that etcdctl's variables name is healthy. Returns what etcdctl printed.
+    ///
+    /// # Panics
+    /// Panics with the file `log` when it never is.
+    pub fn wait_until_healthy(&mut self, log: &str) -> Vec<String> {
+        let deadline = HangDeadline::after(HANG_TIMEOUT);
+        loop {
+            if let (printed, 0) =
+                self.run("ETCDCTL_DIAL_TIMEOUT=10s ETCDCTL_COMMAND_TIMEOUT=10s etcdctl endpoint health")
+            {
+                return printed;
+            }
+            assert!(!deadline.has_passed(), "no member is healthy: {:#?}", self.run(&format!("cat {log}")).0);
+            std::thread::sleep(POLL);
         }
     }
 

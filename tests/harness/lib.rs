@@ -8,7 +8,8 @@
 //! - [`certificates`] makes CAs, and certificates for members and clients.
 //! - [`client`] has the gRPC clients of one member, and [`kv`] builds their requests. [`raw`] calls with the test's own
 //!   bytes.
-//! - [`eventually!`] waits for a condition, and [`files`] reads and copies data directories.
+//! - [`eventually!`] waits for a condition, and [`hang`] decides when a wait has failed. [`files`] reads and copies
+//!   data directories.
 //! - [`names`] and [`request`] are the request language of the scripts. [`render`] writes answers so that two servers
 //!   compare.
 //! - [`side`] is one server that answers a script, and [`watch_log`] is one of its watch streams.
@@ -33,6 +34,7 @@ pub mod etcdctl;
 pub mod files;
 pub mod generate;
 pub mod guide;
+pub mod hang;
 pub mod history;
 pub mod http1;
 pub mod http2;

@@ -5,7 +5,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::clock::Deadline;
+use crate::hang::HangDeadline;
 use crate::script::{Script, Step};
 use crate::side::Side;
 use crate::subject::Subject;
@@ -119,7 +119,7 @@ impl Pair {
 
     /// Waits until both sides have the same events, and they fit the script.
     async fn settle(&mut self, script: &str, step: &Step, stream: &str) -> Result<(), Difference> {
-        let deadline = Deadline::after(self.events_wait);
+        let deadline = HangDeadline::after(self.events_wait);
         let mut is_second_look = self.quiet.is_zero();
         loop {
             let got = self.subject.events(stream);

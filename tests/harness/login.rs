@@ -8,7 +8,7 @@ use prost::encoding::{DecodeContext, decode_key, skip_field};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::clock::Deadline;
+use crate::hang::HangDeadline;
 use crate::raw;
 
 /// One call: its path and its message.
@@ -65,7 +65,7 @@ pub async fn log_in(channel: &Channel, name: &str, password: &str) -> Result<Str
 
 /// Logs in like [`log_in`], while a member starts.
 pub async fn log_in_when_ready(channel: &Channel, name: &str, password: &str) -> String {
-    let deadline = Deadline::after(std::time::Duration::from_secs(120));
+    let deadline = HangDeadline::after(std::time::Duration::from_secs(120));
     loop {
         match log_in(channel, name, password).await {
             Ok(token) => return token,
@@ -132,7 +132,7 @@ pub async fn make_all(channel: &Channel, calls: &[Call], token: Option<&str>) {
 
 /// Makes a call that must succeed as root, whose password is `root`, with a new token.
 pub async fn as_root(channel: &Channel, call: &Call) -> Bytes {
-    let deadline = Deadline::after(std::time::Duration::from_secs(60));
+    let deadline = HangDeadline::after(std::time::Duration::from_secs(60));
     loop {
         let token = log_in(channel, "root", "root").await.expect("root can log in");
         match raw::call_as(channel, call.method, call.message.clone(), Some(&token)).await {

@@ -13,7 +13,8 @@ use tempfile::TempDir;
 
 use crate::certificates::Secured;
 use crate::client::Client;
-use crate::clock::{Deadline, HANG_TIMEOUT, POLL};
+use crate::clock::POLL;
+use crate::hang::{HANG_TIMEOUT, HangDeadline};
 use crate::ports::free_ports;
 use crate::process::{allow_many_files, signal};
 use crate::subject::{
@@ -148,7 +149,7 @@ impl Member {
     /// Blocks the thread until the log has `words`.
     #[track_caller]
     pub fn wait_for_log(&self, words: &str) {
-        let deadline = Deadline::after(HANG_TIMEOUT);
+        let deadline = HangDeadline::after(HANG_TIMEOUT);
         while !self.log().contains(words) {
             assert!(!deadline.has_passed(), "{} never logs {words:?}", self.name);
             std::thread::sleep(POLL);
@@ -232,7 +233,7 @@ impl Member {
     }
 
     pub async fn ready_within(&mut self, wait: Duration) -> Result<Client, String> {
-        let deadline = Deadline::after(wait);
+        let deadline = HangDeadline::after(wait);
         let client = self.client();
         loop {
             if let Some(status) = self.exit_status() {
@@ -264,7 +265,7 @@ impl Member {
 
     /// Waits for the process to end by itself. `None` if it does not end in time.
     pub fn exited_within(&mut self, wait: Duration) -> Option<ExitStatus> {
-        let deadline = Deadline::after(wait);
+        let deadline = HangDeadline::after(wait);
         loop {
             if let Some(status) = self.exit_status() {
                 self.child = None;

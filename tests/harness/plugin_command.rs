@@ -4,7 +4,7 @@ use std::fs::Permissions;
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
-use std::process::{ChildStderr, Command, Stdio};
+use std::process::{ChildStderr, Command, Output, Stdio};
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::http1::Answer;
 use crate::member::Member;
-use crate::process::{KillOnDrop, signal};
+use crate::process::{KillOnDrop, output_unless_hung, signal};
 use crate::subject::{Subject, isolated};
 
 /// How many unread lines of a `tail` may wait.
@@ -73,14 +73,17 @@ pub fn run_with(variables: &[(&str, &str)], words: &[&str]) -> Printed {
 }
 
 fn printed_by(command: &mut Command) -> Printed {
+    printed_through(command, |command| command.stdin(Stdio::null()).output().expect("the binary runs"))
+}
+
+fn printed_through(command: &mut Command, run: fn(&mut Command) -> Output) -> Printed {
     // No test fills the user's cache of compiled code, or depends on it.
     let cache = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
     let cache = cache.expect("the temporary directory is writable");
     if !command.get_envs().any(|(name, _)| name == "XDG_CACHE_HOME") {
         command.env("XDG_CACHE_HOME", cache.path());
     }
-    let output = command.stdin(Stdio::null()).output();
-    let output = output.expect("the binary runs");
+    let output = run(command);
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     Printed {
         code: output.status.code().expect("it ends by itself"),
@@ -96,15 +99,20 @@ pub fn run_printed_keys_command(refused: &Printed) -> Printed {
     printed_by(shell.args(["-c", &format!("exec \"$0\" keys {rest}")]).arg(Subject::kuorum().binary))
 }
 
-/// Runs `kuorum plugin` against one member, with JSON output.
+/// Runs `kuorum plugin` against one member, with JSON output. Without a `--timeout`, it may run until it hangs.
 pub fn ask(member: &Member, words: &[&str]) -> Printed {
     let endpoint = member.endpoint();
     let mut words = [words, &["--endpoints", &endpoint, "--output", "json"]].concat();
-    // On a busy machine, a compilation may outlast the default wait.
+    // The command's own timeouts are fixed times, which a busy machine may outlast.
     if words[0] == "load" && !words.iter().any(|word| word.starts_with("--wait")) {
         words.push("--wait=600");
     }
-    plugin(&words)
+    let mut command = isolated(Subject::kuorum().binary);
+    command.arg("plugin").args(&words);
+    if words.iter().any(|word| word.starts_with("--timeout")) {
+        return printed_by(&mut command);
+    }
+    printed_through(command.arg("--timeout=15m"), output_unless_hung)
 }
 
 /// A running `kuorum plugin tail` and its output. It ends when dropped.

@@ -1,12 +1,14 @@
 //! Child processes: signals, cleanup, and their CPU time, memory and disk writes from /proc.
 
 use std::fs;
-use std::process::Child;
+use std::process::{Child, Command, Output, Stdio};
+use std::sync::mpsc::sync_channel;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
 
 use crate::clock::now;
+use crate::hang::{CHECK_INTERVAL, HANG_TIMEOUT, HangDeadline};
 
 /// The number of ticks in a second in /proc/PID/stat. USER_HZ is 100 on every Linux.
 const TICKS_PER_SECOND: u64 = 100;
@@ -26,6 +28,26 @@ impl Drop for KillOnDrop {
         self.0.kill().ok();
         self.0.wait().ok();
     }
+}
+
+/// Like [`Command::output`] without input, for a command that only waits for a member.
+///
+/// # Panics
+/// Panics with the command's output when it hangs.
+pub(crate) fn output_unless_hung(command: &mut Command) -> Output {
+    let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+    let child = child.expect("the program runs");
+    let id = child.id();
+    let (sender, ended) = sync_channel(1);
+    std::thread::spawn(move || sender.send(child.wait_with_output()));
+    let deadline = HangDeadline::after(HANG_TIMEOUT);
+    while !deadline.has_passed() {
+        if let Ok(output) = ended.recv_timeout(CHECK_INTERVAL) {
+            return output.expect("a child can be waited for");
+        }
+    }
+    signal(id, "KILL");
+    panic!("{command:?} hangs: {:?}", ended.recv_timeout(HANG_TIMEOUT));
 }
 
 /// Sends a signal by name ("TERM", "STOP", "CONT") to one process, which must exist.

@@ -23,6 +23,7 @@ use tonic::{Code, Status};
 
 use crate::client::Client;
 use crate::clock::{Deadline, Stopwatch};
+use crate::hang::HangDeadline;
 use crate::history::{Answer, Event, History, Keys, Notice, Operation, Outcome, Request, Seen};
 use crate::random::Random;
 
@@ -155,9 +156,9 @@ impl Recorder {
             Random::new(1),
         );
         self.watchers.push(tokio::spawn(past.run()));
-        let deadline = Deadline::after(END_WITHIN);
+        let deadline = HangDeadline::after(END_WITHIN);
         for watcher in self.watchers.drain(..) {
-            let ended = tokio::time::timeout(deadline.left(), watcher).await;
+            let ended = deadline.limit(watcher).await;
             let ended =
                 ended.unwrap_or_else(|_| panic!("a watcher has not come to {end} in {} s", END_WITHIN.as_secs()));
             ended.expect("a watcher does not panic");

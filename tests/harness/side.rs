@@ -9,6 +9,7 @@ use pb::watch_request::RequestUnion;
 use tokio_stream::StreamExt;
 
 use crate::client::{CALL_TIMEOUT, Client};
+use crate::hang;
 use crate::member::Member;
 use crate::names::{Names, Own};
 use crate::render;
@@ -101,7 +102,7 @@ impl Side {
             Ok(request) => request,
             Err(problem) => panic!("{problem}"),
         };
-        let text = match tokio::time::timeout(CALL_TIMEOUT, self.perform(request)).await {
+        let text = match hang::timeout(CALL_TIMEOUT, self.perform(request)).await {
             Ok(text) => text,
             Err(_) => format!("no answer in {} s", CALL_TIMEOUT.as_secs()),
         };

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::client::Client;
-use crate::clock::Deadline;
+use crate::hang::HangDeadline;
 use crate::names::Names;
 use crate::render;
 
@@ -110,7 +110,7 @@ impl WatchLog {
         names: &mut Names,
         wanted: impl Fn(&pb::WatchResponse) -> bool,
     ) -> Option<pb::WatchResponse> {
-        let deadline = Deadline::after(wait);
+        let deadline = HangDeadline::after(wait);
         loop {
             if let Some(position) = self.controls.iter().position(&wanted) {
                 return Some(self.controls.remove(position));
@@ -118,7 +118,7 @@ impl WatchLog {
             if self.end.is_some() {
                 return None;
             }
-            match tokio::time::timeout(deadline.left(), self.responses.recv()).await {
+            match deadline.limit(self.responses.recv()).await {
                 Ok(Some(item)) => self.take(item, names),
                 Ok(None) | Err(_) => return None,
             }

@@ -22,7 +22,7 @@ use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use kuorum_tests::clock::Deadline;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::member::Member;
 
 /// A refusal that takes longer counts as a hang.
@@ -46,7 +46,7 @@ fn refused(member: &Member, arguments: &[std::ffi::OsString]) -> Refusal {
         .stderr(stderr)
         .spawn()
         .expect("the binary under test runs");
-    let deadline = Deadline::after(REFUSED_WITHIN);
+    let deadline = HangDeadline::after(REFUSED_WITHIN);
     let status = loop {
         if let Some(status) = child.try_wait().expect("a child can be waited for") {
             break status;

@@ -49,6 +49,7 @@ mod waiting;
 use bytes::Bytes;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::client::Client;
+use kuorum_tests::hang;
 use kuorum_tests::kv;
 
 /// The value of a key. Empty when there is none.
@@ -78,7 +79,7 @@ impl Watching {
             if let Some(revision) = self.waiting.pop_front() {
                 return revision;
             }
-            let response = tokio::time::timeout(std::time::Duration::from_secs(60), self.responses.message()).await;
+            let response = hang::timeout(std::time::Duration::from_secs(60), self.responses.message()).await;
             let response = response.expect("events come").expect("the stream goes on").expect("the stream goes on");
             assert!(!response.canceled, "{response:?}");
             self.waiting.extend(response.events.iter().filter_map(|event| event.kv.as_ref()).map(|kv| kv.mod_revision));

@@ -90,8 +90,8 @@ use bytes::Bytes;
 use kuorum_proto::kuorum::v1::plugin_upload_request::Part;
 use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
 use kuorum_proto::kuorum::v1::{PluginLoadRequest, PluginUploadBegin, PluginUploadRequest};
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::kv;
 use kuorum_tests::plugin_command::{Printed, ask, metrics};
 use kuorum_tests::plugin_file::PluginFile;
@@ -100,7 +100,7 @@ use sha2::{Digest as _, Sha256};
 use tonic::Status;
 use tonic::transport::Channel;
 
-/// The time for a plugin to be prepared. Members that share the processors of a busy machine are slow.
+/// The time for a plugin to be prepared, without its compilation.
 const PREPARED_WITHIN: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(50);
 /// The longest deadline, for calls that work hard and must end for another reason.
@@ -170,13 +170,15 @@ fn inspected(cluster: &Cluster, asked: usize, name: &str) -> Value {
 
 /// Waits until `members` members have prepared the revision in a plugin's slot.
 async fn prepared(cluster: &Cluster, asked: usize, name: &str, slot: &str, members: usize) -> Value {
-    let deadline = Deadline::after(PREPARED_WITHIN);
+    let mut deadline = HangDeadline::after(PREPARED_WITHIN);
     loop {
         let plugin = inspected(cluster, asked, name);
         let acks = plugin[slot]["acks"].as_array().cloned().unwrap_or_default();
-        if acks.iter().filter(|ack| ack["ready"] == true).count() == members {
+        let ready = acks.iter().filter(|ack| ack["ready"] == true).count();
+        if ready == members {
             return plugin;
         }
+        deadline.observe(ready as u64);
         assert!(!deadline.has_passed(), "never prepared by {members}: {plugin}");
         tokio::time::sleep(POLL).await;
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::client::Client;
-use kuorum_tests::clock::Deadline;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::kv;
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::{ask, kuorum, metrics, quota, run_with};
@@ -34,7 +34,7 @@ pub(crate) async fn put_all(client: &Client, pairs: impl IntoIterator<Item = (Ve
 
 /// Waits until the member has logged `words`. Returns that line.
 async fn logged(member: &mut Member, words: &str) -> String {
-    let deadline = Deadline::after(DONE_WITHIN);
+    let deadline = HangDeadline::after(DONE_WITHIN);
     loop {
         if let Some(line) = member.log().lines().find(|line| line.contains(words)) {
             return line.to_owned();

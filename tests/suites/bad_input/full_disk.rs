@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kuorum_proto::etcdserverpb::{CompactionRequest, PutRequest, RangeRequest};
 use kuorum_tests::client::Client;
-use kuorum_tests::clock::Deadline;
+use kuorum_tests::hang::{self, HangDeadline};
 use kuorum_tests::kv;
 use kuorum_tests::member::Member;
 use kuorum_tests::random::Random;
@@ -156,7 +156,7 @@ async fn an_audit_log_has_whole_lines_after_its_disk_was_full() {
     said(&mut member, "the audit log can't be written").await;
     disk.clear();
     client.kv.put(put).await.unwrap();
-    let deadline = Deadline::after(ENDED_WITHIN);
+    let deadline = HangDeadline::after(ENDED_WITHIN);
     let lines = loop {
         let lines = std::fs::read_to_string(&file).unwrap();
         if lines.contains("\"lost\"") && lines.ends_with('\n') {
@@ -212,7 +212,7 @@ async fn an_etcd_is_replaced_only_where_there_is_space() {
 
 /// Waits until a condition holds. The member must not exit.
 async fn until(member: &mut Member, what: &str, mut holds: impl AsyncFnMut(&Member) -> bool) {
-    let deadline = Deadline::after(ENDED_WITHIN);
+    let deadline = HangDeadline::after(ENDED_WITHIN);
     while !holds(member).await {
         assert!(member.is_running(), "the member has exited before this: {what}");
         assert!(!deadline.has_passed(), "this never happens: {what}");
@@ -258,7 +258,7 @@ async fn fill_and_restart(small: Option<Small>) {
     }
     if !subject.is_etcd {
         // The line may be written after the client has its error.
-        let deadline = Deadline::after(ENDED_WITHIN);
+        let deadline = HangDeadline::after(ENDED_WITHIN);
         let is_said =
             |log: String| ["no space", "full", "file too large", "file size"].iter().any(|words| log.contains(words));
         while !is_said(member.log().to_lowercase()) {
@@ -284,7 +284,7 @@ async fn fill(member: &mut Member) -> i64 {
     };
     let mut noise = Noise::new(1);
     for number in 0..WRITES {
-        match tokio::time::timeout(ENDED_WITHIN, client.kv.put(noise.put(format!("f{number}"), 400_000))).await {
+        match hang::timeout(ENDED_WITHIN, client.kv.put(noise.put(format!("f{number}"), 400_000))).await {
             Ok(Ok(_)) => {}
             Ok(Err(_)) => return number,
             Err(_) => panic!("a write to a full disk hangs\n{}", member.log_tail()),

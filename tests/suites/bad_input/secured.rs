@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use kuorum_tests::certificates::{Authority, Secured};
 use kuorum_tests::client::Client;
-use kuorum_tests::clock::{Deadline, now};
+use kuorum_tests::clock::now;
 use kuorum_tests::etcdctl::etcdctl;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::kv;
 use kuorum_tests::member::Member;
 use kuorum_tests::subject::Subject;
@@ -96,7 +97,7 @@ async fn whoever_speaks_tls_to_a_plain_port_or_the_reverse_is_named_in_one_line(
         (&plain, format!("https://{}", plain.endpoint()), "uses TLS, but this URL begins with http://"),
     ] {
         // On a busy machine etcdctl may give up before it is refused.
-        let deadline = Deadline::after(Duration::from_secs(60));
+        let deadline = HangDeadline::after(Duration::from_secs(60));
         while !member.log().contains(words) {
             assert!(!deadline.has_passed(), "no line: {}", member.log());
             let answer = etcdctl(&url, &["--dial-timeout=1s", "--command-timeout=1s", "get", "a"]);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::client::Client;
-use kuorum_tests::clock::Deadline;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::member::Member;
 use kuorum_tests::random::Random;
 use kuorum_tests::small_disk::SmallDisk;
@@ -81,13 +81,14 @@ async fn remove_all(client: &mut Client) {
 
 /// Waits until the value files are gone from the disk.
 async fn values_are_freed(member: &Member) {
-    let deadline = Deadline::after(FREED_WITHIN);
+    let mut deadline = HangDeadline::after(FREED_WITHIN);
     loop {
         let files = std::fs::read_dir(member.data_dir().join("member/store/values")).unwrap();
         let bytes: u64 = files.filter_map(|file| file.ok()?.metadata().ok()).map(|file| file.len()).sum();
         if bytes < VALUE_BYTES as u64 {
             return;
         }
+        deadline.observe(-i128::from(bytes));
         assert!(!deadline.has_passed(), "{bytes} bytes stay in value files");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

@@ -7,6 +7,7 @@ use futures::stream::{self, StreamExt as _};
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::client::Client;
 use kuorum_tests::clock::now;
+use kuorum_tests::hang;
 use kuorum_tests::kv;
 use kuorum_tests::member::Member;
 use kuorum_tests::pace::holds_up_nobody;
@@ -44,7 +45,7 @@ async fn watch(client: &Client, request: pb::WatchRequest) -> Streaming<pb::Watc
 }
 
 async fn next(responses: &mut Streaming<pb::WatchResponse>, after: &str) -> pb::WatchResponse {
-    let next = tokio::time::timeout(COMES_WITHIN, responses.message()).await;
+    let next = hang::timeout(COMES_WITHIN, responses.message()).await;
     let response = next.unwrap_or_else(|_| panic!("after {after}: no response within {} s", COMES_WITHIN.as_secs()));
     response.expect("the stream is whole").expect("the stream goes on")
 }

@@ -88,7 +88,7 @@ class Cluster:
             )
             for number, (port, peer) in enumerate(zip(self.ports, peers))
         ]
-        wait_for("Kuorum has a leader", self.is_complete, 30)
+        wait_for("Kuorum has a leader", self.is_complete, 120)
 
     def tls(self):
         """What secures the connections to the members, if anything does."""

@@ -6,8 +6,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use kuorum_proto::etcdserverpb as pb;
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::member::Member;
 use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, kv};
@@ -23,7 +23,7 @@ async fn write(cluster: &Cluster) {
 
 /// Waits until the first `count` members are the voters, and serve the key.
 pub(crate) async fn settles(cluster: &Cluster, count: usize) {
-    let deadline = Deadline::after(DONE_WITHIN);
+    let deadline = HangDeadline::after(DONE_WITHIN);
     for member in &cluster.members[..count] {
         let serves = async || {
             let listed =
@@ -235,7 +235,8 @@ fn systemd_is_told_to_wait_while_there_is_no_quorum() {
     member.wrapper = vec!["env".into(), format!("NOTIFY_SOCKET={}", path.display()).into()];
     member.start();
     member.wait_for_log("recovered the WAL");
-    let (mut message, deadline) = ([0; 64], Deadline::after(DONE_WITHIN));
+    let mut message = [0; 64];
+    let deadline = HangDeadline::after(DONE_WITHIN);
     while systemd.recv(&mut message).is_ok() {}
     while systemd.recv(&mut message).is_err() {
         assert!(!deadline.has_passed(), "systemd would end the start");

@@ -7,9 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::client::Client;
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::etcdctl::save;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::member::Member;
 use kuorum_tests::random::{self, Random};
 use kuorum_tests::subject::Subject;
@@ -197,7 +197,8 @@ async fn serves(cluster: &mut Cluster, number: usize, keys: &[(Bytes, Bytes)], p
         assert!(found.eq(keys.iter().cloned()), "{place}: the member answers otherwise than the others");
     }
     // The member reads all its tables at startup, and exits if one is corrupt.
-    let (member, deadline) = (&mut cluster.members[number], Deadline::after(DONE_WITHIN));
+    let member = &mut cluster.members[number];
+    let deadline = HangDeadline::after(DONE_WITHIN);
     while member.is_running() && member.log().matches(READ).count() == read_before {
         assert!(!deadline.has_passed(), "{place}: it has not read its tables\n{}", member.log_tail());
         tokio::time::sleep(POLL).await;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::network::{Condition, Network};
 use kuorum_tests::random::{Random, seed};
 use kuorum_tests::recorder::{Load, Recorder};
@@ -99,7 +100,7 @@ impl Stage {
 
     /// Writes through every member. Repeats each write until it works.
     async fn write_through_all(&mut self) {
-        let deadline = Deadline::after(MENDED_WITHIN);
+        let deadline = HangDeadline::after(MENDED_WITHIN);
         for number in 0..MEMBERS {
             let client = self.cluster.client(number);
             while let Err(status) = client.put("mended", "").await {
@@ -270,7 +271,7 @@ fn clients_see_one_store_while_a_disk_is_full() {
         disk.clear();
         let mut client = stage.cluster.client(number);
         let member = &mut stage.cluster.members[number];
-        let deadline = Deadline::after(MENDED_WITHIN);
+        let deadline = HangDeadline::after(MENDED_WITHIN);
         while get(&mut client, "mended", true).await.is_err() {
             assert!(
                 member.is_running(),
@@ -287,7 +288,7 @@ fn clients_see_one_store_while_a_disk_is_full() {
 
 /// Disarms alarms until none is left. A member may raise its alarm once more before it notices the free space.
 async fn disarm_all(stage: &mut Stage) {
-    let deadline = Deadline::after(MENDED_WITHIN);
+    let deadline = HangDeadline::after(MENDED_WITHIN);
     let leader = stage.cluster.leader().await;
     let mut client = stage.cluster.client(leader);
     let mut calm = Deadline::after(QUIET);

@@ -16,8 +16,9 @@ use kuorum_proto::authpb::permission::Type;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::certificates::{Authority, Secured};
 use kuorum_tests::client::Client;
-use kuorum_tests::clock::{Deadline, now};
+use kuorum_tests::clock::now;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::login::{self, Call};
 use kuorum_tests::member::Member;
 use kuorum_tests::random::{Random, count, seed};
@@ -128,7 +129,7 @@ async fn fill(client: &Client, megabytes: u64) {
             Request::RequestPut(pb::PutRequest { key, value, ..Default::default() })
         });
         let txn = pb::TxnRequest { success: operations(puts), ..Default::default() };
-        let deadline = Deadline::after(DONE_WITHIN);
+        let deadline = HangDeadline::after(DONE_WITHIN);
         while let Err(refused) = client.kv.clone().txn(txn.clone()).await {
             assert!(!deadline.has_passed(), "etcd takes no write: {refused}");
         }

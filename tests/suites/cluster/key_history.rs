@@ -8,8 +8,8 @@ use kuorum_proto::etcdserverpb::request_op::Request::RequestPut;
 use kuorum_proto::kuorum::v1::keys_client::KeysClient;
 use kuorum_proto::kuorum::v1::{DiffRequest, LogEntry, LogRequest, MomentRequest, MomentResponse};
 use kuorum_tests::client::Client;
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::kv;
 use kuorum_tests::login::{add_role, add_user, enable, grant_permission, grant_role, log_in, make_all};
 use kuorum_tests::member::Member;
@@ -36,7 +36,7 @@ async fn moment(client: &Client, at_ms: u64, revision: i64) -> Result<MomentResp
 
 /// Waits until a time that is after the revision's mark has passed, and returns it.
 async fn time_after(client: &Client, revision: i64) -> u64 {
-    let deadline = Deadline::after(SEEN_WITHIN);
+    let deadline = HangDeadline::after(SEEN_WITHIN);
     loop {
         let found = moment(client, 0, revision).await.unwrap();
         if found.at_ms + 1 < found.now_ms {

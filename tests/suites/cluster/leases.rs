@@ -8,6 +8,7 @@ use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::client::Client;
 use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::hang;
 use kuorum_tests::kv;
 use kuorum_tests::plugin_command::metrics;
 use kuorum_tests::random::{Random, seed};
@@ -58,7 +59,7 @@ async fn renewed(client: &Client, ids: impl Iterator<Item = i64> + Send + 'stati
     });
     let answers = client.lease.clone().lease_keep_alive(requests).await.expect("a stream is taken").into_inner();
     let shown = answers.map(|answer| answer.map(|answer| (answer.id, answer.ttl)).expect("the stream goes on"));
-    tokio::time::timeout(ANSWER_WITHIN, shown.collect()).await.expect("every renewal is answered")
+    hang::timeout(ANSWER_WITHIN, shown.collect()).await.expect("every renewal is answered")
 }
 
 /// A client with many leases sends all renewals at once. It sends them again while it waits for answers, as if a

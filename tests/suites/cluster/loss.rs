@@ -7,6 +7,7 @@ use std::time::Duration;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::kv;
 use kuorum_tests::random::Random;
 use kuorum_tests::subject::Subject;
@@ -177,7 +178,7 @@ async fn leases_survive_their_leader() {
         client.lease.lease_keep_alive(tokio_stream::iter([pb::LeaseKeepAliveRequest { id }])).await.unwrap();
     assert_eq!(keep_alive.get_mut().message().await.unwrap().unwrap().ttl, TTL);
     let range = || kv::get("leased");
-    let gone_by = Deadline::after(GIVES_UP_WITHIN);
+    let gone_by = HangDeadline::after(GIVES_UP_WITHIN);
     while client.kv.range(range()).await.unwrap().into_inner().count == 1 {
         assert!(!gone_by.has_passed(), "the lease never runs out");
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -240,7 +241,7 @@ async fn a_member_at_its_quota_stops_writes_that_go_to_others() {
     // The quota counts bytes on disk, so the value must not compress.
     let mut random = Random::new(1);
     let value: String = (0..1 << 16).map(|_| format!("{:016x}", random.number())).collect();
-    let deadline = Deadline::after(GIVES_UP_WITHIN);
+    let deadline = HangDeadline::after(GIVES_UP_WITHIN);
     let refused = loop {
         if let Err(refused) = client.put("k", &value).await {
             break refused;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use kuorum_proto::etcdserverpb as pb;
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::subject::Subject;
 use tonic::{Code, Status};
 
@@ -33,7 +33,7 @@ async fn remove(cluster: &Cluster, asked: usize, id: u64) -> Result<Vec<pb::Memb
 
 /// Promotes a learner. Tries again until the learner has caught up enough.
 async fn promote(cluster: &Cluster, asked: usize, id: u64) -> Result<(), Status> {
-    let deadline = Deadline::after(DONE_WITHIN);
+    let deadline = HangDeadline::after(DONE_WITHIN);
     loop {
         let promoted = cluster.client(asked).cluster.member_promote(pb::MemberPromoteRequest { id }).await;
         match promoted {

@@ -11,9 +11,9 @@ use kuorum_proto::etcdserverpb as pb;
 use kuorum_proto::kuorum::v1::keys_client::KeysClient;
 use kuorum_proto::kuorum::v1::{ChildrenRequest, HistoryRequest, SearchRequest};
 use kuorum_tests::certificates::{self, Authority, Holder, Secured};
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::etcdctl::etcdctl;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::http1::Answer;
 use kuorum_tests::kv;
 use kuorum_tests::login::{add_role, add_user, enable, grant_permission, grant_role, log_in, make_all};
@@ -38,7 +38,7 @@ fn column<'a>(rows: &'a Value, field: &str) -> Vec<&'a str> {
 
 /// Waits until the status has this problem, and returns it with the exit code. A slow machine may add others for a moment.
 fn becomes(member: &Member, health: &str, problem: &str) -> (i32, Value) {
-    let deadline = Deadline::after(SEEN_WITHIN);
+    let deadline = HangDeadline::after(SEEN_WITHIN);
     loop {
         let printed = run(member, None, &["status", "--output", "json"]);
         let status: Value = serde_json::from_str(&printed.out).unwrap_or_else(|_| panic!("{}", printed.err));

@@ -10,6 +10,7 @@ use kuorum_proto::etcdserverpb as pb;
 use kuorum_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kuorum_tests::client::Client;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::hang;
 use kuorum_tests::http1::Answer;
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::{ask, metrics, run_with};
@@ -158,7 +159,7 @@ async fn watch(client: &mut Client) -> tonic::Streaming<pb::WatchResponse> {
 }
 
 async fn next(responses: &mut tonic::Streaming<pb::WatchResponse>) -> pb::WatchResponse {
-    tokio::time::timeout(DONE_WITHIN, responses.message()).await.expect("a response comes").unwrap().unwrap()
+    hang::timeout(DONE_WITHIN, responses.message()).await.expect("a response comes").unwrap().unwrap()
 }
 
 fn is_ok(member: &Member, path: &str) -> bool {

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use kuorum_tests::certificates::{Authority, Holder, Secured, replace};
 use kuorum_tests::client::Client;
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::member::Member;
 use kuorum_tests::subject::Subject;
 
@@ -99,7 +99,7 @@ async fn all_write(rounds: &[Cell<u32>]) {
 
 /// Waits until every port of these members accepts this certificate, or none does.
 async fn all_look_again(members: &[Member], shown: &Secured, lets_in: bool) {
-    let deadline = Deadline::after(SEEN_WITHIN);
+    let deadline = HangDeadline::after(SEEN_WITHIN);
     for port in members.iter().flat_map(|member| [member.client_port, member.peer_port]) {
         let mut curl = Command::new("curl");
         curl.args(["--silent", "--http1.1", "--output", "/dev/null", &format!("https://127.0.0.1:{port}/version")]);

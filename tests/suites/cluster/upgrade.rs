@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_proto::kuorum::v1::LevelCommand;
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::etcdctl::etcdctl;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::{Printed, run_with};
 use kuorum_tests::subject::Subject;
@@ -32,7 +32,7 @@ fn upgrade(member: &Member, command: &str) -> Printed {
 
 /// Waits until a member's status has these levels for the members, in ascending order.
 fn reports(member: &Member, levels: &[u64]) -> Value {
-    let deadline = Deadline::after(DONE_WITHIN);
+    let deadline = HangDeadline::after(DONE_WITHIN);
     loop {
         let status = upgrade(member, "status").json();
         let mut found: Vec<_> =
@@ -105,7 +105,7 @@ async fn a_takeover_stays_at_level_0_until_root_finalizes() {
     let run = |user, command| {
         run_with(&[("KUORUM_USER", user)], &["upgrade", command, "--endpoints", &endpoint, "--output", "json"])
     };
-    let deadline = Deadline::after(DONE_WITHIN);
+    let deadline = HangDeadline::after(DONE_WITHIN);
     while run("root:secret", "status").code != 0 {
         assert!(!deadline.has_passed(), "{}", member.log_tail());
     }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use kuorum_tests::certificates::{Authority, Secured};
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::kv;
 use kuorum_tests::login::{add_user, enable, grant_role, make_all};
 use kuorum_tests::member::Member;
@@ -30,7 +30,7 @@ fn endpoints<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
 
 /// Asks for the status until `is_so` holds.
 fn status_when(variables: &[(&str, &str)], endpoints: &str, is_so: impl Fn(&Value) -> bool) -> Value {
-    let deadline = Deadline::after(SEEN_WITHIN);
+    let deadline = HangDeadline::after(SEEN_WITHIN);
     loop {
         let printed = run_with(variables, &["status", "--output=json", endpoints]);
         let status = serde_json::from_str(&printed.out).unwrap_or_default();

@@ -12,6 +12,7 @@ use kuorum_proto::mvccpb::KeyValue;
 use kuorum_tests::client::Client;
 use kuorum_tests::clock::{Deadline, date_before};
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::member::Member;
 use kuorum_tests::random::{self, Random};
 use kuorum_tests::small_disk::SmallDisk;
@@ -138,21 +139,25 @@ async fn any_moment_comes_back_while_leases_run_out_and_history_is_compacted() {
     done(kuorum(&["backup", "now", "--endpoints", &member.endpoint()]));
     let moments = kuorum_tests::random::count(MOMENTS_VARIABLE, MOMENTS);
     let times = moments.div_ceil(5);
-    let (mut seen, deadline) = (Vec::new(), Deadline::after(DONE_WITHIN));
+    let mut seen = Vec::new();
+    let mut deadline = HangDeadline::after(DONE_WITHIN);
     loop {
         seen.extend(write(&mut client, &mut random, 1).await);
         let list = done(kuorum(&["backup", "list", "--endpoints", &member.endpoint()]));
         let by_time = seen.iter().filter(|seen| seen.at.is_some()).count();
         let is_much = seen.len() >= moments && by_time >= times;
-        if list.matches("full").count() >= 2 && list.matches("increment").count() >= 3 && is_much {
+        let fulls = list.matches("full").count();
+        let increments = list.matches("increment").count();
+        if fulls >= 2 && increments >= 3 && is_much {
             break;
         }
+        deadline.observe((seen.len().min(moments) + by_time.min(times) + fulls.min(2) + increments.min(3)) as u64);
         assert!(!deadline.has_passed(), "{by_time} moments, {list}");
     }
     let listed = done(kuorum(&["backup", "now", "-o", "json", "--endpoints", &member.endpoint()]));
     assert!(listed.contains("\"revision\":"), "{listed}");
     // Only some backups come with the member's hash, since that takes time.
-    let deadline = Deadline::after(DONE_WITHIN);
+    let deadline = HangDeadline::after(DONE_WITHIN);
     loop {
         let verified = done(kuorum(&["backup", "verify", home.path().to_str().unwrap()]));
         if verified.contains("a member had the same hash") {
@@ -256,7 +261,7 @@ async fn a_member_that_is_killed_leaves_no_half_backup() {
     let seen = Seen { keys: keys_at(&mut client, newest.hash_revision).await, hash: newest, at: None };
     check(home.path(), &seen, &[]).await;
     // A partial file may also belong to a backup that is in progress.
-    let deadline = Deadline::after(DONE_WITHIN);
+    let deadline = HangDeadline::after(DONE_WITHIN);
     let is_half = |entry: std::io::Result<DirEntry>| {
         entry.is_ok_and(|entry| entry.file_name().to_string_lossy().ends_with(".part"))
     };
@@ -352,7 +357,7 @@ async fn old_backups_are_deleted_for_new_ones() {
         paths.filter(|path| path.to_str().unwrap().ends_with(suffix)).collect()
     };
     let write_until = async |member: &Member, holds: &dyn Fn() -> bool| {
-        let deadline = Deadline::after(DONE_WITHIN);
+        let deadline = HangDeadline::after(DONE_WITHIN);
         while !holds() {
             assert!(!deadline.has_passed(), "{}", member.log_tail());
             member.client().kv.put(kv::put("key", "")).await.unwrap();
@@ -399,7 +404,7 @@ async fn backups_are_encrypted_for_whoever_has_the_secret_key() {
         assert!(!bytes.windows(6).any(|text| text == b"nobody"), "a backup can be read by everybody");
     }
     // The member can still verify the backup that it has just taken, though not each of many.
-    let deadline = Deadline::after(DONE_WITHIN);
+    let deadline = HangDeadline::after(DONE_WITHIN);
     let is_tried = || listed(&member).iter().any(|backup| backup["kind"] == "increment" && backup["verified"] == true);
     while !is_tried() {
         assert!(!deadline.has_passed(), "{}", member.log_tail());
@@ -424,7 +429,7 @@ async fn backups_are_encrypted_for_whoever_has_the_secret_key() {
     assert!(!warns());
     member.flags.retain(|flag| *flag != recipients);
     member.restart().await;
-    let deadline = Deadline::after(DONE_WITHIN);
+    let deadline = HangDeadline::after(DONE_WITHIN);
     while !warns() {
         assert!(!deadline.has_passed(), "{}", member.log_tail());
     }

@@ -12,8 +12,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use kuorum_proto::etcdserverpb::{self as pb, request_op::Request};
 use kuorum_tests::client::Client;
-use kuorum_tests::clock::{Deadline, HANG_TIMEOUT, POLL};
+use kuorum_tests::clock::POLL;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::hang::{HANG_TIMEOUT, HangDeadline};
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::run_with;
 use kuorum_tests::random::{Random, count, seed};
@@ -148,7 +149,7 @@ async fn outcome(member: &mut Member, name: &Path, values: &Values) -> Result<&'
         Ok(_) if member.log().contains("may have been acknowledged") && names_corruption(member, name) => Ok("torn"),
         Ok(read) => Err(format!("{} of {} keys are served, or wrong values", read.len(), values.len())),
         Err(error) => {
-            let deadline = Deadline::after(HANG_TIMEOUT);
+            let deadline = HangDeadline::after(HANG_TIMEOUT);
             while !names_corruption(member, name) && !deadline.has_passed() {
                 tokio::time::sleep(POLL).await;
             }
@@ -193,7 +194,7 @@ async fn a_lone_member_serves_every_write_or_names_the_corrupt_file() {
 
 /// Restarts a member whenever it exits, until it has verified its store, and has the values and the hash.
 async fn supervise(member: &mut Member, values: &Values, hash: u32) -> bool {
-    let deadline = Deadline::after(HEALED_WITHIN);
+    let deadline = HangDeadline::after(HEALED_WITHIN);
     start_with_new_log(member);
     while !deadline.has_passed() {
         if !member.is_running() {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use kuorum_tests::clock::Deadline;
 use kuorum_tests::eventually;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::member::Member;
 use kuorum_tests::side::Side;
 use kuorum_tests::subject::Subject;
@@ -76,7 +77,7 @@ async fn leases_survive_with_their_keys() {
 async fn a_lease_still_expires_after_a_restart() {
     let mut side = Side::started(&Subject::kuorum(), &[]).await;
     // On a busy machine the lease may run out before it has a key.
-    let deadline = Deadline::after(DONE_WITHIN);
+    let deadline = HangDeadline::after(DONE_WITHIN);
     loop {
         side.answer("grant L1 ttl=3").await;
         let answer = side.answer("put a 1 lease=L1").await;
@@ -177,7 +178,7 @@ async fn a_full_quota_is_free_again_without_a_restart() {
         assert!(number > 5, "{number} puts");
         prepare(&mut side, &["compact h physical", "defragment"]).await;
         // The quota sees the new size a moment later.
-        let deadline = Deadline::after(DONE_WITHIN);
+        let deadline = HangDeadline::after(DONE_WITHIN);
         loop {
             prepare(&mut side, &["alarm deactivate nospace own"]).await;
             let answer = side.answer("put t 1").await;
@@ -211,7 +212,7 @@ fn a_member_stops_that_is_told_so_as_soon_as_it_is_ready() {
     let mut member = Member::new(&Subject::kuorum(), &[]);
     for starts in 1..=10 {
         member.start();
-        let deadline = Deadline::after(Duration::from_secs(60));
+        let deadline = HangDeadline::after(Duration::from_secs(60));
         while member.log().matches("ready to serve client requests").count() < starts {
             assert!(!deadline.has_passed());
             std::thread::sleep(Duration::from_millis(1));

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::client::Client;
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::hang::{self, HangDeadline};
 use kuorum_tests::plugin_command::{Printed, ask, plugin};
 use kuorum_tests::plugin_file::PluginFile;
 use kuorum_tests::subject::Subject;
@@ -72,7 +72,7 @@ async fn write(client: Client, number: usize, stop: Arc<AtomicBool>, counts: Arc
 async fn change(cluster: &Cluster, words: &'static [&'static str]) -> u64 {
     let endpoints: Vec<String> = cluster.members.iter().map(kuorum_tests::member::Member::endpoint).collect();
     let endpoints = endpoints.join(",");
-    let deadline = Deadline::after(AGAIN_WITHIN);
+    let deadline = HangDeadline::after(AGAIN_WITHIN);
     loop {
         let endpoints = endpoints.clone();
         // On a thread of its own, so that writers go on meanwhile.
@@ -91,7 +91,7 @@ async fn change(cluster: &Cluster, words: &'static [&'static str]) -> u64 {
 
 /// The revision of the store, known to be the newest.
 async fn revision(cluster: &Cluster) -> i64 {
-    let deadline = Deadline::after(AGAIN_WITHIN);
+    let deadline = HangDeadline::after(AGAIN_WITHIN);
     loop {
         for asked in 0..cluster.members.len() {
             if let Ok(response) = cluster.client(asked).kv.range(kv::get("k")).await {
@@ -117,7 +117,7 @@ async fn long_between(cluster: &Cluster, asked: usize, above: i64, to: i64) -> u
         send.send(request(pb::watch_request::RequestUnion::ProgressRequest(pb::WatchProgressRequest {})))
             .await
             .unwrap();
-        let response = tokio::time::timeout(AGAIN_WITHIN, responses.message()).await.expect("the watch goes on");
+        let response = hang::timeout(AGAIN_WITHIN, responses.message()).await.expect("the watch goes on");
         let response = response.unwrap().expect("the stream stays open");
         assert!(!response.canceled, "{response:?}");
         for event in &response.events {

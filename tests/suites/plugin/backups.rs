@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::eventually;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::plugin_command::{ask, kuorum};
 use kuorum_tests::plugin_file::golden_path;
 use kuorum_tests::subject::Subject;
@@ -81,7 +81,8 @@ async fn decisions_about_the_quota_hinder_no_restore() {
     load(&cluster, 0, &golden_path("quota-forecast"), &["--config-json", config]).json();
     ask(&cluster.members[0], &["activate", "quota-forecast"]).json();
     // Each write is admitted under a policy, and the plugin's decision refuses the last one.
-    let (deadline, mut written) = (Deadline::after(ASKED_WITHIN), 0);
+    let deadline = HangDeadline::after(ASKED_WITHIN);
+    let mut written = 0;
     while put(&cluster, 0, &format!("a/{written}"), "value").await.is_ok() {
         assert!(!deadline.has_passed(), "there is no limit after {written} writes");
         written += 1;

@@ -49,7 +49,7 @@ impl Bare {
 
     fn serve(&mut self, flags: &str) {
         self.run(&format!("kuorum {flags} >>log 2>&1 &"));
-        self.run("timeout 60 sh -c 'until etcdctl endpoint health; do sleep 0.1; done' || { cat log; false; }");
+        self.0.wait_until_healthy("log");
     }
 }
 

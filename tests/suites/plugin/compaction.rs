@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use kuorum_proto::etcdserverpb as pb;
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::{Tail, ask};
 use kuorum_tests::plugin_file::golden_path;
@@ -42,13 +42,14 @@ async fn compacted(cluster: &Cluster, asked: usize) -> i64 {
 }
 
 async fn is_compacted_to(cluster: &Cluster, asked: usize, revision: i64, timeout: Duration) {
-    let deadline = Deadline::after(timeout);
+    let mut deadline = HangDeadline::after(timeout);
     loop {
         let now = compacted(cluster, asked).await;
         if now == revision {
             return;
         }
         assert!(now < revision, "compacted to {now}, past {revision}");
+        deadline.observe(now);
         assert!(!deadline.has_passed(), "compacted to {now}, never to {revision}");
         tokio::time::sleep(POLL).await;
     }
@@ -166,12 +167,13 @@ async fn members_are_defragmented_one_after_the_other_and_the_leader_last() {
     let compact = pb::CompactionRequest { revision, physical: true };
     cluster.client(0).kv.compact(compact).await.unwrap();
     for asked in 0..3 {
-        let deadline = Deadline::after(DONE_WITHIN);
+        let mut deadline = HangDeadline::after(DONE_WITHIN);
         loop {
             let (allocated, in_use) = sizes(&cluster, asked).await;
             if in_use < allocated / 2 {
                 break;
             }
+            deadline.observe(-i128::from(in_use));
             assert!(!deadline.has_passed(), "{in_use} bytes of {allocated} stay in use");
             tokio::time::sleep(POLL).await;
         }
@@ -183,7 +185,7 @@ async fn members_are_defragmented_one_after_the_other_and_the_leader_last() {
     load(&cluster, leader, &golden_path(KEEPS), &["--name", KEEPS, "--config-json", config]).json();
     let tail = Tail::of(member, KEEPS);
     let plans = |what: &str| {
-        let deadline = Deadline::after(DONE_WITHIN);
+        let deadline = HangDeadline::after(DONE_WITHIN);
         let mut last = serde_json::Value::Null;
         loop {
             assert!(!deadline.has_passed(), "no plan to {what}: {last}");

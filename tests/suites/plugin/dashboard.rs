@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::kv;
 use kuorum_tests::plugin_command::{ask, metrics};
 use kuorum_tests::plugin_file::golden_path;
@@ -125,7 +125,7 @@ async fn every_metric_and_label_that_is_asked_for_is_there() {
     cluster.client(0).kv.range(kv::get("/guarded/a")).await.unwrap();
     put(&cluster, 0, "/bad/a", "v").await.unwrap_err();
     // Some come only with the first plan, which the leader alone makes.
-    let deadline = Deadline::after(PLANNED_WITHIN);
+    let deadline = HangDeadline::after(PLANNED_WITHIN);
     loop {
         let pages: String = cluster.members.iter().map(metrics).collect();
         let mut known = on_page(&pages);

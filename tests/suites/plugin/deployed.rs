@@ -8,8 +8,9 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use kuorum_tests::block_on;
-use kuorum_tests::clock::{Deadline, date_before};
+use kuorum_tests::clock::date_before;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::http_mock::{Asked, Mock, Reply};
 use kuorum_tests::plugin_command::{Printed, ask, kuorum, run_with};
 use kuorum_tests::plugin_file::golden_path;
@@ -153,7 +154,7 @@ fn a_member_trades_its_web_identity_for_keys_and_refreshes_them() {
         let known = ["--config-json", CONFIG, "--http", &format!("store={}", s3.url()), "--credentials", "store=s3"];
         load(&cluster, 0, &golden_path("backup-s3"), &known).json();
         ask(&cluster.members[0], &["activate", "backup-s3"]).json();
-        let deadline = Deadline::after(Duration::from_secs(120));
+        let deadline = HangDeadline::after(Duration::from_secs(120));
         let is_rotated = || sts.asked().iter().any(|asked| asked.body.ends_with(b"=second"));
         while !(is_rotated() && signers(&s3).len() > 1) {
             assert!(!deadline.has_passed(), "{}", cluster.members[0].log_tail());
@@ -279,11 +280,11 @@ fn pieces_are_read_ahead_and_a_busy_server_is_asked_again() {
             None => asked.target.contains("list-type") && lists.fetch_add(1, Ordering::Relaxed) % 2 == 1,
             Some(3) => !is_fourth_asked.swap(true, Ordering::Relaxed),
             Some(2) => {
-                let deadline = Deadline::after(Duration::from_secs(30));
+                let deadline = HangDeadline::after(Duration::from_secs(30));
                 while !is_fourth_asked.load(Ordering::Relaxed) && !deadline.has_passed() {
                     std::thread::sleep(POLL);
                 }
-                assert!(!deadline.has_passed(), "the fourth piece waits for the third");
+                assert!(is_fourth_asked.load(Ordering::Relaxed), "the fourth piece waits for the third");
                 false
             }
             Some(_) => false,

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use kuorum_proto::etcdserverpb as pb;
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::plugin_command::{Tail, ask};
 use kuorum_tests::subject::Subject;
 use serde_json::Value;
@@ -18,7 +18,7 @@ const MANY: u64 = 1_000;
 
 /// Puts a key through a member again and again until that member's tail shows a line. Returns that line.
 pub(crate) async fn first_line(cluster: &Cluster, asked: usize, tail: &Tail) -> Value {
-    let deadline = Deadline::after(COMES_WITHIN);
+    let deadline = HangDeadline::after(COMES_WITHIN);
     loop {
         put(cluster, asked, "/guarded/first", vec![b'v'; 1]).await.unwrap();
         if let Some(line) = tail.next_within(POLL) {
@@ -30,7 +30,7 @@ pub(crate) async fn first_line(cluster: &Cluster, asked: usize, tail: &Tail) -> 
 
 /// The next line about this key.
 fn line_about(tail: &Tail, key: &str) -> Value {
-    let deadline = Deadline::after(COMES_WITHIN);
+    let deadline = HangDeadline::after(COMES_WITHIN);
     loop {
         match tail.next_within(POLL) {
             Some(line) if line["key"] == key => return line,

@@ -61,9 +61,7 @@ fn the_front_page_tells_the_truth() {
     let (first, others) = steps.split_first().expect("there are commands");
     assert_eq!(first.command, "make run");
     shell.run("CARGO=true CARGO_TARGET_DIR= make run >run.log 2>&1 &");
-    let (said, status) =
-        shell.run("timeout 60 sh -c 'until etcdctl endpoint health; do sleep 0.1; done' || cat run.log");
-    assert_eq!(status, 0, "{said:#?}");
+    let said = shell.wait_until_healthy("run.log");
     assert!(said.iter().any(|line| line.contains("is healthy")), "{said:#?}");
     for (header, code) in
         [("Accept: */*", "200"), ("Origin: http://foreign.test", "403"), ("Host: rebound.test", "421")]
@@ -91,8 +89,7 @@ fn deleted_keys_come_back_as_the_page_says() {
     shell.run("export XDG_CACHE_HOME=$PWD/cache");
     let urls = format!("--listen-client-urls {client} --advertise-client-urls {client} --listen-peer-urls {peer}");
     shell.run(&format!("kuorum {urls} >log 2>&1 &"));
-    let (said, status) = shell.run("timeout 60 sh -c 'until etcdctl endpoint health; do sleep 0.1; done'");
-    assert_eq!(status, 0, "{said:#?}");
+    shell.wait_until_healthy("log");
     shell.follow(page, &steps);
 }
 

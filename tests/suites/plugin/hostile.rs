@@ -13,6 +13,7 @@ use kuorum_tests::block_on;
 use kuorum_tests::clock::{Deadline, now};
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::eventually;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::http1::Answer;
 use kuorum_tests::member::LONG_REQUEST_TIMEOUT;
 use kuorum_tests::pace::holds_up_nobody;
@@ -102,7 +103,7 @@ async fn a_plugin_that_goes_on_breaking_is_left_alone_for_a_while() {
     let metrics = crate::plugin::metrics(&cluster.members[0]);
     assert!(metrics.contains("plugin_quarantined{plugin=\"probe\"} 1"), "{metrics}");
 
-    let deadline = Deadline::after(3 * BOUND);
+    let deadline = HangDeadline::after(3 * BOUND);
     while put("/good/k").await.is_err() {
         assert!(!deadline.has_passed(), "it is never asked again");
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -167,7 +168,7 @@ async fn brought(cluster: &Cluster, file: &PluginFile) -> String {
         assert_eq!(refused.code(), Code::InvalidArgument, "{refused:?}");
         return refused.message().to_owned();
     }
-    let deadline = Deadline::after(BOUND);
+    let deadline = HangDeadline::after(BOUND);
     loop {
         let answered = inspected(cluster, 0, "probe")["candidate"]["acks"][0].take();
         if let Some(failure) = answered["failure"].as_str() {
@@ -327,7 +328,7 @@ async fn uploads_that_do_not_go_on_are_evicted_for_others() {
         let mut client = client.clone();
         held.push((parts, tokio::spawn(async move { client.upload(ReceiverStream::new(stream)).await })));
     }
-    let deadline = Deadline::after(BOUND);
+    let deadline = HangDeadline::after(BOUND);
     let ended = loop {
         upload(&mut client.clone(), &Bytes::from_static(b"no component")).await.expect("a place becomes free");
         if let Some(ended) = held.iter().position(|(_, upload)| upload.is_finished()) {
@@ -353,7 +354,7 @@ fn kill_compilers(
     mut is_enough: impl FnMut(usize) -> bool + Send + 'static,
 ) -> std::thread::JoinHandle<()> {
     std::thread::spawn(move || {
-        let deadline = Deadline::after(2 * BOUND);
+        let deadline = HangDeadline::after(2 * BOUND);
         let mut killed = 0;
         while !is_enough(killed) {
             if let Some(compiler) = compiler_of(member) {
@@ -401,7 +402,7 @@ async fn a_member_that_could_not_prepare_a_plugin_tries_again() {
     assert!(health == "preparing" || health == "failed", "{health}");
     done.store(true, Ordering::Relaxed);
     killing.join().unwrap();
-    let deadline = Deadline::after(3 * BOUND);
+    let deadline = HangDeadline::after(3 * BOUND);
     while put(&cluster, 0, "/k", "v").await.is_ok() {
         assert!(!deadline.has_passed(), "it is not asked again");
     }

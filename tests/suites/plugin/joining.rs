@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use kuorum_proto::etcdserverpb as pb;
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::kv;
 use kuorum_tests::plugin_command::ask;
 use kuorum_tests::subject::Subject;
@@ -62,7 +62,7 @@ async fn members_that_start_again_or_slept_past_the_log_have_the_plugins_too() {
     // A member that received a Raft snapshot has all records, components too.
     cluster.aligned().await;
     // A mark of the timeline may come between the two hashes, so that only one of the members has applied it.
-    let deadline = Deadline::after(DONE_WITHIN);
+    let deadline = HangDeadline::after(DONE_WITHIN);
     while hash(&cluster, sleeper).await != hash(&cluster, leader).await {
         assert!(!deadline.has_passed(), "the members differ");
     }
@@ -85,7 +85,7 @@ async fn a_learner_prepares_what_is_in_force_and_then_may_vote() {
     let added = cluster.client(0).cluster.member_add(request).await.unwrap().into_inner().member.unwrap();
     cluster.members[joins].start_ready().await;
     prepared(&cluster, 0, "guard", "current", 2).await;
-    let deadline = Deadline::after(DONE_WITHIN);
+    let deadline = HangDeadline::after(DONE_WITHIN);
     loop {
         match cluster.client(0).cluster.member_promote(pb::MemberPromoteRequest { id: added.id }).await {
             Ok(_) => break,

@@ -4,8 +4,8 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::plugin_command::{Printed, ask, kuorum, plugin, run_with};
 use kuorum_tests::plugin_file::golden_path;
 use kuorum_tests::s3::{S3, write_private};
@@ -121,7 +121,7 @@ async fn locked_backups_stay_and_hinder_no_new_ones() {
     load(&cluster, 0, &golden_path("backup-s3"), &known).json();
     ask(&cluster.members[0], &["activate", "backup-s3"]).json();
     // The second verification waits ten times as long as the first one took, which is long on a busy machine.
-    let deadline = Deadline::after(Duration::from_secs(300));
+    let deadline = HangDeadline::after(Duration::from_secs(300));
     let log = || cluster.members[0].log();
     while !(log().contains(" is locked until ") && log().matches("verified backup").count() >= 2) {
         assert!(!deadline.has_passed(), "{}", cluster.members[0].log_tail());

@@ -5,9 +5,9 @@ use std::time::Duration;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
 use kuorum_proto::kuorum::v1::{PluginMode, PluginSetModeRequest};
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::eventually;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::login::{add_user, enable, grant_role, told};
 use kuorum_tests::plugin_command::{Tail, ask, metrics, quota};
 use kuorum_tests::plugin_file::{PluginFile, golden_path};
@@ -31,7 +31,7 @@ fn shown(cluster: &Cluster, asked: usize) -> Value {
 
 /// Waits until a decision with this alarm is active.
 async fn decided(cluster: &Cluster, asked: usize, alarm: &str) -> Value {
-    let deadline = Deadline::after(DECIDED_WITHIN);
+    let deadline = HangDeadline::after(DECIDED_WITHIN);
     loop {
         let shown = shown(cluster, asked);
         if shown["decision"]["alarm"] == alarm {
@@ -44,7 +44,7 @@ async fn decided(cluster: &Cluster, asked: usize, alarm: &str) -> Value {
 
 /// Waits until all members tell the same usage below the prefixes. A write may still be on its way. Returns the usage.
 async fn usage(cluster: &Cluster) -> Value {
-    let deadline = Deadline::after(DECIDED_WITHIN);
+    let deadline = HangDeadline::after(DECIDED_WITHIN);
     loop {
         let told = (0..cluster.members.len()).map(|asked| shown(cluster, asked)["prefixes"].take());
         let mut told: Vec<Value> = told.collect();

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use kuorum_proto::kuorum::v1::PluginRecordRequest;
 use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::eventually;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::plugin_command::{Recorder, Tail, ask, backup, plugin};
 use kuorum_tests::plugin_file::golden_path;
 use kuorum_tests::subject::Subject;
@@ -33,7 +33,8 @@ type Refusals = BTreeMap<(u64, String), [u64; 2]>;
 /// The refusals of both revisions, as members told them while they happened. Ends when they are those that were found, and no
 /// more come.
 fn told(tails: &[Tail], found: &Refusals) -> Refusals {
-    let (mut refusals, deadline) = (Refusals::new(), Deadline::after(DRAINED_WITHIN));
+    let mut refusals = Refusals::new();
+    let deadline = HangDeadline::after(DRAINED_WITHIN);
     loop {
         let before = refusals.clone();
         for tail in tails {
@@ -226,8 +227,9 @@ async fn a_recorder_that_never_reads_holds_nobody_up() {
     // These would fail if anybody waited for the recorder.
     put_many(&cluster, PILED_UP).await;
     let (mut told, mut left_out) = (0, 0);
-    let deadline = Deadline::after(DRAINED_WITHIN);
+    let mut deadline = HangDeadline::after(DRAINED_WITHIN);
     while told + left_out < PILED_UP as u64 {
+        deadline.observe(told + left_out);
         assert!(!deadline.has_passed(), "{told} records came, and {left_out} were left out");
         let records = slow.message().await.unwrap().unwrap();
         told += records.records.len() as u64;
@@ -246,7 +248,7 @@ async fn a_recorder_that_never_reads_holds_nobody_up() {
     };
     assert_eq!((refused.message(), others.len()), ("etcdserver: too many requests", 3));
     drop(others);
-    let deadline = Deadline::after(DRAINED_WITHIN);
+    let deadline = HangDeadline::after(DRAINED_WITHIN);
     while plugins.record(request()).await.is_err() {
         assert!(!deadline.has_passed(), "those who hung up are still recorded for");
     }

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use kuorum_tests::client::Client;
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::kv;
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::ask;
@@ -79,7 +79,7 @@ async fn plugins_replaced_under_load_leave_nothing_behind() {
     let early = early.unwrap();
     let grown_max = GROWTH_BYTES_MAX + GROWTH_BYTES_PER_RELOAD_MAX * u64::try_from(reloads).unwrap();
     // What is about to end may need a moment. The writers go on, as they did before.
-    let deadline = Deadline::after(SETTLED_WITHIN);
+    let deadline = HangDeadline::after(SETTLED_WITHIN);
     loop {
         let late = Held::by(&cluster.members[0]);
         let grown = late.resident_bytes.saturating_sub(early.resident_bytes);

@@ -1,6 +1,7 @@
 //! Plugins on members that demand a signature by a key they trust.
 
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::ask;
 use kuorum_tests::plugin_file::{KEY, OTHER_KEY, PluginFile};
@@ -66,7 +67,7 @@ async fn a_plugin_is_not_smuggled_in_by_way_of_a_member_without_keys() {
     // A restarted member trusts only its present keys, whatever it prepared before.
     file_of(&cluster.members[2], "keys.pem", OTHER_KEY.public_pem);
     cluster.members[2].restart().await;
-    let deadline = kuorum_tests::clock::Deadline::after(std::time::Duration::from_secs(60));
+    let deadline = HangDeadline::after(std::time::Duration::from_secs(60));
     loop {
         let inspected = ask(&cluster.members[2], &["inspect", "c-guard"]).json();
         if inspected["plugin"]["current"]["here"]["health"] == "failed" {

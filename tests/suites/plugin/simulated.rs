@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use kuorum_tests::clock::{Deadline, Stopwatch};
+use kuorum_tests::clock::Stopwatch;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::{Printed, Tail, ask, plugin};
 use kuorum_tests::plugin_file::golden_path;
@@ -171,7 +172,8 @@ fn without_times(ids: impl Iterator<Item = String>) -> Vec<String> {
 /// Waits for a plan of about this time or later that contains a text.
 #[track_caller]
 fn await_plan(tail: &Tail, seconds: u64, text: &str) {
-    let (deadline, mut last) = (Deadline::after(DONE_WITHIN), Value::Null);
+    let deadline = HangDeadline::after(DONE_WITHIN);
+    let mut last = Value::Null;
     while !last["text"].as_str().is_some_and(|said| said.contains(text)) || is_by(&last["unix_ms"], seconds - 300) {
         assert!(!deadline.has_passed(), "no plan at {seconds} s says {text:?}: {last}");
         last = tail.next_within(POLL).unwrap_or(last);
@@ -220,7 +222,8 @@ async fn compare(Configured { name, config }: Configured) -> Decided {
     let tail = Tail::of(member, name);
     ask(member, &["activate", name]).json();
     let agree = async |seconds| {
-        let (simulated, deadline) = (Decided::simulated(&report, seconds), Deadline::after(DONE_WITHIN));
+        let simulated = Decided::simulated(&report, seconds);
+        let deadline = HangDeadline::after(DONE_WITHIN);
         while Decided::real(member, &backups) != simulated && !deadline.has_passed() {
             tokio::time::sleep(POLL).await;
         }

@@ -10,6 +10,7 @@ use kuorum_proto::etcdserverpb as pb;
 use kuorum_proto::kuorum::v1::plugin_upload_request::Part;
 use kuorum_proto::kuorum::v1::{PluginRecordRequest, PluginTailRequest, PluginUploadBegin, PluginUploadRequest};
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::hang;
 use kuorum_tests::login::{Call, add_user, as_root, delete_user, enable, grant_role, log_in, make_all, revoke_role};
 use kuorum_tests::plugin_command::ask;
 use kuorum_tests::process::KillOnDrop;
@@ -78,7 +79,7 @@ impl Streams {
     /// Waits for the end of all, and checks that none was told of a key with `later` in it.
     async fn end_with(self, expected: Code) {
         for task in self.0 {
-            let (sent, code) = tokio::time::timeout(ENDED_WITHIN, task).await.expect("the stream ends").unwrap();
+            let (sent, code) = hang::timeout(ENDED_WITHIN, task).await.expect("the stream ends").unwrap();
             assert_eq!((code, sent.contains("later")), (expected, false), "{sent}");
         }
     }

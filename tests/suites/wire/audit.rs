@@ -5,7 +5,7 @@ use std::time::Duration;
 use kuorum_proto::authpb::permission::Type::Read;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::client::Client;
-use kuorum_tests::clock::Deadline;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::http1::Answer;
 use kuorum_tests::login::{Call, add_role, add_user, enable, grant_permission, grant_role, log_in, told};
 use kuorum_tests::member::Member;
@@ -17,7 +17,7 @@ const WRITTEN_WITHIN: Duration = Duration::from_secs(60);
 
 /// Waits for so many lines, and returns what they say of user, method, request and code.
 fn noted(member: &Member, file: &str, count: usize) -> Vec<String> {
-    let deadline = Deadline::after(WRITTEN_WITHIN);
+    let deadline = HangDeadline::after(WRITTEN_WITHIN);
     loop {
         let text = std::fs::read_to_string(member.home().join(file)).unwrap_or_default();
         if text.lines().count() >= count || deadline.has_passed() {

@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::client::{CALL_TIMEOUT, Client};
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::etcdctl::etcdctl;
+use kuorum_tests::hang::{self, HangDeadline};
 use kuorum_tests::kv;
 use kuorum_tests::member::Member;
 use kuorum_tests::random::{Random, seed};
@@ -44,7 +44,7 @@ async fn polite_watch(member: &Member) {
     assert!(stream.message().await.unwrap().unwrap().created);
     tokio::time::sleep(Duration::from_secs(20)).await;
     client.kv.put(kv::put("p", "")).await.unwrap();
-    let event = tokio::time::timeout(CALL_TIMEOUT, stream.message()).await.expect("the watch is alive");
+    let event = hang::timeout(CALL_TIMEOUT, stream.message()).await.expect("the watch is alive");
     assert_eq!(event.unwrap().unwrap().events.len(), 1);
 }
 
@@ -75,7 +75,7 @@ async fn a_watch_stream_ends_with_its_last_watcher_once_the_client_asks_no_more(
     let mut stream = client.watch.watch(tokio_stream::iter(requests)).await.unwrap().into_inner();
     assert!(stream.message().await.unwrap().unwrap().created);
     assert!(stream.message().await.unwrap().unwrap().canceled);
-    let end = tokio::time::timeout(CALL_TIMEOUT, stream.message()).await.expect("the stream ends");
+    let end = hang::timeout(CALL_TIMEOUT, stream.message()).await.expect("the stream ends");
     assert!(end.unwrap().is_none());
 }
 
@@ -148,7 +148,7 @@ async fn watchers_beside_writers_receive_the_history() {
         writer.await.unwrap();
     }
     side.answer("put last 1").await;
-    let deadline = Deadline::after(Duration::from_secs(60));
+    let deadline = HangDeadline::after(Duration::from_secs(60));
     let history = loop {
         let text = side.events("ALL");
         if text.contains("PUT last=1") {

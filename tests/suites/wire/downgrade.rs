@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use kuorum_proto::etcdserverpb::{self as pb, downgrade_request::DowngradeAction};
 use kuorum_tests::client::Client;
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::etcdctl::etcdctl;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::member::Member;
 use kuorum_tests::subject::Subject;
 
@@ -14,7 +14,7 @@ const CHANGED_WITHIN: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(100);
 
 async fn storage_becomes(client: &mut Client, version: &str) {
-    let deadline = Deadline::after(CHANGED_WITHIN);
+    let deadline = HangDeadline::after(CHANGED_WITHIN);
     loop {
         let status = client.status().await;
         if status.storage_version == version {

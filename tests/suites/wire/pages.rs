@@ -5,8 +5,8 @@ use std::io::{BufRead, BufReader, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::etcdctl::etcdctl;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::http1::Answer;
 use kuorum_tests::member::Member;
 use kuorum_tests::subject::Subject;
@@ -116,7 +116,7 @@ async fn pages_are_those_of_etcd() {
     let kuorum = Member::started(&Subject::kuorum(), &[]).await;
     let etcd = Member::started(&Subject::etcd(), &[]).await;
     // Both raise their storage versions a moment after their start.
-    let deadline = Deadline::after(SETTLED_WITHIN);
+    let deadline = HangDeadline::after(SETTLED_WITHIN);
     for member in [&kuorum, &etcd] {
         let is_settled = || page(member, member.client_port, "GET /version").contains(r#""storage":"3.7.0""#);
         while !is_settled() && !deadline.has_passed() {

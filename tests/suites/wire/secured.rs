@@ -4,8 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use kuorum_tests::certificates::{Authority, Holder, Pair, Secured};
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::etcdctl::{Printed, etcdctl};
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::member::Member;
 use kuorum_tests::subject::Subject;
 
@@ -29,7 +29,8 @@ fn put(member: &Member, flags: &[&str], authorities: Option<&Path>, shown: Optio
 /// Repeats a put that must fail until the member logs a refusal with these words. On a busy machine etcdctl may give up before
 /// its handshake is refused.
 fn is_refused(member: &Member, words: &str, put: impl Fn() -> Printed) {
-    let (before, deadline) = (member.log().len(), Deadline::after(LOGGED_WITHIN));
+    let before = member.log().len();
+    let deadline = HangDeadline::after(LOGGED_WITHIN);
     let is_refusal = |line: &str| line.contains("rejected connection on client endpoint") && line.contains(words);
     loop {
         let printed = put();
@@ -100,7 +101,7 @@ fn keys_may_have_the_curve_p521() {
             member.flags.extend(secured.flags());
             member.flags.push(format!("--listen-client-urls=https://{}", member.endpoint()));
             member.start();
-            let deadline = Deadline::after(Duration::from_secs(30));
+            let deadline = HangDeadline::after(Duration::from_secs(30));
             let url = format!("https://{}", member.endpoint());
             let shown = [
                 format!("--cacert={}", secured.authorities.display()),

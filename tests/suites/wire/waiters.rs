@@ -6,8 +6,8 @@ use kuorum_proto::authpb::permission::Type::Readwrite;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_proto::v3electionpb::CampaignRequest;
 use kuorum_proto::v3lockpb::LockRequest;
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::login::{
     Call, add_role, add_user, as_root, delete_user, enable, grant_permission, grant_role, log_in, make_all,
     revoke_role, told,
@@ -56,7 +56,7 @@ fn queues() -> pb::RangeRequest {
 
 /// Waits until both queues together have so many keys, at this revision or a later one.
 async fn until_queued(channel: &Channel, keys: i64, revision: i64) {
-    let deadline = Deadline::after(WITHIN);
+    let deadline = HangDeadline::after(WITHIN);
     loop {
         let found = as_root(channel, &Call::new("/etcdserverpb.KV/Range", &queues())).await;
         let found = pb::RangeResponse::decode(found).unwrap();

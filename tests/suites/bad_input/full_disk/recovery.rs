@@ -10,6 +10,7 @@ use kuorum_proto::etcdserverpb::{self as pb, PutRequest};
 use kuorum_tests::client::Client;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::guide::{self, Shell};
+use kuorum_tests::hang;
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::metric_sum;
 use kuorum_tests::random::{self, Random};
@@ -372,7 +373,7 @@ async fn write(member: &mut Member, mut puts: &[PutRequest]) {
 async fn compact(client: &Client) {
     let status = client.status().await;
     let request = pb::CompactionRequest { revision: status.header.unwrap().revision, physical: true };
-    let compacted = tokio::time::timeout(ENDED_WITHIN, client.kv.clone().compact(request)).await;
+    let compacted = hang::timeout(ENDED_WITHIN, client.kv.clone().compact(request)).await;
     compacted.expect("the compaction ends").unwrap();
 }
 

@@ -4,9 +4,9 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::files;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::http1::Answer;
 use kuorum_tests::member::Member;
 use kuorum_tests::ports::free_ports;
@@ -106,7 +106,7 @@ impl Site {
 
     /// Waits until the status has these problems, and no other above a note. Returns the status.
     async fn becomes(&self, codes: &[&str], ignored: &str) -> Value {
-        let deadline = Deadline::after(SEEN_WITHIN);
+        let deadline = HangDeadline::after(SEEN_WITHIN);
         loop {
             let status = self.status();
             let problems = status["problems"].as_array().map_or(&[][..], Vec::as_slice);
@@ -126,7 +126,8 @@ impl Site {
     /// Sees the status name exactly these problems, and the alert of each fire. Returns the first, of which all have one remedy.
     pub(super) async fn sees(&mut self, codes: &[&str]) -> Value {
         // The machine's own disk may be slow.
-        let (status, deadline) = (self.becomes(codes, "slow-disk").await, Deadline::after(SEEN_WITHIN));
+        let status = self.becomes(codes, "slow-disk").await;
+        let deadline = HangDeadline::after(SEEN_WITHIN);
         // A member without a quorum can't tell whether it or its peers are cut off, so it blames none of them.
         let is_exported = |code: &&str| *code != "member-unreachable" || !codes.contains(&"no-quorum");
         while let Err(printed) = self.alerts_fire(&status, &Vec::from_iter(codes.iter().copied().filter(is_exported))) {

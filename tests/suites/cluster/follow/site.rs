@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::client::Client;
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::kv;
 use kuorum_tests::member::Member;
 use kuorum_tests::subject::Subject;
@@ -82,7 +82,7 @@ impl Site {
 
     /// Waits for a status. Panics if the follower ends or takes over instead.
     pub(super) async fn reports(&mut self, number: usize, is_wanted: impl Fn(&Status) -> bool) -> Status {
-        let deadline = Deadline::after(self.timeout);
+        let deadline = HangDeadline::after(self.timeout);
         loop {
             let text = std::fs::read(self.path(number, "takeover/status.json")).ok();
             let status = text.map(|text| serde_json::from_slice::<Status>(&text).expect("a status is always whole"));
@@ -118,7 +118,8 @@ impl Site {
 
     /// Sends a signal to an etcd, and waits for its end without blocking the clients.
     pub(super) async fn stop_etcd(&mut self, number: usize, signal: &str) {
-        let (etcd, deadline) = (&mut self.etcd.members[number], Deadline::after(self.timeout));
+        let etcd = &mut self.etcd.members[number];
+        let deadline = HangDeadline::after(self.timeout);
         etcd.signal(signal);
         while etcd.is_running() {
             assert!(!deadline.has_passed(), "etcd {number} does not stop");
@@ -166,7 +167,7 @@ pub(super) fn follower_of(etcd: &Member) -> Member {
 
 /// Waits for a log line with these words, and returns its fields.
 pub(super) async fn logs(member: &mut Member, words: &str, within: Duration) -> serde_json::Value {
-    let deadline = Deadline::after(within);
+    let deadline = HangDeadline::after(within);
     loop {
         let log = member.log();
         if let Some(line) = log.lines().filter(|line| line.contains(words)).find_map(|line| line.parse().ok()) {

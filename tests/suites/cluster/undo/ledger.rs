@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_proto::mvccpb::event::EventType;
 use kuorum_tests::client::Client;
-use kuorum_tests::clock::HANG_TIMEOUT;
+use kuorum_tests::hang::{self, HANG_TIMEOUT};
 use kuorum_tests::kv;
 
 use super::{Pairs, revision};
@@ -53,7 +53,7 @@ impl Ledger {
         let all = pb::WatchCreateRequest { start_revision: self.revision + 1, ..kv::watch("\0", "\0") };
         let (mut responses, mut marked) = (client.open_watch(all).await, 0);
         while self.revision < current {
-            let response = tokio::time::timeout(HANG_TIMEOUT, responses.message()).await.unwrap().unwrap().unwrap();
+            let response = hang::timeout(HANG_TIMEOUT, responses.message()).await.unwrap().unwrap().unwrap();
             assert!(!response.canceled, "{response:?}");
             for event in response.events {
                 let (is_put, kv) = (event.r#type() == EventType::Put, event.kv.unwrap());

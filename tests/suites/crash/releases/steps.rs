@@ -23,6 +23,7 @@ use futures::future::join_all;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_proto::mvccpb::KeyValue;
 use kuorum_tests::client::CALL_TIMEOUT;
+use kuorum_tests::hang;
 use kuorum_tests::login::log_in_when_ready;
 use kuorum_tests::member::Member;
 use kuorum_tests::subject::{Subject, isolated, workspace};
@@ -150,7 +151,7 @@ impl Stage {
         let mut stream = raw::open(&channel, "/etcdserverpb.Watch/Watch", requests, token).await?;
         let (mut lines, mut reached) = (Vec::new(), 0);
         while reached < end {
-            let response = tokio::time::timeout(CALL_TIMEOUT, stream.message()).await.expect("all events come")?;
+            let response = hang::timeout(CALL_TIMEOUT, stream.message()).await.expect("all events come")?;
             let response = pb::WatchResponse::decode(response.expect("the stream goes on")).unwrap();
             assert!(!response.canceled, "{response:?}");
             for event in &response.events {

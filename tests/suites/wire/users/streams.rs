@@ -2,6 +2,7 @@
 
 use kuorum_proto::v3electionpb::LeaderRequest;
 use kuorum_tests::client::CALL_TIMEOUT;
+use kuorum_tests::hang;
 use kuorum_tests::login::{Call, add_user, delete_user, enable, grant_role};
 use kuorum_tests::{kv, raw};
 
@@ -28,7 +29,7 @@ async fn open_watches_outlast_their_user_as_in_etcd() {
         for call in [&watch, &observe] {
             let messages = tokio_stream::once(call.message.clone());
             let token = Some(("token", tokens["former"].as_str()));
-            let opened = tokio::time::timeout(CALL_TIMEOUT, raw::open(channel, call.method, messages, token));
+            let opened = hang::timeout(CALL_TIMEOUT, raw::open(channel, call.method, messages, token));
             let mut stream = opened.await.unwrap().unwrap();
             stream.message().await.unwrap().unwrap();
             streams.push(stream);
@@ -38,7 +39,7 @@ async fn open_watches_outlast_their_user_as_in_etcd() {
     for call in [&put, &delete_user("former"), &put] {
         pair.done(call, "root").await;
         for stream in streams.iter_mut().filter(|_| call.method == put.method) {
-            let message = tokio::time::timeout(CALL_TIMEOUT, stream.message()).await.unwrap().unwrap().unwrap();
+            let message = hang::timeout(CALL_TIMEOUT, stream.message()).await.unwrap().unwrap().unwrap();
             assert!(message.windows(3).any(|part| part == b"e/1"), "{message:?}");
         }
     }

@@ -75,10 +75,7 @@ pub fn run(config: Config) -> Result<()> {
 #[expect(clippy::disallowed_methods, reason = "the clock seam: monotonic time of the process starts here")]
 pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
     let config = &config;
-    abort_on_panic();
-    if options.test_normal_priority {
-        throttle::keep_normal_priority();
-    }
+    prepare_process(options);
     let started = Instant::now();
     files::raise_limit();
     metrics::calibrate_clock();
@@ -148,6 +145,14 @@ pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
     kuorum_base::logging::flush();
     // Everything is on disk. Closing the storage engine in order would only delay the exit.
     std::process::exit(0)
+}
+
+/// Sets what must hold before any thread starts.
+fn prepare_process(options: &Options) {
+    abort_on_panic();
+    if options.test_normal_priority {
+        throttle::keep_normal_priority();
+    }
 }
 
 /// Opens the data directory, after any wait for other members.

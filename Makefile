@@ -66,7 +66,7 @@ check: ## format, source rules, and the lints and unit tests of one crate: CRATE
 	$(CARGO) fmt --all --check
 	$(CARGO) test --quiet --package kuorum-tidy
 	$(CARGO) clippy $(CHECKED) --lib --tests -- -D warnings
-	$(CARGO) test $(CHECKED) --lib -- --test-threads=$(JOBS)
+	KUORUM_TEST_NORMAL_PRIORITY=1 $(CARGO) test $(CHECKED) --lib -- --test-threads=$(JOBS)
 
 test: ## the tests that need only Rust and a C compiler
 	$(if $(TESTS),,$(call cargo.$(TEST_PROFILE),test) --doc)

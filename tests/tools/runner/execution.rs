@@ -125,6 +125,8 @@ impl Runner {
             // Cargo sets the same, from .cargo/config.toml.
             None => command.env_remove("KUORUM_SEED").env("PROPTEST_RNG_SEED", "1"),
         };
+        // Unit tests have no flag for it. The harness removes it where priority is the subject.
+        command.env("KUORUM_TEST_NORMAL_PRIORITY", "1");
         if test.limits == Limits::Small {
             command.env("KUORUM_LIMITS", "small");
         }

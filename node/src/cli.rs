@@ -114,9 +114,8 @@ fn run_command(
     let (path, parsed) = parse(name, arguments.collect());
     progress::show(Some(LineOutput::Stderr));
     let outcome = parsed.and_then(|cli| execute(cli, environment));
-    let error = match outcome.and_then(|is_ok| output::check_written().context(UNWRITABLE).map(|()| is_ok)) {
-        Ok(true) => return ExitCode::SUCCESS,
-        Ok(false) => return ExitCode::FAILURE,
+    let error = match outcome.and_then(|code| output::check_written().context(UNWRITABLE).map(|()| code)) {
+        Ok(code) => return code,
         Err(error) => error,
     };
     if let Some(help) = error.downcast_ref::<clap::Error>() {
@@ -159,8 +158,8 @@ fn parse(name: &str, arguments: Vec<OsString>) -> (String, Result<Cli>) {
     (path, parsed.map_err(|error| if error.use_stderr() { UsageError::from(error).into() } else { error.into() }))
 }
 
-/// Returns false if the command has failed and has already printed why.
-fn execute(cli: Cli, environment: impl Iterator<Item = (String, String)>) -> Result<bool> {
+/// An error has not been printed yet. With an exit code, the command has printed all.
+fn execute(cli: Cli, environment: impl Iterator<Item = (String, String)>) -> Result<ExitCode> {
     match cli {
         Cli::Status(arguments) => return status::execute(*arguments),
         Cli::Top(arguments) => top::execute(*arguments)?,
@@ -178,7 +177,7 @@ fn execute(cli: Cli, environment: impl Iterator<Item = (String, String)>) -> Res
         Cli::Man { dir } => manual::write_pages(&dir)?,
         Cli::Help { command } => print_help(command)?,
     }
-    Ok(true)
+    Ok(ExitCode::SUCCESS)
 }
 
 fn print_help(command: impl IntoIterator<Item = OsString>) -> Result<()> {

@@ -1,6 +1,7 @@
 //! `kuorum check disk`: measures fdatasync with the WAL's own file operations.
 
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -10,7 +11,7 @@ use clap::{Args, Subcommand};
 use kuorum_base::clock::Stopwatch;
 use kuorum_client::output::{self, OutputFormat, millis_text};
 use kuorum_client::scratch_dir::ScratchDir;
-use kuorum_client::units;
+use kuorum_client::{exit_code, units};
 use kuorum_wal::{Disk as _, FileDisk, ZERO_FILL_BYTES};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
@@ -47,8 +48,8 @@ pub(super) struct DiskArgs {
     output: OutputFormat,
 }
 
-/// Returns whether the disk suits a WAL.
-pub(super) fn execute(CheckCommand::Disk(DiskArgs { dir, duration, output }): CheckCommand) -> Result<bool> {
+/// Succeeds if the disk suits a WAL.
+pub(super) fn execute(CheckCommand::Disk(DiskArgs { dir, duration, output }): CheckCommand) -> Result<ExitCode> {
     if !dir.is_dir() {
         bail!("{} is not a directory; name an existing one on the disk that will hold the WAL", dir.display());
     }
@@ -79,7 +80,7 @@ pub(super) fn execute(CheckCommand::Disk(DiskArgs { dir, duration, output }): Ch
             output::line(&problem.map_or("ok: the p99 is within 10 ms".to_owned(), |text| format!("failed: {text}")));
         }
     }
-    Ok(problem.is_none())
+    Ok(exit_code(problem.is_none()))
 }
 
 fn assess(p99: Duration, is_in_memory: bool) -> Option<&'static str> {

@@ -3,10 +3,13 @@
 
 mod survey;
 
+use std::process::ExitCode;
+
 use anyhow::Result;
 use clap::{Args, ValueEnum};
 use kuorum_base::clock::date;
 use kuorum_client::access::ClusterFlags;
+use kuorum_client::exit_code;
 use kuorum_client::output::{self, OutputFormat};
 use kuorum_client::units::{size_text, time_text};
 use kuorum_diagnosis::{sentence_of, state_of};
@@ -43,8 +46,8 @@ enum FailOn {
     Critical,
 }
 
-/// Returns whether the cluster is healthy.
-pub(super) fn execute(StatusArgs { fail_on, events, output, cluster }: StatusArgs) -> Result<bool> {
+/// Succeeds if the cluster is healthy.
+pub(super) fn execute(StatusArgs { fail_on, events, output, cluster }: StatusArgs) -> Result<ExitCode> {
     let Survey { mut status, unknown } = kuorum_client::block_on(survey::survey(&cluster.resolve()?))?;
     if events.is_none() && output == OutputFormat::Table {
         // Scripts search the table for a problem's name, and must not find one that has ended.
@@ -62,7 +65,7 @@ pub(super) fn execute(StatusArgs { fail_on, events, output, cluster }: StatusArg
         FailOn::Warning => Severity::Warning,
         FailOn::Critical => Severity::Critical,
     };
-    Ok(status.health < least.into())
+    Ok(exit_code(status.health < least.into()))
 }
 
 fn severity_text(severity: Severity) -> &'static str {

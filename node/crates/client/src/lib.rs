@@ -18,6 +18,7 @@ pub mod usage;
 
 use std::io::{self, Write as _};
 use std::path::PathBuf;
+use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
 use tokio::runtime::Builder;
@@ -35,6 +36,11 @@ pub fn print(text: &str) -> Result<()> {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error).context(UNWRITABLE),
         Ok(()) | Err(_) => Ok(()),
     }
+}
+
+/// The exit code of a command that has printed its result, or why it failed.
+pub fn exit_code(has_succeeded: bool) -> ExitCode {
+    if has_succeeded { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Runs a command's network I/O on a runtime of its own.

@@ -45,7 +45,7 @@ pub(super) async fn apply(
     format: OutputFormat,
     arguments: &ApplyArgs,
     policies: &Policies,
-) -> Result<bool> {
+) -> Result<()> {
     let state = arguments.rollout.read_state(connection).await?;
     let unnamed = if arguments.prune { Unnamed::Remove } else { Unnamed::Keep };
     let mut plan = Plan::of(policies, &state, unnamed);
@@ -89,7 +89,7 @@ pub(super) async fn apply(
         (false, false) => format!("applied {}", diff::count(&plan)),
     };
     output::json_or_line(format, &value, &format!("{outcome} (policy epoch {epoch})"));
-    Ok(true)
+    Ok(())
 }
 
 fn show_step(format: OutputFormat, step: &str) -> Result<()> {

@@ -25,7 +25,7 @@ const SECONDS_MAX: f64 = 2.0;
 /// The most requests that are taken from a recording.
 const REQUESTS_MAX: usize = 10_000;
 
-pub(super) fn bench(output: OutputFormat, bench: &BenchArgs) -> Result<bool> {
+pub(super) fn bench(output: OutputFormat, bench: &BenchArgs) -> Result<()> {
     let stored = match &bench.recording {
         Some(path) => recording::scan(path)?.keys,
         None => MemoryKv::default(),
@@ -49,7 +49,7 @@ pub(super) fn bench(output: OutputFormat, bench: &BenchArgs) -> Result<bool> {
         }
     }
     report(output, &prepared, &series);
-    Ok(true)
+    Ok(())
 }
 
 /// An input that is run many times.

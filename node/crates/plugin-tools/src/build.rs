@@ -37,7 +37,7 @@ const PROFILE: [(&str, &str); 6] = [
     ("CARGO_PROFILE_RELEASE_STRIP", "debuginfo"),
 ];
 
-pub(super) fn build(output: OutputFormat, build: &BuildArgs) -> Result<bool> {
+pub(super) fn build(output: OutputFormat, build: &BuildArgs) -> Result<()> {
     let project = &build.path;
     let (toml, language) = (project.join(MANIFEST), Language::of_project(project));
     if language == Some(Language::Js) && build.module.is_none() {
@@ -86,7 +86,7 @@ pub(super) fn build(output: OutputFormat, build: &BuildArgs) -> Result<bool> {
             output::line(&format!("  {} bytes, sha256 {sha256}", component.len()));
         }
     }
-    Ok(true)
+    Ok(())
 }
 
 /// Compiles the project's core module with cargo. Returns its path.

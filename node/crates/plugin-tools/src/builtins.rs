@@ -13,7 +13,7 @@ pub(super) struct BuiltinsArgs {
 }
 
 /// Lists the plugins, or prints the documentation of one.
-pub(super) fn show(output: OutputFormat, name: Option<&str>) -> Result<bool> {
+pub(super) fn show(output: OutputFormat, name: Option<&str>) -> Result<()> {
     let described = || builtin::all().map(|builtin| builtin.describe()).collect::<Result<Vec<_>>>();
     match (name.map(find).transpose()?, output) {
         (Some(builtin), OutputFormat::Table) => builtin.readme().lines().for_each(output::line),
@@ -30,5 +30,5 @@ pub(super) fn show(output: OutputFormat, name: Option<&str>) -> Result<bool> {
             output::json(&json!({ "builtins": described()?.into_iter().map(|(_, value)| value).collect::<Vec<_>>() }));
         }
     }
-    Ok(true)
+    Ok(())
 }

@@ -36,7 +36,7 @@ pub(super) async fn configure(
     connection: &mut MemberConnection,
     format: OutputFormat,
     ConfigureArgs { name, config, config_json, rollout: flags }: &ConfigureArgs,
-) -> Result<bool> {
+) -> Result<()> {
     let config = policies::config_text(&ConfigFlags { config: config.clone(), config_json: config_json.clone() })?;
     let state = flags.read_state(connection).await?;
     let missing = || anyhow!(PluginChangeError::NoPlugin(name.clone()));
@@ -87,5 +87,5 @@ pub(super) async fn configure(
         "plugin": view::plugin(plugin, &state.standings),
     });
     output::json_or_line(format, &value, &format!("{name}: revision {} {outcome} (policy epoch {epoch})", now.number));
-    Ok(true)
+    Ok(())
 }

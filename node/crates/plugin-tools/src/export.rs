@@ -41,7 +41,7 @@ pub(super) struct ExportArgs {
     config_out: Option<PathBuf>,
 }
 
-pub(super) fn export(cluster: &ClusterFlags, output: OutputFormat, export: &ExportArgs) -> Result<bool> {
+pub(super) fn export(cluster: &ClusterFlags, output: OutputFormat, export: &ExportArgs) -> Result<()> {
     let ExportArgs { name, revision, signature_out, config_out, .. } = export;
     if !name.starts_with(builtin::SCHEME) {
         let (revision, component) = cluster.run(async |member| download(member, export).await)?;
@@ -117,7 +117,7 @@ fn write(
     name: &str,
     revision: Option<&PluginRevision>,
     component: &[u8],
-) -> Result<bool> {
+) -> Result<()> {
     let ending = if kuorum_plugin_host::is_script(component) { "js" } else { "wasm" };
     let out = export.out.clone().unwrap_or_else(|| format!("{name}.{ending}").into());
     // `build` writes a file of the same name.
@@ -160,5 +160,5 @@ fn write(
         true => output::say(&text),
         false => output::json_or_line(output, &value, &text),
     }
-    Ok(true)
+    Ok(())
 }

@@ -32,31 +32,33 @@ mod test_run;
 mod toolchain;
 mod view;
 
+use std::process::ExitCode;
+
 use kuorum_client::access::ClusterFlags;
 use kuorum_client::block_on;
 use kuorum_policy_file::builtin;
 use kuorum_proto::kuorum::v1::PluginMode;
 
 use self::arguments::{ChangeArgs, PluginArgs, PluginCommand, SetModeArgs};
-/// Returns false if the command has failed and has already printed why.
-pub fn execute(PluginArgs { output, command }: PluginArgs) -> anyhow::Result<bool> {
+/// An error has not been printed yet. With an exit code, the command has printed all.
+pub fn execute(PluginArgs { output, command }: PluginArgs) -> anyhow::Result<ExitCode> {
     let set_mode = |cluster: &ClusterFlags, mode: PluginMode, set: &SetModeArgs| {
         cluster.run(async |member| mode::set(member, output, mode, set).await)
     };
-    match command {
+    let done = match command {
         PluginCommand::New(new) => new::create(output, &new),
         PluginCommand::Build(build) => build::build(output, &build),
         PluginCommand::Sdk(sdk) => sdk::update(output, &sdk),
         PluginCommand::Builtins(builtins) => builtins::show(output, builtins.name.as_deref()),
         PluginCommand::Push(push) => block_on(load::push(output, &push)),
-        PluginCommand::Test { test, target } => test_run::test(output, &test, &target),
+        PluginCommand::Test { test, target } => return test_run::test(output, &test, &target),
         PluginCommand::Fetch { from, to } => test_run::fetch(output, &from, &to),
         PluginCommand::Bench(bench) => bench::bench(output, &bench),
-        PluginCommand::Simulate(simulate) => simulate::simulate(output, &simulate),
-        PluginCommand::Replay(replay) => replay::replay(output, &replay),
+        PluginCommand::Simulate(simulate) => return simulate::simulate(output, &simulate),
+        PluginCommand::Replay(replay) => return replay::replay(output, &replay),
         PluginCommand::Load(on) => {
             let granted = on.args.grants.granted()?;
-            on.cluster.run(async |member| load::load(member, output, &on.args, granted).await)
+            return on.cluster.run(async |member| load::load(member, output, &on.args, granted).await);
         }
         PluginCommand::Apply(on) => {
             let policies = on.args.read()?;
@@ -81,5 +83,6 @@ pub fn execute(PluginArgs { output, command }: PluginArgs) -> anyhow::Result<boo
         PluginCommand::Remove(on) => on.cluster.run(async |member| mode::remove(member, output, &on.args.name).await),
         PluginCommand::Tail(on) => on.cluster.run(async |member| tail::tail(member, output, &on.args.name).await),
         PluginCommand::Record(on) => block_on(record::record(&on.cluster.resolve()?, output, &on.args)),
-    }
+    };
+    done.map(|()| ExitCode::SUCCESS)
 }

@@ -4,11 +4,13 @@
 //! members refuse is withdrawn.
 
 use std::path::Path;
+use std::process::ExitCode;
 
 use anyhow::{Result, anyhow};
 use bytes::Bytes;
 use kuorum_base::hex;
 use kuorum_client::connection::MemberConnection;
+use kuorum_client::exit_code;
 use kuorum_client::output::{self, OutputFormat};
 use kuorum_plugin_host::{Manifest, PluginScope, PolicyKind, RequestedLimits, describe_component, read_interfaces};
 use kuorum_policy_file::content::{ComponentLocation, ConfigFlags, fetch, read, read_signature};
@@ -34,7 +36,7 @@ pub(super) async fn load(
     output: OutputFormat,
     load: &LoadArgs,
     granted: PluginOutside,
-) -> Result<bool> {
+) -> Result<ExitCode> {
     let state = read_plugins(connection).await?;
     let read = read_component(&load.component).await;
     let of_file = || Some(Path::new(&load.component.to_string()).file_stem()?.to_str()?.to_owned());
@@ -87,7 +89,7 @@ struct Attempt<'a> {
 }
 
 impl Attempt<'_> {
-    async fn run(&self, connection: &mut MemberConnection, given: PluginLoad) -> Result<bool> {
+    async fn run(&self, connection: &mut MemberConnection, given: PluginLoad) -> Result<ExitCode> {
         let content = self.complete(given)?;
         if self.output == OutputFormat::Table {
             let (name, (not_granted, external_not_granted)) = (&content.name, self.not_granted(&content));
@@ -119,7 +121,7 @@ impl Attempt<'_> {
         if is_refused && !last.was_there {
             loading::withdraw(connection, self.state, &last.name, last.revision).await?;
         }
-        Ok(ready)
+        Ok(exit_code(ready))
     }
 
     /// Tries the revision, and withdraws a new one that fails its trial.
@@ -270,7 +272,7 @@ fn inherit(content: &mut PluginLoad, kept: &PluginLoad, manifest: &Manifest, kin
 }
 
 /// Pushes a component to a registry, after the checks that a member makes before it compiles one.
-pub(super) async fn push(output: OutputFormat, push: &PushArgs) -> Result<bool> {
+pub(super) async fn push(output: OutputFormat, push: &PushArgs) -> Result<()> {
     let PushArgs { component: path, to } = push;
     let in_component = |problem: String| anyhow!("{}: {problem}", path.display());
     let component = read(path)?;
@@ -279,7 +281,7 @@ pub(super) async fn push(output: OutputFormat, push: &PushArgs) -> Result<bool> 
     let pinned = registry::push(to, component, &manifest, &interfaces).await?;
     let value = json!({ "reference": to.to_string(), "pinned": pinned.to_string() });
     output::json_or_line(output, &value, &format!("{to} is {pinned}"));
-    Ok(true)
+    Ok(())
 }
 
 fn member(member: &PluginPreparation) -> serde_json::Value {

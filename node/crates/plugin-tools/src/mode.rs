@@ -22,7 +22,7 @@ pub(super) async fn activate(
     connection: &mut MemberConnection,
     output: OutputFormat,
     args: &ActivateArgs,
-) -> Result<bool> {
+) -> Result<()> {
     let (SetModeArgs { revision, change }, before) = (&args.set, read_plugins(connection).await?);
     let slots = before.get(&change.name).into_iter().flat_map(|plugin| [&plugin.candidate, &plugin.current]);
     let chosen = slots.flatten().find(|found| revision.is_none_or(|number| number == found.number));
@@ -61,7 +61,7 @@ pub(super) async fn set(
     output: OutputFormat,
     mode: PluginMode,
     set: &SetModeArgs,
-) -> Result<bool> {
+) -> Result<()> {
     let ChangeArgs { name, expected_epoch, allow_missing_members } = &set.change;
     let before = read_plugins(connection).await?;
     // Concurrent changes must not keep an operator from switching a plugin off.
@@ -92,7 +92,7 @@ pub(super) async fn roll_back(
     connection: &mut MemberConnection,
     output: OutputFormat,
     change: &ChangeArgs,
-) -> Result<bool> {
+) -> Result<()> {
     let before = read_plugins(connection).await?;
     if let (None, Some(plugin)) = (change.expected_epoch, before.get(&change.name)) {
         refuse_second_rollback(plugin, before.epoch)?;
@@ -107,12 +107,12 @@ pub(super) async fn roll_back(
     finish(connection, output, &before, response, Tried::default()).await
 }
 
-pub(super) async fn remove(connection: &mut MemberConnection, output: OutputFormat, name: &str) -> Result<bool> {
+pub(super) async fn remove(connection: &mut MemberConnection, output: OutputFormat, name: &str) -> Result<()> {
     let request = PluginRemoveRequest { name: name.to_owned(), withdraw: None };
     let response = connection.call(async |client| client.remove(request).await).await?;
     let value = json!({ "name": name, "policy_epoch": response.policy_epoch });
     output::json_or_line(output, &value, &format!("{name} is removed"));
-    Ok(true)
+    Ok(())
 }
 
 /// Refuses a second rollback. If two operators roll back at once, the second would reactivate what the first has
@@ -136,7 +136,7 @@ async fn finish(
     before: &ClusterState,
     response: PluginChangeResponse,
     mut tried: Tried,
-) -> Result<bool> {
+) -> Result<()> {
     let Some(Plugin { name, current, candidate, .. }) = response.plugin.clone() else {
         return show(output, response, &tried);
     };
@@ -163,11 +163,11 @@ async fn finish(
     show(output, response, &tried)
 }
 
-fn show_unchanged(output: OutputFormat, state: &ClusterState, name: &str, tried: &Tried) -> Result<bool> {
+fn show_unchanged(output: OutputFormat, state: &ClusterState, name: &str, tried: &Tried) -> Result<()> {
     show(output, PluginChangeResponse { policy_epoch: state.epoch, plugin: state.get(name).cloned() }, tried)
 }
 
-fn show(output: OutputFormat, response: PluginChangeResponse, tried: &Tried) -> Result<bool> {
+fn show(output: OutputFormat, response: PluginChangeResponse, tried: &Tried) -> Result<()> {
     output::warn(&tried.warnings);
     let PluginChangeResponse { policy_epoch, plugin } = response;
     let plugin = plugin.context("the plugin was removed meanwhile")?;
@@ -178,7 +178,7 @@ fn show(output: OutputFormat, response: PluginChangeResponse, tried: &Tried) -> 
         "first_plans": tried.plans_json(),
     });
     output::json_or_line(output, &value, &format!("{} (policy epoch {policy_epoch})", summary(&plugin)));
-    Ok(true)
+    Ok(())
 }
 
 fn summary(plugin: &Plugin) -> String {

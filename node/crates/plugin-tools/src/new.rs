@@ -122,7 +122,7 @@ impl Template {
     }
 }
 
-pub(super) fn create(output: OutputFormat, new: &NewArgs) -> Result<bool> {
+pub(super) fn create(output: OutputFormat, new: &NewArgs) -> Result<()> {
     let NewArgs { name, kind, lang, path, sdk } = new;
     let path = path.as_deref().unwrap_or(Path::new(name));
     check_name(name).map_err(|problem| anyhow!(problem))?;
@@ -163,7 +163,7 @@ pub(super) fn create(output: OutputFormat, new: &NewArgs) -> Result<bool> {
             output::line("  kuorum plugin build  makes the component");
         }
     }
-    Ok(true)
+    Ok(())
 }
 
 fn script(name: &str, kind: PolicyKind) -> String {

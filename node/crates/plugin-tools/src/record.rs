@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Streaming;
 
 use super::arguments::RecordArgs;
-use super::recording::RecordingWriter;
+use super::recording::{RecordingWriter, Room};
 
 /// The most bytes that are recorded of a value. A request hands plugins no more than this.
 const VALUE_BYTES_MAX: u32 = 8 << 10;
@@ -32,7 +32,7 @@ const DRAIN_DELAY: Duration = Duration::from_millis(300);
 /// How long the end of a recording waits for stalled members.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) async fn record(members: &ClusterEndpoints, output: OutputFormat, record: &RecordArgs) -> Result<bool> {
+pub(super) async fn record(members: &ClusterEndpoints, output: OutputFormat, record: &RecordArgs) -> Result<()> {
     let request = PluginRecordRequest {
         prefixes: record.prefixes.clone(),
         value_bytes_max: if record.redact { 0 } else { VALUE_BYTES_MAX },
@@ -47,9 +47,9 @@ pub(super) async fn record(members: &ClusterEndpoints, output: OutputFormat, rec
     let mut records = stream::select_all(sources);
     // The file is created once every member responds, so that a mistake leaves none behind.
     let mut file = RecordingWriter::create(&record.out, record.max_bytes)?;
-    let mut has_capacity = copy_keys(members, record, &mut file).await?;
+    let mut room = copy_keys(members, record, &mut file).await?;
     output::say(&format!("recording {}", members.endpoints.join(", ")));
-    if has_capacity {
+    if room == Room::Left {
         let stopped = async {
             tokio::select! {
                 () = sleep(record.duration) => {}
@@ -60,25 +60,27 @@ pub(super) async fn record(members: &ClusterEndpoints, output: OutputFormat, rec
             timeout(DRAIN_TIMEOUT, ping_all(members)).await.ok();
             sleep(DRAIN_DELAY).await;
         };
-        has_capacity = write_until(&mut records, &mut file, stopped).await?
-            && write_until(&mut records, &mut file, drained).await?;
+        room = match write_until(&mut records, &mut file, stopped).await? {
+            Room::Left => write_until(&mut records, &mut file, drained).await?,
+            Room::Exhausted => Room::Exhausted,
+        };
     }
-    report(output, record, &file, has_capacity);
-    Ok(true)
+    report(output, record, &file, room);
+    Ok(())
 }
 
-/// Writes records to the file until `end` completes. Returns false if the file is full before that.
+/// Writes records to the file until `end` completes. Stops if the file is full.
 async fn write_until(
     records: &mut (impl Stream<Item = Result<PluginRecords>> + Unpin),
     file: &mut RecordingWriter,
     end: impl Future,
-) -> Result<bool> {
+) -> Result<Room> {
     let mut end = pin!(end);
     loop {
         tokio::select! {
-            _ = &mut end => return Ok(true),
-            Some(records) = records.next() => if !file.add(&records?)? {
-                return Ok(false);
+            _ = &mut end => return Ok(Room::Left),
+            Some(records) = records.next() => if file.add(&records?)? == Room::Exhausted {
+                return Ok(Room::Exhausted);
             }
         }
     }
@@ -141,10 +143,10 @@ impl MemberStream<'_> {
     }
 }
 
-/// Copies the keys that plugins may read, as of one revision. Returns false if the file is full before that.
-async fn copy_keys(members: &ClusterEndpoints, record: &RecordArgs, file: &mut RecordingWriter) -> Result<bool> {
+/// Copies the keys that plugins may read, as of one revision. Stops if the file is full.
+async fn copy_keys(members: &ClusterEndpoints, record: &RecordArgs, file: &mut RecordingWriter) -> Result<Room> {
     if record.kv_read.is_empty() {
-        return Ok(true);
+        return Ok(Room::Left);
     }
     let mut store = KvClient::new(MemberConnection::open(members).await?.service).max_decoding_message_size(usize::MAX);
     let mut revision = 0;
@@ -166,18 +168,18 @@ async fn copy_keys(members: &ClusterEndpoints, record: &RecordArgs, file: &mut R
                 PluginRecord { what: Some(What::Key(key)) }
             };
             let records = found.kvs.into_iter().map(to_record).collect();
-            if !file.add(&PluginRecords { records, left_out: 0 })? {
-                return Ok(false);
+            if file.add(&PluginRecords { records, left_out: 0 })? == Room::Exhausted {
+                return Ok(Room::Exhausted);
             }
             if !found.more {
                 break;
             }
         }
     }
-    Ok(true)
+    Ok(Room::Left)
 }
 
-fn report(output: OutputFormat, record: &RecordArgs, file: &RecordingWriter, has_capacity: bool) {
+fn report(output: OutputFormat, record: &RecordArgs, file: &RecordingWriter, room: Room) {
     let (counts, left_out, path) = (&file.counts, file.counts.left_out, record.out.display());
     match output {
         OutputFormat::Json => output::json(&json!({
@@ -187,11 +189,11 @@ fn report(output: OutputFormat, record: &RecordArgs, file: &RecordingWriter, has
             "questions": counts.inputs,
             "keys": counts.keys,
             "left_out": counts.left_out,
-            "is_full": !has_capacity,
+            "is_full": room == Room::Exhausted,
         })),
         OutputFormat::Table => output::line(&format!("{path}: {} requests, {} bytes", counts.requests, file.bytes)),
     }
-    if !has_capacity {
+    if room == Room::Exhausted {
         output::say(&format!("{path} has reached --max-bytes, and holds nothing that came later"));
     }
     if left_out > 0 {

@@ -42,6 +42,13 @@ impl RecordingCounts {
     }
 }
 
+/// Whether a recording can take more records.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Room {
+    Left,
+    Exhausted,
+}
+
 pub(super) struct RecordingWriter {
     path: PathBuf,
     file: File,
@@ -61,15 +68,15 @@ impl RecordingWriter {
         Ok(writer)
     }
 
-    /// Adds records. Returns false if they would exceed the size limit.
-    pub(super) fn add(&mut self, records: &PluginRecords) -> Result<bool> {
+    /// Adds records, unless they would exceed the size limit.
+    pub(super) fn add(&mut self, records: &PluginRecords) -> Result<Room> {
         let frame = frame(records);
         if self.bytes + frame.len() as u64 > self.bytes_max {
-            return Ok(false);
+            return Ok(Room::Exhausted);
         }
         self.write(&frame)?;
         self.counts.add(records);
-        Ok(true)
+        Ok(Room::Left)
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<()> {
@@ -197,10 +204,10 @@ mod tests {
     fn written(path: &Path) -> Vec<u8> {
         let mut writer = RecordingWriter::create(path, 1 << 20).unwrap();
         let key = PluginRecordedKey { key: "k".into(), value: "v".into(), mod_revision: 3 };
-        assert!(writer.add(&records(What::Key(key))).unwrap());
+        assert_eq!(writer.add(&records(What::Key(key))).unwrap(), Room::Left);
         for peer in ["a", "b"] {
             let request = PluginRecordedRequest { peer: peer.to_owned(), ..PluginRecordedRequest::default() };
-            assert!(writer.add(&records(What::Request(request))).unwrap());
+            assert_eq!(writer.add(&records(What::Request(request))).unwrap(), Room::Left);
         }
         let bytes = std::fs::read(path).unwrap();
         assert_eq!(writer.bytes, bytes.len() as u64);
@@ -259,7 +266,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let mut writer = RecordingWriter::create(&directory.path().join("r"), 100).unwrap();
         let request = || records(What::Request(PluginRecordedRequest::default()));
-        while writer.add(&request()).unwrap() {}
+        while writer.add(&request()).unwrap() == Room::Left {}
         assert!(writer.counts.requests > 0 && writer.bytes <= 100, "{}", writer.bytes);
     }
 }

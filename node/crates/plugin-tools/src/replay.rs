@@ -7,8 +7,10 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, anyhow};
+use kuorum_client::exit_code;
 use kuorum_client::output::{self, OutputFormat};
 use kuorum_plugin_host::{
     AdmissionInput, AssumedImpacts, Code, Manifest, OnFailure, PolicyKind, PreparedPlugin, TestInstance, Verdict,
@@ -35,7 +37,7 @@ const INSTANCES_MAX: usize = 16;
 /// The answer of a plugin. The error says why there is none.
 type CallResult<T> = Result<T, String>;
 
-pub(super) fn replay(output: OutputFormat, replay: &ReplayArgs) -> Result<bool> {
+pub(super) fn replay(output: OutputFormat, replay: &ReplayArgs) -> Result<ExitCode> {
     let summary = recording::scan(&replay.recording)?;
     if summary.is_truncated {
         let (path, requests) = (replay.recording.display(), summary.counts.requests);
@@ -68,12 +70,12 @@ pub(super) fn replay(output: OutputFormat, replay: &ReplayArgs) -> Result<bool> 
             };
             let is_read = difference.is_none_or(|difference| difference.show(output));
             if !is_read {
-                return Ok(false);
+                return Ok(ExitCode::FAILURE);
             }
         }
     }
     output::warn(&comparison.new.prepared.warnings());
-    Ok(comparison.report())
+    Ok(exit_code(comparison.report()))
 }
 
 /// The instances of one plugin, by the member whose requests they check.

@@ -29,7 +29,7 @@ pub(super) struct SdkArgs {
     path: PathBuf,
 }
 
-pub(super) fn update(output: OutputFormat, SdkArgs { path: project }: &SdkArgs) -> Result<bool> {
+pub(super) fn update(output: OutputFormat, SdkArgs { path: project }: &SdkArgs) -> Result<()> {
     let is_project = |language: &Language| *language == Language::Js || project.join(MANIFEST).is_file();
     if let Some(language) =
         Language::of_project(project).filter(|language| *language != Language::Rust).filter(is_project)
@@ -40,7 +40,7 @@ pub(super) fn update(output: OutputFormat, SdkArgs { path: project }: &SdkArgs) 
             &json!({ "sdk": copy, "is_used": true }),
             &format!("{copy}: the SDK of this binary"),
         );
-        return Ok(true);
+        return Ok(());
     }
     let package = project.join(PACKAGE);
     if !project.join(MANIFEST).is_file() {
@@ -66,7 +66,7 @@ pub(super) fn update(output: OutputFormat, SdkArgs { path: project }: &SdkArgs) 
         ),
     };
     output::json_or_line(output, &json!({ "sdk": copy.to_string_lossy(), "is_used": is_used }), &text);
-    Ok(true)
+    Ok(())
 }
 
 /// Writes the SDK into a project. Cargo.toml comes first, so that an interrupted copy can be replaced.

@@ -19,7 +19,7 @@ use crate::quota_decision::{decision_json, decision_text};
 /// Digits of a hash in a table.
 const HASH_SHOWN_DIGITS: usize = 12;
 
-pub(super) async fn list(connection: &mut MemberConnection, output: OutputFormat) -> Result<bool> {
+pub(super) async fn list(connection: &mut MemberConnection, output: OutputFormat) -> Result<()> {
     let response =
         connection.read(async |client, serializable| client.list(PluginListRequest { serializable }).await).await?;
     match output {
@@ -55,7 +55,7 @@ pub(super) async fn list(connection: &mut MemberConnection, output: OutputFormat
             }
         }
     }
-    Ok(true)
+    Ok(())
 }
 
 /// A row of the table. The health is that of the current revision, or else of the candidate, on the member that
@@ -108,7 +108,7 @@ fn backup_failure_text(failure: &PluginBackupFailure) -> String {
     )
 }
 
-pub(super) async fn inspect(connection: &mut MemberConnection, output: OutputFormat, name: &str) -> Result<bool> {
+pub(super) async fn inspect(connection: &mut MemberConnection, output: OutputFormat, name: &str) -> Result<()> {
     let request = |serializable| PluginInspectRequest { name: name.to_owned(), serializable };
     let response = connection.read(async |client, serializable| client.inspect(request(serializable)).await).await?;
     let PluginInspectResponse { policy_epoch, plugin, members, standings: statuses, member_id, decision } = response;
@@ -128,7 +128,7 @@ pub(super) async fn inspect(connection: &mut MemberConnection, output: OutputFor
             "asked_member": format!("{member_id:x}"),
             "decision": decision.as_ref().map(decision_json),
         }));
-        return Ok(true);
+        return Ok(());
     }
     output::line(&format!("{} (policy epoch {policy_epoch})", plugin.name));
     let slots = [("current", &plugin.current), ("candidate", &plugin.candidate), ("previous", &plugin.previous)];
@@ -145,7 +145,7 @@ pub(super) async fn inspect(connection: &mut MemberConnection, output: OutputFor
         output::line("changes, the last first");
         output::table(plugin.changes.iter().rev().map(change_row).collect());
     }
-    Ok(true)
+    Ok(())
 }
 
 fn change_row(change: &PluginChange) -> Vec<String> {

@@ -8,12 +8,14 @@ mod units;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
 use kuorum_base::logging::Level;
 use kuorum_client::code_cache::CodeCacheDir;
+use kuorum_client::exit_code;
 use kuorum_client::output::{self, OutputFormat};
 use kuorum_plugin_host::{Compiler, PluginHost, PluginLogListener, PolicyKind, describe_component};
 use kuorum_policy::plugin_simulator::{self, EventKind, Report};
@@ -63,8 +65,8 @@ struct Outcome<'a> {
     report: Report,
 }
 
-/// Returns false if the simulation ended early, or a call failed.
-pub(super) fn simulate(format: OutputFormat, args: &SimulateArgs) -> Result<bool> {
+/// Fails if the simulation ended early, or a call failed.
+pub(super) fn simulate(format: OutputFormat, args: &SimulateArgs) -> Result<ExitCode> {
     let is_svg_output = args.svg.as_deref() == Some(Path::new("-"));
     if is_svg_output && format == OutputFormat::Json {
         bail!("JSON and SVG can't both go to standard output: name a file with --svg");
@@ -120,7 +122,7 @@ pub(super) fn simulate(format: OutputFormat, args: &SimulateArgs) -> Result<bool
             first.first.text
         ));
     }
-    Ok(complete && failures.is_empty())
+    Ok(exit_code(complete && failures.is_empty()))
 }
 
 fn period(text: &str) -> Result<Span, String> {

@@ -9,7 +9,7 @@ use serde_json::json;
 use tonic::{Status, Streaming};
 
 /// Runs until the member stops, the user is no longer root, or standard output is closed.
-pub(super) async fn tail(connection: &mut MemberConnection, output: OutputFormat, name: &str) -> anyhow::Result<bool> {
+pub(super) async fn tail(connection: &mut MemberConnection, output: OutputFormat, name: &str) -> anyhow::Result<()> {
     let request = PluginTailRequest { name: name.to_owned() };
     let mut lines = connection.call(async |client| client.tail(request.clone()).await).await?;
     loop {
@@ -19,7 +19,7 @@ pub(super) async fn tail(connection: &mut MemberConnection, output: OutputFormat
             never = callers::explain(connection.service.clone(), name, output) => never,
         };
         match shown {
-            Ok(()) => return Ok(true),
+            Ok(()) => return Ok(()),
             Err(status) if is_auth_error(&status) => connection.log_in().await?,
             Err(status) => return Err(connection.error_of(&status)),
         }

@@ -6,6 +6,7 @@
 //! of their own.
 
 use std::path::Path;
+use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use kuorum_backup::backup::CopyForm;
 use kuorum_base::files;
 use kuorum_base::logging::{self, Level};
 use kuorum_client::code_cache::CodeCacheDir;
+use kuorum_client::exit_code;
 use kuorum_client::output::{self, OutputFormat, key_text};
 use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_plugin_host::quota::{Alarm, Decision, PrefixLimit};
@@ -53,7 +55,7 @@ struct CaseResult {
     warm: CaseAnswer,
 }
 
-pub(super) fn test(output: OutputFormat, test: &TestArgs, target: &TargetTestFlags) -> Result<bool> {
+pub(super) fn test(output: OutputFormat, test: &TestArgs, target: &TargetTestFlags) -> Result<ExitCode> {
     let (setup, grants) = (&test.setup, test.setup.local_grants()?);
     let component = read(&test.component)?;
     let shown = test.component.display();
@@ -90,26 +92,26 @@ pub(super) fn test(output: OutputFormat, test: &TestArgs, target: &TargetTestFla
     let with_memory = |memory_bytes| host.prepare(&source(PluginLimits { memory_bytes, ..limits })).ok();
     let target_result =
         kinds.contains(&PolicyKind::BackupTarget).then(|| target_test::check(&prepared, target, with_memory));
-    Ok(report(output, &prepared, &results, target_result))
+    Ok(exit_code(report(output, &prepared, &results, target_result)))
 }
 
 /// Copies the newest backup that a plugin stores into a directory.
-pub(super) fn fetch(output: OutputFormat, from: &TestArgs, to: &Path) -> Result<bool> {
+pub(super) fn fetch(output: OutputFormat, from: &TestArgs, to: &Path) -> Result<()> {
     let ids = LocalTarget::open(&from.component, &from.setup)?.fetch(NEWEST_BACKUP, to, CopyForm::Exact)?;
     match output {
         OutputFormat::Json => output::json(&json!({ "backups": ids })),
         OutputFormat::Table => ids.iter().for_each(|id| output::line(id)),
     }
-    Ok(true)
+    Ok(())
 }
 
-/// Prints a line for each wrong field. Returns false, the result of the command.
-fn refuse_config(problems: &[FieldProblem]) -> bool {
+/// Prints a line for each wrong field.
+fn refuse_config(problems: &[FieldProblem]) -> ExitCode {
     for FieldProblem { path, message } in problems {
         let field = if path.is_empty() { "." } else { path };
         output::say(&format!("kuorum plugin test: the plugin does not take its configuration: {field}: {message}"));
     }
-    false
+    ExitCode::FAILURE
 }
 
 enum Case<'a> {

@@ -1,6 +1,7 @@
 //! SIGINT, SIGTERM and SIGHUP. They end a command at once and remove its scratch data, unless it is writing: then it
 //! stops by itself.
 
+use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{panic, thread};
@@ -35,7 +36,9 @@ impl Interrupt {
 }
 
 /// Runs a command on a thread of its own, while this thread drives the runtime.
-pub(super) fn run_on_worker(command: impl FnOnce(Handle, Interrupt) -> Result<bool> + Send + 'static) -> Result<bool> {
+pub(super) fn run_on_worker(
+    command: impl FnOnce(Handle, Interrupt) -> Result<ExitCode> + Send + 'static,
+) -> Result<ExitCode> {
     block_on(async {
         let (mut sigint, mut sigterm) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
         let mut sighup = (!is_hangup_ignored()).then(|| signal(SignalKind::hangup())).transpose()?;

@@ -30,6 +30,7 @@ mod spool;
 mod write;
 
 use std::ffi::OsString;
+use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
@@ -72,8 +73,8 @@ struct Invocation {
     interrupt: Interrupt,
 }
 
-/// Returns false if the command has failed and has already printed why.
-pub fn execute(KeysArgs { command, words }: KeysArgs) -> Result<bool> {
+/// An error has not been printed yet. With an exit code, the command has printed all.
+pub fn execute(KeysArgs { command, words }: KeysArgs) -> Result<ExitCode> {
     let line = CommandLine::of(&words);
     interrupt::run_on_worker(move |runtime, interrupt| {
         let invocation = Invocation { runtime, line, interrupt };
@@ -84,6 +85,6 @@ pub fn execute(KeysArgs { command, words }: KeysArgs) -> Result<bool> {
             KeysCommand::Log(arguments) => log::execute(&arguments, &invocation)?,
             KeysCommand::Restore(arguments) => return restore::execute(&arguments, &invocation),
         }
-        Ok(true)
+        Ok(ExitCode::SUCCESS)
     })
 }

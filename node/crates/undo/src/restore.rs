@@ -4,9 +4,11 @@ mod copy;
 mod flags;
 mod planner;
 
+use std::process::ExitCode;
+
 use anyhow::{Result, bail};
-use kuorum_client::output;
 use kuorum_client::scratch_dir::ScratchDir;
+use kuorum_client::{exit_code, output};
 use kuorum_store::mvcc::key_range::KeyRange;
 use kuorum_store::mvcc::key_ranges::KeyRanges;
 
@@ -53,8 +55,8 @@ struct Prepared<'a> {
     work: ScratchDir,
 }
 
-/// Returns false if a key had a conflict.
-pub(super) fn execute(arguments: &RestoreArgs, invocation: &Invocation) -> Result<bool> {
+/// Fails if a key had a conflict.
+pub(super) fn execute(arguments: &RestoreArgs, invocation: &Invocation) -> Result<ExitCode> {
     let subject = arguments.subject()?;
     let asked = match subject {
         // The refusal then names the moment before the deletion.
@@ -84,7 +86,7 @@ pub(super) fn execute(arguments: &RestoreArgs, invocation: &Invocation) -> Resul
 }
 
 impl<'a> Restore<'a> {
-    fn run(&self, moment: Moment) -> Result<bool> {
+    fn run(&self, moment: Moment) -> Result<ExitCode> {
         let (arguments, cluster) = (self.arguments, self.cluster);
         let source = match (moment, &self.journal) {
             (Moment::Revision(revision), Some(_)) => Source::unread(cluster, revision, &arguments.past),
@@ -109,7 +111,7 @@ impl<'a> Restore<'a> {
             reverse: self.reverse_command(&line, forward),
         };
         if !arguments.yes {
-            return report.print_plan().map(|()| true);
+            return report.print_plan().map(|()| ExitCode::SUCCESS);
         }
         report.print_start()?;
         self.invocation.interrupt.defer();
@@ -131,10 +133,10 @@ impl<'a> Restore<'a> {
         }
         let printed = report.print_outcome(&outcome);
         copy.release(ending, || self.is_readable(run.revision));
-        let is_whole = self.conclude(outcome, &line)?;
+        let code = self.conclude(outcome, &line)?;
         let complaint = forward.map(|survey| survey.check_outcome(cluster)).transpose()?.flatten();
         complaint.iter().for_each(|complaint| output::say(&format!("kuorum keys restore: {complaint}")));
-        printed.map(|()| is_whole && complaint.is_none())
+        printed.map(|()| if complaint.is_none() { code } else { ExitCode::FAILURE })
     }
 
     /// Copies the past keys, and compares them with the live ones.
@@ -221,8 +223,8 @@ impl<'a> Restore<'a> {
         }
     }
 
-    /// Says what to do next. `line` is the command of this plan. Returns false after conflicts.
-    fn conclude(&self, outcome: Outcome, line: &CommandLine) -> Result<bool> {
+    /// Says what to do next. `line` is the command of this plan. Fails after conflicts.
+    fn conclude(&self, outcome: Outcome, line: &CommandLine) -> Result<ExitCode> {
         if let Some(error) = outcome.failure {
             let is_full = cluster::refusal(&error).is_some_and(write::is_quota_full);
             let remedy = if is_full { "; see kuorum status" } else { "" };
@@ -244,7 +246,7 @@ impl<'a> Restore<'a> {
             let keys = keys_text(outcome.conflicts);
             output::say(&format!("kuorum keys restore: {keys} not written, because of writes after the plan{advice}"));
         }
-        Ok(outcome.conflicts == 0)
+        Ok(exit_code(outcome.conflicts == 0))
     }
 
     /// Whether the history is known to still have a revision. It asks once, since the cluster may be down.

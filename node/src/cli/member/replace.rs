@@ -3,6 +3,7 @@
 //! Each step starts from a new view of the cluster. So a call with an unknown outcome, a second run at the same time
 //! and a run after an interruption need no special case.
 
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
@@ -109,8 +110,8 @@ impl Replacement {
                 Err(error) => Err(error.into()),
             };
             match outcome {
-                Ok(true) => return Ok(()),
-                Ok(false) => failing = None,
+                Ok(ControlFlow::Break(())) => return Ok(()),
+                Ok(ControlFlow::Continue(())) => failing = None,
                 Err(error) if error.downcast_ref::<CallError>().is_none_or(CallError::is_final) => return Err(error),
                 Err(error) if failing.is_some_and(|since| since.elapsed() > FAILING_TIME_MAX) => return Err(error),
                 Err(_) if failing.is_some() => {}
@@ -147,8 +148,8 @@ impl Replacement {
         Ok(())
     }
 
-    /// Takes one step. Returns whether it was the last.
-    async fn step(&mut self, view: &View) -> Result<bool> {
+    /// Takes one step. Breaks after the last.
+    async fn step(&mut self, view: &View) -> Result<ControlFlow<()>> {
         self.learner_id.take_if(|id| view.member(*id).is_none_or(|member| !member.is_learner));
         let mut step = self.plan.next(view)?;
         if let Step::Await(learner) = step {
@@ -167,10 +168,10 @@ impl Replacement {
             Step::Remove(old) => return self.remove(old, view).await,
             Step::Done(new) => {
                 self.finish(new, view).await;
-                return Ok(true);
+                return Ok(ControlFlow::Break(()));
             }
         }
-        Ok(false)
+        Ok(ControlFlow::Continue(()))
     }
 
     async fn add(&mut self, view: &View) -> Result<()> {
@@ -216,8 +217,8 @@ impl Replacement {
         Ok(())
     }
 
-    /// Returns whether the removal was the last step.
-    async fn remove(&mut self, old: &Member, view: &View) -> Result<bool> {
+    /// Breaks if the removal was the last step.
+    async fn remove(&mut self, old: &Member, view: &View) -> Result<ControlFlow<()>> {
         let new = self.plan.new_id.and_then(|id| view.member(id)).filter(|new| !new.is_learner);
         // The new member is the last choice. Writes wait during a transfer until the target has the whole log.
         let targets = view.voters().filter(|voter| voter.id != old.id && view.responds(voter));
@@ -226,7 +227,7 @@ impl Replacement {
             && self.cluster.move_leader(old, target.id).await?
         {
             self.say(&format!("moved leadership to {}", label(target)));
-            return Ok(false);
+            return Ok(ControlFlow::Continue(()));
         }
         self.cluster.avoid(old.id).await;
         let request = MemberRemoveRequest { id: old.id };
@@ -240,9 +241,9 @@ impl Replacement {
         };
         self.say(&format!("removed {}{note}", label(old)));
         // No further view is needed, and the old member may have been the only reachable one.
-        let Some(new) = new else { return Ok(false) };
+        let Some(new) = new else { return Ok(ControlFlow::Continue(())) };
         self.finish(new, &View { members, responding: view.responding.clone(), ..View::default() }).await;
-        Ok(true)
+        Ok(ControlFlow::Break(()))
     }
 
     fn print_start(&mut self, learner: &Member, view: &View) {

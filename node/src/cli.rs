@@ -145,7 +145,8 @@ fn parse(name: &str, arguments: Vec<OsString>) -> (String, Result<Cli>) {
         Ok(arguments) => arguments,
         Err(error) => return (format!(" {name}"), Err(error.into())),
     };
-    let (mut command, mut path) = (&tree, String::new());
+    let mut command = &tree;
+    let mut path = String::new();
     for argument in &arguments {
         let Some(subcommand) = command.find_subcommand(argument) else { break };
         command = subcommand;

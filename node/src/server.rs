@@ -178,7 +178,8 @@ fn open(
 
 /// Starts the threads that notice and mend what is wrong with this member. They run until the process ends.
 fn start_healing(config: &Config, options: &Options, handles: &SharedHandles) -> Result<()> {
-    let (state, links) = (&handles.state, &handles.links);
+    let state = &handles.state;
+    let links = &handles.links;
     links.standing.clone().start(config, options, links.peers.clone())?;
     departure::start_scrub(&handles.local, handles.wal.clone())?;
     let review = Review {

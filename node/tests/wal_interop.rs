@@ -27,8 +27,8 @@ fn walcheck(args: &[&str]) -> String {
 
 /// Formats a recovered WAL like `walcheck read`.
 fn describe(recovered: &Recovered) -> String {
-    let (Metadata { node_id, cluster_id, .. }, HardState { term, vote, commit }) =
-        (recovered.metadata, recovered.hard_state);
+    let Metadata { node_id, cluster_id, .. } = recovered.metadata;
+    let HardState { term, vote, commit } = recovered.hard_state;
     let voters: Vec<String> = recovered.snapshot.voters.iter().map(u64::to_string).collect();
     let mut out = format!("metadata {node_id} {cluster_id}\n");
     writeln!(out, "mark {} {} [{}]", recovered.snapshot.index, recovered.snapshot.term, voters.join(" ")).unwrap();

@@ -102,7 +102,8 @@ fn percentiles(mut times: Vec<Duration>) -> [Duration; 3] {
 
 /// Measures on another thread, so that a signal does not leave the file behind.
 async fn measure_until_signal(dir: PathBuf, duration: Duration) -> Result<Vec<Duration>> {
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     let is_stopped = Arc::new(AtomicBool::new(false));
     let stop = Arc::clone(&is_stopped);
     let mut measured = tokio::task::spawn_blocking(move || {
@@ -121,7 +122,9 @@ async fn measure_until_signal(dir: PathBuf, duration: Duration) -> Result<Vec<Du
 
 /// Appends records to a preallocated file that is zero-filled just ahead of them, and times the sync after each.
 fn measure(dir: &Path, duration: Duration, is_stopped: &AtomicBool) -> std::io::Result<Vec<Duration>> {
-    let (disk, begun, mut syncs) = (FileDisk::open(dir)?, Stopwatch::start(), Vec::new());
+    let disk = FileDisk::open(dir)?;
+    let begun = Stopwatch::start();
+    let mut syncs = Vec::new();
     // Random, since some file systems compress.
     let mut record = [0; RECORD_BYTES];
     loop {

@@ -68,7 +68,8 @@ fn rebuild(flags: Vec<OsString>, environment: impl Iterator<Item = (String, Stri
             dir.display()
         );
     }
-    let (name, id) = (&config.member.name, rebuild::on_command(&config, &options)?);
+    let name = &config.member.name;
+    let id = rebuild::on_command(&config, &options)?;
     let done = format!(
         "Member {name} is now member {id} and has no data. Start it with the same flags, and it gets that of the \
          others. Any former data is set aside; `kuorum status` names it.\n"

@@ -206,7 +206,9 @@ pub(super) fn execute(command: SnapshotCommand) -> Result<()> {
         SnapshotCommand::Restore(arguments) => output::restored(&restore(&arguments)?, arguments.common.write_out),
         SnapshotCommand::Salvage(arguments) => salvage::execute(arguments)?,
         SnapshotCommand::Verify { file, skip_hash_check, verify, common } => {
-            let (moment, cluster, identity) = (RestoreMoment::Newest, None, verify.identity.clone());
+            let moment = RestoreMoment::Newest;
+            let cluster = None;
+            let identity = verify.identity.clone();
             let from = RestoreConfig {
                 file,
                 moment,

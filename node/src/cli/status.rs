@@ -249,8 +249,8 @@ fn end_text(certificate: &CertificateStatus) -> String {
 
 fn as_json(status: &ClusterStatusResponse, unknown: &[String]) -> Value {
     let problem = |problem: &Problem| {
-        let (severity, member) =
-            (severity_text(problem.severity()), Some(&problem.member).filter(|name| !name.is_empty()));
+        let severity = severity_text(problem.severity());
+        let member = Some(&problem.member).filter(|name| !name.is_empty());
         json!({
             "severity": severity,
             "code": problem.code,

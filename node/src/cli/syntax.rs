@@ -69,7 +69,8 @@ pub(super) fn normalize(tree: &Command, name: &str, arguments: Vec<OsString>) ->
 
 /// Separates the flags, each joined with its value, from the positional arguments.
 fn split(group: &Command, arguments: &[OsString], is_etcd_style: bool) -> (Vec<OsString>, Vec<OsString>) {
-    let (mut flags, mut positionals) = (Vec::<(Option<&Arg>, OsString)>::new(), Vec::<OsString>::new());
+    let mut flags = Vec::<(Option<&Arg>, OsString)>::new();
+    let mut positionals = Vec::<OsString>::new();
     let dashes = if is_etcd_style { "-" } else { "--" };
     let mut arguments = arguments.iter().peekable();
     while let Some(argument) = arguments.next() {

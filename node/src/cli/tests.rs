@@ -200,7 +200,8 @@ fn describe(command: &mut Command, page: &mut String, shown: &mut BTreeMap<Strin
     write!(page, "\n{level} {name}\n\n```text\n{usage}\n```\n\n{about}\n").unwrap();
     let mut tables = vec![("Command", String::new())];
     for subcommand in command.get_subcommands() {
-        let (child, about) = (subcommand.get_name(), subcommand.get_about().unwrap());
+        let child = subcommand.get_name();
+        let about = subcommand.get_about().unwrap();
         writeln!(tables[0].1, "| [`{child}`](#{}-{child}) | {about} |", name.replace(' ', "-")).unwrap();
     }
     for argument in command.get_arguments().filter(|argument| !argument.is_hide_set() && argument.get_id() != "help") {

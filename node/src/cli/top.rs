@@ -106,7 +106,8 @@ fn show(large: &ChildrenResponse, top: &TopResponse) {
     };
     table(&["SIZE", "SHARE", "KEYS", "PREFIX OR KEY"], large.children.iter().map(row).collect());
 
-    let (total, span_ms) = (top.total.unwrap_or_default(), top.span_ms.max(1));
+    let total = top.total.unwrap_or_default();
+    let span_ms = top.span_ms.max(1);
     let rate = |count: u64| {
         let tenths = (count * 10_000 + span_ms / 2) / span_ms;
         if tenths == 0 && count > 0 { "<0.1".to_owned() } else { format!("{}.{}", tenths / 10, tenths % 10) }
@@ -155,7 +156,8 @@ fn show(large: &ChildrenResponse, top: &TopResponse) {
 }
 
 fn watcher_row(watcher: &LaggingWatcher) -> Vec<String> {
-    let (lag, reads) = (time_text(watcher.lag_ms / 1_000), if watcher.is_stalled { "no" } else { "yes" }.to_owned());
+    let lag = time_text(watcher.lag_ms / 1_000);
+    let reads = if watcher.is_stalled { "no" } else { "yes" }.to_owned();
     let key = name(if watcher.is_range && *watcher.key == [0] { b"" } else { &watcher.key });
     vec![
         lag,

@@ -38,7 +38,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// Reads and checks the file if this start founds a cluster. It writes nothing to the data directory.
 pub(super) fn read(config: &Config, settings: &PluginSettings) -> Result<Option<InitialPolicies>> {
     let Some(path) = &config.plugins.initial_policies else { return Ok(None) };
-    let (data_dir, flag) = (&config.member.data_dir, path.display().to_string());
+    let data_dir = &config.member.data_dir;
+    let flag = path.display().to_string();
     let member_dir = MemberDir::of(config);
     // Opening the data directory reports what can't be read.
     let has_data = member_dir.has_stores().unwrap_or(true)
@@ -102,7 +103,8 @@ impl PendingPolicies {
     /// # Errors
     /// If the policies can't be applied. The member must not serve clients then.
     pub(super) fn complete(mut self, node: &Node, opener: &ClientOpener) -> Result<bool> {
-        let (mut failures, mut logged) = (0, Stopwatch::start());
+        let mut failures = 0;
+        let mut logged = Stopwatch::start();
         loop {
             let waits_for = match progress(node) {
                 Progress::Stopped => return Ok(false),

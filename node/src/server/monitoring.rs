@@ -34,7 +34,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Reads the saved events, and starts the thread that saves them. It records the stop, and ends, when `stop` is closed.
 pub(super) fn start(config: &Config, member_dir: &Path, stop: Receiver<()>) -> io::Result<(Monitor, JoinHandle<()>)> {
-    let (path, name) = (member_dir.join(kuorum_lifecycle::dir::EVENTS), config.member.name.clone());
+    let path = member_dir.join(kuorum_lifecycle::dir::EVENTS);
+    let name = config.member.name.clone();
     let saved = load(&path).unwrap_or_else(|error| {
         warn!("the list of events can't be read, and is begun anew", path = path.clone(), error = error.to_string());
         Vec::new()
@@ -94,8 +95,10 @@ fn retention(auto: AutoCompaction) -> String {
 
 /// The flags that find this member's data, and reach its peers. None is a secret.
 fn rebuild_flags(config: &Config) -> Vec<String> {
-    let (member, tls) = (&config.member, &config.tls.peers);
-    let (wal_dir, files) = (member.wal_dir(), tls.when_calling.as_ref().or(tls.own.as_ref()));
+    let member = &config.member;
+    let tls = &config.tls.peers;
+    let wal_dir = member.wal_dir();
+    let files = tls.when_calling.as_ref().or(tls.own.as_ref());
     let paths = [
         ("data-dir", Some(&member.data_dir)),
         ("wal-dir", Some(&wal_dir).filter(|dir| **dir != member.data_dir.join("member/wal"))),
@@ -155,6 +158,7 @@ async fn look_at(node: &Node, member: &Member) -> Option<Sighting> {
 }
 
 async fn get(node: &Node, member: &Member, path: &str) -> Option<Response<Bytes>> {
-    let (url, request) = (Url::parse(member.peer_urls.first()?).ok()?, Request::get(path).body(Bytes::new()).ok()?);
+    let url = Url::parse(member.peer_urls.first()?).ok()?;
+    let request = Request::get(path).body(Bytes::new()).ok()?;
     tokio::time::timeout(PROBE_TIMEOUT, send_request(&url, &node.own.tls.peers, request)).await.ok()?.ok()
 }

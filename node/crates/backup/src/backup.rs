@@ -122,12 +122,15 @@ pub fn start(
     let tail = deps.handle.tail.clone();
     let uploader = deps.tail_interval_ms.map(|interval_ms| {
         tail.enable(deps.header.member_id, interval_ms);
-        let (targets, recipients, header) = (deps.targets.clone(), deps.recipients.clone(), Arc::clone(&deps.header));
+        let targets = deps.targets.clone();
+        let recipients = deps.recipients.clone();
+        let header = Arc::clone(&deps.header);
         Uploader { tail: tail.clone(), spool: Arc::clone(&spool), targets, recipients, header }
     });
     uploader.clone().map(|uploader| uploader.start(deps.stop.clone())).transpose()?;
     let collector = Collector { tap, wal, admitter, store: deps.store.clone(), spool, tail };
-    let (threads, stop) = (BackupThreads { collector: collector.clone(), uploader }, deps.stop.clone());
+    let threads = BackupThreads { collector: collector.clone(), uploader };
+    let stop = deps.stop.clone();
     std::thread::Builder::new().name("backup".into()).spawn(move || {
         let state = recover(&deps, &dir, &collector);
         if let Err(error) = collector.start(stop) {
@@ -141,7 +144,8 @@ pub fn start(
 
 /// Loads the spool and the backup state, without what a rollback of the data directory has undone.
 fn recover(deps: &BackupParts, dir: &Path, collector: &Collector) -> BackupState {
-    let (mut spool, mut state) = (collector.spool.lock(), BackupState::read(dir));
+    let mut spool = collector.spool.lock();
+    let mut state = BackupState::read(dir);
     if let Err(error) = spool.load() {
         warn!("the changes that were collected for backups can't be read", error = error.to_string());
     }

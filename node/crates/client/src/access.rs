@@ -46,7 +46,8 @@ impl TlsFlags {
             (Some(certificate), Some(key)) => Some(CertificateFiles { certificate, key }),
             _ => return Err(UsageError("--cert and --key go together".to_owned())),
         };
-        let (authorities, believes_anyone) = (file(&self.cacert, "KUORUM_CACERT"), self.insecure_skip_tls_verify);
+        let authorities = file(&self.cacert, "KUORUM_CACERT");
+        let believes_anyone = self.insecure_skip_tls_verify;
         let uses_tls = !self.insecure_transport || believes_anyone || authorities.is_some() || when_calling.is_some();
         let tls = SecurityConfig { when_calling, authorities, believes_anyone, ..SecurityConfig::default() };
         Ok(ClientTls { tls, uses_tls })

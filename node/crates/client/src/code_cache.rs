@@ -42,7 +42,8 @@ impl CodeCacheDir {
 
 /// Creates a directory that only this user controls, unless it exists. Returns its path without symlinks.
 fn create_private(dir: &Path) -> Result<PathBuf> {
-    let (dir, shown) = (std::path::absolute(dir)?, || dir.display().to_string());
+    let shown = || dir.display().to_string();
+    let dir = std::path::absolute(dir)?;
     // Under sudo, HOME may be another user's. Nothing of root's is to be left there.
     if let Some(existing) = dir.ancestors().find_map(|above| above.canonicalize().ok()) {
         check_ancestors(&existing)?;
@@ -66,7 +67,8 @@ fn check_ancestors(dir: &Path) -> Result<()> {
 
 /// Whether only this user and root can rename this user's entries of a directory.
 fn protects_entries(dir: &Metadata) -> bool {
-    let (user, mode) = (geteuid().as_raw(), Mode::from_raw_mode(dir.mode()));
+    let user = geteuid().as_raw();
+    let mode = Mode::from_raw_mode(dir.mode());
     // Many systems give each user a private group with the same id, and a umask of 002.
     let has_private_group = dir.gid() == user && dir.gid() == getegid().as_raw();
     let is_shared = mode.contains(Mode::WOTH) || (mode.contains(Mode::WGRP) && !has_private_group);

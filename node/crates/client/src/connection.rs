@@ -149,7 +149,8 @@ impl MemberConnection {
     /// Keeps a simple token alive until the result is dropped. An open stream does not refresh its token, and ends with
     /// it.
     pub fn keep_token_alive(&self) -> JoinSet<()> {
-        let (mut tasks, mut client) = (JoinSet::new(), self.client.clone());
+        let mut tasks = JoinSet::new();
+        let mut client = self.client.clone();
         if self.token.has_token() {
             tasks.spawn(async move {
                 loop {
@@ -179,7 +180,8 @@ impl MemberConnection {
 
     /// Resolves once the member has said twice in a row that it serves no linearizable read.
     async fn until_stalled(&self) -> IdentityResponse {
-        let (mut client, mut was_stalled) = (MonitorClient::new(self.channel.clone()), false);
+        let mut client = MonitorClient::new(self.channel.clone());
+        let mut was_stalled = false;
         sleep(STALL_CHECK_INTERVAL).await;
         loop {
             let pause = sleep(STALL_CHECK_INTERVAL);
@@ -250,7 +252,8 @@ impl MemberConnection {
     /// The error of a call, with the member's message if there is one.
     pub fn error_of(&self, status: &Status) -> anyhow::Error {
         if is_transport_error(status) {
-            let (endpoint, hint) = (&self.endpoint, certificate_hint(&self.endpoint));
+            let endpoint = &self.endpoint;
+            let hint = certificate_hint(&self.endpoint);
             anyhow!(
                 "the connection to {endpoint} broke before all of the answer came; what was asked may have been \
                  done{hint}"

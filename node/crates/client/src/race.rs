@@ -39,8 +39,11 @@ impl<T> Finish<T> {
 
 /// Returns at the first good answer. `attempt` must end by itself.
 pub async fn race<T: Candidate>(endpoints: &[String], attempt: impl AsyncFn(&str) -> Result<T>) -> Finish<T> {
-    let (mut urls, mut outcomes, mut running) = (endpoints.to_vec(), Vec::new(), FuturesUnordered::new());
-    let (begin, mut grace) = (async |number: usize, url: String| (number, attempt(&url).await), None);
+    let mut urls = endpoints.to_vec();
+    let mut outcomes = Vec::new();
+    let mut running = FuturesUnordered::new();
+    let begin = async |number: usize, url: String| (number, attempt(&url).await);
+    let mut grace = None;
     loop {
         for url in urls.iter().skip(outcomes.len()).take(if grace.is_some() { usize::MAX } else { 1 }) {
             running.push(begin(outcomes.len(), url.clone()));

@@ -76,7 +76,8 @@ impl ScratchDir {
 
     /// Lets the files outlast the command, however it ends. [`Self::kept`] finds them by the label.
     pub fn keep(&mut self, label: &str) -> Result<()> {
-        let (path, mut temporary) = (self.root().join(LABEL), TEMPORARY.lock());
+        let path = self.root().join(LABEL);
+        let mut temporary = TEMPORARY.lock();
         fs::write(&path, label_hash(label)).with_context(|| path.display().to_string())?;
         temporary.retain(|root| root != self.root());
         Ok(())
@@ -166,7 +167,8 @@ fn remove_abandoned(parent: &Path) {
 
 /// Takes the lock of a directory that this user's [`ScratchDir`] has made, if its command has ended.
 fn lock_abandoned(root: &Path) -> Option<File> {
-    let (found, path) = (fs::symlink_metadata(root).ok()?, root.join(LOCK));
+    let found = fs::symlink_metadata(root).ok()?;
+    let path = root.join(LOCK);
     if !is_private(&found) || !fs::symlink_metadata(&path).ok()?.is_file() {
         return None;
     }
@@ -225,9 +227,11 @@ mod tests {
 
     #[test]
     fn only_abandoned_directories_of_its_own_are_removed() {
-        let (home, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let home = tempfile::tempdir().unwrap();
+        let elsewhere = tempfile::tempdir().unwrap();
         let new = || ScratchDir::within(home.path()).unwrap();
-        let (running, made) = (new(), [new(), new(), new(), new()]);
+        let running = new();
+        let made = [new(), new(), new(), new()];
         let [killed, renamed, shared, unproven] = made.map(abandon);
         let kept = home.path().join("kuorum-0123456789abcdef");
         fs::rename(renamed, &kept).unwrap();

@@ -18,7 +18,8 @@ const TAIL_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Sets the initial members, and the errors that forbid a bootstrap with them.
 pub(super) fn set_initial_members(settings: &Settings, cluster: &mut ClusterConfig) {
-    let (name, advertised) = (settings.text("name"), &cluster.advertise_peer_urls);
+    let name = settings.text("name");
+    let advertised = &cluster.advertise_peer_urls;
     let mut members = match parse(&text(settings, name, advertised)) {
         Ok(members) => members,
         // etcd does not parse the list once it has data, and some start scripts pass a placeholder then.
@@ -43,7 +44,8 @@ pub(super) fn set_initial_members(settings: &Settings, cluster: &mut ClusterConf
 }
 
 pub(super) fn options(settings: &Settings, config: &Config) -> Result<Options> {
-    let (auto_join, desired_members) = (settings.bool("auto-join"), settings.path("desired-members"));
+    let auto_join = settings.bool("auto-join");
+    let desired_members = settings.path("desired-members");
     if desired_members.is_some() && !auto_join {
         return Err(refused("--desired-members needs --auto-join"));
     }

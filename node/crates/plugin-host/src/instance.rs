@@ -489,7 +489,8 @@ impl InstanceTemplate {
         }
         store.set_epoch_deadline(1);
         self.plugin.ticker.request_tick(budget.deadline_ms);
-        let (began, deadline) = (engine::now(), CallDeadline::new(budget.deadline_ms));
+        let began = engine::now();
+        let deadline = CallDeadline::new(budget.deadline_ms);
         store.data_mut().running = Some(RunningCall { began, deadline, hold: None });
         let outcome = call(store);
         store.data_mut().running = None;

@@ -727,7 +727,9 @@ impl PreparedPlugin {
             // Other plugins hold the memory. This one must not be quarantined when they release it.
             return breaker.withdraw();
         }
-        let (name, revision, kind) = (plugin.name.as_str(), plugin.number, kind.as_str());
+        let name = plugin.name.as_str();
+        let revision = plugin.number;
+        let kind = kind.as_str();
         match failure.filter(|failure| failure.is_fault()) {
             None if breaker.record_success() => {
                 info!("a plugin answers again", plugin = name, revision = revision, kind = kind)

@@ -110,7 +110,8 @@ fn a_plugin_is_prepared_and_called() {
     assert_eq!(checked.verdict, Verdict::Allow);
     assert!(checked.spent.fuel > 0 && checked.spent.fuel < 10_000, "{checked:?}");
     assert_eq!(prepared.compaction(&input()).unwrap_err(), PluginFailure::NotImplemented);
-    let (key, other) = (Bytes::from_static(b"v"), Bytes::new());
+    let key = Bytes::from_static(b"v");
+    let other = Bytes::new();
     assert!(prepared.matches(&put("/a/key", &key)) && !prepared.matches(&put("/b/key", &other)));
 }
 

@@ -80,7 +80,8 @@ pub(super) async fn apply(
     };
     output::warn(&done.warnings());
     plan.warnings.extend(done.warnings());
-    let (mut value, epoch) = (diff::json(&plan), done.epoch);
+    let mut value = diff::json(&plan);
+    let epoch = done.epoch;
     value["first_plans"] = done.plans_json().into();
     (value["dry_run"], value["policy_epoch"]) = (arguments.dry_run.into(), epoch.into());
     let outcome = match (plan.is_empty(), arguments.dry_run) {

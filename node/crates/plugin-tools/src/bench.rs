@@ -90,7 +90,8 @@ fn suggested_inputs(prepared: &PreparedPlugin) -> Vec<BenchInput> {
 
 /// The first requests of a recording that match the plugin's rules.
 fn recorded_inputs(path: &Path, prepared: &PreparedPlugin) -> Result<Vec<BenchInput>> {
-    let (mut reader, mut inputs) = (RecordingReader::open(path)?, Vec::new());
+    let mut reader = RecordingReader::open(path)?;
+    let mut inputs = Vec::new();
     while let Some(records) = reader.next()? {
         for record in records.records {
             let Some(What::Request(mut request)) = record.what else { continue };
@@ -123,7 +124,9 @@ struct Series {
 /// Runs the inputs in turn, until the call limit or the time limit.
 fn measure(prepared: &PreparedPlugin, inputs: &[&BenchInput], is_warm: bool) -> Result<Vec<Cost>> {
     let describe = |failure: PluginFailure| anyhow!("the plugin has no answer: {failure}");
-    let (mut costs, mut seconds, mut warm) = (Vec::new(), 0.0, None);
+    let mut costs = Vec::new();
+    let mut seconds = 0.0;
+    let mut warm = None;
     for input in inputs.iter().cycle().take(CALLS_MAX) {
         let mut instance = match warm.take() {
             Some(instance) => instance,
@@ -155,7 +158,8 @@ impl Series {
 
     fn json(&self) -> Value {
         let elapsed = self.percentiles(|cost| micros(cost.spent.elapsed));
-        let (fuel, memory) = (self.percentiles(|cost| cost.spent.fuel), self.percentiles(|cost| cost.memory_bytes));
+        let fuel = self.percentiles(|cost| cost.spent.fuel);
+        let memory = self.percentiles(|cost| cost.memory_bytes);
         json!({
             "kind": self.kind.as_str(),
             "instance": self.instance(),

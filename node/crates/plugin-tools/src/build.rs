@@ -39,7 +39,8 @@ const PROFILE: [(&str, &str); 6] = [
 
 pub(super) fn build(output: OutputFormat, build: &BuildArgs) -> Result<()> {
     let project = &build.path;
-    let (toml, language) = (project.join(MANIFEST), Language::of_project(project));
+    let toml = project.join(MANIFEST);
+    let language = Language::of_project(project);
     if language == Some(Language::Js) && build.module.is_none() {
         bail!("a script needs no build: give its file to `kuorum plugin test` or `load`");
     }

@@ -625,9 +625,10 @@ mod tests {
             let case: AdmissionCase = serde_json::from_str(&format!(r#"{{"ops":[{}]}}"#, ops.join(","))).unwrap();
             case.with(|input| input.ops.iter().any(|op| matches!(op, Op::PlainDelete { .. })))
         };
-        let (single, put) = (r#"{"delete":{"key":"a","range_end":""}}"#, r#"{"put":{"key":"b"}}"#);
-        let (range, call) =
-            (r#"{"delete":{"key":"a","range_end":"b"}}"#, r#"{"plain_delete":{"key":"a","range_end":"b"}}"#);
+        let single = r#"{"delete":{"key":"a","range_end":""}}"#;
+        let put = r#"{"put":{"key":"b"}}"#;
+        let range = r#"{"delete":{"key":"a","range_end":"b"}}"#;
+        let call = r#"{"plain_delete":{"key":"a","range_end":"b"}}"#;
         assert!(is_plain(&[single]) && is_plain(&[single, single]) && is_plain(&[call]));
         assert!(!is_plain(&[single, put]) && !is_plain(&[range]) && !is_plain(&[call, put]));
     }

@@ -43,12 +43,15 @@ pub(super) async fn configure(
     let before = state.get(name).and_then(plan::leading_revision).ok_or_else(missing)?;
     let content = PluginLoad { config, ..plan::content_of(name, before) };
     let is_changed = !plan::has_content(before, &content);
-    let (place, kinds) = (format!("plugin {name}"), state.kinds(name, before));
+    let place = format!("plugin {name}");
+    let kinds = state.kinds(name, before);
     let wanted = WantedPlugin { place, content, mode: before.mode(), kinds, ..WantedPlugin::default() };
     let policies = Policies { plugins: vec![wanted], ..Policies::default() };
     let mut plan = Plan::of(&policies, &state, Unnamed::Keep);
     (plan.others, plan.warnings) = (Vec::new(), Vec::new());
-    let (mut changes, mut first_plans, mut warnings) = (json!([]), Vec::new(), plan.effects());
+    let mut changes = json!([]);
+    let mut first_plans = Vec::new();
+    let mut warnings = plan.effects();
     if is_changed {
         let _token = connection.keep_token_alive();
         let rollout = Rollout { flags: *flags, before_step: &|_| Ok(()) };
@@ -64,7 +67,8 @@ pub(super) async fn configure(
     output::warn(&warnings);
     let state = rollout::read_plugins(connection).await?;
     let plugin = state.get(name).ok_or_else(missing)?;
-    let (now, epoch) = (plan::leading_revision(plugin).ok_or_else(missing)?, state.epoch);
+    let now = plan::leading_revision(plugin).ok_or_else(missing)?;
+    let epoch = state.epoch;
     // A member of an older build exports nothing. The change is made all the same.
     if let Ok(component) = export::component_of(connection, name, now).await
         && let Ok(manifest) = Manifest::of_file(&component)

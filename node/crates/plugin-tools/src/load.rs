@@ -92,7 +92,8 @@ impl Attempt<'_> {
     async fn run(&self, connection: &mut MemberConnection, given: PluginLoad) -> Result<ExitCode> {
         let content = self.complete(given)?;
         if self.output == OutputFormat::Table {
-            let (name, (not_granted, external_not_granted)) = (&content.name, self.not_granted(&content));
+            let name = &content.name;
+            let (not_granted, external_not_granted) = self.not_granted(&content);
             if !not_granted.is_empty() {
                 let prefixes = output::prefixes_text(&not_granted);
                 output::say(&format!("{name} asks to read what it is not granted (--kv-read): {prefixes}"));
@@ -190,7 +191,8 @@ impl Attempt<'_> {
 
     /// Returns whether all members are ready.
     fn show(&self, content: &PluginLoad, last: &PluginLoadProgress, uploaded: bool, tried: &Tried) -> bool {
-        let (PluginLoad { name, sha256, source, .. }, output) = (content, self.output);
+        let PluginLoad { name, sha256, source, .. } = content;
+        let output = self.output;
         let (not_granted, external_not_granted) = self.not_granted(content);
         let changes = self.before.as_ref().map(|before| diff::between(before, content)).unwrap_or_default();
         if output == OutputFormat::Table && self.before.is_some() {
@@ -227,7 +229,9 @@ impl Attempt<'_> {
         if !ready {
             let members = last.members.iter().filter(|member| !is_ready(member));
             let missing: Vec<String> = members.map(|member| format!("{} {}", label(member), state(member))).collect();
-            let (revision, name, missing) = (last.revision, &last.name, missing.join("; "));
+            let revision = last.revision;
+            let name = &last.name;
+            let missing = missing.join("; ");
             output::say(&format!(
                 "kuorum plugin load: revision {revision} of {name} is not ready on every member: {missing}"
             ));
@@ -245,14 +249,16 @@ fn inherit(content: &mut PluginLoad, kept: &PluginLoad, manifest: &Manifest, kin
     if content.signature.is_empty() && content.sha256 == kept.sha256 {
         content.signature = kept.signature.clone();
     }
-    let (limits, old) = (content.limits.get_or_insert_default(), kept.limits.unwrap_or_default());
+    let limits = content.limits.get_or_insert_default();
+    let old = kept.limits.unwrap_or_default();
     let pairs = [
         (&mut limits.fuel, old.fuel),
         (&mut limits.memory_bytes, old.memory_bytes),
         (&mut limits.deadline_ms, old.deadline_ms),
     ];
     pairs.into_iter().filter(|(limit, _)| **limit == 0).for_each(|(limit, old)| *limit = old);
-    let (outside, old) = (content.outside.get_or_insert_default(), kept.outside.clone().unwrap_or_default());
+    let outside = content.outside.get_or_insert_default();
+    let old = kept.outside.clone().unwrap_or_default();
     let is_used = |grant: &PluginHttpGrant| {
         manifest.server_names().any(|asked| asked == grant.name) || manifest.is_receiver(grant, kinds)
     };

@@ -36,7 +36,8 @@ pub fn refuse_flags(dir: &Path, setup: &PluginSetup) -> Result<()> {
 impl LocalTarget {
     /// Starts the plugin in a file.
     pub fn open(path: &Path, setup: &PluginSetup) -> Result<Self> {
-        let (grants, component) = (setup.local_grants()?, read(path)?);
+        let grants = setup.local_grants()?;
+        let component = read(path)?;
         let in_file = |problem: String| anyhow!("{}: {problem}", path.display());
         let (manifest, _) = describe_component(&component).map_err(in_file)?;
         let scratch = ScratchDir::new()?;

@@ -23,7 +23,8 @@ pub(super) async fn activate(
     output: OutputFormat,
     args: &ActivateArgs,
 ) -> Result<()> {
-    let (SetModeArgs { revision, change }, before) = (&args.set, read_plugins(connection).await?);
+    let SetModeArgs { revision, change } = &args.set;
+    let before = read_plugins(connection).await?;
     let slots = before.get(&change.name).into_iter().flat_map(|plugin| [&plugin.candidate, &plugin.current]);
     let chosen = slots.flatten().find(|found| revision.is_none_or(|number| number == found.number));
     let tried = match chosen {
@@ -140,7 +141,8 @@ async fn finish(
     let Some(Plugin { name, current, candidate, .. }) = response.plugin.clone() else {
         return show(output, response, &tried);
     };
-    let (mut after, mut warnings) = (InForce::of(before), Vec::new());
+    let mut after = InForce::of(before);
+    let mut warnings = Vec::new();
     let ended = current.as_ref().filter(|current| after.0.contains_key(&name) && current.mode() != PluginMode::Enforce);
     warnings.extend(ended.zip(candidate).map(|(ended, candidate)| {
         format!(
@@ -150,7 +152,8 @@ async fn finish(
     }));
     let mut concerns_limits = after.0.remove(&name).is_some_and(|(_, kinds)| kinds.contains(&PolicyKind::Quota));
     if let Some(current) = current.filter(|current| current.mode() == PluginMode::Enforce) {
-        let (content, kinds) = (plan::content_of(&name, &current), before.kinds(&name, &current));
+        let content = plan::content_of(&name, &current);
+        let kinds = before.kinds(&name, &current);
         warnings = effects::of_revision(before, &after, &content, &kinds);
         concerns_limits |= kinds.contains(&PolicyKind::Quota);
         after.0.insert(name, (content, kinds));

@@ -167,16 +167,15 @@ pub(super) fn create(output: OutputFormat, new: &NewArgs) -> Result<()> {
 }
 
 fn script(name: &str, kind: PolicyKind) -> String {
-    let (template, kind) = (Template::of(kind), kind.as_str());
+    let template = Template::of(kind);
+    let kind = kind.as_str();
     // A script reads values on demand, and a strict one has one word for all deletes.
-    let (settings, description) = (
-        template
-            .manifest
-            .replace(INLINE_VALUE, "")
-            .replace(SOME_DELETES, "")
-            .replace("\"plain-delete\"", "\"delete\"      "),
-        template.description(),
-    );
+    let settings = template
+        .manifest
+        .replace(INLINE_VALUE, "")
+        .replace(SOME_DELETES, "")
+        .replace("\"plain-delete\"", "\"delete\"      ");
+    let description = template.description();
     let source = language::text_of(&format!("js/templates/{kind}.js"));
     format!(
         "{SCRIPT_MARK}\nname = {name:?}\nkind = {kind:?}\nstrict = true\ndescription = \
@@ -202,7 +201,8 @@ fn for_rust(NewArgs { name, kind, sdk, .. }: &NewArgs, path: &Path) -> Result<(P
             (project.join(sdk::DIRECTORY), sdk::DIRECTORY.to_owned())
         }
     };
-    let (template, mut files) = (Template::of(*kind), files(name, *kind, Language::Rust, &dependency));
+    let template = Template::of(*kind);
+    let mut files = files(name, *kind, Language::Rust, &dependency);
     files.extend([
         ("Cargo.toml", package(name, template.description(), &dependency)),
         ("src/lib.rs", template.source.to_owned()),
@@ -241,8 +241,8 @@ fn files(name: &str, kind: PolicyKind, language: Language, sdk: &str) -> Vec<(&'
     let template = Template::of(kind);
     let description = template.description();
     let is_periodic = !matches!(kind, PolicyKind::Admission | PolicyKind::BackupTarget);
-    let (limits, test) =
-        (if is_periodic && language != Language::Rust { RUNTIME_LIMITS } else { "" }, language.test_command());
+    let limits = if is_periodic && language != Language::Rust { RUNTIME_LIMITS } else { "" };
+    let test = language.test_command();
     let manifest =
         format!("name = \"{name}\"\nversion = \"0.1.0\"\ndescription = {description:?}\n{}{limits}", template.manifest);
     // Only this kind needs a directory.

@@ -6,7 +6,8 @@ use serde_json::{Value, json};
 
 pub fn decision_text(decision: &QuotaDecision) -> String {
     let QuotaDecision { plugin, revision, reason, limits, .. } = decision;
-    let (alarm, limits) = (alarm_text(decision.alarm()), limits.len());
+    let alarm = alarm_text(decision.alarm());
+    let limits = limits.len();
     format!("{plugin}/{revision} decided: alarm {alarm}; {limits} limits; {reason}")
 }
 

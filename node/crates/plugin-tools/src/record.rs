@@ -180,7 +180,9 @@ async fn copy_keys(members: &ClusterEndpoints, record: &RecordArgs, file: &mut R
 }
 
 fn report(output: OutputFormat, record: &RecordArgs, file: &RecordingWriter, room: Room) {
-    let (counts, left_out, path) = (&file.counts, file.counts.left_out, record.out.display());
+    let counts = &file.counts;
+    let left_out = file.counts.left_out;
+    let path = record.out.display();
     match output {
         OutputFormat::Json => output::json(&json!({
             "file": record.out,

@@ -175,7 +175,8 @@ pub(super) struct RecordingSummary {
 /// Reads a recording to the end, and checks it.
 pub(super) fn scan(path: &Path) -> Result<RecordingSummary> {
     let mut reader = RecordingReader::open(path)?;
-    let (mut counts, mut keys) = (RecordingCounts::default(), Vec::new());
+    let mut counts = RecordingCounts::default();
+    let mut keys = Vec::new();
     while let Some(records) = reader.next()? {
         counts.add(&records);
         keys.extend(records.records.into_iter().filter_map(|record| match record.what {

@@ -40,7 +40,8 @@ type CallResult<T> = Result<T, String>;
 pub(super) fn replay(output: OutputFormat, replay: &ReplayArgs) -> Result<ExitCode> {
     let summary = recording::scan(&replay.recording)?;
     if summary.is_truncated {
-        let (path, requests) = (replay.recording.display(), summary.counts.requests);
+        let path = replay.recording.display();
+        let requests = summary.counts.requests;
         output::say(&format!("{path} is cut off. The {requests} requests before the cut are asked about"));
     }
     if summary.counts.left_out > 0 {
@@ -57,7 +58,8 @@ pub(super) fn replay(output: OutputFormat, replay: &ReplayArgs) -> Result<ExitCo
     }
     let old = old.map(|old| host.prepare_file(&old)).transpose()?;
     let name = replay.alias.clone().unwrap_or_else(|| new.manifest().name.clone());
-    let (new, old) = (Instances::of(&new), old.as_ref().map(Instances::of));
+    let new = Instances::of(&new);
+    let old = old.as_ref().map(Instances::of);
     let mut comparison =
         Comparison { output, name, new, old, counts: ReplayCounts::default(), notices: Default::default() };
     let mut reader = RecordingReader::open(&replay.recording)?;
@@ -422,7 +424,9 @@ mod tests {
 
     #[test]
     fn messages_alone_are_no_difference() {
-        let (allow, warn, failed) = (Ok(Verdict::Allow), Ok(Verdict::Warn("a".to_owned())), Err("trap".to_owned()));
+        let allow = Ok(Verdict::Allow);
+        let warn = Ok(Verdict::Warn("a".to_owned()));
+        let failed = Err("trap".to_owned());
         let denied = deny(Code::InvalidArgument, "16 bytes at most");
         assert!(decide_alike(&denied, &deny(Code::InvalidArgument, "32 bytes at most")));
         let all = [&allow, &warn, &failed, &denied, &deny(Code::PermissionDenied, "16 bytes at most")];

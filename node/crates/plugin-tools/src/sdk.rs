@@ -118,7 +118,8 @@ mod tests {
         write(project.path()).unwrap();
         let text = fs::read_to_string(project.path().join("sdk/Cargo.toml")).unwrap();
         assert!(!text.contains("workspace") && !text.contains("path ="), "{text}");
-        let (copy, workspace): (toml::Table, toml::Table) = (text.parse().unwrap(), WORKSPACE.parse().unwrap());
+        let copy: toml::Table = text.parse().unwrap();
+        let workspace: toml::Table = WORKSPACE.parse().unwrap();
         assert_eq!(copy["package"]["edition"], workspace["workspace"]["package"]["edition"]);
         assert_eq!(copy["dependencies"]["wit-bindgen"], workspace["workspace"]["dependencies"]["wit-bindgen"]);
         assert_eq!(RUST_SDK[0].0, PACKAGE);

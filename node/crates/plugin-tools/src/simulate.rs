@@ -85,7 +85,8 @@ pub(super) fn simulate(format: OutputFormat, args: &SimulateArgs) -> Result<Exit
     let mut host =
         PluginHost::start(cache.path(), Compiler::own_binary(), Arc::new(stored)).map_err(anyhow::Error::msg)?;
     host.set_listener(Arc::new(ErrorLines::default()));
-    let (config, limits) = (args.plugin.config.text()?, args.plugin.limits.into());
+    let config = args.plugin.config.text()?;
+    let limits = args.plugin.limits.into();
     let prepared = host.prepare(&source(&manifest, component, config, PluginOutside::default(), limits));
     let prepared = prepared.map_err(|problem| anyhow!("{shown}: {problem}"))?;
     let outcome = Outcome {
@@ -107,7 +108,8 @@ pub(super) fn simulate(format: OutputFormat, args: &SimulateArgs) -> Result<Exit
     }
     let Report { complete, start_ms, end_ms, calls, .. } = outcome.report;
     if !complete {
-        let (done, wanted) = (span_text(end_ms - start_ms), span_text(args.period.0));
+        let done = span_text(end_ms - start_ms);
+        let wanted = span_text(args.period.0);
         output::say(&format!(
             "kuorum plugin simulate: stopped after {done} of {wanted} and {calls} calls, at the bound on the work of \
              one run: shorten --for, or have the plugin called less often"
@@ -165,7 +167,8 @@ impl PluginLogListener for ErrorLines {
 impl Outcome<'_> {
     fn title(&self) -> String {
         let Report { start_ms, end_ms, calls, .. } = self.report;
-        let (kinds, span) = (self.kinds.join(", "), span_text(end_ms - start_ms));
+        let kinds = self.kinds.join(", ");
+        let span = span_text(end_ms - start_ms);
         let early = if self.report.complete { "" } else { ", stopped early" };
         format!("{} ({kinds}): {span} from {}, {calls} calls{early}", self.plugin, units::time_text(start_ms))
     }

@@ -106,7 +106,8 @@ fn as_text(line: &PluginTailLine) -> String {
 /// The time of day in UTC.
 pub(super) fn time_of_day(unix_ms: i64) -> String {
     let ms = unix_ms.rem_euclid(86_400_000);
-    let (seconds, ms) = (ms / 1_000, ms % 1_000);
+    let seconds = ms / 1_000;
+    let ms = ms % 1_000;
     format!("{:02}:{:02}:{:02}.{ms:03}", seconds / 3_600, seconds / 60 % 60, seconds % 60)
 }
 

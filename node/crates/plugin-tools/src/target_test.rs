@@ -91,7 +91,8 @@ impl LargeBackup {
         // Random, so that compression does not shrink it.
         let mut block = vec![0; CHUNK_BYTES];
         rand::fill(&mut block[..]);
-        let (mut backup, memory_bytes) = (TestBackup::new(bytes, block), prepared.limits().memory_bytes);
+        let mut backup = TestBackup::new(bytes, block);
+        let memory_bytes = prepared.limits().memory_bytes;
         let problem = backup.life_cycle(prepared).err().map(|cause| {
             // The failure is what the author needs to know, and a failed cleanup adds nothing to it.
             prepared.remove_backup(&backup.id).ok();
@@ -155,10 +156,12 @@ impl TestBackup {
 
     /// The outer error is the plugin's. The inner one is a wrong answer.
     fn store_and_read(&mut self, prepared: &PreparedPlugin) -> Result<Result<(), &'static str>, PluginFailure> {
-        let (id, size_hint_bytes) = (self.id.as_str(), self.bytes);
+        let id = self.id.as_str();
+        let size_hint_bytes = self.bytes;
         let meta =
             BackupMeta { id, base: None, revision: 1, raft_index: 1, cluster: 1, size_hint_bytes, format: "test" };
-        let (mut upload, mut hash) = (prepared.begin_backup(meta)?, Sha256::new());
+        let mut upload = prepared.begin_backup(meta)?;
+        let mut hash = Sha256::new();
         while self.written < self.bytes {
             self.block[..size_of::<u64>()].copy_from_slice(&self.written.to_le_bytes());
             let chunk =
@@ -187,7 +190,9 @@ impl TestBackup {
     }
 
     fn hash_of_download(&self, prepared: &PreparedPlugin) -> Result<[u8; 32], PluginFailure> {
-        let (mut download, mut hash, mut bytes) = (prepared.open_backup(&self.id)?, Sha256::new(), 0);
+        let mut download = prepared.open_backup(&self.id)?;
+        let mut hash = Sha256::new();
+        let mut bytes = 0;
         loop {
             let chunk = download.read(CHUNK_BYTES)?;
             hash.update(&chunk);

@@ -56,7 +56,8 @@ struct CaseResult {
 }
 
 pub(super) fn test(output: OutputFormat, test: &TestArgs, target: &TargetTestFlags) -> Result<ExitCode> {
-    let (setup, grants) = (&test.setup, test.setup.local_grants()?);
+    let setup = &test.setup;
+    let grants = test.setup.local_grants()?;
     let component = read(&test.component)?;
     let shown = test.component.display();
     let (manifest, kinds) = describe_component(&component).map_err(|problem| anyhow!("{shown}: {problem}"))?;
@@ -310,7 +311,8 @@ impl CaseResult {
             verdict.push('…');
         }
         let microseconds = |answer: &CaseAnswer| format!("{:.1}", micros(answer.spent.elapsed));
-        let (fresh_us, warm_us) = (microseconds(&self.fresh[1]), microseconds(&self.warm));
+        let fresh_us = microseconds(&self.fresh[1]);
+        let warm_us = microseconds(&self.warm);
         vec![self.title.clone(), verdict, fresh_us, warm_us, self.warm.spent.fuel.to_string()]
     }
 }
@@ -332,7 +334,9 @@ fn report(
         .chain(target_result.iter().filter_map(|result| result.as_ref().err().map(ToString::to_string)))
         .collect();
     let large_backup = target_result.and_then(Result::ok);
-    let (manifest, kinds, mut warnings) = (prepared.manifest(), prepared.kinds(), prepared.warnings());
+    let manifest = prepared.manifest();
+    let kinds = prepared.kinds();
+    let mut warnings = prepared.warnings();
     warnings.extend(large_backup.iter().filter_map(|large| large.problem.clone()));
     let passed = problems.is_empty();
     match output {

@@ -71,7 +71,8 @@ impl Builtin {
 
     /// The plugin as a row of the table, and as JSON.
     pub fn describe(&self) -> Result<(Vec<String>, Value)> {
-        let (component, source) = (self.component()?, format!("{SCHEME}{}", self.0.name));
+        let component = self.component()?;
+        let source = format!("{SCHEME}{}", self.0.name);
         let (manifest, kinds) = describe_component(&component).map_err(|problem| anyhow!("{source}: {problem}"))?;
         let kinds: Vec<&str> = kinds.into_iter().map(PolicyKind::as_str).collect();
         let value = json!({

@@ -141,7 +141,8 @@ fn plugins<'a>(plan: &Plan<'a>) -> Vec<PluginDiff<'a>> {
 }
 
 fn named<'a>(plan: &PluginPlan<'a>) -> PluginDiff<'a> {
-    let (name, mut changes) = (plan.name(), Vec::new());
+    let name = plan.name();
+    let mut changes = Vec::new();
     if plan.is_unchanged() {
         return PluginDiff { name, action: Action::Unchanged, changes };
     }
@@ -213,7 +214,8 @@ fn compare(path: &str, before: Option<&Value>, after: Option<&Value>, changes: &
 /// Skips the items that both arrays end with, so that one inserted item is one change.
 fn compare_items(path: &str, before: &[Value], after: &[Value], changes: &mut Vec<FieldChange>) {
     let same = before.iter().rev().zip(after.iter().rev()).take_while(|(one, other)| one == other).count();
-    let (before, after) = (&before[..before.len() - same], &after[..after.len() - same]);
+    let before = &before[..before.len() - same];
+    let after = &after[..after.len() - same];
     for index in 0..before.len().max(after.len()) {
         compare(&format!("{path}[{index}]"), before.get(index), after.get(index), changes);
     }

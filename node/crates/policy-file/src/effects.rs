@@ -36,7 +36,8 @@ impl InForce {
 
 /// The warnings for a change from `state` to `after`.
 pub fn of_change(state: &ClusterState, after: &InForce) -> Vec<String> {
-    let (before, mut warnings) = (InForce::of(state), Vec::new());
+    let before = InForce::of(state);
+    let mut warnings = Vec::new();
     for (name, (_, kinds)) in before.0.iter().filter(|(name, _)| !after.0.contains_key(*name)) {
         let ends = kinds.iter().filter(|kind| **kind == PolicyKind::Admission || after.decider(**kind).is_none());
         let ends: String = ends.map(|kind| format!("; {}", end_of(*kind))).collect();
@@ -68,7 +69,8 @@ pub fn of_change(state: &ClusterState, after: &InForce) -> Vec<String> {
             .0
             .iter()
             .filter(|(name, (_, kinds))| kinds.contains(&kind) && **name != decider.name && !was_idle(name));
-        let (kind, decider) = (kind.as_str(), &decider.name);
+        let kind = kind.as_str();
+        let decider = &decider.name;
         warnings.extend(
             idle.map(|(name, _)| {
                 format!("{name} has no effect: only one {kind} plugin decides, and that is {decider}")

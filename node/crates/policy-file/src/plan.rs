@@ -131,7 +131,8 @@ impl<'a> Plan<'a> {
 
     /// The warnings of what the plan weakens, and of what can't take effect.
     pub fn effects(&self) -> Vec<String> {
-        let (mut after, wanted) = (InForce::of(self.state), || self.plugins.iter().map(|plan| plan.wanted));
+        let mut after = InForce::of(self.state);
+        let wanted = || self.plugins.iter().map(|plan| plan.wanted);
         after.0.retain(|name, _| self.unnamed == Unnamed::Keep && wanted().all(|wanted| wanted.content.name != *name));
         let enforced = wanted().filter(|wanted| wanted.mode == PluginMode::Enforce);
         after.0.extend(
@@ -215,7 +216,8 @@ impl<'a> PluginPlan<'a> {
 
     fn steps(&self) -> Vec<Step<'a>> {
         let (Some(found), Some(target)) = (self.found, self.target) else { return Vec::new() };
-        let (name, mode) = (self.name(), self.wanted.mode);
+        let name = self.name();
+        let mode = self.wanted.mode;
         let mut steps = Vec::new();
         if target.mode() != mode {
             steps.push(Step::SetMode { name, revision: target.number, mode });
@@ -340,7 +342,8 @@ mod tests {
                 ..Default::default()
             })
         };
-        let (current, candidate) = (revision(1, current), revision(2, candidate));
+        let current = revision(1, current);
+        let candidate = revision(2, candidate);
         state.plugins.push(Plugin { name: name.into(), current, candidate, ..Plugin::default() });
         let kinds = vec!["compaction".into()];
         state.standings.push(PluginStanding { name: name.into(), revision: 1, kinds, ..Default::default() });
@@ -363,7 +366,8 @@ mod tests {
 
     #[test]
     fn each_state_of_a_plugin_leads_to_the_wanted_one() {
-        let (same, other) = (r#"{ "b": [2], "a": 1 }"#, r#"{"a":2}"#);
+        let same = r#"{ "b": [2], "a": 1 }"#;
+        let other = r#"{"a":2}"#;
         for (current, candidate, mode, expected) in [
             (Some((same, Enforce)), None, Enforce, ""),
             (None, Some((same, Shadow)), Shadow, ""),

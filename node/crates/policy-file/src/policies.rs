@@ -67,7 +67,8 @@ impl Policies {
 impl WantedPlugin {
     /// Reads the backup target in a policy file that has this component. Of several, it takes the enforced one.
     pub async fn of_component(path: &Path, component: &Path) -> Result<Self> {
-        let (text, wanted) = (files::named::read_text(path), content::read(component)?);
+        let text = files::named::read_text(path);
+        let wanted = content::read(component)?;
         let mut entries = file::parse(path, &text.with_context(|| path.display().to_string())?)?.plugins;
         entries.retain(|entry| match &entry.component {
             ComponentLocation::File(file) => content::read(file).is_ok_and(|found| found == wanted),
@@ -113,7 +114,8 @@ impl WantedPlugin {
         kv_read.iter().for_each(|prefix| kuorum_client::usage::warn_of_wildcard("kv_read", prefix));
         let scope = PluginScope::of(&component).map_err(in_component)?;
         let kinds = Vec::from_iter(PolicyKind::ALL.into_iter().filter(|kind| scope.declares(*kind)));
-        let (has_config, warnings) = (config.is_some(), missing_grants(&manifest, &kinds, &kv_read, &outside));
+        let has_config = config.is_some();
+        let warnings = missing_grants(&manifest, &kinds, &kv_read, &outside);
         let content = PluginLoad {
             name,
             sha256: Bytes::copy_from_slice(&Sha256::digest(&component)),
@@ -151,7 +153,8 @@ fn missing_grants(
     outside: &PluginOutside,
 ) -> Vec<String> {
     let prefixes: Vec<Bytes> = manifest.not_granted(kv_read).into_iter().map(Bytes::copy_from_slice).collect();
-    let (name, external) = (&manifest.name, manifest.external_not_granted(outside));
+    let name = &manifest.name;
+    let external = manifest.external_not_granted(outside);
     let mut warnings = Vec::new();
     if !prefixes.is_empty() {
         warnings.push(format!(

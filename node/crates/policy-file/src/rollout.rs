@@ -222,7 +222,8 @@ impl Rollout<'_> {
         plugin: &PluginPlan<'_>,
         loaded: &mut Vec<(String, u64)>,
     ) -> Result<()> {
-        let (name, wanted) = (plugin.name(), plugin.wanted);
+        let name = plugin.name();
+        let wanted = plugin.wanted;
         (self.before_step)(&format!("preparing {name} on the members"))?;
         let failed = |error| anyhow!("{}: {error:#}; no mode was changed", wanted.place);
         if let (None, Some(component)) = (plugin.target, &wanted.component) {
@@ -242,7 +243,8 @@ impl Rollout<'_> {
             unready.iter().map(|member| format!("{} {}", loading::label(member), loading::state(member))).collect();
         let is_absence = !ready.is_empty() && unready.iter().all(|member| !member.acknowledged);
         let advice = if is_absence { "; --allow-missing-members goes on without them" } else { "" };
-        let (place, states) = (&wanted.place, states.join("; "));
+        let place = &wanted.place;
+        let states = states.join("; ");
         bail!("{place}: it is not ready on every voter ({states}); no mode was changed{advice}")
     }
 

@@ -66,7 +66,8 @@ impl TrialFlags {
 }
 
 async fn ask(connection: &MemberConnection, name: &str, revision: u64) -> Result<PluginTrialResponse> {
-    let (mut connection, request) = (connection.clone(), PluginTrialRequest { name: name.to_owned(), revision });
+    let mut connection = connection.clone();
+    let request = PluginTrialRequest { name: name.to_owned(), revision };
     connection.timeout += TIMEOUT;
     let untried = || vec!["it could not be tried, since the member that was asked runs an older build".to_owned()];
     let response = connection.call_if_known(async |client| client.trial(request).await).await?;

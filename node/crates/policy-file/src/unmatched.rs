@@ -31,7 +31,8 @@ pub fn warn(component: &[u8], manifest: &Manifest, config: &str) {
 }
 
 fn of_manifest(manifest: &Manifest, counts_deletes: bool) -> Vec<String> {
-    let (rules, mut warnings) = (manifest.rules(), Vec::new());
+    let rules = manifest.rules();
+    let mut warnings = Vec::new();
     for (index, rule) in rules.iter().enumerate() {
         // Of two equal rules, the later one is redundant.
         let hides = |at: usize| includes(&rules[at], rule) && (at < index || !includes(rule, &rules[at]));
@@ -145,7 +146,9 @@ pub(crate) fn names_users(config: &Value) -> bool {
 /// The names in a CEL expression, without fields, comments and the content of strings.
 fn variables(expression: &str) -> Vec<&str> {
     let is_word = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
-    let (mut names, mut rest, mut last) = (Vec::new(), expression.trim_start(), "");
+    let mut names = Vec::new();
+    let mut rest = expression.trim_start();
+    let mut last = "";
     while let Some(first) = rest.chars().next() {
         let length = match first {
             '\'' | '"' => string_length(rest, last),

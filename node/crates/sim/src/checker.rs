@@ -113,7 +113,8 @@ impl Checker {
         if reported == expected {
             return Ok(());
         }
-        let (AppliedState { member, index, .. }, prefix) = (applied, prefix.escape_ascii());
+        let AppliedState { member, index, .. } = applied;
+        let prefix = prefix.escape_ascii();
         Err(format!(
             "after entry {index} m{member} counts ({}, {}) keys and bytes below \"{prefix}\"; expected ({}, {})",
             reported.keys, reported.bytes, expected.keys, expected.bytes
@@ -204,7 +205,8 @@ pub(super) fn show(kvs: &[KeyValue]) -> String {
     let shown: Vec<String> = kvs
         .iter()
         .map(|kv| {
-            let (key, value) = (kv.key.escape_ascii(), kv.value.escape_ascii());
+            let key = kv.key.escape_ascii();
+            let value = kv.value.escape_ascii();
             format!("{key}@{}v{}={:.12}", kv.mod_revision, kv.version, value.to_string())
         })
         .collect();
@@ -351,7 +353,8 @@ mod tests {
     #[test]
     fn stale_and_false_reads_are_seen() {
         let mut checker = checker();
-        let (old, new) = (checker.history.range(b"k", b"", 2), checker.history.range(b"k", b"", 3));
+        let old = checker.history.range(b"k", b"", 2);
+        let new = checker.history.range(b"k", b"", 3);
         let read = |revision, kvs| ObservedRead { member: 1, key: b"k", end: b"", at: 0, revision, kvs };
         let began = checker.known_revision();
         checker.linearizable(&read(2, &old), began).unwrap();

@@ -254,7 +254,8 @@ impl SimClient {
         };
         let other = key(plan, random);
         let operation = |request| RequestOp { request: Some(request) };
-        let (key, range_end) = (Bytes::from_static(ALL), Bytes::from_static(ALL));
+        let key = Bytes::from_static(ALL);
+        let range_end = Bytes::from_static(ALL);
         let all =
             operation(request_op::Request::RequestRange(RangeRequest { key, range_end, ..RangeRequest::default() }));
         let mut success = vec![all.clone()];

@@ -308,7 +308,8 @@ impl History {
     }
 
     fn raise_level(&mut self, command: &LevelCommand) -> CommandOutcome {
-        let (index, level) = (self.last_index(), Level(command.level));
+        let index = self.last_index();
+        let level = Level(command.level);
         if level > self.level_after(index) {
             if !self.policies.has_only_members(&command.confirmed) {
                 return CommandOutcome::Refused;

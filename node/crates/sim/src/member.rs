@@ -162,7 +162,8 @@ impl MemberFiles {
 
 impl SimMember {
     pub(super) fn new(id: u64, files: MemberFiles) -> Self {
-        let (fence, promised) = (Fence::in_memory(Level::MAX), DurableClaims::default());
+        let fence = Fence::in_memory(Level::MAX);
+        let promised = DurableClaims::default();
         Self { id, files, fence, boots: 0, process: None, promised, is_gone: false }
     }
 
@@ -216,7 +217,8 @@ impl SimMember {
         let options = driver_options(self.id, plan, applied.index, random);
         let mut driver = recovery::driver(recovered, &members, options).map_err(|error| error.to_string())?;
         driver.set_retained_bytes_max(plan.lacked_bytes);
-        let (MemberFiles { directory, gate, .. }, fence) = (self.files.clone(), self.fence.clone());
+        let MemberFiles { directory, gate, .. } = self.files.clone();
+        let fence = self.fence.clone();
         let core = RecoveredParts {
             id: self.id,
             log,
@@ -243,7 +245,8 @@ impl SimMember {
             process.interrupt_write(&self.files.disk, random);
         }
         drop(process);
-        let (bytes, batches) = (self.files.disk.unsynced_bytes(), self.files.directory.records().unsynced_batches());
+        let bytes = self.files.disk.unsynced_bytes();
+        let batches = self.files.directory.records().unsynced_batches();
         let (bytes_kept, batches_kept) = match how {
             ProcessEnd::Killed | ProcessEnd::Stopped => (bytes, batches),
             ProcessEnd::PowerLost => (some(random, bytes), some(random, batches)),
@@ -270,7 +273,8 @@ impl SimMember {
             return Ok(());
         }
         let (name, bytes) = &files[random.index(files.len())];
-        let (at, bit) = (random.index(*bytes), random.below(8));
+        let at = random.index(*bytes);
+        let bit = random.below(8);
         let corrupt = self.files.disk.copy();
         let mut contents = corrupt.contents(name).expect("a file that was just listed");
         contents[at] ^= 1 << bit;
@@ -279,7 +283,8 @@ impl SimMember {
             Log::read(&self.files.disk.copy()).map_err(|error| format!("m{}: no WAL to read: {error}", self.id))?;
         match Log::read(&corrupt) {
             Ok(read) if (&read.entries, read.hard_state) != (&expected.entries, expected.hard_state) => {
-                let (id, ends) = (self.id, |log: &Recovered| log.entries.last().map(|entry| entry.index));
+                let id = self.id;
+                let ends = |log: &Recovered| log.entries.last().map(|entry| entry.index);
                 Err(format!(
                     "m{id}: bit {bit} of byte {at} in {name} flipped, and the WAL is read up to {:?} of {:?}, {:?} of \
                      {:?}",
@@ -367,7 +372,8 @@ fn reload_state(store: &Store, plan: &RunParams) -> Result<(Members, Leases, Ala
         0 => Leases::new(ttl_seconds_min),
         interval_ms => Leases::with_checkpoints(ttl_seconds_min, interval_ms),
     };
-    let (alarms, registry) = (Alarms::default(), PluginRegistry::default());
+    let alarms = Alarms::default();
+    let registry = PluginRegistry::default();
     apply::recover(store, &leases, &alarms, &registry).map_err(|error| error.to_string())?;
     Ok((members, leases, alarms, registry))
 }

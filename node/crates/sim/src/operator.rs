@@ -204,12 +204,15 @@ fn plugin_change(peer: &TargetMember<'_>, epoch: u64, random: &mut Random) -> pl
             ack: Some(PluginAck { member_id, failure, ..PluginAck::default() }),
         });
     }
-    let (name, allow_missing_members) = (PLUGIN.to_owned(), random.permille(700));
+    let name = PLUGIN.to_owned();
+    let allow_missing_members = random.permille(700);
     let expected_policy_epoch = random.permille(900).then_some(epoch);
     if random.permille(200) {
         return plugin_command::Change::Rollback(PluginRollback { name, expected_policy_epoch, allow_missing_members });
     }
-    let (enforce, shadow, off) = (PluginMode::Enforce, PluginMode::Shadow, PluginMode::Off);
+    let enforce = PluginMode::Enforce;
+    let shadow = PluginMode::Shadow;
+    let off = PluginMode::Off;
     let mode = random.pick(&[enforce, enforce, enforce, shadow, off]).into();
     let revision = if random.permille(700) { 0 } else { random.pick(&kept).number };
     plugin_command::Change::SetMode(PluginSetMode {

@@ -149,7 +149,8 @@ impl PolicyModel {
                 let lengths = pairs.iter().filter(|(key, _)| key.starts_with(prefix)).map(|(_, length)| *length);
                 (lengths.clone().count() as u64, lengths.sum::<u64>())
             };
-            let (before, after) = (below(before), below(after));
+            let before = below(before);
+            let after = below(after);
             let is_beyond = |max: &Option<u64>, before, after| after > before && max.is_some_and(|max| after > max);
             is_beyond(max_keys, before.0, after.0) || is_beyond(max_bytes, before.1, after.1)
         })
@@ -197,7 +198,8 @@ impl PolicyModel {
             return Ok(());
         }
         self.last_number += 1;
-        let (number, component) = (self.last_number, component.clone());
+        let number = self.last_number;
+        let component = component.clone();
         let before =
             self.candidate.replace(ModelRevision { number, component, mode: PluginMode::Off, acks: BTreeMap::new() });
         self.forget(before);

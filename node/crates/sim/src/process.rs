@@ -448,7 +448,8 @@ impl Process {
     pub(super) fn clock_tick(&mut self, now_ms: u64) {
         timers::expire_leases(&self.handle, &self.leases, &self.admitter, self.clock_ms(now_ms));
         timers::checkpoint_leases(&self.handle, &self.leases, self.clock_ms(now_ms));
-        let (current, monotonic_ms) = (self.store().revision(), self.clock_ms(now_ms));
+        let current = self.store().revision();
+        let monotonic_ms = self.clock_ms(now_ms);
         timers::mark_timeline(&self.handle, self.registry.timeline(), &mut self.marker, current, monotonic_ms, || {
             now_ms
         });

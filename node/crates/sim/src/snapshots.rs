@@ -148,7 +148,8 @@ pub(super) fn install(
         let stores = &mut *directory.0.lock();
         stores.replaced.push(Replaced { records: std::mem::replace(&mut stores.records, records), succession });
         stores.mark = Some(mark);
-        let (current, shown) = (current.clone(), store.clone());
+        let current = current.clone();
+        let shown = store.clone();
         let switch_readers = Box::new(move || drop(current.replace(shown)));
         InstalledStore { store, writer, applied, switch_readers }
     })

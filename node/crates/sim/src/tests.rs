@@ -64,7 +64,8 @@ fn the_recovery_seeds_pass() {
 #[test]
 fn a_seed_replays_to_the_byte() {
     for seed in [8, 9, plan::RECOVERY_SEEDS.start + 1] {
-        let (first, second) = (run(seed, true).trace, run(seed, true).trace);
+        let first = run(seed, true).trace;
+        let second = run(seed, true).trace;
         assert!(first.lines().count() > 500, "{} lines", first.lines().count());
         assert!(first == second, "seed {seed} runs in two ways");
     }

@@ -376,7 +376,8 @@ impl World {
     fn notify_of_exit(&mut self, member: u64) {
         for id in self.ids().into_iter().filter(|id| *id != member) {
             if !self.network.is_cut(member, id) && !self.random.permille(GONE_UNNOTICED_PERMILLE) {
-                let (in_us, boot) = (self.random.within(GONE_US), self.member(id).boots);
+                let in_us = self.random.within(GONE_US);
+                let boot = self.member(id).boots;
                 self.schedule(in_us, SimEvent::Gone { id, boot, member });
             }
         }
@@ -525,7 +526,8 @@ impl World {
 
     /// Sends a Raft snapshot on its own connection, which sometimes fails.
     fn send_snapshot(&mut self, from: u64, order: SendSnapshot, rows: SimSnapshot) {
-        let (to, term) = (order.to.0, order.term);
+        let to = order.to.0;
+        let term = order.term;
         self.note(format_args!("m{from} sends m{to} a snapshot as of {}", rows.mark.index));
         let sender = self.member(from).process_id();
         let breaks = self.network.is_cut(from, to)
@@ -546,7 +548,8 @@ impl World {
         term: Term,
         rows: SimSnapshot,
     ) -> Result<(), Violation> {
-        let (from, to) = (sender.member, receiver.member);
+        let from = sender.member;
+        let to = receiver.member;
         let arrival = self.process(to, receiver.boot).map(|process| process.snapshot_arrived(from, term, rows));
         if let Some(Err(conflict)) = arrival {
             self.mark_conflict(to, conflict);
@@ -627,8 +630,10 @@ impl World {
         let member = self.member(id);
         let boot = member.boots;
         let Some(process) = &member.process else { return Ok(()) };
-        let (index, store) = (process.applied(), process.store());
-        let (revision, compacted) = (store.revision().0, store.compacted().0);
+        let index = process.applied();
+        let store = process.store();
+        let revision = store.revision().0;
+        let compacted = store.compacted().0;
         self.note(format_args!("m{id} has applied {index}, revision {revision}"));
         let applied = AppliedState { member: id, boot, index, revision, compacted };
         self.checker.applied(applied)?;
@@ -653,7 +658,8 @@ impl World {
 
     /// Calls `act` with the member as a client sees it, if it runs.
     fn with_peer<T>(&mut self, id: u64, act: impl FnOnce(Option<&TargetMember<'_>>, ClientContext<'_>) -> T) -> T {
-        let (now_us, now_ms) = (self.now_us, self.now_ms());
+        let now_us = self.now_us;
+        let now_ms = self.now_ms();
         let member = &self.members[&id];
         let peer =
             member.process.as_ref().map(|process| TargetMember { member: id, boot: member.boots, process, now_ms });

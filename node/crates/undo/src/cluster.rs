@@ -71,7 +71,8 @@ pub(super) enum Fields {
 
 impl Cluster {
     pub(super) fn open(flags: &ClusterFlags, invocation: &Invocation) -> Result<Self> {
-        let (runtime, members) = (invocation.runtime.clone(), flags.resolve()?);
+        let runtime = invocation.runtime.clone();
+        let members = flags.resolve()?;
         let link = Mutex::new(Link { member: runtime.block_on(MemberConnection::open(&members))?, generation: 0 });
         let mut cluster = Self { runtime, members, interrupt: invocation.interrupt.clone(), id: 0, link };
         cluster.id = cluster.call(header)?.cluster_id;
@@ -184,7 +185,8 @@ pub(super) fn range_request(range: KeyRange<'_>) -> RangeRequest {
         KeyRange::Span(_, end) => end,
         KeyRange::From(_) => &[0],
     };
-    let (key, range_end) = (Bytes::copy_from_slice(range.start().max(&[0])), Bytes::copy_from_slice(end));
+    let key = Bytes::copy_from_slice(range.start().max(&[0]));
+    let range_end = Bytes::copy_from_slice(end);
     RangeRequest { key, range_end, ..RangeRequest::default() }
 }
 

@@ -54,7 +54,8 @@ struct Watcher {
 impl<'a> Deletions<'a> {
     /// Reads the deletes in a range from a run's plan until now.
     pub(super) fn since(cluster: &'a Cluster, range: KeyRange<'_>, run: Run) -> Result<Self> {
-        let (wire, planned_at) = (cluster::range_request(range), run.planned_at);
+        let wire = cluster::range_request(range);
+        let planned_at = run.planned_at;
         let request = WatchCreateRequest {
             key: wire.key,
             range_end: wire.range_end,

@@ -40,10 +40,13 @@ pub(super) fn run_on_worker(
     command: impl FnOnce(Handle, Interrupt) -> Result<ExitCode> + Send + 'static,
 ) -> Result<ExitCode> {
     block_on(async {
-        let (mut sigint, mut sigterm) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        let mut sigint = signal(SignalKind::interrupt())?;
+        let mut sigterm = signal(SignalKind::terminate())?;
         let mut sighup = (!is_hangup_ignored()).then(|| signal(SignalKind::hangup())).transpose()?;
-        let (interrupt, (running, mut ended)) = (Interrupt::default(), oneshot::channel::<()>());
-        let (runtime, shared) = (Handle::current(), interrupt.clone());
+        let interrupt = Interrupt::default();
+        let (running, mut ended) = oneshot::channel::<()>();
+        let runtime = Handle::current();
+        let shared = interrupt.clone();
         let work = move || {
             let _running = running;
             command(runtime, shared)

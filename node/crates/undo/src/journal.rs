@@ -52,7 +52,9 @@ impl Entry {
 
     /// Returns `None` for the zeros that a power cut may leave.
     fn decode(mut bytes: &[u8]) -> Option<Self> {
-        let (key, revision, checksum) = (bytes.get_u64_le(), bytes.get_i64_le(), bytes.get_u32_le());
+        let key = bytes.get_u64_le();
+        let revision = bytes.get_i64_le();
+        let checksum = bytes.get_u32_le();
         let action = KeyAction::try_from(bytes.get_i32_le()).ok()?;
         (key != 0).then_some(Self { key, revision, checksum, action })
     }

@@ -108,7 +108,8 @@ impl Namespace {
 /// Copies the Namespace, its objects and the definitions of its custom resources, in key order.
 pub(super) fn copy(source: &Source<'_>, namespace: &Namespace, to: &mut SpoolWriter) -> Result<()> {
     let mut progress = Progress::new("reading the past keys", 0);
-    let (mut ranges, name) = (KeyRanges::default(), Some(namespace.name.as_str()));
+    let mut ranges = KeyRanges::default();
+    let name = Some(namespace.name.as_str());
     ranges.insert(KeyRange::One(&namespace.key()));
     for kv in source.scan(namespace.all_keys().range(), Fields::KeysOnly) {
         let key = kv?.key;
@@ -136,11 +137,13 @@ pub(super) fn copy(source: &Source<'_>, namespace: &Namespace, to: &mut SpoolWri
 
 /// Warnings for a restore by prefix, which writes Kubernetes' objects like any other keys.
 pub(super) fn prefix_warnings(keys: &Selection, copy: &Spool) -> Result<Vec<String>> {
-    let (start, root) = (keys.range().start(), DEFAULT_ROOT.as_bytes());
+    let start = keys.range().start();
+    let root = DEFAULT_ROOT.as_bytes();
     if !start.starts_with(root) && !root.starts_with(start) {
         return Ok(Vec::new());
     }
-    let (mut terminating, mut owned) = (None, None);
+    let mut terminating = None;
+    let mut owned = None;
     for kv in copy.iter() {
         let kv = kv?;
         if let Some(object) = kv.key.starts_with(root).then(|| Object::decode(&kv.value)).flatten() {

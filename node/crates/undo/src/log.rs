@@ -124,7 +124,8 @@ impl LogReader<'_> {
     fn bursts(&self, prefix: &Bytes) -> Result<Vec<LogEntry>> {
         let newest = self.start.current_revision;
         let total = (newest - self.after.max(self.start.compact_revision)).unsigned_abs();
-        let (mut progress, mut entries) = (Progress::of_items("reading revisions", total), Vec::new());
+        let mut progress = Progress::of_items("reading revisions", total);
+        let mut entries = Vec::new();
         let mut request = LogRequest {
             prefix: prefix.clone(),
             revision: newest,
@@ -157,7 +158,8 @@ impl LogReader<'_> {
     /// An entry for each write of one key.
     fn versions(&self, key: &Bytes) -> Result<Vec<LogEntry>> {
         let newest = self.start.current_revision;
-        let (mut progress, mut entries) = (Progress::of_items("reading versions", 0), Vec::new());
+        let mut progress = Progress::of_items("reading versions", 0);
+        let mut entries = Vec::new();
         let mut request = HistoryRequest { key: key.clone(), revision: newest, limit: PAGE_ENTRIES_MAX };
         let client = |service| KeysClient::new(service).max_decoding_message_size(usize::MAX);
         while request.revision > self.after && entries.len() <= self.limit {
@@ -166,7 +168,8 @@ impl LogReader<'_> {
                 page => page?,
             };
             for event in page.events {
-                let (is_delete, kv) = (event.r#type() == EventType::Delete, event.kv.unwrap_or_default());
+                let is_delete = event.r#type() == EventType::Delete;
+                let kv = event.kv.unwrap_or_default();
                 let is_wanted =
                     kv.mod_revision > self.after.max(page.compact_revision) && (is_delete || !self.is_deletes_only);
                 progress.add(1);

@@ -26,7 +26,8 @@ pub(super) struct OtherCluster {
 pub(super) fn check(source: &Source<'_>, cluster: &Cluster, keys: KeyRange<'_>) -> Result<Option<OtherCluster>> {
     let other = other_cluster(source, cluster, keys)?;
     if other.is_none() && source.origin().is_some() && !source.is_moment_named() {
-        let (end, current) = (source.revision(), cluster.revision()?);
+        let end = source.revision();
+        let current = cluster.revision()?;
         if current > end {
             source.warnings.add(format!(
                 "no moment is named, so the source is read at its end, revision {end}. The cluster has gone on to \
@@ -64,7 +65,8 @@ pub(super) fn other_cluster(
 
 /// A cluster that is founded or restored with the same flags has the same ids, and uses the revisions for other writes.
 fn other_history(source: &Source<'_>, cluster: &Cluster, keys: KeyRange<'_>) -> Result<Option<OtherCluster>> {
-    let (revision, current) = (source.revision(), cluster.revision()?);
+    let revision = source.revision();
+    let current = cluster.revision()?;
     let sign = if revision > current {
         format!("it has revision {revision}, and the cluster is only at revision {current}")
     } else if differs(source, cluster, keys)? || differs(source, cluster, KeyRange::From(&[0]))? {

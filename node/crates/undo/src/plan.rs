@@ -204,12 +204,14 @@ impl Plan {
         let mut steps = SpoolWriter::create(dir.join("plan"))?;
         let mut earlier_values =
             streams.before.as_ref().map(|_| SpoolWriter::create(dir.join("before"))).transpose()?;
-        let (mut stages, mut counts) = (BTreeSet::new(), PlanCounts::default());
+        let mut stages = BTreeSet::new();
+        let mut counts = PlanCounts::default();
         let mut progress = Progress::new("comparing with the live keys", copy.bytes());
         while let Some(key) =
             first_key([streams.past.key(), streams.live.key(), streams.before.as_ref().and_then(Cursor::key)])
         {
-            let (past, live) = (streams.past.take(&key)?, streams.live.take(&key)?);
+            let past = streams.past.take(&key)?;
+            let live = streams.live.take(&key)?;
             let before = streams.before.as_mut().map(|before| before.take(&key)).transpose()?.flatten();
             past.iter().for_each(|past| progress.set(past.offset));
             let versions = Versions { past: past.as_ref().map(|past| &past.record), live: live.as_ref() };
@@ -262,7 +264,8 @@ mod tests {
             if value.is_none() && self.kv.is_some() {
                 self.deleted_at = self.revision;
             }
-            let (key, mod_revision) = (Bytes::from("k"), self.revision);
+            let key = Bytes::from("k");
+            let mod_revision = self.revision;
             self.kv = value.map(|value| KeyValue { key, create_revision, mod_revision, version, value, lease });
         }
 
@@ -287,14 +290,16 @@ mod tests {
 
     #[test]
     fn no_later_write_is_overwritten_and_the_reverse_takes_back_only_the_restore() {
-        let (mut random, mut reversed) = (StdRng::seed_from_u64(kuorum_base::seed::one(1)), 0);
+        let mut random = StdRng::seed_from_u64(kuorum_base::seed::one(1));
+        let mut reversed = 0;
         for _ in 0..20_000 {
             let mode = Mode { overwrites: random.random(), deletes_new: random.random() };
             let mut key = Model::default();
             key.churn(&mut random);
             let past = key.clone();
             key.churn(&mut random);
-            let (before, planned_at) = (key.clone(), key.revision);
+            let before = key.clone();
+            let planned_at = key.revision;
             let is_raced = key.churn(&mut random);
             let forward = |key: &Model| {
                 let versions = Versions { past: past.kv.as_ref(), live: key.kv.as_ref() };

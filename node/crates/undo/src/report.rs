@@ -65,7 +65,8 @@ impl Report<'_> {
         if self.format == OutputFormat::Json {
             return self.print_json(Some(outcome));
         }
-        let (mut printer, mut refused) = (Printer::new(), 0);
+        let mut printer = Printer::new();
+        let mut refused = 0;
         for problem in outcome.problems.iter() {
             let Problem { key, refusal } = problem?;
             refused += usize::from(refusal.is_some());
@@ -88,7 +89,8 @@ impl Report<'_> {
     }
 
     fn plan_lines(&self) -> Result<Printer> {
-        let (mut printer, counts) = (Printer::new(), self.plan.counts);
+        let mut printer = Printer::new();
+        let counts = self.plan.counts;
         printer.line(&match self.is_reverse {
             true => format!("Reversing the restore of {}, planned at revision {}:", self.source, self.planned_at),
             false => format!("Restoring {}, planned at revision {}:", self.source, self.planned_at),

@@ -65,7 +65,8 @@ pub(super) fn execute(arguments: &RestoreArgs, invocation: &Invocation) -> Resul
     };
     let cluster = Cluster::open(&arguments.past.connection, invocation)?;
     let unfinished = resume::find(cluster.id(), &invocation.line);
-    let (moment, mut line) = (unfinished.map_or(asked, |run| Moment::Revision(run.revision)), invocation.line.clone());
+    let moment = unfinished.map_or(asked, |run| Moment::Revision(run.revision));
+    let mut line = invocation.line.clone();
     if let Some(Run { revision, planned_at, .. }) = unfinished {
         output::say(&format!(
             "Continuing the unfinished restore of revision {revision}, planned at {planned_at}. \
@@ -87,7 +88,8 @@ pub(super) fn execute(arguments: &RestoreArgs, invocation: &Invocation) -> Resul
 
 impl<'a> Restore<'a> {
     fn run(&self, moment: Moment) -> Result<ExitCode> {
-        let (arguments, cluster) = (self.arguments, self.cluster);
+        let arguments = self.arguments;
+        let cluster = self.cluster;
         let source = match (moment, &self.journal) {
             (Moment::Revision(revision), Some(_)) => Source::unread(cluster, revision, &arguments.past),
             (_, _) => Source::open(&arguments.past, moment, Some(cluster))?,
@@ -141,7 +143,8 @@ impl<'a> Restore<'a> {
 
     /// Copies the past keys, and compares them with the live ones.
     fn prepare(&self, source: &Source<'_>, warnings: &mut Vec<String>) -> Result<Prepared<'a>> {
-        let (arguments, cluster) = (self.arguments, self.cluster);
+        let arguments = self.arguments;
+        let cluster = self.cluster;
         let copy = PastCopy::make(self, source)?;
         if arguments.reverse && self.journal.is_none() {
             warnings.push(NO_JOURNAL.to_owned());
@@ -162,7 +165,8 @@ impl<'a> Restore<'a> {
         if planned_at > current {
             bail!("--planned-at {planned_at} is in the future: the cluster is at revision {current}");
         }
-        let (ranges, work) = (self.live_ranges(survey.as_ref()), ScratchDir::within(&arguments.work_dir())?);
+        let ranges = self.live_ranges(survey.as_ref());
+        let work = ScratchDir::within(&arguments.work_dir())?;
         let run = Run { cluster_id: cluster.id(), revision: source.revision(), planned_at };
         // The deletes of the restore itself are no conflicts for its reverse.
         let watched = if arguments.reverse { Run { planned_at: current, ..run } } else { run };
@@ -182,7 +186,8 @@ impl<'a> Restore<'a> {
     /// Refuses to write from another cluster without a confirmation. Returns the command line that has it, and the
     /// warnings.
     fn check_origin(&self, source: &Source<'_>) -> Result<(CommandLine, Vec<String>)> {
-        let (arguments, line) = (self.arguments, &self.invocation.line);
+        let arguments = self.arguments;
+        let line = &self.invocation.line;
         let keys = match &self.subject {
             Subject::Keys { from, .. } => from.clone(),
             Subject::Namespace(namespace) => namespace.all_keys(),

@@ -57,8 +57,10 @@ pub(super) fn list(ListArgs { keys, limit, past }: &ListArgs, invocation: &Invoc
     let selection = keys.resolve()?;
     read(past, invocation, |source| {
         let mut keys = Cursor::new(source.scan(selection.range(), Fields::All))?;
-        let (mut printer, mut progress) = (begin(source, past.output), progress("reading"));
-        let (mut count, mut bytes) = (0, 0);
+        let mut printer = begin(source, past.output);
+        let mut progress = progress("reading");
+        let mut count = 0;
+        let mut bytes = 0;
         if past.output == OutputFormat::Table && keys.key().is_some() {
             printer.line(&format!("{:>12}  {:>10}  {:5}  KEY", "MOD REVISION", "SIZE", "LEASE"));
         }
@@ -69,7 +71,8 @@ pub(super) fn list(ListArgs { keys, limit, past }: &ListArgs, invocation: &Invoc
         {
             (count, bytes) = (count + 1, bytes + kv.value.len() as u64);
             progress.iter_mut().for_each(|progress| progress.add(pair_bytes(&kv)));
-            let (size, lease) = (size_text(kv.value.len() as u64), if kv.lease == 0 { "" } else { "yes" });
+            let size = size_text(kv.value.len() as u64);
+            let lease = if kv.lease == 0 { "" } else { "yes" };
             match past.output {
                 OutputFormat::Table => {
                     printer.line(&format!("{:>12}  {size:>10}  {lease:5}  {}", kv.mod_revision, key_text(&key)));
@@ -100,7 +103,9 @@ pub(super) fn get(GetArgs { keys, raw, past }: &GetArgs, invocation: &Invocation
         if keys.key().is_none() {
             bail!("{}; `kuorum keys log` shows when keys were deleted", selection.none_at(source.revision()));
         }
-        let (mut printer, mut progress, mut count) = (begin(source, past.output), progress("reading"), 0);
+        let mut printer = begin(source, past.output);
+        let mut progress = progress("reading");
+        let mut count = 0;
         while !printer.is_closed()
             && let Some(key) = keys.key().cloned()
             && let Some(kv) = keys.take(&key)?
@@ -121,7 +126,9 @@ pub(super) fn get(GetArgs { keys, raw, past }: &GetArgs, invocation: &Invocation
 }
 
 pub(super) fn diff(arguments: &DiffArgs, invocation: &Invocation) -> Result<()> {
-    let (past, selection, moment) = (&arguments.past, arguments.keys.resolve()?, arguments.past.earlier_moment()?);
+    let past = &arguments.past;
+    let selection = arguments.keys.resolve()?;
+    let moment = arguments.past.earlier_moment()?;
     refuse_work_dir(past)?;
     let cluster = Cluster::open(&past.connection, invocation)?;
     let compare = || compare(&Source::open(past, moment, Some(&cluster))?, &cluster, &selection, arguments);
@@ -129,16 +136,22 @@ pub(super) fn diff(arguments: &DiffArgs, invocation: &Invocation) -> Result<()> 
 }
 
 fn compare(source: &Source<'_>, cluster: &Cluster, selection: &Selection, arguments: &DiffArgs) -> Result<()> {
-    let (format, current) = (arguments.past.output, cluster.revision()?);
+    let format = arguments.past.output;
+    let current = cluster.revision()?;
     output::warn(origin::check(source, cluster, selection.range())?.map(|other| other.warning).as_slice());
     let mut past = Cursor::new(source.scan(selection.range(), Fields::All))?;
     let mut live = Cursor::new(cluster.scan(selection.range(), ReadAt::Present(current), Fields::All))?;
-    let (mut printer, mut progress) = (begin(source, format), progress("comparing"));
-    let (mut deleted, mut changed, mut created, mut unchanged) = (0_u64, 0_u64, 0_u64, 0_u64);
+    let mut printer = begin(source, format);
+    let mut progress = progress("comparing");
+    let mut deleted = 0_u64;
+    let mut changed = 0_u64;
+    let mut created = 0_u64;
+    let mut unchanged = 0_u64;
     while !printer.is_closed()
         && let Some(key) = first_key([past.key(), live.key()])
     {
-        let (then, now) = (past.take(&key)?, live.take(&key)?);
+        let then = past.take(&key)?;
+        let now = live.take(&key)?;
         progress.iter_mut().for_each(|progress| progress.add(then.iter().chain(&now).map(pair_bytes).sum()));
         let (change, count) = match (&then, &now) {
             (Some(then), Some(now)) if then.value == now.value => {
@@ -155,7 +168,8 @@ fn compare(source: &Source<'_>, cluster: &Cluster, selection: &Selection, argume
                 true => joined(metadata_json(kv), value_json(&kv.value)),
                 false => metadata_json(kv),
             };
-            let (then, now) = (then.as_ref().map(side), now.as_ref().map(side));
+            let then = then.as_ref().map(side);
+            let now = now.as_ref().map(side);
             printer.item(&json!({ "key": key_text(&key), "change": change, "then": then, "now": now }));
             continue;
         }

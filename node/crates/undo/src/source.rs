@@ -85,7 +85,9 @@ impl<'a> Source<'a> {
         let Some((archive, from)) = archive.zip(flags.archive.from.as_ref()) else {
             return Self::history(cluster.expect("a command without --from has connected"), moment, warnings);
         };
-        let (revision, at_ms, name) = (archive.revision, archive.at_ms, from.display().to_string());
+        let revision = archive.revision;
+        let at_ms = archive.at_ms;
+        let name = from.display().to_string();
         let is_moment_named = moment != Moment::Newest;
         Ok(Self { keys: Keys::Archive(Box::new(archive)), revision, at_ms, name, is_moment_named, warnings })
     }
@@ -103,7 +105,8 @@ impl<'a> Source<'a> {
             }
         };
         let at_ms = Some(at_ms).filter(|at_ms| *at_ms > 0);
-        let (name, is_moment_named) = ("the live history".to_owned(), moment != Moment::Newest);
+        let name = "the live history".to_owned();
+        let is_moment_named = moment != Moment::Newest;
         Ok(Self { keys: Keys::History(cluster), revision, at_ms, name, is_moment_named, warnings })
     }
 
@@ -285,11 +288,15 @@ fn scan_store<'a>(
     revision: i64,
     fields: Fields,
 ) -> impl Iterator<Item = Result<KeyValue>> + use<'a> {
-    let (wire, keys_only) = (cluster::range_request(range), fields == Fields::KeysOnly);
-    let (key, range_end, limit) = (wire.key, wire.range_end, PAGE_KEYS_MAX as i64);
+    let wire = cluster::range_request(range);
+    let keys_only = fields == Fields::KeysOnly;
+    let key = wire.key;
+    let range_end = wire.range_end;
+    let limit = PAGE_KEYS_MAX as i64;
     let mut rest = Some(RangeQuery { key, range_end, limit, revision, keys_only, ..RangeQuery::default() });
     let pages = std::iter::from_fn(move || {
-        let (query, mut page) = (rest.take()?, Page::default());
+        let query = rest.take()?;
+        let mut page = Page::default();
         if let Err(error) = store.visit_uncounted(&query, &mut ReadBudget::UNBOUNDED.clone(), &mut page) {
             return Some(vec![Err(anyhow!("the scratch store: {error}"))]);
         }

@@ -206,7 +206,8 @@ mod tests {
         }
         let whole = std::fs::read(&path).unwrap();
         for at in 0..whole.len() {
-            let (mut flipped, mut zeroed) = (whole.clone(), whole.clone());
+            let mut flipped = whole.clone();
+            let mut zeroed = whole.clone();
             flipped[at] ^= 1;
             zeroed[at..].fill(0);
             for corrupt in [flipped, zeroed, whole[..at].to_vec()].into_iter().filter(|corrupt| *corrupt != whole) {

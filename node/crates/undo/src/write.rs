@@ -114,11 +114,14 @@ struct Tally {
 /// `dir` is a scratch directory.
 pub(super) fn carry_out(plan: &Plan, order: Option<&Order>, parts: WriterParts<'_>, dir: &Path) -> Result<Outcome> {
     let WriterParts { cluster, interrupt, deletions, journal } = parts;
-    let (problems, progress) =
-        (SpoolWriter::create(dir.join("problems"))?, Progress::new("writing", plan.counts.bytes));
+    let problems = SpoolWriter::create(dir.join("problems"))?;
+    let progress = Progress::new("writing", plan.counts.bytes);
     let tally = Tally { written: Written::default(), conflicts: 0, refused: 0, problems, failure: None, progress };
-    let (deletions, tally) = (Mutex::new(Some(deletions)), Mutex::new(tally));
-    let (is_ordered, journal, is_throttled) = (order.is_some(), Mutex::new(journal), AtomicBool::new(true));
+    let deletions = Mutex::new(Some(deletions));
+    let tally = Mutex::new(tally);
+    let is_ordered = order.is_some();
+    let journal = Mutex::new(journal);
+    let is_throttled = AtomicBool::new(true);
     let writer = Writer { cluster, interrupt, is_ordered, is_throttled, deletions, journal, tally };
     if plan.counts.conflicts > 0 {
         for step in plan.steps.iter() {
@@ -176,7 +179,8 @@ impl Writer<'_> {
         steps.retain(|step| step.action().is_write());
         steps.sort_by_cached_key(|step| order.slot(&step.key));
         let group_of = |step: &Step| order.slot(&step.key).map(|slot| slot.group);
-        let (mut earlier, mut values) = (None, plan.values.reader());
+        let mut earlier = None;
+        let mut values = plan.values.reader();
         for stage in steps.chunk_by(|a, b| a.stage == b.stage) {
             if let Some(earlier) = earlier.replace(stage[0].stage) {
                 self.pause(order.pause(earlier, stage[0].stage))?;
@@ -211,7 +215,8 @@ impl Writer<'_> {
     }
 
     fn write(&self, mut batch: Vec<Write>) -> Result<()> {
-        let (mut retry, mut pauses) = (Retry::default(), 0);
+        let mut retry = Retry::default();
+        let mut pauses = 0;
         self.journal.lock().iter_mut().for_each(|journal| journal.attempt(batch.iter().map(|write| write.entry(0))));
         loop {
             self.interrupt.check()?;
@@ -356,7 +361,8 @@ impl Write {
 }
 
 fn next_batch(writes: &mut Peekable<impl Iterator<Item = Result<Write>>>) -> Result<Vec<Write>> {
-    let (mut batch, mut bytes) = (Vec::new(), 0);
+    let mut batch = Vec::new();
+    let mut bytes = 0;
     while batch.len() < BATCH_KEYS_MAX {
         let fits = |write: &Write| batch.is_empty() || bytes + write.request_bytes() <= BATCH_BYTES_MAX;
         let Some(write) = writes.next_if(|write| write.as_ref().map_or(true, fits)).transpose()? else { break };
@@ -382,7 +388,8 @@ fn txn(batch: &[Write]) -> TxnRequest {
         };
         RequestOp { request: Some(request) }
     };
-    let (compare, success) = (batch.iter().map(compare).collect(), batch.iter().map(operation).collect());
+    let compare = batch.iter().map(compare).collect();
+    let success = batch.iter().map(operation).collect();
     TxnRequest { compare, success, failure: Vec::new() }
 }
 

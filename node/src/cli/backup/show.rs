@@ -35,7 +35,8 @@ struct ShownTail {
 
 impl ShownTail {
     fn of(tail: &RestorableTail) -> Option<Self> {
-        let (last, pieces) = (tail.pieces.last()?, u32::try_from(tail.pieces.len()).unwrap_or(u32::MAX));
+        let last = tail.pieces.last()?;
+        let pieces = u32::try_from(tail.pieces.len()).unwrap_or(u32::MAX);
         let bytes = tail.pieces.iter().map(|piece| piece.bytes).sum();
         let tail = BackupTail { pieces, bytes, revision: last.revision, taken_ms: last.taken_ms };
         Some(Self { history: Some(last.history), tail })
@@ -43,7 +44,8 @@ impl ShownTail {
 
     fn json(&self) -> Value {
         let BackupTail { pieces, bytes, revision, taken_ms } = self.tail;
-        let (history, taken) = (self.history.map(hex), date::exact(taken_ms));
+        let history = self.history.map(hex);
+        let taken = date::exact(taken_ms);
         json!({ "history": history, "pieces": pieces, "bytes": bytes, "revision": revision, "taken": taken })
     }
 
@@ -74,7 +76,8 @@ pub(super) fn list(inventory: &Inventory, format: BackupFormat) {
 }
 
 fn list_with(inventory: &Inventory, reports: MemberReports, format: BackupFormat) {
-    let (items, gaps) = (&inventory.items, [inventory.gaps(), reports.gaps].concat());
+    let items = &inventory.items;
+    let gaps = [inventory.gaps(), reports.gaps].concat();
     let delays = reports.delays.into_iter().map(|delay| ("There is no new backup", delay));
     let losses = reports.losses.iter().map(|loss| ("The target has lost backups", loss.clone()));
     let refusal = inventory.problem().map(|refusal| ("A restore of the newest backup is refused", refusal));

@@ -178,7 +178,8 @@ impl Plan {
         let NewMember { name, peer_url, .. } = &self.new;
         let mut found = None;
         for member in view.members.iter().filter(|member| self.old.as_ref().is_none_or(|old| old.id != member.id)) {
-            let (known, urls) = (label(member), member.peer_ur_ls.join(","));
+            let known = label(member);
+            let urls = member.peer_ur_ls.join(",");
             if !self.new.is_address_of(member) {
                 ensure!(member.name != *name, "the name {name} is in use by {known} at {urls}: choose another");
                 continue;

@@ -38,7 +38,8 @@ pub(super) fn execute(SalvageArgs { file, data_dir, wal_dir, work_dir }: Salvage
     }
     let mut flags = vec![OsString::from("--data-dir"), data_dir.into()];
     flags.extend(wal_dir.into_iter().flat_map(|dir| [OsString::from("--wal-dir"), dir.into()]));
-    let (config, absolute) = (parse_server_flags(flags)?, std::path::absolute(&file)?);
+    let config = parse_server_flags(flags)?;
+    let absolute = std::path::absolute(&file)?;
     let work_dir = std::path::absolute(work_dir.as_deref().or(absolute.parent()).unwrap_or(&absolute))?;
     for dir in [config.member.data_dir.join("member"), config.member.wal_dir()] {
         let dir = std::path::absolute(dir)?;
@@ -55,17 +56,20 @@ pub(super) fn execute(SalvageArgs { file, data_dir, wal_dir, work_dir }: Salvage
     save::write_file(&file, |out| {
         let scratch = ScratchDir::within(&work_dir)?;
         let salvaged = salvage::salvage(&source, &scratch.0)?;
-        let (findings, left_out) = (&salvaged.findings, salvaged.left_out()?);
+        let findings = &salvaged.findings;
+        let left_out = salvaged.left_out()?;
         let snapshot =
             PreparedSnapshot::read_without(&salvaged.store, Some(salvaged.placeholder.clone()), &scratch.0, &|| true)?;
         save::check_fits(&out, snapshot.file_bytes())?;
         let mut lines: Vec<String> = left_out.iter().map(left_out_text).collect();
         lines.extend([store_lines(findings), wal_lines(findings), settings_lines(findings)].concat());
-        let (revision, at_least) = (snapshot.revision, if findings.has_unnamed_losses() { "at least " } else { "" });
+        let revision = snapshot.revision;
+        let at_least = if findings.has_unnamed_losses() { "at least " } else { "" };
         let (mut out, hash) = snapshot.write(HashingWriter::new(BufWriter::new(out)))?.finish();
         let written = out.write_all(&hash).and_then(|()| out.flush()).and_then(|()| out.get_ref().sync_all());
         written.context("the file can't be written")?;
-        let (file, count) = (file.display(), left_out.len());
+        let file = file.display();
+        let count = left_out.len();
         lines.push(format!("Snapshot of revision {revision} saved at {file}. Versions left out: {at_least}{count}.\n"));
         Ok(lines.join("\n"))
     })
@@ -101,7 +105,8 @@ fn store_lines(findings: &Findings) -> Vec<String> {
     let Restored { count, unsure } = &findings.restored;
     lines.extend((*count > 0).then(|| format!("Took {count} lost values from the WAL.")));
     lines.extend(unsure.iter().map(|version| {
-        let (key, revision) = (key_text(&version.key), version.revision);
+        let key = key_text(&version.key);
+        let revision = version.revision;
         format!(
             "In doubt: key {key} at revision {revision} has a value from the WAL, which may be that of a refused write."
         )
@@ -127,7 +132,9 @@ fn wal_lines(findings: &Findings) -> Vec<String> {
         );
     }
     lines.extend(gaps.iter().map(|gap| {
-        let (first, last, after) = (gap.entries.start(), gap.entries.end(), gap.after);
+        let first = gap.entries.start();
+        let last = gap.entries.end();
+        let after = gap.after;
         format!(
             "The WAL is incomplete: entries {first} to {last} are lost, after revision {after}. Keys, leases and users \
              that they changed are missing or outdated, and deleted ones are back. Later revisions may be off."

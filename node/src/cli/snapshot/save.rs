@@ -51,9 +51,12 @@ async fn receive(members: &ClusterEndpoints, mut out: File) -> Result<String> {
     let connection = MemberConnection::open(members).await?;
     connection.warn_if_stale().await?;
     let mut client = MaintenanceClient::new(connection.service.clone()).max_decoding_message_size(usize::MAX);
-    let (endpoint, refused) = (&connection.endpoint, |status| connection.error_of(&status));
+    let endpoint = &connection.endpoint;
+    let refused = |status| connection.error_of(&status);
     let mut messages = client.snapshot(SnapshotRequest {}).await.map_err(refused)?.into_inner();
-    let (mut hash, mut version, mut ended) = (Sha256::new(), String::new(), false);
+    let mut hash = Sha256::new();
+    let mut version = String::new();
+    let mut ended = false;
     let mut progress = None;
     while let Some(message) = messages.message().await.map_err(refused)? {
         let bytes = message.blob.len() as u64;
@@ -81,7 +84,8 @@ async fn receive(members: &ClusterEndpoints, mut out: File) -> Result<String> {
 pub(super) fn check_fits(out: &File, bytes: u64) -> Result<()> {
     let free_bytes = disk_reserve::available_for_file(out, 0);
     if bytes > free_bytes {
-        let (needed_mib, free_mib) = (bytes.div_ceil(1 << 20), free_bytes >> 20);
+        let needed_mib = bytes.div_ceil(1 << 20);
+        let free_mib = free_bytes >> 20;
         bail!(
             "the file takes {needed_mib} MiB, since it is not compressed, and {free_mib} are free: save it on another \
              disk"

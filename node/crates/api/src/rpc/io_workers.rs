@@ -82,7 +82,8 @@ pub fn serve(
     let (leaderless_sender, leaderless) = watch::channel(false);
     let gateway_permits = gateway::permits(options);
     let partials = PartialRequests::new(node.budget.clone(), options.message_bytes_max);
-    let (audit, options) = (options.audit.clone(), options.clone());
+    let audit = options.audit.clone();
+    let options = options.clone();
     let calls = Arc::new(CallCounter::within(&node.budget));
     let api = ApiContext { node, options, stopping: stop.clone(), leaderless, gateway_permits, partials, calls };
     let console_urls = if api.options.access.has_console() { console_urls(&bound)? } else { Vec::new() };

@@ -75,7 +75,8 @@ fn a_move_that_is_interrupted_after_any_step_ends_the_same() {
         let expected: Files = expected.map(|(dir, name, content)| (format!("{dir}/{name}"), content.to_owned())).into();
         for steps in 0.. {
             let root = tempfile::tempdir().unwrap();
-            let (root, config) = (root.path(), flags(root.path(), wal_dir));
+            let root = root.path();
+            let config = flags(root, wal_dir);
             lay_out_both(root, own, own_wal, wal);
             let moving = DirMove::new(&find(&config).unwrap().config, &config);
             moving.begin().unwrap();
@@ -107,7 +108,8 @@ fn data_in_two_places_is_refused_and_stays() {
     };
     check(None, &["d/member/store/table", "d/kuorum/member/store/table"], "member/store: a store of Kuorum is here");
     check(None, &["d/member/store/table", "d/member/snap/db"], "member/store: a store of Kuorum is here");
-    let (etcds, newer) = (format!("w/{FIRST}"), format!("w/kuorum/{FIRST}"));
+    let etcds = format!("w/{FIRST}");
+    let newer = format!("w/kuorum/{FIRST}");
     check(Some("w"), &[&etcds, &newer], "w/kuorum: the WAL of a member whose directory");
     check(Some("w"), &[&etcds, &newer, "d/member/snap/db"], "w/kuorum: the WAL of a member whose directory");
 }

@@ -177,7 +177,8 @@ fn only_clients_with_a_valid_certificate_are_accepted() {
 fn a_crl_that_is_joined_in_another_form_is_never_skipped() {
     let dir = tempfile::tempdir().unwrap();
     let list = TestCa::new(dir.path(), "good").crl(99);
-    let (der, pem) = (list.der().to_vec(), list.pem().unwrap().into_bytes());
+    let der = list.der().to_vec();
+    let pem = list.pem().unwrap().into_bytes();
     let utf16: Vec<u8> = pem.iter().flat_map(|byte| [*byte, 0]).collect();
     let forms = [der, pem, utf16];
     for (one, first) in forms.iter().enumerate() {
@@ -195,7 +196,8 @@ fn a_certificate_has_to_carry_a_name_that_is_allowed() {
     let client = caller(&ca, Some(ca.signs(VALID)));
     let try_with = |names: &[&str], hosts: &[&str]| {
         let list = |texts: &[&str]| texts.iter().map(ToString::to_string).collect();
-        let (own, authorities) = (Some(ca.server()), ca.file());
+        let own = Some(ca.server());
+        let authorities = ca.file();
         let rules =
             SecurityConfig { own, authorities, names: list(names), hosts: list(hosts), ..SecurityConfig::default() };
         handshake(&client, &TlsCredentials::load(&rules).unwrap())
@@ -281,7 +283,9 @@ fn each_ca_revokes_its_own_certificates() {
     std::fs::write(&authorities, one.issuer.pem() + &other.issuer.pem()).unwrap();
     let revoked = [(&one, VALID.serial), (&other, 99)].map(|(by, serial)| by.crl(serial).pem().unwrap());
     std::fs::write(&lists, revoked.concat()).unwrap();
-    let (own, authorities, revoked) = (Some(one.server()), Some(authorities), Some(lists));
+    let own = Some(one.server());
+    let authorities = Some(authorities);
+    let revoked = Some(lists);
     let called =
         TlsCredentials::load(&SecurityConfig { own, authorities, revoked, ..SecurityConfig::default() }).unwrap();
     assert!(handshake(&caller(&one, Some(one.signs(VALID))), &called).unwrap_err().contains("revoked"));
@@ -333,7 +337,8 @@ fn new_files_are_used_once_they_fit_together() {
 fn unusable_files_are_named() {
     let dir = tempfile::tempdir().unwrap();
     let ca = TestCa::new(dir.path(), "ca");
-    let (own, other) = (ca.server(), ca.signs(VALID));
+    let own = ca.server();
+    let other = ca.signs(VALID);
     let load = |own: &CertificateFiles, authorities: Option<PathBuf>, revoked| {
         let rules = SecurityConfig { own: Some(own.clone()), authorities, revoked, ..SecurityConfig::default() };
         TlsCredentials::load(&rules).err().unwrap().to_string()

@@ -105,7 +105,8 @@ pub(crate) fn link(linker: &mut Linker<HostState>, component: &Component) -> Res
                     })?
                 }
                 ComponentItem::ComponentFunc(_) => {
-                    let (short, function) = (short.to_owned(), name.trim_start_matches("[method]").to_owned());
+                    let short = short.to_owned();
+                    let function = name.trim_start_matches("[method]").to_owned();
                     instance.func_new(name, move |store, ty, arguments, results| {
                         let result = call(store, &short, &function, &ty, arguments)?;
                         results.iter_mut().zip([result]).for_each(|(slot, result)| *slot = result);
@@ -139,7 +140,8 @@ fn call(
             handles.push(handle.try_into_resource::<Handle>(&mut store)?.rep());
         }
     }
-    let (state, done) = (store.data_mut(), Val::Result(Ok(None)));
+    let state = store.data_mut();
+    let done = Val::Result(Ok(None));
     let millis = |ns: u64| u32::try_from(ns.div_ceil(1_000_000)).unwrap_or(u32::MAX);
     Ok(match (interface, name, arguments) {
         ("environment", "get-environment" | "get-arguments", _) | ("preopens", ..) => Val::List(Vec::new()),
@@ -228,7 +230,8 @@ impl HostState {
     }
 
     fn sleep(&mut self, ms: u32) -> Result<()> {
-        let (wasi, deadline_ms) = (&mut self.wasi, self.plugin.limits.deadline_ms);
+        let wasi = &mut self.wasi;
+        let deadline_ms = self.plugin.limits.deadline_ms;
         wasi.slept_ms = wasi.slept_ms.saturating_add(ms);
         if wasi.slept_ms > deadline_ms {
             return Err(Error::msg(format!(
@@ -275,7 +278,8 @@ mod tests {
 
     #[test]
     fn only_a_target_gets_other_numbers_in_each_instance() {
-        let (test, guard) = (TestHost::new(), TestPlugin::new("guard"));
+        let test = TestHost::new();
+        let guard = TestPlugin::new("guard");
         let component = include_bytes!("../../../../../tests/data/golden/tiny-backup-target.wasm").to_vec().into();
         let target = test.host.prepare(&PluginSource { component, config: "{}".into(), ..guard.revision() }).unwrap();
         let guard = test.prepare(&guard).unwrap();

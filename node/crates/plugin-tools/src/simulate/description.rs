@@ -259,14 +259,16 @@ fn member_defaults() -> Result<(u64, BuiltinBackupSchedule)> {
         bail!("a member without flags does not serve");
     };
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    let (full_interval_ms, increment_interval_ms) = (ms(config.backup.full_interval), ms(config.backup.interval));
+    let full_interval_ms = ms(config.backup.full_interval);
+    let increment_interval_ms = ms(config.backup.interval);
     let schedule = BuiltinBackupSchedule { full_interval_ms, increment_interval_ms, keep_ms: ms(config.backup.keep) };
     Ok((config.limits.quota_bytes.unwrap_or(0), schedule))
 }
 
 fn sentence(load: &Load, pattern: &str, retention_ms: u64) -> String {
     let Load { keys, new_keys_per_day, members, .. } = load;
-    let (rate, value) = ((load.writes_per_s * 1_000.0).round() / 1_000.0, size_text(load.value_bytes));
+    let rate = (load.writes_per_s * 1_000.0).round() / 1_000.0;
+    let value = size_text(load.value_bytes);
     let quota = if load.quota_bytes == 0 { "off".to_owned() } else { size_text(load.quota_bytes) };
     let retention = if retention_ms == 0 { "off".to_owned() } else { span_text(retention_ms) };
     let phases = if load.phases.is_empty() { String::new() } else { format!(", phases {}", load.phases.len()) };

@@ -40,8 +40,13 @@ pub(super) fn read(path: &Path) -> Result<RecordedLoad> {
     if summary.is_truncated {
         output::say(&format!("{} is truncated, and is read up to there", path.display()));
     }
-    let (mut start_ms, mut end_ms, mut first_revision) = (u64::MAX, 0, i64::MAX);
-    let (mut puts, mut value_bytes, mut keys, mut quota_bytes) = (0, 0_u64, BTreeSet::new(), None);
+    let mut start_ms = u64::MAX;
+    let mut end_ms = 0;
+    let mut first_revision = i64::MAX;
+    let mut puts = 0;
+    let mut value_bytes = 0_u64;
+    let mut keys = BTreeSet::new();
+    let mut quota_bytes = None;
     for_each(path, |what, at_ms, revision| {
         (start_ms, end_ms, first_revision) = (start_ms.min(at_ms), end_ms.max(at_ms), first_revision.min(revision));
         let What::Request(request) = what else { return };
@@ -66,7 +71,8 @@ pub(super) fn read(path: &Path) -> Result<RecordedLoad> {
         let reached = &mut reached[usize::try_from(part).expect("there are few parts")];
         *reached = revision.max(*reached);
     })?;
-    let (mut before, mut writes) = (first_revision, Vec::new());
+    let mut before = first_revision;
+    let mut writes = Vec::new();
     for reached in reached {
         writes.push(reached.max(before).abs_diff(before) as f64);
         before = reached.max(before);

@@ -51,7 +51,8 @@ pub(super) fn draw(outcome: &Outcome<'_>) -> String {
         canvas.heading("Restore points", &[(GREY, "not simulated: the plugin is no backup schedule")]);
     }
     canvas.events();
-    let (height, title) = (canvas.top + 12, escaped(&outcome.title()));
+    let height = canvas.top + 12;
+    let title = escaped(&outcome.title());
     format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{IMAGE_WIDTH}\" height=\"{height}\" viewBox=\"0 0 \
          {IMAGE_WIDTH} {height}\" font-family=\"sans-serif\" font-size=\"11\" role=\"img\">\n<title>{title}</title>\n\
@@ -92,7 +93,8 @@ impl Canvas<'_> {
         self.heading("Alarms", if is_calm { &[(GRID, "none")] } else { &[(ORANGE, "warn"), (RED, "NOSPACE")] });
         self.rectangle(Area { x: LEFT, y: self.top, width: WIDTH, height: ROW_HEIGHT }, GRID);
         for (level, colour) in [(AlarmLevel::Warn, ORANGE), (AlarmLevel::Nospace, RED)] {
-            let (mut columns, mut from) = (BTreeSet::new(), LEFT);
+            let mut columns = BTreeSet::new();
+            let mut from = LEFT;
             for sample in &self.report.series {
                 let to = self.x(sample.at_ms);
                 columns.extend((from..=to).filter(|_| sample.alarm == level));
@@ -118,8 +120,10 @@ impl Canvas<'_> {
         // Backups that fall on the same pixels are drawn once.
         let mut shapes = BTreeSet::new();
         for backup in &self.report.backups {
-            let (from, to) = (self.x(backup.taken_ms), self.x(backup.deleted_ms.unwrap_or(end_ms)));
-            let (top, bottom) = (y(self, backup.taken_ms), y(self, backup.covers_from_ms));
+            let from = self.x(backup.taken_ms);
+            let to = self.x(backup.deleted_ms.unwrap_or(end_ms));
+            let top = y(self, backup.taken_ms);
+            let bottom = y(self, backup.covers_from_ms);
             let area = Area { x: from, y: top, width: (to - from).max(1), height: (bottom - top).max(1) };
             shapes.insert((backup.base.is_none(), area));
         }
@@ -134,7 +138,8 @@ impl Canvas<'_> {
         let report = self.report;
         self.heading("What happened, and what the host held back", &[]);
         for tally in &report.totals {
-            let (what, cause) = (tally.first.what, tally.first.cause);
+            let what = tally.first.what;
+            let cause = tally.first.cause;
             let label =
                 format!("{} × {}{}{cause}", tally.count, kind_text(what), if cause.is_empty() { "" } else { ": " });
             self.text(LEFT, self.top + 10, "", &label);
@@ -237,7 +242,9 @@ impl Canvas<'_> {
     }
 
     fn area(&mut self, colour: &str, full: u64, value: impl Fn(&Sample) -> u64) {
-        let (points, bottom, right) = (self.points(full, value), self.top + HEIGHT, LEFT + WIDTH);
+        let points = self.points(full, value);
+        let bottom = self.top + HEIGHT;
+        let right = LEFT + WIDTH;
         self.body += &format!("<polygon points=\"{LEFT},{bottom} {points}{right},{bottom}\" fill=\"{colour}\"/>\n");
     }
 
@@ -299,7 +306,8 @@ mod tests {
 
     #[test]
     fn text_stays_text() {
-        let (plugin, load) = ("<script>&\u{1b}[2J\u{ffff}", "</text>".to_owned());
+        let plugin = "<script>&\u{1b}[2J\u{ffff}";
+        let load = "</text>".to_owned();
         let image = draw(&Outcome {
             warnings: Vec::new(),
             plugin,

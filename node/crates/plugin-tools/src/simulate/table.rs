@@ -66,7 +66,9 @@ fn series_row(report: &Report, (name, value, text): &Series) -> Vec<String> {
     let peak = report.series.iter().map(value).max().unwrap_or(0);
     let full = if *name == "alarms" { AlarmLevel::Nospace as u64 } else { peak.max(1) };
     let duration_ms = (report.end_ms - report.start_ms).max(1);
-    let (mut samples, mut line, mut last) = (report.series.iter().peekable(), String::new(), 0);
+    let mut samples = report.series.iter().peekable();
+    let mut line = String::new();
+    let mut last = 0;
     for column in 1..=COLUMNS {
         let until_ms = report.start_ms + duration_ms * column / COLUMNS;
         let within = std::iter::from_fn(|| samples.next_if(|sample| sample.at_ms <= until_ms));

@@ -16,7 +16,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Says who calls the plugin, at first and whenever that changes. It never returns.
 pub(super) async fn explain(service: AuthChannel, name: &str, format: OutputFormat) -> ! {
     let mut plugins = PluginsClient::new(service.clone()).max_decoding_message_size(usize::MAX);
-    let (mut maintenance, mut said) = (MaintenanceClient::new(service), Vec::new());
+    let mut maintenance = MaintenanceClient::new(service);
+    let mut said = Vec::new();
     loop {
         let inspected = plugins.inspect(PluginInspectRequest { name: name.to_owned(), serializable: true }).await;
         let mut notes = Vec::new();
@@ -54,7 +55,8 @@ fn leader_note(kind: PolicyKind, inspected: &PluginInspectResponse, leader: u64)
         let member = inspected.members.iter().find(|member| member.id == id);
         member_label(id, member.map_or("", |member| &member.name), false)
     };
-    let (rule, here) = (format!("only the leader is asked for {} plans", kind.as_str()), label(inspected.member_id));
+    let rule = format!("only the leader is asked for {} plans", kind.as_str());
+    let here = label(inspected.member_id);
     match leader {
         0 => format!("{rule}, and {here} knows of no leader"),
         _ if leader == inspected.member_id => format!("{rule}, and {here} is the leader"),

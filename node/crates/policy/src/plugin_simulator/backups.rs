@@ -115,7 +115,9 @@ impl<'a> BackupJob<'a> {
     }
 
     fn plan(&mut self, cluster: &mut Cluster<'_>) -> Result<BackupPlan, KeepsState> {
-        let (now_ms, clock_ms, schedule) = (cluster.now_ms, cluster.clock_ms(), cluster.load.backup_schedule);
+        let now_ms = cluster.now_ms;
+        let clock_ms = cluster.clock_ms();
+        let schedule = cluster.load.backup_schedule;
         cluster.work += BACKUP_FUEL * self.backups.len() as u64;
         let state = PlanInput {
             has_changes: self.newest.as_ref().is_none_or(|newest| newest.backup.revision != cluster.store.revision().0),
@@ -192,7 +194,8 @@ impl<'a> BackupJob<'a> {
         cause: &'static str,
         reason: &str,
     ) -> usize {
-        let (at_ms, revision) = (cluster.load.start_ms + cluster.now_ms, cluster.store.revision());
+        let at_ms = cluster.load.start_ms + cluster.now_ms;
+        let revision = cluster.store.revision();
         let (kind, what, taken_ms, bytes) = match base {
             None => (BackupKind::Full, EventKind::FullBackup, cluster.clock_ms(), cluster.store.in_use_bytes()),
             // On a member, the end of a chain is dated just after the full backup, and an id sorts after that of its
@@ -207,12 +210,16 @@ impl<'a> BackupJob<'a> {
         while self.reported.contains_key(&name.to_string()) {
             name.taken_ms += 1;
         }
-        let (id, base, revision) = (name.to_string(), base.map(|base| base.id.clone()), revision.0);
+        let id = name.to_string();
+        let base = base.map(|base| base.id.clone());
+        let revision = revision.0;
         let text = || Event::because(id.clone(), if cause.is_empty() { reason } else { cause });
         cluster.record(what, cause, || Event { revision: Some(revision), backup: Some(id.clone()), ..text() });
         let all = &mut cluster.report.backups;
         let covers_from_ms = base.as_ref().map_or(at_ms, |base| all[self.reported[base]].taken_ms);
-        let (index, taken_ms, deleted_ms) = (all.len() as u64, at_ms, None);
+        let index = all.len() as u64;
+        let taken_ms = at_ms;
+        let deleted_ms = None;
         self.reported.insert(id.clone(), all.len());
         all.push(SimulatedBackup {
             id: id.clone(),

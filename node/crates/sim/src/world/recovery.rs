@@ -279,7 +279,8 @@ impl World {
 
     /// Ends the machine's process, at any stage. It restarts a little later.
     fn halt(&mut self, number: usize, how: ProcessEnd) {
-        let (id, until_ms) = (self.machine(number).member, self.now_ms() + self.random.within(RESTART_MS));
+        let id = self.machine(number).member;
+        let until_ms = self.now_ms() + self.random.within(RESTART_MS);
         self.end(id, how);
         let machine = self.machine(number);
         (machine.stage, machine.start, machine.serving) =
@@ -357,7 +358,8 @@ impl World {
     }
 
     fn is_cut(&self, one: usize, other: usize) -> bool {
-        let (one, other) = (self.id_at(one).0, self.id_at(other).0);
+        let one = self.id_at(one).0;
+        let other = self.id_at(other).0;
         self.network.is_cut(one, other) || self.network.is_cut(other, one)
     }
 
@@ -368,7 +370,9 @@ impl World {
 
     /// Why the receiver refuses the sender's connection, by the rules of `transport`.
     fn refusal(&self, from: usize, to: usize) -> Option<RefusalReason> {
-        let (sender, receiver, members) = (self.data_at(from)?, self.data_at(to)?, self.process_at(to)?.members());
+        let sender = self.data_at(from)?;
+        let receiver = self.data_at(to)?;
+        let members = self.process_at(to)?.members();
         let id = sender.identity.member_id;
         if sender.identity.cluster_id != receiver.identity.cluster_id {
             return Some(RefusalReason::UnknownMember);

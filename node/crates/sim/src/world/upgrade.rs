@@ -102,7 +102,8 @@ impl World {
     /// Checks that a member has the level of its applied index, and that it was fenced before it got there.
     pub(super) fn check_level(&self, id: u64, index: Index) -> Result<(), Violation> {
         let Some(process) = self.running(id) else { return Ok(()) };
-        let (level, expected) = (process.members().level(), self.checker.history.level_after(index));
+        let level = process.members().level();
+        let expected = self.checker.history.level_after(index);
         if level != expected {
             return Err(format!("m{id} is at feature level {level} after entry {index}; expected {expected}"));
         }

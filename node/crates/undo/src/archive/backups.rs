@@ -142,7 +142,8 @@ impl BackupReader<'_> {
     /// Replays a chain up to the moment, unless that store is kept.
     fn read_chain(&mut self, listing: &Listing, chain: &[&ExistingBackup]) -> Result<Archive> {
         let ArchiveRequest { flags, moment, workspace, .. } = self.request;
-        let (full, last) = (chain[0], chain[chain.len() - 1]);
+        let full = chain[0];
+        let last = chain[chain.len() - 1];
         let time_label = |at_ms: u64| Label::new("time", &(self.label(full, last.revision), &last.id, at_ms));
         let (time_label, known) = match moment {
             Moment::Newest => (None, Some(ResolvedTime { revision: last.revision, at_ms: Some(last.taken_ms) })),
@@ -159,7 +160,8 @@ impl BackupReader<'_> {
                 (built, None)
             }
         };
-        let (revision, at_ms) = (built.store.revision().0, at_ms.or(built.facts.at_ms));
+        let revision = built.store.revision().0;
+        let at_ms = at_ms.or(built.facts.at_ms);
         let mut warnings = listing.warnings(full, flags.cluster);
         if built.facts.is_partial {
             warnings.push(format!(

@@ -78,7 +78,8 @@ impl Workspace {
     }
 
     pub(super) fn build(&self, source: RestoreInput<'_>) -> Result<ScratchStore> {
-        let (dir, config) = (self.new_dir()?, default_config());
+        let dir = self.new_dir()?;
+        let config = default_config();
         let members = source.incoming.member_ids().with_context(|| source.name.display().to_string())?;
         let restored = restore::store_alone(&config, source, &dir.0)?;
         let facts = StoreFacts {

@@ -31,7 +31,8 @@ pub(super) fn open(request: ArchiveRequest<'_>) -> Result<Archive> {
         bail!(UsageError(format!("--cluster is for backups, and {name} is a snapshot")));
     }
     let built = kept_or_built(request)?;
-    let (first, last) = (built.store.compacted().0.max(1), built.store.revision().0);
+    let first = built.store.compacted().0.max(1);
+    let last = built.store.revision().0;
     let revision = wanted.unwrap_or(last);
     ensure!(
         (first..=last).contains(&revision),

@@ -117,7 +117,8 @@ impl Entry {
 
 /// Finds the owners that are among the entries. The others are [`Owner::Missing`].
 pub(super) fn link(entries: &mut [Entry]) {
-    let (mut by_uid, mut undecoded) = (HashMap::new(), HashMap::<&str, Vec<usize>>::new());
+    let mut by_uid = HashMap::new();
+    let mut undecoded = HashMap::<&str, Vec<usize>>::new();
     for (index, entry) in entries.iter().enumerate() {
         if let Some(object) = &entry.object {
             by_uid.insert(&object.uid, index);

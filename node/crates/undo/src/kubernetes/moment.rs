@@ -50,7 +50,9 @@ pub(crate) fn check_moment(
     check_permission(namespace, cluster)?;
     let line = line.without(&["--time", "--revision", "--planned-at", "--yes"]);
     let check = Check { source, namespace, cluster, line };
-    let (key, name, revision) = (namespace.key(), &namespace.name, source.revision());
+    let key = namespace.key();
+    let name = &namespace.name;
+    let revision = source.revision();
     let found = source.scan(KeyRange::One(&key), Fields::All).next().transpose()?;
     let state = match found.as_ref().map(|kv| Object::decode(&kv.value).and_then(|object| object.deletion_ms)) {
         Some(None) if source.is_moment_named() => return Ok(()),
@@ -76,7 +78,8 @@ pub(crate) fn check_moment(
 impl Check<'_> {
     /// The refusal of the live cluster's present state, from which nothing is missing.
     fn ask_for_moment(&self) -> Result<anyhow::Error> {
-        let (versions, name) = (self.live_versions()?, &self.namespace.name);
+        let versions = self.live_versions()?;
+        let name = &self.namespace.name;
         Ok(match last_deletion(&versions) {
             [] => anyhow!(
                 "the namespace {name} exists: name a moment with --time or --revision. To see when keys were deleted: \
@@ -93,7 +96,8 @@ impl Check<'_> {
         let is_same = origin::other_cluster(source, cluster, namespace.all_keys().range())?.is_none();
         let live = if is_same { self.live_versions()? } else { Vec::new() };
         let later = before_deletion(last_deletion(&live)).filter(|earlier| earlier.revision > source.revision());
-        let (name, versions) = (&namespace.name, source.versions(&namespace.key())?);
+        let name = &namespace.name;
+        let versions = source.versions(&namespace.key())?;
         if let Some(Earlier { revision, is_known, .. }) = later {
             let line = line.with("--revision", revision);
             let advice = match is_known {
@@ -144,7 +148,8 @@ impl Check<'_> {
 
     /// Says how to find a namespace of which the source has no trace.
     fn advice_for_missing(&self) -> Result<String> {
-        let (compacted, namespaces) = (self.source.compacted()?, self.namespace.key_of(NAMESPACES, ""));
+        let compacted = self.source.compacted()?;
+        let namespaces = self.namespace.key_of(NAMESPACES, "");
         if compacted < 1 {
             return Ok(format!("To see when namespaces were written: {}", self.log(&namespaces)));
         }
@@ -195,7 +200,8 @@ fn last_deletion(versions: &[Event]) -> &[Event] {
 
 /// The last revision at which a namespace may have existed and not been deleted. `versions` has the newest first.
 pub(super) fn before_deletion(versions: &[Event]) -> Option<Earlier> {
-    let (mut earlier, mut begun_ms) = (None, None);
+    let mut earlier = None;
+    let mut begun_ms = None;
     for event in versions {
         let kv = event.kv.as_ref()?;
         if event.r#type() == EventType::Put {
@@ -211,7 +217,9 @@ pub(super) fn before_deletion(versions: &[Event]) -> Option<Earlier> {
 
 /// Says which namespaces there were, those with the most similar names first.
 fn describe_missing(source: &Source<'_>, namespace: &Namespace) -> Result<String> {
-    let (all, revision, name) = (namespace.all_of(NAMESPACES), source.revision(), &namespace.name);
+    let all = namespace.all_of(NAMESPACES);
+    let revision = source.revision();
+    let name = &namespace.name;
     let mut names: Vec<String> = Vec::new();
     for kv in source.scan(all.range(), Fields::KeysOnly) {
         names.extend(namespace.path(&kv?.key).map(|path| path.name.to_owned()));

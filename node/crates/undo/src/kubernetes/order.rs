@@ -162,7 +162,8 @@ impl Levels {
     fn of(entries: &[Entry], dependents: &[Vec<usize>]) -> Self {
         let mut by_age: Vec<usize> = (0..entries.len()).collect();
         by_age.sort_by_key(|index| entries[*index].create_revision);
-        let (mut customs, mut next) = (HashMap::new(), 0..);
+        let mut customs = HashMap::new();
+        let mut next = 0..;
         for entry in by_age.iter().map(|index| &entries[*index]).filter(|entry| entry.resource.contains('.')) {
             customs.entry(entry.resource.as_str()).or_insert_with(|| next.next().expect("the range has no end"));
         }
@@ -207,7 +208,8 @@ fn groups(levels: &[Level], dependents: &[Vec<usize>], sequence: &[usize]) -> Ve
             parents[root] = find(&mut parents, owner);
         }
     }
-    let (mut groups, mut numbers) = (vec![0; levels.len()], HashMap::new());
+    let mut groups = vec![0; levels.len()];
+    let mut numbers = HashMap::new();
     for (position, &index) in sequence.iter().enumerate() {
         groups[index] = *numbers.entry(find(&mut parents, index)).or_insert(position);
     }

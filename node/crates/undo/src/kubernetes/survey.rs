@@ -48,7 +48,9 @@ impl Survey {
         let volumes = surveyor.volume_fates()?;
         let Surveyor { entries, ranges, services, encryption_keys, .. } = surveyor;
         let findings = Findings { entries: &entries, services, volumes, encryption_keys };
-        let (warnings, summary, order) = (findings.warnings(), findings.summary(), Order::of(namespace, &entries));
+        let warnings = findings.warnings();
+        let summary = findings.summary();
+        let order = Order::of(namespace, &entries);
         Ok(Self { entries, ranges, order, warnings, summary, is_namespace_missing })
     }
 
@@ -100,9 +102,11 @@ struct Surveyor<'a> {
 
 impl<'a> Surveyor<'a> {
     fn read(namespace: &'a Namespace, copy: &Spool, cluster: &'a Cluster) -> Result<Self> {
-        let (mut entries, mut ranges) = (Vec::new(), KeyRanges::default());
-        let (mut services, mut claimed_volumes, mut encryption_keys) =
-            (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
+        let mut entries = Vec::new();
+        let mut ranges = KeyRanges::default();
+        let mut services = BTreeMap::new();
+        let mut claimed_volumes = BTreeMap::new();
+        let mut encryption_keys = BTreeSet::new();
         for (index, kv) in copy.iter().enumerate() {
             let kv = kv?;
             let entry = Entry::of(namespace, &kv);
@@ -187,7 +191,8 @@ impl<'a> Surveyor<'a> {
         if !self.services.keys().any(|index| self.entries[*index].returns()) {
             return Ok(());
         }
-        let (mut ips, mut ports) = (HashSet::new(), HashSet::new());
+        let mut ips = HashSet::new();
+        let mut ports = HashSet::new();
         for kv in self.cluster.scan(self.namespace.all_of(SERVICES).range(), ReadAt::Now, Fields::All) {
             let live = Service::decode(&kv?.value).unwrap_or_default();
             ips.extend(live.cluster_ips);
@@ -221,7 +226,8 @@ impl<'a> Surveyor<'a> {
     }
 
     fn check_namespace(&self) -> Result<&Entry> {
-        let (name, key) = (&self.namespace.name, self.namespace.key());
+        let name = &self.namespace.name;
+        let key = self.namespace.key();
         let Some(entry) = self.index_of(&key).map(|index| &self.entries[index]) else {
             bail!("{} holds no Namespace: check --kubernetes-prefix", key_text(&key));
         };

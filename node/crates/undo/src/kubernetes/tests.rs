@@ -99,7 +99,8 @@ fn only_the_segment_after_the_resource_is_a_namespace() {
 
 #[test]
 fn metadata_is_the_same_in_protobuf_and_json() {
-    let (account_name, account_uid) = ("kubernetes.io/service-account.name", "kubernetes.io/service-account.uid");
+    let account_name = "kubernetes.io/service-account.name";
+    let account_uid = "kubernetes.io/service-account.uid";
     let metadata = [
         field(1, "token"),
         field(3, "shop"),
@@ -167,7 +168,8 @@ fn the_earlier_moment_is_the_last_before_the_deletion_began() {
     let put = |revision, deletion: &[u8]| {
         event(EventType::Put, revision, protobuf("Namespace", &[field(1, [&field(5, "u1")[..], deletion].concat())]))
     };
-    let (terminating, deleted) = (field(9, integer(1, 100)), || event(EventType::Delete, 40, Vec::new()));
+    let terminating = field(9, integer(1, 100));
+    let deleted = || event(EventType::Delete, 40, Vec::new());
     let versions = [deleted(), put(30, &terminating), put(20, &terminating), put(5, &[]), put(2, &[])];
     let found = |versions: &[Event]| before_deletion(versions).map(|earlier| (earlier.revision, earlier.is_known));
     assert_eq!([found(&versions), found(&versions[2..])], [Some((19, true)); 2]);
@@ -229,8 +231,8 @@ fn an_owner_that_an_earlier_run_has_restored_counts_as_a_level() {
     for (create_revision, expected) in [(5, "set+pod"), (50, "set 2/ pod")] {
         let live = Some(Live { uid: Some("web".to_owned()), is_terminating: false, create_revision });
         let web = Entry { live, ..decoded("deployments/shop/web", &[]) };
-        let (set, pod) =
-            (decoded("replicasets/shop/set", &["Deployment web"]), decoded("pods/shop/pod", &["ReplicaSet set"]));
+        let set = decoded("replicasets/shop/set", &["Deployment web"]);
+        let pod = decoded("pods/shop/pod", &["ReplicaSet set"]);
         assert_eq!(order_of(vec![web, set, pod]), expected);
     }
 }
@@ -271,7 +273,8 @@ fn random_entries(random: &mut StdRng, has_cycles: bool) -> Vec<Entry> {
 
 #[test]
 fn exactly_the_objects_with_an_owner_return_and_none_before_it() {
-    let (mut random, mut paused) = (StdRng::seed_from_u64(kuorum_base::seed::one(1)), 0);
+    let mut random = StdRng::seed_from_u64(kuorum_base::seed::one(1));
+    let mut paused = 0;
     for round in 0..2_000 {
         let has_cycles = round % 2 == 0;
         let mut entries = random_entries(&mut random, has_cycles);
@@ -292,10 +295,12 @@ fn exactly_the_objects_with_an_owner_return_and_none_before_it() {
         for entry in
             entries.iter().filter(|entry| entry.live.is_none() && entry.omission != Some(Omission::Terminating))
         {
-            let (owners, slot) = (owners_of(entry), order.slot(&entry.key));
+            let owners = owners_of(entry);
+            let slot = order.slot(&entry.key);
             assert_eq!(slot.is_some(), entry.references().is_empty() || !owners.is_empty(), "round {round}");
             for owner in owners.into_iter().filter(|owner| owner.live.is_none()) {
-                let (slot, owner_slot) = (slot.unwrap(), order.slot(&owner.key).unwrap());
+                let slot = slot.unwrap();
+                let owner_slot = order.slot(&owner.key).unwrap();
                 assert!(
                     owner_slot.stage < slot.stage || (owner_slot.stage, owner_slot.group) == (slot.stage, slot.group)
                 );

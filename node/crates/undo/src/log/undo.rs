@@ -39,7 +39,8 @@ pub(super) fn of(
 ) -> Result<Vec<Undo>> {
     let Some(likely) = bursts::likely_mistake(entries) else { return Ok(Vec::new()) };
     let deletes = || entries.iter().filter(|entry| entry.deleted > 0);
-    let (newest, largest) = (deletes().next(), deletes().rev().max_by_key(|entry| entry.deleted));
+    let newest = deletes().next();
+    let largest = deletes().rev().max_by_key(|entry| entry.deleted);
     let mut chosen = Vec::from_iter([largest, newest].into_iter().flatten().filter(|burst| *burst != likely));
     chosen.dedup();
     chosen.push(likely);
@@ -53,7 +54,8 @@ pub(super) fn of(
             it if it == largest => "largest",
             _ => "newest large",
         };
-        let (keys, revisions) = (keys_text(burst.deleted), revisions_text(burst));
+        let keys = keys_text(burst.deleted);
+        let revisions = revisions_text(burst);
         let mut undo = Undo {
             heading: format!("To undo the {name} burst of deletes ({keys}, at {revisions}), see the plan of:"),
             command: restore.with("--revision", burst.first_revision - 1),

@@ -64,10 +64,13 @@ impl PastCopy {
         };
         // The number is that of the file format.
         let label = format!("keys 1, cluster {:x}, revision {}, {keys}", restore.cluster.id(), source.revision());
-        let (parent, is_always_kept) = (restore.arguments.work_dir(), restore.arguments.past.work_dir.is_some());
-        let (earlier, dir) = (ScratchDir::kept(&parent, &label), ScratchDir::within(&parent)?);
+        let parent = restore.arguments.work_dir();
+        let is_always_kept = restore.arguments.past.work_dir.is_some();
+        let earlier = ScratchDir::kept(&parent, &label);
+        let dir = ScratchDir::within(&parent)?;
         let label = (source.origin().is_none() && restore.journal.is_none()).then_some(label);
-        let (subject, mode) = (&restore.subject, restore.arguments.mode());
+        let subject = &restore.subject;
+        let mode = restore.arguments.mode();
         let is_covered = |dir: &ScratchDir| {
             let owner = fs::read_to_string(dir.0.join(OWNER)).unwrap_or_default();
             mode.with_lesser().any(|mode| subject.identity(mode) == owner)
@@ -86,7 +89,8 @@ impl PastCopy {
             }
             (Err(error), Some(dir)) if source::is_too_old(&error) => {
                 output::say(&format!("The history is compacted. Reading the copy in {}.", dir.0.display()));
-                let (keys, is_always_kept) = (Spool::open(dir.0.join(FILE))?, is_always_kept || !is_continued);
+                let keys = Spool::open(dir.0.join(FILE))?;
+                let is_always_kept = is_always_kept || !is_continued;
                 Ok(Self { keys, dir, label, earlier: None, is_continued, is_always_kept })
             }
             (Err(error), _) => Err(error),

@@ -44,7 +44,8 @@ impl Planner<'_> {
         let make = |before: Option<&Source<'_>>| {
             let keys =
                 |before| Cursor::new(ranges.iter().flat_map(move |range| Source::scan(before, range, Fields::All)));
-            let (past, before) = (Cursor::new(copy.placed().map(renamed))?, before.map(keys).transpose()?);
+            let past = Cursor::new(copy.placed().map(renamed))?;
+            let before = before.map(keys).transpose()?;
             let live = ranges.iter().flat_map(|range| cluster.scan(range, ReadAt::Present(current), Fields::All));
             let streams = Streams { past, live: Cursor::new(live)?, before };
             Plan::make(streams, copy, &work.0, |key, versions, before| self.decide(key, versions, before))
@@ -61,8 +62,8 @@ impl Planner<'_> {
 
     /// Opens `--from` at the revision of the plan, for a reverse that finds it compacted.
     fn backups_at_plan(&self, ranges: &KeyRanges) -> Result<Source<'_>> {
-        let (Restore { arguments, cluster, invocation, .. }, moment) =
-            (self.restore, Moment::Revision(self.planned_at));
+        let Restore { arguments, cluster, invocation, .. } = self.restore;
+        let moment = Moment::Revision(self.planned_at);
         let problem = format!("revision {}, which has the keys from before the restore, is compacted", self.planned_at);
         if arguments.past.archive.from.is_none() {
             bail!("{problem}. {}", BackupsHint::of(cluster, moment).advice(&invocation.line.without(&["--yes"])));
@@ -76,7 +77,8 @@ impl Planner<'_> {
     }
 
     fn decide(&self, key: &Bytes, versions: Versions<'_>, before: Option<&KeyValue>) -> Result<Decision> {
-        let (arguments, planned_at) = (self.restore.arguments, self.planned_at);
+        let arguments = self.restore.arguments;
+        let planned_at = self.planned_at;
         let stage = self.survey.filter(|_| versions.past.is_some()).map_or(Some(0), |survey| survey.stage(key));
         let action = match &self.restore.journal {
             Some(journal) => journal::decide_reverse(journal.get(key), before, versions.live, planned_at),

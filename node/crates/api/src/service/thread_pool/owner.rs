@@ -60,7 +60,8 @@ mod tests {
 
     #[test]
     fn a_certificate_with_a_name_comes_before_the_address() {
-        let (here, there) = ([127, 0, 0, 1], [127, 0, 0, 2]);
+        let here = [127, 0, 0, 1];
+        let there = [127, 0, 0, 2];
         assert_eq!(client(here, 1, Some("ann")), client(there, 2, Some("ann")));
         assert_ne!(client(here, 1, Some("ann")), client(here, 2, Some("bob")));
         assert_eq!(client(here, 1, Some("")), client(here, 2, None));

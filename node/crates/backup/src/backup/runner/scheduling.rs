@@ -123,7 +123,8 @@ impl BackupRunner {
         if !is_fresh && !self.may_skip_listing(&plan.action) {
             self.list(chosen)?;
         }
-        let (plan, target) = (self.plan(), &mut *chosen.target);
+        let plan = self.plan();
+        let target = &mut *chosen.target;
         let must_wait = plan.action != BackupAction::Nothing && !self.is_own_turn(&plan.action);
         if must_wait || (!self.owns_newest() && self.is_planned_full_under_way()) {
             return Ok(());
@@ -144,7 +145,8 @@ impl BackupRunner {
     fn is_own_turn(&mut self, due: &BackupAction) -> bool {
         let last =
             if *due == BackupAction::Full { newest_full(&self.listing.backups) } else { tip(&self.listing.backups) };
-        let (due_after, now_ms) = (last.map(|last| last.id.clone()), self.now_ms());
+        let due_after = last.map(|last| last.id.clone());
+        let now_ms = self.now_ms();
         let chain = self.record.newest_chain(&self.deps);
         let cataloged = chain.map(|chain| if *due == BackupAction::Full { chain.full } else { chain.last });
         if (&self.pace.due_after, &self.pace.cataloged) != (&due_after, &cataloged) {
@@ -158,14 +160,17 @@ impl BackupRunner {
     pub(super) fn plan(&mut self) -> BackupPlan {
         let rule = self.rule();
         // A backup that failed verification must be replaced, even if nothing has changed.
-        let (now_ms, has_changes) = (self.now_ms(), self.verifier.failure.is_some() || self.has_changes());
-        let (is_urgent, keep_ms) = (self.is_urgent(), self.deps.schedule.keep_ms);
+        let now_ms = self.now_ms();
+        let has_changes = self.verifier.failure.is_some() || self.has_changes();
+        let is_urgent = self.is_urgent();
+        let keep_ms = self.deps.schedule.keep_ms;
         let input = PlanInput {
             has_changes,
             is_urgent,
             ..self.clocks.step((now_ms, unix_ms()), keep_ms, &self.listing.backups)
         };
-        let (plan, ages) = (self.planner.plan(input), input.ages);
+        let plan = self.planner.plan(input);
+        let ages = input.ages;
         let mut plan = BackupPlan { delete: self.allowed(rule, &plan.delete), ..plan };
         if let Some(newest) = self.listing.newest.as_ref().filter(|_| plan.action == BackupAction::Nothing)
             && self.is_tail_long()
@@ -210,7 +215,8 @@ impl BackupRunner {
         if matches!(self.rule(), Some(Rule::Plugin(_))) && self.planner.failing_plugin().is_none() {
             return self.is_planned_full_under_way();
         }
-        let (schedule, ages) = (&self.deps.schedule, self.clocks.ages(self.now_ms()));
+        let schedule = &self.deps.schedule;
+        let ages = self.clocks.ages(self.now_ms());
         let recent_ms = schedule.increment_interval_ms.min(TURN_MS_MAX) + self.duration_ms(due);
         // That member may keep taking increments while each full backup fails.
         let is_full_late =

@@ -35,7 +35,8 @@ fn check(chain: &[&TestSigner], roots: &[&TestSigner]) -> [Result<(), String>; 2
         let authorities = Some(write(dir.path(), &format!("{name}-ca.pem"), joined(roots)));
         TlsCredentials::load(&SecurityConfig { own, authorities, ..SecurityConfig::default() }).unwrap()
     };
-    let (holder, verifier) = (load("holder", chain, &[&good]), load("judge", &[&good], roots));
+    let holder = load("holder", chain, &[&good]);
+    let verifier = load("judge", &[&good], roots);
     [handshake(&holder, &verifier).map(drop), handshake(&verifier, &holder).map(drop)]
 }
 

@@ -27,7 +27,8 @@ pub(super) struct Comparison {
 
 impl World {
     pub(super) fn comparison_turn(&mut self, number: usize) -> Result<(), Violation> {
-        let (now_ms, process) = (self.now_ms(), self.serving_process(number));
+        let now_ms = self.now_ms();
+        let process = self.serving_process(number);
         let is_checking = process.raft_state().is_settled && !process.alarms.corrupt();
         let others = if is_checking { self.others(number) } else { Vec::new() };
         let age = |member: &Member| Some((member.id, self.connected_ms(number, member.id)?));
@@ -61,10 +62,12 @@ impl World {
 
     /// `None` without a quorum.
     fn positions(&self, number: usize) -> Option<Vec<Position>> {
-        let (leader, members) = (self.serving_process(number), self.serving_process(number).members().list());
+        let leader = self.serving_process(number);
+        let members = self.serving_process(number).members().list();
         let position = |member: &Member| {
             let process = self.serving_process(self.linked(number, member.id)?);
-            let (applied, store) = (process.applied(), process.store());
+            let applied = process.applied();
+            let store = process.store();
             Some(Position {
                 member: member.id,
                 applied_min: applied,
@@ -91,7 +94,8 @@ impl World {
                 compacted: hash.compact_revision,
             })
         };
-        let (leader, mut agreement) = (self.serving_process(number), Agreement::Agree { all: true });
+        let leader = self.serving_process(number);
+        let mut agreement = Agreement::Agree { all: true };
         let current = positions.iter().filter(|position| position.applied_min >= leader.applied());
         let mut covered = Vec::from_iter(current.map(|position| position.member));
         for revision in divergence::common_revisions(positions, leader.applied()) {

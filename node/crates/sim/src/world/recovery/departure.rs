@@ -35,7 +35,8 @@ struct Announcement {
 
 impl World {
     pub(super) fn departure_turn(&mut self, number: usize) -> Result<(), Violation> {
-        let (now_ms, is_short) = (self.now_ms(), self.shortage(number).is_some());
+        let now_ms = self.now_ms();
+        let is_short = self.shortage(number).is_some();
         let wants_rebuild = self.wants_rebuild(number) && !is_short && !self.others(number).is_empty();
         let departure = &mut self.machine(number).serving.departure;
         let is_due = now_ms >= departure.next_attempt_ms;
@@ -61,7 +62,8 @@ impl World {
     }
 
     fn announce(&mut self, number: usize, purpose: Purpose) -> Result<Announcement, Obstacle> {
-        let (own, process) = (self.id_at(number), self.serving_process(number));
+        let own = self.id_at(number);
+        let process = self.serving_process(number);
         let survey = self.survey(number, own);
         if let Some(successor) = survey.successor().filter(|_| process.leader_term().is_some()) {
             process.transfer_leadership(Some(successor));
@@ -94,7 +96,8 @@ impl World {
             Some(Some(Ok(_))) => Turn::Held,
             Some(Some(Err(_))) | None => Turn::NotHeld,
         };
-        let (own, purpose) = (self.id_at(number), announced.purpose);
+        let own = self.id_at(number);
+        let purpose = announced.purpose;
         let decided = self.linked(number, announced.judge).ok_or(Obstacle::Unanswered).and_then(|judge| {
             let turn = match purpose {
                 Purpose::Stop => turn,
@@ -134,7 +137,8 @@ impl World {
             number,
             if *obstacle == Obstacle::TurnTaken { "stay: the turn is taken" } else { "stay: it is needed" },
         );
-        let (now_ms, pause_ms) = (self.now_ms(), self.random.within(PAUSE_MS));
+        let now_ms = self.now_ms();
+        let pause_ms = self.random.within(PAUSE_MS);
         let departure = &mut self.machine(number).serving.departure;
         departure.next_attempt_ms = now_ms + pause_ms;
         if departure.stop.as_mut().is_some_and(|wait| wait.gives_way(obstacle, now_ms)) {
@@ -163,7 +167,8 @@ impl World {
     }
 
     fn report(&self, number: usize) -> MemberReport {
-        let (process, serving) = (self.serving_process(number), &self.recovery.machines[number].serving);
+        let process = self.serving_process(number);
+        let serving = &self.recovery.machines[number].serving;
         let is_blocked = serving.values.blocked.is_some();
         let is_corrupt = is_blocked || self.wants_rebuild(number) || self.corrupt_version(number).is_some();
         MemberReport {

@@ -120,7 +120,8 @@ impl World {
 
     fn draw_subset(&mut self) -> Vec<usize> {
         let mut all = Vec::from_iter(self.numbers());
-        let (count, quorum) = (all.len(), quorum(all.len()));
+        let count = all.len();
+        let quorum = quorum(all.len());
         let size = match self.random.below(4) {
             0 | 1 if count > 1 => 1 + self.random.index(quorum - 1),
             2 if count > 1 => quorum + self.random.index(count - quorum),
@@ -136,7 +137,8 @@ impl World {
     }
 
     fn strike_machine(&mut self, number: usize, fault: VolumeFault) {
-        let (runs, has_data) = (self.process_at(number).is_some(), self.data_at(number).is_some());
+        let runs = self.process_at(number).is_some();
+        let has_data = self.data_at(number).is_some();
         let is_mounted = self.machine(number).unmounted.is_none();
         let what = match fault {
             VolumeFault::Loss => {

@@ -26,7 +26,9 @@ impl World {
                 *until_ms = 0;
             }
         }
-        let (begun_ms, is_intact, mut looks) = (self.now_ms(), self.is_quorum_intact(), 0);
+        let begun_ms = self.now_ms();
+        let is_intact = self.is_quorum_intact();
+        let mut looks = 0;
         loop {
             self.run_until(self.now_ms() + POLL_MS)?;
             // A minority that was rolled back may still make the history fork.
@@ -86,7 +88,8 @@ impl World {
             self.check_is_well(number).map_err(|fault| format!("machine {} {fault}", founder(number)))?;
         }
         let state = |number: usize| {
-            let (process, store) = (self.serving_process(number), self.serving_process(number).store());
+            let process = self.serving_process(number);
+            let store = self.serving_process(number).store();
             // After a fork, members with the same keys may differ in leases, or in records that no check compares.
             let hash = match self.recovery.lineage {
                 Lineage::Single => store.hash_all(&kuorum_state::LOCAL_RECORDS).ok(),

@@ -110,7 +110,8 @@ impl World {
     /// Checks that every write that is owed has a copy. `when` says what has happened since the last audit.
     pub(super) fn audit(&mut self, when: &str) -> Result<(), Violation> {
         self.collect_acknowledgements();
-        let (holdings, ledger) = (self.holdings(), &mut self.recovery.ledger);
+        let holdings = self.holdings();
+        let ledger = &mut self.recovery.ledger;
         if let Some(lost) = ledger.owed.iter().find(|key| !holdings.has(key)) {
             return Err(format!("the last copy of the acknowledged write {} was deleted {when}", lost.escape_ascii()));
         }
@@ -121,7 +122,8 @@ impl World {
     /// Forgets the writes that a fault has destroyed or exposed. An audit must have come just before that fault.
     /// Returns whether any write has no copy left.
     pub(super) fn write_off(&mut self) -> bool {
-        let (holdings, is_single) = (self.holdings(), self.recovery.lineage == Lineage::Single);
+        let holdings = self.holdings();
+        let is_single = self.recovery.lineage == Lineage::Single;
         let owed = &mut self.recovery.ledger.owed;
         let has_lost = owed.iter().any(|key| !holdings.has(key));
         owed.retain(|key| if is_single { holdings.has(key) } else { holdings.firm.contains(key) });
@@ -137,7 +139,8 @@ impl World {
     }
 
     fn collect_acknowledgements(&mut self) {
-        let (now_ms, is_single) = (self.now_ms(), self.recovery.lineage == Lineage::Single);
+        let now_ms = self.now_ms();
+        let is_single = self.recovery.lineage == Lineage::Single;
         let Ledger { pending, acknowledged, owed, .. } = &mut self.recovery.ledger;
         pending.retain(|(key, asked)| {
             let answer = asked.poll(now_ms);

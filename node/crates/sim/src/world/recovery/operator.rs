@@ -63,7 +63,8 @@ impl World {
 
     /// The answer of a machine to `kuorum status`. One whose process exits at its start answers nothing.
     fn member_state(&self, number: usize) -> Option<MemberState> {
-        let (machine, data) = (&self.recovery.machines[number], self.data_at(number));
+        let machine = &self.recovery.machines[number];
+        let data = self.data_at(number);
         let phase = match data {
             _ if self.has_leader(number) => Phase::Running,
             _ if self.process_at(number).is_some() => Phase::NoLeader,
@@ -105,7 +106,8 @@ impl World {
 
     /// Rebuilds the members that the alarm names, and those that the leader does not count on.
     fn rebuild_other_side(&mut self, leader: usize) {
-        let (alarmed, members) = (self.alarmed(leader), self.serving_process(leader).members().clone());
+        let alarmed = self.alarmed(leader);
+        let members = self.serving_process(leader).members().clone();
         let is_wrong = |number: &usize| {
             let id = self.id_at(*number);
             let follows =

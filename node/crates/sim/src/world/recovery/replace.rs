@@ -74,7 +74,8 @@ impl World {
             (RebuildRequest::InPlace, Rebuilding::No) => RequestKind::Rebuild,
             (RebuildRequest::InPlace, Rebuilding::Requested | Rebuilding::Added(_)) => RequestKind::RebuildAgain,
         };
-        let (boot, asked) = (self.boot_at(server), Asked::new(self.serving_process(server).read(), self.now_ms()));
+        let boot = self.boot_at(server);
+        let asked = Asked::new(self.serving_process(server).read(), self.now_ms());
         self.machine(number).start.asking =
             Some(Asking { server, boot, kind, replacement: None, awaited: Awaited::Barrier, asked });
     }
@@ -99,9 +100,11 @@ impl World {
     }
 
     fn propose_step(&mut self, number: usize, mut asking: Asking) {
-        let (server, name, peer_urls) = (asking.server, name(number), urls(number));
-        let (roster, request) =
-            (self.roster(server), Request { name: &name, peer_urls: &peer_urls, kind: asking.kind });
+        let server = asking.server;
+        let name = name(number);
+        let peer_urls = urls(number);
+        let roster = self.roster(server);
+        let request = Request { name: &name, peer_urls: &peer_urls, kind: asking.kind };
         let replacement = asking.replacement.take().map_or_else(|| Replacement::requested(&request, &roster), Ok);
         let (awaited, change) = match replacement.and_then(|found| asking.replacement.insert(found).next(&roster)) {
             Ok(Step::Remove(old)) => {
@@ -112,7 +115,8 @@ impl World {
                 self.count_at(number, "replacement: add");
                 self.clear_alarms_of_removed(server);
                 self.recovery.last_id += 1;
-                let (id, follows_removal) = (MemberId(self.recovery.last_id), asking.awaited == Awaited::Removal);
+                let id = MemberId(self.recovery.last_id);
+                let follows_removal = asking.awaited == Awaited::Removal;
                 (Awaited::Addition { id, follows_removal }, role.change(id, peer_urls.clone(), LEARNERS_MAX))
             }
             Ok(Step::Done(id)) => return self.record_new_id(number, server, id),

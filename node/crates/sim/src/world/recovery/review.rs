@@ -20,11 +20,13 @@ impl World {
 
     /// Compares one copy with the store of a member that has passed a read barrier.
     pub(super) fn review(&mut self, number: usize) -> Result<(), Violation> {
-        let (volume, process) = (&self.recovery.machines[number].volume, self.serving_process(number));
+        let volume = &self.recovery.machines[number].volume;
+        let process = self.serving_process(number);
         let Some(slot) = volume.set_aside.iter().position(|copy| copy.coverage == Coverage::Pending) else {
             return Ok(());
         };
-        let (copy, mut cluster) = (&volume.set_aside[slot], volume.data.as_ref().expect("it runs").history.clone());
+        let copy = &volume.set_aside[slot];
+        let mut cluster = volume.data.as_ref().expect("it runs").history.clone();
         cluster.observe(process.members());
         let is_alarm_raised = process.alarms.corrupt();
         let coverage = match is_alarm_raised {
@@ -90,7 +92,9 @@ impl World {
 }
 
 fn compare(Salvaged { store: copy, log, .. }: Salvaged, live: &Store) -> Result<Coverage, StorageError> {
-    let (copy, live) = (copy.export()?, live.export()?);
-    let (of_copy, of_live) = (coverage::Summary { log, ..coverage::summary(&copy)? }, coverage::summary(&live)?);
+    let copy = copy.export()?;
+    let live = live.export()?;
+    let of_copy = coverage::Summary { log, ..coverage::summary(&copy)? };
+    let of_live = coverage::summary(&live)?;
     coverage::decide(&of_copy, coverage::versions(copy), &of_live, coverage::versions(live))
 }

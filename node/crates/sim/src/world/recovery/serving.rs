@@ -42,7 +42,9 @@ pub(super) struct Serving {
 
 impl World {
     pub(super) fn serving_turn(&mut self, number: usize) -> Result<(), Violation> {
-        let (id, now_ms, members) = (self.id_at(number), self.now_ms(), self.serving_process(number).members().clone());
+        let id = self.id_at(number);
+        let now_ms = self.now_ms();
+        let members = self.serving_process(number).members().clone();
         self.publish(number);
         self.values_turn(number)?;
         self.catch_up(number)?;
@@ -107,7 +109,8 @@ impl World {
 
     /// Once the member has passed a read barrier, it promotes itself, and reviews what it has set aside.
     fn catch_up(&mut self, number: usize) -> Result<(), Violation> {
-        let (id, now_ms) = (self.id_at(number), self.now_ms());
+        let id = self.id_at(number);
+        let now_ms = self.now_ms();
         let is_learner = self.serving_process(number).members().is_learner(id);
         let Some(barrier) = &self.machine(number).serving.barrier else {
             if self.machine(number).serving.is_published && (is_learner || self.has_pending_copy(number)) {
@@ -128,7 +131,8 @@ impl World {
     }
 
     fn note_connections(&mut self, number: usize) {
-        let (known, now_ms) = (&self.recovery.machines[number].serving.connections, self.now_ms());
+        let known = &self.recovery.machines[number].serving.connections;
+        let now_ms = self.now_ms();
         let linked = self.others(number).into_iter().filter_map(|member| self.linked(number, member.id));
         let processes = linked.map(|other| self.boot_at(other));
         let connections = processes.map(|process| (process, known.get(&process).copied().unwrap_or(now_ms))).collect();
@@ -148,10 +152,12 @@ impl World {
 
     /// Does what `StandingWatch` does. Returns the reason if the member must exit.
     fn watch_standing(&mut self, number: usize) -> Option<&'static str> {
-        let (member, has_leader, others) = (self.id_at(number), self.has_leader(number), self.others(number));
+        let member = self.id_at(number);
+        let has_leader = self.has_leader(number);
+        let others = self.others(number);
         let data = self.serving_data(number);
-        let (own, directory) =
-            (OwnData { member, history: data.history.clone() }, DirectoryId { member, random: data.id });
+        let own = OwnData { member, history: data.history.clone() };
+        let directory = DirectoryId { member, random: data.id };
         let is_any_absent = others.iter().any(|other| self.linked(number, other.id).is_none());
         let polls = is_any_absent || !has_leader || !own.history.forced_out.is_empty();
         let standing = if polls { plan::standing(&own, &self.poll(number)) } else { Standing::Member };

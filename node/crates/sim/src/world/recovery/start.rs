@@ -47,7 +47,8 @@ impl World {
         if let Some(asking) = self.machine(number).start.asking.take() {
             return self.continue_request(number, asking);
         }
-        let (directory, flags) = (self.inspect(number), self.flags(number));
+        let directory = self.inspect(number);
+        let flags = self.flags(number);
         if self.machine(number).order == Some(Order::Rebuild) && !matches!(directory, Directory::Replaced(_)) {
             self.rebuild_on_command(number);
             return Ok(());
@@ -120,7 +121,8 @@ impl World {
     }
 
     fn inspect(&mut self, number: usize) -> Directory {
-        let (now_ms, limits) = (self.now_ms(), self.plan.mvcc_limits);
+        let now_ms = self.now_ms();
+        let limits = self.plan.mvcc_limits;
         let machine = self.machine(number);
         let data = match (machine.volume.rebuilding, &machine.volume.data) {
             (Rebuilding::Added(identity), _) if machine.order != Some(Order::Force) => {
@@ -129,7 +131,8 @@ impl World {
             (_, None) => return Directory::Empty { has_agreed: machine.volume.has_agreed },
             (_, Some(data)) => data,
         };
-        let (start, history) = (&mut machine.start, Some(data.history.clone()));
+        let start = &mut machine.start;
+        let history = Some(data.history.clone());
         if now_ms < machine.read_errors_until_ms {
             (start.failed_reads, start.pause_until_ms) = (start.failed_reads + 1, now_ms + READ_RETRY_MS);
             return Directory::Unreadable { finding: "a read error".to_owned(), history, attempts: start.failed_reads };
@@ -151,7 +154,9 @@ impl World {
     }
 
     fn flags(&self, number: usize) -> Flags {
-        let (mode, count, restores) = (self.recovery.mode, self.numbers().len(), self.recovery.restore_from.is_some());
+        let mode = self.recovery.mode;
+        let count = self.numbers().len();
+        let restores = self.recovery.restore_from.is_some();
         Flags {
             auto_join: mode == Mode::AutoJoin,
             rebuild_if_damaged: mode == Mode::RebuildIfDamaged,
@@ -167,7 +172,8 @@ impl World {
 
     /// The cluster of the member that runs on the other machine.
     fn view(&self, number: usize, other: usize) -> Option<ClusterView> {
-        let (process, mut history) = (self.answering(other)?, self.data_at(other)?.history.clone());
+        let process = self.answering(other)?;
+        let mut history = self.data_at(other)?.history.clone();
         history.observe(process.members());
         let members = process.members().list();
         let lists = |number| members.iter().any(|member| member.peer_urls == urls(number));
@@ -227,9 +233,11 @@ impl World {
 
     fn serve(&mut self, number: usize) -> Result<(), Violation> {
         self.count_at(number, "plan: serve");
-        let (former, data) = (self.id_at(number).0, self.serving_data(number));
+        let former = self.id_at(number).0;
+        let data = self.serving_data(number);
         data.conflict = None;
-        let (MemberId(id), files) = (data.identity.member_id, data.files.clone());
+        let MemberId(id) = data.identity.member_id;
+        let files = data.files.clone();
         self.member(former).is_gone = true;
         self.members.entry(id).or_insert_with(|| SimMember::new(id, files.clone())).mount(files);
         let machine = self.machine(number);
@@ -245,7 +253,8 @@ impl World {
         } else {
             self.count_at(number, "plan: found");
         }
-        let (id, founders) = (founder(number), Vec::from_iter(self.numbers().map(founder)));
+        let id = founder(number);
+        let founders = Vec::from_iter(self.numbers().map(founder));
         let data = Data::new(identity(id), self.random.next(), MemberFiles::new(id, &founders, &self.plan));
         self.machine(number).volume.data = Some(data);
         Ok(())
@@ -259,7 +268,8 @@ impl World {
         }
         self.count_at(number, "plan: restore");
         self.break_lineage(Lineage::Forked)?;
-        let (id, founders) = (founder(number), Vec::from_iter(self.numbers().map(founder)));
+        let id = founder(number);
+        let founders = Vec::from_iter(self.numbers().map(founder));
         let files = MemberFiles::restored(id, &founders, backup.records.copy(), &self.plan);
         let identity = MemberIdentity { cluster_id: backup.cluster, member_id: MemberId(id) };
         self.machine(number).volume.data = Some(Data::new(identity, self.random.next(), files));

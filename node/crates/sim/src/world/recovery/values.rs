@@ -41,7 +41,8 @@ impl World {
     }
 
     pub(super) fn values_turn(&mut self, number: usize) -> Result<(), Violation> {
-        let (records, now_ms) = (self.serving_data(number).files.directory.records(), self.now_ms());
+        let records = self.serving_data(number).files.directory.records();
+        let now_ms = self.now_ms();
         records.set_reads_fail(now_ms < self.machine(number).read_errors_until_ms);
         if let Some(version) = records.damaged().map(Revision)
             && (self.current_version(number) != Some(version) || self.fetch(number, version))
@@ -59,7 +60,9 @@ impl World {
 
     /// Sends each peer one request for the value. Returns whether one has brought a good copy.
     fn fetch(&mut self, number: usize, version: Revision) -> bool {
-        let (own, now_ms, members) = (self.id_at(number), self.now_ms(), self.others(number));
+        let own = self.id_at(number);
+        let now_ms = self.now_ms();
+        let members = self.others(number);
         let values = &mut self.machine(number).serving.values;
         let mut fetches = std::mem::take(&mut values.fetches);
         if fetches.is_empty() {
@@ -96,7 +99,8 @@ impl World {
 
     /// Makes one attempt with the entry at which apply has stopped, as `UnreadableEntries` does.
     fn resolve_entry(&mut self, number: usize) -> Result<(), Violation> {
-        let (gate, now_ms) = (self.serving_data(number).files.gate.clone(), self.now_ms());
+        let gate = self.serving_data(number).files.gate.clone();
+        let now_ms = self.now_ms();
         let applied = self.serving_process(number).applied();
         let values = &mut self.machine(number).serving.values;
         if values.blocked.take_if(|(index, _)| *index <= applied).is_some() {
@@ -120,7 +124,8 @@ impl World {
 
     /// Returns the outcome of the action, unless the attempt ends with it.
     fn act_on_entry(&mut self, number: usize, index: Index, action: Action) -> Result<Option<Event>, Violation> {
-        let (id, gate) = (self.id_at(number).0, self.serving_data(number).files.gate.clone());
+        let id = self.id_at(number).0;
+        let gate = self.serving_data(number).files.gate.clone();
         if !matches!(action, Action::Ask | Action::Repeat) && !self.recovery.has_corrupt_values {
             return Err(format!("m{id} answers read errors that pass with {action:?}, at entry {index}"));
         }

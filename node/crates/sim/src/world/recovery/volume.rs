@@ -125,7 +125,8 @@ pub(super) fn salvage(files: &MemberFiles, limits: MvccLimits) -> Salvaged {
     let opened = snapshots::open(&StoreSlot::of(records.clone()), limits);
     let (store, writer, mut applied) = opened.expect("a store in memory opens");
     let (mut applier, _) = recovery::applier(&store, writer, 1).expect("a store in memory can be read");
-    let (wal, mut log) = (files.read_wal(), LogFingerprint::of_store(&store).expect("a store in memory can be read"));
+    let wal = files.read_wal();
+    let mut log = LogFingerprint::of_store(&store).expect("a store in memory can be read");
     let commit = wal.as_ref().map_or(applied.index, |wal| wal.hard_state.commit);
     for entry in wal.into_iter().flat_map(|wal| wal.entries) {
         if entry.index == applied.index.next() {

@@ -30,6 +30,8 @@ ROOT = HERE.parent.parent
 SDK = ROOT / "plugin-sdk"
 # The plugin that runs scripts. The plugin host carries it, and it is no builtin:NAME.
 ENGINE = SDK / "js/engine"
+# The library that some of the plugins share.
+XML = ROOT / "plugins/xml"
 TARGET = "wasm32-unknown-unknown"
 # The tables of a Cargo.toml that have no effect on the component.
 UNUSED_TABLES = {"dev-dependencies", "lints", "example", "test", "bench"}
@@ -84,7 +86,11 @@ def source_files(plugin: Path) -> Iterator[Path]:
     yield from (file for file in [plugin / "plugin.toml", plugin / "build.rs"] if file.exists())
     if plugin == ENGINE:
         yield HERE / "write_barrier.py"
-    for directory in [plugin / "src", plugin / ".cargo", SDK / "src", SDK / "wit"]:
+    directories = [plugin / "src", plugin / ".cargo", SDK / "src", SDK / "wit"]
+    if "kuorum-plugin-xml" in package_of(plugin)["dependencies"]:
+        yield XML / "Cargo.toml"
+        directories.append(XML / "src")
+    for directory in directories:
         # Editors leave hidden files and backups.
         yield from (file for file in directory.rglob("[!.]*[!~]") if file.is_file())
 

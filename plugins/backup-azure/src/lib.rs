@@ -4,7 +4,6 @@ mod listing;
 mod refusal;
 mod request;
 mod upload;
-mod xml;
 
 use kuorum_plugin_sdk::backup_target::Blobs;
 use kuorum_plugin_sdk::host::{log, outbound_http::Response};

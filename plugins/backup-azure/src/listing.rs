@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use kuorum_plugin_sdk::Failure;
 use kuorum_plugin_sdk::backup_target::is_blob_name;
 use kuorum_plugin_sdk::host::http_stream::path_segment;
+use kuorum_plugin_xml::{element, elements, is_document, lossy_text, unescaped};
 
 use crate::refusal::{NO_CONTAINER, error_code, unfit};
 use crate::request::{Call, container_path};
-use crate::xml;
 
 /// Names per page. The host takes responses of 4 MiB, and Azure's default of 5,000 may exceed that.
 const PAGE_NAMES: usize = 1_000;
@@ -22,7 +22,7 @@ const LIST_BYTES_MAX: usize = 46 << 20;
 /// An id begins with its year, or is one of `kuorum plugin test`.
 const ID_PREFIXES: [&str; 4] = ["19", "20", "21", "kuorum-plugin-test"];
 
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(crate) struct Blob {
     /// The name without the configured prefix.
     pub(crate) name: String,
@@ -68,7 +68,8 @@ pub(crate) fn list(root: &str, prefix: &str) -> Result<Vec<Blob>, Failure> {
 impl Listing<'_> {
     /// Adds the backups with a prefix. With an empty one, it may stop at a foreign name, and returns that.
     fn read(&mut self, prefix: &str) -> Result<Option<String>, Failure> {
-        let (container, names) = (container_path()?, path_segment(&format!("{}{prefix}", self.root)));
+        let container = container_path()?;
+        let names = path_segment(&format!("{}{prefix}", self.root));
         let first = format!("{container}?restype=container&comp=list&delimiter=%2F&maxresults={PAGE_NAMES}");
         let first = if names.is_empty() { first } else { format!("{first}&prefix={names}") };
         let mut path = first.clone();
@@ -78,7 +79,8 @@ impl Listing<'_> {
                 "BlobNotFound" => Err(Failure::Permanent(NO_CONTAINER.into())),
                 _ => Page::parse(&call.accepted(response)?.body, self.root),
             })?;
-            (self.pages, self.bytes) = (self.pages + 1, self.bytes + page.bytes);
+            self.pages += 1;
+            self.bytes += page.bytes;
             self.blobs.extend(page.backups.into_iter().map(|blob| (blob.name.clone(), blob)));
             if page.marker.is_empty() {
                 return Ok(None);
@@ -97,35 +99,42 @@ impl Listing<'_> {
 
 impl Page {
     fn parse(body: &[u8], root: &str) -> Result<Self, Failure> {
-        let mut page = Self { bytes: body.len(), ..Self::default() };
-        let (mut blob, mut bytes, mut folder) = (Blob::default(), None, None);
-        let (mut is_whole, mut lacks_size, mut is_account) = (false, false, false);
-        xml::read(body, |parent, name, text| match (parent, name) {
-            (b"Blob", b"Name") => {
-                page.last = text.strip_prefix(root).map(str::to_owned);
-                blob.name = page.last.clone().unwrap_or_default();
-            }
-            (b"Properties", b"Content-Length") => bytes = text.parse().ok(),
-            (b"Properties", b"Etag") => blob.etag = text.trim_matches('"').to_owned(),
-            (b"Properties", b"AccessTier") => blob.is_archived = text == "Archive",
-            (b"Blobs", b"Blob") => match (std::mem::take(&mut blob), bytes.take()) {
-                (blob, _) if !blob.name.contains('@') => {}
-                (blob, Some(bytes)) => page.backups.push(Blob { bytes, ..blob }),
-                (_, None) => lacks_size = true,
-            },
-            // With a hierarchical namespace, a folder sorts as if it had no slash.
-            (b"BlobPrefix", b"Name") => folder = text.strip_prefix(root).map(|name| name.trim_end_matches('/').into()),
-            (b"EnumerationResults", b"NextMarker") => page.marker = text.to_owned(),
-            (b"EnumerationResults", b"Containers") => is_account = true,
-            (b"", b"EnumerationResults") => is_whole = true,
-            _ => {}
-        });
-        if is_account {
+        let text = lossy_text(body);
+        let no_list = || unfit("is cut off, or is no list of blobs");
+        // The marker follows the blobs, so the search for it can skip them.
+        let (entries, tail) = text.rsplit_once("</Blobs>").unwrap_or(("", &text));
+        if element(tail, "Containers").is_some() {
             return Err(Failure::Permanent(NO_CONTAINER.into()));
         }
-        if !is_whole || lacks_size {
-            return Err(unfit("is cut off, or is no list of blobs"));
+        if !is_document(&text, "EnumerationResults") {
+            return Err(no_list());
         }
-        Ok(Self { last: page.last.or(folder), ..page })
+        let marker = unescaped(element(tail, "NextMarker").unwrap_or_default());
+        let mut page = Self { marker, bytes: body.len(), ..Self::default() };
+        let name_of = |entry| unescaped(element(entry, "Name")?).strip_prefix(root).map(str::to_owned);
+        for entry in elements(entries, "Blob") {
+            page.last = name_of(entry);
+            if let Some(name) = page.last.as_ref().filter(|name| name.contains('@')) {
+                page.backups.push(Blob::parse(name, entry).ok_or_else(no_list)?);
+            }
+        }
+        if page.last.is_none() {
+            // With a hierarchical namespace, a folder sorts as if it had no slash.
+            let folder = elements(entries, "BlobPrefix").last().and_then(name_of);
+            page.last = folder.map(|name| name.trim_end_matches('/').to_owned());
+        }
+        Ok(page)
+    }
+}
+
+impl Blob {
+    /// Reads the properties in a listing's entry. `None` if it has no size.
+    fn parse(name: &str, entry: &str) -> Option<Self> {
+        Some(Self {
+            name: name.to_owned(),
+            bytes: element(entry, "Content-Length")?.parse().ok()?,
+            etag: unescaped(element(entry, "Etag").unwrap_or_default()).trim_matches('"').to_owned(),
+            is_archived: element(entry, "AccessTier") == Some("Archive"),
+        })
     }
 }

@@ -2,8 +2,7 @@
 
 use kuorum_plugin_sdk::Failure;
 use kuorum_plugin_sdk::host::outbound_http::Response;
-
-use crate::xml;
+use kuorum_plugin_xml::{element, lossy_text, unescaped};
 
 /// The delay before the next backup attempt when the server stays busy or broken.
 const RETRY_MS: u32 = 30_000;
@@ -14,7 +13,6 @@ pub(crate) const NO_CONTAINER: &str = "the granted URL must end with the contain
     https://ACCOUNT.blob.core.windows.net/CONTAINER; a folder goes into `prefix`";
 
 /// The body of an error. A response to HEAD has none.
-#[derive(Default)]
 struct ErrorBody {
     code: String,
     message: String,
@@ -24,16 +22,15 @@ struct ErrorBody {
 
 impl ErrorBody {
     fn of(response: &Response) -> Self {
-        let mut body = Self::default();
+        let text = lossy_text(&response.body);
         // The fields of a body that is cut off still help.
-        xml::read(&response.body, |parent, name, text| match (parent, name) {
-            (b"Error", b"Code") => body.code = first_line(text),
-            (b"Error", b"Message") => body.message = first_line(text),
-            (b"Error", b"AuthenticationErrorDetail") => body.detail = first_line(text),
-            _ => {}
-        });
-        body.code = response.header("x-ms-error-code").map_or(body.code, first_line);
-        body
+        let fields = text.split_once("<Error").map_or("", |(_, fields)| fields);
+        let field = |name| first_line(&unescaped(element(fields, name).unwrap_or_default()));
+        Self {
+            code: response.header("x-ms-error-code").map_or_else(|| field("Code"), first_line),
+            message: field("Message"),
+            detail: field("AuthenticationErrorDetail"),
+        }
     }
 }
 
@@ -57,7 +54,8 @@ pub(crate) fn refusal(action: &str, response: &Response) -> Failure {
     let message = if advice.is_empty() { message.as_str() } else { "" };
     let reasons = [message, &detail, advice].into_iter().filter(|reason| !reason.is_empty());
     let reasons = reasons.collect::<Vec<_>>().join("; ");
-    let (space, colon) = (if code.is_empty() { "" } else { " " }, if reasons.is_empty() { "" } else { ": " });
+    let space = if code.is_empty() { "" } else { " " };
+    let colon = if reasons.is_empty() { "" } else { ": " };
     let why = format!("the server refuses to {action} ({status}{space}{code}){colon}{reasons}");
     match matches!(status, 408 | 429 | 500 | 502..=599) || code == "Md5Mismatch" {
         true => Failure::Transient((why, RETRY_MS)),

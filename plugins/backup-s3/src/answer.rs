@@ -3,11 +3,9 @@
 //! S3 may send its status before it knows the outcome. So a 200 counts only if its body is complete and is not an error.
 
 use kuorum_plugin_sdk::{Failure, host::outbound_http::Response};
+use kuorum_plugin_xml::{element, is_error};
 
-use crate::{
-    moment::Moment,
-    xml::{element, is_error},
-};
+use crate::moment::Moment;
 
 /// The delay before the next backup attempt when the server stays busy or broken.
 const RETRY_MS: u32 = 30_000;

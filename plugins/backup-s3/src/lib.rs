@@ -9,7 +9,6 @@ mod moment;
 mod name;
 mod removal;
 mod upload;
-mod xml;
 
 use std::rc::Rc;
 

@@ -4,12 +4,12 @@
 //! keys, the listing skips to the next position at which a backup can sort.
 
 use kuorum_plugin_sdk::{Failure, backup_target::is_blob_name, host::log};
+use kuorum_plugin_xml::{element, elements, unescaped};
 
 use crate::{
     answer::Answer,
     bucket::{Bucket, Call, escaped},
     moment::Moment,
-    xml::{element, elements, unescaped},
 };
 
 /// Backups per listing. The host accepts at most 50,000 backups, plus as many in old chains. Names sort by time, so the

@@ -3,13 +3,13 @@
 use std::{mem, rc::Rc};
 
 use kuorum_plugin_sdk::{Failure, backup_target::BlobWriter, host::log};
+use kuorum_plugin_xml::{element, unescaped};
 
 use crate::{
     answer::{Answer, unfit},
     bucket::{Bucket, Call, Headers, escaped},
     config::{Encryption, PART_MIB_MAX},
     lock::ChainLock,
-    xml::{element, unescaped},
 };
 
 const MIB: usize = 1 << 20;

@@ -250,11 +250,12 @@ pub(super) fn clean_tail(
     if torn.is_some() {
         file.truncate(end).map_err(|source| LogError::io("truncate", name, end, source))?;
     }
-    let mut chunk = vec![0; REWRITTEN_BYTES];
+    let mut chunk = Vec::new();
     let mut at = synced;
     while at < end {
         let left = usize::try_from(end - at).unwrap_or(usize::MAX);
-        let count = read(file, name, &mut chunk[..left.min(REWRITTEN_BYTES)], at)?;
+        chunk.resize(left.min(REWRITTEN_BYTES), 0);
+        let count = read(file, name, &mut chunk, at)?;
         if count == 0 {
             break;
         }

@@ -139,8 +139,11 @@ impl SegmentScanner {
 
     /// Returns the offset after the last nonzero byte, or the scanner's own offset if only zeros follow.
     pub(super) fn last_used(&mut self) -> Result<u64, LogError> {
-        let (mut at, mut used) = (self.offset, self.offset);
-        let (mut chunk, zeros) = (vec![0; WINDOW_BYTES], vec![0; WINDOW_BYTES]);
+        let mut at = self.offset;
+        let mut used = self.offset;
+        let left = usize::try_from(self.size.saturating_sub(at)).unwrap_or(usize::MAX);
+        let zeros = vec![0; left.min(WINDOW_BYTES)];
+        let mut chunk = zeros.clone();
         while at < self.size {
             let count = read(&*self.file, &self.name, &mut chunk, at)?;
             if count == 0 {

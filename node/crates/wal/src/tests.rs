@@ -153,10 +153,10 @@ fn an_image_of_a_log_inside_a_torn_value_is_no_later_record() {
             let mut torn = bytes.clone();
             torn[cut..end].fill(0);
             check_torn(&disk, torn, &format!("shift {shift}, zeroed from {cut}"));
-            let mut flipped = bytes.clone();
-            flipped[end - 10] ^= 1;
-            check_torn(&disk, flipped, "flipped at its end");
         }
+        let mut flipped = bytes.clone();
+        flipped[end - 10] ^= 1;
+        check_torn(&disk, flipped, "flipped at its end");
     }
 }
 

@@ -48,7 +48,7 @@ simulate = for first in $1; do echo $$first..$$((first + 100)); done | xargs -n 
 # The unit tests have the first seeds of each kind: plain, of recovery, and with the shipped limits.
 sim-test: ## simulate 800 clusters, and find each injected bug
 	$(BUILD_FAST)
-	$(call simulate,50 150 250 350 450 550 1000050 2000010)
+	$(call simulate,10 110 210 310 410 510 1000010 2000004)
 	$(TARGET)/fast/sim --self-checks | xargs -n 1 -P $(JOBS) $(TARGET)/fast/sim --self-check
 
 sim-fresh: ## simulate 300 clusters with fresh seeds

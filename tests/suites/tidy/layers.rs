@@ -37,8 +37,12 @@ fn layers() -> Vec<String> {
 
 /// The packages that `cargo tree` lists, each with its features.
 fn tree(arguments: &[&str]) -> BTreeMap<String, String> {
-    let package = |line: String| Some((line.split_once(' ')?.0.to_owned(), line.split_once('|')?.1.to_owned()));
-    tree_lines(arguments).into_iter().filter_map(package).collect()
+    packages(&tree_lines(arguments))
+}
+
+fn packages(lines: &[String]) -> BTreeMap<String, String> {
+    let package = |line: &String| Some((line.split_once(' ')?.0.to_owned(), line.split_once('|')?.1.to_owned()));
+    lines.iter().filter_map(package).collect()
 }
 
 fn tree_lines(arguments: &[&str]) -> Vec<String> {
@@ -55,8 +59,11 @@ fn the_architecture_lists_every_crate_above_those_that_it_depends_on() {
     let folders = std::fs::read_dir(workspace().join("node/crates")).unwrap();
     let folders: BTreeSet<String> = folders.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
     assert_eq!(layers.iter().cloned().collect::<BTreeSet<_>>(), folders);
+    // Each package is followed by its direct dependencies, and then by an empty line.
+    let lines = tree_lines(&["--workspace", "--depth=1", "--all-features", "--no-dedupe"]);
     for (height, layer) in layers.iter().enumerate() {
-        let direct = tree(&["--package", &format!("kuorum-{layer}"), "--depth=1", "--all-features"]);
+        let is_own = |lines: &&[String]| lines[0].starts_with(&format!("kuorum-{layer} "));
+        let direct = packages(lines.split(String::is_empty).find(is_own).unwrap());
         for above in &layers[..height] {
             assert!(!direct.contains_key(&format!("kuorum-{above}")), "{layer} depends on {above}, which is above it");
         }

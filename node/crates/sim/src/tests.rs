@@ -7,10 +7,10 @@ use super::*;
 
 /// Seeds that every change of the node has to pass. Unoptimized, each takes half a second. `make sim-test` runs many
 /// more.
-const SEEDS: u64 = 50;
+const SEEDS: u64 = 10;
 /// Further seeds, with the shipped limits, and with faults of volumes.
-const SHIPPED_SEEDS: u64 = 10;
-const RECOVERY_SEEDS: u64 = 50;
+const SHIPPED_SEEDS: u64 = 4;
+const RECOVERY_SEEDS: u64 = 10;
 
 fn check(seed: u64) {
     let Outcome { violation, .. } = run(seed, false);
@@ -40,9 +40,12 @@ fn some_runs_with_mixed_builds_are_finalized_and_some_are_not() {
         assert_eq!(run_world(&mut world).violation, None, "run {run}");
         world.level()
     };
-    for wanted in [Level(0), Level::MAX] {
-        assert!((0..30).any(|run| level(run) == wanted), "no run ends at level {wanted}");
-    }
+    let mut unseen = vec![Level(0), Level::MAX];
+    let are_all_seen = (0..30).map(level).any(|reached| {
+        unseen.retain(|wanted| *wanted != reached);
+        unseen.is_empty()
+    });
+    assert!(are_all_seen, "no run ends at the levels {unseen:?}");
 }
 
 /// Without the offers such a run would not converge.

@@ -214,7 +214,9 @@ mod tests {
         let mut kept = Marks::default();
         let (weeks, step_ms) = (4, 10_000);
         let last_ms = weeks * 7 * 24 * 3_600_000;
-        for step in 1..=last_ms / step_ms {
+        // Thinning leaves few of the marks that are older than any question below, so those can begin sparse.
+        let is_dense = |step: u64| last_ms - step * step_ms <= 8 * 24 * 3_600_000;
+        for step in (1..=last_ms / step_ms).filter(|step| is_dense(*step) || step % 60 == 1) {
             kept.add(mark(i64::try_from(step).unwrap(), step * step_ms), ANY, NOTHING);
         }
         assert_eq!(kept.0.len(), MARKS_MAX);

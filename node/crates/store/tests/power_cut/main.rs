@@ -64,7 +64,7 @@ impl Member {
                 0 => drop(txn.delete_range(&key, b"")),
                 1 => drop(txn.put(key, "small".into(), 0)),
                 2 => drop(txn.put(key, vec![random.random(); 5_000].into(), 0)),
-                _ => drop(txn.put(key, (0..2_500).map(|_| random.random::<u8>()).collect(), 7)),
+                _ => drop(txn.put(key, random.random::<[u8; 2_500]>().to_vec().into(), 7)),
             }
             txn.finish();
         }
@@ -121,6 +121,13 @@ impl Member {
     }
 }
 
+/// A directory in memory, where the machine has room for it. The model decides what is durable, so a real file system
+/// would only add its cost to each of the thousands of images.
+fn scratch() -> tempfile::TempDir {
+    let has_room = rustix::fs::statvfs("/dev/shm").is_ok_and(|space| space.f_bavail * space.f_frsize > 1 << 30);
+    has_room.then(|| tempfile::tempdir_in("/dev/shm").ok()).flatten().unwrap_or_else(|| tempfile::tempdir().unwrap())
+}
+
 fn all() -> RangeQuery {
     RangeQuery { key: "k".into(), range_end: "l".into(), ..RangeQuery::default() }
 }
@@ -156,13 +163,13 @@ fn run(dir: &Path) -> Vec<Content> {
 #[test]
 fn a_crash_before_any_sync_loses_nothing_that_was_durable() {
     kuorum_base::files::raise_limit();
-    let (dir, mut contents) = (tempfile::tempdir().unwrap(), Vec::new());
+    let (dir, mut contents) = (scratch(), Vec::new());
     let cuts = disk::record(dir.path(), || contents = run(dir.path()));
     assert!(cuts.len() > 300, "only {} images: the syncs were not intercepted", cuts.len());
     assert_eq!(cuts.iter().map(|cut| cut.promised).max(), Some(ENTRIES));
     for (number, cut) in cuts.iter().enumerate() {
         println!("{number}: {:?} before a sync of {}", cut.crash, cut.before.display());
-        let dir = tempfile::tempdir().unwrap();
+        let dir = scratch();
         let mut member = open_image(&cut.image, dir.path(), cut.promised, &contents);
         while member.applied < ENTRIES {
             member.apply();
@@ -189,7 +196,7 @@ type Work = fn(&Member, &Path) -> Result<(), StorageError>;
 /// Fails each step of `work` in turn. The store is at entry 49 then, and was last flushed at entry 46.
 fn check_faults(is_converted: bool, work: Work) {
     kuorum_base::files::raise_limit();
-    let (dir, mut contents) = (tempfile::tempdir().unwrap(), Vec::new());
+    let (dir, mut contents) = (scratch(), Vec::new());
     let (mut member, [base, _]) = disk::crash_after(&Image::new(), dir.path(), || {
         let mut member = Member::open(dir.path());
         if is_converted {
@@ -218,7 +225,7 @@ fn check_faults(is_converted: bool, work: Work) {
 
 /// Returns false if `work` took no more than `skipped` steps.
 fn check_fault(base: &Image, contents: &[Content], errno: i32, skipped: usize, work: Work) -> bool {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch();
     let ((member, failed, promised), images) = disk::crash_after(base, dir.path(), || {
         let mut member = Member::open(dir.path());
         (0..3).for_each(|_| member.apply());
@@ -237,7 +244,7 @@ fn check_fault(base: &Image, contents: &[Content], errno: i32, skipped: usize, w
     });
     drop(member);
     for image in images {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = scratch();
         drop(open_image(&image, dir.path(), promised, contents));
     }
     failed.is_some()

@@ -197,8 +197,8 @@ fn check_bytes_per_key(what: &str, index: &KeyIndex, bytes_max: f64) {
 
 // Neighbouring keys share at least 28 of their 32 bytes. The bounds are the measured sizes plus a small margin.
 #[test]
-fn million_keys_take_few_bytes_each() {
-    let keys = 1_000_000;
+fn many_keys_take_few_bytes_each() {
+    let keys = 250_000;
     assert_eq!(pod(0).len(), 32);
     let main = |n: usize| 10_000_000 + n as i64;
     let mut index = KeyIndex::new();

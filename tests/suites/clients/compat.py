@@ -27,7 +27,9 @@ TARGET = Path(os.environ.get("CARGO_TARGET_DIR", WORKSPACE / "target")).resolve(
 BUF = ("npx", "--yes", f"--cache={TARGET}/tools/npx", "@bufbuild/buf@1.76.0")
 # It must know the rustdoc format of the compiler.
 SEMVER_CHECKS = TARGET / "tools/cargo/bin/cargo-semver-checks"
-INSTALL = f"cargo install --debug --locked --root {TARGET}/tools/cargo cargo-semver-checks@0.51.0"
+# Its own profile optimizes 400 dependencies, which takes over half an hour.
+UNOPTIMIZED = "--debug --config 'profile.dev.package.\"*\".opt-level=0'"
+INSTALL = f"cargo install {UNOPTIMIZED} --locked --root {TARGET}/tools/cargo cargo-semver-checks@0.51.0"
 CRATES = ("kuorum", "kuorum_plugin_sdk")
 # The keys under which rustdoc has the ids of items.
 ID_KEYS = {"id", "root", "items", "impls", "fields", "variants", "implementations", "tuple"}

@@ -89,6 +89,18 @@ fn a_release_has_no_failpoints_or_test_doubles() {
     assert!(has_testing("--edges=normal,build,dev"));
 }
 
+/// CI compiles the dependencies only with the features of the whole workspace.
+#[test]
+fn the_tests_turn_on_no_feature_of_a_library_that_the_node_uses() {
+    let lines = |selection: &[&str]| BTreeSet::from_iter(tree_lines(selection));
+    let of_release = lines(&["--package=kuorum", "--edges=normal,no-proc-macro"]);
+    let of_tests = lines(&["--workspace", "--all-features"]);
+    let direct = tree(&["--workspace", "--depth=1", "--edges=normal"]);
+    let is_used = |line: &&String| !line.starts_with("kuorum") && direct.contains_key(line.split(' ').next().unwrap());
+    let differing: Vec<_> = of_release.difference(&of_tests).filter(is_used).collect();
+    assert!(differing.is_empty(), "a release has fewer features of these, and may not compile: {differing:#?}");
+}
+
 #[test]
 fn make_check_reuses_the_dependencies_of_make_test() {
     let lines = |selection: &str| BTreeSet::from_iter(tree_lines(&[selection, "--no-default-features"]));

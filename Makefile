@@ -33,6 +33,9 @@ cargo.dev = $(CARGO) $1 --workspace --no-default-features
 cargo.fast = $(WITH_CLIPPY) $(CARGO) $1 --workspace --profile fast $(ALL_FEATURES)
 BUILD_DEBUG = $(call cargo.dev,build) --bin kuorum --test tidy
 
+# Only the SDK has examples in its docs. With --workspace, --doc would visit every crate.
+doc_tests = $(subst --workspace,--package kuorum-plugin-sdk --package kuorum-features,$(subst $(ALL_FEATURES),,$(call cargo.$1,test))) --doc
+
 # $(call run_tests,PROFILE,SCOPE,VARIABLES) builds all tests, and runs those of a scope of tests/tools/runner.
 define run_tests
 @mkdir -p $(TARGET)
@@ -69,7 +72,7 @@ check: ## format, source rules, and the lints and unit tests of one crate: CRATE
 	KUORUM_TEST_NORMAL_PRIORITY=1 $(CARGO) test $(CHECKED) --lib -- --test-threads=$(JOBS)
 
 test: ## the tests that need only Rust and a C compiler
-	$(if $(TESTS),,$(call cargo.$(TEST_PROFILE),test) --doc)
+	$(if $(TESTS),,$(call doc_tests,$(TEST_PROFILE)))
 	$(call run_tests,$(TEST_PROFILE),quick)
 
 # Cheap checks first; the suites that start processes come last.

@@ -35,7 +35,7 @@ blackbox: oracle ## only the tests of the binary
 	$(call run_tests,$(SUITE_PROFILE),black-box,KUORUM_BIN=$(KUORUM_BIN))
 
 unit: oracle script-test rules-test ## only the tests without a server
-	$(call cargo.fast,test) --doc
+	$(call doc_tests,fast)
 	$(call run_tests,fast,unit)
 
 rules-test: ## the lints and tests of the plugin admission-rules
@@ -117,7 +117,9 @@ ORACLE_SOURCES := $(wildcard tests/tools/oracle/*.* tests/tools/oracle/*/*.go)
 
 oracle: $(ORACLE)/etcd $(ORACLE)/etcdctl $(ORACLE)/etcdutl $(ORACLE)/versitygw $(ORACLE_OWN:%=$(ORACLE)/%) ## build etcd, its tools and an S3 server
 
-GO_BUILD = cd tests/tools/oracle && CGO_ENABLED=0 $(GO) build -trimpath -buildvcs=false -o $@
+# Without DWARF, they build sooner. node/packaging/build.sh has the same flags, and so reuses the compiled packages.
+GO_FLAGS := -trimpath -buildvcs=false -gcflags=all=-dwarf=false -ldflags=-w
+GO_BUILD = cd tests/tools/oracle && CGO_ENABLED=0 $(GO) build $(GO_FLAGS) -o $@
 
 $(ORACLE)/etcd: tests/tools/oracle/go.mod tests/tools/oracle/go.sum | go-present
 	$(GO_BUILD) go.etcd.io/etcd/server/v3
@@ -130,7 +132,7 @@ $(ORACLE)/etcdutl: tests/tools/oracle/go.mod tests/tools/oracle/go.sum | go-pres
 
 # An S3-compatible server for backup target plugins. It has its own Go module, so that etcd's does not share its dependencies.
 $(ORACLE)/versitygw: tests/tools/oracle/s3/go.mod tests/tools/oracle/s3/go.sum | go-present
-	cd tests/tools/oracle/s3 && CGO_ENABLED=0 $(GO) build -trimpath -buildvcs=false -o $@ github.com/versity/versitygw/cmd/versitygw
+	cd tests/tools/oracle/s3 && CGO_ENABLED=0 $(GO) build $(GO_FLAGS) -o $@ github.com/versity/versitygw/cmd/versitygw
 
 $(ORACLE_OWN:%=$(ORACLE)/%): $(ORACLE)/%: $(ORACLE_SOURCES) | go-present
 	$(GO_BUILD) ./$*

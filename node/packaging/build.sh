@@ -121,7 +121,7 @@ stage_etcd_tools() ( # stage_etcd_tools DIRECTORY
   local licences=$1/usr/share/doc/etcd-tools tools=(go.etcd.io/etcd/etcd{ctl,utl}/v3) modules module source
   cd "$root/tests/tools/oracle"
   export CGO_ENABLED=0 GOARCH=$architecture
-  "$GO" build -trimpath -buildvcs=false -ldflags=-s -o "$1/usr/local/bin/" "${tools[@]}"
+  "$GO" build -trimpath -buildvcs=false -gcflags=all=-dwarf=false -ldflags=-s -o "$1/usr/local/bin/" "${tools[@]}"
   modules=$("$GO" list -deps -f '{{with .Module}}{{.Path}} {{.Dir}}{{end}}' "${tools[@]}" | sort -u)
   while read -r module source; do
     find "$source" -maxdepth 1 -type f \( -iname 'licen[sc]e*' -o -iname 'copying*' -o -iname 'notice*' \) \

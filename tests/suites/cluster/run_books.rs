@@ -101,6 +101,10 @@ impl Site {
         if self.wal_dir.is_some() {
             self.sh("cd $WAL; mkdir kuorum; mv *.wal kuorum; mv before-takeover/* .; rmdir before-takeover");
         }
+        self.note_predecessor();
+    }
+
+    fn note_predecessor(&self) {
         // The note has the number of the database's last transaction, which is in one of its two headers.
         let database = fs::read(self.path("member/snap/db")).unwrap();
         let page_bytes = u32::from_le_bytes(database[24..28].try_into().unwrap()) as usize;
@@ -253,6 +257,11 @@ async fn data_beside_a_restored_directory_is_neither_served_nor_lost() {
     // File times count in ticks of some milliseconds.
     site.sh("sleep 0.1");
     site.restore(&etcdutl, &first, None);
+    // etcdutl also commits by a timer, so on a slow machine two restores may end with different transactions.
+    let note = site.path("kuorum/member/predecessor");
+    let noted_at = fs::metadata(&note).unwrap().modified().unwrap();
+    site.note_predecessor();
+    fs::File::open(&note).unwrap().set_modified(noted_at).unwrap();
     for _ in 0..2 {
         site.refuses(Subject::kuorum(), "the same snapshot was restored again");
     }

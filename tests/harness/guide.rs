@@ -188,6 +188,7 @@ impl Shell {
         }
         // Keeps the builds from run to run, because the first build of a plugin takes a minute.
         command.env("CARGO_TARGET_DIR", target_dir().join("guide"));
+        command.env("CARGO_PROFILE_DEV_DEBUG", "false").env("CARGO_INCREMENTAL", "0");
         command.env(CODE_CACHE_VARIABLE, code_cache_dir()).env(NORMAL_PRIORITY_VARIABLE, "1");
         // Gives the shell its own process group, so that its background processes end with it.
         command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped());

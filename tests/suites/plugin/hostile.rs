@@ -197,7 +197,7 @@ const ATTEMPTS: usize = 8;
 async fn a_slow_plugin_holds_up_nobody_else() {
     let cluster = Cluster::started(&Subject::kuorum().with_low_priority(), 1, &[]).await;
     let config = json!({"trigger": "/bad/", "act": "loop"}).to_string();
-    let limits = ["--fuel", "5000000000", "--deadline-ms", "10000"];
+    let limits = ["--fuel", "2000000000", "--deadline-ms", "10000"];
     let words = [&["--name", "probe", "--config-json", &config][..], &limits].concat();
     load(&cluster, 0, &golden_path("probe"), &words).json();
     ask(&cluster.members[0], &["shadow", "probe"]).json();

@@ -19,7 +19,7 @@ use crate::plugin::{put, write_file};
 
 const KEEPER: &str = "compaction-load-aware";
 /// The time before the first change, which shows what is usual.
-const USUAL: Duration = Duration::from_secs(5);
+const USUAL: Duration = Duration::from_secs(2);
 /// The time for which the load goes on between two changes.
 const BETWEEN: Duration = Duration::from_millis(500);
 

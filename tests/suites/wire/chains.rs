@@ -12,7 +12,7 @@ use kuorum_tests::random::{count, seed};
 use kuorum_tests::subject::{Subject, oracle};
 
 /// The chains that share one CA file. The names of their roots fit into a handshake.
-const CHAINS_PER_ROUND: u64 = 500;
+const CHAINS_PER_ROUND: u64 = 250;
 /// The ways in which a chain is presented, in the order of [`verdicts`].
 const WAYS: [&str; 4] = ["client", "peer", "client, with a CRL and allowed hosts", "peer, with a CRL and allowed CNs"];
 

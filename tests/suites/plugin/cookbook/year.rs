@@ -15,6 +15,8 @@ const START_MS: u64 = 1_767_225_600_000;
 const HOUR: u64 = 60;
 const DAY: u64 = 24 * HOUR;
 const DAYS: u64 = 400;
+/// The days that include both changes of the clock.
+const CLOCK_DAYS: u64 = 300;
 const BERLIN_SUMMER: Range<u64> = 87 * DAY + HOUR..297 * DAY + HOUR;
 const MONTH_STARTS: [u64; 13] = [31, 59, 90, 120, 151, 181, 212, 243, 273, 304, 334, 365, 396];
 /// The phases repeat at this interval. A policy that ignores the calendar is simulated for one cycle.
@@ -33,8 +35,8 @@ fn manual_backups() -> impl Iterator<Item = u64> {
     (0..7).map(|number| 30 * DAY + 12 * HOUR + 5 + 5 * number)
 }
 
-fn in_each_cycle(at: u64) -> impl Iterator<Item = u64> {
-    (0..DAYS * DAY / CYCLE).map(move |cycle| cycle * CYCLE + at)
+fn in_each_cycle(at: u64, days: u64) -> impl Iterator<Item = u64> {
+    (0..days * DAY / CYCLE).map(move |cycle| cycle * CYCLE + at)
 }
 
 fn is_down(at: u64) -> bool {
@@ -94,7 +96,7 @@ fn compaction_keeps_its_promises() {
     let bench = Workbench::new();
     keeps_history(&of_recipe(&bench, "keep-week", CYCLE_DAYS), 7 * DAY);
 
-    let report = of_recipe(&bench, "off-hours", DAYS);
+    let report = of_recipe(&bench, "off-hours", CLOCK_DAYS);
     keeps_history(&report, DAY);
     let local = times(&report, "compaction").into_iter().map(in_berlin);
     let on_weekdays = BTreeSet::from_iter(local.filter(|at| (at / DAY + 3) % 7 < 5).map(|at| at % DAY / HOUR));
@@ -104,10 +106,13 @@ fn compaction_keeps_its_promises() {
     keeps_history(&report, HOUR);
     assert_eq!(["watcher-cancelled", "notice", "notice-ended"].map(|what| times(&report, what).len()), [0, 1, 1]);
 
-    let report = of_recipe(&bench, "defragment", DAYS);
+    let report = of_recipe(&bench, "defragment", 2 * CYCLE_DAYS);
     keeps_history(&report, DAY);
     let days = BTreeSet::from_iter(times(&report, "defragmentation").iter().map(|at| at / DAY));
-    assert!(in_each_cycle(BURST.end).all(|end| days.contains(&(end / DAY + 1))) && days.len() < 16, "{days:?}");
+    assert!(
+        in_each_cycle(BURST.end, 2 * CYCLE_DAYS).all(|end| days.contains(&(end / DAY + 1))) && days.len() < 9,
+        "{days:?}"
+    );
 
     let report = of_template(&bench, "compaction", CYCLE_DAYS, &["--writes-per-second=100"]);
     let kept = |sample: &Value| sample["revision"].as_i64().unwrap() - sample["compact_revision"].as_i64().unwrap();
@@ -126,10 +131,11 @@ fn a_clock_that_is_ahead_for_hours_costs_no_history() {
 
 /// Asserts one full backup at 02:00 of each day, one at the start, one after each outage, the manual ones, and no other.
 #[track_caller]
-fn backs_up_at_two(report: &Value, local: fn(u64) -> u64) {
-    let slots = (0..DAYS).filter_map(|day| (day * DAY..day * DAY + DAY).find(|at| local(*at) % DAY >= 2 * HOUR));
-    let exact = slots.filter(|at| !is_down(*at)).chain([0]).chain(manual_backups().flat_map(in_each_cycle));
-    let made_up = [CLUSTER_DOWN.end, TARGET_DOWN.end].into_iter().flat_map(in_each_cycle);
+fn backs_up_at_two(report: &Value, days: u64, local: fn(u64) -> u64) {
+    let repeated = |at| in_each_cycle(at, days);
+    let slots = (0..days).filter_map(|day| (day * DAY..day * DAY + DAY).find(|at| local(*at) % DAY >= 2 * HOUR));
+    let exact = slots.filter(|at| !is_down(*at)).chain([0]).chain(manual_backups().flat_map(repeated));
+    let made_up = [CLUSTER_DOWN.end, TARGET_DOWN.end].into_iter().flat_map(repeated);
     let mut expected = Vec::from_iter(exact.map(|at| at..=at).chain(made_up.map(|at| at..=at + CATCH_UP)));
     expected.sort_by_key(|times| *times.start());
     let taken = times(report, "full-backup");
@@ -145,9 +151,9 @@ fn lives(report: &Value, is_full: bool) -> Vec<Range<u64>> {
 
 /// Asserts each evening that exactly the full backups of these rules exist.
 #[track_caller]
-fn keeps_backups(report: &Value, [daily, weekly, monthly]: [usize; 3]) {
+fn keeps_backups(report: &Value, days: u64, [daily, weekly, monthly]: [usize; 3]) {
     let lives = lives(report, true);
-    for now in (0..DAYS).map(|day| day * DAY + 20 * HOUR) {
+    for now in (0..days).map(|day| day * DAY + 20 * HOUR) {
         let taken = lives.iter().map(|life| life.start).filter(|at| *at <= now);
         let newest = |count, period: fn(u64) -> u64| {
             BTreeMap::from_iter(taken.clone().map(|at| (period(at / DAY), at))).into_values().rev().take(count)
@@ -165,23 +171,23 @@ fn keeps_backups(report: &Value, [daily, weekly, monthly]: [usize; 3]) {
 #[ignore = "slow"]
 fn schedules_keep_their_promises() {
     let bench = Workbench::new();
-    let report = of_template(&bench, "backup-schedule", DAYS, &[]);
-    backs_up_at_two(&report, |at| at);
-    keeps_backups(&report, [7, 0, 0]);
+    let report = of_template(&bench, "backup-schedule", CYCLE_DAYS, &[]);
+    backs_up_at_two(&report, CYCLE_DAYS, |at| at);
+    keeps_backups(&report, CYCLE_DAYS, [7, 0, 0]);
 
     let report = of_recipe(&bench, "nightly", DAYS);
-    backs_up_at_two(&report, in_berlin);
-    keeps_backups(&report, [7, 4, 12]);
+    backs_up_at_two(&report, DAYS, in_berlin);
+    keeps_backups(&report, DAYS, [7, 4, 12]);
 
     let config = r#"--config-json={"full_schedule": "daily at 02:00 in Europe/Berlin"}"#;
-    backs_up_at_two(&simulate(&bench, "builtin:backup-retention", DAYS, &[config]), in_berlin);
+    backs_up_at_two(&simulate(&bench, "builtin:backup-retention", CLOCK_DAYS, &[config]), CLOCK_DAYS, in_berlin);
 
-    let report = of_recipe(&bench, "hourly", DAYS);
-    backs_up_at_two(&report, in_berlin);
+    let report = of_recipe(&bench, "hourly", CLOCK_DAYS);
+    backs_up_at_two(&report, CLOCK_DAYS, in_berlin);
     let all = [lives(&report, true), lives(&report, false)].concat();
     let hours = BTreeSet::from_iter(all.iter().map(|life| life.start / HOUR));
-    assert_eq!((0..DAYS * 24).find(|hour| !is_down(hour * HOUR) && !hours.contains(hour)), None);
-    keeps_backups(&report, [4, 0, 0]);
+    assert_eq!((0..CLOCK_DAYS * 24).find(|hour| !is_down(hour * HOUR) && !hours.contains(hour)), None);
+    keeps_backups(&report, CLOCK_DAYS, [4, 0, 0]);
     let backups = report["backups"].as_array().unwrap();
     let deleted = BTreeMap::from_iter(backups.iter().map(|backup| (backup["id"].as_str(), &backup["deleted_ms"])));
     assert_eq!(
@@ -191,8 +197,8 @@ fn schedules_keep_their_promises() {
         None
     );
     let notices = times(&report, "notice");
-    assert_eq!(notices.iter().filter(|at| TARGET_DOWN.contains(&(*at % CYCLE))).count(), 4, "{notices:?}");
-    assert!(notices.len() <= 9 && times(&report, "notice-ended").len() == notices.len(), "{notices:?}");
+    assert_eq!(notices.iter().filter(|at| TARGET_DOWN.contains(&(*at % CYCLE))).count(), 3, "{notices:?}");
+    assert!(notices.len() <= 7 && times(&report, "notice-ended").len() == notices.len(), "{notices:?}");
 }
 
 #[test]

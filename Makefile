@@ -14,7 +14,7 @@ export PATH := $(TARGET)/tools/go/bin:$(PATH)
 # The binary of the long suites and the real clients. `make test` drives the one of its profile, unless you set this.
 KUORUM_BIN ?= $(TARGET)/fast/kuorum
 # Tests at a time. Most of them wait for timeouts and fsyncs.
-JOBS ?= $(shell echo $$(($$(nproc) > 3 ? 8 : 2 * $$(nproc) + 1)))
+JOBS ?= $(shell echo $$(($$(nproc) > 3 ? 8 : 2 * $$(nproc) + 2)))
 # Only the tests with one of these texts in their name: make test TESTS='mvcc:: kill::'
 TESTS ?=
 TEST_TIMEOUT_MINUTES ?= 20

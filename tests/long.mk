@@ -26,7 +26,7 @@ sim: ## simulate 10,000 clusters: SEEDS=0..500
 	$(BUILD_FAST)
 	$(TARGET)/fast/sim --seeds $(SEEDS)
 
-# The parsers under libFuzzer, one after the other. `make test` runs the same targets on a few thousand mutations. Needs a C++
+# The parsers under libFuzzer, one after the other. `make test-all` runs the same targets on a few thousand mutations. Needs a C++
 # compiler and `cargo install cargo-fuzz`. An input that breaks a rule is kept in node/fuzz/artifacts.
 FUZZ ?= $(basename $(notdir $(wildcard node/fuzz/targets/*.rs)))
 FUZZ_SECONDS ?= 600

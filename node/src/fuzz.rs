@@ -91,6 +91,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn parsers_take_their_seeds_and_survive_mutations() {
         let rounds = kuorum_base::seed::range(0..ROUNDS);
         for Target { name, seeds, check } in TARGETS {

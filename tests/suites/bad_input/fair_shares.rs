@@ -132,6 +132,7 @@ async fn a_user_has_one_share_for_all_its_tokens_and_addresses() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn certificates_from_one_address_have_a_share_each() {
     let mut member = Member::new(&Subject::kuorum(), &[LONG_REQUEST_TIMEOUT]);
     let authority = Authority::new(member.home(), "ca");
@@ -145,6 +146,7 @@ async fn certificates_from_one_address_have_a_share_each() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn long_reads_take_turns_while_they_wait_for_memory() {
     // Each read ends up with a reservation of half of this buffer, so only one runs at a time.
     let member =

@@ -164,6 +164,7 @@ async fn run_round(stage: &mut Stage, name: &str, fault: &impl AsyncFn(&mut Stag
 }
 
 #[test]
+#[ignore = "slow"]
 fn clients_see_one_store_while_the_leader_is_killed() {
     run_rounds("leader_killed", as_it_is, async |stage| {
         let leader = stage.cluster.leader().await;

@@ -114,6 +114,7 @@ async fn status_reports_a_member_without_fsync_and_a_restart_repeats_no_event() 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_shared_certificate_gets_one_warning_in_the_last_fifth_of_its_lifetime() {
     let home = tempfile::tempdir().unwrap();
     let authority = Authority::new(home.path(), "ca");
@@ -167,6 +168,7 @@ async fn metrics_are_compressed_for_those_who_accept_gzip() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_refused_stream_counts_as_a_request() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 2, &[]).await;
     cluster.members[1].kill();

@@ -58,6 +58,7 @@ async fn a_tail_torn_at_a_sector_is_cut_off() {
 
 /// etcd refuses a tail that was not torn at a sector. Kuorum loses the torn record and nothing else.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_tail_torn_anywhere_is_cut_off() {
     let (mut member, segment) = killed_member().await;
     let client = start_torn(&mut member, &segment, |end| end - 60).await;

@@ -64,6 +64,7 @@ async fn start(member: &mut Member) -> (i64, u32) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_snapshot_is_whole_or_not_there() {
     let mut member = Member::started(&Subject::kuorum(), &[]).await;
     let expected = fill(&member).await;

@@ -66,6 +66,7 @@ fn save_snapshot(member: &Member, file: &Path) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn backups_are_read_at_a_moment_and_never_at_an_earlier_one() {
     let target = Target::new();
     let mut member = target.member().await;

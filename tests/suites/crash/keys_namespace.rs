@@ -229,6 +229,7 @@ async fn without_a_moment_the_last_state_before_the_deletion_is_named() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_compacted_deletion_leads_to_the_backups() {
     let target = Target::new();
     let member = target.member().await;

@@ -104,6 +104,7 @@ async fn users(client: &Client) -> BTreeSet<String> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_revision_comes_back_with_all_that_happened_before_the_next() {
     let target = Target::new();
     let member = target.member().await;

@@ -45,6 +45,7 @@ fn status(member: &Member) -> Value {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_restore_has_the_writes_since_the_last_backup() {
     let target = Target::new();
     let mut member = member_of(&target, &[&format!("--backup-recipients={PUBLIC_KEY}")]).await;

@@ -14,6 +14,7 @@ use crate::plugin::{component, inspected, load, prepared, slot, stands, write_fi
 const LARGE_BYTES: usize = 600_000;
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_plugin_is_loaded_watched_enforced_replaced_taken_back_and_removed() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     let before = cluster.aligned().await;

@@ -34,6 +34,7 @@ fn with_the_shipped_limits_the_seeds_pass() {
 
 /// Guards against an operator who never gets through, which would leave the rules of levels untested.
 #[test]
+#[ignore = "slow"]
 fn some_runs_with_mixed_builds_are_finalized_and_some_are_not() {
     let level = |run: u64| {
         let mut world = World::new(run * plan::MIXED_EVERY, false);
@@ -65,6 +66,7 @@ fn the_recovery_seeds_pass() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_seed_replays_to_the_byte() {
     for seed in [8, 9, plan::RECOVERY_SEEDS.start + 1] {
         let first = run(seed, true).trace;

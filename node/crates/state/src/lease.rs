@@ -582,6 +582,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_hundred_thousand_leases_are_renewed_and_end_when_they_should() {
         let leases = Leases::new(2);
         let ids: Vec<LeaseId> = (1..=100_000).map(LeaseId).collect();

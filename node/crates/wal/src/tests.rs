@@ -139,6 +139,7 @@ fn a_last_record_torn_at_any_byte_is_truncated() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_image_of_a_log_inside_a_torn_value_is_no_later_record() {
     let (other, image, ..) = log_with_last_record(b"newer");
     let mut log = open(&other, SMALL).unwrap().0;
@@ -161,6 +162,7 @@ fn an_image_of_a_log_inside_a_torn_value_is_no_later_record() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn any_bit_flipped_before_the_last_record_is_refused_or_harmless() {
     let disk = MemDisk::new();
     let options = LogOptions { segment_bytes: 8192, ..SMALL };
@@ -438,6 +440,7 @@ proptest! {
 }
 
 #[test]
+#[ignore = "slow"]
 fn mutated_segments_never_panic_the_reader() {
     let seed = kuorum_base::seed::one(0x6b75_6f72_756d);
     println!("seed {seed}");

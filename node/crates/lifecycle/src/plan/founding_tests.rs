@@ -100,6 +100,7 @@ fn run(seed: u64, losses: u32) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn all_founders_get_there_and_none_takes_an_id_that_may_have_voted() {
     assert_eq!(kuorum_base::seed::range(0..1_000).find(|seed| !run(*seed, 0)), None);
     assert!(kuorum_base::seed::range(0..10_000).filter(|seed| run(*seed, 1)).count() > 0);

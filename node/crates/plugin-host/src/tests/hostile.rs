@@ -23,6 +23,7 @@ fn an_endless_loop_runs_out_of_fuel_or_of_time() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_endless_loop_in_validate_config_ends_the_preparation() {
     let test = TestHost::new();
     let guest = TestPlugin::new("endless-config").validate("(loop $again (br $again))");

@@ -418,6 +418,7 @@ impl WatchModel {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_watcher_sees_exactly_its_part_of_the_history() {
     let events = check(0..SEEDS, MvccLimits::SMALL, WatchLimits::SMALL);
     assert!(events > 10_000, "only {events} events were looked at");

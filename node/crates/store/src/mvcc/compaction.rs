@@ -325,6 +325,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn each_record_is_read_about_once_however_often_a_key_was_deleted() {
         let dir = tempfile::tempdir().unwrap();
         let floor = CompactionFloor::new();

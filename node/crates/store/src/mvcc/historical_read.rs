@@ -218,6 +218,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_page_stays_the_same_whatever_changes_afterwards() {
         let (_dir, store, mut writer) = filled(100);
         let mut random = StdRng::seed_from_u64(kuorum_base::seed::one(1));

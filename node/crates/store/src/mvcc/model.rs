@@ -352,6 +352,7 @@ fn fixed_bytes(subject: &TestStore) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn random_histories_match_the_model() {
     check(0..6, MvccLimits::SMALL, StorageLimits::SMALL);
 }

@@ -84,6 +84,7 @@ fn overlapping_value_files_that_are_both_needed_are_refused_and_kept() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_lost_file_of_the_engine_is_harmless_or_named() {
     let mut test = TestStore::new(true);
     test.churn(50);

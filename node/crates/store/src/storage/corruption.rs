@@ -239,6 +239,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_flipped_byte_is_found_or_harmless() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("store");

@@ -161,6 +161,7 @@ fn run(dir: &Path) -> Vec<Content> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_crash_before_any_sync_loses_nothing_that_was_durable() {
     kuorum_base::files::raise_limit();
     let (dir, mut contents) = (scratch(), Vec::new());
@@ -256,21 +257,25 @@ fn a_flush_survives_each_failed_call() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_compaction_and_a_collection_survive_each_failed_call() {
     check_faults(true, |member, _| member.compact().map(drop));
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_merges_of_a_defragmentation_survive_each_failed_call() {
     check_faults(true, |member, _| member.store.defragment());
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_conversion_survives_each_failed_call() {
     check_faults(false, |member, _| member.convert());
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_snapshot_and_an_install_survive_each_failed_call() {
     check_faults(true, |member, dir| member.snapshot(dir).and_then(|()| member.install(dir)));
 }

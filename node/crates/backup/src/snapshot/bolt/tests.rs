@@ -116,11 +116,13 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
+    #[ignore = "slow"]
     fn what_was_written_is_read(first in records(0..300), second in records(0..5)) {
         check(&[("second", second), ("empty", Vec::new()), ("first", first)]);
     }
 
     #[test]
+    #[ignore = "slow"]
     fn sizes_may_be_too_large_and_records_missing(
         records in records(1..300), extra in 0_usize..30, missing in 1_usize..5
     ) {
@@ -149,6 +151,7 @@ proptest! {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_count_of_children_makes_a_tree_without_free_pages() {
     // The longest keys give a branch three children, the least number. etcd's revisions give it 120.
     for (key_bytes, counts) in [(1_300, 1..200), (18, 1..200), (18, 14_390..14_410)] {
@@ -167,6 +170,7 @@ fn an_empty_file_is_read() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_million_records_are_read() {
     let records = (0..1_000_000_usize).map(|number| (key_of(number, 17), vec![b'v'; number % 50])).collect();
     check(&[("key", records)]);

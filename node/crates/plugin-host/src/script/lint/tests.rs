@@ -82,6 +82,7 @@ fn sound_code_has_no_warning() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_warning_about_broken_text_has_a_line_of_that_text() {
     for (source, _) in SLIPS {
         for (at, insert) in

@@ -134,6 +134,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "slow"]
     fn index_answers_as_an_ordered_map(ops in prop::collection::vec(op(), 1..3000)) {
         check(ops);
     }
@@ -151,6 +152,7 @@ fn pod(n: usize) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn three_levels_keep_their_counts() {
     let keys = 300_000;
     let mut index = KeyIndex::new();
@@ -197,6 +199,7 @@ fn check_bytes_per_key(what: &str, index: &KeyIndex, bytes_max: f64) {
 
 // Neighbouring keys share at least 28 of their 32 bytes. The bounds are the measured sizes plus a small margin.
 #[test]
+#[ignore = "slow"]
 fn many_keys_take_few_bytes_each() {
     let keys = 250_000;
     assert_eq!(pod(0).len(), 32);
@@ -234,6 +237,7 @@ fn ascending_runs_between_other_keys_leave_full_leaves() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn memory_is_flat_under_churn() {
     let live = 20_000;
     let mut index = KeyIndex::new();

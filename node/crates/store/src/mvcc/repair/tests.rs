@@ -149,6 +149,7 @@ fn garbage_collection_goes_on_beside_a_lost_file_which_can_be_put_back() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_damaged_value_file_costs_only_its_damaged_values_and_the_scrub_names_them() {
     let mut test = TestStore::new(true);
     test.churn(200);

@@ -58,6 +58,7 @@ fn only_reads_that_may_exceed_the_scan_budget_are_refused() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_limited_range_is_not_scanned_to_its_end() {
     let keys = 2 * INDEX_KEYS_MAX;
     let (_dir, store, mut writer) = filled(keys);

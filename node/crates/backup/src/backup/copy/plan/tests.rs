@@ -177,6 +177,7 @@ fn is_whole(objects: &[ListedObject]) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_run_of_bad_days_breaks_a_chain_or_makes_a_copy_go_in_circles() {
     let mut deleted = 0;
     for seed in kuorum_base::seed::range(0..40) {

@@ -116,6 +116,7 @@ fn simulate(seed: u64, interval_ms: u64, fault: Fault) -> (u64, u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_member_uploads_and_another_takes_over_within_seconds() {
     let faults = [Fault::None, Fault::Dies, Fault::Hangs, Fault::LosesResponses, Fault::Lags, Fault::IsCutOff];
     for seed in 0..24 {

@@ -127,6 +127,7 @@ impl MutatedFile {
 }
 
 #[test]
+#[ignore = "slow"]
 fn random_corruption_is_survived() {
     let number = |number: &str| number.parse::<u64>().expect("KUORUM_BOLT_ROUNDS is not like 0..1000");
     let rounds = std::env::var("KUORUM_BOLT_ROUNDS").map_or(kuorum_base::seed::range(ROUNDS), |rounds| {

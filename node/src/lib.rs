@@ -1,6 +1,6 @@
 //! Kuorum: a replicated key-value store that speaks the etcd v3.7 API.
 //!
-//! This crate assembles the layers in `node/crates` into a [`server`], and has the command line ([`cli`]). The modules
+//! This crate assembles the layers in `node/crates` into a [`server`] and a command line ([`cli`]). The modules
 //! [`config`], [`log`], [`plugin`] and [`trace`] export the stable parts of those layers. The layer crates themselves
 //! are internal and may change in any release. `ARCHITECTURE.md` has the map.
 

@@ -72,6 +72,7 @@ check: ## format, source rules, and the lints and unit tests of one crate: CRATE
 	KUORUM_TEST_NORMAL_PRIORITY=1 $(CARGO) test $(CHECKED) --lib -- --test-threads=$(JOBS)
 
 test: ## the tests that need only Rust and a C compiler
+	$(call cargo.$(TEST_PROFILE),build) --bins --tests
 	$(if $(TESTS),,$(call doc_tests,$(TEST_PROFILE)))
 	$(call run_tests,$(TEST_PROFILE),quick)
 

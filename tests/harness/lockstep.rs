@@ -106,6 +106,12 @@ impl Pair {
                 Step { line: format!("(events before) {}", step.line), number: step.number, ..Step::default() };
             self.settle(script, &before, "*").await?;
         }
+        if verb == "status"
+            && let Some(etcd) = &self.etcd
+        {
+            // etcd sets its storage version in the background, after its start and after a cancelled downgrade.
+            crate::eventually!(etcd.client.status().await.storage_version == "3.7.0", "etcd's storage is not at 3.7");
+        }
         self.catches_up |= verb == "watch" && step.line.contains(" rev=");
         let (got, etcds) = match &mut self.etcd {
             None => (self.subject.answer(&step.line).await, None),

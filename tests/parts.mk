@@ -18,6 +18,9 @@ NO_WARNINGS := --quiet 2>&1 | { ! grep ''; }
 setup: ## install the tools that are missing
 	.ci/setup
 
+proto: ## generate proto/src/generated, after a change of a .proto file
+	$(CARGO) run --package kuorum-proto-generator --features programs
+
 compile: ## build all tests, and the binary of the long suites
 	$(call cargo.$(SUITE_PROFILE),build) --bins --tests
 
@@ -152,5 +155,5 @@ wasm-present: ## check that Rust builds for Wasm
 		echo "plugins are built for wasm32-unknown-unknown: rustup target add wasm32-unknown-unknown, or on Debian" \
 			"apt-get install rustc-web cargo-web rust-web-src lld" >&2; exit 1; }
 
-.PHONY: setup compile suite-binary long-test random-test blackbox unit rules-test sim-test sim-fresh script-test package-test
+.PHONY: setup proto compile suite-binary long-test random-test blackbox unit rules-test sim-test sim-fresh script-test package-test
 .PHONY: chart-test console-test alerts lint-sources lint-build lint-scripts oracle go-present wasm-present

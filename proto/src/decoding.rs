@@ -13,7 +13,7 @@ use prost::{DecodeError, Message, Name};
 /// A field of a message: its number, the wire types that it may have (a bit for each), and its message, if it is one.
 struct Field(u32, u8, Option<usize>);
 
-include!(concat!(env!("OUT_DIR"), "/fields.rs"));
+include!("generated/fields.rs");
 
 /// Messages in each other that are looked at. Transactions have a bound of their own, well below that.
 const DEPTH_MAX: usize = 4_096;

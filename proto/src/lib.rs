@@ -6,6 +6,8 @@
 //! `tests/round_trip.rs` holds every message of etcd's against bytes that etcd's own Go code wrote. The package `kuorum` is
 //! ours alone.
 //!
+//! After a change of a `.proto` file, run `make proto`. It writes `src/generated`.
+//!
 //! Every bytes field is [`bytes::Bytes`], so decoding from one shares its memory. Messages are copies of the wire:
 //! nothing here checks a value. [`decode`] takes what clients send as etcd takes it. Clients take a channel made elsewhere; there is no `connect`.
 
@@ -21,62 +23,62 @@ mod decoding;
 pub use decoding::{decode, mended};
 
 /// The description of every message and service: an encoded `google.protobuf.FileDescriptorSet`.
-pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+pub const DESCRIPTORS: &[u8] = include_bytes!("generated/descriptors.bin");
 
 /// Keys, watches, leases, members, maintenance and users, and what the log holds of them.
 pub mod etcdserverpb {
-    tonic::include_proto!("etcdserverpb");
+    include!("generated/etcdserverpb.rs");
 }
 
 /// Keys and events.
 pub mod mvccpb {
-    tonic::include_proto!("mvccpb");
+    include!("generated/mvccpb.rs");
 }
 
 /// Users, roles and permissions.
 pub mod authpb {
-    tonic::include_proto!("authpb");
+    include!("generated/authpb.rs");
 }
 
 /// Members and cluster settings in the log.
 pub mod membershippb {
-    tonic::include_proto!("membershippb");
+    include!("generated/membershippb.rs");
 }
 
 /// Elections kept on the server.
 pub mod v3electionpb {
-    tonic::include_proto!("v3electionpb");
+    include!("generated/v3electionpb.rs");
 }
 
 /// Locks kept on the server.
 pub mod v3lockpb {
-    tonic::include_proto!("v3lockpb");
+    include!("generated/v3lockpb.rs");
 }
 
 /// Frames of an etcd write-ahead log.
 pub mod walpb {
-    tonic::include_proto!("walpb");
+    include!("generated/walpb.rs");
 }
 
 /// Consensus records on an etcd disk.
 pub mod raftpb {
-    tonic::include_proto!("raftpb");
+    include!("generated/raftpb.rs");
 }
 
 /// The frame of an etcd `.snap` file.
 pub mod snappb {
-    tonic::include_proto!("snappb");
+    include!("generated/snappb.rs");
 }
 
 /// Leases as stored.
 pub mod leasepb {
-    tonic::include_proto!("leasepb");
+    include!("generated/leasepb.rs");
 }
 
 /// Kuorum's own messages and services.
 pub mod kuorum {
     /// Plugins, backups, upgrades, monitoring and browsing, and what the log holds of them.
     pub mod v1 {
-        tonic::include_proto!("kuorum.v1");
+        include!("generated/kuorum.v1.rs");
     }
 }

@@ -20,7 +20,7 @@ use prost_types::{
 const ETCD: &str = include_str!("data/etcd-3.7.3.txt");
 
 /// Ours, as the build compiled it.
-const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+const DESCRIPTORS: &[u8] = kuorum_proto::DESCRIPTORS;
 
 /// Messages that only etcd's members send each other.
 const NOT_CARRIED: [&str; 4] =

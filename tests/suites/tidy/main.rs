@@ -383,7 +383,7 @@ fn walk(directory: &Path, visit: &mut impl FnMut(&Path)) {
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.expect("a directory can be listed").path()).collect();
     paths.sort();
     for path in paths {
-        if path.is_dir() && !path.ends_with("target") {
+        if path.is_dir() && !path.ends_with("target") && !path.ends_with("proto/src/generated") {
             walk(&path, visit);
         } else if path.is_file() {
             visit(&path);

@@ -1,4 +1,4 @@
-//! Compiles the interface with protox, so that building needs no protoc.
+//! Compiles the interface with protox, so that generating needs no protoc.
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -54,9 +54,9 @@ const UNBOXED: [&str; 10] = [
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {
-    println!("cargo:rerun-if-changed=proto");
+    println!("cargo:rerun-if-changed=../proto");
 
-    let descriptors = protox::compile(FILES, ["proto"])?;
+    let descriptors = protox::compile(FILES, ["../proto"])?;
     // The JSON gateway reads it, and the tests find the messages in it that have no proof.
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;

@@ -3,8 +3,9 @@
 SHELL := bash
 .SHELLFLAGS := -o pipefail -c
 
-# The targets share the CPUs and one build directory, and `test-all` relies on their order.
+# The targets share the CPUs and one build directory.
 .NOTPARALLEL:
+MAKEFLAGS += --no-print-directory
 
 CARGO ?= cargo
 TARGET := $(abspath $(or $(CARGO_TARGET_DIR),target))
@@ -30,7 +31,8 @@ PROFILE_DIR = $(CARGO_PROFILE:dev=debug)
 ALL_FEATURES := --features bench,fuzz,sim,programs
 WITH_CLIPPY := RUSTC_WORKSPACE_WRAPPER=$(CURDIR)/tests/tools/rustc-wrapper
 cargo.dev = $(CARGO) $1 --workspace --no-default-features
-cargo.fast = $(WITH_CLIPPY) $(CARGO) $1 --workspace --profile fast $(ALL_FEATURES)
+# jemalloc's own flags are -O3 -g3, with which it takes three minutes.
+cargo.fast = EXTRA_CFLAGS='-O1 -g0' $(WITH_CLIPPY) $(CARGO) $1 --workspace --profile fast $(ALL_FEATURES)
 BUILD_DEBUG = $(call cargo.dev,build) --bin kuorum --test tidy
 
 # Only the SDK has examples in its docs. With --workspace, --doc would visit every crate.
@@ -76,8 +78,15 @@ test: ## the tests that need only Rust and a C compiler
 	$(if $(TESTS),,$(call doc_tests,$(TEST_PROFILE)))
 	$(call run_tests,$(TEST_PROFILE),quick)
 
-# Cheap checks first; the suites that start processes come last.
-test-all: setup lint-sources alerts script-test oracle lint-build rules-test package-test chart-test console-test sim-test long-test ## the linters and all other tests; installs what they need
+# The first parts leave a core idle, and have their cheap checks first. The second only compute, so they can take that core.
+FOREGROUND := lint-sources alerts script-test lint-build package-test chart-test console-test
+BACKGROUND := oracle rules-test sim-test
+
+# The pipe carries nothing. It runs both sides at once, fails if one fails, and lets Ctrl-C stop both.
+test-all: setup ## the linters and all other tests; installs what they need
+	nice $(MAKE) $(BACKGROUND) >$(TARGET)/background.log 2>&1 | $(MAKE) $(FOREGROUND); \
+		status=$$?; cat $(TARGET)/background.log; exit $$status
+	$(MAKE) long-test
 
 test-fresh: setup sim-fresh random-test ## the random tests and the simulation, with fresh seeds
 

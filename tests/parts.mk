@@ -60,7 +60,7 @@ sim-fresh: ## simulate 300 clusters with fresh seeds
 	$(call simulate,$$fresh $$((1000000 + fresh)) $$((2000000 + fresh))) && $(TARGET)/fast/sim --self-check Activations
 
 script-test: ## the unit tests in Go and Python
-	cd plugin-sdk/go && $(GO) test ./...
+	cd plugin-sdk/go && CGO_ENABLED=0 $(GO) test $(GO_FLAGS) ./...
 	for plugin in $(PYTHON_PLUGINS); do PYTHONPATH=plugin-sdk/python python3 -B -m unittest discover -q -s $$plugin || exit 1; done
 
 # Packages the binary twice, and has each package serve a put.
@@ -106,7 +106,7 @@ lint-scripts: ## the linters of shell, Python, Go and JavaScript
 		$(PYTHON_TOOLS)/mypy --cache-dir $(TARGET)/mypy plugin-sdk/python/kuorum_sdk $$plugin/app.py || exit 1; \
 	done
 	! "$$($(GO) env GOROOT)/bin/gofmt" -l plugin-sdk/go tests/suites/plugin/languages/go | grep .
-	cd plugin-sdk/go && $(GO) vet ./...
+	cd plugin-sdk/go && CGO_ENABLED=0 $(GO) vet $(GO_FLAGS) ./...
 	cd node/console && NODE_PATH=$(NODE_TOOLS) $(NODE_TOOLS)/.bin/eslint --max-warnings 0
 	$(NODE_TOOLS)/.bin/tsc --project node/console
 	NODE_PATH=$(NODE_TOOLS) $(NODE_TOOLS)/.bin/eslint --max-warnings 0 --config plugin-sdk/js/eslint.config.cjs \
@@ -120,7 +120,7 @@ ORACLE_SOURCES := $(wildcard tests/tools/oracle/*.* tests/tools/oracle/*/*.go)
 
 oracle: $(ORACLE)/etcd $(ORACLE)/etcdctl $(ORACLE)/etcdutl $(ORACLE)/versitygw $(ORACLE_OWN:%=$(ORACLE)/%) ## build etcd, its tools and an S3 server
 
-# Without DWARF, they build sooner. node/packaging/build.sh has the same flags, and so reuses the compiled packages.
+# Without DWARF, they build sooner. All Go commands here and in node/packaging/build.sh have these flags, and so share the compiled packages.
 GO_FLAGS := -trimpath -buildvcs=false -gcflags=all=-dwarf=false -ldflags=-w
 GO_BUILD = cd tests/tools/oracle && CGO_ENABLED=0 $(GO) build $(GO_FLAGS) -o $@
 
@@ -134,8 +134,10 @@ $(ORACLE)/etcdutl: tests/tools/oracle/go.mod tests/tools/oracle/go.sum | go-pres
 	$(GO_BUILD) go.etcd.io/etcd/etcdutl/v3
 
 # An S3-compatible server for backup target plugins. It has its own Go module, so that etcd's does not share its dependencies.
+# Those are large, and the tests spend less time in them than optimizing them would take.
 $(ORACLE)/versitygw: tests/tools/oracle/s3/go.mod tests/tools/oracle/s3/go.sum | go-present
-	cd tests/tools/oracle/s3 && CGO_ENABLED=0 $(GO) build $(GO_FLAGS) -o $@ github.com/versity/versitygw/cmd/versitygw
+	cd tests/tools/oracle/s3 && CGO_ENABLED=0 $(GO) build $(GO_FLAGS) '-gcflags=github.com/...=-dwarf=false -N -l' \
+		-o $@ github.com/versity/versitygw/cmd/versitygw
 
 $(ORACLE_OWN:%=$(ORACLE)/%): $(ORACLE)/%: $(ORACLE_SOURCES) | go-present
 	$(GO_BUILD) ./$*

@@ -22,6 +22,7 @@ use std::time::Duration;
 use crate::clock::POLL;
 use crate::etcdctl::TIMEOUTS;
 use crate::hang::{CHECK_INTERVAL, HANG_TIMEOUT, HangDeadline};
+use crate::random::SEED_VARIABLE;
 use crate::subject::{
     CODE_CACHE_VARIABLE, NORMAL_PRIORITY_VARIABLE, Subject, code_cache_dir, oracle, target_dir, workspace,
 };
@@ -38,6 +39,17 @@ const LINES_MAX: usize = 10_000;
 const ANYTHING: &str = "...";
 /// The parts of a source clone that the pages mention.
 const CLONED: [&str; 5] = ["Makefile", "node/packaging/packages.mk", "tests/long.mk", "tests/parts.mk", "plugin-sdk"];
+
+/// Gives a new Rust project the workspace's versions of its dependencies. So a gate does not change when a crate is published,
+/// and the project shares its compiled macros with the built-in plugins. With a fresh seed, Cargo chooses the newest versions.
+///
+/// # Panics
+/// Panics when the project can't be written to.
+pub fn pin_dependencies(project: &Path) {
+    if std::env::var_os(SEED_VARIABLE).is_none() {
+        std::fs::copy(workspace().join("Cargo.lock"), project.join("Cargo.lock")).expect("the project exists");
+    }
+}
 
 /// A command on a page, with its expected output.
 #[derive(PartialEq, Eq, Debug)]

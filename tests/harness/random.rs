@@ -2,7 +2,7 @@
 //! any upgrade of a crate.
 
 /// The variable with the seed of a run. `make test-fresh` sets a fresh one.
-const SEED_VARIABLE: &str = "KUORUM_SEED";
+pub(crate) const SEED_VARIABLE: &str = "KUORUM_SEED";
 
 #[derive(Clone, Debug)]
 pub struct Random(u64);

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use kuorum_tests::guide::Shell;
+use kuorum_tests::guide::{Shell, pin_dependencies};
 use kuorum_tests::ports::free_ports;
 use kuorum_tests::s3::S3;
 use kuorum_tests::subject::{Subject, target_dir, workspace};
@@ -90,7 +90,9 @@ fn the_binary_alone_enforces_a_policy_and_restores_from_a_bucket() {
 fn a_new_project_builds_after_a_move_into_another_workspace() {
     let home = tempfile::tempdir().unwrap();
     let mut shell = Bare::start(home.path());
-    shell.run("kuorum plugin new moved && kuorum plugin build --path moved && mv moved/moved.wasm before.wasm");
+    shell.run("kuorum plugin new moved");
+    pin_dependencies(&home.path().join("empty/moved"));
+    shell.run("kuorum plugin build --path moved && mv moved/moved.wasm before.wasm");
     shell.run(&format!("! grep -rF -e {} -e {} moved", home.path().display(), workspace().display()));
     shell.run(
         "mkdir other && printf '[workspace]\\nmembers = []\\n' > other/Cargo.toml && mv moved other && cd other/moved",

@@ -1,6 +1,6 @@
 //! Runs the commands of the plugin tutorial, the front page, and the pages on undo and disasters, as a reader would copy them.
 
-use kuorum_tests::guide::{Shell, blocks, section, sessions};
+use kuorum_tests::guide::{Shell, blocks, pin_dependencies, section, sessions};
 use kuorum_tests::ports::free_ports;
 use kuorum_tests::subject::workspace;
 
@@ -26,7 +26,10 @@ fn the_guide_tells_the_truth() {
     let home = tempfile::tempdir().unwrap();
     let mut shell = Shell::start(home.path(), ports());
     shell.run("export PATH=$PWD/target/release:$PATH");
-    shell.follow(page, &steps);
+    let first_build = steps.iter().position(|step| step.command.starts_with("cargo ")).expect("the guide runs Cargo");
+    shell.follow(page, &steps[..first_build]);
+    pin_dependencies(&home.path().join("small-values"));
+    shell.follow(page, &steps[first_build..]);
     let built = std::fs::read(home.path().join("small-values/small-values.wasm")).unwrap();
     let built = String::from_utf8_lossy(&built);
     assert!(built.contains("/src/"), "panics of a plugin name files");

@@ -113,7 +113,7 @@ impl CodeCache {
         disk_reserve::check(&self.dir, code.len() as u64)?;
         let mut bytes = Vec::with_capacity(MAGIC.len() + CHECKSUM_BYTES + code.len());
         bytes.extend_from_slice(MAGIC);
-        bytes.extend_from_slice(&Sha256::digest(code));
+        bytes.extend_from_slice(checksum_of(code).as_ref());
         bytes.extend_from_slice(code);
         // SIGXFSZ would end a command.
         if getrlimit(Resource::Fsize).current.is_some_and(|limit| bytes.len() as u64 > limit) {
@@ -168,7 +168,12 @@ fn has_extension(path: &Path, extension: &str) -> bool {
 
 fn is_intact(bytes: &[u8]) -> bool {
     let parts = bytes.strip_prefix(MAGIC).and_then(|rest| rest.split_first_chunk::<CHECKSUM_BYTES>());
-    parts.is_some_and(|(sum, code)| Sha256::digest(code)[..] == sum[..])
+    parts.is_some_and(|(sum, code)| checksum_of(code).as_ref() == sum)
+}
+
+/// The SHA-256 of megabytes of code. On a CPU without SHA instructions, ring is twice as fast as the crate `sha2`.
+fn checksum_of(code: &[u8]) -> ring::digest::Digest {
+    ring::digest::digest(&ring::digest::SHA256, code)
 }
 
 #[cfg(test)]

@@ -65,7 +65,8 @@ impl Runner {
             let mut outcomes = Vec::new();
             while let Some(test) = tests.get(next.fetch_add(1, Ordering::Relaxed)) {
                 let outcome = self.run(test).with_context(|| test.to_string())?;
-                println!("{outcome}");
+                // A failure's output comes at once, since a run that is stopped has no summary.
+                print!("{outcome}\n{}", outcome.output);
                 outcomes.push(outcome);
             }
             anyhow::Ok(outcomes)
@@ -105,9 +106,9 @@ impl Runner {
         if has_passed {
             output = String::new();
         } else if has_timed_out {
-            output += &format!("\nkilled after {} s", self.timeout.as_secs());
+            output += &format!("\nkilled after {} s\n", self.timeout.as_secs());
         } else {
-            output += &format!("\nended with {status}");
+            output += &format!("\nended with {status}\n");
         }
         Ok(Outcome { test: test.clone(), has_passed, cpu, wall: Duration::from_micros(stopwatch.elapsed_us()), output })
     }

@@ -47,7 +47,7 @@ pub(crate) fn summary(outcomes: &[Outcome], ignored: &[&Test], seed: Option<&str
     let failures: Vec<&Outcome> = outcomes.iter().filter(|outcome| !outcome.has_passed).collect();
     let mut text = String::new();
     for Outcome { test, output, .. } in &failures {
-        text += &format!("\n---- {test} ----\n{output}\n");
+        text += &format!("\n---- {test} ----\n{output}");
     }
     if !ignored.is_empty() {
         text += "\nIgnored tests, by reason. `make test-all` installs what they need, and runs them:\n";

@@ -49,14 +49,20 @@ fn each_flag_takes_the_values_that_it_takes_in_etcd() {
     let names = help.lines().filter_map(|line| line.strip_prefix("  --")?.split([' ', '=']).next());
     let names: BTreeSet<&str> = names.collect();
     assert!(names.len() > 100, "{help}");
-    for flag in names.iter().flat_map(|name| VALUES.map(|value| format!("--{name}{value}"))) {
-        let started = [&etcd, &kuorum].map(|subject| {
-            let mut command = isolated(&subject.binary);
-            command.args(["--version", &flag]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
-        });
-        let [expected, code] = started.map(|mut child| child.wait().unwrap().code());
-        assert_eq!(code, expected, "{flag}");
+    let exit_code = |subject: &Subject, flags: &[String]| {
+        let mut command = isolated(&subject.binary);
+        command.arg("--version").args(flags).stdout(Stdio::null()).stderr(Stdio::null()).status().unwrap().code()
+    };
+    // etcd is slow to start, and stops at the first value that it refuses. So it gets all accepted values at once.
+    let mut accepted = Vec::new();
+    for flag in names.iter().flat_map(|name| VALUES.map(|value| [format!("--{name}{value}")])) {
+        match exit_code(&kuorum, &flag) {
+            Some(0) if flag[0].contains('=') => accepted.extend(flag),
+            code => assert_eq!(code, exit_code(&etcd, &flag), "{flag:?}"),
+        }
     }
+    let together = run(isolated(&etcd.binary).arg("--version").args(&accepted));
+    assert!(together.success, "etcd refuses what Kuorum accepts: {}", together.stderr);
 }
 
 #[tokio::test]

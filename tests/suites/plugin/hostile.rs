@@ -411,9 +411,10 @@ async fn a_member_that_could_not_prepare_a_plugin_tries_again() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_member_is_not_ready_while_it_compiles_an_enforced_guard() {
-    let mut cluster = Cluster::started(&Subject::kuorum().with_own_compilation(), 1, &[]).await;
+    let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
     crate::plugin::load_script(&cluster, 0, crate::plugin::scripts::front_page_script(), &[]).json();
     ask(&cluster.members[0], &["activate", "replicas"]).json();
+    cluster.members[0].subject = Subject::kuorum().with_own_compilation();
     restart_uncompiled(&mut cluster);
     let (id, port) = (cluster.members[0].id(), cluster.members[0].client_port);
     eventually!(compiler_of(id).is_some(), "nothing is compiled");

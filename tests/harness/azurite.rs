@@ -25,7 +25,8 @@ pub struct Azurite {
 impl Azurite {
     pub fn started() -> Azurite {
         let program = target_dir().join("tools/azurite/node_modules/.bin/azurite-blob");
-        let (home, (port, _)) = (tempfile::tempdir().expect("a directory can be made"), free_ports());
+        let home = tempfile::tempdir().expect("a directory can be made");
+        let (port, _) = free_ports();
         let child = isolated(program)
             .args(["--disableTelemetry", "--silent", "--blobHost", "127.0.0.1", "--blobPort", &port.to_string()])
             .arg("--location")

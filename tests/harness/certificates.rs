@@ -69,7 +69,8 @@ impl Authority {
         let hosts = ["localhost", "127.0.0.1"].map(str::to_owned).to_vec();
         let mut parameters = CertificateParams::new(hosts).expect("these are names");
         parameters.distinguished_name.push(DnType::CommonName, name);
-        let (client, server) = (ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth);
+        let client = ExtendedKeyUsagePurpose::ClientAuth;
+        let server = ExtendedKeyUsagePurpose::ServerAuth;
         parameters.extended_key_usages = match holder {
             Holder::Member | Holder::MemberUntil(_) | Holder::MemberBetween(..) => vec![client, server],
             Holder::Client | Holder::LateClient => vec![client],
@@ -106,7 +107,8 @@ pub struct Secured {
 impl Secured {
     /// Has one CA sign a certificate for all members, and one for clients.
     pub fn by(authority: &Authority) -> Secured {
-        let (member, client) = (authority.sign("member", Holder::Member), authority.sign("client", Holder::Client));
+        let member = authority.sign("member", Holder::Member);
+        let client = authority.sign("client", Holder::Client);
         Secured { authorities: authority.file.clone(), member, client }
     }
 

@@ -160,7 +160,8 @@ impl Cluster {
     /// of waiting: a new leader retains nothing for a member that it has not heard from.
     pub async fn forget(&self, down: usize) -> usize {
         let deadline = HangDeadline::after(LEADER_WITHIN);
-        let (mut from, mut to) = ((down + 1) % 3, (down + 2) % 3);
+        let mut from = (down + 1) % 3;
+        let mut to = (down + 2) % 3;
         loop {
             let request = pb::MoveLeaderRequest { target_id: self.id(to).await };
             let Err(refused) = self.client(from).maintenance.move_leader(request).await else { return to };

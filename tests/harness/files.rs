@@ -35,7 +35,8 @@ pub fn copy(from: &Path, to: &Path) {
 
 /// Compiles C code into a shared library in `dir`, and returns its path.
 pub fn compile_library(dir: &Path, code: &str) -> PathBuf {
-    let (source, library) = (dir.join("preload.c"), dir.join("preload.so"));
+    let source = dir.join("preload.c");
+    let library = dir.join("preload.so");
     fs::write(&source, code).expect("the directory is writable");
     let status = Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status();
     assert!(status.expect("cc(1) runs").success());

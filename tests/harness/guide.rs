@@ -173,7 +173,8 @@ impl Shell {
     /// Panics when the directory can't be filled, or this machine has no bash.
     pub fn start(clone: &Path, ports: Vec<(String, String)>) -> Shell {
         let link = |from: &Path, to: &str| {
-            let (from, to) = (from.canonicalize().expect("what is linked is there"), clone.join(to));
+            let from = from.canonicalize().expect("what is linked is there");
+            let to = clone.join(to);
             std::fs::create_dir_all(to.parent().expect("it is below the clone")).expect("the clone can be written to");
             symlink(from, to).expect("the clone can be written to");
         };

@@ -159,7 +159,8 @@ impl Wire {
     pub fn hear(&mut self, mut said: impl FnMut(Said<'_>)) -> Result<(), String> {
         while let Some(header) = self.input.first_chunk::<FRAME_HEADER_BYTES>() {
             let length = usize::from(header[0]) << 16 | usize::from(header[1]) << 8 | usize::from(header[2]);
-            let (kind, flags) = (header[3], header[4]);
+            let kind = header[3];
+            let flags = header[4];
             let stream = u32::from_be_bytes([header[5], header[6], header[7], header[8]]) & (u32::MAX >> 1);
             if self.input.len() < FRAME_HEADER_BYTES + length {
                 break;

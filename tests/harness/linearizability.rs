@@ -137,7 +137,8 @@ impl<'a> Search<'a> {
             }
             let moment = self.moments[place - 1];
             if !moment.is_end {
-                let (word, bit) = (moment.step / 64, 1 << (moment.step % 64));
+                let word = moment.step / 64;
+                let bit = 1 << (moment.step % 64);
                 let after = self.after(moment.step, state, &taken);
                 taken[word] |= bit;
                 if let Some(after) = after
@@ -200,7 +201,8 @@ impl<'a> Search<'a> {
     /// Removes a beginning and its end from the list.
     fn lift(&mut self, place: usize) {
         for place in [Some(place), self.moments[place - 1].end].into_iter().flatten() {
-            let (before, after) = (self.previous[place], self.next[place]);
+            let before = self.previous[place];
+            let after = self.next[place];
             self.next[before] = after;
             self.previous[after] = before;
         }
@@ -209,7 +211,8 @@ impl<'a> Search<'a> {
     /// Puts back the last moments that [`Search::lift`] removed.
     fn unlift(&mut self, place: usize) {
         for place in [self.moments[place - 1].end, Some(place)].into_iter().flatten() {
-            let (before, after) = (self.previous[place], self.next[place]);
+            let before = self.previous[place];
+            let after = self.next[place];
             self.next[before] = place;
             self.previous[after] = place;
         }

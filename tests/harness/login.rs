@@ -40,7 +40,8 @@ fn shown(method: &str, answer: Bytes) -> String {
         "Authenticate" => &[1, 2],
         _ => &[1],
     };
-    let (mut rest, mut fields) = (answer, Vec::new());
+    let mut rest = answer;
+    let mut fields = Vec::new();
     while rest.has_remaining() {
         let whole = rest.clone();
         let (tag, wire_type) = decode_key(&mut rest).expect("an answer is protobuf");

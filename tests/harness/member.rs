@@ -133,8 +133,8 @@ impl Member {
 
     /// Preloads a library into the process from its next start on. `variable` passes a path to the library.
     pub fn preload(&mut self, library: &Path, variable: &str, path: &Path) {
-        let (preload, variable) =
-            (format!("LD_PRELOAD={}", library.display()), format!("{variable}={}", path.display()));
+        let preload = format!("LD_PRELOAD={}", library.display());
+        let variable = format!("{variable}={}", path.display());
         self.wrapper = vec!["env".into(), preload.into(), variable.into()];
     }
 

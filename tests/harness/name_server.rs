@@ -70,7 +70,8 @@ impl NameServer {
 
 /// Answers a question. `None` if it is none.
 fn answer(question: &[u8], ports: &[u16]) -> Option<Vec<u8>> {
-    let (mut name, mut at) = (Vec::new(), 12);
+    let mut name = Vec::new();
+    let mut at = 12;
     loop {
         let length = usize::from(*question.get(at)?);
         at += 1;

@@ -91,7 +91,9 @@ struct Shared {
 impl Recorder {
     /// Starts the clients and four watchers.
     pub fn start(load: Load) -> Recorder {
-        let (clients, first_revision, seed) = (load.clients, load.first_revision, load.seed);
+        let clients = load.clients;
+        let first_revision = load.first_revision;
+        let seed = load.seed;
         let shared = Arc::new(Shared {
             clock: Stopwatch::start(),
             load,
@@ -102,7 +104,8 @@ impl Recorder {
         });
         let mut random = Random::new(seed);
         let spawned = (1..=clients).map(|number| {
-            let (shared, random) = (Arc::clone(&shared), Random::new(random.number()));
+            let shared = Arc::clone(&shared);
+            let random = Random::new(random.number());
             tokio::spawn(async move { ClientOf::new(&shared, number, random).run().await })
         });
         let spawned = spawned.collect();

@@ -168,7 +168,8 @@ impl<'a> Writes<'a> {
         for (number, revision) in self.revisions.iter().enumerate() {
             let Some(revision) = revision else { continue };
             if let Some(other) = owners.insert(*revision, number) {
-                let (one, two) = (&self.operations[other], &self.operations[number]);
+                let one = &self.operations[other];
+                let two = &self.operations[number];
                 return Err(format!("`{one}` and `{two}` both have revision {revision}"));
             }
         }

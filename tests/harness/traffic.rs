@@ -47,7 +47,8 @@ pub struct Traffic {
 impl Traffic {
     /// Grants the leases. The other requests begin with [`Traffic::during`]. Without compactions, nothing is deleted either.
     pub async fn new(clients: Vec<Client>, between_compactions: Option<Duration>) -> Traffic {
-        let (mut client, mut revision) = (clients[0].clone(), 0);
+        let mut client = clients[0].clone();
+        let mut revision = 0;
         for id in LEASES {
             client.lease.lease_grant(pb::LeaseGrantRequest { id, ttl: TTL }).await.expect("a member answers");
             let leased = pb::PutRequest { key: format!("leased/{id}").into(), lease: id, ..Default::default() };

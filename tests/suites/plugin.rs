@@ -156,7 +156,8 @@ async fn load_by_api(cluster: &Cluster, file: &std::path::Path, name: &str, conf
     let mut plugins = PluginsClient::new(cluster.client(0).channel);
     let sha256 = upload(&mut plugins, &std::fs::read(file).unwrap().into()).await.unwrap();
     let request = PluginLoadRequest { name: name.into(), sha256, config: config.into(), ..Default::default() };
-    let (mut progress, mut failure) = (plugins.load(request).await.unwrap().into_inner(), String::new());
+    let mut progress = plugins.load(request).await.unwrap().into_inner();
+    let mut failure = String::new();
     while let Some(mut next) = progress.message().await.unwrap() {
         failure = next.members.remove(0).failure;
     }

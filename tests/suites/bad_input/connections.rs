@@ -105,7 +105,8 @@ async fn a_thousand_idle_connections_are_held() {
 
 /// Makes 200 connections with 200 calls each while the member is stopped. `end` ends each one. Returns once they are served.
 async fn burst<T>(side: &mut Side, end: impl Fn(TcpStream) -> T) {
-    let (mut wire, mut ended) = (Wire::new("member"), Vec::new());
+    let mut wire = Wire::new("member");
+    let mut ended = Vec::new();
     for _ in 0..200 {
         wire.call("/etcdserverpb.Watch/Watch", &[], false);
     }

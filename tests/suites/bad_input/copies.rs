@@ -86,9 +86,11 @@ async fn db_bytes(member: &Member) -> u64 {
 /// Starts a member on a volume for its quota, and writes values of 1 MB that compress a hundredfold.
 async fn start_with_compressible_values(member: &mut Member, count: u8) -> SmallDisk {
     let disk = on_small_disk(member, VOLUME_MIB);
-    let (client, mut random) = (member.start_ready().await, Random::new(1));
+    let client = member.start_ready().await;
+    let mut random = Random::new(1);
     for key in 0..count {
-        let (key, value) = (vec![key].into(), random.bytes(5_000).repeat(200).into());
+        let key = vec![key].into();
+        let value = random.bytes(5_000).repeat(200).into();
         // A small disk refuses a burst of writes until it is measured again.
         client.put_for_sure(pb::PutRequest { key, value, ..pb::PutRequest::default() }).await;
     }
@@ -186,7 +188,8 @@ async fn a_restore_from_backups_frees_compacted_history_on_the_way() {
     let member = Member::started(&Subject::kuorum(), &[&format!("--backup-dir={}", backups.path().display())]).await;
     let back_up = || kuorum(&["backup", "now", "--endpoints", &member.endpoint()]);
     back_up();
-    let (mut client, value) = (member.client(), Random::new(4).bytes(1_000_000));
+    let mut client = member.client();
+    let value = Random::new(4).bytes(1_000_000);
     for round in 1..=90 {
         let revision = put_all(&client, [(b"k".to_vec(), value.clone())]).await;
         if round % 5 == 0 {

@@ -41,7 +41,8 @@ impl Small {
             Self::LogAlone => (member.home(), Some(disk.path())),
             Self::StoreAlone => (disk.path(), Some(member.home())),
         };
-        let (data_dir, wal_dir) = (data_dir.join("data"), wal_dir.map(|dir| dir.join("wal")));
+        let data_dir = data_dir.join("data");
+        let wal_dir = wal_dir.map(|dir| dir.join("wal"));
         member.flags.extend(wal_dir.map(|dir| format!("--wal-dir={}", dir.display())));
         member.set_data_dir(data_dir);
         disk
@@ -92,7 +93,8 @@ async fn a_file_size_limit_is_said_and_loses_nothing() {
 #[tokio::test]
 #[ignore = "needs the right to mount"]
 async fn a_member_that_starts_on_a_full_disk_refuses_writes_from_the_first_moment() {
-    let (mut member, mut noise) = (Member::new(&Subject::kuorum(), &[]), Noise::new(1));
+    let mut member = Member::new(&Subject::kuorum(), &[]);
+    let mut noise = Noise::new(1);
     let disk = Small::DataDirectory.mount(&mut member, 4 * DISK_MIB);
     let mut client = member.start_ready().await;
     // Just enough for one table.
@@ -114,7 +116,8 @@ async fn a_member_that_starts_on_a_full_disk_refuses_writes_from_the_first_momen
 async fn a_compaction_on_a_full_disk_waits_for_space() {
     // A flush that runs while the disk fills may free enough space for the compaction.
     for _ in 0..10 {
-        let (mut member, mut noise) = (Member::new(&Subject::kuorum(), &[]), Noise::new(1));
+        let mut member = Member::new(&Subject::kuorum(), &[]);
+        let mut noise = Noise::new(1);
         let disk = Small::StoreAlone.mount(&mut member, DISK_MIB);
         let mut client = member.start_ready().await;
         for _ in 0..50 {

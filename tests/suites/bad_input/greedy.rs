@@ -60,7 +60,8 @@ async fn ask_for(member: &Member, method: &'static str, message: Vec<u8>) -> Str
 
 /// Puts small values until `others` is done. Returns the longest time that a put took, too.
 async fn put_beside<T>(client: &Client, others: impl Future<Output = T>) -> (T, Duration) {
-    let (mut kv, mut others) = (client.kv.clone(), std::pin::pin!(others));
+    let mut kv = client.kv.clone();
+    let mut others = std::pin::pin!(others);
     let mut longest = Duration::ZERO;
     loop {
         let put = kv::put("small", "1");
@@ -92,7 +93,8 @@ async fn values_that_compress_well_take_no_more_memory_than_others() {
     let mut peak_bytes = 0;
     for _ in 0..ROUNDS {
         let puts = (0..AT_ONCE).map(|number| {
-            let (key, value) = (format!("key-{number}-with-a-name-of-usual-length").into(), value.clone());
+            let key = format!("key-{number}-with-a-name-of-usual-length").into();
+            let value = value.clone();
             let mut kv = client.kv.clone();
             async move { kv.put(pb::PutRequest { key, value, ..pb::PutRequest::default() }).await.unwrap() }
         });
@@ -111,7 +113,8 @@ async fn answers_that_nobody_reads_take_next_to_no_memory() {
     let client = member.ready().await;
     fill(&client, VALUES, 1 << 20).await;
     // All answers together would take 3.6 GB.
-    let (request, mut unread) = (all(), Vec::new());
+    let request = all();
+    let mut unread = Vec::new();
     holds_up_nobody(PUT_WITHIN, async || {
         unread.clear();
         let asked = join_all((0..CLIENTS).map(|_| ask(&member, &request)));
@@ -183,7 +186,8 @@ async fn reads_of_large_values_hold_up_nobody() {
     let others: Vec<Client> = (0..4).map(|_| Client::new(&member.endpoint())).collect();
     holds_up_nobody(PUT_WITHIN, async || {
         let reads = join_all((0..READS).map(|_| {
-            let (mut kv, by_value) = (greedy.kv.clone(), by_value.clone());
+            let mut kv = greedy.kv.clone();
+            let by_value = by_value.clone();
             async move { kv.range(by_value).await.unwrap().into_inner().kvs.len() }
         }));
         let reads = async { (reads.await, Duration::ZERO) }.boxed_local();
@@ -218,7 +222,8 @@ async fn large_writes_of_many_clients_are_all_taken() {
     let value = Bytes::from(vec![b'v'; VALUE_BYTES]);
     let writes = join_all((0..WRITES).map(|number| {
         let mut kv = Client::new(&member.endpoint()).kv;
-        let (key, value) = (format!("large/{number}").into(), value.clone());
+        let key = format!("large/{number}").into();
+        let value = value.clone();
         async move { kv.put(pb::PutRequest { key, value, ..pb::PutRequest::default() }).await.map(drop) }
     }));
     let (written, _) = put_beside(&client, writes).await;
@@ -237,7 +242,8 @@ async fn half_a_greeting_on_the_peer_port_costs_nothing_and_ends() {
     let processes = [Process(member.id())];
     // Accepting the connections costs CPU, which may last into the first seconds. A cost per open connection shows in every
     // second. A second counts only if some are still open at its end, because the member closes stalled ones.
-    let (mut half, mut seconds) = (Vec::new(), Vec::new());
+    let mut half = Vec::new();
+    let mut seconds = Vec::new();
     loop {
         if !half.iter().any(stands) {
             half = (0..900).map(|_| begin()).collect();
@@ -356,7 +362,8 @@ async fn requests_that_do_not_end_are_evicted_for_slow_ones() {
     const REQUESTS: usize = 30;
     const ENDED: usize = 16;
     let member = Member::started(&Subject::kuorum(), &FLAGS).await;
-    let (piece, most) = (vec![b'A'; 100_000], vec![b'A'; 2_400_000]);
+    let piece = vec![b'A'; 100_000];
+    let most = vec![b'A'; 2_400_000];
     let hold_back = || {
         let mut connection = begin_put(&member, most.len() + 4);
         connection.write_all(&most).unwrap();

@@ -68,13 +68,15 @@ async fn restored(source: &Member) -> Pairs {
 #[tokio::test]
 #[ignore = "needs etcd"]
 async fn a_corrupt_value_becomes_a_deletion_and_the_wal_is_replayed() {
-    let (mut member, mut random) = (Member::started(&Subject::kuorum(), &[]).await, Random::new(1));
+    let mut member = Member::started(&Subject::kuorum(), &[]).await;
+    let mut random = Random::new(1);
     let [old, lost, outdated, kept] = [(); 4].map(|()| random.bytes(5_000));
     for (key, value) in [("lost", &old), ("lost", &lost), ("overwritten", &outdated), ("kept", &kept)] {
         put_all(&member.client(), [(key.into(), value.clone())]).await;
     }
     member.stop();
-    let (store, unflushed) = (member.data_dir().join("member/store"), member.home().join("unflushed"));
+    let store = member.data_dir().join("member/store");
+    let unflushed = member.home().join("unflushed");
     files::copy(&store, &unflushed);
     member.start_ready().await;
     flip(&store, &outdated[100..132]);
@@ -119,7 +121,8 @@ async fn a_corrupt_value_becomes_a_deletion_and_the_wal_is_replayed() {
 #[tokio::test]
 #[ignore = "needs etcd"]
 async fn a_corrupt_block_costs_only_its_own_versions() {
-    let (mut member, mut random) = (Member::started(&Subject::kuorum(), &[]).await, Random::new(2));
+    let mut member = Member::started(&Subject::kuorum(), &[]).await;
+    let mut random = Random::new(2);
     let mut expected = Pairs::new();
     // The table of the last round has the newest versions, and an intact table has older ones.
     for _ in 0..2 {
@@ -207,7 +210,8 @@ fn the_store_and_the_wal_of_every_release_give_the_same_snapshot() {
     for archive in archives.iter().filter(|path| names.iter().any(|name| path.ends_with(name))) {
         let dir = tempfile::tempdir().unwrap();
         assert!(Command::new("tar").arg("-xf").arg(archive).current_dir(&dir).status().unwrap().success());
-        let (data_dir, file) = (dir.path().join("data"), dir.path().join("salvaged.db"));
+        let data_dir = dir.path().join("data");
+        let file = dir.path().join("salvaged.db");
         let saved = |flags: &[&str], ending: &str| {
             let words = ["snapshot", "salvage", "--data-dir", data_dir.to_str().unwrap(), file.to_str().unwrap()];
             let printed = kuorum(&[&words, flags].concat());
@@ -224,7 +228,8 @@ fn the_store_and_the_wal_of_every_release_give_the_same_snapshot() {
         let is_copy = |path: &PathBuf| path.file_name().unwrap().to_str().unwrap().starts_with("copy-");
         for copy in files::below(&data_dir).into_iter().filter(is_copy) {
             // The values are found without the index at the end of their file, and without the WAL.
-            let (bytes, empty) = (fs::read(&copy).unwrap(), tempfile::tempdir().unwrap());
+            let bytes = fs::read(&copy).unwrap();
+            let empty = tempfile::tempdir().unwrap();
             fs::write(copy, &bytes[..bytes.len() - 10]).unwrap();
             saved(&["--wal-dir", empty.path().to_str().unwrap()], "at least 0.\n");
         }

@@ -26,7 +26,8 @@ fn all() -> pb::RangeRequest {
 
 /// Puts values that do not compress, and returns them.
 async fn fill(client: &mut Client) -> Vec<Bytes> {
-    let (mut random, mut values) = (Random::new(1), Vec::new());
+    let mut random = Random::new(1);
+    let mut values = Vec::new();
     for number in 0..VALUES {
         let value: Bytes = random.bytes(VALUE_BYTES).into();
         let key = format!("k{number:02}").into();
@@ -62,7 +63,8 @@ impl Lists {
         let values = |response: pb::RangeResponse| response.kvs.into_iter().map(|kv| kv.value).collect::<Vec<_>>();
         let range = self.range.message().await;
         let range = range.map(|message| values(pb::RangeResponse::decode(message.unwrap()).unwrap()));
-        let (mut streamed, mut next) = (Vec::new(), Ok(Some(self.first_chunk)));
+        let mut streamed = Vec::new();
+        let mut next = Ok(Some(self.first_chunk));
         while let Ok(Some(chunk)) = next {
             streamed.extend(values(pb::RangeStreamResponse::decode(chunk).unwrap().range_response.unwrap()));
             next = self.stream.message().await;
@@ -103,7 +105,8 @@ async fn stalled_clients_hold_up_no_maintenance_and_get_their_whole_lists() {
     let lists = Lists::begin(&member).await;
     let mut snapshot = begin(&member, "/etcdserverpb.Maintenance/Snapshot", Vec::new()).await;
     snapshot.message().await.unwrap();
-    let (key, range_end) = (all().key, all().range_end);
+    let key = all().key;
+    let range_end = all().range_end;
     let history = pb::WatchCreateRequest { key, range_end, start_revision: 1, ..Default::default() };
     let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(history));
     let watch = pb::WatchRequest { request_union }.encode_to_vec();

@@ -16,7 +16,8 @@ const WRITES: usize = 50;
 async fn every_member_takes_writes_and_reads_what_any_has_written() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     for number in 0..WRITES {
-        let (writer, reader) = (number % 3, (number + 1) % 3);
+        let writer = number % 3;
+        let reader = (number + 1) % 3;
         cluster.client(writer).put("k", &number.to_string()).await.unwrap();
         let read = get(&mut cluster.client(reader), "k", false).await.unwrap();
         assert_eq!(read, number.to_string(), "written by {writer}, read from {reader}");
@@ -62,7 +63,8 @@ async fn members_have_the_ids_that_etcd_gives_them() {
 async fn leadership_moves_when_asked_and_no_write_fails_meanwhile() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     for round in 0..6 {
-        let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+        let leader = cluster.leader().await;
+        let follower = cluster.follower().await;
         let status = cluster.client(follower).status().await;
         let target_id = status.header.unwrap().member_id;
         let refused = cluster.client(follower).maintenance.move_leader(pb::MoveLeaderRequest { target_id }).await;

@@ -21,7 +21,8 @@ pub(super) fn open_port(member: &mut Member) {
 }
 
 async fn lead(cluster: &mut Cluster, number: usize) {
-    let (transfer, leader) = (pb::MoveLeaderRequest { target_id: cluster.id(number).await }, cluster.leader().await);
+    let transfer = pb::MoveLeaderRequest { target_id: cluster.id(number).await };
+    let leader = cluster.leader().await;
     eventually!(
         cluster.client(leader).maintenance.move_leader(transfer).await.is_ok() || cluster.leader().await == number,
         "member {number} never leads"

@@ -48,7 +48,8 @@ async fn snapshot(home: &Path, value: &str) -> PathBuf {
 /// Three members, the last of which was restored from another backup than the others.
 pub(crate) async fn one_differs(flags: &[&str]) -> (Cluster, tempfile::TempDir) {
     let home = tempfile::tempdir().unwrap();
-    let (right, wrong) = (snapshot(home.path(), "right").await, snapshot(home.path(), "wrong").await);
+    let right = snapshot(home.path(), "right").await;
+    let wrong = snapshot(home.path(), "wrong").await;
     let mut cluster = Cluster::new(&Subject::kuorum(), 3, flags);
     for (member, file) in cluster.members.iter_mut().zip([&right, &right, &wrong]) {
         member.flags.push(format!("--restore-from={}", file.display()));
@@ -218,7 +219,8 @@ async fn a_flipped_byte_is_found_or_harmless() {
         let leader = cluster.leader().await;
         let client = cluster.client(leader);
         for number in 0..60 {
-            let (key, value) = (format!("k{round:03}/{number:02}"), format!("{round}").repeat(100));
+            let key = format!("k{round:03}/{number:02}");
+            let value = format!("{round}").repeat(100);
             client.put(&key, &value).await.unwrap();
             keys.push((key.into(), value.into()));
         }

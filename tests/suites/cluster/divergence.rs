@@ -71,7 +71,8 @@ async fn is_named(cluster: &Cluster, id: u64) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_compaction_shows_a_member_with_a_lower_revision() {
-    let (lost, kept) = (Entries { puts: 5, grants: 20 }, Entries { puts: 60, grants: 0 });
+    let lost = Entries { puts: 5, grants: 20 };
+    let kept = Entries { puts: 60, grants: 0 };
     let (mut cluster, id) = rolled_back(&["--compact-hash-check-time=1s"], lost, kept).await;
     cluster.client(1).kv.compact(pb::CompactionRequest { revision: 8, physical: true }).await.unwrap();
     cluster.members[0].start();
@@ -101,7 +102,8 @@ async fn a_member_that_differs_only_in_leases_is_found() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_snapshot_of_a_fork_that_has_compacted_all_its_differences_deletes_no_store() {
-    let (flags, overwrite) = (["--snapshot-count=10", "--snapshot-catchup-entries=1"], Entries { puts: 3, grants: 10 });
+    let flags = ["--snapshot-count=10", "--snapshot-catchup-entries=1"];
+    let overwrite = Entries { puts: 3, grants: 10 };
     let (mut cluster, _) = rolled_back(&flags, Entries { puts: 5, grants: 0 }, overwrite).await;
     for _ in 0..5 {
         write(&cluster, "kept", overwrite).await;
@@ -140,7 +142,8 @@ async fn the_initial_check_stops_a_member_with_a_higher_revision() {
 async fn a_follower_that_was_rolled_back_under_the_same_leader_heals_with_auto_join() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &["--auto-join"]).await;
     let number = cluster.follower().await;
-    let (id, earlier) = (cluster.id(number).await, cluster.members[number].home().join("earlier"));
+    let id = cluster.id(number).await;
+    let earlier = cluster.members[number].home().join("earlier");
     cluster.members[number].kill();
     files::copy(cluster.members[number].data_dir(), &earlier);
     cluster.members[number].start_ready().await.put("forgotten", "1").await.unwrap();

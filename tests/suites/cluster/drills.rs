@@ -231,7 +231,8 @@ async fn hung_disks() {
 
 async fn lag() {
     let mut site = Site::started(3, &[]).await;
-    let (leader, follower) = (site.cluster.leader().await, site.cluster.follower().await);
+    let leader = site.cluster.leader().await;
+    let follower = site.cluster.follower().await;
     site.set(follower, "hang", true);
     let client = site.cluster.client(leader);
     for _ in 0..60 {
@@ -269,7 +270,8 @@ async fn full_disk() {
 
 async fn history() {
     let mut site = Site::started(1, &["--quota-backend-bytes=8000000"]).await;
-    let (mut client, mut seeds) = (site.cluster.client(0), 0..);
+    let mut client = site.cluster.client(0);
+    let mut seeds = 0..;
     while client.kv.put(put_of("hot", 300_000, seeds.next().unwrap())).await.is_ok() {}
     let problem = site.sees(&["alarm-nospace"]).await;
     says(&problem, "nothing has ever compacted it");
@@ -299,8 +301,8 @@ async fn quota() {
 
 async fn quota_plugin() {
     let mut site = Site::started(1, &["--quota-backend-bytes=20000000"]).await;
-    let (file, config) =
-        (golden_path("quota-forecast"), json!({ "warn": { "quota_percent": 40 }, "check_seconds": 1 }));
+    let file = golden_path("quota-forecast");
+    let config = json!({ "warn": { "quota_percent": 40 }, "check_seconds": 1 });
     site.run(&format!(
         "kuorum plugin load '{}' --config-json '{config}' && kuorum plugin activate quota-forecast",
         file.display()

@@ -51,7 +51,8 @@ async fn three_members_under_load_become_kuorum() {
     }
     let mut site = Site::of(etcd).await;
     site.timeout += Duration::from_secs(megabytes);
-    let (ids, client) = (site.etcd.ids().await, site.etcd.client(0));
+    let ids = site.etcd.ids().await;
+    let client = site.etcd.client(0);
     fill(&client, megabytes).await;
     enable_users(&client).await;
     add_tenant(&client, "early").await;
@@ -125,7 +126,8 @@ async fn fill(client: &Client, megabytes: u64) {
     let write = async |number: u64| {
         let puts = noise.chunks(VALUE_BYTES).cycle().skip(usize::try_from(number % 8).unwrap() * 10).zip(0..10);
         let puts = puts.map(|(value, part)| {
-            let (key, value) = (format!("fill/{number:07}/{part}").into(), noise.slice_ref(value));
+            let key = format!("fill/{number:07}/{part}").into();
+            let value = noise.slice_ref(value);
             Request::RequestPut(pb::PutRequest { key, value, ..Default::default() })
         });
         let txn = pb::TxnRequest { success: operations(puts), ..Default::default() };
@@ -247,7 +249,8 @@ async fn the_stale_copy_of_a_killed_follower_is_never_served() {
 
 /// Suspends the follower until etcd has purged a segment that the follower has not opened.
 async fn purge_unread_segment(site: &mut Site, value: &str) {
-    let (wal, mut client) = (site.path(0, "wal"), site.etcd.client(0));
+    let wal = site.path(0, "wal");
+    let mut client = site.etcd.client(0);
     site.kuorum.members[0].signal("STOP");
     // The branch that is not taken fills the WAL, and leaves the store small.
     let large = kv::put("large", vec![1; 1_400_000]);
@@ -291,7 +294,8 @@ async fn a_follower_begins_again_when_etcd_receives_a_raft_snapshot() {
     let flags = ["--snapshot-count=50", "--snapshot-catchup-entries=10"];
     let mut site = Site::of(Cluster::new(&Subject::etcd(), 3, &flags)).await;
     site.follow_all().await;
-    let (leader, behind) = (site.etcd.leader().await, site.etcd.follower().await);
+    let leader = site.etcd.leader().await;
+    let behind = site.etcd.follower().await;
     let mut client = site.etcd.client(leader);
     site.etcd.members[behind].signal("STOP");
     for number in 0..ENTRIES_PAST_THE_WINDOW {
@@ -329,7 +333,8 @@ async fn a_torn_tail_is_left_out() {
 async fn strand_an_entry(signal: &str) -> (Site, usize) {
     let mut site = Site::of(Cluster::new(&Subject::etcd(), 3, &[])).await;
     let leader = site.etcd.leader().await;
-    let (others, mut client) = ([1, 2].map(|after| (leader + after) % 3), site.etcd.client(leader));
+    let others = [1, 2].map(|after| (leader + after) % 3);
+    let mut client = site.etcd.client(leader);
     write_some(&mut client, "committed").await;
     site.follow(leader).await;
     for number in others {

@@ -51,13 +51,15 @@ async fn a_write_that_reads_the_store_a_hundred_times_harms_nobody() {
     let leader = cluster.leader().await;
     let mut client = cluster.client(leader);
     fill(&mut client).await;
-    let (key, range_end) = (Bytes::from("big/"), Bytes::from("big0"));
+    let key = Bytes::from("big/");
+    let range_end = Bytes::from("big0");
     let all = kv::range(key.clone(), range_end.clone());
     let written = kv::put("written", "1");
     let mut success = vec![kv::op(Request::RequestRange(all)); RANGES];
     success.push(kv::op(Request::RequestPut(written)));
     holds_up_nobody(PUT_WITHIN, async || {
-        let (mut asking, success) = (client.clone(), success.clone());
+        let mut asking = client.clone();
+        let success = success.clone();
         let greedy = async { asking.kv.txn(pb::TxnRequest { success, ..pb::TxnRequest::default() }).await };
         let others = async {
             let mut longest = Duration::ZERO;

@@ -21,7 +21,8 @@ use tonic::{Code, Request, Status};
 const SEEN_WITHIN: Duration = Duration::from_secs(45);
 
 async fn delete(client: &Client, key: &str, range_end: &str) -> i64 {
-    let (key, range_end) = (key.to_owned().into(), range_end.to_owned().into());
+    let key = key.to_owned().into();
+    let range_end = range_end.to_owned().into();
     let response = client.kv.clone().delete_range(pb::DeleteRangeRequest { key, range_end, prev_kv: false }).await;
     response.unwrap().into_inner().header.unwrap().revision
 }
@@ -135,8 +136,8 @@ async fn the_log_shows_a_loop_of_deletes_amid_puts_and_the_command_that_undoes_i
     assert_eq!(keys_log(&member, None, &["--all", "--limit=1", "-o", "json"]).json()["more"], json!(true));
 
     let mut keys = KeysClient::new(client.channel.clone());
-    let (mut rows, mut request) =
-        (Vec::new(), LogRequest { prefix: "/a/".into(), after_revision: 26, limit: 1, ..Default::default() });
+    let mut rows = Vec::new();
+    let mut request = LogRequest { prefix: "/a/".into(), after_revision: 26, limit: 1, ..Default::default() };
     while rows.is_empty() || request.revision > 0 {
         let page = keys.log(request.clone()).await.unwrap().into_inner();
         rows.extend(page.entries.iter().map(row));
@@ -198,7 +199,8 @@ async fn a_restored_history_and_a_large_revision_are_counted_whole() {
     assert_eq!(logged(&restored, None, &["--prefix=k"]), expected);
     assert!(keys_log(&restored, None, &["--prefix=k"]).out.contains("unknown"));
 
-    let (mut keys, mut deleted) = (KeysClient::new(restored.client().channel), 0);
+    let mut keys = KeysClient::new(restored.client().channel);
+    let mut deleted = 0;
     let mut request = DiffRequest { revision: 3, prefix: "k".into(), ..Default::default() };
     while deleted == 0 || !request.start.is_empty() {
         let page = keys.diff(request.clone()).await.unwrap().into_inner();
@@ -250,7 +252,9 @@ async fn the_log_and_a_diff_show_nothing_of_keys_that_the_user_may_not_read() {
         request.metadata_mut().insert("token", token.parse().unwrap());
         Ok(request)
     });
-    let (mut listed, mut counts, mut request) = (Vec::new(), [0; 4], DiffRequest { revision: 2, ..Default::default() });
+    let mut listed = Vec::new();
+    let mut counts = [0; 4];
+    let mut request = DiffRequest { revision: 2, ..Default::default() };
     while listed.is_empty() || !request.start.is_empty() {
         let page = keys.diff(request.clone()).await.unwrap().into_inner();
         listed.extend(

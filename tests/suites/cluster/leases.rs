@@ -68,7 +68,8 @@ async fn renewed(client: &Client, ids: impl Iterator<Item = i64> + Send + 'stati
 #[ignore = "slow"]
 async fn thousands_of_leases_of_one_client_are_kept_by_any_member() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let granting = cluster.client(leader);
     stream::iter(1..=LEASES).for_each_concurrent(200, |id| grant(&granting, id, TTL)).await;
     for asked in [leader, follower] {
@@ -114,7 +115,8 @@ async fn the_keys_of_a_lease_do_not_travel_between_members() {
     const KEYS: usize = 200;
     const KEY_BYTES: usize = 30_000;
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let client = cluster.client(follower);
     grant(&client, 7, 600).await;
     for number in 0..KEYS {

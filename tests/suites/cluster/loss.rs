@@ -38,7 +38,8 @@ async fn a_minority_refuses_writes_and_serves_serializable_reads_until_the_other
     cluster.members[other].kill();
     assert_eq!(get(&mut client, "k", true).await.unwrap(), "with two");
     let deadline = Deadline::after(GIVES_UP_WITHIN);
-    let (mut reading, mut comparing) = (client.clone(), client.clone());
+    let mut reading = client.clone();
+    let mut comparing = client.clone();
     // A client asks in this way whether it still holds its lock.
     let compares = pb::TxnRequest {
         compare: vec![pb::Compare { key: "k".into(), ..Default::default() }],
@@ -103,9 +104,11 @@ async fn a_leader_that_is_killed_is_replaced_at_once() {
     let flags = [format!("--election-timeout={}", election_timeout.as_millis())];
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[&flags[0]]).await;
     let leader = cluster.leader().await;
-    let (mut clients, ends) = (Vec::new(), Arc::new(AtomicBool::new(false)));
+    let mut clients = Vec::new();
+    let ends = Arc::new(AtomicBool::new(false));
     for number in (0..3).filter(|number| *number != leader) {
-        let (client, ends) = (cluster.client(number), Arc::clone(&ends));
+        let client = cluster.client(number);
+        let ends = Arc::clone(&ends);
         client.put("k", "before").await.unwrap();
         clients.push(tokio::spawn(async move {
             let mut written = 0;
@@ -118,7 +121,8 @@ async fn a_leader_that_is_killed_is_replaced_at_once() {
     }
     tokio::time::sleep(Duration::from_millis(100)).await;
     cluster.members[leader].kill();
-    let (killed, other) = (Deadline::after(election_timeout / 2), cluster.client((leader + 1) % 3));
+    let killed = Deadline::after(election_timeout / 2);
+    let other = cluster.client((leader + 1) % 3);
     // One that was sent to the leader that is gone is refused.
     while let Err(refused) = other.put("k", "after").await {
         assert!(!killed.has_passed(), "{refused}");

@@ -88,7 +88,8 @@ async fn a_cluster_grows_from_one_member_to_three_and_all_have_the_same() {
 async fn a_removed_leader_hands_over_ends_and_stays_out() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[STRICT_OFF]).await;
     let leader = cluster.leader().await;
-    let (id, other) = (cluster.id(leader).await, (leader + 1) % 3);
+    let id = cluster.id(leader).await;
+    let other = (leader + 1) % 3;
     cluster.client(leader).put("k", "before").await.unwrap();
     let left = remove(&cluster, leader, id).await.unwrap();
     assert_eq!(left.len(), 2);
@@ -110,7 +111,8 @@ async fn a_removed_leader_hands_over_ends_and_stays_out() {
 #[ignore = "slow"]
 async fn a_member_that_was_removed_while_it_was_down_says_so() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[STRICT_OFF]).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let id = cluster.id(follower).await;
     cluster.members[follower].kill();
     remove(&cluster, leader, id).await.unwrap();
@@ -210,7 +212,8 @@ async fn what_would_cost_the_quorum_is_refused() {
     let last = remove(&cluster, 0, own).await.unwrap_err();
     let words = "etcdserver: re-configuration failed due to not enough started members";
     assert_eq!(last.message(), words);
-    let (second, third) = (cluster.joining(&Subject::kuorum(), &[]), cluster.joining(&Subject::kuorum(), &[]));
+    let second = cluster.joining(&Subject::kuorum(), &[]);
+    let third = cluster.joining(&Subject::kuorum(), &[]);
     add(&cluster, 0, second, false).await.unwrap();
     // One of two members has not started. A third would make it even harder for the started ones to form a
     // quorum.
@@ -258,7 +261,8 @@ async fn one_member_goes_on_alone_when_it_is_told_to_and_can_grow_again() {
 #[tokio::test]
 async fn an_addition_whose_client_gave_up_while_there_was_no_leader_is_not_made_later() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 2, &[STRICT_OFF]).await;
-    let (leader, new) = (cluster.leader().await, cluster.joining(&Subject::kuorum(), &[]));
+    let leader = cluster.leader().await;
+    let new = cluster.joining(&Subject::kuorum(), &[]);
     let asked = 1 - leader;
     cluster.members[leader].kill();
     kuorum_tests::eventually!(!cluster.client(asked).has_leader().await, "the leader is never missed");

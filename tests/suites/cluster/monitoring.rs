@@ -63,7 +63,8 @@ async fn status_names_each_fault_and_works_without_a_quorum() {
     assert_eq!(becomes(&cluster.members[0], "critical", "alarm-nospace").0, 1);
     etcdctl(&cluster.members[0].endpoint(), &["alarm", "disarm"]);
 
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     cluster.members[follower].kill();
     let (code, status) = becomes(&cluster.members[leader], "warning", "member-unreachable");
     let down = status["members"].as_array().unwrap().iter().find(|member| member["role"] == "unreachable").unwrap();
@@ -84,7 +85,8 @@ async fn status_names_each_fault_and_works_without_a_quorum() {
 #[ignore = "slow"]
 async fn status_sees_a_split_brain_from_the_forced_side() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     cluster.kill();
     cluster.members[follower].flags.push("--force-new-cluster".to_owned());
     cluster.members[follower].start_ready().await;
@@ -156,7 +158,8 @@ async fn metrics_are_compressed_for_those_who_accept_gzip() {
             "{accepted}: {:?}",
             answer.headers
         );
-        let (body, mut page) = (answer.body(), String::new());
+        let body = answer.body();
+        let mut page = String::new();
         if is_gzip {
             GzDecoder::new(&body[..]).read_to_string(&mut page).unwrap();
             assert!(body.len() < page.len() / 5, "{} of {} bytes", body.len(), page.len());
@@ -236,7 +239,8 @@ async fn bytes_count_for_the_key_that_took_them_and_a_refused_put_is_an_error() 
     let member = Member::started(&Subject::kuorum(), &[]).await;
     let put = |key: &'static str, bytes| kv::put(key, vec![0; bytes]);
     let op = |put| kv::op(pb::request_op::Request::RequestPut(put));
-    let (success, failure) = (vec![op(put("/a/k", 1)), op(put("/b/k", 7_000))], vec![op(put("/c/k", 500))]);
+    let success = vec![op(put("/a/k", 1)), op(put("/b/k", 7_000))];
+    let failure = vec![op(put("/c/k", 500))];
     member.client().kv.txn(pb::TxnRequest { compare: Vec::new(), success, failure }).await.unwrap();
     member.client().kv.put(pb::PutRequest { lease: 9, ..put("/d/k", 500) }).await.unwrap_err();
     let top = run(&member, None, &["top", "--output=json"]).json();
@@ -296,7 +300,8 @@ async fn pages_of_a_level_and_of_a_search_have_each_readable_key_once() {
         Ok(request)
     });
     let expected = Vec::from_iter((3..20).chain([25, 38, 39]).map(|number| Bytes::from(format!("k{number:02}"))));
-    let (mut listed, mut level) = (Vec::new(), ChildrenRequest { limit: 3, ..Default::default() });
+    let mut listed = Vec::new();
+    let mut level = ChildrenRequest { limit: 3, ..Default::default() };
     while listed.is_empty() || !level.start.is_empty() {
         let page = keys.children(level.clone()).await.unwrap().into_inner();
         assert_eq!(page.keys, 20);
@@ -304,7 +309,8 @@ async fn pages_of_a_level_and_of_a_search_have_each_readable_key_once() {
         level.start = page.next;
     }
     let search = SearchRequest { text: "needle".into(), in_values: true, ignore_case: true, ..Default::default() };
-    let (mut found, mut search) = (Vec::new(), SearchRequest { limit: 9, ..search });
+    let mut found = Vec::new();
+    let mut search = SearchRequest { limit: 9, ..search };
     while found.is_empty() || !search.start.is_empty() {
         let page = keys.search(search.clone()).await.unwrap().into_inner();
         assert!(page.matches.len() <= 9 && page.matches.iter().all(|found| found.excerpt.ends_with(b"xNeedle")));
@@ -334,7 +340,8 @@ async fn a_history_is_paged_and_ends_at_the_compaction() {
     let mut keys = KeysClient::new(client.channel.clone());
     for (compaction, expected) in [(1, "8=4 6=3 5= 3=2 2=1"), (4, "8=4 6=3 5= 3=2"), (5, "8=4 6=3"), (7, "8=4 6=3")] {
         client.kv.compact(pb::CompactionRequest { revision: compaction, physical: false }).await.unwrap();
-        let (mut versions, mut revision) = (Vec::new(), 0);
+        let mut versions = Vec::new();
+        let mut revision = 0;
         while versions.is_empty() || revision > 0 {
             let page = keys.history(HistoryRequest { key: "a".into(), revision, limit: 1 }).await.unwrap().into_inner();
             let kvs = page.events.into_iter().filter_map(|event| event.kv);

@@ -219,7 +219,8 @@ async fn a_start_of_etcd_by_mistake_leaves_the_member_usable() {
 #[ignore = "slow"]
 async fn a_member_heals_after_one_boot_without_its_wal_volume() {
     let mut cluster = Cluster::new(&Subject::kuorum(), 3, &["--auto-join"]);
-    let (wal_dir, disk) = (cluster.members[0].home().join("wal"), cluster.members[0].home().join("disk"));
+    let wal_dir = cluster.members[0].home().join("wal");
+    let disk = cluster.members[0].home().join("disk");
     cluster.members[0].flags.push(format!("--wal-dir={}", wal_dir.display()));
     cluster.start().await;
     cluster.client(0).put_for_sure(kv::put("k", "v")).await;
@@ -267,7 +268,8 @@ async fn a_wal_may_move_and_the_copy_that_it_leaves_is_refused() {
     member.start_ready().await.put("k", "v").await.unwrap();
     member.kill();
     let flag = member.flags.pop().unwrap();
-    let (file, dir) = (member.home().join("salvaged.db").display().to_string(), member.data_dir().to_str().unwrap());
+    let file = member.home().join("salvaged.db").display().to_string();
+    let dir = member.data_dir().to_str().unwrap();
     assert!(run_with(&[], &["snapshot", "salvage", &file, "--data-dir", dir]).refusal().contains(&flag));
     member.start();
     assert!(!member.exited_within(ENDED_WITHIN).expect("it is refused").success());

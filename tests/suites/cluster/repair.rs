@@ -121,7 +121,8 @@ fn offset_of(content: &[u8], part: &[u8]) -> Option<u64> {
 }
 
 pub(crate) fn flip(Place { path, offset }: &Place) {
-    let (file, mut byte) = (File::options().read(true).write(true).open(path).unwrap(), [0]);
+    let file = File::options().read(true).write(true).open(path).unwrap();
+    let mut byte = [0];
     file.read_exact_at(&mut byte, *offset).unwrap();
     file.write_all_at(&[byte[0] ^ 1], *offset).unwrap();
 }
@@ -132,7 +133,8 @@ async fn read(client: &mut Client, number: usize) -> Result<Bytes, tonic::Status
 
 /// Compares the value of the key with this number.
 fn value_is(number: usize, result: CompareResult, operand: Bytes) -> pb::Compare {
-    let (target, target_union) = (CompareTarget::Value.into(), Some(TargetUnion::Value(operand)));
+    let target = CompareTarget::Value.into();
+    let target_union = Some(TargetUnion::Value(operand));
     pb::Compare { key: key(number), result: result.into(), target, target_union, ..Default::default() }
 }
 
@@ -204,7 +206,8 @@ async fn use_key(mut client: Client, number: usize) {
 #[ignore = "slow"]
 async fn clients_do_not_notice_flipped_bits_and_bad_sectors() {
     const KEYS: usize = 50;
-    let (mut cluster, home) = (Cluster::new(&Subject::kuorum(), 3, &[]), tempfile::tempdir().unwrap());
+    let mut cluster = Cluster::new(&Subject::kuorum(), 3, &[]);
+    let home = tempfile::tempdir().unwrap();
     let list = home.path().join("sectors");
     preload_bad_sectors(&mut cluster, &list);
     fill(&mut cluster, KEYS, LARGE).await;
@@ -257,11 +260,13 @@ async fn a_plugin_reads_the_copy_of_a_learner() {
     start_intact(&mut cluster).await;
     let rules = json!({"match": [{"ops": ["put"], "prefix": "guarded"}]});
     let manifest = json!({"name": "probe", "version": "0.1.0", "kv_read": ["k"], "admission": rules});
-    let (file, config) = (cluster.members[0].home().join("probe.wasm"), r#"{"while_absent": [["", "k000"]]}"#);
+    let file = cluster.members[0].home().join("probe.wasm");
+    let config = r#"{"while_absent": [["", "k000"]]}"#;
     fs::write(&file, PluginFile::golden("probe").with_manifest(&manifest).bytes()).unwrap();
     ask(&cluster.members[0], &["load", file.to_str().unwrap(), "--kv-read", "k", "--config-json", config]).json();
     ask(&cluster.members[0], &["activate", "probe"]).json();
-    let (learner, mut client) = (cluster.joining(&Subject::kuorum(), &[]), cluster.client(0));
+    let learner = cluster.joining(&Subject::kuorum(), &[]);
+    let mut client = cluster.client(0);
     let add = pb::MemberAddRequest { peer_ur_ls: vec![cluster.members[learner].peer_url()], is_learner: true };
     client.cluster.member_add(add).await.unwrap();
     cluster.members[learner].start_ready().await;
@@ -345,7 +350,8 @@ async fn apply_waits_for_a_copy_and_refuses_only_if_there_is_none() {
 async fn outlasts_read_errors(members: usize, failing: usize, bytes: usize) {
     let mut cluster = Cluster::with_only(&Subject::kuorum(), members, &[], None);
     let home = tempfile::tempdir().unwrap();
-    let (library, reads) = (files::compile_library(home.path(), FAILING_STORE), home.path().join("reads"));
+    let library = files::compile_library(home.path(), FAILING_STORE);
+    let reads = home.path().join("reads");
     cluster.members[..failing].iter_mut().for_each(|member| member.preload(&library, "FAILING", home.path()));
     fill(&mut cluster, 100, bytes).await;
     start_intact(&mut cluster).await;
@@ -379,8 +385,10 @@ async fn read_errors_that_pass_cost_no_entry_and_no_member() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_failed_flush_before_giving_up_ends_the_process() {
-    let (mut cluster, home) = (Cluster::with_only(&Subject::kuorum(), 2, &[], None), tempfile::tempdir().unwrap());
-    let (library, failing) = (files::compile_library(home.path(), FAILING_STORE), home.path().join("flushes"));
+    let mut cluster = Cluster::with_only(&Subject::kuorum(), 2, &[], None);
+    let home = tempfile::tempdir().unwrap();
+    let library = files::compile_library(home.path(), FAILING_STORE);
+    let failing = home.path().join("flushes");
     cluster.members[0].preload(&library, "FAILING", home.path());
     fill(&mut cluster, 1, LARGE).await;
     start_intact(&mut cluster).await;
@@ -401,7 +409,8 @@ async fn a_lone_member_keeps_all_that_is_intact() {
     fill(&mut cluster, 4, LARGE).await;
     (0..3).for_each(|number| flip(&place(&cluster.members[0], number)));
     cluster.start().await;
-    let (member, mut client) = (&cluster.members[0], cluster.client(0));
+    let member = &cluster.members[0];
+    let mut client = cluster.client(0);
     eventually!(!is_ok(member, "/readyz/data_corruption"), "timeout until it is not ready");
     assert!(is_ok(member, "/health") && is_ok(member, "/livez"));
     eventually!(metrics(member).contains("kuorum_disk_damaged_values 3\n"), "a corrupt value is not counted");
@@ -449,7 +458,8 @@ async fn a_replay_on_a_lone_member_keeps_what_was_acknowledged() {
     let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
     fill(&mut cluster, 2, LARGE).await;
     start_intact(&mut cluster).await;
-    let (mut client, places) = (cluster.client(0), [0, 1].map(|number| place(&cluster.members[0], number)));
+    let mut client = cluster.client(0);
+    let places = [0, 1].map(|number| place(&cluster.members[0], number));
     client.kv.put(keeping(1)).await.unwrap();
     client = crash_and_flip(&mut cluster, &places[1]).await;
     assert_eq!(read(&mut client, 1).await.unwrap(), value(1, LARGE));
@@ -497,8 +507,8 @@ async fn a_store_with_an_older_keyspace_is_refused() {
         let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
         fill(&mut cluster, 2, SMALL).await;
         let member = &cluster.members[0];
-        let (dir, older) =
-            (member.data_dir().join("member/store/keyspaces").join(keyspace), member.home().join("older"));
+        let dir = member.data_dir().join("member/store/keyspaces").join(keyspace);
+        let older = member.home().join("older");
         files::copy(&dir, &older);
         fill(&mut cluster, 4, SMALL).await;
         fs::remove_dir_all(&dir).unwrap();

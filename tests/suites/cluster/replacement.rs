@@ -54,7 +54,8 @@ impl Run {
     }
 
     fn ended(&mut self) -> Printed {
-        let (mut out, mut err) = (String::new(), String::new());
+        let mut out = String::new();
+        let mut err = String::new();
         self.out.read_to_string(&mut out).unwrap();
         self.child.0.stderr.take().unwrap().read_to_string(&mut err).unwrap();
         Printed { code: self.child.0.wait().unwrap().code().unwrap(), out, err }
@@ -84,9 +85,11 @@ async fn names(asked: &Member) -> Vec<String> {
 
 /// Writes through a member until `stop` is set, and returns the number of writes. Any failure panics.
 fn write_until(member: &Member, stop: &Arc<AtomicBool>) -> std::thread::JoinHandle<i64> {
-    let (endpoint, stop) = (member.endpoint(), Arc::clone(stop));
+    let endpoint = member.endpoint();
+    let stop = Arc::clone(stop);
     let writer = async move || {
-        let (client, mut writes) = (Client::new(&endpoint), 0);
+        let client = Client::new(&endpoint);
+        let mut writes = 0;
         while !stop.load(Ordering::Relaxed) {
             client.put("/guarded/k", "v").await.expect("no write fails at a member that stays");
             writes += 1;
@@ -148,7 +151,8 @@ async fn all_members_are_replaced_under_load_without_a_failed_write() {
 async fn a_dead_member_is_replaced_over_several_runs() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     cluster.members[2].kill();
-    let (asked, mut new) = (&cluster.members[0], named("m", &[]));
+    let asked = &cluster.members[0];
+    let mut new = named("m", &[]);
     Run::begin(asked, "n33", &new, DONE_WITHIN).fails_with("no member has the name or ID 'n33'");
     Run::begin(asked, "n2", &new, DONE_WITHIN).fails_with("no response from n3");
     assert_eq!(names(asked).await, ["n1", "n2", "n3"]);
@@ -178,7 +182,8 @@ async fn a_sole_member_is_replaced_over_tls_while_tokens_expire() {
     let dir = tempfile::tempdir().unwrap();
     let secured = Secured::by(&Authority::new(dir.path(), "ca"));
     let flags = [STRICT_OFF, "--auth-token-ttl=2", "--bcrypt-cost=4"];
-    let (mut old, mut new) = (named("old", &flags), named("new", &flags));
+    let mut old = named("old", &flags);
+    let mut new = named("new", &flags);
     (old.secured, new.secured) = (Some(secured.clone()), Some(secured));
     let channel = old.start_ready().await.channel;
     let root = [login::add_user("root", "root"), login::add_role("root"), login::grant_role("root", "root")];

@@ -75,7 +75,8 @@ impl Site {
 
     /// Restores beside `member`, and puts the result in its place. Deletes the directory for the WAL first.
     fn restore(&self, program: &Path, snapshot: &Path, wal_dir: Option<&Path>) {
-        let (url, name) = (self.member.peer_url(), &self.member.name);
+        let url = self.member.peer_url();
+        let name = &self.member.name;
         let mut command = Command::new(program);
         command.args(["snapshot", "restore"]).arg(snapshot).arg("--data-dir").arg(self.path("new"));
         command.args([
@@ -137,7 +138,8 @@ fn sites() -> [Site; 2] {
 #[tokio::test]
 #[ignore = "needs etcd"]
 async fn each_restore_brings_its_snapshot() {
-    let (etcdutl, kuorum) = (oracle("etcdutl"), Subject::kuorum().binary);
+    let etcdutl = oracle("etcdutl");
+    let kuorum = Subject::kuorum().binary;
     for mut site in sites() {
         site.kuorum_serves("", "first").await;
         let first = site.save("first.db").await;
@@ -159,7 +161,8 @@ async fn each_restore_brings_its_snapshot() {
 #[tokio::test]
 #[ignore = "needs etcd"]
 async fn a_restore_that_leaves_the_old_wal_is_refused() {
-    let (etcdutl, kuorum) = (oracle("etcdutl"), Subject::kuorum().binary);
+    let etcdutl = oracle("etcdutl");
+    let kuorum = Subject::kuorum().binary;
     let mut site = Site::with_wal_dir();
     site.kuorum_serves("", "good").await;
     let snapshot = site.save("good.db").await;
@@ -248,7 +251,8 @@ async fn data_beside_the_directory_member_moves_in() {
 #[tokio::test]
 #[ignore = "needs etcd"]
 async fn data_beside_a_restored_directory_is_neither_served_nor_lost() {
-    let (mut site, etcdutl) = (Site::new(), oracle("etcdutl"));
+    let mut site = Site::new();
+    let etcdutl = oracle("etcdutl");
     site.kuorum_serves("", "first").await;
     let first = site.save("first.db").await;
     site.restore(&etcdutl, &first, None);
@@ -289,7 +293,8 @@ async fn directories_may_be_mount_points() {
 #[ignore = "needs etcd"]
 async fn the_way_back_with_the_current_data_loses_no_write() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
-    let (client, (acknowledge, acknowledged)) = (cluster.client(2), std::sync::mpsc::sync_channel(100_000));
+    let client = cluster.client(2);
+    let (acknowledge, acknowledged) = std::sync::mpsc::sync_channel(100_000);
     let writer = tokio::spawn(async move {
         for key in (0_u64..).map(|number| number.to_string()) {
             if client.put(&key, "v").await.is_ok() {
@@ -345,7 +350,8 @@ async fn etcd_is_kept_out_of_a_restored_directory_that_has_never_started() {
 #[tokio::test]
 #[ignore = "needs etcd"]
 async fn a_database_of_etcd_beside_the_store_is_refused_with_both_revisions() {
-    let (mut site, mut other) = (Site::new(), Site::new());
+    let mut site = Site::new();
+    let mut other = Site::new();
     other.member.subject = Subject::etcd();
     for (member, puts) in [(&mut site.member, 6), (&mut other.member, 2)] {
         let client = member.start_ready().await;

@@ -142,7 +142,8 @@ async fn former_peers_do_not_stop_a_member_that_starts_anew_on_purpose() {
     // etcdutl gives the restored cluster its old id.
     for (program, refusal) in [(oracle("etcdutl"), TOLD_OFF), (Subject::kuorum().binary, "cluster ID mismatch")] {
         wipe(first);
-        let (url, mut restore) = (first.peer_url(), Command::new(program));
+        let url = first.peer_url();
+        let mut restore = Command::new(program);
         restore.args(["snapshot", "restore"]).arg(&snapshot).arg("--data-dir").arg(first.data_dir());
         restore.args(["--name=n1", &format!("--initial-cluster=n1={url}"), "--initial-advertise-peer-urls", &url]);
         assert!(restore.output().unwrap().status.success());

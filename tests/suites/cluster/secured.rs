@@ -117,7 +117,8 @@ async fn all_look_again(members: &[Member], shown: &Secured, lets_in: bool) {
 async fn certificates_and_authorities_change_and_no_request_fails() {
     let home = tempfile::tempdir().unwrap();
     let [old, new] = ["old", "new"].map(|name| Authority::new(home.path(), name));
-    let (by_old, by_new) = (Secured::by(&old), Secured::by(&new));
+    let by_old = Secured::by(&old);
+    let by_new = Secured::by(&new);
     // The files that the members are told of.
     let in_use = Secured::by(&Authority::new(home.path(), "in-use"));
     let use_member = |secured: &Secured| {
@@ -141,7 +142,8 @@ async fn certificates_and_authorities_change_and_no_request_fails() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
-    let (shown, ends) = (RefCell::new(of_clients(&by_old)), Cell::new(false));
+    let shown = RefCell::new(of_clients(&by_old));
+    let ends = Cell::new(false);
     let rounds = [const { Cell::new(0) }; CLIENTS];
     let clients = rounds
         .iter()

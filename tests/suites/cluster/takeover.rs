@@ -41,7 +41,8 @@ impl Writer {
         let mut clients = self.endpoints.iter().map(|endpoint| Client::new(endpoint)).cycle();
         let mut client = clients.next().expect("there are members");
         for number in 1.. {
-            let (key, value) = (Writer::key(number), number.to_string());
+            let key = Writer::key(number);
+            let value = number.to_string();
             while !matches!(tokio::time::timeout(ANSWERED_WITHIN, client.put(&key, &value)).await, Ok(Ok(_))) {
                 client = clients.next().expect("there are members");
                 tokio::time::sleep(Duration::from_millis(10)).await;

@@ -116,7 +116,8 @@ impl Shell {
 /// Starts a lone member.
 async fn start(flags: &[&str]) -> (Member, Client, Shell) {
     let member = Member::started(&Subject::kuorum(), flags).await;
-    let (client, shell) = (member.client(), Shell::new(member.endpoint()));
+    let client = member.client();
+    let shell = Shell::new(member.endpoint());
     (member, client, shell)
 }
 

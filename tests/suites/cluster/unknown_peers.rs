@@ -64,7 +64,8 @@ async fn words_in_a_members_name_end_nobody() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     let ids = cluster.ids().await;
     let status = cluster.client(0).status().await;
-    let (cluster_id, term) = (status.header.unwrap().cluster_id, status.raft_term);
+    let cluster_id = status.header.unwrap().cluster_id;
+    let term = status.raft_term;
     for (number, to) in ids.iter().enumerate() {
         let from = ids[(number + 1) % 3];
         let call = || greet(&cluster.members[number], cluster_id, from, *to, "http://127.0.0.1:1");

@@ -80,14 +80,16 @@ async fn call_before_auth_enable_is_applied(call: Call, user: &str, password: &s
     let (mut cluster, mut network) = Cluster::in_network(&Subject::kuorum(), 3, &flags);
     cluster.start().await;
     network.introduce(cluster.ids().await);
-    let (leader, behind) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let behind = cluster.follower().await;
     let [at_leader, at_behind] = [leader, behind].map(|number| cluster.client(number).channel);
     make_all(&at_behind, &[put("early")], None).await;
     network.set(leader, behind, Condition::Held);
     fill(&at_leader).await;
     let token = log_in(&at_leader, user, password).await.unwrap();
     let index = || metric_sum(&cluster.members[leader], "etcd_server_proposals_committed_total");
-    let (before, write) = (index(), [call]);
+    let before = index();
+    let write = [call];
     let heal = async {
         eventually!(index() > before, "the member does not propose the write");
         network.heal();
@@ -100,7 +102,8 @@ async fn call_before_auth_enable_is_applied(call: Call, user: &str, password: &s
 #[ignore = "slow"]
 async fn a_member_that_slept_past_the_log_knows_the_users() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &FLAGS).await;
-    let (leader, sleeper) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let sleeper = cluster.follower().await;
     let channel = cluster.client(leader).channel;
     make_all(&channel, &[put("early")], None).await;
     cluster.members[sleeper].kill();

@@ -59,7 +59,8 @@ async fn a_lost_majority_is_explained_without_a_login_and_after_a_restart() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &["--auto-join", "--bcrypt-cost=4"]).await;
     make_all(&cluster.client(1).channel, &[add_user("root", "secret"), grant_role("root", "root"), enable()], None)
         .await;
-    let (root, all) = ([("KUORUM_USER", "root:secret")], endpoints(&cluster.members));
+    let root = [("KUORUM_USER", "root:secret")];
+    let all = endpoints(&cluster.members);
     cluster.members[2].kill();
     wipe(&mut cluster.members[0]);
     cluster.members[0].start();
@@ -182,7 +183,8 @@ async fn other_revisions_at_one_raft_index_are_critical() {
 
 /// Sends a transaction that succeeds only on the last member of [`corruption::one_differs`].
 pub(crate) async fn write_only_on_the_odd_one(cluster: &Cluster) {
-    let (target, target_union) = (CompareTarget::Value.into(), Some(TargetUnion::Value("wrong".into())));
+    let target = CompareTarget::Value.into();
+    let target_union = Some(TargetUnion::Value("wrong".into()));
     let compare = vec![pb::Compare { key: "b".into(), target, target_union, ..Default::default() }];
     let txn = pb::TxnRequest { compare, ..kv::txn([pb::request_op::Request::RequestPut(kv::put("odd", "v"))]) };
     assert!(!cluster.client(0).kv.txn(txn).await.unwrap().into_inner().succeeded);

@@ -72,7 +72,8 @@ async fn write(client: &mut Client, random: &mut Random, seconds: u64) -> Vec<Se
     let mut lease = 0;
     while !deadline.has_passed() {
         let key = format!("key{}", random.below(30));
-        let (value, number) = (random.number().to_string(), random.below(100));
+        let value = random.number().to_string();
+        let number = random.below(100);
         match number {
             0..70 => {
                 let lease = if number < 15 { lease } else { 0 };
@@ -130,7 +131,8 @@ async fn check(dir: &Path, seen: &Seen, moment: &[&str]) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn any_moment_comes_back_while_leases_run_out_and_history_is_compacted() {
-    let (mut random, home) = (Random::new(random::seed("backup any_moment")), tempfile::tempdir().unwrap());
+    let mut random = Random::new(random::seed("backup any_moment"));
+    let home = tempfile::tempdir().unwrap();
     let dir = format!("--backup-dir={}", home.path().display());
     let flags = [dir.as_str(), "--backup-interval=1s", "--backup-full-interval=3s"];
     let member = Member::started(&Subject::kuorum(), &flags).await;
@@ -203,7 +205,8 @@ async fn clients_notice_that_an_earlier_moment_came_back() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn no_moment_is_lost_with_the_member_that_took_the_backups() {
-    let (mut random, home) = (Random::new(random::seed("backup member lost")), tempfile::tempdir().unwrap());
+    let mut random = Random::new(random::seed("backup member lost"));
+    let home = tempfile::tempdir().unwrap();
     let dir = format!("--backup-dir={}", home.path().display());
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[&dir, "--backup-interval=1h"]).await;
     // Members go on from backups that were taken after they first looked into the directory.
@@ -236,7 +239,8 @@ async fn no_moment_is_lost_with_the_member_that_took_the_backups() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_member_that_is_killed_leaves_no_half_backup() {
-    let (mut random, home) = (Random::new(random::seed("backup killed")), tempfile::tempdir().unwrap());
+    let mut random = Random::new(random::seed("backup killed"));
+    let home = tempfile::tempdir().unwrap();
     let dir = format!("--backup-dir={}", home.path().display());
     let flags = [dir.as_str(), "--backup-interval=100ms", "--backup-full-interval=400ms"];
     let mut member = Member::new(&Subject::kuorum(), &flags);
@@ -274,7 +278,8 @@ async fn a_member_that_is_killed_leaves_no_half_backup() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn trouble_is_told_and_corruption_is_found() {
-    let (mut random, home) = (Random::new(random::seed("backup corruption")), tempfile::tempdir().unwrap());
+    let mut random = Random::new(random::seed("backup corruption"));
+    let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("backups");
     std::fs::create_dir(&dir).unwrap();
     let flag = format!("--backup-dir={}", dir.display());
@@ -347,7 +352,8 @@ async fn old_backups_are_deleted_for_new_ones() {
     // The disk fits two full backups, and there would be ten before the first expires.
     let flags = [dir.as_str(), "--backup-interval=1s", "--backup-full-interval=1s", "--backup-keep=10s"];
     let mut member = Member::started(&Subject::kuorum(), &flags).await;
-    let (mut client, mut random) = (member.client(), Random::new(random::seed("backup space")));
+    let mut client = member.client();
+    let mut random = Random::new(random::seed("backup space"));
     for number in 0..10 {
         let value = random.bytes(1_000_000);
         client.kv.put(kv::put(number.to_string(), value)).await.unwrap();
@@ -379,10 +385,12 @@ async fn old_backups_are_deleted_for_new_ones() {
 #[ignore = "slow"]
 async fn backups_are_encrypted_for_whoever_has_the_secret_key() {
     let home = tempfile::tempdir().unwrap();
-    let (dir, identity) = (home.path().join("backups"), home.path().join("key.txt"));
+    let dir = home.path().join("backups");
+    let identity = home.path().join("key.txt");
     std::fs::create_dir(&dir).unwrap();
     std::fs::write(&identity, format!("# public key: {PUBLIC_KEY}\n{SECRET_KEY}\n")).unwrap();
-    let (dir, identity) = (dir.to_str().unwrap(), identity.to_str().unwrap());
+    let dir = dir.to_str().unwrap();
+    let identity = identity.to_str().unwrap();
     let recipients = format!("--backup-recipients={PUBLIC_KEY}");
     let mut member = Member::started(&Subject::kuorum(), &[&format!("--backup-dir={dir}"), &recipients]).await;
     let mut client = member.client();

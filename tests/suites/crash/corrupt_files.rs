@@ -57,7 +57,8 @@ impl Corruption {
         let bytes = fs::read(path).unwrap();
         let blocks = bytes.chunks(4_096).rposition(|block| block != [0; 4_096]).map_or(0, |last| last + 1);
         let used = bytes[..bytes.len().min(blocks * 4_096)].iter().rposition(|byte| *byte != 0).unwrap_or(0);
-        let (file, at) = (File::options().write(true).open(path).unwrap(), random.below(used as u64 + 1));
+        let file = File::options().write(true).open(path).unwrap();
+        let at = random.below(used as u64 + 1);
         match (self, bytes.get(usize::try_from(at).unwrap())) {
             (Self::Deleted, _) => fs::remove_file(path),
             (Self::Emptied, _) | (_, None) => file.set_len(0),
@@ -131,7 +132,8 @@ fn names_corruption(member: &Member, name: &Path) -> bool {
         false => name.parent().filter(|_| is_known_by_dir).unwrap_or(name),
     };
     let complains = |line: &&str| !line.contains(r#""level":"info""#);
-    let (log, file) = (member.log(), name.file_name().unwrap().to_str().unwrap());
+    let log = member.log();
+    let file = name.file_name().unwrap().to_str().unwrap();
     let is_wal = named.ends_with("wal");
     log.lines().filter(complains).any(|line| line.contains(named.to_str().unwrap()) || (is_wal && line.contains(file)))
 }
@@ -171,7 +173,8 @@ async fn a_lone_member_serves_every_write_or_names_the_corrupt_file() {
     member.stop();
     put(&member.start_ready().await, &mut values, 110..150, &mut random).await;
     member.kill();
-    let (data, intact) = (member.data_dir().to_owned(), member.home().join("intact"));
+    let data = member.data_dir().to_owned();
+    let intact = member.home().join("intact");
     fs::rename(&data, &intact).unwrap();
     let mut trials = sample(&intact, count("KUORUM_DAMAGES", 8), &mut random);
     let segment = files::segments(&intact.join("member/wal")).remove(0);
@@ -219,7 +222,8 @@ async fn one_of_three_members_heals_a_corrupt_file() {
     let mut cluster = Cluster::with_only(&Subject::kuorum(), 3, &["--auto-join"], None);
     cluster.start().await;
     let mut values = fill(&cluster.members[2], &mut random).await;
-    let (data, order) = (cluster.members[2].data_dir().to_owned(), random.clone());
+    let data = cluster.members[2].data_dir().to_owned();
+    let order = random.clone();
     for trial in 0..count("KUORUM_DAMAGES", 2) {
         // A rebuild changes the files, so each trial takes its pair from the present ones.
         let tail = kv::put("k999", random.bytes(5_000));
@@ -238,7 +242,8 @@ async fn one_of_three_members_heals_a_corrupt_file() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn an_archive_that_is_unpacked_over_a_used_directory_is_served_whole() {
-    let (mut member, mut random) = (Member::started(&Subject::kuorum(), &[]).await, Random::new(1));
+    let mut member = Member::started(&Subject::kuorum(), &[]).await;
+    let mut random = Random::new(1);
     let packed = fill(&member, &mut random).await;
     member.stop();
     let home = member.home().to_owned();
@@ -260,8 +265,10 @@ async fn an_archive_that_is_unpacked_over_a_used_directory_is_served_whole() {
 #[ignore = "slow"]
 async fn an_archive_from_before_a_raft_snapshot_is_refused_and_keeps_its_files() {
     let short_log = ["--snapshot-count=10", "--snapshot-catchup-entries=1"];
-    let (mut cluster, mut random) = (Cluster::started(&Subject::kuorum(), 3, &short_log).await, Random::new(4));
-    let (data, archive) = (cluster.members[2].data_dir().to_owned(), cluster.members[2].home().join("archive"));
+    let mut cluster = Cluster::started(&Subject::kuorum(), 3, &short_log).await;
+    let mut random = Random::new(4);
+    let data = cluster.members[2].data_dir().to_owned();
+    let archive = cluster.members[2].home().join("archive");
     cluster.members[2].stop();
     files::copy(&data, &archive);
     let leader = cluster.forget(2).await;
@@ -283,7 +290,8 @@ async fn an_archive_from_before_a_raft_snapshot_is_refused_and_keeps_its_files()
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_running_member_restores_deleted_segments_and_tables_and_reports_a_cut_one() {
-    let (mut member, mut random) = (Member::started(&Subject::kuorum(), &[]).await, Random::new(2));
+    let mut member = Member::started(&Subject::kuorum(), &[]).await;
+    let mut random = Random::new(2);
     let mut values = fill(&member, &mut random).await;
     member.stop();
     start_with_new_log(&mut member);
@@ -306,7 +314,8 @@ async fn a_read_error_that_passes_needs_no_operator() {
     let mut member = Member::started(&Subject::kuorum(), &[]).await;
     let values = fill(&member, &mut Random::new(3)).await;
     member.stop();
-    let (library, failing) = (files::compile_library(member.home(), FAILING_STORE), member.home().join("failing"));
+    let library = files::compile_library(member.home(), FAILING_STORE);
+    let failing = member.home().join("failing");
     member.preload(&library, "FAILING", &failing);
     start_with_new_log(&mut member);
     member.wait_for_log(SCRUBBED);

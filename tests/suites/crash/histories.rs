@@ -28,7 +28,8 @@ fn problem(member: &Member, code: &str) -> Option<Value> {
 async fn check_new_history(target: &Target, member: &Member) {
     let revision = put(member, "new").await;
     assert!(now(member, &[]).starts_with(&format!("Backed up to revision {revision} ")), "{}", member.log_tail());
-    let (all, own) = (target.list(), list(member));
+    let all = target.list();
+    let own = list(member);
     let all = all["backups"].as_array().unwrap();
     assert_ne!(all[0]["history"], all[all.len() - 1]["history"], "{all:?}");
     let own = own["backups"].as_array().unwrap();
@@ -107,7 +108,8 @@ async fn an_empty_cluster_beside_its_own_backups_is_reported_and_never_restored_
     member.restart().await;
     eventually!(every = POLL, problem(&member, "earlier-history").is_some(), "{}", member.log_tail());
     let reported = problem(&member, "earlier-history").unwrap();
-    let (text, advice) = (reported["text"].as_str().unwrap(), reported["advice"].as_str().unwrap());
+    let text = reported["text"].as_str().unwrap();
+    let advice = reported["advice"].as_str().unwrap();
     assert!([revision, real].iter().all(|revision| text.contains(&format!("revision {revision},"))), "{text}");
     assert!(reported["severity"] == "critical" && !advice.contains("backup now"), "{reported}");
     let refused = target.restore(&Member::new(&Subject::kuorum(), &[]), &[]);
@@ -150,7 +152,8 @@ async fn auto_join_founds_no_cluster_beside_its_backups_in_a_directory() {
 #[ignore = "slow"]
 async fn auto_join_founds_no_cluster_beside_its_backups_behind_an_initial_plugin() {
     let target = Target::new();
-    let (file, component) = (target.home.path().join("policies.toml"), golden_path("backup-dir"));
+    let file = target.home.path().join("policies.toml");
+    let component = golden_path("backup-dir");
     let policies =
         format!("[plugins.backup-dir]\ncomponent = {component:?}\nmode = 'enforce'\nfiles.backups = 'archive'\n");
     std::fs::write(&file, policies).unwrap();

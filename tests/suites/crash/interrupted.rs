@@ -18,7 +18,8 @@ use crate::crash::snapshot::{done, kuorum, restore_flags, words};
 
 /// Does some work once. Returns random times that are shorter than it took.
 async fn moments_of(work: impl AsyncFnOnce()) -> Vec<Duration> {
-    let (mut random, begun) = (Random::new(seed("interrupted")), Stopwatch::start());
+    let mut random = Random::new(seed("interrupted"));
+    let begun = Stopwatch::start();
     work().await;
     let took_us = begun.elapsed_us();
     (0..count("KUORUM_INTERRUPTIONS", 3)).map(|_| Duration::from_micros(random.below(took_us))).collect()
@@ -68,7 +69,8 @@ async fn start(member: &mut Member) -> (i64, u32) {
 async fn a_snapshot_is_whole_or_not_there() {
     let mut member = Member::started(&Subject::kuorum(), &[]).await;
     let expected = fill(&member).await;
-    let (file, endpoint) = (member.home().join("saved.db"), member.endpoint());
+    let file = member.home().join("saved.db");
+    let endpoint = member.endpoint();
     let save = ["snapshot", "save", file.to_str().unwrap(), "--endpoints", &endpoint];
     let verify = || done(kuorum(&["snapshot", "verify", file.to_str().unwrap()]));
     for (round, moment) in moments_of(async || drop(done(kuorum(&save)))).await.into_iter().enumerate() {
@@ -123,7 +125,8 @@ async fn the_data_of_an_etcd_is_taken_at_the_next_start() {
         kill_while_it_starts(moment, &mut elsewhere).await;
         assert_eq!(start(&mut elsewhere).await, expected);
     }
-    let (member_dir, used) = (in_place.data_dir().join("member"), in_place.home().join("used"));
+    let member_dir = in_place.data_dir().join("member");
+    let used = in_place.home().join("used");
     for moment in moments_of(async || assert_eq!(start(&mut in_place).await, expected)).await {
         in_place.kill();
         std::fs::rename(&member_dir, &used).unwrap();

@@ -164,7 +164,8 @@ async fn a_moment_after_the_newest_backup_is_answered_with_backup_now() {
     let member = Member::started(&Subject::kuorum(), &[&target.flag]).await;
     put(&member, "stale").await;
     now(&member, &[]);
-    let (revision, endpoint) = (put(&member, "wanted").await.to_string(), member.endpoint());
+    let revision = put(&member, "wanted").await.to_string();
+    let endpoint = member.endpoint();
     compact(&member, put(&member, "mistake").await).await;
     let restore = ["keys", "restore", "key", "--overwrite", "--from", text(&target.dir), "--endpoints", &endpoint];
     let plan = run_with(&[], &[&restore[..], &["--output", "json"]].concat()).json();
@@ -184,7 +185,8 @@ async fn a_moment_after_the_newest_backup_is_answered_with_backup_now() {
 async fn another_history_with_the_same_ids_is_another_cluster() {
     let target = Target::new();
     let mut member = target.member().await;
-    let (snapshot, endpoint) = (target.home.path().join("a.db"), member.endpoint());
+    let snapshot = target.home.path().join("a.db");
+    let endpoint = member.endpoint();
     let revision = put(&member, "old").await.to_string();
     now(&member, &[]);
     save_snapshot(&member, &snapshot);
@@ -218,7 +220,8 @@ async fn another_history_with_the_same_ids_is_another_cluster() {
 
 #[tokio::test]
 async fn a_kept_store_serves_only_the_same_state() {
-    let (target, work) = (Target::new(), tempfile::tempdir().unwrap());
+    let target = Target::new();
+    let work = tempfile::tempdir().unwrap();
     let member = target.member().await;
     let first = put(&member, "first").await.to_string();
     let time = quiet_time().await;
@@ -247,7 +250,9 @@ async fn a_kept_store_serves_only_the_same_state() {
 #[tokio::test]
 async fn a_snapshot_has_its_own_revisions_and_a_replaced_one_is_read_anew() {
     let member = Member::started(&Subject::kuorum(), &[]).await;
-    let (file, newer, work) = (member.home().join("a.db"), member.home().join("b.db"), member.home().join("work"));
+    let file = member.home().join("a.db");
+    let newer = member.home().join("b.db");
+    let work = member.home().join("work");
     let gone = put(&member, "gone").await;
     let first = put(&member, "first").await;
     compact(&member, first).await;
@@ -295,7 +300,8 @@ async fn etcds_snapshot_database_and_data_directory_are_read() {
 #[tokio::test]
 async fn the_scratch_store_is_private_and_sigint_removes_it() {
     let member = Member::started(&Subject::kuorum(), &[]).await;
-    let (file, temporary) = (member.home().join("a.db"), tempfile::tempdir().unwrap());
+    let file = member.home().join("a.db");
+    let temporary = tempfile::tempdir().unwrap();
     // The value does not fit into the pipe, so the command waits with its store open.
     put(&member, &"v".repeat(500_000)).await;
     save_snapshot(&member, &file);

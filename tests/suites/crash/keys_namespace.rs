@@ -77,7 +77,8 @@ async fn put(member: &Member, objects: &[Object]) -> i64 {
 /// Deletes the keys that begin with these paths.
 async fn delete(member: &Member, paths: &[&str]) -> i64 {
     let delete = |path| {
-        let (key, range_end) = (format!("/registry/{path}").into(), format!("/registry/{path}~").into());
+        let key = format!("/registry/{path}").into();
+        let range_end = format!("/registry/{path}~").into();
         Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false })
     };
     member.client().commit(paths.iter().map(delete)).await
@@ -299,8 +300,8 @@ async fn the_plan_says_what_is_left_out_and_what_does_not_return() {
         let spec = json!({ "claimRef": { "uid": uid }, "persistentVolumeReclaimPolicy": "Retain" });
         Object::new("PersistentVolume", "persistentvolumes", name).spec(spec)
     };
-    let (map, tenant) =
-        (|place| Object::new("ConfigMap", "configmaps", place), |name| Object::new("Tenant", "a.b/tenants", name));
+    let map = |place| Object::new("ConfigMap", "configmaps", place);
+    let tenant = |name| Object::new("Tenant", "a.b/tenants", name);
     let lease =
         member.client().lease.lease_grant(LeaseGrantRequest { ttl: 3_600, id: 0 }).await.unwrap().into_inner().id;
     member.client().put_for_sure(PutRequest { lease, ..Object::new("Event", "events", "shop/e").request() }).await;

@@ -103,7 +103,8 @@ async fn an_older_store_is_converted_after_finalizing_and_kills_lose_nothing() {
     const KEYS: usize = 600;
     let mut random = Random::new(seed("an_older_store_is_converted_after_finalizing_and_kills_lose_nothing"));
     let mut member = Member::started(&Subject::kuorum(), &["--max-feature-level=2"]).await;
-    let (versions, store) = (Versions::filled(&member, KEYS).await, member.data_dir().join("member/store"));
+    let versions = Versions::filled(&member, KEYS).await;
+    let store = member.data_dir().join("member/store");
     member.kill();
     // In small steps, the conversion lasts until the kills.
     member.flags = vec![SMALL_LIMITS.to_owned()];
@@ -139,7 +140,8 @@ async fn an_older_store_is_converted_after_finalizing_and_kills_lose_nothing() {
 async fn a_flipped_byte_in_the_store_is_reported_and_never_served() {
     let mut random = Random::new(seed("a_flipped_byte_in_the_store_is_reported_and_never_served"));
     let mut member = Member::started(&Subject::kuorum(), &[]).await;
-    let (data, intact) = (member.data_dir().to_owned(), member.home().join("intact"));
+    let data = member.data_dir().to_owned();
+    let intact = member.home().join("intact");
     eventually!(
         every = POLL,
         data.join("member/store/values/converted").exists(),
@@ -150,7 +152,8 @@ async fn a_flipped_byte_in_the_store_is_reported_and_never_served() {
     std::fs::rename(&data, &intact).unwrap();
     for round in 0..count("KUORUM_FLIPS", 4) {
         files::copy(&intact, &data);
-        let (is_value, store) = (round % 2 == 0, data.join("member/store"));
+        let is_value = round % 2 == 0;
+        let store = data.join("member/store");
         let mut files = files(&if is_value { store.join("values") } else { store });
         files.retain(|(_, bytes)| *bytes > 0);
         let (path, bytes) = random.pick(&files);

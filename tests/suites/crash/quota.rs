@@ -36,7 +36,9 @@ async fn free_space(client: &mut Client) {
     client.maintenance.defragment(DefragmentRequest {}).await.unwrap();
     let all = AlarmRequest { action: AlarmAction::Get.into(), ..AlarmRequest::default() };
     for alarm in client.maintenance.alarm(all).await.unwrap().into_inner().alarms {
-        let (action, alarm, member_id) = (AlarmAction::Deactivate.into(), alarm.alarm, alarm.member_id);
+        let action = AlarmAction::Deactivate.into();
+        let member_id = alarm.member_id;
+        let alarm = alarm.alarm;
         client.maintenance.alarm(AlarmRequest { action, alarm, member_id }).await.unwrap();
     }
 }

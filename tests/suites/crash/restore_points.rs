@@ -122,7 +122,8 @@ async fn a_revision_comes_back_with_all_that_happened_before_the_next() {
         client.lease.lease_grant(LeaseGrantRequest { id, ttl: 600 }).await.unwrap();
     }
     client.lease.lease_revoke(LeaseRevokeRequest { id: 1 }).await.unwrap();
-    let (action, alarm) = (AlarmAction::Activate.into(), AlarmType::Nospace.into());
+    let action = AlarmAction::Activate.into();
+    let alarm = AlarmType::Nospace.into();
     client.maintenance.alarm(AlarmRequest { action, member_id: 7, alarm }).await.unwrap();
     let key = DeleteRangeRequest { key: "key".into(), ..Default::default() };
     client.kv.txn(in_txn(request_op::Request::RequestDeleteRange(key))).await.unwrap();
@@ -173,7 +174,8 @@ async fn load(mut client: Client, key: String, stop: Arc<AtomicBool>) {
 
 /// Kills a member under load, and starts it again. Returns the revision of a moment before the kill.
 async fn kill_under_load(cluster: &mut Cluster, random: &mut Random, has_burst: bool) -> i64 {
-    let (count, stop) = (cluster.members.len(), Arc::new(AtomicBool::new(false)));
+    let count = cluster.members.len();
+    let stop = Arc::new(AtomicBool::new(false));
     let writer =
         |number: usize| tokio::spawn(load(cluster.client(number % count), format!("load{number}"), stop.clone()));
     let writers: Vec<_> = (0..4).map(writer).collect();
@@ -195,12 +197,14 @@ async fn kill_under_load(cluster: &mut Cluster, random: &mut Random, has_burst: 
 /// The hash of a restored revision covers all revisions since the last compaction. So one restore before each compaction checks
 /// every revision. Those just before the kills are restored as well.
 async fn every_revision_outlives_kills_and_bursts(count: usize) {
-    let (mut random, target) = (Random::new(random::seed("backup kills")), Target::new());
+    let mut random = Random::new(random::seed("backup kills"));
+    let target = Target::new();
     // The WAL is released early, and a member that was down may get a snapshot.
     let flags = [target.flag.as_str(), "--snapshot-count=100", "--snapshot-catchup-entries=10"];
     let mut cluster = Cluster::started(&Subject::kuorum(), count, &flags).await;
     now(&cluster.members[0], &[]);
-    let (mut moments, mut known) = (Vec::new(), BTreeSet::new());
+    let mut moments = Vec::new();
+    let mut known = BTreeSet::new();
     for round in 0..random::count(KILLS_VARIABLE, KILLS) {
         let has_burst = round % 3 == 0;
         let killed_at = kill_under_load(&mut cluster, &mut random, has_burst).await;
@@ -322,7 +326,8 @@ async fn other_members_fill_a_gap_or_show_it() {
 #[ignore = "slow"]
 async fn a_target_that_has_lost_its_backups_is_reported_until_they_are_back() {
     let target = Target::new();
-    let (mut member, away) = (target.member().await, target.home.path().join("away"));
+    let mut member = target.member().await;
+    let away = target.home.path().join("away");
     let is_lost = async |member: &Member, is_lost: bool| {
         eventually!(every = POLL, list(member)["targetLost"] == is_lost, "the list says otherwise");
         assert!(has_metric(member, &format!("kuorum_backup_target_lost {}", u8::from(is_lost))));

@@ -50,7 +50,8 @@ async fn fill(mut client: Client, keys: u64, random: &mut Random) -> History {
     }
     for _ in 0..CHANGES {
         let number = any_key(keys, random);
-        let (key, range_end) = (key(number + 1), key(number + 1 + random.below(4)));
+        let range_end = key(number + 1 + random.below(4));
+        let key = key(number + 1);
         let delete = Request::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv: false });
         newest = client.commit([delete, put(number, random)]).await;
     }
@@ -75,7 +76,8 @@ async fn told(mut client: Client, history: History, mut random: Random) -> Vec<(
         told.push((format!("hash at {revision}"), pb::HashKvResponse { header: None, ..answer }.encode_to_vec()));
     }
     for _ in 0..READS {
-        let (number, revision) = (any_key(keys, &mut random), any_revision(&mut random));
+        let number = any_key(keys, &mut random);
+        let revision = any_revision(&mut random);
         let range_end = key(number + random.between(1, 3));
         let read = pb::RangeRequest { key: key(number), range_end, revision, serializable: true, ..Default::default() };
         let answer = pb::RangeResponse { header: None, ..client.kv.range(read).await.unwrap().into_inner() };
@@ -95,10 +97,12 @@ async fn told(mut client: Client, history: History, mut random: Random) -> Vec<(
 }
 
 async fn events(client: &mut Client, start_revision: i64, last: i64) -> Vec<u8> {
-    let (key, range_end) = (key(0), "\0".into());
+    let key = key(0);
+    let range_end = "\0".into();
     let create = pb::WatchCreateRequest { key, range_end, start_revision, prev_kv: true, ..Default::default() };
     let mut responses = client.open_watch(create).await;
-    let (mut seen, mut revision) = (Vec::new(), 0);
+    let mut seen = Vec::new();
+    let mut revision = 0;
     while revision < last {
         let response = responses.message().await.unwrap().unwrap();
         assert!(!response.canceled, "{response:?}");

@@ -57,7 +57,8 @@ fn told(endpoint: &str, leases: &[String]) -> Vec<String> {
     }
     for lease in leases {
         let shown = done(etcdctl(endpoint, &["lease", "timetolive", lease, "--keys"]));
-        let (granted, keys) = (shown.split("remaining").next().unwrap(), shown.split("keys").last().unwrap());
+        let granted = shown.split("remaining").next().unwrap();
+        let keys = shown.split("keys").last().unwrap();
         told.push(format!("{granted}{keys}"));
     }
     told
@@ -65,7 +66,8 @@ fn told(endpoint: &str, leases: &[String]) -> Vec<String> {
 
 /// The flags of a restore that fit this unstarted member.
 pub(crate) fn restore_flags(member: &Member, file: &Path) -> Vec<String> {
-    let (dir, url) = (member.data_dir().display(), member.advertised_peer_url());
+    let dir = member.data_dir().display();
+    let url = member.advertised_peer_url();
     let cluster = format!("--initial-cluster={}={url}", member.name);
     let flags = [format!("--data-dir={dir}"), format!("--name={}", member.name), cluster];
     let words = ["snapshot", "restore", file.to_str().unwrap()].map(str::to_owned);
@@ -129,7 +131,8 @@ async fn a_killed_etcds_directory_is_taken_with_the_end_of_its_log() {
     // etcd writes its database ten times a second, so the last of these puts are only in the WAL.
     let mut client = source.ready().await;
     for number in 0..200 {
-        let (key, value) = (format!("late{number}").into(), "1".into());
+        let key = format!("late{number}").into();
+        let value = "1".into();
         client.kv.put(PutRequest { key, value, ..PutRequest::default() }).await.unwrap();
     }
     let expected = told(&source.endpoint(), &leases);
@@ -182,7 +185,8 @@ async fn a_file_that_is_no_whole_snapshot_changes_nothing() {
         ("foreign", b"hello", "no bbolt database"),
     ];
     for (name, bytes, says) in files {
-        let (path, dir) = (source.home().join(name), source.home().join(format!("{name}.dir")));
+        let path = source.home().join(name);
+        let dir = source.home().join(format!("{name}.dir"));
         std::fs::write(&path, bytes).unwrap();
         let data_dir = format!("--data-dir={}", dir.display());
         let refused = kuorum(&["snapshot", "restore", path.to_str().unwrap(), &data_dir]);

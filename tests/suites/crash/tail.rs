@@ -33,7 +33,8 @@ fn pieces(target: &Target) -> Vec<PathBuf> {
 /// Puts `key`, and waits for the piece that has it. Returns the revision.
 async fn put_in_tail(member: &Member, target: &Target, value: &str) -> i64 {
     // Another history may have a piece at the same revision.
-    let (before, revision) = (pieces(target), put(member, value).await);
+    let before = pieces(target);
+    let revision = put(member, value).await;
     let has_it =
         |piece: &PathBuf| !before.contains(piece) && piece.to_str().unwrap().contains(&format!("-r{revision}-tail-"));
     eventually!(pieces(target).iter().any(has_it), "{}", member.log_tail());

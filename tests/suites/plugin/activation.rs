@@ -150,7 +150,8 @@ async fn nothing_follows_an_activation_that_the_policy_refuses_whoever_leads() {
     let file = write_file(&cluster, "guard", &PluginFile::golden("probe").with_manifest(&manifest));
     load(&cluster, 0, &file, &["--config-json", "{\"value_bytes_max\":4}"]).json();
 
-    let (stop, counts) = (Arc::new(AtomicBool::new(false)), Arc::new(Counts::default()));
+    let stop = Arc::new(AtomicBool::new(false));
+    let counts = Arc::new(Counts::default());
     let writers: Vec<_> = (0..WRITERS)
         .map(|number| tokio::spawn(write(cluster.client(number % 3), number, stop.clone(), counts.clone())))
         .collect();
@@ -178,7 +179,8 @@ async fn nothing_follows_an_activation_that_the_policy_refuses_whoever_leads() {
     for writer in writers {
         writer.await.unwrap();
     }
-    let (taken, denied) = (count(&counts.long_taken), count(&counts.long_denied));
+    let taken = count(&counts.long_taken);
+    let denied = count(&counts.long_denied);
     println!("{rounds} rounds: {taken} long values taken, {denied} denied, {} short", count(&counts.short_taken));
     cluster.aligned().await;
     let epoch = |member| ask(member, &["list"]).json()["policy_epoch"].as_u64().unwrap();

@@ -176,7 +176,8 @@ async fn policies_that_read_each_others_keys_stay_serializable() {
         let config = json!({"while_absent": [[own, other]]});
         enforce(&cluster, &probe(&cluster, name, own), name, &config, &["--kv-read", "/"]);
     }
-    let (mut one, mut none) = (0, 0);
+    let mut one = 0;
+    let mut none = 0;
     for round in 0..SKEW_ROUNDS {
         let mut client = cluster.client(round % 3);
         client.kv.delete_range(delete("/", "0")).await.unwrap();

@@ -20,7 +20,8 @@ const QUOTA: &str = "--quota-backend-bytes=8589934592";
 /// Restores a member from a source, and returns the hash of its keys.
 async fn restored_hash(source: &[&str]) -> u32 {
     let mut member = Member::new(&Subject::kuorum(), &[QUOTA]);
-    let (data_dir, peer) = (format!("--data-dir={}", member.data_dir().display()), member.peer_url());
+    let data_dir = format!("--data-dir={}", member.data_dir().display());
+    let peer = member.peer_url();
     let cluster = format!("--initial-cluster={}={peer}", member.name);
     let words =
         ["snapshot", "restore", &data_dir, "--name", &member.name, &cluster, "--initial-advertise-peer-urls", &peer];
@@ -33,13 +34,16 @@ async fn restored_hash(source: &[&str]) -> u32 {
 #[ignore = "needs Azurite"]
 fn a_lost_cluster_comes_back_from_azurite_and_from_a_copy() {
     let megabytes: usize = count("KUORUM_AZURE_MB", 4);
-    let (server, dir) = (Azurite::started(), tempfile::tempdir().unwrap());
-    let (file, token) = (dir.path().join("credentials.toml"), dir.path().join("sas"));
+    let server = Azurite::started();
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("credentials.toml");
+    let token = dir.path().join("sas");
     write_private(&file, &format!("[azure]\nserver = \"{}\"\nazure.sas_file = {token:?}\n", server.url()));
     let [valid, expired, read_only] =
         [sas("rwdl", FAR_EXPIRY), sas("rwdl", "2001-02-03T00:00:00Z"), sas("rl", FAR_EXPIRY)];
     write_private(&token, &format!("?{valid}\n"));
-    let (grant, file) = (format!("--http=store={}", server.container_url()), file.to_str().unwrap());
+    let grant = format!("--http=store={}", server.container_url());
+    let file = file.to_str().unwrap();
     let config = if megabytes < 16 { r#"{"prefix": "a/", "block_mib": 1}"# } else { r#"{"prefix": "a/"}"# };
     let known = ["--config-json", config, &grant, "--credentials=store=azure"];
     let source = [&[AZURE, "--credentials-file", file], &known[..]].concat();
@@ -87,9 +91,11 @@ fn a_lost_cluster_comes_back_from_azurite_and_from_a_copy() {
 #[ignore = "slow"]
 fn a_workload_identity_is_exchanged_once_and_again_when_its_token_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let (file, token) = (dir.path().join("credentials.toml"), dir.path().join("token"));
+    let file = dir.path().join("credentials.toml");
+    let token = dir.path().join("token");
     write_private(&token, "s3cret+first\n");
-    let (issued, rotated) = (AtomicUsize::new(0), token.clone());
+    let issued = AtomicUsize::new(0);
+    let rotated = token.clone();
     let authority = Mock::start(move |_| {
         write_private(&rotated, "s3cret-second");
         match issued.fetch_add(1, Ordering::Relaxed) {
@@ -113,7 +119,8 @@ fn a_workload_identity_is_exchanged_once_and_again_when_its_token_is_refused() {
         ("AZURE_TENANT_ID", "tenant"),
         ("AZURE_FEDERATED_TOKEN_FILE", token.to_str().unwrap()),
     ];
-    let (grant, file) = (format!("--http=store={}/backups", store.url()), file.to_str().unwrap());
+    let grant = format!("--http=store={}/backups", store.url());
+    let file = file.to_str().unwrap();
     let list = || {
         run_with(
             &variables,

@@ -39,7 +39,8 @@ impl Bare {
     /// Makes the commands after it use a new member's ports.
     fn choose_ports(&mut self) {
         let (client, peer) = free_ports();
-        let (client, peer) = (format!("http://127.0.0.1:{client}"), format!("http://127.0.0.1:{peer}"));
+        let client = format!("http://127.0.0.1:{client}");
+        let peer = format!("http://127.0.0.1:{peer}");
         self.run(&format!(
             "export ETCD_LISTEN_CLIENT_URLS={client} ETCD_ADVERTISE_CLIENT_URLS={client} ETCD_LISTEN_PEER_URLS={peer} \
              ETCD_INITIAL_ADVERTISE_PEER_URLS={peer} ETCD_INITIAL_CLUSTER=default={peer} ETCDCTL_ENDPOINTS={client} \
@@ -56,7 +57,8 @@ impl Bare {
 #[test]
 #[ignore = "needs an S3 server"]
 fn the_binary_alone_enforces_a_policy_and_restores_from_a_bucket() {
-    let (home, s3) = (tempfile::tempdir().unwrap(), S3::started());
+    let home = tempfile::tempdir().unwrap();
+    let s3 = S3::started();
     s3.make_bucket("backups");
     let credentials = s3.credentials().display().to_string();
     let mut shell = Bare::start(home.path());

@@ -40,7 +40,8 @@ fn the_help_groups_the_commands_by_task() {
 #[tokio::test]
 async fn people_get_tables_and_refusals_in_words() {
     let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
-    let (member, endpoint) = (&cluster.members[0], cluster.members[0].endpoint());
+    let member = &cluster.members[0];
+    let endpoint = cluster.members[0].endpoint();
     let one = component(&cluster, "one", 10);
     let one = one.to_str().unwrap();
     let people = |words: &[&str]| plugin(&[words, &["--endpoints", &endpoint]].concat());

@@ -131,7 +131,9 @@ async fn a_plugin_decides_what_is_compacted_under_one_leader_and_the_next() {
 /// Writes values that no compression makes smaller. All but the last of each key are history. They are too small for value files,
 /// whose space a compaction frees by itself.
 async fn fill(cluster: &Cluster, asked: usize) -> i64 {
-    let (mut random, client, mut revision) = (Random::new(1), cluster.client(asked), 0);
+    let mut random = Random::new(1);
+    let client = cluster.client(asked);
+    let mut revision = 0;
     let mut put = |key: usize| {
         let value: Vec<u8> = (0..VALUE_BYTES / 8).flat_map(|_| random.number().to_be_bytes()).collect();
         pb::request_op::Request::RequestPut(kv::put(key.to_string(), value))

@@ -44,7 +44,8 @@ fn names_of(query: &str) -> Names<'_> {
     let mut names = Names::default();
     let mut rest = query;
     while let Some(start) = rest.find(|letter: char| letter.is_alphabetic() || "{[".contains(letter)) {
-        let (opened, from) = (rest.as_bytes()[start], &rest[start..]);
+        let opened = rest.as_bytes()[start];
+        let from = &rest[start..];
         if opened == b'[' {
             rest = from.split_once(']').expect("a span has an end").1;
         } else if opened == b'{' {

@@ -93,9 +93,11 @@ async fn a_limit_on_deleted_keys_holds_under_writes_and_in_a_replay() {
     enforce(&cluster, Path::new(GUARD), "admission-guard", &config, &[]);
     let recording = cluster.members[0].home().join("traffic");
     let recorder = Recorder::of(&cluster.members, &recording, &[]);
-    let (passed, refused) = (Cell::new(0), Cell::new(0));
+    let passed = Cell::new(0);
+    let refused = Cell::new(0);
     for round in 0..ROUNDS {
-        let (start, end) = (format!("/{round}/"), format!("/{round}0"));
+        let start = format!("/{round}/");
+        let end = format!("/{round}0");
         // In every other round the range stays within the limit, and its delete must pass.
         let keys = if round % 2 == 0 { KEYS_MAX } else { 4 * KEYS_MAX };
         let keys: Vec<String> = (0..keys).map(|key| format!("{start}{key}")).collect();

@@ -39,7 +39,8 @@ pub(super) fn bucket() -> impl Fn(&Asked) -> Reply + Send + Sync {
     move |asked| {
         let target = unescaped(&asked.target);
         let (_, rest) = target.split_once("/backups").unwrap();
-        let (mut objects, name) = (objects.lock().unwrap(), rest[1..].to_owned());
+        let mut objects = objects.lock().unwrap();
+        let name = rest[1..].to_owned();
         let reply = match asked.method.as_str() {
             _ if rest.starts_with('?') => {
                 let prefix = name.split('&').find_map(|pair| pair.strip_prefix("prefix=")).unwrap();
@@ -51,7 +52,8 @@ pub(super) fn bucket() -> impl Fn(&Asked) -> Reply + Send + Sync {
             "GET" if !objects.contains_key(&name) => Reply::new(404, "<Error><Code>NoSuchKey</Code></Error>"),
             "GET" => {
                 let (first, last) = asked.header("range")["bytes=".len()..].split_once('-').unwrap();
-                let (first, bytes) = (first.parse::<usize>().unwrap(), &objects[&name]);
+                let first = first.parse::<usize>().unwrap();
+                let bytes = &objects[&name];
                 let last = last.parse::<usize>().unwrap().min(bytes.len() - 1);
                 match first <= last {
                     true => Reply::new(206, &bytes[first..=last])
@@ -75,7 +77,8 @@ pub(super) fn bucket() -> impl Fn(&Asked) -> Reply + Send + Sync {
 /// Runs `kuorum plugin test`, which writes 6 MB, reads them and deletes them. `fields` are those of the credentials.
 fn keep(server: &str, fields: &str, variables: &[(&str, &str)]) -> Printed {
     let dir = tempfile::tempdir().unwrap();
-    let (file, component) = (dir.path().join("credentials.toml"), golden_path("backup-s3"));
+    let file = dir.path().join("credentials.toml");
+    let component = golden_path("backup-s3");
     write_private(&file, &format!("[s3]\nserver = \"{server}\"\n{fields}\n"));
     let words = [
         "plugin",
@@ -131,13 +134,16 @@ fn a_key_comes_from_the_environment_if_the_entry_asks_for_it() {
 fn a_member_trades_its_web_identity_for_keys_and_refreshes_them() {
     let issued = AtomicUsize::new(0);
     let sts = Mock::start(move |_| {
-        let (number, expires) = (issued.fetch_add(1, Ordering::Relaxed), in_seconds(14));
+        let number = issued.fetch_add(1, Ordering::Relaxed);
+        let expires = in_seconds(14);
         let key = format!("<AccessKeyId>KEY{number}</AccessKeyId><SecretAccessKey>s3cret</SecretAccessKey>");
         let more = format!("<SessionToken>s3cret{number}</SessionToken><Expiration>{expires}</Expiration>");
         Reply::new(200, format!("<AssumeRoleWithWebIdentityResponse>{key}{more}</AssumeRoleWithWebIdentityResponse>"))
     });
-    let (s3, dir) = (Mock::start(bucket()), tempfile::tempdir().unwrap());
-    let (file, token) = (dir.path().join("credentials.toml"), dir.path().join("token"));
+    let s3 = Mock::start(bucket());
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("credentials.toml");
+    let token = dir.path().join("token");
     write_private(&file, &format!("[s3]\nserver = \"{}\"\naws.from = \"web-identity\"\n", s3.url()));
     write_private(&token, "first+\n");
     let variables = [
@@ -181,8 +187,10 @@ fn a_container_endpoint_is_asked_once_and_its_refusal_is_named() {
         }
         other => Reply::new(403, format!(r#"{{"code": "Denied", "message": "{other} is unknown"}}"#)),
     });
-    let (s3, dir) = (Mock::start(bucket()), tempfile::tempdir().unwrap());
-    let (url, token) = (format!("{}/v1/credentials", agent.url()), dir.path().join("token"));
+    let s3 = Mock::start(bucket());
+    let dir = tempfile::tempdir().unwrap();
+    let url = format!("{}/v1/credentials", agent.url());
+    let token = dir.path().join("token");
     write_private(&token, "s3cret-pod\r\n");
     let variables = [
         AMBIENT_KEYS[0],
@@ -273,7 +281,9 @@ fn a_server_is_checked_by_the_same_rules_as_a_member() {
 #[ignore = "slow"]
 fn pieces_are_read_ahead_and_a_busy_server_is_asked_again() {
     let start_of = |asked: &Asked| Some(asked.header("range").split(['=', '-']).nth(1)?.parse::<usize>().ok()? >> 20);
-    let (bucket, lists, is_fourth_asked) = (bucket(), AtomicUsize::new(0), AtomicBool::new(false));
+    let bucket = bucket();
+    let lists = AtomicUsize::new(0);
+    let is_fourth_asked = AtomicBool::new(false);
     let s3 = Mock::start(move |asked| {
         // The first list belongs to the upload, which the schedule of backups would repeat.
         let is_busy = match start_of(asked) {

@@ -25,7 +25,8 @@ async fn each_revision_comes_back_byte_for_byte() {
     }
     assert!(export(&["--revision", "4"]).refusal().ends_with("has no revision 4; the cluster keeps 2, 3, 1"));
     assert!(export(&["--signature-out", "unused"]).refusal().contains("revision 2 of guard is not signed"));
-    let (dir, file) = (out.parent().unwrap(), out.file_name().unwrap());
+    let dir = out.parent().unwrap();
+    let file = out.file_name().unwrap();
     let respelled = dir.join("..").join(dir.file_name().unwrap()).join(file);
     assert!(export(&["--config-out", respelled.to_str().unwrap()]).refusal().contains("is named twice"));
     assert!(!out.exists());
@@ -45,7 +46,8 @@ async fn an_operator_signs_a_built_in_plugin() {
     std::fs::write(&keys, KEY.public_pem).unwrap();
     cluster.members[0].flags.push(format!("--plugin-trusted-keys={keys}"));
     cluster.start().await;
-    let (member, source) = (&cluster.members[0], "builtin:admission-guard");
+    let member = &cluster.members[0];
+    let source = "builtin:admission-guard";
     let unsigned = ask(member, &["load", source]);
     assert!(unsigned.refusal().contains("`kuorum plugin export builtin:admission-guard`"), "{unsigned:?}");
 

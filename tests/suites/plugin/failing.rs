@@ -15,13 +15,15 @@ use crate::plugin::{inspected, load_script, put};
 #[ignore = "slow"]
 async fn a_script_that_throws_needs_force_keeps_the_history_and_is_seen_from_every_member() {
     let cluster = Cluster::started(&Subject::kuorum(), 2, &["--auto-compaction-retention=1s"]).await;
-    let (member, right) = (&cluster.members[0], recipe("keep-week"));
+    let member = &cluster.members[0];
+    let right = recipe("keep-week");
     load_script(&cluster, 0, right, &[]).json();
     assert_eq!(ask(member, &["activate", "keep-week"]).json()["first_plans"][0]["text"], "compact nothing");
     let revision = put(&cluster, 0, "k", "old").await.unwrap();
     put(&cluster, 0, "k", "new").await.unwrap();
 
-    let (wrong, why) = (right.replace("config.history", "config.histroy"), ["did you mean history?", "keep-week.js:9"]);
+    let wrong = right.replace("config.history", "config.histroy");
+    let why = ["did you mean history?", "keep-week.js:9"];
     let other_kind = recipe("protect").replace("protect", "keep-week");
     for (script, words) in [(&wrong, why), (&other_kind, ["from compaction to admission", "--force"])] {
         let policies = member.home().join("policies.toml");

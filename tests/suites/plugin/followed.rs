@@ -44,13 +44,15 @@ async fn told_of_many(cluster: &Cluster, tail: &Tail) -> (u64, u64) {
     let client = cluster.client(0);
     for some in (0..MANY).collect::<Vec<_>>().chunks(100) {
         let puts = some.iter().map(|number| {
-            let (mut kv, key) = (client.kv.clone(), format!("/guarded/{number}").into());
+            let mut kv = client.kv.clone();
+            let key = format!("/guarded/{number}").into();
             async move { kv.put(pb::PutRequest { key, value: "v".into(), ..Default::default() }).await }
         });
         futures::future::join_all(puts).await.into_iter().for_each(|told| assert!(told.is_ok(), "{told:?}"));
     }
     put(cluster, 0, "/guarded/last", vec![b'v'; 2_000]).await.unwrap_err();
-    let (mut told, mut left_out) = (0, 0);
+    let mut told = 0;
+    let mut left_out = 0;
     loop {
         let line = tail.next_within(COMES_WITHIN).expect("the last is told");
         left_out += line["left_out"].as_u64().unwrap();

@@ -54,7 +54,8 @@ async fn every_golden_component_is_made_ready() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn the_policies_of_c98b8a01_decide_as_before() {
-    let (bench, directory) = (Workbench::new(), workspace().join("tests/data/golden/policies-c98b8a01"));
+    let bench = Workbench::new();
+    let directory = workspace().join("tests/data/golden/policies-c98b8a01");
     let read = |name: &str| Command::new("gzip").arg("-dcf").arg(directory.join(name)).output().unwrap().stdout;
     let [questions, recorded]: [Value; 2] =
         ["questions.json", "answers.json"].map(|name| serde_json::from_slice(&read(name)).unwrap());

@@ -55,7 +55,8 @@ fn the_front_page_tells_the_truth() {
     let mut shell = Shell::start(home.path(), Vec::new());
     // The page names no ports. Its commands listen where the environment says.
     let (client, peer) = free_ports();
-    let (client, peer) = (format!("127.0.0.1:{client}"), format!("http://127.0.0.1:{peer}"));
+    let client = format!("127.0.0.1:{client}");
+    let peer = format!("http://127.0.0.1:{peer}");
     shell.run(&format!("export ETCD_LISTEN_CLIENT_URLS=http://{client} ETCD_ADVERTISE_CLIENT_URLS=http://{client}"));
     shell.run(&format!("export ETCD_LISTEN_PEER_URLS={peer} ETCD_INITIAL_ADVERTISE_PEER_URLS={peer}"));
     shell.run(&format!("export ETCD_INITIAL_CLUSTER=default={peer}"));
@@ -87,7 +88,8 @@ fn deleted_keys_come_back_as_the_page_says() {
     let home = tempfile::tempdir().unwrap();
     let mut shell = Shell::start(home.path(), Vec::new());
     let (client, peer) = free_ports();
-    let (client, peer) = (format!("http://127.0.0.1:{client}"), format!("http://127.0.0.1:{peer}"));
+    let client = format!("http://127.0.0.1:{client}");
+    let peer = format!("http://127.0.0.1:{peer}");
     shell.run(&format!("export PATH=$PWD/target/release:$PATH ETCDCTL_ENDPOINTS={client} KUORUM_ENDPOINTS={client}"));
     shell.run("export XDG_CACHE_HOME=$PWD/cache");
     let urls = format!("--listen-client-urls {client} --advertise-client-urls {client} --listen-peer-urls {peer}");

@@ -60,7 +60,9 @@ async fn misbehaves(act: &str, on_failure: &str, limits: &[&str]) -> Result<i64,
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_call_that_breaks_is_refused_alone() {
-    let (fuel, time, trap) = ("it used up its fuel of ", "it took longer than ", "it trapped: ");
+    let fuel = "it used up its fuel of ";
+    let time = "it took longer than ";
+    let trap = "it trapped: ";
     for (act, reasons) in [
         ("trap", &[trap][..]),
         ("loop", &[fuel, time]),
@@ -182,10 +184,12 @@ async fn brought(cluster: &Cluster, file: &PluginFile) -> String {
 
 /// A module of some 20 KB that keeps a compiler busy for half a minute. Its locals change inside many loops.
 fn compile_bomb() -> String {
-    let (locals, loops) = (1_000, 1_000);
+    let locals = 1_000;
+    let loops = 1_000;
     let body: String =
         (0..locals).map(|local| format!("(local.set {local} (i32.add (local.get {local}) (i32.const 1)))")).collect();
-    let (begin, end) = ("(loop ".repeat(loops), "(br_if 0 (local.get 0)))".repeat(loops));
+    let begin = "(loop ".repeat(loops);
+    let end = "(br_if 0 (local.get 0)))".repeat(loops);
     format!("(module (func {} {begin}{body}{end}))", "(local i32)".repeat(locals))
 }
 
@@ -416,13 +420,15 @@ async fn a_member_is_not_ready_while_it_compiles_an_enforced_guard() {
     ask(&cluster.members[0], &["activate", "replicas"]).json();
     cluster.members[0].subject = Subject::kuorum().with_own_compilation();
     restart_uncompiled(&mut cluster);
-    let (id, port) = (cluster.members[0].id(), cluster.members[0].client_port);
+    let id = cluster.members[0].id();
+    let port = cluster.members[0].client_port;
     eventually!(compiler_of(id).is_some(), "nothing is compiled");
     let compiler = compiler_of(id).unwrap().parse().unwrap();
     signal(compiler, "STOP");
     cluster.members[0].ready().await;
     let probe = |path| Answer::ask(port, "GET", path, "Connection: close\r\n", b"");
-    let (live, ready) = (probe("/livez").status, probe("/readyz").text());
+    let live = probe("/livez").status;
+    let ready = probe("/readyz").text();
     signal(compiler, "CONT");
     assert!(live == 200 && ready.contains("[-]admission_plugins"), "{ready}");
     eventually!(probe("/readyz").status == 200, "it never becomes ready");

@@ -36,7 +36,8 @@ async fn members_that_start_again_or_slept_past_the_log_have_the_plugins_too() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &SHORT_LOG).await;
     let leader = cluster.leader().await;
     let sleeper = cluster.follower().await;
-    let (one, two) = (component(&cluster, "one", 300_000), component(&cluster, "two", 300_000));
+    let one = component(&cluster, "one", 300_000);
+    let two = component(&cluster, "two", 300_000);
     load(&cluster, leader, &one, &[]).json();
     ask(&cluster.members[leader], &["activate", "guard"]).json();
 

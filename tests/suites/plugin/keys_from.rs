@@ -15,11 +15,13 @@ use crate::plugin::load;
 async fn the_printed_command_reads_a_bucket_and_keeps_no_download() {
     let s3 = Mock::start(bucket());
     let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
-    let (member, mut client) = (&cluster.members[0], cluster.client(0));
+    let member = &cluster.members[0];
+    let mut client = cluster.client(0);
     let grant = format!("store={}/backups", s3.url());
     load(&cluster, 0, "builtin:backup-s3".as_ref(), &["--config-json", CONFIG, "--http", &grant]).json();
     ask(member, &["activate", "backup-s3"]).json();
-    let (endpoint, work) = (member.endpoint(), member.home().join("work"));
+    let endpoint = member.endpoint();
+    let work = member.home().join("work");
     kuorum(&["backup", "now", "--endpoints", &endpoint]);
     let wanted = client.put("key", "wanted").await.unwrap().to_string();
     let revision = client.put("key", "later").await.unwrap();

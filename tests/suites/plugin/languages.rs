@@ -171,7 +171,8 @@ fn a_runaway_call_ends_with_its_cause_and_other_writes_go_on() {
 #[ignore = "needs Go"]
 async fn a_target_in_go_takes_a_backup_and_a_cluster_is_restored_from_it() {
     let [home, archive] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let (file, archive) = (built(home.path(), "go", "backup-target", |_| ()), archive.path().display());
+    let file = built(home.path(), "go", "backup-target", |_| ());
+    let archive = archive.path().display();
     let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[&format!("--plugin-dirs=archive={archive}")]).await;
     let mut random = Random::new(1);
     for number in 0..random::count("KUORUM_TARGET_MIB", 5) {

@@ -18,7 +18,8 @@ const LARGE_BYTES: usize = 600_000;
 async fn a_plugin_is_loaded_watched_enforced_replaced_taken_back_and_removed() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     let before = cluster.aligned().await;
-    let (one, two) = (component(&cluster, "one", LARGE_BYTES), component(&cluster, "two", 10));
+    let one = component(&cluster, "one", LARGE_BYTES);
+    let two = component(&cluster, "two", 10);
 
     let words = ["--name", "guard", "--config-json", "{\"limit\":3}", "--kv-read", "/a/", "--fuel", "1000000"];
     let loaded = load(&cluster, 0, &one, &words).json();

@@ -29,7 +29,8 @@ fn lock_dates(s3: &S3) -> Vec<String> {
 async fn a_chain_of_an_older_plugin_gets_one_date_and_keeps_it() {
     let s3 = S3::started();
     s3.make_bucket("backups");
-    let (flag, grant) = (format!("--plugin-credentials={}", s3.credentials().display()), format!("store={}", s3.url()));
+    let flag = format!("--plugin-credentials={}", s3.credentials().display());
+    let grant = format!("store={}", s3.url());
     let cluster = Cluster::started(&Subject::kuorum(), 1, &[&flag]).await;
     let endpoint = cluster.members[0].endpoint();
     let activate = |component: &Path, days: u32| {

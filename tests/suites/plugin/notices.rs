@@ -26,7 +26,8 @@ async fn cluster_with(members: usize, home: &Path, server: &str) -> Cluster {
     let file = tempfile::NamedTempFile::new_in(home).unwrap().keep().unwrap().1;
     fs::write(&file, format!("[hook]\nserver = '{server}'\nbearer = 'secret'\ntimeout_seconds = 600")).unwrap();
     let flags = [&format!("--plugin-credentials={}", file.display()), "--quota-backend-bytes=50000000"];
-    let (cluster, mut random) = (Cluster::started(&Subject::kuorum(), members, &flags).await, Random::new(1));
+    let cluster = Cluster::started(&Subject::kuorum(), members, &flags).await;
+    let mut random = Random::new(1);
     put(&cluster, 0, "k", random.bytes(1 << 20)).await.unwrap();
     cluster
 }
@@ -50,7 +51,8 @@ async fn start_alertmanager(home: &Path, port: u16) -> KillOnDrop {
 #[tokio::test]
 #[ignore = "needs Alertmanager and a mount"]
 async fn alertmanager_gets_a_warning_and_its_end_across_a_failover_while_a_webhook_hangs() {
-    let (home, (port, _)) = (tempfile::tempdir().unwrap(), free_ports());
+    let home = tempfile::tempdir().unwrap();
+    let (port, _) = free_ports();
     let _alertmanager = start_alertmanager(home.path(), port).await;
     let alerts = || -> Vec<Value> {
         serde_json::from_str(&Answer::ask(port, "GET", "/api/v2/alerts", "Connection: close\r\n", b"").text()).unwrap()
@@ -84,7 +86,8 @@ async fn alertmanager_gets_a_warning_and_its_end_across_a_failover_while_a_webho
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_webhook_gets_each_change_of_quota_forecast_once() {
-    let (home, status) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU16::new(500)));
+    let home = tempfile::tempdir().unwrap();
+    let status = Arc::new(AtomicU16::new(500));
     let answer = status.clone();
     let mock = Mock::start(move |_| Reply::new(answer.load(Ordering::SeqCst), ""));
     let mut cluster = cluster_with(1, home.path(), &mock.url()).await;
@@ -119,9 +122,11 @@ async fn a_webhook_gets_each_change_of_quota_forecast_once() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_schedule_without_its_target_or_its_credentials_is_not_silent() {
-    let (home, mock) = (tempfile::tempdir().unwrap(), Mock::start(|_| Reply::new(204, "")));
+    let home = tempfile::tempdir().unwrap();
+    let mock = Mock::start(|_| Reply::new(204, ""));
     let mut cluster = cluster_with(1, home.path(), &mock.url()).await;
-    let (backups, grant) = (home.path().join("backups"), format!("--http=webhook={}", mock.url()));
+    let backups = home.path().join("backups");
+    let grant = format!("--http=webhook={}", mock.url());
     fs::create_dir(&backups).unwrap();
     cluster.members[0].flags.push(format!("--backup-dir={}", backups.display()));
     cluster.members[0].restart().await;

@@ -37,7 +37,8 @@ async fn a_member_says_which_grant_it_can_not_serve() {
 
 /// Has the plugin keep a backup in a bucket, as `kuorum plugin test` does.
 fn keep(url: &str, credentials: &std::path::Path, config: &str) -> Printed {
-    let (component, grant) = (golden_path("backup-s3"), format!("store={url}"));
+    let component = golden_path("backup-s3");
+    let grant = format!("store={url}");
     let words = ["test", component.to_str().unwrap(), "--config-json", config, "--http", &grant];
     plugin(&[&words[..], &["--credentials", "store=s3", "--credentials-file", credentials.to_str().unwrap()]].concat())
 }
@@ -66,7 +67,8 @@ fn backups_go_to_a_bucket_and_come_back() {
 async fn a_lost_cluster_comes_back_from_a_bucket() {
     let s3 = S3::started();
     s3.make_bucket("backups");
-    let (credentials, grant) = (s3.credentials(), format!("store={}", s3.url()));
+    let credentials = s3.credentials();
+    let grant = format!("store={}", s3.url());
     let credentials = credentials.to_str().unwrap();
     let component = golden_path("backup-s3");
     let known = ["--config-json", r#"{"bucket": "backups"}"#, "--http", &grant, "--credentials", "store=s3"];
@@ -111,7 +113,8 @@ async fn a_lost_cluster_comes_back_from_a_bucket() {
 async fn locked_backups_stay_and_hinder_no_new_ones() {
     let s3 = S3::started();
     s3.make_bucket("backups");
-    let (credentials, grant) = (s3.credentials(), format!("store={}", s3.url()));
+    let credentials = s3.credentials();
+    let grant = format!("store={}", s3.url());
     let config = r#"{"bucket": "backups", "lock": {"mode": "compliance", "days": 1}}"#;
     let known = ["--config-json", config, "--http", &grant, "--credentials", "store=s3"];
     let flag = format!("--plugin-credentials={}", credentials.display());
@@ -173,7 +176,8 @@ fn a_server_that_hangs_or_sends_its_callers_elsewhere_fails_the_backup() {
 /// Answers the requests of a connection as a bucket would that takes everything and stays empty.
 fn forget_all(stream: &TcpStream) -> std::io::Result<()> {
     let mut requests = BufReader::new(stream);
-    let (mut line, mut length) = (String::new(), 0);
+    let mut line = String::new();
+    let mut length = 0;
     while requests.read_line(&mut line)? > 0 {
         if let Some(number) = line.to_lowercase().strip_prefix("content-length:") {
             length = number.trim().parse().unwrap();
@@ -201,7 +205,8 @@ async fn a_backup_on_demand_fails_if_the_server_only_says_that_it_has_it() {
     let dir = tempfile::tempdir().unwrap();
     let credentials = dir.path().join("credentials.toml");
     write_private(&credentials, &format!("[s3]\nserver = \"{url}\"\nbearer = \"s3cret\"\n"));
-    let (flag, grant) = (format!("--plugin-credentials={}", credentials.display()), format!("store={url}"));
+    let flag = format!("--plugin-credentials={}", credentials.display());
+    let grant = format!("store={url}");
     let cluster = Cluster::started(&Subject::kuorum(), 1, &[&flag]).await;
     let known = ["--config-json", r#"{"bucket": "backups"}"#, "--http", &grant, "--credentials", "store=s3"];
     load(&cluster, 0, &golden_path("backup-s3"), &known).json();

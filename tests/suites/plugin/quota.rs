@@ -187,7 +187,8 @@ async fn the_quota_changes_while_the_cluster_serves() {
     let set = |words: &[&str]| quota(&cluster.members[0], words).json();
     assert_eq!(set(&["set", "2MiB"]), json!({"quota_bytes": 2 << 20, "is_set": true}));
     // Another member may learn of the quota a moment later.
-    let (large, mut taken) = (vec![b'x'; MIB], 0);
+    let large = vec![b'x'; MIB];
+    let mut taken = 0;
     let refused = loop {
         match put(&cluster, 1, &format!("k{}", taken % 4), large.clone()).await {
             Ok(_) => taken += 1,

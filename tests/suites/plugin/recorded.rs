@@ -226,7 +226,8 @@ async fn a_recorder_that_never_reads_holds_nobody_up() {
     let mut slow = plugins.record(request()).await.unwrap().into_inner();
     // These would fail if anybody waited for the recorder.
     put_many(&cluster, PILED_UP).await;
-    let (mut told, mut left_out) = (0, 0);
+    let mut told = 0;
+    let mut left_out = 0;
     let mut deadline = HangDeadline::after(DRAINED_WITHIN);
     while told + left_out < PILED_UP as u64 {
         deadline.observe(told + left_out);

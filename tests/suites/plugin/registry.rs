@@ -51,7 +51,8 @@ async fn a_pushed_plugin_is_loaded_by_its_tag_and_pinned_to_its_digest() {
     let member = &cluster.members[0];
     let registry = Registry::start(&[]);
     let path = golden_path("tiny-admission");
-    let (file, tag) = (path.to_str().unwrap(), registry.reference("acme/tiny:1"));
+    let file = path.to_str().unwrap();
+    let tag = registry.reference("acme/tiny:1");
     let pushed = plugin(&["push", file, &tag, "--output", "json"]).json();
     let pinned = pushed["pinned"].as_str().unwrap();
     assert!(pinned.starts_with(&registry.reference("acme/tiny@sha256:")), "{pinned}");
@@ -110,7 +111,8 @@ fn an_upload_follows_redirects_and_keeps_the_login_to_the_registry() {
     let docker = tempfile::tempdir().unwrap();
     let logins = json!({"auths": {(registry.address.as_str()): {"auth": "YTpi"}}});
     std::fs::write(docker.path().join("config.json"), logins.to_string()).unwrap();
-    let (path, tag) = (golden_path("tiny-admission"), format!("oci://{}/tiny:1", registry.address));
+    let path = golden_path("tiny-admission");
+    let tag = format!("oci://{}/tiny:1", registry.address);
     let pushed = push_as(docker.path(), &["plugin", "push", path.to_str().unwrap(), &tag]);
     assert_eq!(pushed.code, 0, "{pushed:?}");
 

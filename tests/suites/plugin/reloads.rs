@@ -58,7 +58,8 @@ async fn write(client: Client, number: usize, stop: Arc<AtomicBool>, written: Ar
 async fn plugins_replaced_under_load_leave_nothing_behind() {
     let reloads = kuorum_tests::random::count(RELOADS_VARIABLE, RELOADS);
     let cluster = Arc::new(Cluster::started(&Subject::kuorum(), 1, &[]).await);
-    let (stop, puts) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+    let stop = Arc::new(AtomicBool::new(false));
+    let puts = Arc::new(AtomicU64::new(0));
     let writers: Vec<_> =
         (0..WRITERS).map(|number| tokio::spawn(write(cluster.client(0), number, stop.clone(), puts.clone()))).collect();
     let mut early = None;

@@ -14,7 +14,9 @@ use crate::plugin::{component, inspected, load, prepared, put, slot, stands};
 
 /// The flags of a restore for a member that has not started.
 fn flags_of(member: &Member) -> Vec<String> {
-    let (name, url, dir) = (&member.name, member.peer_url(), member.data_dir().display());
+    let name = &member.name;
+    let url = member.peer_url();
+    let dir = member.data_dir().display();
     let cluster = member.flags.iter().find(|flag| flag.starts_with("--initial-cluster=")).cloned();
     let cluster = cluster.unwrap_or_else(|| format!("--initial-cluster={name}={url}"));
     vec![format!("--name={name}"), format!("--data-dir={dir}"), format!("--initial-advertise-peer-urls={url}"), cluster]
@@ -72,12 +74,14 @@ async fn backups_bring_back_the_policy_of_their_moment_and_leave_their_target_al
     let before = inspected(&source, 0, "guard");
     drop(source);
 
-    let (target, files) = (golden_path("backup-dir"), format!("--files=backups={}", archive.path().display()));
+    let target = golden_path("backup-dir");
+    let files = format!("--files=backups={}", archive.path().display());
     let early = policy_of(&target, &[&files, "--revision", "1"]);
     assert_eq!((early["plugins"].as_array().unwrap().len(), &early["quotaBytes"]), (1, &Value::Null));
     assert_eq!(policy_of(&target, &[&files, "--without-policy"])["plugins"], json!([]));
     let backups = || kuorum(&["backup", "list", target.to_str().unwrap(), &files]).out;
-    let (listed, mut cluster) = (backups(), Cluster::new(&Subject::kuorum(), 3, &[&flag]));
+    let listed = backups();
+    let mut cluster = Cluster::new(&Subject::kuorum(), 3, &[&flag]);
     for member in &cluster.members {
         let restored = restore(member, &target, &[&files]);
         assert_eq!(restored.json()["policy"]["plugins"][0]["command"], "kuorum plugin activate backup-dir");

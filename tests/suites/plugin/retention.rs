@@ -66,7 +66,8 @@ async fn an_old_backup_is_missed_even_by_a_member_that_never_saw_it() {
     let absent = cluster.follower().await;
     let taker = (absent + 1) % 3;
     cluster.members[absent].kill();
-    let (old, new) = (take_full(&cluster, taker).await, take_full(&cluster, taker).await);
+    let old = take_full(&cluster, taker).await;
+    let new = take_full(&cluster, taker).await;
 
     // The commands read the plugin's layout without the plugin.
     assert!(

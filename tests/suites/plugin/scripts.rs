@@ -24,7 +24,8 @@ async fn a_script_is_signed_exported_and_rolled_back_and_keeps_no_state() {
     fs::write(&keys, KEY.public_pem).unwrap();
     cluster.members[0].flags.push(format!("--plugin-trusted-keys={keys}"));
     cluster.start().await;
-    let (member, source) = (&cluster.members[0], fs::read_to_string(fixture("probe.js")).unwrap());
+    let member = &cluster.members[0];
+    let source = fs::read_to_string(fixture("probe.js")).unwrap();
     let loaded = |text: &str, signed: &str| {
         fs::write(&script, text).unwrap();
         fs::write(&signature, PluginFile::of(signed.into()).signed_by(&KEY)).unwrap();

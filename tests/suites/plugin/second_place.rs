@@ -55,7 +55,8 @@ impl Places {
 #[tokio::test]
 async fn a_copy_names_what_is_wrong_and_passes_on_no_deletion() {
     let mut places = Places::started().await;
-    let (first, second) = (places.path("first"), places.path("second"));
+    let first = places.path("first");
+    let second = places.path("second");
     let (corrupt, _) = places.back_up("a", &["--full"]).await;
     let (full, _) = places.back_up("b", &["--full"]).await;
     let (increment, revision) = places.back_up("c", &[]).await;
@@ -90,7 +91,8 @@ async fn check_remedy(places: &mut Places, second: &str, flags: &[&str]) {
     places.back_up("c", &[]).await;
     places.cluster.kill();
     let first = places.path("first");
-    let (copy, verify) = ([&["copy", &first, second], flags].concat(), [&["verify", second], flags].concat());
+    let copy = [&["copy", &first, second], flags].concat();
+    let verify = [&["verify", second], flags].concat();
     assert_eq!(backup(&copy).code, 0);
     let mut entries = fs::read_dir(places.path("second")).unwrap().map(|entry| entry.unwrap());
     let entry = entries.find(|entry| entry.file_name().to_str().unwrap().starts_with(&full)).unwrap().path();
@@ -132,7 +134,8 @@ async fn a_corrupt_copy_in_a_plugin_is_replaced_as_verify_says() {
 async fn a_copy_that_follows_outlasts_a_missing_destination_and_ends_at_sigterm() {
     let places = Places::started().await;
     let (full, _) = places.back_up("a", &[]).await;
-    let (late, log) = (places.path("late"), places.path("log"));
+    let late = places.path("late");
+    let log = places.path("log");
     let mut command = isolated(Subject::kuorum().binary);
     command.args(["backup", "copy", &places.path("first"), &late, "--follow", "--interval=20ms"]);
     let mut copy = KillOnDrop(command.stdout(Stdio::null()).stderr(fs::File::create(&log).unwrap()).spawn().unwrap());
@@ -152,7 +155,8 @@ async fn a_member_restores_from_the_plugin_that_its_backups_were_copied_to() {
     let (_, revision) = places.back_up("a", &[]).await;
     places.back_up("b", &[]).await;
     places.cluster.kill();
-    let (second, settings) = (places.path("second"), places.path("second.toml"));
+    let second = places.path("second");
+    let settings = places.path("second.toml");
     kuorum(&["backup", "copy", &places.path("first"), PLUGIN, "--files", &format!("backups={second}")]);
 
     let flags = [format!("--restore-revision={revision}"), format!("--plugin-dirs=archive={second}")];

@@ -211,7 +211,8 @@ async fn compare(Configured { name, config }: Configured) -> Decided {
     let report = simulate(name, &words).json();
     assert!(events(&report, "held-back").count() > 0, "no guard rail is compared");
 
-    let (backs_up, target) = (name == BACKS_UP.name, format!("--backup-dir={}", backups.display()));
+    let backs_up = name == BACKS_UP.name;
+    let target = format!("--backup-dir={}", backups.display());
     // The first backup may come before the plugin, and then stays for its --backup-keep.
     let flags = [target.as_str(), "--backup-keep=1h"];
     let mut cluster = Cluster::new(&Subject::kuorum(), 1, if backs_up { &flags } else { &[] });
@@ -232,7 +233,8 @@ async fn compare(Configured { name, config }: Configured) -> Decided {
     };
     agree(0).await;
     for round in 0..ROUNDS {
-        let (write_s, look_s) = (round * ROUND_S + WRITE_S, (round + 1) * ROUND_S);
+        let write_s = round * ROUND_S + WRITE_S;
+        let look_s = (round + 1) * ROUND_S;
         clock.jump_to(write_s);
         agree(write_s).await;
         write(&cluster).await;
@@ -265,7 +267,8 @@ fn a_real_member_backs_up_and_deletes_as_simulated() {
 #[ignore = "slow"]
 async fn three_members_follow_a_schedule_as_simulated_across_a_failover() {
     const DAY_S: u64 = 86_400;
-    let (bench, script) = (Workbench::new(), recipe("nightly").replace("7 daily, 4 weekly, 12 monthly", "2 daily"));
+    let bench = Workbench::new();
+    let script = recipe("nightly").replace("7 daily, 4 weekly, 12 monthly", "2 daily");
     let load = LOAD.replace("31m", "1d").replace("10m", "30m").replace("members = 1", "members = 3");
     let report = bench.simulate(&bench.save("nightly.js", &script), &load, &["--for=5d"]).json();
     let backups = tempfile::tempdir().unwrap();

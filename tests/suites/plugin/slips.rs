@@ -173,8 +173,8 @@ fn random_command(cluster: &Cluster, asked: usize, random: &mut Random) -> (Prin
         }
         3 | 4 => (run(&["configure", name, &flag]), true),
         5 => {
-            let (file, mode) =
-                (member.home().join("policies.toml"), random.pick(&["enforce", "enforce", "shadow", "off"]));
+            let file = member.home().join("policies.toml");
+            let mode = random.pick(&["enforce", "enforce", "shadow", "off"]);
             std::fs::write(file.with_file_name("config.json"), text).unwrap();
             let table = format!(
                 "[plugins.{name}]\ncomponent = {component:?}\nmode = {mode:?}\nconfig_file = \"config.json\"\n"

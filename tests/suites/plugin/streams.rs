@@ -62,7 +62,9 @@ impl Streams {
         ];
         let mut tasks = Vec::new();
         for call in calls {
-            let (channel, token, is_upload) = (channel.clone(), token.clone(), call.method.ends_with("Upload"));
+            let channel = channel.clone();
+            let token = token.clone();
+            let is_upload = call.method.ends_with("Upload");
             let messages = tokio_stream::once(call.message).chain(tokio_stream::pending::<Bytes>());
             let opening = async move {
                 raw::open(&channel, call.method, messages, token.as_deref().map(|token| ("token", token))).await
@@ -106,7 +108,8 @@ async fn streams_end_with_their_user_and_show_nothing_later() {
         as_root(&channel, &put("later")).await;
         nobody.end_with(Code::InvalidArgument).await;
         let root = Streams::open(&channel, Some("root")).await;
-        let (name, password) = ("changed".to_owned(), "other".to_owned());
+        let name = "changed".to_owned();
+        let password = "other".to_owned();
         let change = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
         for (user, call, code) in [
             ("deleted", delete_user("deleted"), deleted),

@@ -41,7 +41,8 @@ fn activate(cluster: &Cluster, settings: &[&str]) {
 
 /// Each put makes a new key, so that a store at revision N has N - 1 keys.
 async fn write(mut client: Client, writer: usize, clock: Deadline, acknowledged: Acknowledged) {
-    let (mut ticks, mut random) = (tokio::time::interval(WRITE_INTERVAL), Random::new(writer as u64));
+    let mut ticks = tokio::time::interval(WRITE_INTERVAL);
+    let mut random = Random::new(writer as u64);
     for number in 0_u64.. {
         ticks.tick().await;
         let value = random.bytes(256);
@@ -53,7 +54,8 @@ async fn write(mut client: Client, writer: usize, clock: Deadline, acknowledged:
 
 /// Kills all members under load, and restores one. Returns the age of the oldest acknowledged write that it lacks.
 async fn lose_cluster(s3: &S3, round: usize, random: &mut Random, kills_uploader: bool) -> Duration {
-    let (credentials, grant) = (s3.credentials().display().to_string(), format!("store={}", s3.url()));
+    let credentials = s3.credentials().display().to_string();
+    let grant = format!("store={}", s3.url());
     let config = format!(r#"{{"bucket": "backups", "prefix": "{round}/"}}"#);
     let settings = ["--config-json", &config, "--http", &grant, "--credentials", "store=s3"];
     // Some rounds end during an increment, a full backup or the removal of pieces.
@@ -61,7 +63,9 @@ async fn lose_cluster(s3: &S3, round: usize, random: &mut Random, kills_uploader
     let known = format!("--plugin-credentials={credentials}");
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[&flags[..], &[&known]].concat()).await;
     activate(&cluster, &settings);
-    let (clock, acknowledged, mut writers) = (Deadline::after(Duration::ZERO), Acknowledged::default(), JoinSet::new());
+    let clock = Deadline::after(Duration::ZERO);
+    let acknowledged = Acknowledged::default();
+    let mut writers = JoinSet::new();
     for writer in 0..WRITERS {
         writers.spawn(write(cluster.client(writer % 3), writer, clock, Arc::clone(&acknowledged)));
     }
@@ -89,7 +93,8 @@ async fn lose_cluster(s3: &S3, round: usize, random: &mut Random, kills_uploader
     assert!(revision > 2, "the pieces are not restored");
     let acknowledged = acknowledged.lock().unwrap();
     let first_lost = acknowledged.range(revision + 1..).map(|(_, at)| *at).min().unwrap_or(ended);
-    let (loss, puts) = (ended.saturating_sub(first_lost), acknowledged.len());
+    let loss = ended.saturating_sub(first_lost);
+    let puts = acknowledged.len();
     eprintln!("round {round}: {puts} puts in {ended:.1?}, uploader killed: {kills_uploader}, lost {loss:.1?}");
     loss
 }
@@ -97,7 +102,8 @@ async fn lose_cluster(s3: &S3, round: usize, random: &mut Random, kills_uploader
 #[tokio::test]
 #[ignore = "needs an S3 server"]
 async fn a_lost_cluster_comes_back_without_a_hole() {
-    let (s3, mut random) = (S3::started(), Random::new(random::seed("lost clusters")));
+    let s3 = S3::started();
+    let mut random = Random::new(random::seed("lost clusters"));
     s3.make_bucket("backups");
     let rounds: Option<usize> = std::env::var(ROUNDS_VARIABLE).ok().map(|rounds| rounds.parse().unwrap());
     for round in 0..rounds.unwrap_or(1) {
@@ -120,13 +126,15 @@ fn answer(objects: &mut BTreeMap<String, Vec<u8>>, asked: &Asked) -> Reply {
             Reply::new(200, "<ListMultipartUploadsResult></ListMultipartUploadsResult>")
         }
         ("GET", _) if key.is_empty() => {
-            let (prefix, after) = (value("prefix="), value("continuation-token=").max(value("start-after=")));
+            let prefix = value("prefix=");
+            let after = value("continuation-token=").max(value("start-after="));
             let found = objects.iter().filter(|(key, _)| key.starts_with(&prefix) && **key > after);
             let page = Vec::from_iter(found.take(1_000));
             let entry = |(key, body): &(&String, &Vec<u8>)| {
                 format!("<Contents><Key>{key}</Key><Size>{}</Size></Contents>", body.len())
             };
-            let (entries, is_cut) = (page.iter().map(entry).collect::<String>(), page.len() == 1_000);
+            let entries = page.iter().map(entry).collect::<String>();
+            let is_cut = page.len() == 1_000;
             let next = page.last().map_or("", |(key, _)| key);
             let rest =
                 format!("<IsTruncated>{is_cut}</IsTruncated><NextContinuationToken>{next}</NextContinuationToken>");
@@ -152,7 +160,8 @@ async fn count_requests(backups: u64) {
     let objects = Mutex::new(BTreeMap::from_iter((1..=backups).map(|number| (name(number), vec![0]))));
     let mock = Mock::start(move |asked| answer(&mut objects.lock().unwrap(), asked));
     let home = tempfile::tempdir().unwrap();
-    let (file, grant) = (home.path().join("credentials.toml"), format!("store={}", mock.url()));
+    let file = home.path().join("credentials.toml");
+    let grant = format!("store={}", mock.url());
     let aws = r#"{ access_key_id = "a", secret_access_key = "b", region = "c" }"#;
     write_private(&file, &format!("[s3]\nserver = \"{}\"\naws = {aws}\n", mock.url()));
     let known = format!("--plugin-credentials={}", file.display());
@@ -180,14 +189,16 @@ async fn count_requests(backups: u64) {
     let listings_max = scheduled_max + 1;
     // Each listing may find old pieces, also that of `backup now`. The plugin lists once more to remove them.
     let removals_max = if count(&|asked| asked.method == "DELETE") > 0 { listings_max + 1 } else { listings_max };
-    let (pages_max, member) = ((listings_max + removals_max) * listing_pages, &cluster.members[0]);
+    let pages_max = (listings_max + removals_max) * listing_pages;
+    let member = &cluster.members[0];
     assert!(
         pages <= pages_max,
         "{pages} pages beside {backups} backups in {:?}: {}",
         clock.elapsed(),
         member.log_tail()
     );
-    let (asked, mut first) = (mock.asked(), BTreeMap::new());
+    let asked = mock.asked();
+    let mut first = BTreeMap::new();
     for asked in &asked {
         let id = asked.target.split(['/', '=', '%']).find(|part| part.contains("-tail-"));
         first.extend(id.filter(|id| !first.contains_key(id)).map(|id| (id, asked.method.as_str())));

@@ -21,7 +21,8 @@ const WEBDAV: &str = "builtin:backup-webdav";
 fn a_lost_cluster_comes_back_from_a_webdav_server() {
     let megabytes: usize = count("KUORUM_WEBDAV_MB", 6);
     let server = WebDav::started();
-    let (credentials, grant) = (server.credentials(), format!("store={}/backups", server.url()));
+    let credentials = server.credentials();
+    let grant = format!("store={}/backups", server.url());
     let known = ["--config-json", r#"{"folder": "a"}"#, "--http", &grant, "--credentials", "store=dav"];
     block_on(async {
         let flag = format!("--plugin-credentials={}", credentials.display());
@@ -54,7 +55,8 @@ fn a_lost_cluster_comes_back_from_a_webdav_server() {
 fn a_target_that_takes_only_small_backups_passes_with_a_warning() {
     let bucket = bucket();
     let s3 = Mock::start(move |asked| if asked.method == "POST" { Reply::new(403, "") } else { bucket(asked) });
-    let (component, grant) = (golden_path("backup-s3"), format!("--http=store={}", s3.url()));
+    let component = golden_path("backup-s3");
+    let grant = format!("--http=store={}", s3.url());
     let words = ["test", component.to_str().unwrap(), "--config-json", CONFIG, &grant, "--output=json"];
     let tested = plugin(&words).json();
     assert_eq!((&tested["passed"], &tested["large_backup"]["passed"]), (&json!(true), &json!(false)), "{tested}");

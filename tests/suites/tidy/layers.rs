@@ -104,7 +104,8 @@ fn the_tests_turn_on_no_feature_of_a_library_that_the_node_uses() {
 #[test]
 fn make_check_reuses_the_dependencies_of_make_test() {
     let lines = |selection: &str| BTreeSet::from_iter(tree_lines(&[selection, "--no-default-features"]));
-    let (of_check, of_test) = (lines("--package=kuorum-features"), lines("--workspace"));
+    let of_check = lines("--package=kuorum-features");
+    let of_test = lines("--workspace");
     let differing: Vec<_> = of_check.difference(&of_test).collect();
     assert!(
         differing.is_empty(),
@@ -116,7 +117,8 @@ fn make_check_reuses_the_dependencies_of_make_test() {
 fn imports_of(source: &Source) -> Vec<(String, String)> {
     let mut path = source.module().unwrap_or_default().split(['/', '.']).map(str::to_owned).collect::<Vec<_>>();
     path.resize(2, String::new());
-    let (layer, module) = (&path[0], &path[1]);
+    let layer = &path[0];
+    let module = &path[1];
     let code: String = source.statements().map(|(_, code)| code).collect();
     let paths = code.split("crate::").skip(1).filter(|_| !FLAT.contains(&layer.as_str()));
     let imported = paths.flat_map(first_segments).filter(|imported| imported != module);
@@ -129,7 +131,8 @@ fn first_segments(path: &str) -> Vec<&str> {
     if !path.starts_with('{') {
         return segment(0).into_iter().collect();
     }
-    let (mut segments, mut depth) = (Vec::new(), 0);
+    let mut segments = Vec::new();
+    let mut depth = 0;
     for (at, character) in path.char_indices() {
         depth += i32::from(character == '{') - i32::from(character == '}');
         match (depth, character) {

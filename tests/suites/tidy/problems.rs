@@ -20,8 +20,10 @@ fn codes_of(source: &str) -> impl Iterator<Item = (&str, &str)> {
 
 #[test]
 fn each_problem_has_a_drill_a_rule_and_a_section() {
-    let (source, drills) = (read(PROBLEMS), read("tests/suites/cluster/drills.rs"));
-    let (rules, manual) = (read(RULES), read("node/docs/troubleshooting.md"));
+    let source = read(PROBLEMS);
+    let drills = read("tests/suites/cluster/drills.rs");
+    let rules = read(RULES);
+    let manual = read("node/docs/troubleshooting.md");
     let codes = Vec::from_iter(codes_of(&source).map(|(code, line)| (code, line.contains("Note"))));
     let seen: String = drills.split(".sees(&[").skip(1).filter_map(|rest| rest.split(']').next()).collect();
     assert!(codes.len() > 20, "{codes:?}");

@@ -14,9 +14,11 @@ fn problems_of(source: &Source) -> Vec<String> {
         return Vec::new();
     }
     let mut problems = Vec::new();
-    let (mut raw_strings, mut is_in_code_block) = (RawStrings::default(), false);
+    let mut raw_strings = RawStrings::default();
+    let mut is_in_code_block = false;
     for (index, line) in source.code.iter().chain(&source.tests).enumerate() {
-        let (columns, has_raw_string) = (line.chars().count(), raw_strings.touch(line));
+        let columns = line.chars().count();
+        let has_raw_string = raw_strings.touch(line);
         let comment = comment_of(line);
         is_in_code_block = comment.is_some_and(|text| is_in_code_block != text.starts_with("```"));
         // Tables, diagrams and the layouts of records have their meaning in their columns.
@@ -65,10 +67,11 @@ impl RawStrings {
 /// Finds the first raw string. Returns its hashes, and the text after its opening quote.
 fn split_at_opening(code: &str) -> Option<(&str, &str)> {
     code.match_indices('r').find_map(|(start, _)| {
-        let (before, after) = (code[..start].trim_end_matches('b'), &code[start + 1..]);
+        let before = code[..start].trim_end_matches('b');
+        let after = &code[start + 1..];
         let (hashes, quoted) = after.split_at(after.len() - after.trim_start_matches('#').len());
         // After an odd number of quotes, `r"` is the end of an ordinary string.
-        let is_outside = !hashes.is_empty() || before.matches('"').count() % 2 == 0;
+        let is_outside = !hashes.is_empty() || before.matches('"').count().is_multiple_of(2);
         let begins = before.is_empty() || before.ends_with([' ', '(', '[', '&']);
         Some((hashes, quoted.strip_prefix('"').filter(|_| begins && is_outside)?))
     })

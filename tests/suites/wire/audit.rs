@@ -39,7 +39,8 @@ fn facts(line: &str) -> String {
 #[test]
 fn calls_are_noted_whichever_way_they_come_in() {
     let mut member = Member::new(&Subject::kuorum(), &["--bcrypt-cost=4"]);
-    let (file, old) = (member.home().join("audit"), member.home().join("audit.old"));
+    let file = member.home().join("audit");
+    let old = member.home().join("audit.old");
     member.flags.push(format!("--audit-log={}", file.display()));
     member.flags.push("--audit-rules=call=KV,call=Auth,call=Watch&user=ann".to_owned());
     member.start();

@@ -46,7 +46,8 @@ fn message(random: &mut Random, depth: usize) -> Vec<u8> {
     let fields = random.between(1, 3);
     let mut bytes = Vec::new();
     for _ in 0..fields {
-        let (number, wire_type) = (random.between(1, 5), *random.pick(&[2, 2, 2, 0, 0, 1, 3, 5]));
+        let number = random.between(1, 5);
+        let wire_type = *random.pick(&[2, 2, 2, 0, 0, 1, 3, 5]);
         let added = field(random, number, wire_type, depth);
         if bytes.len() + added.len() < 30 {
             bytes.extend(added);

@@ -170,12 +170,14 @@ fn answer(member: &Member, method: &str, path: &str, headers: &str, body: &[u8])
     let known = answer.headers.iter().filter(|(name, _)| HEADERS.contains(&name.as_str()));
     let mut known: Vec<String> = known.map(|(name, value)| format!("{name}: {value}")).collect();
     known.sort();
-    let (status, text) = (answer.status, answer.text());
+    let status = answer.status;
+    let text = answer.text();
     (status, known, shown(&text.lines().map(str::to_owned).collect::<Vec<_>>()))
 }
 
 async fn both() -> [Member; 2] {
-    let (kuorum, etcd) = (Subject::kuorum(), Subject::etcd());
+    let kuorum = Subject::kuorum();
+    let etcd = Subject::etcd();
     tokio::join!(Member::started(&kuorum, &[]), Member::started(&etcd, &[])).into()
 }
 
@@ -210,7 +212,8 @@ async fn answers_in_json_are_those_of_etcd() {
 #[ignore = "needs etcd"]
 async fn broken_json_is_refused_with_the_same_code() {
     let members = both().await;
-    let (open, close) = (r#"{"success":[{"request_txn":"#, "}]}");
+    let open = r#"{"success":[{"request_txn":"#;
+    let close = "}]}";
     let deep = format!("{}{{}}{}", open.repeat(20_000), close.repeat(20_000));
     for body in ["{key", "{'key':1}", r#"{"key":"YQ==",}"#, r#"{"key" "YQ=="}"#, "nul", deep.as_str()] {
         let codes = members.each_ref().map(|member| {

@@ -255,7 +255,8 @@ async fn compare_all(askers: &[&str], mut told: impl AsyncFnMut(&Call, &str, usi
     for asker in askers {
         let mut calls: Vec<Call> = ASKED.into_iter().flat_map(|(key, end)| calls_with_keys(key, end)).collect();
         calls.extend(other_calls());
-        let (mut allowed, mut refused) = (0, 0);
+        let mut allowed = 0;
+        let mut refused = 0;
         for (number, call) in calls.iter().enumerate() {
             let answers = told(call, asker, number).await;
             if answers[1].starts_with("ok") {
@@ -334,7 +335,8 @@ fn random_change(random: &mut Random) -> Call {
 }
 
 fn random_request(random: &mut Random) -> Call {
-    let (one, other) = (*random.pick(&KEYS), *random.pick(&KEYS));
+    let one = *random.pick(&KEYS);
+    let other = *random.pick(&KEYS);
     let (key, range_end) = match random.below(4) {
         0 => (one, "\0"),
         1 if one < other => (one, other),

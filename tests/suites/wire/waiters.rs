@@ -39,7 +39,8 @@ fn calls(lease: i64) -> [Call; 2] {
 
 fn wait(channel: &Channel, lease: i64, token: Option<&str>) -> [JoinHandle<String>; 2] {
     calls(lease).map(|call| {
-        let (channel, token) = (channel.clone(), token.map(str::to_owned));
+        let channel = channel.clone();
+        let token = token.map(str::to_owned);
         tokio::spawn(async move { told(&channel, &call, token.as_deref()).await })
     })
 }

@@ -63,7 +63,8 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
         add(&row, Measure::of(&run));
     }
     for (row, upkeep) in searches {
-        let (clients, source) = (plan.upkeep_clients, Source::new(written, plan.seed));
+        let clients = plan.upkeep_clients;
+        let source = Source::new(written, plan.seed);
         let (run, took) = run_beside(&member, clients, source, upkeep, plan).map_err(in_row(&row, &member))?;
         add(&format!("{row}, for {} s", took.as_secs()), Measure::of(&run));
     }
@@ -88,7 +89,8 @@ impl Workload for TreeFill<'_> {
         let numbers = self.next..self.plan.upkeep_keys.min(self.next + PREFIX_KEYS);
         self.next = numbers.end;
         let put = |number| {
-            let (key, value) = (Bytes::from(key(number, self.plan)), self.source.values.draw(&mut self.source.random));
+            let key = Bytes::from(key(number, self.plan));
+            let value = self.source.values.draw(&mut self.source.random);
             RequestOp { request: Some(Request::RequestPut(PutRequest { key, value, ..PutRequest::default() })) }
         };
         let txn = TxnRequest { success: numbers.map(put).collect(), ..TxnRequest::default() };

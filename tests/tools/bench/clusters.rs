@@ -58,7 +58,9 @@ fn name(cluster: &Cluster) -> &'static str {
 
 fn in_row(row: &str, cluster: &Cluster) -> impl Fn(String) -> String {
     let logs: Vec<String> = cluster.members.iter().map(|member| member.log_tail()).collect();
-    let (row, name, logs) = (row.to_owned(), name(cluster), logs.join("\n"));
+    let row = row.to_owned();
+    let name = name(cluster);
+    let logs = logs.join("\n");
     move |problem| format!("{row}: {name}: {problem}\n{logs}")
 }
 
@@ -157,7 +159,9 @@ async fn end_leader(cluster: &mut Cluster, end: End) -> Result<Duration, String>
         if gone.is_none() && !cluster.members[leader].is_running() {
             gone = Some(now());
         }
-        let (client, answering, sent) = (client.clone(), answering.clone(), now());
+        let client = client.clone();
+        let answering = answering.clone();
+        let sent = now();
         tokio::spawn(async move {
             if put(client).await.is_ok() {
                 // Nobody waits for the answers to the last probes.

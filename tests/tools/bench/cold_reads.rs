@@ -48,7 +48,8 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
     }
     let stores = [FilledStore::new(plan.read_keys, 256, plan)?, FilledStore::new(large_keys, 1_024, plan)?];
     for read in reads {
-        let ([small_row, large_row], mut ratios) = (rows(read), Vec::new());
+        let [small_row, large_row] = rows(read);
+        let mut ratios = Vec::new();
         for seed in (plan.seed..).take(plan.alternations) {
             let small = stores[0].measure(read, seed, plan).map_err(in_row(&small_row, &stores[0].member))?;
             let large = stores[1].measure(read, seed, plan).map_err(in_row(&large_row, &stores[1].member))?;
@@ -75,7 +76,8 @@ impl Read {
 
 impl FilledStore {
     fn new(count: u64, value_bytes: usize, plan: &Plan) -> Result<Self, String> {
-        let (member, keys) = (servers::member(&Subject::shipped(), None), Keys { prefix: "/bench/s/", count });
+        let member = servers::member(&Subject::shipped(), None);
+        let keys = Keys { prefix: "/bench/s/", count };
         let source = || Source::with_values_of(value_bytes, keys, plan.seed);
         let filled = run_load(&member, CLIENTS, &mut BulkFill(Fill::new(source())), Length::Whole)?;
         let mut overwrites = Puts { source: source(), left: count / OVERWRITTEN_ONE_IN };
@@ -112,7 +114,8 @@ struct PagedList {
 impl Workload for PagedList {
     fn next(&mut self, _client: usize, message: &mut Vec<u8>) -> Option<&'static str> {
         let key = self.last_key.as_ref().map_or(self.keys.prefix.into(), |last| [&last[..], &[0]].concat().into());
-        let (range_end, revision) = (self.keys.end(), self.revision);
+        let range_end = self.keys.end();
+        let revision = self.revision;
         let request = RangeRequest { key, range_end, revision, limit: PAGE_KEYS, ..RangeRequest::default() };
         request.encode(message).expect("a vector grows");
         Some(RANGE)

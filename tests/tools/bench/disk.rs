@@ -33,14 +33,17 @@ pub(crate) fn bare_pause(bytes: u64, time: Duration) -> io::Result<Duration> {
     let mut random = Random::new(1);
     let noise = random.bytes(WRITE_BYTES as usize);
     let writes = u32::try_from(bytes / u64::from(WRITE_BYTES)).unwrap_or(u32::MAX).max(1);
-    let (begun, mut files, mut longest) = (now(), VecDeque::new(), Duration::ZERO);
+    let begun = now();
+    let mut files = VecDeque::new();
+    let mut longest = Duration::ZERO;
     for number in (0..writes).take_while(|_| now() - begun < time) {
         std::thread::sleep((time / writes * number).saturating_sub(now() - begun));
         if number % WRITES_PER_FILE == 0 {
             files.truncate(FILES_MAX - 1);
             files.push_front(tempfile::NamedTempFile::new()?);
         }
-        let (file, before) = (files[0].as_file_mut(), now());
+        let file = files[0].as_file_mut();
+        let before = now();
         file.write_all(&noise)?;
         file.sync_data()?;
         longest = longest.max(now() - before);

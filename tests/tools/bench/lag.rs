@@ -42,7 +42,8 @@ struct Servers<'a> {
 pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
     let certificates = tempfile::tempdir().map_err(|error| format!("no room for certificates: {error}"))?;
     let secured = Secured::by(&Authority::new(certificates.path(), "bench"));
-    let (alone, clients) = (Servers { count: 1, secured: None }, Duty::Put(CLIENTS_PER_CONNECTION));
+    let alone = Servers { count: 1, secured: None };
+    let clients = Duty::Put(CLIENTS_PER_CONNECTION);
     for (count, named) in [(1, "1 member"), (3, "3 members")] {
         for keys in [plan.pods / 4, plan.pods] {
             let row = format!("lag: 100 clients put 15 KB on {} keys, {named}", thousands(keys));
@@ -72,7 +73,8 @@ pub(crate) fn pods(count: u64) -> Resource {
 }
 
 fn long_trial(plan: &Plan, roles: Vec<Role>) -> Trial {
-    let (warm_up, measured) = (plan.warm_up, plan.measured * LONG_TURNS);
+    let warm_up = plan.warm_up;
+    let measured = plan.measured * LONG_TURNS;
     Trial { roles, warm_up, measured, lag_max: Duration::from_secs(1), seed: plan.seed }
 }
 
@@ -149,8 +151,11 @@ impl Search<'_> {
             return Ok(());
         }
         for subject in (0..plan.alternations).flat_map(|_| plan.subjects()) {
-            let (mut load, mut passed, mut failed) = (self.first, 0, None);
-            let (mut best, mut sentence) = (Measure::default(), format!("{row}: {} passes no trial.", subject.name));
+            let mut load = self.first;
+            let mut passed = 0;
+            let mut failed = None;
+            let mut best = Measure::default();
+            let mut sentence = format!("{row}: {} passes no trial.", subject.name);
             while load >= LOAD_MIN && failed.is_none_or(|failed| failed > passed + passed / PRECISION) {
                 let tried = servers.run(&subject, &(self.trial)(load))?;
                 let result = tried.as_ref().map_or_else(String::clone, |(_, outcome)| summary(outcome));
@@ -185,7 +190,8 @@ impl Servers<'_> {
     /// Starts and fills the servers, and runs the trial. The inner error is the reason why they failed it.
     fn run(self, subject: &Subject, trial: &Trial) -> Result<Result<(Measure, Outcome), String>, String> {
         let cluster = servers::cluster(subject, self.count, self.secured);
-        let (target, mut filled) = (Target::of(&cluster.members), Vec::new());
+        let target = Target::of(&cluster.members);
+        let mut filled = Vec::new();
         for Resource { keys, value_bytes } in trial.roles.iter().map(|role| role.resource) {
             if keys.count > 0 && !filled.contains(&keys.prefix) {
                 filled.push(keys.prefix);

@@ -117,7 +117,8 @@ fn size_that_fits(plan: &Plan, report: &mut Report) -> Result<Option<u64>, Strin
     if plan.large_store_bytes <= fitting_bytes {
         return Ok(Some(plan.large_store_bytes));
     }
-    let (wanted, free) = (gigabytes(plan.large_store_bytes), gigabytes(free_bytes));
+    let wanted = gigabytes(plan.large_store_bytes);
+    let free = gigabytes(free_bytes);
     let problem = format!("large: a store of {wanted} does not fit into the {free} that {} has free", dir.display());
     if plan.only.is_empty() {
         report.say(format!("{problem}, so its rows are left out. `--row {SELECTOR}` takes what fits."));

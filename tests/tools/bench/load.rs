@@ -191,7 +191,8 @@ pub(crate) fn run(target: &Target, clients: usize, workload: &mut dyn Workload, 
     let taken = block_on(async {
         let members = target.endpoints.len();
         let drives = target.endpoints.iter().enumerate().flat_map(|(number, endpoint)| {
-            let (begin, end) = (clients * number / members, clients * (number + 1) / members);
+            let begin = clients * number / members;
+            let end = clients * (number + 1) / members;
             let shared = &shared;
             (begin..end).step_by(CLIENTS_PER_CONNECTION).map(move |first| {
                 let last = end.min(first + CLIENTS_PER_CONNECTION);

@@ -46,7 +46,8 @@ impl Measure {
 
     /// A single wait. It stands in the column of the median.
     pub(crate) fn of_wait(took: Duration, resident_bytes: u64) -> Measure {
-        let (p50_ms, resident_mib) = (Some(took.as_secs_f64() * 1e3), Some(mebibytes(resident_bytes)));
+        let p50_ms = Some(took.as_secs_f64() * 1e3);
+        let resident_mib = Some(mebibytes(resident_bytes));
         Measure { p50_ms, resident_mib, ..Measure::default() }
     }
 

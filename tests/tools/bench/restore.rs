@@ -47,12 +47,14 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
     for subject in (0..plan.alternations).flat_map(|_| &subjects) {
         std::thread::sleep(SETTLE);
         let mut member = Member::new(subject, &[]);
-        let (begun, cpu_before) = (Stopwatch::start(), ended_children_cpu());
+        let begun = Stopwatch::start();
+        let cpu_before = ended_children_cpu();
         restore(&member, &snapshot(subject)).map_err(in_row(&row, &member))?;
         let restoring = Duration::from_micros(begun.elapsed_us());
         let restoring_cpu = ended_children_cpu() - cpu_before;
         let starting = start_until_get(&mut member, keys, plan.seed).map_err(in_row(&row, &member))?;
-        let (took, processes) = (Duration::from_micros(begun.elapsed_us()), [process(&member)]);
+        let took = Duration::from_micros(begun.elapsed_us());
+        let processes = [process(&member)];
         let starting_cpu = Mark::new(&[]).taken(&processes).cpu;
         let cpu_us = Some((restoring_cpu + starting_cpu).as_secs_f64() * 1e6);
         report.add(&row, subject.name, Measure { cpu_us, ..Measure::of_wait(took, resident_bytes(&processes)) });
@@ -71,9 +73,10 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
 
 /// Saves a snapshot and syncs it, so that its write-back slows no restore.
 pub(crate) async fn save(member: &Member, path: &Path) -> Result<(), String> {
-    let (failed, unwritten) =
-        (|status: tonic::Status| status.to_string(), |error: std::io::Error| format!("{}: {error}", path.display()));
-    let (mut client, mut file) = (member.client(), File::create(path).map_err(unwritten)?);
+    let failed = |status: tonic::Status| status.to_string();
+    let unwritten = |error: std::io::Error| format!("{}: {error}", path.display());
+    let mut client = member.client();
+    let mut file = File::create(path).map_err(unwritten)?;
     let mut parts = client.maintenance.snapshot(SnapshotRequest {}).await.map_err(failed)?.into_inner();
     let mut unsynced_bytes = 0;
     while let Some(part) = parts.message().await.map_err(failed)? {
@@ -97,7 +100,8 @@ fn restore(member: &Member, snapshot: &Path) -> Result<(), String> {
 /// The command of [`restore`].
 pub(crate) fn command(member: &Member, snapshot: &Path) -> Command {
     let tool = if member.subject.is_etcd { oracle("etcdutl") } else { member.subject.binary.clone() };
-    let (name, peer_url) = (&member.name, member.advertised_peer_url());
+    let name = &member.name;
+    let peer_url = member.advertised_peer_url();
     let mut command = isolated(&tool);
     command.args(["snapshot", "restore"]).arg(snapshot).arg("--data-dir").arg(member.data_dir());
     command.args(["--name", name, "--initial-advertise-peer-urls", &peer_url]);

@@ -390,7 +390,9 @@ pub(crate) fn process(member: &Member) -> Process {
 }
 
 pub(crate) fn in_row(row: &str, member: &Member) -> impl Fn(String) -> String {
-    let (row, name, log) = (row.to_owned(), member.subject.name, member.log_tail());
+    let row = row.to_owned();
+    let name = member.subject.name;
+    let log = member.log_tail();
     move |problem| format!("{row}: {name}: {problem}\n{log}")
 }
 

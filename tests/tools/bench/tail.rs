@@ -41,7 +41,8 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
 }
 
 fn measure(plan: &Plan, row: &str, backups: Backups, report: &mut Report) -> Result<(), String> {
-    let (s3, subject) = (S3::started(), Subject::shipped());
+    let s3 = S3::started();
+    let subject = Subject::shipped();
     s3.curl("/backups", &["-X", "PUT"]);
     let credentials = format!("--plugin-credentials={}", s3.credentials().display());
     let tail = if backups == Backups::WithTail { "--backup-tail-interval=2s" } else { "--backup-tail-interval=0s" };
@@ -63,7 +64,8 @@ fn measure(plan: &Plan, row: &str, backups: Backups, report: &mut Report) -> Res
 }
 
 fn back_up_to(s3: &S3, cluster: &Cluster) -> Result<(), String> {
-    let (member, grant) = (&cluster.members[0], format!("store={}", s3.url()));
+    let member = &cluster.members[0];
+    let grant = format!("store={}", s3.url());
     let done = |printed: Printed| if printed.code == 0 { Ok(()) } else { Err(printed.err) };
     let settings = ["--config-json", r#"{"bucket": "backups"}"#, "--http", &grant, "--credentials", "store=s3"];
     done(ask(member, &[&["load", "builtin:backup-s3"], &settings[..]].concat()))?;

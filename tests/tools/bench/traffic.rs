@@ -117,8 +117,10 @@ impl Trial {
     /// Like [`Trial::run`], and ends early when the flag is set.
     pub(crate) fn run_until(&self, target: &Target, is_over: &AtomicBool) -> Result<Outcome, String> {
         let [lag, write, after_ack, list] = std::array::from_fn(|_| new_histogram());
-        let (latencies, acknowledged) = (Latencies { lag, write, after_ack, list }, HashMap::new());
-        let (end, watched) = (self.warm_up + self.measured, HashMap::new());
+        let latencies = Latencies { lag, write, after_ack, list };
+        let acknowledged = HashMap::new();
+        let end = self.warm_up + self.measured;
+        let watched = HashMap::new();
         let tally = RefCell::new(Tally { start: None, end, latencies, acknowledged, revision: 0, watched });
         let (server, client) = block_on(async {
             let serve = |(seed, role): (u64, _)| Client::new(self, role, &tally, seed).run(&target.endpoints);
@@ -143,7 +145,8 @@ impl Trial {
         let start = *tally.borrow_mut().start.insert(now());
         tokio::time::sleep(self.warm_up).await;
         let own = [Process(std::process::id())];
-        let (server, client) = (Mark::new(&target.processes), Mark::new(&own));
+        let server = Mark::new(&target.processes);
+        let client = Mark::new(&own);
         if until(self.measured, || is_over.load(Ordering::Acquire)).await.is_some() {
             tally.borrow_mut().end = now() - start;
         }
@@ -205,7 +208,9 @@ struct Client<'a> {
 impl<'a> Client<'a> {
     fn new(trial: &'a Trial, role: &'a Role, tally: &'a RefCell<Tally>, seed: u64) -> Self {
         let source = Source::with_values_of(role.resource.value_bytes, role.resource.keys, seed);
-        let (calls, lists, wants_progress) = (HashMap::new(), Vec::new(), false);
+        let calls = HashMap::new();
+        let lists = Vec::new();
+        let wants_progress = false;
         Self {
             trial,
             role,
@@ -224,7 +229,8 @@ impl<'a> Client<'a> {
     async fn run(mut self, endpoints: &[Endpoint]) -> Result<(), String> {
         let mut connection = Connection::open(&endpoints[self.role.member % endpoints.len()]).await?;
         connection.wire.is_like_go = true;
-        let (key, range_end) = (self.source.keys.prefix.into(), self.source.keys.end());
+        let key = self.source.keys.prefix.into();
+        let range_end = self.source.keys.end();
         let create = pb::WatchCreateRequest { key, range_end, prev_kv: true, ..Default::default() };
         let create = watch_request(RequestUnion::CreateRequest(create));
         match self.role.duties[..] {
@@ -249,7 +255,8 @@ impl<'a> Client<'a> {
 
     /// Makes the calls that are due. Returns when the next one is.
     fn send(&mut self, wire: &mut Wire, due: &mut [Duration], now: Duration) -> Duration {
-        let (end, mut next) = (self.tally.borrow().end, now + Duration::from_secs(1));
+        let end = self.tally.borrow().end;
+        let mut next = now + Duration::from_secs(1);
         for (duty, due) in self.role.duties.iter().zip(due).filter(|_| now < end) {
             let interval = match *duty {
                 Duty::WriteEvery(interval) | Duty::CompactEvery(interval) => interval,
@@ -284,7 +291,8 @@ impl<'a> Client<'a> {
     }
 
     fn write(&mut self, wire: &mut Wire, due: Duration) {
-        let (key, compares) = (self.source.any_key(), self.role.duties.contains(&Duty::Compare));
+        let key = self.source.any_key();
+        let compares = self.role.duties.contains(&Duty::Compare);
         let mut value = self.source.values.draw(&mut self.source.random).to_vec();
         value[..TIME_BYTES].copy_from_slice(&micros(due).to_be_bytes());
         if compares {

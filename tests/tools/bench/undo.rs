@@ -92,7 +92,8 @@ async fn delete(member: &Member, keys: Keys) -> Result<i64, String> {
     let revision = client.status().await.header.unwrap_or_default().revision;
     let mut deleted = 0;
     for first in (0..keys.count).step_by(PAGE_KEYS.into()) {
-        let (key, range_end) = (keys.key(first), keys.key(first + u64::from(PAGE_KEYS)));
+        let key = keys.key(first);
+        let range_end = keys.key(first + u64::from(PAGE_KEYS));
         let response = client.kv.delete_range(DeleteRangeRequest { key, range_end, prev_kv: false }).await;
         deleted += response.map_err(|status| status.to_string())?.into_inner().deleted.cast_unsigned();
     }
@@ -108,7 +109,8 @@ fn restore(member: &Member, keys: Keys, revision: i64) -> Result<Restore, String
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(std::fs::File::create(&errors).map_err(failed)?);
 
     let processes = [process(member)];
-    let (mark, cpu_before) = (Mark::new(&processes), ended_children_cpu());
+    let mark = Mark::new(&processes);
+    let cpu_before = ended_children_cpu();
     let mut child = KillOnDrop(command.spawn().map_err(failed)?);
     let mut command_peak_bytes = 0;
     // The kernel forgets the peak when the process ends, so the last poll has it.
@@ -127,7 +129,8 @@ fn restore(member: &Member, keys: Keys, revision: i64) -> Result<Restore, String
 
 /// Compares every key and value with those that a [`Fill`] from this source puts.
 async fn verify(member: &Member, mut source: Source) -> Result<(), String> {
-    let (mut client, keys) = (member.client(), source.keys);
+    let mut client = member.client();
+    let keys = source.keys;
     let mut number = 0;
     loop {
         let page = RangeRequest { limit: PAGE_KEYS.into(), ..kv::range(keys.key(number), keys.end()) };

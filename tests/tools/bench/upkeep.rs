@@ -57,7 +57,9 @@ pub(crate) enum Upkeep {
 /// # Errors
 /// A sentence naming the row and what went wrong in it.
 pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
-    let (count, value_bytes, clients) = (plan.upkeep_keys, plan.upkeep_value_bytes, plan.upkeep_clients);
+    let count = plan.upkeep_keys;
+    let value_bytes = plan.upkeep_value_bytes;
+    let clients = plan.upkeep_clients;
     let keys = Keys { prefix: "/bench/u/", count };
     let name = |what: &str| format!("upkeep of {} keys of {value_bytes} bytes: {what}", thousands(count));
     let beside = [
@@ -147,7 +149,9 @@ pub(crate) fn run_beside(
     upkeep: Upkeep,
     plan: &Plan,
 ) -> Result<(Run, Duration), String> {
-    let (port, process, measured) = (member.client_port, process(member), plan.measured);
+    let port = member.client_port;
+    let process = process(member);
+    let measured = plan.measured;
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let upkeep = scope.spawn(|| {

@@ -229,7 +229,8 @@ async fn write(
     let mut sent = 0;
     let mut answered = 0;
     loop {
-        let (delivered, stopping) = (shared.borrow().delivered - already, shared.borrow().stopping);
+        let delivered = shared.borrow().delivered - already;
+        let stopping = shared.borrow().stopping;
         let arrived = delivered / audience.reach();
         if stopping && arrived == sent && answered == sent {
             return Ok(());

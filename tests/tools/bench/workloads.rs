@@ -251,7 +251,8 @@ pub(crate) struct Count(pub(crate) Keys);
 
 impl Workload for Count {
     fn next(&mut self, _client: usize, message: &mut Vec<u8>) -> Option<&'static str> {
-        let (key, range_end) = (Bytes::from(self.0.prefix), self.0.end());
+        let key = Bytes::from(self.0.prefix);
+        let range_end = self.0.end();
         encode(&RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() }, message);
         Some(RANGE)
     }

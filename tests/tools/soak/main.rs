@@ -158,7 +158,8 @@ struct Memory {
 impl Memory {
     fn watch(processes: Vec<Process>) -> Memory {
         let memory = Memory { peak_bytes: Arc::new(AtomicU64::new(0)), stop: Arc::new(AtomicBool::new(false)) };
-        let (peak_bytes, stop) = (Arc::clone(&memory.peak_bytes), Arc::clone(&memory.stop));
+        let peak_bytes = Arc::clone(&memory.peak_bytes);
+        let stop = Arc::clone(&memory.stop);
         std::thread::spawn(move || {
             while !stop.load(Ordering::Acquire) {
                 for process in &processes {

@@ -122,9 +122,11 @@ pub(crate) struct Workload {
 
 impl Workload {
     pub(crate) fn start(endpoints: Vec<String>) -> Workload {
-        let (notes, stop) = (Shared::default(), Arc::new(AtomicBool::new(false)));
+        let notes = Shared::default();
+        let stop = Arc::new(AtomicBool::new(false));
         let thread = std::thread::spawn({
-            let (notes, stop) = (notes.clone(), Arc::clone(&stop));
+            let notes = notes.clone();
+            let stop = Arc::clone(&stop);
             move || block_on(run(&endpoints, &notes, &stop))
         });
         Workload { notes, stop, thread }

@@ -31,7 +31,8 @@ pub(crate) fn is_due(cluster: &Cluster) -> bool {
 /// later if the last one left the old level, and earlier otherwise.
 pub(crate) async fn with_kills(cluster: &mut Cluster) {
     let before = status(cluster);
-    let (old, new) = (before["level"].clone(), before["level_max"].clone());
+    let old = before["level"].clone();
+    let new = before["level_max"].clone();
     for member in &mut cluster.members {
         member.kill();
         copy(member.data_dir(), &saved(member));
@@ -42,13 +43,15 @@ pub(crate) async fn with_kills(cluster: &mut Cluster) {
     let undisturbed = timer.elapsed();
 
     for (victims, distances) in VICTIMS {
-        let (mut early, mut late) = (Duration::ZERO, undisturbed * 2);
+        let mut early = Duration::ZERO;
+        let mut late = undisturbed * 2;
         for _ in 0..ROUNDS {
             reset(cluster).await;
             let moment = (early + late) / 2;
             kill_while_finalizing(cluster, distances, moment).await;
             let settled = at_one_level(cluster).await;
-            let (level, marks) = (&settled["level"], of_members(&settled, "marked_level"));
+            let level = &settled["level"];
+            let marks = of_members(&settled, "marked_level");
             let marked = marks.iter().filter(|mark| ***mark == new).count();
             eprintln!(
                 "finalize: {victims} killed after {moment:.1?}: all at level {level}, {marked} directories marked"

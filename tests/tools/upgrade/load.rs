@@ -38,7 +38,8 @@ impl Load {
             seed,
             saved_as: target_dir().join("faults").join(format!("upgrade-{name}-{seed}")),
         });
-        let ((stop, stopped), (start, started)) = (oneshot::channel(), oneshot::channel());
+        let (stop, stopped) = oneshot::channel();
+        let (start, started) = oneshot::channel();
         let write = async move || {
             let traffic = Traffic::new(endpoints.iter().map(|endpoint| Client::new(endpoint)).collect(), None).await;
             let begun = clock::now();
@@ -72,7 +73,8 @@ impl Load {
         if let Err(problem) = linearizability::check(&history).and_then(|()| watches::check(&history)) {
             panic!("{name}: {problem}");
         }
-        let (requests, events) = (history.operations.len(), history.past.len());
+        let requests = history.operations.len();
+        let events = history.past.len();
         eprintln!(
             "{name}: {requests} requests linearizable, {events} events watched, hash {hash} on all, longest pause {pause:.3?}"
         );

@@ -88,8 +88,10 @@ async fn roll(cluster: &mut Cluster, build: &Subject, name: &'static str, seed: 
 /// Lets a follower fall behind the Raft log, and catch up as the `other` build. Then it returns to the build of the
 /// leader, which must open what the other build has received.
 async fn catch_up(cluster: &mut Cluster, other: &Subject) {
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
-    let (client, own) = (cluster.client(leader), cluster.members[leader].subject.clone());
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
+    let client = cluster.client(leader);
+    let own = cluster.members[leader].subject.clone();
     stop(&mut cluster.members[follower]).await;
     tokio::time::sleep(FORGOTTEN_AFTER).await;
     let writes = (0..MISSED_WRITES).map(|number| client.put_for_sure(put(format!("missed/{number}"), 100)));

@@ -377,7 +377,8 @@ impl Lessor {
             lease.check_ms = Some(next_ms);
             self.schedule.insert((next_ms, id));
         }
-        let (scheduled, leases) = (self.schedule.len(), self.leases.len());
+        let scheduled = self.schedule.len();
+        let leases = self.leases.len();
         assert!(scheduled <= leases, "{scheduled} expiry checks are scheduled for {leases} leases");
         true
     }
@@ -490,7 +491,8 @@ impl StoredLease {
         let id = name.strip_prefix(RECORD_PREFIX)?.try_into().ok()?;
         let (ttl, remaining) = value.split_first_chunk::<8>()?;
         let number = |bytes: &[u8]| bytes.try_into().ok().map(i64::from_be_bytes);
-        let (ttl_seconds, remaining_ttl_seconds) = (i64::from_be_bytes(*ttl), number(remaining)?);
+        let ttl_seconds = i64::from_be_bytes(*ttl);
+        let remaining_ttl_seconds = number(remaining)?;
         Some(Self { id: LeaseId(i64::from_be_bytes(id)), ttl_seconds, remaining_ttl_seconds })
     }
 

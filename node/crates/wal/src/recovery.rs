@@ -102,7 +102,8 @@ pub(super) fn recover_whole(disk: &dyn Disk) -> Result<(ResumeState, Option<Doub
         (Err(LogError::Missing), Some(synced)) => return Err(synced.missing()),
         (resume, _) => resume?,
     };
-    let (Recovered { metadata, hard_state, snapshot, entries, .. }, last) = (&resume.recovered, resume.last_segment());
+    let Recovered { metadata, hard_state, snapshot, entries, .. } = &resume.recovered;
+    let last = resume.last_segment();
     let oldest = &resume.segments[0].name;
     if entries.is_empty() && oldest.first_index > snapshot.index.next() {
         let start = snapshot.index;
@@ -128,7 +129,9 @@ pub(super) fn recover(disk: &dyn Disk, limit: Option<EntryLimit<'_>>) -> Result<
     let files = names.iter().map(|name| open(disk, name)).collect::<Result<Vec<_>, _>>()?;
     let mut replay = WalReplay { limit, ..WalReplay::default() };
     let mut segments: Vec<ReadSegment> = Vec::new();
-    let (mut chain, mut torn_tail, mut torn_end) = (None, None, None);
+    let mut chain = None;
+    let mut torn_tail = None;
+    let mut torn_end = None;
     for (position, (name, file)) in names.iter().zip(files).enumerate() {
         let mut scanner = SegmentScanner::new(Arc::clone(&file), name.to_string(), chain)?;
         let damage = replay.segment(&mut scanner, name.sequence)?;
@@ -160,7 +163,9 @@ pub(super) fn recover(disk: &dyn Disk, limit: Option<EntryLimit<'_>>) -> Result<
         installed.into_iter().for_each(|PendingMark { mark, sequence }| replay.confirm(mark, sequence));
     }
     let chain = chain.expect("a segment that was accepted starts with a crc record");
-    let (mark_sequence, synced, newest) = (replay.mark_sequence, replay.synced, replay.newest);
+    let mark_sequence = replay.mark_sequence;
+    let synced = replay.synced;
+    let newest = replay.newest;
     let recovered = replay.finish(&names[0], torn_tail, foreign)?;
     let last_index = recovered.entries.last().map_or(recovered.snapshot.index, |entry| entry.index);
     Ok(ResumeState { recovered, segments, torn_end, synced, chain, last_index, mark_sequence, newest })
@@ -190,7 +195,8 @@ pub(super) fn open(disk: &dyn Disk, name: &SegmentName) -> Result<Arc<dyn DiskFi
 
 /// Sorts the directory into segments and foreign files. Refuses a gap in the sequence of segments.
 fn list(disk: &dyn Disk) -> Result<(Vec<SegmentName>, Vec<String>), LogError> {
-    let (mut segments, mut foreign) = (Vec::new(), Vec::new());
+    let mut segments = Vec::new();
+    let mut foreign = Vec::new();
     for name in disk.list().map_err(|source| LogError::io("list", ".", 0, source))? {
         match SegmentName::parse(&name) {
             Some(segment) => segments.push(segment),
@@ -524,7 +530,8 @@ impl WalReplay<'_> {
         }
         let gap = (1..).zip(&self.entries).position(|(offset, entry)| entry.index != snapshot.index + offset);
         if let Some(gap) = gap {
-            let (found, start) = (self.entries[gap].index, snapshot.index);
+            let found = self.entries[gap].index;
+            let start = snapshot.index;
             if !self.pending.iter().any(|pending| pending.mark.index.next() == found) {
                 let reason = format!(
                     "entry {found} does not follow the snapshot mark at {start} and the entries after it, from segment \
@@ -538,7 +545,9 @@ impl WalReplay<'_> {
             self.positions.truncate(gap);
         }
         let metadata = self.metadata.expect("the head of every segment was read");
-        let (hard_state, entries, positions) = (self.newest.state, self.entries, self.positions);
+        let hard_state = self.newest.state;
+        let entries = self.entries;
+        let positions = self.positions;
         Ok(Recovered { metadata, hard_state, snapshot, entries, positions, torn_tail, foreign })
     }
 }

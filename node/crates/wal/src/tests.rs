@@ -393,7 +393,8 @@ proptest! {
         let disk = MemDisk::new();
         let mut log = create(&disk, options);
         let mut model = Model::default();
-        let (mut synced, mut history) = (Model::default(), vec![Model::default()]);
+        let mut synced = Model::default();
+        let mut history = vec![Model::default()];
         for step in &steps {
             let is_synced = model.take(&mut log, step);
             history.push(model.clone());
@@ -473,7 +474,8 @@ fn mutated_segments_never_panic_the_reader() {
                 }
                 2 => bytes[at..].fill(0),
                 3 => {
-                    let (from, count) = (random.random_range(0..bytes.len()), random.random_range(1..128));
+                    let from = random.random_range(0..bytes.len());
+                    let count = random.random_range(1..128);
                     let part = bytes[from..(from + count).min(bytes.len())].to_vec();
                     bytes.splice(at..at, part);
                 }
@@ -522,7 +524,8 @@ fn a_rotation_that_meets_a_full_disk_can_be_repeated() {
 
 #[test]
 fn a_segment_that_cannot_be_preallocated_takes_what_fits() {
-    let (disk, options) = (MemDisk::new(), LogOptions { segment_bytes: 8_192, ..SMALL });
+    let disk = MemDisk::new();
+    let options = LogOptions { segment_bytes: 8_192, ..SMALL };
     let mut log = create(&disk, options);
     log.append(&[entry(1, 1, vec![1; 8_192])], None, true).unwrap();
     disk.set_capacity(Some(disk.used_bytes() + 300));
@@ -534,7 +537,8 @@ fn a_segment_that_cannot_be_preallocated_takes_what_fits() {
 
 #[test]
 fn a_wal_on_a_full_disk_shrinks_to_one_small_segment() {
-    let (disk, options) = (MemDisk::new(), LogOptions { segment_bytes: 8_192, ..SMALL });
+    let disk = MemDisk::new();
+    let options = LogOptions { segment_bytes: 8_192, ..SMALL };
     let mut log = create(&disk, options);
     for index in 1..=3 {
         log.append(&[entry(1, index, vec![1; 5_000])], Some(&state(1, index)), true).unwrap();
@@ -664,10 +668,10 @@ impl Script {
 
     fn append(&mut self, command: &Command) -> Result<String, Box<dyn Error>> {
         let mut args = command.consume_args();
-        let (term, first): (u64, u64) =
-            (number(&mut args, "term")?.unwrap_or(1), number(&mut args, "index")?.unwrap_or(0));
-        let (sync, fill): (bool, usize) =
-            (number(&mut args, "sync")?.unwrap_or(true), number(&mut args, "fill")?.unwrap_or(0));
+        let term: u64 = number(&mut args, "term")?.unwrap_or(1);
+        let first: u64 = number(&mut args, "index")?.unwrap_or(0);
+        let sync: bool = number(&mut args, "sync")?.unwrap_or(true);
+        let fill: usize = number(&mut args, "fill")?.unwrap_or(0);
         let commit: Option<u64> = number(&mut args, "commit")?;
         let values: Vec<&str> = std::iter::from_fn(|| args.next_pos()).collect();
         args.reject_next()?;
@@ -692,7 +696,8 @@ impl Runner for Script {
             "append" => return self.append(command),
             "flip" | "zero" | "truncate" => return self.corrupt(command),
             "mark" => {
-                let (index, term) = (number(&mut args, "index")?.unwrap_or(0), number(&mut args, "term")?.unwrap_or(1));
+                let index = number(&mut args, "index")?.unwrap_or(0);
+                let term = number(&mut args, "term")?.unwrap_or(1);
                 self.log()?.mark_snapshot(&SnapshotMark {
                     index: Index::new(index),
                     term: Term::new(term),

@@ -38,7 +38,8 @@ const LANES: usize = 3;
 #[test]
 #[ignore = "needs etcd and the right to mount"]
 fn the_steps_of_the_manual_free_space_on_any_full_disk() {
-    let (seed, rounds) = (random::seed("full_disk"), random::count("KUORUM_DISK_ROUNDS", 10));
+    let seed = random::seed("full_disk");
+    let rounds = random::count("KUORUM_DISK_ROUNDS", 10);
     let next = AtomicU64::new(0);
     let lane = || {
         while let Some(round) = Some(next.fetch_add(1, Ordering::Relaxed)).filter(|round| *round < rounds) {
@@ -54,7 +55,8 @@ fn the_steps_of_the_manual_free_space_on_any_full_disk() {
 }
 
 async fn recover_by_the_manual(seed: u64) {
-    let (mut member, mut random) = (Member::new(&Subject::kuorum(), &[]), Random::new(seed));
+    let mut member = Member::new(&Subject::kuorum(), &[]);
+    let mut random = Random::new(seed);
     // With the WAL elsewhere, the store alone has to free space.
     let (small, mebibytes) = *random.pick(&[(Small::DataDirectory, 256), (Small::StoreAlone, DISK_MIB)]);
     let disk = small.mount(&mut member, mebibytes);
@@ -96,10 +98,13 @@ async fn recover_by_the_manual(seed: u64) {
 
 /// Puts in random order, of which some are kept. Their sizes are on both sides of the limit for value files.
 fn mixed_puts(random: &mut Random) -> Vec<PutRequest> {
-    let (mut noise, mut puts) = (Noise::new(random.number()), Vec::new());
-    let (kept_one_in, compressible_one_in) = (*random.pick(&[5, 20, 200]), *random.pick(&[4, 10, 1_000]));
+    let mut noise = Noise::new(random.number());
+    let mut puts = Vec::new();
+    let kept_one_in = *random.pick(&[5, 20, 200]);
+    let compressible_one_in = *random.pick(&[4, 10, 1_000]);
     let mut add = |random: &mut Random, (low, high)| {
-        let (is_kept, length) = (random.one_in(kept_one_in), random.between(low, high));
+        let is_kept = random.one_in(kept_one_in);
+        let length = random.between(low, high);
         let key = format!("{}{:016x}", if is_kept { KEPT } else { DELETED }, random.number());
         let mut put = noise.put(key, length);
         let compresses = random.one_in(compressible_one_in);
@@ -143,7 +148,8 @@ async fn a_delete_whose_tombstones_do_not_fit_is_refused_and_works_in_parts() {
     let disk = Small::StoreAlone.mount(&mut member, DISK_MIB);
     member.start();
     // Long keys that do not compress: their tombstones take more than the ballast.
-    let (mut noise, parts) = (Noise::new(1), 9);
+    let mut noise = Noise::new(1);
+    let parts = 9;
     let puts: Vec<_> = (0..parts * 200)
         .map(|number| {
             let key = [format!("{DELETED}{}/", number % parts).as_bytes(), &noise.put("", 2_000).value].concat();
@@ -171,7 +177,8 @@ async fn a_delete_whose_tombstones_do_not_fit_is_refused_and_works_in_parts() {
     let refusal = client.kv.delete_range(delete(DELETED)).await.unwrap_err();
     assert!(refusal.code() == Code::ResourceExhausted && refusal.message().contains("of 1800 keys"), "{refusal}");
     for part in 0..parts {
-        let (request, mut revision) = (delete(&format!("{DELETED}{part}/")), 0);
+        let request = delete(&format!("{DELETED}{part}/"));
+        let mut revision = 0;
         // The member measures its disk ten times a second.
         until(&mut member, "a part is deleted", async |_| {
             let deleted = client.kv.delete_range(request.clone()).await;
@@ -261,7 +268,8 @@ async fn overfill_a_follower(small: Small) -> (Cluster, Vec<SmallDisk>) {
         status.leader != status.header.unwrap().member_id
     })
     .await;
-    let (mut noise, client) = (Noise::new(1), cluster.client(0));
+    let mut noise = Noise::new(1);
+    let client = cluster.client(0);
     for number in 0..50 {
         client.put_for_sure(noise.put(format!("{KEPT}{number}"), 1 << 20)).await;
     }
@@ -273,7 +281,8 @@ async fn overfill_a_follower(small: Small) -> (Cluster, Vec<SmallDisk>) {
 fn every_kind_of_delete_works_without_a_free_byte_and_frees_space() {
     for (small, mebibytes) in [(Small::DataDirectory, 2 * DISK_MIB), (Small::LogAlone, DISK_MIB)] {
         block_on(async {
-            let (mut member, mut noise) = (Member::new(&Subject::kuorum(), &[]), Noise::new(1));
+            let mut member = Member::new(&Subject::kuorum(), &[]);
+            let mut noise = Noise::new(1);
             let disk = small.mount(&mut member, mebibytes);
             let mut client = member.start_ready().await;
             client.lease.lease_grant(pb::LeaseGrantRequest { id: 5, ttl: 3_600 }).await.unwrap();
@@ -309,7 +318,8 @@ fn every_kind_of_delete_works_without_a_free_byte_and_frees_space() {
 #[tokio::test]
 #[ignore = "needs etcd and the right to mount"]
 async fn a_disk_that_tables_have_filled_takes_deletes_after_a_restart() {
-    let (mut member, mut noise) = (Member::new(&Subject::kuorum(), &[]), Noise::new(1));
+    let mut member = Member::new(&Subject::kuorum(), &[]);
+    let mut noise = Noise::new(1);
     let _disk = Small::StoreAlone.mount(&mut member, DISK_MIB);
     let mut client = member.start_ready().await;
     // Keys in random order, so that each merge rewrites all tables.
@@ -331,7 +341,8 @@ async fn a_disk_that_tables_have_filled_takes_deletes_after_a_restart() {
 #[tokio::test]
 #[ignore = "needs the right to mount"]
 async fn the_status_of_an_upgrade_shows_a_conversion_that_waits_for_space() {
-    let (mut member, mut noise) = (Member::new(&Subject::kuorum(), &["--max-feature-level=2"]), Noise::new(1));
+    let mut member = Member::new(&Subject::kuorum(), &["--max-feature-level=2"]);
+    let mut noise = Noise::new(1);
     let disk = Small::StoreAlone.mount(&mut member, DISK_MIB);
     member.start();
     write(&mut member, &[noise.put("large", 100_000)]).await;

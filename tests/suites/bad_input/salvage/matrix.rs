@@ -62,7 +62,8 @@ fn stamps(dir: &Path) -> BTreeMap<PathBuf, SystemTime> {
 /// Adds small, large and leased keys, and overwrites and deletes some of the round before.
 async fn write_round(member: &mut Member, round: usize, pairs: &mut Pairs, random: &mut Random) {
     let channel = member.ready().await.channel;
-    let (token, mut calls) = (login::log_in_when_ready(&channel, "root", "root").await, Vec::new());
+    let token = login::log_in_when_ready(&channel, "root", "root").await;
+    let mut calls = Vec::new();
     let key = |round: usize, number: usize| format!("round{round}/{number:02}").into_bytes();
     let earlier = (0..4).map(|number| key(round - 1, number));
     for (key, number) in (0..40).map(|number| key(round, number)).chain(earlier).zip(0..) {
@@ -83,7 +84,8 @@ async fn write_round(member: &mut Member, round: usize, pairs: &mut Pairs, rando
 
 /// The first rounds are in tables, and the last only in the WAL. `between` runs while the member is stopped after the first.
 async fn victim(random: &mut Random, between: impl FnOnce(Member) -> Member) -> Victim {
-    let (mut member, mut pairs) = (Member::started(&Subject::kuorum(), &FLAGS).await, Pairs::new());
+    let mut member = Member::started(&Subject::kuorum(), &FLAGS).await;
+    let mut pairs = Pairs::new();
     let grant = Call::new("/etcdserverpb.Lease/LeaseGrant", &pb::LeaseGrantRequest { id: LEASE, ttl: 100_000 });
     let root = [login::add_user("root", "root"), login::add_role("root"), login::grant_role("root", "root")];
     let calls: Vec<_> = root.into_iter().chain([grant, login::enable()]).collect();
@@ -149,7 +151,8 @@ async fn trial(Victim { member, pairs, places }: &Victim, file: &Path, harm: Har
     let printed = salvage(member);
     let context = format!("{} {harm:?}: {printed:?}", file.display());
     assert!(printed.code == 0 && before == stamps(member.data_dir()), "{context}");
-    let ((found, is_protected), said) = (saved(member).await, &printed.out);
+    let (found, is_protected) = saved(member).await;
+    let said = &printed.out;
     assert!(is_protected || said.contains("WARNING: authentication is off"), "{context}");
     let is_in_wal = |(path, _): &(PathBuf, usize)| path.starts_with("member/wal");
     for key in pairs.keys().chain(found.keys()).filter(|key| pairs.get(*key) != found.get(*key)) {

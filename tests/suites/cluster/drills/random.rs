@@ -29,7 +29,8 @@ enum Fault {
 #[tokio::test]
 #[ignore = "needs the right to mount"]
 async fn status_agrees_with_the_writes() {
-    let (mut random, home) = (Random::new(random::seed("status_agrees_with_the_writes")), tempfile::tempdir().unwrap());
+    let mut random = Random::new(random::seed("status_agrees_with_the_writes"));
+    let home = tempfile::tempdir().unwrap();
     let disks = ["a", "b", "c"].map(|name| SmallDisk::mount(home.path().join(name), 400));
     let faults = [Fault::Kill, Fault::Pause, Fault::Cut, Fault::Hold, Fault::Hang, Fault::Fill];
     let (mut cluster, mut network) = Cluster::in_network(&Subject::kuorum(), 3, &[]);
@@ -63,14 +64,18 @@ fn set(site: &mut Site, network: &Network, disks: &[SmallDisk], number: usize, f
 
 async fn check(site: &Site, faults: &[(usize, Fault)]) {
     let any_commits = async || join_all((0..3).map(|member| commits(site, member))).await.contains(&true);
-    let (noticed, mut before) = (Deadline::after(NOTICED_WITHIN), true);
+    let noticed = Deadline::after(NOTICED_WITHIN);
+    let mut before = true;
     while !noticed.has_passed() {
         before = any_commits().await;
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    let (asked, status) = (noticed.elapsed(), site.status());
-    let (took, after) = (noticed.elapsed() - asked, any_commits().await);
-    let (health, worst) = (&status["health"], &status["problems"][0]["code"]);
+    let asked = noticed.elapsed();
+    let status = site.status();
+    let took = noticed.elapsed() - asked;
+    let after = any_commits().await;
+    let health = &status["health"];
+    let worst = &status["problems"][0]["code"];
     eprintln!("{faults:?}: writes commit: {before}, {after}; status in {took:.1?}: {health}, {worst}");
     assert!(!status.is_null() && health != "ok", "{status}");
     // Two faults stop the writes for sure. With one, a busy machine may just be slow.

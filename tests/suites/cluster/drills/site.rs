@@ -152,8 +152,8 @@ impl Site {
                 series.push(json!({ "series": name, "values": format!("{value}x20") }));
             }
         }
-        let (rules, file) =
-            (workspace().join("node/docs/grafana/alerts.yaml"), self.cluster.members[0].home().join("drill.yaml"));
+        let rules = workspace().join("node/docs/grafana/alerts.yaml");
+        let file = self.cluster.members[0].home().join("drill.yaml");
         let text = fs::read_to_string(&rules).unwrap();
         let fires = |code: &&str| {
             let rule = text.split("- alert: ").find(|rule| rule.contains(&format!(r#"code="{code}""#))).unwrap();

@@ -65,7 +65,8 @@ pub(super) struct Gate {
 impl Gate {
     pub(super) async fn before(members: &[Member]) -> Gate {
         let state = watch::Sender::new(State::Open);
-        let (mut endpoints, mut proxies) = (Vec::new(), JoinSet::new());
+        let mut endpoints = Vec::new();
+        let mut proxies = JoinSet::new();
         for member in members {
             let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
             endpoints.push(listener.local_addr().unwrap().to_string());

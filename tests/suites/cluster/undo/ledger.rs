@@ -51,17 +51,20 @@ impl Ledger {
     pub(super) async fn catch_up(&mut self, client: &Client) {
         let current = revision(client).await;
         let all = pb::WatchCreateRequest { start_revision: self.revision + 1, ..kv::watch("\0", "\0") };
-        let (mut responses, mut marked) = (client.open_watch(all).await, 0);
+        let mut responses = client.open_watch(all).await;
+        let mut marked = 0;
         while self.revision < current {
             let response = hang::timeout(HANG_TIMEOUT, responses.message()).await.unwrap().unwrap().unwrap();
             assert!(!response.canceled, "{response:?}");
             for event in response.events {
-                let (is_put, kv) = (event.r#type() == EventType::Put, event.kv.unwrap());
+                let is_put = event.r#type() == EventType::Put;
+                let kv = event.kv.unwrap();
                 self.revision = kv.mod_revision;
                 if kv.key == RACER_MARK {
                     marked = kv.mod_revision;
                 }
-                let (value, is_racer) = (is_put.then_some(kv.value), marked == kv.mod_revision);
+                let value = is_put.then_some(kv.value);
+                let is_racer = marked == kv.mod_revision;
                 self.writes.entry(kv.key).or_default().push(Write { revision: kv.mod_revision, value, is_racer });
             }
         }

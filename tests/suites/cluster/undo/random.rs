@@ -69,7 +69,8 @@ async fn a_restore_overwrites_no_racing_write_and_a_rerun_finishes_it() {
     std::fs::write(&policy, PluginFile::golden("c-guard").with_manifest(&manifest).bytes()).unwrap();
     ask(&cluster.members[0], &["load", policy.to_str().unwrap()]).json();
 
-    let (mut deck, mut quiet_mode) = (Vec::new(), "");
+    let mut deck = Vec::new();
+    let mut quiet_mode = "";
     for (number, mode) in MODES.into_iter().cycle().take(random::count("KUORUM_UNDO_ROUNDS", 4)).enumerate() {
         if deck.is_empty() {
             deck = [&REPEATABLE[..], &[Fault::EarlyCompaction, Fault::Policy]].concat();
@@ -101,7 +102,8 @@ impl Scene {
     fn draw(prefix: String, random: &mut Random) -> Scene {
         let mut scene = Scene { prefix, past: Pairs::new(), live: Pairs::new(), is_quiet: false };
         for number in 0..KEYS {
-            let (key, past) = (scene.key(number), Bytes::from(format!("past {number}")));
+            let key = scene.key(number);
+            let past = Bytes::from(format!("past {number}"));
             let (past, live) = match random.below(12) {
                 0 => (Some(past.clone()), Some(past)),
                 1 => (Some(past), Some("changed".into())),
@@ -138,7 +140,8 @@ impl Scene {
     /// A write that may race with any batch. Half are aimed at the keys from `front` on.
     fn racing_write(&self, front: u64, random: &mut Random) -> Request {
         let number = if random.one_in(2) { random.below(KEYS) } else { (front + random.below(FRONT_KEYS)) % KEYS };
-        let (is_outside, is_delete) = (random.one_in(4) || self.is_quiet, random.one_in(2));
+        let is_outside = random.one_in(4) || self.is_quiet;
+        let is_delete = random.one_in(2);
         // The first key behind the prefix.
         let behind = format!("{}0", self.prefix.trim_end_matches('/'));
         let existing = self.live.range(self.key(number)..).next().map(|(key, _)| key.clone());
@@ -228,7 +231,9 @@ impl<'a> Round<'a> {
         assert!(outcome["finished"] == true && outcome["refused"] == json!([]), "{printed:?}");
         assert_eq!((printed.code, conflicts.is_empty()), (i32::from(!self.scene.is_quiet), self.scene.is_quiet));
         assert!(self.ledger.last_restored_at() > last_fault_at, "the last fault came too late");
-        let (past, due, unseen_deletes_until) = (&self.scene.past, &self.due, self.unseen_deletes_until);
+        let past = &self.scene.past;
+        let due = &self.due;
+        let unseen_deletes_until = self.unseen_deletes_until;
         self.ledger.check(&Finished { past, due, conflicts, unseen_deletes_until });
         let is_only_copy = self.compacted > 0 && !self.scene.is_quiet;
         assert_eq!(self.shell.scratch().len(), usize::from(is_only_copy), "the past of the conflicts stays readable");
@@ -284,7 +289,8 @@ impl<'a> Round<'a> {
             Fault::Policy => {
                 ask(&self.cluster.members[0], &["activate", "guard"]).json();
                 let printed = self.fails_with("refused").await;
-                let (outcome, large) = (report(&printed), LARGE_KEYS.map(|number| self.scene.key(number)));
+                let outcome = report(&printed);
+                let large = LARGE_KEYS.map(|number| self.scene.key(number));
                 assert!(large.eq(BTreeSet::from_iter(keys_in(&outcome["refused"]))), "{printed:?}");
                 ask(&self.cluster.members[0], &["off", "guard"]).json();
                 self.compact().await;
@@ -304,7 +310,9 @@ impl<'a> Round<'a> {
         self.compact().await;
         quota(&self.cluster.members[0], &["reset"]).json();
         for alarm in client.maintenance.alarm(list).await.unwrap().into_inner().alarms {
-            let (action, alarm, member_id) = (AlarmAction::Deactivate.into(), alarm.alarm, alarm.member_id);
+            let action = AlarmAction::Deactivate.into();
+            let member_id = alarm.member_id;
+            let alarm = alarm.alarm;
             client.maintenance.alarm(AlarmRequest { action, alarm, member_id }).await.unwrap();
         }
     }

@@ -29,7 +29,8 @@ async fn each_mode_writes_its_plan_only_with_yes_and_is_reversed() {
     ];
     replace_all(&client, &live).await;
     for (flags, counts, expected) in modes {
-        let (line, before) = (format!("restore {flags} --revision {then} -o json"), revision(&client).await);
+        let line = format!("restore {flags} --revision {then} -o json");
+        let before = revision(&client).await;
         let plan = shell.keys(&line).await.json();
         assert_eq!(["create", "overwrite", "delete"].map(|count| &plan["plan"][count]), counts, "{flags}");
         assert_eq!((revision(&client).await, &plan["planned_at"]), (before, &json!(before)), "{flags}");

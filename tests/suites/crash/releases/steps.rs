@@ -120,7 +120,8 @@ impl Stage {
     }
 
     async fn read(&self, key: &str, end: &str, revision: i64) -> Result<pb::RangeResponse, Status> {
-        let (key, range_end) = (key.to_owned().into(), end.to_owned().into());
+        let key = key.to_owned().into();
+        let range_end = end.to_owned().into();
         self.call("/etcdserverpb.KV/Range", pb::RangeRequest { key, range_end, revision, ..Default::default() }).await
     }
 
@@ -147,9 +148,11 @@ impl Stage {
         let request = pb::WatchRequest { request_union: Some(pb::watch_request::RequestUnion::CreateRequest(all)) };
         let requests = tokio_stream::once(bytes::Bytes::from(request.encode_to_vec()));
         let requests = tokio_stream::StreamExt::chain(requests, tokio_stream::pending());
-        let (channel, token) = (self.member.client().channel, self.token().map(|token| ("token", token)));
+        let channel = self.member.client().channel;
+        let token = self.token().map(|token| ("token", token));
         let mut stream = raw::open(&channel, "/etcdserverpb.Watch/Watch", requests, token).await?;
-        let (mut lines, mut reached) = (Vec::new(), 0);
+        let mut lines = Vec::new();
+        let mut reached = 0;
         while reached < end {
             let response = hang::timeout(CALL_TIMEOUT, stream.message()).await.expect("all events come")?;
             let response = pb::WatchResponse::decode(response.expect("the stream goes on")).unwrap();
@@ -211,7 +214,8 @@ impl Stage {
 
     fn command(&self, words: &[&str]) -> Vec<String> {
         let mut parts = words.split(|word| *word == "->");
-        let (arguments, pointers) = (parts.next().unwrap(), parts.next().unwrap_or_default());
+        let arguments = parts.next().unwrap();
+        let pointers = parts.next().unwrap_or_default();
         let mut command = isolated(&self.member.subject.binary);
         command.current_dir(self.member.home()).env("KUORUM_ENDPOINTS", self.member.endpoint()).args(arguments);
         let output = command.envs(self.login.iter().map(|login| ("KUORUM_USER", &login.user))).output().unwrap();
@@ -232,7 +236,8 @@ pub(super) fn refusal(status: &Status) -> String {
 
 fn pair(kv: &KeyValue) -> String {
     let KeyValue { key, value, create_revision, mod_revision, version, lease } = kv;
-    let (key, value) = (key.escape_ascii(), value.escape_ascii());
+    let key = key.escape_ascii();
+    let value = value.escape_ascii();
     format!("{key}={value} create={create_revision} mod={mod_revision} version={version} lease={lease}")
 }
 

@@ -83,7 +83,8 @@ fn keeps_history(report: &Value, kept: u64) {
     let samples = report["series"].as_array().unwrap().iter().filter(|sample| minute(&sample["at_ms"]) > kept + DAY);
     let mut ages = Vec::from_iter(samples.map(|sample| sample["history_ms_min"].as_u64().unwrap() / 60_000));
     ages.sort_unstable();
-    let (least, median) = (ages[0], ages[ages.len() / 2]);
+    let least = ages[0];
+    let median = ages[ages.len() / 2];
     assert!(
         least + WRITE_INTERVAL >= kept && median < kept + kept / 10 + HOUR,
         "{least} and {median} minutes, for {kept}"

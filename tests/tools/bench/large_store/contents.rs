@@ -78,14 +78,16 @@ impl Contents {
             return Ok(());
         }
         let describe = |contents: &Self| format!("hash {}, compacted at {}", contents.hash, contents.compacted);
-        let (found, expected) = (describe(&found), describe(self));
+        let found = describe(&found);
+        let expected = describe(self);
         Err(format!("the copy differs at revision {}: it has {found}, and the original {expected}", self.revision))
     }
 
     fn at(member: &Member, keys: Keys, revision: i64) -> Result<Self, String> {
         let failed = |status: tonic::Status| format!("reading revision {revision} of {}: {status}", member.name);
         block_on(async {
-            let (mut client, mut sample) = (member.client(), Vec::new());
+            let mut client = member.client();
+            let mut sample = Vec::new();
             for number in 0..SAMPLED_KEYS {
                 let key = keys.key(number * keys.count / SAMPLED_KEYS);
                 let found = client.kv.range(RangeRequest { key, revision, ..RangeRequest::default() }).await;

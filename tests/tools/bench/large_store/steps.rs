@@ -81,7 +81,8 @@ impl<'a> LargeStore<'a> {
 
     /// Writes each key of the traffic once.
     pub(super) fn load(&self) -> Result<Cost, String> {
-        let (begun, mut filled) = (now(), Vec::new());
+        let begun = now();
+        let mut filled = Vec::new();
         for resource in self.traffic(Compactions::None).roles.iter().map(|role| role.resource) {
             if resource.keys.count > 0 && !filled.contains(&resource.keys.prefix) {
                 filled.push(resource.keys.prefix);
@@ -107,7 +108,8 @@ impl<'a> LargeStore<'a> {
     pub(super) fn restart(&mut self) -> Result<Cost, String> {
         let mut times = Vec::new();
         for _ in 0..RESTARTS {
-            let (trial, target) = (self.traffic(Compactions::Regular), Target::of([&self.member]));
+            let trial = self.traffic(Compactions::Regular);
+            let target = Target::of([&self.member]);
             std::thread::scope(|scope| {
                 let traffic = scope.spawn(|| trial.run(&target));
                 std::thread::sleep(self.plan.warm_up + self.plan.measured);
@@ -170,7 +172,8 @@ impl<'a> LargeStore<'a> {
 
     /// Replaces the member by one that is restored from the snapshot, and checks its data.
     pub(super) fn restore(&mut self) -> Result<Cost, String> {
-        let (saved, path) = (self.saved.take().ok_or("no snapshot was saved")?, self.snapshot_path());
+        let saved = self.saved.take().ok_or("no snapshot was saved")?;
+        let path = self.snapshot_path();
         let unusable = |error: std::io::Error| format!("{}: {error}", path.display());
         self.member = Member::new(&self.member.subject, &servers::FLAGS);
         // Otherwise only the small snapshot would come from the page cache.
@@ -233,7 +236,9 @@ impl<'a> LargeStore<'a> {
         compactions: Compactions,
         job: impl FnOnce() -> Result<(), String>,
     ) -> Result<Cost, String> {
-        let (trial, target, is_over) = (self.traffic(compactions), Target::of([&self.member]), AtomicBool::new(false));
+        let trial = self.traffic(compactions);
+        let target = Target::of([&self.member]);
+        let is_over = AtomicBool::new(false);
         std::thread::scope(|scope| {
             let traffic = scope.spawn(|| trial.run_until(&target, &is_over));
             std::thread::sleep(self.plan.warm_up);
@@ -241,7 +246,8 @@ impl<'a> LargeStore<'a> {
             let done = job().map(|()| now() - begun);
             is_over.store(true, Ordering::Release);
             let outcome = traffic.join().expect("the clients do not panic");
-            let (took, outcome) = (done?, outcome.map_err(|problem| format!("the traffic failed: {problem}"))?);
+            let took = done?;
+            let outcome = outcome.map_err(|problem| format!("the traffic failed: {problem}"))?;
             let longest = Duration::from_micros(outcome.latencies.write.max());
             Ok(self.cost(took, format!("{}; the longest write took {longest:.1?}", lag::summary(&outcome))))
         })
@@ -269,7 +275,8 @@ fn until_accepted<T>(change: impl AsyncFn() -> Result<T, tonic::Status>) -> Resu
 
 /// Waits until a member has the revision that the leader had a moment before.
 async fn wait_until_caught_up(joining: &mut Member, leader: &Member) -> Result<(), String> {
-    let (deadline, leader) = (Deadline::after(STEP_TIME_MAX), leader.client());
+    let deadline = Deadline::after(STEP_TIME_MAX);
+    let leader = leader.client();
     while joining.is_running() && !deadline.has_passed() {
         let goal = clusters::revision(&leader).await;
         tokio::time::sleep(POLL).await;

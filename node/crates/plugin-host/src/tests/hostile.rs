@@ -67,7 +67,8 @@ fn a_compile_bomb_is_refused_before_it_is_compiled() {
     // An attempt to compile would end in another error.
     test.host.compiler = Compiler::Process { program: Some("/nonexistent".into()), arguments: Vec::new() };
     // Locals that change inside many loops keep a compiler busy for half a minute.
-    let (locals, loops) = (1_000, 1_000);
+    let locals = 1_000;
+    let loops = 1_000;
     let mut body = "(local i32)".repeat(locals);
     body.push_str(&"(loop ".repeat(loops));
     for local in 0..locals {

@@ -117,7 +117,8 @@ impl Marks {
         let newest_ms = self.0[self.0.len() - 1].at_ms;
         let mut least: Option<ThinningCandidate> = None;
         for (before, around) in self.0.windows(3).enumerate() {
-            let (gap, age) = (u128::from(around[2].at_ms - around[0].at_ms), u128::from(newest_ms - around[1].at_ms));
+            let gap = u128::from(around[2].at_ms - around[0].at_ms);
+            let age = u128::from(newest_ms - around[1].at_ms);
             if least.as_ref().is_none_or(|least| gap * least.age < least.gap * age) {
                 least = Some(ThinningCandidate { position: before + 1, gap, age });
             }
@@ -212,7 +213,8 @@ mod tests {
     #[test]
     fn the_older_marks_are_the_further_apart_they_come_to_stand() {
         let mut kept = Marks::default();
-        let (weeks, step_ms) = (4, 10_000);
+        let weeks = 4;
+        let step_ms = 10_000;
         let last_ms = weeks * 7 * 24 * 3_600_000;
         // Thinning leaves few of the marks that are older than any question below, so those can begin sparse.
         let is_dense = |step: u64| last_ms - step * step_ms <= 8 * 24 * 3_600_000;
@@ -239,7 +241,8 @@ mod tests {
 
     #[test]
     fn an_idle_cluster_makes_no_marks() {
-        let (timeline, mut marker) = (Timeline::default(), MarkScheduler::default());
+        let timeline = Timeline::default();
+        let mut marker = MarkScheduler::default();
         let mut due = |current, now_ms| {
             let due = marker.due(&timeline, Revision(current), now_ms, || 1_000_000 + now_ms);
             if let Some(mark) = due {

@@ -72,7 +72,8 @@ struct ModelWatcher {
 
 impl ModelWatcher {
     fn wants(&self, change: &ModelChange) -> bool {
-        let (key, end) = (&self.request.key[..], &self.request.range_end[..]);
+        let key = &self.request.key[..];
+        let end = &self.request.range_end[..];
         let own = if end.is_empty() {
             change.key.as_bytes() == key
         } else {

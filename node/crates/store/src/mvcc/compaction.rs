@@ -174,7 +174,8 @@ impl Store {
 
     /// The caller holds the lock `rewriting`.
     pub(super) fn rewrite(&self, tolerance: Tolerance) -> Result<(), StorageError> {
-        let (collected, rewritten) = (self.collect(tolerance), self.0.storage.rewrite());
+        let collected = self.collect(tolerance);
+        let rewritten = self.0.storage.rewrite();
         match collected {
             // The tables have made room.
             Err(StorageError::NoSpace { .. }) if rewritten.is_ok() => self.collect(tolerance).map(drop),

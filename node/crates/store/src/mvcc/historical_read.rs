@@ -129,9 +129,12 @@ impl HistoricalRead<'_> {
         budget: &mut ReadBudget,
         sink: &mut dyn RangeSink,
     ) -> Result<(), ReadError> {
-        let (mut loader, mut lookups, mut last) = (ValueLoader::new(inner), left.div_ceil(CHANGED_ONE_IN), None);
+        let mut loader = ValueLoader::new(inner);
+        let mut lookups = left.div_ceil(CHANGED_ONE_IN);
+        let mut last = None;
         for (key, state) in indexed.take(left) {
-            let (mut flow, mut bytes) = (ControlFlow::Continue(()), key.len());
+            let mut flow = ControlFlow::Continue(());
+            let mut bytes = key.len();
             let mut emit_key = |found: KeyValueRef<'_>| {
                 (left, bytes) = (left - 1, bytes + found.value.len());
                 flow = emit(found, sink);
@@ -179,7 +182,8 @@ fn count_from_changes(
     if revisions > changes_max {
         return Ok(None);
     }
-    let (mut since, mut records) = (ChangesSince { count: now.count, first_deleted: None }, 0);
+    let mut since = ChangesSince { count: now.count, first_deleted: None };
+    let mut records = 0;
     for found in view.scan_back(Keyspace::Rev, (Bound::Excluded(&first), Bound::Included(&last))) {
         let (_, value) = found?;
         budget.charge(value.len())?;
@@ -227,7 +231,8 @@ mod tests {
             let query = RangeQuery { revision: store.revision().0, keys_only: random.random_bool(0.3), ..query };
             let then = store.range(&query).unwrap();
             for _ in 0..12 {
-                let (mut txn, key) = (writer.txn(), format!("{:05}", random.random_range(0..100)));
+                let mut txn = writer.txn();
+                let key = format!("{:05}", random.random_range(0..100));
                 match random.random_range(0..6) {
                     0 => drop(txn.delete_range(key.as_bytes(), b"")),
                     lease => drop(txn.put(key.into(), lease.to_string().into(), lease)),
@@ -247,10 +252,12 @@ mod tests {
         let mut random = StdRng::seed_from_u64(kuorum_base::seed::one(1));
         let list = RangeQuery { revision: store.revision().0, range_end: "00900".into(), ..page(0, 0) };
         let expected = store.range(&list).unwrap().kvs;
-        let (mut query, mut listed) = (RangeQuery { limit: PAGE_KEYS, ..list.clone() }, Vec::new());
+        let mut query = RangeQuery { limit: PAGE_KEYS, ..list.clone() };
+        let mut listed = Vec::new();
         while listed.len() < expected.len() {
             for _ in 0..20 {
-                let (mut txn, key) = (writer.txn(), format!("{:05}", random.random_range(0..1_000)));
+                let mut txn = writer.txn();
+                let key = format!("{:05}", random.random_range(0..1_000));
                 match random.random_range(0..3) {
                     0 => drop(txn.delete_range(key.as_bytes(), b"")),
                     1 => drop(txn.put(key.into(), "new".into(), 0)),
@@ -259,7 +266,8 @@ mod tests {
                 txn.finish();
             }
             writer.commit(LastApplied::default()).unwrap();
-            let (mut budget, left) = (ReadBudget { keys: 150, ..ReadBudget::UNBOUNDED }, expected.len() - listed.len());
+            let mut budget = ReadBudget { keys: 150, ..ReadBudget::UNBOUNDED };
+            let left = expected.len() - listed.len();
             let summary = store.visit_within(&query, &mut budget, &mut listed).unwrap();
             assert_eq!(summary.count, i64::try_from(left).unwrap());
             query.key = [&listed[listed.len() - 1].key[..], &[0]].concat().into();

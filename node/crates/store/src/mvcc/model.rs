@@ -232,7 +232,8 @@ fn check_history(random: &mut StdRng, model: &Model, subject: &TestStore) {
     let from = model.compacted.max(1);
     let mut any_limit = || [1, 7, 1 << 20][random.random_range(0..3)];
     let limit = HistoryLimit { revisions_max: any_limit(), bytes_max: any_limit(), records_max: any_limit() };
-    let (mut changes, mut next) = (Vec::new(), Revision(from));
+    let mut changes = Vec::new();
+    let mut next = Revision(from);
     while next.0 <= model.revision {
         let chunk = subject.store().history(next, Revision(i64::MAX - 1), limit, &mut |_| true).unwrap();
         assert!(chunk.next > next, "{next}");

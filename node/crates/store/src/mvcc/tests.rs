@@ -14,7 +14,8 @@ fn unpack(from: &Path, over: &Path) {
 
 /// Closes the store, copies its directory, and opens it again.
 fn pack(test: TestStore) -> (TestStore, tempfile::TempDir, Values) {
-    let (archive, values) = (tempfile::tempdir().unwrap(), test.values.clone());
+    let archive = tempfile::tempdir().unwrap();
+    let values = test.values.clone();
     (test.reopen(|dir| unpack(dir, archive.path())), archive, values)
 }
 
@@ -93,7 +94,8 @@ fn each_lost_file_of_the_engine_is_harmless_or_named() {
     let (original, values) = test.close();
     let is_value_file = |path: &PathBuf| files(original.path()).iter().any(|(file, _)| file == path);
     for source in below(original.path()).into_iter().filter(|path| !is_value_file(path)) {
-        let (name, bytes) = (source.strip_prefix(original.path()).unwrap(), fs::read(&source).unwrap());
+        let name = source.strip_prefix(original.path()).unwrap();
+        let bytes = fs::read(&source).unwrap();
         let flipped =
             |at: usize| bytes.iter().enumerate().map(|(offset, byte)| byte ^ u8::from(offset == at)).collect();
         let cut = |length: usize| bytes[..length].to_vec();

@@ -134,7 +134,8 @@ pub(super) fn manifest_number(keyspace: &Path) -> Option<u64> {
 pub(super) fn check_table(path: &Path, checksum: u128, pause: &mut dyn FnMut(usize)) -> Result<(), StorageError> {
     let file = retry_read(path, 0, || File::open(path))?;
     let mut hash = Xxh3Default::new();
-    let (mut chunk, mut offset) = (vec![0; CHUNK_BYTES], 0);
+    let mut chunk = vec![0; CHUNK_BYTES];
+    let mut offset = 0;
     loop {
         let read = retry_read(path, offset, || file.read_at(&mut chunk, offset))?;
         if read == 0 {

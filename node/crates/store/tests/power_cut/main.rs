@@ -86,7 +86,9 @@ impl Member {
     /// Reads and sorts the history, as a snapshot does.
     fn snapshot(&self, dir: &Path) -> Result<(), StorageError> {
         let failed = |source| StorageError::Io { path: dir.to_owned(), source };
-        let (export, mut sorter, mut count) = (self.store.export()?, ExternalSorter::new(dir), 0);
+        let export = self.store.export()?;
+        let mut sorter = ExternalSorter::new(dir);
+        let mut count = 0;
         export.visit_versions(self.store.compacted(), &mut |version| {
             count += 1;
             sorter.push(&rev_key(version.id), &[version.value.map_or(&[], |record| record.value)]).map_err(failed)
@@ -102,7 +104,8 @@ impl Member {
 
     /// Builds a second store from this one's records, as a member does with a Raft snapshot.
     fn install(&self, dir: &Path) -> Result<(), StorageError> {
-        let (mut records, dir) = (self.store.export()?.into_records(), tempfile::tempdir_in(dir).unwrap());
+        let mut records = self.store.export()?.into_records();
+        let dir = tempfile::tempdir_in(dir).unwrap();
         let options = MvccOptions { has_value_files: true, ..MvccOptions::small(dir.path().join("index"), 2) };
         let own = (&b"own"[..], Vec::new());
         let (store, ..) = mvcc::import(&dir.path().join("store"), own, options, &mut || records.next().transpose())?;
@@ -135,7 +138,8 @@ fn all() -> RangeQuery {
 /// Runs the whole log with its maintenance. Returns the content after each entry.
 fn run(dir: &Path) -> Vec<Content> {
     let mut member = Member::open(dir);
-    let (mut contents, mut copied_bytes) = (vec![member.content()], 0);
+    let mut contents = vec![member.content()];
+    let mut copied_bytes = 0;
     while member.applied < ENTRIES {
         member.apply();
         contents.push(member.content());
@@ -164,7 +168,8 @@ fn run(dir: &Path) -> Vec<Content> {
 #[ignore = "slow"]
 fn a_crash_before_any_sync_loses_nothing_that_was_durable() {
     kuorum_base::files::raise_limit();
-    let (dir, mut contents) = (scratch(), Vec::new());
+    let dir = scratch();
+    let mut contents = Vec::new();
     let cuts = disk::record(dir.path(), || contents = run(dir.path()));
     assert!(cuts.len() > 300, "only {} images: the syncs were not intercepted", cuts.len());
     assert_eq!(cuts.iter().map(|cut| cut.promised).max(), Some(ENTRIES));
@@ -197,7 +202,8 @@ type Work = fn(&Member, &Path) -> Result<(), StorageError>;
 /// Fails each step of `work` in turn. The store is at entry 49 then, and was last flushed at entry 46.
 fn check_faults(is_converted: bool, work: Work) {
     kuorum_base::files::raise_limit();
-    let (dir, mut contents) = (scratch(), Vec::new());
+    let dir = scratch();
+    let mut contents = Vec::new();
     let (mut member, [base, _]) = disk::crash_after(&Image::new(), dir.path(), || {
         let mut member = Member::open(dir.path());
         if is_converted {

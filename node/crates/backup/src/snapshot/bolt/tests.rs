@@ -247,7 +247,8 @@ fn chunks_in_either_direction_give_each_record_once() {
     let all: Records = (0..3_000_u32).map(|number| ((2 * number).to_be_bytes().to_vec(), vec![1; 300])).collect();
     let reader = opened(&written(&[("empty", Vec::new()), ("key", all.clone())]));
     let read = |name, from: u32, direction| {
-        let (mut from, mut found) = (from.to_be_bytes().to_vec(), Records::new());
+        let mut from = from.to_be_bytes().to_vec();
+        let mut found = Records::new();
         loop {
             let chunk = bucket(&reader, name).chunk(&from, direction, 5_000).unwrap();
             assert!(chunk.records.len() < 20);
@@ -260,7 +261,8 @@ fn chunks_in_either_direction_give_each_record_once() {
     };
     for from in [0, 1, 26, 2_999, 3_000, 5_998, 7_000] {
         let key = u32::to_be_bytes(from).to_vec();
-        let (after, before) = (all.iter().filter(|(own, _)| *own > key), all.iter().filter(|(own, _)| *own < key));
+        let after = all.iter().filter(|(own, _)| *own > key);
+        let before = all.iter().filter(|(own, _)| *own < key);
         assert!(read("key", from, Ascending).iter().eq(after), "after {from}");
         assert!(read("key", from, Descending).iter().eq(before.rev()), "before {from}");
     }

@@ -68,7 +68,8 @@ enum Op {
 
 /// Runs `ops` on an index and on a map, and compares their answers.
 fn check(ops: Vec<Op>) {
-    let (mut index, mut model) = (KeyIndex::new(), Model::new());
+    let mut index = KeyIndex::new();
+    let mut model = Model::new();
     for (number, op) in ops.into_iter().enumerate() {
         match op {
             Op::Insert(key, seed) => {
@@ -82,7 +83,8 @@ fn check(ops: Vec<Op>) {
             }
             Op::Clear(start, end) => {
                 let range = KeyRange::from_wire(&start, &end);
-                let (before, held) = (model.len(), index.count(range));
+                let before = model.len();
+                let held = index.count(range);
                 model.retain(|key, _| !range.contains(key));
                 assert_eq!(index.remove_range(range), held);
                 assert_eq!(before - model.len(), held);

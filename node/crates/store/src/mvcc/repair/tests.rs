@@ -140,7 +140,8 @@ fn garbage_collection_goes_on_beside_a_lost_file_which_can_be_put_back() {
     let test = TestStore::new(true);
     let mut all = files(test.dir.path());
     all.sort();
-    let (path, lost) = (&all[2].0, fs::read(&all[2].0).unwrap());
+    let path = &all[2].0;
+    let lost = fs::read(&all[2].0).unwrap();
     let mut test = test.reopen(|_| fs::remove_file(path).unwrap());
     (0..KEYS).filter(|key| key % 4 != 0).for_each(|key| test.put(key));
     assert!(test.churn(0).freed_bytes > LIVE_BYTES / 2);
@@ -156,7 +157,8 @@ fn a_damaged_value_file_costs_only_its_damaged_values_and_the_scrub_names_them()
     test.store.defragment().unwrap();
     (0..40).for_each(|key| test.put_value(key, [&Noise(key).bytes(2_000)[..], &[0; 4_000]].concat().into()));
     let (original, values) = test.close();
-    let (mut random, mut whole) = (StdRng::seed_from_u64(kuorum_base::seed::one(3)), 0);
+    let mut random = StdRng::seed_from_u64(kuorum_base::seed::one(3));
+    let mut whole = 0;
     for round in 0..60 {
         let dir = tempfile::tempdir().unwrap();
         let copied =

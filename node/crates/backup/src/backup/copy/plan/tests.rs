@@ -33,7 +33,8 @@ fn check_after(
     destination: &[ListedObject],
     keep_minutes: Option<u64>,
 ) -> CopyPlan {
-    let (new, keep_ms) = (&ids(new).into_iter().collect(), keep_minutes.map(|minutes| minutes * MINUTE_MS));
+    let new = &ids(new).into_iter().collect();
+    let keep_ms = keep_minutes.map(|minutes| minutes * MINUTE_MS);
     plan(&Situation { source, destination, new, keep_ms, clock_ms: u64::MAX })
 }
 
@@ -111,7 +112,8 @@ fn remains_stay_if_they_may_belong_to_another_history() {
 #[test]
 fn only_a_newer_backup_of_the_same_history_allows_a_deletion() {
     let own = fulls(&[10, 20, 30, 40, 50, 60, 70, 80]);
-    let (other, destination) = ([backup(2, 90, 1, None)], sorted([&own[..], &[piece(1, 2)]].concat()));
+    let other = [backup(2, 90, 1, None)];
+    let destination = sorted([&own[..], &[piece(1, 2)]].concat());
     let source = [&own[..], &other].concat();
     for new in [&other[..], &own[..1], &own[6..7]] {
         let plan = check_after(new, &source, &destination, Some(1));

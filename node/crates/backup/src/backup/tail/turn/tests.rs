@@ -70,7 +70,8 @@ impl Member {
         }
         let unsaved = self.collected.saturating_sub(self.turn.restorable_index());
         if self.upload.is_none() && unsaved > 0 {
-            let (through, done_tick) = (self.collected, tick + random.random_range(1..=10));
+            let through = self.collected;
+            let done_tick = tick + random.random_range(1..=10);
             self.upload =
                 self.turn.order(unsaved * TICK_MS, tick * TICK_MS).map(|order| Upload { order, through, done_tick });
         }
@@ -85,8 +86,11 @@ fn simulate(seed: u64, interval_ms: u64, fault: Fault) -> (u64, u64) {
         turn.set_anchor(Some(ANCHOR));
         Member { turn, fault: Fault::None, collected: 0, upload: None, phase: random.random_range(0..ROUND_TICKS) }
     });
-    let (leader, fault_tick) = (random.random_range(1..=3), FAULT_TICK + random.random_range(0..100));
-    let (mut target, mut restorable, mut age_ms) = (Vec::new(), 0, 0);
+    let leader = random.random_range(1..=3);
+    let fault_tick = FAULT_TICK + random.random_range(0..100);
+    let mut target = Vec::new();
+    let mut restorable = 0;
+    let mut age_ms = 0;
     for tick in 1..TICKS {
         if tick == fault_tick {
             members.iter_mut().max_by_key(|member| member.turn.claims().unwrap().own).unwrap().fault = fault;

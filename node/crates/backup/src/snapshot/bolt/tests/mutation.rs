@@ -71,7 +71,8 @@ impl MutatedFile {
         match random.below(10) {
             0 => {
                 let page_bytes = random.pick(&[1_024, 4_096, 4_096, 4_096, 4_096, 16_384, 65_536]);
-                let (root, count) = (random.below(pages + 2) as u64, random.pick(&[pages, pages, 3, pages + 1]) as u64);
+                let root = random.below(pages + 2) as u64;
+                let count = random.pick(&[pages, pages, 3, pages + 1]) as u64;
                 let header = BoltHeader { page_bytes, root, pages: count, transaction: random.next() };
                 self.put(random.below(2) * PAGE_BYTES + PAGE_HEADER_BYTES, &header.encode())
             }
@@ -89,7 +90,8 @@ impl MutatedFile {
             _ => {
                 let reach = random.pick(&[16, 32, 64, 1_024]);
                 let at = page + random.below(reach);
-                let (small, any) = (random.below(pages + 3).to_le_bytes(), random.next().to_le_bytes());
+                let small = random.below(pages + 3).to_le_bytes();
+                let any = random.next().to_le_bytes();
                 let bytes = random.pick(&[[0; 8], [0xff; 8], small, small, any]);
                 self.put(at, &bytes[..random.pick(&[1, 2, 4, 8])])
             }

@@ -80,7 +80,7 @@ test: ## the tests that need only Rust and a C compiler
 
 # The first parts leave a core idle, and have their cheap checks first. The second only compute, so they can take that core.
 FOREGROUND := lint-sources alerts script-test lint-build package-test chart-test console-test
-BACKGROUND := oracle rules-test sim-test
+BACKGROUND := oracle sim-test rules-test
 
 # The pipe carries nothing. It runs both sides at once, fails if one fails, and lets Ctrl-C stop both.
 test-all: setup ## the linters and all other tests; installs what they need

@@ -45,19 +45,20 @@ rules-test: ## the lints and tests of the plugin admission-rules
 	$(WITH_CLIPPY) $(CARGO) test $(RULES_FLAGS)
 	$(WITH_CLIPPY) $(CARGO) test $(RULES_FLAGS) --no-run $(NO_WARNINGS)
 
-# $(call simulate,FIRST...) runs a hundred seeds from each of these.
-simulate = for first in $1; do echo $$first..$$((first + 100)); done | xargs -n 1 -P $(JOBS) $(TARGET)/fast/sim --seeds
+# $(call seeds_from,FIRST...) prints the arguments for a hundred seeds from each of these. SIMULATE runs each line of its input.
+seeds_from = for first in $1; do echo --seeds $$first..$$((first + 100)); done
+SIMULATE = xargs -L 1 -P $(JOBS) $(TARGET)/fast/sim
 
-# The unit tests have the first seeds of each kind: plain, of recovery, and with the shipped limits.
+# The unit tests have the first seeds of each kind: plain, of recovery, and with the shipped limits. The searches for injected bugs
+# come first, since one of them takes the longest.
 sim-test: ## simulate 800 clusters, and find each injected bug
 	$(BUILD_FAST)
-	$(call simulate,10 110 210 310 410 510 1000010 2000004)
-	$(TARGET)/fast/sim --self-checks | xargs -n 1 -P $(JOBS) $(TARGET)/fast/sim --self-check
+	{ $(TARGET)/fast/sim --self-checks | sed 's/^/--self-check /' && $(call seeds_from,10 110 210 310 410 510 1000010 2000004); } | $(SIMULATE)
 
 sim-fresh: ## simulate 300 clusters with fresh seeds
 	$(BUILD_FAST)
 	@export $(FRESH_SEED); fresh=$$((KUORUM_SEED % 999000)); echo "simulating with KUORUM_SEED=$$KUORUM_SEED"; \
-	$(call simulate,$$fresh $$((1000000 + fresh)) $$((2000000 + fresh))) && $(TARGET)/fast/sim --self-check Activations
+	{ $(call seeds_from,$$fresh $$((1000000 + fresh)) $$((2000000 + fresh))); echo --self-check Activations; } | $(SIMULATE)
 
 script-test: ## the unit tests in Go and Python
 	cd plugin-sdk/go && CGO_ENABLED=0 $(GO) test $(GO_FLAGS) ./...

@@ -81,8 +81,9 @@ async fn a_waiter_that_has_lost_its_rights_leaves_no_key() {
         make_all(&channel, &[add_user(name, name), grant_role(name, "queue")], None).await;
     }
     let mut waiters = vec![wait(&channel, 2, None)];
+    // A caller reads the queue after it has written its key. Once it watches, authentication no longer ends its wait.
     eventually!(
-        member.client().kv.range(queues()).await.unwrap().into_inner().count >= 4,
+        metrics(&member).contains("\netcd_debugging_mvcc_watcher_total 2\n"),
         "the caller without a user never waits"
     );
     make_all(&channel, &[enable()], None).await;

@@ -84,7 +84,7 @@ BACKGROUND := oracle sim-test rules-test
 
 # The pipe carries nothing. It runs both sides at once, fails if one fails, and lets Ctrl-C stop both.
 test-all: setup ## the linters and all other tests; installs what they need
-	nice $(MAKE) $(BACKGROUND) >$(TARGET)/background.log 2>&1 | $(MAKE) $(FOREGROUND); \
+	mkdir -p $(TARGET); nice $(MAKE) $(BACKGROUND) >$(TARGET)/background.log 2>&1 | $(MAKE) $(FOREGROUND); \
 		status=$$?; cat $(TARGET)/background.log; exit $$status
 	$(MAKE) long-test
 

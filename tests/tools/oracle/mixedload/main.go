@@ -29,7 +29,7 @@ const (
 	workers = 12
 	keys    = 200
 	// A worker rests so long after a request, or less: the load is steady and leaves a small machine some air.
-	restMax = 40 * time.Millisecond
+	restMax = 16 * time.Millisecond
 	// Longer than any request may take, so that a slow one is counted and not taken for a failed one.
 	requestTimeout = 20 * time.Second
 	failuresMax    = 20

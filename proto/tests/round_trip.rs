@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
+use kuorum_proto::DESCRIPTORS;
 use kuorum_proto::etcdserverpb::{ReadSetEntry, RequestHeader};
 use kuorum_proto::membershippb::Attributes;
 use prost::{Message, Name};
@@ -18,9 +19,6 @@ use prost_types::{
 };
 
 const ETCD: &str = include_str!("data/etcd-3.7.3.txt");
-
-/// Ours, as the build compiled it.
-const DESCRIPTORS: &[u8] = kuorum_proto::DESCRIPTORS;
 
 /// Messages that only etcd's members send each other.
 const NOT_CARRIED: [&str; 4] =

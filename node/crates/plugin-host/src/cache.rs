@@ -171,7 +171,7 @@ fn is_intact(bytes: &[u8]) -> bool {
     parts.is_some_and(|(sum, code)| checksum_of(code).as_ref() == sum)
 }
 
-/// The SHA-256 of megabytes of code. On a CPU without SHA instructions, ring is twice as fast as the crate `sha2`.
+/// The SHA-256 of megabytes of code. On a CPU without SHA instructions, ring is 1.6 times as fast as the crate `sha2`.
 fn checksum_of(code: &[u8]) -> ring::digest::Digest {
     ring::digest::digest(&ring::digest::SHA256, code)
 }

@@ -229,15 +229,25 @@ fn a_conversion_counts_values_in_the_write_buffer_once() {
     }
 }
 
+/// Copies the files as a crash would leave them. The merge thread still deletes old manifests, so a copy counts only if
+/// nothing has changed meanwhile.
+fn copy_open_store(from: &Path, to: &Path) {
+    let run =
+        |program, flag| std::process::Command::new(program).arg(flag).args([from, to]).status().unwrap().success();
+    let is_copied = (0..100).any(|_| {
+        fs::remove_dir_all(to).ok();
+        run("cp", "-r") && run("diff", "-rq")
+    });
+    assert!(is_copied, "the store never stops changing");
+}
+
 #[test]
 fn a_start_cuts_off_the_values_that_no_table_points_to() {
     let mut test = TestStore::new(true);
     test.store.persist().unwrap();
     let (values, crashed) = (test.values.clone(), tempfile::tempdir().unwrap());
     (0..KEYS / 4).for_each(|key| test.put(key));
-    let copied =
-        std::process::Command::new("cp").arg("-r").arg(test.dir.path().join("store")).arg(crashed.path()).status();
-    assert!(copied.unwrap().success());
+    copy_open_store(&test.dir.path().join("store"), &crashed.path().join("store"));
     let (store, _) = open(crashed.path()).unwrap();
     assert_eq!(files(crashed.path()).iter().map(|(_, bytes)| bytes).sum::<u64>(), LIVE_BYTES);
     assert!(read(&store).unwrap() == values);

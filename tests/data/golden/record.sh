@@ -4,7 +4,8 @@
 set -euo pipefail
 
 if (($# < 2)); then
-  echo "usage: $0 BINARY NAME [users] [quota] [backups] [recordings] [takeover] [value-files] [level-4] [interrupted]" >&2
+  echo "usage: $0 BINARY NAME [users] [quota] [backups] [recordings] [takeover] [value-files] [level-4] [interrupted]" \
+    "[set-aside] [tail] [undo]" >&2
   exit 2
 fi
 golden=$(realpath "$(dirname "$0")")
@@ -332,6 +333,48 @@ level_4() {
     'kuorum backup list --output json -> /targetLost'
 }
 
+# backup_tail NAME [FLAG]... has a full backup, and the late part in pieces only. A member then continues that tail.
+backup_tail() {
+  begin killed
+  mkdir backups
+  local flags=(--backup-dir backups --backup-tail-interval 1s "${@:2}") from='--from backups --identity key.txt'
+  echo "$identity" >key.txt
+  start "$binary" "${flags[@]}"
+  write_early
+  kuorum backup now --full
+  write_late
+  await compgen -G "backups/*-r$(revision)-tail-*/meta.json"
+  sleep 2
+  local before_last=$(($(revision) - 1)) next=$(($(revision) + 1))
+  transcript "$1" "unpack $1" 'remove data' "$(restore "$from")" start "$(ask_data)" stop \
+    'remove data' "$(restore "$from --revision $before_last")" start "$(log_in)" 'keys 0' 'hash 0' leases
+  transcript "$1-continued" "unpack $1" "start ${flags[*]}" "$(log_in)" 'put app/a 5' 'kuorum backup now' stop \
+    'remove data' "$(restore "$from --revision $next")" start "$(log_in)" 'keys 0' 'hash 0' leases
+  stop KILL
+  pack "$1" data backups key.txt
+}
+
+# A restore has created, overwritten and deleted a key. Only its journal shows that a client has put app/foreign back.
+undo_journal() {
+  begin killed
+  start "$binary"
+  for key in created overwritten foreign; do etcdctl put "app/$key" past; done
+  local restore planned words
+  restore="keys restore --prefix app/ --revision $(revision) --overwrite --delete-new"
+  etcdctl del app/created
+  etcdctl del app/foreign
+  etcdctl put app/overwritten later
+  etcdctl put app/deleted later
+  planned=$(revision)
+  etcdctl put app/foreign past
+  read -ra words <<<"$restore --planned-at $planned --yes"
+  XDG_CACHE_HOME=$PWD/cache kuorum "${words[@]}"
+  transcript undo-journal 'unpack undo-journal' 'touch cache/kuorum/restores' start 'keys 0' \
+    "kuorum ${words[*]} --reverse" 'keys 0'
+  stop TERM
+  pack undo-journal data cache
+}
+
 # The functions below leave work unfinished. Their members call each other at Unix sockets, so a transcript needs no fixed port.
 
 # flags NAME MEMBER... prints the flags of a member of that cluster.
@@ -408,7 +451,8 @@ three_members() {
   sleep 7
 }
 
-# `member rebuild` is killed before it has recorded its new id, and then at three points of the deletion.
+# `member rebuild` is killed before it has recorded its new id, and then at three points while it sets the data
+# aside, or deletes it.
 interrupted_rebuild() {
   local own peers steps stage
   own=$(flags n1 n0 n1 n2)
@@ -424,18 +468,23 @@ interrupted_rebuild() {
     'await-peers' "start $own --auto-join" "$steps"
 
   three_members
-  interrupt unlink,unlinkat 1 '' "member rebuild $own"
+  local early=('unlink,unlinkat' 1 '') later=('unlink,unlinkat' 12 '') halfway=deleting
+  if has set-aside; then
+    early=('rename,renameat,renameat2' 1 data/member/store) halfway=moving
+    later=('rename,renameat,renameat2' 1 "$(echo data/member/wal/*.wal)")
+  fi
+  interrupt "${early[@]}" "member rebuild $own"
   grep member data/member/rebuilding
   pack interrupted-rebuild-added data
-  interrupt unlink,unlinkat 12 '' "member rebuild $own"
-  test -d data/member/store
-  pack interrupted-rebuild-deleting data
+  interrupt "${later[@]}" "member rebuild $own"
+  compgen -G 'data/member/wal/*.wal'
+  pack "interrupted-rebuild-$halfway" data
   interrupt unlink,unlinkat 1 data/member/rebuilding "member rebuild $own"
   test ! -e data/member/store
   pack interrupted-rebuild-emptied data
   for member in "${peers[@]}"; do stop TERM; done
   pack rebuild-peers n0 n2
-  for stage in added deleting emptied; do
+  for stage in added "$halfway" emptied; do
     transcript "interrupted-rebuild-$stage" 'unpack rebuild-peers' "unpack interrupted-rebuild-$stage" "${others[@]}" \
       "start $own" "$steps"
   done
@@ -468,6 +517,11 @@ if has backups; then encrypted_backups; fi
 if has recordings; then recording; fi
 if has takeover; then takeover; fi
 if has level-4; then level_4; fi
+if has tail; then
+  backup_tail tail
+  backup_tail encrypted-tail --backup-recipients "$recipient"
+fi
+if has undo; then undo_journal; fi
 if has interrupted; then
   lacks+='users '
   interrupted_join

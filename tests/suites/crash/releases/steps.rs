@@ -3,6 +3,7 @@
 //! | step | effect or answer |
 //! |---|---|
 //! | `unpack NAME`, `remove DIR` | unpacks an archive of the release; removes a directory |
+//! | `touch DIR` | makes the files in a directory new, so that none has expired |
 //! | `start FLAG...`, `stop` | runs a member on the directory `data` |
 //! | `peer FLAG...`, `await-peers` | runs another member, whose flags name its directory; waits until all of them have a leader |
 //! | `await KEY`, `exists PATH` | waits until the member reads the key; whether a file exists |
@@ -27,7 +28,7 @@ use kuorum_tests::hang;
 use kuorum_tests::login::log_in_when_ready;
 use kuorum_tests::member::Member;
 use kuorum_tests::subject::{Subject, isolated, workspace};
-use kuorum_tests::{eventually, raw};
+use kuorum_tests::{eventually, files, raw};
 use prost::Message;
 use serde_json::Value;
 use tonic::Status;
@@ -95,6 +96,10 @@ impl Stage {
                 assert!(status.unwrap().success(), "{step}");
             }
             ["remove", directory] => std::fs::remove_dir_all(self.member.home().join(directory)).unwrap(),
+            ["touch", directory] => {
+                let touched = Command::new("touch").args(files::below(&self.member.home().join(directory))).status();
+                assert!(touched.unwrap().success(), "{step}");
+            }
             ["start", ref flags @ ..] => {
                 self.member.flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
                 self.member.start();
@@ -218,6 +223,7 @@ impl Stage {
         let pointers = parts.next().unwrap_or_default();
         let mut command = isolated(&self.member.subject.binary);
         command.current_dir(self.member.home()).env("KUORUM_ENDPOINTS", self.member.endpoint()).args(arguments);
+        command.env("XDG_CACHE_HOME", self.member.home().join("cache"));
         let output = command.envs(self.login.iter().map(|login| ("KUORUM_USER", &login.user))).output().unwrap();
         eprint!("{}", String::from_utf8_lossy(&output.stderr));
         let mut lines = vec![format!("exit code {}", output.status.code().expect("a command ends by itself"))];

@@ -6,6 +6,8 @@
 //! The doc comments of types that derive clap's traits are the help texts. `docs/reference/cli.md` is generated from
 //! them.
 
+#[cfg(test)]
+mod advice_tests;
 pub mod backup;
 mod check;
 mod console;

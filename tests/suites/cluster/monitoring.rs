@@ -24,6 +24,8 @@ use kuorum_tests::subject::Subject;
 use serde_json::{Value, json};
 use tonic::{Code, Request};
 
+use crate::cluster::only_copy::force_beside_the_others;
+
 const SEEN_WITHIN: Duration = Duration::from_secs(45);
 
 fn run(member: &Member, user: Option<&str>, words: &[&str]) -> Printed {

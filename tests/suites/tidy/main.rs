@@ -175,7 +175,7 @@ const PURE: &[&str] = &[
 const IMPURE: [&str; 6] = ["tokio", "async", ".await", "rand", "SystemTime", "Instant"];
 
 /// Files of the node that have only tests.
-const TEST_FILES: [&str; 5] = ["/tests.rs", "/founding_tests.rs", "/fuzz.rs", "/model.rs", "/state_scripts.rs"];
+const TEST_FILES: [&str; 5] = ["/tests.rs", "_tests.rs", "/fuzz.rs", "/model.rs", "/state_scripts.rs"];
 
 /// A source file, with its code and its unit tests apart.
 struct Source {

@@ -5,6 +5,7 @@
 //! - [`logging`] and [`metrics`]: log lines and Prometheus metrics, in etcd's formats
 //! - [`inbox`] and [`budget`]: the raft thread's bounded queue, and the memory budget for responses
 //! - [`position`], [`method`] and [`bounds`]: types and constants that layers share without depending on each other
+//! - [`command`]: the commands that advice prints
 //! - [`size`]: sizes as text
 //! - [`backoff`]: the delays between retries
 //! - [`child`]: the node's own binary as a child process
@@ -20,6 +21,7 @@ pub mod bounds;
 pub mod budget;
 pub mod child;
 pub mod clock;
+pub mod command;
 pub mod failpoint;
 pub mod files;
 pub mod inbox;

@@ -1,5 +1,6 @@
 //! The age of the oldest write that no backup has, and the problems that follow from it.
 
+use kuorum_base::command::{BackupAction, Command};
 use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::Severity::{Note, Warning};
 use kuorum_proto::kuorum::v1::{BackupReport, ClusterStatusResponse, MemberStatus, PolicyStatus, Problem};
@@ -20,7 +21,7 @@ pub(crate) fn problems(remedies: &Remedies<'_>) -> Vec<Problem> {
     let troubled = reports(status).filter(|(_, report)| !report.tail_trouble.is_empty());
     let mut all = Vec::from_iter(troubled.map(|(member, report)| {
         let text = format!("has trouble with the tail of the backups: {}", report.tail_trouble);
-        let list = remedies.at([member], "kuorum backup list");
+        let list = remedies.at([member], Command::Backup(BackupAction::List));
         let advice = format!("check the backup target; {list} shows how far the backups reach");
         Problem { member: member.name.clone(), ..problem(Warning, "backup-tail", text, advice) }
     }));
@@ -43,7 +44,7 @@ pub(crate) fn problems(remedies: &Remedies<'_>) -> Vec<Problem> {
     let limit_ms = reports(status).filter_map(|(_, report)| report.unsaved_age_limit_ms).min();
     if let Some(age_ms) = status.unsaved_age_ms.filter(|age_ms| limit_ms.is_some_and(|limit_ms| *age_ms > limit_ms)) {
         let text = format!("the backups are behind: none has the writes of the last {} s", age_ms / 1_000);
-        let now = remedies.at(reports(status).map(|(member, _)| member), "kuorum backup now");
+        let now = remedies.at(reports(status).map(|(member, _)| member), Command::Backup(BackupAction::Now));
         all.push(problem(Warning, "backup-behind", text, format!("check the backup target, then run {now}")));
     }
     all

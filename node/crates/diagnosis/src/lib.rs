@@ -30,7 +30,6 @@ pub use self::assessment::{Observation, assess, assess_states, reassess, unreach
 pub use self::codes::CODES;
 pub use self::plugin_problems::{KeyVisibility, failing_plugins};
 pub use self::quorum::commits_writes;
-pub use self::remedies::shell_word;
 pub use self::reporting::{OpenProblem, ProblemChange, open_problems, reported_problems};
 pub use self::sentences::sentence_of;
 pub use self::states::{split_brain_with, state_of};

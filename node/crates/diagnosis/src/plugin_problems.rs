@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use kuorum_base::clock::date;
+use kuorum_base::command::{Command, PluginAction};
 use kuorum_base::metrics::FailingPlugin;
 use kuorum_plugin_host::{DELIVERY, PREPARATION};
 use kuorum_proto::kuorum::v1::Severity::{Critical, Note, Warning};
@@ -13,7 +14,7 @@ use kuorum_proto::kuorum::v1::{
 use kuorum_state::policy::plan::{FALLBACK_AFTER_HOURS, FALLBACK_QUOTA_PERCENT, falls_back};
 
 use crate::codes::problem;
-use crate::remedies::{Remedies, shell_word};
+use crate::remedies::Remedies;
 
 /// How long a guard's failure is shown while it answers other requests.
 const GUARD_NOTE_MS: u64 = 600_000;
@@ -84,8 +85,8 @@ impl Subject<'_> {
         format!("revision {} of the plugin {}", self.policy.revision, self.policy.name)
     }
 
-    fn command(&self, verb: &str) -> String {
-        self.remedies.command(&format!("kuorum plugin {verb} {}", shell_word(&self.policy.name)))
+    fn command(&self, action: PluginAction) -> String {
+        self.remedies.command(Command::Plugin { action, name: &self.policy.name })
     }
 
     fn failing(&self) -> Option<Problem> {
@@ -104,7 +105,8 @@ impl Subject<'_> {
             PluginMode::Enforce => (Warning, failure.map(|failure| self.effect(failure)).unwrap_or_default()),
             PluginMode::Shadow | PluginMode::Off => (Note, String::new()),
         };
-        let [inspect, rollback, off] = ["inspect", "rollback", "off"].map(|verb| self.command(verb));
+        let [inspect, rollback, off] =
+            [PluginAction::Inspect, PluginAction::Rollback, PluginAction::Off].map(|action| self.command(action));
         let ends_history = policy.kinds.iter().any(|kind| kind == "compaction") && !report.auto_compaction.is_empty();
         let advice = match (standing.health(), policy.mode()) {
             (PluginHealth::Preparing, _) => format!("wait; {inspect} shows the members that are ready"),
@@ -148,7 +150,7 @@ impl Subject<'_> {
             Note,
             "plugin",
             text,
-            format!("{} shows its last failures and its limits", self.command("inspect")),
+            format!("{} shows its last failures and its limits", self.command(PluginAction::Inspect)),
         ))
     }
 
@@ -156,7 +158,10 @@ impl Subject<'_> {
         let failure =
             self.standing.call_failures.iter().find(|failure| failure.is_ongoing && failure.kind == DELIVERY)?;
         let text = format!("can't post the notices of {}: {}", self.title(), failure.text);
-        let advice = format!("check that receiver and its credentials; {} shows the notices", self.command("inspect"));
+        let advice = format!(
+            "check that receiver and its credentials; {} shows the notices",
+            self.command(PluginAction::Inspect)
+        );
         Some(problem(Warning, "plugin", text, advice))
     }
 
@@ -168,6 +173,6 @@ impl Subject<'_> {
             .find(|standing| !standing.warnings.is_empty())
             .filter(|first| std::ptr::eq(*first, self.standing))?;
         let text = format!("{} has a likely mistake: {}", self.title(), first.warnings[0]);
-        Some(problem(Note, "plugin", text, format!("{} shows all; load a fix", self.command("inspect"))))
+        Some(problem(Note, "plugin", text, format!("{} shows all; load a fix", self.command(PluginAction::Inspect))))
     }
 }

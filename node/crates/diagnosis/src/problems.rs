@@ -6,6 +6,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use kuorum_base::clock::date;
+use kuorum_base::command::{self, BackupAction, Command};
 use kuorum_lifecycle::member_state::{MemberState, Phase};
 use kuorum_policy::jobs::backup_plan::NO_PLAN;
 use kuorum_proto::kuorum::v1::Severity::{Critical, Note, Warning};
@@ -16,7 +17,7 @@ use kuorum_state::alarm::LOW_DISKS;
 
 use crate::codes::{CODES, problem};
 use crate::quorum::{has_quorum, serves_reads, voters};
-use crate::remedies::{QUOTA_PERCENT_MAX, Remedies, mebibytes, quota_percent, shell_word};
+use crate::remedies::{QUOTA_PERCENT_MAX, Remedies, mebibytes, quota_percent};
 use crate::{backup_lag, certificate_problems, plugin_problems, quorum_loss, states};
 
 /// etcd refuses proposals on a member that is further behind (maxGapBetweenApplyAndCommitIndex).
@@ -119,7 +120,7 @@ fn of_voters(remedies: &Remedies<'_>) -> Option<Problem> {
         Some(learner) => format!(
             "once {} has caught up, run {}, unless --auto-join promotes it",
             learner.name,
-            remedies.command(&format!("etcdctl member promote {:x}", learner.id))
+            remedies.command(Command::MemberPromote { id: learner.id })
         ),
         None => {
             "add a third: start it with --auto-join, or follow \"Add and promote a learner\" in the manual".to_owned()
@@ -129,13 +130,13 @@ fn of_voters(remedies: &Remedies<'_>) -> Option<Problem> {
 }
 
 fn for_quota_plugin(remedies: &Remedies<'_>) -> String {
-    let shown = format!("{} has the plugin's reason", remedies.command("kuorum quota show"));
+    let shown = format!("{} has the plugin's reason", remedies.command(Command::QuotaShow));
     let is_mostly_history = |report: &&MemberReport| report.history_bytes > Some(report.in_use_bytes / 2);
     remedies.with_quorum(match remedies.fullest().filter(is_mostly_history) {
         Some(report) => format!("{shown}; most of the store is history, so {}", remedies.compact(report)),
         None => format!(
             "{shown}; delete keys that {} shows, or change the plugin's thresholds",
-            remedies.command("kuorum top")
+            remedies.command(Command::Top)
         ),
     })
 }
@@ -145,7 +146,7 @@ fn of_alarm(remedies: &Remedies<'_>, alarm: &ClusterAlarm) -> Problem {
     // etcdctl disarms all alarms at once, and a corrupt member would then serve its data.
     let disarm = match remedies.status.alarms.iter().any(|alarm| alarm.alarm == "CORRUPT") {
         true => "disarm it only after the alarm CORRUPT is cleared".to_owned(),
-        false => format!("run {}", remedies.command("etcdctl alarm disarm")),
+        false => format!("run {}", remedies.command(Command::AlarmDisarm)),
     };
     let (code, effect, advice) = match alarm.alarm.as_str() {
         "NOSPACE" if alarm.member_id == 0 => {
@@ -197,7 +198,7 @@ fn of_silent(remedies: &Remedies<'_>, member: &MemberStatus, state: Option<&Memb
     }
     if member.is_reachable {
         let text = "runs an older build, so its lag, disk, certificates and plugins are not checked";
-        let advice = format!("upgrade it; {} shows the next step", remedies.command("kuorum upgrade status"));
+        let advice = format!("upgrade it; {} shows the next step", remedies.command(Command::UpgradeStatus));
         return Some(problem(Note, "old-build", text, advice));
     }
     let urls = member.peer_urls.join(",");
@@ -385,7 +386,7 @@ fn of_watchers(remedies: &Remedies<'_>, member: &MemberStatus, report: &MemberRe
          {cause}"
     );
     let advice =
-        format!("if this lasts, restart that client; {} lists the watchers that lag", remedies.command("kuorum top"));
+        format!("if this lasts, restart that client; {} lists the watchers that lag", remedies.command(Command::Top));
     Some(problem(Warning, "watch-lag", text, advice))
 }
 
@@ -407,28 +408,30 @@ fn of_recipients(status: &ClusterStatusResponse, report: &BackupReport) -> Optio
 fn of_backups(remedies: &Remedies<'_>, member: &MemberStatus, report: &BackupReport) -> Vec<Problem> {
     let BackupReport { trouble, loss, gaps, held, .. } = report;
     let mut all = Vec::new();
-    let backup = |words: &str| remedies.at([member], &format!("kuorum backup {words}"));
+    let backup = |action| remedies.at([member], Command::Backup(action));
     if trouble.ends_with(NO_PLAN) {
         let advice = format!(
             "{} says why; until it is mended, the flags schedule the backups",
-            remedies.command("kuorum plugin list")
+            remedies.command(Command::PluginList)
         );
         all.push(problem(Warning, "backup-failed", format!("does not follow the backup schedule: {trouble}"), advice));
     } else if !trouble.is_empty() {
-        let advice = format!("check the backup target, then run {}", backup("now"));
+        let advice = format!("check the backup target, then run {}", backup(BackupAction::Now));
         all.push(problem(Warning, "backup-failed", format!("takes no new backup: {trouble}"), advice));
     }
     if !loss.is_empty() {
-        let mut advice =
-            format!("check that the target is mounted; {} shows what can still be restored", backup("list"));
+        let mut advice = format!(
+            "check that the target is mounted; {} shows what can still be restored",
+            backup(BackupAction::List)
+        );
         if remedies.commits {
-            advice += &format!("; only if they are gone for good, run {}", backup("now --accept-loss"));
+            advice += &format!("; only if they are gone for good, run {}", backup(BackupAction::AcceptLoss));
         }
         all.push(problem(Warning, "backup-lost", format!("has lost backups: {loss}"), advice));
     }
     if *gaps > 0 {
         let text = "lists backups with a gap: some past revisions can't be restored";
-        all.push(problem(Note, "backup-gap", text, format!("{} shows which", backup("list"))));
+        all.push(problem(Note, "backup-gap", text, format!("{} shows which", backup(BackupAction::List))));
     }
     all.extend(of_recipients(remedies.status, report));
     if *held > 0 {
@@ -437,7 +440,7 @@ fn of_backups(remedies: &Remedies<'_>, member: &MemberStatus, report: &BackupRep
             Note,
             "backup-held",
             text,
-            remedies.with_quorum(format!("to delete them, run {}", backup("now --accept-retention"))),
+            remedies.with_quorum(format!("to delete them, run {}", backup(BackupAction::AcceptRetention))),
         ));
     }
     all
@@ -459,7 +462,10 @@ fn of_earlier_history(remedies: &Remedies<'_>) -> Option<Problem> {
     let target = earlier.target.clone().unwrap_or_default();
     let history = earlier.history;
     let restore = match target.plugin.as_str() {
-        "" => format!("start them with --restore-from={} --restore-cluster={history:x}", shell_word(&target.directory)),
+        "" => format!(
+            "start them with {} --restore-cluster={history:x}",
+            command::flag("restore-from", &target.directory)
+        ),
         plugin => format!(
             "start them with --restore-cluster={history:x}, with the component of the plugin {plugin} in \
              --restore-from, and with its policy file in --restore-settings"
@@ -469,7 +475,7 @@ fn of_earlier_history(remedies: &Remedies<'_>) -> Option<Problem> {
         "stop the clients; if the members' disks are only not mounted, mount them and restart the members; to restore \
          the backups, stop all members, move their data directories away, and {restore}; only if the new cluster is \
          intended, run {}",
-        remedies.at([member], "kuorum backup accept-history")
+        remedies.at([member], Command::Backup(BackupAction::AcceptHistory))
     );
     Some(problem(Critical, "earlier-history", text, advice))
 }
@@ -484,7 +490,7 @@ fn of_backup_age(remedies: &Remedies<'_>) -> Option<Problem> {
         return is_known.then(|| problem(Note, "no-backups", "the cluster takes no backups", advice));
     }
     let takers = voters(status).filter(|member| member.report.as_ref().is_some_and(|report| report.backups.is_some()));
-    let now = remedies.at(takers, "kuorum backup now");
+    let now = remedies.at(takers, Command::Backup(BackupAction::Now));
     let Some(last) = &status.last_backup else {
         return Some(problem(Note, "no-backup-yet", "there is no backup yet", format!("run {now}")));
     };
@@ -506,7 +512,7 @@ fn of_builds(remedies: &Remedies<'_>) -> Option<Problem> {
         }
         _ => return None,
     };
-    Some(problem(Note, "upgrade", text, format!("{} shows the next step", remedies.command("kuorum upgrade status"))))
+    Some(problem(Note, "upgrade", text, format!("{} shows the next step", remedies.command(Command::UpgradeStatus))))
 }
 
 #[cfg(test)]
@@ -670,12 +676,5 @@ mod tests {
         };
         assert_eq!([(9, 7), (8, 6), (8, 7), (12, 9)].map(beside_revision_7_at_entry_9), [""; 4]);
         assert_eq!([(9, 6), (9, 8), (12, 6), (8, 8)].map(beside_revision_7_at_entry_9), ["Critical diverged"; 4]);
-    }
-
-    #[test]
-    fn a_name_stays_one_word_of_one_command() {
-        let name = "a b'; `c` $d";
-        let echoed = std::process::Command::new("sh").args(["-c", &format!("printf %s {}", shell_word(name))]).output();
-        assert!(echoed.unwrap().stdout == name.as_bytes() && !shell_word(name).contains('`'));
     }
 }

@@ -1,5 +1,6 @@
 //! Words the problem `no-quorum`. [`advise`] decides what is to be done.
 
+use kuorum_base::command::Command;
 use kuorum_lifecycle::advice::{Advice, Survivor, advise};
 use kuorum_lifecycle::member_state::{MemberState, Phase};
 use kuorum_proto::kuorum::v1::Severity::Critical;
@@ -7,7 +8,7 @@ use kuorum_proto::kuorum::v1::{MemberStatus, Problem};
 
 use crate::codes::problem;
 use crate::quorum::voters;
-use crate::remedies::{Remedies, shell_word};
+use crate::remedies::Remedies;
 use crate::states::state_of;
 
 /// The bump keeps revisions from being used twice, and the mark makes watchers list again.
@@ -42,7 +43,7 @@ pub(crate) fn describe(remedies: &Remedies<'_>) -> Problem {
 
 fn advice_text(remedies: &Remedies<'_>, advice: &Advice) -> String {
     let status = remedies.status;
-    let ask_all = remedies.at(voters(status), "kuorum status");
+    let ask_all = remedies.at(voters(status), Command::Status);
     let untold =
         Vec::from_iter(voters(status).filter(|voter| voter.state_json.is_empty()).map(|voter| voter.name.clone()));
     match advice {
@@ -100,7 +101,7 @@ fn bring_back(remedies: &Remedies<'_>, absent: &[String], claim: &str) -> String
         "{start}{} told no last index, and {claim}, or serve behind a partition, so change no member \
         before {} has asked them all",
         absent.join(", "),
-        remedies.at(voters(status), "kuorum status")
+        remedies.at(voters(status), Command::Status)
     )
 }
 
@@ -116,7 +117,9 @@ fn steps(remedies: &Remedies<'_>, survivor: &Survivor, states: &[MemberState]) -
     let members = &remedies.status.members;
     let (own, others): (Vec<_>, Vec<_>) = members.iter().partition(|member| member.id == survivor.member.0);
     let holders = states.iter().filter(|state| state.phase != Phase::NoData).map(|state| state.name.as_str());
-    let copy = |path: &String| format!("cp -a {} {}", shell_word(path), shell_word(&format!("{path}.before-force")));
+    let copy = |path: &String| {
+        Command::CopyDir { from: path, to: &format!("{}.before-force", path.trim_end_matches('/')) }.to_string()
+    };
     let paths = states.iter().filter(|state| state.name == *name).flat_map(|state| &state.paths);
     let mut steps = vec![
         format!("stop {}, and delete no member's data", Vec::from_iter(holders).join(", ")),
@@ -131,19 +134,17 @@ fn steps(remedies: &Remedies<'_>, survivor: &Survivor, states: &[MemberState]) -
     steps.push(format!("start {name} once with its usual flags and `{FORCE_FLAGS}`"));
     steps.push(format!(
         "when {} shows it as the leader, remove these three flags again",
-        remedies.at(own.iter().copied(), "kuorum status")
+        remedies.at(own.iter().copied(), Command::Status)
     ));
     steps.extend(others.iter().map(|other| {
-        let word = shell_word(&other.name);
-        let urls = other.peer_urls.join(",");
-        let add = format!("etcdctl member add {word} --peer-urls={}", shell_word(&urls));
+        let add = Command::MemberAdd { name: &other.name, peer_urls: &other.peer_urls, is_learner: other.is_learner };
         let is_empty = state_of(other).is_some_and(|state| state.phase == Phase::NoData);
         let first = if is_empty { "" } else { "move its data directory and any --wal-dir aside, and keep them; " };
         format!(
             "add {}: {first}with --auto-join it joins by itself once it runs; otherwise run {}, and \
             start it with the settings that this prints",
             other.name,
-            remedies.at(own.iter().copied(), &add)
+            remedies.at(own.iter().copied(), add)
         )
     }));
     steps

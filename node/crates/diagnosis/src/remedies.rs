@@ -1,7 +1,6 @@
 //! The commands in advice, with this cluster's endpoints, IDs and revision. Whatever stands in backticks runs as it is.
 
-use std::borrow::Cow;
-
+use kuorum_base::command::Command;
 use kuorum_proto::kuorum::v1::{ClusterStatusResponse, MemberReport, MemberStatus, PluginMode};
 
 /// The share of the quota from which a store counts as nearly full.
@@ -17,35 +16,21 @@ pub(crate) struct Remedies<'a> {
     pub(crate) commits: bool,
 }
 
-/// Quotes a word for a POSIX shell, if it needs that. A backtick would end the command in the advice, so it is spelled
-/// out.
-pub fn shell_word(word: &str) -> Cow<'_, str> {
-    match !word.is_empty()
-        && word.chars().all(|character| character.is_ascii_alphanumeric() || "_-+=:,./@%".contains(character))
-    {
-        true => word.into(),
-        false => format!("'{}'", word.replace('\'', r"'\''").replace('`', r#"'"$(printf '\140')"'"#)).into(),
-    }
-}
-
 pub(crate) use kuorum_base::size::mebibytes;
 
 impl Remedies<'_> {
     /// A command for these members.
-    pub(crate) fn at<'m>(&self, members: impl IntoIterator<Item = &'m MemberStatus>, command: &str) -> String {
+    pub(crate) fn at<'m>(&self, members: impl IntoIterator<Item = &'m MemberStatus>, command: Command<'_>) -> String {
         let url = |member: &MemberStatus| match member.id == self.status.member_id && !self.endpoint.is_empty() {
             true => Some(self.endpoint.to_owned()),
             false => member.client_urls.first().cloned(),
         };
-        match Vec::from_iter(members.into_iter().filter_map(url)).join(",") {
-            // A member that has never served has published no URL.
-            urls if urls.is_empty() => format!("`{command}`"),
-            urls => format!("`{command} --endpoints={}`", shell_word(&urls)),
-        }
+        // A member that has never served has published no URL.
+        format!("`{}`", command.at(&Vec::from_iter(members.into_iter().filter_map(url))))
     }
 
     /// A command for the cluster, through a voter that serves.
-    pub(crate) fn command(&self, command: &str) -> String {
+    pub(crate) fn command(&self, command: Command<'_>) -> String {
         let serves = |member: &MemberStatus| member.report.as_ref().is_some_and(|report| report.serves_reads);
         self.at(self.voters().max_by_key(|member| (serves(member), member.id == self.status.member_id)), command)
     }
@@ -66,7 +51,7 @@ impl Remedies<'_> {
     pub(crate) fn check_disk(member: &MemberStatus) -> String {
         let flag = |name| member.report.as_ref()?.rebuild_flags.iter().find_map(|flag| flag.strip_prefix(name));
         match flag("--wal-dir=").or_else(|| flag("--data-dir=")) {
-            Some(dir) => format!("run `kuorum check disk {}` on its machine", shell_word(dir)),
+            Some(dir) => format!("run `{}` on its machine", Command::CheckDisk { dir }),
             None => "check its disk".to_owned(),
         }
     }
@@ -81,24 +66,23 @@ impl Remedies<'_> {
         let peers =
             self.status.members.iter().flat_map(|peer| peer.peer_urls.iter().map(|url| format!("{}={url}", peer.name)));
         let cluster = format!("--initial-cluster={}", peers.collect::<Vec<_>>().join(","));
-        let words: Vec<_> = flags.iter().chain([&cluster]).map(|flag| shell_word(flag)).collect();
+        let flags = &[&flags[..], &[cluster]].concat();
         // Only the builds that tell their state set data aside.
         let keeping = match member.state_json.is_empty() {
             true => "copy its data directory, which may have the only copy of some writes",
             false => "delete nothing, since a rebuild sets its data aside",
         };
         Some(format!(
-            "unless --auto-join rebuilds it: stop it, {keeping}, run `kuorum member rebuild {}` on its machine, and \
-             start it",
-            words.join(" ")
+            "unless --auto-join rebuilds it: stop it, {keeping}, run `{}` on its machine, and start it",
+            Command::MemberRebuild { flags }
         ))
     }
 
     pub(crate) fn replace(&self, member: &MemberStatus) -> String {
-        let with = format!("--with={}={}", member.name, member.peer_urls.first().map_or("", String::as_str));
-        self.command(&match member.is_learner {
-            true => format!("etcdctl member remove {:x}", member.id),
-            false => format!("kuorum member replace {:x} {}", member.id, shell_word(&with)),
+        let peer_url = member.peer_urls.first().map_or("", String::as_str);
+        self.command(match member.is_learner {
+            true => Command::MemberRemove { id: member.id },
+            false => Command::MemberReplace { old: member.id, name: &member.name, peer_url },
         })
     }
 
@@ -129,7 +113,7 @@ impl Remedies<'_> {
 
     /// Compacts all history, and defragments. Leaves out a compaction that would fail.
     pub(crate) fn compact(&self, report: &MemberReport) -> String {
-        let compact = self.command(&format!("etcdctl compact {} --physical --command-timeout=10m", report.revision));
+        let compact = self.command(Command::Compact { revision: report.revision });
         match report.compacted_revision < report.revision {
             true => format!("run {compact}, which drops all older revisions, and {}", self.defragment()),
             false => format!("run {}", self.defragment()),
@@ -137,7 +121,7 @@ impl Remedies<'_> {
     }
 
     fn defragment(&self) -> String {
-        self.at(self.voters(), "etcdctl defrag --command-timeout=10m")
+        self.at(self.voters(), Command::Defragment)
     }
 
     /// The mildest way to get the fullest store well below its quota. `None` if it is there.
@@ -147,13 +131,13 @@ impl Remedies<'_> {
         let quota = 2 * report.quota_bytes.max(report.db_bytes);
         let has_disk =
             |other: &MemberReport| other.disk_free_bytes.saturating_add(other.db_bytes) / DISK_PER_QUOTA >= quota;
-        let top = self.command("kuorum top");
+        let top = self.command(Command::Top);
         Some(match report.in_use_bytes {
             _ if fits(report.db_bytes) => return None,
             in_use if fits(in_use) => format!("run {}", self.defragment()),
             in_use if fits(in_use.saturating_sub(report.history_bytes.unwrap_or(in_use))) => self.compact(report),
             _ if self.status.members.iter().flat_map(|member| &member.report).all(has_disk) => {
-                let raise = self.command(&format!("kuorum quota set {}MiB", quota.div_ceil(1 << 20)));
+                let raise = self.command(Command::QuotaSetMib { mebibytes: quota.div_ceil(1 << 20) });
                 format!("see with {top} which keys are large, and delete some, or raise the quota with {raise}")
             }
             _ => format!(

@@ -3,13 +3,14 @@
 
 use std::path::Path;
 
+use kuorum_base::command::Command;
 use kuorum_lifecycle::advice::are_split;
 use kuorum_lifecycle::member_state::{Coverage, MemberState, Obstacle, Phase, SetAsideCopy};
 use kuorum_proto::kuorum::v1::Severity::{Critical, Note, Warning};
 use kuorum_proto::kuorum::v1::{AppliedRevision, ClusterStatusResponse, MemberStatus, Problem};
 
 use crate::codes::problem;
-use crate::remedies::{Remedies, shell_word};
+use crate::remedies::Remedies;
 
 const TWO_HISTORIES: &str = "follow \"Recover from two histories\" in the manual";
 
@@ -76,11 +77,11 @@ fn of_copy(name: &str, SetAsideCopy { path, reason, revision, coverage }: &SetAs
     let revision = revision.map_or("an unknown revision".to_owned(), |revision| revision.to_string());
     let text = format!("has set aside its former data, at {revision}, in {path} ({reason}); {verdict}");
     let copy = Path::new(path).file_name().unwrap_or_default().to_string_lossy();
+    let file = &format!("./{}-{copy}.db", name.replace('/', "-"));
     let advice = format!(
-        "on its machine, `kuorum snapshot salvage {} --data-dir={}` turns it into a snapshot; see \"Recover data that \
-         was set aside\" in the manual; once nothing of it is needed, delete that directory, which ends this report",
-        shell_word(&format!("./{}-{copy}.db", name.replace('/', "-"))),
-        shell_word(path)
+        "on its machine, `{}` turns it into a snapshot; see \"Recover data that was set aside\" in the manual; once \
+         nothing of it is needed, delete that directory, which ends this report",
+        Command::Salvage { file, data_dir: path, wal_dir: None }
     );
     problem(severity, "set-aside", text, advice)
 }
@@ -126,8 +127,9 @@ pub(crate) fn of_revisions(remedies: &Remedies<'_>) -> Option<Problem> {
     let [one, other] = pair.map(|(member, AppliedRevision { index, revision })| {
         format!("{} has revision {revision} after Raft entry {index}", member.name)
     });
-    let [save_one, save_other] =
-        pair.map(|(member, _)| remedies.at([member], &format!("etcdctl snapshot save ./member-{:x}.db", member.id)));
+    let [save_one, save_other] = pair.map(|(member, _)| {
+        remedies.at([member], Command::SnapshotSave { file: &format!("./member-{:x}.db", member.id) })
+    });
     let advice = format!(
         "either may have acknowledged writes that the other lacks, so stop the clients, save both with {save_one} and \
         {save_other}, and {TWO_HISTORIES}"

@@ -185,6 +185,11 @@ impl MemberDir {
         &self.wal_dir
     }
 
+    /// The value of `--wal-dir`, unless the WAL is in its default place.
+    pub fn wal_dir_flag(&self) -> Option<PathBuf> {
+        Some(self.wal_dir.clone()).filter(|name| *name != self.path.join(WAL))
+    }
+
     pub fn make(&self) -> Result<()> {
         make_dir(&self.data_dir)?;
         make_dir(&self.path)

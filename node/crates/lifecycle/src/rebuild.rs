@@ -30,7 +30,7 @@ pub(crate) enum Outcome {
 /// One sentence that says what prevents it. Nothing is moved before the others have agreed.
 pub fn on_command(config: &Config, options: &Options) -> Result<MemberId> {
     let reason = "`kuorum member rebuild` was run".to_owned();
-    let refusal = |blocker: Blocker| blocker.text(&config.member.data_dir);
+    let refusal = |blocker: Blocker| blocker.text(&MemberDir::of(config).names());
     flags::check_can_bootstrap(config)?;
     if !known_peers::has_others(config) {
         bail!(refusal(Blocker::CorruptAlone { finding: "this member can't be rebuilt".to_owned() }));

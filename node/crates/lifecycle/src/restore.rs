@@ -23,6 +23,7 @@ use kuorum_backup::backup::{self, CopyForm, RestorePoint, RestoreRequest, Target
 use kuorum_backup::encryption::DecryptionKeys;
 use kuorum_backup::snapshot::{PolicyReport, RestoreSource, RestoreSummary, RestoreTarget};
 use kuorum_base::clock::date;
+use kuorum_base::command::Command;
 use kuorum_base::{info, warn};
 use kuorum_config::{Config, RestoreConfig};
 use kuorum_state::cluster::{ClusterId, MemberIdentity, Members, RESTORED_TERM};
@@ -288,7 +289,8 @@ pub fn open_snapshot(from: &RestoreConfig) -> Result<RestoreInput<'_>> {
     };
     let context = || from.file.display().to_string();
     if is_plugin(&from.file) {
-        bail!("{0} is a plugin, and no snapshot: `kuorum backup verify {0}` checks its backups", context());
+        let source = &context();
+        bail!("{source} is a plugin, and no snapshot: `{}` checks its backups", Command::BackupVerify { source });
     }
     takeover_layout::check_source(&from.file)?;
     let wanted = RestoreRequest { point: from.moment.into(), cluster: from.cluster };
@@ -344,7 +346,7 @@ fn make_marked(
     let restored = make_store(config, source, &initial, dir.path())?;
     if let Some(others) = initial.running_cluster.filter(|others| *others != restored.cluster_id) {
         log_cluster_mismatch(restored.cluster_id, others);
-        bail!(Blocker::OtherData { others, local: restored.cluster_id }.text(dir.data_dir()));
+        bail!(Blocker::OtherData { others, local: restored.cluster_id }.text(&dir));
     }
     if let Some(bytes) = restored.etcd_bytes {
         dir.write(Marker::FromEtcd, bytes.to_string())?;

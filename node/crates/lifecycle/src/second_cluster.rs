@@ -145,7 +145,7 @@ impl LoneFounder {
         }
         fatal!(
             "the member exits, so that it does not serve as a second cluster",
-            error = Blocker::SecondCluster { finding }.text(&config.member.data_dir)
+            error = Blocker::SecondCluster { finding }.text(&MemberDir::of(config))
         )
     }
 }

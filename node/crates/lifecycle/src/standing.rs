@@ -208,7 +208,7 @@ impl StandingWatch {
     fn publish(&self, standing: &Standing, log: &mut WaitLog) {
         let obstacle = match standing {
             Standing::Disputed(blocker) => {
-                let obstacle = blocker.obstacle(self.0.dir.data_dir());
+                let obstacle = blocker.obstacle(&self.0.dir);
                 log.say_with_remedy(blocker.headline(), &obstacle);
                 Some(obstacle)
             }

@@ -210,7 +210,7 @@ impl Start<'_> {
                 // The data was closed for a rebuild that is no longer planned.
                 None => Ok(Step::Acted),
             },
-            Plan::Refuse(blocker) => bail!(blocker.text(&self.parts.config.member.data_dir)),
+            Plan::Refuse(blocker) => bail!(blocker.text(&MemberDir::of(self.parts.config))),
             Plan::Wait(blocker) => Ok(self.pause(&blocker, inspection)),
             Plan::Agree => {
                 MemberDir::of(config).write(Marker::Agreement, "")?;
@@ -271,7 +271,7 @@ impl Start<'_> {
     fn pause(&mut self, blocker: &Blocker, mut inspection: Inspection) -> Step {
         // The operator may need the directory for `kuorum snapshot salvage`.
         inspection.close();
-        let obstacle = blocker.obstacle(&self.parts.config.member.data_dir);
+        let obstacle = blocker.obstacle(&MemberDir::of(self.parts.config));
         if !matches!(blocker, Blocker::Founders { answers, caller: None } if answers.is_empty()) {
             self.log.say_with_remedy(blocker.headline(), &obstacle);
         }

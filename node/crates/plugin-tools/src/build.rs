@@ -134,8 +134,8 @@ fn advice(project: &Path) -> String {
     let advice = |name| {
         format!(
             ". If it is about randomness or {name}: do not turn on a feature js or wasm_js, since a plugin has no \
-             JavaScript. Turn off the feature that needs randomness (`cargo tree -e features -i {name}` shows it), and \
-             use the seed in a call's ctx"
+             JavaScript. Turn off the feature that needs randomness (`{}` shows it), and use the seed in a call's ctx",
+            kuorum_base::command::Command::CargoFeatures { package: name }
         )
     };
     found.map(advice).unwrap_or_default()

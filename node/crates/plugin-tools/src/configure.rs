@@ -2,6 +2,7 @@
 
 use anyhow::{Result, anyhow};
 use clap::{ArgGroup, Args};
+use kuorum_base::command::{Command, PluginAction};
 use kuorum_client::connection::MemberConnection;
 use kuorum_client::output::{self, OutputFormat};
 use kuorum_plugin_host::Manifest;
@@ -75,11 +76,14 @@ pub(super) async fn configure(
     {
         unmatched::warn(&component, &manifest, &now.config);
     }
+    let command = |action| Command::Plugin { action, name };
     let outcome = match (is_changed, now.mode()) {
         (false, _) => "has this configuration already".to_owned(),
-        (true, PluginMode::Enforce) => format!("is enforced; `kuorum plugin rollback {name}` undoes that"),
+        (true, PluginMode::Enforce) => format!("is enforced; `{}` undoes that", command(PluginAction::Rollback)),
         (true, PluginMode::Shadow) => "is in shadow; to undo that, configure it again".to_owned(),
-        (true, PluginMode::Off) => format!("is off, as before; `kuorum plugin activate {name}` enforces it"),
+        (true, PluginMode::Off) => {
+            format!("is off, as before; `{}` enforces it", command(PluginAction::Activate(None)))
+        }
     };
     let value = json!({
         "changed": is_changed,

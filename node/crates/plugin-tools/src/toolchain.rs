@@ -71,8 +71,9 @@ impl Toolchain {
             return Ok(Self::Debian { sysroot: find_or_build_sysroot()? });
         }
         bail!(
-            "no compiler here has the target {TARGET}: run `rustup target add {TARGET}`, or on Debian \
-             `apt-get install rustc-web cargo-web rust-web-src lld`"
+            "no compiler here has the target {TARGET}: run `{}`, or on Debian \
+             `apt-get install rustc-web cargo-web rust-web-src lld`",
+            kuorum_base::command::Command::AddRustTarget { target: TARGET }
         )
     }
 

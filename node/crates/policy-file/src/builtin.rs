@@ -9,6 +9,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, anyhow};
 use bytes::Bytes;
 use flate2::read::GzDecoder;
+use kuorum_base::command::Command;
 use kuorum_base::hex;
 use kuorum_embedded::{BUILTINS, BuiltinFiles};
 use kuorum_plugin_host::{PolicyKind, describe_component};
@@ -50,7 +51,8 @@ pub fn explain_unsigned(error: anyhow::Error, source: &str) -> anyhow::Error {
     if !source.starts_with(SCHEME) || !error.to_string().contains(NOT_SIGNED) {
         return error;
     }
-    anyhow!("{error}: `kuorum plugin export {source}` writes the file to sign, and --signature takes its signature")
+    let export = Command::PluginExport { plugin: source, config_out: None };
+    anyhow!("{error}: `{export}` writes the file to sign, and --signature takes its signature")
 }
 
 impl Builtin {

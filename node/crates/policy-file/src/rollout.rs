@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
 use kuorum_base::clock::Stopwatch;
+use kuorum_base::command::{Command, PluginAction};
 use kuorum_client::connection::MemberConnection;
 use kuorum_client::output::{self, OutputFormat};
 use kuorum_client::units::seconds;
@@ -125,8 +126,8 @@ pub async fn await_limits(
         }
         if waited.elapsed() > timeout {
             bail!(
-                "{name} is enforced, but has not decided yet, so its limits are not in force: see `kuorum plugin \
-                 inspect {name}`"
+                "{name} is enforced, but has not decided yet, so its limits are not in force: see `{}`",
+                Command::Plugin { action: PluginAction::Inspect, name: &name }
             );
         }
         tokio::time::sleep(LIMITS_POLL).await;

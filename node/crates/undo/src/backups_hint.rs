@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use kuorum_backup::backup::{self, Inventory};
+use kuorum_base::command::Command;
 use kuorum_client::backups::{self, MemberBackupLists};
 use kuorum_plugin_host::NoticeFormat;
 use kuorum_policy_file::builtin;
@@ -149,7 +150,8 @@ fn reach(list: &BackupListResponse, moment: Moment) -> Reach {
 fn placeholders_text(words: &[String]) -> String {
     let note = |pair: &[String]| match (pair[0].as_str(), pair[1].strip_suffix(".wasm")) {
         ("--from", Some(name)) if !name.starts_with('/') => {
-            Some(format!("`kuorum plugin export {name} --config-out {name}.json` writes the plugin's files"))
+            let export = Command::PluginExport { plugin: name, config_out: Some(&format!("{name}.json")) };
+            Some(format!("`{export}` writes the plugin's files"))
         }
         ("--credentials-file", _) => Some("--credentials-file is like the members' --plugin-credentials".to_owned()),
         ("--files", _) => Some("DIR is the path in the members' --plugin-dirs".to_owned()),
@@ -317,7 +319,7 @@ mod tests {
         assert_eq!(text("--from /mnt/a.wasm --cluster c1"), "");
         assert_eq!(
             text("--from mine.wasm --files a=DIR --files b=DIR"),
-            " (`kuorum plugin export mine --config-out mine.json` writes the plugin's files; DIR is the path in the \
+            " (`kuorum plugin export mine --config-out=mine.json` writes the plugin's files; DIR is the path in the \
              members' --plugin-dirs)"
         );
     }

@@ -4,9 +4,9 @@
 use std::ffi::OsString;
 use std::fmt;
 
+use kuorum_base::command::Command;
 use kuorum_base::hex;
 use kuorum_base::logging::escaped;
-use kuorum_diagnosis::shell_word;
 
 /// The flags whose value is a key.
 const KEY_FLAGS: [&str; 3] = ["--prefix", "--to-prefix", "--kubernetes-prefix"];
@@ -77,7 +77,8 @@ impl CommandLine {
     /// The command that has the same member take a backup.
     pub(super) fn backup_now(&self) -> String {
         let connection = self.keys_and_connection().without(&["--prefix", "--all"]);
-        Self { subcommand: "now".to_owned(), key: None, ..connection }.to_string().replacen("keys", "backup", 1)
+        let arguments = &Self { key: None, ..connection }.arguments();
+        Command::Retyped { path: ["backup", "now"], arguments }.to_string()
     }
 
     /// Sets a flag, in place of an earlier value.
@@ -111,21 +112,20 @@ impl CommandLine {
         line.flags.sort();
         line.to_string()
     }
+
+    fn arguments(&self) -> Vec<String> {
+        let words = self.flags.iter().flat_map(|flag| match flag.split_once('=') {
+            // A switch takes its value only after `=`.
+            Some((name, value)) if kuorum_config::boolean(value).is_none() => vec![name, value],
+            Some(_) | None => vec![flag.as_str()],
+        });
+        self.key.as_deref().into_iter().chain(words).map(str::to_owned).collect()
+    }
 }
 
 impl fmt::Display for CommandLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "kuorum keys {}", self.subcommand)?;
-        if let Some(key) = &self.key {
-            write!(f, " {}", shell_word(key))?;
-        }
-        self.flags.iter().try_for_each(|flag| match flag.split_once('=') {
-            // A switch takes its value only after `=`.
-            Some((name, value)) if kuorum_config::boolean(value).is_none() => {
-                write!(f, " {name} {}", shell_word(value))
-            }
-            Some(_) | None => write!(f, " {flag}"),
-        })
+        Command::Retyped { path: ["keys", &self.subcommand], arguments: &self.arguments() }.fmt(f)
     }
 }
 

@@ -7,6 +7,7 @@ mod planner;
 use std::process::ExitCode;
 
 use anyhow::{Result, bail};
+use kuorum_base::command::Command;
 use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_client::{exit_code, output};
 use kuorum_store::mvcc::key_range::KeyRange;
@@ -220,7 +221,7 @@ impl<'a> Restore<'a> {
             _ if self.arguments.reverse => None,
             // Controllers rewrite the objects at once, and must clean up after them.
             Subject::Namespace(Namespace { name, .. }) if survey.is_some_and(|survey| survey.is_namespace_missing) => {
-                Some(format!("kubectl delete namespace {name}"))
+                Some(Command::DeleteNamespace { name }.to_string())
             }
             Subject::Namespace(_) | Subject::Keys { .. } => {
                 Some(line.with_switch("--reverse").with_switch("--yes").to_string())

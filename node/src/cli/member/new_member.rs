@@ -89,14 +89,6 @@ impl NewMember {
     }
 }
 
-/// Quotes a word for a POSIX shell, if it needs that.
-pub(super) fn quoted(word: &str) -> String {
-    match word.chars().all(|c| c.is_ascii_alphanumeric() || "-_=:/.,".contains(c)) {
-        true => word.to_owned(),
-        false => format!("'{}'", word.replace('\'', r"'\''")),
-    }
-}
-
 /// Whether `--initial-cluster` reads a name as it is written. That flag has the syntax of a URL's query.
 fn fits_initial_cluster(name: &str) -> bool {
     !name.is_empty() && !name.contains(|c: char| c.is_control() || c.is_whitespace() || ",&;%+=".contains(c))
@@ -139,7 +131,7 @@ mod tests {
         for (url, listened) in [("http://d.test:2380", "http://0.0.0.0:2378"), ("http://[::1]:80", "http://[::1]:79")] {
             let members = [member(10, "it's", "http://d.test:2379"), member(11, "", "http://b:1"), member(12, "", url)];
             let flags = NewMember::parse(&format!("it's={url}")).unwrap().flags(&members[2], &members);
-            assert_eq!(quoted(&flags[0]), r"'--name=it'\''s'");
+            assert_eq!(kuorum_base::command::shell_word(&flags[0]), r"'--name=it'\''s'");
             assert_eq!(flags[1], format!("--initial-cluster=a=http://d.test:2379,b=http://b:1,it's={url}"));
             assert_eq!(flags[6], format!("--listen-client-urls={listened}"));
             assert!(kuorum_config::parse(flags.into_iter().map(Into::into), std::iter::empty()).is_ok());

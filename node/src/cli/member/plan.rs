@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use kuorum_base::command::Command;
 use anyhow::{Error, Result, anyhow, bail, ensure};
 use kuorum_base::logging::escaped;
 use kuorum_client::usage::redact;
@@ -95,14 +96,15 @@ impl Plan {
         match resume::check(named, &view.roster(), unix_seconds) {
             Ok(()) => Ok(plan),
             Err(Mistake::OldIsLearner(old)) => bail!(
-                "{} is a learner, and has no vote to hand over: remove it with `etcdctl member remove {old}`, and add \
-                 another with `etcdctl member add --learner`",
-                label(view.planned(old))
+                "{} is a learner, and has no vote to hand over: remove it with `{}`, and add another with \
+                 `etcdctl member add --learner`",
+                label(view.planned(old)),
+                Command::MemberRemove { id: old.0 }
             ),
             Err(Mistake::NewIsVoter { old, new }) => bail!(
-                "{} is a voter already: name a new member in --with, or shrink the cluster with `etcdctl member remove \
-                 {old}`",
-                label(view.planned(new))
+                "{} is a voter already: name a new member in --with, or shrink the cluster with `{}`",
+                label(view.planned(new)),
+                Command::MemberRemove { id: old.0 }
             ),
             Err(Mistake::OldIsUnknown) => bail!(
                 "no member has the name or ID '{}'; the members are {}",
@@ -166,8 +168,9 @@ impl Plan {
             ),
             Obstacle::OtherLearners(old) => anyhow!(
                 "the cluster has a learner already, {}: promote or remove it. If --max-learners allows another, run \
-                 `etcdctl member remove {old}`, then this command",
-                labels(view.learners())
+                 `{}`, then this command",
+                labels(view.learners()),
+                Command::MemberRemove { id: old.0 }
             ),
             Obstacle::NotFound | Obstacle::OtherName(_) => unreachable!("{obstacle:?} refuses only a member's request"),
         }

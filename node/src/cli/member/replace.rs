@@ -6,6 +6,7 @@
 use std::ops::ControlFlow;
 use std::time::Duration;
 
+use kuorum_base::command::{Command, shell_word};
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
@@ -21,7 +22,7 @@ use serde_json::json;
 
 use super::cluster::{CallError, Cluster};
 use super::learner::{self, Lack, WaitProgress};
-use super::new_member::{NewMember, quoted};
+use super::new_member::NewMember;
 use super::plan::{Plan, Step, View, label, labels};
 
 /// The pause between steps. It also lets the members apply a change: none takes over leadership before that.
@@ -250,10 +251,10 @@ impl Replacement {
         let mut flags = self.plan.new.flags(learner, &view.members);
         flags.extend(self.data_dir.iter().map(|dir| format!("--data-dir={dir}")));
         let variable = |(flag, value): (&str, &str)| {
-            format!("ETCD_{}={}", flag[2..].to_uppercase().replace('-', "_"), quoted(value))
+            format!("ETCD_{}={}", flag[2..].to_uppercase().replace('-', "_"), shell_word(value))
         };
         let variables = Vec::from_iter(flags.iter().filter_map(|flag| flag.split_once('=')).map(variable));
-        let command = flags.iter().fold("kuorum".to_owned(), |command, flag| format!("{command} {}", quoted(flag)));
+        let command = Command::Server { flags: &flags }.to_string();
         let name = self.plan.new.name.clone();
         self.say(&format!(
             "start {name} with an empty data directory. Check the client URLs, and add the other members' flags for \
@@ -322,7 +323,8 @@ impl Replacement {
         let text = kuorum_base::logging::escaped(&format!("{error:#}")).into_owned();
         match self.learner_id {
             Some(id) => anyhow!(
-                "{text}. Run the command again to go on, or remove the learner with `etcdctl member remove {id:x}`"
+                "{text}. Run the command again to go on, or remove the learner with `{}`",
+Command::MemberRemove { id }
             ),
             None if self.has_changed || self.plan.new_id.is_some() => anyhow!("{text}. Run the command again to go on"),
             None => anyhow!("{text}"),

@@ -5,6 +5,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
+use kuorum_base::command::shell_word;
 use anyhow::{Result, anyhow, ensure};
 use futures::future::{join, join_all};
 use kuorum_base::clock::unix_ms;
@@ -13,7 +14,7 @@ use kuorum_client::login::USER_VARIABLE;
 use kuorum_client::output;
 use kuorum_client::probe::{self, Answer, Probe};
 use kuorum_client::race::{Candidate, Finish, race};
-use kuorum_diagnosis::{assess_states, commits_writes, reassess, shell_word, split_brain_with};
+use kuorum_diagnosis::{assess_states, commits_writes, reassess, split_brain_with};
 use kuorum_lifecycle::member_state::Phase;
 use kuorum_proto::kuorum::v1::monitor_client::MonitorClient;
 use kuorum_proto::kuorum::v1::{ClusterStatusRequest, ClusterStatusResponse, Problem, Severity};

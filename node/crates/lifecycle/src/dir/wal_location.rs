@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{self, PathBuf};
 
 use anyhow::{Result, bail};
-use kuorum_base::warn;
+use kuorum_base::{command, warn};
 use kuorum_wal::{Index, Recovered, Term};
 
 use super::{Marker, MemberDir, WAL, has_wal};
@@ -42,8 +42,9 @@ impl MemberDir {
         }
         let former = Self { wal_dir: last, ..self.clone() };
         let (named, last) = (self.wal_dir.display(), former.wal_dir.display());
+        let flag = command::flag("wal-dir", &last.to_string());
         if !self.has_wal().unwrap_or(true) {
-            bail!("{named}: no WAL, but this member has one in {last}: pass --wal-dir={last}, or move its files here");
+            bail!("{named}: no WAL, but this member has one in {last}: pass {flag}, or move its files here");
         }
         if let Some((own, former)) = self.read_wal().zip(former.read_wal())
             && own.metadata == former.metadata
@@ -51,7 +52,7 @@ impl MemberDir {
         {
             bail!(
                 "{named}: this WAL lacks writes of the one in {last}, which the last start used: pass \
-                 --wal-dir={last}. To go back to an older copy, move that directory away"
+                 {flag}. To go back to an older copy, move that directory away"
             );
         }
         Ok(())

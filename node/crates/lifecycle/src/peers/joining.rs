@@ -71,7 +71,7 @@ fn identity_among(config: &Config, others: &RemoteCluster) -> Result<MemberIdent
     }
     let local = local.expect("--initial-cluster names this member");
     if !local.client_urls.is_empty() {
-        bail!(Blocker::AlreadyBootstrapped(MemberId(local.id)).text(&config.member.data_dir));
+        bail!(Blocker::AlreadyBootstrapped(MemberId(local.id)).text(&MemberDir::of(config).names()));
     }
     Ok(MemberIdentity { cluster_id: others.cluster_id, member_id: MemberId(local.id) })
 }

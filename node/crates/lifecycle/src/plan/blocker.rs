@@ -1,10 +1,10 @@
 //! The reasons to wait or to refuse, and their remedies. No remedy discards data.
 
-use std::path::Path;
-
+use kuorum_base::command::Command;
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 
 use super::situation::Shortage;
+use crate::dir::MemberDir;
 use crate::member_state::Obstacle;
 
 const REBUILD: &str = "`kuorum member rebuild` with the flags that it is started with";
@@ -93,18 +93,18 @@ impl Blocker {
         }
     }
 
-    pub fn obstacle(&self, data_dir: &Path) -> Obstacle {
+    pub fn obstacle(&self, member_dir: &MemberDir) -> Obstacle {
         let is_split_brain = matches!(self, Self::Fork { .. } | Self::DroppedQuorum { .. });
-        Obstacle { reason: self.reason(data_dir), remedy: self.remedy(data_dir), is_split_brain }
+        Obstacle { reason: self.reason(member_dir), remedy: self.remedy(member_dir), is_split_brain }
     }
 
     /// The reason and the remedy in one line.
-    pub fn text(&self, data_dir: &Path) -> String {
-        format!("{}; {}", self.reason(data_dir), self.remedy(data_dir))
+    pub fn text(&self, member_dir: &MemberDir) -> String {
+        format!("{}; {}", self.reason(member_dir), self.remedy(member_dir))
     }
 
-    fn reason(&self, data_dir: &Path) -> String {
-        let dir = data_dir.display();
+    fn reason(&self, member_dir: &MemberDir) -> String {
+        let dir = member_dir.data_dir().display();
         match self {
             Self::Founders { answers, caller } => {
                 let caller = caller.iter().map(|from| format!("a member of a cluster calls from {from}"));
@@ -169,9 +169,12 @@ impl Blocker {
     }
 
     #[expect(clippy::too_many_lines, reason = "a table with a remedy for each blocker")]
-    fn remedy(&self, data_dir: &Path) -> String {
-        let dir = data_dir.display();
-        let salvage = format!("`kuorum snapshot salvage --data-dir {dir} FILE`");
+    fn remedy(&self, member_dir: &MemberDir) -> String {
+        let dir = member_dir.data_dir().display();
+        let data_dir = &dir.to_string();
+        let wal_dir = member_dir.wal_dir_flag().map(|wal_dir| wal_dir.display().to_string());
+        let salvage = Command::Salvage { file: "./salvaged.db", data_dir, wal_dir: wal_dir.as_deref() };
+        let salvage = format!("`{salvage}`");
         match self {
             Self::Founders { caller: Some(_), .. } => "name it in --initial-cluster, or stop it".into(),
             Self::Founders { .. } => "start the other members, and check that every volume is mounted".into(),
@@ -231,8 +234,9 @@ impl Blocker {
             ),
             Self::RestoreCutShort => "restore again, with --restore-from or `kuorum snapshot restore`".into(),
             Self::AlreadyBootstrapped(member) => format!(
-                "put the directory back, or run {REBUILD}. By hand: remove the member from the cluster and add it anew \
-                 (member remove {member}, member add), then start it with --initial-cluster-state=existing"
+                "put the directory back, or run {REBUILD}. By hand: run `{}`, add it anew with `etcdctl member add`, and start \
+                 it with --initial-cluster-state=existing",
+                Command::MemberRemove { id: member.0 }
             ),
             Self::NotListed(_) => {
                 "add it anew (member add), then start it with --initial-cluster-state=existing".into()

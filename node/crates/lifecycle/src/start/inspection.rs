@@ -192,7 +192,7 @@ pub fn exit_if_opening(panic: &str) {
         Blocker::CorruptAlone { finding }
     };
     kuorum_base::logging::flush();
-    let line = format!("kuorum: {}", blocker.text(dir.data_dir()));
+    let line = format!("kuorum: {}", blocker.text(&dir));
     writeln!(io::stderr(), "{}", kuorum_base::logging::escaped(&line)).ok();
     std::process::exit(1);
 }

@@ -5,6 +5,7 @@ use std::thread;
 
 use anyhow::{Result, bail};
 use bytes::Bytes;
+use kuorum_base::command::Command;
 use kuorum_client::output::key_text;
 use kuorum_proto::mvccpb::KeyValue;
 use kuorum_store::mvcc::key_range::KeyRange;
@@ -234,7 +235,8 @@ impl<'a> Surveyor<'a> {
         if entry.live.as_ref().is_some_and(|live| live.is_terminating) {
             bail!(
                 "the namespace {name} is still being deleted, and Kubernetes would delete what returns: wait until it \
-                 is gone. `kubectl describe namespace {name}` shows what it waits for"
+                 is gone. `{}` shows what it waits for",
+                Command::DescribeNamespace { name }
             );
         }
         match (entry.omission, entry.references().first()) {

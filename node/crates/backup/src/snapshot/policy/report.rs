@@ -1,6 +1,7 @@
 //! Decides in which mode each plugin comes back, and words that for the operator.
 
 use bytes::Bytes;
+use kuorum_base::command::{Command, PluginAction};
 use kuorum_base::size;
 use kuorum_plugin_host::{PluginScope, PolicyKind};
 use kuorum_proto::kuorum::v1::{Plugin, PluginMode, PluginRevision};
@@ -94,9 +95,12 @@ impl RevisionReport {
 
     /// The command that turns the revision on, in the mode that it had. `None` unless it is off.
     pub fn command(&self) -> Option<String> {
-        let verb = if self.saved_mode == PluginMode::Shadow { "shadow" } else { "activate" };
-        let revision = if self.is_newest { String::new() } else { format!(" --revision {}", self.number) };
-        (self.mode() == PluginMode::Off).then(|| format!("kuorum plugin {verb} {}{revision}", self.name))
+        let revision = (!self.is_newest).then_some(self.number);
+        let action = match self.saved_mode == PluginMode::Shadow {
+            true => PluginAction::Shadow(revision),
+            false => PluginAction::Activate(revision),
+        };
+        (self.mode() == PluginMode::Off).then(|| Command::Plugin { action, name: &self.name }.to_string())
     }
 
     fn label(&self) -> String {
@@ -154,7 +158,7 @@ impl PolicyReport {
     /// The command that sets a stale quota again.
     fn quota_command(&self) -> Option<String> {
         let bytes = self.quota_bytes.filter(|_| self.state != PolicyState::Current)?;
-        Some(format!("kuorum quota set {bytes}"))
+        Some(Command::QuotaSet { bytes }.to_string())
     }
 
     /// Lines that say what a restore brought back.

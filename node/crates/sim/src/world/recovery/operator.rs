@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use kuorum_lifecycle::advice::{self, Advice};
+use kuorum_lifecycle::dir::MemberDir;
 use kuorum_lifecycle::divergence::UNKNOWN_MEMBER;
 use kuorum_lifecycle::member_state::{MemberState, Phase};
 use kuorum_lifecycle::plan::Blocker;
@@ -77,7 +78,7 @@ impl World {
             name: name(number),
             phase,
             data: data.filter(|_| phase != Phase::Corrupt).map(|data| data.summary(self.plan.mvcc_limits)),
-            obstacle: machine.blocker.as_ref().map(|blocker| blocker.obstacle(Path::new("data"))),
+            obstacle: machine.blocker.as_ref().map(|blocker| blocker.obstacle(&MemberDir::within(Path::new("data")))),
             ..MemberState::default()
         })
     }

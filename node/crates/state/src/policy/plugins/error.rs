@@ -3,6 +3,7 @@
 use std::fmt;
 
 use kuorum_base::bounds::EXTERNAL_GRANTS_MAX;
+use kuorum_base::command;
 
 use super::{
     CHUNK_BYTES, COMPONENT_BYTES_MAX, COMPONENTS_BYTES_MAX, CONFIG_BYTES_MAX, FAILURE_BYTES_MAX, GRANT_BYTES_MAX,
@@ -145,7 +146,10 @@ impl fmt::Display for PluginChangeError {
                 }
             }
             Self::Unusable(reason) => f.write_str(reason),
-            Self::InUse(name) => write!(f, "plugin {name} is not off; `kuorum plugin off {name}` ends it"),
+            Self::InUse(name) => {
+                let off = command::Command::Plugin { action: command::PluginAction::Off, name };
+                write!(f, "plugin {name} is not off; `{off}` ends it")
+            }
         }
     }
 }

@@ -1,0 +1,87 @@
+//! A value of each [`Command`], for the tests that give them to real parsers.
+
+use super::{BackupAction, Command, PluginAction};
+
+/// It needs every kind of quoting.
+const PATH: &str = "/it's a `dir`/$x";
+const URL: &str = "http://[::1]:2380";
+
+impl Command<'_> {
+    /// The line of each example. Those that call a cluster name this endpoint.
+    pub fn examples(endpoint: &str) -> Vec<String> {
+        let flags = [format!("--data-dir={PATH}"), "--name=a b".to_owned()];
+        let (arguments, peer_urls) = (["--prefix".to_owned(), PATH.to_owned()], [URL.to_owned()]);
+        let (mut lines, mut next) = (Vec::new(), Some(Command::Server { flags: &flags }));
+        while let Some(command) = next {
+            lines.push(if command.calls_cluster() { command.at(&[endpoint]) } else { command.to_string() });
+            next = successor(command, &flags, &arguments, &peer_urls);
+        }
+        lines
+    }
+
+    fn calls_cluster(self) -> bool {
+        let is_local = matches!(
+            self,
+            Self::Server { .. }
+                | Self::CheckDisk { .. }
+                | Self::BackupVerify { .. }
+                | Self::Salvage { .. }
+                | Self::MemberRebuild { .. }
+        );
+        !is_local && ["kuorum ", "etcdctl "].iter().any(|program| self.to_string().starts_with(program))
+    }
+}
+
+/// The examples form a chain, so that a new variant does not compile until it has its place there.
+fn successor<'a>(
+    command: Command<'a>,
+    flags: &'a [String],
+    arguments: &'a [String],
+    peer_urls: &'a [String],
+) -> Option<Command<'a>> {
+    let plugin = |action| Command::Plugin { action, name: "guard" };
+    Some(match command {
+        Command::Server { .. } => Command::Status,
+        Command::Status => Command::Top,
+        Command::Top => Command::CheckDisk { dir: "-d" },
+        Command::CheckDisk { .. } => Command::UpgradeStatus,
+        Command::UpgradeStatus => Command::QuotaShow,
+        Command::QuotaShow => Command::QuotaSet { bytes: 8 << 30 },
+        Command::QuotaSet { .. } => Command::QuotaSetMib { mebibytes: 8 },
+        Command::QuotaSetMib { .. } => Command::PluginList,
+        Command::PluginList => plugin(PluginAction::Inspect),
+        Command::Plugin { action, .. } => match action {
+            PluginAction::Inspect => plugin(PluginAction::Activate(Some(2))),
+            PluginAction::Activate(_) => plugin(PluginAction::Shadow(Some(2))),
+            PluginAction::Shadow(_) => plugin(PluginAction::Rollback),
+            PluginAction::Rollback => plugin(PluginAction::Off),
+            PluginAction::Off => Command::PluginExport { plugin: "guard", config_out: Some(PATH) },
+        },
+        Command::PluginExport { .. } => Command::Backup(BackupAction::Now),
+        Command::Backup(action) => match action {
+            BackupAction::Now => Command::Backup(BackupAction::AcceptLoss),
+            BackupAction::AcceptLoss => Command::Backup(BackupAction::AcceptRetention),
+            BackupAction::AcceptRetention => Command::Backup(BackupAction::AcceptHistory),
+            BackupAction::AcceptHistory => Command::Backup(BackupAction::List),
+            BackupAction::List => Command::BackupVerify { source: PATH },
+        },
+        Command::BackupVerify { .. } => Command::Salvage { file: "a b.db", data_dir: PATH, wal_dir: Some(PATH) },
+        Command::Salvage { .. } => Command::MemberRebuild { flags },
+        Command::MemberRebuild { .. } => Command::MemberReplace { old: u64::MAX, name: "it's", peer_url: URL },
+        Command::MemberReplace { .. } => Command::Retyped { path: ["keys", "log"], arguments },
+        Command::Retyped { .. } => Command::MemberAdd { name: "a b", peer_urls, is_learner: true },
+        Command::MemberAdd { .. } => Command::MemberRemove { id: u64::MAX },
+        Command::MemberRemove { .. } => Command::MemberPromote { id: u64::MAX },
+        Command::MemberPromote { .. } => Command::Compact { revision: 7 },
+        Command::Compact { .. } => Command::Defragment,
+        Command::Defragment => Command::AlarmDisarm,
+        Command::AlarmDisarm => Command::SnapshotSave { file: "a b.db" },
+        Command::SnapshotSave { .. } => Command::CopyDir { from: PATH, to: PATH },
+        Command::CopyDir { .. } => Command::MoveContent { from: PATH, to: PATH },
+        Command::MoveContent { .. } => Command::DeleteNamespace { name: "shop" },
+        Command::DeleteNamespace { .. } => Command::DescribeNamespace { name: "shop" },
+        Command::DescribeNamespace { .. } => Command::AddRustTarget { target: "wasm32-unknown-unknown" },
+        Command::AddRustTarget { .. } => Command::CargoFeatures { package: "getrandom" },
+        Command::CargoFeatures { .. } => return None,
+    })
+}

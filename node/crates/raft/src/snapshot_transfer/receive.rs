@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use kuorum_base::files::{self, disk_reserve};
+use kuorum_base::files::disk_reserve;
 use kuorum_base::inbox::Inbox;
 use kuorum_base::{info, metrics, warn};
 use kuorum_state::cluster::{self, Feature, Fence, MemberId, MemberIdentity};
@@ -26,8 +26,6 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Earlier received snapshots that are kept while another one arrives.
 const SNAPSHOTS_KEPT: usize = 1;
-/// The smallest store whose removal is worth advising. An empty one is smaller.
-const REBUILT_BYTES_MIN: u64 = 1 << 20;
 
 /// A received Raft snapshot: a durable, open store that waits for Raft to accept it.
 pub struct ReceivedSnapshot {
@@ -203,20 +201,13 @@ pub fn checkpoint_name(store: &str) -> String {
     format!("index{}", store.strip_prefix("store").unwrap_or(store))
 }
 
-/// The error for a store of about `store_bytes` that does not fit on the disk, with the advice that applies.
+/// The error for a store of about `store_bytes` that does not fit on the disk.
 fn no_space(dir: &Path, store_bytes: u64) -> io::Error {
     let left_bytes = disk_reserve::available_bytes(dir);
     let (needed_mib, left_mib) = (store_bytes.div_ceil(1 << 20), left_bytes >> 20);
-    let is_store = |entry: &fs::DirEntry| entry.file_name().to_string_lossy().starts_with("store");
-    let stores = fs::read_dir(dir).into_iter().flatten().flatten().filter(is_store);
-    let own_bytes: u64 = stores.map(|store| files::tree_bytes(&store.path())).sum();
-    let rebuild = match own_bytes >= REBUILT_BYTES_MIN && left_bytes.saturating_add(own_bytes) >= store_bytes {
-        true => ", or stop it and run `kuorum member rebuild`, which removes its own store first",
-        false => "",
-    };
     let text = format!(
         "{}: it takes about {needed_mib} MiB, and the member has {left_mib} MiB beside the reserve for writes; free \
-         space on its disk or enlarge it{rebuild}",
+         space on its disk or enlarge it",
         payload::NO_SPACE
     );
     io::Error::new(io::ErrorKind::StorageFull, text)

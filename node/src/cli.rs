@@ -36,6 +36,8 @@ pub use kuorum_client::say;
 use kuorum_client::usage::UsageError;
 use kuorum_client::{UNWRITABLE, output, print};
 
+#[doc(hidden)]
+pub use self::manual::with_commands;
 pub use self::mistyped::server_flag_hint;
 
 /// A replicated key-value store that speaks the etcd v3.7 API.

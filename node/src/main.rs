@@ -34,7 +34,7 @@ fn run() -> ExitCode {
     }
     match config::parse_with_options(arguments.into_iter(), environment()) {
         Ok((Command::PrintVersion, _)) => print(&config::version_text()),
-        Ok((Command::PrintHelp(text), _)) => print(&text),
+        Ok((Command::PrintHelp(text), _)) => print(&cli::with_commands(&text)),
         Ok((Command::Serve(config, warnings), options)) => match serve(*config, &options, &warnings) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {

@@ -19,6 +19,18 @@ fn parsed(line: &str) -> anyhow::Result<Cli> {
 }
 
 #[test]
+fn the_help_of_the_server_lists_every_command_before_the_flags() {
+    let parsed = kuorum_config::parse(std::iter::once("--help".into()), std::iter::empty());
+    let Ok(kuorum_config::Command::PrintHelp(help)) = parsed else { panic!("{parsed:?}") };
+    let help = manual::with_commands(&help);
+    let (usage, _) = help.split_once("\n  --name ").unwrap();
+    for command in syntax::tree().get_subcommands() {
+        assert_eq!(usage.matches(&format!("\n  kuorum {}", command.get_name())).count(), 1, "{usage}");
+    }
+    assert!(usage.contains("kuorum keys ...\n    Read keys as they were"), "{usage}");
+}
+
+#[test]
 fn spellings_mean_the_same() {
     for (one, other) in [
         (

@@ -16,31 +16,10 @@ pub(super) const SHORT: &str = "Usage:
     Show every flag with its default.
 
   kuorum help
-    List the commands, among them version, completions and man.
+    List the commands.
 
   kuorum --config-file PATH
     Take the configuration from a YAML file; other flags and variables are then ignored, except the --follow ones.
-
-  kuorum status | top | console | check disk
-    Show the health or the activity of a running cluster, open its web console, or measure a disk.
-
-  kuorum plugin ...
-    Manage the plugins of a running cluster; `kuorum plugin --help` says how.
-
-  kuorum quota ...
-    Show the space usage of a running cluster, and set its quota; `kuorum quota --help` says how.
-
-  kuorum snapshot ...
-    Save, check and restore snapshots; `kuorum snapshot --help` says how.
-
-  kuorum backup ...
-    Take, list, check and restore backups; `kuorum backup --help` says how.
-
-  kuorum upgrade ...
-    Show the members' builds, and finalize a rolling upgrade; `kuorum upgrade --help` says how.
-
-  kuorum member ...
-    Replace a member of a running cluster, or rebuild one with corrupt data; `kuorum member --help` says how.
 ";
 
 /// The output of `--help`: every flag of the table, by group.

@@ -121,6 +121,7 @@ pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
     start_metrics(config, &data);
     let handles = SharedHandles::new(config, &data, security, logins, member_state, started);
     let handles = handles.map_err(|error| start::mark_if_corrupt(config, error))?;
+    MemberDir::watch_names(config, handles.state.store.clone())?;
     let policies = initial_policies::PendingPolicies::find(config, &plugins, policies)?;
     let parts = MemberParts { data, watch_limits, plugin_settings: plugins, options };
     let member = RunningMember::start(config, &handles, parts)?;
@@ -141,6 +142,7 @@ pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
     api_server.stop();
     kuorum_maintenance::background::scrub::rescue_deleted_files(&member.node.store.get(), &handles.wal);
     member.stop()?;
+    MemberDir::exit_if_displaced(config, &handles.state.store);
     info!("stopped");
     kuorum_base::logging::flush();
     // Everything is on disk. Closing the storage engine in order would only delay the exit.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use kuorum_lifecycle::dir::MemberDir;
 use crossbeam_channel::{Receiver, Sender};
 use kuorum_api::service::Node;
 use kuorum_base::clock::now_ms;
@@ -43,7 +44,7 @@ pub(super) fn start(
         consensus: handles.links.handle.clone(),
         wal: handles.wal.clone(),
         durability,
-        dirs: [handles.member_dir.clone(), config.member.wal_dir()],
+        dirs: [handles.member_dir.clone(), MemberDir::of(config).wal_dir().to_owned()],
         sizes: space.sizes.clone(),
         free_space: space.free_space.clone(),
         started: handles.started,

@@ -134,7 +134,7 @@ pub(super) fn run(
     let lock = takeover::lock_path(&config.member.data_dir, File::try_lock, "another process follows or serves")?;
     let etcd = EtcdFiles::of(config);
     let staged = takeover::staged(config, &etcd.dirs);
-    let (member_dir, status) = (MemberDir::of(config), StatusReport::new(&staged.member.data_dir));
+    let (member_dir, status) = (MemberDir::pin_data(config)?, StatusReport::new(&staged.member.data_dir));
     let mut mirror =
         EtcdMirror { config, limits, security, signals, etcd, staged, member_dir, status, ports_refused: None };
     mirror.signals.set_deferred(true);

@@ -4,6 +4,7 @@
 //! descriptors. [`named`] opens the files that flags name. [`unsynced`] writes and [`removal`] deletes large files
 //! without stalling other disk I/O. [`disk_reserve`] reserves free space for client writes, and [`ballast`] holds some
 //! for the work that frees space. [`space`] owns both.
+//! [`pinned`] keeps writes in the directories that were opened.
 //! [`memory`] reads the memory limit from /proc and cgroups. [`text`] decodes text files, and [`json`] parses
 //! hand-written JSON.
 
@@ -12,6 +13,7 @@ pub mod disk_reserve;
 pub mod json;
 pub mod memory;
 pub mod named;
+pub mod pinned;
 pub mod removal;
 pub mod space;
 pub mod text;

@@ -25,7 +25,8 @@ use tokio::runtime::Builder;
 
 /// Writes a line to standard error, with control characters escaped. Ignores write errors.
 pub fn say(line: &str) {
-    writeln!(io::stderr(), "{}", kuorum_base::logging::escaped_lines(line)).ok();
+    let line = kuorum_base::files::pinned::with_names(line);
+    writeln!(io::stderr(), "{}", kuorum_base::logging::escaped_lines(&line)).ok();
 }
 
 pub const UNWRITABLE: &str = "standard output can't be written";

@@ -13,7 +13,8 @@ use crate::states::state_of;
 
 /// The bump keeps revisions from being used twice, and the mark makes watchers list again.
 const FORCE_FLAGS: &str = "--force-new-cluster --bump-revision=1000000000 --mark-compacted";
-const MOUNT: &str = "if a volume is only unmounted, mount it and restart its member, which loses nothing";
+const MOUNT: &str =
+    "if a volume is only unmounted, stop its member, mount it, and start the member, which loses nothing";
 
 pub(crate) fn describe(remedies: &Remedies<'_>) -> Problem {
     let status = remedies.status;

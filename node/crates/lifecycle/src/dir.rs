@@ -8,11 +8,13 @@
 //! <data-dir>/member/...            the files of `Marker`
 //! ```
 //!
-//! Only `removal` deletes anything. `tests/suites/tidy` enforces that.
+//! Only `removal` deletes anything. `tests/suites/tidy` enforces that. `pinning` keeps all I/O in the directories
+//! that the member has opened.
 
 pub mod current;
 pub mod fence;
 pub mod known_peers;
+mod pinning;
 mod rebuilding;
 mod removal;
 mod set_aside;
@@ -28,7 +30,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 use kuorum_base::clock::Stopwatch;
-use kuorum_base::files::{self, ballast};
+use kuorum_base::files::{self, ballast, pinned};
 use kuorum_base::warn;
 use kuorum_config::Config;
 use kuorum_raft::consensus::effects::LogConflict;
@@ -150,7 +152,8 @@ impl Marker {
     }
 }
 
-/// The directory `member` of a data directory, and its WAL. It holds nothing open.
+/// The directory `member` of a data directory, and its WAL. It holds nothing open. While they are
+/// [pinned](pinned), `path` and `wal_dir` lead through the pins. `data_dir` is always the operator's name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MemberDir {
     data_dir: PathBuf,
@@ -164,13 +167,13 @@ pub(crate) struct Listing(Vec<(OsString, u64)>);
 
 impl MemberDir {
     pub fn of(config: &Config) -> Self {
-        Self { wal_dir: config.member.wal_dir(), ..Self::within(&config.member.data_dir) }
+        Self { wal_dir: pinned::resolve(&config.member.wal_dir()), ..Self::within(&config.member.data_dir) }
     }
 
     /// The directory of a member without `--wal-dir`.
     pub fn within(data_dir: &Path) -> Self {
         let path = data_dir.join(MEMBER);
-        Self { data_dir: data_dir.to_owned(), wal_dir: path.join(WAL), path }
+        Self { data_dir: data_dir.to_owned(), wal_dir: pinned::resolve(&path.join(WAL)), path: pinned::resolve(&path) }
     }
 
     pub fn data_dir(&self) -> &Path {
@@ -187,11 +190,11 @@ impl MemberDir {
 
     /// The value of `--wal-dir`, unless the WAL is in its default place.
     pub fn wal_dir_flag(&self) -> Option<PathBuf> {
-        Some(self.wal_dir.clone()).filter(|name| *name != self.path.join(WAL))
+        Some(pinned::name_of(&self.wal_dir)).filter(|name| *name != pinned::name_of(&self.path).join(WAL))
     }
 
     pub fn make(&self) -> Result<()> {
-        make_dir(&self.data_dir)?;
+        make_dir(&pinned::resolve(&self.data_dir))?;
         make_dir(&self.path)
     }
 
@@ -220,7 +223,7 @@ impl MemberDir {
 
     /// Records corruption for the next start. If that fails, the corruption is found again.
     pub fn mark_damaged(&self, finding: &str) {
-        if let Err(error) = self.write(Marker::Damaged, format!("{finding}\n")) {
+        if let Err(error) = self.write(Marker::Damaged, format!("{}\n", pinned::with_names(finding))) {
             warn!("the corruption can't be recorded for the next start", error = error.to_string());
         }
     }

@@ -32,7 +32,7 @@ use kuorum_store::mvcc::{self, LastApplied, MvccOptions, Store};
 use kuorum_store::storage::{self, Storage, StorageError};
 use kuorum_wal::{Disk, FileDisk, HardState, Index, Log, LogEntry, LogError, LogOptions, Metadata};
 
-use crate::dir::{self, DOWNLOAD, Marker, MemberDir, STORE_TEMPORARY, current};
+use crate::dir::{self, DOWNLOAD, FirstStart, Marker, MemberDir, STORE_TEMPORARY, current};
 use crate::flags::{check_can_bootstrap, identity_from_flags, members_from_flags, ttl_seconds_min};
 use crate::open::record_founder;
 use crate::plan::Blocker;
@@ -112,9 +112,22 @@ pub fn download_into_new_dir(config: &Config, from: &RestoreConfig, download: &D
 
 /// Makes and locks the data directory for an [`attempt`].
 fn in_new_dir(config: &Config, restore: impl FnOnce(u64) -> Result<RestoreSummary>) -> Result<RestoreSummary> {
-    let dir = MemberDir::of(config);
-    check_marker_is_current(&dir)?;
-    let first_start = dir.make_for_first_start()?;
+    check_marker_is_current(&MemberDir::of(config))?;
+    let first_start = MemberDir::of(config).make_for_first_start()?;
+    let restored = in_pinned_dir(&MemberDir::pin_data(config)?, first_start, restore);
+    let displaced = MemberDir::displaced(config).filter(|_| restored.is_ok());
+    MemberDir::unpin(config)?;
+    if let Some(displaced) = displaced {
+        bail!("{displaced} during the restore, and has not got its data: check the mounts, and restore again");
+    }
+    restored
+}
+
+fn in_pinned_dir(
+    dir: &MemberDir,
+    first_start: Option<FirstStart>,
+    restore: impl FnOnce(u64) -> Result<RestoreSummary>,
+) -> Result<RestoreSummary> {
     let lock = dir.lock(Duration::ZERO)?;
     dir.discard_restored_files()?;
     dir.discard_download()?;
@@ -127,7 +140,7 @@ fn in_new_dir(config: &Config, restore: impl FnOnce(u64) -> Result<RestoreSummar
         );
     }
     let first_start = first_start.or(dir.make_for_first_start()?);
-    let restored = attempt(&dir, restore);
+    let restored = attempt(dir, restore);
     match (&restored, first_start) {
         // Best effort: this only detects a later mistake. A file `lock` could not be copied over a fence.
         (Ok(_), _) => {

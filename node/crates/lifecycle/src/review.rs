@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use kuorum_base::backoff::Backoff;
 use kuorum_base::clock::Stopwatch;
+use kuorum_base::files::pinned;
 use kuorum_base::{info, warn};
 use kuorum_proto::etcdserverpb::AlarmType;
 use kuorum_raft::consensus::RaftHandle;
@@ -126,7 +127,7 @@ impl Review {
 pub(crate) fn publish(dir: &MemberDir, state: &SharedMemberState) -> Result<Vec<SetAside>, FileError> {
     let copies = dir.set_aside()?;
     let report = |SetAside { path, record }: &SetAside| SetAsideCopy {
-        path: std::path::absolute(path).as_ref().unwrap_or(path).display().to_string(),
+        path: std::path::absolute(pinned::name_of(path)).as_ref().unwrap_or(path).display().to_string(),
         reason: record.reason.clone(),
         revision: record.revision,
         coverage: record.coverage.clone(),

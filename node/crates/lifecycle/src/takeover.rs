@@ -2,10 +2,10 @@
 //!
 //! ```text
 //! member/snap, member/wal    etcd's database and WAL (or --wal-dir), which are read once
-//! member/takeover/           a staging data directory for Kuorum's store and WAL (the WAL may be in <wal-dir>/takeover)
-//! member/store               also the copy of a process that follows etcd, if the staging directory has its marker (--follow-etcd)
-//! kuorum/                    the same in the legacy layout (the WAL may be in <wal-dir>/kuorum)
-//! ```
+//! member/takeover/           a staging data directory for Kuorum's store and WAL (the WAL may be in
+//! <wal-dir>/takeover) member/store               also the copy of a process that follows etcd, if the staging
+//! directory has its marker (--follow-etcd) kuorum/                    the same in the legacy layout (the WAL may be in
+//! <wal-dir>/kuorum) ```
 //!
 //! Operators and their tools know only `member`. So before anything is served, Kuorum's files replace etcd's there (see
 //! `move_in`). Until then etcd's files are unchanged, and a lock keeps etcd from starting on them.
@@ -31,6 +31,7 @@ use anyhow::{Context as _, Result, bail};
 use kuorum_backup::snapshot::{
     self, DATABASE_FILE, EtcdDataDir, RestoreError, RestoreSource, RestoreSummary, SnapshotStatus,
 };
+use kuorum_base::files::pinned;
 use kuorum_base::{info, warn};
 use kuorum_config::{Config, Predecessor};
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
@@ -232,7 +233,7 @@ fn legacy(config: &Config, etcd: &Predecessor) -> Config {
 
 /// The configuration of a member whose files are in `member/takeover`.
 pub fn staged(config: &Config, etcd: &Predecessor) -> Config {
-    let member_dir = MemberDir::of(config).path().to_owned();
+    let member_dir = pinned::name_of(MemberDir::of(config).path());
     let wal_dir = move_in::is_separate(&etcd.wal_dir, &member_dir).then(|| etcd.wal_dir.join(STAGING));
     with_dirs(config, etcd, member_dir.join(STAGING), wal_dir)
 }
@@ -345,16 +346,7 @@ pub fn initial_state(etcd: EtcdDataDir) -> Result<(RestoreSource, InitialRaftSta
         false => HardState { commit, ..hard_state },
     };
     let identity = MemberIdentity { cluster_id: ClusterId(metadata.cluster_id), member_id: MemberId(metadata.node_id) };
-    let initial = InitialRaftState {
-        identity,
-        is_new_cluster: false,
-        running_cluster: None,
-        members,
-        applied,
-        before,
-        entries,
-        hard_state,
-    };
+    let initial = InitialRaftState { identity, is_new_cluster: false, members, applied, before, entries, hard_state };
     Ok((database, initial))
 }
 

@@ -160,7 +160,7 @@ impl TlsCredentials {
 
     fn save_self_signed(&self) -> Result<()> {
         match (&self.0.generated, &self.0.settings.self_signed) {
-            (Some(generated), Some(settings)) => generated.save(&settings.dir),
+            (Some(generated), Some(settings)) => generated.save(&kuorum_base::files::pinned::resolve(&settings.dir)),
             _ => Ok(()),
         }
     }

@@ -170,8 +170,8 @@ impl Replica {
 
     /// The open data directory, once the WAL has been moved to the place that `config` names.
     pub(super) fn into_data_dir(self, config: &Config, lock: File) -> Result<DataDir> {
-        let wal_dir = config.member.wal_dir();
-        let disk = FileDisk::open(&wal_dir).with_context(|| wal_dir.display().to_string())?;
+        let dir = MemberDir::pin(config)?;
+        let disk = FileDisk::open(dir.wal_dir()).with_context(|| dir.wal_dir().display().to_string())?;
         let Tail { before, entries, hard_state, .. } = self.tail;
         let recovered = Recovered {
             metadata: self.metadata,
@@ -183,7 +183,7 @@ impl Replica {
             foreign: Vec::new(),
         };
         Ok(DataDir {
-            dir: MemberDir::of(config),
+            dir,
             identity: self.identity,
             id: self.metadata.data_dir,
             log: self.log.moved_to(Arc::new(disk)),

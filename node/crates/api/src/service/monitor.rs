@@ -339,7 +339,7 @@ async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<Me
         connected,
         unconnected,
         blocked_peers: blocked_peers(node),
-        corruption: node.own.lifecycle.condition.corruption(),
+        corruption: kuorum_base::files::pinned::with_names(&node.own.lifecycle.condition.corruption()).into_owned(),
         leader: raft.leader.map_or(0, |leader| leader.0),
         term: raft.term.get(),
         committed: raft.committed.get(),

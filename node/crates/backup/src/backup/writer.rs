@@ -43,7 +43,7 @@ impl BackupError {
 
 impl fmt::Display for BackupError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
+        f.write_str(&kuorum_base::files::pinned::with_names(&self.text))
     }
 }
 

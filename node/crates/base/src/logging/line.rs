@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::{Caller, Level, LogFormat, escaped};
 use crate::clock::date;
+use crate::files::pinned;
 
 /// A name and a borrowed value.
 pub struct Field<'a> {
@@ -209,7 +210,8 @@ struct JsonEscaper<'a>(&'a mut Vec<u8>);
 
 impl fmt::Write for JsonEscaper<'_> {
     fn write_str(&mut self, text: &str) -> fmt::Result {
-        let mut rest = text;
+        let named = pinned::with_names(text);
+        let mut rest = &*named;
         while let Some(at) = rest.find(['"', '\\', '\n', '\r', '\t']) {
             self.0.extend_from_slice(escaped(&rest[..at]).as_bytes());
             self.0.extend(rest.as_bytes()[at].escape_ascii());

@@ -2,10 +2,11 @@
 //! the files, and checks it. Data without such a proof is set aside.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use kuorum_base::files::pinned::{self, DirId};
 use kuorum_raft::snapshot_transfer::checkpoint_name;
+use kuorum_state::cluster::RESTORED_TERM;
 use kuorum_store::external_sort;
 use kuorum_wal::{FileDisk, Index};
 
@@ -18,7 +19,7 @@ use crate::error::{FileError, at};
 
 /// The proof that `member` was empty when this process locked it.
 pub(crate) struct FirstStart {
-    inode: u64,
+    id: DirId,
     /// Whether this process has made the data directory, and the WAL directory.
     has_made_data_dir: bool,
     has_made_wal_dir: bool,
@@ -81,7 +82,7 @@ impl MemberDir {
         let is_own_wal = match self.read_wal() {
             Some(log) => log.metadata.data_dir.to_string() == marked,
             // A corrupt WAL can't show that the marker is current.
-            None if self.has_wal()? && self.wal_dir.starts_with(&self.path) => {
+            None if self.has_wal()? && pinned::name_of(&self.wal_dir).starts_with(pinned::name_of(&self.path)) => {
                 self.set_aside_all(&CopyRecord::new("it was marked as an unfinished restore", None))?;
                 true
             }
@@ -90,7 +91,7 @@ impl MemberDir {
         self.remove_stores()?;
         if is_own_wal {
             self.remove_wal()?;
-            // The directory may have existed before, and hold foreign files.
+            // This spares a directory that holds foreign files, and one that is pinned, which is still needed.
             fs::remove_dir(&self.wal_dir).ok();
         }
         Ok(())
@@ -114,10 +115,11 @@ impl MemberDir {
     /// Removes the staging directory of a takeover. Proof: it has a follower's marker or no `member`, or the data is in
     /// the legacy directory. Nothing was served from it then.
     pub fn discard_staging(&self, staged: &Self) -> Result<(), FileError> {
-        assert!(staged.data_dir.starts_with(&self.path), "{} is no staging directory", staged.data_dir.display());
+        let staging = pinned::resolve(&staged.data_dir);
+        assert!(staging.starts_with(&self.path), "{} is no staging directory", staged.data_dir.display());
         self.discard_follower_store(staged)?;
         remove_entry(&staged.wal_dir)?;
-        remove_entry(&staged.data_dir)
+        remove_entry(&staging)
     }
 
     /// Makes the directory, and returns the proof if it was empty.
@@ -125,26 +127,32 @@ impl MemberDir {
         let [has_made_data_dir, has_made_wal_dir] = [&self.data_dir, &self.wal_dir].map(|dir| !dir.exists());
         self.make()?;
         let is_empty = names(&self.path)?.iter().all(|name| name == LOCK) && !self.has_wal()?;
-        let inode = fs::metadata(&self.path).map_err(at(&self.path))?.ino();
-        Ok(is_empty.then_some(FirstStart { inode, has_made_data_dir, has_made_wal_dir, has_made_data: false }))
+        let id = DirId::of(&self.path).map_err(at(&self.path))?;
+        Ok(is_empty.then_some(FirstStart { id, has_made_data_dir, has_made_wal_dir, has_made_data: false }))
     }
 
     /// Removes all that a failed first start has made. Best effort: the next start copes with leftovers. The caller
     /// holds the lock.
     pub(crate) fn discard_first_start(&self, first: &FirstStart) {
-        let is_same_dir = fs::metadata(&self.path).is_ok_and(|dir| dir.ino() == first.inode);
+        let is_same_dir = DirId::of(&self.path).is_ok_and(|id| id == first.id);
         let has_data = self.has_stores().unwrap_or(true) || self.has_wal().unwrap_or(true);
         let has_copies = !self.set_aside().is_ok_and(|copies| copies.is_empty());
         if !is_same_dir || has_copies || (has_data && !first.has_made_data) {
             return;
         }
-        // Opening fails if another member has started to use the directory meanwhile.
-        if first.has_made_wal_dir && self.wal_dir.exists() && FileDisk::open(&self.wal_dir).is_ok() {
-            remove_entry(&self.wal_dir).ok();
+        // A volume may have been mounted since. No election has reached a WAL of this start, so it has no write.
+        let is_unused =
+            self.read_wal().map_or(!self.has_wal().unwrap_or(true), |log| log.hard_state.term <= RESTORED_TERM);
+        if !is_unused {
+            return;
         }
-        remove_entry(&self.path).ok();
+        // Opening fails if another member has started to use the directory meanwhile.
+        if is_unused && first.has_made_wal_dir && self.wal_dir.exists() && FileDisk::open(&self.wal_dir).is_ok() {
+            remove_with_content(&self.wal_dir);
+        }
+        remove_with_content(&self.path);
         if first.has_made_data_dir {
-            fs::remove_dir(&self.data_dir).ok();
+            remove_if_empty(&self.data_dir);
         }
     }
 
@@ -229,6 +237,19 @@ impl MemberDir {
 
 pub(super) fn is_wal_file(name: &str) -> bool {
     name.ends_with(".wal") || kuorum_wal::is_wal_file(name)
+}
+
+/// Empties a directory that may be pinned, and removes it. Best effort.
+fn remove_with_content(dir: &Path) {
+    for name in names(dir).unwrap_or_default() {
+        remove_entry(&dir.join(name)).ok();
+    }
+    remove_if_empty(dir);
+}
+
+/// Only a name can be removed. If another directory has it by now, that one is empty too, or stays.
+fn remove_if_empty(dir: &Path) {
+    fs::remove_dir(pinned::name_of(dir)).ok();
 }
 
 /// Removes a file, a symlink or a whole directory. A missing one is no error.

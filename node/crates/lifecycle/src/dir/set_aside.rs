@@ -52,7 +52,8 @@ pub struct CopyRecord {
 
 impl CopyRecord {
     pub fn new(reason: &str, history: Option<History>) -> Self {
-        Self { reason: reason.to_owned(), history, revision: None, coverage: Coverage::Pending, is_final: false }
+        let reason = files::pinned::with_names(reason).into_owned();
+        Self { reason, history, revision: None, coverage: Coverage::Pending, is_final: false }
     }
 }
 
@@ -164,7 +165,8 @@ impl MemberDir {
     fn move_wal(&self, copy: &Self) -> Result<(), FileError> {
         let is_chosen = fs::symlink_metadata(&copy.wal_dir).is_ok();
         if !is_chosen && self.wal_dir.is_dir() && crosses_file_systems(&self.wal_dir, &self.path) {
-            let target = std::path::absolute(free_name(&self.wal_dir)).map_err(at(&self.wal_dir))?;
+            let target =
+                std::path::absolute(files::pinned::name_of(&free_name(&self.wal_dir))).map_err(at(&self.wal_dir))?;
             symlink(target, &copy.wal_dir).map_err(at(&copy.wal_dir))?;
         }
         let to = self.linked_wal(copy).unwrap_or_else(|| copy.wal_dir.clone());

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{self, PathBuf};
 
 use anyhow::{Result, bail};
+use kuorum_base::files::pinned;
 use kuorum_base::{command, warn};
 use kuorum_wal::{Index, Recovered, Term};
 
@@ -14,10 +15,8 @@ impl MemberDir {
     /// Remembers the directory of the WAL in use. Best effort: the disk may be full.
     pub(crate) fn record_wal_dir(&self) {
         let record = || {
-            if self.wal_dir == self.path.join(WAL) {
-                return self.remove(Marker::WalDir);
-            }
-            let text = path::absolute(&self.wal_dir).map_err(at(&self.wal_dir))?.display().to_string();
+            let Some(name) = self.wal_dir_flag() else { return self.remove(Marker::WalDir) };
+            let text = path::absolute(&name).map_err(at(&name))?.display().to_string();
             if self.read(Marker::WalDir)?.as_ref() == Some(&text) { Ok(()) } else { self.write(Marker::WalDir, text) }
         };
         if let Err(error) = record() {
@@ -33,7 +32,7 @@ impl MemberDir {
         // Whoever opens the data reports files that can't be read.
         let last = match self.read(Marker::WalDir) {
             Ok(Some(text)) => PathBuf::from(text),
-            Ok(None) if self.has_stores().unwrap_or(false) => self.path.join(WAL),
+            Ok(None) if self.has_stores().unwrap_or(false) => pinned::name_of(&self.path).join(WAL),
             Ok(None) | Err(_) => return Ok(()),
         };
         let is_same = fs::canonicalize(&last).ok() == fs::canonicalize(&self.wal_dir).ok();

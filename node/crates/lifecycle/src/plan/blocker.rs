@@ -1,6 +1,7 @@
 //! The reasons to wait or to refuse, and their remedies. No remedy discards data.
 
 use kuorum_base::command::Command;
+use kuorum_base::files::pinned;
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 
 use super::situation::Shortage;
@@ -95,12 +96,17 @@ impl Blocker {
 
     pub fn obstacle(&self, member_dir: &MemberDir) -> Obstacle {
         let is_split_brain = matches!(self, Self::Fork { .. } | Self::DroppedQuorum { .. });
-        Obstacle { reason: self.reason(member_dir), remedy: self.remedy(member_dir), is_split_brain }
+        Obstacle {
+            reason: pinned::with_names(&self.reason(member_dir)).into_owned(),
+            remedy: self.remedy(member_dir),
+            is_split_brain,
+        }
     }
 
     /// The reason and the remedy in one line.
     pub fn text(&self, member_dir: &MemberDir) -> String {
-        format!("{}; {}", self.reason(member_dir), self.remedy(member_dir))
+        let Obstacle { reason, remedy, .. } = self.obstacle(member_dir);
+        format!("{reason}; {remedy}")
     }
 
     fn reason(&self, member_dir: &MemberDir) -> String {

@@ -84,7 +84,8 @@ impl Inspection {
     }
 
     pub(super) fn has_same_files(&self) -> bool {
-        self.listing.as_ref().is_none_or(|listing| *listing == MemberDir::of(&self.config).listing())
+        MemberDir::displaced(&self.config).is_none()
+            && self.listing.as_ref().is_none_or(|listing| *listing == MemberDir::of(&self.config).listing())
     }
 
     pub(super) fn is_current(&self) -> bool {
@@ -92,10 +93,13 @@ impl Inspection {
     }
 
     fn look(&mut self, limits: MvccLimits) -> Result<Directory> {
+        // A member that has no data open takes whichever volume is mounted now.
+        MemberDir::unpin(&self.config)?;
+        MemberDir::pin_data(&self.config)?;
         let location = takeover::settle_data_dir(&self.config)?;
         self.config = location.config.clone();
-        let (dir, is_forced) = (MemberDir::of(&self.config), self.config.cluster.force_new);
-        dir.make()?;
+        MemberDir::of(&self.config).make()?;
+        let (dir, is_forced) = (MemberDir::pin(&self.config)?, self.config.cluster.force_new);
         if dir.wal_dir().exists() {
             // A file in its place is a mistake in the flags, and no lost WAL.
             make_dir(dir.wal_dir())?;

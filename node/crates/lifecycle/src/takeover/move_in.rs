@@ -20,6 +20,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
+use kuorum_base::files::pinned;
 use kuorum_base::info;
 use kuorum_config::Config;
 use rustix::fs::{Access, access};
@@ -34,7 +35,7 @@ pub(super) fn free_name(dir: &Path) -> PathBuf {
 
 /// Whether one of etcd's directories is outside `member`, or on another file system.
 pub(super) fn is_separate(dir: &Path, member_dir: &Path) -> bool {
-    dir.parent() != Some(member_dir) || crosses_file_systems(dir, member_dir)
+    pinned::name_of(dir).parent() != Some(&pinned::name_of(member_dir)) || crosses_file_systems(dir, member_dir)
 }
 
 /// The source and the destination of a member's files.
@@ -151,7 +152,7 @@ impl DirMove {
 
     /// Where the files from one of etcd's directories are kept.
     fn etcd_files_dir(&self, dir: &Path) -> PathBuf {
-        match dir.file_name().filter(|_| !is_separate(dir, self.destination.path())) {
+        match pinned::name_of(dir).file_name().filter(|_| !is_separate(dir, self.destination.path())) {
             Some(name) => self.destination.path().join(ETCD_FILES).join(name),
             None => dir.join(ETCD_FILES),
         }
@@ -188,14 +189,17 @@ fn first(dir: &Path, is_match: impl Fn(&str) -> bool) -> io::Result<Option<OsStr
 
 /// Renames durably, even into directories that were just created.
 fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    to.ancestors().skip(1).take(2).try_for_each(sync_parent)?;
+    pinned::name_of(to).ancestors().skip(1).take(2).try_for_each(sync_parent)?;
     fs::rename(from, to)?;
     sync_parent(to)?;
     sync_parent(from)
 }
 
 fn sync_parent(path: &Path) -> io::Result<()> {
-    match File::open(path.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."))) {
+    // The path of a pin has no real parent, but its name has.
+    let name = pinned::name_of(path);
+    let parent = name.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."));
+    match File::open(pinned::resolve(parent)) {
         // An unreadable ancestor of the data directory has no new entry to sync.
         Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
         opened => opened?.sync_all(),

@@ -4,7 +4,7 @@ use std::io::ErrorKind::{InvalidData, NotFound, QuotaExceeded, StorageFull, Unex
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
-use kuorum_base::files::{self, disk_reserve};
+use kuorum_base::files::{self, disk_reserve, pinned};
 
 use super::DamagedValue;
 
@@ -40,14 +40,15 @@ pub enum StorageError {
 
 impl fmt::Display for StorageError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = |path| pinned::name_of(path).display().to_string();
         match self {
             Self::Open { path, source } => match (source.as_ref(), io_cause(source)) {
-                (fjall::Error::Locked, _) => write!(f, "{}: the store is open in another process", path.display()),
-                (_, Some(error)) => write!(f, "{}: the store can't be opened ({error})", path.display()),
-                (error, None) => write!(f, "{}: the store is corrupt ({error:?})", path.display()),
+                (fjall::Error::Locked, _) => write!(f, "{}: the store is open in another process", name(path)),
+                (_, Some(error)) => write!(f, "{}: the store can't be opened ({error})", name(path)),
+                (error, None) => write!(f, "{}: the store is corrupt ({error:?})", name(path)),
             },
-            Self::Io { path, source } => write!(f, "{}: {source}", path.display()),
-            Self::ForeignFile { path } => write!(f, "{}: not a part of the store; move it elsewhere", path.display()),
+            Self::Io { path, source } => write!(f, "{}: {source}", name(path)),
+            Self::ForeignFile { path } => write!(f, "{}: not a part of the store; move it elsewhere", name(path)),
             Self::Engine { what, source } => match io_cause(source) {
                 Some(error) => write!(f, "{what}: {error}"),
                 None => write!(f, "{what}: {source:?}"),
@@ -59,10 +60,10 @@ impl fmt::Display for StorageError {
                 free_bytes >> 20
             ),
             Self::CorruptFile { path, offset, what } => {
-                write!(f, "{}: the store is corrupt at offset {offset}: {what}", path.display())
+                write!(f, "{}: the store is corrupt at offset {offset}: {what}", name(path))
             }
             Self::MissingValue { path, address } => {
-                write!(f, "{}: the store is corrupt: no file has the value at address {address}", path.display())
+                write!(f, "{}: the store is corrupt: no file has the value at address {address}", name(path))
             }
             Self::DamagedValue(damaged) => damaged.fmt(f),
             Self::CorruptRecord { what } => write!(f, "the store is corrupt: {what}"),

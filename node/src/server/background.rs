@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use kuorum_lifecycle::dir::MemberDir;
 use crossbeam_channel::{Receiver, Sender};
 use kuorum_api::service::Node;
 use kuorum_base::clock::now_ms;
 use kuorum_base::{logging, warn};
 use kuorum_config::{AutoCompaction, Config};
+use kuorum_lifecycle::dir::MemberDir;
 use kuorum_lifecycle::running::comparison::{self, CheckIntervals};
 use kuorum_maintenance::background::scheduler::{self, Scheduler};
 use kuorum_maintenance::background::{space, timers};

@@ -8,6 +8,8 @@
 //! A WAL without a store means an interrupted first start, or a lost store; the store is replayed if the WAL reaches
 //! back to the first entry. A store without its WAL is refused, since acknowledged writes may be missing.
 
+mod fit;
+
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,6 +28,7 @@ use kuorum_store::mvcc::{self, LastApplied, MvccLimits, MvccOptions, Store, Stor
 use kuorum_store::storage::Storage;
 use kuorum_wal::{Disk, FileDisk, HardState, Index, Log, LogError, Metadata, Recovered, SnapshotMark};
 
+use self::fit::StoreFit;
 use crate::dir::current::{self, StoreInUse};
 use crate::dir::{self, Marker, MemberDir, fence, known_peers};
 use crate::error::{CorruptionError, FileError};
@@ -74,28 +77,29 @@ impl DataDir {
         let (founders, founded_at) = founders(config, &recovered);
         let Metadata { node_id, cluster_id, data_dir: id } = recovered.metadata;
         let identity = MemberIdentity { cluster_id: ClusterId(cluster_id), member_id: MemberId(node_id) };
+        let received = mark.filter(|mark| mark.index > recovered.snapshot.index);
+        let fit = StoreFit { dir: &dir, store: &store_name, wal: &recovered, received: received.as_ref() };
+        fit.check_before_deletion()?;
         let (store, mut writer, mut applied) = open_store(config, limits, &store_dir, checkpoint)?;
-        if let Some(mark) = mark.filter(|mark| mark.index > recovered.snapshot.index) {
-            check_is_as_received(&dir, &store_name, &mark, applied)?;
-            // That releases the lock of the WAL directory.
-            drop(log);
-            (log, recovered) = open_wal(config, &dir, Some(&mark))?;
-        }
         let members = match store.sys_get(cluster::IDENTITY_KEY)? {
             Some(record) => {
                 let members = recovery::members(&store)?;
-                check_identity(&record, identity, &members, &store_dir)?;
+                fit.check_identity(&record, &members)?;
+                fit.check_position(applied, &members)?;
                 members
             }
             None => {
                 applied = founded_at;
+                fit.check_position(applied, &Members::new(Vec::new()))?;
                 recovery::bootstrap_store(&store, &mut writer, identity, founders, applied)?
             }
         };
-        fence::cover_store(config, &fence, members.level())?;
-        if !members.was_removed(identity.member_id) {
-            check_wal_covers_store(&recovered, applied, &store_dir)?;
+        if let Some(mark) = received {
+            // That releases the lock of the WAL directory.
+            drop(log);
+            (log, recovered) = open_wal(config, &dir, Some(&mark))?;
         }
+        fence::cover_store(config, &fence, members.level())?;
         let founder_level = founder_level(config, &dir)?;
         Ok(Self {
             dir,
@@ -198,58 +202,6 @@ fn founders(config: &Config, recovered: &Recovered) -> (Vec<Member>, LastApplied
         return (founders, LastApplied { index, term: BOOTSTRAP_TERM });
     }
     (Vec::new(), LastApplied::default())
-}
-
-/// Checks that the store's applied index lies within the WAL. A gap means lost data.
-fn check_wal_covers_store(recovered: &Recovered, applied: LastApplied, store_dir: &Path) -> Result<()> {
-    let first = recovered.snapshot.index;
-    let last = recovered.entries.last().map_or(first, |entry| entry.index);
-    if (first..=last).contains(&applied.index) {
-        return Ok(());
-    }
-    let found = format!(
-        "{}: the store is at applied index {}, and the WAL holds entries {} to {last}: one of them has lost data",
-        store_dir.display(),
-        applied.index,
-        first + 1
-    );
-    Err(CorruptionError(found).into())
-}
-
-/// Checks that a store has applied nothing after a Raft snapshot that the WAL has not recorded. Only a crash during the
-/// install leaves that. Otherwise the WAL is of another time, and must not be changed to fit.
-fn check_is_as_received(dir: &MemberDir, store: &str, mark: &SnapshotMark, applied: LastApplied) -> Result<()> {
-    if applied.index == mark.index {
-        return Ok(());
-    }
-    let found = format!(
-        "{}: names {store}, which is at applied index {} and does not fit the WAL: one of them has lost data, or an \
-         archive was unpacked over a used directory. Unpack an archive into an empty one",
-        dir.marker_path(Marker::Current).display(),
-        applied.index
-    );
-    Err(CorruptionError(found).into())
-}
-
-fn check_identity(record: &[u8], of_wal: MemberIdentity, members: &Members, store_dir: &Path) -> Result<()> {
-    let unreadable = |_| CorruptionError(format!("{}: the store's identity can't be read", store_dir.display()));
-    let stored: MemberIdentity = serde_json::from_slice(record).map_err(unreadable)?;
-    if stored == of_wal {
-        return Ok(());
-    }
-    let found = format!(
-        "{}: the store belongs to member {} of cluster {}, the WAL to member {} of cluster {}",
-        store_dir.display(),
-        stored.member_id,
-        stored.cluster_id,
-        of_wal.member_id,
-        of_wal.cluster_id
-    );
-    // This member was rebuilt while one of its two volumes was not mounted.
-    if stored.cluster_id == of_wal.cluster_id && members.get(of_wal.member_id).is_none() {
-        return Err(CorruptionError(found).into());
-    }
-    bail!("{found}: put the directories back that belong together, or check --data-dir and --wal-dir")
 }
 
 /// Refuses another member's directory, since two processes would then share one id.

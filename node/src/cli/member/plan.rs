@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use kuorum_base::command::Command;
 use anyhow::{Error, Result, anyhow, bail, ensure};
+use kuorum_base::command::Command;
 use kuorum_base::logging::escaped;
 use kuorum_client::usage::redact;
 use kuorum_lifecycle::replacement::resume::{self, Mistake, Named};

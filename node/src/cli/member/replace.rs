@@ -6,11 +6,11 @@
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use kuorum_base::command::{Command, shell_word};
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use kuorum_base::clock::{Stopwatch, unix_ms};
+use kuorum_base::command::{Command, shell_word};
 use kuorum_client::access::ClusterFlags;
 use kuorum_client::connection::ClusterEndpoints;
 use kuorum_client::output::{self, OutputFormat};
@@ -324,7 +324,7 @@ impl Replacement {
         match self.learner_id {
             Some(id) => anyhow!(
                 "{text}. Run the command again to go on, or remove the learner with `{}`",
-Command::MemberRemove { id }
+                Command::MemberRemove { id }
             ),
             None if self.has_changed || self.plan.new_id.is_some() => anyhow!("{text}. Run the command again to go on"),
             None => anyhow!("{text}"),

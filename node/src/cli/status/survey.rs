@@ -5,10 +5,10 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use kuorum_base::command::shell_word;
 use anyhow::{Result, anyhow, ensure};
 use futures::future::{join, join_all};
 use kuorum_base::clock::unix_ms;
+use kuorum_base::command::shell_word;
 use kuorum_client::connection::{ClusterEndpoints, MemberConnection, NoLogin};
 use kuorum_client::login::USER_VARIABLE;
 use kuorum_client::output;

@@ -98,7 +98,7 @@ fn check_keyspace(
 
 /// Verifies a manifest, and returns its tables. fjall ignores its checksum, and deletes a keyspace whose manifest is
 /// missing.
-fn read_manifest(keyspace: &Path) -> Result<Vec<ListedTable>, StorageError> {
+pub(super) fn read_manifest(keyspace: &Path) -> Result<Vec<ListedTable>, StorageError> {
     let path = keyspace.join(CURRENT);
     let current = match fs::read(&path) {
         Ok(current) => current,

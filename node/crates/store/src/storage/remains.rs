@@ -20,7 +20,7 @@ use self::table::TableRemains;
 use super::error::{StorageError, engine_error, io_error};
 use super::table_contents::{self, ListedTable};
 use super::trees::{KEYSPACE_DIRS, KEYSPACES_DIR, TABLES_DIR};
-use super::{Keyspace, Record, journal};
+use super::{Keyspace, Record, corruption, journal};
 
 const UNREADABLE: &str = "the disk can't read it (Input/output error)";
 
@@ -67,10 +67,31 @@ impl FileDamage {
 /// # Errors
 /// Failures that say nothing about the files, such as a missing permission.
 pub(crate) fn read_trees(store: &Path, ranking: Ranking) -> Result<[TreeRemains; 3], StorageError> {
-    let read = |keyspace: Keyspace, ranking| {
-        TreeRemains::read(&store.join(KEYSPACES_DIR).join(KEYSPACE_DIRS[keyspace as usize + 1]), ranking)
-    };
-    let mut trees = [read(Keyspace::Kv, None)?, read(Keyspace::Rev, None)?, read(Keyspace::Sys, Some(ranking))?];
+    let read = |keyspace, ranking| TreeRemains::read(&dir_of(store, keyspace), ranking);
+    with_journal(store, [read(Keyspace::Kv, None)?, read(Keyspace::Rev, None)?, read(Keyspace::Sys, Some(ranking))?])
+}
+
+/// Reads `sys` alone, if the store has a table that no manifest lists. fjall deletes those when it opens the store.
+///
+/// # Errors
+/// Also for a corrupt manifest.
+pub(crate) fn read_sys_if_tables_are_unlisted(store: &Path) -> Result<Option<TreeRemains>, StorageError> {
+    for dir in Keyspace::ALL.map(|keyspace| dir_of(store, keyspace)) {
+        let present = numbered_files(&dir.join(TABLES_DIR), "")?;
+        if !present.is_empty() && present.len() > corruption::read_manifest(&dir)?.len() {
+            let sys = TreeRemains::read(&dir_of(store, Keyspace::Sys), None)?;
+            let [_, _, sys] = with_journal(store, [TreeRemains::default(), TreeRemains::default(), sys])?;
+            return Ok(Some(sys));
+        }
+    }
+    Ok(None)
+}
+
+fn dir_of(store: &Path, keyspace: Keyspace) -> PathBuf {
+    store.join(KEYSPACES_DIR).join(KEYSPACE_DIRS[keyspace as usize + 1])
+}
+
+fn with_journal(store: &Path, mut trees: [TreeRemains; 3]) -> Result<[TreeRemains; 3], StorageError> {
     let read = journal::read_records(store, &mut |keyspace, record| {
         let tree = (1..).zip(&mut trees).find(|(number, _)| *number == keyspace);
         tree.into_iter().for_each(|(_, tree)| tree.journal.push(record.clone()));

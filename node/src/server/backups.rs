@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
-use kuorum_backup::backup::{self, BackupParts, BackupTargets, BackupThreads, Founders};
+use kuorum_backup::backup::{self, BackupDir, BackupParts, BackupTargets, BackupThreads, Founders};
 use kuorum_config::{BackupConfig, Config, Options};
 use kuorum_state::policy::backup::BuiltinBackupSchedule;
 
@@ -22,7 +22,10 @@ pub(super) fn start(
         consensus: handles.links.handle.clone(),
         members: handles.state.members.clone(),
         header: Arc::clone(&handles.header_fields),
-        targets: BackupTargets { dir: dir.clone(), plugins: handles.loaded_plugins.clone() },
+        targets: BackupTargets {
+            dir: dir.as_ref().map(|dir| BackupDir::new(dir, handles.header_fields.cluster_id.0)),
+            plugins: handles.loaded_plugins.clone(),
+        },
         recipients: recipients.clone(),
         schedule: BuiltinBackupSchedule {
             full_interval_ms: millis(*full_interval),

@@ -37,6 +37,7 @@ mod histories;
 mod increment;
 mod inventory;
 mod origin;
+mod own_directory;
 mod plugin_target;
 mod restore;
 mod rollback;

@@ -90,6 +90,12 @@ impl DirectoryTarget {
         }
     }
 
+    pub(super) fn download(&self, id: &str) -> Result<Box<dyn Download>, TargetError> {
+        let data = self.file(id)?;
+        let file = files::named::open(&data).map_err(io_error(&data))?;
+        Ok(Box::new(DirectoryDownload { file, path: data }))
+    }
+
     /// The SHA-256 that `meta.json` has for a backup, in hex. The layout of plugins stores none.
     pub(super) fn recorded_hash(&self, id: &str) -> Option<String> {
         let dir = self.path_of(id).ok().filter(|_| !self.blobs.contains_key(id))?;
@@ -203,9 +209,7 @@ impl Target for DirectoryTarget {
     }
 
     fn open(&mut self, id: &str) -> Result<Box<dyn Download + '_>, TargetError> {
-        let data = self.file(id)?;
-        let file = files::named::open(&data).map_err(io_error(&data))?;
-        Ok(Box::new(DirectoryDownload { file, path: data }))
+        self.download(id)
     }
 
     fn remove(&mut self, id: &str) -> Result<(), TargetError> {

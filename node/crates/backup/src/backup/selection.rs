@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use kuorum_plugin_host::PolicyKind;
 use kuorum_policy::loaded_plugins::{LoadedPlugins, Readiness};
 
-use super::directory::DirectoryTarget;
+use super::own_directory::BackupDir;
 use super::plugin_target::PluginTarget;
 use super::target::Target;
 
@@ -23,8 +23,8 @@ pub(super) struct ChosenTarget {
 /// The targets that this member can use.
 #[derive(Clone)]
 pub struct BackupTargets {
-    /// The value of `--backup-dir`.
-    pub dir: Option<PathBuf>,
+    /// The directory of `--backup-dir`.
+    pub dir: Option<BackupDir>,
     /// Has the active `backup-target` plugin, if any. That plugin takes precedence over the directory.
     pub plugins: LoadedPlugins,
 }
@@ -60,10 +60,11 @@ impl BackupTargets {
                 settings: plugin.settings_digest(),
             });
         }
-        let dir = self.dir.as_ref()?;
+        let backup_dir = self.dir.as_ref()?;
+        let dir = backup_dir.name();
         let name = dir.display().to_string();
-        let path: PathBuf = std::path::absolute(dir).unwrap_or_else(|_| dir.clone()).components().collect();
+        let path: PathBuf = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned()).components().collect();
         let settings = crc32c::crc32c(path.as_os_str().as_encoded_bytes()).into();
-        Some(ChosenTarget { target: Box::new(DirectoryTarget::new(dir)), dir: Some(dir.clone()), name, settings })
+        Some(ChosenTarget { target: Box::new(backup_dir.target()), dir: Some(dir.to_owned()), name, settings })
     }
 }

@@ -47,6 +47,9 @@ impl BackupRunner {
 
     /// Lists the target, and records what an operator agrees to. Returns the number of backups that are no longer held.
     fn list_with(&mut self, chosen: &mut ChosenTarget, consent: Consent) -> Result<u32, BackupError> {
+        if let Some(dir) = self.deps.targets.dir.as_ref().filter(|_| consent.loss) {
+            dir.forget();
+        }
         for _ in 0..CONSENT_ATTEMPTS_MAX {
             self.list(chosen)?;
             if !consent.loss && !consent.retention {

@@ -45,17 +45,18 @@ use kuorum_base::progress::{self, LineOutput};
 use kuorum_base::{error, files, info, metrics, warn};
 use kuorum_config::{self as config, Config, MetricsDetail, Options, Url};
 use kuorum_lifecycle::dir::MemberDir;
+use kuorum_lifecycle::error::Removed;
 use kuorum_lifecycle::flags::{level_max, ttl_seconds_min, url_texts};
 use kuorum_lifecycle::member_state::SharedMemberState;
 use kuorum_lifecycle::open::DataDir;
 use kuorum_lifecycle::peers::http::new_runtime;
 use kuorum_lifecycle::review::Review;
 use kuorum_lifecycle::running::{departure, reconcile};
+use kuorum_lifecycle::standing::REMOVAL_TEXT;
 use kuorum_lifecycle::start::{self, Opened, StartParts};
 use kuorum_net::tls::MemberTls;
 use kuorum_state::watch::WatchLimits;
 use kuorum_store::mvcc::MvccLimits;
-use tokio::sync::Notify;
 
 use backup_survey::FoundingSurvey;
 use handles::SharedHandles;
@@ -67,14 +68,22 @@ pub fn run(config: Config) -> Result<()> {
     run_with_options(config, &Options::default())
 }
 
-/// Serves until SIGTERM or SIGINT.
+/// Serves until SIGTERM or SIGINT, or until the member is removed from its cluster.
 ///
 /// # Errors
 /// One sentence that says what prevents the start, where, and what to do. Nothing on disk changes before the listeners
 /// are bound and the data directory is verified to be this member's.
-#[expect(clippy::disallowed_methods, reason = "the clock seam: monotonic time of the process starts here")]
 pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
-    let config = &config;
+    serve(&config, options).or_else(|error| {
+        let Removed(reason) = error.downcast()?;
+        warn!(REMOVAL_TEXT, reason = reason);
+        signals::report_ready();
+        Ok(())
+    })
+}
+
+#[expect(clippy::disallowed_methods, reason = "the clock seam: monotonic time of the process starts here")]
+fn serve(config: &Config, options: &Options) -> Result<()> {
     prepare_process(options);
     let started = Instant::now();
     files::raise_limit();
@@ -128,7 +137,7 @@ pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
     let parts = api::ApiStartParts { listeners, audit, data_dir_id, policies };
     let api_server = api::start(config, &handles, &member.node, parts)?;
     start_healing(config, options, &handles)?;
-    if let Some(signal) = signals.wait(&member.removed) {
+    if let Some(signal) = signals.wait(handles.links.standing.removal()) {
         info!("received signal; shutting down", signal = signal);
         if options.auto_join {
             let record = |text| member.node.monitor.events.record("member", text);
@@ -136,6 +145,8 @@ pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
         }
         raft::transfer_leadership(&member.node);
     } else {
+        // systemd takes an exit before this for a failure, and would start the member again.
+        signals::report_ready();
         raft::wait_until_not_leader(&member.node, 2 * config.raft.election_timeout);
     }
     background::exit_if_store_lacks_space(Arc::clone(&member.node));
@@ -252,8 +263,6 @@ struct RunningMember {
     backups: kuorum_backup::backup::BackupThreads,
     background: background::BackgroundThreads,
     events: JoinHandle<()>,
-    /// Notified when this member is removed from the cluster.
-    removed: Arc<Notify>,
     /// Dropping it stops the periodic threads.
     stop: Sender<()>,
     /// Held until everything else has stopped.
@@ -276,7 +285,7 @@ impl RunningMember {
     ) -> Result<Self> {
         let (stop, stopped) = crossbeam_channel::bounded(0);
         let (durability, sync_requested) = crossbeam_channel::bounded(1);
-        let (members_changed, removed) = raft::members_changed(config, handles);
+        let members_changed = raft::members_changed(config, handles);
         let plugin_changes = plugins::PluginChanges::new();
         let parts = store::StoreStartParts {
             watch_limits,
@@ -310,7 +319,7 @@ impl RunningMember {
             background::start(config, handles, &node, plugin_settings.external.clone(), durability, &stopped)?;
         let backups = backups::start(config, options, handles, &stopped)?;
         plugins::start(handles, plugin_changes, plugin_settings, stopped)?;
-        Ok(Self { node, store, raft, backups, background, events, removed, stop, _lock: data.lock })
+        Ok(Self { node, store, raft, backups, background, events, stop, _lock: data.lock })
     }
 
     /// Stops in reverse order: the jobs that propose, then Raft and the WAL, then the store.

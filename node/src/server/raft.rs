@@ -30,7 +30,6 @@ use kuorum_raft::transport::{LocalMember, Peers};
 use kuorum_state::cluster::MemberIdentity;
 use kuorum_store::mvcc::LastApplied;
 use kuorum_wal::{Index, Log, Recovered};
-use tokio::sync::Notify;
 
 use super::handles::SharedHandles;
 use super::store::record_conflict;
@@ -181,13 +180,10 @@ fn driver(config: &Config, handles: &SharedHandles, recovered: Recovered, applie
     recovery::driver(recovered, &handles.state.members, options)
 }
 
-/// Returns the callback for membership changes, which updates the peer connections, and the notification that it sends
-/// when this member is removed.
-pub(super) fn members_changed(config: &Config, handles: &SharedHandles) -> (Box<dyn Fn() + Send>, Arc<Notify>) {
+/// Returns the callback for membership changes, which updates the peer connections.
+pub(super) fn members_changed(config: &Config, handles: &SharedHandles) -> Box<dyn Fn() + Send> {
     let (members, member_id) = (handles.state.members.clone(), handles.header_fields.member_id);
     let peers = handles.links.peers.clone();
-    let removed = Arc::new(Notify::new());
-    let notify_removed = Arc::clone(&removed);
     let (dir, standing) = (MemberDir::of(config), handles.links.standing.clone());
     let own = MemberIdentity { cluster_id: handles.header_fields.cluster_id, member_id };
     known_peers::record(&dir, &members, own);
@@ -198,14 +194,10 @@ pub(super) fn members_changed(config: &Config, handles: &SharedHandles) -> (Box<
         known_peers::record(&dir, &members, own);
         standing.history();
         if members.was_removed(member_id) {
-            warn!(
-                "the member has been permanently removed from the cluster",
-                "local-member-id" = member_id.to_string()
-            );
-            notify_removed.notify_one();
+            standing.leave("it has applied its removal");
         }
     };
-    (Box::new(changed), removed)
+    Box::new(changed)
 }
 
 /// Transfers leadership, so that the cluster need not wait for an election timeout.

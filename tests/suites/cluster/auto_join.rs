@@ -203,7 +203,7 @@ async fn a_late_member_joins_a_restored_cluster_that_has_taken_backups() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_member_that_is_removed_before_its_first_entry_joins_again() {
+async fn a_member_that_is_removed_before_its_first_entry_joins_again_if_it_is_desired() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &["--auto-join"]).await;
     write(&cluster).await;
     wipe(&mut cluster.members[0]);
@@ -221,6 +221,10 @@ async fn a_member_that_is_removed_before_its_first_entry_joins_again() {
     kuorum_tests::eventually!(client.cluster.member_remove(pb::MemberRemoveRequest { id }).await.is_ok(), "it stays");
     cluster.members[0].signal("CONT");
     cluster.members[0].exited_within(DONE_WITHIN).expect("it learns of its removal");
+    let list = cluster.members[0].flags.iter().find_map(|flag| flag.strip_prefix("--initial-cluster=")).unwrap();
+    let desired = cluster.members[0].home().join("desired");
+    fs::write(&desired, list).unwrap();
+    cluster.members[0].flags.push(format!("--desired-members={}", desired.display()));
     cluster.members[0].restart().await;
     settles(&cluster, 3).await;
 }

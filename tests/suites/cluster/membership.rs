@@ -100,8 +100,8 @@ async fn a_removed_leader_hands_over_ends_and_stays_out() {
     assert_eq!((missing.code(), missing.message()), (Code::NotFound, "etcdserver: member not found"));
 
     cluster.members[leader].start();
-    let status = cluster.members[leader].exited_within(DONE_WITHIN).expect("a removed member is refused");
-    assert!(!status.success());
+    let status = cluster.members[leader].exited_within(DONE_WITHIN).expect("a removed member ends again");
+    assert!(status.success(), "a supervisor would restart it");
     let log = cluster.members[leader].log();
     assert!(log.lines().last().unwrap().contains(REMOVED), "{log}");
     cluster.client(other).put("k", "still").await.unwrap();
@@ -117,8 +117,32 @@ async fn a_member_that_was_removed_while_it_was_down_says_so() {
     cluster.members[follower].kill();
     remove(&cluster, leader, id).await.unwrap();
     cluster.members[follower].start();
-    cluster.members[follower].exited_within(DONE_WITHIN).expect("a removed member ends");
+    assert!(cluster.members[follower].exited_within(DONE_WITHIN).expect("a removed member ends").success());
     assert!(cluster.members[follower].log().contains(REMOVED));
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn with_auto_join_a_member_that_was_removed_while_it_was_paused_returns_only_once_it_is_added() {
+    let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[STRICT_OFF, "--auto-join"]).await;
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
+    let (id, mut client) = (cluster.id(follower).await, cluster.client(leader));
+    client.put("k", "v").await.unwrap();
+    cluster.members[follower].signal("STOP");
+    remove(&cluster, leader, id).await.unwrap();
+    let removed = &mut cluster.members[follower];
+    removed.signal("CONT");
+    assert!(removed.exited_within(DONE_WITHIN).expect("a removed member ends").success());
+    removed.start();
+    assert!(removed.exited_within(DONE_WITHIN).expect("it ends again").success());
+    let listed = client.cluster.member_list(pb::MemberListRequest { linearizable: true }).await.unwrap();
+    assert_eq!(listed.into_inner().members.len(), 2);
+
+    let request = pb::MemberAddRequest { peer_ur_ls: vec![removed.peer_url()], is_learner: true };
+    client.cluster.member_add(request).await.unwrap();
+    removed.start();
+    crate::cluster::auto_join::settles(&cluster, 3).await;
 }
 
 /// A member that was away while others came and went must find its way back.

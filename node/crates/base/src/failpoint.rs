@@ -44,6 +44,12 @@ pub enum Failpoint {
     LowerRevisionEscapes,
     /// A member that takes the place of a removed one counts against the learner limit.
     ReplacementOverLearnerLimit,
+    /// A member that an operator has removed joins again by itself.
+    RemovedMemberReturns,
+    /// A member that was dropped while it had no quorum stays in Raft.
+    DroppedMemberVotes,
+    /// A lone founder serves on, although a caller lists it.
+    SecondClusterServes,
 }
 
 #[cfg(any(test, feature = "testing"))]

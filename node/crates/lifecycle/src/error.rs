@@ -21,6 +21,18 @@ impl fmt::Display for CorruptionError {
 
 impl std::error::Error for CorruptionError {}
 
+/// The cluster has removed this member. That ends a start, and is no failure of the process.
+#[derive(Debug)]
+pub struct Removed(pub String);
+
+impl fmt::Display for Removed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Removed {}
+
 /// A failed operation on a file of the data directory.
 #[derive(Debug)]
 pub struct FileError {

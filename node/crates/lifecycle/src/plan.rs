@@ -5,7 +5,8 @@
 //! | intact | serve; with `--force-new-cluster`, force, unless a quorum of its cluster serves |
 //! | empty | found, restore or join |
 //! | a restore was cut short, and the flags name no source | with `--auto-join`, join a cluster that runs; else refuse |
-//! | corrupt, or removed from its cluster | rebuild, if the flags allow it and a cluster of the same history answers |
+//! | removed from its cluster | leave; with `--auto-join`, rebuild if an operator has asked for it again |
+//! | corrupt | rebuild, if the flags allow it and a cluster of the same history answers |
 //! | in conflict with a leader | rebuild, if the flags allow it and a quorum serves; wait while the other side runs; else serve |
 //! | unreadable | wait, and read again |
 //!
@@ -59,6 +60,8 @@ pub enum Plan {
     Rebuild(Rebuild),
     /// The others have given this id: set aside what is left of the data.
     FinishRebuild(MemberIdentity),
+    /// Its cluster has removed this member: exit without an error, so that no supervisor starts it again.
+    Leave(MemberId),
     Wait(Blocker),
     Refuse(Blocker),
 }
@@ -85,6 +88,9 @@ pub enum Standing {
     Member,
     /// Its own cluster has removed it.
     Removed,
+    /// The same, and that cluster has another member at its peer URLs: it was added again, or has joined while its
+    /// volume was not mounted.
+    Replaced,
     /// It keeps its data, and goes on in Raft: its side may be the right one.
     Disputed(Blocker),
 }
@@ -148,10 +154,7 @@ pub fn plan(situation: &Situation<'_>) -> Plan {
         Directory::Replaced(identity) => Plan::FinishRebuild(*identity),
         Directory::RestoreCutShort => after_cut_short_restore(situation),
         Directory::SecondCluster { finding } => Plan::Refuse(Blocker::SecondCluster { finding: finding.clone() }),
-        Directory::Removed(own) if flags.joins_by_itself() => {
-            rebuild(situation, Some(&own.history), removal(own.member))
-        }
-        Directory::Removed(own) => Plan::Refuse(Blocker::Removed(own.member)),
+        Directory::Removed(own) => after_removal(situation, own),
         Directory::Unreadable { finding, attempts, .. } if *attempts < UNREADABLE_ATTEMPTS_MAX => {
             Plan::Wait(Blocker::Unreadable { finding: finding.clone() })
         }
@@ -180,7 +183,8 @@ pub fn standing(own: &OwnData, peers: &[Peer]) -> Standing {
     }
     let is_counted_on = related.iter().any(|(_, cluster)| cluster.has_quorum && !has_removed(cluster));
     if related.iter().any(|(_, cluster)| has_removed(cluster)) && !is_counted_on {
-        return Standing::Removed;
+        let is_replaced = related.iter().any(|(_, cluster)| has_removed(cluster) && cluster.lists_own_url);
+        return if is_replaced { Standing::Replaced } else { Standing::Removed };
     }
     other.map_or(Standing::Member, Standing::Disputed)
 }
@@ -197,9 +201,20 @@ fn with_data(situation: &Situation<'_>, own: &OwnData) -> Plan {
         };
     }
     match standing(own, situation.peers) {
-        Standing::Removed if situation.flags.auto_join => rebuild(situation, Some(&own.history), removal(own.member)),
-        Standing::Member | Standing::Removed | Standing::Disputed(_) => Plan::Serve,
+        Standing::Removed | Standing::Replaced if situation.flags.auto_join => after_removal(situation, own),
+        Standing::Member | Standing::Removed | Standing::Replaced | Standing::Disputed(_) => Plan::Serve,
     }
+}
+
+/// A removal is an operator's decision. Only another one undoes it.
+fn after_removal(situation: &Situation<'_>, own: &OwnData) -> Plan {
+    let Situation { flags, peers, .. } = *situation;
+    let is_wanted = flags.is_desired || standing(own, peers) == Standing::Replaced;
+    if flags.joins_by_itself() && (is_wanted || is_enabled(Failpoint::RemovedMemberReturns)) {
+        return rebuild(situation, Some(&own.history), format!("member {} was removed", own.member));
+    }
+    // The flag asks for a cluster, so its failure is an error.
+    if flags.force_new { Plan::Refuse(Blocker::Removed(own.member)) } else { Plan::Leave(own.member) }
 }
 
 /// Either side may be the one that was rolled back. So a member gives way only to a quorum, and serves again once the
@@ -216,10 +231,6 @@ fn in_conflict(situation: &Situation<'_>, own: &OwnData, conflict: LogConflict) 
         Some((url, _)) => Plan::Wait(Blocker::Fork { url: (*url).to_owned() }),
         None => with_data(situation, own),
     }
-}
-
-fn removal(member: MemberId) -> String {
-    format!("member {member} was removed")
 }
 
 /// Replaces data, but only by that of its own history, and only if both fit on the disk.

@@ -16,6 +16,7 @@ use kuorum_raft::transport::Peers;
 use kuorum_raft::transport::handshake::RefusalReason;
 use kuorum_state::cluster::{MemberId, MemberIdentity, Members};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use crate::dir::{MemberDir, known_peers};
 use crate::history::{DirectoryId, History};
@@ -26,6 +27,8 @@ use crate::peers::{QUICK_TIMEOUT, poll};
 use crate::plan::{self, ClusterView, OwnData, Peer, Standing};
 use crate::wait_log::WaitLog;
 
+/// Start scripts wait for this text of etcd's.
+pub const REMOVAL_TEXT: &str = "the member has been permanently removed from the cluster";
 /// How often peers must report this member's removal before it exits: some seconds of dialling two peers on two streams
 /// each.
 const REMOVAL_REPORTS_MAX: u32 = 40;
@@ -78,6 +81,8 @@ struct Shared {
     /// ever.
     has_leader: AtomicBool,
     removal_reports: AtomicU32,
+    is_leaving: AtomicBool,
+    removal: Notify,
 }
 
 impl StandingWatch {
@@ -92,6 +97,8 @@ impl StandingWatch {
             is_disputed: AtomicBool::new(false),
             has_leader: AtomicBool::new(false),
             removal_reports: AtomicU32::new(0),
+            is_leaving: AtomicBool::new(false),
+            removal: Notify::new(),
         }));
         watch.save(&watch.0.history.lock());
         watch
@@ -136,12 +143,22 @@ impl StandingWatch {
         };
         match reason {
             _ if !must_exit(reason, place) => {}
-            // Start scripts wait for this text of etcd's.
-            RefusalReason::Removed => {
-                fatal!("the member has been permanently removed from the cluster", by = by.to_string(), reason = detail)
-            }
+            RefusalReason::Removed => self.leave(detail),
             _ => fatal!("another member permanently refuses this one", by = by.to_string(), reason = detail),
         }
+    }
+
+    /// Has the process stop without an error, as etcd's does after a removal. A supervisor then leaves it stopped.
+    pub fn leave(&self, reason: &str) {
+        if !self.0.is_leaving.swap(true, Ordering::Relaxed) {
+            warn!(REMOVAL_TEXT, "local-member-id" = self.0.own.member.to_string(), reason = reason);
+            self.0.removal.notify_one();
+        }
+    }
+
+    /// Notified by [`Self::leave`].
+    pub fn removal(&self) -> &Notify {
+        &self.0.removal
     }
 
     /// Starts the thread, which runs until the process ends.
@@ -177,15 +194,21 @@ impl StandingWatch {
                     }
                     polled = Stopwatch::start();
                     self.publish(&standing, &mut log);
-                    if standing == Standing::Removed && auto_join && !has_leader && !members.was_removed(own.member) {
-                        fatal!(
-                            "the member has been permanently removed from the cluster; it joins anew at its next start"
-                        );
+                    if auto_join && !has_leader && !members.was_removed(own.member) {
+                        self.follow_removal(&standing);
                     }
                 }
             }
         };
         std::thread::Builder::new().name("standing".into()).spawn(run).map(drop)
+    }
+
+    fn follow_removal(&self, standing: &Standing) {
+        match standing {
+            Standing::Removed => self.leave("its peers say so"),
+            Standing::Replaced => fatal!(REMOVAL_TEXT, reason = "it was added again, and joins anew at its next start"),
+            Standing::Member | Standing::Disputed(_) => {}
+        }
     }
 
     /// Has the transport dial the members that peers list, and this member's log does not. The leader may be one of
@@ -212,7 +235,7 @@ impl StandingWatch {
                 log.say_with_remedy(blocker.headline(), &obstacle);
                 Some(obstacle)
             }
-            Standing::Member | Standing::Removed => None,
+            Standing::Member | Standing::Removed | Standing::Replaced => None,
         };
         self.0.is_disputed.store(obstacle.is_some(), Ordering::Relaxed);
         self.0.state.update(|state| state.obstacle = obstacle);

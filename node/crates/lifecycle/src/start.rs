@@ -19,9 +19,11 @@ use self::inspection::Inspection;
 pub use self::inspection::{Opened, exit_if_opening, mark_if_corrupt};
 pub use self::signpost::Signpost;
 use crate::dir::{self, FirstStart, LOCK_TIMEOUT, Marker, MemberDir, known_peers};
+use crate::error::Removed;
 use crate::member_state::{Phase, SharedMemberState};
 use crate::peers::{QUICK_TIMEOUT, joining, poll};
 use crate::plan::{self, Backups, Blocker, Directory, Flags, Peer, Plan, Situation};
+use crate::running::reconcile;
 use crate::wait_log::{WaitLog, log_cluster_mismatch};
 use crate::{flags, force, open, rebuild, restore, review};
 
@@ -210,6 +212,7 @@ impl Start<'_> {
                 // The data was closed for a rebuild that is no longer planned.
                 None => Ok(Step::Acted),
             },
+            Plan::Leave(member) => Err(Removed(Blocker::Removed(member).text(&MemberDir::of(config))).into()),
             Plan::Refuse(blocker) => bail!(blocker.text(&MemberDir::of(self.parts.config))),
             Plan::Wait(blocker) => Ok(self.pause(&blocker, inspection)),
             Plan::Agree => {
@@ -368,5 +371,6 @@ fn flags_of(config: &Config, options: &Options) -> Flags {
         founder: flags::identity_from_flags(config),
         founder_count: config.cluster.initial.len(),
         has_others: known_peers::has_others(config),
+        is_desired: reconcile::is_desired(config, options),
     }
 }

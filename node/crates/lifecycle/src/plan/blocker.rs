@@ -226,7 +226,9 @@ impl Blocker {
                  save what is intact with {salvage}"
             ),
             Self::Removed(_) => {
-                format!("to run it again, add it anew (member add), and run {REBUILD}, which sets its data aside")
+                format!(
+                    "to run it again, add it anew with `etcdctl member add`, and run {REBUILD}, which sets its data aside"
+                )
             }
             Self::SecondCluster { .. } => format!(
                 "put the original data directory in the place of this one, if you have it. Otherwise run {REBUILD}, \

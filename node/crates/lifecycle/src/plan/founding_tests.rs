@@ -15,6 +15,7 @@ const FLAGS: Flags = Flags {
     founder: MemberIdentity { cluster_id: CLUSTER, member_id: MemberId(1) },
     founder_count: 3,
     has_others: true,
+    is_desired: false,
 };
 
 #[derive(Default)]

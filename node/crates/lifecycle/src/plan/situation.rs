@@ -77,6 +77,8 @@ pub struct Flags {
     pub founder_count: usize,
     /// Whether the flags or the directory name another member.
     pub has_others: bool,
+    /// Whether `--desired-members` lists this member.
+    pub is_desired: bool,
 }
 
 impl Flags {

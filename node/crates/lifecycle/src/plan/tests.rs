@@ -15,6 +15,7 @@ const PLAIN: Flags = Flags {
     founder: MemberIdentity { cluster_id: CLUSTER, member_id: OWN },
     founder_count: 3,
     has_others: true,
+    is_desired: false,
 };
 const AUTO: Flags = Flags { auto_join: true, ..PLAIN };
 const EMPTY: Directory = Directory::Empty { has_agreed: false };
@@ -96,6 +97,20 @@ fn only_a_removal_by_its_own_undisputed_cluster_rebuilds_intact_data() {
     }
     assert!(matches!(standing(&own(), &peers(&[removing(2)])), Standing::Disputed(Blocker::OtherHistory { .. })));
     assert!(matches!(standing(&own(), &peers(&[forced()])), Standing::Disputed(Blocker::ForcedOut { .. })));
+}
+
+#[test]
+fn a_removed_member_returns_only_if_an_operator_has_asked_for_it() {
+    let history = History { removed: vec![OWN], ..history(1) };
+    let unlisted = [PeerAnswer::Member(ClusterView { lists_own_url: false, ..serving(history) })];
+    for directory in [Directory::Intact(own()), Directory::Removed(own())] {
+        assert_eq!(check(&directory, &AUTO, &unlisted), Plan::Leave(OWN));
+        assert!(matches!(check(&directory, &Flags { is_desired: true, ..AUTO }, &unlisted), Plan::Rebuild(_)));
+        assert!(matches!(check(&directory, &AUTO, &[removing(1)]), Plan::Rebuild(_)));
+    }
+    assert_eq!(check(&Directory::Removed(own()), &PLAIN, &[]), Plan::Leave(OWN));
+    // A peer that has not applied the removal yet lists the old id.
+    assert_eq!(check(&Directory::Removed(own()), &AUTO, &[member(self::history(1))]), Plan::Leave(OWN));
 }
 
 #[test]
@@ -256,7 +271,7 @@ fn in_every_combination_data_is_never_founded_over_and_no_plan_needs_an_answer_t
                         assert!(auto_join && !force_new && has_member, "{case}");
                     }
                     Plan::Rebuild(_) => assert!(!force_new && (is_empty || has_related || !has_member), "{case}"),
-                    Plan::FinishRebuild(_) | Plan::Wait(_) | Plan::Refuse(_) => {}
+                    Plan::FinishRebuild(_) | Plan::Leave(_) | Plan::Wait(_) | Plan::Refuse(_) => {}
                 }
                 assert!(needs_peers(directory, &flags) || planned == check(directory, &flags, &[]), "{case}");
             }

@@ -1,7 +1,7 @@
 //! A running member with `--auto-join`: it gets itself promoted, removes surplus members, and stops only when it can be
 //! spared.
 
-mod surplus;
+pub mod surplus;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use kuorum_base::files::named;
 use kuorum_base::{info, warn};
-use kuorum_config::{Options, Url};
+use kuorum_config::{Config, Options, Url};
 use kuorum_proto::etcdserverpb::AlarmType;
 use kuorum_state::cluster::Member;
 use kuorum_state::refusal::Refusal;
@@ -126,6 +126,13 @@ pub fn read_desired(path: &Path) -> Result<Vec<(String, Vec<Url>)>, DesiredError
         return Err(failure("it lists no member: write NAME=PEER_URL for each".to_owned()));
     }
     Ok(members)
+}
+
+/// Whether the file of `--desired-members` lists the member with these flags. One that can't be read lists nobody.
+pub(crate) fn is_desired(config: &Config, options: &Options) -> bool {
+    let desired = options.desired_members.as_deref().and_then(|path| read_desired(path).ok()).unwrap_or_default();
+    let is_own = |url: &Url| config.cluster.advertise_peer_urls.contains(url);
+    desired.iter().any(|(name, urls)| *name == config.member.name || urls.iter().any(is_own))
 }
 
 fn remove_surplus(node: &Arc<LocalNode>, path: &Path, learners: &mut UnlistedLearners) -> Result<(), DesiredError> {

@@ -15,14 +15,14 @@ pub(super) const LEARNER_GRACE_MS: u64 = 5 * 60_000;
 
 /// The state of an unlisted member. Of several, the greatest is removed first: the quorum may need one that still runs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum RunState {
+pub enum RunState {
     Running,
     Stopping,
     Down,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum SurplusDecision<'a> {
+pub enum SurplusDecision<'a> {
     Remove(&'a Member),
     /// An operator has to list these members, or stop them.
     Running,
@@ -33,20 +33,20 @@ pub(super) enum SurplusDecision<'a> {
 /// When this leader first found each learner unlisted. A new leader has a copy of the file of its own, and so counts
 /// anew.
 #[derive(Default)]
-pub(super) struct UnlistedLearners {
+pub struct UnlistedLearners {
     term: Term,
     since_ms: BTreeMap<MemberId, u64>,
 }
 
 impl UnlistedLearners {
     /// Records the members that are unlisted now, and forgets all others.
-    pub(super) fn observe(&mut self, unlisted: &[Member], term: Term, now_ms: u64) {
+    pub fn observe(&mut self, unlisted: &[Member], term: Term, now_ms: u64) {
         let since_ms = |id| self.since_ms.get(&id).copied().filter(|_| term == self.term).unwrap_or(now_ms);
         let learners = unlisted.iter().filter(|member| member.is_learner);
         *self = Self { term, since_ms: learners.map(|member| (member.id, since_ms(member.id))).collect() };
     }
 
-    pub(super) fn decide<'a>(&self, unlisted: &'a [(Member, RunState)], now_ms: u64) -> SurplusDecision<'a> {
+    pub fn decide<'a>(&self, unlisted: &'a [(Member, RunState)], now_ms: u64) -> SurplusDecision<'a> {
         let is_old = |id| self.since_ms.get(&id).is_some_and(|since_ms| now_ms >= since_ms + LEARNER_GRACE_MS);
         let due = unlisted.iter().filter(|(member, _)| !member.is_learner || is_old(member.id));
         match due.max_by_key(|(_, state)| *state) {

@@ -193,7 +193,7 @@ fn open(
 fn start_healing(config: &Config, options: &Options, handles: &SharedHandles) -> Result<()> {
     let state = &handles.state;
     let links = &handles.links;
-    links.standing.clone().start(config, options, links.peers.clone())?;
+    links.standing.clone().start(config, options)?;
     departure::start_scrub(&handles.local, handles.wal.clone())?;
     let review = Review {
         dir: MemberDir::of(config),

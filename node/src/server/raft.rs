@@ -91,6 +91,7 @@ impl RaftLinks {
         let forced_out = standing.history().forced_out;
         let local = LocalMember { data_dir: data.id, urls, credentials, fence: data.fence.clone(), forced_out };
         let peers = Peers::new(data.identity, local, data.members.clone(), Arc::new(peer_handler));
+        standing.attach(peers.clone());
         peers.sync_members()?;
         Ok(Self {
             handle,

@@ -89,10 +89,7 @@ async fn status_sees_a_split_brain_from_the_forced_side() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     let leader = cluster.leader().await;
     let follower = cluster.follower().await;
-    cluster.kill();
-    cluster.members[follower].flags.push("--force-new-cluster".to_owned());
-    cluster.members[follower].start_ready().await;
-    (0..3).filter(|number| *number != follower).for_each(|number| cluster.members[number].start());
+    force_beside_the_others(&mut cluster.members[follower]).await;
     let endpoints = [follower, leader].map(|member| cluster.members[member].endpoint()).join(",");
     let is_seen = || {
         let printed = run_with(&[], &["status", "--endpoints", &endpoints]);

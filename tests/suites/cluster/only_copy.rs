@@ -38,6 +38,15 @@ pub(crate) async fn salvaged(data_dir: &Path, key: &str) -> String {
     get(&mut restored.client(), key, false).await.unwrap()
 }
 
+/// Forces a member that misses the quorum of the others, since its flags name no peer, and it remembers none.
+pub(crate) async fn force_beside_the_others(member: &mut Member) {
+    member.kill();
+    fs::remove_file(member.data_dir().join("member/peers")).unwrap();
+    member.flags.retain(|flag| !flag.starts_with("--initial-cluster="));
+    member.flags.push(FORCE.to_owned());
+    member.start_ready().await;
+}
+
 async fn remove(cluster: &Cluster, through: usize, id: u64) {
     let mut client = cluster.client(through);
     eventually!(client.cluster.member_remove(pb::MemberRemoveRequest { id }).await.is_ok(), "it is not removed");
@@ -140,7 +149,7 @@ async fn a_copy_that_the_cluster_has_all_of_is_deleted() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_forced_member_is_refused_beside_a_quorum_and_stops_none_that_returns() {
+async fn a_forced_member_is_refused_beside_a_quorum_and_stops_none_that_it_has_missed() {
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &["--auto-join"]).await;
     cluster.members[0].kill();
     cluster.client(1).put_for_sure(kv::put("precious", "real")).await;
@@ -149,13 +158,8 @@ async fn a_forced_member_is_refused_beside_a_quorum_and_stops_none_that_returns(
     assert!(!cluster.members[0].exited_within(ENDED_WITHIN).expect("it is refused").success());
     assert!(cluster.members[0].log().contains("the cluster has a quorum"), "{}", cluster.members[0].log_tail());
 
-    cluster.kill();
-    // As on kubeadm's first node.
-    let alone = format!("--initial-cluster={}={}", cluster.members[0].name, cluster.members[0].peer_url());
-    cluster.members[0].flags.retain(|flag| !flag.starts_with("--initial-cluster="));
-    cluster.members[0].flags.push(alone);
-    cluster.members[0].start_ready().await.put("k", "v").await.unwrap();
-    cluster.members[1..].iter_mut().for_each(Member::start);
+    force_beside_the_others(&mut cluster.members[0]).await;
+    cluster.client(0).put("k", "v").await.unwrap();
     for member in &mut cluster.members[1..] {
         member.wait_for_log("this member's data differs from that of its peers");
         assert_eq!(get(&mut member.ready().await, "precious", false).await.unwrap(), "real");
@@ -164,6 +168,9 @@ async fn a_forced_member_is_refused_beside_a_quorum_and_stops_none_that_returns(
     eventually!(status(&cluster.members[0]).contains("both sides take writes"), "the forced side passes for healthy");
     assert!(status(&cluster.members[0]).contains("critical"));
 
+    // The majority has served since it learned of the drop, so a restart does not end it.
+    cluster.members[1].restart().await;
+
     // The printed remedy, for the forced side.
     cluster.members[1..].iter_mut().for_each(Member::kill);
     rebuild(&cluster.members[1]);
@@ -171,6 +178,34 @@ async fn a_forced_member_is_refused_beside_a_quorum_and_stops_none_that_returns(
     settles(&cluster, 2).await;
     eventually!(!status(&cluster.members[0]).contains("both sides take writes"), "the report stays");
     assert_eq!(salvaged(&copy_of(&cluster.members[1]), "precious").await, "real");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn dropped_members_that_return_stay_out_of_raft_until_one_is_forced() {
+    let mut cluster = Cluster::started(&Subject::kuorum(), 3, &["--auto-join"]).await;
+    cluster.client(1).put_for_sure(kv::put("k", "v")).await;
+    cluster.aligned().await;
+    cluster.kill();
+    let (survivor, dropped) = cluster.members.split_first_mut().unwrap();
+    survivor.flags.push(FORCE.to_owned());
+    survivor.start_ready().await;
+    // In the second round they have only their own records.
+    for _ in 0..2 {
+        for member in dropped.iter_mut() {
+            member.kill();
+            fs::remove_file(member.log_path()).unwrap();
+            member.start();
+            member.wait_for_log("so it stays out of Raft");
+        }
+        for member in dropped.iter() {
+            assert!(status(member).contains("stays out of Raft"), "{}", status(member));
+            assert!(!member.log().contains("ready to serve client requests") && !copy_of(member).exists());
+        }
+        survivor.kill();
+    }
+    dropped[0].flags.push(FORCE.to_owned());
+    assert_eq!(get(&mut dropped[0].restart().await, "k", false).await.unwrap(), "v");
 }
 
 #[tokio::test]

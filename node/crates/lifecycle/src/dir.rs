@@ -41,7 +41,9 @@ use kuorum_wal::{FileDisk, Log, Metadata, Recovered};
 pub(crate) use self::rebuilding::RebuildProgress;
 pub(crate) use self::removal::FirstStart;
 pub use self::set_aside::{CopyRecord, SetAside};
+use crate::dropped::Dropped;
 use crate::error::{FileError, at};
+use crate::plan::DirNames;
 
 /// How long a start waits for the previous process to release its files, which happens after it releases its ports.
 pub const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -95,6 +97,8 @@ pub enum Marker {
     Forcing,
     /// Holds the ids of the members that `--force-new-cluster` has dropped.
     ForcedOut,
+    /// `--force-new-cluster` on another member has dropped this one. Holds whether it stays in Raft.
+    Dropped,
     /// Holds the identity of the data's history.
     History,
     /// Holds the absolute path of the last start's `--wal-dir`.
@@ -120,7 +124,7 @@ pub enum Marker {
 
 /// The first two are named like index checkpoints of no store, because builds before feature levels remove those at a
 /// start.
-const MARKER_NAMES: [(Marker, &str); 23] = [
+const MARKER_NAMES: [(Marker, &str); 24] = [
     (Marker::NeverStarted, "index-0"),
     (Marker::Founder, "index-00"),
     (Marker::Agreement, "founding"),
@@ -133,6 +137,7 @@ const MARKER_NAMES: [(Marker, &str); 23] = [
     (Marker::Peers, "peers"),
     (Marker::Forcing, "forcing"),
     (Marker::ForcedOut, "forced-out"),
+    (Marker::Dropped, "dropped"),
     (Marker::History, "history"),
     (Marker::WalDir, "last-wal-dir"),
     (Marker::Current, "current"),
@@ -193,6 +198,11 @@ impl MemberDir {
         Some(pinned::name_of(&self.wal_dir)).filter(|name| *name != pinned::name_of(&self.path).join(WAL))
     }
 
+    pub fn names(&self) -> DirNames {
+        let wal_dir = self.wal_dir_flag().map(|dir| dir.display().to_string());
+        DirNames { data_dir: self.data_dir.display().to_string(), wal_dir }
+    }
+
     pub fn make(&self) -> Result<()> {
         make_dir(&pinned::resolve(&self.data_dir))?;
         make_dir(&self.path)
@@ -242,6 +252,10 @@ impl MemberDir {
     pub(crate) fn conflict(&self) -> Result<Option<LogConflict>, FileError> {
         let leader = |text: String| u64::from_str_radix(&text, 16).map(MemberId);
         Ok(self.read(Marker::Conflict)?.map(|text| leader(text).map_or(LogConflict::LostEntries, LogConflict::Fork)))
+    }
+
+    pub(crate) fn dropped(&self) -> Result<Option<Dropped>, FileError> {
+        Ok(self.read(Marker::Dropped)?.as_deref().map(Dropped::from_record))
     }
 
     /// Keeps etcd from starting on this directory, where it would write to the WAL. Best effort: the disk may be full.

@@ -49,6 +49,7 @@ pub(crate) fn run(config: &Config, mut data: DataDir, bump_revision: u64) -> Res
     // The other members may never return, so later starts must not depend on them.
     data.dir.remove(Marker::Damaged)?;
     data.dir.remove(Marker::Rebuilding)?;
+    data.dir.remove(Marker::Dropped)?;
     data.dir.remove(Marker::Forcing)?;
     Ok(data)
 }

@@ -9,7 +9,8 @@
 //! - [`review`] compares data that was set aside with the cluster's, and [`disposal`] decides whether it may go.
 //! - [`salvage`] reads whatever a corrupt directory holds. [`coverage`] proves with it that the cluster has all of a
 //!   copy.
-//! - [`standing`] and [`second_cluster`] notice that a running member's peers dispute its place.
+//! - [`standing`] and [`second_cluster`] notice that a running member's peers dispute its place. [`dropped`] decides
+//!   whether it then stays in Raft.
 //! - [`member_state`] is what a member says of itself. [`advice`] makes of that what to do without a quorum.
 //! - [`repair`], [`give_up`], [`divergence`], [`exit`] and [`replacement`] decide how a running member heals and
 //!   leaves. [`running`] executes that.
@@ -20,6 +21,7 @@ pub mod dir;
 mod discovery;
 pub mod disposal;
 pub mod divergence;
+pub mod dropped;
 pub mod error;
 pub mod exit;
 pub mod fault;

@@ -5,6 +5,7 @@
 //! | intact | serve; with `--force-new-cluster`, force, unless a quorum of its cluster serves |
 //! | empty | found, restore or join |
 //! | a restore was cut short, and the flags name no source | with `--auto-join`, join a cluster that runs; else refuse |
+//! | dropped by `--force-new-cluster` elsewhere, without a quorum | wait; with `--force-new-cluster`, force |
 //! | removed from its cluster | leave; with `--auto-join`, rebuild if an operator has asked for it again |
 //! | corrupt | rebuild, if the flags allow it and a cluster of the same history answers |
 //! | in conflict with a leader | rebuild, if the flags allow it and a quorum serves; wait while the other side runs; else serve |
@@ -102,6 +103,7 @@ impl Plan {
             Directory::Intact(own)
             | Directory::InConflict(own, _)
             | Directory::ForceCutShort(own)
+            | Directory::Dropped(own)
             | Directory::Removed(own) => Some(&own.history),
             Directory::Corrupt { history, .. } | Directory::Unreadable { history, .. } => history.as_ref(),
             Directory::Empty { .. }
@@ -125,7 +127,7 @@ pub fn needs_peers(directory: &Directory, flags: &Flags) -> bool {
         Directory::Empty { .. } => flags.auto_join || !flags.joins_existing,
         Directory::Intact(_) => flags.auto_join || flags.force_new,
         Directory::InConflict(..) => true,
-        Directory::ForceCutShort(_) => flags.force_new,
+        Directory::ForceCutShort(_) | Directory::Dropped(_) => flags.force_new,
         Directory::Removed(_) | Directory::Corrupt { .. } | Directory::Unreadable { .. } => flags.heals(),
         Directory::RestoreCutShort => flags.joins_by_itself(),
         Directory::Replaced(_) | Directory::SecondCluster { .. } => false,
@@ -145,7 +147,8 @@ pub fn plan(situation: &Situation<'_>) -> Plan {
     let flags = situation.flags;
     match situation.directory {
         Directory::Intact(own) => with_data(situation, own),
-        Directory::InConflict(own, _) if flags.force_new => with_data(situation, own),
+        Directory::InConflict(own, _) | Directory::Dropped(own) if flags.force_new => with_data(situation, own),
+        Directory::Dropped(_) => Plan::Wait(Blocker::Dropped),
         Directory::InConflict(own, conflict) => in_conflict(situation, own, *conflict),
         Directory::ForceCutShort(own) if with_data(situation, own) == Plan::Force => Plan::Force,
         Directory::ForceCutShort(_) => Plan::Refuse(Blocker::ForceCutShort),

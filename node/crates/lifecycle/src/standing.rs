@@ -2,10 +2,10 @@
 //!
 //! A member exits when its own cluster has removed it, or when it has come back without the data that it joined with.
 //! It stays if the other side may be the wrong one: another founding, or a member that was forced away. It then says
-//! so.
+//! so. One that was forced away without a quorum [leaves Raft](crate::dropped).
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use kuorum_base::clock::Stopwatch;
@@ -16,15 +16,15 @@ use kuorum_raft::transport::Peers;
 use kuorum_raft::transport::handshake::RefusalReason;
 use kuorum_state::cluster::{MemberId, MemberIdentity, Members};
 use parking_lot::Mutex;
-use tokio::sync::Notify;
 
-use crate::dir::{MemberDir, known_peers};
+use crate::dir::{Marker, MemberDir, known_peers};
+use crate::dropped::{self, Dropped, Side};
 use crate::history::{DirectoryId, History};
-use crate::member_state::SharedMemberState;
+use crate::member_state::{Phase, SharedMemberState};
 use crate::open::DataDir;
 use crate::peers::members::{CALLER_URLS_MAX, listed_with};
 use crate::peers::{QUICK_TIMEOUT, poll};
-use crate::plan::{self, ClusterView, OwnData, Peer, Standing};
+use crate::plan::{self, Blocker, ClusterView, OwnData, Peer, Standing};
 use crate::wait_log::WaitLog;
 
 /// Start scripts wait for this text of etcd's.
@@ -80,13 +80,26 @@ struct Shared {
     /// Whether it is connected to a leader. A learner never campaigns, so Raft alone would name its last leader for
     /// ever.
     has_leader: AtomicBool,
+    /// When it last had a leader.
+    // A lock, since the threads that dial peers read it.
+    last_leader: Mutex<Option<Stopwatch>>,
+    // A lock, held while the decision is made and recorded, since any of those threads may be the first to learn.
+    dropped: Mutex<Option<Dropped>>,
+    /// The transport calls this watch, and so is made after it.
+    peers: OnceLock<Peers>,
     removal_reports: AtomicU32,
     is_leaving: AtomicBool,
-    removal: Notify,
+    on_removal: Box<dyn Fn() + Send + Sync>,
 }
 
 impl StandingWatch {
-    pub fn new(data: &DataDir, consensus: RaftHandle, state: SharedMemberState) -> Self {
+    /// `on_removal` stops the process.
+    pub fn new(
+        data: &DataDir,
+        consensus: RaftHandle,
+        state: SharedMemberState,
+        on_removal: Box<dyn Fn() + Send + Sync>,
+    ) -> Self {
         let watch = Self(Arc::new(Shared {
             dir: data.dir.clone(),
             own: DirectoryId { member: data.identity.member_id, random: data.id },
@@ -96,12 +109,25 @@ impl StandingWatch {
             history: Mutex::new(data.history()),
             is_disputed: AtomicBool::new(false),
             has_leader: AtomicBool::new(false),
+            last_leader: Mutex::default(),
+            // The start has read the marker, and would have waited had the member been excluded.
+            dropped: Mutex::new(data.dir.has(Marker::Dropped).then_some(Dropped::Serving)),
+            peers: OnceLock::new(),
             removal_reports: AtomicU32::new(0),
             is_leaving: AtomicBool::new(false),
-            removal: Notify::new(),
+            on_removal,
         }));
         watch.save(&watch.0.history.lock());
         watch
+    }
+
+    /// Call it before the transport dials.
+    pub fn attach(&self, peers: Peers) {
+        assert!(self.0.peers.set(peers).is_ok(), "a member has one transport");
+    }
+
+    fn peers(&self) -> &Peers {
+        self.0.peers.get().expect("the transport is attached before it dials")
     }
 
     /// The history with all that the member list says now.
@@ -131,7 +157,10 @@ impl StandingWatch {
             RefusalReason::Removed if !has_leader => {
                 removal_reports.fetch_add(1, Ordering::Relaxed);
             }
-            RefusalReason::ForcedOut => is_disputed.store(true, Ordering::Relaxed),
+            RefusalReason::ForcedOut => {
+                is_disputed.store(true, Ordering::Relaxed);
+                self.note_drop();
+            }
             _ => {}
         }
         let place = Place {
@@ -152,59 +181,113 @@ impl StandingWatch {
     pub fn leave(&self, reason: &str) {
         if !self.0.is_leaving.swap(true, Ordering::Relaxed) {
             warn!(REMOVAL_TEXT, "local-member-id" = self.0.own.member.to_string(), reason = reason);
-            self.0.removal.notify_one();
+            (self.0.on_removal)();
         }
     }
 
-    /// Notified by [`Self::leave`].
-    pub fn removal(&self) -> &Notify {
-        &self.0.removal
+    /// Decides once whether this member stays in Raft, now that another has been forced away from it.
+    fn note_drop(&self) {
+        let mut dropped = self.0.dropped.lock();
+        if dropped.is_some() {
+            return;
+        }
+        let voters = Vec::from_iter(self.0.members.list().into_iter().filter(|member| !member.is_learner));
+        let connected_voters = voters.iter().filter(|voter| !self.is_absent(voter.id)).count();
+        self.look_for_leader();
+        let since_leader = self.0.last_leader.lock().map(|seen| seen.elapsed());
+        let leaderless_ms = since_leader.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+        let decision = *dropped.insert(dropped::decide(Side { voters: voters.len(), connected_voters, leaderless_ms }));
+        if decision == Dropped::Excluded {
+            self.peers().isolate();
+        }
+        if let Err(error) = self.0.dir.write(Marker::Dropped, decision.to_record()) {
+            warn!("this member was dropped, which can't be recorded for its next start", error = error.to_string());
+        }
+    }
+
+    /// Forgets a drop that it has outlasted, so that a later one is decided anew.
+    fn forget_drop(&self) {
+        let mut dropped = self.0.dropped.lock();
+        if *dropped == Some(Dropped::Serving) && self.0.dir.remove(Marker::Dropped).is_ok() {
+            *dropped = None;
+        }
+    }
+
+    /// Records whether this member is connected to a leader now, and returns that.
+    fn look_for_leader(&self) -> bool {
+        let has_leader = self.0.consensus.status().leader.is_some_and(|leader| !self.is_absent(leader));
+        self.0.has_leader.store(has_leader, Ordering::Relaxed);
+        if has_leader {
+            self.0.removal_reports.store(0, Ordering::Relaxed);
+            *self.0.last_leader.lock() = Some(Stopwatch::start());
+        }
+        has_leader
+    }
+
+    fn is_absent(&self, id: MemberId) -> bool {
+        id != self.0.own.member && self.peers().connected_for(id).is_none()
     }
 
     /// Starts the thread, which runs until the process ends.
-    pub fn start(self, config: &Config, options: &Options, peers: Peers) -> std::io::Result<()> {
+    pub fn start(self, config: &Config, options: &Options) -> std::io::Result<()> {
         let (config, auto_join) = (config.clone(), options.auto_join);
         let run = move || {
             let (mut log, mut polled) = (WaitLog::default(), Stopwatch::start());
-            let Shared { own, members, consensus, removal_reports, .. } = &*self.0;
-            while !members.was_removed(own.member) {
+            while !self.0.members.was_removed(self.0.own.member) {
                 std::thread::sleep(TICK);
-                let data = OwnData { member: own.member, history: self.history() };
-                let is_absent = |id: MemberId| id != own.member && peers.connected_for(id).is_none();
-                let has_leader = consensus.status().leader.is_some_and(|leader| !is_absent(leader));
-                self.0.has_leader.store(has_leader, Ordering::Relaxed);
-                if has_leader {
-                    removal_reports.store(0, Ordering::Relaxed);
+                if *self.0.dropped.lock() == Some(Dropped::Excluded) {
+                    self.0.state.update(|state| state.phase = Phase::Excluded);
+                    self.publish(&Standing::Disputed(Blocker::Dropped), &mut log);
+                    continue;
                 }
-                // A member that has just joined lists nobody yet, and may be removed all the same.
-                let is_whole = has_leader && !members.list().iter().any(|member| is_absent(member.id));
-                if is_whole && data.history.forced_out.is_empty() {
-                    self.publish(&Standing::Member, &mut log);
-                } else if !has_leader || polled.elapsed() >= ABSENT_POLL_INTERVAL {
-                    let mut urls = urls_to_poll(&config, &peers);
-                    if is_whole {
-                        let listed = Vec::from_iter(members.list().into_iter().flat_map(|member| member.peer_urls));
-                        urls.retain(|url| !listed.iter().any(|text| text == url.text()));
-                    }
-                    // Credentials that can't be read are reported where they are reloaded.
-                    let answers = poll::poll_at(&config, &urls, QUICK_TIMEOUT).unwrap_or_default();
-                    let standing = plan::standing(&data, &answers);
-                    if !has_leader && standing == Standing::Member {
-                        self.introduce_unknown(&config, &peers, &answers);
-                    }
-                    polled = Stopwatch::start();
-                    self.publish(&standing, &mut log);
-                    if auto_join && !has_leader && !members.was_removed(own.member) {
-                        self.follow_removal(&standing);
-                    }
+                let Some(standing) = self.find_standing(&config, &mut polled) else { continue };
+                if matches!(standing, Standing::Disputed(Blocker::ForcedOut { .. })) {
+                    self.note_drop();
+                }
+                self.publish(&standing, &mut log);
+                if auto_join && !self.0.has_leader.load(Ordering::Relaxed) {
+                    self.follow_removal(&standing);
                 }
             }
         };
         std::thread::Builder::new().name("standing".into()).spawn(run).map(drop)
     }
 
+    /// `None` if it is too early to ask the peers again.
+    fn find_standing(&self, config: &Config, polled: &mut Stopwatch) -> Option<Standing> {
+        let Shared { own, members, .. } = &*self.0;
+        let data = OwnData { member: own.member, history: self.history() };
+        let has_leader = self.look_for_leader();
+        // A member that has just joined lists nobody yet, and may be removed all the same.
+        let is_whole = has_leader && !members.list().iter().any(|member| self.is_absent(member.id));
+        if is_whole {
+            self.forget_drop();
+        }
+        if is_whole && data.history.forced_out.is_empty() {
+            return Some(Standing::Member);
+        }
+        if has_leader && polled.elapsed() < ABSENT_POLL_INTERVAL {
+            return None;
+        }
+        let mut urls = urls_to_poll(config, self.peers());
+        if is_whole {
+            let listed = Vec::from_iter(members.list().into_iter().flat_map(|member| member.peer_urls));
+            urls.retain(|url| !listed.iter().any(|text| text == url.text()));
+        }
+        // Credentials that can't be read are reported where they are reloaded.
+        let answers = poll::poll_at(config, &urls, QUICK_TIMEOUT).unwrap_or_default();
+        let standing = plan::standing(&data, &answers);
+        if !has_leader && standing == Standing::Member {
+            self.introduce_unknown(config, self.peers(), &answers);
+        }
+        *polled = Stopwatch::start();
+        Some(standing)
+    }
+
     fn follow_removal(&self, standing: &Standing) {
         match standing {
+            // It leaves in any case.
+            _ if self.0.members.was_removed(self.0.own.member) => {}
             Standing::Removed => self.leave("its peers say so"),
             Standing::Replaced => fatal!(REMOVAL_TEXT, reason = "it was added again, and joins anew at its next start"),
             Standing::Member | Standing::Disputed(_) => {}
@@ -231,7 +314,7 @@ impl StandingWatch {
     fn publish(&self, standing: &Standing, log: &mut WaitLog) {
         let obstacle = match standing {
             Standing::Disputed(blocker) => {
-                let obstacle = blocker.obstacle(&self.0.dir);
+                let obstacle = blocker.obstacle(&self.0.dir.names());
                 log.say_with_remedy(blocker.headline(), &obstacle);
                 Some(obstacle)
             }

@@ -351,6 +351,7 @@ fn waiting_phase(directory: &Directory) -> Phase {
         Directory::Intact(_)
         | Directory::InConflict(..)
         | Directory::ForceCutShort(_)
+        | Directory::Dropped(_)
         | Directory::Removed(_)
         | Directory::SecondCluster { .. } => Phase::Excluded,
         Directory::Empty { .. } | Directory::Replaced(_) | Directory::RestoreCutShort => Phase::NoData,

@@ -26,6 +26,7 @@ mod transfer;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -126,6 +127,8 @@ struct PeersInner {
     links: RwLock<BTreeMap<MemberId, PeerLinks>>,
     // A lock, because each inbound connection has a thread.
     dropped_caller: Mutex<Vec<String>>,
+    /// Set before the links are taken, and read under their lock, so that none is made afterwards.
+    is_isolated: AtomicBool,
 }
 
 /// The outbound links to one peer.
@@ -150,6 +153,7 @@ impl Peers {
                 members,
                 links: RwLock::default(),
                 dropped_caller: Mutex::default(),
+                is_isolated: AtomicBool::new(false),
             }
         });
         Self(inner)
@@ -165,6 +169,9 @@ impl Peers {
         others.retain(|member| member.id != me);
         let (local_urls, swapped) = (self.local_urls(), self.swapped_urls(&others));
         let mut links = self.0.links.write();
+        if self.is_isolated() {
+            return Ok(());
+        }
         let is_gone = |id: &MemberId, link: &PeerLinks| {
             !link.is_leaving
                 && !others.iter().any(|member| member.id == *id)
@@ -223,7 +230,7 @@ impl Peers {
 
     /// Does nothing if the peer has links already.
     fn add_guest(&self, links: &mut BTreeMap<MemberId, PeerLinks>, id: MemberId, urls: &[String]) {
-        let Entry::Vacant(vacant) = links.entry(id) else { return };
+        let (Entry::Vacant(vacant), false) = (links.entry(id), self.is_isolated()) else { return };
         match self.links_to(id, urls) {
             Ok(streams) => drop(vacant.insert(PeerLinks { streams, is_guest: true, is_leaving: false })),
             Err(error) => kuorum_base::warn!("can't start a thread for a peer connection", error = error.to_string()),
@@ -265,6 +272,10 @@ impl Peers {
     /// Checks a handshake. An unknown peer may be accepted as a guest: it may have been added while this member was
     /// down, or this member may have just joined.
     fn admit(&self, hello: &Handshake) -> Result<(), (RefusalReason, String)> {
+        if self.is_isolated() {
+            let own = self.0.identity.member_id;
+            return Err((RefusalReason::Protocol, format!("member {own} stays out of Raft: see `kuorum status`")));
+        }
         self.report_if_alone(hello);
         check(self.0.identity, &self.0.members, hello).map_err(|refusal| match refusal {
             (RefusalReason::Removed, _) if self.0.local.forced_out.contains(&hello.from) => {
@@ -441,6 +452,16 @@ impl Peers {
     /// The peer URLs of the last caller that `--force-new-cluster` has dropped.
     pub fn dropped_caller(&self) -> Vec<String> {
         self.0.dropped_caller.lock().clone()
+    }
+
+    /// Ends every connection, and makes or accepts no other.
+    pub fn isolate(&self) {
+        self.0.is_isolated.store(true, Ordering::SeqCst);
+        self.stop();
+    }
+
+    fn is_isolated(&self) -> bool {
+        self.0.is_isolated.load(Ordering::SeqCst)
     }
 
     /// Ends every connection.

@@ -147,7 +147,7 @@ impl MemberDir {
             return;
         }
         // Opening fails if another member has started to use the directory meanwhile.
-        if is_unused && first.has_made_wal_dir && self.wal_dir.exists() && FileDisk::open(&self.wal_dir).is_ok() {
+        if first.has_made_wal_dir && self.wal_dir.exists() && FileDisk::open(&self.wal_dir).is_ok() {
             remove_with_content(&self.wal_dir);
         }
         remove_with_content(&self.path);
@@ -215,8 +215,15 @@ impl MemberDir {
 
     fn remove_stores(&self) -> Result<(), FileError> {
         let is_related = |name: &str| {
-            let markers = [Marker::FromEtcd, Marker::History, Marker::Diverged, Marker::Forcing, Marker::Conflict]
-                .map(Marker::name);
+            let markers = [
+                Marker::FromEtcd,
+                Marker::History,
+                Marker::Diverged,
+                Marker::Forcing,
+                Marker::Conflict,
+                Marker::Dropped,
+            ]
+            .map(Marker::name);
             current::is_known(name)
                 || [STORE_TEMPORARY, BACKUP].contains(&name)
                 || markers.contains(&name)

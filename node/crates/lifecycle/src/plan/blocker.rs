@@ -40,6 +40,8 @@ pub enum Blocker {
     ForcedOut {
         url: String,
     },
+    /// It was forced out while it had no quorum, and stays out of Raft.
+    Dropped,
     /// The member at this URL has other committed entries.
     Fork {
         url: String,
@@ -132,6 +134,11 @@ impl Blocker {
                 "this member has been permanently removed from the cluster of {url} by --force-new-cluster, and {dir} \
                  may have writes which that cluster lacks"
             ),
+            Self::Dropped => format!(
+                "this member has been permanently removed from its cluster by --force-new-cluster on another member, and \
+                 had no quorum when it learned that, so it stays out of Raft; {dir} may have writes which that cluster \
+                 lacks"
+            ),
             Self::Fork { url } => format!(
                 "{dir} has other committed Raft entries than the member at {url}, as after a rollback of machines: \
                  either side may have the only copy of acknowledged writes"
@@ -201,6 +208,10 @@ impl Blocker {
             Self::ForcedOut { .. } => format!(
                 "decide which side is right, and stop the members of the other. Run {REBUILD} for each, which sets its \
                  data aside"
+            ),
+            Self::Dropped => format!(
+                "to join the forced cluster, stop this member, run {REBUILD}, which sets its data aside, and start it. \
+                 If this side is the right one, follow \"Recover from two histories\" in the manual"
             ),
             Self::DroppedQuorum { .. } => "keep the data of both sides, stop the clients, and follow \"Recover from \
                 two histories\" in the manual. If two clusters are intended, remove this member from the other, and \

@@ -33,6 +33,8 @@ pub enum Directory {
     InConflict(OwnData, LogConflict),
     /// `--force-new-cluster` was interrupted. The store and the WAL may disagree about the members.
     ForceCutShort(OwnData),
+    /// Its data is intact. It had no quorum when it learned that `--force-new-cluster` had dropped it.
+    Dropped(OwnData),
     /// Its data is intact, and says that this member was removed.
     Removed(OwnData),
     Corrupt {

@@ -235,6 +235,7 @@ fn in_every_combination_data_is_never_founded_over_and_no_plan_needs_an_answer_t
         Directory::Empty { has_agreed: true },
         Directory::Intact(own()),
         Directory::Removed(own()),
+        Directory::Dropped(own()),
         corrupt(),
         Directory::Unreadable { finding: "EIO".into(), history: Some(history(1)), attempts: UNREADABLE_ATTEMPTS_MAX },
         Directory::RestoreCutShort,
@@ -266,6 +267,10 @@ fn in_every_combination_data_is_never_founded_over_and_no_plan_needs_an_answer_t
                 match planned {
                     Plan::Agree | Plan::Found | Plan::Restore { .. } => assert!(is_empty && !has_member, "{case}"),
                     Plan::JoinAsAdded | Plan::JoinRestored(_) => assert!(is_empty, "{case}"),
+                    _ if *directory == Directory::Dropped(own()) && !force_new => {
+                        assert_eq!(planned, Plan::Wait(Blocker::Dropped), "{case}");
+                    }
+                    Plan::Force if *directory == Directory::Dropped(own()) => {}
                     Plan::Serve | Plan::Force => assert!(matches!(directory, Directory::Intact(_)), "{case}"),
                     Plan::Rebuild(_) if *directory == Directory::RestoreCutShort => {
                         assert!(auto_join && !force_new && has_member, "{case}");

@@ -9,6 +9,7 @@ use kuorum_store::mvcc::MvccLimits;
 use parking_lot::Mutex;
 
 use crate::dir::{LOCK_TIMEOUT, Listing, Marker, MemberDir, current, fence, known_peers, make_dir};
+use crate::dropped::Dropped;
 use crate::error::{CorruptionError, fault_of};
 use crate::fault::Fault;
 use crate::member_state::DataSummary;
@@ -157,6 +158,7 @@ impl Inspection {
         self.opened = Some(Opened { location, data });
         Ok(match conflict {
             _ if dir.has(Marker::Forcing) => Directory::ForceCutShort(own),
+            _ if dir.dropped()? == Some(Dropped::Excluded) => Directory::Dropped(own),
             Some(conflict) => Directory::InConflict(own, conflict),
             None => Directory::Intact(own),
         })

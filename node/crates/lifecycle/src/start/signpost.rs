@@ -66,6 +66,7 @@ impl Signpost {
                 serde_json::to_string(&founder).expect("numbers and texts are always JSON")
             }
             Directory::InConflict(..) => "its Raft log conflicts with a leader's".to_owned(),
+            Directory::Dropped(_) => "--force-new-cluster has dropped it".to_owned(),
             Directory::RestoreCutShort => "its restore was cut short".to_owned(),
             _ => "its data is corrupt, or it was removed".to_owned(),
         };

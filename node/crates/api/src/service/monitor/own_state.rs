@@ -23,7 +23,7 @@ pub(crate) fn in_phase(node: &Node, phase: Phase) -> MemberState {
     let (member, members, revision) =
         (node.header_fields.member_id, node.members.list(), node.store.get().revision().0);
     MemberState {
-        phase,
+        phase: if published.phase == Phase::Excluded { Phase::Excluded } else { phase },
         data: Some(DataSummary { member, history, members, last_term, last_index, revision }),
         ..published
     }

@@ -1,0 +1,68 @@
+//! Decides what a member does when it learns that `--force-new-cluster` elsewhere has dropped it.
+//!
+//! The operator has taken it for lost, and clients write to the forced cluster. If the dropped members return one by
+//! one, they must not elect a leader. But a majority that was serving all along may be the right side, and serves on.
+//! The decision is made once, and recorded: the forced member may be down at the next start.
+
+use kuorum_base::failpoint::{Failpoint, is_enabled};
+
+use crate::replacement::quorum;
+
+/// For how long connected voters may be electing a leader, and still count as serving.
+const ELECTION_MS_MAX: u64 = 10_000;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Dropped {
+    /// It had a quorum, and stays in Raft.
+    Serving,
+    /// It keeps its data, and stays out of Raft until an operator rebuilds or forces it.
+    Excluded,
+}
+
+/// A member's side of the cluster, at the moment at which it learns that it was dropped.
+#[derive(Clone, Copy, Debug)]
+pub struct Side {
+    pub voters: usize,
+    /// The voters that it is connected to, and itself if it is one.
+    pub connected_voters: usize,
+    /// The time since it last had a leader. `None` if this process never had one.
+    pub leaderless_ms: Option<u64>,
+}
+
+pub fn decide(side: Side) -> Dropped {
+    let has_quorum = side.connected_voters >= quorum(side.voters)
+        && side.leaderless_ms.is_some_and(|leaderless_ms| leaderless_ms <= ELECTION_MS_MAX);
+    if has_quorum || is_enabled(Failpoint::DroppedMemberVotes) { Dropped::Serving } else { Dropped::Excluded }
+}
+
+impl Dropped {
+    pub(crate) fn to_record(self) -> &'static str {
+        match self {
+            Self::Serving => "serving",
+            Self::Excluded => "excluded",
+        }
+    }
+
+    /// A corrupt record keeps the member out.
+    pub(crate) fn from_record(record: &str) -> Self {
+        if record == Self::Serving.to_record() { Self::Serving } else { Self::Excluded }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_majority_that_was_serving_stays_in_raft() {
+        let electing = Side { voters: 3, connected_voters: 2, leaderless_ms: Some(ELECTION_MS_MAX) };
+        assert_eq!(decide(electing), Dropped::Serving);
+        for side in [
+            Side { connected_voters: 1, leaderless_ms: Some(0), ..electing },
+            Side { leaderless_ms: Some(ELECTION_MS_MAX + 1), ..electing },
+            Side { leaderless_ms: None, ..electing },
+        ] {
+            assert_eq!(decide(side), Dropped::Excluded, "{side:?}");
+        }
+    }
+}

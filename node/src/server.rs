@@ -137,7 +137,7 @@ fn serve(config: &Config, options: &Options) -> Result<()> {
     let parts = api::ApiStartParts { listeners, audit, data_dir_id, policies };
     let api_server = api::start(config, &handles, &member.node, parts)?;
     start_healing(config, options, &handles)?;
-    if let Some(signal) = signals.wait(handles.links.standing.removal()) {
+    if let Some(signal) = signals.wait(&handles.links.removed) {
         info!("received signal; shutting down", signal = signal);
         if options.auto_join {
             let record = |text| member.node.monitor.events.record("member", text);
@@ -183,7 +183,7 @@ fn open(
         options,
         limits,
         state,
-        survey_backups: &|| survey.run(),
+        survey_backups: &|restored| survey.run(restored),
         download: &|from, dir| RestoreTarget::new(config, options, plugins).download(from, dir),
         while_unavailable: &|signpost, work| listeners.while_unavailable(state, signpost, work),
     })

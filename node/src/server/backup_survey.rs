@@ -1,13 +1,14 @@
-//! Looks for this cluster's backups before a member founds it: in `--backup-dir`, and behind the backup-target plugin
-//! that `--initial-policies` enforce.
+//! Looks for this cluster's backups before a member founds or restores it: in `--backup-dir`, and behind the
+//! backup-target plugin that `--initial-policies` enforce.
 
 use std::cell::Cell;
 
 use anyhow::{Result, anyhow};
-use kuorum_backup::backup::{self, BackupSurvey, Founders, OwnBackups, PluginTarget};
+use kuorum_backup::backup::{self, BackupSurvey, Founders, OwnBackups, PluginTarget, Wanted};
 use kuorum_base::clock::date;
 use kuorum_config::Config;
 use kuorum_lifecycle::plan::Backups;
+use kuorum_lifecycle::restore::Restored;
 use kuorum_plugin_host::ExternalConfig;
 use kuorum_policy_file::initial::InitialPolicies;
 use kuorum_policy_file::policies::{TrialHost, WantedPlugin};
@@ -30,22 +31,26 @@ impl<'a> FoundingSurvey<'a> {
         Self { config, external, plugin: policies.and_then(InitialPolicies::backup_target), running: Cell::default() }
     }
 
-    /// Surveys the plugin, and the directory if that has nothing. Blocks.
-    pub(super) fn run(&self) -> Backups {
+    /// Surveys the plugin, and the directory if that has nothing. Blocks. `restored` is the result of a restore.
+    pub(super) fn run(&self, restored: Option<Restored>) -> Backups {
         let founders = Founders::of(&self.config.cluster);
+        let wanted = restored.map_or(Wanted::OfFounders(&founders), |Restored { cluster, revision }| Wanted::After {
+            cluster,
+            revision,
+        });
         let in_plugin = self.plugin.and_then(|plugin| {
-            let found = self.survey_plugin(plugin, &founders);
+            let found = self.survey_plugin(plugin, wanted);
             let found = found.unwrap_or_else(|error| BackupSurvey::Unreadable(format!("{error:#}")));
-            describe(&format!("the plugin {}", plugin.content.name), found)
+            describe(&format!("the plugin {}", plugin.content.name), wanted, found)
         });
         let in_dir = || {
             let dir = self.config.backup.dir.as_ref()?;
-            describe(&format!("--backup-dir {}", dir.display()), backup::survey_dir(dir, &founders))
+            describe(&format!("--backup-dir {}", dir.display()), wanted, backup::survey_dir(dir, wanted))
         };
         in_plugin.or_else(in_dir).unwrap_or(Backups::None)
     }
 
-    fn survey_plugin(&self, plugin: &WantedPlugin, founders: &Founders) -> Result<BackupSurvey> {
+    fn survey_plugin(&self, plugin: &WantedPlugin, wanted: Wanted<'_>) -> Result<BackupSurvey> {
         let mut running = match self.running.take() {
             Some(running) => running,
             None => {
@@ -54,19 +59,26 @@ impl<'a> FoundingSurvey<'a> {
                 RunningTarget { target: PluginTarget::new(prepared), _host: host }
             }
         };
-        let found = backup::survey(&mut running.target, founders);
+        let found = backup::survey(&mut running.target, wanted);
         self.running.set(Some(running));
         Ok(found)
     }
 }
 
-fn describe(place: &str, found: BackupSurvey) -> Option<Backups> {
-    match found {
-        BackupSurvey::Nothing => None,
-        BackupSurvey::Own(OwnBackups { revision, taken_ms, history }) => Some(Backups::Own(format!(
+fn describe(place: &str, wanted: Wanted<'_>, found: BackupSurvey) -> Option<Backups> {
+    let summary = |OwnBackups { revision, taken_ms, history }| {
+        format!(
             "{place} has revision {revision} from {}, which --restore-cluster={history:x} selects",
             date::exact(taken_ms)
-        ))),
-        BackupSurvey::Unreadable(reason) => Some(Backups::Unreadable(format!("{place}: {reason}"))),
+        )
+    };
+    match (found, wanted) {
+        (BackupSurvey::Own(own), Wanted::OfFounders(_)) => Some(Backups::Own(summary(own))),
+        (BackupSurvey::Own(own), Wanted::After { .. }) => Some(Backups::AheadOfRestore(summary(own))),
+        (BackupSurvey::Unreadable(reason), Wanted::OfFounders(_)) => {
+            Some(Backups::Unreadable(format!("{place}: {reason}")))
+        }
+        // The target may be lost too, and must not hold up a restore. The backup thread reports it if it comes back.
+        (BackupSurvey::Unreadable(_), Wanted::After { .. }) | (BackupSurvey::Nothing, _) => None,
     }
 }

@@ -37,6 +37,7 @@ pub(super) fn start(
         registry: handles.state.plugins.clone(),
         handle: handles.backups.clone(),
         force_new_cluster: config.cluster.force_new,
+        has_restore_flag: config.restore.is_some(),
         founders: Founders::of(&config.cluster),
         wal_end: handles.wal_end,
         started: handles.started,

@@ -30,6 +30,7 @@ use kuorum_raft::transport::{LocalMember, Peers};
 use kuorum_state::cluster::MemberIdentity;
 use kuorum_store::mvcc::LastApplied;
 use kuorum_wal::{Index, Log, Recovered};
+use tokio::sync::Notify;
 
 use super::handles::SharedHandles;
 use super::store::record_conflict;
@@ -55,6 +56,8 @@ pub(super) struct RaftLinks {
     pub(super) snapshot_receiver: SnapshotReceiver,
     pub(super) lone_founder: Option<LoneFounder>,
     pub(super) standing: StandingWatch,
+    /// Notified when this member is removed from the cluster.
+    pub(super) removed: Arc<Notify>,
 }
 
 impl RaftLinks {
@@ -76,9 +79,11 @@ impl RaftLinks {
         let snapshot_receiver = SnapshotReceiver::new(receiving, Arc::clone(&shared), Arc::clone(&inbox));
         let peer_rpcs = PeerRpcs::new();
         let handle = RaftHandle::new(Arc::clone(&inbox), Arc::clone(&shared));
-        let standing = StandingWatch::new(data, handle.clone(), state);
+        let removed = Arc::new(Notify::new());
+        let notified = Arc::clone(&removed);
+        let standing = StandingWatch::new(data, handle.clone(), state, Box::new(move || notified.notify_one()));
         let told = standing.clone();
-        let lone_founder = LoneFounder::of(data);
+        let lone_founder = LoneFounder::of(config, data);
         let peer_handler = RaftPeerHandler::new(
             Arc::clone(&inbox),
             Arc::new(peer_rpcs.clone()),
@@ -103,6 +108,7 @@ impl RaftLinks {
             snapshot_receiver,
             lone_founder,
             standing,
+            removed,
         })
     }
 }

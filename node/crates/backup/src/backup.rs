@@ -79,14 +79,15 @@ pub use fetch::{CopyForm, FetchError, fetch, fetch_chosen};
 pub use gap::BackupGap;
 pub use inventory::{Inventory, InventoryItem};
 pub use kuorum_policy::backup_id::BackupId;
+pub use own_directory::BackupDir;
 pub use plugin_target::PluginTarget;
 pub use restore::{
     BackupFault, RestorePoint, RestoreRequest, check, inventory, inventory_of, open, open_chosen, open_one,
 };
 pub use runner::BackupParts;
 pub use selection::BackupTargets;
-pub use status::{BackupHandle, BackupRequest, Consent, TakenBackup};
-pub use survey::{BackupSurvey, Founders, OwnBackups, survey, survey_dir};
+pub use status::{BackupHandle, BackupRequest, Consent, ListedReach, TakenBackup};
+pub use survey::{BackupSurvey, Founders, OwnBackups, Wanted, survey, survey_dir};
 pub use tail::{RestorableTail, TailHandle, TailStatus};
 pub use target::{ListedObject, Target};
 pub use verification::{CHILD_FLAG, prepare_child};

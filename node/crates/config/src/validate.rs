@@ -484,7 +484,9 @@ fn restore(settings: &Settings) -> Result<Option<RestoreConfig>> {
     }
     if settings.text("initial-cluster-state") == "existing" {
         return Err(refused(
-            "--restore-from makes a new cluster, and --initial-cluster-state is \"existing\": leave one of them out",
+            "--restore-from makes a new cluster, and --initial-cluster-state is \"existing\": to restore, give all \
+             members --initial-cluster-state=new and one and the same --initial-cluster, which names them all; to join \
+             a running cluster, leave out --restore-from",
         ));
     }
     let cluster = match settings.text("restore-cluster") {

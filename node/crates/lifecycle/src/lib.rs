@@ -16,6 +16,7 @@
 //!   leaves. [`running`] executes that.
 
 pub mod advice;
+pub mod called;
 pub mod coverage;
 pub mod dir;
 mod discovery;

@@ -143,6 +143,13 @@ impl DataDir {
         })
     }
 
+    /// Whether the member list has this member only at other peer URLs than the flags.
+    pub(crate) fn has_moved(&self, config: &Config) -> bool {
+        let advertised = url_texts(&config.cluster.advertise_peer_urls);
+        let own = self.members.get(self.identity.member_id);
+        own.is_some_and(|own| !own.peer_urls.iter().any(|url| advertised.contains(url)))
+    }
+
     pub fn summary(&self) -> DataSummary {
         let Recovered { entries, snapshot, .. } = &self.recovered;
         DataSummary {

@@ -3,7 +3,8 @@
 //! | directory | plan |
 //! |---|---|
 //! | intact | serve; with `--force-new-cluster`, force, unless a quorum of its cluster serves |
-//! | empty | found, restore or join |
+//! | intact, of a member at other peer URLs | wait while another cluster lists this machine; else as if it had not moved |
+//! | empty | found, restore or join; wait beside a member that lists this one, or beside later backups |
 //! | a restore was cut short, and the flags name no source | with `--auto-join`, join a cluster that runs; else refuse |
 //! | dropped by `--force-new-cluster` elsewhere, without a quorum | wait; with `--force-new-cluster`, force |
 //! | removed from its cluster | leave; with `--auto-join`, rebuild if an operator has asked for it again |
@@ -30,7 +31,7 @@ use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_raft::consensus::effects::LogConflict;
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 
-pub use self::blocker::Blocker;
+pub use self::blocker::{Blocker, DirNames};
 pub use self::situation::{
     Backups, ClusterView, Directory, Flags, FounderSlot, OwnData, Peer, PeerAnswer, Shortage, Situation,
 };
@@ -101,6 +102,7 @@ impl Plan {
     pub(crate) fn cluster_mismatch(&self, directory: &Directory) -> Option<(ClusterId, ClusterId)> {
         let own = match directory {
             Directory::Intact(own)
+            | Directory::Moved(own)
             | Directory::InConflict(own, _)
             | Directory::ForceCutShort(own)
             | Directory::Dropped(own)
@@ -112,8 +114,11 @@ impl Plan {
             | Directory::SecondCluster { .. } => None,
         };
         let ids = match self {
-            Self::Refuse(Blocker::OtherData { others, local }) => (*local, *others),
-            Self::Wait(Blocker::OtherHistory { cluster, .. }) => (own?.cluster, *cluster),
+            Self::Refuse(Blocker::OtherData { others, local } | Blocker::OtherFounders { others, local, .. })
+            | Self::Wait(Blocker::ListedElsewhere { others, local, .. }) => (*local, *others),
+            Self::Wait(Blocker::OtherHistory { cluster, .. } | Blocker::ForeignVolume { cluster, .. }) => {
+                (own?.cluster, *cluster)
+            }
             _ => return None,
         };
         // A cluster that was founded anew with the same flags has the same id.
@@ -126,7 +131,7 @@ pub fn needs_peers(directory: &Directory, flags: &Flags) -> bool {
     match directory {
         Directory::Empty { .. } => flags.auto_join || !flags.joins_existing,
         Directory::Intact(_) => flags.auto_join || flags.force_new,
-        Directory::InConflict(..) => true,
+        Directory::Moved(_) | Directory::InConflict(..) => true,
         Directory::ForceCutShort(_) | Directory::Dropped(_) => flags.force_new,
         Directory::Removed(_) | Directory::Corrupt { .. } | Directory::Unreadable { .. } => flags.heals(),
         Directory::RestoreCutShort => flags.joins_by_itself(),
@@ -134,11 +139,10 @@ pub fn needs_peers(directory: &Directory, flags: &Flags) -> bool {
     }
 }
 
-/// Whether the plan depends on what the backup target holds.
+/// Whether the plan depends on what the backup target holds. For a restore that is so only once its source is known.
 pub fn needs_backups(directory: &Directory, flags: &Flags, peers: &[Peer]) -> bool {
     matches!(directory, Directory::Empty { .. })
-        && flags.auto_join
-        && !flags.restores
+        && (flags.auto_join || flags.restores)
         && !flags.joins_existing
         && peers.iter().all(|peer| peer.member().is_none())
 }
@@ -147,6 +151,7 @@ pub fn plan(situation: &Situation<'_>) -> Plan {
     let flags = situation.flags;
     match situation.directory {
         Directory::Intact(own) => with_data(situation, own),
+        Directory::Moved(own) => after_move(situation, own),
         Directory::InConflict(own, _) | Directory::Dropped(own) if flags.force_new => with_data(situation, own),
         Directory::Dropped(_) => Plan::Wait(Blocker::Dropped),
         Directory::InConflict(own, conflict) => in_conflict(situation, own, *conflict),
@@ -206,6 +211,18 @@ fn with_data(situation: &Situation<'_>, own: &OwnData) -> Plan {
     match standing(own, situation.peers) {
         Standing::Removed | Standing::Replaced if situation.flags.auto_join => after_removal(situation, own),
         Standing::Member | Standing::Removed | Standing::Replaced | Standing::Disputed(_) => Plan::Serve,
+    }
+}
+
+/// On the wrong machine, clients of another cluster would write into this volume.
+fn after_move(situation: &Situation<'_>, own: &OwnData) -> Plan {
+    let is_foreign =
+        |cluster: &ClusterView| cluster.lists_own_url && own.history.relation(&cluster.history) == Relation::Other;
+    match members(situation.peers).into_iter().find(|(_, cluster)| is_foreign(cluster)) {
+        Some((url, cluster)) => {
+            Plan::Wait(Blocker::ForeignVolume { url: url.to_owned(), cluster: cluster.history.cluster })
+        }
+        None => with_data(situation, own),
     }
 }
 
@@ -308,11 +325,12 @@ fn join_by_itself(situation: &Situation<'_>, has_agreed: bool) -> Plan {
     Plan::Wait(Blocker::Founders { answers: answers(silent), caller: caller.map(str::to_owned) })
 }
 
-/// The reason to found no empty cluster.
+/// The reason to found no empty or outdated cluster.
 fn beside_backups(backups: &Backups) -> Option<Blocker> {
     match backups {
         _ if is_enabled(Failpoint::FoundingBesideBackups) => None,
         Backups::Own(summary) => Some(Blocker::OwnBackups { summary: summary.clone() }),
+        Backups::AheadOfRestore(summary) => Some(Blocker::StaleRestore { summary: summary.clone() }),
         Backups::Unreadable(reason) => Some(Blocker::UnreadableBackups { reason: reason.clone() }),
         Backups::None => None,
     }
@@ -345,7 +363,27 @@ fn as_the_flags_say(situation: &Situation<'_>) -> Plan {
             FounderSlot::Absent | FounderSlot::Unstarted => {}
         }
     }
-    found(flags, &running)
+    beside_other_cluster(situation).unwrap_or_else(|| found(flags, &running))
+}
+
+/// The plan for a founder whose peers belong to a cluster that does not await it.
+fn beside_other_cluster(situation: &Situation<'_>) -> Option<Plan> {
+    let local = situation.flags.founder.cluster_id;
+    situation.peers.iter().find_map(|peer| {
+        let url = peer.url.clone();
+        let (others, lists_it) = match &peer.answer {
+            PeerAnswer::Holding(cluster) => (*cluster, true),
+            PeerAnswer::Member(cluster) if cluster.founder == FounderSlot::Absent && cluster.lists_asked_url => {
+                (cluster.history.cluster, cluster.lists_own_url)
+            }
+            PeerAnswer::Member(_) | PeerAnswer::Silent(_) | PeerAnswer::Waiting { .. } => return None,
+        };
+        if lists_it {
+            return Some(Plan::Wait(Blocker::ListedElsewhere { url, others, local }));
+        }
+        // That peer has restored with another list, and will never be part of this cluster.
+        situation.flags.restores.then_some(Plan::Refuse(Blocker::OtherFounders { url, others, local }))
+    })
 }
 
 /// Takes a founder's id. Members that run already must have begun with the same data.
@@ -392,7 +430,7 @@ fn members(peers: &[Peer]) -> Vec<Running<'_>> {
 fn nonces(peers: &[Peer]) -> Option<Vec<u64>> {
     let nonce = |peer: &Peer| match peer.answer {
         PeerAnswer::Waiting { nonce, .. } => Some(nonce),
-        PeerAnswer::Silent(_) | PeerAnswer::Member(_) => None,
+        PeerAnswer::Silent(_) | PeerAnswer::Holding(_) | PeerAnswer::Member(_) => None,
     };
     peers.iter().map(nonce).collect()
 }
@@ -402,6 +440,7 @@ fn answers<'a>(peers: impl IntoIterator<Item = &'a Peer>) -> String {
     let answer = |Peer { url, answer }: &Peer| match answer {
         PeerAnswer::Silent(reason) => format!("{url}: {reason}"),
         PeerAnswer::Waiting { .. } => format!("{url}: it has no data"),
+        PeerAnswer::Holding(cluster) => format!("{url}: it waits with data of cluster {cluster}"),
         PeerAnswer::Member(cluster) => {
             format!("{url}: it is in cluster {}, and lists no member at this URL", cluster.history.cluster)
         }

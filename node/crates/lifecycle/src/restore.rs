@@ -18,7 +18,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use kuorum_backup::backup::{self, CopyForm, RestorePoint, RestoreRequest, Target};
 use kuorum_backup::encryption::DecryptionKeys;
 use kuorum_backup::snapshot::{PolicyReport, RestoreSource, RestoreSummary, RestoreTarget};
@@ -58,13 +58,27 @@ pub struct RestoreInput<'a> {
     pub bump_revision: u64,
 }
 
+/// The state that a restore arrives at. The same source and the same flags give the same cluster id.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Restored {
+    pub cluster: ClusterId,
+    pub revision: i64,
+}
+
+/// What a restore at a member's first start must fit.
+#[derive(Clone, Copy)]
+pub(crate) struct FirstRestore<'a> {
+    /// The cluster id that the other members use, if they are already running.
+    pub(crate) running: Option<ClusterId>,
+    /// Whether that cluster has existed before, and has gone on.
+    pub(crate) is_stale: &'a dyn Fn(Restored) -> bool,
+}
+
 /// The initial Raft state and membership of a restored member.
 pub struct InitialRaftState {
     pub identity: MemberIdentity,
     /// Whether the cluster is new. Its id then depends on the snapshot.
     pub is_new_cluster: bool,
-    /// The cluster id that the other members use, if they are already running.
-    pub running_cluster: Option<ClusterId>,
     pub members: Members,
     /// The store's applied index and term.
     pub applied: LastApplied,
@@ -83,7 +97,6 @@ impl InitialRaftState {
         Self {
             identity: identity_from_flags(config),
             is_new_cluster: true,
-            running_cluster: None,
             members,
             applied,
             before: applied,
@@ -231,22 +244,35 @@ pub(crate) fn check_marker_is_current(dir: &MemberDir) -> Result<()> {
     Ok(())
 }
 
-/// Restores the initial data of a new cluster's member into its locked, empty directory.
+/// Restores the initial data of a new cluster's member into its locked, empty directory. If the result is stale, it is
+/// removed again, and returned.
 pub(crate) fn at_first_start(
     config: &Config,
     from: &RestoreConfig,
-    running_cluster: Option<ClusterId>,
+    guards: FirstRestore<'_>,
     download: &Download<'_>,
-) -> Result<()> {
-    let dir = MemberDir::of(config);
-    let initial = InitialRaftState { running_cluster, ..InitialRaftState::of_new_cluster(config) };
+) -> Result<Option<Restored>> {
+    let (dir, initial, mut stale) = (MemberDir::of(config), InitialRaftState::of_new_cluster(config), None);
     let restored = attempt(&dir, |data_dir_id| {
         let local = match is_plugin(&from.file) {
             true => download(from, &dir.path().join(DOWNLOAD)).with_context(|| from.file.display().to_string())?,
             false => from.clone(),
         };
-        make_marked(config, RestoreInput { name: &from.file, ..open_snapshot(&local)? }, initial, data_dir_id)
-    })?;
+        let restored = begin(config, RestoreInput { name: &from.file, ..open_snapshot(&local)? }, &initial)?;
+        if let Some(others) = guards.running.filter(|others| *others != restored.cluster_id) {
+            log_cluster_mismatch(restored.cluster_id, others);
+            bail!(Blocker::OtherData { others, local: restored.cluster_id }.text(&dir));
+        }
+        let result = Restored { cluster: restored.cluster_id, revision: restored.revision.0 };
+        stale = (guards.is_stale)(result).then_some(result);
+        ensure!(stale.is_none(), "the restored state is behind its own backups");
+        finish(&dir, restored, &initial, data_dir_id)
+    });
+    let restored = match restored {
+        Ok(restored) => restored,
+        Err(_) if stale.is_some() => return Ok(stale),
+        Err(error) => return Err(error),
+    };
     let RestoreSummary { revision, compacted, keys, hash, .. } = restored;
     info!(
         "restored snapshot",
@@ -263,7 +289,7 @@ pub(crate) fn at_first_start(
         warn!("the backups may lack changes of users, leases and alarms at the restored revision");
     }
     warn_of_plugins(&restored.policy);
-    Ok(())
+    Ok(None)
 }
 
 /// Logs each plugin that a restore has switched off.
@@ -352,15 +378,25 @@ fn make_marked(
     initial: InitialRaftState,
     data_dir_id: u64,
 ) -> Result<RestoreSummary> {
+    finish(&MemberDir::of(config), begin(config, source, &initial)?, &initial, data_dir_id)
+}
+
+/// Builds the store, which is not in use yet.
+fn begin(config: &Config, source: RestoreInput<'_>, initial: &InitialRaftState) -> Result<RestoreSummary> {
     let dir = MemberDir::of(config);
     if initial.is_new_cluster {
         record_founder(config, &dir)?;
     }
-    let restored = make_store(config, source, &initial, dir.path())?;
-    if let Some(others) = initial.running_cluster.filter(|others| *others != restored.cluster_id) {
-        log_cluster_mismatch(restored.cluster_id, others);
-        bail!(Blocker::OtherData { others, local: restored.cluster_id }.text(&dir));
-    }
+    make_store(config, source, initial, dir.path())
+}
+
+/// Gives the store its name and its WAL, and removes the marker.
+fn finish(
+    dir: &MemberDir,
+    restored: RestoreSummary,
+    initial: &InitialRaftState,
+    data_dir_id: u64,
+) -> Result<RestoreSummary> {
     if let Some(bytes) = restored.etcd_bytes {
         dir.write(Marker::FromEtcd, bytes.to_string())?;
     }
@@ -368,7 +404,7 @@ fn make_marked(
     renamed.with_context(|| dir.path().display().to_string())?;
     let metadata =
         Metadata { node_id: initial.identity.member_id.0, cluster_id: restored.cluster_id.0, data_dir: data_dir_id };
-    make_wal(dir.wal_dir(), metadata, LogOptions::default(), &initial)?;
+    make_wal(dir.wal_dir(), metadata, LogOptions::default(), initial)?;
     dir.sync()?;
     dir.remove(Marker::Restoring)?;
     Ok(restored)

@@ -7,7 +7,7 @@
 //! The first member of a grown cluster often keeps an `--initial-cluster` that names only itself, as with kubeadm. On
 //! an empty directory it has nobody to ask, and founds a cluster of one. But the other members keep dialling it, and a
 //! cluster of one has no peers. So a *lone founder* asks each caller for its members. If it is among them, it records
-//! that and exits.
+//! that and exits. A volume that was founded at other peer URLs is on the wrong machine. Then it only exits.
 //!
 //! A member that was restored, has taken over from etcd, or has had other members is no lone founder. Its former peers
 //! may still call, and the transport keeps them from Raft.
@@ -45,6 +45,8 @@ pub struct LoneFounder {
     members: Members,
     /// Whether an earlier start may have served clients.
     has_served: bool,
+    /// Whether the cluster was founded at other peer URLs.
+    has_moved: bool,
     pub caller: Sender<Handshake>,
     calls: Receiver<Handshake>,
 }
@@ -67,7 +69,7 @@ pub(crate) fn forget(dir: &MemberDir, identity: MemberIdentity) -> Result<(), Fi
 }
 
 impl LoneFounder {
-    pub fn of(data: &DataDir) -> Option<Self> {
+    pub fn of(config: &Config, data: &DataDir) -> Option<Self> {
         let unapplied = || data.recovered.entries.iter().filter(|entry| entry.index > data.applied.index);
         // After a crash the store may lack members that the WAL adds.
         let is_lone = is_founded_alone(data.identity)
@@ -77,13 +79,22 @@ impl LoneFounder {
         // A member publishes its name before it serves. An election appends an empty entry.
         let has_served = data.members.is_founded() || unapplied().any(|entry| !entry.data.is_empty());
         let (caller, calls) = crossbeam_channel::bounded(CALLS_MAX);
-        is_lone.then_some(Self { identity: data.identity, members: data.members.clone(), has_served, caller, calls })
+        let has_moved = data.has_moved(config);
+        is_lone.then_some(Self {
+            identity: data.identity,
+            members: data.members.clone(),
+            has_served,
+            has_moved,
+            caller,
+            calls,
+        })
     }
 
-    /// Checks calls from now on. The peer URLs must be served already, and clients not yet. A first start blocks here
-    /// until running peers must have called.
+    /// Checks calls from now on. The peer URLs must be served already, and clients not yet. A first start at these URLs
+    /// blocks here until running peers must have called.
     pub fn watch(mut self, config: &Config, store: &CurrentStore) -> std::io::Result<()> {
-        let (waiting, wait) = (Stopwatch::start(), if self.has_served { Duration::ZERO } else { first_wait(config) });
+        let is_known_here = self.has_served && !self.has_moved;
+        let (waiting, wait) = (Stopwatch::start(), if is_known_here { Duration::ZERO } else { first_wait(config) });
         let mut has_warned = false;
         while let Some(call) = wait.checked_sub(waiting.elapsed()).and_then(|left| self.calls.recv_timeout(left).ok()) {
             self.check(config, store, &call, &mut has_warned);
@@ -122,6 +133,14 @@ impl LoneFounder {
     }
 
     fn exit(&self, config: &Config, store: &CurrentStore, call: &Handshake, urls: &[String]) -> ! {
+        if self.has_moved {
+            let blocker =
+                Blocker::ForeignVolume { url: urls.first().cloned().unwrap_or_default(), cluster: call.cluster };
+            fatal!(
+                "the member exits, since its volume is another cluster's",
+                error = blocker.text(&MemberDir::of(config).names())
+            );
+        }
         let urls = urls.join(",");
         let served = match self.has_served {
             false => "No client was served".to_owned(),
@@ -145,7 +164,7 @@ impl LoneFounder {
         }
         fatal!(
             "the member exits, so that it does not serve as a second cluster",
-            error = Blocker::SecondCluster { finding }.text(&MemberDir::of(config))
+            error = Blocker::SecondCluster { finding }.text(&MemberDir::of(config).names())
         )
     }
 }

@@ -11,8 +11,8 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::{info, warn};
-use kuorum_config::{Config, Options};
-use kuorum_state::cluster::MemberIdentity;
+use kuorum_config::{Config, Options, RestoreConfig};
+use kuorum_state::cluster::{ClusterId, MemberIdentity};
 use kuorum_store::mvcc::MvccLimits;
 
 use self::inspection::Inspection;
@@ -23,6 +23,7 @@ use crate::error::Removed;
 use crate::member_state::{Phase, SharedMemberState};
 use crate::peers::{QUICK_TIMEOUT, joining, poll};
 use crate::plan::{self, Backups, Blocker, Directory, Flags, Peer, Plan, Situation};
+use crate::restore::{FirstRestore, Restored};
 use crate::running::reconcile;
 use crate::wait_log::{WaitLog, log_cluster_mismatch};
 use crate::{flags, force, open, rebuild, restore, review};
@@ -42,8 +43,8 @@ pub struct StartParts<'a> {
     pub options: &'a Options,
     pub limits: MvccLimits,
     pub state: &'a SharedMemberState,
-    /// Looks at the backup target.
-    pub survey_backups: &'a dyn Fn() -> Backups,
+    /// Looks at the backup target: for a founding, or for a restore that has this result.
+    pub survey_backups: &'a dyn Fn(Option<Restored>) -> Backups,
     pub download: &'a restore::Download<'a>,
     /// Runs the work, and meanwhile answers on this member's URLs as the signpost says.
     pub while_unavailable: &'a WhileUnavailable<'a>,
@@ -74,6 +75,7 @@ pub fn run(parts: &StartParts<'_>) -> Result<Opened> {
         has_logged_mismatch: false,
         earlier_peers: None,
         backups: None,
+        stale_restore: None,
         log: WaitLog::default(),
     };
     let opened = start.run();
@@ -97,6 +99,8 @@ struct Start<'a> {
     has_logged_mismatch: bool,
     earlier_peers: Option<Vec<Peer>>,
     backups: Option<SurveyedBackups>,
+    /// The result of a restore that was undone, since it was behind the backups.
+    stale_restore: Option<Restored>,
     log: WaitLog,
 }
 
@@ -150,8 +154,10 @@ impl Start<'_> {
             self.first_start = None;
         }
         self.signpost.describe(&inspection.directory);
-        let (phase, is_intact) =
-            (waiting_phase(&inspection.directory), matches!(inspection.directory, Directory::Intact(_)));
+        let (phase, is_intact) = (
+            waiting_phase(&inspection.directory),
+            matches!(inspection.directory, Directory::Intact(_) | Directory::Moved(_)),
+        );
         self.parts.state.update(|state| {
             state.data.clone_from(&inspection.summary);
             // Without a quorum, the first request to the peers already takes seconds.
@@ -175,7 +181,9 @@ impl Start<'_> {
             true => poll::poll(config, if is_waiting { POLL_TIMEOUT } else { QUICK_TIMEOUT })?,
             false => Vec::new(),
         };
-        let backups = if plan::needs_backups(directory, &flags, &peers) { self.backups() } else { Backups::None };
+        let is_surveyed =
+            plan::needs_backups(directory, &flags, &peers) && flags.restores == self.stale_restore.is_some();
+        let backups = if is_surveyed { self.backups() } else { Backups::None };
         let needs_room = !matches!(directory, Directory::Empty { .. }) && plan::needs_peers(directory, &flags);
         let plan = plan::plan(&Situation {
             directory,
@@ -195,7 +203,8 @@ impl Start<'_> {
 
     fn backups(&mut self) -> Backups {
         self.backups.take_if(|surveyed| surveyed.since.elapsed() >= SURVEY_INTERVAL);
-        let survey = || SurveyedBackups { backups: (self.parts.survey_backups)(), since: Stopwatch::start() };
+        let survey =
+            || SurveyedBackups { backups: (self.parts.survey_backups)(self.stale_restore), since: Stopwatch::start() };
         self.backups.get_or_insert_with(survey).backups.clone()
     }
 
@@ -212,8 +221,8 @@ impl Start<'_> {
                 // The data was closed for a rebuild that is no longer planned.
                 None => Ok(Step::Acted),
             },
-            Plan::Leave(member) => Err(Removed(Blocker::Removed(member).text(&MemberDir::of(config))).into()),
-            Plan::Refuse(blocker) => bail!(blocker.text(&MemberDir::of(self.parts.config))),
+            Plan::Leave(member) => Err(Removed(Blocker::Removed(member).text(&MemberDir::of(config).names())).into()),
+            Plan::Refuse(blocker) => bail!(blocker.text(&MemberDir::of(self.parts.config).names())),
             Plan::Wait(blocker) => Ok(self.pause(&blocker, inspection)),
             Plan::Agree => {
                 MemberDir::of(config).write(Marker::Agreement, "")?;
@@ -274,7 +283,7 @@ impl Start<'_> {
     fn pause(&mut self, blocker: &Blocker, mut inspection: Inspection) -> Step {
         // The operator may need the directory for `kuorum snapshot salvage`.
         inspection.close();
-        let obstacle = blocker.obstacle(&MemberDir::of(self.parts.config));
+        let obstacle = blocker.obstacle(&MemberDir::of(self.parts.config).names());
         if !matches!(blocker, Blocker::Founders { answers, caller: None } if answers.is_empty()) {
             self.log.say_with_remedy(blocker.headline(), &obstacle);
         }
@@ -285,6 +294,21 @@ impl Start<'_> {
         inspection.is_outdated = is_unreadable;
         self.inspection = Some(inspection);
         Step::Waited
+    }
+
+    /// Restores, unless that would found a cluster that is behind its own backups. The next plan then says so.
+    fn restore(&mut self, config: &Config, from: &RestoreConfig, running: Option<ClusterId>) -> Result<()> {
+        let survey = self.parts.survey_backups;
+        // A target that can't be read may be lost too, and holds up no restore until it has shown later backups.
+        let is_stale = |restored| running.is_none() && matches!(survey(Some(restored)), Backups::AheadOfRestore(_));
+        let guards = FirstRestore { running, is_stale: &is_stale };
+        (self.stale_restore, self.backups) =
+            (restore::at_first_start(config, from, guards, self.parts.download)?, None);
+        if self.stale_restore.is_some() {
+            self.has_made_data = false;
+            self.first_start.iter_mut().for_each(|first| first.has_made_data = false);
+        }
+        Ok(())
     }
 
     /// Gives an empty directory its WAL, and for a restore its store.
@@ -307,7 +331,7 @@ impl Start<'_> {
                 if self.parts.options.restore_settings.is_some() && !restore::is_plugin(&from.file) {
                     bail!("--restore-settings is for a backup-target plugin, and {} is not one", from.file.display());
                 }
-                return restore::at_first_start(config, from, *running, self.parts.download);
+                return self.restore(config, from, *running);
             }
             (Plan::JoinRestored(cluster_id), Some(from)) => {
                 warn!(
@@ -349,6 +373,7 @@ fn waiting_phase(directory: &Directory) -> Phase {
     match directory {
         Directory::Corrupt { .. } | Directory::Unreadable { .. } => Phase::Corrupt,
         Directory::Intact(_)
+        | Directory::Moved(_)
         | Directory::InConflict(..)
         | Directory::ForceCutShort(_)
         | Directory::Dropped(_)

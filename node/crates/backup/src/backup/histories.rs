@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kuorum_state::cluster::ClusterId;
 use kuorum_state::policy::backup::ExistingBackup;
 
 use super::origin::{BackupOrigin, Beginning, Descent};
@@ -62,6 +63,10 @@ impl History {
         self.began_ms = if self.beginning.is_some() { self.began_ms.min(began_ms) } else { began_ms };
         self.beginning = self.beginning.max(Some(beginning));
         self.founders.insert(founder);
+    }
+
+    pub(super) fn goes_beyond(&self, cluster: ClusterId, revision: i64) -> bool {
+        self.cluster == cluster.0 && self.newest.revision > revision
     }
 
     fn is_empty(&self) -> bool {

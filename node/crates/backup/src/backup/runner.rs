@@ -74,6 +74,8 @@ pub struct BackupParts {
     pub handle: BackupHandle,
     /// True after `--force-new-cluster`. Backups by the former members may have entries that this member lacks.
     pub force_new_cluster: bool,
+    /// Whether `--restore-from` is set.
+    pub has_restore_flag: bool,
     /// The founders that this member's flags name.
     pub founders: Founders,
     /// The last index of the Raft log when the data directory was opened.

@@ -44,21 +44,35 @@ pub enum BackupSurvey {
     Unreadable(String),
 }
 
+/// The backups that a survey looks for.
+#[derive(Clone, Copy)]
+pub enum Wanted<'a> {
+    /// Those of any cluster that was founded or restored with these founders.
+    OfFounders(&'a Founders),
+    /// Those of this cluster, if they reach beyond the revision.
+    After { cluster: ClusterId, revision: i64 },
+}
+
 /// Surveys the directory of `--backup-dir`. Blocks, and needs no running member.
-pub fn survey_dir(dir: &Path, founders: &Founders) -> BackupSurvey {
+pub fn survey_dir(dir: &Path, wanted: Wanted<'_>) -> BackupSurvey {
     match DirectoryTarget::for_reading(dir) {
-        Ok(mut target) => survey(&mut target, founders),
+        Ok(mut target) => survey(&mut target, wanted),
         Err(error) => BackupSurvey::Unreadable(error.to_string()),
     }
 }
 
 /// Surveys any target. Blocks, and needs no running member.
-pub fn survey(target: &mut dyn Target, founders: &Founders) -> BackupSurvey {
+pub fn survey(target: &mut dyn Target, wanted: Wanted<'_>) -> BackupSurvey {
     let histories = match target.list() {
         Ok(objects) => Histories::of(&objects, None),
         Err(error) => return BackupSurvey::Unreadable(error.to_string()),
     };
-    let own = Verifiers::default().own(target, founders, histories.iter().collect());
+    let own = match wanted {
+        Wanted::OfFounders(founders) => Verifiers::default().own(target, founders, histories.iter().collect()),
+        Wanted::After { cluster, revision } => {
+            histories.iter().filter(|history| history.goes_beyond(cluster, revision)).collect()
+        }
+    };
     histories.likeliest(own).map_or(BackupSurvey::Nothing, |history| BackupSurvey::Own(OwnBackups::of(history)))
 }
 
@@ -160,7 +174,7 @@ mod tests {
             upload.write(marker.as_bytes()).unwrap();
             upload.finish([0; 32]).unwrap();
         }
-        match survey_dir(dir.path(), &founders()) {
+        match survey_dir(dir.path(), Wanted::OfFounders(&founders())) {
             BackupSurvey::Nothing => None,
             BackupSurvey::Own(own) => Some((own.revision, own.history)),
             BackupSurvey::Unreadable(reason) => panic!("{reason}"),
@@ -185,7 +199,7 @@ mod tests {
 
     #[test]
     fn a_missing_directory_is_unreadable() {
-        let found = survey_dir(&tempfile::tempdir().unwrap().path().join("gone"), &founders());
+        let found = survey_dir(&tempfile::tempdir().unwrap().path().join("gone"), Wanted::OfFounders(&founders()));
         assert!(matches!(&found, BackupSurvey::Unreadable(reason) if reason.contains("gone")), "{found:?}");
     }
 }

@@ -14,6 +14,7 @@ use serde::Deserialize;
 
 use super::http::{self, send_request, within};
 use super::{CLUSTER_ID, QUICK_TIMEOUT};
+use crate::called::Called;
 use crate::flags::{are_same, is_same_address};
 
 /// How many of the URLs that a caller claims are queried.
@@ -77,7 +78,8 @@ pub(crate) fn listed_with(config: &Config, local: MemberIdentity, urls: &[Url]) 
     })
 }
 
-/// Asks a caller for its members, and returns the peer URLs of all but this one.
+/// Asks a caller for its members. If they show that this member has founded a second cluster, returns the peer URLs of
+/// all but this one.
 ///
 /// # Errors
 /// If it does not answer, or its cluster does not have this member.
@@ -87,17 +89,17 @@ pub(crate) fn other_members_of_caller(config: &Config, local: MemberIdentity, ca
     query(config, &urls.iter().collect::<Vec<_>>(), QUICK_TIMEOUT, &|others| {
         let listed = |id: MemberId| others.members.iter().find(|member| member.id == id.0);
         let is_caller = others.cluster_id == call.cluster && call.from != call.to && listed(call.from).is_some();
-        let is_here = |called: &RemoteMember| match call.to == local.member_id {
-            // Another cluster may only be waiting for a member with this URL.
-            true => call.cluster == local.cluster_id || !called.client_urls.is_empty(),
-            false => {
-                (call.cluster == local.cluster_id || called.name == config.member.name)
-                    && find(&others, &config.cluster.advertise_peer_urls).is_some_and(|found| found.id == called.id)
-            }
-        };
-        if !is_caller || !listed(call.to).is_some_and(is_here) {
-            bail!("its member list does not have both the caller and this member");
-        }
+        let here = find(&others, &config.cluster.advertise_peer_urls);
+        let called = listed(call.to).filter(|_| is_caller).map(|called| Called {
+            identity: MemberIdentity { cluster_id: call.cluster, member_id: call.to },
+            has_started: !called.client_urls.is_empty(),
+            has_own_name: called.name == config.member.name,
+            has_own_urls: here.is_some_and(|here| here.id == called.id),
+        });
+        ensure!(
+            called.is_some_and(|called| called.is(local)),
+            "its member list does not have both the caller and this member"
+        );
         let urls = others.members.iter().filter(|member| member.id != call.to.0).flat_map(|member| &member.peer_urls);
         Ok(urls.filter(|text| Url::parse(text).is_ok()).cloned().collect())
     })

@@ -80,7 +80,10 @@ impl Asker<'_> {
     async fn answer(&self, url: &Url) -> Result<PeerAnswer> {
         let response = self.send(url, Request::get("/members")).await?;
         if response.status() != StatusCode::OK {
-            return self.waiting(url, &response);
+            return match self.waiting(url, &response) {
+                Err(error) => self.holding(url).await.ok_or(error),
+                waiting => waiting,
+            };
         }
         let listed = RemoteCluster::parse(&response)?;
         let removals = Request::get(REMOVED).header(CLUSTER_ID, listed.cluster_id.to_string());
@@ -110,6 +113,16 @@ impl Asker<'_> {
             revision,
             peer_urls: listed.members.into_iter().flat_map(|member| member.peer_urls).collect(),
         }))
+    }
+
+    /// Asks a member that does not serve whether its data lists this one.
+    async fn holding(&self, url: &Url) -> Option<PeerAnswer> {
+        let response = self.send(url, Request::get(member_state::ROUTE)).await.ok()?;
+        let state: MemberState = serde_json::from_slice(response.body()).ok()?;
+        let data = state.data.filter(|_| state.phase == Phase::Excluded)?;
+        let is_own = |text: &String| self.config.cluster.advertise_peer_urls.iter().any(|own| own.text() == text);
+        let lists_it = data.members.iter().flat_map(|member| &member.peer_urls).any(is_own);
+        lists_it.then_some(PeerAnswer::Holding(data.history.cluster))
     }
 
     /// Reads the answer of a member without data, and checks who gave it. A stale DNS record may lead to any pod.

@@ -5,10 +5,17 @@ use kuorum_base::files::pinned;
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 
 use super::situation::Shortage;
-use crate::dir::MemberDir;
 use crate::member_state::Obstacle;
 
 const REBUILD: &str = "`kuorum member rebuild` with the flags that it is started with";
+
+/// A member's directories, as its flags name them.
+#[derive(Default)]
+pub struct DirNames {
+    pub data_dir: String,
+    /// `None` for the default place.
+    pub wal_dir: Option<String>,
+}
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Blocker {
@@ -24,6 +31,26 @@ pub enum Blocker {
     },
     OwnBackups {
         summary: String,
+    },
+    StaleRestore {
+        summary: String,
+    },
+    /// This member has no data, and the member at this URL has it in another cluster.
+    ListedElsewhere {
+        url: String,
+        others: ClusterId,
+        local: ClusterId,
+    },
+    /// The founder at this URL is in another cluster, which does not have this member.
+    OtherFounders {
+        url: String,
+        others: ClusterId,
+        local: ClusterId,
+    },
+    /// The data is of a member at other peer URLs, and the cluster at this URL counts on this machine.
+    ForeignVolume {
+        url: String,
+        cluster: ClusterId,
     },
     UnreadableBackups {
         reason: String,
@@ -96,23 +123,24 @@ impl Blocker {
         }
     }
 
-    pub fn obstacle(&self, member_dir: &MemberDir) -> Obstacle {
+    pub fn obstacle(&self, names: &DirNames) -> Obstacle {
         let is_split_brain = matches!(self, Self::Fork { .. } | Self::DroppedQuorum { .. });
         Obstacle {
-            reason: pinned::with_names(&self.reason(member_dir)).into_owned(),
-            remedy: self.remedy(member_dir),
+            reason: pinned::with_names(&self.reason(names)).into_owned(),
+            remedy: self.remedy(names),
             is_split_brain,
         }
     }
 
     /// The reason and the remedy in one line.
-    pub fn text(&self, member_dir: &MemberDir) -> String {
-        let Obstacle { reason, remedy, .. } = self.obstacle(member_dir);
+    pub fn text(&self, names: &DirNames) -> String {
+        let Obstacle { reason, remedy, .. } = self.obstacle(names);
         format!("{reason}; {remedy}")
     }
 
-    fn reason(&self, member_dir: &MemberDir) -> String {
-        let dir = member_dir.data_dir().display();
+    #[expect(clippy::too_many_lines, reason = "a table with a reason for each blocker")]
+    fn reason(&self, names: &DirNames) -> String {
+        let dir = &names.data_dir;
         match self {
             Self::Founders { answers, caller } => {
                 let caller = caller.iter().map(|from| format!("a member of a cluster calls from {from}"));
@@ -121,6 +149,22 @@ impl Blocker {
             }
             Self::NoLeader { answers } => format!("no leader with a quorum adds it: {answers}"),
             Self::OwnBackups { summary } => format!("no member has data, but this cluster has backups: {summary}"),
+            Self::StaleRestore { summary } => format!(
+                "{dir} has no data, and --restore-from would bring back an old state: a cluster was restored from it \
+                 with these flags before, and {summary}"
+            ),
+            Self::ListedElsewhere { url, others, .. } => format!(
+                "{dir} has no data, and the member at {url} has this one in its cluster {others}: a founding would \
+                 make a second cluster"
+            ),
+            Self::OtherFounders { url, others, .. } => format!(
+                "--initial-cluster names the member at {url}, but that one is in cluster {others}, which does not have \
+                 this member"
+            ),
+            Self::ForeignVolume { url, cluster } => format!(
+                "{dir} is the data of a member at other peer URLs, and of another history than cluster {cluster}, \
+                 whose member at {url} counts on this machine"
+            ),
             Self::UnreadableBackups { reason } => format!("it can't tell whether this cluster has backups: {reason}"),
             Self::TwoClusters { urls: [one, other] } => {
                 format!("the members at {one} and {other} are of different clusters")
@@ -135,9 +179,9 @@ impl Blocker {
                  may have writes which that cluster lacks"
             ),
             Self::Dropped => format!(
-                "this member has been permanently removed from its cluster by --force-new-cluster on another member, and \
-                 had no quorum when it learned that, so it stays out of Raft; {dir} may have writes which that cluster \
-                 lacks"
+                "this member has been permanently removed from its cluster by --force-new-cluster on another member, \
+                 and had no quorum when it learned that, so it stays out of Raft; {dir} may have writes which that \
+                 cluster lacks"
             ),
             Self::Fork { url } => format!(
                 "{dir} has other committed Raft entries than the member at {url}, as after a rollback of machines: \
@@ -182,11 +226,9 @@ impl Blocker {
     }
 
     #[expect(clippy::too_many_lines, reason = "a table with a remedy for each blocker")]
-    fn remedy(&self, member_dir: &MemberDir) -> String {
-        let dir = member_dir.data_dir().display();
-        let data_dir = &dir.to_string();
-        let wal_dir = member_dir.wal_dir_flag().map(|wal_dir| wal_dir.display().to_string());
-        let salvage = Command::Salvage { file: "./salvaged.db", data_dir, wal_dir: wal_dir.as_deref() };
+    fn remedy(&self, names: &DirNames) -> String {
+        let dir = &names.data_dir;
+        let salvage = Command::Salvage { file: "./salvaged.db", data_dir: dir, wal_dir: names.wal_dir.as_deref() };
         let salvage = format!("`{salvage}`");
         match self {
             Self::Founders { caller: Some(_), .. } => "name it in --initial-cluster, or stop it".into(),
@@ -198,6 +240,23 @@ impl Blocker {
                 members with --restore-from. For an empty cluster, give all members a new --initial-cluster-token, or \
                 move the backups away"
                 .into(),
+            Self::StaleRestore { .. } => {
+                "if the volume is only not mounted, mount it. If it is lost, name those backups \
+                in --restore-from. To go back to the old state all the same, give all members a new \
+                --initial-cluster-token"
+                    .into()
+            }
+            Self::ListedElsewhere { .. } => format!(
+                "if the volume is only not mounted, mount it. If it is lost, stop this member, and run {REBUILD}; \
+                 `kuorum status` guides through a lost quorum. If a new cluster is intended, stop that member"
+            ),
+            Self::OtherFounders { .. } => "stop all members, move the data that they have restored away, and start \
+                them with one and the same --initial-cluster, which names them all"
+                .into(),
+            Self::ForeignVolume { .. } => format!(
+                "stop this member, and attach its own volume. If that is lost and this one is to be reused, run \
+                 {REBUILD}, which sets this data aside"
+            ),
             Self::UnreadableBackups { .. } => "make the backups readable, or name another place for them".into(),
             Self::TwoClusters { .. } => "run `kuorum status` with the endpoints of both, and stop the wrong one".into(),
             Self::OtherHistory { .. } => format!(
@@ -238,7 +297,8 @@ impl Blocker {
             ),
             Self::Removed(_) => {
                 format!(
-                    "to run it again, add it anew with `etcdctl member add`, and run {REBUILD}, which sets its data aside"
+                    "to run it again, add it anew with `etcdctl member add`, and run {REBUILD}, which sets its data \
+                     aside"
                 )
             }
             Self::SecondCluster { .. } => format!(
@@ -253,8 +313,8 @@ impl Blocker {
             ),
             Self::RestoreCutShort => "restore again, with --restore-from or `kuorum snapshot restore`".into(),
             Self::AlreadyBootstrapped(member) => format!(
-                "put the directory back, or run {REBUILD}. By hand: run `{}`, add it anew with `etcdctl member add`, and start \
-                 it with --initial-cluster-state=existing",
+                "put the directory back, or run {REBUILD}. By hand: run `{}`, add it anew with `etcdctl member add`, \
+                 and start it with --initial-cluster-state=existing",
                 Command::MemberRemove { id: member.0 }
             ),
             Self::NotListed(_) => {

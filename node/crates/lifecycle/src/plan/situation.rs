@@ -1,7 +1,7 @@
 //! All that the planner knows, as plain data.
 
 use kuorum_raft::consensus::effects::LogConflict;
-use kuorum_state::cluster::{MemberId, MemberIdentity};
+use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 
 use crate::history::{History, Relation};
 
@@ -29,6 +29,9 @@ pub enum Directory {
         has_agreed: bool,
     },
     Intact(OwnData),
+    /// Its data is intact, and is that of a member at other peer URLs. That member has moved, or the volume is attached
+    /// to the wrong machine.
+    Moved(OwnData),
     /// Its data is intact, and the last process has exited for this conflict.
     InConflict(OwnData, LogConflict),
     /// `--force-new-cluster` was interrupted. The store and the WAL may disagree about the members.
@@ -106,6 +109,8 @@ pub enum PeerAnswer {
     Silent(String),
     /// It has no data, and the same flags for a new cluster. `nonce` identifies its process.
     Waiting { nonce: u64, has_agreed: bool },
+    /// It waits outside Raft, with data whose member list has a peer URL of the asking member.
+    Holding(ClusterId),
     /// It takes part in Raft.
     Member(ClusterView),
 }
@@ -114,7 +119,7 @@ impl Peer {
     pub fn cluster(&self) -> Option<&ClusterView> {
         match &self.answer {
             PeerAnswer::Member(cluster) => Some(cluster),
-            PeerAnswer::Silent(_) | PeerAnswer::Waiting { .. } => None,
+            PeerAnswer::Silent(_) | PeerAnswer::Waiting { .. } | PeerAnswer::Holding(_) => None,
         }
     }
 
@@ -166,6 +171,8 @@ pub enum Backups {
     None,
     /// The text names the place, and the newest backup.
     Own(String),
+    /// `--restore-from` was restored with these flags before, and that cluster has later backups. The text names them.
+    AheadOfRestore(String),
     /// The text names the place, and the error.
     Unreadable(String),
 }

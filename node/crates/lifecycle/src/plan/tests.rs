@@ -152,10 +152,40 @@ fn no_empty_cluster_is_founded_beside_its_backups() {
     let forced = Flags { force_new: true, founder_count: 1, ..AUTO };
     assert!(needs_backups(&EMPTY, &forced, &[]));
     assert!(matches!(plan_with(&EMPTY, &forced, &[], &backups, None), Plan::Wait(Blocker::OwnBackups { .. })));
-    assert!(
-        needs_backups(&EMPTY, &AUTO, &peers(&all_wait))
-            && !needs_backups(&EMPTY, &Flags { restores: true, ..AUTO }, &[])
-    );
+    assert!(needs_backups(&EMPTY, &AUTO, &peers(&all_wait)) && !needs_backups(&EMPTY, &PLAIN, &[]));
+}
+
+#[test]
+fn no_old_state_is_restored_beside_its_later_backups() {
+    let ahead = Backups::AheadOfRestore("revision 51".into());
+    for flags in [PLAIN, AUTO].map(|flags| Flags { restores: true, ..flags }) {
+        let planned = plan_with(&Directory::Empty { has_agreed: true }, &flags, &[waiting(true)], &ahead, None);
+        assert!(needs_backups(&EMPTY, &flags, &[]) && matches!(planned, Plan::Wait(Blocker::StaleRestore { .. })));
+    }
+}
+
+#[test]
+fn nobody_founds_a_cluster_beside_a_member_that_lists_it() {
+    let other = ClusterView { founder: FounderSlot::Absent, ..serving(History::new(ClusterId(8))) };
+    let restores = Flags { restores: true, ..PLAIN };
+    for answer in [PeerAnswer::Member(other.clone()), PeerAnswer::Holding(CLUSTER)] {
+        for flags in [PLAIN, restores.clone()] {
+            let planned = check(&EMPTY, &flags, &[silent(), answer.clone()]);
+            assert!(matches!(planned, Plan::Wait(Blocker::ListedElsewhere { .. })), "{planned:?}");
+        }
+    }
+    let unrelated = [PeerAnswer::Member(ClusterView { lists_own_url: false, ..other })];
+    assert_eq!(check(&EMPTY, &PLAIN, &unrelated), Plan::Found);
+    assert!(matches!(check(&EMPTY, &restores, &unrelated), Plan::Refuse(Blocker::OtherFounders { .. })));
+}
+
+#[test]
+fn a_volume_waits_on_a_machine_that_another_cluster_counts_on() {
+    let moved = Directory::Moved(own());
+    for flags in [PLAIN, AUTO, Flags { force_new: true, ..PLAIN }] {
+        assert!(matches!(check(&moved, &flags, &[member(history(2))]), Plan::Wait(Blocker::ForeignVolume { .. })));
+    }
+    assert_eq!(check(&moved, &PLAIN, &[member(history(1)), silent()]), Plan::Serve);
 }
 
 #[test]

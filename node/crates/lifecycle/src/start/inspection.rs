@@ -155,11 +155,13 @@ impl Inspection {
             // A salvage would take a received Raft snapshot for the newer store.
             dir.retire_other_stores(&data.store_name)?;
         }
+        let has_moved = data.has_moved(&self.config);
         self.opened = Some(Opened { location, data });
         Ok(match conflict {
             _ if dir.has(Marker::Forcing) => Directory::ForceCutShort(own),
             _ if dir.dropped()? == Some(Dropped::Excluded) => Directory::Dropped(own),
             Some(conflict) => Directory::InConflict(own, conflict),
+            None if has_moved => Directory::Moved(own),
             None => Directory::Intact(own),
         })
     }
@@ -198,7 +200,7 @@ pub fn exit_if_opening(panic: &str) {
         Blocker::CorruptAlone { finding }
     };
     kuorum_base::logging::flush();
-    let line = format!("kuorum: {}", blocker.text(&dir));
+    let line = format!("kuorum: {}", blocker.text(&dir.names()));
     writeln!(io::stderr(), "{}", kuorum_base::logging::escaped(&line)).ok();
     std::process::exit(1);
 }

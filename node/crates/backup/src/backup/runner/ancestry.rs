@@ -1,7 +1,8 @@
 //! Places this cluster among the [histories](crate::backup::histories) in its target.
 //!
 //! A cluster that has lost all its data and was founded anew finds its own earlier backups there. It reports them until
-//! an operator restores them, moves them away, or accepts the new history.
+//! an operator restores them, moves them away, or accepts the new history. So does one that a leftover
+//! `--restore-from` has restored a second time.
 
 use kuorum_base::clock::{date, unix_ms};
 use kuorum_base::{error, info};
@@ -46,6 +47,12 @@ impl BackupRunner {
         ancestry.descent = Some(descent);
         let own = match descent.beginning {
             Beginning::Founded => ancestry.verifiers.own(target, &deps.founders, earlier),
+            // The start could not tell if the target was out of reach.
+            Beginning::Restored if deps.has_restore_flag => {
+                let first =
+                    listing.backups.first().map_or_else(|| deps.store.get().revision().0, |first| first.revision);
+                earlier.into_iter().filter(|history| history.goes_beyond(deps.header.cluster_id, first)).collect()
+            }
             Beginning::Restored | Beginning::Accepted => Vec::new(),
         };
         let abandoned = histories.likeliest(own).map(OwnBackups::of);

@@ -12,6 +12,8 @@
 //! The cluster id depends on the snapshot, so the others refuse a member that was restored from another one. A takeover
 //! creates its member in the same way (see `takeover`).
 
+mod member_flags;
+
 use std::fs::{self, File};
 use std::io::Read as _;
 use std::path::Path;
@@ -65,7 +67,7 @@ pub struct Restored {
     pub revision: i64,
 }
 
-/// What a restore at a member's first start must fit.
+/// The conditions on a restore at a member's first start.
 #[derive(Clone, Copy)]
 pub(crate) struct FirstRestore<'a> {
     /// The cluster id that the other members use, if they are already running.
@@ -261,7 +263,7 @@ pub(crate) fn at_first_start(
         let restored = begin(config, RestoreInput { name: &from.file, ..open_snapshot(&local)? }, &initial)?;
         if let Some(others) = guards.running.filter(|others| *others != restored.cluster_id) {
             log_cluster_mismatch(restored.cluster_id, others);
-            bail!(Blocker::OtherData { others, local: restored.cluster_id }.text(&dir));
+            bail!(Blocker::OtherData { others, local: restored.cluster_id }.text(&dir.names()));
         }
         let result = Restored { cluster: restored.cluster_id, revision: restored.revision.0 };
         stale = (guards.is_stale)(result).then_some(result);
@@ -271,7 +273,7 @@ pub(crate) fn at_first_start(
     let restored = match restored {
         Ok(restored) => restored,
         Err(_) if stale.is_some() => return Ok(stale),
-        Err(error) => return Err(error),
+        Err(error) => bail!(member_flags::translate(&format!("{error:#}"), from.moment)),
     };
     let RestoreSummary { revision, compacted, keys, hash, .. } = restored;
     info!(
@@ -494,12 +496,14 @@ mod tests {
                 dir.write(Marker::Restoring, "7").unwrap();
             }
             let download = |_: &RestoreConfig, to: &Path| {
-                assert!(dir.has(Marker::Restoring) && to.starts_with(dir.path()));
+                assert!(dir.has(Marker::Restoring) && kuorum_base::files::pinned::name_of(to).starts_with(dir.path()));
                 fs::create_dir(to).unwrap();
                 bail!("unreachable")
             };
             let failure = match is_first_start {
-                true => at_first_start(&config, from, None, &download).err(),
+                true => {
+                    at_first_start(&config, from, FirstRestore { running: None, is_stale: &|_| false }, &download).err()
+                }
                 false => download_into_new_dir(&config, from, &download).err(),
             };
             assert_eq!(failure.unwrap().root_cause().to_string(), "unreachable");

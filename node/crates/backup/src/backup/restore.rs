@@ -174,7 +174,8 @@ pub(super) fn chain_to(inventory: &Inventory, request: RestoreRequest) -> Result
     let mut names = inventory.cluster_names();
     if let Some(chosen) = names.remove(&chain[0].history).filter(|_| !names.is_empty()) {
         warn!(
-            "there are backups of several clusters; name another one by --cluster if this is not the one that you mean",
+            "there are backups of several clusters; name another one by --cluster, or on a member by \
+             --restore-cluster, if this is not the one that you mean",
             restored = format!("{chosen:x}"),
             others = names.values().map(|name| format!("{name:x}")).collect::<Vec<_>>().join(" ")
         );

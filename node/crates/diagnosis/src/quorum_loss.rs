@@ -1,8 +1,8 @@
-//! Words the problem `no-quorum`. [`advise`] decides what is to be done.
+//! Words the problem `no-quorum`. [`advise`] decides what is to be done, and [`advice::steps`] in which order.
 
-use kuorum_base::command::Command;
-use kuorum_lifecycle::advice::{Advice, Survivor, advise};
-use kuorum_lifecycle::member_state::{MemberState, Phase};
+use kuorum_base::command::{self, Command};
+use kuorum_lifecycle::advice::{self, Addition, Advice, Comparison, Step, Survivor, advise};
+use kuorum_lifecycle::member_state::{BackupEnd, BackupSource, Phase};
 use kuorum_proto::kuorum::v1::Severity::Critical;
 use kuorum_proto::kuorum::v1::{MemberStatus, Problem};
 
@@ -12,7 +12,7 @@ use crate::remedies::Remedies;
 use crate::states::state_of;
 
 /// The bump keeps revisions from being used twice, and the mark makes watchers list again.
-const FORCE_FLAGS: &str = "--force-new-cluster --bump-revision=1000000000 --mark-compacted";
+const BUMP_FLAGS: &str = "--bump-revision=1000000000 --mark-compacted";
 const MOUNT: &str =
     "if a volume is only unmounted, stop its member, mount it, and start the member, which loses nothing";
 
@@ -34,7 +34,9 @@ pub(crate) fn describe(remedies: &Remedies<'_>) -> Problem {
     }
     let advice = advise(&states);
     let steps = match &advice {
-        Advice::Force(survivor) | Advice::BringBack { otherwise: survivor, .. } => steps(remedies, survivor, &states),
+        Advice::Force(survivor) | Advice::BringBack { otherwise: survivor, .. } => {
+            advice::steps(survivor, &states).iter().map(|step| step_text(remedies, survivor, step)).collect()
+        }
         Advice::HasQuorum(_) | Advice::Wait(_) | Advice::ChooseHistory(_) | Advice::Salvage(_) | Advice::Restore => {
             Vec::new()
         }
@@ -106,47 +108,94 @@ fn bring_back(remedies: &Remedies<'_>, absent: &[String], claim: &str) -> String
     )
 }
 
-fn continue_with(Survivor { name, last_term, last_index, .. }: &Survivor) -> String {
+fn continue_with(Survivor { name, last_term, last_index, revision, backups, .. }: &Survivor) -> String {
+    let survivor = format!("{name}, the best survivor (term {last_term}, last index {last_index})");
+    let remark = match backups {
+        Comparison::Ahead(end) => {
+            return format!(
+                "restore the backups, which loses least: they reach revision {}, and have writes that {survivor}, \
+                 lacks at revision {revision}; take these steps",
+                end.revision
+            );
+        }
+        Comparison::NoBackups => "",
+        Comparison::NotAhead => " (the backups have none of those)",
+        Comparison::Unknown => " (the backups may have some, and are not listed yet: ask again, or check their target)",
+    };
     format!(
-        "continue with {name}, the best survivor (term {last_term}, last index {last_index}), which loses the writes \
-         that it lacks: take these steps of \"Recover from quorum loss\" in the manual"
+        "continue with {survivor}, which loses the writes that it lacks{remark}: take these steps of \"Recover from \
+         quorum loss\" in the manual"
     )
 }
 
-fn steps(remedies: &Remedies<'_>, survivor: &Survivor, states: &[MemberState]) -> Vec<String> {
+fn step_text(remedies: &Remedies<'_>, survivor: &Survivor, step: &Step) -> String {
     let name = &survivor.name;
-    let members = &remedies.status.members;
-    let (own, others): (Vec<_>, Vec<_>) = members.iter().partition(|member| member.id == survivor.member.0);
-    let holders = states.iter().filter(|state| state.phase != Phase::NoData).map(|state| state.name.as_str());
-    let copy = |path: &String| {
-        Command::CopyDir { from: path, to: &format!("{}.before-force", path.trim_end_matches('/')) }.to_string()
+    let own = remedies.status.members.iter().filter(|member| member.id == survivor.member.0);
+    let for_each = |paths: &[String], command: fn(&str, &str) -> String| {
+        Vec::from_iter(paths.iter().map(|path| command(path, path.trim_end_matches('/')))).join(" && ")
     };
-    let paths = states.iter().filter(|state| state.name == *name).flat_map(|state| &state.paths);
-    let mut steps = vec![
-        format!("stop {}, and delete no member's data", Vec::from_iter(holders).join(", ")),
-        format!(
-            "keep a copy of the data of {name}; on its machine: `{}`",
-            Vec::from_iter(paths.map(copy)).join(" && ")
+    match step {
+        Step::Stop(names) => format!("stop {}, and delete no member's data", names.join(", ")),
+        Step::KeepCopy(paths) => {
+            let copy = for_each(paths, |from, stem| {
+                Command::CopyDir { from, to: &format!("{stem}.before-force") }.to_string()
+            });
+            format!("keep a copy of the data of {name}; on its machine: `{copy}`")
+        }
+        Step::MoveAside(paths) => {
+            let moved = for_each(paths, |from, stem| {
+                Command::MoveContent { from, to: &format!("{stem}.before-restore") }.to_string()
+            });
+            format!("move the data of {name} aside; on its machine: `{moved}`")
+        }
+        Step::Salvage(corrupt) => {
+            format!("save the corrupt data of {corrupt}, which may have later writes: see \"Salvage a damaged member\"")
+        }
+        Step::Force => format!("start {name} once with its usual flags and `--force-new-cluster {BUMP_FLAGS}`"),
+        Step::Restore { backups, peer_urls } => restore_text(name, backups, peer_urls),
+        Step::RemoveFlags => {
+            let status = remedies.at(own, Command::Status);
+            match survivor.backups {
+                Comparison::Ahead(_) => format!("when {status} shows it as the leader, go back to its usual flags"),
+                _ => format!("when {status} shows it as the leader, remove these three flags again"),
+            }
+        }
+        Step::Add(Addition { name, peer_urls, is_learner, may_have_data }) => {
+            let first =
+                if *may_have_data { "move its data directory and any --wal-dir aside, and keep them; " } else { "" };
+            let add = remedies.at(own, Command::MemberAdd { name, peer_urls, is_learner: *is_learner });
+            let caution = if *is_learner { "" } else { ", since writes may stop until it runs" };
+            format!(
+                "add {name}: {first}with --auto-join it joins by itself once it runs; otherwise, once its machine is \
+                 ready, run {add} until it succeeds, and at once start it with the settings that this prints{caution}"
+            )
+        }
+        Step::LeaveOut(peer_urls) => format!(
+            "do not add the member at {} again as it was, since it has never started; if it is wanted, check its URL, \
+             and follow \"Add and promote a learner\" in the manual",
+            peer_urls.join(",")
         ),
-    ];
-    steps.extend(survivor.corrupt.iter().map(|corrupt| {
-        format!("save the corrupt data of {corrupt}, which may have later writes: see \"Salvage a damaged member\"")
-    }));
-    steps.push(format!("start {name} once with its usual flags and `{FORCE_FLAGS}`"));
-    steps.push(format!(
-        "when {} shows it as the leader, remove these three flags again",
-        remedies.at(own.iter().copied(), Command::Status)
-    ));
-    steps.extend(others.iter().map(|other| {
-        let add = Command::MemberAdd { name: &other.name, peer_urls: &other.peer_urls, is_learner: other.is_learner };
-        let is_empty = state_of(other).is_some_and(|state| state.phase == Phase::NoData);
-        let first = if is_empty { "" } else { "move its data directory and any --wal-dir aside, and keep them; " };
-        format!(
-            "add {}: {first}with --auto-join it joins by itself once it runs; otherwise run {}, and \
-            start it with the settings that this prints",
-            other.name,
-            remedies.at(own.iter().copied(), add)
-        )
-    }));
-    steps
+    }
+}
+
+fn restore_text(name: &str, backups: &BackupEnd, peer_urls: &[String]) -> String {
+    let alone = Vec::from_iter(peer_urls.iter().map(|url| format!("{name}={url}"))).join(",");
+    let flags = format!(
+        "--restore-cluster={:x} {} --initial-cluster-state=new {BUMP_FLAGS}",
+        backups.history,
+        command::flag("initial-cluster", &alone)
+    );
+    let start = match &backups.source {
+        BackupSource::Directory(dir) => {
+            format!(
+                "start {name} once with its usual flags, followed by `{} {flags}`",
+                command::flag("restore-from", dir)
+            )
+        }
+        BackupSource::Plugin(plugin) => format!(
+            "start {name} once with its usual flags, followed by `{flags}`, with the component of the plugin {plugin} \
+             in --restore-from, and with its policy file in --restore-settings"
+        ),
+    };
+    if backups.is_encrypted { start + "; name the file with the secret age key in --restore-identity" } else { start }
 }

@@ -3,10 +3,13 @@
 //! A member that did not answer is absent from the input. It may have acknowledged writes that all others lack, so the
 //! advice is always to get it back first.
 
+mod steps;
+
 use kuorum_state::cluster::{BOOTSTRAP_TERM, Member, MemberId};
 
+pub use self::steps::{Addition, Step, steps};
 use crate::history::Relation;
-use crate::member_state::{DataSummary, MemberState, Phase};
+use crate::member_state::{BackupEnd, BackupReach, DataSummary, MemberState, Phase};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Advice {
@@ -16,7 +19,7 @@ pub enum Advice {
     Wait(Vec<String>),
     /// These voters did not answer, or still open their data. Force the survivor only if they are lost for good.
     BringBack { absent: Vec<String>, otherwise: Survivor },
-    /// Every voter has answered. Restart the survivor with `--force-new-cluster`.
+    /// Every voter has answered. Take the [`steps`] that let the survivor continue alone.
     Force(Survivor),
     /// The members have data of several histories. Only the operator knows which is wanted. This is the best of each.
     ChooseHistory(Vec<Survivor>),
@@ -36,6 +39,19 @@ pub struct Survivor {
     pub revision: i64,
     /// The members with corrupt data, which may have later writes.
     pub corrupt: Vec<String>,
+    pub backups: Comparison,
+}
+
+/// The backups, compared with a survivor's Raft log.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Comparison {
+    /// No member tells of any.
+    NoBackups,
+    /// A member takes backups, and has not listed them.
+    Unknown,
+    NotAhead,
+    /// They have writes that the survivor lacks, so a restore loses less than forcing it.
+    Ahead(BackupEnd),
 }
 
 /// A member with data that opens.
@@ -72,6 +88,7 @@ pub fn advise(states: &[MemberState]) -> Advice {
         last_index: data.last_index,
         revision: data.revision,
         corrupt: corrupt.clone(),
+        backups: compare_backups(data, &holders),
     };
     let best = match best_of_each_history(&holders)[..] {
         [best] => best,
@@ -101,6 +118,25 @@ pub fn advise(states: &[MemberState]) -> Advice {
         _ if able.len() > voters.len() / 2 => Advice::Wait(able),
         true => Advice::Force(survivor(best)),
         false => Advice::BringBack { absent, otherwise: survivor(best) },
+    }
+}
+
+/// Members may have a target each, so all of the survivor's history count. Its store may lag behind its log, so the
+/// index decides.
+fn compare_backups(survivor: &DataSummary, holders: &[Holder<'_>]) -> Comparison {
+    let related = holders.iter().filter(|holder| holder.data.history.relation(&survivor.history) != Relation::Other);
+    let told = Vec::from_iter(related.filter_map(|holder| holder.state.backups.as_ref()));
+    let ends = told.iter().filter_map(|reach| match reach {
+        BackupReach::Until(end) => Some(end),
+        BackupReach::Unknown => None,
+    });
+    match ends.max_by_key(|end| end.index) {
+        Some(end) if end.index > survivor.last_index && end.revision > survivor.revision => {
+            Comparison::Ahead(end.clone())
+        }
+        _ if told.contains(&&BackupReach::Unknown) => Comparison::Unknown,
+        Some(_) => Comparison::NotAhead,
+        None => Comparison::NoBackups,
     }
 }
 
@@ -171,6 +207,7 @@ fn best_of_each_history<'a>(holders: &[Holder<'a>]) -> Vec<Holder<'a>> {
 
 #[cfg(test)]
 mod tests {
+    use crate::member_state::BackupSource;
     use kuorum_state::cluster::ClusterId;
 
     use super::*;
@@ -240,6 +277,54 @@ mod tests {
         let (mut first, peer_urls) = (holder(1, 2, 2, 5), vec!["http://n2:2380".to_owned()]);
         first.data.as_mut().unwrap().members[1] = Member::unstarted(MemberId(2), peer_urls.clone(), false);
         assert_eq!(check(&[first, MemberState { peer_urls, ..waiting(2, Phase::NoData) }]), "force n1, salvage []");
+    }
+
+    fn steps_of(states: &[MemberState]) -> Vec<Step> {
+        match advise(states) {
+            Advice::Force(survivor) | Advice::BringBack { otherwise: survivor, .. } => steps(&survivor, states),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn the_steps_keep_each_role_and_leave_out_a_member_that_never_started() {
+        let (mut first, typo) = (holder(1, 4, 2, 5), vec!["http://typo:2380".to_owned()]);
+        let members = &mut first.data.as_mut().unwrap().members;
+        members.iter_mut().for_each(|member| member.client_urls = vec!["http://n:2379".to_owned()]);
+        members[1].is_learner = true;
+        members[2] = Member::unstarted(MemberId(3), typo.clone(), false);
+        let steps = steps_of(&[first, waiting(4, Phase::NoData)]);
+        let [
+            Step::Stop(_),
+            Step::KeepCopy(_),
+            Step::Force,
+            Step::RemoveFlags,
+            Step::Add(voter),
+            Step::Add(learner),
+            last,
+        ] = &steps[..]
+        else {
+            panic!("{steps:?}")
+        };
+        assert!(voter.name == "n4" && !voter.is_learner && !voter.may_have_data, "{voter:?}");
+        assert!(learner.name == "n2" && learner.is_learner && learner.may_have_data, "{learner:?}");
+        assert_eq!(*last, Step::LeaveOut(typo));
+    }
+
+    #[test]
+    fn the_backups_are_restored_if_they_have_writes_that_the_survivors_log_lacks() {
+        let restores = |index, revision| {
+            let end = BackupEnd {
+                revision,
+                index,
+                history: 1,
+                source: BackupSource::Directory("b".to_owned()),
+                is_encrypted: false,
+            };
+            let survivor = MemberState { backups: Some(BackupReach::Until(end)), ..holder(1, 3, 2, 5) };
+            steps_of(&[survivor]).iter().any(|step| matches!(step, Step::Restore { .. }))
+        };
+        assert!(restores(6, 2) && !restores(5, 2) && !restores(6, 1));
     }
 
     #[test]

@@ -31,6 +31,36 @@ pub struct MemberState {
     /// The advertised ones. A member list lacks the name of a member until the entry that publishes it is applied.
     #[serde(default)]
     pub peer_urls: Vec<String>,
+    /// How far its backups reach. `None` if it takes none, does not run, or runs a build that does not tell.
+    #[serde(default)]
+    pub backups: Option<BackupReach>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BackupReach {
+    /// It has not listed its target yet, or can't.
+    Unknown,
+    Until(BackupEnd),
+}
+
+/// The newest state that can be restored from a member's backup target.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct BackupEnd {
+    pub revision: i64,
+    /// The last Raft index in it.
+    pub index: u64,
+    /// The value of `--restore-cluster` that selects it.
+    pub history: u64,
+    pub source: BackupSource,
+    pub is_encrypted: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BackupSource {
+    Directory(String),
+    Plugin(String),
 }
 
 impl MemberState {

@@ -162,7 +162,7 @@ pub fn configured_target(config: &BackupConfig) -> BackupTarget {
     }
 }
 
-fn target(node: &Node) -> Option<BackupTarget> {
+pub(super) fn target(node: &Node) -> Option<BackupTarget> {
     match node.loaded_plugins.backup_target() {
         Some((plugin, _)) => Some(BackupTarget { directory: String::new(), plugin, ..node.backups.target.clone() }),
         None => Some(node.backups.target.clone()).filter(|target| !target.directory.is_empty()),

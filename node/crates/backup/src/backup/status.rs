@@ -77,6 +77,20 @@ pub struct BackupHandle {
     started: Instant,
 }
 
+/// How far the backups of this member's history reach.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+pub enum ListedReach {
+    /// No listing has been completed since the start.
+    #[default]
+    Unknown,
+    NoBackup,
+    Until {
+        revision: i64,
+        index: u64,
+        history: u64,
+    },
+}
+
 /// The last known status.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct BackupStatus {
@@ -88,6 +102,8 @@ pub struct BackupStatus {
     pub encrypted: Arc<BTreeSet<String>>,
     /// The pieces after the newest one, as of the last listing.
     pub tail: Option<BackupTail>,
+    /// The end of those pieces, or else of the newest backup.
+    reach: ListedReach,
     /// Why a due backup is missing.
     pub problem: Option<String>,
     /// A message about backups that the target has lost.
@@ -193,8 +209,13 @@ impl BackupHandle {
         status.has_listed = true;
     }
 
-    pub(super) fn set_listed_tail(&self, tail: Option<BackupTail>) {
-        self.status.lock().tail = tail;
+    pub(super) fn set_listed_tail(&self, tail: Option<BackupTail>, reach: ListedReach) {
+        let mut status = self.status.lock();
+        (status.tail, status.reach) = (tail, reach);
+    }
+
+    pub fn reach(&self) -> ListedReach {
+        self.status.lock().reach
     }
 
     pub(super) fn set_lacks_recipients(&self, lacks_recipients: bool) {

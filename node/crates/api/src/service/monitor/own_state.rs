@@ -1,7 +1,8 @@
 //! The [`MemberState`] of a member that takes part in Raft: what its start has published, with the present figures.
 
+use kuorum_backup::backup::ListedReach;
 use kuorum_lifecycle::history::History;
-use kuorum_lifecycle::member_state::{DataSummary, MemberState, Phase};
+use kuorum_lifecycle::member_state::{BackupEnd, BackupReach, BackupSource, DataSummary, MemberState, Phase};
 
 use super::{Node, serves_reads};
 
@@ -25,6 +26,22 @@ pub(crate) fn in_phase(node: &Node, phase: Phase) -> MemberState {
     MemberState {
         phase: if published.phase == Phase::Excluded { Phase::Excluded } else { phase },
         data: Some(DataSummary { member, history, members, last_term, last_index, revision }),
+        backups: backup_reach(node),
         ..published
+    }
+}
+
+fn backup_reach(node: &Node) -> Option<BackupReach> {
+    let target = crate::service::backup::target(node)?;
+    let source = match target.plugin.is_empty() {
+        true => BackupSource::Directory(target.directory),
+        false => BackupSource::Plugin(target.plugin),
+    };
+    match node.backups.handle.reach() {
+        ListedReach::Unknown => Some(BackupReach::Unknown),
+        ListedReach::NoBackup => None,
+        ListedReach::Until { revision, index, history } => {
+            Some(BackupReach::Until(BackupEnd { revision, index, history, source, is_encrypted: target.is_encrypted }))
+        }
     }
 }

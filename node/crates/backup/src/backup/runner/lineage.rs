@@ -50,6 +50,7 @@ impl Lineage<'_> {
     /// Chooses this member's history. `all` has the backups of every history with this cluster's id.
     pub(super) fn choose_history(&mut self, all: &[ExistingBackup]) -> Result<u64, BackupError> {
         if self.state.must_fork() {
+            self.warn_of_later_writes(all);
             self.state.fork(rand::random(), all)?;
         }
         let recorded = self.state.history();
@@ -92,6 +93,24 @@ impl Lineage<'_> {
             self.state.set_history(history)?;
         }
         Ok(history)
+    }
+
+    /// Names the writes that a forced or rolled back member leaves behind in its former history.
+    fn warn_of_later_writes(&self, all: &[ExistingBackup]) {
+        let Some(history) = self.state.history() else { return };
+        let of_backups =
+            all.iter().filter(|backup| backup.history == history).map(|backup| (backup.index, backup.revision));
+        let of_tail = self.listing.pieces.last(history).map(|last| (last.end.index, last.revision));
+        if let Some((_, revision)) =
+            of_backups.chain(of_tail).max().filter(|(index, _)| *index > self.deps.wal_end.get())
+        {
+            warn!(
+                "the backups have writes that this member lacks; `kuorum keys diff --from` shows them, until retention \
+                 deletes those backups",
+                "backup-revision" = revision,
+                cluster = format!("{history:x}")
+            );
+        }
     }
 
     fn origin_of(&self, id: &str) -> Option<BackupOrigin> {

@@ -7,6 +7,7 @@ use kuorum_policy::backup_id::BackupId;
 use kuorum_proto::kuorum::v1::BackupTail;
 
 use super::BackupRunner;
+use crate::backup::status::ListedReach;
 use crate::backup::tail::pieces::{LogPoint, Tail};
 use crate::backup::tail::upkeep::{self, MissingEnd, PIECES_MAX, TAIL_PIECES_MAX};
 use crate::backup::tail::{Anchor, Claims};
@@ -88,7 +89,12 @@ impl BackupRunner {
             has_hole: hole.is_some(),
             is_crowded: listing.pieces.of_history(listing.history).count() >= PIECES_MAX,
         }));
-        deps.handle.set_listed_tail(tail.as_ref().and_then(summary));
+        let reach = base.zip(tail.as_ref()).map_or(ListedReach::NoBackup, |(base, tail)| ListedReach::Until {
+            revision: tail.pieces.last().map_or(base.revision, |last| last.revision),
+            index: tail.end.index,
+            history: listing.history,
+        });
+        deps.handle.set_listed_tail(tail.as_ref().and_then(summary), reach);
         self.publish_clutter();
     }
 

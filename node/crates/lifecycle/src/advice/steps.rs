@@ -1,0 +1,79 @@
+//! Plans the steps from a lost quorum back to a whole cluster. `kuorum status` words them, and the simulated operator
+//! takes them.
+
+use kuorum_state::cluster::Member;
+
+use super::{Comparison, Survivor, label};
+use crate::member_state::{BackupEnd, MemberState, Phase};
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Step {
+    /// Stop these members, which have data.
+    Stop(Vec<String>),
+    /// Copy these directories of the survivor.
+    KeepCopy(Vec<String>),
+    /// Save the corrupt data of this member.
+    Salvage(String),
+    /// Start the survivor with `--force-new-cluster`.
+    Force,
+    /// Move the content of these directories of the survivor away.
+    MoveAside(Vec<String>),
+    /// Start the survivor as a cluster of one at these peer URLs, from the backups.
+    Restore { backups: BackupEnd, peer_urls: Vec<String> },
+    /// Take the flags of that start out again, once the survivor leads.
+    RemoveFlags,
+    /// Add a member, and start it without its former data.
+    Add(Addition),
+    /// The member at these peer URLs has never started. It may be a typo, and may be what has cost the quorum.
+    LeaveOut(Vec<String>),
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Addition {
+    pub name: String,
+    pub peer_urls: Vec<String>,
+    pub is_learner: bool,
+    /// False only if it says that it has no data.
+    pub may_have_data: bool,
+}
+
+/// `states` are those that the advice was made from.
+pub fn steps(survivor: &Survivor, states: &[MemberState]) -> Vec<Step> {
+    let own = states.iter().find_map(|state| {
+        Some((state, state.data.as_ref().filter(|data| data.member == survivor.member && state.name == survivor.name)?))
+    });
+    let (state, data) = own.expect("a survivor has told its data");
+    let mut holders =
+        Vec::from_iter(states.iter().filter(|state| state.phase != Phase::NoData).map(|state| state.name.clone()));
+    holders.sort();
+    let (keep, start) = match &survivor.backups {
+        Comparison::Ahead(backups) => (
+            Step::MoveAside(state.paths.clone()),
+            Step::Restore { backups: backups.clone(), peer_urls: state.peer_urls.clone() },
+        ),
+        Comparison::NoBackups | Comparison::Unknown | Comparison::NotAhead => {
+            (Step::KeepCopy(state.paths.clone()), Step::Force)
+        }
+    };
+    let mut steps = vec![Step::Stop(holders), keep];
+    steps.extend(survivor.corrupt.iter().cloned().map(Step::Salvage));
+    steps.extend([start, Step::RemoveFlags]);
+    let mut others = Vec::from_iter(data.members.iter().filter(|member| member.id != survivor.member));
+    // The voters come first, since the cluster tolerates no failure until it has them.
+    others.sort_by_key(|member| (!member.has_started(), member.is_learner, label(member)));
+    steps.extend(others.into_iter().map(|member| bring_in(member, states)));
+    steps
+}
+
+fn bring_in(member: &Member, states: &[MemberState]) -> Step {
+    let state = states.iter().find(|state| state.is_of(member));
+    if state.is_none() && !member.has_started() {
+        return Step::LeaveOut(member.peer_urls.clone());
+    }
+    Step::Add(Addition {
+        name: state.map_or_else(|| label(member), |state| state.name.clone()),
+        peer_urls: member.peer_urls.clone(),
+        is_learner: member.is_learner,
+        may_have_data: state.is_none_or(|state| state.phase != Phase::NoData),
+    })
+}

@@ -37,16 +37,19 @@ const FAILPOINTS: [(Failpoint, u64); 15] = [
 const REACH_SEEDS: usize = 1_000;
 
 /// Each failpoint of recovery, and words of the violation that it must cause within so many seeds.
-const RECOVERY_FAILPOINTS: [(Failpoint, &str); 4] = [
+const RECOVERY_FAILPOINTS: [(Failpoint, &str); 7] = [
     (Failpoint::UnprovedDeletion, "the last copy of the acknowledged write"),
     (Failpoint::FoundingBesideBackups, "founds an empty cluster beside its backups"),
     (Failpoint::LowerRevisionEscapes, "no member reports it"),
     (Failpoint::ReplacementOverLearnerLimit, "can't be added again"),
+    (Failpoint::RemovedMemberReturns, "returns by itself"),
+    (Failpoint::DroppedMemberVotes, "was dropped without a quorum, and votes"),
+    (Failpoint::SecondClusterServes, "serves as a second cluster"),
 ];
 const RECOVERY_FAILPOINT_SEEDS: u64 = 500;
 
 /// The faults, plans and outcomes without which a check of recovery would be vacuous.
-const REACHED: [&str; 66] = [
+const REACHED: [&str; 76] = [
     "a fault destroys the last copy of a write",
     "a fault hits a lone member",
     "a fault hits a majority",
@@ -60,6 +63,7 @@ const REACHED: [&str; 66] = [
     "blocker: a quorum serves",
     "blocker: already bootstrapped",
     "blocker: corrupt",
+    "blocker: dropped",
     "blocker: forced out",
     "blocker: fork",
     "blocker: founders",
@@ -67,14 +71,18 @@ const REACHED: [&str; 66] = [
     "blocker: no room",
     "blocker: other history",
     "blocker: own backups",
+    "blocker: second cluster",
     "blocker: unreadable",
     "comparison: the members agree",
     "disposal: delete",
     "disposal: keep",
     "disposal: keep, the cluster lacks writes",
+    "dropped: a majority serves on",
+    "dropped: it leaves Raft",
     "entry: give up",
     "entry: refuse",
     "entry: repeat",
+    "exit: a second cluster",
     "exit: a stop of a cluster that is down",
     "exit: a stop that the quorum can spare",
     "exit: for a rebuild",
@@ -86,8 +94,10 @@ const REACHED: [&str; 66] = [
     "fault: damaged value",
     "fault: down, and one is forced",
     "fault: mounted again",
+    "fault: no longer desired",
     "fault: not mounted",
     "fault: read errors",
+    "fault: removed while it is down",
     "fault: rolled back",
     "fault: told to stop",
     "fault: volume lost",
@@ -103,6 +113,7 @@ const REACHED: [&str; 66] = [
     "plan: found",
     "plan: found anew",
     "plan: join a restored cluster",
+    "plan: leave",
     "plan: refuse",
     "plan: restore",
     "plan: serve",
@@ -112,6 +123,8 @@ const REACHED: [&str; 66] = [
     "replacement: remove",
     "stay: it is needed",
     "stay: the turn is taken",
+    "step: add a member",
+    "surplus: remove",
     "the ordinary invariants are suspended",
 ];
 

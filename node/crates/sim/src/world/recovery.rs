@@ -9,6 +9,7 @@
 //! |---|---|
 //! | `start`, `replace` | the start planner with `--force-new-cluster`, and the replacement planner |
 //! | `serving`, `review` | a running member's standing, and the disposal of what it has set aside |
+//! | `membership`, `lone_founder` | removed, surplus and dropped members; a machine whose flags name only itself |
 //! | `values`, `departure`, `comparison` | repair and giving up, the exit protocol, and the comparison of members |
 //! | `volume`, `faults`, `operator` | what is on a disk, what happens to it, and who follows the advice |
 //! | `ledger` | the check that Kuorum never deletes the last copy of an acknowledged write |
@@ -22,6 +23,8 @@ mod departure;
 mod faults;
 mod healing;
 mod ledger;
+mod lone_founder;
+mod membership;
 mod operator;
 mod replace;
 mod review;
@@ -60,6 +63,8 @@ const REQUEST_TIMEOUT_MS: u64 = 3_000;
 const FIRST_NUMBER: u64 = 1 << 62;
 /// In how many runs of a thousand the cluster has a backup target.
 const BACKUP_PERMILLE: u64 = 500;
+/// In how many runs of a thousand with `--auto-join` the members have `--desired-members`.
+const DESIRED_LIST_PERMILLE: u64 = 700;
 
 /// How often each fault, plan and outcome has occurred.
 pub(crate) type Tally = BTreeMap<&'static str, u64>;
@@ -78,6 +83,8 @@ pub(crate) enum RecoveryEvent {
 pub(crate) struct Recovery {
     machines: Vec<Machine>,
     mode: Mode,
+    /// Whether the members have `--desired-members`.
+    has_desired_list: bool,
     backups: BackupTarget,
     /// The source of `--restore-from`, once the operator has set it.
     restore_from: Option<Backup>,
@@ -143,6 +150,10 @@ struct Machine {
     blocker: Option<Blocker>,
     /// Whether a process has ended with an error since the operator last looked.
     has_failed: bool,
+    /// Until then `--desired-members` does not list it.
+    unlisted_until_ms: u64,
+    /// Whether its `--initial-cluster` names only itself, as after `kubeadm upgrade`.
+    names_only_itself: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -192,6 +203,7 @@ impl World {
         self.recovery = Recovery {
             machines: self.ids().into_iter().map(|member| Machine { member, ..Machine::default() }).collect(),
             mode,
+            has_desired_list: mode == Mode::AutoJoin && self.random.permille(DESIRED_LIST_PERMILLE),
             backups: if self.random.permille(BACKUP_PERMILLE) { BackupTarget::Empty } else { BackupTarget::None },
             last_id: self.plan.members,
             ..Recovery::default()

@@ -33,9 +33,13 @@ enum VolumeFault {
     ReadErrors,
     Force,
     Stop,
+    /// One machine is taken out of the cluster, and comes back later.
+    Retire,
+    /// One machine loses its volume, and its flags name only itself.
+    LossOfFirstMember,
 }
 
-const FAULTS: [VolumeFault; 12] = [
+const FAULTS: [VolumeFault; 15] = [
     VolumeFault::Loss,
     VolumeFault::Loss,
     VolumeFault::Unmount,
@@ -47,7 +51,10 @@ const FAULTS: [VolumeFault; 12] = [
     VolumeFault::DamagedValue,
     VolumeFault::ReadErrors,
     VolumeFault::Force,
+    VolumeFault::Force,
     VolumeFault::Stop,
+    VolumeFault::Retire,
+    VolumeFault::LossOfFirstMember,
 ];
 
 impl World {
@@ -93,6 +100,8 @@ impl World {
         match fault {
             VolumeFault::Rollback if hit.len() >= quorum(self.numbers().len()) => self.keep_others_down(&hit),
             VolumeFault::Force => self.force_one(hit[0]),
+            VolumeFault::Retire if self.numbers().len() > 1 => self.retire(hit[0]),
+            VolumeFault::LossOfFirstMember => self.lose_first_member(hit[0]),
             VolumeFault::DamagedValue | VolumeFault::ReadErrors if self.answering(hit[0]).is_some() => {
                 self.use_value(hit[0])
             }
@@ -203,6 +212,15 @@ impl World {
             self.halt(number, ProcessEnd::Stopped);
             self.machine(number).stage = super::Stage::Down { until_ms };
         }
+    }
+
+    /// With `--auto-join`, the manual asks for all members in the flags.
+    fn lose_first_member(&mut self, number: usize) {
+        let may_name_only_itself = self.recovery.mode != Mode::AutoJoin && self.numbers().len() > 1;
+        if may_name_only_itself && self.machine(number).has_founded {
+            self.machine(number).names_only_itself = true;
+        }
+        self.strike_machine(number, VolumeFault::Loss);
     }
 
     fn force_one(&mut self, number: usize) {

@@ -3,6 +3,7 @@
 //! With `--auto-join` and an intact quorum nobody helps. Otherwise an operator does, who knows only what members
 //! report. So members that differ in silence stay so, and fail the run.
 
+use kuorum_lifecycle::plan::Blocker;
 use kuorum_lifecycle::replacement::quorum;
 use kuorum_state::cluster::Member;
 
@@ -22,17 +23,23 @@ impl World {
             self.mount_again(number)?;
             let machine = self.machine(number);
             (machine.serving.departure.stop, machine.read_errors_until_ms, machine.has_failed) = (None, 0, false);
+            machine.unlisted_until_ms = 0;
             if let Stage::Down { until_ms } = &mut machine.stage {
                 *until_ms = 0;
             }
         }
         let begun_ms = self.now_ms();
         let is_intact = self.is_quorum_intact();
-        let mut looks = 0;
+        let (mut looks, mut has_left) = (0, false);
         loop {
             self.run_until(self.now_ms() + POLL_MS)?;
+            // A member that was removed is meant to stay away, until an operator wants it back.
+            has_left |=
+                self.recovery.machines.iter().any(|machine| matches!(machine.blocker, Some(Blocker::Removed(_))));
             // A minority that was rolled back may still make the history fork.
-            let is_unaided = is_intact && (self.recovery.lineage == Lineage::Single || !self.recovery.is_suspended);
+            let is_unaided = is_intact
+                && (self.recovery.has_desired_list || !has_left)
+                && (self.recovery.lineage == Lineage::Single || !self.recovery.is_suspended);
             let Err(fault) = self.check_healed() else {
                 self.count(if is_unaided {
                     "healed: an intact quorum, unaided"

@@ -1,16 +1,13 @@
 //! The operator of a cluster that has not healed. It acts only on what members report, and does what their advice says.
 
-use std::path::Path;
-
-use kuorum_lifecycle::advice::{self, Advice};
-use kuorum_lifecycle::dir::MemberDir;
+use kuorum_lifecycle::advice::{self, Advice, Step, Survivor};
 use kuorum_lifecycle::divergence::UNKNOWN_MEMBER;
 use kuorum_lifecycle::member_state::{MemberState, Phase};
-use kuorum_lifecycle::plan::Blocker;
+use kuorum_lifecycle::plan::{Blocker, DirNames};
 use kuorum_state::cluster::ClusterId;
 
 use super::volume::{self, Backup, Rebuilding};
-use super::{BackupTarget, Mode, Order, Stage, World, name};
+use super::{BackupTarget, Mode, Order, Stage, World, name, urls};
 use crate::member::ProcessEnd;
 
 /// After so many looks at a cluster that stays unwell, the operator treats its quorum as lost.
@@ -23,7 +20,9 @@ impl World {
         // A member that its leader refuses still gets heartbeats. Its status says that it does not reach that leader.
         let leader = self.process_at(number).and_then(|process| process.raft_state().leader);
         let is_unwell = || {
-            leader.is_none_or(|leader| self.linked(number, leader).is_none())
+            // The operator knows how many machines there are.
+            self.others(number).len() + 1 < self.numbers().len()
+                || leader.is_none_or(|leader| self.linked(number, leader).is_none())
                 || self.wants_rebuild(number)
                 || machine.serving.values.blocked.is_some()
                 || !self.alarmed(number).is_empty()
@@ -39,6 +38,8 @@ impl World {
             return;
         }
         *looks += 1;
+        // Every procedure of the manual asks for the other members in the flags.
+        self.recovery.machines.iter_mut().for_each(|machine| machine.names_only_itself = false);
         let states = Vec::from_iter(self.numbers().filter_map(|number| self.member_state(number)));
         let is_unclear = self.chosen_leader().is_some_and(|leader| self.alarmed(leader).contains(&UNKNOWN_MEMBER));
         match advice::advise(&states) {
@@ -50,9 +51,9 @@ impl World {
             // The machines that did not answer may be between two starts.
             Advice::BringBack { .. } | Advice::Salvage(_) | Advice::Restore if *looks == 1 => return,
             Advice::BringBack { otherwise, .. } => {
-                self.force_survivor(&otherwise.name, "advice: bring back, or else force")
+                self.take_steps(&otherwise, &states, "advice: bring back, or else force")
             }
-            Advice::Force(survivor) => self.force_survivor(&survivor.name, "advice: force"),
+            Advice::Force(survivor) => self.take_steps(&survivor, &states, "advice: force"),
             Advice::ChooseHistory(survivors) => {
                 let chosen = &survivors[self.random.index(survivors.len())];
                 self.force_survivor(&chosen.name, "advice: choose a history");
@@ -78,7 +79,8 @@ impl World {
             name: name(number),
             phase,
             data: data.filter(|_| phase != Phase::Corrupt).map(|data| data.summary(self.plan.mvcc_limits)),
-            obstacle: machine.blocker.as_ref().map(|blocker| blocker.obstacle(&MemberDir::within(Path::new("data")))),
+            obstacle: machine.blocker.as_ref().map(|blocker| blocker.obstacle(&DirNames::default())),
+            peer_urls: urls(number),
             ..MemberState::default()
         })
     }
@@ -129,9 +131,34 @@ impl World {
         }
     }
 
+    /// Takes the steps that `kuorum status` prints. A machine that they do not name is left as it is.
+    fn take_steps(&mut self, survivor: &Survivor, states: &[MemberState], reason: &'static str) {
+        let own = self.machine_named(&survivor.name);
+        self.count_at(own, reason);
+        for step in advice::steps(survivor, states) {
+            match step {
+                Step::Stop(names) => names.iter().for_each(|name| self.stop(self.machine_named(name))),
+                Step::Force => self.machine(own).order = Some(Order::Force),
+                Step::Add(addition) => {
+                    self.count("step: add a member");
+                    let added = self.numbers().find(|number| urls(*number) == addition.peer_urls && *number != own);
+                    added.into_iter().for_each(|number| self.order_rebuild(number));
+                }
+                Step::LeaveOut(_) => self.count("step: leave out a member"),
+                // A rebuild keeps the data here, and the flags hold for one start.
+                Step::KeepCopy(_) | Step::Salvage(_) | Step::RemoveFlags => {}
+                Step::MoveAside(_) | Step::Restore { .. } => unreachable!("no machine tells how far the backups reach"),
+            }
+        }
+    }
+
+    fn machine_named(&self, wanted: &str) -> usize {
+        self.numbers().find(|number| name(*number) == wanted).expect("the advice names a machine")
+    }
+
     /// Forces one member, and rebuilds the others.
     fn force_survivor(&mut self, survivor: &str, reason: &'static str) {
-        let survivor = self.numbers().find(|number| name(*number) == survivor).expect("the advice names a machine");
+        let survivor = self.machine_named(survivor);
         self.count_at(survivor, reason);
         self.stop_all();
         self.machine(survivor).order = Some(Order::Force);
@@ -179,9 +206,11 @@ impl World {
     }
 
     fn stop_all(&mut self) {
-        for number in self.numbers() {
-            self.halt(number, ProcessEnd::Stopped);
-            (self.machine(number).order, self.machine(number).blocker) = (None, None);
-        }
+        self.numbers().for_each(|number| self.stop(number));
+    }
+
+    fn stop(&mut self, number: usize) {
+        self.halt(number, ProcessEnd::Stopped);
+        (self.machine(number).order, self.machine(number).blocker) = (None, None);
     }
 }

@@ -145,7 +145,7 @@ impl World {
         }
     }
 
-    fn roster(&self, server: usize) -> Roster {
+    pub(super) fn roster(&self, server: usize) -> Roster {
         let seat = |member: Member| {
             let presence = match self.connected_ms(server, member.id) {
                 _ if member.id == self.id_at(server) => Presence::Up,

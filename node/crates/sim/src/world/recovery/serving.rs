@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use kuorum_lifecycle::dropped::Dropped;
 use kuorum_lifecycle::history::DirectoryId;
-use kuorum_lifecycle::plan::{self, OwnData, Standing};
+use kuorum_lifecycle::plan::{self, Blocker, OwnData, Standing};
+use kuorum_lifecycle::running::reconcile::surplus::UnlistedLearners;
 use kuorum_lifecycle::standing::{Place, must_exit};
 use kuorum_proto::etcdserverpb::alarm_request::AlarmAction;
 use kuorum_proto::etcdserverpb::{AlarmRequest, AlarmType};
@@ -33,6 +35,8 @@ pub(super) struct Serving {
     barrier: Option<Asked>,
     next_tick_ms: u64,
     removal_reports: u32,
+    pub(super) last_leader_ms: Option<u64>,
+    pub(super) unlisted_learners: UnlistedLearners,
     /// Since when it is connected to each process, which is named by its member and boot number.
     connections: BTreeMap<(MemberId, u64), u64>,
     pub(super) values: Values,
@@ -45,6 +49,10 @@ impl World {
         let id = self.id_at(number);
         let now_ms = self.now_ms();
         let members = self.serving_process(number).members().clone();
+        if self.is_second_cluster(number)? {
+            self.fail(number, "exit: a second cluster");
+            return Ok(());
+        }
         self.publish(number);
         self.values_turn(number)?;
         self.catch_up(number)?;
@@ -54,7 +62,8 @@ impl World {
             self.note_connections(number);
             self.disarm_if_ordered(number);
             self.comparison_turn(number)?;
-            if let Some(exit) = self.watch_standing(number) {
+            self.remove_surplus(number)?;
+            if let Some(exit) = self.watch_standing(number)? {
                 self.fail(number, exit);
                 return Ok(());
             }
@@ -151,27 +160,40 @@ impl World {
     }
 
     /// Does what `StandingWatch` does. Returns the reason if the member must exit.
-    fn watch_standing(&mut self, number: usize) -> Option<&'static str> {
+    fn watch_standing(&mut self, number: usize) -> Result<Option<&'static str>, Violation> {
         let member = self.id_at(number);
         let has_leader = self.has_leader(number);
+        if has_leader {
+            self.machine(number).serving.last_leader_ms = Some(self.now_ms());
+        }
         let others = self.others(number);
         let data = self.serving_data(number);
         let own = OwnData { member, history: data.history.clone() };
         let directory = DirectoryId { member, random: data.id };
         let is_any_absent = others.iter().any(|other| self.linked(number, other.id).is_none());
+        if has_leader && !is_any_absent {
+            self.serving_data(number).dropped.take_if(|dropped| *dropped == Dropped::Serving);
+        }
         let polls = is_any_absent || !has_leader || !own.history.forced_out.is_empty();
         let standing = if polls { plan::standing(&own, &self.poll(number)) } else { Standing::Member };
         match &standing {
             Standing::Disputed(blocker) => self.block(number, blocker.clone()),
-            Standing::Member | Standing::Removed => self.machine(number).blocker = None,
+            Standing::Member | Standing::Removed | Standing::Replaced => self.machine(number).blocker = None,
         }
         let knows_removal = own.history.removed.contains(&member);
-        if standing == Standing::Removed && self.recovery.mode == Mode::AutoJoin && !has_leader && !knows_removal {
-            return Some("exit: removed");
+        let is_removed = matches!(standing, Standing::Removed | Standing::Replaced);
+        if is_removed && self.recovery.mode == Mode::AutoJoin && !has_leader && !knows_removal {
+            return Ok(Some("exit: removed"));
         }
         let dialled =
             others.iter().filter_map(|other| self.machine_of(other.id.0)).filter(|to| self.can_dial(number, *to));
         let refusals = Vec::from_iter(dialled.filter_map(|to| self.refusal(number, to)));
+        let is_dropped = matches!(standing, Standing::Disputed(Blocker::ForcedOut { .. }))
+            || refusals.contains(&RefusalReason::ForcedOut);
+        // The server closes its connections, and stays up. A restart into the wait comes to the same.
+        if is_dropped && self.learn_drop(number)? {
+            return Ok(Some("dropped: it leaves Raft"));
+        }
         let reports = &mut self.machine(number).serving.removal_reports;
         for _ in refusals.iter().filter(|reason| **reason == RefusalReason::Removed) {
             *reports += REFUSALS_PER_TICK;
@@ -186,6 +208,6 @@ impl World {
             is_disputed: matches!(standing, Standing::Disputed(_)) || refusals.contains(&RefusalReason::ForcedOut),
             removal_reports: *reports,
         };
-        refusals.into_iter().any(|reason| must_exit(reason, place)).then_some("exit: refused by a peer")
+        Ok(refusals.into_iter().any(|reason| must_exit(reason, place)).then_some("exit: refused by a peer"))
     }
 }

@@ -1,5 +1,6 @@
 //! A starting machine: looks at its volume, asks [`plan::plan`], and executes the answer. It may crash after each step.
 
+use kuorum_lifecycle::dropped::Dropped;
 use kuorum_lifecycle::history::History;
 use kuorum_lifecycle::member_state::Coverage;
 use kuorum_lifecycle::plan::{
@@ -9,6 +10,8 @@ use kuorum_lifecycle::plan::{
 use kuorum_lifecycle::{force, recovery};
 use kuorum_state::cluster::{ClusterId, Member, MemberId, MemberIdentity};
 
+use super::lone_founder::lone_identity;
+use super::membership::check_stays_away;
 use super::replace::Asking;
 use super::volume::{Data, Rebuilding, SetAside};
 use super::{BackupTarget, Lineage, Mode, Order, Stage, World, founder, urls};
@@ -55,7 +58,8 @@ impl World {
         }
         let peers = if plan::needs_peers(&directory, &flags) { self.poll(number) } else { Vec::new() };
         let has_backups = matches!(self.recovery.backups, BackupTarget::Filled(_));
-        let is_surveyed = has_backups && plan::needs_backups(&directory, &flags, &peers);
+        // The source of a restore here is never behind its own backups.
+        let is_surveyed = has_backups && !flags.restores && plan::needs_backups(&directory, &flags, &peers);
         let plan = plan::plan(&Situation {
             directory: &directory,
             flags: &flags,
@@ -68,6 +72,11 @@ impl World {
         let is_beside_backups = has_backups && flags.auto_join && peers.iter().all(|peer| peer.member().is_none());
         if plan == Plan::Found && is_beside_backups {
             return Err(format!("machine {} founds an empty cluster beside its backups", founder(number)));
+        }
+        check_stays_away(&plan, &directory, &flags, &peers)?;
+        let lists_it = |cluster: &ClusterView| cluster.lists_own_url && cluster.founder != FounderSlot::Unstarted;
+        if matches!(plan, Plan::Found | Plan::Restore { .. }) && peers.iter().filter_map(Peer::member).any(lists_it) {
+            return Err(format!("machine {} founds a cluster beside a member that lists it", founder(number)));
         }
         if plan::needs_peers(&directory, &flags) {
             self.machine(number).start.earlier_peers = Some(peers);
@@ -89,11 +98,18 @@ impl World {
                 None if is_waiting => {
                     PeerAnswer::Waiting { nonce: machine.start.nonce, has_agreed: machine.volume.has_agreed }
                 }
-                None => PeerAnswer::Silent("no answer".to_owned()),
+                None => self.holding(other).unwrap_or_else(|| PeerAnswer::Silent("no answer".to_owned())),
             }
         };
-        let others = self.numbers().filter(|other| *other != number);
+        let others = self.numbers().filter(|other| *other != number && !self.knows_no_peer(number));
         others.map(|other| Peer { url: urls(other).remove(0), answer: answer(other) }).collect()
+    }
+
+    /// The answer of a dropped member that waits. Its list has every machine.
+    fn holding(&self, number: usize) -> Option<PeerAnswer> {
+        let machine = &self.recovery.machines[number];
+        let is_waiting = machine.stage == Stage::Starting && machine.blocker == Some(Blocker::Dropped);
+        self.data_at(number).filter(|_| is_waiting).map(|data| PeerAnswer::Holding(data.identity.cluster_id))
     }
 
     pub(super) fn shortage(&self, number: usize) -> Option<Shortage> {
@@ -138,6 +154,9 @@ impl World {
             return Directory::Unreadable { finding: "a read error".to_owned(), history, attempts: start.failed_reads };
         }
         start.failed_reads = 0;
+        if data.is_second_cluster && machine.order != Some(Order::Force) {
+            return Directory::SecondCluster { finding: "a second cluster".to_owned() };
+        }
         if data.is_corrupt {
             return Directory::Corrupt { finding: "a corrupt file".to_owned(), history };
         }
@@ -148,6 +167,7 @@ impl World {
         }
         match data.conflict {
             _ if data.is_forcing => Directory::ForceCutShort(own),
+            _ if data.dropped == Some(Dropped::Excluded) => Directory::Dropped(own),
             Some(conflict) => Directory::InConflict(own, conflict),
             None => Directory::Intact(own),
         }
@@ -155,6 +175,7 @@ impl World {
 
     fn flags(&self, number: usize) -> Flags {
         let mode = self.recovery.mode;
+        let is_alone = self.recovery.machines[number].names_only_itself;
         let count = self.numbers().len();
         let restores = self.recovery.restore_from.is_some();
         Flags {
@@ -164,9 +185,10 @@ impl World {
             joins_existing: false,
             restores,
             restores_backups: restores,
-            founder: identity(founder(number)),
-            founder_count: count,
-            has_others: count > 1,
+            founder: if is_alone { lone_identity(number) } else { identity(founder(number)) },
+            founder_count: if is_alone { 1 } else { count },
+            has_others: count > 1 && !self.knows_no_peer(number),
+            is_desired: self.is_desired(number),
         }
     }
 
@@ -200,6 +222,11 @@ impl World {
             Plan::Force => return self.force(number),
             Plan::Wait(blocker) => {
                 self.block(number, blocker);
+                return Ok(());
+            }
+            Plan::Leave(member) => {
+                self.block(number, Blocker::Removed(member));
+                self.fail(number, "plan: leave");
                 return Ok(());
             }
             Plan::Refuse(blocker) => {
@@ -254,8 +281,9 @@ impl World {
             self.count_at(number, "plan: found");
         }
         let id = founder(number);
-        let founders = Vec::from_iter(self.numbers().map(founder));
-        let data = Data::new(identity(id), self.random.next(), MemberFiles::new(id, &founders, &self.plan));
+        let flags = self.flags(number);
+        let founders = if flags.founder_count == 1 { vec![id] } else { Vec::from_iter(self.numbers().map(founder)) };
+        let data = Data::new(flags.founder, self.random.next(), MemberFiles::new(id, &founders, &self.plan));
         self.machine(number).volume.data = Some(data);
         Ok(())
     }
@@ -360,7 +388,8 @@ impl World {
         if self.may_crash(number) {
             return Ok(Forced::Crashed);
         }
-        self.serving_data(number).is_forcing = false;
+        let data = self.serving_data(number);
+        (data.is_forcing, data.dropped, data.is_second_cluster) = (false, None, false);
         Ok(Forced::Done)
     }
 }
@@ -381,6 +410,9 @@ fn label(blocker: &Blocker) -> &'static str {
         Blocker::OtherHistory { .. } => "blocker: other history",
         Blocker::ForcedOut { .. } => "blocker: forced out",
         Blocker::DroppedQuorum { .. } => "blocker: a dropped quorum serves",
+        Blocker::Dropped => "blocker: dropped",
+        Blocker::SecondCluster { .. } => "blocker: second cluster",
+        Blocker::ListedElsewhere { .. } => "blocker: listed elsewhere",
         Blocker::Fork { .. } => "blocker: fork",
         Blocker::NoRoom { .. } => "blocker: no room",
         Blocker::Unreadable { .. } => "blocker: unreadable",

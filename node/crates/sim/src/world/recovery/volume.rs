@@ -1,5 +1,6 @@
 //! What a machine's disk holds: a member's files, the markers beside them, and the copies that were set aside.
 
+use kuorum_lifecycle::dropped::Dropped;
 use kuorum_lifecycle::history::History;
 use kuorum_lifecycle::member_state::{Coverage, DataSummary};
 use kuorum_lifecycle::recovery;
@@ -42,6 +43,10 @@ pub(super) struct Data {
     pub(super) conflict: Option<LogConflict>,
     /// The marker `member/forcing`.
     pub(super) is_forcing: bool,
+    /// The marker `member/dropped`.
+    pub(super) dropped: Option<Dropped>,
+    /// The marker `member/second-cluster`.
+    pub(super) is_second_cluster: bool,
     /// Only the checks know this.
     pub(super) is_rolled_back: bool,
 }
@@ -96,6 +101,8 @@ impl Data {
             is_corrupt: false,
             conflict: None,
             is_forcing: false,
+            dropped: None,
+            is_second_cluster: false,
             is_rolled_back: false,
         }
     }

@@ -9,6 +9,7 @@
 //! `users` checks that all members authorize alike. `discovery` has members that look for each other.
 //! `second_cluster` has a first member that returns without its data. `auto_join` has members that need no operator.
 //! `only_copy` has a wrong majority and forced members.
+//! `volumes` has directories that are mounted over or missing. `procedures` follows the manual of disaster recovery.
 //! `upgrade` raises the feature level. `monitoring` has `kuorum status`, `kuorum top` and the calls of the console.
 //! `closed_port` has a member that nobody can dial.
 //! `waiting` has the status of members that wait, or whose histories differ.
@@ -33,6 +34,7 @@ mod loss;
 mod membership;
 mod monitoring;
 mod only_copy;
+mod procedures;
 mod repair;
 mod replacement;
 mod run_books;
@@ -44,6 +46,7 @@ mod undo;
 mod unknown_peers;
 mod upgrade;
 mod users;
+mod volumes;
 mod waiting;
 
 use bytes::Bytes;

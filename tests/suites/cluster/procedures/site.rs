@@ -1,0 +1,269 @@
+//! The manual's example cluster with a learner, and an operator's shell in the directory that has its data.
+
+use std::fs;
+use std::ops::Range;
+use std::path::Path;
+
+use kuorum_proto::etcdserverpb as pb;
+use kuorum_tests::etcdctl::{self, Printed};
+use kuorum_tests::member::Member;
+use kuorum_tests::subject::{Subject, isolated, oracle, workspace};
+use kuorum_tests::{eventually, files, guide, kv};
+use tempfile::TempDir;
+
+use crate::cluster::get;
+
+pub(super) const VOTERS: usize = 3;
+/// The number of the learner.
+pub(super) const LEARNER: usize = VOTERS;
+const NAMES: [&str; 4] = ["a", "b", "c", "d"];
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Origin {
+    Founded,
+    Grown,
+    Restored,
+}
+
+pub(super) struct Site {
+    pub(super) members: Vec<Member>,
+    /// The flags that each member's configuration has had since it joined.
+    usual_flags: Vec<Vec<String>>,
+    /// It has `srv`, where the members and the operator work, and a copy of that from before the first procedure.
+    root: TempDir,
+}
+
+pub(super) fn manual() -> String {
+    fs::read_to_string(workspace().join("node/docs/disaster-recovery.md")).unwrap()
+}
+
+/// The parts of a text that stand in backticks.
+pub(super) fn spans(text: &str) -> impl Iterator<Item = &str> {
+    text.split('`').skip(1).step_by(2)
+}
+
+/// The flags that a section of the manual gives, of which one begins so.
+fn flags_in(heading: &str, first: &str) -> String {
+    let page = manual();
+    let prose = String::from_iter(guide::section(&page, heading).split("```").step_by(2));
+    spans(&prose).find(|span| span.starts_with(first)).expect("the manual has these flags").to_owned()
+}
+
+impl Site {
+    /// Makes a cluster in which the key `k` is `v`, with a backup of that.
+    pub(super) async fn new(origin: Origin) -> Site {
+        let root = tempfile::tempdir().unwrap();
+        let backups = root.path().join("srv/backups");
+        fs::create_dir_all(&backups).unwrap();
+        let member = |name: &str| {
+            let flags = ["--election-timeout=3000", &format!("--backup-dir={}", backups.display())];
+            let mut member = Member::new(&Subject::kuorum(), &flags);
+            member.name = name.to_owned();
+            member.set_data_dir(root.path().join(format!("srv/{name}.etcd/")));
+            member
+        };
+        let mut site = Site { members: NAMES.map(member).into(), usual_flags: Vec::new(), root };
+        let founders = if origin == Origin::Grown { 1 } else { VOTERS };
+        let list = format!("--initial-cluster={}", site.list(0..founders));
+        site.members[..founders].iter_mut().for_each(|member| member.flags.push(list.clone()));
+        site.start(0..founders).await;
+        for number in founders..VOTERS {
+            site.add(&site.add_command(number)).await;
+        }
+        if origin == Origin::Restored {
+            site.write(0, "before the restore").await;
+            site.back_up().await;
+            site.lose(0..VOTERS);
+            site.restore_backups().await;
+        }
+        site.add_learner().await;
+        site.write(0, "v").await;
+        site.back_up().await;
+        site.members.iter_mut().for_each(Member::kill);
+        site.usual_flags = site.members.iter().map(|member| member.flags.clone()).collect();
+        files::copy(&site.home(), &site.root.path().join("original"));
+        site
+    }
+
+    /// Starts the cluster as [`Site::new`] has left it.
+    pub(super) async fn reset(&mut self) -> &mut Site {
+        for (member, flags) in self.members.iter_mut().zip(&self.usual_flags) {
+            member.kill();
+            member.flags.clone_from(flags);
+        }
+        fs::remove_dir_all(self.home()).unwrap();
+        files::copy(&self.root.path().join("original"), &self.home());
+        self.start(0..LEARNER + 1).await;
+        self
+    }
+
+    pub(super) fn home(&self) -> std::path::PathBuf {
+        self.root.path().join("srv")
+    }
+
+    pub(super) async fn start(&mut self, numbers: Range<usize>) {
+        self.members[numbers.clone()].iter_mut().for_each(Member::start);
+        for member in &mut self.members[numbers] {
+            member.ready().await;
+        }
+    }
+
+    /// Ends these members, and deletes their data.
+    pub(super) fn lose(&mut self, numbers: Range<usize>) {
+        self.members[numbers.clone()].iter_mut().for_each(Member::kill);
+        for member in self.members[numbers].iter().filter(|member| member.data_dir().exists()) {
+            fs::remove_dir_all(member.data_dir()).unwrap();
+        }
+    }
+
+    pub(super) async fn write(&self, through: usize, value: &str) {
+        self.members[through].client().put_for_sure(kv::put("k", value.to_owned())).await;
+    }
+
+    async fn back_up(&self) {
+        self.run_until_it_works(&format!("kuorum backup now {}", self.endpoints(0..1))).await;
+    }
+
+    pub(super) fn list(&self, numbers: Range<usize>) -> String {
+        Vec::from_iter(self.members[numbers].iter().map(|member| format!("{}={}", member.name, member.peer_url())))
+            .join(",")
+    }
+
+    pub(super) fn endpoints(&self, numbers: Range<usize>) -> String {
+        format!("--endpoints={}", Vec::from_iter(self.members[numbers].iter().map(Member::endpoint)).join(","))
+    }
+
+    /// Puts this cluster's ports in the place of the example's.
+    pub(super) fn for_this_site(&self, script: &str) -> String {
+        // Through placeholders, since a port here may be one of the example's.
+        let mut script = script.replace("2379", "<client>").replace("2380", "<peer>");
+        for (digit, member) in (1..).zip(&self.members) {
+            script = script.replace(&format!(":{digit}<client>"), &format!(":{}", member.client_port));
+            script = script.replace(&format!(":{digit}<peer>"), &format!(":{}", member.peer_port));
+        }
+        script
+    }
+
+    fn shell(&self, script: &str) -> Printed {
+        let programs = [self.members[0].subject.binary.clone(), oracle("etcdctl")];
+        let dirs = programs.iter().filter_map(|program| program.parent()).map(Path::to_owned);
+        let path = std::env::join_paths(dirs.chain(std::env::split_paths(&std::env::var_os("PATH").unwrap())));
+        etcdctl::run(isolated("sh").args(["-ec", script]).current_dir(self.home()).env("PATH", path.unwrap()))
+    }
+
+    pub(super) fn run(&self, script: &str) {
+        let printed = self.shell(script);
+        assert!(printed.success, "{script}: {printed:?}");
+    }
+
+    /// For a change of the members, which is refused until all have been connected for five seconds.
+    pub(super) async fn run_until_it_works(&self, script: &str) -> String {
+        let mut printed;
+        eventually!(
+            {
+                printed = self.shell(script);
+                printed.success
+            },
+            "{script}: {printed:?}"
+        );
+        printed.stdout
+    }
+
+    /// The output of `kuorum status`, with each problem and each step on one line.
+    pub(super) fn status(&self) -> String {
+        self.shell(&format!("kuorum status {}", self.endpoints(0..LEARNER + 1))).stdout
+    }
+
+    pub(super) async fn status_with(&self, words: &str) -> String {
+        let mut status;
+        eventually!(
+            {
+                status = self.status();
+                status.contains(words)
+            },
+            "no {words:?} in {status}"
+        );
+        status
+    }
+
+    fn add_command(&self, number: usize) -> String {
+        let member = &self.members[number];
+        let role = if number == LEARNER { "--learner" } else { "" };
+        format!("etcdctl member add {} {role} --peer-urls={} {}", member.name, member.peer_url(), self.endpoints(0..1))
+    }
+
+    pub(super) async fn add_learner(&mut self) {
+        self.add(&self.add_command(LEARNER)).await;
+    }
+
+    /// Runs `etcdctl member add`, and starts that member with the settings that it prints.
+    async fn add(&mut self, command: &str) {
+        let printed = self.run_until_it_works(command).await;
+        let setting = |name: &str| printed.split(&format!("ETCD_{name}=\"")).nth(1).unwrap().split('"').next().unwrap();
+        let member = self.members.iter_mut().find(|member| member.name == setting("NAME")).unwrap();
+        member.flags.push(format!("--initial-cluster={}", setting("INITIAL_CLUSTER")));
+        member.flags.push(format!("--initial-cluster-state={}", setting("INITIAL_CLUSTER_STATE")));
+        member.start_ready().await;
+    }
+
+    /// Starts members with further flags, which their next start does not have.
+    async fn start_once_with(&mut self, numbers: Range<usize>, flags: &str) {
+        let flags = Vec::from_iter(flags.split(' ').map(str::to_owned));
+        self.members[numbers.clone()].iter_mut().for_each(|member| member.flags.extend_from_slice(&flags));
+        self.start(numbers.clone()).await;
+        self.members[numbers].iter_mut().for_each(|member| member.flags.truncate(member.flags.len() - flags.len()));
+    }
+
+    pub(super) async fn force(&mut self, number: usize) {
+        self.start_once_with(number..number + 1, &flags_in("## Recover from quorum loss", "--force-new-cluster --"))
+            .await;
+    }
+
+    /// "Restore the cluster from backups", for the voters.
+    pub(super) async fn restore_backups(&mut self) {
+        let flags = flags_in("## Restore the cluster from backups", "--restore-from=DIR");
+        let flags = flags.replace("=ALL", &format!("={}", self.list(0..VOTERS)));
+        let flags = flags.replace("=DIR", &format!("={}", self.home().join("backups").display()));
+        self.start_once_with(0..VOTERS, &flags).await;
+    }
+
+    /// Takes the numbered steps of a status whose survivor is the first member.
+    pub(super) async fn take_steps(&mut self, status: &str) {
+        let is_number = |word: &str| word.parse::<u32>().is_ok();
+        let steps =
+            status.lines().filter_map(|line| line.trim().split_once(". ").filter(|(number, _)| is_number(number)));
+        for (_, step) in steps {
+            let (span, words) = (spans(step).next().unwrap_or_default(), Vec::from_iter(step.split([' ', ',', ':'])));
+            let number_of = |name: &str| NAMES.iter().position(|known| *known == name);
+            match words[..] {
+                ["stop", ..] => words.iter().filter_map(|word| number_of(word)).for_each(|at| self.members[at].kill()),
+                ["keep" | "move", ..] => self.run(span),
+                ["start", "a", ..] => self.start_once_with(0..1, span).await,
+                ["when", ..] => assert!(self.shell(span).stdout.contains("leader"), "{step}"),
+                ["add", name, ..] => {
+                    let number = number_of(name).unwrap();
+                    self.lose(number..number + 1);
+                    self.add(span).await;
+                }
+                ["do", "not", ..] => {}
+                _ => panic!("no operator knows this step: {step}\n{status}"),
+            }
+        }
+    }
+
+    /// Checks that the cluster has its three voters and its learner, this value, and no critical problem.
+    pub(super) async fn check_is_whole(&mut self, value: &str) {
+        for member in &mut self.members {
+            let mut client = member.ready().await;
+            eventually!(get(&mut client, "k", true).await.is_ok_and(|found| found == value), "{}", member.log_tail());
+        }
+        let mut client = self.members[0].client();
+        client.put_for_sure(kv::put("written", "afterwards")).await;
+        let listed = client.cluster.member_list(pb::MemberListRequest { linearizable: true }).await.unwrap();
+        let mut roles =
+            Vec::from_iter(listed.into_inner().members.into_iter().map(|member| (member.name, member.is_learner)));
+        roles.sort();
+        assert_eq!(roles, NAMES.map(|name| (name.to_owned(), name == NAMES[LEARNER])));
+        eventually!(!self.status().contains("critical"), "{}", self.status());
+    }
+}

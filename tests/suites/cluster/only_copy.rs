@@ -209,6 +209,24 @@ async fn dropped_members_that_return_stay_out_of_raft_until_one_is_forced() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
+async fn a_dropped_member_is_rebuilt_as_advised_while_the_other_one_runs() {
+    let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
+    cluster.client(0).put_for_sure(kv::put("k", "v")).await;
+    cluster.kill();
+    cluster.members[0].flags.push(FORCE.to_owned());
+    cluster.members[0].start_ready().await;
+    for member in &mut cluster.members[1..] {
+        member.start();
+        member.wait_for_log("so it stays out of Raft");
+    }
+    cluster.members[1].kill();
+    rebuild(&cluster.members[1]);
+    cluster.members[1].start();
+    settles(&cluster, 2).await;
+}
+
+#[tokio::test]
 async fn a_forced_member_applies_its_wal_and_then_raises_the_revision() {
     let mut member = Member::started(&Subject::kuorum(), &[]).await;
     for value in ["1", "2", "3"] {

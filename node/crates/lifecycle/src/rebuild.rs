@@ -44,10 +44,15 @@ pub fn on_command(config: &Config, options: &Options) -> Result<MemberId> {
         bail!(refusal(Blocker::NoRoom { finding: "nothing was changed".to_owned(), shortage }));
     }
     let peers = poll::poll(&locked.config, QUICK_TIMEOUT)?;
-    let clusters = || peers.iter().filter_map(Peer::member);
-    // A member that another was forced away from is not listed there, and yet nobody has chosen to remove it.
-    let is_dropped = clusters().any(|cluster| !cluster.history.forced_out.is_empty());
-    if (is_dropped || options.auto_join) && clusters().all(|cluster| !cluster.lists_own_url) && clusters().count() > 0 {
+    let mut clusters = Vec::from_iter(peers.iter().filter_map(Peer::member));
+    // A member that another was forced away from is not listed there, and yet nobody has chosen to remove it. The other
+    // dropped members still list it.
+    let is_dropped = clusters.iter().any(|cluster| !cluster.history.forced_out.is_empty());
+    clusters.retain(|cluster| !is_dropped || !cluster.history.forced_out.is_empty());
+    if (is_dropped || options.auto_join)
+        && !clusters.is_empty()
+        && clusters.iter().all(|cluster| !cluster.lists_own_url)
+    {
         locked.dir.record_rebuild(RebuildProgress::Requested)?;
     }
     let identity = joining::request_in_place(&locked.config, &locked.dir)?;

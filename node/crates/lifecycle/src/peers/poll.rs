@@ -93,6 +93,11 @@ impl Asker<'_> {
         // Older builds lack these routes. But a request that gets no answer must not pass for that.
         let state: MemberState = serde_json::from_slice(state?.body()).unwrap_or_default();
         let [removed, forced_out]: [Vec<MemberId>; 2] = serde_json::from_slice(removals?.body()).unwrap_or_default();
+        if state.phase == Phase::Excluded {
+            let lists_it = self.config.cluster.advertise_peer_urls.iter().any(|own| listed.has_url(own));
+            ensure!(lists_it, "it stays out of Raft");
+            return Ok(PeerAnswer::Holding(listed.cluster_id));
+        }
         let told = state.data.filter(|data| data.history.cluster == listed.cluster_id);
         let (member, revision) = told.as_ref().map(|data| (data.member, data.revision)).unzip();
         let history = told.map_or_else(|| History::new(listed.cluster_id), |data| data.history);

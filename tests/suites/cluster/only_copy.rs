@@ -227,6 +227,21 @@ async fn a_dropped_member_is_rebuilt_as_advised_while_the_other_one_runs() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
+async fn a_member_that_was_restored_alone_reports_the_quorum_of_its_former_peers() {
+    let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
+    let restored = &mut cluster.members[0];
+    let file = restored.home().join("saved.db").display().to_string();
+    assert_eq!(run_with(&[], &["snapshot", "save", &file, "--endpoints", &restored.endpoint()]).code, 0);
+    wipe(restored);
+    restored.flags = vec![format!("--restore-from={file}")];
+    restored.start_ready().await;
+    eventually!(status(&cluster.members[0]).contains("both sides take writes"), "the restored side passes for healthy");
+    cluster.members[1..].iter_mut().for_each(Member::kill);
+    eventually!(!status(&cluster.members[0]).contains("critical"), "the report stays");
+}
+
+#[tokio::test]
 async fn a_forced_member_applies_its_wal_and_then_raises_the_revision() {
     let mut member = Member::started(&Subject::kuorum(), &[]).await;
     for value in ["1", "2", "3"] {

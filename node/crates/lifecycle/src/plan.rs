@@ -197,6 +197,20 @@ pub fn standing(own: &OwnData, peers: &[Peer]) -> Standing {
     other.map_or(Standing::Member, Standing::Disputed)
 }
 
+/// The standing of a member whose own cluster is whole, by the answers of callers from another one. As after a restore,
+/// the former members may have elected a leader again.
+pub fn beside_callers(own: &OwnData, callers: &[Peer]) -> Standing {
+    let is_rival = |cluster: &ClusterView| {
+        cluster.has_quorum && cluster.lists_own_url && cluster.history.cluster != own.history.cluster
+    };
+    match members(callers).into_iter().find(|(_, cluster)| is_rival(cluster)) {
+        Some((url, cluster)) => {
+            Standing::Disputed(Blocker::RivalQuorum { url: url.to_owned(), cluster: cluster.history.cluster })
+        }
+        None => Standing::Member,
+    }
+}
+
 fn with_data(situation: &Situation<'_>, own: &OwnData) -> Plan {
     if situation.flags.force_new {
         // A copy of the directory at other peer URLs disturbs nobody.

@@ -88,6 +88,8 @@ struct Shared {
     /// The transport calls this watch, and so is made after it.
     peers: OnceLock<Peers>,
     removal_reports: AtomicU32,
+    /// Whether the last caller from another cluster had a quorum, and listed this member.
+    has_rival: AtomicBool,
     is_leaving: AtomicBool,
     on_removal: Box<dyn Fn() + Send + Sync>,
 }
@@ -114,6 +116,7 @@ impl StandingWatch {
             dropped: Mutex::new(data.dir.has(Marker::Dropped).then_some(Dropped::Serving)),
             peers: OnceLock::new(),
             removal_reports: AtomicU32::new(0),
+            has_rival: AtomicBool::new(false),
             is_leaving: AtomicBool::new(false),
             on_removal,
         }));
@@ -264,7 +267,7 @@ impl StandingWatch {
             self.forget_drop();
         }
         if is_whole && data.history.forced_out.is_empty() {
-            return Some(Standing::Member);
+            return self.ask_foreign_caller(config, &data, polled);
         }
         if has_leader && polled.elapsed() < ABSENT_POLL_INTERVAL {
             return None;
@@ -281,6 +284,22 @@ impl StandingWatch {
             self.introduce_unknown(config, self.peers(), &answers);
         }
         *polled = Stopwatch::start();
+        Some(standing)
+    }
+
+    /// `None` while a rival that was found is not to be asked again.
+    fn ask_foreign_caller(&self, config: &Config, data: &OwnData, polled: &mut Stopwatch) -> Option<Standing> {
+        if polled.elapsed() < ABSENT_POLL_INTERVAL {
+            return (!self.0.has_rival.load(Ordering::Relaxed)).then_some(Standing::Member);
+        }
+        let caller = self.peers().take_foreign_caller();
+        let urls = Vec::from_iter(caller.iter().filter_map(|text| Url::parse(text).ok()).take(CALLER_URLS_MAX));
+        let mut standing = Standing::Member;
+        if !urls.is_empty() {
+            standing = plan::beside_callers(data, &poll::poll_at(config, &urls, QUICK_TIMEOUT).unwrap_or_default());
+            *polled = Stopwatch::start();
+        }
+        self.0.has_rival.store(standing != Standing::Member, Ordering::Relaxed);
         Some(standing)
     }
 

@@ -127,6 +127,7 @@ struct PeersInner {
     links: RwLock<BTreeMap<MemberId, PeerLinks>>,
     // A lock, because each inbound connection has a thread.
     dropped_caller: Mutex<Vec<String>>,
+    foreign_caller: Mutex<Vec<String>>,
     /// Set before the links are taken, and read under their lock, so that none is made afterwards.
     is_isolated: AtomicBool,
 }
@@ -153,6 +154,7 @@ impl Peers {
                 members,
                 links: RwLock::default(),
                 dropped_caller: Mutex::default(),
+                foreign_caller: Mutex::default(),
                 is_isolated: AtomicBool::new(false),
             }
         });
@@ -277,6 +279,9 @@ impl Peers {
             return Err((RefusalReason::Protocol, format!("member {own} stays out of Raft: see `kuorum status`")));
         }
         self.report_if_alone(hello);
+        if hello.cluster != self.0.identity.cluster_id {
+            self.0.foreign_caller.lock().clone_from(&hello.peer_urls);
+        }
         check(self.0.identity, &self.0.members, hello).map_err(|refusal| match refusal {
             (RefusalReason::Removed, _) if self.0.local.forced_out.contains(&hello.from) => {
                 self.0.dropped_caller.lock().clone_from(&hello.peer_urls);
@@ -452,6 +457,11 @@ impl Peers {
     /// The peer URLs of the last caller that `--force-new-cluster` has dropped.
     pub fn dropped_caller(&self) -> Vec<String> {
         self.0.dropped_caller.lock().clone()
+    }
+
+    /// The peer URLs of the last caller of another cluster, if one has called since the last time.
+    pub fn take_foreign_caller(&self) -> Vec<String> {
+        std::mem::take(&mut self.0.foreign_caller.lock())
     }
 
     /// Ends every connection, and makes or accepts no other.

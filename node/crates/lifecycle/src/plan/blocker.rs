@@ -77,6 +77,11 @@ pub enum Blocker {
     DroppedQuorum {
         url: String,
     },
+    /// Another cluster serves, and has a member at the peer URLs of this one.
+    RivalQuorum {
+        url: String,
+        cluster: ClusterId,
+    },
     NoRoom {
         finding: String,
         shortage: Shortage,
@@ -116,15 +121,17 @@ impl Blocker {
         match self {
             Self::Founders { .. } => "auto-join: waiting for a running member, or for all founders",
             Self::NoLeader { .. } => "auto-join: waiting for a leader with a quorum to add this member",
-            Self::OtherHistory { .. } | Self::ForcedOut { .. } | Self::Fork { .. } | Self::DroppedQuorum { .. } => {
-                "this member's data differs from that of its peers"
-            }
+            Self::OtherHistory { .. }
+            | Self::ForcedOut { .. }
+            | Self::Fork { .. }
+            | Self::DroppedQuorum { .. }
+            | Self::RivalQuorum { .. } => "this member's data differs from that of its peers",
             _ => "the member waits",
         }
     }
 
     pub fn obstacle(&self, names: &DirNames) -> Obstacle {
-        let is_split_brain = matches!(self, Self::Fork { .. } | Self::DroppedQuorum { .. });
+        let is_split_brain = matches!(self, Self::Fork { .. } | Self::DroppedQuorum { .. } | Self::RivalQuorum { .. });
         Obstacle {
             reason: pinned::with_names(&self.reason(names)).into_owned(),
             remedy: self.remedy(names),
@@ -190,6 +197,10 @@ impl Blocker {
             Self::DroppedQuorum { url } => format!(
                 "the members that --force-new-cluster has dropped still have a quorum, says the one at {url}: both \
                  sides take writes"
+            ),
+            Self::RivalQuorum { url, cluster } => format!(
+                "cluster {cluster} has a quorum too, says its member at {url}, and counts this machine as its own: \
+                 both sides take writes"
             ),
             Self::NoRoom { finding, shortage: Shortage { dir, needed_bytes, free_bytes } } => format!(
                 "{finding}; a rebuild keeps that data, and needs {} MiB more in {dir}, where {} are free",
@@ -272,10 +283,12 @@ impl Blocker {
                 "to join the forced cluster, stop this member, run {REBUILD}, which sets its data aside, and start it. \
                  If this side is the right one, follow \"Recover from two histories\" in the manual"
             ),
-            Self::DroppedQuorum { .. } => "keep the data of both sides, stop the clients, and follow \"Recover from \
+            Self::DroppedQuorum { .. } | Self::RivalQuorum { .. } => {
+                "keep the data of both sides, stop the clients, and follow \"Recover from \
                 two histories\" in the manual. If two clusters are intended, remove this member from the other, and \
                 its members from --initial-cluster here"
-                .into(),
+                    .into()
+            }
             Self::Fork { .. } => format!(
                 "save this side with {salvage}, and follow \"Recover from two histories\" in the manual. If this side \
                  is right, stop the other, and this member starts. Otherwise stop this one, and run {REBUILD}, which \

@@ -175,8 +175,8 @@ impl Command<'_> {
             Self::Defragment => Line::of("etcdctl defrag").flag("command-timeout", PATIENCE),
             Self::AlarmDisarm => Line::of("etcdctl alarm disarm"),
             Self::SnapshotSave { file } => Line::of("etcdctl snapshot save").path(file),
-            // Without -H, a directory that is a symlink would not be copied.
-            Self::CopyDir { from, to } => Line::of("cp -aH").path(from.trim_end_matches('/')).path(to),
+            // Without the slash, a directory that is a symlink would not be copied.
+            Self::CopyDir { from, to } => Line::of("cp -a").path(&format!("{}/", from.trim_end_matches('/'))).path(to),
             Self::MoveContent { from, to } => {
                 Line::of("mkdir").path(to).then("mv").path(from.trim_end_matches('/')).raw("/*").path(to)
             }

@@ -13,6 +13,9 @@ use crate::states::state_of;
 
 /// The bump keeps revisions from being used twice, and the mark makes watchers list again.
 const BUMP_FLAGS: &str = "--bump-revision=1000000000 --mark-compacted";
+const MOVED_SUFFIX: &str = ".before-restore";
+/// A member with that flag ignores all others.
+const IN_FILE: &str = " (with --config-file, put them into that file)";
 const MOUNT: &str =
     "if a volume is only unmounted, stop its member, mount it, and start the member, which loses nothing";
 
@@ -144,15 +147,21 @@ fn step_text(remedies: &Remedies<'_>, survivor: &Survivor, step: &Step) -> Strin
         }
         Step::MoveAside(paths) => {
             let moved = for_each(paths, |from, stem| {
-                Command::MoveContent { from, to: &format!("{stem}.before-restore") }.to_string()
+                Command::MoveContent { from, to: &format!("{stem}{MOVED_SUFFIX}") }.to_string()
             });
             format!("move the data of {name} aside; on its machine: `{moved}`")
         }
         Step::Salvage(corrupt) => {
             format!("save the corrupt data of {corrupt}, which may have later writes: see \"Salvage a damaged member\"")
         }
-        Step::Force => format!("start {name} once with its usual flags and `--force-new-cluster {BUMP_FLAGS}`"),
-        Step::Restore { backups, peer_urls } => restore_text(name, backups, peer_urls),
+        Step::Force => {
+            format!("start {name} once with its usual flags and `--force-new-cluster {BUMP_FLAGS}`{IN_FILE}")
+        }
+        Step::Verify(backups) => verify_text(name, backups),
+        Step::Restore { backups, peer_urls } => {
+            let paths = own.filter_map(state_of).flat_map(|state| state.paths);
+            restore_text(name, backups, peer_urls, &Vec::from_iter(paths))
+        }
         Step::RemoveFlags => {
             let status = remedies.at(own, Command::Status);
             match survivor.backups {
@@ -178,24 +187,47 @@ fn step_text(remedies: &Remedies<'_>, survivor: &Survivor, step: &Step) -> Strin
     }
 }
 
-fn restore_text(name: &str, backups: &BackupEnd, peer_urls: &[String]) -> String {
+fn verify_text(name: &str, backups: &BackupEnd) -> String {
+    let check = match &backups.source {
+        BackupSource::Directory(source) => {
+            format!("run `{}`", Command::BackupVerify { source })
+        }
+        BackupSource::Plugin(plugin) => {
+            format!("run `kuorum backup verify` with the component and the settings of {plugin}")
+        }
+    };
+    let key = if backups.is_encrypted { ", with the file of the secret age key in --identity" } else { "" };
+    format!(
+        "check the backups; on the machine of {name}, {check}{key}; if the newest can't be restored, force {name} \
+         instead, as \"Recover from quorum loss\" in the manual says"
+    )
+}
+
+/// `moved` are the directories that an earlier step has emptied. The backups may have been in one.
+fn restore_text(name: &str, backups: &BackupEnd, peer_urls: &[String], moved: &[String]) -> String {
     let alone = Vec::from_iter(peer_urls.iter().map(|url| format!("{name}={url}"))).join(",");
     let flags = format!(
         "--restore-cluster={:x} {} --initial-cluster-state=new {BUMP_FLAGS}",
         backups.history,
         command::flag("initial-cluster", &alone)
     );
-    let start = match &backups.source {
+    let added = match &backups.source {
         BackupSource::Directory(dir) => {
-            format!(
-                "start {name} once with its usual flags, followed by `{} {flags}`",
-                command::flag("restore-from", dir)
-            )
+            let in_moved = |path: &String| {
+                let stem = path.trim_end_matches('/');
+                Some(format!("{stem}{MOVED_SUFFIX}/{}", dir.strip_prefix(stem)?.strip_prefix('/')?))
+            };
+            let dir = moved.iter().find_map(in_moved).unwrap_or_else(|| dir.clone());
+            format!("`{} {flags}`{IN_FILE}", command::flag("restore-from", &dir))
         }
         BackupSource::Plugin(plugin) => format!(
-            "start {name} once with its usual flags, followed by `{flags}`, with the component of the plugin {plugin} \
-             in --restore-from, and with its policy file in --restore-settings"
+            "`{flags}`{IN_FILE}, with the component of the plugin {plugin} in --restore-from, and with its policy file \
+             in --restore-settings"
         ),
     };
-    if backups.is_encrypted { start + "; name the file with the secret age key in --restore-identity" } else { start }
+    let key = if backups.is_encrypted { ", and with the file of the secret age key in --restore-identity" } else { "" };
+    format!(
+        "start {name} once with its usual flags, followed by {added}{key}; from now on, let no other member start with \
+         its old data, since those could elect a leader of their own"
+    )
 }

@@ -331,7 +331,10 @@ pub fn open_snapshot(from: &RestoreConfig) -> Result<RestoreInput<'_>> {
     let context = || from.file.display().to_string();
     if is_plugin(&from.file) {
         let source = &context();
-        bail!("{source} is a plugin, and no snapshot: `{}` checks its backups", Command::BackupVerify { source });
+        bail!(
+            "{source} is a plugin, and no snapshot: `{}` checks its backups",
+            Command::BackupVerify { source, cluster: None }
+        );
     }
     takeover_layout::check_source(&from.file)?;
     let wanted = RestoreRequest { point: from.moment.into(), cluster: from.cluster };

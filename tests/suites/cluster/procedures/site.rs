@@ -237,7 +237,7 @@ impl Site {
             let number_of = |name: &str| NAMES.iter().position(|known| *known == name);
             match words[..] {
                 ["stop", ..] => words.iter().filter_map(|word| number_of(word)).for_each(|at| self.members[at].kill()),
-                ["keep" | "move", ..] => self.run(span),
+                ["check" | "keep" | "move", ..] => self.run(span),
                 ["start", "a", ..] => self.start_once_with(0..1, span).await,
                 ["when", ..] => assert!(self.shell(span).stdout.contains("leader"), "{step}"),
                 ["add", name, ..] => {

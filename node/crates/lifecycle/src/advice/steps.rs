@@ -16,6 +16,8 @@ pub enum Step {
     Salvage(String),
     /// Start the survivor with `--force-new-cluster`.
     Force,
+    /// Check that the backups can be restored, while the survivor can still be forced instead.
+    Verify(BackupEnd),
     /// Move the content of these directories of the survivor away.
     MoveAside(Vec<String>),
     /// Start the survivor as a cluster of one at these peer URLs, from the backups.
@@ -55,7 +57,11 @@ pub fn steps(survivor: &Survivor, states: &[MemberState]) -> Vec<Step> {
             (Step::KeepCopy(state.paths.clone()), Step::Force)
         }
     };
-    let mut steps = vec![Step::Stop(holders), keep];
+    let mut steps = vec![Step::Stop(holders)];
+    if let Comparison::Ahead(backups) = &survivor.backups {
+        steps.push(Step::Verify(backups.clone()));
+    }
+    steps.push(keep);
     steps.extend(survivor.corrupt.iter().cloned().map(Step::Salvage));
     steps.extend([start, Step::RemoveFlags]);
     let mut others = Vec::from_iter(data.members.iter().filter(|member| member.id != survivor.member));

@@ -34,10 +34,12 @@ impl<'a> FoundingSurvey<'a> {
     /// Surveys the plugin, and the directory if that has nothing. Blocks. `restored` is the result of a restore.
     pub(super) fn run(&self, restored: Option<Restored>) -> Backups {
         let founders = Founders::of(&self.config.cluster);
-        let wanted = restored.map_or(Wanted::OfFounders(&founders), |Restored { cluster, revision }| Wanted::After {
-            cluster,
-            revision,
-        });
+        let wanted = match restored {
+            None => Wanted::OfFounders(&founders),
+            Some(Restored { cluster, revision, snapshot_revision }) => {
+                Wanted::AfterRestore { founders: &founders, cluster, revision, snapshot_revision }
+            }
+        };
         let in_plugin = self.plugin.and_then(|plugin| {
             let found = self.survey_plugin(plugin, wanted);
             let found = found.unwrap_or_else(|error| BackupSurvey::Unreadable(format!("{error:#}")));
@@ -74,11 +76,8 @@ fn describe(place: &str, wanted: Wanted<'_>, found: BackupSurvey) -> Option<Back
     };
     match (found, wanted) {
         (BackupSurvey::Own(own), Wanted::OfFounders(_)) => Some(Backups::Own(summary(own))),
-        (BackupSurvey::Own(own), Wanted::After { .. }) => Some(Backups::AheadOfRestore(summary(own))),
-        (BackupSurvey::Unreadable(reason), Wanted::OfFounders(_)) => {
-            Some(Backups::Unreadable(format!("{place}: {reason}")))
-        }
-        // The target may be lost too, and must not hold up a restore. The backup thread reports it if it comes back.
-        (BackupSurvey::Unreadable(_), Wanted::After { .. }) | (BackupSurvey::Nothing, _) => None,
+        (BackupSurvey::Own(own), Wanted::AfterRestore { .. }) => Some(Backups::AheadOfRestore(summary(own))),
+        (BackupSurvey::Unreadable(reason), _) => Some(Backups::Unreadable(format!("{place}: {reason}"))),
+        (BackupSurvey::Nothing, _) => None,
     }
 }

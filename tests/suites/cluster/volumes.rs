@@ -261,10 +261,20 @@ async fn a_restore_that_was_left_in_the_flags_does_not_serve_the_old_state_again
     member.wait_for_log("--restore-from would bring back an old state");
     assert!(status(&member).contains("would bring back an old state"), "{}", status(&member));
 
+    // Another bump gives another cluster id.
+    wipe(&mut member);
+    member.flags.extend(["--bump-revision=1000", "--mark-compacted"].map(str::to_owned));
+    member.start();
+    member.wait_for_log("--restore-from would bring back an old state");
+    member.flags.truncate(member.flags.len() - 2);
+
     // The backups are out of reach at the start, and come back later.
     wipe(&mut member);
     fs::rename(&backups, &hidden).unwrap();
-    member.start_ready().await;
+    let client = member.start_ready().await;
+    for _ in 0..5 {
+        client.put("k", "stray").await.unwrap();
+    }
     fs::rename(&hidden, &backups).unwrap();
     ask(&member, &["backup", "list"]);
     eventually!(status(&member).contains("backups of an earlier history"), "{}", status(&member));

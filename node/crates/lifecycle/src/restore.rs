@@ -65,6 +65,8 @@ pub struct RestoreInput<'a> {
 pub struct Restored {
     pub cluster: ClusterId,
     pub revision: i64,
+    /// The revision before any bump, if the source is a snapshot.
+    pub snapshot_revision: Option<i64>,
 }
 
 /// The conditions on a restore at a member's first start.
@@ -265,7 +267,10 @@ pub(crate) fn at_first_start(
             log_cluster_mismatch(restored.cluster_id, others);
             bail!(Blocker::OtherData { others, local: restored.cluster_id }.text(&dir.names()));
         }
-        let result = Restored { cluster: restored.cluster_id, revision: restored.revision.0 };
+        let revision = restored.revision.0;
+        let snapshot_revision =
+            (!is_backups(&local.file)).then(|| revision.saturating_sub_unsigned(from.bump_revision));
+        let result = Restored { cluster: restored.cluster_id, revision, snapshot_revision };
         stale = (guards.is_stale)(result).then_some(result);
         ensure!(stale.is_none(), "the restored state is behind its own backups");
         finish(&dir, restored, &initial, data_dir_id)
@@ -331,10 +336,7 @@ pub fn open_snapshot(from: &RestoreConfig) -> Result<RestoreInput<'_>> {
     let context = || from.file.display().to_string();
     if is_plugin(&from.file) {
         let source = &context();
-        bail!(
-            "{source} is a plugin, and no snapshot: `{}` checks its backups",
-            Command::BackupVerify { source, cluster: None }
-        );
+        bail!("{source} is a plugin, and no snapshot: `{}` checks its backups", Command::BackupVerify { source });
     }
     takeover_layout::check_source(&from.file)?;
     let wanted = RestoreRequest { point: from.moment.into(), cluster: from.cluster };
@@ -509,7 +511,7 @@ mod tests {
                 }
                 false => download_into_new_dir(&config, from, &download).err(),
             };
-            assert_eq!(failure.unwrap().root_cause().to_string(), "unreachable");
+            assert!(format!("{:#}", failure.unwrap()).ends_with("unreachable"));
             assert_eq!((dir.has(Marker::Restoring), dir.path().join(DOWNLOAD).exists()), (was_cut_short, false));
         }
     }

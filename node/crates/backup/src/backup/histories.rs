@@ -8,7 +8,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kuorum_state::cluster::ClusterId;
 use kuorum_state::policy::backup::ExistingBackup;
 
 use super::origin::{BackupOrigin, Beginning, Descent};
@@ -65,8 +64,8 @@ impl History {
         self.founders.insert(founder);
     }
 
-    pub(super) fn goes_beyond(&self, cluster: ClusterId, revision: i64) -> bool {
-        self.cluster == cluster.0 && self.newest.revision > revision
+    pub(super) fn is_restored(&self) -> bool {
+        self.beginning == Some(Beginning::Restored)
     }
 
     fn is_empty(&self) -> bool {

@@ -49,8 +49,9 @@ pub enum BackupSurvey {
 pub enum Wanted<'a> {
     /// Those of any cluster that was founded or restored with these founders.
     OfFounders(&'a Founders),
-    /// Those of this cluster, if they reach beyond the revision.
-    After { cluster: ClusterId, revision: i64 },
+    /// Those that show that a restore with this result is a leftover of an earlier one. `snapshot_revision` is that of
+    /// its source, unless it restores backups.
+    AfterRestore { founders: &'a Founders, cluster: ClusterId, revision: i64, snapshot_revision: Option<i64> },
 }
 
 /// Surveys the directory of `--backup-dir`. Blocks, and needs no running member.
@@ -69,8 +70,18 @@ pub fn survey(target: &mut dyn Target, wanted: Wanted<'_>) -> BackupSurvey {
     };
     let own = match wanted {
         Wanted::OfFounders(founders) => Verifiers::default().own(target, founders, histories.iter().collect()),
-        Wanted::After { cluster, revision } => {
-            histories.iter().filter(|history| history.goes_beyond(cluster, revision)).collect()
+        Wanted::AfterRestore { founders, cluster, revision, snapshot_revision } => {
+            // The snapshot may have been saved again since, or other flags have changed. A cluster that was founded has
+            // had no restore, so this one is what the operator asks for.
+            let last = histories
+                .iter()
+                .filter(|history| founders.are_named_by(history))
+                .max_by_key(|history| history.newest.taken_ms);
+            let is_past_snapshot = |history: &&History| {
+                history.is_restored() && snapshot_revision.is_some_and(|revision| history.newest.revision > revision)
+            };
+            let is_past_twin = |history: &&History| history.cluster == cluster.0 && history.newest.revision > revision;
+            histories.iter().filter(is_past_twin).chain(last.filter(is_past_snapshot)).collect()
         }
     };
     histories.likeliest(own).map_or(BackupSurvey::Nothing, |history| BackupSurvey::Own(OwnBackups::of(history)))

@@ -157,8 +157,8 @@ impl Blocker {
             Self::NoLeader { answers } => format!("no leader with a quorum adds it: {answers}"),
             Self::OwnBackups { summary } => format!("no member has data, but this cluster has backups: {summary}"),
             Self::StaleRestore { summary } => format!(
-                "{dir} has no data, and --restore-from would bring back an old state: a cluster was restored from it \
-                 with these flags before, and {summary}"
+                "{dir} has no data, and --restore-from would bring back an old state: this cluster was restored \
+                 before, and {summary}"
             ),
             Self::ListedElsewhere { url, others, .. } => format!(
                 "{dir} has no data, and the member at {url} has this one in its cluster {others}: a founding would \

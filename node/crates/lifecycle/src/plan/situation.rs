@@ -171,7 +171,7 @@ pub enum Backups {
     None,
     /// The text names the place, and the newest backup.
     Own(String),
-    /// `--restore-from` was restored with these flags before, and that cluster has later backups. The text names them.
+    /// The cluster was restored before, and has later backups than `--restore-from`. The text names them.
     AheadOfRestore(String),
     /// The text names the place, and the error.
     Unreadable(String),

@@ -47,11 +47,10 @@ impl BackupRunner {
         ancestry.descent = Some(descent);
         let own = match descent.beginning {
             Beginning::Founded => ancestry.verifiers.own(target, &deps.founders, earlier),
-            // The start could not tell if the target was out of reach.
+            // The target was out of reach at the start. Clients may have raised the revision past the earlier one
+            // since.
             Beginning::Restored if deps.has_restore_flag => {
-                let first =
-                    listing.backups.first().map_or_else(|| deps.store.get().revision().0, |first| first.revision);
-                earlier.into_iter().filter(|history| history.goes_beyond(deps.header.cluster_id, first)).collect()
+                earlier.into_iter().filter(|history| history.cluster == deps.header.cluster_id.0).collect()
             }
             Beginning::Restored | Beginning::Accepted => Vec::new(),
         };

@@ -2,10 +2,10 @@
 //!
 //! ```text
 //! member/snap, member/wal    etcd's database and WAL (or --wal-dir), which are read once
-//! member/takeover/           a staging data directory for Kuorum's store and WAL (the WAL may be in
-//! <wal-dir>/takeover) member/store               also the copy of a process that follows etcd, if the staging
-//! directory has its marker (--follow-etcd) kuorum/                    the same in the legacy layout (the WAL may be in
-//! <wal-dir>/kuorum) ```
+//! member/takeover/           a staging data directory for Kuorum's store and WAL (the WAL may be in <wal-dir>/takeover)
+//! member/store               also the copy of a process that follows etcd, if the staging directory has its marker (--follow-etcd)
+//! kuorum/                    the same in the legacy layout (the WAL may be in <wal-dir>/kuorum)
+//! ```
 //!
 //! Operators and their tools know only `member`. So before anything is served, Kuorum's files replace etcd's there (see
 //! `move_in`). Until then etcd's files are unchanged, and a lock keeps etcd from starting on them.

@@ -10,6 +10,10 @@ show_test = $(call cargo.$1,test) --test suites -- --include-ignored --nocapture
 languages-test: suite-binary ## the same plugins in Rust, JavaScript, Go and Python
 	KUORUM_BIN=$(KUORUM_BIN) KUORUM_LANGUAGES=rust,js,go,python KUORUM_TARGET_MIB=200 $(call show_test,$(SUITE_PROFILE)) plugin::languages::
 
+# `make test-all` loads a built-in plugin and a script on three of these machines.
+machines-test: suite-binary ## load every built-in plugin, a script and Go with 1 to 256 cores, and with 512 MiB
+	KUORUM_BIN=$(KUORUM_BIN) KUORUM_MACHINES=all $(call show_test,$(SUITE_PROFILE)) plugin::machines::
+
 # The lost seconds have a bound here, so this needs an idle machine. A round is some 20 seconds.
 TAIL_ROUNDS ?= 20
 
@@ -182,6 +186,6 @@ $(KUBERNETES)/kubeadm: $(KUBERNETES_MODULE)/go.mod $(KUBERNETES_MODULE)/go.sum |
 client-libraries: suite-binary oracle ## the test suites of client libraries
 	KUORUM_BIN=$(KUORUM_BIN) PATH=$(ORACLE):$$PATH tests/suites/clients/libraries.py $(TARGET)/clients
 
-.PHONY: languages-test tail-test sim fuzz drills blackbox-full soak upgrade-test compat deployment-test takeover-test webdav-test
+.PHONY: machines-test languages-test tail-test sim fuzz drills blackbox-full soak upgrade-test compat deployment-test takeover-test webdav-test
 .PHONY: azure-test bench bench-quick profile bench-client microbench patroni kubernetes kubernetes-rules kubernetes-undo
 .PHONY: kubernetes-takeover client-libraries

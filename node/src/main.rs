@@ -12,8 +12,15 @@ use kuorum_lifecycle::coverage;
 /// reads. A range of 10,000 keys takes 5.4 ms of CPU with jemalloc, 7.4 with mimalloc and 8.9 with glibc. jemalloc also
 /// holds the least.
 #[cfg(feature = "jemalloc")]
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+mod allocator {
+    #[global_allocator]
+    static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
+    /// jemalloc would make four arenas for each core, and each keeps freed memory of its own. It reads this C string.
+    #[expect(unsafe_code, reason = "jemalloc takes its options from a symbol, before main runs")]
+    #[unsafe(export_name = "_rjem_malloc_conf")]
+    static OPTIONS: &[u8; 10] = b"narenas:8\0";
+}
 
 fn main() -> ExitCode {
     let code = run();

@@ -41,8 +41,9 @@ use kuorum_api::rpc;
 use kuorum_api::service::Node;
 use kuorum_base::clock::throttle;
 use kuorum_base::files::ballast;
+use kuorum_base::machine::{self, Machine};
 use kuorum_base::progress::{self, LineOutput};
-use kuorum_base::{error, files, info, metrics, warn};
+use kuorum_base::{error, info, metrics, warn};
 use kuorum_config::{self as config, Config, MetricsDetail, Options, Url};
 use kuorum_lifecycle::dir::MemberDir;
 use kuorum_lifecycle::error::Removed;
@@ -86,7 +87,7 @@ pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
 fn serve(config: &Config, options: &Options) -> Result<()> {
     prepare_process(options);
     let started = Instant::now();
-    files::raise_limit();
+    machine::raise_open_files_max();
     metrics::calibrate_clock();
     let plugins = plugins::PluginSettings::read(&config.plugins)?;
     let logins = logins::from_config(&config.auth.tokens)?;
@@ -211,6 +212,17 @@ fn start_healing(config: &Config, options: &Options, handles: &SharedHandles) ->
 }
 
 /// Logs etcd's startup line, with the effective configuration.
+fn log_machine() {
+    let Machine { cores, memory_bytes, open_files } = Machine::measure();
+    info!(
+        "measured the machine",
+        cores = cores as u64,
+        "memory-bytes" = memory_bytes,
+        "open-files" = open_files.unwrap_or(u64::MAX),
+        "io-workers" = u64::from(machine::parallelism())
+    );
+}
+
 fn log_startup(config: &Config) {
     let joined = |urls: &[Url]| url_texts(urls).join(",");
     let cluster = &config.cluster;
@@ -241,6 +253,7 @@ fn log_startup(config: &Config) {
         "max-request-bytes" = config.limits.request_bytes_max,
         "max-client-buffer-bytes" = handles::client_buffer_bytes_max(&config.limits)
     );
+    log_machine();
 }
 
 /// Aborts the process on any panic, since the thread's invariants no longer hold.

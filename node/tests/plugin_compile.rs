@@ -66,7 +66,7 @@ fn niceness(stat: &str) -> i64 {
 #[test]
 fn the_compiler_sets_its_limits_before_it_reads() {
     let own_nice = niceness(&std::fs::read_to_string("/proc/self/stat").unwrap());
-    let address_space = (kuorum_base::files::memory::memory_bytes() / 2).clamp(2 << 30, 3 << 30).to_string();
+    let address_space = (kuorum_base::machine::memory_bytes() / 2).clamp(2 << 30, 3 << 30).to_string();
     for (words, policy, nicer_by) in [
         (&["plugin-compile", "when-idle"][..], libc::SCHED_IDLE, 5),
         (&["plugin-compile", "nicer"], libc::SCHED_OTHER, 5),

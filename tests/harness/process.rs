@@ -74,6 +74,12 @@ pub(crate) fn allow_many_files() {
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("a soft limit may rise to the hard one");
 }
 
+/// The cores of this machine, which the members share with the tests.
+#[expect(clippy::disallowed_methods, reason = "black-box tests can't ask the node's crates")]
+pub fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
 /// A process by its id.
 #[derive(Clone, Copy, Debug)]
 pub struct Process(pub u32);

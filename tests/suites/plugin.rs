@@ -21,6 +21,7 @@
 //! | `dashboard` | the metrics that the dashboard shows |
 //! | `hostile` | plugins that break |
 //! | `priority` | the priority of a member's threads and of its compiler |
+//! | `machines` | many cores, and little memory |
 //! | `outside` | servers and directories that plugins are granted |
 //! | `targets` | backups to WebDAV, backups larger than a plugin's memory, and failed backups in HEALTH |
 //! | `deployed` | credentials, proxies, retries and read-ahead for S3 |
@@ -61,6 +62,7 @@ mod keys_from;
 mod languages;
 mod lifecycle;
 mod locks;
+mod machines;
 mod mixed_load;
 mod notices;
 mod offline;

@@ -8,6 +8,7 @@ use kuorum_api::rpc::{self, ApiServer, BoundListeners, ClientOpener};
 use kuorum_api::service::authorization::Users;
 use kuorum_api::service::upgrade::LocalBuild;
 use kuorum_api::service::{self, Node};
+use kuorum_base::machine;
 use kuorum_base::{fatal, info};
 use kuorum_config::Config;
 use kuorum_lifecycle::dir::MemberDir;
@@ -48,7 +49,7 @@ pub(super) fn node(
     plugins_changed: watch::Receiver<()>,
 ) -> std::io::Result<Node> {
     let (state, space, links, cluster) = (&handles.state, &handles.space, &handles.links, &config.cluster);
-    let cores = rpc::workers();
+    let cores = machine::parallelism();
     Ok(Node {
         settings: service::Settings {
             limits: space.limits,

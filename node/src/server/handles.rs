@@ -7,7 +7,7 @@ use std::time::Instant;
 use kuorum_api::service::authorization::TokenProvider;
 use kuorum_backup::backup;
 use kuorum_base::budget::Budget;
-use kuorum_base::files::memory::memory_bytes;
+use kuorum_base::machine::memory_bytes;
 use kuorum_config::{Config, LimitConfig};
 use kuorum_lifecycle::dir;
 use kuorum_lifecycle::member_state::SharedMemberState;

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use anyhow::Result;
 use crossbeam_channel::Sender;
-use kuorum_api::rpc;
 use kuorum_api::service::Node;
 use kuorum_api::service::peer_rpc::PeerRpcs;
 use kuorum_base::clock::unix_ms;
 use kuorum_base::inbox::Inbox;
+use kuorum_base::machine;
 use kuorum_base::{fatal, info, warn};
 use kuorum_config::Config;
 use kuorum_lifecycle::dir::{MemberDir, known_peers};
@@ -100,7 +100,7 @@ impl RaftLinks {
         peers.sync_members()?;
         Ok(Self {
             handle,
-            reply_router: Mailboxes::new(rpc::workers()),
+            reply_router: Mailboxes::new(machine::parallelism()),
             inbox,
             shared,
             peers,

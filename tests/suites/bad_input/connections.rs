@@ -135,6 +135,6 @@ async fn a_burst_of_connections_takes_little_memory_and_closed_ones_start_no_cal
     burst(&mut side, |stream| (stream.shutdown(Shutdown::Write), stream)).await;
     assert!(calls(&side) > 10_000.0, "{} calls", calls(&side));
     let grown_mib = (peak_bytes(process) - before) >> 20;
-    let workers = std::thread::available_parallelism().unwrap().get() as u64;
+    let workers = kuorum_tests::process::cores() as u64;
     assert!(grown_mib < 30 + 5 * workers, "{grown_mib} MiB");
 }

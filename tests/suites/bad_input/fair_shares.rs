@@ -6,7 +6,6 @@
 
 use std::cell::Cell;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::num::NonZero;
 
 use futures::future::join_all;
 use hyper_util::rt::TokioIo;
@@ -53,9 +52,9 @@ impl Reader {
     }
 }
 
-/// The greedy client's connections. A pool has a thread per core, and at least two.
+/// The greedy client's connections. A pool has a thread per core, from 2 to 16.
 fn connections() -> usize {
-    CONNECTIONS_PER_THREAD * std::thread::available_parallelism().map_or(1, NonZero::get).max(2)
+    CONNECTIONS_PER_THREAD * kuorum_tests::process::cores().clamp(2, 16)
 }
 
 /// A connection from 127.0.0.`host`.

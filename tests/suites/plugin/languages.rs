@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use crate::plugin::{FAR_DEADLINE, load, put};
 
 /// Python takes minutes to compile on a slow machine.
-const LONG_TIMEOUT: &str = "--timeout=15m";
+pub(crate) const LONG_TIMEOUT: &str = "--timeout=15m";
 
 fn languages(default: &str) -> Vec<String> {
     std::env::var("KUORUM_LANGUAGES").as_deref().unwrap_or(default).split(',').map(str::to_owned).collect()
@@ -27,7 +27,7 @@ pub(crate) fn fixture(name: &str) -> PathBuf {
 }
 
 /// Makes the project `probe`, lets `edit` change it, and builds it. Returns the plugin's file.
-fn built(home: &Path, language: &str, kind: &str, edit: impl FnOnce(&Path)) -> PathBuf {
+pub(crate) fn built(home: &Path, language: &str, kind: &str, edit: impl FnOnce(&Path)) -> PathBuf {
     let project = home.join(format!("{language}-{kind}"));
     plugin(&["new", "probe", "--lang", language, "--kind", kind, "--path", project.to_str().unwrap(), "--output=json"])
         .json();

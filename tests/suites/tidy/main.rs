@@ -53,6 +53,7 @@ const EDGES: [Edge; 8] = [
         allowed: &[
             "base/files",
             "base/logging",
+            "base/machine",
             "base/metrics/process",
             "backup/compression",
             "backup/encryption",

@@ -149,7 +149,7 @@ fn number<T: std::str::FromStr>(text: &str) -> Result<T, String> {
 
 /// The date, the versions, the number of cores, the seed and the flags.
 fn circumstances(plan: &Plan) -> String {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let cores = kuorum_tests::process::cores();
     let version = |subject: Subject| {
         let output = Command::new(&subject.binary).arg("--version").output();
         let text = output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();

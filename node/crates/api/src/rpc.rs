@@ -48,5 +48,5 @@ mod unavailable;
 pub use inbound::fuzz;
 
 pub use self::context::{MESSAGE_OVERHEAD_BYTES, RpcOptions};
-pub use self::io_workers::{ApiServer, ClientOpener, serve, workers};
+pub use self::io_workers::{ApiServer, ClientOpener, serve};
 pub use self::listen::{BoundListeners, bind};

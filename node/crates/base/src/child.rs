@@ -11,7 +11,8 @@ use std::process::{Command, Stdio};
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, set_parent_process_death_signal, setrlimit};
 
 use crate::clock::throttle;
-use crate::files::{disk_reserve, memory};
+use crate::files::disk_reserve;
+use crate::machine;
 
 /// The path of the running binary. It works even after the file was replaced.
 const OWN_BINARY: &str = "/proc/self/exe";
@@ -29,7 +30,7 @@ pub fn command() -> Command {
 /// Like [`command`], with another program in place of this binary.
 pub fn command_of(program: &Path) -> Command {
     let mut command = Command::new(program);
-    command.arg0("kuorum").env_clear().envs(throttle::child_environment());
+    command.arg0("kuorum").env_clear().envs(throttle::child_environment()).envs(machine::child_environment());
     command.env(MEMBER_PID, std::process::id().to_string());
     command.env(RESERVED_BYTES, disk_reserve::reserved_bytes().to_string());
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -43,7 +44,7 @@ pub fn attach() -> io::Result<()> {
     if std::env::var(MEMBER_PID).is_ok_and(|pid| pid != parent_id().to_string()) {
         return Err(io::Error::other("the member has ended"));
     }
-    memory::prefer_oom_kill();
+    machine::prefer_oom_kill();
     Ok(())
 }
 

@@ -11,7 +11,6 @@
 pub mod ballast;
 pub mod disk_reserve;
 pub mod json;
-pub mod memory;
 pub mod named;
 pub mod pinned;
 pub mod removal;
@@ -24,16 +23,14 @@ use std::path::Path;
 use std::sync::LazyLock;
 use std::{fs, io};
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-
 use crate::clock::in_flight::InFlight;
 
 /// The unfinished writes and fsyncs of the WAL, and flushes of the store.
 pub static WAL_WRITES: LazyLock<InFlight> = LazyLock::new(InFlight::default);
 pub static FLUSHES: LazyLock<InFlight> = LazyLock::new(InFlight::default);
 
-/// Descriptors for the WAL, value files, listeners, pipes to the plugin compiler, files being deleted, and outgoing
-/// peer connections.
+/// Descriptors for the WAL, value files, listeners, I/O workers, pipes to the plugin compiler, files being deleted, and
+/// outgoing peer connections.
 const RESERVED_FILES: u64 = 200;
 /// Tables that the engine keeps open. It briefly opens more when it needs them. The upper bound is the engine's
 /// default.
@@ -99,7 +96,7 @@ pub struct FileLimits {
 
 impl FileLimits {
     pub fn of_this_process() -> Self {
-        Self::of(limit().unwrap_or(u64::MAX))
+        Self::of(crate::machine::open_files_max().unwrap_or(u64::MAX))
     }
 
     fn of(files: u64) -> Self {
@@ -132,19 +129,6 @@ pub fn tree_bytes(path: &Path) -> u64 {
         }
         metadata => metadata.map_or(0, |metadata| metadata.blocks() * 512),
     }
-}
-
-/// The soft `RLIMIT_NOFILE` of this process. `None` if it is unlimited.
-pub fn limit() -> Option<u64> {
-    getrlimit(Resource::Nofile).current
-}
-
-/// Raises the soft open-file limit to the hard limit, as Go's runtime does for etcd. The usual 1,024 is too low for a
-/// server.
-pub fn raise_limit() {
-    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    // If the OS refuses, the shares are computed from the unchanged limit.
-    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).ok();
 }
 
 #[cfg(test)]

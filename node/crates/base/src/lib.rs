@@ -1,7 +1,8 @@
 //! The foundation that every layer uses.
 //!
 //! - [`clock`]: monotonic and wall-clock time, dates and durations as text, throttling of background threads
-//! - [`files`]: open-file and memory limits, the disk space reserve, large files, text decoding
+//! - [`files`]: the shares of the open-file limit, the disk space reserve, large files, text decoding
+//! - [`machine`]: the cores, memory and descriptors that the process may use
 //! - [`logging`] and [`metrics`]: log lines and Prometheus metrics, in etcd's formats
 //! - [`inbox`] and [`budget`]: the raft thread's bounded queue, and the memory budget for responses
 //! - [`position`], [`method`] and [`bounds`]: types and constants that layers share without depending on each other
@@ -27,6 +28,7 @@ pub mod files;
 pub mod inbox;
 pub mod io_worker;
 pub mod logging;
+pub mod machine;
 pub mod method;
 pub mod metrics;
 pub mod parallel;

@@ -11,6 +11,7 @@ use crossbeam_channel::{Sender, bounded};
 use parking_lot::Mutex;
 
 use crate::clock::throttle;
+use crate::machine;
 
 /// The most threads of one call. More would wait for the disk.
 const THREADS_MAX: usize = 16;
@@ -43,9 +44,9 @@ impl Weighed for Vec<u8> {
 impl Threads {
     pub const ONE: Self = Self(1);
 
-    /// One thread for each core that the process may use. At least two, since one of them often waits for the disk.
+    /// One thread for each core, by [`machine::parallelism`]. At least two, since one of them often waits for the disk.
     pub fn of_cores() -> Self {
-        Self::up_to(thread::available_parallelism().map_or(1, usize::from).max(2))
+        Self::up_to(usize::from(machine::parallelism()).max(2))
     }
 
     /// This many threads, unless the calling thread is throttled.

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use kuorum_base::files::memory::memory_bytes;
+use kuorum_base::machine::memory_bytes;
 use kuorum_base::metrics;
 use parking_lot::Mutex;
 use wasmtime::Store;

@@ -20,7 +20,7 @@ use std::thread::ScopedJoinHandle;
 use std::time::Duration;
 
 use kuorum_base::child::{self, limit};
-use kuorum_base::files::memory::{self, memory_bytes};
+use kuorum_base::machine::{self, Machine, memory_bytes};
 use kuorum_base::metrics;
 use rustix::process::{Resource, Signal};
 use wasmtime::component::Component;
@@ -44,6 +44,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const ADDRESS_SPACE_BYTES_MAX: u64 = 3 << 30;
 const ADDRESS_SPACE_BYTES_MIN: u64 = 2 << 30;
 const MEMORY_DIVISOR: u64 = 2;
+/// The compiler's threads. Each compiles a function of its own, and glibc reserves 64 MiB of address space for it.
+const THREADS_MAX: usize = 4;
+const MEMORY_BYTES_PER_THREAD: u64 = 256 << 20;
+/// wasmtime compiles on rayon's thread pool, which has a thread for each core unless this variable is set.
+const THREADS_VARIABLE: &str = "RAYON_NUM_THREADS";
 /// The memory that must stay free. It covers the growth of the child and the node between two polls.
 const HEADROOM_DIVISOR: u64 = 8;
 const HEADROOM_BYTES_MAX: u64 = 256 << 20;
@@ -107,8 +112,9 @@ impl Compiler {
                 let idle_timeout = Duration::from_secs(cpu_seconds(file.len()) / IDLE_DIVISOR).min(IDLE_TIME_MAX);
                 let compiled_within = |timeout, args: &[&str]| {
                     let mut command = program.as_deref().map_or_else(child::command, child::command_of);
-                    command.args(arguments).args(args);
-                    run(command, file, timeout, memory_bytes())
+                    let machine = Machine::measure();
+                    command.args(arguments).args(args).env(THREADS_VARIABLE, threads_on(&machine).to_string());
+                    run(command, file, timeout, machine.memory_bytes)
                 };
                 let code = match urgency {
                     Urgency::Now => compiled_within(Duration::MAX, &[])?,
@@ -123,6 +129,11 @@ impl Compiler {
             Self::InProcess => compile_file(file).map_err(CompileError::Refused),
         }
     }
+}
+
+fn threads_on(machine: &Machine) -> usize {
+    let affordable = usize::try_from(machine.memory_bytes / MEMORY_BYTES_PER_THREAD).unwrap_or(usize::MAX);
+    machine.cores.min(affordable).clamp(1, THREADS_MAX)
 }
 
 fn cpu_seconds(file_bytes: usize) -> u64 {
@@ -187,7 +198,7 @@ fn wait_for_end(child: &mut Child, timeout: Duration, memory_bytes: u64) -> Resu
         if let Some(status) = child.try_wait().map_err(CompileError::Io)? {
             return Ok(Some(status));
         }
-        if memory::anonymous_bytes(child.id()) > used_bytes_max {
+        if machine::anonymous_bytes(child.id()) > used_bytes_max {
             let mib = memory_bytes >> 20;
             return Err(CompileError::Transient(format!(
                 "the compiler needs more memory than is left below the limit of {mib} MiB: raise the limit, or use a \
@@ -349,6 +360,16 @@ mod tests {
     #[test]
     fn stdout_is_the_code() {
         assert_eq!(shell("cat").unwrap(), vec![7; 1 << 20]);
+    }
+
+    #[test]
+    fn it_has_few_threads_on_any_machine() {
+        let check =
+            |cores, memory_mib: u64| threads_on(&Machine { cores, memory_bytes: memory_mib << 20, open_files: None });
+        assert_eq!([check(1, 65_536), check(2, 65_536), check(256, 65_536)], [1, 2, 4]);
+        assert_eq!([check(256, 128), check(256, 512)], [1, 2]);
+        let threads = threads_on(&Machine::measure()).to_string();
+        assert_eq!(shell("printf %s $RAYON_NUM_THREADS").unwrap(), threads.as_bytes());
     }
 
     #[test]

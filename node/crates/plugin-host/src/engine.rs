@@ -44,7 +44,7 @@ impl WasmRuntime {
     pub(super) fn start() -> wasmtime::Result<Self> {
         // The pooling allocator reserves address space up front, which an operator may have limited. The on-demand
         // allocator is the fallback. It is slower, but works the same.
-        let engine = Engine::new(&configuration(true)).or_else(|_| Engine::new(&configuration(false)))?;
+        let engine = runner(pooled_configuration()).or_else(|_| runner(configuration()))?;
         let ticker = Arc::new(EpochTicker::default());
         let thread = std::thread::Builder::new().name("plugin-clock".into()).spawn({
             let (ticker, engine) = (Arc::clone(&ticker), engine.clone());
@@ -107,10 +107,15 @@ impl Drop for WasmRuntime {
     }
 }
 
+/// The engine that runs plugins. It compiles only the self-test, which must not start a thread for each core.
+fn runner(mut config: Config) -> wasmtime::Result<Engine> {
+    Engine::new(config.parallel_compilation(false))
+}
+
 /// The engine of the compiler process. It has no pooling allocator, since it instantiates nothing and its address space
 /// is limited.
 pub(super) fn compiler() -> wasmtime::Result<Engine> {
-    Engine::new(&configuration(false))
+    Engine::new(&configuration())
 }
 
 /// A hash of everything that compiled code and engine must agree on, such as the wasmtime version and CPU features.
@@ -129,7 +134,7 @@ pub(super) fn fingerprint(engine: &Engine) -> [u8; 32] {
     sink.0.finalize().into()
 }
 
-fn configuration(pooled: bool) -> Config {
+fn configuration() -> Config {
     let mut config = Config::new();
     config.wasm_component_model(true).consume_fuel(true).epoch_interruption(true).max_wasm_stack(STACK_BYTES);
     // A plugin must be deterministic. So NaNs are canonicalized, and relaxed SIMD, whose results depend on the CPU, is
@@ -141,23 +146,26 @@ fn configuration(pooled: bool) -> Config {
         // The first script then loads a fifth sooner. Results and fuel are the same.
         config.cranelift_opt_level(OptLevel::None);
     }
-    if pooled {
-        let mut pool = PoolingAllocationConfig::new();
-        pool.total_component_instances(INSTANCES_MAX)
-            .total_core_instances(8 * INSTANCES_MAX)
-            .total_memories(INSTANCES_MAX)
-            .total_tables(2 * INSTANCES_MAX)
-            .max_core_instances_per_component(CORE_INSTANCES_MAX)
-            .max_memories_per_component(MEMORIES_MAX)
-            .max_tables_per_component(TABLES_MAX)
-            .max_tables_per_module(TABLES_MAX)
-            .max_memories_per_module(MEMORIES_MAX)
-            .max_component_instance_size(INSTANCE_BYTES_MAX)
-            .max_core_instance_size(INSTANCE_BYTES_MAX)
-            .max_memory_size(usize::try_from(MEMORY_BYTES_MAX).expect("an address has 64 bits"))
-            .table_elements(TABLE_ELEMENTS_MAX);
-        config.allocation_strategy(InstanceAllocationStrategy::Pooling(pool));
-    }
+    config
+}
+
+fn pooled_configuration() -> Config {
+    let mut config = configuration();
+    let mut pool = PoolingAllocationConfig::new();
+    pool.total_component_instances(INSTANCES_MAX)
+        .total_core_instances(8 * INSTANCES_MAX)
+        .total_memories(INSTANCES_MAX)
+        .total_tables(2 * INSTANCES_MAX)
+        .max_core_instances_per_component(CORE_INSTANCES_MAX)
+        .max_memories_per_component(MEMORIES_MAX)
+        .max_tables_per_component(TABLES_MAX)
+        .max_tables_per_module(TABLES_MAX)
+        .max_memories_per_module(MEMORIES_MAX)
+        .max_component_instance_size(INSTANCE_BYTES_MAX)
+        .max_core_instance_size(INSTANCE_BYTES_MAX)
+        .max_memory_size(usize::try_from(MEMORY_BYTES_MAX).expect("an address has 64 bits"))
+        .table_elements(TABLE_ELEMENTS_MAX);
+    config.allocation_strategy(InstanceAllocationStrategy::Pooling(pool));
     config
 }
 
@@ -180,7 +188,7 @@ mod tests {
 
     #[test]
     fn there_is_address_space_for_the_pool() {
-        assert!(Engine::new(&configuration(true)).is_ok());
+        assert!(Engine::new(&pooled_configuration()).is_ok());
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use kuorum_base::files::memory::memory_bytes;
+use kuorum_base::machine::memory_bytes;
 use serde::{Deserialize, Serialize};
 use wasmtime::ResourceLimiter;
 

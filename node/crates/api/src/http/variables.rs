@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::Response;
-use kuorum_base::files;
+use kuorum_base::machine;
 use serde_json::json;
 
 use super::{JSON, typed};
@@ -20,7 +20,7 @@ pub(super) async fn variables(State(node): State<Arc<Node>>) -> Response<Body> {
         (false, false) => "StateFollower",
     };
     let body = json!({
-        "file_descriptor_limit": files::limit(),
+        "file_descriptor_limit": machine::open_files_max(),
         "raft.status": {
             "id": node.header_fields.member_id.to_string(),
             "term": status.term.get(),

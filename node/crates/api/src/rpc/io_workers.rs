@@ -49,12 +49,6 @@ const TASKS_PER_YIELD: usize = 61;
 
 type SocketQueue = mpsc::Sender<AcceptedSocket>;
 
-/// The number of I/O workers: one per core.
-pub fn workers() -> u16 {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    u16::try_from(cores).unwrap_or(u16::MAX)
-}
-
 /// A handle to the running acceptor and I/O workers.
 pub struct ApiServer {
     stopping: watch::Sender<bool>,
@@ -63,8 +57,8 @@ pub struct ApiServer {
     audit: Option<AuditLog>,
 }
 
-/// Serves peers and metrics, and clients after [`ClientOpener::open`]. `mailboxes` must be sized for [`workers`] I/O
-/// workers.
+/// Serves peers and metrics, and clients after [`ClientOpener::open`]. It starts one I/O worker for each
+/// of the `mailboxes`.
 ///
 /// # Errors
 /// When the OS cannot provide a thread or a runtime.
@@ -93,7 +87,8 @@ pub fn serve(
     for number in 0..mailboxes.workers() {
         let (queue, sockets) = mpsc::channel(SOCKETS_QUEUED_MAX);
         queues.push(queue);
-        let runtime = Builder::new_current_thread().enable_all().max_blocking_threads(workers().into()).build()?;
+        let runtime =
+            Builder::new_current_thread().enable_all().max_blocking_threads(mailboxes.workers().into()).build()?;
         let api = Arc::new(api.clone());
         let worker = IoWorker {
             number,

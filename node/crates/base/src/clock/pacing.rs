@@ -51,7 +51,7 @@ pub(super) fn record_wal_write() {
 
 /// Runs work that calls [`pause_if_due`]. Once `is_urgent` returns true, the rest runs at full speed.
 pub fn paced<T>(is_urgent: impl Fn() -> bool + 'static, work: impl FnOnce() -> T) -> T {
-    let cores = std::thread::available_parallelism().map_or(1, |cores| u32::try_from(cores.get()).unwrap_or(u32::MAX));
+    let cores = u32::try_from(crate::machine::cores()).unwrap_or(u32::MAX);
     let slice = Slice::start();
     PACER.set(Some(Pacer {
         cores,

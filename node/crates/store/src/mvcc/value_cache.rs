@@ -3,8 +3,9 @@
 use std::cell::Cell;
 
 use bytes::Bytes;
-use quick_cache::Weighter;
-use quick_cache::sync::Cache;
+use kuorum_base::machine;
+use quick_cache::sync::{Cache, DefaultLifecycle};
+use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
 
 use crate::mvcc::revision::ChangeId;
 use crate::storage::LARGE_BYTES;
@@ -14,6 +15,9 @@ use crate::storage::LARGE_BYTES;
 const ENTRY_BYTES: usize = 176;
 /// The initial capacity. The cache holds more or fewer items, by their weight.
 const ITEMS_ESTIMATED: usize = 100_000;
+/// A value larger than its shard is never cached. So there are few shards, and each has room for the largest request.
+const SHARDS_PER_CORE: usize = 4;
+const SHARD_BYTES_MIN: u64 = 2 << 20;
 /// In a store that is this many times as large as the cache, one in [`MISSES_PER_INSERT`] small values is cached.
 const LARGE_STORE_FACTOR: u64 = 4;
 const MISSES_PER_INSERT: u32 = 13;
@@ -39,7 +43,19 @@ pub(super) struct ValueCache {
 
 impl ValueCache {
     pub(super) fn new(bytes: u64) -> Self {
-        Self { values: Cache::with_weighter(ITEMS_ESTIMATED, bytes, EntryWeight), bytes }
+        Self::for_cores(bytes, machine::parallelism())
+    }
+
+    fn for_cores(bytes: u64, cores: u16) -> Self {
+        let shards_max = usize::try_from(bytes / SHARD_BYTES_MIN).unwrap_or(usize::MAX);
+        // The library rounds up to a power of two.
+        let shards = 1 << (SHARDS_PER_CORE * usize::from(cores)).min(shards_max).max(1).ilog2();
+        let mut options = OptionsBuilder::new();
+        options.shards(shards).estimated_items_capacity(ITEMS_ESTIMATED).weight_capacity(bytes);
+        let options = options.build().expect("both capacities are set");
+        let values =
+            Cache::with_options(options, EntryWeight, DefaultHashBuilder::default(), DefaultLifecycle::default());
+        Self { values, bytes }
     }
 
     /// The value of exactly this version.
@@ -80,6 +96,15 @@ impl ValueCache {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_large_value_is_cached_on_any_number_of_cores() {
+        for cores in [1, 2, 3, 16, 256] {
+            let cache = ValueCache::for_cores(24 << 20, cores);
+            cache.insert("k".into(), ChangeId::default(), vec![0; 3 << 19].into());
+            assert!(cache.get(b"k", ChangeId::default()).is_some(), "{cores} cores");
+        }
+    }
 
     #[test]
     fn a_large_store_caches_small_values_only_of_keys_that_are_missed_often() {

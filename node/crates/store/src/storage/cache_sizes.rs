@@ -5,12 +5,12 @@
 
 use std::sync::LazyLock;
 
-use kuorum_base::files::memory;
+use kuorum_base::machine;
 
 const VALUES_BYTES_MAX: u64 = 64 << 20;
 const BLOCKS_BYTES_MAX: u64 = 32 << 20;
 
-static OF_THIS_PROCESS: LazyLock<CacheSizes> = LazyLock::new(|| CacheSizes::for_memory(memory::memory_bytes()));
+static OF_THIS_PROCESS: LazyLock<CacheSizes> = LazyLock::new(|| CacheSizes::for_memory(machine::memory_bytes()));
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct CacheSizes {

@@ -167,7 +167,7 @@ fn run(dir: &Path) -> Vec<Content> {
 #[test]
 #[ignore = "slow"]
 fn a_crash_before_any_sync_loses_nothing_that_was_durable() {
-    kuorum_base::files::raise_limit();
+    kuorum_base::machine::raise_open_files_max();
     let dir = scratch();
     let mut contents = Vec::new();
     let cuts = disk::record(dir.path(), || contents = run(dir.path()));
@@ -201,7 +201,7 @@ type Work = fn(&Member, &Path) -> Result<(), StorageError>;
 
 /// Fails each step of `work` in turn. The store is at entry 49 then, and was last flushed at entry 46.
 fn check_faults(is_converted: bool, work: Work) {
-    kuorum_base::files::raise_limit();
+    kuorum_base::machine::raise_open_files_max();
     let dir = scratch();
     let mut contents = Vec::new();
     let (mut member, [base, _]) = disk::crash_after(&Image::new(), dir.path(), || {

@@ -1,23 +1,23 @@
 //! Compresses and checksums the values of a batch. On a machine with cores to spare, threads share a large batch.
 
 use std::borrow::Cow;
-use std::sync::LazyLock;
 use std::thread;
+
+use kuorum_base::machine;
 
 /// A value is stored compressed if that saves at least its size divided by this.
 const SAVING_DIVISOR: usize = 8;
 /// The least bytes for one thread. They take several times as long as its start.
 const THREAD_BYTES_MIN: usize = 256 << 10;
-/// The other half of the cores is left to the I/O workers.
-static THREADS_MAX: LazyLock<usize> =
-    LazyLock::new(|| thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).clamp(1, 8)));
 
 /// The bytes to store, and the checksum of the value.
 type Encoded<'a> = (Cow<'a, [u8]>, u32);
 
 pub(super) fn encode_all<'a>(values: &[&'a [u8]]) -> Vec<Encoded<'a>> {
     let bytes: usize = values.iter().map(|value| value.len()).sum();
-    encode_on(values, (bytes / THREAD_BYTES_MIN).clamp(1, *THREADS_MAX))
+    // The other half of the cores is left to the I/O workers.
+    let threads_max = usize::from(machine::parallelism() / 2);
+    encode_on(values, (bytes / THREAD_BYTES_MIN).min(threads_max).max(1))
 }
 
 fn encode_on<'a>(values: &[&'a [u8]], threads: usize) -> Vec<Encoded<'a>> {

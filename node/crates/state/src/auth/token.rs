@@ -5,6 +5,7 @@
 //! clock, passed in as `now_ms`: a token expires when it is unused on that member for its TTL. Tokens live only in
 //! memory, so clients log in again after a restart.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,7 +16,7 @@ use subtle::ConstantTimeEq as _;
 
 use super::change::InvalidatedTokens;
 
-/// Tokens that a member keeps: about 20 MB. The oldest is evicted, and its client logs in again.
+/// Tokens that a member keeps: about 20 MB. The least recently used is evicted, and its client logs in again.
 const TOKENS_MAX: usize = 100_000;
 /// How often expired tokens are swept.
 const SWEEP_INTERVAL_MS: u64 = 1_000;
@@ -50,11 +51,22 @@ pub enum TokenUse {
 #[derive(Clone)]
 pub struct SimpleTokens(Arc<RwLock<TokenTable>>);
 
+#[derive(Default)]
 struct TokenTable {
     ttl_ms: u64,
     /// Keyed by the index of the login entry.
     tokens: BTreeMap<Index, SimpleToken>,
     next_sweep_ms: u64,
+    /// Numbers the logins and the uses of tokens.
+    uses: AtomicU64,
+    /// The tokens as of the last sort, the least recently used at the end. A token that was added or used since then is
+    /// more recent than all others in here.
+    eviction_order: Vec<TokenAge>,
+}
+
+struct TokenAge {
+    index: Index,
+    last_use: u64,
 }
 
 struct SimpleToken {
@@ -62,11 +74,13 @@ struct SimpleToken {
     user: Arc<str>,
     /// 0 until the first use or sweep, because apply has no clock.
     expiry_ms: AtomicU64,
+    /// The number of its last use, or of its login.
+    last_use: AtomicU64,
 }
 
 impl SimpleTokens {
     pub fn new(ttl_ms: u64) -> Self {
-        Self(Arc::new(RwLock::new(TokenTable { ttl_ms, tokens: BTreeMap::new(), next_sweep_ms: 0 })))
+        Self(Arc::new(RwLock::new(TokenTable { ttl_ms, ..TokenTable::default() })))
     }
 
     // ---- applied commands
@@ -76,9 +90,10 @@ impl SimpleTokens {
         let text = format!("{secret}.{index}");
         let mut table = self.0.write();
         if table.tokens.len() == TOKENS_MAX {
-            table.tokens.pop_first();
+            table.evict();
         }
-        table.tokens.insert(index, SimpleToken { secret, user: user.into(), expiry_ms: AtomicU64::new(0) });
+        let last_use = AtomicU64::new(table.next_use());
+        table.tokens.insert(index, SimpleToken { secret, user: user.into(), expiry_ms: AtomicU64::new(0), last_use });
         text
     }
 
@@ -112,6 +127,7 @@ impl SimpleTokens {
         }
         if lookup == TokenUse::Refresh {
             token.expiry_ms.store(now_ms.saturating_add(table.ttl_ms), Ordering::Relaxed);
+            token.last_use.fetch_max(table.next_use(), Ordering::Relaxed);
         }
         TokenStatus::User(Arc::clone(&token.user))
     }
@@ -131,6 +147,30 @@ impl SimpleTokens {
             }
             expiry_ms => *expiry_ms > now_ms,
         });
+    }
+}
+
+impl TokenTable {
+    fn next_use(&self) -> u64 {
+        self.uses.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Removes the least recently used token. It sorts them again only after each has been used or removed.
+    fn evict(&mut self) {
+        while !self.tokens.is_empty() {
+            while let Some(TokenAge { index, last_use }) = self.eviction_order.pop() {
+                if self.tokens.get(&index).is_some_and(|token| token.last_use.load(Ordering::Relaxed) == last_use) {
+                    self.tokens.remove(&index);
+                    return;
+                }
+            }
+            let age = |(index, token): (&Index, &SimpleToken)| TokenAge {
+                index: *index,
+                last_use: token.last_use.load(Ordering::Relaxed),
+            };
+            self.eviction_order.extend(self.tokens.iter().map(age));
+            self.eviction_order.sort_unstable_by_key(|age| Reverse(age.last_use));
+        }
     }
 }
 
@@ -188,13 +228,25 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_token_is_evicted() {
-        let tokens = SimpleTokens::new(1);
-        for index in 0..=TOKENS_MAX as u64 {
-            tokens.add(Index::new(index), "a".to_owned(), "ann");
+    fn the_least_recently_used_token_is_evicted() {
+        let tokens = SimpleTokens::new(1_000);
+        let add = |index| drop(tokens.add(Index::new(index), "a".to_owned(), "ann"));
+        let has = |index: u64, lookup| {
+            tokens.user_of(&format!("a.{index}"), Index::new(u64::MAX), 1, lookup) != TokenStatus::Invalid
+        };
+        let full = TOKENS_MAX as u64;
+        (0..full).for_each(add);
+        assert!(has(0, TokenUse::Refresh) && has(1, TokenUse::Check));
+        add(full);
+        assert!(has(2, TokenUse::Refresh));
+        add(full + 1);
+        assert_eq!([0, 1, 2, 3, 4].map(|index| has(index, TokenUse::Check)), [true, false, true, false, true]);
+        for index in full + 2..3 * full {
+            add(index);
+            assert!(index % 50_000 != 0 || has(0, TokenUse::Refresh), "after {index} logins");
         }
-        assert_eq!(tokens.user_of("a.0", Index::new(u64::MAX), 1, TokenUse::Refresh), TokenStatus::Invalid);
-        assert_eq!(tokens.user_of("a.1", Index::new(u64::MAX), 1, TokenUse::Refresh), TokenStatus::User("ann".into()));
+        assert_eq!([0, 2, 3 * full - 1].map(|index| has(index, TokenUse::Check)), [true, false, true]);
+        assert_eq!(tokens.0.read().tokens.len(), TOKENS_MAX);
     }
 
     #[test]

@@ -88,7 +88,12 @@ impl Answer {
 
     /// The next text from the websocket. `None` when the server closes it.
     pub fn receive(&mut self) -> Option<String> {
-        let mut text = Vec::new();
+        Some(String::from_utf8(self.receive_frames()?.concat()).expect("a message is text"))
+    }
+
+    /// The payloads of the frames of the next message.
+    pub fn receive_frames(&mut self) -> Option<Vec<Vec<u8>>> {
+        let mut frames = Vec::new();
         loop {
             let mut head = [0; 2];
             self.stream.read_exact(&mut head).ok()?;
@@ -97,14 +102,14 @@ impl Answer {
                 127 => u64::from_be_bytes(self.bytes()),
                 length => length.into(),
             };
-            let mut piece = vec![0; usize::try_from(length).expect("a message fits into memory")];
-            self.stream.read_exact(&mut piece).expect("a frame is as long as it says");
+            let mut payload = vec![0; usize::try_from(length).expect("a message fits into memory")];
+            self.stream.read_exact(&mut payload).expect("a frame is as long as it says");
             if head[0] & 0xf == 8 {
                 return None;
             }
-            text.extend_from_slice(&piece);
+            frames.push(payload);
             if head[0] & 0x80 != 0 {
-                return Some(String::from_utf8(text).expect("a message is text"));
+                return Some(frames);
             }
         }
     }

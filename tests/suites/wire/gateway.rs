@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::http1::Answer;
 use kuorum_tests::member::Member;
 use kuorum_tests::subject::Subject;
@@ -297,6 +298,32 @@ async fn a_page_can_watch_over_a_websocket() {
         assert!(watch.receive().is_some_and(|text| text.contains(r#""value":"Yg==""#)));
         watch.send(r#"{"cancel_request":{"watch_id":"0"}}"#);
         assert!(watch.receive().is_some_and(|text| text.contains(r#""canceled":true"#)));
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs etcd"]
+async fn a_watch_response_of_any_size_is_one_websocket_frame() {
+    const KEYS: usize = 12;
+    let headers = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
+        Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
+    for member in both().await {
+        let mut watch = Answer::ask(member.client_port, "GET", "/v3/watch", headers, b"");
+        watch.send(r#"{"create_request":{"key":"YQ==","range_end":"Yg==","prev_kv":true}}"#);
+        let mut next_events = || {
+            let frames = watch.receive_frames().expect("the watch goes on");
+            assert_eq!(frames.len(), 1, "{}", member.subject.name);
+            serde_json::from_slice::<Value>(&frames[0]).unwrap()["result"]["events"].as_array().map_or(0, Vec::len)
+        };
+        assert_eq!(next_events(), 0);
+        let mut client = member.client();
+        for number in 0..KEYS {
+            client.put(&format!("a{number}"), &"v".repeat(100_000 * number)).await.unwrap();
+            assert_eq!(next_events(), 1);
+        }
+        let all = pb::DeleteRangeRequest { key: "a".into(), range_end: "b".into(), prev_kv: false };
+        client.kv.delete_range(all).await.unwrap();
+        assert_eq!(next_events(), KEYS);
     }
 }
 

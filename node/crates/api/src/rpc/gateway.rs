@@ -7,6 +7,7 @@
 //! The JSON mapping itself is in [`crate::http::gateway`].
 
 mod incoming;
+mod outgoing;
 mod request;
 mod response;
 mod websocket;

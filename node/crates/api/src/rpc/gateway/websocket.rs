@@ -8,7 +8,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::{Body, BodyDataStream, Bytes};
+use axum::body::{Body, Bytes};
 use axum::extract::Request;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -27,16 +27,14 @@ use sha1::{Digest as _, Sha1};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_tungstenite::WebSocketStream;
-use tokio_tungstenite::tungstenite::protocol::frame::Frame;
-use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
 use super::incoming::CountedSocket;
+use super::outgoing::{Framing, LineFrames};
 use super::request::JSON_SIZE_FACTOR;
 use crate::rpc::client::ClientState;
 use crate::rpc::context::ApiContext;
-use crate::rpc::reply;
 
 /// The GUID that a server appends to `Sec-WebSocket-Key` (RFC 6455).
 const ACCEPT_SUFFIX: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
@@ -48,16 +46,11 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const READ_BYTES: usize = 16 << 10;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The longest frame that is sent. Longer lines go in several.
-const FRAME_BYTES_MAX: usize = 64 << 10;
-/// The limit of the write buffer. It holds one frame, plus the pongs for a client that does not read.
+/// The limit of the library's write buffer. It holds only the pongs for a client that does not read.
 const WRITE_BUFFER_BYTES_MAX: usize = 512 << 10;
 
 /// The header of a client's control frame: two bytes and the mask.
 const CONTROL_HEAD_BYTES: usize = 6;
-
-const FIRST_FRAME: OpCode = OpCode::Data(Data::Text);
-const CONTINUATION: OpCode = OpCode::Data(Data::Continue);
 
 /// The future that serves a connection after its HTTP upgrade. Cheap to clone.
 #[derive(Clone, Default)]
@@ -157,7 +150,8 @@ impl WebSocketCall {
         }
     }
 
-    async fn exchange(self, socket: WebSocket) -> Result<(), Error> {
+    async fn exchange(self, mut socket: WebSocket) -> Result<(), Error> {
+        let framing = if self.path.path().ends_with("/watch") { Framing::WholeLines } else { Framing::Streamed };
         let (texts, body) = mpsc::channel::<Result<Bytes, Infallible>>(1);
         let mut request = Request::new(Body::from_stream(ReceiverStream::new(body)));
         (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) = (Method::POST, self.path, self.headers);
@@ -167,28 +161,30 @@ impl WebSocketCall {
         tokio::pin!(response);
         let partial = socket.get_ref().message();
         let mut checks = tokio::time::interval(CHECK_INTERVAL);
-        let (mut sink, mut stream) = socket.split();
         let (mut lines, mut waiting) = (None, None);
         loop {
             tokio::select! {
                 data = &mut response, if lines.is_none() => {
-                    lines = Some(LineFrames { data, client: Arc::clone(&self.client), is_open: false });
+                    lines = Some(LineFrames::new(data, framing));
                 }
-                Some(frames) = OptionFuture::from(lines.as_mut().map(LineFrames::next)) => {
-                    let Some(frames) = frames else {
-                        tokio::time::timeout(CLOSE_TIMEOUT, sink.close()).await.ok();
+                Some(frame) = OptionFuture::from(lines.as_mut().map(LineFrames::next)) => {
+                    let Some(frame) = frame else {
+                        tokio::time::timeout(CLOSE_TIMEOUT, socket.close(None)).await.ok();
                         return Ok(());
                     };
-                    for frame in frames {
-                        let mut sent = sink.send(Message::Frame(frame));
-                        // A partial inbound message can time out while this send is blocked.
-                        loop {
-                            tokio::select! {
-                                sent = &mut sent => break sent?,
-                                _ = checks.tick() => {
-                                    if partial.must_abort() {
-                                        return Ok(());
-                                    }
+                    let sent = async {
+                        // The frame bypasses the library, so no pong may be half written.
+                        socket.flush().await?;
+                        frame.write(socket.get_mut(), &self.client).await
+                    };
+                    tokio::pin!(sent);
+                    // A partial inbound message can time out while this send is blocked.
+                    loop {
+                        tokio::select! {
+                            sent = &mut sent => break sent?,
+                            _ = checks.tick() => {
+                                if partial.must_abort() {
+                                    return Ok(());
                                 }
                             }
                         }
@@ -200,12 +196,12 @@ impl WebSocketCall {
                     // A call that has all its input has closed the channel.
                     permit.ok().zip(text).into_iter().for_each(|(permit, text)| permit.send(text));
                 }
-                message = stream.next(), if waiting.is_none() => {
+                message = socket.next(), if waiting.is_none() => {
                     match message.transpose()? {
                         None => return Ok(()),
                         Some(Message::Close(_)) => {
                             // This sends the reply to the Close frame. A disconnected client needs none.
-                            tokio::time::timeout(CLOSE_TIMEOUT, sink.close()).await.ok();
+                            tokio::time::timeout(CLOSE_TIMEOUT, socket.close(None)).await.ok();
                             return Ok(());
                         }
                         Some(Message::Text(text)) => waiting = Some(Bytes::from(text)),
@@ -226,40 +222,6 @@ impl WebSocketCall {
                 }
             }
         }
-    }
-}
-
-/// Turns each response line into a message. A long line is streamed as several frames.
-struct LineFrames {
-    data: BodyDataStream,
-    client: Arc<ClientState>,
-    /// Whether the last frame left its message open.
-    is_open: bool,
-}
-
-impl LineFrames {
-    /// The next frames. `None` at the end.
-    async fn next(&mut self) -> Option<Vec<Frame>> {
-        let Some(Ok(piece)) = self.data.next().await else {
-            return std::mem::take(&mut self.is_open).then(|| vec![Frame::message(Bytes::new(), CONTINUATION, true)]);
-        };
-        let mut frames = Vec::new();
-        for part in piece.split_inclusive(|byte| *byte == b'\n') {
-            let (text, is_last) = part.strip_suffix(b"\n").map_or((part, false), |text| (text, true));
-            let mut rest = text;
-            loop {
-                let (now, later) = rest.split_at(rest.len().min(FRAME_BYTES_MAX));
-                let ends = is_last && later.is_empty();
-                let kind = if std::mem::replace(&mut self.is_open, !ends) { CONTINUATION } else { FIRST_FRAME };
-                // Each frame is counted separately, which shows a slow client's progress.
-                frames.push(Frame::message(reply::tracked(piece.slice_ref(now), &self.client), kind, ends));
-                if later.is_empty() {
-                    break;
-                }
-                rest = later;
-            }
-        }
-        Some(frames)
     }
 }
 

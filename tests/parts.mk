@@ -114,9 +114,9 @@ lint-scripts: ## the linters of shell, Python, Go and JavaScript
 		$(filter plugin-sdk/%.js tests/suites/plugin/%.js,$(SCRIPTS))
 	$(NODE_TOOLS)/.bin/tsc --project plugin-sdk/js/jsconfig.json
 
-# Our own Go tools in the oracle: a WAL directory reader, a load generator on etcd's client, an image registry, and a
-# generator of certificate chains.
-ORACLE_OWN := walcheck mixedload registry chains
+# Our own Go tools in the oracle: a WAL directory reader, a load generator on etcd's client, an image registry, a
+# generator of certificate chains, and a TLS client.
+ORACLE_OWN := walcheck mixedload registry chains handshake
 ORACLE_SOURCES := $(wildcard tests/tools/oracle/*.* tests/tools/oracle/*/*.go)
 
 oracle: $(ORACLE)/etcd $(ORACLE)/etcdctl $(ORACLE)/etcdutl $(ORACLE)/versitygw $(ORACLE_OWN:%=$(ORACLE)/%) ## build etcd, its tools and an S3 server

@@ -1,13 +1,14 @@
 //! Client certificate authentication: Kuorum accepts the same clients as etcd.
 
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use kuorum_tests::certificates::{Authority, Holder, Pair, Secured};
 use kuorum_tests::etcdctl::{Printed, etcdctl};
 use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::member::Member;
-use kuorum_tests::subject::Subject;
+use kuorum_tests::subject::{Subject, oracle};
 
 /// The timeouts of a put that is to be refused. etcdctl retries the handshake until they pass.
 const SHORT_TIMEOUTS: [&str; 2] = ["--command-timeout=500ms", "--dial-timeout=500ms"];
@@ -175,5 +176,24 @@ fn certificates_that_members_make_are_for_those_who_do_not_ask() {
         assert!(put(&format!("--cacert={}", made.display())).success, "{}", subject.name);
         let refused = etcdctl(&url, &["--command-timeout=2s", "put", "greeting", "hello"]);
         assert!(!refused.success, "{}: {refused:?}", subject.name);
+    }
+}
+
+#[test]
+#[ignore = "needs etcd"]
+fn go_negotiates_the_hybrid_key_exchange_and_clients_without_it_connect() {
+    for subject in [Subject::kuorum(), Subject::etcd()] {
+        let mut member = Member::new(&subject, &["--auto-tls"]);
+        let url = format!("https://{}", member.endpoint());
+        member.flags.extend([format!("--listen-client-urls={url}"), format!("--advertise-client-urls={url}")]);
+        member.start();
+        assert!(etcdctl(&url, &["--insecure-skip-tls-verify", "put", "greeting", "hello"]).success);
+        let output = Command::new(oracle("handshake")).arg(member.endpoint()).output().unwrap();
+        let expected = "default: X25519MLKEM768, retried: false\n\
+            hybrid only: X25519MLKEM768, retried: false\n\
+            X25519 only: X25519, retried: false\n\
+            P-256 only: CurveP256, retried: false\n\
+            TLS 1.2: X25519, retried: false\n";
+        assert_eq!(String::from_utf8_lossy(&output.stdout), expected, "{}: {output:?}", subject.name);
     }
 }

@@ -13,6 +13,7 @@
 //! - [`chain`]: path building and validation, with [`names`], [`policies`] and [`signature`]
 //! - [`certificate`]: the parser, with [`extensions`] and [`asn1`]
 //! - [`address`]: the check of a peer's source address against its SANs
+//! - [`key_exchange`]: X25519MLKEM768, which ring lacks
 //! - [`self_signed`]: certificates that a member generates
 //!
 //! Most cryptography is ring's, which builds in seconds with a C compiler alone.
@@ -26,6 +27,7 @@ mod extensions;
 mod files;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
+mod key_exchange;
 mod keys;
 mod names;
 mod pem;
@@ -323,7 +325,9 @@ impl LoadedTls {
     reason = "rustls advises its other provider for post-quantum key exchange, but that one takes minutes to build"
 )]
 fn ring() -> CryptoProvider {
-    rustls::crypto::ring::default_provider()
+    let mut provider = rustls::crypto::ring::default_provider();
+    provider.kx_groups.insert(0, &key_exchange::X25519MlKem768);
+    provider
 }
 
 /// The ring provider with these TLS 1.2 cipher suites, or with all if the list is empty.

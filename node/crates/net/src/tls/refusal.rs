@@ -95,7 +95,8 @@ fn message(error: &Error) -> String {
             | PeerIncompatible::ServerTlsVersionIsDisabledByOurConfig,
         ) => "it offers no TLS version that is allowed; see --tls-min-version and --tls-max-version".to_owned(),
         Error::PeerIncompatible(PeerIncompatible::NoKxGroupsInCommon | PeerIncompatible::NoCipherSuitesInCommon) => {
-            "it offers no cipher suite that is allowed, or no key exchange with X25519, P-256 or P-384".to_owned()
+            "it offers no cipher suite that is allowed, or no key exchange with X25519MLKEM768, X25519, P-256 or P-384"
+                .to_owned()
         }
         Error::PeerIncompatible(reason) => format!("its TLS settings do not fit: {}", variant_words(reason)),
         Error::PeerMisbehaved(reason) => format!("it breaks the TLS protocol: {}", variant_words(reason)),

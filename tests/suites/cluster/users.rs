@@ -1,9 +1,14 @@
 //! Every member has the same users and authorizes alike: right after a change, after a pause, and after a snapshot transfer.
 
+use std::time::Duration;
+
 use kuorum_proto::authpb::permission::Type;
+use kuorum_proto::etcdserverpb::{self as pb, alarm_request::AlarmAction};
+use kuorum_proto::kuorum::v1;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::login::{
-    Call, add_role, add_user, enable, grant_permission, grant_role, log_in, log_in_when_ready, make_all, told,
+    Call, add_role, add_user, as_root, delete_user, enable, grant_permission, grant_role, log_in, log_in_when_ready,
+    make_all, revoke_role, told,
 };
 use kuorum_tests::network::Condition;
 use kuorum_tests::plugin_command::metric_sum;
@@ -96,6 +101,74 @@ async fn call_before_auth_enable_is_applied(call: Call, user: &str, password: &s
     };
     tokio::join!(make_all(&at_behind, &write, Some(&token)), heal);
     assert_eq!(told(&at_behind, &write[0], None).await, "InvalidArgument: etcdserver: user name is empty");
+}
+
+/// One call for each kind of administrative change, and reads that only root may make.
+fn administrative_calls(member_id: u64) -> Vec<Call> {
+    let peer_ur_ls = vec!["http://127.0.0.1:1".to_owned()];
+    let alarm =
+        pb::AlarmRequest { action: AlarmAction::Activate.into(), member_id, alarm: pb::AlarmType::Nospace.into() };
+    let add = pb::MemberAddRequest { peer_ur_ls: peer_ur_ls.clone(), is_learner: true };
+    let off =
+        v1::PluginSetModeRequest { name: "guard".to_owned(), mode: v1::PluginMode::Off.into(), ..Default::default() };
+    vec![
+        Call::new("/etcdserverpb.KV/Compact", &pb::CompactionRequest { revision: 2, physical: false }),
+        Call::new("/etcdserverpb.Maintenance/Alarm", &alarm),
+        Call::new(
+            "/etcdserverpb.Maintenance/Downgrade",
+            &pb::DowngradeRequest { action: 1, version: "3.6".to_owned() },
+        ),
+        Call::new("/etcdserverpb.Cluster/MemberAdd", &add),
+        Call::new("/etcdserverpb.Cluster/MemberUpdate", &pb::MemberUpdateRequest { id: member_id, peer_ur_ls }),
+        Call::new("/etcdserverpb.Cluster/MemberRemove", &pb::MemberRemoveRequest { id: member_id }),
+        Call::new("/etcdserverpb.Cluster/MemberPromote", &pb::MemberPromoteRequest { id: member_id }),
+        Call::new("/kuorum.v1.Plugins/SetQuota", &v1::QuotaSetRequest { quota_bytes: Some(1 << 30) }),
+        Call::new("/kuorum.v1.Plugins/SetMode", &off),
+        Call::new(
+            "/kuorum.v1.Plugins/Rollback",
+            &v1::PluginRollbackRequest { name: "guard".to_owned(), ..Default::default() },
+        ),
+        Call::new("/kuorum.v1.Plugins/Remove", &v1::PluginRemoveRequest { name: "guard".to_owned(), withdraw: None }),
+        Call::new("/kuorum.v1.Plugins/List", &v1::PluginListRequest::default()),
+        Call::new("/kuorum.v1.Backups/Take", &v1::BackupTakeRequest::default()),
+    ]
+}
+
+#[tokio::test]
+async fn a_member_that_is_behind_obeys_no_former_administrator() {
+    let flags = ["--bcrypt-cost=4", "--election-timeout=10000", "--strict-reconfig-check=false"];
+    let (mut cluster, mut network) = Cluster::in_network(&Subject::kuorum(), 3, &flags);
+    cluster.start().await;
+    network.introduce(cluster.ids().await);
+    let leader = cluster.leader().await;
+    let behind = cluster.follower().await;
+    let calls = administrative_calls(cluster.id(behind).await);
+    let [at_leader, at_behind] = [leader, behind].map(|number| cluster.client(number).channel);
+    let admins = ["root", "eve"].into_iter().flat_map(|name| [add_user(name, name), grant_role(name, "root")]);
+    make_all(&at_behind, &Vec::from_iter(admins.chain([put("a"), put("a")])), None).await;
+    // At first anybody is an administrator, and then Eve is.
+    let mut token = None;
+    for (change, refusal) in [
+        (enable(), "InvalidArgument: etcdserver: user name is empty"),
+        (revoke_role("eve", "root"), "PermissionDenied: etcdserver: permission denied"),
+        (delete_user("eve"), "Unauthenticated: etcdserver: invalid auth token"),
+    ] {
+        network.set(leader, behind, Condition::Held);
+        make_all(&at_leader, &[change], token.as_deref()).await;
+        let answers = futures::future::join_all(calls.iter().map(|call| told(&at_behind, call, token.as_deref())));
+        let heal = async {
+            // If the calls arrive later than this, the test shows less.
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            network.heal();
+        };
+        for (call, answer) in calls.iter().zip(tokio::join!(answers, heal).0) {
+            assert_eq!(answer, refusal, "{}", call.method);
+        }
+        if !refusal.starts_with("Unauthenticated") {
+            as_root(&at_behind, &grant_role("eve", "root")).await;
+            token = Some(log_in(&at_behind, "eve", "eve").await.unwrap());
+        }
+    }
 }
 
 #[tokio::test]

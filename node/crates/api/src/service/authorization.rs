@@ -5,8 +5,12 @@
 //!
 //! A refusal may be based on stale users and roles, so the check is repeated after a read barrier. While authentication
 //! is off, each check only reads one number.
+//!
+//! A permission may be stale too. Apply checks writes and changes of users again. Other administrative calls go through
+//! [`confirm_root`] or one of its variants, even while authentication seems to be off.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use kuorum_base::clock::{now_ms, unix_ms};
@@ -24,6 +28,9 @@ use super::caller::Caller;
 use super::jwt::Jwt;
 use super::thread_pool::JobOwner;
 use super::{Node, Result};
+
+/// How long a call that must work without a quorum waits for the current users and roles.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 pub enum TokenProvider {
@@ -147,6 +154,30 @@ pub(crate) async fn authorize_method(node: &Node, caller: &Caller, method: Metho
         MethodAccess::Root => permit(node, caller, AuthState::check_root).await,
     };
     permit.map(drop)
+}
+
+/// Waits for a read barrier, and then checks that the caller is root.
+pub(super) async fn confirm_root(node: &Node, caller: &Caller) -> Result<Authorization> {
+    node.consensus.read_barrier().await?;
+    permit(node, caller, AuthState::check_root).await
+}
+
+/// [`confirm_root`] right before a proposal. Without a quorum it fails as the proposal would.
+pub(super) async fn confirm_change(node: &Node, caller: &Caller) -> Result<Authorization> {
+    confirm_root(node, caller).await.map_err(timeout_without_leader)
+}
+
+pub(super) fn timeout_without_leader(refusal: Refusal) -> Refusal {
+    if refusal == Refusal::NoLeader { Refusal::Timeout } else { refusal }
+}
+
+/// [`confirm_root`] for a call that changes no replicated state, and that operators need when there is no quorum or a
+/// disk hangs. Local state has to do then.
+pub(super) async fn confirm_root_if_possible(node: &Node, caller: &Caller) -> Result<Authorization> {
+    if node.consensus.status().leader.is_some() {
+        tokio::time::timeout(CATCH_UP_TIMEOUT, node.consensus.read_barrier()).await.ok();
+    }
+    permit(node, caller, AuthState::check_root).await
 }
 
 /// Authenticates the caller and runs a permission check.

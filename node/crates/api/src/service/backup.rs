@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 
 use super::caller::Caller;
 use super::thread_pool::JobOwner;
-use super::{Node, Result, plugin_health, writes};
+use super::{Node, Result, authorization, plugin_health, writes};
 
 /// How long `list` waits for a fresh listing of the backup target.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -49,10 +49,15 @@ pub(crate) async fn share_tail(node: Arc<Node>) {
 }
 
 /// Takes a backup. It continues if the caller cancels.
-pub(crate) async fn take(node: Arc<Node>, _: Arc<Caller>, request: BackupTakeRequest) -> Result<BackupTakeResponse> {
-    if node.consensus.status().leader.is_some() {
-        // The backup must include every acknowledged write. Without a leader, a surviving member backs up what it has.
-        node.consensus.read_barrier().await?;
+pub(crate) async fn take(
+    node: Arc<Node>,
+    caller: Arc<Caller>,
+    request: BackupTakeRequest,
+) -> Result<BackupTakeResponse> {
+    // The backup must include every acknowledged write. Without a leader, a surviving member backs up what it has, but
+    // takes no consent to delete backups.
+    if node.consensus.status().leader.is_some() || request.accept_retention {
+        authorization::confirm_root(&node, &caller).await?;
     }
     // After the timeout, the backup thread refuses the request and says why.
     tokio::time::timeout(PREPARATION_TIMEOUT, target_prepared(&node)).await.ok();

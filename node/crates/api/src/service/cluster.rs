@@ -22,7 +22,7 @@ use kuorum_state::refusal::Refusal;
 
 use super::caller::Caller;
 use super::peer_rpc::{self, PeerHandlers, PeerMethod};
-use super::{Node, Result, errors, unexpected};
+use super::{Node, Result, authorization, errors, unexpected};
 
 /// Attempts of a membership change while another is pending, and the pause between them. A new leader treats all its
 /// unapplied entries as pending.
@@ -56,7 +56,7 @@ pub(crate) async fn member_list(
 
 pub(crate) async fn member_add(
     node: Arc<Node>,
-    _: Arc<Caller>,
+    caller: Arc<Caller>,
     request: MemberAddRequest,
 ) -> Result<MemberAddResponse> {
     let mut peer_urls = checked_urls(&request.peer_ur_ls)?;
@@ -66,7 +66,7 @@ pub(crate) async fn member_add(
     let learners_max = node.settings.membership.learners_max;
     let is_learner = request.is_learner;
     let change = MemberChange::Add { id, peer_urls: peer_urls.clone(), is_learner, learners_max };
-    let members = propose_change(&node, change, |node| check_add(node, is_learner)).await?;
+    let members = propose_change(&node, Some(&caller), change, |node| check_add(node, is_learner)).await?;
     Ok(MemberAddResponse {
         header: Some(node.header_fields.header(0)),
         member: Some(Member { id: id.0, peer_ur_ls: peer_urls, is_learner, ..Member::default() }),
@@ -76,17 +76,17 @@ pub(crate) async fn member_add(
 
 pub(crate) async fn member_remove(
     node: Arc<Node>,
-    _: Arc<Caller>,
+    caller: Arc<Caller>,
     request: MemberRemoveRequest,
 ) -> Result<MemberRemoveResponse> {
     let id = MemberId(request.id);
-    let members = propose_change(&node, MemberChange::Remove(id), |node| check_remove(node, id)).await?;
+    let members = propose_change(&node, Some(&caller), MemberChange::Remove(id), |node| check_remove(node, id)).await?;
     Ok(MemberRemoveResponse { header: Some(node.header_fields.header(0)), members })
 }
 
 pub(crate) async fn member_update(
     node: Arc<Node>,
-    _: Arc<Caller>,
+    caller: Arc<Caller>,
     request: MemberUpdateRequest,
 ) -> Result<MemberUpdateResponse> {
     let id = MemberId(request.id);
@@ -98,16 +98,17 @@ pub(crate) async fn member_update(
             return Err(node.members.get(id).map_or(Refusal::MemberNotFound, |_| refusal));
         }
     };
-    let members = propose_change(&node, MemberChange::Update { id, peer_urls }, |_| Ok(())).await?;
+    let members = propose_change(&node, Some(&caller), MemberChange::Update { id, peer_urls }, |_| Ok(())).await?;
     Ok(MemberUpdateResponse { header: Some(node.header_fields.header(0)), members })
 }
 
 /// Promotes a learner to a voter. Only the leader knows a learner's progress, so other members forward the request.
 pub(crate) async fn member_promote(
     node: Arc<Node>,
-    _: Arc<Caller>,
+    caller: Arc<Caller>,
     request: MemberPromoteRequest,
 ) -> Result<MemberPromoteResponse> {
+    authorization::confirm_change(&node, &caller).await?;
     let mut response = peer_rpc::call_leader(&node, PeerMethod::Promote, &request, promote_on_leader).await?;
     response.header = Some(node.header_fields.header(0));
     Ok(response)
@@ -138,13 +139,18 @@ async fn promote(node: &Node, request: &MemberPromoteRequest) -> Result<MemberPr
         true => Err(Refusal::NotEnoughStarted),
         false => Ok(()),
     };
-    let members = propose_change(node, MemberChange::Promote(id), check).await?;
+    let members = propose_change(node, None, MemberChange::Promote(id), check).await?;
     Ok(MemberPromoteResponse { header: Some(node.header_fields.header(0)), members })
 }
 
 /// Proposes a change that passes `check`, and returns the resulting members. While another change is pending, this one
-/// waits and is checked again.
-async fn propose_change(node: &Node, change: MemberChange, check: impl Fn(&Node) -> Result<()>) -> Result<Vec<Member>> {
+/// waits and is checked again. There is no `caller` if the member that forwarded the request has authorized it.
+async fn propose_change(
+    node: &Node,
+    caller: Option<&Caller>,
+    change: MemberChange,
+    check: impl Fn(&Node) -> Result<()>,
+) -> Result<Vec<Member>> {
     for _ in 0..PENDING_POLLS_MAX {
         check(node)?;
         // No member has the id 0, and a conf change cannot name it.
@@ -153,8 +159,9 @@ async fn propose_change(node: &Node, change: MemberChange, check: impl Fn(&Node)
         }
         // A proposal would wait for a leader even after its client has given up. The client's retry would then find the
         // change made.
-        if node.consensus.read_barrier().await.is_err() && node.consensus.status().leader.is_none() {
-            return Err(Refusal::Timeout);
+        match caller {
+            Some(caller) => drop(authorization::confirm_change(node, caller).await?),
+            None => node.consensus.read_barrier().await.map_err(authorization::timeout_without_leader)?,
         }
         match node.consensus.propose(Admitter::membership(change.clone())).await {
             Err(Refusal::ReconfigurationPending) => {

@@ -200,9 +200,14 @@ fn encoded(node: &Node, reply: Reply) -> Result<EncodedResponse> {
     }
 }
 
-pub(crate) async fn compact(node: Arc<Node>, _: Arc<Caller>, request: CompactionRequest) -> Result<CompactionResponse> {
+pub(crate) async fn compact(
+    node: Arc<Node>,
+    caller: Arc<Caller>,
+    request: CompactionRequest,
+) -> Result<CompactionResponse> {
     let physical = request.physical.then_some(Revision(request.revision));
     let command = node.admitter.compact(request)?;
+    authorization::confirm_change(&node, &caller).await?;
     let compacted = node.consensus.propose(command).await;
     if physical.is_some() && matches!(compacted, Err(Refusal::Compacted)) {
         // Another client has compacted already. This one still waits until the disk space is freed.

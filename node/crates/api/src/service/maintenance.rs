@@ -12,7 +12,6 @@ use kuorum_proto::etcdserverpb::{
     StatusResponse, alarm_request,
 };
 use kuorum_state::apply::Reply;
-use kuorum_state::auth::AuthState;
 use kuorum_state::cluster::MemberId;
 use kuorum_state::refusal::Refusal;
 
@@ -72,7 +71,7 @@ pub(crate) async fn alarm(node: Arc<Node>, caller: Arc<Caller>, request: AlarmRe
         let alarms = node.alarms.list(request.alarm);
         return Ok(AlarmResponse { header: Some(node.header()), alarms });
     }
-    authorization::permit(&node, &caller, AuthState::check_root).await?;
+    authorization::confirm_change(&node, &caller).await?;
     let command = node.admitter.alarm(request)?;
     match node.consensus.propose(command).await? {
         Reply::Alarm(mut response) => {
@@ -83,7 +82,12 @@ pub(crate) async fn alarm(node: Arc<Node>, caller: Arc<Caller>, request: AlarmRe
     }
 }
 
-pub(crate) async fn defragment(node: Arc<Node>, _: Arc<Caller>, _: DefragmentRequest) -> Result<DefragmentResponse> {
+pub(crate) async fn defragment(
+    node: Arc<Node>,
+    caller: Arc<Caller>,
+    _: DefragmentRequest,
+) -> Result<DefragmentResponse> {
+    authorization::confirm_root_if_possible(&node, &caller).await?;
     node.own.disk.defragment().await?;
     Ok(DefragmentResponse::default())
 }
@@ -121,12 +125,13 @@ pub(crate) async fn hash_kv(node: Arc<Node>, caller: Arc<Caller>, request: HashK
 /// Transfers leadership, and responds once another member leads. A transfer to the leader itself changes nothing.
 pub(crate) async fn move_leader(
     node: Arc<Node>,
-    _: Arc<Caller>,
+    caller: Arc<Caller>,
     request: MoveLeaderRequest,
 ) -> Result<MoveLeaderResponse> {
     if !node.consensus.status().is_leader {
         return Err(Refusal::NotLeader);
     }
+    authorization::confirm_root_if_possible(&node, &caller).await?;
     let target = MemberId(request.target_id);
     match node.members.get(target) {
         None => Err(Refusal::BadLeaderTransferee),

@@ -26,7 +26,6 @@ use kuorum_proto::kuorum::v1::{
     PluginUploadBegin, PluginUploadRequest, PluginUploadResponse, PluginWithdraw, PolicyFacts,
 };
 use kuorum_state::apply::{self, Reply};
-use kuorum_state::auth::AuthState;
 use kuorum_state::cluster::{Feature, Member};
 use kuorum_state::policy::plugins::{self, CHUNK_BYTES, COMPONENT_BYTES_MAX, ChangeOutcome, PluginChangeError};
 use kuorum_state::refusal::Refusal;
@@ -45,9 +44,13 @@ const LOAD_WAIT_MS_MAX: u64 = 600_000;
 /// Characters of the user name that are stored with a plugin change.
 const USER_CHARS_MAX: usize = 128;
 
-pub(crate) async fn list(node: Arc<Node>, _: Arc<Caller>, request: PluginListRequest) -> Result<PluginListResponse> {
+pub(crate) async fn list(
+    node: Arc<Node>,
+    caller: Arc<Caller>,
+    request: PluginListRequest,
+) -> Result<PluginListResponse> {
     if !request.serializable {
-        node.consensus.read_barrier().await?;
+        authorization::confirm_root(&node, &caller).await?;
     }
     let plugins = node.plugins.list();
     let standings = node.loaded_plugins.statuses(&plugins);
@@ -64,11 +67,11 @@ pub(crate) async fn list(node: Arc<Node>, _: Arc<Caller>, request: PluginListReq
 
 pub(crate) async fn inspect(
     node: Arc<Node>,
-    _: Arc<Caller>,
+    caller: Arc<Caller>,
     request: PluginInspectRequest,
 ) -> Result<PluginInspectResponse> {
     if !request.serializable {
-        node.consensus.read_barrier().await?;
+        authorization::confirm_root(&node, &caller).await?;
     }
     let member = |member: Member| PluginMember { id: member.id.0, name: member.name, is_learner: member.is_learner };
     let plugin = find_plugin(&node, &request.name)?;
@@ -91,7 +94,7 @@ pub(crate) async fn set_mode(
 ) -> Result<PluginChangeResponse> {
     let PluginSetModeRequest { name, mode, mut revision, expected_policy_epoch, allow_missing_members } = request;
     if mode == i32::from(PluginMode::Shadow) && revision == 0 {
-        node.consensus.read_barrier().await?;
+        authorization::confirm_root(&node, &caller).await?;
         let plugin = find_plugin(&node, &name)?;
         match plugins::revision_to_shadow(&plugin, node.members.level()) {
             Some(number) => revision = number,
@@ -159,7 +162,7 @@ async fn propose(node: &Arc<Node>, change: Change, history: Option<PluginChange>
 async fn propose_logged(node: &Arc<Node>, change: Change, caller: &Caller) -> Result<(ChangeOutcome, u64)> {
     let (what, name, named_revision) = describe_change(&change);
     plugins::check_name(&name)?;
-    let user = authorization::permit(node, caller, AuthState::check_root).await?.author.user;
+    let user = authorization::confirm_change(node, caller).await?.author.user;
     let peer = caller.peer.to_string();
     let history = PluginChange {
         change: what.to_owned(),
@@ -255,7 +258,7 @@ async fn with_component<T: Send + 'static>(
     work: impl FnOnce(&[u8]) -> Result<T> + Send + 'static,
 ) -> Result<T> {
     // The component may have been uploaded through another member.
-    node.consensus.read_barrier().await?;
+    authorization::confirm_root(node, caller).await?;
     let bytes = node.plugins.component_bytes(&sha256).ok_or(PluginChangeError::NoComponent)?;
     let store = node.store.get();
     let read = move || {
@@ -332,7 +335,7 @@ pub struct ComponentUpload {
 }
 
 impl ComponentUpload {
-    pub(crate) async fn begin(node: Arc<Node>, request: PluginUploadRequest) -> Result<Self> {
+    pub(crate) async fn begin(node: Arc<Node>, caller: Arc<Caller>, request: PluginUploadRequest) -> Result<Self> {
         let Some(Part::Begin(begin)) = request.part else {
             return Err(Refusal::Invalid("an upload must begin with the component's hash and size".to_owned()));
         };
@@ -346,7 +349,7 @@ impl ComponentUpload {
         let mut slot = node.transfers.upload_slots.take().await?;
         slot.begin();
         // The component may have been removed through another member.
-        node.consensus.read_barrier().await?;
+        authorization::confirm_root(&node, &caller).await?;
         let was_there = node.plugins.has_component(&sha256);
         let (db_bytes, quota_bytes) = node.admitter.space();
         if !was_there && quota_bytes > 0 && db_bytes + component_bytes > quota_bytes {
@@ -540,7 +543,7 @@ pub struct ComponentExport {
 impl ComponentExport {
     pub(crate) async fn begin(node: Arc<Node>, caller: Arc<Caller>, request: PluginExportRequest) -> Result<Self> {
         let PluginExportRequest { name, revision } = request;
-        node.consensus.read_barrier().await?;
+        authorization::confirm_root(&node, &caller).await?;
         let Plugin { current, candidate, previous, .. } = find_plugin(&node, &name)?;
         let found = [current, candidate, previous].into_iter().flatten().find(|found| found.number == revision);
         let found = found.ok_or(PluginChangeError::NoRevision { name, revision })?;

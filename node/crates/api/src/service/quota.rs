@@ -14,7 +14,6 @@ use kuorum_proto::kuorum::v1::{
     SpaceResponse, quota_command,
 };
 use kuorum_state::admission::{Admitter, WriteRequest};
-use kuorum_state::auth::AuthState;
 use kuorum_state::cluster::Member;
 use kuorum_state::policy::quota;
 use kuorum_state::refusal::Refusal;
@@ -28,7 +27,7 @@ const PREFIXES_MAX: usize = 1_024;
 pub(crate) async fn set(node: Arc<Node>, caller: Arc<Caller>, request: QuotaSetRequest) -> Result<QuotaSetResponse> {
     let size = QuotaSize { bytes: request.quota_bytes };
     quota::check_size(size).map_err(Refusal::Invalid)?;
-    let user = authorization::permit(&node, &caller, AuthState::check_root).await?.author.user;
+    let user = authorization::confirm_change(&node, &caller).await?.author.user;
     node.consensus.propose(Admitter::quota(quota_command::Change::Resize(size))).await?;
     let bytes = node.admitter.quota_bytes().unwrap_or(0);
     let (is_set, remote) = (size.bytes.is_some(), caller.peer.to_string());
@@ -36,12 +35,12 @@ pub(crate) async fn set(node: Arc<Node>, caller: Arc<Caller>, request: QuotaSetR
     Ok(QuotaSetResponse { quota_bytes: bytes })
 }
 
-pub(crate) async fn show(node: Arc<Node>, _: Arc<Caller>, request: QuotaShowRequest) -> Result<QuotaShowResponse> {
+pub(crate) async fn show(node: Arc<Node>, caller: Arc<Caller>, request: QuotaShowRequest) -> Result<QuotaShowResponse> {
     if request.prefixes.len() > PREFIXES_MAX {
         return Err(Refusal::Invalid(format!("a request asks about {PREFIXES_MAX} prefixes at most")));
     }
     if !request.serializable {
-        node.consensus.read_barrier().await?;
+        authorization::confirm_root(&node, &caller).await?;
     }
     let members = node.members.list();
     let spaces = member_space::spaces(&node, members.iter().map(|member| member.id).collect());

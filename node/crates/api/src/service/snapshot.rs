@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use kuorum_backup::snapshot::{HashingWriter, PreparedSnapshot, SnapshotError};
 use kuorum_base::{info, metrics, warn};
 use kuorum_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
-use kuorum_state::auth::{AuthError, AuthState, Author};
+use kuorum_state::auth::{AuthError, Author};
 use kuorum_state::refusal::Refusal;
 use prost::Message as _;
 use tokio::sync::mpsc::error::TrySendError;
@@ -62,7 +62,7 @@ pub struct SnapshotStream {
 impl SnapshotStream {
     /// Waits for a slot and starts the thread.
     pub(crate) async fn open(node: Arc<Node>, caller: Arc<Caller>, _: SnapshotRequest) -> Result<Self> {
-        let author = authorization::permit(&node, &caller, AuthState::check_root).await?.author;
+        let author = authorization::confirm_root_if_possible(&node, &caller).await?.author;
         let slot = node.transfers.snapshots.slots.take().await?;
         let read = timeout(READ_TIMEOUT, Arc::clone(&node.transfers.snapshots.reads).acquire_owned()).await;
         let read = read.map_err(|_| Refusal::NoStreamSlot)?.map_err(|_| Refusal::Stopped)?;

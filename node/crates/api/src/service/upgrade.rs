@@ -13,7 +13,6 @@ use kuorum_proto::kuorum::v1::{
     UpgradeStatusRequest, UpgradeStatusResponse, ValueConversion,
 };
 use kuorum_state::admission::{Admitted, Admitter};
-use kuorum_state::auth::AuthState;
 use kuorum_state::cluster::{Feature, Fence, Level, LevelError, Member, MemberId};
 use kuorum_state::refusal::Refusal;
 use tokio::time::{sleep, timeout};
@@ -51,15 +50,15 @@ pub(crate) async fn finalize(
     caller: Arc<Caller>,
     _: UpgradeFinalizeRequest,
 ) -> Result<UpgradeFinalizeResponse> {
-    let user = authorization::permit(&node, &caller, AuthState::check_root).await?.author.user;
     // Without a quorum the barrier fails. The names of the members that are down help more, so they come first.
-    let barrier = timeout(ANSWER_TIMEOUT, node.consensus.read_barrier()).await.unwrap_or(Err(Refusal::Timeout));
+    let confirmed =
+        timeout(ANSWER_TIMEOUT, authorization::confirm_root(&node, &caller)).await.unwrap_or(Err(Refusal::Timeout));
     let members = ask_all(&node, node.members.list(), Level(0)).await;
     let previous = node.members.level();
     let level = target(&members);
     if previous < level {
         check_ready(&members, level)?;
-        barrier?;
+        let user = confirmed?.author.user;
         node.consensus.propose(fence_all(&node, &members, level).await?).await?;
         let remote = caller.peer.to_string();
         info!("an operator finalized the upgrade", "feature-level" = u64::from(level.0), user = user, remote = remote);

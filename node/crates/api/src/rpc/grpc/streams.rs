@@ -379,7 +379,7 @@ async fn receive(
         refusal = rights.revoked() => return Err(refusal.into()),
     };
     rights.check()?;
-    let mut upload = ComponentUpload::begin(node, begin).await?;
+    let mut upload = ComponentUpload::begin(node, Arc::clone(&call.caller), begin).await?;
     let mut waited = Duration::ZERO;
     while !upload.is_redundant() {
         let begun = Instant::now();

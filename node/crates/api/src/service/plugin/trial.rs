@@ -12,7 +12,7 @@ use kuorum_state::policy::plugins::PluginChangeError;
 use super::find_plugin;
 use crate::service::caller::Caller;
 use crate::service::thread_pool::JobOwner;
-use crate::service::{Node, Result, backup};
+use crate::service::{Node, Result, authorization, backup};
 
 /// After this time a schedule is tried with the last listing of the target.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -23,7 +23,7 @@ pub(crate) async fn run(
     request: PluginTrialRequest,
 ) -> Result<PluginTrialResponse> {
     let PluginTrialRequest { name, revision } = request;
-    node.consensus.read_barrier().await?;
+    authorization::confirm_root(&node, &caller).await?;
     let Plugin { current, candidate, previous, .. } = find_plugin(&node, &name)?;
     let found = [&current, &candidate, &previous].into_iter().flatten().find(|found| found.number == revision);
     let found = found.ok_or(PluginChangeError::NoRevision { name, revision })?;

@@ -55,7 +55,7 @@ drills: suite-binary oracle ## provoke each problem of `kuorum status`: DRILLS=l
 blackbox-full: oracle ## the tests of the binary, with many more kills and faults
 	$(FRESH_SEED) $(MAKE) blackbox KUORUM_KILL_ROUNDS=200 KUORUM_FAULT_ROUNDS=100 KUORUM_PLUGIN_RELOADS=1000 KUORUM_DAMAGE_ROUNDS=200 \
 		KUORUM_BACKUP_MOMENTS=100 KUORUM_BACKUP_KILLS=30 KUORUM_INTERRUPTIONS=25 KUORUM_USER_REQUESTS=100000 \
-		KUORUM_DISK_ROUNDS=200 KUORUM_MOUNT_ROUNDS=100 KUORUM_RANDOM_REQUESTS=100000 TEST_TIMEOUT_MINUTES=240
+		KUORUM_DISK_ROUNDS=200 KUORUM_MOUNT_ROUNDS=100 KUORUM_RANDOM_REQUESTS=100000 KUORUM_LOCK_TRIES=100000 TEST_TIMEOUT_MINUTES=240
 
 # Three members under one attack after the other, beside clients that must not notice: thirty minutes.
 # Shorter: make soak SOAK='--minutes 5'

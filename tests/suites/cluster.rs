@@ -15,6 +15,7 @@
 //! `waiting` has the status of members that wait, or whose histories differ.
 //! `start_scripts` has the command lines that scripts pass, and the log lines that they wait for.
 //! `drills` provokes each problem of `status`, and follows its remedy.
+//! `locks` has clients that give up on a lock, and try again.
 //! `undo` has `kuorum keys` on the live history.
 
 mod agreement;
@@ -30,6 +31,7 @@ mod follow;
 mod greedy;
 mod key_history;
 mod leases;
+mod locks;
 mod loss;
 mod membership;
 mod monitoring;

@@ -156,6 +156,8 @@ const EDGES: [Edge; 8] = [
 
 /// Modules whose result depends on their input alone.
 const PURE: &[&str] = &[
+    "api/service/wait_queue/candidate",
+    "api/service/wait_queue/removal",
     "diagnosis",
     "lifecycle/plan",
     "lifecycle/disposal",

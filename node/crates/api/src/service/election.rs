@@ -15,7 +15,7 @@ use kuorum_proto::v3electionpb::{
 use kuorum_state::refusal::{ConcurrencyError, Refusal};
 
 use super::caller::Caller;
-use super::wait_queue::{LocalClient, LocalWatch, QueueKey, WaitQueue, created_at, found, get, one, put};
+use super::wait_queue::{Candidate, LocalClient, LocalWatch, QueueKey, WaitQueue, put};
 use super::{Node, Result};
 
 /// Responds once the caller is the leader.
@@ -29,43 +29,10 @@ pub(crate) async fn campaign(
     let [name, value] = [name, value].map(|part| Bytes::copy_from_slice(&part));
     let client = LocalClient { node, caller };
     let (queue, lease) = (WaitQueue::of(&name), client.lease(lease).await?);
-    let key = queue.key(lease);
-    let txn = TxnRequest {
-        compare: vec![created_at(&key, 0)],
-        success: vec![put(&key, value.clone(), lease)],
-        failure: vec![get(one(&key))],
-    };
-    let (mut guard, response) = client.enqueue(queue, key, txn).await?;
-    let existing = if response.succeeded { None } else { found(&response, 0) };
-    let new_value = existing.is_some_and(|existing| existing.value != value).then_some(value);
-    let header = response.header;
-    // The wait may be long, and the response would keep its values in memory.
-    drop(response);
-    if let Some(value) = new_value
-        && let Err(refusal) = set_value(&client, guard.candidate(), value, lease).await
-    {
-        // The caller gets the original error, whether or not the key can be deleted.
-        client.leave(guard.candidate()).await.ok();
-        return Err(refusal);
-    }
-    client.wait_for(&mut guard).await?;
-    client.check(guard.candidate(), ConcurrencyError::NotLeader).await?;
-    let QueueKey { key, create_revision } = guard.keep();
+    let victory = client.win(Candidate::new(queue, lease, Some(value)), ConcurrencyError::NotLeader).await?;
+    let QueueKey { key, create_revision } = victory.key;
     let leader = LeaderKey { name, key, rev: create_revision, lease };
-    Ok(CampaignResponse { header, leader: Some(leader) })
-}
-
-/// Replaces a candidate's value, if its key still exists.
-async fn set_value(
-    client: &LocalClient,
-    candidate: &QueueKey,
-    value: Bytes,
-    lease: i64,
-) -> Result<Option<ResponseHeader>> {
-    let compare = vec![created_at(&candidate.key, candidate.create_revision)];
-    let success = vec![put(&candidate.key, value, lease)];
-    let response = client.txn(TxnRequest { compare, success, failure: Vec::new() }).await?;
-    if response.succeeded { Ok(response.header) } else { Err(Refusal::Concurrency(ConcurrencyError::NotLeader)) }
+    Ok(CampaignResponse { header: victory.join_header, leader: Some(leader) })
 }
 
 pub(crate) async fn proclaim(
@@ -77,14 +44,18 @@ pub(crate) async fn proclaim(
         request.leader.ok_or(Refusal::Concurrency(ConcurrencyError::MissingLeaderKey))?;
     let client = LocalClient { node, caller };
     let lease = client.lease(lease).await?;
-    let header = set_value(&client, &QueueKey { key, create_revision: rev }, request.value, lease).await?;
-    Ok(ProclaimResponse { header })
+    let success = vec![put(&key, Some(request.value), lease)];
+    let compare = vec![QueueKey { key, create_revision: rev }.exists()];
+    let response = client.txn(TxnRequest { compare, success, failure: Vec::new() }).await?;
+    if !response.succeeded {
+        return Err(Refusal::Concurrency(ConcurrencyError::NotLeader));
+    }
+    Ok(ProclaimResponse { header: response.header })
 }
 
 pub(crate) async fn resign(node: Arc<Node>, caller: Arc<Caller>, request: ResignRequest) -> Result<ResignResponse> {
     let LeaderKey { key, rev, .. } = request.leader.ok_or(Refusal::Concurrency(ConcurrencyError::MissingLeaderKey))?;
-    let response = LocalClient { node, caller }.leave(&QueueKey { key, create_revision: rev }).await?;
-    Ok(ResignResponse { header: response.header })
+    Ok(ResignResponse { header: LocalClient { node, caller }.release(key, Some(rev)).await? })
 }
 
 pub(crate) async fn leader(node: Arc<Node>, caller: Arc<Caller>, request: LeaderRequest) -> Result<LeaderResponse> {

@@ -4,29 +4,40 @@
 //! As in etcd's client library, a candidate is a key `NAME/LEASE`, attached to that lease. So server-side and
 //! client-side candidates meet in the same election. All steps use the ordinary services, with the caller's rights and
 //! limits. Only the key of a caller that has gone is deleted with the cluster's rights ([`guard`]).
+//!
+//! [`candidate`] and [`removal`] decide the steps, and this module runs them.
 
+mod candidate;
 mod guard;
+mod keys;
+#[cfg(test)]
+mod model;
+mod removal;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use kuorum_proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, ResponseHeader,
-    TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse, compare, range_request, request_op,
-    response_op, watch_request,
+    LeaseGrantRequest, RangeRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest,
+    WatchRequest, WatchResponse, watch_request,
 };
-use kuorum_proto::mvccpb::{KeyValue, event};
-use prost::Message;
-
-use self::guard::QueueGuard;
-pub(crate) use self::guard::wait_for_cleanups;
+use kuorum_proto::mvccpb::event;
 use kuorum_state::refusal::{ConcurrencyError, Refusal};
 use kuorum_state::watch::{WatchRequests, WatchResponses};
+use prost::Message;
 
+pub(super) use self::candidate::Candidate;
+use self::candidate::{Step, Victory};
+use self::guard::QueueGuard;
+pub(crate) use self::guard::wait_for_cleanups;
+pub(super) use self::keys::{QueueKey, WaitQueue, put};
+use self::removal::{Progress, Removal, Removed};
 use super::caller::Caller;
 use super::encoded::EncodedResponse;
 use super::{Node, Result, kv, lease, watch};
 
+/// The txns of one attempt to delete a key. A delete is repeated if somebody has written the key since it was read.
+const REMOVAL_TXNS_MAX: usize = 16;
 /// The TTL of the lease that the server grants to a caller without one (etcd: defaultSessionTTL).
 const DEFAULT_TTL_SECONDS: i64 = 60;
 
@@ -37,111 +48,20 @@ pub(super) struct LocalClient {
     pub(super) caller: Arc<Caller>,
 }
 
-#[derive(Clone)]
-pub(super) struct QueueKey {
-    pub(super) key: Bytes,
-    pub(super) create_revision: i64,
-}
-
-impl QueueKey {
-    /// A txn that deletes the key, unless it was recreated since.
-    fn deletion(&self) -> TxnRequest {
-        let delete = DeleteRangeRequest { key: self.key.clone(), ..DeleteRangeRequest::default() };
-        TxnRequest {
-            compare: vec![created_at(&self.key, self.create_revision)],
-            success: vec![RequestOp { request: Some(request_op::Request::RequestDeleteRange(delete)) }],
-            failure: Vec::new(),
-        }
-    }
-}
-
-/// The keys under the name of a lock or an election.
-#[derive(Clone)]
-pub(super) struct WaitQueue {
-    pub(super) prefix: Bytes,
-}
-
-impl WaitQueue {
-    pub(super) fn of(name: &[u8]) -> Self {
-        Self { prefix: [name, b"/"].concat().into() }
-    }
-
-    /// The key of a lease. Go writes negative numbers with their sign.
-    pub(super) fn key(&self, lease: i64) -> Bytes {
-        let sign = if lease < 0 { "-" } else { "" };
-        [&self.prefix, format!("{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat().into()
-    }
-
-    /// A request for the key that was created first.
-    pub(super) fn oldest(&self) -> RangeRequest {
-        RangeRequest { sort_order: range_request::SortOrder::Ascend.into(), ..self.one_by_creation() }
-    }
-
-    fn one_by_creation(&self) -> RangeRequest {
-        RangeRequest {
-            key: self.prefix.clone(),
-            range_end: self.end(),
-            limit: 1,
-            sort_target: range_request::SortTarget::Create.into(),
-            ..RangeRequest::default()
-        }
-    }
-
-    /// The range end of the queue. The prefix ends with `/`, and `0` is the next byte.
-    pub(super) fn end(&self) -> Bytes {
-        let mut end = self.prefix.to_vec();
-        *end.last_mut().expect("a prefix ends with a slash") += 1;
-        end.into()
-    }
-}
-
-/// Makes a range keys-only. Each waiter keeps its response in memory, and there may be many.
-pub(super) fn without_values(range: RangeRequest) -> RangeRequest {
-    RangeRequest { keys_only: true, ..range }
-}
-
-/// Compares a key's create revision, which is 0 if the key does not exist.
-pub(super) fn created_at(key: &Bytes, revision: i64) -> Compare {
-    Compare {
-        result: compare::CompareResult::Equal.into(),
-        target: compare::CompareTarget::Create.into(),
-        key: key.clone(),
-        target_union: Some(compare::TargetUnion::CreateRevision(revision)),
-        ..Compare::default()
-    }
-}
-
-pub(super) fn put(key: &Bytes, value: Bytes, lease: i64) -> RequestOp {
-    let put = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
-    RequestOp { request: Some(request_op::Request::RequestPut(put)) }
-}
-
-pub(super) fn get(range: RangeRequest) -> RequestOp {
-    RequestOp { request: Some(request_op::Request::RequestRange(range)) }
-}
-
-pub(super) fn one(key: &Bytes) -> RangeRequest {
-    RangeRequest { key: key.clone(), ..RangeRequest::default() }
-}
-
-/// The first KV pair of the range response at this index of a txn.
-pub(super) fn found(response: &TxnResponse, index: usize) -> Option<&KeyValue> {
-    match response.responses.get(index)?.response.as_ref()? {
-        response_op::Response::ResponseRange(range) => range.kvs.first(),
-        _ => None,
-    }
-}
-
-pub(super) fn revision_of(header: Option<&ResponseHeader>) -> i64 {
-    header.map_or(0, |header| header.revision)
-}
-
 /// Wraps a refusal so that it loses its code, as in etcd. Refusals by plugins keep theirs, since etcd has no such
 /// refusals.
 pub(super) fn wrap_refusal(refusal: Refusal) -> Refusal {
     match refusal {
         Refusal::Denied(_) | Refusal::NoVerdict(_) => refusal,
         other => Refusal::ConcurrencyRequest(Box::new(other)),
+    }
+}
+
+/// Undoes [`wrap_refusal`].
+pub(super) fn unwrapped(refusal: &Refusal) -> &Refusal {
+    match refusal {
+        Refusal::ConcurrencyRequest(inner) => inner,
+        other => other,
     }
 }
 
@@ -170,45 +90,58 @@ impl LocalClient {
         Ok(lease::grant(Arc::clone(&self.node), Arc::clone(&self.caller), grant).await.map_err(wrap_refusal)?.id)
     }
 
-    /// Waits until no key in the queue is older than this one. If the call fails or is canceled meanwhile, the key is
-    /// deleted.
-    pub(super) async fn wait_for(&self, guard: &mut QueueGuard) -> Result<()> {
-        let (queue, candidate) = guard.begin_waiting();
+    /// Waits until the candidate's key is the oldest. If the call fails or is canceled meanwhile, the key is withdrawn.
+    ///
+    /// # Errors
+    /// `expired` if the lease has ended during the wait.
+    pub(super) async fn win(&self, candidate: Candidate, expired: ConcurrencyError) -> Result<Victory> {
+        let mut guard = QueueGuard::new(self.clone(), candidate);
         loop {
-            let before = RangeRequest {
-                sort_order: range_request::SortOrder::Descend.into(),
-                max_create_revision: candidate.create_revision - 1,
-                ..queue.one_by_creation()
-            };
-            let response = self.range(without_values(before)).await?;
-            let Some(previous) = response.kvs.first() else { break };
-            let mut events =
-                LocalWatch::of(self, previous.key.clone(), Bytes::new(), revision_of(response.header.as_ref()));
-            let is_delete = |response: &WatchResponse| {
-                response.events.iter().any(|event| event.r#type() == event::EventType::Delete)
-            };
-            while events.next().await?.is_some_and(|response| !is_delete(&response)) {}
+            match guard.candidate.step() {
+                Step::Write(txn) => {
+                    let has_joined = guard.candidate.has_joined();
+                    guard = match guard.write(txn).await {
+                        Err(refusal) if has_joined && *unwrapped(&refusal) == Refusal::LeaseNotFound => {
+                            return Err(Refusal::Concurrency(expired));
+                        }
+                        written => written?,
+                    };
+                }
+                Step::Read(txn) => guard.candidate.advance(&self.txn(txn).await?),
+                Step::Wait { key, revision } => {
+                    self.wait_for_deletion(key, revision).await?;
+                    guard.candidate.wake();
+                }
+                Step::Won(victory) => return Ok(victory),
+                Step::TooManyJoins => return Err(wrap_refusal(Refusal::TooManyRequests)),
+            }
         }
+    }
+
+    /// Also returns if the revision is compacted.
+    async fn wait_for_deletion(&self, key: Bytes, revision: i64) -> Result<()> {
+        let mut events = LocalWatch::of(self, key, Bytes::new(), revision);
+        let is_delete =
+            |response: &WatchResponse| response.events.iter().any(|event| event.r#type() == event::EventType::Delete);
+        while events.next().await?.is_some_and(|response| !is_delete(&response)) {}
         Ok(())
     }
 
-    /// Refuses a caller whose key is gone. Its lease may have expired, or an earlier call with that lease may have
-    /// deleted it.
-    pub(super) async fn check(
-        &self,
-        candidate: &QueueKey,
-        refusal: ConcurrencyError,
-    ) -> Result<Option<ResponseHeader>> {
-        let response = self.range(one(&candidate.key)).await?;
-        match response.kvs.first().is_some_and(|found| found.create_revision == candidate.create_revision) {
-            true => Ok(response.header),
-            false => Err(Refusal::Concurrency(refusal)),
+    /// Deletes a key for its holder. With a create revision, it spares a key that was recreated since.
+    pub(super) async fn release(&self, key: Bytes, create_revision: Option<i64>) -> Result<Option<ResponseHeader>> {
+        match self.remove(&mut Removal::release(key, create_revision)).await? {
+            Removed::Done(header) => Ok(header),
+            Removed::MayBeHeld => unreachable!("a release deletes the oldest key too"),
         }
     }
 
-    /// Deletes a key, unless it was recreated since.
-    pub(super) async fn leave(&self, candidate: &QueueKey) -> Result<TxnResponse> {
-        self.txn(candidate.deletion()).await
+    async fn remove(&self, removal: &mut Removal) -> Result<Removed> {
+        for _ in 0..REMOVAL_TXNS_MAX {
+            if let Progress::Ended(removed) = removal.advance(&self.txn(removal.request()).await?) {
+                return Ok(removed);
+            }
+        }
+        Err(wrap_refusal(Refusal::TooManyRequests))
     }
 }
 

@@ -1,28 +1,26 @@
-//! A guard for a caller's key in the queue of a lock or an election. It deletes the key if the call ends without
-//! acquiring, because others would otherwise wait until the lease expires.
+//! Withdraws the key of a Lock or Campaign call that ends without winning. Others would otherwise wait until the lease
+//! expires.
 //!
-//! By then the caller's token, permission or user may be gone, so the key is deleted with the cluster's rights. A
-//! [`QueueGuard`] exists only for a key that the caller was permitted to write.
-//!
-//! A client may retry with the same lease and acquire through the same key. So a deletion that can run after such a
-//! retry spares a key that is first in the queue.
+//! By then the caller's token, permission or user may be gone. So a key that it is known to have written is deleted
+//! with the cluster's rights.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
 use kuorum_base::warn;
-use kuorum_proto::etcdserverpb::{Compare, RequestOp, TxnRequest, TxnResponse, compare, request_op};
+use kuorum_proto::etcdserverpb::TxnRequest;
 use kuorum_state::refusal::Refusal;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
-use super::{LocalClient, QueueKey, WaitQueue, created_at, found, revision_of};
+use super::candidate::Candidate;
+use super::removal::{Removal, Removed};
+use super::{LocalClient, unwrapped};
 use crate::service::{Result, authorization, errors};
 
-/// Retries of a deletion, and the pause before each. Together they outlast several Raft elections.
-const RETRIES_MAX: usize = 30;
+/// Retries of a withdrawal, and the pause before each. Together they outlast a loss of the quorum of an hour.
+const RETRIES_MAX: usize = 3_600;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Deletions that may wait for a retry. Further keys expire with their leases.
 const RETRYING_MAX: usize = 10_000;
@@ -33,94 +31,50 @@ static RETRYING: Semaphore = Semaphore::const_new(RETRYING_MAX);
 /// First deletion attempts in flight.
 static CLEANUPS: AtomicUsize = AtomicUsize::new(0);
 
-/// A key in a queue. Dropping the guard deletes the key, unless it is [kept](Self::keep).
-pub(in crate::service) struct QueueGuard {
-    /// Has the cluster's rights.
-    cleaner: LocalClient,
-    queue: WaitQueue,
-    candidate: QueueKey,
-    stage: GuardStage,
-}
-
-#[derive(Clone, Copy)]
-enum GuardStage {
-    /// This call has created the key, and does not wait yet.
-    Created,
-    Waiting,
-    /// The key belongs to an earlier call, or the caller has acquired the lock or won the election.
-    Kept,
-}
-
-impl LocalClient {
-    /// Runs a txn that creates `key` on success, and otherwise reads it as its first operation. The txn continues if
-    /// the caller cancels, since only its response tells whether there is a key to delete.
-    pub(in crate::service) async fn enqueue(
-        &self,
-        queue: WaitQueue,
-        key: Bytes,
-        txn: TxnRequest,
-    ) -> Result<(QueueGuard, TxnResponse)> {
-        let client = self.clone();
-        let entered = tokio::spawn(async move {
-            let response = client.txn(txn).await?;
-            let existing = if response.succeeded { None } else { found(&response, 0) };
-            let create_revision =
-                existing.map_or(revision_of(response.header.as_ref()), |existing| existing.create_revision);
-            let cleaner = Self {
-                caller: authorization::for_cleanup(&client.node, &client.caller),
-                node: Arc::clone(&client.node),
-            };
-            let stage = if response.succeeded { GuardStage::Created } else { GuardStage::Kept };
-            Ok((QueueGuard { cleaner, queue, candidate: QueueKey { key, create_revision }, stage }, response))
-        });
-        entered.await.map_err(|_| Refusal::Stopped)?
-    }
+/// Dropping it withdraws the candidate, unless that has won.
+pub(super) struct QueueGuard {
+    pub(super) candidate: Candidate,
+    client: LocalClient,
+    /// Has the cluster's rights, and the name that the caller had at its last write.
+    cleaner: Option<LocalClient>,
 }
 
 impl QueueGuard {
-    pub(in crate::service) fn candidate(&self) -> &QueueKey {
-        &self.candidate
+    pub(super) fn new(client: LocalClient, candidate: Candidate) -> Self {
+        Self { candidate, client, cleaner: None }
     }
 
-    pub(super) fn begin_waiting(&mut self) -> (&WaitQueue, &QueueKey) {
-        self.stage = GuardStage::Waiting;
-        (&self.queue, &self.candidate)
-    }
-
-    /// Disarms the guard, because the caller is about to learn that it has acquired.
-    pub(in crate::service) fn keep(mut self) -> QueueKey {
-        self.stage = GuardStage::Kept;
-        self.candidate.clone()
-    }
-
-    /// Deletes the key if an older one is in the queue.
-    fn deletion_unless_first(&self) -> TxnRequest {
-        let none_is_older = Compare {
-            result: compare::CompareResult::Greater.into(),
-            range_end: self.queue.end(),
-            ..created_at(&self.queue.prefix, self.candidate.create_revision - 1)
-        };
-        let deletion = RequestOp { request: Some(request_op::Request::RequestTxn(self.candidate.deletion())) };
-        TxnRequest { compare: vec![none_is_older], success: Vec::new(), failure: vec![deletion] }
+    /// Runs a write of the candidate. It continues if the caller cancels, since only its response tells whether there
+    /// is a key to delete.
+    pub(super) async fn write(mut self, txn: TxnRequest) -> Result<Self> {
+        let written = tokio::spawn(async move {
+            let outcome = self.client.txn(txn).await;
+            let response = outcome.inspect_err(|refusal| {
+                if matches!(unwrapped(refusal), Refusal::Timeout | Refusal::LeaderChanged | Refusal::Compacted) {
+                    self.candidate.doubt();
+                }
+            })?;
+            self.candidate.advance(&response);
+            let LocalClient { node, caller } = &self.client;
+            self.cleaner =
+                Some(LocalClient { node: Arc::clone(node), caller: authorization::for_cleanup(node, caller) });
+            Ok(self)
+        });
+        written.await.map_err(|_| Refusal::Stopped)?
     }
 }
 
 impl Drop for QueueGuard {
     fn drop(&mut self) {
-        let first = match self.stage {
-            GuardStage::Created => self.deletion_unless_first(),
-            GuardStage::Waiting => self.candidate.deletion(),
-            GuardStage::Kept => return,
-        };
         // Without a runtime the process is exiting, and the key expires with its lease.
-        if let Ok(runtime) = Handle::try_current() {
-            runtime.spawn(delete_key(self.cleaner.clone(), first, self.deletion_unless_first(), CleanupGuard::begin()));
-        }
+        let Some((removal, runtime)) = self.candidate.withdrawal().zip(Handle::try_current().ok()) else { return };
+        let client = self.cleaner.take().filter(|_| removal.is_of_owner()).unwrap_or_else(|| self.client.clone());
+        runtime.spawn(withdraw(client, removal, CleanupGuard::begin()));
     }
 }
 
-async fn delete_key(cleaner: LocalClient, first: TxnRequest, again: TxnRequest, cleanup: CleanupGuard) {
-    let mut outcome = cleaner.txn(first).await;
+async fn withdraw(client: LocalClient, mut removal: Removal, cleanup: CleanupGuard) {
+    let mut outcome = client.remove(&mut removal).await;
     drop(cleanup);
     if let Ok(_retrying) = RETRYING.try_acquire() {
         for _ in 0..RETRIES_MAX {
@@ -128,32 +82,36 @@ async fn delete_key(cleaner: LocalClient, first: TxnRequest, again: TxnRequest, 
                 break;
             }
             tokio::time::sleep(RETRY_PAUSE).await;
-            outcome = cleaner.txn(again.clone()).await;
+            outcome = client.remove(&mut removal).await;
         }
     }
-    if let Err(refusal) = outcome {
-        warn!(
+    match outcome {
+        Ok(Removed::MayBeHeld) => warn!(
+            "a failed call may have won a lock or an election; the key stays until it is released or its lease ends",
+            key = removal.key_text(),
+            "remote-addr" = client.caller.peer
+        ),
+        Ok(Removed::Done(_)) => {}
+        Err(refusal) => warn!(
             "the key of a waiter for a lock or an election stays until its lease ends",
-            "remote-addr" = cleaner.caller.peer,
+            key = removal.key_text(),
+            "remote-addr" = client.caller.peer,
             error = errors::text(&refusal).into_owned()
-        );
+        ),
     }
 }
 
 fn is_transient(refusal: &Refusal) -> bool {
-    match refusal {
-        Refusal::ConcurrencyRequest(refusal) => is_transient(refusal),
-        other => matches!(
-            other,
-            Refusal::NoLeader
-                | Refusal::LeaderChanged
-                | Refusal::Timeout
-                | Refusal::TooManyRequests
-                | Refusal::StalePolicy
-                | Refusal::StaleReads
-                | Refusal::NoVerdict(_)
-        ),
-    }
+    matches!(
+        unwrapped(refusal),
+        Refusal::NoLeader
+            | Refusal::LeaderChanged
+            | Refusal::Timeout
+            | Refusal::TooManyRequests
+            | Refusal::StalePolicy
+            | Refusal::StaleReads
+            | Refusal::NoVerdict(_)
+    )
 }
 
 /// Counts a first deletion attempt until dropped.

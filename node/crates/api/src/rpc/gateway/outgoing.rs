@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use axum::body::BodyDataStream;
 use bytes::{Buf as _, Bytes};
-use futures::StreamExt as _;
+use futures::stream::{Fuse, StreamExt as _};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio_tungstenite::tungstenite::Error;
 use tokio_tungstenite::tungstenite::protocol::frame::FrameHeader;
@@ -29,7 +29,8 @@ pub(super) enum Framing {
 }
 
 pub(super) struct LineFrames {
-    data: BodyDataStream,
+    /// Fused, since the frame that ends the last message is made after the end of the body.
+    data: Fuse<BodyDataStream>,
     framing: Framing,
     /// Text that is in no frame yet.
     rest: Bytes,
@@ -46,7 +47,7 @@ pub(super) struct OutgoingFrame {
 
 impl LineFrames {
     pub(super) fn new(data: BodyDataStream, framing: Framing) -> Self {
-        Self { data, framing, rest: Bytes::new(), payload: VecDeque::new(), is_open: false }
+        Self { data: data.fuse(), framing, rest: Bytes::new(), payload: VecDeque::new(), is_open: false }
     }
 
     /// The next frame. `None` at the end. Cancel-safe.

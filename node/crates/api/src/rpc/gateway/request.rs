@@ -93,7 +93,7 @@ impl JsonObjects {
             let message = objects.framed(text).await.ok()?;
             Some((message, objects))
         };
-        stream::unfold(self, next).boxed()
+        stream::unfold(self, next).fuse().boxed()
     }
 
     /// The next JSON object, or the remaining input if that is no complete object. `None` at the end.

@@ -55,8 +55,12 @@ pub(crate) async fn take(
     request: BackupTakeRequest,
 ) -> Result<BackupTakeResponse> {
     // The backup must include every acknowledged write. Without a leader, a surviving member backs up what it has, but
-    // takes no consent to delete backups.
-    if node.consensus.status().leader.is_some() || request.accept_retention {
+    // takes no consent.
+    if node.consensus.status().leader.is_some()
+        || request.accept_loss
+        || request.accept_retention
+        || request.accept_history
+    {
         authorization::confirm_root(&node, &caller).await?;
     }
     // After the timeout, the backup thread refuses the request and says why.

@@ -53,6 +53,9 @@ pub(crate) async fn finalize(
     // Without a quorum the barrier fails. The names of the members that are down help more, so they come first.
     let confirmed =
         timeout(ANSWER_TIMEOUT, authorization::confirm_root(&node, &caller)).await.unwrap_or(Err(Refusal::Timeout));
+    if let Err(refusal @ Refusal::Auth(_)) = confirmed {
+        return Err(refusal);
+    }
     let members = ask_all(&node, node.members.list(), Level(0)).await;
     let previous = node.members.level();
     let level = target(&members);

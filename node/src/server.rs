@@ -211,7 +211,6 @@ fn start_healing(config: &Config, options: &Options, handles: &SharedHandles) ->
     Ok(())
 }
 
-/// Logs etcd's startup line, with the effective configuration.
 fn log_machine() {
     let Machine { cores, memory_bytes, open_files } = Machine::measure();
     info!(
@@ -223,6 +222,7 @@ fn log_machine() {
     );
 }
 
+/// Logs etcd's startup line, with the effective configuration.
 fn log_startup(config: &Config) {
     let joined = |urls: &[Url]| url_texts(urls).join(",");
     let cluster = &config.cluster;

@@ -1,7 +1,8 @@
 //! A lock or an election that was won stays won, whatever earlier calls with the same lease do.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,7 +20,7 @@ use kuorum_tests::{eventually, kv, raw};
 use prost::Message as _;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
-use tonic::{Code, Status};
+use tonic::Status;
 
 const HOLDER: i64 = 1;
 const RETRIER: i64 = 2;
@@ -44,6 +45,10 @@ impl Queue {
 
     /// Wins, and returns the call that releases.
     async fn win(self, client: Client, lease: i64) -> Result<Call, Status> {
+        self.win_with(client, lease, "v").await
+    }
+
+    async fn win_with(self, client: Client, lease: i64, value: &'static str) -> Result<Call, Status> {
         let name = self.name();
         Ok(match self {
             Self::Lock => {
@@ -51,7 +56,7 @@ impl Queue {
                 Call::new("/v3lockpb.Lock/Unlock", &UnlockRequest { key: LockResponse::decode(won).unwrap().key })
             }
             Self::Election => {
-                let campaign = CampaignRequest { name, lease, value: "v".into() };
+                let campaign = CampaignRequest { name, lease, value: value.into() };
                 let won = send(client, Call::new("/v3electionpb.Election/Campaign", &campaign)).await?;
                 let leader = CampaignResponse::decode(won).unwrap().leader;
                 Call::new("/v3electionpb.Election/Resign", &ResignRequest { leader })
@@ -165,8 +170,12 @@ async fn a_waiter_is_called_expired_only_if_its_lease_has_ended() {
     for (queue, expired) in Queue::BOTH.into_iter().zip(["mutex: session is expired", "election: not leader"]) {
         grant(&client, NEXT).await;
         let release = queue.win(client.clone(), HOLDER).await.unwrap();
-        let [patient, ending] = [RETRIER, NEXT].map(|lease| queue.begin(&client, lease));
-        eventually!(queue.leases(&client).await.len() == 3, "they never join");
+        let watchers = || metric_sum(&cluster.members[0], "etcd_debugging_mvcc_watcher_total");
+        eventually!(watchers() == 0.0, "the earlier watchers stay");
+        let patient = queue.begin(&client, RETRIER);
+        eventually!(watchers() == 1.0, "it never waits");
+        let ending = queue.begin(&client, NEXT);
+        eventually!(watchers() == 2.0, "it never waits");
         // A second call with the same lease takes the key over, and deletes it when it gives up.
         let impatient = queue.begin(&client, RETRIER);
         eventually!(queue.keys(&client).await.unwrap().iter().any(|found| found.version == 2), "no takeover");
@@ -183,11 +192,37 @@ async fn a_waiter_is_called_expired_only_if_its_lease_has_ended() {
     }
 }
 
+#[tokio::test]
+async fn a_call_that_outlives_its_client_undoes_neither_a_release_nor_a_new_value() {
+    let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
+    let client = cluster.client(0);
+    grant(&client, NEXT).await;
+    let deleted = "etcdserver: the key of this call was deleted while it waited; call Lock again";
+    for (queue, refusal) in Queue::BOTH.into_iter().zip([deleted, "election: not leader"]) {
+        let release = queue.win(client.clone(), HOLDER).await.unwrap();
+        let [released, repeated] = [NEXT, RETRIER].map(|lease| queue.begin(&client, lease));
+        eventually!(queue.leases(&client).await.len() == 3, "they never join");
+        let unlock = UnlockRequest { key: format!("{queue:?}/{NEXT:x}").into() };
+        send(client.clone(), Call::new("/v3lockpb.Lock/Unlock", &unlock)).await.unwrap();
+        let retry = tokio::spawn(queue.win_with(client.clone(), RETRIER, "new"));
+        eventually!(queue.keys(&client).await.unwrap()[1].version == 2, "no takeover");
+        send(client.clone(), release).await.unwrap();
+        ended(repeated).await.unwrap();
+        let release = ended(retry).await.unwrap();
+        let value = queue.keys(&client).await.unwrap().remove(0).value;
+        assert_eq!(value, if matches!(queue, Queue::Election) { "new" } else { "" });
+        send(client.clone(), release).await.unwrap();
+        assert_eq!(ended(released).await.err().unwrap().message(), refusal);
+        assert!(queue.leases(&client).await.is_empty());
+    }
+}
+
 /// The state that the contenders share.
 #[derive(Default)]
 struct Contest {
     tries: AtomicU64,
     victories: AtomicU64,
+    refusals: Mutex<BTreeMap<String, u64>>,
     /// The lease that is inside, for each of [`Queue::BOTH`].
     inside: [AtomicI64; 2],
 }
@@ -202,7 +237,8 @@ async fn contend(contest: Arc<Contest>, clients: Vec<Client>, lease: i64, seed: 
         let release = match timeout(patience, queue.win(random.pick(&clients).clone(), lease)).await {
             Ok(Ok(release)) => release,
             Ok(Err(status)) => {
-                assert!(status.code() == Code::Unavailable || status.message().starts_with("etcdserver:"), "{status}");
+                assert!(!status.message().contains("expired"), "{status}");
+                *contest.refusals.lock().unwrap().entry(status.message().to_owned()).or_default() += 1;
                 continue;
             }
             Err(_) => continue,
@@ -249,11 +285,14 @@ async fn random_tries_with_short_timeouts_and_pauses_never_make_two_holders() {
         ended(contender).await;
     }
     println!("{tries} tries, {} won, {pauses} pauses", contest.victories.load(Ordering::Relaxed));
+    println!("refusals: {:?}", contest.refusals.lock().unwrap());
     // A client that missed its answer may hold a key. Each gets its turn when all ask again.
     let last_turn = async |(queue, lease): (Queue, i64)| {
         let release = queue.win(clients[0].clone(), lease).await?;
         send(clients[0].clone(), release).await
     };
     let all = || (1..=CONTENDERS).flat_map(|lease| Queue::BOTH.map(|queue| (queue, lease))).map(last_turn);
-    eventually!(futures::future::join_all(all()).await.iter().all(Result::is_ok), "some never get their turn");
+    let turns =
+        async || hang::timeout(HANG_TIMEOUT, futures::future::join_all(all())).await.expect("a key blocks the queue");
+    eventually!(turns().await.iter().all(Result::is_ok), "some never get their turn");
 }

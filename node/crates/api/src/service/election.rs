@@ -15,7 +15,7 @@ use kuorum_proto::v3electionpb::{
 use kuorum_state::refusal::{ConcurrencyError, Refusal};
 
 use super::caller::Caller;
-use super::wait_queue::{Candidate, LocalClient, LocalWatch, QueueKey, WaitQueue, put};
+use super::wait_queue::{Candidate, LocalClient, LocalWatch, LossRefusals, QueueKey, WaitQueue, put};
 use super::{Node, Result};
 
 /// Responds once the caller is the leader.
@@ -29,7 +29,9 @@ pub(crate) async fn campaign(
     let [name, value] = [name, value].map(|part| Bytes::copy_from_slice(&part));
     let client = LocalClient { node, caller };
     let (queue, lease) = (WaitQueue::of(&name), client.lease(lease).await?);
-    let victory = client.win(Candidate::new(queue, lease, Some(value)), ConcurrencyError::NotLeader).await?;
+    let not_leader = Refusal::Concurrency(ConcurrencyError::NotLeader);
+    let loss = LossRefusals { lease_ended: not_leader.clone(), key_deleted: not_leader };
+    let victory = client.win(Candidate::new(queue, lease, Some(value)), loss).await?;
     let QueueKey { key, create_revision } = victory.key;
     let leader = LeaderKey { name, key, rev: create_revision, lease };
     Ok(CampaignResponse { header: victory.join_header, leader: Some(leader) })

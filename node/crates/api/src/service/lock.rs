@@ -8,8 +8,11 @@ use kuorum_state::auth::AuthError;
 use kuorum_state::refusal::{ConcurrencyError, Refusal};
 
 use super::caller::Caller;
-use super::wait_queue::{Candidate, LocalClient, WaitQueue, decoded, unwrapped, wrap_refusal};
+use super::wait_queue::{Candidate, LocalClient, LossRefusals, WaitQueue, decoded, unwrapped, wrap_refusal};
 use super::{Node, Result, kv};
+
+/// etcd says that the session is expired, although its lease lives.
+const KEY_DELETED: &str = "the key of this call was deleted while it waited; call Lock again";
 
 /// Responds once the caller holds the lock.
 pub(crate) async fn lock(node: Arc<Node>, caller: Arc<Caller>, request: LockRequest) -> Result<LockResponse> {
@@ -18,7 +21,11 @@ pub(crate) async fn lock(node: Arc<Node>, caller: Arc<Caller>, request: LockRequ
     // The name keeps the buffer of the whole message alive, and the wait for the lock may be long.
     drop(request);
     let candidate = Candidate::new(queue, client.lease(lease).await?, None);
-    let victory = client.win(candidate, ConcurrencyError::SessionExpired).await?;
+    let loss = LossRefusals {
+        lease_ended: Refusal::Concurrency(ConcurrencyError::SessionExpired),
+        key_deleted: wrap_refusal(Refusal::Invalid(KEY_DELETED.to_owned())),
+    };
+    let victory = client.win(candidate, loss).await?;
     Ok(LockResponse { header: victory.header, key: victory.key.key })
 }
 

@@ -22,12 +22,13 @@ use kuorum_proto::etcdserverpb::{
     WatchRequest, WatchResponse, watch_request,
 };
 use kuorum_proto::mvccpb::event;
-use kuorum_state::refusal::{ConcurrencyError, Refusal};
+use kuorum_state::lease::LeaseId;
+use kuorum_state::refusal::Refusal;
 use kuorum_state::watch::{WatchRequests, WatchResponses};
 use prost::Message;
 
 pub(super) use self::candidate::Candidate;
-use self::candidate::{Step, Victory};
+use self::candidate::{KeyEnd, Step, Victory};
 use self::guard::QueueGuard;
 pub(crate) use self::guard::wait_for_cleanups;
 pub(super) use self::keys::{QueueKey, WaitQueue, put};
@@ -46,6 +47,12 @@ const DEFAULT_TTL_SECONDS: i64 = 60;
 pub(super) struct LocalClient {
     pub(super) node: Arc<Node>,
     pub(super) caller: Arc<Caller>,
+}
+
+/// The answers to a waiter whose key is gone.
+pub(super) struct LossRefusals {
+    pub(super) lease_ended: Refusal,
+    pub(super) key_deleted: Refusal,
 }
 
 /// Wraps a refusal so that it loses its code, as in etcd. Refusals by plugins keep theirs, since etcd has no such
@@ -91,10 +98,7 @@ impl LocalClient {
     }
 
     /// Waits until the candidate's key is the oldest. If the call fails or is canceled meanwhile, the key is withdrawn.
-    ///
-    /// # Errors
-    /// `expired` if the lease has ended during the wait.
-    pub(super) async fn win(&self, candidate: Candidate, expired: ConcurrencyError) -> Result<Victory> {
+    pub(super) async fn win(&self, candidate: Candidate, loss: LossRefusals) -> Result<Victory> {
         let mut guard = QueueGuard::new(self.clone(), candidate);
         loop {
             match guard.candidate.step() {
@@ -102,29 +106,37 @@ impl LocalClient {
                     let has_joined = guard.candidate.has_joined();
                     guard = match guard.write(txn).await {
                         Err(refusal) if has_joined && *unwrapped(&refusal) == Refusal::LeaseNotFound => {
-                            return Err(Refusal::Concurrency(expired));
+                            return Err(loss.lease_ended);
                         }
                         written => written?,
                     };
                 }
                 Step::Read(txn) => guard.candidate.advance(&self.txn(txn).await?),
-                Step::Wait { key, revision } => {
-                    self.wait_for_deletion(key, revision).await?;
-                    guard.candidate.wake();
-                }
+                Step::Watch { key, revision } => guard.candidate.wake(self.watch_until_deleted(key, revision).await?),
+                Step::Lost if self.node.leases.exists(LeaseId(guard.candidate.lease())) => return Err(loss.key_deleted),
+                Step::Lost => return Err(loss.lease_ended),
                 Step::Won(victory) => return Ok(victory),
                 Step::TooManyJoins => return Err(wrap_refusal(Refusal::TooManyRequests)),
             }
         }
     }
 
-    /// Also returns if the revision is compacted.
-    async fn wait_for_deletion(&self, key: Bytes, revision: i64) -> Result<()> {
-        let mut events = LocalWatch::of(self, key, Bytes::new(), revision);
-        let is_delete =
-            |response: &WatchResponse| response.events.iter().any(|event| event.r#type() == event::EventType::Delete);
-        while events.next().await?.is_some_and(|response| !is_delete(&response)) {}
-        Ok(())
+    /// `None` if the revision is compacted.
+    async fn watch_until_deleted(&self, key: Bytes, revision: i64) -> Result<Option<KeyEnd>> {
+        let mut watch = LocalWatch::of(self, key, Bytes::new(), revision);
+        let mut was_written = false;
+        while let Some(response) = watch.next().await? {
+            for event in response.events {
+                if event.r#type() == event::EventType::Delete {
+                    return Ok(Some(KeyEnd {
+                        revision: event.kv.map_or(0, |deleted| deleted.mod_revision),
+                        was_written,
+                    }));
+                }
+                was_written = true;
+            }
+        }
+        Ok(None)
     }
 
     /// Deletes a key for its holder. With a create revision, it spares a key that was recreated since.

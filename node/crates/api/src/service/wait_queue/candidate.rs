@@ -9,14 +9,18 @@
 //! 3. A call wins once the key is the oldest. Unless it is the owner, it first writes the key, after which nobody is.
 //!
 //! So a first call writes what etcd's does, and a further call with the same lease costs one revision.
+//!
+//! The network may hide from a call that its client has gone. So a call writes its value only once, and ends when its
+//! key was released or deleted. It joins again only if another call took the key over and gave up in the queue.
 
 use bytes::Bytes;
 use kuorum_proto::etcdserverpb::{Compare, ResponseHeader, TxnRequest, TxnResponse};
+use kuorum_proto::mvccpb::KeyValue;
 
-use super::keys::{QueueKey, WaitQueue, created_at, found, get, get_key, put, read, revision_of};
+use super::keys::{QueueKey, WaitQueue, created_at, found, get, get_key, modified_at, put, read, revision_of};
 use super::removal::Removal;
 
-/// How often one call joins the queue. It joins again if its key was deleted, or the queue moved during a takeover.
+/// How often one call joins the queue. It also joins again if the queue moved during a takeover.
 const JOINS_MAX: usize = 1_000;
 
 pub(in crate::service) struct Candidate {
@@ -33,17 +37,52 @@ pub(in crate::service) struct Candidate {
     join_header: Option<ResponseHeader>,
 }
 
+/// The key as the call last saw it.
+#[derive(Clone, Copy)]
+struct Sighting {
+    /// The revision of the read.
+    revision: i64,
+    mod_revision: i64,
+}
+
+/// A wait for the key ahead, which has ended.
+#[derive(Clone, Copy)]
+struct EndedWait {
+    before: Sighting,
+    /// The revision of the deletion.
+    until: i64,
+}
+
+/// The deletion of a watched key.
+#[derive(Clone, Copy)]
+pub(super) struct KeyEnd {
+    pub(super) revision: i64,
+    /// Whether the watch saw a put before it.
+    pub(super) was_written: bool,
+}
+
 enum Stage {
     /// Creates the key, or finds that of another call.
     Join,
-    /// Becomes the owner of an existing key, if this older one still exists.
-    TakeOver(QueueKey),
+    /// Becomes the owner of an existing key, if it is unchanged and the older one still exists.
+    TakeOver {
+        mod_revision: i64,
+        older: QueueKey,
+    },
     /// Reads the key and the one ahead of it.
-    Look,
-    /// Waits for the deletion of this key, which existed at this revision.
-    Wait { ahead: Bytes, revision: i64 },
+    Look(Option<EndedWait>),
+    /// Waits for the deletion of the key ahead.
+    Wait {
+        ahead: Bytes,
+        own: Sighting,
+    },
+    /// Reads from the history how the key was deleted during a wait.
+    Trace(EndedWait),
     /// Writes a key that is the oldest, so that no other call owns it.
-    Claim,
+    Claim {
+        mod_revision: i64,
+    },
+    Lost,
     /// The header is that of the response that showed it.
     Won(Option<ResponseHeader>),
 }
@@ -62,12 +101,14 @@ pub(super) enum Step {
     Write(TxnRequest),
     /// Pass the response to [`Candidate::advance`].
     Read(TxnRequest),
-    /// Watch the key from this revision. Call [`Candidate::wake`] once it is deleted, or if the watch can't tell.
-    Wait {
+    /// Watch the key from this revision, and pass its deletion to [`Candidate::wake`].
+    Watch {
         key: Bytes,
         revision: i64,
     },
     Won(Victory),
+    /// The key is gone, with its lease or without.
+    Lost,
     TooManyJoins,
 }
 
@@ -107,10 +148,12 @@ impl Candidate {
                 ],
                 failure: vec![get_key(&self.key), get(self.queue.oldest())],
             }),
-            Stage::TakeOver(older) => self.rewrite(Some(older.exists())),
-            Stage::Look => Step::Read(read(vec![get_key(&self.key), get(self.queue.ahead_of(self.place))])),
-            Stage::Wait { ahead, revision } => Step::Wait { key: ahead.clone(), revision: *revision },
-            Stage::Claim => self.rewrite(None),
+            Stage::TakeOver { mod_revision, older } => self.rewrite(*mod_revision, Some(older.exists())),
+            Stage::Look(_) => Step::Read(read(vec![get_key(&self.key), get(self.queue.ahead_of(self.place))])),
+            Stage::Wait { ahead, own } => Step::Watch { key: ahead.clone(), revision: own.revision },
+            Stage::Trace(wait) => Step::Watch { key: self.key.clone(), revision: wait.before.revision + 1 },
+            Stage::Claim { mod_revision } => self.rewrite(*mod_revision, None),
+            Stage::Lost => Step::Lost,
             Stage::Won(header) => {
                 self.ownership = Ownership::None;
                 let key = QueueKey { key: self.key.clone(), create_revision: self.place };
@@ -122,19 +165,40 @@ impl Candidate {
     pub(super) fn advance(&mut self, response: &TxnResponse) {
         self.stage = match &self.stage {
             Stage::Join => self.after_join(response),
-            Stage::TakeOver(_) | Stage::Claim if !response.succeeded => Stage::Join,
-            Stage::TakeOver(_) => {
-                self.ownership = Ownership::Since(revision_of(response));
-                Stage::Look
+            Stage::TakeOver { .. } | Stage::Claim { .. } if !response.succeeded => {
+                if self.has_written() {
+                    Stage::Look(None)
+                } else {
+                    Stage::Join
+                }
             }
-            Stage::Look => self.after_look(response),
-            Stage::Claim => Stage::Won(response.header),
-            Stage::Wait { .. } | Stage::Won(_) => unreachable!("these stages send no txn"),
+            Stage::TakeOver { .. } => {
+                self.ownership = Ownership::Since(revision_of(response));
+                Stage::Look(None)
+            }
+            Stage::Look(wait) => self.after_look(response, *wait),
+            Stage::Claim { .. } => Stage::Won(response.header),
+            Stage::Wait { .. } | Stage::Trace(_) | Stage::Lost | Stage::Won(_) => {
+                unreachable!("this stage sends no txn")
+            }
         };
     }
 
-    pub(super) fn wake(&mut self) {
-        self.stage = Stage::Look;
+    /// `end` is `None` if the watch's revision is compacted.
+    pub(super) fn wake(&mut self, end: Option<KeyEnd>) {
+        self.stage = match &self.stage {
+            Stage::Wait { own, .. } => Stage::Look(end.map(|end| EndedWait { before: *own, until: end.revision })),
+            Stage::Trace(wait) => {
+                let was_owner = self.ownership == Ownership::Since(wait.before.mod_revision);
+                let was_withdrawn = |end: KeyEnd| (end.was_written || !was_owner) && end.revision < wait.until;
+                if end.is_some_and(was_withdrawn) { Stage::Join } else { Stage::Lost }
+            }
+            _ => unreachable!("this stage watches nothing"),
+        };
+    }
+
+    pub(super) fn lease(&self) -> i64 {
+        self.lease
     }
 
     /// Records that the outcome of a write is unknown.
@@ -156,10 +220,14 @@ impl Candidate {
         }
     }
 
-    fn rewrite(&self, condition: Option<Compare>) -> Step {
+    fn has_written(&self) -> bool {
+        self.ownership != Ownership::None
+    }
+
+    fn rewrite(&self, mod_revision: i64, condition: Option<Compare>) -> Step {
         Step::Write(TxnRequest {
-            compare: std::iter::once(created_at(&self.key, self.place)).chain(condition).collect(),
-            success: vec![put(&self.key, self.value.clone(), self.lease)],
+            compare: std::iter::once(modified_at(&self.key, mod_revision)).chain(condition).collect(),
+            success: vec![put(&self.key, self.value.clone().filter(|_| !self.has_written()), self.lease)],
             failure: Vec::new(),
         })
     }
@@ -167,22 +235,31 @@ impl Candidate {
     fn after_join(&mut self, response: &TxnResponse) -> Stage {
         self.joins += 1;
         self.join_header = response.header;
-        let existing = found(response, 0).map(|own| own.create_revision);
-        self.place = existing.unwrap_or(revision_of(response));
+        let existing = found(response, 0);
+        self.place = existing.map_or(revision_of(response), |own| own.create_revision);
         let older = found(response, 1).filter(|oldest| oldest.create_revision < self.place);
-        if !response.succeeded {
-            return older.map_or(Stage::Claim, |older| Stage::TakeOver(QueueKey::of(older)));
+        let Some(&KeyValue { mod_revision, .. }) = existing else {
+            self.ownership = Ownership::Since(self.place);
+            return if older.is_some() { Stage::Look(None) } else { Stage::Won(response.header) };
+        };
+        match older {
+            // The key is that of a later call, which stays its owner.
+            _ if self.has_written() => Stage::Look(None),
+            Some(older) => Stage::TakeOver { mod_revision, older: QueueKey::of(older) },
+            None => Stage::Claim { mod_revision },
         }
-        self.ownership = Ownership::Since(self.place);
-        if older.is_some() { Stage::Look } else { Stage::Won(response.header) }
     }
 
-    fn after_look(&self, response: &TxnResponse) -> Stage {
-        let Some(own) = found(response, 0).filter(|own| own.create_revision == self.place) else { return Stage::Join };
+    fn after_look(&self, response: &TxnResponse, wait: Option<EndedWait>) -> Stage {
+        let Some(&KeyValue { mod_revision, .. }) = found(response, 0).filter(|own| own.create_revision == self.place)
+        else {
+            return wait.map_or(Stage::Lost, Stage::Trace);
+        };
+        let own = Sighting { revision: revision_of(response), mod_revision };
         match found(response, 1) {
-            Some(ahead) => Stage::Wait { ahead: QueueKey::of(ahead).key, revision: revision_of(response) },
-            None if self.ownership == Ownership::Since(own.mod_revision) => Stage::Won(response.header),
-            None => Stage::Claim,
+            Some(ahead) => Stage::Wait { ahead: QueueKey::of(ahead).key, own },
+            None if self.ownership == Ownership::Since(mod_revision) => Stage::Won(response.header),
+            None => Stage::Claim { mod_revision },
         }
     }
 }

@@ -3,7 +3,7 @@
 //! Clients give up and try again with the same lease. A member that pauses is a call that is not scheduled, for any
 //! time and at any step. A leader change fails a txn that may still take effect later. Members crash, and leases end.
 //!
-//! It checks that a holder's key stays the oldest, that a live lease is not called expired, that every waiter gets its
+//! It checks that a holder's key stays the oldest, that every waiter gets its
 //! turn, and that a key which nobody waits for stays only where the manual says so.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +21,7 @@ use kuorum_proto::mvccpb::KeyValue;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use super::candidate::{Candidate, Step};
+use super::candidate::{Candidate, KeyEnd, Step};
 use super::keys::{QueueKey, WaitQueue};
 use super::removal::{Progress, Removal, Removed};
 
@@ -35,6 +35,13 @@ struct Store {
     revision: i64,
     keys: BTreeMap<Bytes, KeyValue>,
     ended_leases: BTreeSet<i64>,
+    history: Vec<Event>,
+}
+
+struct Event {
+    key: Bytes,
+    revision: i64,
+    is_delete: bool,
 }
 
 struct LeaseNotFound;
@@ -57,6 +64,7 @@ impl Store {
                         ..KeyValue::default()
                     };
                     self.keys.entry(put.key.clone()).or_insert(created).mod_revision = self.revision;
+                    self.history.push(Event { key: put.key.clone(), revision: self.revision, is_delete: false });
                 }
                 Request::RequestDeleteRange(delete) => self.delete(&delete.key),
                 Request::RequestTxn(_) => unreachable!("the queue nests no txn"),
@@ -87,7 +95,18 @@ impl Store {
     }
 
     fn delete(&mut self, key: &Bytes) {
-        self.revision += i64::from(self.keys.remove(key).is_some());
+        if self.keys.remove(key).is_some() {
+            self.revision += 1;
+            self.history.push(Event { key: key.clone(), revision: self.revision, is_delete: true });
+        }
+    }
+
+    /// The first deletion that a watch from this revision sees.
+    fn watch(&self, key: &Bytes, revision: i64) -> Option<KeyEnd> {
+        let start = self.history.partition_point(|event| event.revision < revision);
+        let mut events = self.history[start..].iter().filter(|event| event.key == key).enumerate();
+        let (puts, deletion) = events.find(|(_, event)| event.is_delete)?;
+        Some(KeyEnd { revision: deletion.revision, was_written: puts > 0 })
     }
 
     fn oldest(&self) -> Option<&KeyValue> {
@@ -145,7 +164,7 @@ impl World {
             random: StdRng::seed_from_u64(seed),
             step: 0,
             queue: WaitQueue::of(b"lock"),
-            store: Store { revision: 1, keys: BTreeMap::new(), ended_leases: BTreeSet::new() },
+            store: Store { revision: 1, keys: BTreeMap::new(), ended_leases: BTreeSet::new(), history: Vec::new() },
             clients: (1..).take(CLIENTS).map(|lease| Client { lease, held: None }).collect(),
             tasks: Vec::new(),
             excused: BTreeSet::new(),
@@ -275,12 +294,14 @@ impl World {
                     task.outcome = Some(self.execute(&txn, task.lease));
                     false
                 }
-                Step::Wait { key, revision } => {
-                    if self.store.keys.get(&key).is_none_or(|found| found.create_revision > revision) {
-                        candidate.wake();
+                Step::Watch { key, revision } => {
+                    if let Some(end) = self.store.watch(&key, revision) {
+                        // The history may be compacted.
+                        candidate.wake(self.random.random_ratio(9, 10).then_some(end));
                     }
                     false
                 }
+                Step::Lost => true,
                 Step::Won(victory) => {
                     self.answer(task.client, task.lease, victory.key);
                     true

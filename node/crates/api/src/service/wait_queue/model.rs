@@ -7,6 +7,7 @@
 //! turn, and that a key which nobody waits for stays only where the manual says so.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use bytes::Bytes;
 use kuorum_base::seed;
@@ -19,14 +20,14 @@ use kuorum_proto::etcdserverpb::{
 };
 use kuorum_proto::mvccpb::KeyValue;
 use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::candidate::{Candidate, KeyEnd, Step};
 use super::keys::{QueueKey, WaitQueue};
 use super::removal::{Progress, Removal, Removed};
 
-const SEEDS: u64 = 5_000;
-const STEPS: usize = 600;
+const STEPS: usize = 2_000;
 const CLIENTS: usize = 3;
 /// The steps in which all calls end, once there are no more faults.
 const DRAIN_STEPS_MAX: usize = 100_000;
@@ -130,6 +131,8 @@ struct Task {
     outcome: Option<Result<TxnResponse, LeaseNotFound>>,
     /// The step until which its member stands still.
     paused_until: usize,
+    /// The longest pause after each of its steps. Some members are far slower than the rest.
+    lag_steps_max: usize,
 }
 
 enum Work {
@@ -201,12 +204,15 @@ impl World {
     }
 
     fn take_random_task(&mut self) -> Option<Task> {
-        let index = self.random.random_range(0..self.tasks.len().max(1));
-        (self.tasks.get(index)?.paused_until <= self.step).then(|| self.tasks.swap_remove(index))
+        let running =
+            Vec::from_iter((0..self.tasks.len()).filter(|index| self.tasks[*index].paused_until <= self.step));
+        running.choose(&mut self.random).map(|index| self.tasks.swap_remove(*index))
     }
 
     fn spawn(&mut self, work: Work, lease: i64, client: Option<usize>) {
-        self.tasks.push(Task { work, lease, client, outcome: None, paused_until: 0 });
+        let lag_steps_max = if self.random.random_ratio(1, 3) { 60 } else { 0 };
+        let paused_until = self.step + self.random.random_range(0..=lag_steps_max);
+        self.tasks.push(Task { work, lease, client, outcome: None, paused_until, lag_steps_max });
     }
 
     /// Unlocks, or tries to lock. A holder may also lock again.
@@ -263,11 +269,11 @@ impl World {
                 self.excused.extend(is_late.then_some(task.lease));
                 txn
             }
-            Work::Release { removal, .. } => {
+            Work::Release { removal, has_request: true } => {
                 self.excused.insert(task.lease);
                 removal.request()
             }
-            Work::Withdraw(_) | Work::Orphan(_) => return self.tasks.push(task),
+            Work::Release { .. } | Work::Withdraw(_) | Work::Orphan(_) => return self.tasks.push(task),
         };
         if is_late {
             self.spawn(Work::Orphan(request), task.lease, None);
@@ -330,6 +336,7 @@ impl World {
                 false
             }
         };
+        task.paused_until = self.step + self.random.random_range(0..=task.lag_steps_max);
         self.tasks.extend((!is_over).then_some(task));
     }
 
@@ -395,10 +402,9 @@ impl World {
     }
 }
 
-#[test]
-fn a_lock_that_was_won_stays_won() {
+fn check(seeds: Range<u64>) {
     let mut victories = 0;
-    for seed in seed::range(0..SEEDS) {
+    for seed in seed::range(seeds.clone()) {
         let mut world = World::new(seed);
         // Short runs end with few excuses, so their last check is strict.
         for _ in 0..world.random.random_range(1..STEPS) {
@@ -408,5 +414,16 @@ fn a_lock_that_was_won_stays_won() {
         world.drain();
         victories += world.victories;
     }
-    assert!(victories as u64 > 3 * SEEDS, "only {victories} locks were won");
+    assert!(victories > 3 * seeds.count(), "only {victories} locks were won");
+}
+
+#[test]
+fn a_lock_that_was_won_stays_won() {
+    check(0..200);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_lock_stays_won_in_many_more_histories() {
+    check(200..4_000);
 }

@@ -157,9 +157,11 @@ async fn calls_that_a_paused_member_reads_late_leave_the_holder_alone() {
         sleep(DELIVERY).await;
         late.iter().for_each(tokio::task::AbortHandle::abort);
         sleep(DELIVERY).await;
+        let before = queue.keys(at_leader).await.unwrap().remove(0);
         queue.win(at_leader.clone(), HOLDER).await.unwrap();
         scene.resume().await;
-        assert_eq!(queue.leases(at_leader).await, [HOLDER], "{queue:?}");
+        let places = Vec::from_iter(queue.keys(at_leader).await.unwrap().iter().map(|found| found.create_revision));
+        assert_eq!(places, [before.create_revision], "{queue:?}");
     }
 }
 

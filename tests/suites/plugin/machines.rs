@@ -59,18 +59,17 @@ async fn start_on(cores: u32, memory_mib: u64) -> Member {
 /// Loads a plugin, and asserts that the member has prepared it.
 fn load(member: &Member, component: &str) {
     let server = "--http=store=http://127.0.0.1:1/backups";
+    let template_config = format!("--config={}", Path::new(component).with_file_name("config.json").display());
     let settings: &[&str] = match component.strip_prefix("builtin:").unwrap_or_default() {
         "backup-azure" | "backup-webdav" => &[server],
         "backup-s3" => &[server, r#"--config-json={"bucket": "backups"}"#],
         "backup-dir" => &["--files=backups=archive"],
+        "compaction-load-aware" => &[r#"--config-json={"keep": {"minutes": 60, "revisions": 10000}}"#],
         "quota-forecast" => &[r#"--config-json={"warn": {"quota_percent": 70}}"#],
+        _ if component.ends_with(".wasm") => &[&template_config],
         _ => &[],
     };
     ask(member, &[&["load", component, LONG_TIMEOUT], settings].concat()).json();
-}
-
-fn path_text(path: &Path) -> String {
-    path.display().to_string()
 }
 
 #[tokio::test]
@@ -82,11 +81,12 @@ async fn a_plugin_compiles_on_many_cores() {
 }
 
 #[tokio::test]
-#[ignore = "needs Go"]
+#[ignore = "slow"]
 async fn plugins_of_each_kind_load_on_machines_of_each_size() {
     let is_full = std::env::var("KUORUM_MACHINES").is_ok_and(|machines| machines == "all");
     let home = tempfile::tempdir().unwrap();
-    let mut components = vec![path_text(&built(home.path(), "js", "admission", |_| ()))];
+    let template = |language| built(home.path(), language, "admission", |_| ()).display().to_string();
+    let mut components = vec![template("js")];
     if is_full {
         let builtins = plugin(&["builtins", "--output=json"]).json();
         components.extend(
@@ -96,7 +96,7 @@ async fn plugins_of_each_kind_load_on_machines_of_each_size() {
                 .iter()
                 .map(|builtin| format!("builtin:{}", builtin["name"].as_str().unwrap())),
         );
-        components.push(path_text(&built(home.path(), "go", "admission", |_| ())));
+        components.push(template("go"));
     }
     let machines: &[(u32, u64)] = match is_full {
         true => &[(1, SMALL_MIB), (2, LARGE_MIB), (64, LARGE_MIB), (256, LARGE_MIB), (256, SMALL_MIB)],

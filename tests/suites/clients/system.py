@@ -50,6 +50,7 @@ EXPLAINED = {
     "request stats": "a slow request, as every backup is",
     "apply request took too long": "the replay of the WAL on an emulated core",
     "truncated a torn write at the end of the WAL": "the power cut",
+    "compiled code was corrupt on disk, and is recompiled": "the power cut: the code cache is checksummed, and not synced",
     "the target's settings have changed, and it has none of the earlier backups": "the plugin backup-dir replaces --backup-dir",
 }
 # After a verification the member pauses nine times as long as that took. On 64 emulated cores, that is six minutes.

@@ -152,6 +152,10 @@ impl LocalClient {
             if let Progress::Ended(removed) = removal.advance(&self.txn(removal.request()).await?) {
                 return Ok(removed);
             }
+            // If the read saw a later win, the client had canceled before. The first yield lets the connection read
+            // that, and at the second the call is dropped.
+            tokio::task::yield_now().await;
+            tokio::task::yield_now().await;
         }
         Err(wrap_refusal(Refusal::TooManyRequests))
     }

@@ -130,7 +130,6 @@ fn administrative_calls(member_id: u64) -> Vec<Call> {
         ),
         Call::new("/kuorum.v1.Plugins/Remove", &v1::PluginRemoveRequest { name: "guard".to_owned(), withdraw: None }),
         Call::new("/kuorum.v1.Plugins/List", &v1::PluginListRequest::default()),
-        Call::new("/kuorum.v1.Upgrade/Finalize", &v1::UpgradeFinalizeRequest::default()),
         Call::new("/kuorum.v1.Backups/Take", &v1::BackupTakeRequest::default()),
     ]
 }

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::ops::RangeBounds;
 use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
-use std::sync::atomic::AtomicU32;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
@@ -214,7 +214,7 @@ fn old_changes_are_dropped_without_free_space_for_a_merge() {
     assert_eq!(storage.fjall().unwrap().trees.table_count(Keyspace::Rev, 0), 1);
 }
 
-/// A filter that blocks the second merge of its thread, which in a rewrite is the long one.
+/// A filter that blocks its merge at the first record.
 struct BlockingFilter(Option<crossbeam_channel::Receiver<()>>);
 
 impl RecordFilter for BlockingFilter {
@@ -227,18 +227,21 @@ impl RecordFilter for BlockingFilter {
 #[test]
 fn writes_go_on_and_are_merged_during_a_rewrite() {
     let (dir, (release, released)) = (tempfile::tempdir().unwrap(), crossbeam_channel::bounded::<()>(0));
-    let (merges, released) = (Arc::new(AtomicU32::new(0)), AssertUnwindSafe(released));
-    let counted = Arc::clone(&merges);
+    let (is_armed, released) = (Arc::new(AtomicBool::new(false)), AssertUnwindSafe(released));
+    let armed = Arc::clone(&is_armed);
     let make_filter: FilterFactory = Arc::new(move || {
         let is_rewrite = std::thread::current().name() != Some("merge");
-        let blocks = is_rewrite && counted.fetch_add(1, Ordering::Relaxed) == 1;
+        let blocks = is_rewrite && armed.swap(false, Ordering::Relaxed);
         Box::new(BlockingFilter(blocks.then(|| released.clone())))
     });
     let (storage, mut noise) = (Storage::open_small(&dir.path().join("store"), make_filter).unwrap(), Noise(1));
     put(&storage, Keyspace::Kv, "k", "old");
+    // With all in the last level, the next rewrite is one merge: the long one.
+    storage.rewrite().unwrap();
+    is_armed.store(true, Ordering::Relaxed);
     std::thread::scope(|threads| {
         threads.spawn(|| storage.rewrite().unwrap());
-        wait_until("the rewrite begins", || merges.load(Ordering::Relaxed) == 2);
+        wait_until("the rewrite begins", || !is_armed.load(Ordering::Relaxed));
         // More than L0 can hold.
         for _ in 0..80 {
             put(

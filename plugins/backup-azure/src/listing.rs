@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use kuorum_plugin_sdk::Failure;
 use kuorum_plugin_sdk::backup_target::is_blob_name;
 use kuorum_plugin_sdk::host::http_stream::path_segment;
+use kuorum_plugin_sdk::host::log;
 use kuorum_plugin_xml::{element, elements, is_document, lossy_text, unescaped};
 
 use crate::refusal::{NO_CONTAINER, error_code, unfit};
@@ -17,6 +18,10 @@ use crate::request::{Call, container_path};
 const PAGE_NAMES: usize = 1_000;
 /// Pages of one listing. Azure may send empty ones.
 const PAGES_MAX: usize = 2_000;
+/// So many empty pages are worth a warning. Each stands for up to 5,000 deleted blobs.
+const EMPTY_PAGES_MAX: usize = 200;
+const DELETED_BLOBS: &str = "Azure scans the deleted blobs that versioning or soft delete keeps; add a lifecycle rule that \
+                             deletes previous versions, or shorten the retention of soft delete";
 /// Bytes of one listing. The fuel of one call reads a little more: a blob has 900 bytes, and costs under 90,000.
 const LIST_BYTES_MAX: usize = 46 << 20;
 /// An id begins with its year, or is one of `kuorum plugin test`.
@@ -37,6 +42,8 @@ struct Listing<'a> {
     root: &'a str,
     blobs: BTreeMap<String, Blob>,
     pages: usize,
+    /// The pages without a name, except a last one.
+    empty_pages: usize,
     bytes: usize,
 }
 
@@ -53,11 +60,15 @@ struct Page {
 
 /// Lists the backups whose names begin with `prefix`, in the order of their names. `root` is the configured prefix.
 pub(crate) fn list(root: &str, prefix: &str) -> Result<Vec<Blob>, Failure> {
-    let mut listing = Listing { root, blobs: BTreeMap::new(), pages: 0, bytes: 0 };
+    let mut listing = Listing { root, blobs: BTreeMap::new(), pages: 0, empty_pages: 0, bytes: 0 };
     if let Some(foreign) = listing.read(prefix)? {
         for prefix in ID_PREFIXES.into_iter().filter(|prefix| *prefix > foreign.as_str()) {
             listing.read(prefix)?;
         }
+    }
+    if listing.empty_pages > EMPTY_PAGES_MAX {
+        let count = listing.empty_pages;
+        log::warn(&format!("a listing has {count} empty pages, and fails at {PAGES_MAX}: {DELETED_BLOBS}"), &[]);
     }
     // The SDK drops foreign names from a whole listing, and a second check of each name costs much fuel. But a foreign blob
     // must cause neither a deletion nor a warning.
@@ -85,11 +96,15 @@ impl Listing<'_> {
             if page.marker.is_empty() {
                 return Ok(None);
             }
+            self.empty_pages += usize::from(page.last.is_none());
             let is_foreign = |last: &String| !is_blob_name(last) && !ID_PREFIXES.iter().any(|id| last.starts_with(id));
             if let Some(foreign) = page.last.filter(|last| prefix.is_empty() && is_foreign(last)) {
                 return Ok(Some(foreign));
             }
             path = format!("{first}&marker={}", path_segment(&page.marker));
+        }
+        if self.empty_pages > self.pages / 2 {
+            return Err(Failure::Permanent(format!("the listing has too many empty pages: {DELETED_BLOBS}")));
         }
         Err(Failure::Permanent(
             "the container has too many blobs to list; give the backups a `prefix` of their own, or keep fewer".into(),

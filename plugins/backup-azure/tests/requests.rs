@@ -209,6 +209,8 @@ fn a_listing_goes_on_after_an_empty_page_and_never_ends_early() {
         assert!(matches!(azure.list(""), Err(Failure::Transient(_))));
     }
     script(vec![page("", "again")]);
+    assert!(permanent(azure.list("")).contains("versioning or soft delete"));
+    script(vec![page(&entry(NAME, "Hot"), "again")]);
     assert!(permanent(azure.list("")).contains("too many blobs"));
 }
 

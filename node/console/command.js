@@ -41,14 +41,17 @@ export async function endpointFlags(identity, signal) {
   return url ? [`--endpoints=${url}`] : [];
 }
 
-/** The flags that read the backups of a target. The user must replace the words in capitals. @param {Target} target @param {AbortSignal} signal */
-export async function sourceFlags({ directory = 'BACKUP_DIR', plugin, is_encrypted }, signal) {
-  const identity = is_encrypted ? ['--identity', 'KEY_FILE'] : [];
-  if (!plugin) return ['--from', directory, ...identity];
+/**
+ * The flags that read the backups of a target. The user must replace the words in capitals. A restore's flags have another `prefix`.
+ * @param {Target} target @param {AbortSignal} signal
+ */
+export async function sourceFlags({ directory = 'BACKUP_DIR', plugin, is_encrypted }, signal, prefix = '--') {
+  const identity = is_encrypted ? [`${prefix}identity`, 'KEY_FILE'] : [];
+  if (!plugin) return [`${prefix}from`, directory, ...identity];
   const { source = '', config = '{}', outside: { http = [], files = [] } = {} } = (await call('Plugins/Inspect', { name: plugin }, { signal })).plugin.current ?? {};
   const credentials = http.flatMap((it) => (it.credentials ? ['--credentials', `${it.name}=${it.credentials}`] : []));
   return [
-    ...['--from', source.startsWith('builtin:') ? source : `${plugin}.wasm`, '--config-json', config.replace(/\n\s*/g, '')],
+    ...[`${prefix}from`, source.startsWith('builtin:') ? source : `${plugin}.wasm`, '--config-json', config.replace(/\n\s*/g, '')],
     ...http.flatMap((it) => ['--http', `${it.name}=${it.url}`]),
     ...(credentials.length > 0 ? [...credentials, '--credentials-file', 'CREDENTIALS_FILE'] : []),
     ...files.flatMap((it) => ['--files', `${it.name}=PATH`]),

@@ -89,7 +89,7 @@ fn serve(config: &Config, options: &Options) -> Result<()> {
     let started = Instant::now();
     machine::raise_open_files_max();
     metrics::calibrate_clock();
-    let plugins = plugins::PluginSettings::read(&config.plugins)?;
+    let plugins = plugins::PluginSettings::read(&config.plugins, options)?;
     let logins = logins::from_config(&config.auth.tokens)?;
     let security = MemberTls::load(&config.tls)?;
     let member_state = SharedMemberState::new(config);
@@ -113,7 +113,7 @@ fn serve(config: &Config, options: &Options) -> Result<()> {
     [dir.path(), dir.wal_dir()].into_iter().for_each(ballast::release_for_start);
     let (mvcc_limits, watch_limits) = store::limits(options);
     let open = |listeners: &rpc::BoundListeners| {
-        let survey = FoundingSurvey::new(config, &plugins.external, policies.as_ref());
+        let survey = FoundingSurvey::new(config, &plugins, policies.as_ref());
         open(config, options, mvcc_limits, listeners, &member_state, &survey, &plugins)
     };
     let (listeners, Opened { location, data }) = match listeners {
@@ -296,6 +296,9 @@ impl RunningMember {
         handles: &SharedHandles,
         MemberParts { data, watch_limits, plugin_settings, options }: MemberParts<'_>,
     ) -> Result<Self> {
+        if let Some((url, target)) = &plugin_settings.own_target {
+            handles.loaded_plugins.set_own_target(url.clone(), &target.source);
+        }
         let (stop, stopped) = crossbeam_channel::bounded(0);
         let (durability, sync_requested) = crossbeam_channel::bounded(1);
         let members_changed = raft::members_changed(config, handles);
@@ -322,6 +325,7 @@ impl RunningMember {
         let (monitor, events) = monitoring::start(config, &handles.member_dir, stopped.clone())?;
         let node = Arc::new(api::node(
             config,
+            options,
             handles,
             &store,
             monitor,

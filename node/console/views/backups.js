@@ -37,7 +37,7 @@ export function Backups({ params, identity }) {
     const elsewhere = visible(others.filter((member) => member.report?.backups?.last).map((member) => member.name).join(', '));
     if (data.backups) return html`<${RestorePoints} listing=${data} backups=${data.backups} params=${params} isCluster=${members.length > 1} />`;
     return html`<section class="card"><${Empty}>
-      ${data.target ? 'There is no backup yet.' : html`${visible(identity.member)} takes no backups. Start the members with <code>--backup-dir</code>, or activate a plugin such as backup-s3.`}
+      ${data.target ? 'There is no backup yet.' : html`${visible(identity.member)} takes no backups. Start the members with <code>--backup-to</code>.`}
       ${elsewhere && ` These members know of backups, and their consoles list them: ${elsewhere}.`}
     <//></section>`;
   };
@@ -116,8 +116,8 @@ function Restore({ target, restorable, gaps, broken, params, isCluster }) {
 
 /** @param {{ target: NonNullable<Listing['target']>, moment: Moment, isCluster: boolean }} props */
 function RestoreCommand({ target, moment: { atMs, revision }, isCluster }) {
-  return whenLoaded(useLoad((signal) => sourceFlags(target, signal), [target]), (source) => {
-    const point = revision ? ['--revision', revision] : ['--time', new Date(atMs).toISOString()];
+  return whenLoaded(useLoad((signal) => sourceFlags(target, signal, '--restore-'), [target]), (source) => {
+    const point = revision ? ['--restore-revision', revision] : ['--restore-time', new Date(atMs).toISOString()];
     return html`<${Command} label="Restore command" words=${['kuorum', 'snapshot', 'restore', ...source, ...point, '--data-dir', 'restored.etcd']} />
       <p class="muted">It writes a new data directory, and leaves this cluster as it is. ${(target.plugin || target.is_encrypted) && 'Replace the words in capitals. '}
         ${isCluster && 'To restore several members, give each the same moment and its own cluster flags, as "Backup and restore" in the manual shows.'}</p>`;

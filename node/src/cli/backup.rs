@@ -62,10 +62,10 @@ pub(super) enum BackupCommand {
     },
     /// List backups, oldest first.
     ///
-    /// Without DIR, lists the backups that a member knows of, and the problems that any member reports.
+    /// Without URL, lists the backups that a member knows of, and the problems that any member reports.
     List {
-        /// A directory of backups, or a backup-target plugin such as builtin:backup-s3. Needs no member.
-        #[arg(conflicts_with_all = ["endpoints", "TlsFlags"])]
+        /// The backups, named as in --backup-to, or a backup-target plugin. Needs no member.
+        #[arg(value_name = "URL", conflicts_with_all = ["endpoints", "TlsFlags"])]
         dir: Option<PathBuf>,
         #[command(flatten)]
         output: OutputFlag,
@@ -74,12 +74,13 @@ pub(super) enum BackupCommand {
         #[command(flatten, next_help_heading = local_target::HEADING)]
         plugin: PluginSetup,
     },
-    /// Check all backups in a directory.
+    /// Check the backups in a target.
     ///
     /// Also restores the newest one into a temporary directory, and compares it with the hashes that members recorded
     /// in the backups.
     Verify {
-        /// A directory of backups, or a backup-target plugin such as builtin:backup-s3.
+        /// The backups, named as in --backup-to, or a backup-target plugin.
+        #[arg(value_name = "URL")]
         dir: PathBuf,
         /// Verify this one backup, as the child process of a member. The secret keys come from standard input.
         #[arg(long = CHILD_FLAG.trim_start_matches('-'), hide = true)]
@@ -118,7 +119,10 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     super::run_command("backup", arguments, std::iter::empty())
 }
 
-pub(super) fn execute(command: BackupCommand) -> Result<()> {
+pub(super) fn execute(mut command: BackupCommand) -> Result<()> {
+    if let BackupCommand::List { dir: Some(place), .. } | BackupCommand::Verify { dir: place, .. } = &mut command {
+        *place = local_target::checked_place(place)?;
+    }
     match command {
         BackupCommand::Now { full, accept_loss, accept_retention, output, member } => {
             let request = BackupTakeRequest { full, accept_loss, accept_retention, accept_history: false };
@@ -131,7 +135,7 @@ pub(super) fn execute(command: BackupCommand) -> Result<()> {
             show::taken(taken, output.format);
         }
         BackupCommand::List { dir: None, plugin, .. } if plugin != PluginSetup::default() => {
-            bail!(UsageError("the flags of a backup-target plugin need its file as DIR".to_owned()));
+            bail!(UsageError("the flags of a backup-target plugin need its file as the argument".to_owned()));
         }
         BackupCommand::List { dir: None, output, member, .. } => {
             show::list_of_member(backups::list(&member.resolve()?)?, output.format);

@@ -89,7 +89,7 @@ pub(super) struct VerifyFlags {
     #[arg(long, value_name = "DIR")]
     work_dir: Option<PathBuf>,
     /// The age secret key, for encrypted files.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, alias = "restore-identity", value_name = "FILE")]
     pub(super) identity: Option<PathBuf>,
 }
 
@@ -102,24 +102,35 @@ impl VerifyFlags {
 /// Most values stay unparsed here, because the server's configuration checks them.
 #[derive(Args, Debug)]
 pub(super) struct RestoreArgs {
-    /// A snapshot, a directory of backups, or the data directory of a stopped etcd.
+    /// The same as --restore-from, as etcdutl takes it.
     file: Option<PathBuf>,
-    /// Restore the newest backup in this directory or backup-target plugin, instead of FILE.
-    #[arg(long, value_name = "DIR")]
+    /// The backups, named as in --backup-to. It also takes a snapshot, the data directory of a stopped etcd, or a
+    /// backup-target plugin.
+    #[arg(long, value_name = "URL")]
+    restore_from: Vec<PathBuf>,
+    /// An older name of --restore-from. The flags below may leave out their `restore-` too.
+    #[arg(long, value_name = "URL")]
     from: Vec<PathBuf>,
     /// Point-in-time restore from backups: the store at revision N. Changes that create no revision, such as new users
     /// or leases, are included if they were made before revision N+1.
-    #[arg(long, value_name = "N")]
+    #[arg(long = "restore-revision", alias = "revision", value_name = "N")]
     revision: Option<OsString>,
     /// Point-in-time restore from backups: the store at a time, such as 2026-12-19T18:20:00Z or '10m ago'.
-    #[arg(long)]
+    #[arg(long = "restore-time", alias = "time")]
     time: Option<OsString>,
-    /// The cluster to restore, if several share the directory. See `kuorum backup list`.
-    #[arg(long, value_name = "ID")]
+    /// The cluster to restore, if several share the target. See `kuorum backup list`.
+    #[arg(long = "restore-cluster", alias = "cluster", value_name = "ID")]
     cluster: Option<OsString>,
     /// The age secret key, for encrypted backups.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long = "restore-identity", alias = "identity", value_name = "FILE")]
     identity: Option<PathBuf>,
+    /// Restore the data alone, without the plugins and the quota.
+    #[arg(long = "restore-without-policy", aliases = ["without-policy", "no-policy", "skip-policy"])]
+    without_policy: bool,
+    /// Make clients notice the restore: their watches end, and they list again. It stands for
+    /// --bump-revision=1000000000 --mark-compacted.
+    #[arg(long)]
+    notify_clients: bool,
     /// The new data directory, which must be missing or empty (default: NAME.etcd).
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
@@ -147,9 +158,6 @@ pub(super) struct RestoreArgs {
     /// Accept a file without a hash at its end, such as a copy of member/snap/db.
     #[arg(long)]
     skip_hash_check: bool,
-    /// Restore the data alone, without the plugins and the quota.
-    #[arg(long, aliases = ["no-policy", "skip-policy"])]
-    without_policy: bool,
     /// The directory that a plugin's backups are copied to first (default: in the new data directory).
     #[arg(long, value_name = "DIR")]
     work_dir: Option<PathBuf>,
@@ -162,8 +170,8 @@ pub(super) struct RestoreArgs {
 impl RestoreArgs {
     /// The flags with which a server would restore at its first start.
     pub(super) fn server_flags(&self) -> Result<Vec<OsString>, UsageError> {
-        let [source] = self.file.iter().chain(&self.from).collect::<Vec<_>>()[..] else {
-            return Err(UsageError("name exactly one source: FILE or --from DIR".to_owned()));
+        let [source] = self.file.iter().chain(&self.restore_from).chain(&self.from).collect::<Vec<_>>()[..] else {
+            return Err(UsageError("name exactly one source: FILE or --restore-from URL".to_owned()));
         };
         let path = |path: &Option<PathBuf>| path.clone().map(OsString::from);
         let values = [
@@ -182,6 +190,7 @@ impl RestoreArgs {
         ];
         let values = values.into_iter().filter_map(|(flag, value)| Some([OsString::from(flag), value?])).flatten();
         let switches = [
+            ("--notify-clients", self.notify_clients),
             ("--mark-compacted", self.mark_compacted),
             ("--skip-hash-check", self.skip_hash_check),
             ("--restore-without-policy", self.without_policy),

@@ -3,6 +3,7 @@
 
 mod survey;
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use anyhow::Result;
@@ -15,8 +16,8 @@ use kuorum_client::units::{size_text, time_text};
 use kuorum_diagnosis::{sentence_of, state_of};
 use kuorum_lifecycle::member_state::{Phase, SetAsideCopy};
 use kuorum_proto::kuorum::v1::{
-    Backup, CertificateStatus, ClusterAlarm, ClusterEvent, ClusterStatusResponse, MemberReport, MemberStatus,
-    PolicyStatus, Problem, Severity,
+    Backup, BackupTarget, CertificateStatus, ClusterAlarm, ClusterEvent, ClusterStatusResponse, MemberReport,
+    MemberStatus, PolicyStatus, Problem, Severity,
 };
 use serde_json::{Value, json};
 
@@ -146,6 +147,7 @@ fn show(status: &ClusterStatusResponse) {
         ("history:", history.unwrap_or_else(|| "unknown".to_owned())),
         ("alarms:", list(status.alarms.iter().map(|alarm| alarm.alarm.clone()).collect())),
         ("policies:", list(status.policies.iter().map(policy).collect())),
+        ("backup target:", list(targets_text(status))),
         ("last backup:", backup(&status.last_backup)),
         ("last verified backup:", backup(&status.last_verified_backup)),
         ("not backed up:", unsaved_text(status.unsaved_age_ms)),
@@ -243,6 +245,41 @@ fn row(member: &MemberStatus) -> Vec<String> {
         .collect()
 }
 
+/// The backup target of each member that tells it.
+fn targets(status: &ClusterStatusResponse) -> impl Iterator<Item = (&String, &BackupTarget)> {
+    let members = status.members.iter();
+    members.filter_map(|member| Some((&member.name, member.report.as_ref()?.backups.as_ref()?.target.as_ref()?)))
+}
+
+/// The target in force, and why it is.
+fn target_and_reason(target: &BackupTarget) -> [String; 2] {
+    let BackupTarget { directory, plugin, flag, overridden, .. } = target;
+    match (plugin.is_empty(), overridden.is_empty()) {
+        (true, _) => [directory.clone(), format!("named by {flag}")],
+        (false, true) => [format!("the plugin {plugin}"), "it is enforced".to_owned()],
+        (false, false) => {
+            [format!("the plugin {plugin}"), format!("it is enforced, and overrides {flag} {overridden}")]
+        }
+    }
+}
+
+/// Names the members too, unless all have the same target.
+fn targets_text(status: &ClusterStatusResponse) -> Vec<String> {
+    let mut members: BTreeMap<[String; 2], Vec<&str>> = BTreeMap::new();
+    for (name, target) in targets(status) {
+        members.entry(target_and_reason(target)).or_default().push(name);
+    }
+    let reports = || status.members.iter().filter_map(|member| member.report.as_ref());
+    if members.is_empty() && reports().any(|report| report.backups.is_some()) {
+        return vec!["unknown".to_owned()];
+    }
+    let text = |([target, reason], names): ([String; 2], Vec<&str>)| match names.len() == reports().count() {
+        true => format!("{target} ({reason})"),
+        false => format!("{target} ({reason}) on {}", names.join(" and ")),
+    };
+    members.into_iter().map(text).collect()
+}
+
 fn end_text(certificate: &CertificateStatus) -> String {
     date::text(u64::try_from(certificate.not_after_s).unwrap_or(0).saturating_mul(1_000))
 }
@@ -292,6 +329,10 @@ fn as_json(status: &ClusterStatusResponse, unknown: &[String]) -> Value {
         "members": Value::from_iter(status.members.iter().map(member_json)),
         "alarms": Value::from_iter(status.alarms.iter().map(alarm)),
         "policies": Value::from_iter(status.policies.iter().map(policy)),
+        "backup_targets": Value::from_iter(targets(status).map(|(member, target)| {
+            let [target, reason] = target_and_reason(target);
+            json!({ "member": member, "target": target, "reason": reason })
+        })),
         "last_backup": status.last_backup.as_ref().map(backup),
         "last_verified_backup": status.last_verified_backup.as_ref().map(backup),
         "unsaved_age_ms": status.unsaved_age_ms,

@@ -11,6 +11,7 @@ use kuorum_api::service::{self, Node};
 use kuorum_base::machine;
 use kuorum_base::{fatal, info};
 use kuorum_config::Config;
+use kuorum_config::Options;
 use kuorum_lifecycle::dir::MemberDir;
 use kuorum_lifecycle::flags::request_timeout;
 use kuorum_lifecycle::running::comparison;
@@ -42,6 +43,7 @@ pub(super) struct ApiStartParts {
 /// Builds the state that request handlers share.
 pub(super) fn node(
     config: &Config,
+    options: &Options,
     handles: &SharedHandles,
     store: &store::RunningStore,
     monitor: service::monitor::Monitor,
@@ -75,7 +77,7 @@ pub(super) fn node(
         peers: service::PeerLinks { transport: links.peers.clone(), rpcs: links.peer_rpcs.clone() },
         backups: service::Backups {
             handle: handles.backups.clone(),
-            target: service::backup::configured_target(&config.backup),
+            target: service::backup::configured_target(&config.backup, options),
             recipients: Vec::from_iter(config.backup.recipients.iter().map(|key| key.as_str())).join(","),
         },
         transfers: service::Transfers {

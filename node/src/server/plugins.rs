@@ -1,30 +1,45 @@
 //! Starts the plugin preparation thread, and reads the plugins' settings.
 
+use std::path::Path;
 use std::sync::Arc;
 
+use anyhow::Context as _;
 use crossbeam_channel::{Receiver, Sender};
+use kuorum_config::Options;
 use kuorum_config::PluginConfig;
 use kuorum_plugin_host::ExternalConfig;
 use kuorum_policy::jobs::preparation;
 use kuorum_policy::loaded_plugins::reader::StoreKvReader;
+use kuorum_policy_file::url_target::UrlTarget;
 use kuorum_state::policy::plugins::TrustedKeys;
 use tokio::sync::watch;
 
 use super::handles::SharedHandles;
 use super::trusted_keys;
 
+/// The name of the plugin of `--backup-to` in logs and metrics. The cluster may have the same plugin under its own name.
+const OWN_TARGET_NAME: &str = "backup-to";
+
 /// The content of the files that the plugin flags name, read at startup.
 #[derive(Clone)]
 pub(super) struct PluginSettings {
     pub(super) trusted_keys: TrustedKeys,
     pub(super) external: ExternalConfig,
+    /// The URL of `--backup-to`, and the plugin that it stands for.
+    pub(super) own_target: Option<(String, UrlTarget)>,
 }
 
 impl PluginSettings {
-    pub(super) fn read(config: &PluginConfig) -> anyhow::Result<Self> {
+    pub(super) fn read(config: &PluginConfig, options: &Options) -> anyhow::Result<Self> {
         let PluginConfig { trusted_keys, credentials, directories, .. } = config;
         let external = ExternalConfig::open(credentials.as_deref(), directories.clone()).map_err(anyhow::Error::msg)?;
-        Ok(Self { trusted_keys: trusted_keys::read(trusted_keys)?, external })
+        let trusted_keys = trusted_keys::read(trusted_keys)?;
+        let url = options.backup_to.clone().unwrap_or_default();
+        let mut target = UrlTarget::of(Path::new(&url), &external, &trusted_keys).context("--backup-to")?;
+        if let Some(target) = &mut target {
+            target.source.name = OWN_TARGET_NAME.to_owned();
+        }
+        Ok(Self { trusted_keys, external, own_target: target.map(|target| (url, target)) })
     }
 }
 
@@ -77,6 +92,7 @@ pub(super) fn start(
         cache_dir: handles.member_dir.join(kuorum_lifecycle::dir::PLUGINS),
         reader: Arc::new(StoreKvReader(handles.state.store.clone())),
         external: settings.external,
+        own_target: settings.own_target.map(|(_, target)| (target.source, target.external)),
         on_update: Box::new(move || requests.send_replace(())),
         changed: woken,
         stop,

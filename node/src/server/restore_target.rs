@@ -1,6 +1,6 @@
 //! Runs the backup-target plugin that `--restore-from` names, for as long as its backups are downloaded.
 //!
-//! The plugin's configuration and grants come from its entry in a policy file, and its credentials from
+//! Without a URL, the plugin's configuration and grants come from its entry in a policy file, and its credentials from
 //! `--plugin-credentials`.
 
 use std::path::Path;
@@ -11,6 +11,7 @@ use kuorum_client::block_on;
 use kuorum_config::{Config, Options, RestoreConfig};
 use kuorum_lifecycle::restore;
 use kuorum_policy_file::policies::{TrialHost, WantedPlugin};
+use kuorum_policy_file::url_target::UrlTarget;
 
 use super::plugins::PluginSettings;
 
@@ -28,6 +29,11 @@ impl<'a> RestoreTarget<'a> {
 
     /// Like [`restore::download`]. Blocks.
     pub(super) fn download(&self, from: &RestoreConfig, dir: &Path) -> Result<RestoreConfig> {
+        let PluginSettings { external, trusted_keys, .. } = self.plugins;
+        if let Some(target) = UrlTarget::of(&from.file, external, trusted_keys)? {
+            let mut host = TrialHost::within(dir, external)?;
+            return restore::download(&mut PluginTarget::new(host.prepare_url(&target)?), from, dir);
+        }
         let file = self.file.context(
             "a plugin needs its configuration and grants: name a policy file that has them, by --restore-settings or \
              --initial-policies",

@@ -143,13 +143,19 @@ impl ::prost::Name for BackupGap {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BackupTarget {
-    /// The member's --backup-dir, as an absolute path. Empty while a plugin is the target.
+    /// The member's --backup-to or --backup-dir: a URL, or an absolute path. Empty while an enforced plugin is the target.
     #[prost(string, tag = "1")]
     pub directory: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub plugin: ::prost::alloc::string::String,
     #[prost(bool, tag = "3")]
     pub is_encrypted: bool,
+    /// The one of those two flags that the member has. Older builds leave it out.
+    #[prost(string, tag = "4")]
+    pub flag: ::prost::alloc::string::String,
+    /// The place that this flag names, while an enforced plugin overrides it.
+    #[prost(string, tag = "5")]
+    pub overridden: ::prost::alloc::string::String,
 }
 impl ::prost::Name for BackupTarget {
     const NAME: &'static str = "BackupTarget";
@@ -6404,6 +6410,19 @@ pub struct BackupReport {
     /// Says what is wrong with the tail. Empty while all is well.
     #[prost(string, tag = "12")]
     pub tail_trouble: ::prost::alloc::string::String,
+    /// The target in force. Older builds leave it out, and the fields below.
+    #[prost(message, optional, tag = "13")]
+    pub target: ::core::option::Option<BackupTarget>,
+    /// The ids of the backups that the member has read back and found corrupt.
+    #[prost(string, repeated, tag = "14")]
+    pub corrupt: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The value of --restore-cluster that selects this cluster, if a restore would not choose it unasked because another
+    /// cluster has written to the target at the same time.
+    #[prost(fixed64, optional, tag = "15")]
+    pub shared_as: ::core::option::Option<u64>,
+    /// The newest chain is encrypted, and the build that began it did not record for which keys.
+    #[prost(bool, tag = "16")]
+    pub has_unknown_recipients: bool,
 }
 impl ::prost::Name for BackupReport {
     const NAME: &'static str = "BackupReport";

@@ -11,10 +11,13 @@ use anyhow::{anyhow, bail};
 use super::error::{Result, refused};
 use super::settings::{self, Settings};
 use super::url::{self, Url};
+use super::validate;
 use super::{ClusterConfig, Config, Options};
 
 /// A member collects its writes for backups only twice in this time.
 const TAIL_INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// With `--backup-to`. A store that is written all day then costs 17,280 uploads a day.
+const TAIL_INTERVAL_DEFAULT: Duration = Duration::from_secs(5);
 
 /// Sets the initial members, and the errors that forbid a bootstrap with them.
 pub(super) fn set_initial_members(settings: &Settings, cluster: &mut ClusterConfig) {
@@ -57,11 +60,12 @@ pub(super) fn options(settings: &Settings, config: &Config) -> Result<Options> {
         return Err(refused("--auto-join does not work with --follow-etcd: set it in its place after the takeover"));
     }
     // With --restore-from, the restore raises the revision.
-    let force_bump_revision = if config.restore.is_none() { settings.unsigned("bump-revision") } else { 0 };
+    let force_bump_revision = if config.restore.is_none() { validate::bump_revision(settings)? } else { 0 };
     Ok(Options {
         auto_join,
         desired_members,
         force_bump_revision,
+        backup_to: Some(settings.text("backup-to").to_owned()).filter(|text| !text.is_empty()),
         backup_tail_interval: tail_interval(settings)?,
         restore_settings: settings.path("restore-settings"),
         test_small_limits: settings.bool("test-small-limits"),
@@ -70,6 +74,9 @@ pub(super) fn options(settings: &Settings, config: &Config) -> Result<Options> {
 }
 
 fn tail_interval(settings: &Settings) -> Result<Option<Duration>> {
+    if !settings.is_set("backup-tail-interval") && !settings.text("backup-to").is_empty() {
+        return Ok(Some(TAIL_INTERVAL_DEFAULT));
+    }
     let interval = settings.positive("backup-tail-interval");
     if settings.duration("backup-tail-interval") < 0 || interval.is_some_and(|interval| interval < TAIL_INTERVAL_MIN) {
         return Err(refused("--backup-tail-interval must be at least 100ms, or 0 to turn it off: try 2s"));

@@ -375,14 +375,18 @@ pub(super) const TAKEOVER: &[Flag] = &[
 /// Backups, which etcd leaves to other programs.
 #[rustfmt::skip]
 const BACKUP: &[Flag] = &[
-    works("backup-dir", Text, "", "Directory for backups, such as a mounted disk of another machine. Members may share \
-        one."),
+    works("backup-to", Text, "", "Where backups go: s3://BUCKET/PREFIX, azure://ACCOUNT/CONTAINER/PREFIX, \
+        webdav://HOST/PATH, plugin://COMPONENT, or a directory. The credentials come from the environment. Give all \
+        members the same."),
+    works("backup-dir", Text, "", "Like --backup-to with a directory, but without its default of \
+        --backup-tail-interval."),
     works("backup-recipients", Text, "", "Public age keys, comma separated. Backups are encrypted so that only the \
         holders of the secret keys can read them."),
     works("backup-full-interval", Duration, "24h0m0s", "Interval of full backups."),
     works("backup-interval", Duration, "10m0s", "Interval of incremental backups."),
     works("backup-tail-interval", Duration, "0s", "Interval at which the newest writes are uploaded between backups, \
-        such as 2s. It bounds the writes that are lost if all members are lost. 0 turns these uploads off."),
+        by default 5s with --backup-to. It bounds the writes that are lost if all members are lost. 0 turns these \
+        uploads off."),
     works("backup-keep", Duration, "120h0m0s", "Retention: how far back a point-in-time restore is possible. Older \
         backups are deleted."),
 ];
@@ -390,11 +394,11 @@ const BACKUP: &[Flag] = &[
 /// Restore at the first start, which etcd leaves to etcdutl.
 #[rustfmt::skip]
 const RESTORE: &[Flag] = &[
-    works("restore-from", Text, "", "Snapshot file, backup directory, backup-target plugin (such as \
-        builtin:backup-s3), or data directory of a stopped etcd to bootstrap a new cluster from. Ignored if this \
-        member already has data. Give each member the same source and --initial-cluster."),
-    works("restore-settings", Text, "", "Policy file with the configuration and grants of the plugin that \
-        --restore-from names. The default is the file of --initial-policies."),
+    works("restore-from", Text, "", "Backups to found a new cluster from, named as in --backup-to. It also takes a \
+        snapshot file, the data directory of a stopped etcd, or a backup-target plugin such as builtin:backup-s3. \
+        Ignored if this member already has data. Give each member the same source and --initial-cluster."),
+    works("restore-settings", Text, "", "Policy file with the configuration and grants of a plugin that \
+        --restore-from names without a URL. The default is the file of --initial-policies."),
     works("restore-revision", Unsigned, "0", "Revision to restore from backups; 0 means the newest."),
     works("restore-time", Text, "", "Point in time to restore from backups, such as 2026-12-19T18:20:00Z or '10m \
         ago'."),
@@ -404,6 +408,8 @@ const RESTORE: &[Flag] = &[
     works("restore-without-policy", Bool, "false", "Restore the data alone, without the plugins and the quota."),
     works("skip-hash-check", Bool, "false", "Accept a snapshot without an integrity hash, such as a copied database \
         file."),
+    works("notify-clients", Bool, "false", "Make clients notice a restore or --force-new-cluster: their watches end, \
+        and they list again. It stands for --bump-revision=1000000000 --mark-compacted."),
     works("bump-revision", Unsigned, "0", "Amount to raise the revision by, with --restore-from or \
         --force-new-cluster; needs --mark-compacted."),
     works("mark-compacted", Bool, "false", "Mark all earlier revisions as compacted, so that clients notice the \

@@ -22,6 +22,7 @@ mod flags;
 mod gates;
 mod legacy;
 mod number;
+pub mod place;
 mod rotation;
 mod security;
 mod settings;
@@ -122,6 +123,8 @@ pub struct Options {
     pub desired_members: Option<PathBuf>,
     /// How much `--force-new-cluster` raises the revision. Above 0, all earlier revisions count as compacted.
     pub force_bump_revision: u64,
+    /// The value of `--backup-to`. A directory is in [`BackupConfig::dir`] too.
+    pub backup_to: Option<String>,
     /// How often the newest writes are uploaded between backups. `None` leaves them to the next backup.
     pub backup_tail_interval: Option<Duration>,
     /// The policy file with the entry of the plugin that `--restore-from` names. `None` stands for
@@ -332,7 +335,7 @@ pub struct PluginConfig {
 /// The target and the schedule of this member's backups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupConfig {
-    /// `None` when this member takes no backups.
+    /// `None` unless this member backs up into a directory.
     pub dir: Option<PathBuf>,
     /// The public keys that backups are encrypted for. Without one they are not encrypted.
     pub recipients: Vec<Recipient>,
@@ -351,7 +354,7 @@ pub struct Predecessor {
 /// The snapshot or backup that a new cluster is restored from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RestoreConfig {
-    /// A file, or a directory of backups.
+    /// A file, a directory of backups, a backup-target plugin, or a URL.
     pub file: PathBuf,
     pub moment: RestoreMoment,
     /// The id of the cluster to restore, if the directory has backups of several.
@@ -387,6 +390,9 @@ pub fn parse(
         }
         (_, options) if options.test_normal_priority => {
             Err(error::refused("--test-normal-priority is not supported here: leave it out"))
+        }
+        (_, options) if options.backup_to.is_some() => {
+            Err(error::refused("--backup-to is not supported here: leave it out"))
         }
         (_, options) if options.force_bump_revision > 0 => {
             Err(error::refused("--bump-revision with --force-new-cluster is not supported here: leave it out"))

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kuorum_base::clock::{self, date, duration};
@@ -14,6 +14,7 @@ use kuorum_base::logging::{Level, LogConfig, LogFormat, LogOutput, Rotation};
 use super::error::{Result, refused};
 use super::flags::FlagEffect;
 use super::gates::FeatureGates;
+use super::place::Place;
 use super::settings::{self, Settings};
 use super::url::{self, Scheme, Url};
 use super::{
@@ -26,6 +27,8 @@ use crate::age::Recipient;
 
 /// etcd's `maxElectionMs`.
 const ELECTION_TIMEOUT_MS_MAX: u64 = 50_000;
+/// The bump of `--notify-clients`. A cluster takes 11 days for as many revisions, at 1,000 writes a second.
+const NOTIFY_BUMP: u64 = 1_000_000_000;
 /// etcd's default quota, used for 0.
 const QUOTA_BYTES_DEFAULT: u64 = 2 * 1024 * 1024 * 1024;
 /// etcd warns above this (`recommendedMaxRequestBytes`).
@@ -438,12 +441,38 @@ fn backup(settings: &Settings) -> Result<BackupConfig> {
     let recipients = settings.text("backup-recipients").split(',').map(str::trim).filter(|text| !text.is_empty());
     let recipients = recipients.map(Recipient::parse).collect::<Result<_, _>>();
     Ok(BackupConfig {
-        dir: settings.path("backup-dir"),
+        dir: backup_dir(settings)?,
         recipients: recipients.map_err(|reason| refused(format!("--backup-recipients: {reason}")))?,
         full_interval: interval("backup-full-interval")?,
         interval: interval("backup-interval")?,
         keep: interval("backup-keep")?,
     })
+}
+
+fn backup_dir(settings: &Settings) -> Result<Option<PathBuf>> {
+    let (dir, text) = (settings.path("backup-dir"), settings.text("backup-to"));
+    if text.is_empty() {
+        return Ok(dir);
+    }
+    if dir.is_some() {
+        return Err(refused("--backup-to and --backup-dir name one target: leave out --backup-dir"));
+    }
+    match Place::parse_destination(text).map_err(|reason| refused(format!("--backup-to: {reason}")))? {
+        Place::Directory(dir) => Ok(Some(dir)),
+        Place::Url(_) => Ok(None),
+    }
+}
+
+/// The revisions that a restore or `--force-new-cluster` skips.
+pub(super) fn bump_revision(settings: &Settings) -> Result<u64> {
+    let bump_revision = settings.unsigned("bump-revision");
+    if settings.bool("notify-clients") {
+        return Ok(if bump_revision > 0 { bump_revision } else { NOTIFY_BUMP });
+    }
+    if (bump_revision > 0) != settings.bool("mark-compacted") {
+        return Err(refused("--mark-compacted required if --bump-revision > 0, and refused otherwise"));
+    }
+    Ok(bump_revision)
 }
 
 fn restore_moment(settings: &Settings) -> Result<RestoreMoment> {
@@ -470,12 +499,12 @@ const RESTORE_OPTIONS: [&str; 7] = [
 ];
 
 fn restore(settings: &Settings) -> Result<Option<RestoreConfig>> {
-    let bump_revision = settings.unsigned("bump-revision");
-    if (bump_revision > 0) != settings.bool("mark-compacted") {
-        return Err(refused("--mark-compacted required if --bump-revision > 0, and refused otherwise"));
-    }
+    let bump_revision = bump_revision(settings)?;
     let file = settings.text("restore-from");
     if file.is_empty() {
+        if settings.bool("notify-clients") && !settings.bool("force-new-cluster") {
+            return Err(refused("--notify-clients goes with --restore-from or --force-new-cluster"));
+        }
         if settings.is_set("bump-revision") && !settings.bool("force-new-cluster") {
             return Err(refused("--bump-revision goes with --restore-from or --force-new-cluster"));
         }
@@ -495,8 +524,12 @@ fn restore(settings: &Settings) -> Result<Option<RestoreConfig>> {
             refused(format!("--restore-cluster: {text:?} is not a cluster id, such as cdf818194e3a8c32"))
         })?),
     };
+    let place = Place::parse(Path::new(file)).map_err(|reason| refused(format!("--restore-from: {reason}")))?;
+    if matches!(place, Place::Url(_)) && settings.path("restore-settings").is_some() {
+        return Err(refused("--restore-settings has no effect with a URL in --restore-from: leave it out"));
+    }
     Ok(Some(RestoreConfig {
-        file: PathBuf::from(file),
+        file: place.into_path(),
         moment: restore_moment(settings)?,
         cluster,
         skip_hash_check: settings.bool("skip-hash-check"),

@@ -31,7 +31,7 @@ pub(crate) fn problems(remedies: &Remedies<'_>) -> Vec<Problem> {
     all.extend(status.members.iter().filter(lacks_target).map(|member| {
         let text = "has --backup-tail-interval, but no backup target";
         let advice =
-            "activate a backup-target plugin, which a restore leaves off, or start the member with --backup-dir";
+            "start the member with --backup-to, or activate a backup-target plugin, which a restore leaves off";
         Problem { member: member.name.clone(), ..problem(Warning, "backup-tail", text, advice) }
     }));
     let has_tail = |member: &MemberStatus| member.report.as_ref().is_some_and(|report| report.has_backup_tail);

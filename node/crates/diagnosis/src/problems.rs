@@ -484,8 +484,7 @@ fn of_backup_age(remedies: &Remedies<'_>) -> Option<Problem> {
     let status = remedies.status;
     let reports = || status.members.iter().filter_map(|member| member.report.as_ref());
     if reports().all(|report| report.backups.is_none()) {
-        let advice =
-            "start the members with --backup-dir, or activate a plugin such as backup-s3; a restore leaves it off";
+        let advice = "start the members with --backup-to and a URL such as s3://BUCKET/PREFIX, or a directory";
         let is_known = reports().count() == status.members.len();
         return is_known.then(|| problem(Note, "no-backups", "the cluster takes no backups", advice));
     }

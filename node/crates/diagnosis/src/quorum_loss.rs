@@ -11,7 +11,9 @@ use crate::quorum::voters;
 use crate::remedies::Remedies;
 use crate::states::state_of;
 
-/// The bump keeps revisions from being used twice, and the mark makes watchers list again.
+/// It keeps revisions from being used twice, and makes watchers list again.
+const NOTIFY_FLAG: &str = "--notify-clients";
+/// The same for an older build.
 const BUMP_FLAGS: &str = "--bump-revision=1000000000 --mark-compacted";
 const MOVED_SUFFIX: &str = ".before-restore";
 /// A member with that flag ignores all others.
@@ -134,6 +136,8 @@ fn continue_with(Survivor { name, last_term, last_index, revision, backups, .. }
 fn step_text(remedies: &Remedies<'_>, survivor: &Survivor, step: &Step) -> String {
     let name = &survivor.name;
     let own = remedies.status.members.iter().filter(|member| member.id == survivor.member.0);
+    let is_recent = own.clone().filter_map(state_of).any(|state| state.takes_notify_clients);
+    let notify = if is_recent { NOTIFY_FLAG } else { BUMP_FLAGS };
     let for_each = |paths: &[String], command: fn(&str, &str) -> String| {
         Vec::from_iter(paths.iter().map(|path| command(path, path.trim_end_matches('/')))).join(" && ")
     };
@@ -155,18 +159,18 @@ fn step_text(remedies: &Remedies<'_>, survivor: &Survivor, step: &Step) -> Strin
             format!("save the corrupt data of {corrupt}, which may have later writes: see \"Salvage a damaged member\"")
         }
         Step::Force => {
-            format!("start {name} once with its usual flags and `--force-new-cluster {BUMP_FLAGS}`{IN_FILE}")
+            format!("start {name} once with its usual flags and `--force-new-cluster {notify}`{IN_FILE}")
         }
         Step::Verify(backups) => verify_text(name, backups),
         Step::Restore { backups, peer_urls } => {
             let paths = own.filter_map(state_of).flat_map(|state| state.paths);
-            restore_text(name, backups, peer_urls, &Vec::from_iter(paths))
+            restore_text(name, backups, &founding_flags(name, peer_urls, notify), &Vec::from_iter(paths))
         }
         Step::RemoveFlags => {
             let status = remedies.at(own, Command::Status);
             match survivor.backups {
                 Comparison::Ahead(_) => format!("when {status} shows it as the leader, go back to its usual flags"),
-                _ => format!("when {status} shows it as the leader, remove these three flags again"),
+                _ => format!("when {status} shows it as the leader, remove these flags again"),
             }
         }
         Step::Add(Addition { name, peer_urls, is_learner, may_have_data }) => {
@@ -203,14 +207,15 @@ fn verify_text(name: &str, backups: &BackupEnd) -> String {
     )
 }
 
-/// `moved` are the directories that an earlier step has emptied. The backups may have been in one.
-fn restore_text(name: &str, backups: &BackupEnd, peer_urls: &[String], moved: &[String]) -> String {
+/// The flags with which a member founds a cluster of one.
+fn founding_flags(name: &str, peer_urls: &[String], notify: &str) -> String {
     let alone = Vec::from_iter(peer_urls.iter().map(|url| format!("{name}={url}"))).join(",");
-    let flags = format!(
-        "--restore-cluster={:x} {} --initial-cluster-state=new {BUMP_FLAGS}",
-        backups.history,
-        command::flag("initial-cluster", &alone)
-    );
+    format!("{} --initial-cluster-state=new {notify}", command::flag("initial-cluster", &alone))
+}
+
+/// `moved` are the directories that an earlier step has emptied. The backups may have been in one.
+fn restore_text(name: &str, backups: &BackupEnd, founding_flags: &str, moved: &[String]) -> String {
+    let flags = format!("--restore-cluster={:x} {founding_flags}", backups.history);
     let added = match &backups.source {
         BackupSource::Directory(dir) => {
             let in_moved = |path: &String| {

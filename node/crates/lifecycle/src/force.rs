@@ -151,8 +151,8 @@ fn bump(config: &Config, mut data: DataDir, bump_revision: u64) -> Result<DataDi
     data.writer.commit(data.applied)?;
     data.store.persist()?;
     warn!(
-        "raised the revision, and marked all earlier ones as compacted; remove --force-new-cluster, --bump-revision \
-         and --mark-compacted before the next start",
+        "raised the revision, and marked all earlier ones as compacted; remove --force-new-cluster, and the flags that \
+         go with it, before the next start",
         from = from.0,
         revision = to.0
     );

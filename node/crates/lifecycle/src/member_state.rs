@@ -34,6 +34,9 @@ pub struct MemberState {
     /// How far its backups reach. `None` if it takes none, does not run, or runs a build that does not tell.
     #[serde(default)]
     pub backups: Option<BackupReach>,
+    /// Whether its build knows `--notify-clients`.
+    #[serde(default)]
+    pub takes_notify_clients: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -59,6 +62,7 @@ pub struct BackupEnd {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BackupSource {
+    /// A path, or the URL of `--backup-to`.
     Directory(String),
     Plugin(String),
 }
@@ -199,6 +203,7 @@ impl SharedMemberState {
             name: config.member.name.clone(),
             paths,
             peer_urls,
+            takes_notify_clients: true,
             ..MemberState::default()
         })))
     }

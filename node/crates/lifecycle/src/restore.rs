@@ -27,6 +27,7 @@ use kuorum_backup::snapshot::{PolicyReport, RestoreSource, RestoreSummary, Resto
 use kuorum_base::clock::date;
 use kuorum_base::command::Command;
 use kuorum_base::{info, warn};
+use kuorum_config::place::Place;
 use kuorum_config::{Config, RestoreConfig};
 use kuorum_state::cluster::{ClusterId, MemberIdentity, Members, RESTORED_TERM};
 use kuorum_store::mvcc::filter::CompactionFloor;
@@ -308,10 +309,11 @@ pub fn warn_of_plugins(policy: &PolicyReport) {
     }
 }
 
-/// Whether the source of a restore is a backup-target plugin: `builtin:NAME`, or a file with a component.
+/// Whether the source of a restore is a backup-target plugin: a URL, `builtin:NAME`, or a file with a component.
 pub fn is_plugin(source: &Path) -> bool {
     let mut magic = [0; COMPONENT_MAGIC.len()];
-    source.as_os_str().as_encoded_bytes().starts_with(b"builtin:")
+    matches!(Place::parse(source), Ok(Place::Url(_)))
+        || source.as_os_str().as_encoded_bytes().starts_with(b"builtin:")
         || source.is_file()
             && File::open(source).and_then(|mut file| file.read_exact(&mut magic)).is_ok()
             && magic == *COMPONENT_MAGIC

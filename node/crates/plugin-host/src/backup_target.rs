@@ -59,9 +59,17 @@ pub struct PluginDownload {
 /// Removes many backups in one instance, which has listed them. So the plugin need not look each of them up.
 pub struct PluginRemover(TargetInstance);
 
+pub struct PluginListing {
+    pub backups: Vec<ListedBackup>,
+    /// The HTTP requests that it took.
+    pub requests: u32,
+}
+
 impl PreparedPlugin {
-    pub fn list_backups(&self) -> CallResult<Vec<ListedBackup>> {
-        self.target()?.invoke_with_retries(|store, guest| guest.call_list_objects(store))
+    pub fn list_backups(&self) -> CallResult<PluginListing> {
+        let mut target = self.target()?;
+        let backups = target.invoke_with_retries(|store, guest| guest.call_list_objects(store))?;
+        Ok(PluginListing { backups, requests: target.live.store.data().call.requests })
     }
 
     pub fn remove_backup(&self, id: &str) -> CallResult<()> {

@@ -46,14 +46,15 @@ pub use self::receiver::NoticeFormat;
 pub(super) use self::server::GrantedServer;
 pub(super) use self::upload::{StreamedUpload, UploadError};
 
-use self::credentials::CredentialsFile;
+pub use self::credentials::Provider;
+use self::credentials::{Credential, CredentialSource, CredentialsFile};
 use super::manifest::Manifest;
 
 /// Looks up an environment variable. Tests pass their own.
 type EnvLookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Reads an environment variable, trimmed. An empty one counts as unset.
-fn env_var(name: &str) -> Option<String> {
+pub fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
 }
 
@@ -62,12 +63,31 @@ fn env_var(name: &str) -> Option<String> {
 pub struct ExternalConfig {
     credentials: Option<CredentialsFile>,
     directories: BTreeMap<String, PathBuf>,
+    /// For the grants that name no entry. Only the plugin behind a URL of backups has them.
+    of_environment: Option<Arc<Credential>>,
 }
 
 impl ExternalConfig {
     /// Reads the credentials file, if there is one. The error names the file and what is wrong with it.
     pub fn open(credentials: Option<&Path>, directories: BTreeMap<String, PathBuf>) -> Result<Self, String> {
-        Ok(Self { credentials: credentials.map(CredentialsFile::open).transpose()?, directories })
+        Ok(Self { credentials: credentials.map(CredentialsFile::open).transpose()?, directories, of_environment: None })
+    }
+
+    /// The same credentials file, with other directories.
+    #[must_use]
+    pub fn with_directories(&self, directories: BTreeMap<String, PathBuf>) -> Self {
+        Self { directories, ..self.clone() }
+    }
+
+    /// Adds the credentials that a provider's usual variables give, for one server. The error is a sentence.
+    pub fn with_environment(self, server: &str, provider: Provider<'_>) -> Result<Self, String> {
+        let credential = Credential::of_environment(server, provider, &env_var)?;
+        Ok(Self { of_environment: Some(Arc::new(credential)), ..self })
+    }
+
+    /// Checks that the grants can be provided, without a request. The error describes the first that can't.
+    pub fn check(&self, granted: &PluginOutside, manifest: &Manifest) -> Result<(), String> {
+        self.resolve(granted, manifest).map(drop)
     }
 
     /// Resolves the grants that a plugin has asked for. The error describes the first that this member cannot provide.
@@ -90,13 +110,13 @@ impl ExternalConfig {
         let describe = |problem: String| format!("the server {name:?} can't be reached from this member: {problem}");
         let base_url = BaseUrl::parse(url).map_err(describe)?;
         let secrets = match credentials.as_str() {
-            "" => None,
+            "" => self.of_environment.clone().map(CredentialSource::Environment),
             entry => {
                 let known = self.credentials.as_ref().ok_or_else(|| {
                     describe(format!("it has no credentials {entry:?}, since --plugin-credentials names no file"))
                 })?;
                 known.get(entry).and_then(|found| found.check(&base_url)).map_err(describe)?;
-                Some((known.clone(), entry.to_owned()))
+                Some(CredentialSource::Entry { file: known.clone(), name: entry.to_owned() })
             }
         };
         GrantedServer::new(base_url, methods, secrets).map_err(describe)

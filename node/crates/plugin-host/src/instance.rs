@@ -103,6 +103,8 @@ pub(super) struct CallState {
     pub(super) schedule_input: Option<ScheduleInput>,
     pub(super) notices: Vec<PluginNotice>,
     pub(super) host_calls: u32,
+    /// The HTTP requests among them.
+    pub(super) requests: u32,
     pub(super) copied_bytes: usize,
     pub(super) read_bytes: usize,
     /// Time that the host has spent on network and disk I/O.
@@ -116,6 +118,7 @@ impl CallState {
     fn begin(&mut self, kind: CallKind, revision: i64) {
         (self.kind, self.revision) = (kind, revision);
         (self.host_calls, self.copied_bytes, self.read_bytes) = (0, 0, 0);
+        self.requests = 0;
         self.io_time = Duration::ZERO;
         (self.backoff, self.http_failure) = (RequestPacer::default(), None);
         self.schedule_input = None;

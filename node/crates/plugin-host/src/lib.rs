@@ -78,7 +78,7 @@ use wasmtime::component::{Component, HasSelf, InstancePre, Linker};
 
 pub use self::admission::{AdmissionInput, AdmissionResult, Code, Ctx, Op, Space, Verdict};
 pub use self::author::{MemoryKv, TestInstance, describe_component, make_component};
-pub use self::backup_target::{BackupMeta, ListedBackup, PluginDownload, PluginRemover, PluginUpload};
+pub use self::backup_target::{BackupMeta, ListedBackup, PluginDownload, PluginListing, PluginRemover, PluginUpload};
 /// The input and result types of backup schedule plugins.
 pub mod backups {
     pub use super::backup_schedule::{Action, Backup, Input, Plan};
@@ -87,7 +87,7 @@ pub use self::breaker::BreakerState;
 pub use self::call_history::{CallHistory, DELIVERY, PREPARATION};
 pub use self::compaction::{CompactionResult, Input, LastRun, Mark, MemberSpace, Plan};
 pub use self::compile::{COMPILE_ARGUMENT, Compiler, Urgency, compile_child};
-pub use self::external::{ExternalConfig, NoticeFormat};
+pub use self::external::{ExternalConfig, NoticeFormat, Provider, env_var};
 pub use self::host_calls::PluginLogListener;
 pub use self::host_calls::backup_status::LastBackup;
 pub use self::host_calls::delete_impact::{AssumedImpacts, DeleteBound, DeletedKeys, Impact};
@@ -159,6 +159,7 @@ impl PolicyKind {
 }
 
 /// One revision of a plugin, as input for the host: its file, configuration, grants and limits.
+#[derive(Clone)]
 pub struct PluginSource {
     pub name: String,
     pub number: u64,

@@ -192,8 +192,8 @@ pub struct PluginSetup {
     pub(super) config: ConfigFlags,
     #[command(flatten)]
     grants: GrantFlags,
-    /// The credentials file, in the format of the server's --plugin-credentials.
-    #[arg(long, value_name = "FILE")]
+    /// The credentials file, in the format of the server's --plugin-credentials, whose name works too.
+    #[arg(long, alias = "plugin-credentials", value_name = "FILE")]
     credentials_file: Option<PathBuf>,
     #[command(flatten)]
     pub(super) limits: LimitFlags,

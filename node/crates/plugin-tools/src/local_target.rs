@@ -1,21 +1,28 @@
 //! Runs a backup-target plugin locally, without a member.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use kuorum_backup::backup::{self, CopyForm, Inventory, PluginTarget, RestorePoint, RestoreRequest, Target};
 use kuorum_base::logging::Level;
 use kuorum_client::scratch_dir::ScratchDir;
+use kuorum_client::usage::UsageError;
+use kuorum_config::place::Place;
 use kuorum_plugin_host::{Compiler, MemoryKv, PluginHost, describe_component};
+use kuorum_plugin_host::{PluginSource, RequestedLimits};
+use kuorum_policy_file::content::ConfigFlags;
 use kuorum_policy_file::content::{read, source};
+use kuorum_policy_file::url_target::UrlTarget;
+use kuorum_proto::kuorum::v1::{PluginLimits, PluginOutside};
+use kuorum_state::policy::plugins::TrustedKeys;
 
 use super::arguments::PluginSetup;
 use super::local_host::init_logging;
 
 /// The heading of [`PluginSetup`] in the help of `backup` and `snapshot`.
-pub const HEADING: &str = "Backup-target plugin (if DIR is a component)";
+pub const HEADING: &str = "Backup-target plugin (if a component is named without a URL)";
 
 pub const NEWEST_BACKUP: RestoreRequest = RestoreRequest { point: RestorePoint::Newest, cluster: None };
 
@@ -23,6 +30,11 @@ pub struct LocalTarget {
     target: PluginTarget,
     _host: PluginHost,
     _scratch: ScratchDir,
+}
+
+/// Checks a place that a command names. A `file://` URL becomes a path.
+pub fn checked_place(place: &Path) -> Result<PathBuf, UsageError> {
+    Place::parse(place).map(Place::into_path).map_err(UsageError)
 }
 
 /// Fails if flags for a plugin were given for `dir`, which is not a component.
@@ -34,18 +46,30 @@ pub fn refuse_flags(dir: &Path, setup: &PluginSetup) -> Result<()> {
 }
 
 impl LocalTarget {
-    /// Starts the plugin in a file.
+    /// Starts the plugin in a file, or the one that a URL stands for.
     pub fn open(path: &Path, setup: &PluginSetup) -> Result<Self> {
         let grants = setup.local_grants()?;
-        let component = read(path)?;
         let in_file = |problem: String| anyhow!("{}: {problem}", path.display());
-        let (manifest, _) = describe_component(&component).map_err(in_file)?;
+        let limits: PluginLimits = setup.limits.into();
+        let (source, external) = match UrlTarget::of(path, &grants.open()?, &TrustedKeys::default())? {
+            Some(_) if setup.config != ConfigFlags::default() || grants.granted != PluginOutside::default() => {
+                bail!("{} says all: leave out --config, --http, --credentials and --files", path.display());
+            }
+            Some(UrlTarget { source, external }) => {
+                let limits = RequestedLimits::set(limits.fuel, limits.memory_bytes, limits.deadline_ms);
+                (PluginSource { limits, ..source }, external)
+            }
+            None => {
+                let component = read(path)?;
+                let (manifest, _) = describe_component(&component).map_err(in_file)?;
+                (source(&manifest, component, setup.config.text()?, grants.granted.clone(), limits), grants.open()?)
+            }
+        };
         let scratch = ScratchDir::new()?;
         init_logging(Level::Warn)?;
         let mut host =
             PluginHost::start(&scratch.0, Compiler::own_binary(), Arc::new(MemoryKv::default())).map_err(in_file)?;
-        host.set_external(grants.open()?);
-        let source = source(&manifest, component, setup.config.text()?, grants.granted, setup.limits.into());
+        host.set_external(external);
         let prepared = host.prepare(&source).map_err(|problem| in_file(problem.to_string()))?;
         Ok(Self { target: PluginTarget::new(prepared), _host: host, _scratch: scratch })
     }

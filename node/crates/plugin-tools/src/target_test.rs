@@ -186,7 +186,7 @@ impl TestBackup {
     }
 
     fn is_listed(&self, prepared: &PreparedPlugin) -> Result<bool, PluginFailure> {
-        Ok(prepared.list_backups()?.iter().any(|stored| stored.meta.id == self.id && stored.complete))
+        Ok(prepared.list_backups()?.backups.iter().any(|stored| stored.meta.id == self.id && stored.complete))
     }
 
     fn hash_of_download(&self, prepared: &PreparedPlugin) -> Result<[u8; 32], PluginFailure> {

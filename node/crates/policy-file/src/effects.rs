@@ -87,7 +87,7 @@ fn end_of(kind: PolicyKind) -> &'static str {
         PolicyKind::Compaction => "only --auto-compaction-retention compacts",
         PolicyKind::Quota => "its prefix limits and its alarm end",
         PolicyKind::BackupSchedule => "members delete new backups when those are older than their --backup-keep",
-        PolicyKind::BackupTarget => "only members with a --backup-dir take backups",
+        PolicyKind::BackupTarget => "only members with --backup-to or --backup-dir take backups",
     }
 }
 
@@ -127,10 +127,8 @@ pub fn of_revision(state: &ClusterState, after: &InForce, content: &PluginLoad, 
         || kinds.contains(&PolicyKind::BackupTarget)
         || after.decider(PolicyKind::BackupTarget).is_some();
     if kinds.contains(&PolicyKind::BackupSchedule) && !has_target {
-        warnings.push(format!(
-            "{name} takes no backups on this member, which has no target: start it with --backup-dir, or activate a \
-             backup-target plugin"
-        ));
+        warnings
+            .push(format!("{name} takes no backups on this member, which has no target: start it with --backup-to"));
     }
     warnings
 }

@@ -22,4 +22,5 @@ pub mod registry;
 pub mod rollout;
 pub mod trial;
 pub mod unmatched;
+pub mod url_target;
 pub mod wildcard;

@@ -18,6 +18,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::content::{self, ComponentLocation, ConfigFlags};
 use super::file::{self, EntryConfig, PluginEntry};
+use super::url_target::UrlTarget;
 use super::{unmatched, wildcard};
 
 /// A cache directory that can't exist. The host then compiles without a cache.
@@ -193,6 +194,12 @@ impl TrialHost {
         let mut host = host.map_err(Error::msg)?;
         host.set_external(external.cloned().unwrap_or_default());
         Ok(Self { host, resolves_grants: external.is_some(), _scratch: scratch })
+    }
+
+    /// Compiles and configures the plugin behind a URL.
+    pub fn prepare_url(&mut self, target: &UrlTarget) -> Result<PreparedPlugin> {
+        self.host.set_external(target.external.clone());
+        self.host.prepare(&target.source).map_err(|error| anyhow!("{error}"))
     }
 
     /// Compiles and configures a plugin, as a member would. The outer error is about its file.

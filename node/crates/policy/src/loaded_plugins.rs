@@ -12,6 +12,7 @@
 //! it.
 
 pub mod admission;
+pub mod own_target;
 pub mod reader;
 pub mod recorded;
 pub mod recorder;
@@ -27,6 +28,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kuorum_base::clock::{self, Stopwatch};
 use kuorum_plugin_host::{Ctx, LastBackup, Op, PluginScope, PolicyKind, PreparedPlugin};
+use kuorum_proto::kuorum::v1::PluginOutside;
 use kuorum_proto::kuorum::v1::{PluginMode, PluginNotice, PluginRevision};
 use kuorum_raft::consensus::handle::RaftStatus;
 use kuorum_state::cluster::MemberId;
@@ -37,6 +39,7 @@ use prost::Message as _;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
+use own_target::OwnTarget;
 use recorder::Recorders;
 use tail::Broadcaster;
 
@@ -114,20 +117,12 @@ impl ActivePlugin {
 
     /// A digest of the component and the configuration, which make up a schedule.
     pub fn rule_digest(&self) -> u64 {
-        self.digest_with(&self.stored.sha256)
+        digest_with(&self.stored.sha256, &self.stored.config)
     }
 
     /// A digest of the grants and the configuration, which say where a target is.
     pub fn settings_digest(&self) -> u64 {
-        self.digest_with(&self.stored.outside.clone().unwrap_or_default().encode_to_vec())
-    }
-
-    fn digest_with(&self, part: &[u8]) -> u64 {
-        let mut config =
-            serde_json::from_str(&self.stored.config).unwrap_or_else(|_| Value::from(self.stored.config.as_str()));
-        config.sort_all_objects();
-        let digest = Sha256::new().chain_update(part).chain_update(config.to_string()).finalize();
-        u64::from_be_bytes(*digest.first_chunk().expect("a digest has 32 bytes"))
+        settings_digest(&self.stored.outside.clone().unwrap_or_default(), &self.stored.config)
     }
 
     pub fn readiness(&self) -> Readiness<'_> {
@@ -194,6 +189,17 @@ impl ActivePlugin {
     }
 }
 
+fn settings_digest(granted: &PluginOutside, config: &str) -> u64 {
+    digest_with(&granted.encode_to_vec(), config)
+}
+
+fn digest_with(part: &[u8], config: &str) -> u64 {
+    let mut config = serde_json::from_str(config).unwrap_or_else(|_| Value::from(config));
+    config.sort_all_objects();
+    let digest = Sha256::new().chain_update(part).chain_update(config.to_string()).finalize();
+    u64::from_be_bytes(*digest.first_chunk().expect("a digest has 32 bytes"))
+}
+
 /// The active plugins by kind. Enforced ones come first, then those in shadow mode, each sorted by name.
 #[derive(Default)]
 pub struct PluginTable([Vec<Arc<ActivePlugin>>; PolicyKind::ALL.len()]);
@@ -231,6 +237,7 @@ struct LoadedState {
     table: RwLock<Arc<PluginTable>>,
     /// Whether the table has an admission plugin. Every request reads this, without a lock.
     has_admission: AtomicBool,
+    own_target: OnceLock<Arc<OwnTarget>>,
     broadcaster: Broadcaster,
     recorders: Recorders,
     /// The newest of any member. A lock, since each assessment of the cluster writes and every checked request reads.

@@ -34,10 +34,10 @@ use super::source::Warnings;
 pub(super) struct ArchiveFlags {
     /// Read backups or a snapshot, and not the cluster's history.
     ///
-    /// DIR is a directory of backups, a backup-target plugin such as builtin:backup-s3, a snapshot of Kuorum or etcd,
+    /// URL names backups as in --backup-to. It may also be a backup-target plugin, a snapshot of Kuorum or etcd,
     /// or the data directory of a stopped etcd. It is restored into a temporary directory, which needs as much space as
     /// the store.
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "URL")]
     pub(super) from: Option<PathBuf>,
     /// The cluster to read, if several share the backups. See `kuorum backup list`.
     #[arg(long, value_name = "ID", value_parser = cluster_id)]
@@ -97,6 +97,7 @@ impl Archive {
         warnings: &Warnings,
     ) -> Result<Option<Self>> {
         let Some(from) = &flags.from else { return flags.refuse_without_source().map(|()| None) };
+        let from = &local_target::checked_place(from)?;
         let is_plugin = is_plugin(from);
         if !is_plugin {
             if let Err(error) = fs::metadata(from) {

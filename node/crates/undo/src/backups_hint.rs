@@ -149,7 +149,7 @@ fn reach(list: &BackupListResponse, moment: Moment) -> Reach {
 /// Says how to fill the placeholders among the words of a [`Location`], in parentheses. Empty if there is none.
 fn placeholders_text(words: &[String]) -> String {
     let note = |pair: &[String]| match (pair[0].as_str(), pair[1].strip_suffix(".wasm")) {
-        ("--from", Some(name)) if !name.starts_with('/') => {
+        ("--from", Some(name)) if !name.starts_with('/') && !name.contains("://") => {
             let export = Command::PluginExport { plugin: name, config_out: Some(&format!("{name}.json")) };
             Some(format!("`{export}` writes the plugin's files"))
         }

@@ -34,9 +34,9 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Args, Debug)]
 pub(in crate::cli) struct CopyArgs {
-    /// A directory of backups, or a backup-target plugin such as builtin:backup-s3. It is only read.
+    /// The backups, named as in --backup-to, or a backup-target plugin. They are only read.
     source: PathBuf,
-    /// An existing directory, or a backup-target plugin.
+    /// The second place, named in the same way. A directory must exist.
     destination: PathBuf,
     /// Keep copying until SIGTERM or SIGINT, also after failures.
     #[arg(long)]
@@ -132,7 +132,10 @@ struct Worker {
     stop: Receiver<()>,
 }
 
-pub(super) fn execute(arguments: CopyArgs) -> Result<()> {
+pub(super) fn execute(mut arguments: CopyArgs) -> Result<()> {
+    for place in [&mut arguments.source, &mut arguments.destination] {
+        *place = local_target::checked_place(place)?;
+    }
     let follows = arguments.follow;
     let timeout = arguments.timeout;
     let call = Arc::new(Mutex::new(None::<Call>));

@@ -7,6 +7,7 @@ use std::time::Duration;
 use kuorum_backup::backup::{BackupId, BackupRequest, Consent, Inventory, OwnBackups, TakenBackup};
 use kuorum_base::clock::now_ms;
 use kuorum_config::BackupConfig;
+use kuorum_config::Options;
 use kuorum_proto::kuorum::v1::{
     Backup, BackupGap, BackupListRequest, BackupListResponse, BackupReport, BackupTakeRequest, BackupTakeResponse,
     BackupTarget, ClusterStatusRequest, EarlierHistory,
@@ -151,30 +152,39 @@ pub(super) async fn report(node: &Node, request: &ClusterStatusRequest) -> Resul
                 revision,
                 taken_ms,
                 history,
-                target: Some(target),
+                target: Some(target.clone()),
             }),
             gaps: u32::try_from(inventory.gaps().len()).unwrap_or(u32::MAX),
             unsaved_age_ms: Some(tail.age_ms),
             unsaved_age_limit_ms: tail.age_limit_ms,
+            target: Some(target),
             tail_trouble: tail.trouble.unwrap_or_default(),
+            ..BackupReport::default()
         })
     };
     node.pools.medium.run(JobOwner::CLUSTER, report).await
 }
 
-pub fn configured_target(config: &BackupConfig) -> BackupTarget {
+pub fn configured_target(config: &BackupConfig, options: &Options) -> BackupTarget {
     let directory = config.dir.as_ref().map(|dir| std::path::absolute(dir).unwrap_or_else(|_| dir.clone()));
+    let place = directory.map(|dir| dir.display().to_string()).or_else(|| options.backup_to.clone());
+    let flag = if options.backup_to.is_some() { "--backup-to" } else { "--backup-dir" };
     BackupTarget {
-        directory: directory.map(|dir| dir.display().to_string()).unwrap_or_default(),
-        plugin: String::new(),
+        flag: place.as_ref().map(|_| flag.to_owned()).unwrap_or_default(),
+        directory: place.unwrap_or_default(),
         is_encrypted: !config.recipients.is_empty(),
+        ..BackupTarget::default()
     }
 }
 
+/// The target in force.
 pub(super) fn target(node: &Node) -> Option<BackupTarget> {
+    let of_flag = node.backups.target.clone();
     match node.loaded_plugins.backup_target() {
-        Some((plugin, _)) => Some(BackupTarget { directory: String::new(), plugin, ..node.backups.target.clone() }),
-        None => Some(node.backups.target.clone()).filter(|target| !target.directory.is_empty()),
+        Some((plugin, _)) => {
+            Some(BackupTarget { directory: String::new(), plugin, overridden: of_flag.directory, ..of_flag })
+        }
+        None => Some(of_flag).filter(|target| !target.directory.is_empty()),
     }
 }
 

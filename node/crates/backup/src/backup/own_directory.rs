@@ -87,7 +87,10 @@ impl BackupDir {
             has_any_backups: !objects.is_empty(),
         };
         if may_adopt(found) {
-            info!("--backup-dir leads to another directory now, and backups continue there", path = self.name);
+            info!(
+                "the path of the backups leads to another directory now, and backups continue there",
+                path = self.name
+            );
             *adopted = Some(id);
         }
     }

@@ -17,6 +17,7 @@ const TEXT_CHARS_MAX: usize = 256;
 pub struct PluginTarget {
     prepared: PreparedPlugin,
     remover: Option<PluginRemover>,
+    listing_requests: u32,
 }
 
 struct CountedUpload {
@@ -47,7 +48,7 @@ impl PluginLabel {
 
 impl PluginTarget {
     pub fn new(prepared: PreparedPlugin) -> Self {
-        Self { prepared, remover: None }
+        Self { prepared, remover: None, listing_requests: 0 }
     }
 
     fn label(&self) -> PluginLabel {
@@ -75,7 +76,8 @@ impl Target for PluginTarget {
     fn list(&mut self) -> Result<Vec<ListedObject>, TargetError> {
         let plugin = self.label();
         let listed = self.prepared.list_backups().map_err(|failure| plugin.error(&failure))?;
-        let mut objects: Vec<ListedObject> = listed.into_iter().filter_map(object).collect();
+        self.listing_requests = listed.requests;
+        let mut objects: Vec<ListedObject> = listed.backups.into_iter().filter_map(object).collect();
         objects.sort_by(|one, other| one.meta.id.cmp(&other.meta.id));
         // A server may repeat a part of its listing. If two entries with one id differ, a download could return either,
         // so the backup counts as unfinished.
@@ -103,6 +105,10 @@ impl Target for PluginTarget {
         };
         self.remover.take_if(|_| removed.is_err());
         removed.map_err(|failure| self.label().error(&failure))
+    }
+
+    fn listing_requests(&self) -> u32 {
+        self.listing_requests
     }
 
     fn expect_removals(&mut self) {

@@ -1,4 +1,4 @@
-//! Chooses this member's backup target: a plugin, or the directory of `--backup-dir`.
+//! Chooses this member's backup target: an enforced plugin, or else the place that its flags name.
 
 use std::path::PathBuf;
 
@@ -23,22 +23,27 @@ pub(super) struct ChosenTarget {
 /// The targets that this member can use.
 #[derive(Clone)]
 pub struct BackupTargets {
-    /// The directory of `--backup-dir`.
+    /// The directory of `--backup-to` or `--backup-dir`.
     pub dir: Option<BackupDir>,
-    /// Has the active `backup-target` plugin, if any. That plugin takes precedence over the directory.
+    /// Has the enforced `backup-target` plugin, and the one behind the URL of `--backup-to`.
     pub plugins: LoadedPlugins,
 }
 
 impl BackupTargets {
     /// Whether this member takes backups, now or once its plugin is ready.
     pub(super) fn is_configured(&self) -> bool {
-        self.dir.is_some() || self.plugins.table().decider(PolicyKind::BackupTarget).is_some()
+        self.dir.is_some()
+            || self.plugins.own_target().is_some()
+            || self.plugins.table().decider(PolicyKind::BackupTarget).is_some()
     }
 
     /// Why this member can't call the target plugin. `None` while the plugin is being prepared, too.
     pub(super) fn problem(&self) -> Option<String> {
         let table = self.plugins.table();
-        let plugin = table.decider(PolicyKind::BackupTarget)?;
+        let Some(plugin) = table.decider(PolicyKind::BackupTarget) else {
+            let own = self.plugins.own_target()?;
+            return Some(format!("this member can't use --backup-to {}: {}", own.url, own.outcome()?.err()?));
+        };
         match plugin.readiness() {
             Readiness::Failed(reason) | Readiness::Retrying(reason) => {
                 Some(format!("this member can't call the backup-target plugin {}: {reason}", plugin.name))
@@ -59,6 +64,10 @@ impl BackupTargets {
                 name,
                 settings: plugin.settings_digest(),
             });
+        }
+        if let Some(own) = self.plugins.own_target() {
+            let target = Box::new(PluginTarget::new(own.outcome()?.ok()?));
+            return Some(ChosenTarget { target, dir: None, name: own.url.clone(), settings: own.settings });
         }
         let backup_dir = self.dir.as_ref()?;
         let dir = backup_dir.name();

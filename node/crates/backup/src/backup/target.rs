@@ -31,6 +31,11 @@ pub trait Target: Send {
     /// Removes a backup, finished or not. One that is gone already is no error.
     fn remove(&mut self, id: &str) -> Result<(), TargetError>;
 
+    /// The HTTP requests that the last listing took. A server may send many pages that show no object.
+    fn listing_requests(&self) -> u32 {
+        0
+    }
+
     /// Announces the removal of many pieces. A target may list them once, in place of a look-up for each.
     fn expect_removals(&mut self) {}
 

@@ -141,7 +141,7 @@ impl fmt::Display for RestoreError {
                 write!(f, "record {} of bucket {bucket} can't be read: take another snapshot", key.escape_ascii())
             }
             Self::Policy(reason) => {
-                write!(f, "{reason}, or restore the data alone with `kuorum snapshot restore --without-policy`")
+                write!(f, "{reason}, or restore the data alone with --restore-without-policy")
             }
             Self::LongKey { key } => write!(
                 f,

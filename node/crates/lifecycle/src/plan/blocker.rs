@@ -324,7 +324,7 @@ impl Blocker {
                 "if the other members have a quorum, run {REBUILD}, which sets this data aside. Otherwise start with \
                  --force-new-cluster again"
             ),
-            Self::RestoreCutShort => "restore again, with --restore-from or `kuorum snapshot restore`".into(),
+            Self::RestoreCutShort => "restore again, with --restore-from".into(),
             Self::AlreadyBootstrapped(member) => format!(
                 "put the directory back, or run {REBUILD}. By hand: run `{}`, add it anew with `etcdctl member add`, \
                  and start it with --initial-cluster-state=existing",

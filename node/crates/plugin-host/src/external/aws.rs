@@ -1,7 +1,8 @@
 //! The `aws` table of the credentials file: which access key signs requests, and for which region.
 //!
-//! The key is in the file, or `from` names its one source. There is no default provider chain, so a member never uses
-//! the identity of its pod or machine by accident. EC2 instance metadata (IMDS) is not supported.
+//! The key is in the file, or `from` names its one source. So no plugin that the cluster loads gets the identity of a
+//! pod or machine by accident. Only a URL of backups looks for a source in the environment. EC2 instance metadata
+//! (IMDS) is not supported.
 
 mod temporary;
 
@@ -24,7 +25,7 @@ const NO_IMDS: &str = "EC2 instance metadata (IMDS) is not supported";
 const EXPIRED: [&str; 3] = ["ExpiredToken", "TokenRefreshRequired", "InvalidToken"];
 
 /// The table as it is written. It has no `Debug`, so that no secret gets into a log.
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(super) struct AwsConfig {
     from: Option<String>,
@@ -61,6 +62,22 @@ enum SigningKeySource {
 }
 
 impl AwsConfig {
+    /// The first source that the environment has, in the order of AWS's SDKs. The error is a sentence.
+    pub(super) fn of_environment(region: &str, env: EnvLookup<'_>) -> Result<Self, String> {
+        let sources = [
+            ("AWS_ACCESS_KEY_ID", "environment"),
+            ("AWS_SECRET_ACCESS_KEY", "environment"),
+            ("AWS_WEB_IDENTITY_TOKEN_FILE", "web-identity"),
+            ("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "container"),
+            ("AWS_CONTAINER_CREDENTIALS_FULL_URI", "container"),
+        ];
+        let (_, from) = sources.into_iter().find(|(variable, _)| env(variable).is_some()).ok_or(
+            "the environment has no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or the variables of \
+             IRSA or Pod Identity; ~/.aws and EC2 instance metadata are not read",
+        )?;
+        Ok(Self { from: Some(from.to_owned()), region: Some(region.to_owned()), ..Self::default() })
+    }
+
     /// Checks that the fields fit together. The error is a sentence.
     pub(super) fn validate(&self) -> Result<(), String> {
         use KeySource::{Container, File, WebIdentity};

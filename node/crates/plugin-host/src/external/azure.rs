@@ -1,16 +1,20 @@
 //! The `azure` table of the credentials file: a SAS token for Azure Storage, or workload identity.
 //!
-//! There is no default chain, so a member never uses the identity of its pod or machine by accident. Account keys and
-//! the instance metadata service (IMDS) are not supported.
+//! An entry names one source, so no plugin that the cluster loads gets the identity of a pod or machine by accident.
+//! Only a URL of backups looks for a source in the environment, which may also have an account key. The instance
+//! metadata service (IMDS) is not supported.
 
+mod account_key;
 mod identity;
 mod sas;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use kuorum_base::clock;
 use serde::Deserialize;
 
+use self::account_key::AccountKey;
 use self::identity::WorkloadIdentity;
 use self::sas::SasSource;
 pub(super) use self::sas::SasToken;
@@ -20,6 +24,7 @@ use super::client::HttpFailure;
 use super::credentials::Credential;
 use crate::bindings::kuorum::policy::outbound_http::Response;
 
+const SAS_VARIABLE: &str = "AZURE_STORAGE_SAS_TOKEN";
 const SOURCES: &str =
     r#"azure takes one of sas, sas_file and from = "workload-identity"; account keys and IMDS are not supported"#;
 /// Headers that would let a request exceed its grant: they move other blobs, or give others access.
@@ -29,9 +34,11 @@ const HEADERS_BEYOND: [&str; 6] =
 const OPERATIONS_BEYOND: [&str; 2] = ["comp=acl", "comp=userdelegationkey"];
 
 /// The table as it is written. It has no `Debug`, so that no secret gets into a log.
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(super) struct AzureConfig {
+    #[serde(skip)]
+    of_environment: Option<EnvironmentLogin>,
     sas: Option<String>,
     sas_file: Option<PathBuf>,
     from: Option<String>,
@@ -45,13 +52,38 @@ pub(super) struct AzureConfig {
     endpoint: Option<String>,
 }
 
+enum EnvironmentLogin {
+    Sas(String),
+    AccountKey(Arc<AccountKey>),
+}
+
 /// Adds the current credentials to requests.
 pub(super) enum AzureLogin {
     Sas(SasSource),
+    AccountKey(Arc<AccountKey>),
     Identity(Box<WorkloadIdentity>),
 }
 
 impl AzureConfig {
+    /// The first source that the environment has, the narrowest first. The error is a sentence.
+    pub(super) fn of_environment(account: &str, container: &str, env: EnvLookup<'_>) -> Result<Self, String> {
+        let of_environment = match (env(SAS_VARIABLE), env(account_key::VARIABLE)) {
+            (Some(sas), _) => Some(EnvironmentLogin::Sas(sas)),
+            (None, Some(key)) => {
+                Some(EnvironmentLogin::AccountKey(AccountKey::parse(&key, account, container)?.into()))
+            }
+            (None, None) if env("AZURE_FEDERATED_TOKEN_FILE").is_some() => None,
+            (None, None) => {
+                return Err(format!(
+                    "the environment has no credentials: set {SAS_VARIABLE} or {}, or the variables of workload \
+                     identity",
+                    account_key::VARIABLE
+                ));
+            }
+        };
+        Ok(Self { of_environment, ..Self::default() })
+    }
+
     /// Checks that the fields fit together. The error is a sentence.
     pub(super) fn validate(&self) -> Result<(), String> {
         match (&self.sas, &self.sas_file, self.from.as_deref()) {
@@ -81,6 +113,13 @@ impl AzureConfig {
 
     /// Resolves the source without sending a request. `entry` holds this table. The error is a sentence.
     pub(super) fn login(&self, entry: &Credential, env: EnvLookup<'_>) -> Result<AzureLogin, String> {
+        match &self.of_environment {
+            Some(EnvironmentLogin::Sas(sas)) => {
+                return Ok(AzureLogin::Sas(SasSource::inline(SasToken::parse(sas, SAS_VARIABLE)?)));
+            }
+            Some(EnvironmentLogin::AccountKey(key)) => return Ok(AzureLogin::AccountKey(Arc::clone(key))),
+            None => {}
+        }
         Ok(match (&self.sas, &self.sas_file) {
             (Some(sas), _) => AzureLogin::Sas(SasSource::inline(SasToken::parse(sas, "azure.sas")?)),
             (None, Some(path)) => AzureLogin::Sas(SasSource::file(path.clone())),
@@ -103,14 +142,13 @@ impl AzureLogin {
         if let Some(beyond) = header.or_else(|| pairs.find(|pair| OPERATIONS_BEYOND.contains(&pair.as_str()))) {
             return Err(HttpFailure::denied(format!("{beyond} is not for plugins")));
         }
-        match self {
-            Self::Sas(source) => {
-                let token = source.current().map_err(HttpFailure::no_credentials)?;
-                token.add_to(target).map_err(HttpFailure::denied)?;
-                Ok(Some(token))
-            }
-            Self::Identity(identity) => identity.add_to(headers).map(|()| None),
-        }
+        let token = match self {
+            Self::Sas(source) => source.current().map_err(HttpFailure::no_credentials)?,
+            Self::AccountKey(key) => Arc::new(key.sign(clock::unix_ms())),
+            Self::Identity(identity) => return identity.add_to(headers).map(|()| None),
+        };
+        token.add_to(target).map_err(HttpFailure::denied)?;
+        Ok(Some(token))
     }
 
     /// Discards an access token that the server refuses, whatever this member's clock says.

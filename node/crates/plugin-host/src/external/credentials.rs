@@ -31,12 +31,27 @@ use serde::Deserialize;
 use super::aws::AwsConfig;
 use super::azure::AzureConfig;
 use super::base_url::BaseUrl;
-use super::proxy;
+use super::{EnvLookup, proxy};
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Bits of a file's mode that let its group or others change it.
 const WRITABLE_BY_OTHERS: u32 = 0o022;
 const READABLE_BY_ALL: u32 = 0o004;
+
+/// Where the credentials for one server come from. Cheap to clone.
+#[derive(Clone)]
+pub(super) enum CredentialSource {
+    Entry { file: CredentialsFile, name: String },
+    Environment(Arc<Credential>),
+}
+
+/// A kind of server whose usual environment variables are known.
+#[derive(Clone, Copy)]
+pub enum Provider<'a> {
+    Aws { region: &'a str },
+    Azure { account: &'a str, container: &'a str },
+    WebDav,
+}
 
 /// The credentials of this member. Cheap to clone.
 #[derive(Clone)]
@@ -66,7 +81,7 @@ struct FileVersion {
 }
 
 /// One entry of the file. It has no `Debug`, so that no secret gets into a log.
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(super) struct Credential {
     /// The only server that gets these credentials. An `http://` URL here allows plaintext.
@@ -95,6 +110,15 @@ pub(super) struct Credential {
 struct BasicAuth {
     user: String,
     password: String,
+}
+
+impl CredentialSource {
+    pub(super) fn get(&self) -> Result<Arc<Credential>, String> {
+        match self {
+            Self::Entry { file, name } => file.get(name),
+            Self::Environment(credential) => Ok(Arc::clone(credential)),
+        }
+    }
 }
 
 impl CredentialsFile {
@@ -199,6 +223,26 @@ pub(super) fn check_value(name: &str, value: &Option<String>) -> Result<(), Stri
 }
 
 impl Credential {
+    /// The credentials that a provider's usual variables give, for one server. The error is a sentence.
+    pub(super) fn of_environment(server: &str, provider: Provider<'_>, env: EnvLookup<'_>) -> Result<Self, String> {
+        let mut credential = Self { server: server.to_owned(), ..Self::default() };
+        match provider {
+            Provider::Aws { region } => {
+                credential.aws = Some(AwsConfig::of_environment(region, env)?);
+                credential.ca_file = env("AWS_CA_BUNDLE").map(PathBuf::from);
+            }
+            Provider::Azure { account, container } => {
+                credential.azure = Some(AzureConfig::of_environment(account, container, env)?);
+            }
+            Provider::WebDav => match (env("WEBDAV_USER"), env("WEBDAV_PASSWORD")) {
+                (Some(user), Some(password)) => credential.basic = Some(BasicAuth { user, password }),
+                (None, None) => {}
+                _ => return Err("only one of WEBDAV_USER and WEBDAV_PASSWORD is set: set both".to_owned()),
+            },
+        }
+        BaseUrl::parse(server).map(|_| credential)
+    }
+
     fn validate(&self) -> Result<(), String> {
         BaseUrl::parse(&self.server)?;
         check_value("bearer", &self.bearer)?;

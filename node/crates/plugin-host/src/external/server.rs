@@ -18,7 +18,7 @@ use super::aws::SigV4Signer;
 use super::azure::{AzureLogin, SasToken};
 use super::base_url::{BaseUrl, RequestTarget};
 use super::client::{HttpClient, HttpFailure, HttpRoute};
-use super::credentials::{Credential, CredentialsFile};
+use super::credentials::{Credential, CredentialSource};
 use super::sigv4::UnsignedRequest;
 use super::{env_var, proxy, webdav};
 use crate::bindings::kuorum::policy::outbound_http::{Request, Response};
@@ -33,8 +33,7 @@ const SECRET_HEADERS: [&str; 3] = ["authorization", "proxy-authorization", "x-am
 pub(crate) struct GrantedServer {
     base_url: BaseUrl,
     methods: Vec<String>,
-    /// The credentials file, and the name of this server's entry in it.
-    secrets: Option<(CredentialsFile, String)>,
+    secrets: Option<CredentialSource>,
     // A lock, since a plugin may be called on several threads. It is held while a client is built, which needs no
     // network.
     session: Mutex<Option<Arc<ServerSession>>>,
@@ -63,7 +62,7 @@ impl GrantedServer {
     pub(super) fn new(
         base_url: BaseUrl,
         methods: Vec<String>,
-        secrets: Option<(CredentialsFile, String)>,
+        secrets: Option<CredentialSource>,
     ) -> Result<Self, String> {
         if secrets.is_none() && !base_url.is_confidential() {
             let server = base_url.authority();
@@ -127,7 +126,7 @@ impl GrantedServer {
 
     /// Returns the session. Makes a new one if the credentials have changed.
     fn session(&self) -> Result<Arc<ServerSession>, String> {
-        let credential = self.secrets.as_ref().map(|(credentials, entry)| credentials.get(entry)).transpose()?;
+        let credential = self.secrets.as_ref().map(CredentialSource::get).transpose()?;
         let ca_file = credential.as_ref().and_then(|credential| credential.ca_file.as_deref());
         let ca_mtime = ca_file.and_then(|file| std::fs::metadata(file).ok()?.modified().ok());
         let mut cached = self.session.lock();
@@ -215,6 +214,7 @@ pub(super) mod tests {
     use std::os::unix::fs::PermissionsExt as _;
     use std::thread::JoinHandle;
 
+    use super::super::credentials::CredentialsFile;
     use super::*;
     use crate::bindings::kuorum::policy::outbound_http::HttpError;
 
@@ -251,7 +251,7 @@ pub(super) mod tests {
         std::fs::write(&file, format!("[one]\nserver = \"http://127.0.0.1:{port}\"\n{fields}\n")).unwrap();
         std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).unwrap();
         let base_url = BaseUrl::parse(&format!("http://127.0.0.1:{port}/a")).unwrap();
-        let secrets = (CredentialsFile::open(&file).unwrap(), "one".to_owned());
+        let secrets = CredentialSource::Entry { file: CredentialsFile::open(&file).unwrap(), name: "one".to_owned() };
         GrantedServer::new(base_url, ["GET", "PUT"].map(str::to_owned).to_vec(), Some(secrets)).unwrap()
     }
 

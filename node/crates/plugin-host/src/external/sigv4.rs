@@ -79,7 +79,7 @@ fn collapse_spaces(value: &str) -> String {
     value.split(' ').filter(|part| !part.is_empty()).collect::<Vec<_>>().join(" ")
 }
 
-fn mac(key: &[u8], text: &str) -> Vec<u8> {
+pub(super) fn mac(key: &[u8], text: &str) -> Vec<u8> {
     let mut mac = <Hmac<Sha256> as KeyInit>::new_from_slice(key).expect("a key of this kind can have any length");
     mac.update(text.as_bytes());
     mac.finalize().into_bytes().to_vec()

@@ -23,6 +23,7 @@ impl HostState {
         request: &Request,
         work: impl FnOnce(&mut Self, &Arc<GrantedServer>) -> Result<T, HttpFailure>,
     ) -> wasmtime::Result<Result<T, HttpFailure>> {
+        self.call.requests += 1;
         let pause = self.call.backoff.before(request);
         let texts = request.grant.len() + request.method.len() + request.path.len();
         // Backoff bounds the retries. Their bodies are not charged, or a large part could be retried only a few times.

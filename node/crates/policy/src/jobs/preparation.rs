@@ -36,6 +36,8 @@ use crate::loaded_plugins::LoadedPlugins;
 const ACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause before an acknowledgement that was not committed is proposed again.
 const ACK_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Pause before the plugin of `--backup-to` is prepared again, after a failure that may pass.
+const OWN_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The bounds of the exponential backoff after a preparation failed for a local, transient reason.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(600);
@@ -55,6 +57,8 @@ pub struct PreparerParts {
     pub reader: Arc<dyn KvReader>,
     /// The servers and directories that plugins can be granted.
     pub external: ExternalConfig,
+    /// The plugin behind the URL of `--backup-to`, with the servers and directories for it alone.
+    pub own_target: Option<(PluginSource, ExternalConfig)>,
     /// Signaled when plugins change.
     pub changed: Receiver<()>,
     /// Called after each update of the loaded plugins.
@@ -110,6 +114,7 @@ impl Preparer {
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         // The revisions to retry.
         let mut retrying = BTreeSet::new();
+        let mut own_retry = after(Duration::ZERO);
         loop {
             let is_acknowledged = self.prepare_all().unwrap_or_else(|error| {
                 warn!("plugins can't be read; retrying", error = error.to_string());
@@ -131,6 +136,9 @@ impl Preparer {
                 recv(self.parts.stop) -> _ => return,
                 recv(self.parts.changed) -> _ => {}
                 recv(ack_retry) -> _ => {}
+                recv(own_retry) -> _ => {
+                    own_retry = if self.prepare_own_target() { never() } else { after(OWN_RETRY_DELAY) };
+                }
                 recv(retry.as_ref().unwrap_or(&never())) -> _ => {
                     self.outcomes.retain(|_, outcome| !outcome.is_transient);
                     retry = None;
@@ -253,18 +261,6 @@ impl Preparer {
             return Err(PrepareFailure::permanent("the component does not match its SHA-256".to_owned()));
         }
         self.parts.trusted_keys.check(&component, &revision.signature).map_err(PrepareFailure::permanent)?;
-        let host = match &mut self.host {
-            Some(host) => host,
-            none => {
-                let reader = Arc::clone(&self.parts.reader);
-                let host = PluginHost::start(&self.parts.cache_dir, Compiler::own_binary(), reader)
-                    .map_err(PrepareFailure::transient)?;
-                let host = none.insert(host);
-                host.set_listener(Arc::new(self.parts.loaded_plugins.broadcaster().clone()));
-                host.set_external(self.parts.external.clone());
-                host
-            }
-        };
         let limits = revision.limits.unwrap_or_default();
         let urgency = match revision.mode() {
             PluginMode::Enforce => Urgency::Now,
@@ -280,7 +276,38 @@ impl Preparer {
             limits: RequestedLimits::set(limits.fuel, limits.memory_bytes, limits.deadline_ms),
             urgency,
         };
-        host.prepare(&source).map_err(|error| PrepareFailure {
+        self.prepare_source(&source, self.parts.external.clone())
+    }
+
+    /// Returns false if another attempt may succeed.
+    fn prepare_own_target(&mut self) -> bool {
+        let own = self.parts.loaded_plugins.own_target().cloned();
+        let Some((own, (source, external))) = own.zip(self.parts.own_target.clone()) else { return true };
+        let outcome = self.prepare_source(&source, external);
+        let is_final = !outcome.as_ref().is_err_and(|failure| failure.is_transient);
+        own.set_outcome(outcome.map_err(|failure| failure.text));
+        (self.parts.on_update)();
+        is_final
+    }
+
+    fn prepare_source(
+        &mut self,
+        source: &PluginSource,
+        external: ExternalConfig,
+    ) -> Result<PreparedPlugin, PrepareFailure> {
+        let host = match &mut self.host {
+            Some(host) => host,
+            none => {
+                let reader = Arc::clone(&self.parts.reader);
+                let host = PluginHost::start(&self.parts.cache_dir, Compiler::own_binary(), reader)
+                    .map_err(PrepareFailure::transient)?;
+                let host = none.insert(host);
+                host.set_listener(Arc::new(self.parts.loaded_plugins.broadcaster().clone()));
+                host
+            }
+        };
+        host.set_external(external);
+        host.prepare(source).map_err(|error| PrepareFailure {
             is_transient: error.is_transient(),
             is_local: error.is_local(),
             text: error.to_string(),

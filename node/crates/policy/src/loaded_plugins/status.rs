@@ -47,8 +47,10 @@ impl LoadedPlugins {
     /// Whether this member still prepares a plugin that may be the backup target. Any may be, until its manifest is
     /// read.
     pub fn is_preparing_backup_target(&self) -> bool {
-        let table = self.table();
-        table.decider(PolicyKind::BackupTarget).is_some_and(|plugin| matches!(plugin.readiness(), Readiness::Preparing))
+        match self.table().decider(PolicyKind::BackupTarget) {
+            Some(plugin) => matches!(plugin.readiness(), Readiness::Preparing),
+            None => self.own_target().is_some_and(|own| own.outcome().is_none()),
+        }
     }
 
     /// The name and revision of the active backup target plugin.

@@ -11,6 +11,7 @@ use kuorum_backup::backup::{self, CopyForm, Inventory, ListedObject, RestorePoin
 use kuorum_backup::encryption::DecryptionKeys;
 use kuorum_client::output;
 use kuorum_client::usage::UsageError;
+use kuorum_config::place::Place;
 use kuorum_lifecycle::restore::{RestoreInput, is_plugin};
 use kuorum_plugin_tools::local_target::LocalTarget;
 use kuorum_state::policy::backup::ExistingBackup;
@@ -64,6 +65,8 @@ fn explain_no_backups(from: &Path) -> String {
     if from == Path::new("builtin:backup-dir") {
         " finds no backups of its own: check its flags; those that --backup-dir wrote are read by --from DIR alone"
             .to_owned()
+    } else if matches!(Place::parse(from), Ok(Place::Url(_))) {
+        " has no backups: check that it is the URL of the members' --backup-to".to_owned()
     } else if is_plugin(from) {
         " finds no backups: check that its flags are those of the members' plugin".to_owned()
     } else if from.join("meta.json").is_file() {

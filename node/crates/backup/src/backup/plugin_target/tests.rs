@@ -129,5 +129,5 @@ fn a_failing_plugin_fails_only_its_own_backup() {
     for _ in 0..5 {
         assert!(matches!(prepared.list_backups(), Err(PluginFailure::Trapped { .. })));
     }
-    assert_eq!(prepared.list_backups().unwrap_err(), PluginFailure::Quarantined);
+    assert_eq!(prepared.list_backups().err(), Some(PluginFailure::Quarantined));
 }

@@ -22,6 +22,8 @@ const LIST_INTERVAL_MS_MAX: u64 = 60_000;
 const LIST_TIME_DIVISOR: u64 = 100;
 /// Listings for operators take at most one part in this many of the time.
 const OPERATOR_LIST_DIVISOR: u64 = 4;
+/// The requests of a listing that do not count as pages, such as retries, and those that skip foreign objects.
+const EXTRA_REQUESTS_MAX: u32 = 6;
 /// A longer listing counts as this long. The target has hung, or the process was suspended.
 const TOOK_MS_MAX: u64 = 60_000;
 
@@ -42,6 +44,8 @@ pub(super) struct Listing {
     pub(super) list_at_ms: u64,
     /// The earliest time of the next listing for an operator.
     pub(super) operator_list_at_ms: u64,
+    /// The requests that the last listing took.
+    requests: u32,
 }
 
 impl Listing {
@@ -58,6 +62,7 @@ impl Listing {
         let took_ms = (now_ms(started) - started_ms).min(TOOK_MS_MAX);
         self.operator_list_at_ms = started_ms + took_ms * OPERATOR_LIST_DIVISOR;
         self.objects = listed?;
+        self.requests = target.listing_requests();
         self.objects.sort_by(|one, other| one.meta.id.cmp(&other.meta.id));
         self.objects.retain(|object| !state.is_invalid(&object.meta.id));
         // This member stopped while writing that backup, or does not know whether the upload completed.
@@ -88,7 +93,8 @@ impl Listing {
     }
 
     pub(super) fn pages(&self) -> u64 {
-        self.objects.len().div_ceil(PAGE_OBJECTS).max(1) as u64
+        let of_objects = self.objects.len().div_ceil(PAGE_OBJECTS).max(1) as u64;
+        of_objects.max(self.requests.saturating_sub(EXTRA_REQUESTS_MAX).into())
     }
 
     /// Brings the next listing forward.

@@ -26,9 +26,9 @@ impl BackupRunner {
         let Some(mut chosen) = self.deps.targets.choose() else {
             let reason = match self.deps.targets.is_configured() {
                 true => "the backup-target plugin is not ready on this member: see kuorum plugin list",
-                false => "this member takes no backups: start it with --backup-dir, or activate a backup-target plugin",
+                false => "this member takes no backups: start it with --backup-to",
             };
-            return (request.done)(Err(reason.to_owned()));
+            return (request.done)(Err(self.deps.targets.problem().unwrap_or_else(|| reason.to_owned())));
         };
         // The target may be newer than the last step. The writes after this backup must reach the next one.
         self.collector.tap.open();

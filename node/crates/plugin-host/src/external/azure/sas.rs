@@ -107,7 +107,8 @@ impl SasToken {
     pub(in crate::external) fn expiry(&self, now_ms: u64) -> Option<String> {
         let expired = clock::date::text(self.expires_ms.filter(|expires_ms| *expires_ms <= now_ms)?);
         let place = &self.place;
-        Some(format!("the SAS token in {place} expired at {expired}; put a new one there, which needs no restart"))
+        let restart = if place == super::SAS_VARIABLE { "and restart" } else { "which needs no restart" };
+        Some(format!("the SAS token in {place} expired at {expired}; put a new one there, {restart}"))
     }
 }
 

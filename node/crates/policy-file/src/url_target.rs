@@ -1,0 +1,239 @@
+//! The backup-target plugin that a URL stands for, with its configuration and the narrowest grant.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Error, Result, bail, ensure};
+use bytes::Bytes;
+use kuorum_config::place::{BackupUrl, Place, Service};
+use kuorum_plugin_host::{ExternalConfig, Manifest, PluginScope, PluginSource, PolicyKind, Provider, env_var};
+use kuorum_proto::kuorum::v1::{PluginFilesGrant, PluginHttpGrant, PluginLimits, PluginOutside};
+use kuorum_state::policy::plugins::TrustedKeys;
+use serde_json::{Map, Value};
+
+use super::{builtin, content};
+
+/// The name of the server in the manifests of the built-in targets.
+const STORE: &str = "store";
+/// The region of AWS's global endpoint. Other servers that speak S3 expect it unless they were told otherwise.
+const DEFAULT_REGION: &str = "us-east-1";
+
+/// A plugin that is ready to be prepared.
+#[derive(Clone)]
+pub struct UrlTarget {
+    pub source: PluginSource,
+    /// The credentials and directories for this plugin alone.
+    pub external: ExternalConfig,
+}
+
+/// The parameters of a URL. Those that are left in the end configure the plugin.
+struct Parameters(BTreeMap<String, String>);
+
+/// A built-in plugin with its server.
+struct BuiltinTarget<'a> {
+    name: &'static str,
+    server: String,
+    provider: Provider<'a>,
+    /// The fields that follow from the URL's path.
+    config: &'a [(&'static str, &'a String)],
+}
+
+impl UrlTarget {
+    /// `None` unless `source` is a URL of a plugin. Sends no request, and compiles nothing. `external` has the
+    /// credentials file. The error names the URL.
+    pub fn of(source: &Path, external: &ExternalConfig, trusted_keys: &TrustedKeys) -> Result<Option<Self>> {
+        let Place::Url(url) = Place::parse(source).map_err(Error::msg)? else { return Ok(None) };
+        Self::of_url(&url, external, trusted_keys).with_context(|| url.to_string()).map(Some)
+    }
+
+    fn of_url(url: &BackupUrl, external: &ExternalConfig, trusted_keys: &TrustedKeys) -> Result<Self> {
+        let mut parameters = Parameters(url.parameters.clone());
+        match &url.service {
+            Service::S3 { bucket, prefix } => {
+                let region = parameters.take("region", &["AWS_REGION", "AWS_DEFAULT_REGION"]);
+                let region = region.as_deref().unwrap_or(DEFAULT_REGION);
+                let endpoint = parameters.take("endpoint", &["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]);
+                let is_virtual_host = parameters.0.get("virtual_host").is_some_and(|value| value == "true");
+                let endpoint = endpoint.unwrap_or_else(|| aws_endpoint(region));
+                let server = match is_virtual_host {
+                    true => endpoint.replacen("://", &format!("://{bucket}."), 1),
+                    false => format!("{}/{bucket}", endpoint.trim_end_matches('/')),
+                };
+                let config = &[("bucket", bucket), ("prefix", prefix)];
+                let provider = Provider::Aws { region };
+                Self::of_builtin(BuiltinTarget { name: "backup-s3", server, provider, config }, parameters, external)
+            }
+            Service::Azure { account, container, prefix } => {
+                let endpoint = parameters.take("endpoint", &[]);
+                let endpoint = endpoint.unwrap_or_else(|| format!("https://{account}.blob.core.windows.net"));
+                let server = format!("{}/{container}", endpoint.trim_end_matches('/'));
+                let config = &[("prefix", prefix)];
+                let provider = Provider::Azure { account, container };
+                Self::of_builtin(BuiltinTarget { name: "backup-azure", server, provider, config }, parameters, external)
+            }
+            Service::WebDav { collection_url } => {
+                let server = collection_url.clone();
+                let target = BuiltinTarget { name: "backup-webdav", server, provider: Provider::WebDav, config: &[] };
+                Self::of_builtin(target, parameters, external)
+            }
+            Service::Plugin { component } => Self::of_file(component, parameters, external, trusted_keys),
+        }
+    }
+
+    /// A built-in plugin needs no signature here: it is a part of the program that the operator has started.
+    fn of_builtin(target: BuiltinTarget<'_>, mut parameters: Parameters, external: &ExternalConfig) -> Result<Self> {
+        let BuiltinTarget { name, server, provider, config } = target;
+        let external = external.with_directories(BTreeMap::new());
+        let entry = parameters.take("credentials", &[]);
+        let external = match entry {
+            Some(_) => external,
+            None => external.with_environment(&server, provider).map_err(Error::msg)?,
+        };
+        let grant = PluginHttpGrant { name: STORE.to_owned(), url: server, credentials: entry.unwrap_or_default() };
+        let mut fields = parameters.into_config()?;
+        fields.extend(config.iter().map(|(name, value)| ((*name).to_owned(), Value::from(value.as_str()))));
+        let granted = PluginOutside { http: vec![grant], files: Vec::new() };
+        Self::checked(builtin::find(name)?.component()?, fields, granted, external)
+    }
+
+    /// A parameter with the name of a server or a directory in the manifest grants that.
+    fn of_file(
+        path: &Path,
+        mut parameters: Parameters,
+        external: &ExternalConfig,
+        trusted_keys: &TrustedKeys,
+    ) -> Result<Self> {
+        let component = content::read(path)?;
+        let signature = parameters.take("signature", &[]).map(|file| content::read_signature(Path::new(&file)));
+        trusted_keys.check(&component, &signature.transpose()?.unwrap_or_default()).map_err(Error::msg)?;
+        let manifest = Manifest::of_file(&component).map_err(Error::msg)?;
+        let is_target = PluginScope::of(&component).map_err(Error::msg)?.declares(PolicyKind::BackupTarget);
+        ensure!(is_target, "{} is no backup target", manifest.name);
+        let credentials = parameters.take("credentials", &[]).unwrap_or_default();
+        let mut granted = PluginOutside::default();
+        for name in manifest.server_names() {
+            let grant = |url| PluginHttpGrant { name: name.to_owned(), url, credentials: credentials.clone() };
+            granted.http.extend(parameters.take(name, &[]).map(grant));
+        }
+        let mut directories = BTreeMap::new();
+        for name in manifest.files.iter().map(|asked| &asked.name) {
+            let Some(directory) = parameters.take(name, &[]) else { continue };
+            directories.insert(directory.clone(), PathBuf::from(&directory));
+            granted.files.push(PluginFilesGrant { name: name.clone(), directory });
+        }
+        if let Some(name) = manifest.external_not_granted(&granted).first()
+            && granted == PluginOutside::default()
+        {
+            bail!("{} asks for the server or directory {name:?}: add ?{name}=URL or ?{name}=PATH", manifest.name);
+        }
+        ensure!(
+            credentials.is_empty() || !granted.http.is_empty(),
+            "credentials are for a server, and none is granted"
+        );
+        Self::checked(component, parameters.into_config()?, granted, external.with_directories(directories))
+    }
+
+    fn checked(
+        component: Bytes,
+        config: Map<String, Value>,
+        granted: PluginOutside,
+        external: ExternalConfig,
+    ) -> Result<Self> {
+        let manifest = Manifest::of_file(&component).map_err(Error::msg)?;
+        manifest.allow_external(&granted).map_err(Error::msg)?;
+        // A directory may be mounted later.
+        external.check(&PluginOutside { files: Vec::new(), ..granted.clone() }, &manifest).map_err(Error::msg)?;
+        let config = Value::from(config).to_string();
+        let source = content::source(&manifest, component, config, granted, PluginLimits::default());
+        Ok(Self { source: PluginSource { grants: Vec::new(), ..source }, external })
+    }
+}
+
+impl Parameters {
+    /// Takes a parameter out. Without it, returns the first of these variables that is set.
+    fn take(&mut self, name: &str, variables: &[&str]) -> Option<String> {
+        self.0.remove(name).or_else(|| variables.iter().find_map(|variable| env_var(variable)))
+    }
+
+    /// A dot in a name leads into an object. A value is JSON if it can be read as that, and otherwise a string.
+    fn into_config(self) -> Result<Map<String, Value>> {
+        let mut config = Map::new();
+        for (path, text) in self.0 {
+            let mut names: Vec<&str> = path.split('.').collect();
+            let last = names.pop().expect("a split has a part");
+            let mut object = &mut config;
+            for name in names {
+                let inner = object.entry(name).or_insert_with(|| Map::new().into()).as_object_mut();
+                object =
+                    inner.with_context(|| format!("{name} is both a value and a part of {path}: leave one out"))?;
+            }
+            object.insert(last.to_owned(), serde_json::from_str(&text).unwrap_or(Value::String(text)));
+        }
+        Ok(config)
+    }
+}
+
+fn aws_endpoint(region: &str) -> String {
+    format!("https://s3.{region}.amazonaws.com{}", if region.starts_with("cn-") { ".cn" } else { "" })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use serde_json::json;
+
+    use super::*;
+
+    /// The server that a URL is granted, and its configuration. An entry stands in for the environment.
+    fn resolve(url: &str, server: &str) -> Result<(String, Value)> {
+        let home = tempfile::tempdir()?;
+        let file = home.path().join("credentials.toml");
+        std::fs::write(&file, format!("[own]\nserver = {server:?}\nbearer = \"a\"\n"))?;
+        std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600))?;
+        let external = ExternalConfig::open(Some(&file), BTreeMap::new()).map_err(Error::msg)?;
+        let url = format!("{url}&credentials=own");
+        let UrlTarget { source, .. } = UrlTarget::of(Path::new(&url), &external, &TrustedKeys::default())?.unwrap();
+        assert!(source.grants.is_empty() && source.external.files.is_empty() && source.external.http.len() == 1);
+        Ok((source.external.http[0].url.clone(), serde_json::from_str(&source.config)?))
+    }
+
+    #[test]
+    fn a_url_grants_one_bucket_container_or_collection() {
+        for (url, server, config) in [
+            (
+                "s3://b/1?endpoint=http://127.0.0.1:9/&lock.days=30&lock.mode=governance",
+                "http://127.0.0.1:9/b",
+                json!({"bucket": "b", "prefix": "1/", "lock": {"days": 30, "mode": "governance"}}),
+            ),
+            (
+                "s3://123?endpoint=http://s3.test&virtual_host=true",
+                "http://123.s3.test",
+                json!({"bucket": "123", "prefix": "", "virtual_host": true}),
+            ),
+            ("azure://a/c/p?endpoint=http://127.0.0.1:9/a", "http://127.0.0.1:9/a/c", json!({"prefix": "p/"})),
+            ("webdav+http://127.0.0.1:9/a/?", "http://127.0.0.1:9/a", json!({})),
+            (
+                "plugin://builtin:backup-webdav?store=http://127.0.0.1:9/a&folder=b",
+                "http://127.0.0.1:9/a",
+                json!({"folder": "b"}),
+            ),
+        ] {
+            assert_eq!(resolve(url, server).unwrap(), (server.to_owned(), config), "{url}");
+        }
+        assert_eq!(aws_endpoint("eu-central-1"), "https://s3.eu-central-1.amazonaws.com");
+    }
+
+    #[test]
+    fn a_url_that_can_not_work_is_refused_at_once() {
+        for (url, words) in [
+            ("s3://b?endpoint=http://127.0.0.1:8", "its credentials are for http://127.0.0.1:9"),
+            ("s3://b?endpoint=127.0.0.1:9", "begins with https://"),
+            ("plugin://builtin:backup-webdav?", "add ?store=URL"),
+            ("plugin://builtin:admission-guard?", "is no backup target"),
+        ] {
+            let refusal = format!("{:#}", resolve(url, "http://127.0.0.1:9").unwrap_err());
+            assert!(refusal.contains(words), "{url}: {refusal}");
+        }
+    }
+}

@@ -1,0 +1,42 @@
+//! The plugin behind the URL of `--backup-to`. It belongs to this member alone, so the cluster's registry lacks it.
+
+use std::sync::Arc;
+
+use kuorum_plugin_host::{PluginSource, PreparedPlugin};
+use parking_lot::Mutex;
+
+use super::{LoadedPlugins, settings_digest};
+
+pub struct OwnTarget {
+    pub url: String,
+    /// Like [`super::ActivePlugin::settings_digest`].
+    pub settings: u64,
+    /// `None` until the first attempt to prepare it has ended.
+    // A lock, since the prepare thread writes and the backup threads read. It is held for a copy.
+    outcome: Mutex<Option<Result<PreparedPlugin, String>>>,
+}
+
+impl OwnTarget {
+    /// The prepared plugin, or why there is none. `None` while it is being prepared.
+    pub fn outcome(&self) -> Option<Result<PreparedPlugin, String>> {
+        self.outcome.lock().clone()
+    }
+
+    pub(crate) fn set_outcome(&self, outcome: Result<PreparedPlugin, String>) {
+        *self.outcome.lock() = Some(outcome);
+    }
+}
+
+impl LoadedPlugins {
+    /// Call it once, before the threads start.
+    pub fn set_own_target(&self, url: String, source: &PluginSource) {
+        let settings = settings_digest(&source.external, &source.config);
+        let is_first = self.0.own_target.set(Arc::new(OwnTarget { url, settings, outcome: Mutex::default() })).is_ok();
+        assert!(is_first, "a member has one --backup-to");
+    }
+
+    /// `None` unless `--backup-to` is a URL. An enforced backup-target plugin overrides it.
+    pub fn own_target(&self) -> Option<&Arc<OwnTarget>> {
+        self.0.own_target.get()
+    }
+}

@@ -162,7 +162,7 @@ pub(super) fn execute(mut command: BackupCommand) -> Result<()> {
             let keys = DecryptionKeys::read(verify.identity.as_deref()).map_err(anyhow::Error::msg)?;
             let mut target = LocalTarget::open(&dir, &plugin)?;
             let inventory = target.list()?;
-            let cluster = Some(newest(&inventory)?.history);
+            let cluster = Some(newest(&inventory)?.branch);
             let request = RestoreRequest { cluster, ..NEWEST_BACKUP };
             // The download decrypts, so it is the first to find a corrupt encrypted backup.
             target.fetch(request, &copies.0, CopyForm::Compressed(&keys)).map_err(|error| {

@@ -81,9 +81,9 @@ impl<'a> FoundingSurvey<'a> {
 }
 
 fn describe(place: &str, wanted: Wanted<'_>, found: BackupSurvey) -> Option<Backups> {
-    let summary = |OwnBackups { revision, taken_ms, history }| {
+    let summary = |OwnBackups { revision, taken_ms, branch }| {
         format!(
-            "{place} has revision {revision} from {}, which --restore-cluster={history:x} selects",
+            "{place} has revision {revision} from {}, which --restore-cluster={branch:x} selects",
             date::exact(taken_ms)
         )
     };

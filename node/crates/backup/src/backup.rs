@@ -21,7 +21,7 @@
 //!
 //! An increment needs every entry since its base. Each member collects entries as it applies them, so it can take over
 //! from a member that fails. If an entry is missing, the next backup is a full one, and the [`gap`] is reported. Each
-//! backup names its [`origin`], which tells clusters with the same id apart.
+//! backup names its [origin](history::origin), which tells clusters with the same id apart.
 
 mod blobs;
 mod block;
@@ -33,10 +33,9 @@ mod encrypted;
 mod fetch;
 mod gap;
 mod health;
-mod histories;
+mod history;
 mod increment;
 mod inventory;
-mod origin;
 mod own_directory;
 mod plugin_target;
 mod restore;

@@ -57,11 +57,11 @@ impl BackupsHint {
             let inspected = cluster.call(async |service| PluginsClient::new(service).inspect(request.clone()).await);
             inspected.ok()?.plugin?.current
         };
-        // Histories may share the cluster's id. Their own ids are only in the backups.
+        // Branches may share the cluster's id. Their own ids are only in the backups.
         let cluster_name = |directory: &str| {
             let directory = Some(Path::new(directory)).filter(|directory| directory.is_dir());
             let inventory = directory.and_then(|directory| backup::inventory(directory, Some(cluster.id())).ok());
-            let name = |inventory: Inventory| inventory.cluster_names().remove(&listed_history(&lists, &inventory)?);
+            let name = |inventory: Inventory| inventory.cluster_names().remove(&listed_branch(&lists, &inventory)?);
             inventory.and_then(name).unwrap_or(cluster.id())
         };
         hint(&lists, moment, cluster_name, inspect)
@@ -108,15 +108,15 @@ impl Location {
     }
 }
 
-/// The history in a target that the live cluster continues, if its members say so.
-pub(super) fn live_history(cluster: &Cluster, inventory: &Inventory) -> Option<u64> {
-    listed_history(&backups::list(cluster.endpoints()).ok()?, inventory)
+/// The branch in a target that the live cluster continues, if its members say so.
+pub(super) fn live_branch(cluster: &Cluster, inventory: &Inventory) -> Option<u64> {
+    listed_branch(&backups::list(cluster.endpoints()).ok()?, inventory)
 }
 
-fn listed_history(lists: &MemberBackupLists, inventory: &Inventory) -> Option<u64> {
+fn listed_branch(lists: &MemberBackupLists, inventory: &Inventory) -> Option<u64> {
     let ids: BTreeSet<&str> =
         answers(lists).flat_map(|(_, list)| &list.backups).map(|backup| backup.id.as_str()).collect();
-    inventory.items.iter().rev().filter(|item| ids.contains(item.backup.id.as_str())).find_map(|item| item.history)
+    inventory.items.iter().rev().filter(|item| ids.contains(item.backup.id.as_str())).find_map(|item| item.branch)
 }
 
 /// The lists with the names of their members. That of the member that was asked comes last, without a name.

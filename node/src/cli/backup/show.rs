@@ -26,10 +26,10 @@ struct MemberReports {
     tail: Option<BackupTail>,
 }
 
-/// The pieces after the newest backup of a history.
+/// The pieces after the newest backup of a branch.
 struct ShownTail {
-    /// `None` in the list of a member, which has one history.
-    history: Option<u64>,
+    /// `None` in the list of a member, which has one branch.
+    branch: Option<u64>,
     tail: BackupTail,
 }
 
@@ -39,20 +39,20 @@ impl ShownTail {
         let pieces = u32::try_from(tail.pieces.len()).unwrap_or(u32::MAX);
         let bytes = tail.pieces.iter().map(|piece| piece.bytes).sum();
         let tail = BackupTail { pieces, bytes, revision: last.revision, taken_ms: last.taken_ms };
-        Some(Self { history: Some(last.history), tail })
+        Some(Self { branch: Some(last.branch), tail })
     }
 
     fn json(&self) -> Value {
         let BackupTail { pieces, bytes, revision, taken_ms } = self.tail;
-        let history = self.history.map(hex);
+        let branch = self.branch.map(hex);
         let taken = date::exact(taken_ms);
-        json!({ "history": history, "pieces": pieces, "bytes": bytes, "revision": revision, "taken": taken })
+        json!({ "history": branch, "pieces": pieces, "bytes": bytes, "revision": revision, "taken": taken })
     }
 
-    /// `names` has the value of `--cluster` for each history.
+    /// `names` has the value of `--cluster` for each branch.
     fn sentence(&self, names: &BTreeMap<u64, u64>) -> String {
         let BackupTail { pieces, bytes, revision, taken_ms } = self.tail;
-        let name = self.history.and_then(|history| names.get(&history)).filter(|_| names.len() > 1);
+        let name = self.branch.and_then(|branch| names.get(&branch)).filter(|_| names.len() > 1);
         let of = name.map(|name| format!(" of cluster {name:x}")).unwrap_or_default();
         format!(
             "The tail{of} reaches revision {revision} at {} (pieces: {pieces}, bytes: {bytes})",
@@ -82,7 +82,7 @@ fn list_with(inventory: &Inventory, reports: MemberReports, format: BackupFormat
     let losses = reports.losses.iter().map(|loss| ("The target has lost backups", loss.clone()));
     let refusal = inventory.problem().map(|refusal| ("A restore of the newest backup is refused", refusal));
     let problems: Vec<(&str, String)> = delays.chain(losses).chain(refusal).collect();
-    let of_member = reports.tail.map(|tail| ShownTail { history: None, tail });
+    let of_member = reports.tail.map(|tail| ShownTail { branch: None, tail });
     let tails: Vec<ShownTail> = inventory.tails.iter().filter_map(ShownTail::of).chain(of_member).collect();
     if format == BackupFormat::Json {
         output::json(&json!({
@@ -103,9 +103,8 @@ fn list_with(inventory: &Inventory, reports: MemberReports, format: BackupFormat
     }
     let names = inventory.cluster_names();
     if names.len() > 1 {
-        let name = |item: &InventoryItem| {
-            item.history.and_then(|history| names.get(&history).copied()).or(item.cluster).map(hex)
-        };
+        let name =
+            |item: &InventoryItem| item.branch.and_then(|branch| names.get(&branch).copied()).or(item.cluster).map(hex);
         add_column(&mut rows, "CLUSTER", items.iter().map(name));
     }
     if items.iter().any(|item| item.fault.is_some()) {
@@ -160,8 +159,8 @@ fn inventory(backups: Vec<Backup>) -> Inventory {
         id: backup.id,
         revision: backup.revision,
         index: backup.raft_index,
-        // A member lists one history.
-        history: 0,
+        // A member lists one branch.
+        branch: 0,
         taken_ms: backup.taken_ms,
         bytes: backup.bytes,
         is_verified: backup.verified,
@@ -243,7 +242,7 @@ fn item_json(item: &InventoryItem) -> Value {
         "verified": backup.is_verified,
         "encrypted": item.is_encrypted,
         "cluster": item.cluster.map(hex),
-        "history": item.cluster.and(item.history).map(hex),
+        "history": item.cluster.and(item.branch).map(hex),
         "problem": problem(item),
     })
 }

@@ -99,7 +99,7 @@ pub(crate) async fn list(node: Arc<Node>, caller: Arc<Caller>, _: BackupListRequ
             is_encrypted: Some(status.encrypted.contains(&backup.id)),
             ..message(backup)
         };
-        let unrestorable = inventory.items.iter().filter(|item| item.fault.is_some() && item.history.is_some());
+        let unrestorable = inventory.items.iter().filter(|item| item.fault.is_some() && item.branch.is_some());
         BackupListResponse {
             backups: status.backups.iter().map(listed).collect(),
             trouble: status.problem.or(status.loss.clone()).or(unlisted).unwrap_or_default(),
@@ -148,11 +148,8 @@ pub(super) async fn report(node: &Node, request: &ClusterStatusRequest) -> Resul
             held: status.held,
             lacks_recipients: status.lacks_recipients,
             recipients,
-            earlier_history: status.earlier_history.map(|OwnBackups { revision, taken_ms, history }| EarlierHistory {
-                revision,
-                taken_ms,
-                history,
-                target: Some(target.clone()),
+            earlier_history: status.earlier_history.map(|OwnBackups { revision, taken_ms, branch: history }| {
+                EarlierHistory { revision, taken_ms, history, target: Some(target.clone()) }
             }),
             gaps: u32::try_from(inventory.gaps().len()).unwrap_or(u32::MAX),
             unsaved_age_ms: Some(tail.age_ms),

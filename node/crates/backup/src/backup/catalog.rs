@@ -85,7 +85,7 @@ impl<'a> Restorable<'a> {
         self.ends.get(chain.full.as_str()).copied().unwrap_or_default()
     }
 
-    /// Adds the new backups of this member's history, and drops the chains that retention has deleted.
+    /// Adds the new backups of this member's branch, and drops the chains that retention has deleted.
     pub(super) fn update(&self, chains: &mut Vec<CatalogChain>, own: &[ExistingBackup]) {
         let newest = newest_full(own).map(|full| full.id.as_str());
         let fulls = own.iter().filter(|backup| backup.base.is_none());
@@ -169,7 +169,7 @@ mod tests {
                 base,
                 revision: 1,
                 index: 1,
-                history: 0,
+                branch: 0,
                 taken_ms: 100,
                 bytes: 1,
                 is_verified: false,

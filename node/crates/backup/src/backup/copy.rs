@@ -51,7 +51,7 @@ pub struct CopyReport {
     pub removed_pieces: usize,
     /// Expired backups that stay until the source has a new one.
     pub held: usize,
-    /// The last point that a restore of the destination reaches, in the histories of the source.
+    /// The last point that a restore of the destination reaches, in the branches of the source.
     pub newest: Option<NewestCopy>,
     /// The backups and pieces that are corrupt or missing, and that neither side can replace. Another attempt would not
     /// help.
@@ -93,7 +93,7 @@ struct Findings {
     has_warned_of_age: bool,
 }
 
-/// A finding that later runs would repeat. A lead is named by its history, the others by an id.
+/// A finding that later runs would repeat. A lead is named by its branch, the others by an id.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Notice {
     Lead(u64),

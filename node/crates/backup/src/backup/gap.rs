@@ -27,7 +27,7 @@ pub(super) fn describe_end(backup: &ExistingBackup) -> String {
     format!("revision {} at {}", backup.revision, date::exact(backup.taken_ms))
 }
 
-/// Finds the gaps in each history, in their order. `backups` is sorted by id.
+/// Finds the gaps in each branch, in their order. `backups` is sorted by id.
 pub(super) fn gaps(backups: &[ExistingBackup]) -> Vec<BackupGap> {
     // The first and the last backup of each chain, and the chain of each backup.
     let (mut chains, mut chain_of) = (Vec::<(&ExistingBackup, &ExistingBackup)>::new(), BTreeMap::<&str, usize>::new());
@@ -43,10 +43,10 @@ pub(super) fn gaps(backups: &[ExistingBackup]) -> Vec<BackupGap> {
         chain_of.insert(&backup.id, number);
         chains[number].1 = std::cmp::max_by_key(chains[number].1, backup, |backup| backup.order());
     }
-    chains.sort_by_key(|(full, _)| (full.history, full.order()));
+    chains.sort_by_key(|(full, _)| (full.branch, full.order()));
     let (mut gaps, mut reached) = (Vec::new(), None::<&ExistingBackup>);
     for (full, last) in chains {
-        let before = reached.filter(|reached| reached.history == full.history);
+        let before = reached.filter(|reached| reached.branch == full.branch);
         if let Some(before) = before.filter(|before| before.revision < full.revision) {
             gaps.push(BackupGap { before: before.clone(), after: full.clone() });
         }

@@ -12,7 +12,7 @@ use kuorum_policy::backup_id::{BackupId, BackupKind};
 use kuorum_state::policy::backup::{ExistingBackup, chain, chain_from, count_until};
 
 use super::gap::{self, BackupGap};
-use super::histories::Histories;
+use super::history::Branches;
 use super::restore::{RestorePoint, complete_backups, markers};
 use super::tail::{self, RestorableTail};
 use super::target::ListedObject;
@@ -25,8 +25,8 @@ pub struct InventoryItem {
     pub backup: ExistingBackup,
     /// The cluster that took it. `None` where that is not known.
     pub cluster: Option<u64>,
-    /// Its history. `None` for a backup that is lost.
-    pub history: Option<u64>,
+    /// Its branch. `None` for a backup that is lost.
+    pub branch: Option<u64>,
     /// Why the backup can't be restored: it is lost, or one of its bases is.
     pub fault: Option<BackupFault>,
     /// `None` where that is not known.
@@ -48,7 +48,7 @@ impl fmt::Display for BackupFault {
 
 impl InventoryItem {
     fn complete(cluster: Option<u64>, backup: ExistingBackup) -> Self {
-        Self { cluster, history: Some(backup.history), backup, fault: None, is_encrypted: None }
+        Self { cluster, branch: Some(backup.branch), backup, fault: None, is_encrypted: None }
     }
 
     /// Describes a lost backup by its id. `None` if the id is no backup's.
@@ -59,13 +59,13 @@ impl InventoryItem {
             base: object.and_then(|object| object.meta.base.clone()),
             revision: name.revision.0,
             index: 0,
-            history: 0,
+            branch: 0,
             taken_ms: name.taken_ms,
             bytes: object.map_or(0, |object| object.bytes),
             is_verified: false,
         };
         let fault = Some(BackupFault { id: id.to_owned(), is_present: object.is_some() });
-        Some(Self { backup, cluster, history: None, fault, is_encrypted: None })
+        Some(Self { backup, cluster, branch: None, fault, is_encrypted: None })
     }
 }
 
@@ -75,9 +75,9 @@ pub struct Inventory {
     pub items: Vec<InventoryItem>,
     /// The backups that can be restored.
     restorable: Vec<ExistingBackup>,
-    /// The pieces that follow the most advanced backup of each history.
+    /// The pieces that follow the most advanced backup of each branch.
     pub tails: Vec<RestorableTail>,
-    histories: Histories,
+    branches: Branches,
 }
 
 impl Inventory {
@@ -88,8 +88,8 @@ impl Inventory {
             objects.iter().map(|object| (object.meta.id.as_str(), object)).collect();
         let cluster_of =
             |id: &str| objects_by_id.get(id).map(|object| object.meta.cluster).filter(|cluster| *cluster != 0);
-        let (complete, histories) = (complete_backups(objects, cluster), Histories::of(objects, cluster));
-        // Incomplete backups name no history, so filter them by the cluster of the selected history.
+        let (complete, branches) = (complete_backups(objects, cluster), Branches::of(objects, cluster));
+        // Incomplete backups name no branch, so filter them by the cluster of the selected branch.
         let cluster =
             complete.first().and_then(|first| cluster_of(&first.id)).filter(|_| cluster.is_some()).or(cluster);
         let is_wanted = |of: Option<u64>| cluster.is_none() || of.is_none() || of == cluster;
@@ -112,7 +112,7 @@ impl Inventory {
         let gone = gone.filter(|(marker, _)| is_wanted(cluster_of(marker)));
         items.extend(gone.filter_map(|(marker, base)| InventoryItem::lost(base, cluster_of(marker), None)));
         let inventory = Self::of(items);
-        Self { histories, tails: tail::tails(objects, &inventory.restorable, was_completed), ..inventory }
+        Self { branches, tails: tail::tails(objects, &inventory.restorable, was_completed), ..inventory }
     }
 
     /// The inventory of the complete backups that a member knows of.
@@ -141,16 +141,16 @@ impl Inventory {
             faults.insert(item.backup.id.clone(), item.fault.clone());
         }
         let restorable = items.iter().filter(|item| item.fault.is_none()).map(|item| item.backup.clone()).collect();
-        Self { items, restorable, tails: Vec::new(), histories: Histories::default() }
+        Self { items, restorable, tails: Vec::new(), branches: Branches::default() }
     }
 
-    /// The value of `--cluster` for each history: the id of its cluster, or its own where several have that id.
+    /// The value of `--cluster` for each branch: the id of its cluster, or its own where several have that id.
     pub fn cluster_names(&self) -> BTreeMap<u64, u64> {
-        let known = self.items.iter().filter_map(|item| item.history.zip(item.cluster));
+        let known = self.items.iter().filter_map(|item| item.branch.zip(item.cluster));
         let clusters: BTreeMap<u64, u64> = known.collect();
         let is_shared = |cluster: u64| clusters.values().filter(|other| **other == cluster).count() > 1;
-        let name = |history: u64, cluster: u64| if is_shared(cluster) { history } else { cluster };
-        clusters.iter().map(|(&history, &cluster)| (history, name(history, cluster))).collect()
+        let name = |branch: u64, cluster: u64| if is_shared(cluster) { branch } else { cluster };
+        clusters.iter().map(|(&branch, &cluster)| (branch, name(branch, cluster))).collect()
     }
 
     /// The revisions between backups that can't be restored.
@@ -158,24 +158,22 @@ impl Inventory {
         gap::gaps(&self.restorable)
     }
 
-    /// Whether anything in the target shows that a history continued after this backup.
+    /// Whether anything in the target shows that a branch continued after this backup.
     pub(super) fn continues_after(&self, last: &ExistingBackup) -> bool {
         let is_in_tail = |tail: &RestorableTail| tail.hole.is_some() || tail.end().index > last.index;
-        if self.tail_of(last.history).is_some_and(is_in_tail) {
+        if self.tail_of(last.branch).is_some_and(is_in_tail) {
             return true;
         }
-        self.items.iter().any(|InventoryItem { backup, history, .. }| match history {
-            Some(history) => *history == last.history && (backup.revision, backup.index) > (last.revision, last.index),
+        self.items.iter().any(|InventoryItem { backup, branch, .. }| match branch {
+            Some(branch) => *branch == last.branch && (backup.revision, backup.index) > (last.revision, last.index),
             None => backup.revision >= last.revision && backup.id > last.id,
         })
     }
 
-    /// The reason why a restore of the newest backup is refused, if something is lost or its history is in doubt.
+    /// The reason why a restore of the newest backup is refused, if something is lost or its branch is in doubt.
     pub fn problem(&self) -> Option<String> {
         match self.newest() {
-            Ok(chain) => {
-                self.check_no_rival(chain[0].history).and_then(|()| self.check_no_hole(chain[0].history)).err()
-            }
+            Ok(chain) => self.check_no_rival(chain[0].branch).and_then(|()| self.check_no_hole(chain[0].branch)).err(),
             Err(refusal) => self.items.iter().any(|item| item.fault.is_some()).then_some(refusal),
         }
     }
@@ -189,8 +187,8 @@ impl Inventory {
             RestorePoint::Newest => {
                 self.check_no_overlap()?;
                 let chain = self.newest()?;
-                self.check_no_rival(chain[0].history)?;
-                self.check_no_hole(chain[0].history)?;
+                self.check_no_rival(chain[0].branch)?;
+                self.check_no_hole(chain[0].branch)?;
                 return Ok(self.with_tail(chain));
             }
             RestorePoint::Revision(revision) => {
@@ -203,7 +201,7 @@ impl Inventory {
             }
             RestorePoint::Time(at_ms) => {
                 self.check_no_overlap()?;
-                self.history_at(at_ms).map_or(Ok(()), |history| self.check_no_rival(history))?;
+                self.branch_at(at_ms).map_or(Ok(()), |branch| self.check_no_rival(branch))?;
                 (
                     |backup| backup.taken_ms.cast_signed(),
                     at_ms.cast_signed(),
@@ -223,7 +221,7 @@ impl Inventory {
             }
             let reaching = self.items.iter().find(|item| position(&item.backup) >= wanted);
             let reason = reaching.and_then(|item| Some(format!(", since {}", item.fault.as_ref()?)));
-            let hole = before.and_then(|before| self.tail_of(before.history).filter(|tail| tail.end() == before)?.hole);
+            let hole = before.and_then(|before| self.tail_of(before.branch).filter(|tail| tail.end() == before)?.hole);
             let reason = reason.or_else(|| hole.map(|_| ", since a piece of the tail is lost".to_owned()));
             let (reason, nearest) = (reason.unwrap_or_default(), nearest.join(", or "));
             format!("no backup reaches that moment{reason}: the nearest that can be restored is {nearest}")
@@ -231,14 +229,14 @@ impl Inventory {
     }
 
     /// The first restorable full backup after a revision. Its MVCC history has that revision, unless it was compacted.
-    /// `None` also if several histories had the revision.
+    /// `None` also if several branches had the revision.
     pub fn full_after(&self, revision: i64) -> Option<&ExistingBackup> {
         self.check_timeline(revision).ok()?;
         self.fulls().into_iter().rfind(|full| full.revision > revision)
     }
 
-    fn tail_of(&self, history: u64) -> Option<&RestorableTail> {
-        self.tails.iter().find(|tail| tail.base.history == history)
+    fn tail_of(&self, branch: u64) -> Option<&RestorableTail> {
+        self.tails.iter().find(|tail| tail.base.branch == branch)
     }
 
     /// Appends the pieces that continue a chain.
@@ -272,12 +270,12 @@ impl Inventory {
 
     fn tail_to_time(&self, at_ms: u64) -> Option<Vec<&ExistingBackup>> {
         let has_it = |tail: &&RestorableTail| (tail.base.taken_ms..=tail.end().taken_ms).contains(&at_ms);
-        self.through_tail(self.tail_of(self.history_at(at_ms)?).filter(has_it)?, |piece| piece.taken_ms >= at_ms)
+        self.through_tail(self.tail_of(self.branch_at(at_ms)?).filter(has_it)?, |piece| piece.taken_ms >= at_ms)
     }
 
-    /// Refuses the newest state of a history whose tail has lost a piece.
-    fn check_no_hole(&self, history: u64) -> Result<(), String> {
-        let Some((tail, reached)) = self.tail_of(history).and_then(|tail| Some((tail, tail.hole?))) else {
+    /// Refuses the newest state of a branch whose tail has lost a piece.
+    fn check_no_hole(&self, branch: u64) -> Result<(), String> {
+        let Some((tail, reached)) = self.tail_of(branch).and_then(|tail| Some((tail, tail.hole?))) else {
             return Ok(());
         };
         Err(format!(
@@ -314,17 +312,17 @@ impl Inventory {
         furthest
     }
 
-    /// Histories do not overlap in time, so a time belongs to the last one before it.
-    fn history_at(&self, at_ms: u64) -> Option<u64> {
-        Some(self.restorable.iter().rfind(|backup| backup.taken_ms <= at_ms)?.history)
+    /// Branches do not overlap in time, so a time belongs to the last one before it.
+    fn branch_at(&self, at_ms: u64) -> Option<u64> {
+        Some(self.restorable.iter().rfind(|backup| backup.taken_ms <= at_ms)?.branch)
     }
 
     fn chain_to_time(&self, at_ms: u64) -> Option<Vec<&ExistingBackup>> {
         let dated = || self.restorable.iter().filter(|backup| backup.taken_ms <= at_ms);
-        let history = self.history_at(at_ms)?;
+        let branch = self.branch_at(at_ms)?;
         let reached =
-            dated().filter(|backup| backup.history == history).map(|backup| (backup.revision, backup.index)).max()?;
-        let mut fulls = self.fulls().into_iter().filter(|full| full.history == history && full.taken_ms <= at_ms);
+            dated().filter(|backup| backup.branch == branch).map(|backup| (backup.revision, backup.index)).max()?;
+        let mut fulls = self.fulls().into_iter().filter(|full| full.branch == branch && full.taken_ms <= at_ms);
         fulls.find_map(|full| {
             let mut chain = chain_from(&self.restorable, full);
             let last = chain.iter().position(|backup| backup.taken_ms >= at_ms)?;
@@ -334,7 +332,7 @@ impl Inventory {
         })
     }
 
-    /// The chain of the newest backup, which is the most advanced one of the history that was backed up last.
+    /// The chain of the newest backup, which is the most advanced one of the branch that was backed up last.
     ///
     /// # Errors
     /// A message if that backup can't be restored, or can't be determined.
@@ -342,16 +340,16 @@ impl Inventory {
         let fulls = self.fulls();
         // The last increment of a broken chain may be later than the full backup that replaces it.
         let counts = |item: &&InventoryItem| {
-            let InventoryItem { backup, fault, history, .. } = item;
+            let InventoryItem { backup, fault, branch, .. } = item;
             let (Some(base), Some(_)) = (&backup.base, fault) else { return true };
-            let is_same = |full: &ExistingBackup| history.is_none_or(|history| history == full.history);
+            let is_same = |full: &ExistingBackup| branch.is_none_or(|branch| branch == full.branch);
             !fulls.iter().any(|full| is_same(full) && *base < full.id && backup.revision <= full.revision)
         };
         // Skip a backup that is dated in the future if another one covers it.
         let now_ms = unix_ms();
         let is_misdated = |late: &InventoryItem| {
             let is_as_good = |other: &ExistingBackup| {
-                late.history.is_none_or(|history| history == other.history)
+                late.branch.is_none_or(|branch| branch == other.branch)
                     && other.revision >= late.backup.revision
                     && check_time(other, now_ms).is_ok()
             };
@@ -359,9 +357,9 @@ impl Inventory {
         };
         let last = self.items.iter().rev().filter(|item| !is_misdated(item)).find(counts);
         let last = last.ok_or_else(|| NO_FULL_BACKUP.to_owned())?;
-        let of_history = self.items.iter().filter(|item| last.history.is_some() && item.history == last.history);
+        let of_branch = self.items.iter().filter(|item| last.branch.is_some() && item.branch == last.branch);
         let InventoryItem { backup, fault, .. } =
-            of_history.filter(counts).max_by_key(|item| item.backup.order()).unwrap_or(last);
+            of_branch.filter(counts).max_by_key(|item| item.backup.order()).unwrap_or(last);
         if let Some(fault) = fault {
             return Err(format!("the newest backup can't be restored, since {fault}; {}", self.fallback_hint()));
         }
@@ -373,16 +371,16 @@ impl Inventory {
 
     /// Says how to get the newest state that can be restored.
     fn fallback_hint(&self) -> String {
-        let history = self.restorable.last().map(|last| last.history);
-        let of_history = self.restorable.iter().filter(|backup| Some(backup.history) == history);
-        let Some(last) = of_history.max_by_key(|backup| backup.order()) else { return "nor can any other".to_owned() };
-        self.hint_at(self.tail_of(last.history).map_or(last, RestorableTail::end))
+        let branch = self.restorable.last().map(|last| last.branch);
+        let of_branch = self.restorable.iter().filter(|backup| Some(backup.branch) == branch);
+        let Some(last) = of_branch.max_by_key(|backup| backup.order()) else { return "nor can any other".to_owned() };
+        self.hint_at(self.tail_of(last.branch).map_or(last, RestorableTail::end))
     }
 
     /// Says how to get the state at the end of this backup or piece.
     fn hint_at(&self, last: &ExistingBackup) -> String {
         let cluster_names = self.cluster_names();
-        let cluster = cluster_names.get(&last.history).filter(|_| cluster_names.len() > 1);
+        let cluster = cluster_names.get(&last.branch).filter(|_| cluster_names.len() > 1);
         let cluster = cluster.map(|cluster| format!(" --cluster {cluster:x}")).unwrap_or_default();
         format!("for the newest state before it, add --revision {}{cluster}", last.revision)
     }
@@ -390,39 +388,39 @@ impl Inventory {
     /// Says how to get the newest state that does not need this full backup.
     pub(super) fn hint_before(&self, full: &ExistingBackup) -> String {
         let earlier =
-            self.restorable.iter().filter(|other| other.history == full.history && other.revision < full.revision);
+            self.restorable.iter().filter(|other| other.branch == full.branch && other.revision < full.revision);
         match earlier.map(|other| other.revision).max() {
             Some(revision) => format!("for the newest state before it, add --revision {revision}"),
             None => "no backup has an earlier state".to_owned(),
         }
     }
 
-    /// A hint to choose between two histories.
+    /// A hint to choose between two branches.
     fn choice_hint(&self, one: u64, other: u64) -> String {
         let cluster_names = self.cluster_names();
-        let [one, other] = [one, other].map(|history| cluster_names.get(&history).copied().unwrap_or(history));
+        let [one, other] = [one, other].map(|branch| cluster_names.get(&branch).copied().unwrap_or(branch));
         format!(
             "name one by --restore-cluster when you start a member, or else by --cluster, such as {one:x} or {other:x}"
         )
     }
 
-    /// Refuses a revision that several histories had. A restored cluster continues from an earlier revision of the old
+    /// Refuses a revision that several branches had. A restored cluster continues from an earlier revision of the old
     /// one, and reuses the following revisions for other changes.
     fn check_timeline(&self, revision: i64) -> Result<(), String> {
         let of_backups =
-            self.items.iter().filter(|item| item.backup.revision >= revision).filter_map(|item| item.history);
+            self.items.iter().filter(|item| item.backup.revision >= revision).filter_map(|item| item.branch);
         let tails = self.tails.iter().filter(|tail| tail.hole.unwrap_or(tail.end().revision) >= revision);
-        let mut reaching = of_backups.chain(tails.map(|tail| tail.base.history));
+        let mut reaching = of_backups.chain(tails.map(|tail| tail.base.branch));
         let Some(one) = reaching.next() else { return Ok(()) };
         let Some(other) = reaching.find(|other| *other != one) else { return Ok(()) };
         let choice = self.choice_hint(one, other);
         Err(format!("there are backups of several clusters that had a revision {revision}: {choice}"))
     }
 
-    /// Refuses a history that does not continue an earlier one. Its cluster may have lost all data and begun anew.
-    fn check_no_rival(&self, history: u64) -> Result<(), String> {
-        let Some(later) = self.histories.get(history) else { return Ok(()) };
-        let Some(earlier) = self.histories.rival_of(later) else { return Ok(()) };
+    /// Refuses a branch that does not continue an earlier one. Its cluster may have lost all data and begun anew.
+    fn check_no_rival(&self, branch: u64) -> Result<(), String> {
+        let Some(later) = self.branches.get(branch) else { return Ok(()) };
+        let Some(earlier) = self.branches.rival_of(later) else { return Ok(()) };
         Err(format!(
             "there are backups of several clusters: one ends with {}, and a later one with {}. The later one may have \
              lost its data and begun anew: {}",
@@ -432,14 +430,14 @@ impl Inventory {
         ))
     }
 
-    /// Refuses histories whose backups interleave in time. A restored cluster takes its backups after those of the old
-    /// one, so in that case each time belongs to one history.
+    /// Refuses branches whose backups interleave in time. A restored cluster takes its backups after those of the old
+    /// one, so in that case each time belongs to one branch.
     fn check_no_overlap(&self) -> Result<(), String> {
         let now_ms = unix_ms();
         let dated = self.items.iter().filter(|item| check_time(&item.backup, now_ms).is_ok());
-        let histories: Vec<u64> = dated.filter_map(|item| item.history).collect();
+        let branches: Vec<u64> = dated.filter_map(|item| item.branch).collect();
         let mut ended = BTreeSet::new();
-        for pair in histories.windows(2).filter(|pair| pair[0] != pair[1]) {
+        for pair in branches.windows(2).filter(|pair| pair[0] != pair[1]) {
             ended.insert(pair[0]);
             if ended.contains(&pair[1]) {
                 let choice = self.choice_hint(pair[0], pair[1]);
@@ -466,7 +464,7 @@ fn check_time(newest: &ExistingBackup, now_ms: u64) -> Result<(), String> {
 mod tests {
     use kuorum_store::mvcc::revision::Revision;
 
-    use super::super::histories::tests::listing;
+    use super::super::history::tests::listing;
     use super::super::restore::tests::{name, object};
     use super::super::tail::pieces::tests::piece;
     use super::*;
@@ -499,10 +497,10 @@ mod tests {
         ids.iter().zip(bases).map(|(id, base)| of(1, id, base.map(|base: usize| ids[base].as_str()))).collect()
     }
 
-    /// A backup that names its history.
-    fn of(history: u64, id: &str, base: Option<&str>) -> ListedObject {
+    /// A backup that names its branch.
+    fn of(branch: u64, id: &str, base: Option<&str>) -> ListedObject {
         let mut object = object(id, base);
-        object.meta.format = format!("a+h{history:x}");
+        object.meta.format = format!("a+h{branch:x}");
         object
     }
 
@@ -518,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn the_full_backup_after_a_revision_is_the_nearest_of_the_only_history() {
+    fn the_full_backup_after_a_revision_is_the_nearest_of_the_only_branch() {
         let mut objects = objects();
         let after =
             |objects: &[ListedObject], revision| inventory(objects).full_after(revision).map(|full| full.revision);

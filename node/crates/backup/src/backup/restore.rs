@@ -18,9 +18,9 @@ use kuorum_wal::Index;
 use super::block::{Block, UNKNOWN_REVISION};
 use super::directory::DirectoryTarget;
 use super::encrypted::PlaintextDownload;
+use super::history::origin;
 use super::increment::{IncrementReader, MemberHash};
 use super::inventory::{Inventory, InventoryItem};
-use super::origin;
 use super::tail::pieces::PieceId;
 use super::target::{Download, ListedObject, ObjectMeta, Target, TargetError};
 use crate::encryption::{self, DecryptionKeys, Plaintext};
@@ -40,7 +40,7 @@ pub enum RestorePoint {
 #[derive(Clone, Copy, Debug)]
 pub struct RestoreRequest {
     pub point: RestorePoint,
-    /// A cluster id or a history id. With `None`, the backups must leave no doubt.
+    /// A cluster id or a branch id. With `None`, the backups must leave no doubt.
     pub cluster: Option<u64>,
 }
 
@@ -54,7 +54,7 @@ impl From<RestoreMoment> for RestorePoint {
     }
 }
 
-/// The complete backups in a target's listing, sorted by id. `cluster` selects one cluster or one history.
+/// The complete backups in a target's listing, sorted by id. `cluster` selects one cluster or one branch.
 pub(crate) fn complete_backups(objects: &[ListedObject], cluster: Option<u64>) -> Vec<ExistingBackup> {
     let marked: BTreeSet<&str> = markers(objects).map(|(_, base)| base).collect();
     let backup = |object: &ListedObject| {
@@ -70,7 +70,7 @@ pub(crate) fn complete_backups(objects: &[ListedObject], cluster: Option<u64>) -
             base: meta.base.clone(),
             revision: name.revision.0,
             index: meta.raft_index,
-            history: 0,
+            branch: 0,
             taken_ms: name.taken_ms,
             bytes: object.bytes,
             is_verified: marked.contains(meta.id.as_str()),
@@ -82,7 +82,7 @@ pub(crate) fn complete_backups(objects: &[ListedObject], cluster: Option<u64>) -
         complete.into_iter().filter_map(|object| Some((backup(object)?, &object.meta))).unzip();
     origin::assign(&mut all, &metas);
     let is_named = |(backup, meta): &(ExistingBackup, &ObjectMeta)| {
-        cluster.is_none_or(|id| id == meta.cluster || id == backup.history)
+        cluster.is_none_or(|id| id == meta.cluster || id == backup.branch)
     };
     let mut complete_backups: Vec<ExistingBackup> =
         all.into_iter().zip(metas).filter(is_named).map(|(backup, _)| backup).collect();
@@ -172,7 +172,7 @@ pub(super) fn chain_to(inventory: &Inventory, request: RestoreRequest) -> Result
     }
     let chain = inventory.chain_to(request.point)?;
     let mut names = inventory.cluster_names();
-    if let Some(chosen) = names.remove(&chain[0].history).filter(|_| !names.is_empty()) {
+    if let Some(chosen) = names.remove(&chain[0].branch).filter(|_| !names.is_empty()) {
         warn!(
             "there are backups of several clusters; name another one by --cluster, or on a member by \
              --restore-cluster, if this is not the one that you mean",
@@ -217,7 +217,7 @@ fn unreadable(error: impl ToString) -> RestoreError {
     RestoreError::Backups(error.to_string())
 }
 
-/// `is_partial` is true if the chain ends at the wanted revision although the history continues.
+/// `is_partial` is true if the chain ends at the wanted revision although the branch continues.
 fn open_chain(
     directory: DirectoryTarget,
     chain: &[&ExistingBackup],

@@ -20,8 +20,8 @@ pub(super) struct WalAtStart<'a> {
     pub(super) end: Index,
 }
 
-/// Drops all that the loaded spool and the state say of undone entries. A lone member then begins a new history. Any
-/// other member may get the same entries again, so the backups decide, see `runner::lineage`.
+/// Drops all that the loaded spool and the state say of undone entries. A lone member then begins a new branch. Any
+/// other member may get the same entries again, so the backups decide, see `runner::branch`.
 pub(super) fn forget_undone(
     spool: &mut Spool,
     state: &mut BackupState,
@@ -80,7 +80,7 @@ mod tests {
 
     /// Starts with a spool of the segments 2-3, 4-5 and 6-7, a backup up to `backed_up`, and a WAL that has the same
     /// entries up to `same` and others up to `end`. Returns the spool's end, whether the backup is still known, and
-    /// whether a new history begins.
+    /// whether a new branch begins.
     fn check(backed_up: u64, same: u64, end: u64, member_count: usize) -> (u64, bool, bool) {
         let (dir, mut log) = (tempfile::tempdir().unwrap(), log());
         let (mut spool, mut state) = (opened(dir.path()), BackupState::read(dir.path()));

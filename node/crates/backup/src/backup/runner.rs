@@ -7,9 +7,9 @@
 //! Nothing waits for this thread. A failed step is retried with exponential backoff. A member that was killed during an
 //! upload removes the partial backup, and starts again.
 
-mod ancestry;
+mod branch;
 mod cataloging;
-mod lineage;
+mod founding;
 mod listing;
 mod losses;
 mod retention;
@@ -38,9 +38,9 @@ use kuorum_store::mvcc::CurrentStore;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Index;
 
-use self::ancestry::Ancestry;
+use self::branch::BranchChoice;
 use self::cataloging::TargetRecord;
-use self::lineage::Lineage;
+use self::founding::OwnFounding;
 use self::listing::Listing;
 use self::scheduling::Pace;
 use self::tailing::Tailing;
@@ -95,7 +95,7 @@ pub(super) struct BackupRunner {
     planner: BackupPlanner,
     clocks: ScheduleClocks,
     listing: Listing,
-    ancestry: Ancestry,
+    own_founding: OwnFounding,
     record: TargetRecord,
     pace: Pace,
     verifier: Verifier,
@@ -115,8 +115,8 @@ impl BackupRunner {
             plans: BTreeMap::new(),
         };
         let (listing, pace, verifier) = (Listing::default(), Pace::default(), Verifier::default());
-        let (record, ancestry, tailing) = (TargetRecord::open(&dir), Ancestry::default(), Tailing::default());
-        Self { deps, dir, collector, state, planner, clocks, listing, ancestry, record, pace, verifier, tailing }
+        let (record, own_founding, tailing) = (TargetRecord::open(&dir), OwnFounding::default(), Tailing::default());
+        Self { deps, dir, collector, state, planner, clocks, listing, own_founding, record, pace, verifier, tailing }
     }
 
     /// Runs until the stop channel closes.
@@ -170,9 +170,9 @@ impl BackupRunner {
         let all = self.all_backups();
         self.state.record_first_listing(all.last().map(|backup| backup.id.as_str()))?;
         let Self { deps, collector, state, listing, .. } = self;
-        self.listing.history = Lineage { deps, collector, state, listing }.choose_history(&all)?;
-        self.select_history(&all);
-        self.trace_ancestry(&mut *chosen.target);
+        self.listing.branch = BranchChoice { deps, collector, state, listing }.choose_branch(&all)?;
+        self.select_branch(&all);
+        self.find_founding(&mut *chosen.target);
         let had_backups = self.state.newest().is_some();
         self.state.set_target(&chosen.name, chosen.settings)?;
         if had_backups && all.is_empty() && self.state.newest().is_none() {
@@ -183,7 +183,7 @@ impl BackupRunner {
         }
         self.listing.postpone(self.now_ms(), self.deps.schedule.increment_interval_ms, took_ms);
         if self.is_behind_pieces() {
-            // They may be of another history, which only a quorum can tell.
+            // They may be of another branch, which only a quorum can tell.
             self.listing.repeat_soon();
         }
         self.update_catalog(Consent::default())?;
@@ -204,13 +204,13 @@ impl BackupRunner {
     fn refresh_backups(&mut self) {
         self.listing.objects.sort_by(|one, other| one.meta.id.cmp(&other.meta.id));
         self.listing.pieces = Pieces::of(&self.listing.objects);
-        self.select_history(&self.all_backups());
+        self.select_branch(&self.all_backups());
     }
 
-    /// Selects the backups of this member's history.
-    fn select_history(&mut self, all: &[ExistingBackup]) {
+    /// Selects the backups of this member's branch.
+    fn select_branch(&mut self, all: &[ExistingBackup]) {
         let backups: Vec<ExistingBackup> =
-            all.iter().filter(|backup| backup.history == self.listing.history).cloned().collect();
+            all.iter().filter(|backup| backup.branch == self.listing.branch).cloned().collect();
         if backups != self.listing.backups {
             self.planner.expire_plans();
         }

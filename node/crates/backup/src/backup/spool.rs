@@ -64,7 +64,7 @@ pub(super) struct SpoolEnd {
     pub(super) at_ms: u64,
     /// The last entry that changed anything, or may have.
     pub(super) changed: Index,
-    /// The checksum of that entry, if the spool had it. Requests have random ids, so it tells histories apart.
+    /// The checksum of that entry, if the spool had it. Requests have random ids, so it tells branches apart.
     pub(super) tail: Option<u32>,
 }
 

@@ -60,17 +60,18 @@ struct StateFile {
     /// Recent backups that the target lists although their upload failed, the newest first.
     #[serde(default, rename = "wrong")]
     invalid: VecDeque<String>,
-    /// The history that this member's backups belong to.
-    history: Option<u64>,
+    /// The branch that this member's backups belong to.
+    #[serde(rename = "history")]
+    branch: Option<u64>,
     /// True from `--force-new-cluster` until this member's next backup.
     #[serde(default)]
     is_forced: bool,
-    /// True until this member has left all histories in its target, after a rollback or `--force-new-cluster`.
+    /// True until this member has left all branches in its target, after a rollback or `--force-new-cluster`.
     #[serde(default)]
     must_fork: bool,
-    /// The histories that it has left then, the newest first.
-    #[serde(default)]
-    left_histories: Vec<u64>,
+    /// The branches that it has left then, the newest first.
+    #[serde(default, rename = "left_histories")]
+    left_branches: Vec<u64>,
     /// The revision of the last full backup up to which this member checked for gaps.
     gaps_noticed: Option<i64>,
     /// The target of the last listing.
@@ -89,8 +90,8 @@ struct StateFile {
 const INVALID_MAX: usize = 16;
 /// How many targets are remembered.
 const TARGETS_MAX: usize = 16;
-/// How many histories that this member has left are remembered. The spool soon lacks the entries of older ones.
-const LEFT_HISTORIES_MAX: usize = 16;
+/// How many branches that this member has left are remembered. The spool soon lacks the entries of older ones.
+const LEFT_BRANCHES_MAX: usize = 16;
 
 pub(super) struct BackupState {
     path: PathBuf,
@@ -109,13 +110,13 @@ impl BackupState {
         Self { path, content }
     }
 
-    pub(super) fn history(&self) -> Option<u64> {
-        self.content.history
+    pub(super) fn branch(&self) -> Option<u64> {
+        self.content.branch
     }
 
-    pub(super) fn set_history(&mut self, history: u64) -> io::Result<()> {
+    pub(super) fn set_branch(&mut self, branch: u64) -> io::Result<()> {
         self.update(|content| {
-            if content.history.replace(history).is_some_and(|before| before != history) {
+            if content.branch.replace(branch).is_some_and(|before| before != branch) {
                 content.gaps_noticed = None;
             }
         })
@@ -135,24 +136,24 @@ impl BackupState {
         self.content.must_fork
     }
 
-    /// Makes the next listing begin a new history.
+    /// Makes the next listing begin a new branch.
     pub(super) fn require_fork(&mut self) -> io::Result<()> {
         self.update(|content| content.must_fork = true)
     }
 
-    /// Begins a new history, and leaves the present one and those of these backups. They are sorted by id.
-    pub(super) fn fork(&mut self, history: u64, backups: &[ExistingBackup]) -> io::Result<()> {
+    /// Begins a new branch, and leaves the present one and those of these backups. They are sorted by id.
+    pub(super) fn fork(&mut self, branch: u64, backups: &[ExistingBackup]) -> io::Result<()> {
         self.update(|content| {
-            let listed = backups.iter().rev().map(|backup| backup.history);
+            let listed = backups.iter().rev().map(|backup| backup.branch);
             let mut seen = BTreeSet::new();
-            let left = content.history.replace(history).into_iter().chain(listed).filter(|id| seen.insert(*id));
-            content.left_histories = left.take(LEFT_HISTORIES_MAX).collect();
+            let left = content.branch.replace(branch).into_iter().chain(listed).filter(|id| seen.insert(*id));
+            content.left_branches = left.take(LEFT_BRANCHES_MAX).collect();
             (content.must_fork, content.gaps_noticed) = (false, None);
         })
     }
 
-    pub(super) fn has_left(&self, history: u64) -> bool {
-        self.content.left_histories.contains(&history)
+    pub(super) fn has_left(&self, branch: u64) -> bool {
+        self.content.left_branches.contains(&branch)
     }
 
     /// Whether this member has taken or begun a backup with entries after this index.
@@ -248,10 +249,10 @@ impl BackupState {
         self.write()
     }
 
-    /// Whether a backup without an origin belongs to the history of this member's Raft log.
+    /// Whether a backup without an origin belongs to the branch of this member's Raft log.
     ///
     /// A cluster that lost all its data and was bootstrapped again with the same flags has the same id, and counts its
-    /// entries from 1 again. So chains begun before this member's first listing may belong to another history.
+    /// entries from 1 again. So chains begun before this member's first listing may belong to another branch.
     pub(super) fn shares_log_with(&self, full: &str) -> bool {
         self.content.found.as_deref().is_some_and(|found| full > found)
     }

@@ -77,7 +77,7 @@ pub struct BackupHandle {
     started: Instant,
 }
 
-/// How far the backups of this member's history reach.
+/// How far the backups of this member's branch reach.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub enum ListedReach {
     /// No listing has been completed since the start.
@@ -87,7 +87,7 @@ pub enum ListedReach {
     Until {
         revision: i64,
         index: u64,
-        history: u64,
+        branch: u64,
     },
 }
 

@@ -12,11 +12,11 @@ use kuorum_config::{ClusterConfig, Url};
 use kuorum_state::cluster::{ClusterId, MemberId};
 
 use super::directory::DirectoryTarget;
-use super::histories::{Histories, History};
+use super::history::{Branch, Branches};
 use super::stream::DownloadReader;
 use super::target::{Target, TargetError};
 
-/// The most histories of older builds whose markers are read.
+/// The most branches of older builds whose markers are read.
 const MARKERS_MAX: usize = 64;
 /// The most of a marker that is read. It has about a hundred bytes.
 const MARKER_BYTES_MAX: u64 = 4 << 10;
@@ -25,14 +25,14 @@ const MARKER_BYTES_MAX: u64 = 4 << 10;
 #[derive(Clone, Debug)]
 pub struct Founders(Vec<MemberId>);
 
-/// The end of a history of this cluster.
+/// The end of a branch of this cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OwnBackups {
     pub revision: i64,
     /// Unix time in milliseconds.
     pub taken_ms: u64,
-    /// The value of `--restore-cluster` that selects this history.
-    pub history: u64,
+    /// The value of `--restore-cluster` that selects this branch.
+    pub branch: u64,
 }
 
 /// The backups that a target has of the cluster that some flags would found.
@@ -64,27 +64,27 @@ pub fn survey_dir(dir: &Path, wanted: Wanted<'_>) -> BackupSurvey {
 
 /// Surveys any target. Blocks, and needs no running member.
 pub fn survey(target: &mut dyn Target, wanted: Wanted<'_>) -> BackupSurvey {
-    let histories = match target.list() {
-        Ok(objects) => Histories::of(&objects, None),
+    let branches = match target.list() {
+        Ok(objects) => Branches::of(&objects, None),
         Err(error) => return BackupSurvey::Unreadable(error.to_string()),
     };
     let own = match wanted {
-        Wanted::OfFounders(founders) => Verifiers::default().own(target, founders, histories.iter().collect()),
+        Wanted::OfFounders(founders) => Verifiers::default().own(target, founders, branches.iter().collect()),
         Wanted::AfterRestore { founders, cluster, revision, snapshot_revision } => {
             // The snapshot may have been saved again since, or other flags have changed. A cluster that was founded has
             // had no restore, so this one is what the operator asks for.
-            let last = histories
+            let last = branches
                 .iter()
-                .filter(|history| founders.are_named_by(history))
-                .max_by_key(|history| history.newest.taken_ms);
-            let is_past_snapshot = |history: &&History| {
-                history.is_restored() && snapshot_revision.is_some_and(|revision| history.newest.revision > revision)
+                .filter(|branch| founders.are_named_by(branch))
+                .max_by_key(|branch| branch.newest.taken_ms);
+            let is_past_snapshot = |branch: &&Branch| {
+                branch.is_restored() && snapshot_revision.is_some_and(|revision| branch.newest.revision > revision)
             };
-            let is_past_twin = |history: &&History| history.cluster == cluster.0 && history.newest.revision > revision;
-            histories.iter().filter(is_past_twin).chain(last.filter(is_past_snapshot)).collect()
+            let is_past_twin = |branch: &&Branch| branch.cluster == cluster.0 && branch.newest.revision > revision;
+            branches.iter().filter(is_past_twin).chain(last.filter(is_past_snapshot)).collect()
         }
     };
-    histories.likeliest(own).map_or(BackupSurvey::Nothing, |history| BackupSurvey::Own(OwnBackups::of(history)))
+    branches.likeliest(own).map_or(BackupSurvey::Nothing, |branch| BackupSurvey::Own(OwnBackups::of(branch)))
 }
 
 impl Founders {
@@ -105,14 +105,14 @@ impl Founders {
         self.0.first().map_or(0, |id| lower_half(id.0))
     }
 
-    fn are_named_by(&self, history: &History) -> bool {
-        history.cluster == self.cluster().0 || self.0.iter().any(|id| history.founders.contains(&lower_half(id.0)))
+    fn are_named_by(&self, branch: &Branch) -> bool {
+        branch.cluster == self.cluster().0 || self.0.iter().any(|id| branch.founders.contains(&lower_half(id.0)))
     }
 }
 
 impl OwnBackups {
-    pub(super) fn of(history: &History) -> Self {
-        Self { revision: history.newest.revision, taken_ms: history.newest.taken_ms, history: history.id }
+    pub(super) fn of(branch: &Branch) -> Self {
+        Self { revision: branch.newest.revision, taken_ms: branch.newest.taken_ms, branch: branch.id }
     }
 }
 
@@ -122,34 +122,34 @@ pub(super) fn lower_half(number: u64) -> u32 {
     number as u32
 }
 
-/// The member that has verified each history of an older build. A plugin's downloads cost money, so each marker is read
+/// The member that has verified each branch of an older build. A plugin's downloads cost money, so each marker is read
 /// once.
 #[derive(Default)]
 pub(super) struct Verifiers(BTreeMap<u64, Option<MemberId>>);
 
 impl Verifiers {
-    /// Keeps the histories of clusters that were founded or restored with these founders.
+    /// Keeps the branches of clusters that were founded or restored with these founders.
     pub(super) fn own<'a>(
         &mut self,
         target: &mut dyn Target,
         founders: &Founders,
-        mut histories: Vec<&'a History>,
-    ) -> Vec<&'a History> {
-        self.0.retain(|id, _| histories.iter().any(|history| history.id == *id));
-        histories.retain(|history| {
-            founders.are_named_by(history)
-                || self.verifier(target, history).is_some_and(|member| founders.0.contains(&member))
+        mut branches: Vec<&'a Branch>,
+    ) -> Vec<&'a Branch> {
+        self.0.retain(|id, _| branches.iter().any(|branch| branch.id == *id));
+        branches.retain(|branch| {
+            founders.are_named_by(branch)
+                || self.verifier(target, branch).is_some_and(|member| founders.0.contains(&member))
         });
-        histories
+        branches
     }
 
-    fn verifier(&mut self, target: &mut dyn Target, history: &History) -> Option<MemberId> {
-        let marker = history.marker.as_deref().filter(|_| history.founders.is_empty())?;
-        if !self.0.contains_key(&history.id) && self.0.len() < MARKERS_MAX {
+    fn verifier(&mut self, target: &mut dyn Target, branch: &Branch) -> Option<MemberId> {
+        let marker = branch.marker.as_deref().filter(|_| branch.founders.is_empty())?;
+        if !self.0.contains_key(&branch.id) && self.0.len() < MARKERS_MAX {
             // Its cluster may just have replaced the marker. The next listing names the new one.
-            self.0.insert(history.id, read_verifier(target, marker).ok()?);
+            self.0.insert(branch.id, read_verifier(target, marker).ok()?);
         }
-        *self.0.get(&history.id)?
+        *self.0.get(&branch.id)?
     }
 }
 
@@ -166,7 +166,7 @@ fn read_verifier(target: &mut dyn Target, marker: &str) -> Result<Option<MemberI
 mod tests {
     use kuorum_policy::backup_id::BackupKind;
 
-    use super::super::histories::tests::listing;
+    use super::super::history::tests::listing;
     use super::super::restore::tests::{name, object};
     use super::*;
 
@@ -187,7 +187,7 @@ mod tests {
         }
         match survey_dir(dir.path(), Wanted::OfFounders(&founders())) {
             BackupSurvey::Nothing => None,
-            BackupSurvey::Own(own) => Some((own.revision, own.history)),
+            BackupSurvey::Own(own) => Some((own.revision, own.branch)),
             BackupSurvey::Unreadable(reason) => panic!("{reason}"),
         }
     }

@@ -7,8 +7,8 @@ use kuorum_config::age::Recipient;
 use kuorum_store::storage::StorageError;
 
 use super::encrypted::{self, EncryptedUpload};
+use super::history::origin::BackupOrigin;
 use super::increment::{self, IncrementHeader};
-use super::origin::BackupOrigin;
 use super::spool::{SpoolRun, SpoolSlice};
 use super::state::BackupRef;
 use super::stream::{UploadWriter, target_error};

@@ -354,7 +354,7 @@ mod tests {
 
     fn full(id: &str) -> ExistingBackup {
         let id = id.to_owned();
-        ExistingBackup { id, base: None, revision: 7, index: 9, history: 0, taken_ms: 0, bytes: 1, is_verified: true }
+        ExistingBackup { id, base: None, revision: 7, index: 9, branch: 0, taken_ms: 0, bytes: 1, is_verified: true }
     }
 
     #[test]

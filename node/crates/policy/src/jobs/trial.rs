@@ -173,7 +173,7 @@ fn daily_backups(Ctx { now_ms, revision, .. }: Ctx) -> Vec<ExistingBackup> {
     let backup = |days: u64| {
         let taken_ms = now_ms.saturating_sub(days * 24 * HOUR_MS);
         let id = BackupId { taken_ms, revision: Revision(revision), kind: BackupKind::Full }.to_string();
-        ExistingBackup { id, base: None, revision, index: 0, history: 0, taken_ms, bytes: 1, is_verified: true }
+        ExistingBackup { id, base: None, revision, index: 0, branch: 0, taken_ms, bytes: 1, is_verified: true }
     };
     (0..GENERATED_BACKUPS).rev().map(backup).collect()
 }

@@ -233,7 +233,7 @@ impl<'a> BackupJob<'a> {
         });
         let position = self.backups.partition_point(|backup| backup.id < id);
         let taken_ms = name.taken_ms;
-        let backup = ExistingBackup { id, base, revision, index, history: 0, taken_ms, bytes, is_verified: false };
+        let backup = ExistingBackup { id, base, revision, index, branch: 0, taken_ms, bytes, is_verified: false };
         self.backups.insert(position, backup);
         position
     }

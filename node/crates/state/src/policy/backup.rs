@@ -50,8 +50,8 @@ pub struct ExistingBackup {
     pub revision: i64,
     /// The last log entry in it.
     pub index: u64,
-    /// Tells clusters apart that have the same id.
-    pub history: u64,
+    /// The branch of a history that it belongs to. It tells clusters apart that have the same id.
+    pub branch: u64,
     pub taken_ms: u64,
     pub bytes: u64,
     /// True once it was verified by a restore.
@@ -360,7 +360,7 @@ mod tests {
                 base,
                 revision: 1,
                 index: 0,
-                history: 0,
+                branch: 0,
                 taken_ms,
                 bytes: 1,
                 is_verified,
@@ -513,7 +513,7 @@ mod tests {
             base: number.checked_sub(1).map(|base| format!("{base:09}")),
             revision: 1,
             index: 0,
-            history: 0,
+            branch: 0,
             taken_ms: number,
             bytes: 1,
             is_verified: false,

@@ -102,7 +102,7 @@ impl BackupReader<'_> {
             None => backup::inventory(from, cluster),
         };
         let all = inventory_of(None)?;
-        let clusters = all.cluster_names().into_iter().map(|(history, name)| ClusterName { history, name }).collect();
+        let clusters = all.cluster_names().into_iter().map(|(branch, name)| ClusterName { branch, name }).collect();
         let has_backups = |cluster: &u64| all.items.iter().any(|item| item.cluster == Some(*cluster));
         let cluster = flags.cluster.or(live_cluster.map(Cluster::id).filter(has_backups));
         let inventory = if cluster.is_some() { inventory_of(cluster)? } else { all };
@@ -115,7 +115,7 @@ impl BackupReader<'_> {
         loop {
             let chain = listing
                 .chain_to(moment)
-                .map_err(|refusal| anyhow!("{}: {refusal}{}", from.display(), self.live_history_text(listing)))?;
+                .map_err(|refusal| anyhow!("{}: {refusal}{}", from.display(), self.live_branch_text(listing)))?;
             let failure = match self.read_chain(listing, &chain) {
                 Ok(archive) => return Ok(archive),
                 Err(failure) => failure,
@@ -131,12 +131,12 @@ impl BackupReader<'_> {
         }
     }
 
-    /// Says which of several histories is the live one, as the end of a refusal. Empty if that is not known.
-    fn live_history_text(&self, listing: &Listing) -> String {
+    /// Says which of several branches is the live one, as the end of a refusal. Empty if that is not known.
+    fn live_branch_text(&self, listing: &Listing) -> String {
         let cluster = self.request.live_cluster.filter(|_| listing.inventory.cluster_names().len() > 1);
-        match cluster.and_then(|cluster| backups_hint::live_history(cluster, &listing.inventory)) {
+        match cluster.and_then(|cluster| backups_hint::live_branch(cluster, &listing.inventory)) {
             Some(live) => {
-                format!("; the live cluster's are those of --cluster {}", listing.names(|history| history == live))
+                format!("; the live cluster's are those of --cluster {}", listing.names(|branch| branch == live))
             }
             None => String::new(),
         }
@@ -194,10 +194,10 @@ impl BackupReader<'_> {
         Ok(Archive::new(built, revision, None, listing.origin_of(full)))
     }
 
-    /// Names the state at a revision. One history has only one, whichever increments or pieces lead there.
+    /// Names the state at a revision. One branch has only one, whichever increments or pieces lead there.
     fn label(&self, full: &ExistingBackup, revision: i64) -> Label {
-        let ExistingBackup { id, history, index, bytes, .. } = full;
-        Label::new("backups", &(id, history, index, bytes, revision, &self.request.flags.identity))
+        let ExistingBackup { id, branch, index, bytes, .. } = full;
+        Label::new("backups", &(id, branch, index, bytes, revision, &self.request.flags.identity))
     }
 
     /// Fails early if the full backup has compacted the revision `needed`. The downloads are removed on return.
@@ -232,9 +232,9 @@ fn check_not_compacted(compacted: Revision, revision: i64) -> Result<()> {
     Ok(())
 }
 
-/// A history in the target, and its value for `--cluster`.
+/// A branch in the target, and its value for `--cluster`.
 struct ClusterName {
-    history: u64,
+    branch: u64,
     name: u64,
 }
 
@@ -243,7 +243,7 @@ struct Listing {
     /// Only those of `cluster`, if that is set.
     inventory: Inventory,
     cluster: Option<u64>,
-    /// All histories, those of other clusters too.
+    /// All branches, those of other clusters too.
     clusters: Vec<ClusterName>,
     /// A plugin's listing. Empty for a directory.
     objects: Vec<ListedObject>,
@@ -266,7 +266,7 @@ impl Listing {
             (Err(refusal), _) => refusal,
         };
         let listed = self.inventory.cluster_names();
-        let others = self.names(|history| !listed.contains_key(&history));
+        let others = self.names(|branch| !listed.contains_key(&branch));
         if !others.is_empty() {
             refusal = format!("{refusal}; for the backups of another cluster, give --cluster {others}");
         }
@@ -298,18 +298,18 @@ impl Listing {
         item.and_then(|item| item.cluster).map_or(Origin::Unknown, Origin::Cluster)
     }
 
-    /// The values of `--cluster` for some histories, as text.
+    /// The values of `--cluster` for some branches, as text.
     fn names(&self, is_wanted: impl Fn(u64) -> bool) -> String {
-        let wanted = self.clusters.iter().filter(|cluster| is_wanted(cluster.history));
+        let wanted = self.clusters.iter().filter(|cluster| is_wanted(cluster.branch));
         wanted.map(|cluster| format!("{:x}", cluster.name)).collect::<Vec<_>>().join(" or ")
     }
 
     /// Says which backups are lost, and which cluster `full` is of, unless the user has `named` it.
     fn warnings(&self, full: &ExistingBackup, named: Option<u64>) -> Vec<String> {
         let mut warnings = Vec::new();
-        let others = self.names(|history| history != full.history);
+        let others = self.names(|branch| branch != full.branch);
         if named.is_none() && !others.is_empty() {
-            let chosen = self.names(|history| history == full.history);
+            let chosen = self.names(|branch| branch == full.branch);
             warnings.push(format!(
                 "there are backups of several clusters, and those of {chosen} are read; for another, give --cluster \
                  {others}"

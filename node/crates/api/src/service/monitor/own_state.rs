@@ -40,7 +40,7 @@ fn backup_reach(node: &Node) -> Option<BackupReach> {
     match node.backups.handle.reach() {
         ListedReach::Unknown => Some(BackupReach::Unknown),
         ListedReach::NoBackup => None,
-        ListedReach::Until { revision, index, history } => {
+        ListedReach::Until { revision, index, branch: history } => {
             Some(BackupReach::Until(BackupEnd { revision, index, history, source, is_encrypted: target.is_encrypted }))
         }
     }

@@ -1,17 +1,17 @@
 //! Decides what a copy brings to the destination, and what it deletes there. Nothing here does I/O.
 //!
 //! A copy keeps no state between runs, so it has no clock that it could trust. A backup's age is therefore read from
-//! the later backups of its history: it is the sum of the pauses between them.
+//! the later backups of its branch: it is the sum of the pauses between them.
 //!
 //! ```text
 //!   --keep 8h     taken at   01:00   02:00   03:00   a year later
 //!                 age        4 h     3 h     2 h     0
 //! ```
 //!
-//! So a wrong clock costs a part of the retention at most, and a history without new backups does not age. Ages are
+//! So a wrong clock costs a part of the retention at most, and a branch without new backups does not age. Ages are
 //! taken from both listings together. They only rise, so a backup that was deleted is not copied again.
 //!
-//! Anything is deleted only in a history that the source has just advanced. That shows that the source is alive, and
+//! Anything is deleted only in a branch that the source has just advanced. That shows that the source is alive, and
 //! that it is neither the second place nor the destination under another name.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use kuorum_policy::backup_id::BackupId;
 use kuorum_state::policy::backup::{ExistingBackup, chain, deletable, tip};
 
-use crate::backup::origin::BackupOrigin;
+use crate::backup::history::origin::BackupOrigin;
 use crate::backup::restore::{complete_backups, markers};
 use crate::backup::tail::pieces::{Piece, PieceId};
 use crate::backup::target::{ListedObject, UNFINISHED_MS_MIN, find};
@@ -50,14 +50,14 @@ pub(super) struct CopyPlan {
     pub(super) expired: Vec<String>,
     /// The destination's pieces that a backup there covers.
     pub(super) covered: Vec<String>,
-    /// The newest chain of each history in which backups expire. It must be sound before they are deleted.
+    /// The newest chain of each branch in which backups expire. It must be sound before they are deleted.
     pub(super) staying: Vec<String>,
     /// The number of expired backups that wait for a newer one from the source.
     pub(super) held: usize,
     pub(super) leads: Vec<Lead>,
 }
 
-/// A history in which the destination is ahead of the source.
+/// A branch in which the destination is ahead of the source.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct Lead {
     /// The destination's newest backup.
@@ -73,7 +73,7 @@ pub(super) fn plan(situation: &Situation<'_>) -> CopyPlan {
     let both = merged(source, destination);
     let (all, present) = (complete_backups(&both, None), complete_backups(destination, None));
     let unwanted = situation.keep_ms.map_or_else(BTreeSet::new, |keep_ms| unwanted(&all, keep_ms, situation.clock_ms));
-    let leads: Vec<Lead> = by_history(&all).filter_map(|history| lead(situation, &history)).collect();
+    let leads: Vec<Lead> = by_branch(&all).filter_map(|branch| lead(situation, &branch)).collect();
     let is_wanted = |id: &str| !unwanted.contains(id) && leads.iter().all(|lead| !lead.left_out.contains(id));
     let mut plan = CopyPlan::default();
     // The backups that the destination can restore, now and after the copy.
@@ -94,13 +94,13 @@ pub(super) fn plan(situation: &Situation<'_>) -> CopyPlan {
     let mut due: Vec<(&str, &str)> = markers(source).filter(is_due).collect();
     plan.copy = with_markers(std::mem::take(&mut plan.copy), &mut due, source);
     let (ends, expected_ends) = (ends(&restorable), ends(&expected));
-    let is_needed = |piece: Piece| expected_ends.get(&piece.history).is_some_and(|end| !piece.is_covered_by(end));
+    let is_needed = |piece: Piece| expected_ends.get(&piece.branch).is_some_and(|end| !piece.is_covered_by(end));
     let missing = source.iter().filter(|object| !has(destination, &object.meta.id));
     plan.pieces = missing.filter(|object| Piece::of(object).is_some_and(is_needed)).cloned().collect();
     let advanced: BTreeSet<u64> =
-        by_history(&all).filter(|history| is_advanced(situation, history)).map(|history| history[0].history).collect();
-    let is_covered = |piece: &Piece| ends.get(&piece.history).is_some_and(|end| piece.is_covered_by(end));
-    let pieces = destination.iter().filter_map(Piece::of).filter(|piece| advanced.contains(&piece.history));
+        by_branch(&all).filter(|branch| is_advanced(situation, branch)).map(|branch| branch[0].branch).collect();
+    let is_covered = |piece: &Piece| ends.get(&piece.branch).is_some_and(|end| piece.is_covered_by(end));
+    let pieces = destination.iter().filter_map(Piece::of).filter(|piece| advanced.contains(&piece.branch));
     plan.covered = pieces.filter(is_covered).map(|piece| piece.id).collect();
     expire(&mut plan, situation, &all, &unwanted, &advanced);
     plan.expired.extend(abandoned(situation, &all, &advanced));
@@ -138,27 +138,27 @@ fn with_markers(backups: Vec<ListedObject>, due: &mut Vec<(&str, &str)>, source:
     ordered
 }
 
-/// The backup of each history that reaches furthest into the Raft log.
+/// The backup of each branch that reaches furthest into the Raft log.
 fn ends<'a>(backups: &[&'a ExistingBackup]) -> BTreeMap<u64, &'a ExistingBackup> {
     let mut sorted = backups.to_vec();
     sorted.sort_by_key(|backup| backup.index);
-    sorted.into_iter().map(|backup| (backup.history, backup)).collect()
+    sorted.into_iter().map(|backup| (backup.branch, backup)).collect()
 }
 
-pub(super) fn by_history(backups: &[ExistingBackup]) -> impl Iterator<Item = Vec<ExistingBackup>> {
-    let mut histories: BTreeMap<u64, Vec<ExistingBackup>> = BTreeMap::new();
-    backups.iter().for_each(|backup| histories.entry(backup.history).or_default().push(backup.clone()));
-    histories.into_values()
+pub(super) fn by_branch(backups: &[ExistingBackup]) -> impl Iterator<Item = Vec<ExistingBackup>> {
+    let mut branches: BTreeMap<u64, Vec<ExistingBackup>> = BTreeMap::new();
+    backups.iter().for_each(|backup| branches.entry(backup.branch).or_default().push(backup.clone()));
+    branches.into_values()
 }
 
 /// The backups that have expired, and that no retained one needs.
 fn unwanted(all: &[ExistingBackup], keep_ms: u64, clock_ms: u64) -> BTreeSet<String> {
-    by_history(all).flat_map(|history| deletable(&history, &old(&history, keep_ms, clock_ms))).collect()
+    by_branch(all).flat_map(|branch| deletable(&branch, &old(&branch, keep_ms, clock_ms))).collect()
 }
 
-/// The backups of one history that are older than `keep_ms`, both by the later backups and by the wall clock.
-fn old(history: &[ExistingBackup], keep_ms: u64, clock_ms: u64) -> Vec<String> {
-    let mut ordered: Vec<&ExistingBackup> = history.iter().collect();
+/// The backups of one branch that are older than `keep_ms`, both by the later backups and by the wall clock.
+fn old(branch: &[ExistingBackup], keep_ms: u64, clock_ms: u64) -> Vec<String> {
+    let mut ordered: Vec<&ExistingBackup> = branch.iter().collect();
     ordered.sort_by_key(|backup| backup.order());
     let (mut old, mut age_ms) = (Vec::new(), 0_u64);
     for pair in ordered.windows(2).rev() {
@@ -171,22 +171,22 @@ fn old(history: &[ExistingBackup], keep_ms: u64, clock_ms: u64) -> Vec<String> {
     old
 }
 
-/// Whether the source has a backup of this history, or the remains of one.
-pub(super) fn is_of_source(source: &[ListedObject], history: &[ExistingBackup]) -> bool {
-    history.iter().any(|backup| find(source, &backup.id).is_some())
+/// Whether the source has a backup of this branch, or the remains of one.
+pub(super) fn is_of_source(source: &[ListedObject], branch: &[ExistingBackup]) -> bool {
+    branch.iter().any(|backup| find(source, &backup.id).is_some())
 }
 
-/// Whether the source has handed out a backup that is newer than all that the destination had of this history.
-fn is_advanced(situation: &Situation<'_>, history: &[ExistingBackup]) -> bool {
+/// Whether the source has handed out a backup that is newer than all that the destination had of this branch.
+fn is_advanced(situation: &Situation<'_>, branch: &[ExistingBackup]) -> bool {
     let is_new = |backup: &ExistingBackup| situation.new.contains(&backup.id);
-    let known = history.iter().filter(|backup| is_new(backup) || find(situation.destination, &backup.id).is_some());
+    let known = branch.iter().filter(|backup| is_new(backup) || find(situation.destination, &backup.id).is_some());
     known.max_by_key(|backup| backup.order()).is_some_and(is_new)
 }
 
-/// `None` unless the destination has a backup of this history that is later and newer than all of the source's.
-fn lead(situation: &Situation<'_>, history: &[ExistingBackup]) -> Option<Lead> {
-    let in_source = history.iter().filter(|backup| find(situation.source, &backup.id).is_some());
-    let present = history.iter().filter(|backup| has(situation.destination, &backup.id));
+/// `None` unless the destination has a backup of this branch that is later and newer than all of the source's.
+fn lead(situation: &Situation<'_>, branch: &[ExistingBackup]) -> Option<Lead> {
+    let in_source = branch.iter().filter(|backup| find(situation.source, &backup.id).is_some());
+    let present = branch.iter().filter(|backup| has(situation.destination, &backup.id));
     let last = in_source.max_by_key(|backup| backup.order())?;
     let newest = present.max_by_key(|backup| backup.order())?;
     // The last increment of an expired chain may reach further than the full backup after it.
@@ -194,9 +194,9 @@ fn lead(situation: &Situation<'_>, history: &[ExistingBackup]) -> Option<Lead> {
         return None;
     }
     // A damaged copy counts, so that it is replaced.
-    let oldest = history.iter().find(|backup| find(situation.destination, &backup.id).is_some())?;
+    let oldest = branch.iter().find(|backup| find(situation.destination, &backup.id).is_some())?;
     let (mut needed, mut left_out) = (BTreeSet::new(), BTreeSet::new());
-    for backup in history.iter().rev() {
+    for backup in branch.iter().rev() {
         if backup.id >= oldest.id || needed.contains(&backup.id) {
             needed.extend(&backup.base);
         } else {
@@ -217,12 +217,12 @@ fn expire(
 ) {
     let (requested, mut backups) = (Vec::from_iter(unwanted.iter().cloned()), Vec::new());
     let present = complete_backups(situation.destination, None);
-    for history in by_history(all).filter(|history| is_of_source(situation.source, history)) {
+    for branch in by_branch(all).filter(|branch| is_of_source(situation.source, branch)) {
         // Only the markers at the destination count, so its own listing describes the backups.
-        let is_own = |backup: &&ExistingBackup| history.binary_search_by(|own| own.id.cmp(&backup.id)).is_ok();
+        let is_own = |backup: &&ExistingBackup| branch.binary_search_by(|own| own.id.cmp(&backup.id)).is_ok();
         let own: Vec<ExistingBackup> = present.iter().filter(is_own).cloned().collect();
         let expired = deletable(&own, &requested);
-        if !advanced.contains(&history[0].history) {
+        if !advanced.contains(&branch[0].branch) {
             plan.held += expired.len();
         } else if !expired.is_empty() {
             // The last increment of the chain before may reach further than the newest full backup. A restore then
@@ -244,14 +244,14 @@ fn abandoned(situation: &Situation<'_>, all: &[ExistingBackup], advanced: &BTree
     let Some((keep_ms, newest)) = situation.keep_ms.zip(all.last()) else { return Vec::new() };
     let old_ms = newest.taken_ms.min(situation.clock_ms).saturating_sub(keep_ms.max(UNFINISHED_MS_MIN));
     let bases: BTreeSet<&str> = all.iter().filter_map(|backup| backup.base.as_deref()).collect();
-    // Remains may not name their history. Then they could belong to any that has not ended well before them.
-    let others = all.iter().filter(|backup| !advanced.contains(&backup.history));
+    // Remains may not name their branch. Then they could belong to any that has not ended well before them.
+    let others = all.iter().filter(|backup| !advanced.contains(&backup.branch));
     let doubtful_ms = others.map(|backup| backup.taken_ms.saturating_add(UNFINISHED_MS_MIN)).max().unwrap_or(0);
     let is_due = |object: &&ListedObject| {
         let id = &object.meta.id;
         let taken_ms = BackupId::parse(id).map(|name| name.taken_ms).or_else(|| Some(PieceId::parse(id)?.taken_ms));
         let Some(taken_ms) = taken_ms.filter(|taken_ms| *taken_ms < old_ms) else { return false };
-        BackupOrigin::of(&object.meta).map_or(taken_ms > doubtful_ms, |origin| advanced.contains(&origin.history))
+        BackupOrigin::of(&object.meta).map_or(taken_ms > doubtful_ms, |origin| advanced.contains(&origin.branch))
     };
     let remains = situation.destination.iter().filter(|object| !object.is_complete).filter(is_due);
     let ids = remains.map(|object| object.meta.id.as_str());

@@ -1,11 +1,11 @@
-//! Works out how far a restore gets in the source's histories, and what stops it. Nothing here does I/O.
+//! Works out how far a restore gets in the source's branches, and what stops it. Nothing here does I/O.
 
 use std::collections::BTreeSet;
 
 use kuorum_state::policy::backup::ExistingBackup;
 
 use super::NewestCopy;
-use super::plan::{by_history, has, is_of_source, merged};
+use super::plan::{by_branch, has, is_of_source, merged};
 use crate::backup::inventory::{Inventory, InventoryItem};
 use crate::backup::restore::complete_backups;
 use crate::backup::tail::RestorableTail;
@@ -15,7 +15,7 @@ use crate::backup::target::ListedObject;
 pub(super) struct Reach<'a> {
     source: &'a [ListedObject],
     destination: &'a [ListedObject],
-    /// The backups on both sides that belong to a history of the source.
+    /// The backups on both sides that belong to a branch of the source.
     own: BTreeSet<String>,
 }
 
@@ -36,24 +36,24 @@ pub(super) struct Loss {
     pub(super) text: String,
     /// The number of backups that build on it.
     pub(super) dependents: usize,
-    /// Whether those belong to a history of the source.
+    /// Whether those belong to a branch of the source.
     pub(super) is_own: bool,
 }
 
 impl<'a> Reach<'a> {
     pub(super) fn new(source: &'a [ListedObject], destination: &'a [ListedObject]) -> Self {
         let all = complete_backups(&merged(source, destination), None);
-        let own = by_history(&all).filter(|history| is_of_source(source, history)).flatten().map(|backup| backup.id);
+        let own = by_branch(&all).filter(|branch| is_of_source(source, branch)).flatten().map(|backup| backup.id);
         Self { source, destination, own: own.collect() }
     }
 
-    /// The last point that a restore of the destination reaches. Of several histories, the one that was backed up last
+    /// The last point that a restore of the destination reaches. Of several branches, the one that was backed up last
     /// counts.
     pub(super) fn newest(&self, destination: &Inventory) -> Option<NewestCopy> {
         let own = destination.items.iter().filter(|item| item.fault.is_none() && self.own.contains(&item.backup.id));
         let restorable: Vec<ExistingBackup> = own.map(|item| item.backup.clone()).collect();
-        let ends = by_history(&restorable).filter_map(|history| {
-            let last = history.iter().max_by_key(|backup| backup.order())?;
+        let ends = by_branch(&restorable).filter_map(|branch| {
+            let last = branch.iter().max_by_key(|backup| backup.order())?;
             let tail = destination.tails.iter().find(|tail| tail.base.id == last.id);
             let end = tail.map_or(last, RestorableTail::end);
             Some(NewestCopy { revision: end.revision, taken_ms: end.taken_ms })
@@ -78,11 +78,11 @@ impl<'a> Reach<'a> {
     pub(super) fn losses(&self, destination: &Inventory) -> Vec<Loss> {
         let loss = |lost: &InventoryItem| {
             let (id, fault) = (&lost.backup.id, lost.fault.as_ref()?);
-            let broken = destination.items.iter().filter(|item| item.history.is_some() && item.fault == lost.fault);
+            let broken = destination.items.iter().filter(|item| item.branch.is_some() && item.fault == lost.fault);
             let is_own = broken.clone().any(|item| self.own.contains(&item.backup.id));
             Some(Loss { id: id.clone(), text: fault.to_string(), dependents: broken.count(), is_own })
         };
-        let lost = destination.items.iter().filter(|item| item.history.is_none());
+        let lost = destination.items.iter().filter(|item| item.branch.is_none());
         lost.filter(|item| !has(self.source, &item.backup.id)).filter_map(loss).collect()
     }
 }

@@ -295,7 +295,7 @@ impl Run<'_, '_> {
     /// Warns of a destination that is ahead. Another copy may have been faster, so a second listing must agree.
     fn report_leads(&mut self, leads: &[Lead]) -> Result<(), Ended> {
         for Lead { newest, source_revision, left_out } in leads {
-            let notice = Notice::Lead(newest.history);
+            let notice = Notice::Lead(newest.branch);
             if self.findings.told.contains(&notice) || find(&self.list_source()?, &newest.id).is_some() {
                 continue;
             }

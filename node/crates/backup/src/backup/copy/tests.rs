@@ -104,7 +104,7 @@ impl Download for MemoryDownload {
 }
 
 impl Memory {
-    /// Backups of one history, ten minutes apart. Each letter is a full one or an increment.
+    /// Backups of one branch, ten minutes apart. Each letter is a full one or an increment.
     fn with(kinds: &str) -> Self {
         let (mut memory, mut last) = (Self::default(), None::<String>);
         for (number, letter) in (1_u64..).zip(kinds.chars()) {
@@ -270,7 +270,7 @@ fn a_faster_copy_is_not_taken_for_swapped_arguments() {
 }
 
 #[test]
-fn a_history_that_the_source_lacks_is_left_alone() {
+fn a_branch_that_the_source_lacks_is_left_alone() {
     let (mut source, mut destination) = (Memory::default(), Memory::with("ffffffff"));
     let mut meta = object(&name(5, 77, BackupKind::Full), None).meta;
     meta.format = "a+h2".to_owned();

@@ -33,9 +33,9 @@ pub(super) struct Listing {
     pub(super) objects: Vec<ListedObject>,
     /// The pieces among them.
     pub(super) pieces: Pieces,
-    /// This member's history, see [`crate::backup::origin`].
-    pub(super) history: u64,
-    /// The complete backups of that history.
+    /// This member's branch, see [`crate::backup::history::origin`].
+    pub(super) branch: u64,
+    /// The complete backups of that branch.
     pub(super) backups: Vec<ExistingBackup>,
     /// The last backup of the newest chain.
     pub(super) newest: Option<ExistingBackup>,

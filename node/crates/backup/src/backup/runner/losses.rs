@@ -206,7 +206,7 @@ impl BackupRunner {
         }
     }
 
-    /// The complete backups with this cluster's id, of every history.
+    /// The complete backups with this cluster's id, of every branch.
     pub(super) fn all_backups(&self) -> Vec<ExistingBackup> {
         restore::complete_backups(&self.listing.objects, Some(self.deps.header.cluster_id.0))
     }

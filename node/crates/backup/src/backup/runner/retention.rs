@@ -64,7 +64,7 @@ impl BackupRunner {
         let count = self.listing.backups.len();
         let old_ms = self.clocks.retention.time_ms.saturating_sub(self.deps.schedule.keep_ms.max(UNFINISHED_MS_MIN));
         // A lost backup may only lack its metadata. No catalog of this cluster knows those of earlier histories.
-        let expired_ms = self.ancestry.own_since_ms..old_ms;
+        let expired_ms = self.own_founding.own_since_ms..old_ms;
         let has_no_loss = self.state.loss().is_none() && self.record.failures == 0;
         let is_abandoned = |object: &&ListedObject| {
             has_no_loss

@@ -74,7 +74,7 @@ impl BackupRunner {
         // An entry that was just acknowledged may not be in the spool yet.
         self.collector.collect();
         if request.consent.new_history {
-            self.ancestry.accept();
+            self.own_founding.accept();
         }
         let is_full = request.is_full || request.consent.new_history;
         let Some(newest) = self.listing.newest.clone().filter(|_| !is_full) else {

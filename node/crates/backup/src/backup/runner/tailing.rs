@@ -45,9 +45,9 @@ impl Tailing {
     }
 
     /// Whether a piece is missing: in the middle of the listed tail, or at its end.
-    fn is_broken(&mut self, tail: &Tail<'_>, history: u64, listed_ms: u64) -> bool {
+    fn is_broken(&mut self, tail: &Tail<'_>, branch: u64, listed_ms: u64) -> bool {
         let claims =
-            self.claims.filter(|claims| (claims.anchor.history, claims.anchor.settings) == (history, self.settings));
+            self.claims.filter(|claims| (claims.anchor.branch, claims.anchor.settings) == (branch, self.settings));
         let (own, reported) = claims.map_or((0, 0), |claims| (claims.own, claims.reported));
         self.missing_end.is_lost(tail.end.index, reported, listed_ms) || tail.end.index < own || tail.stranded.is_some()
     }
@@ -64,9 +64,9 @@ impl BackupRunner {
         let Self { deps, listing, tailing, state, record, .. } = self;
         let base = upkeep::base(&listing.backups);
         let start = base.and_then(|base| listing.object(&base.id)).map(LogPoint::at_end_of);
-        let tail = start.map(|start| listing.pieces.after(listing.history, start));
+        let tail = start.map(|start| listing.pieces.after(listing.branch, start));
         let listed_ms = listing.listed_ms.unwrap_or(0);
-        let broken = tail.as_ref().filter(|tail| tailing.is_broken(tail, listing.history, listed_ms));
+        let broken = tail.as_ref().filter(|tail| tailing.is_broken(tail, listing.branch, listed_ms));
         let hole = broken.map(|tail| tail.end.index);
         // A lost backup takes the base of the tail with it, and is reported by itself.
         if let Some(tail) = broken.filter(|_| hole != tailing.hole && state.loss().is_none()) {
@@ -82,24 +82,24 @@ impl BackupRunner {
         let newest = listing.newest.as_ref().and_then(|newest| BackupId::parse(&newest.id));
         deps.handle.tail.set_anchor(tail.as_ref().zip(newest).map(|(tail, newest)| Anchor {
             newest,
-            history: listing.history,
+            branch: listing.branch,
             settings: tailing.settings,
             catalog: record.target.id ^ u64::from(loss),
             end: tail.end,
             has_hole: hole.is_some(),
-            is_crowded: listing.pieces.of_history(listing.history).count() >= PIECES_MAX,
+            is_crowded: listing.pieces.of_branch(listing.branch).count() >= PIECES_MAX,
         }));
         let reach = base.zip(tail.as_ref()).map_or(ListedReach::NoBackup, |(base, tail)| ListedReach::Until {
             revision: tail.pieces.last().map_or(base.revision, |last| last.revision),
             index: tail.end.index,
-            history: listing.history,
+            branch: listing.branch,
         });
         deps.handle.set_listed_tail(tail.as_ref().and_then(summary), reach);
         self.publish_clutter();
     }
 
     fn publish_clutter(&self) {
-        let count = self.listing.pieces.of_history(self.listing.history).count();
+        let count = self.listing.pieces.of_branch(self.listing.branch).count();
         let crowded = (count >= PIECES_MAX).then(|| format!("the target has {count} pieces, so no more are uploaded"));
         let refusal = self.tailing.refusal.as_ref().map(|refusal| format!("old pieces can't be removed: {refusal}"));
         let text = crowded.into_iter().chain(refusal).reduce(|all, text| format!("{all}; {text}"));
@@ -110,7 +110,7 @@ impl BackupRunner {
 
     /// Whether the target has pieces with entries that this member has not applied.
     pub(super) fn is_behind_pieces(&self) -> bool {
-        let last = self.listing.pieces.last(self.listing.history);
+        let last = self.listing.pieces.last(self.listing.branch);
         last.is_some_and(|last| last.end.index > self.deps.consensus.status().applied.get())
     }
 
@@ -134,7 +134,7 @@ impl BackupRunner {
             upkeep::removable(&self.listing.pieces, &self.listing.backups, unix_ms().saturating_sub(grace_ms));
         if self.owns_newest() {
             let time_ms = self.clocks.retention.time_ms;
-            ids.extend(upkeep::abandoned(&self.listing.objects, self.ancestry.own_since_ms, time_ms));
+            ids.extend(upkeep::abandoned(&self.listing.objects, self.own_founding.own_since_ms, time_ms));
         }
         if ids.len() as u64 > self.listing.pages() {
             target.expect_removals();

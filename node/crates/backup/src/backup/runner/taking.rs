@@ -12,8 +12,8 @@ use kuorum_wal::Index;
 use super::verifying::hash;
 use super::{BackupParts, BackupRunner, READ_INDEX_TIMEOUT};
 use crate::backup::TakenBackup;
+use crate::backup::history::origin::BackupOrigin;
 use crate::backup::increment::{IncrementHeader, MemberHash};
-use crate::backup::origin::BackupOrigin;
 use crate::backup::spool::SpoolRun;
 use crate::backup::state::BackupRef;
 use crate::backup::status::Consent;
@@ -102,7 +102,8 @@ impl BackupRunner {
         let id = BackupId { taken_ms, revision, kind: BackupKind::Full };
         let tip = BackupRef { id: id.to_string(), raft_index: index.get() };
         let tail = self.collector.checksum_at(index);
-        let origin = BackupOrigin { descent: self.ancestry.descent, ..self.deps.origin(self.listing.history, tail) };
+        let origin =
+            BackupOrigin { founding: self.own_founding.founding, ..self.deps.origin(self.listing.branch, tail) };
         self.begin(&tip)?;
         let written = self.write(target, &tip.id, |writer| writer.full(&tip, &origin, snapshot));
         // The value files of a replaced store are deleted, which looks like corruption.
@@ -191,14 +192,14 @@ impl BackupRunner {
     ) -> Result<UploadReceipt, BackupError> {
         let (header, origin) = (
             IncrementHeader { cluster: self.deps.header.cluster_id.0, member_hash },
-            self.deps.origin(self.listing.history, run.end.tail),
+            self.deps.origin(self.listing.branch, run.end.tail),
         );
         self.write(target, &tip.id, |writer| writer.increment((base, tip), (header, &origin), run))
     }
 
     /// Records that a backup is about to be written.
     fn begin(&mut self, tip: &BackupRef) -> Result<(), BackupError> {
-        self.state.set_history(self.listing.history)?;
+        self.state.set_branch(self.listing.branch)?;
         Ok(self.state.begin(tip, self.clocks.retention.time_ms)?)
     }
 

@@ -1,6 +1,6 @@
 //! The pieces in a target's listing, and which of them continue a backup. Nothing here does I/O.
 //!
-//! A piece has no base. It names its history, and the Raft entries that it lies between:
+//! A piece has no base. It names its branch, and the Raft entries that it lies between:
 //!
 //! ```text
 //! id       20261219T182000123Z-r4711-tail-9f3a01bc
@@ -16,7 +16,7 @@ use kuorum_base::clock::date;
 use kuorum_state::policy::backup::ExistingBackup;
 use kuorum_store::mvcc::revision::Revision;
 
-use crate::backup::origin::{self, BackupOrigin};
+use crate::backup::history::origin::{self, BackupOrigin};
 use crate::backup::target::ListedObject;
 
 /// The beginning of `meta.format` for a piece. Its bytes are those of an increment.
@@ -31,7 +31,7 @@ pub(in crate::backup) struct PieceId {
     pub(in crate::backup) nonce: u32,
 }
 
-/// A position in the Raft log of one history.
+/// A position in the Raft log of one branch.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(in crate::backup) struct LogPoint {
     pub(in crate::backup) index: u64,
@@ -43,7 +43,7 @@ pub(in crate::backup) struct LogPoint {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(in crate::backup) struct Piece {
     pub(in crate::backup) id: String,
-    pub(in crate::backup) history: u64,
+    pub(in crate::backup) branch: u64,
     pub(in crate::backup) after: LogPoint,
     pub(in crate::backup) end: LogPoint,
     pub(in crate::backup) revision: i64,
@@ -51,7 +51,7 @@ pub(in crate::backup) struct Piece {
     pub(in crate::backup) bytes: u64,
 }
 
-/// The complete pieces of a listing, of all histories. They are sorted by their start.
+/// The complete pieces of a listing, of all branches. They are sorted by their start.
 #[derive(Default)]
 pub(in crate::backup) struct Pieces(Vec<Piece>);
 
@@ -106,7 +106,7 @@ impl Piece {
         };
         Some(Self {
             id: object.meta.id.clone(),
-            history: BackupOrigin::of(&object.meta)?.history,
+            branch: BackupOrigin::of(&object.meta)?.branch,
             after,
             end: LogPoint::at_end_of(object),
             revision: name.revision.0,
@@ -116,15 +116,15 @@ impl Piece {
     }
 
     /// The format of a piece that lies between these points.
-    pub(in crate::backup) fn format(history: u64, after: LogPoint, end: LogPoint) -> String {
-        let origin = BackupOrigin { history, tail: end.checksum, members: Vec::new(), descent: None };
+    pub(in crate::backup) fn format(branch: u64, after: LogPoint, end: LogPoint) -> String {
+        let origin = BackupOrigin { branch, tail: end.checksum, members: Vec::new(), founding: None };
         let previous = after.checksum.map(|checksum| format!("+p{checksum:x}")).unwrap_or_default();
         format!("{FORMAT}{origin}+s{:x}{previous}", after.index)
     }
 
     /// Whether a restore that has reached this backup has no use for the piece.
     pub(in crate::backup) fn is_covered_by(&self, backup: &ExistingBackup) -> bool {
-        self.history == backup.history && self.end.index <= backup.index
+        self.branch == backup.branch && self.end.index <= backup.index
     }
 
     /// The piece as a link of a chain.
@@ -134,7 +134,7 @@ impl Piece {
             base: Some(base.to_owned()),
             revision: self.revision,
             index: self.end.index,
-            history: self.history,
+            branch: self.branch,
             taken_ms: self.taken_ms,
             bytes: self.bytes,
             is_verified: false,
@@ -149,18 +149,18 @@ impl Pieces {
         Self(pieces)
     }
 
-    pub(in crate::backup) fn of_history(&self, history: u64) -> impl Iterator<Item = &Piece> {
-        self.0.iter().filter(move |piece| piece.history == history)
+    pub(in crate::backup) fn of_branch(&self, branch: u64) -> impl Iterator<Item = &Piece> {
+        self.0.iter().filter(move |piece| piece.branch == branch)
     }
 
-    /// The piece of a history that reaches furthest.
-    pub(in crate::backup) fn last(&self, history: u64) -> Option<&Piece> {
-        self.of_history(history).max_by_key(|piece| (piece.end.index, &piece.id))
+    /// The piece of a branch that reaches furthest.
+    pub(in crate::backup) fn last(&self, branch: u64) -> Option<&Piece> {
+        self.of_branch(branch).max_by_key(|piece| (piece.end.index, &piece.id))
     }
 
-    /// The pieces that follow a backup of this history, which ends at `start`.
-    pub(in crate::backup) fn after(&self, history: u64, start: LogPoint) -> Tail<'_> {
-        let mut unseen = self.of_history(history).peekable();
+    /// The pieces that follow a backup of this branch, which ends at `start`.
+    pub(in crate::backup) fn after(&self, branch: u64, start: LogPoint) -> Tail<'_> {
+        let mut unseen = self.of_branch(branch).peekable();
         let (mut pieces, mut end, mut candidates) = (Vec::new(), start, Vec::<&Piece>::new());
         loop {
             candidates.extend(std::iter::from_fn(|| unseen.next_if(|piece| piece.after.index <= end.index)));
@@ -171,7 +171,7 @@ impl Pieces {
             pieces.push(*next);
             end = next.end;
         }
-        Tail { pieces, end, stranded: self.last(history).filter(|last| last.end.index > end.index) }
+        Tail { pieces, end, stranded: self.last(branch).filter(|last| last.end.index > end.index) }
     }
 }
 
@@ -180,7 +180,7 @@ pub(in crate::backup) mod tests {
     use super::*;
     use crate::backup::restore::tests::object;
 
-    /// A piece of history 1, taken at the minute of its last index. Each entry adds a revision.
+    /// A piece of branch 1, taken at the minute of its last index. Each entry adds a revision.
     pub(in crate::backup) fn piece(after: u64, through: u64) -> ListedObject {
         let point = |index| LogPoint { index, checksum: None };
         piece_between(point(after), point(through))
@@ -207,7 +207,7 @@ pub(in crate::backup) mod tests {
         let mut object = piece_between(after, end);
         object.meta.format += ".age";
         let piece = Piece::of(&object).unwrap();
-        assert_eq!((piece.after, piece.end, piece.history, piece.revision), (after, end, 1, 9));
+        assert_eq!((piece.after, piece.end, piece.branch, piece.revision), (after, end, 1, 9));
         assert_eq!(piece.id, "19700101T000900000Z-r9-tail-00000003");
         assert_eq!(kuorum_policy::backup_id::BackupId::parse(&piece.id), None);
         assert_eq!(Piece::of(&ListedObject { is_complete: false, ..object }), None);

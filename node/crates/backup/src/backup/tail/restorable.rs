@@ -1,11 +1,11 @@
-//! The tails that a restore can use: one for each history, after its most advanced backup.
+//! The tails that a restore can use: one for each branch, after its most advanced backup.
 
 use std::collections::BTreeMap;
 
 use kuorum_state::policy::backup::ExistingBackup;
 
 use super::pieces::{LogPoint, PieceId, Pieces};
-use crate::backup::origin::BackupOrigin;
+use crate::backup::history::origin::BackupOrigin;
 use crate::backup::target::ListedObject;
 
 #[derive(Clone, Debug)]
@@ -33,14 +33,14 @@ pub(in crate::backup) fn tails(
 ) -> Vec<RestorableTail> {
     let mut bases: BTreeMap<u64, &ExistingBackup> = BTreeMap::new();
     for backup in restorable {
-        let base = bases.entry(backup.history).or_insert(backup);
+        let base = bases.entry(backup.branch).or_insert(backup);
         *base = std::cmp::max_by_key(*base, backup, |backup| backup.order());
     }
     let all = Pieces::of(objects);
     let corrupt = Vec::from_iter(objects.iter().filter(|object| !object.is_complete && was_completed(&object.meta.id)));
     let tail_after = |base: &ExistingBackup| {
         let start = LogPoint::at_end_of(objects.iter().find(|object| object.meta.id == base.id)?);
-        let (found, mut pieces) = (all.after(base.history, start), Vec::<ExistingBackup>::new());
+        let (found, mut pieces) = (all.after(base.branch, start), Vec::<ExistingBackup>::new());
         for piece in found.pieces {
             pieces.push(piece.as_increment_of(&pieces.last().unwrap_or(base).id));
         }
@@ -55,8 +55,8 @@ pub(in crate::backup) fn tails(
 /// The revision of a corrupt piece, if it would have continued after `end`.
 fn revision_after(piece: &ListedObject, end: &ExistingBackup, restorable: &[ExistingBackup]) -> Option<i64> {
     let name = PieceId::parse(&piece.meta.id)?;
-    // Without its metadata, it belongs to the history that was backed up last before it.
-    let before = || restorable.iter().rfind(|backup| backup.taken_ms <= name.taken_ms).map(|backup| backup.history);
-    let history = BackupOrigin::of(&piece.meta).map(|origin| origin.history).or_else(before)?;
-    (history == end.history && name.revision.0 > end.revision).then_some(name.revision.0)
+    // Without its metadata, it belongs to the branch that was backed up last before it.
+    let before = || restorable.iter().rfind(|backup| backup.taken_ms <= name.taken_ms).map(|backup| backup.branch);
+    let branch = BackupOrigin::of(&piece.meta).map(|origin| origin.branch).or_else(before)?;
+    (branch == end.branch && name.revision.0 > end.revision).then_some(name.revision.0)
 }

@@ -27,7 +27,7 @@ const RETRY_AFTER_MS_MAX: u64 = 60_000;
 /// The end of the backups, as the `backup` thread last saw it in the target.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::backup) struct Anchor {
-    pub(in crate::backup) history: u64,
+    pub(in crate::backup) branch: u64,
     /// The digest of the target's settings.
     pub(in crate::backup) settings: u64,
     /// The same number on all members that share the target.
@@ -117,7 +117,7 @@ impl Turn {
 
     /// `None` while the target has no backup to continue.
     pub(super) fn set_anchor(&mut self, anchor: Option<Anchor>) {
-        let tail_of = |anchor: Option<Anchor>| anchor.map(|anchor| (anchor.history, anchor.settings));
+        let tail_of = |anchor: Option<Anchor>| anchor.map(|anchor| (anchor.branch, anchor.settings));
         if tail_of(anchor) != tail_of(self.anchor) {
             *self = Self::new(self.member, self.interval_ms);
         }
@@ -147,7 +147,7 @@ impl Turn {
         let end = self.end(anchor);
         Some(TailProgress {
             member_id: self.member,
-            history: anchor.history,
+            history: anchor.branch,
             catalog: anchor.catalog,
             term: self.term,
             saved_index: end.index,
@@ -165,7 +165,7 @@ impl Turn {
         let expected_index = if self.collected.len() > LAG_ROUNDS { self.collected.pop_front() } else { None };
         let member = self.member;
         let mut peers = Vec::new();
-        let shares_tail = |answer: &&TailProgress| (answer.history, answer.catalog) == (anchor.history, anchor.catalog);
+        let shares_tail = |answer: &&TailProgress| (answer.history, answer.catalog) == (anchor.branch, anchor.catalog);
         for answer in answers.iter().filter(shares_tail).filter(|answer| answer.member_id != member) {
             self.grow(LogPoint { index: answer.saved_index, checksum: answer.saved_checksum }, now_ms);
             self.known_term = self.known_term.max(answer.term);
@@ -215,7 +215,7 @@ impl Turn {
     }
 
     pub(super) fn record(&mut self, order: PieceOrder, outcome: PieceOutcome, now_ms: u64) {
-        let is_same_tail = |now: Anchor| (now.history, now.settings) == (order.anchor.history, order.anchor.settings);
+        let is_same_tail = |now: Anchor| (now.branch, now.settings) == (order.anchor.branch, order.anchor.settings);
         if !self.anchor.is_some_and(is_same_tail) {
             return;
         }

@@ -34,7 +34,7 @@ impl MissingEnd {
     }
 }
 
-/// The backup that a restore continues with pieces. `backups` are those of one history.
+/// The backup that a restore continues with pieces. `backups` are those of one branch.
 ///
 /// It may be the last increment of the previous chain. During a long full backup, the pieces before its end may have
 /// been removed.
@@ -43,7 +43,7 @@ pub(in crate::backup) fn base(backups: &[ExistingBackup]) -> Option<&ExistingBac
     backups.iter().filter(|backup| restorable.has(&backup.id)).max_by_key(|backup| backup.order())
 }
 
-/// The ids of the pieces that no restore needs. `backups` are those of one history.
+/// The ids of the pieces that no restore needs. `backups` are those of one branch.
 ///
 /// A piece goes once an increment or a verified full backup has its entries, and was taken before `before_ms`. The
 /// delay is for restores and copies that have listed the piece.
@@ -55,7 +55,7 @@ pub(in crate::backup) fn removable(pieces: &Pieces, backups: &[ExistingBackup], 
     let cover = backups.iter().filter(replaces_pieces).max_by_key(|backup| backup.index);
     // The last increment of the previous chain may reach further than the full backup that the tail continues.
     let Some((cover, tip)) = cover.zip(tip(backups)) else { return Vec::new() };
-    let covered = pieces.of_history(tip.history).filter(|piece| piece.is_covered_by(cover) && piece.is_covered_by(tip));
+    let covered = pieces.of_branch(tip.branch).filter(|piece| piece.is_covered_by(cover) && piece.is_covered_by(tip));
     covered.map(|piece| piece.id.clone()).collect()
 }
 
@@ -79,7 +79,7 @@ mod tests {
     fn backup(number: usize, base: Option<&ExistingBackup>, index: u64) -> ExistingBackup {
         let (id, base) = (format!("{number:04}"), base.map(|base| base.id.clone()));
         let revision = index.cast_signed();
-        ExistingBackup { id, base, revision, index, history: 1, taken_ms: index, bytes: 1, is_verified: false }
+        ExistingBackup { id, base, revision, index, branch: 1, taken_ms: index, bytes: 1, is_verified: false }
     }
 
     #[test]
@@ -92,7 +92,7 @@ mod tests {
         let full = backup(1, None, 7);
         assert_eq!(count(&[first.clone(), full.clone()], 9), 0);
         assert_eq!(count(&[first, ExistingBackup { is_verified: true, ..full }], 9), 3);
-        assert_eq!(count(&chain.map(|backup| ExistingBackup { history: 2, ..backup }), 9), 0);
+        assert_eq!(count(&chain.map(|backup| ExistingBackup { branch: 2, ..backup }), 9), 0);
     }
 
     #[test]

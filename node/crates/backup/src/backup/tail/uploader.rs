@@ -126,7 +126,7 @@ impl Uploader {
         }
         let after = LogPoint { checksum: order.after.checksum.or(own.checksum), ..order.after };
         let end = LogPoint { index: slice.last.through.get(), checksum: Some(slice.checksum) };
-        self.write(&mut *chosen.target, Piece::format(order.anchor.history, after, end), &slice)?;
+        self.write(&mut *chosen.target, Piece::format(order.anchor.branch, after, end), &slice)?;
         Ok(PieceOutcome::Uploaded { end, is_cut: slice.is_cut })
     }
 

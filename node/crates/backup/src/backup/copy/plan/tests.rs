@@ -9,14 +9,14 @@ use crate::backup::tail::pieces::tests::piece;
 
 const MINUTE_MS: u64 = 60_000;
 
-fn backup(history: u64, minute: u64, index: u64, base: Option<&str>) -> ListedObject {
+fn backup(branch: u64, minute: u64, index: u64, base: Option<&str>) -> ListedObject {
     let kind = if base.is_some() { BackupKind::Increment } else { BackupKind::Full };
     let mut object = object(&name(minute, index.cast_signed(), kind), base);
-    (object.meta.raft_index, object.meta.format) = (index, format!("a+h{history:x}"));
+    (object.meta.raft_index, object.meta.format) = (index, format!("a+h{branch:x}"));
     object
 }
 
-/// Full backups of one history, taken at these minutes.
+/// Full backups of one branch, taken at these minutes.
 fn fulls(minutes: &[u64]) -> Vec<ListedObject> {
     sorted((1..).zip(minutes).map(|(index, minute)| backup(1, *minute, index, None)).collect())
 }
@@ -98,9 +98,9 @@ fn only_old_remains_that_nothing_needs_are_removed() {
 }
 
 #[test]
-fn remains_stay_if_they_may_belong_to_another_history() {
-    let remains = |history, minute, is_named: bool| {
-        let mut object = ListedObject { is_complete: false, ..backup(history, minute, 1, None) };
+fn remains_stay_if_they_may_belong_to_another_branch() {
+    let remains = |branch, minute, is_named: bool| {
+        let mut object = ListedObject { is_complete: false, ..backup(branch, minute, 1, None) };
         object.meta.format.retain(|_| is_named);
         object
     };
@@ -110,7 +110,7 @@ fn remains_stay_if_they_may_belong_to_another_history() {
 }
 
 #[test]
-fn only_a_newer_backup_of_the_same_history_allows_a_deletion() {
+fn only_a_newer_backup_of_the_same_branch_allows_a_deletion() {
     let own = fulls(&[10, 20, 30, 40, 50, 60, 70, 80]);
     let other = [backup(2, 90, 1, None)];
     let destination = sorted([&own[..], &[piece(1, 2)]].concat());
@@ -134,7 +134,7 @@ fn the_chain_that_a_restore_takes_is_read_back_with_that_of_the_newest_full_back
 /// A cluster that backs up, and has bad days.
 struct Source {
     objects: Vec<ListedObject>,
-    history: u64,
+    branch: u64,
     minute: u64,
     index: u64,
     tip: Option<ListedObject>,
@@ -145,7 +145,7 @@ impl Source {
         (self.minute, self.index) = (self.minute + random.random_range(1..30), self.index + 1);
         match random.random_range(0..40) {
             0 => self.objects.clear(),
-            1 => (self.history, self.tip) = (self.history + 1, None),
+            1 => (self.branch, self.tip) = (self.branch + 1, None),
             2 => (self.minute, self.tip) = (self.minute + 10_000, None),
             3 => (self.minute, self.tip) = (self.minute.saturating_sub(5_000), None),
             4 | 5 => self.objects.retain(|_| random.random_range(0..8) > 0),
@@ -153,7 +153,7 @@ impl Source {
             _ => {}
         }
         let base = self.tip.take();
-        let new = backup(self.history, self.minute, self.index, base.as_ref().map(|base| base.meta.id.as_str()));
+        let new = backup(self.branch, self.minute, self.index, base.as_ref().map(|base| base.meta.id.as_str()));
         if random.random_range(0..4) == 0 {
             let id = name(self.minute, self.index.cast_signed(), BackupKind::Marker);
             self.objects.push(object(&id, Some(&new.meta.id)));
@@ -163,13 +163,13 @@ impl Source {
     }
 }
 
-/// The newest backup and the newest verified one of each history.
+/// The newest backup and the newest verified one of each branch.
 fn precious(objects: &[ListedObject]) -> Vec<String> {
-    let of = |history: Vec<ExistingBackup>| {
-        let verified = history.iter().filter(|backup| backup.is_verified).max_by_key(|backup| backup.order());
-        Vec::from_iter(tip(&history).into_iter().chain(verified).map(|backup| backup.id.clone()))
+    let of = |branch: Vec<ExistingBackup>| {
+        let verified = branch.iter().filter(|backup| backup.is_verified).max_by_key(|backup| backup.order());
+        Vec::from_iter(tip(&branch).into_iter().chain(verified).map(|backup| backup.id.clone()))
     };
-    by_history(&complete_backups(objects, None)).flat_map(of).collect()
+    by_branch(&complete_backups(objects, None)).flat_map(of).collect()
 }
 
 fn is_whole(objects: &[ListedObject]) -> bool {
@@ -185,7 +185,7 @@ fn no_run_of_bad_days_breaks_a_chain_or_makes_a_copy_go_in_circles() {
     for seed in kuorum_base::seed::range(0..40) {
         let mut random = StdRng::seed_from_u64(seed);
         let keep = (seed % 4 > 0).then(|| random.random_range(1..200));
-        let mut source = Source { objects: Vec::new(), history: 1, minute: 100_000, index: 0, tip: None };
+        let mut source = Source { objects: Vec::new(), branch: 1, minute: 100_000, index: 0, tip: None };
         let mut destination = Vec::new();
         for _ in 0..60 {
             source.step(&mut random);

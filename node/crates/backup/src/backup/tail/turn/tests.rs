@@ -15,7 +15,7 @@ const ROUND_TICKS: u64 = 20;
 const FAULT_TICK: u64 = 300;
 const TICKS: u64 = 1_200;
 const ANCHOR: Anchor = Anchor {
-    history: 1,
+    branch: 1,
     settings: 0,
     catalog: 0,
     newest: BackupId { taken_ms: 0, revision: Revision(1), kind: BackupKind::Full },

@@ -1,8 +1,8 @@
-//! Decides which backups in the target belong to this member's history.
+//! Decides which backups in the target belong to this member's branch.
 //!
-//! A member compares the newest backup and piece of each history with its Raft log. If the entries differ, it leaves
-//! that history and starts a new one. If they match, it joins that history. So the members of a cluster agree without
-//! exchanging messages, and no chain mixes two histories. If several match, the one that began last counts: it has
+//! A member compares the newest backup and piece of each branch with its Raft log. If the entries differ, it leaves
+//! that branch and starts a new one. If they match, it joins that branch. So the members of a cluster agree without
+//! exchanging messages, and no chain mixes two branches. If several match, the one that began last counts: it has
 //! forked from the others.
 
 use std::collections::BTreeSet;
@@ -14,7 +14,7 @@ use kuorum_wal::Index;
 use super::listing::Listing;
 use super::{BackupParts, READ_INDEX_TIMEOUT};
 use crate::backup::collector::Collector;
-use crate::backup::origin::BackupOrigin;
+use crate::backup::history::origin::BackupOrigin;
 use crate::backup::state::BackupState;
 use crate::backup::survey::lower_half;
 use crate::backup::tail::pieces::LogPoint;
@@ -29,41 +29,41 @@ enum Relation {
     Unknown,
 }
 
-/// A history that this member may continue. The one whose first backup is the latest sorts last.
+/// A branch that this member may continue. The one whose first backup is the latest sorts last.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Candidate {
     first_id: String,
-    history: u64,
-    /// False if no backup names the history. Its id is then derived, and may change.
+    branch: u64,
+    /// False if no backup names the branch. Its id is then derived, and may change.
     is_named: bool,
 }
 
-/// The evidence for the choice of a history.
-pub(super) struct Lineage<'a> {
+/// The evidence for the choice of a branch.
+pub(super) struct BranchChoice<'a> {
     pub(super) deps: &'a BackupParts,
     pub(super) collector: &'a Collector,
     pub(super) state: &'a mut BackupState,
     pub(super) listing: &'a Listing,
 }
 
-impl Lineage<'_> {
-    /// Chooses this member's history. `all` has the backups of every history with this cluster's id.
-    pub(super) fn choose_history(&mut self, all: &[ExistingBackup]) -> Result<u64, BackupError> {
+impl BranchChoice<'_> {
+    /// Chooses this member's branch. `all` has the backups of every branch with this cluster's id.
+    pub(super) fn choose_branch(&mut self, all: &[ExistingBackup]) -> Result<u64, BackupError> {
         if self.state.must_fork() {
             self.warn_of_later_writes(all);
             self.state.fork(rand::random(), all)?;
         }
-        let recorded = self.state.history();
+        let recorded = self.state.branch();
         let (mut best, mut has_left) = (None::<Candidate>, false);
-        let histories: BTreeSet<u64> = all.iter().map(|backup| backup.history).collect();
-        for history in histories.iter().copied().filter(|history| !self.state.has_left(*history)) {
-            let backups: Vec<ExistingBackup> = all.iter().filter(|backup| backup.history == history).cloned().collect();
+        let branches: BTreeSet<u64> = all.iter().map(|backup| backup.branch).collect();
+        for branch in branches.iter().copied().filter(|branch| !self.state.has_left(*branch)) {
+            let backups: Vec<ExistingBackup> = all.iter().filter(|backup| backup.branch == branch).cloned().collect();
             let (Some(full), Some(newest)) = (newest_full(&backups), tip(&backups)) else { continue };
-            let is_recorded = recorded == Some(history);
+            let is_recorded = recorded == Some(branch);
             if recorded.is_some() && !is_recorded && self.is_of_another_lone_member(newest) {
                 continue;
             }
-            // Other histories need no read index: they count only if the spool has their last entry.
+            // Other branches need no read index: they count only if the spool has their last entry.
             let is_candidate = is_recorded || (recorded.is_none() && self.may_adopt(full, newest));
             let mut relation = self.relation(newest, is_candidate);
             if (relation == Relation::Own || is_candidate) && self.has_foreign_tail(newest) {
@@ -71,7 +71,7 @@ impl Lineage<'_> {
             }
             if relation == Relation::Own || (relation == Relation::Unknown && is_candidate) {
                 let is_named = self.origin_of(&newest.id).is_some();
-                best = best.max(Some(Candidate { first_id: backups[0].id.clone(), history, is_named }));
+                best = best.max(Some(Candidate { first_id: backups[0].id.clone(), branch, is_named }));
             } else if is_recorded {
                 let message =
                     "the newest backup is of another cluster with the same id; backups continue as a new history";
@@ -79,28 +79,28 @@ impl Lineage<'_> {
                 has_left = true;
             }
         }
-        let (history, is_final) = match (&best, recorded) {
-            (Some(best), _) => (best.history, best.is_named),
+        let (branch, is_final) = match (&best, recorded) {
+            (Some(best), _) => (best.branch, best.is_named),
             (None, Some(recorded)) if !has_left => (recorded, true),
             // Members that take their first backups at the same time choose the same id.
             (None, _) => {
                 let first =
-                    self.deps.data_dirs().into_iter().next().filter(|first| !has_left && !histories.contains(first));
+                    self.deps.data_dirs().into_iter().next().filter(|first| !has_left && !branches.contains(first));
                 (first.unwrap_or_else(rand::random), has_left)
             }
         };
         if is_final {
-            self.state.set_history(history)?;
+            self.state.set_branch(branch)?;
         }
-        Ok(history)
+        Ok(branch)
     }
 
-    /// Names the writes that a forced or rolled back member leaves behind in its former history.
+    /// Names the writes that a forced or rolled back member leaves behind in its former branch.
     fn warn_of_later_writes(&self, all: &[ExistingBackup]) {
-        let Some(history) = self.state.history() else { return };
+        let Some(branch) = self.state.branch() else { return };
         let of_backups =
-            all.iter().filter(|backup| backup.history == history).map(|backup| (backup.index, backup.revision));
-        let of_tail = self.listing.pieces.last(history).map(|last| (last.end.index, last.revision));
+            all.iter().filter(|backup| backup.branch == branch).map(|backup| (backup.index, backup.revision));
+        let of_tail = self.listing.pieces.last(branch).map(|last| (last.end.index, last.revision));
         if let Some((_, revision)) =
             of_backups.chain(of_tail).max().filter(|(index, _)| *index > self.deps.wal_end.get())
         {
@@ -108,7 +108,7 @@ impl Lineage<'_> {
                 "the backups have writes that this member lacks; `kuorum keys diff --from` shows them, until retention \
                  deletes those backups",
                 "backup-revision" = revision,
-                cluster = format!("{history:x}")
+                cluster = format!("{branch:x}")
             );
         }
     }
@@ -126,7 +126,7 @@ impl Lineage<'_> {
         self.origin_of(&backup.id).is_some_and(|origin| matches!(origin.members[..], [lone] if Some(lone) != own))
     }
 
-    /// Whether a member that has no history yet may adopt this one.
+    /// Whether a member that has no branch yet may adopt this one.
     fn may_adopt(&self, full: &ExistingBackup, newest: &ExistingBackup) -> bool {
         match self.origin_of(&newest.id) {
             Some(origin) => self.deps.members().iter().any(|member| origin.members.contains(member)),
@@ -149,13 +149,13 @@ impl Lineage<'_> {
         let is_alone = self.deps.members.list().len() == 1;
         let is_of_copy = is_alone && origin.is_none_or(|origin| origin.members == self.deps.members());
         let is_later = last_taken.is_none_or(|last_taken| backup.index > last_taken.raft_index);
-        let is_suspect = self.state.is_forced() || (is_of_copy && self.state.history().is_some());
+        let is_suspect = self.state.is_forced() || (is_of_copy && self.state.branch().is_some());
         if is_later && is_suspect { Relation::Foreign } else { Relation::Unknown }
     }
 
     /// Whether the pieces after a backup have entries that are not in this member's Raft log, as after a rollback.
     fn has_foreign_tail(&self, newest: &ExistingBackup) -> bool {
-        let last = self.listing.pieces.last(newest.history).filter(|last| !last.is_covered_by(newest));
+        let last = self.listing.pieces.last(newest.branch).filter(|last| !last.is_covered_by(newest));
         last.is_some_and(|last| self.compare(last.end, true) == Relation::Foreign)
     }
 
@@ -177,8 +177,8 @@ impl Lineage<'_> {
 
 impl BackupParts {
     /// The origin of a backup that this member takes.
-    pub(super) fn origin(&self, history: u64, tail: Option<u32>) -> BackupOrigin {
-        BackupOrigin { history, tail, members: self.members(), descent: None }
+    pub(super) fn origin(&self, branch: u64, tail: Option<u32>) -> BackupOrigin {
+        BackupOrigin { branch, tail, members: self.members(), founding: None }
     }
 
     /// The random ids of the members' data directories, ordered by member id.

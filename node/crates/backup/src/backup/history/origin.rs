@@ -1,4 +1,4 @@
-//! The history that a backup belongs to. A history is one line of descent of a Raft log, like a timeline in PostgreSQL.
+//! The branch that a backup belongs to. A branch has one Raft log, like a timeline in PostgreSQL.
 //!
 //! The cluster id does not identify it. Two restores of one revision with the same flags have the same id, and so do a
 //! copied data directory and a member started with `--force-new-cluster`. So each backup names its origin. The format
@@ -8,10 +8,10 @@
 //! etcd-snapshot+h5f0c91d2a4e7b863+t9a41c07e+m1d0b77f3+m80e2c5a9.age
 //! ```
 //!
-//! A full backup also names its [`Descent`], such as `+f3c1e90ab+e1a2b3c4d5e6`. Older builds ignore that. Increments
+//! A full backup also names its [`Founding`], such as `+f3c1e90ab+e1a2b3c4d5e6`. Older builds ignore that. Increments
 //! leave it out, since some targets put the format and the base into a file name.
 //!
-//! A backup without an origin belongs to the history of its chain. A chain without one belongs to that of its
+//! A backup without an origin belongs to the branch of its chain. A chain without one belongs to that of its
 //! neighbours, if the entries and revisions rise from one to the next.
 
 use std::collections::BTreeMap;
@@ -19,39 +19,39 @@ use std::fmt;
 
 use kuorum_state::policy::backup::ExistingBackup;
 
-use super::encrypted;
-use super::target::ObjectMeta;
+use crate::backup::encrypted;
+use crate::backup::target::ObjectMeta;
 
-/// The most members that an origin names, with and without a descent. Some targets put the format and the base into a
+/// The most members that an origin names, with and without a founding. Some targets put the format and the base into a
 /// file name. With these bounds that stays within 255 bytes, up to a revision of twelve digits.
 const FULL_MEMBERS_MAX: usize = 8;
 const INCREMENT_MEMBERS_MAX: usize = 5;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct BackupOrigin {
-    /// The history's id: a random number that all members of the cluster converge on.
-    pub(super) history: u64,
-    /// The checksum of the last change in the backup, see [`super::spool::SpoolEnd::tail`].
-    pub(super) tail: Option<u32>,
+pub(in crate::backup) struct BackupOrigin {
+    /// The branch's id: a random number that all members of the cluster converge on.
+    pub(in crate::backup) branch: u64,
+    /// The checksum of the last change in the backup, see [`crate::backup::spool::SpoolEnd::tail`].
+    pub(in crate::backup) tail: Option<u32>,
     /// The lower 32 bits of the random ids of the members' data directories.
-    pub(super) members: Vec<u32>,
-    pub(super) descent: Option<Descent>,
+    pub(in crate::backup) members: Vec<u32>,
+    pub(in crate::backup) founding: Option<Founding>,
 }
 
-/// The beginning of the [family](super::histories) that a history belongs to. Each full backup repeats it, so it
+/// The beginning of the [history](super) that a branch belongs to. Each full backup repeats it, so it
 /// outlasts retention.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Descent {
+pub(in crate::backup) struct Founding {
     /// The lower 32 bits of a member id that follows from the cluster's flags.
-    pub(super) founder: u32,
-    pub(super) beginning: Beginning,
-    /// The Unix time of the family's first backup, in milliseconds.
-    pub(super) began_ms: u64,
+    pub(in crate::backup) founder: u32,
+    pub(in crate::backup) beginning: Beginning,
+    /// The Unix time of the history's first backup, in milliseconds.
+    pub(in crate::backup) began_ms: u64,
 }
 
 /// The way in which a cluster came to be. If its backups disagree, the last variant counts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum Beginning {
+pub(in crate::backup) enum Beginning {
     /// With data that an operator has chosen.
     Restored,
     /// Without a restore.
@@ -71,39 +71,39 @@ impl Beginning {
 }
 
 impl BackupOrigin {
-    pub(super) fn of(meta: &ObjectMeta) -> Option<Self> {
+    pub(in crate::backup) fn of(meta: &ObjectMeta) -> Option<Self> {
         let values = |prefix: char| values(&meta.format, prefix);
         let numbers = |prefix: char| values(prefix).filter_map(|value| u32::from_str_radix(value, 16).ok());
-        let history = u64::from_str_radix(values('h').next()?, 16).ok()?;
-        let descent =
+        let branch = u64::from_str_radix(values('h').next()?, 16).ok()?;
+        let founding =
             [Beginning::Restored, Beginning::Founded, Beginning::Accepted].into_iter().find_map(|beginning| {
                 let began_ms = u64::from_str_radix(values(beginning.prefix()).next()?, 16).ok()?;
-                Some(Descent { founder: numbers('f').next()?, beginning, began_ms })
+                Some(Founding { founder: numbers('f').next()?, beginning, began_ms })
             });
-        Some(Self { history, tail: numbers('t').next(), members: numbers('m').collect(), descent })
+        Some(Self { branch, tail: numbers('t').next(), members: numbers('m').collect(), founding })
     }
 
     /// The members that fit into a format. The checksum chooses among more, so that a few backups name them all.
     fn named_members(&self) -> impl Iterator<Item = &u32> {
         let (count, max) =
-            (self.members.len(), if self.descent.is_some() { FULL_MEMBERS_MAX } else { INCREMENT_MEMBERS_MAX });
+            (self.members.len(), if self.founding.is_some() { FULL_MEMBERS_MAX } else { INCREMENT_MEMBERS_MAX });
         let first = if count > max { self.tail.unwrap_or(0) as usize % count } else { 0 };
         self.members.iter().cycle().skip(first).take(count.min(max))
     }
 }
 
 /// The values in a format that have this prefix.
-pub(super) fn values(format: &str, prefix: char) -> impl Iterator<Item = &str> {
+pub(in crate::backup) fn values(format: &str, prefix: char) -> impl Iterator<Item = &str> {
     let format = format.strip_suffix(encrypted::SUFFIX).unwrap_or(format);
     format.split('+').skip(1).filter_map(move |part| part.strip_prefix(prefix))
 }
 
 impl fmt::Display for BackupOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "+h{:x}", self.history)?;
+        write!(f, "+h{:x}", self.branch)?;
         self.tail.iter().try_for_each(|tail| write!(f, "+t{tail:x}"))?;
         self.named_members().try_for_each(|member| write!(f, "+m{member:x}"))?;
-        let Some(Descent { founder, beginning, began_ms }) = self.descent else { return Ok(()) };
+        let Some(Founding { founder, beginning, began_ms }) = self.founding else { return Ok(()) };
         write!(f, "+f{founder:x}+{}{began_ms:x}", beginning.prefix())
     }
 }
@@ -116,8 +116,8 @@ struct ChainSpan {
     named: Option<u64>,
 }
 
-/// Gives each backup its history. `metas` has the metadata of each, and both lists are sorted by id.
-pub(super) fn assign(backups: &mut [ExistingBackup], metas: &[&ObjectMeta]) {
+/// Gives each backup its branch. `metas` has the metadata of each, and both lists are sorted by id.
+pub(in crate::backup) fn assign(backups: &mut [ExistingBackup], metas: &[&ObjectMeta]) {
     let (mut chains, mut chain_of) = (Vec::<ChainSpan>::new(), Vec::<usize>::with_capacity(metas.len()));
     for (index, meta) in metas.iter().enumerate() {
         let base = meta.base.as_ref().and_then(|base| metas[..index].binary_search_by(|meta| meta.id.cmp(base)).ok());
@@ -126,15 +126,15 @@ pub(super) fn assign(backups: &mut [ExistingBackup], metas: &[&ObjectMeta]) {
             chains.push(ChainSpan { cluster: meta.cluster, first: index, last: index, named: None });
         }
         let chain = &mut chains[number];
-        (chain.last, chain.named) = (index, chain.named.or_else(|| Some(BackupOrigin::of(meta)?.history)));
+        (chain.last, chain.named) = (index, chain.named.or_else(|| Some(BackupOrigin::of(meta)?.branch)));
         chain_of.push(number);
     }
-    let histories = histories(&chains, backups);
-    backups.iter_mut().zip(chain_of).for_each(|(backup, chain)| backup.history = histories[chain]);
+    let branches = branches(&chains, backups);
+    backups.iter_mut().zip(chain_of).for_each(|(backup, chain)| backup.branch = branches[chain]);
 }
 
-fn histories(chains: &[ChainSpan], backups: &[ExistingBackup]) -> Vec<u64> {
-    // Each history, and whether a backup names it. Each chain points to one of them.
+fn branches(chains: &[ChainSpan], backups: &[ExistingBackup]) -> Vec<u64> {
+    // Each branch, and whether a backup names it. Each chain points to one of them.
     let (mut found, mut of_chain) = (Vec::<(u64, bool)>::new(), Vec::<usize>::new());
     let mut last_of_cluster = BTreeMap::new();
     for (number, chain) in chains.iter().enumerate() {
@@ -166,14 +166,14 @@ fn histories(chains: &[ChainSpan], backups: &[ExistingBackup]) -> Vec<u64> {
 mod tests {
     use kuorum_policy::backup_id::BackupKind;
 
-    use super::super::restore::complete_backups;
-    use super::super::restore::tests::{name, object};
     use super::*;
+    use crate::backup::restore::complete_backups;
+    use crate::backup::restore::tests::{name, object};
 
     #[test]
     fn an_origin_round_trips_through_a_format() {
-        let descent = Some(Descent { founder: 0xe, beginning: Beginning::Accepted, began_ms: 1 << 40 });
-        let origin = BackupOrigin { history: u64::MAX, tail: Some(0xa), members: vec![1, 0xfe], descent };
+        let founding = Some(Founding { founder: 0xe, beginning: Beginning::Accepted, began_ms: 1 << 40 });
+        let origin = BackupOrigin { branch: u64::MAX, tail: Some(0xa), members: vec![1, 0xfe], founding };
         let of = |format: String| BackupOrigin::of(&ObjectMeta { format, ..object("a", None).meta });
         assert_eq!(of(format!("etcd-snapshot{origin}")), Some(origin.clone()));
         assert_eq!(of(format!("etcd-snapshot{origin}.age")), Some(origin));
@@ -185,11 +185,11 @@ mod tests {
         let (revision, members) = (999_999_999_999, Vec::from_iter(u32::MAX - 8..=u32::MAX));
         let (full, increment) = (name(1, revision, BackupKind::Full), name(2, revision, BackupKind::Increment));
         let origin =
-            |tail, descent| BackupOrigin { history: u64::MAX, tail: Some(tail), members: members.clone(), descent };
-        let descent = Descent { founder: u32::MAX, beginning: Beginning::Founded, began_ms: 1 << 41 };
+            |tail, founding| BackupOrigin { branch: u64::MAX, tail: Some(tail), members: members.clone(), founding };
+        let founding = Founding { founder: u32::MAX, beginning: Beginning::Founded, began_ms: 1 << 41 };
         for (id, format, base) in [
-            (&full, format!("etcd-snapshot{}", origin(u32::MAX, Some(descent))), ""),
-            (&increment, format!("{}{}", super::super::increment::FORMAT, origin(u32::MAX, None)), &increment),
+            (&full, format!("etcd-snapshot{}", origin(u32::MAX, Some(founding))), ""),
+            (&increment, format!("{}{}", crate::backup::increment::FORMAT, origin(u32::MAX, None)), &increment),
         ] {
             // The SDK names a blob in this way.
             let file = format!("{id}@{revision}@{revision}@{:x}@{}.age@{base}", u64::MAX, format.replace('+', "%2b"));
@@ -201,7 +201,7 @@ mod tests {
 
     #[test]
     fn backups_without_an_origin_go_with_their_neighbours_while_they_rise() {
-        // Each is a revision, and the history that it names.
+        // Each is a revision, and the branch that it names.
         let groups = |fulls: &[(u32, &str)]| {
             let full = |(minute, (revision, origin)): (u64, &(u32, &str))| {
                 let mut object = object(&name(minute, (*revision).into(), BackupKind::Full), None);
@@ -210,7 +210,7 @@ mod tests {
             };
             let backups = complete_backups(&(1..).zip(fulls).map(full).collect::<Vec<_>>(), None);
             let first_alike =
-                |one: &ExistingBackup| backups.iter().position(|other| other.history == one.history).unwrap();
+                |one: &ExistingBackup| backups.iter().position(|other| other.branch == one.branch).unwrap();
             backups.iter().map(first_alike).collect::<Vec<_>>()
         };
         assert_eq!(groups(&[(5, ""), (6, ""), (7, "+h1"), (8, ""), (9, "+h1")]), [0; 5]);

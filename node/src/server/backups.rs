@@ -1,9 +1,7 @@
 //! Starts the backup threads.
 
-use std::sync::Arc;
-
 use crossbeam_channel::Receiver;
-use kuorum_backup::backup::{self, BackupDir, BackupParts, BackupTargets, BackupThreads, Founders};
+use kuorum_backup::backup::{self, BackupDir, BackupParts, BackupSettings, BackupTargets, BackupThreads, Founders};
 use kuorum_config::{BackupConfig, Config, Options};
 use kuorum_state::policy::backup::BuiltinBackupSchedule;
 
@@ -17,15 +15,10 @@ pub(super) fn start(
     stop: &Receiver<()>,
 ) -> std::io::Result<BackupThreads> {
     let BackupConfig { dir, recipients, full_interval, interval, keep } = &config.backup;
-    let parts = BackupParts {
-        store: handles.state.store.clone(),
-        consensus: handles.links.handle.clone(),
-        members: handles.state.members.clone(),
-        header: Arc::clone(&handles.header_fields),
-        targets: BackupTargets {
-            dir: dir.as_ref().map(|dir| BackupDir::new(dir, handles.header_fields.cluster_id.0)),
-            plugins: handles.loaded_plugins.clone(),
-        },
+    let cluster_id = handles.header_fields.cluster_id;
+    let settings = BackupSettings {
+        cluster_id,
+        member_id: handles.header_fields.member_id,
         recipients: recipients.clone(),
         schedule: BuiltinBackupSchedule {
             full_interval_ms: millis(*full_interval),
@@ -33,14 +26,22 @@ pub(super) fn start(
             keep_ms: millis(*keep),
         },
         tail_interval_ms: options.backup_tail_interval.map(millis),
-        plugins: handles.loaded_plugins.clone(),
-        registry: handles.state.plugins.clone(),
-        handle: handles.backups.clone(),
         force_new_cluster: config.cluster.force_new,
         has_restore_flag: config.restore.is_some(),
         founders: Founders::of(&config.cluster),
         wal_end: handles.wal_end,
-        started: handles.started,
+    };
+    let parts = BackupParts {
+        settings,
+        store: handles.state.store.clone(),
+        consensus: handles.links.handle.clone(),
+        members: handles.state.members.clone(),
+        targets: BackupTargets {
+            dir: dir.as_ref().map(|dir| BackupDir::new(dir, cluster_id.0)),
+            plugins: handles.loaded_plugins.clone(),
+        },
+        registry: handles.state.plugins.clone(),
+        handle: handles.backups.clone(),
         stop: stop.clone(),
     };
     backup::start(

@@ -27,15 +27,19 @@ mod blobs;
 mod block;
 mod catalog;
 mod collector;
+mod context;
 mod copy;
 mod directory;
 mod encrypted;
+mod environment;
 mod fetch;
 mod gap;
 mod health;
 mod history;
 mod increment;
 mod inventory;
+mod local_files;
+mod member;
 mod own_directory;
 mod plugin_target;
 mod restore;
@@ -55,11 +59,13 @@ mod writer;
 
 #[cfg(any(test, feature = "fuzz"))]
 pub use increment::fuzz;
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use kuorum_base::warn;
+use kuorum_policy::jobs::backup_plan::BackupPlanner;
 use kuorum_state::admission::Admitter;
 use kuorum_state::apply::tap::BackupTap;
 use kuorum_store::mvcc::revision::Revision;
@@ -67,23 +73,27 @@ use kuorum_wal::{Reader, RefusedEntries, RefusedOptions};
 use parking_lot::Mutex;
 
 use self::collector::Collector;
+use self::context::Context;
+use self::local_files::LocalPath;
+use self::member::Member;
 use self::rollback::WalAtStart;
 use self::runner::BackupRunner;
 use self::spool::Spool;
 use self::state::BackupState;
 use self::tail::Uploader;
 
+pub use context::BackupSettings;
 pub use copy::{CopiedBackup, Copier, CopyReport, CopySettings, NewestCopy, OnCall, Place};
 pub use fetch::{CopyForm, FetchError, fetch, fetch_chosen};
 pub use gap::BackupGap;
 pub use inventory::{Inventory, InventoryItem};
 pub use kuorum_policy::backup_id::BackupId;
+pub use member::BackupParts;
 pub use own_directory::BackupDir;
 pub use plugin_target::PluginTarget;
 pub use restore::{
     BackupFault, RestorePoint, RestoreRequest, check, inventory, inventory_of, open, open_chosen, open_one,
 };
-pub use runner::BackupParts;
 pub use selection::BackupTargets;
 pub use status::{BackupHandle, BackupRequest, Consent, ListedReach, TakenBackup};
 pub use survey::{BackupSurvey, Founders, OwnBackups, Wanted, survey, survey_dir};
@@ -113,48 +123,59 @@ pub fn tap(dir: &Path, wal: &Reader, opening: RefusedOptions, revision: Revision
 /// # Errors
 /// When the OS cannot spawn a thread.
 pub fn start(
-    deps: BackupParts,
+    parts: BackupParts,
     dir: PathBuf,
     tap: BackupTap,
     wal: Reader,
     admitter: Admitter,
 ) -> io::Result<BackupThreads> {
-    let spool = Arc::new(Mutex::new(Spool::new(&dir.join(SPOOL_DIR))));
-    let tail = deps.handle.tail.clone();
-    let uploader = deps.tail_interval_ms.map(|interval_ms| {
-        tail.enable(deps.header.member_id, interval_ms);
-        let targets = deps.targets.clone();
-        let recipients = deps.recipients.clone();
-        let header = Arc::clone(&deps.header);
-        Uploader { tail: tail.clone(), spool: Arc::clone(&spool), targets, recipients, header }
-    });
-    uploader.clone().map(|uploader| uploader.start(deps.stop.clone())).transpose()?;
-    let collector = Collector { tap, wal, admitter, store: deps.store.clone(), spool, tail };
+    let BackupParts { settings, store, consensus, members, targets, registry, handle, stop } = parts;
+    let files = LocalPath::on_disk(&dir);
+    let spool = Arc::new(Mutex::new(Spool::new(files.join(SPOOL_DIR))));
+    let tail = handle.tail.clone();
+    let collector = Collector { tap, wal, admitter, store: store.clone(), spool: Arc::clone(&spool), tail };
+    let planner = BackupPlanner {
+        schedule: settings.schedule,
+        plugins: targets.plugins.clone(),
+        registry: registry.clone(),
+        member: settings.member_id,
+        consensus: consensus.clone(),
+        store: store.clone(),
+        plans: BTreeMap::new(),
+    };
+    let env =
+        Member { store, consensus, members, targets, registry, stop: stop.clone(), collector: collector.clone(), dir };
+    let context = Arc::new(Context { settings, env: Arc::new(env), handle, spool });
+    let uploader = Uploader::enable(&context);
+    uploader.clone().map(|uploader| uploader.start(stop.clone())).transpose()?;
     let threads = BackupThreads { collector: collector.clone(), uploader };
-    let stop = deps.stop.clone();
     std::thread::Builder::new().name("backup".into()).spawn(move || {
-        let state = recover(&deps, &dir, &collector);
-        if let Err(error) = collector.start(stop) {
+        let state = recover(&context, &files, Some(&collector.wal));
+        if let Err(error) = collector.start(stop.clone()) {
             collector.wal.retain_after(None);
             warn!("changes are collected only when backups are listed or taken", error = error.to_string());
         }
-        BackupRunner::new(deps, dir, collector, state).run();
+        // A killed process leaves a restored store there. The next verification reports it if it can't be removed.
+        verification::remove_work_dir(&files.path.join(verification::WORK_DIR)).ok();
+        BackupRunner::new(context, &files, state, Some(planner)).run(&stop);
     })?;
     Ok(threads)
 }
 
-/// Loads the spool and the backup state, without what a rollback of the data directory has undone.
-fn recover(deps: &BackupParts, dir: &Path, collector: &Collector) -> BackupState {
-    let mut spool = collector.spool.lock();
+/// Loads the spool and the backup state, without what a rollback of the data directory has undone. Only the WAL shows
+/// that.
+fn recover(context: &Context, dir: &LocalPath, wal: Option<&Reader>) -> BackupState {
+    let mut spool = context.spool.lock();
     let mut state = BackupState::read(dir);
     if let Err(error) = spool.load() {
         warn!("the changes that were collected for backups can't be read", error = error.to_string());
     }
-    let wal = WalAtStart { reader: &collector.wal, end: deps.wal_end };
-    if let Err(error) = rollback::forget_undone(&mut spool, &mut state, &wal, deps.members.list().len()) {
+    if let Some(wal) = wal.map(|reader| WalAtStart { reader, end: context.settings.wal_end })
+        && let Err(error) = rollback::forget_undone(&mut spool, &mut state, &wal, context.env.members().len())
+    {
         warn!("the rollback can't be recorded in the backup state", error = error.to_string());
     }
-    if deps.force_new_cluster
+    if context.settings.force_new_cluster
         && let Err(error) = state.set_forced()
     {
         warn!("--force-new-cluster can't be recorded in the backup state", error = error.to_string());

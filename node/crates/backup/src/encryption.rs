@@ -92,9 +92,10 @@ impl DecryptionKeys {
         if keys.is_empty() { Err("there is no secret key in the file".to_owned()) } else { Ok(keys) }
     }
 
-    /// The keys of single files.
-    pub(crate) fn of_files<'a>(keys: impl Iterator<Item = &'a FileKey>) -> Self {
-        Self { identities: Vec::new(), file_keys: keys.map(|file| (file.share.clone(), copy(&file.key))).collect() }
+    /// The keys of single files, one per line.
+    pub fn of_files(lines: &str) -> Self {
+        let file_keys = lines.lines().filter_map(FileKey::parse).map(|file| (file.share, file.key)).collect();
+        Self { file_keys, ..Self::default() }
     }
 
     fn is_empty(&self) -> bool {

@@ -100,14 +100,6 @@ impl Collector {
         }
     }
 
-    /// The checksum of the last change up to this entry. `None` if the spool lacks it.
-    pub(super) fn checksum_at(&self, index: Index) -> Option<u32> {
-        // On a busy machine the collect thread may not have run since the entry was applied.
-        self.collect();
-        let place = self.spool.lock().checksum_at(index);
-        place?.read()
-    }
-
     /// Makes the spool durable, and lets the WAL release what the spool has.
     pub(super) fn sync(&self) -> io::Result<()> {
         let mut spool = self.spool.lock();

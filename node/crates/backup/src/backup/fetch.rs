@@ -88,7 +88,7 @@ pub fn fetch_chosen(
     dir: &Path,
     form: CopyForm<'_>,
 ) -> Result<(), FetchError> {
-    copy(target, objects, chain, dir, form).map_err(FetchError)
+    copy(target, objects, &Vec::from_iter(chain.iter().copied().cloned()), dir, form).map_err(FetchError)
 }
 
 /// Copies a chain into a directory. Reads no more than the listed sizes, so that a faulty target can't fill the disk.
@@ -96,11 +96,11 @@ pub fn fetch_chosen(
 pub(super) fn copy(
     target: &mut dyn Target,
     objects: &[ListedObject],
-    backups: &[&ExistingBackup],
+    backups: &[ExistingBackup],
     dir: &Path,
     form: CopyForm<'_>,
 ) -> Result<(), BackupError> {
-    let find = |backup: &&ExistingBackup| {
+    let find = |backup: &ExistingBackup| {
         target::find(objects, &backup.id).ok_or_else(|| BackupError::new(format!("backup {} is gone", backup.id)))
     };
     let mut wanted = backups.iter().map(find).collect::<Result<Vec<_>, _>>()?;
@@ -119,7 +119,7 @@ pub(super) fn copy(
     }
     // A lock, since any thread takes any handle. There is one for each thread.
     let idle = Mutex::new(idle);
-    let progress = Mutex::new(Progress::new("downloading", total_bytes(backups.iter().copied())));
+    let progress = Mutex::new(Progress::new("downloading", total_bytes(backups)));
     let copies = Copies { dir, form, progress, has_failed: AtomicBool::new(false) };
     let download = |object: &&ListedObject| {
         let target = idle.lock().pop().expect("each thread has a handle");
@@ -299,7 +299,7 @@ mod tests {
         content: Arc<Content>,
     ) -> Result<(), BackupError> {
         let backups = complete_backups(objects, None);
-        copy(&mut ScriptedTarget(content), objects, &backups.iter().collect::<Vec<_>>(), dir, form)
+        copy(&mut ScriptedTarget(content), objects, &backups, dir, form)
     }
 
     #[test]

@@ -39,11 +39,11 @@ pub(super) struct IncrementHeader {
 
 /// A member's HashKV response, which a restored store must reproduce.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct MemberHash {
-    pub(super) revision: Revision,
+pub struct MemberHash {
+    pub revision: Revision,
     /// The compacted revision at that time. -1 before the first compaction.
-    pub(super) compacted: Revision,
-    pub(super) hash: u32,
+    pub compacted: Revision,
+    pub hash: u32,
 }
 
 /// Writes everything before the blocks.

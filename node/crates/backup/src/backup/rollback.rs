@@ -83,7 +83,8 @@ mod tests {
     /// whether a new branch begins.
     fn check(backed_up: u64, same: u64, end: u64, member_count: usize) -> (u64, bool, bool) {
         let (dir, mut log) = (tempfile::tempdir().unwrap(), log());
-        let (mut spool, mut state) = (opened(dir.path()), BackupState::read(dir.path()));
+        let (mut spool, mut state) =
+            (opened(dir.path()), BackupState::read(&crate::backup::local_files::LocalPath::on_disk(dir.path())));
         for after in [1, 3, 5] {
             let entries = (after + 1..=after + 2).map(|index| (Index::new(index), vec![1].into())).collect();
             spool.add(Block { entries, ..block(after, after + 2, "") }).unwrap();
@@ -94,7 +95,7 @@ mod tests {
         append(&mut log, same + 1..=end, 2, 1);
         let wal = WalAtStart { reader: &log.reader(), end: Index::new(end) };
         forget_undone(&mut spool, &mut state, &wal, member_count).unwrap();
-        let state = BackupState::read(dir.path());
+        let state = BackupState::read(&crate::backup::local_files::LocalPath::on_disk(dir.path()));
         (opened(dir.path()).end().through.get(), state.last_taken().is_some(), state.must_fork())
     }
 

@@ -3,21 +3,43 @@
 use std::path::PathBuf;
 
 use kuorum_plugin_host::PolicyKind;
+use kuorum_policy::loaded_plugins::own_target::OwnTarget;
 use kuorum_policy::loaded_plugins::{LoadedPlugins, Readiness};
 
 use super::own_directory::BackupDir;
 use super::plugin_target::PluginTarget;
 use super::target::Target;
 
-pub(super) struct ChosenTarget {
-    pub(super) target: Box<dyn Target>,
+pub struct ChosenTarget {
+    pub target: Box<dyn Target>,
     /// The directory, if the backups are local files. Backups in any other target are downloaded before they are
     /// restored.
-    pub(super) dir: Option<PathBuf>,
+    pub dir: Option<BackupDir>,
     /// Changes when the operator chooses another target.
-    pub(super) name: String,
+    pub name: String,
     /// The digest of a plugin's configuration and grants, or of the directory's path.
-    pub(super) settings: u64,
+    pub settings: u64,
+    /// The enforced plugin, if that is the target.
+    pub plugin: Option<String>,
+}
+
+/// The target for the next step. While its plugin can't be called, a member leaves the backups to the others.
+pub enum TargetChoice {
+    /// This member takes no backups.
+    None,
+    Preparing,
+    Unusable {
+        problem: String,
+        /// The enforced plugin, if that is the target.
+        plugin: Option<String>,
+    },
+    Ready(ChosenTarget),
+}
+
+impl TargetChoice {
+    pub(super) fn ready(self) -> Option<ChosenTarget> {
+        if let Self::Ready(chosen) = self { Some(chosen) } else { None }
+    }
 }
 
 /// The targets that this member can use.
@@ -30,50 +52,56 @@ pub struct BackupTargets {
 }
 
 impl BackupTargets {
-    /// Whether this member takes backups, now or once its plugin is ready.
-    pub(super) fn is_configured(&self) -> bool {
-        self.dir.is_some()
-            || self.plugins.own_target().is_some()
-            || self.plugins.table().decider(PolicyKind::BackupTarget).is_some()
+    pub(super) fn choose(&self) -> TargetChoice {
+        if let Some(active) = self.plugins.table().decider(PolicyKind::BackupTarget) {
+            let plugin = Some(active.name.clone());
+            return match active.readiness() {
+                Readiness::Preparing => TargetChoice::Preparing,
+                Readiness::Failed(reason) | Readiness::Retrying(reason) => {
+                    let problem = format!("this member can't call the backup-target plugin {}: {reason}", active.name);
+                    TargetChoice::Unusable { problem, plugin }
+                }
+                Readiness::Ready(prepared) => TargetChoice::Ready(ChosenTarget {
+                    target: Box::new(PluginTarget::new(prepared.clone())),
+                    dir: None,
+                    name: format!("plugin {}, revision {}", active.name, active.revision),
+                    settings: active.settings_digest(),
+                    plugin,
+                }),
+            };
+        }
+        match self.plugins.own_target() {
+            Some(own) => at_url(own),
+            None => self.dir.as_ref().map_or(TargetChoice::None, in_directory),
+        }
     }
+}
 
-    /// Why this member can't call the target plugin. `None` while the plugin is being prepared, too.
-    pub(super) fn problem(&self) -> Option<String> {
-        let table = self.plugins.table();
-        let Some(plugin) = table.decider(PolicyKind::BackupTarget) else {
-            let own = self.plugins.own_target()?;
-            return Some(format!("this member can't use --backup-to {}: {}", own.url, own.outcome()?.err()?));
-        };
-        match plugin.readiness() {
-            Readiness::Failed(reason) | Readiness::Retrying(reason) => {
-                Some(format!("this member can't call the backup-target plugin {}: {reason}", plugin.name))
-            }
-            Readiness::Ready(_) | Readiness::Preparing => None,
+fn at_url(own: &OwnTarget) -> TargetChoice {
+    match own.outcome() {
+        None => TargetChoice::Preparing,
+        Some(Err(reason)) => {
+            let problem = format!("this member can't use --backup-to {}: {reason}", own.url);
+            TargetChoice::Unusable { problem, plugin: None }
         }
+        Some(Ok(prepared)) => TargetChoice::Ready(ChosenTarget {
+            target: Box::new(PluginTarget::new(prepared)),
+            dir: None,
+            name: own.url.clone(),
+            settings: own.settings,
+            plugin: None,
+        }),
     }
+}
 
-    /// Chooses the target for the next step. `None` while there is none.
-    pub(super) fn choose(&self) -> Option<ChosenTarget> {
-        if let Some(plugin) = self.plugins.table().decider(PolicyKind::BackupTarget) {
-            // While this member can't call the plugin, it leaves backups to the other members.
-            let Readiness::Ready(prepared) = plugin.readiness() else { return None };
-            let name = format!("plugin {}, revision {}", plugin.name, plugin.revision);
-            return Some(ChosenTarget {
-                target: Box::new(PluginTarget::new(prepared.clone())),
-                dir: None,
-                name,
-                settings: plugin.settings_digest(),
-            });
-        }
-        if let Some(own) = self.plugins.own_target() {
-            let target = Box::new(PluginTarget::new(own.outcome()?.ok()?));
-            return Some(ChosenTarget { target, dir: None, name: own.url.clone(), settings: own.settings });
-        }
-        let backup_dir = self.dir.as_ref()?;
-        let dir = backup_dir.name();
-        let name = dir.display().to_string();
-        let path: PathBuf = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned()).components().collect();
-        let settings = crc32c::crc32c(path.as_os_str().as_encoded_bytes()).into();
-        Some(ChosenTarget { target: Box::new(backup_dir.target()), dir: Some(dir.to_owned()), name, settings })
-    }
+fn in_directory(dir: &BackupDir) -> TargetChoice {
+    let name = dir.name();
+    let path: PathBuf = std::path::absolute(name).unwrap_or_else(|_| name.to_owned()).components().collect();
+    TargetChoice::Ready(ChosenTarget {
+        target: Box::new(dir.target()),
+        dir: Some(dir.clone()),
+        name: name.display().to_string(),
+        settings: crc32c::crc32c(path.as_os_str().as_encoded_bytes()).into(),
+        plugin: None,
+    })
 }

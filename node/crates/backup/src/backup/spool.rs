@@ -15,19 +15,15 @@
 mod heads;
 
 use std::collections::VecDeque;
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, BufReader};
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::{Path, PathBuf};
+use std::io::{self, BufReader, Write};
 
 use bytes::Bytes;
-use kuorum_base::files::unsynced::UnsyncedBytes;
 use kuorum_policy::jobs::backup_plan::SPOOL_BYTES_MAX;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Index;
 
 use super::block::{self, Block, UNKNOWN_REVISION};
-use super::ignore_not_found;
+use super::local_files::LocalPath;
 
 pub(super) use heads::{Bookmark, SpoolSlice};
 
@@ -39,12 +35,12 @@ const SUFFIX: &str = "spool";
 pub(super) const REFUSED_FILE: &str = "refused.spool";
 
 pub(super) struct Spool {
-    dir: PathBuf,
+    dir: LocalPath,
     bytes_max: u64,
     /// Oldest first. All but the last are complete.
     segments: VecDeque<SpoolSegment>,
     /// The last segment. `None` until the next block.
-    file: Option<(File, UnsyncedBytes)>,
+    file: Option<Box<dyn Write + Send>>,
     /// The number in the name of the last segment. Names sort as the segments do.
     number: u64,
     /// False until [`Spool::load`] has run. Nothing is added before.
@@ -70,7 +66,7 @@ pub(super) struct SpoolEnd {
 
 #[derive(Clone)]
 struct SpoolSegment {
-    path: PathBuf,
+    path: LocalPath,
     /// The point before the first block.
     start: SpoolEnd,
     end: SpoolEnd,
@@ -87,14 +83,14 @@ pub(super) struct ChecksumAt {
 /// Entries without a gap, in closed segments.
 pub(super) struct SpoolRun {
     /// Each file, with the length of its complete blocks.
-    files: Vec<(PathBuf, u64)>,
+    files: Vec<(LocalPath, u64)>,
     after: Index,
     pub(super) end: SpoolEnd,
 }
 
 impl Spool {
-    pub(super) fn new(dir: &Path) -> Self {
-        let (dir, segments, none) = (dir.to_owned(), VecDeque::new(), Index::new(0));
+    pub(super) fn new(dir: LocalPath) -> Self {
+        let (segments, none) = (VecDeque::new(), Index::new(0));
         let bytes_max = SPOOL_BYTES_MAX;
         Self { dir, bytes_max, segments, file: None, number: 0, is_loaded: false, skipped: none, backed_up: none }
     }
@@ -111,24 +107,21 @@ impl Spool {
     /// Loads the segments on disk. Call it first.
     pub(super) fn load(&mut self) -> io::Result<()> {
         self.is_loaded = true;
-        fs::create_dir_all(&self.dir)?;
         let mut paths = Vec::new();
-        for entry in fs::read_dir(&self.dir)? {
-            let path = entry?.path();
-            let number = path.file_stem().and_then(|stem| stem.to_str()?.parse::<u64>().ok());
-            if let Some(number) = number.filter(|_| path.extension().is_some_and(|suffix| suffix == SUFFIX)) {
+        for file in self.dir.list()? {
+            let number = file.path.file_stem().and_then(|stem| stem.to_str()?.parse::<u64>().ok());
+            if let Some(number) = number.filter(|_| file.path.extension().is_some_and(|suffix| suffix == SUFFIX)) {
                 self.number = self.number.max(number);
-                paths.push(path);
+                paths.push(file);
             }
         }
-        paths.sort();
+        paths.sort_by(|one, other| one.path.cmp(&other.path));
         paths.into_iter().try_for_each(|path| self.load_segment(path))
     }
 
     /// Adds a segment found on disk, truncating it at the first corrupt block.
-    fn load_segment(&mut self, path: PathBuf) -> io::Result<()> {
-        let file = OpenOptions::new().read(true).write(true).open(&path)?;
-        let mut reader = BufReader::new(&file);
+    fn load_segment(&mut self, path: LocalPath) -> io::Result<()> {
+        let mut reader = BufReader::new(path.open()?);
         let mut segment: Option<SpoolSegment> = None;
         while let Ok(Some(encoded)) = Block::read_bytes(&mut reader) {
             let length = encoded.len() as u64;
@@ -142,13 +135,13 @@ impl Spool {
             }
             segment.get_or_insert_with(|| self.segment_after(block.after, path.clone())).add(&block, length);
         }
-        let Some(segment) = segment else { return fs::remove_file(path) };
-        file.set_len(segment.bytes)?;
+        let Some(segment) = segment else { return path.remove() };
+        path.files.truncate(&path.path, segment.bytes)?;
         self.segments.push_back(segment);
         Ok(())
     }
 
-    fn segment_after(&self, after: Index, path: PathBuf) -> SpoolSegment {
+    fn segment_after(&self, after: Index, path: LocalPath) -> SpoolSegment {
         let end = self.end();
         let start =
             if end.through == after { end } else { SpoolEnd { through: after, changed: after, tail: None, ..end } };
@@ -168,8 +161,8 @@ impl Spool {
     pub(super) fn truncate(&mut self, count: usize) -> io::Result<()> {
         self.file = None;
         let dropped = self.segments.split_off(count);
-        dropped.iter().rev().try_for_each(|segment| ignore_not_found(fs::remove_file(&segment.path)))?;
-        File::open(&self.dir)?.sync_all()
+        dropped.iter().rev().try_for_each(|segment| segment.path.remove())?;
+        self.dir.sync()
     }
 
     /// The last entry that was added or skipped.
@@ -242,7 +235,7 @@ impl Spool {
             self.file = None;
             if let Some(empty) = self.segments.pop_back_if(|last| last.bytes == 0) {
                 // If this fails, the next start removes the empty segment.
-                fs::remove_file(empty.path).ok();
+                empty.path.remove().ok();
             }
         })
     }
@@ -265,14 +258,13 @@ impl Spool {
         if self.file.is_none() {
             self.number = block.after.get().max(self.number + 1);
             let path = self.dir.join(format!("{:020}.{SUFFIX}", self.number));
-            let new = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path)?;
+            let new = path.files.create(&path.path)?;
             self.segments.push_back(self.segment_after(block.after, path));
-            self.file = Some((new, UnsyncedBytes::default()));
+            self.file = Some(new);
         }
-        let ((file, unsynced), segment) =
-            self.file.as_mut().zip(self.segments.back_mut()).expect("the last segment is open");
+        let (file, segment) = self.file.as_mut().zip(self.segments.back_mut()).expect("the last segment is open");
         let encoded = block.encode();
-        unsynced.write(&encoded, file)?;
+        file.write_all(&encoded)?;
         segment.add(block, encoded.len() as u64);
         if segment.bytes >= SEGMENT_BYTES {
             self.file = None;
@@ -286,10 +278,10 @@ impl Spool {
             return Ok(());
         }
         for segment in self.segments.iter_mut().filter(|segment| !segment.is_synced) {
-            File::open(&segment.path)?.sync_data()?;
+            segment.path.sync()?;
             segment.is_synced = true;
         }
-        File::open(&self.dir)?.sync_all()
+        self.dir.sync()
     }
 
     /// The run that continues from this index. Closes the last segment, so that it can be read without the lock.
@@ -311,7 +303,7 @@ impl Spool {
     }
 
     fn remove(&mut self, position: usize) -> io::Result<()> {
-        ignore_not_found(fs::remove_file(&self.segments[position].path))?;
+        self.segments[position].path.remove()?;
         self.segments.remove(position);
         Ok(())
     }
@@ -400,8 +392,8 @@ impl SpoolRun {
 }
 
 /// Calls the visitor for each block in the first `length` bytes of a file.
-fn visit(path: &Path, length: u64, visitor: BlockVisitor<'_>) -> io::Result<()> {
-    let (mut reader, mut read) = (BufReader::new(File::open(path)?), 0);
+fn visit(path: &LocalPath, length: u64, visitor: BlockVisitor<'_>) -> io::Result<()> {
+    let (mut reader, mut read) = (BufReader::new(path.open()?), 0);
     while read < length {
         let bytes = Block::read_bytes(&mut reader)?.ok_or_else(block::corrupt)?;
         read += bytes.len() as u64;
@@ -413,11 +405,14 @@ fn visit(path: &Path, length: u64, visitor: BlockVisitor<'_>) -> io::Result<()> 
 
 #[cfg(test)]
 pub(super) mod tests {
+    use std::fs;
+    use std::path::Path;
+
     use super::super::block::tests::block;
     use super::*;
 
     pub(in crate::backup) fn opened(dir: &Path) -> Spool {
-        let mut spool = Spool::new(dir);
+        let mut spool = Spool::new(LocalPath::on_disk(dir));
         spool.load().unwrap();
         spool
     }

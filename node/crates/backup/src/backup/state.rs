@@ -1,12 +1,13 @@
 //! The backup state that a member persists across restarts, in `notes.json`.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::path::{Path, PathBuf};
-use std::{fmt, fs, io};
+use std::{fmt, io};
 
 use kuorum_state::policy::backup::ExistingBackup;
 use kuorum_wal::Index;
 use serde::{Deserialize, Serialize};
+
+use super::local_files::LocalPath;
 
 const FILE_NAME: &str = "notes.json";
 
@@ -94,15 +95,15 @@ const TARGETS_MAX: usize = 16;
 const LEFT_BRANCHES_MAX: usize = 16;
 
 pub(super) struct BackupState {
-    path: PathBuf,
+    path: LocalPath,
     content: StateFile,
 }
 
 impl BackupState {
     /// Reads the state. An unreadable file counts as empty: the next backup is then a full one.
-    pub(super) fn read(dir: &Path) -> Self {
+    pub(super) fn read(dir: &LocalPath) -> Self {
         let path = dir.join(FILE_NAME);
-        let content = fs::read(&path).ok().and_then(|text| serde_json::from_slice(&text).ok());
+        let content = path.read().ok().and_then(|text| serde_json::from_slice(&text).ok());
         let mut content: StateFile = content.unwrap_or_default();
         if content.place.is_none() {
             content.newest = content.tip.as_ref().map(|tip| tip.id.clone());
@@ -301,12 +302,8 @@ impl BackupState {
     }
 
     fn write(&self) -> io::Result<()> {
-        replace_file(&self.path, &serde_json::to_vec(&self.content).expect("numbers and strings always serialize"))
+        self.path.replace(&serde_json::to_vec(&self.content).expect("numbers and strings always serialize"))
     }
-}
-
-pub(super) fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
-    kuorum_base::files::replace(path, &path.with_added_extension("part"), content, true).map(drop)
 }
 
 #[cfg(test)]
@@ -317,14 +314,14 @@ mod tests {
     fn the_state_survives_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let tip = |id: &str| BackupRef { id: id.to_owned(), raft_index: 7 };
-        let mut state = BackupState::read(dir.path());
+        let mut state = BackupState::read(&crate::backup::local_files::LocalPath::on_disk(dir.path()));
         assert!(!state.shares_log_with("b"));
         state.record_first_listing(Some("a")).unwrap();
         state.record_first_listing(Some("c")).unwrap();
         state.finish(tip("a"), false).unwrap();
         state.require_full().unwrap();
         state.begin(&tip("b"), 9).unwrap();
-        let mut state = BackupState::read(dir.path());
+        let mut state = BackupState::read(&crate::backup::local_files::LocalPath::on_disk(dir.path()));
         assert_eq!(
             (state.last_taken(), state.unfinished(), state.needs_full()),
             (Some(&tip("a")), Some(&tip("b")), true)
@@ -332,9 +329,9 @@ mod tests {
         state.finish(tip("b"), true).unwrap();
         assert!(!state.needs_full() && state.shares_log_with("b") && !state.shares_log_with("a"));
         fs::write(dir.path().join("notes.json.part"), "{").unwrap();
-        let state = BackupState::read(dir.path());
+        let state = BackupState::read(&crate::backup::local_files::LocalPath::on_disk(dir.path()));
         assert_eq!((state.last_taken(), state.unfinished(), state.ageing_ms()), (Some(&tip("b")), None, 9));
         fs::write(dir.path().join(FILE_NAME), "{").unwrap();
-        assert_eq!(BackupState::read(dir.path()).last_taken(), None);
+        assert_eq!(BackupState::read(&crate::backup::local_files::LocalPath::on_disk(dir.path())).last_taken(), None);
     }
 }

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use crossbeam_channel::{Receiver, Sender, TrySendError};
-use kuorum_base::clock::now_ms;
 use kuorum_base::metrics;
 use kuorum_policy::backup_id::BackupKind;
 use kuorum_proto::kuorum::v1::{BackupHealthResponse, BackupTail};
 use kuorum_state::policy::backup::ExistingBackup;
 use parking_lot::Mutex;
 
+use super::environment::{Clock, SystemClock};
 use super::health::BackupHealth;
 use super::survey::OwnBackups;
 use super::tail::TailHandle;
@@ -73,8 +73,7 @@ pub struct BackupHandle {
     // A lock, for the same reason.
     pub(super) health: Arc<Mutex<BackupHealth>>,
     pub tail: TailHandle,
-    /// The start of monotonic time in this process.
-    started: Instant,
+    pub(super) clock: Arc<dyn Clock>,
 }
 
 /// How far the backups of this member's branch reach.
@@ -131,17 +130,22 @@ impl BackupStatus {
 }
 
 impl BackupHandle {
+    /// `started` is the start of monotonic time in this process.
     pub fn new(started: Instant) -> Self {
+        Self::with_clock(Arc::new(SystemClock(started)))
+    }
+
+    pub(super) fn with_clock(clock: Arc<dyn Clock>) -> Self {
         let (requests, request_rx) = crossbeam_channel::bounded(REQUESTS_MAX);
         let (lists, list_rx) = crossbeam_channel::bounded(REQUESTS_MAX);
-        let (status, health, tail) = (Arc::default(), Arc::default(), TailHandle::new(started));
-        Self { requests, request_rx, lists, list_rx, status, health, tail, started }
+        let (status, health, tail) = (Arc::default(), Arc::default(), TailHandle::new(Arc::clone(&clock)));
+        Self { requests, request_rx, lists, list_rx, status, health, tail, clock }
     }
 
     /// Requests a fresh listing of the target. Drops `on_listed` if the backup thread is busy.
     pub fn refresh(&self, on_listed: ListCallback) {
         let began_ms = self.status.lock().step_began_ms;
-        if began_ms.is_none_or(|began_ms| now_ms(self.started).saturating_sub(began_ms) < BUSY_MS) {
+        if began_ms.is_none_or(|began_ms| self.clock.now_ms().saturating_sub(began_ms) < BUSY_MS) {
             // If the queue is full, the caller uses the last listing.
             self.lists.try_send(on_listed).ok();
         }
@@ -154,7 +158,7 @@ impl BackupHandle {
 
     pub fn status(&self) -> BackupStatus {
         let status = self.status.lock();
-        BackupStatus { problem: status.problem(now_ms(self.started)), ..status.clone() }
+        BackupStatus { problem: status.problem(self.clock.now_ms()), ..status.clone() }
     }
 
     /// Whether this member's backups through a target plugin fail.
@@ -185,12 +189,12 @@ impl BackupHandle {
 
     /// Why a due backup is missing.
     pub(crate) fn problem(&self) -> Option<String> {
-        self.status.lock().problem(now_ms(self.started))
+        self.status.lock().problem(self.clock.now_ms())
     }
 
     /// The backup thread calls this with `true` before each step, and with `false` after it.
     pub(super) fn set_busy(&self, is_busy: bool) {
-        self.status.lock().step_began_ms = is_busy.then(|| now_ms(self.started));
+        self.status.lock().step_began_ms = is_busy.then(|| self.clock.now_ms());
     }
 
     pub(super) fn set_backups(&self, backups: &[ExistingBackup], encrypted: BTreeSet<String>) {

@@ -22,16 +22,16 @@ pub const CHILD_FLAG: &str = "--for-member";
 
 /// The output of `kuorum backup verify`, as far as it is needed.
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
-pub(super) struct VerifyOutput {
+pub struct VerifyOutput {
     /// The last backup that was restored.
-    pub(super) id: String,
-    pub(super) revision: i64,
+    pub id: String,
+    pub revision: i64,
     #[serde(rename = "compactRevision")]
-    pub(super) compacted: i64,
-    pub(super) hash: u32,
+    pub compacted: i64,
+    pub hash: u32,
     /// The newest revision at which the restored store was equal to the member's. 0 for none.
     #[serde(rename = "provenRevision")]
-    pub(super) verified_revision: i64,
+    pub verified_revision: i64,
 }
 
 /// Whether a verification has failed for lack of disk space, which says nothing about the backup. The child reports

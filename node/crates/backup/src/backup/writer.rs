@@ -7,6 +7,7 @@ use kuorum_config::age::Recipient;
 use kuorum_store::storage::StorageError;
 
 use super::encrypted::{self, EncryptedUpload};
+use super::environment::Snapshot;
 use super::history::origin::BackupOrigin;
 use super::increment::{self, IncrementHeader};
 use super::spool::{SpoolRun, SpoolSlice};
@@ -14,7 +15,7 @@ use super::state::BackupRef;
 use super::stream::{UploadWriter, target_error};
 use super::target::{ListedObject, ObjectMeta, Target, TargetError, Upload, UploadReceipt};
 use crate::encryption::FileKey;
-use crate::snapshot::{self, PreparedSnapshot};
+use crate::snapshot;
 
 /// The beginning of `meta.format` for a full backup.
 const SNAPSHOT_FORMAT: &str = "etcd-snapshot";
@@ -23,7 +24,7 @@ const HASH_BYTES: u64 = 32;
 
 /// The reason why a backup was not taken. A later attempt may succeed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct BackupError {
+pub struct BackupError {
     text: String,
     /// The earliest time for the next attempt, from now. 0 leaves it to the caller.
     pub(super) retry_ms: u32,
@@ -36,7 +37,7 @@ pub(super) struct BackupError {
 }
 
 impl BackupError {
-    pub(super) fn new(text: impl Into<String>) -> Self {
+    pub fn new(text: impl Into<String>) -> Self {
         Self { text: text.into(), retry_ms: 0, is_spool_error: false, is_permanent: false, is_corrupt: false }
     }
 }
@@ -105,19 +106,19 @@ impl<'a> BackupWriter<'a> {
         &mut self,
         backup: &BackupRef,
         origin: &BackupOrigin,
-        snapshot: PreparedSnapshot,
+        snapshot: Box<dyn Snapshot>,
     ) -> Result<UploadReceipt, BackupError> {
         let meta = ObjectMeta {
             id: backup.id.clone(),
             base: None,
-            revision: snapshot.revision.0,
+            revision: snapshot.revision().0,
             raft_index: backup.raft_index,
             cluster: self.cluster,
             size_hint_bytes: snapshot.file_bytes() + HASH_BYTES,
             format: format!("{SNAPSHOT_FORMAT}{origin}"),
         };
         self.write_backup(meta, |out| {
-            let out = snapshot.write(out)?;
+            snapshot.write(out)?;
             let hash = out.hash();
             Ok(out.write_all(&hash)?)
         })

@@ -42,7 +42,7 @@ fn a_download_is_decrypted_into_a_compressed_copy() {
     let (file, key) = encrypt(&plaintext);
     for download in [&file, &plaintext] {
         let mut copy = Vec::new();
-        let mut source = plaintext_of(&download[..], &DecryptionKeys::of_files([&key].into_iter())).unwrap();
+        let mut source = plaintext_of(&download[..], &DecryptionKeys::of_files(&key.to_string())).unwrap();
         compression::compress(&mut source, &mut copy).unwrap();
         assert!(copy.len() < CHUNK_BYTES && read(&copy, &DecryptionKeys::default()).unwrap() == plaintext);
     }

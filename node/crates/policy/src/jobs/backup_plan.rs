@@ -166,7 +166,7 @@ impl PlanInput<'_> {
         }
     }
 
-    fn native_plan(self, schedule: &BuiltinBackupSchedule) -> BackupPlan {
+    pub fn native_plan(self, schedule: &BuiltinBackupSchedule) -> BackupPlan {
         let ages = if self.is_urgent { BackupAges { tip_ms: u64::MAX, ..self.ages } } else { self.ages };
         schedule.plan(ages, self.retention, self.has_changes, self.backups)
     }

@@ -12,8 +12,8 @@ use kuorum_state::policy::backup::{ExistingBackup, newest_full, tip};
 use kuorum_wal::Index;
 
 use super::listing::Listing;
-use super::{BackupParts, READ_INDEX_TIMEOUT};
-use crate::backup::collector::Collector;
+
+use crate::backup::context::Context;
 use crate::backup::history::origin::BackupOrigin;
 use crate::backup::state::BackupState;
 use crate::backup::survey::lower_half;
@@ -40,8 +40,7 @@ struct Candidate {
 
 /// The evidence for the choice of a branch.
 pub(super) struct BranchChoice<'a> {
-    pub(super) deps: &'a BackupParts,
-    pub(super) collector: &'a Collector,
+    pub(super) deps: &'a Context,
     pub(super) state: &'a mut BackupState,
     pub(super) listing: &'a Listing,
 }
@@ -51,7 +50,7 @@ impl BranchChoice<'_> {
     pub(super) fn choose_branch(&mut self, all: &[ExistingBackup]) -> Result<u64, BackupError> {
         if self.state.must_fork() {
             self.warn_of_later_writes(all);
-            self.state.fork(rand::random(), all)?;
+            self.state.fork(self.deps.env.random(), all)?;
         }
         let recorded = self.state.branch();
         let (mut best, mut has_left) = (None::<Candidate>, false);
@@ -86,7 +85,7 @@ impl BranchChoice<'_> {
             (None, _) => {
                 let first =
                     self.deps.data_dirs().into_iter().next().filter(|first| !has_left && !branches.contains(first));
-                (first.unwrap_or_else(rand::random), has_left)
+                (first.unwrap_or_else(|| self.deps.env.random()), has_left)
             }
         };
         if is_final {
@@ -102,7 +101,7 @@ impl BranchChoice<'_> {
             all.iter().filter(|backup| backup.branch == branch).map(|backup| (backup.index, backup.revision));
         let of_tail = self.listing.pieces.last(branch).map(|last| (last.end.index, last.revision));
         if let Some((_, revision)) =
-            of_backups.chain(of_tail).max().filter(|(index, _)| *index > self.deps.wal_end.get())
+            of_backups.chain(of_tail).max().filter(|(index, _)| *index > self.deps.settings.wal_end.get())
         {
             warn!(
                 "the backups have writes that this member lacks; `kuorum keys diff --from` shows them, until retention \
@@ -120,8 +119,8 @@ impl BranchChoice<'_> {
     /// Whether another member took a backup as the only one of its cluster. After `--force-new-cluster`, its first
     /// backup may still match the Raft log of the members that it has left.
     fn is_of_another_lone_member(&self, backup: &ExistingBackup) -> bool {
-        let members = self.deps.members.list();
-        let own = members.iter().find(|member| member.id == self.deps.header.member_id);
+        let members = self.deps.env.members();
+        let own = members.iter().find(|member| member.id == self.deps.settings.member_id);
         let own = own.map(|member| lower_half(member.data_dir));
         self.origin_of(&backup.id).is_some_and(|origin| matches!(origin.members[..], [lone] if Some(lone) != own))
     }
@@ -146,7 +145,7 @@ impl BranchChoice<'_> {
             known @ (Relation::Own | Relation::Foreign) => return known,
         }
         // Only a copy of this single member's data directory can have taken the backup.
-        let is_alone = self.deps.members.list().len() == 1;
+        let is_alone = self.deps.is_alone();
         let is_of_copy = is_alone && origin.is_none_or(|origin| origin.members == self.deps.members());
         let is_later = last_taken.is_none_or(|last_taken| backup.index > last_taken.raft_index);
         let is_suspect = self.state.is_forced() || (is_of_copy && self.state.branch().is_some());
@@ -161,13 +160,13 @@ impl BranchChoice<'_> {
 
     /// Compares the end of a backup or a piece with this member's Raft log.
     fn compare(&self, end: LogPoint, uses_read_index: bool) -> Relation {
-        let (index, consensus) = (Index::new(end.index), &self.deps.consensus);
-        let is_ahead = || index > consensus.status().applied;
+        let (index, env) = (Index::new(end.index), &self.deps.env);
+        let is_ahead = || index > env.raft().applied;
         // A backup holds only committed entries, and this member has applied all of those after a read index.
-        if uses_read_index && is_ahead() && consensus.read_index_and_wait(READ_INDEX_TIMEOUT).is_ok() && is_ahead() {
+        if uses_read_index && is_ahead() && env.read_index().is_ok() && is_ahead() {
             return Relation::Foreign;
         }
-        match end.checksum.and_then(|checksum| Some(self.collector.checksum_at(index)? == checksum)) {
+        match end.checksum.and_then(|checksum| Some(self.deps.checksum_at(index)? == checksum)) {
             Some(true) => Relation::Own,
             Some(false) => Relation::Foreign,
             None => Relation::Unknown,
@@ -175,21 +174,9 @@ impl BranchChoice<'_> {
     }
 }
 
-impl BackupParts {
+impl Context {
     /// The origin of a backup that this member takes.
     pub(super) fn origin(&self, branch: u64, tail: Option<u32>) -> BackupOrigin {
         BackupOrigin { branch, tail, members: self.members(), founding: None }
-    }
-
-    /// The random ids of the members' data directories, ordered by member id.
-    fn data_dirs(&self) -> Vec<u64> {
-        let mut members = self.members.list();
-        members.sort_by_key(|member| member.id);
-        members.iter().map(|member| member.data_dir).filter(|number| *number != 0).collect()
-    }
-
-    /// The data directories, in the form of [`BackupOrigin::members`].
-    pub(super) fn members(&self) -> Vec<u32> {
-        self.data_dirs().into_iter().map(lower_half).collect()
     }
 }

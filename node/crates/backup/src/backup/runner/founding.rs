@@ -4,11 +4,12 @@
 //! an operator restores them, moves them away, or accepts the new history. So does one that a leftover
 //! `--restore-from` has restored a second time.
 
-use kuorum_base::clock::{date, unix_ms};
+use kuorum_base::clock::date;
 use kuorum_base::{error, info};
 use kuorum_state::cluster::{ClusterId, MemberId};
 
-use super::{BackupParts, BackupRunner};
+use super::BackupRunner;
+use crate::backup::context::Context;
 use crate::backup::history::Branches;
 use crate::backup::history::origin::{Beginning, Founding};
 use crate::backup::survey::{OwnBackups, Verifiers};
@@ -36,21 +37,21 @@ impl BackupRunner {
     pub(super) fn find_founding(&mut self, target: &mut dyn Target) {
         let Self { deps, listing, own_founding, .. } = self;
         let branches = Branches::of(&listing.objects, None);
-        let history = branches.history_of_cluster(deps.header.cluster_id.0, &deps.members(), listing.branch);
+        let history = branches.history_of_cluster(deps.settings.cluster_id.0, &deps.members(), listing.branch);
         let founding = Founding {
-            founder: deps.founders.first(),
+            founder: deps.settings.founders.first(),
             beginning: history.beginning.unwrap_or_else(|| deps.beginning()),
-            began_ms: history.began_ms.unwrap_or_else(|| branches.next_beginning_ms(unix_ms())),
+            began_ms: history.began_ms.unwrap_or_else(|| branches.next_beginning_ms(deps.unix_ms())),
         };
         let earlier = branches.earlier_than(&history);
         own_founding.own_since_ms = if earlier.is_empty() { 0 } else { founding.began_ms };
         own_founding.founding = Some(founding);
         let own = match founding.beginning {
-            Beginning::Founded => own_founding.verifiers.own(target, &deps.founders, earlier),
+            Beginning::Founded => own_founding.verifiers.own(target, &deps.settings.founders, earlier),
             // The target was out of reach at the start. Clients may have raised the revision past the earlier one
             // since.
-            Beginning::Restored if deps.has_restore_flag => {
-                earlier.into_iter().filter(|branch| branch.cluster == deps.header.cluster_id.0).collect()
+            Beginning::Restored if deps.settings.has_restore_flag => {
+                earlier.into_iter().filter(|branch| branch.cluster == deps.settings.cluster_id.0).collect()
             }
             Beginning::Restored | Beginning::Accepted => Vec::new(),
         };
@@ -61,7 +62,7 @@ impl BackupRunner {
                  status`",
                 "backup-revision" = backups.revision,
                 "backup-time" = date::exact(backups.taken_ms),
-                revision = deps.store.get().revision().0
+                revision = deps.env.revision().0
             ),
             (Some(_), None) => info!("the backups of an earlier history are no longer reported"),
             (None, None) | (Some(_), Some(_)) => {}
@@ -69,11 +70,12 @@ impl BackupRunner {
     }
 }
 
-impl BackupParts {
+impl Context {
     /// How this cluster began. Only a founding has the id that follows from the founders alone.
     fn beginning(&self) -> Beginning {
-        let members: Vec<MemberId> = self.members.list().iter().map(|member| member.id).collect();
-        let is_founded = [self.founders.cluster(), ClusterId::of(&members)].contains(&self.header.cluster_id);
+        let members: Vec<MemberId> = self.env.members().iter().map(|member| member.id).collect();
+        let is_founded =
+            [self.settings.founders.cluster(), ClusterId::of(&members)].contains(&self.settings.cluster_id);
         if is_founded { Beginning::Founded } else { Beginning::Restored }
     }
 }

@@ -3,13 +3,11 @@
 //! Listing many backups is slow, and costs a request for each page. So a longer listing is repeated less often, and the
 //! requests of an hour do not grow with the number of backups. This member's own changes update the cache.
 
-use std::time::Instant;
-
-use kuorum_base::clock::now_ms;
 use kuorum_base::warn;
 use kuorum_state::policy::backup::ExistingBackup;
 use kuorum_wal::Index;
 
+use crate::backup::context::Context;
 use crate::backup::state::BackupState;
 use crate::backup::tail::pieces::Pieces;
 use crate::backup::target::{ListedObject, PAGE_OBJECTS, Target, find};
@@ -55,11 +53,11 @@ impl Listing {
         &mut self,
         target: &mut dyn Target,
         state: &mut BackupState,
-        started: Instant,
+        deps: &Context,
     ) -> Result<u64, BackupError> {
-        let started_ms = now_ms(started);
+        let started_ms = deps.now_ms();
         let listed = target.list();
-        let took_ms = (now_ms(started) - started_ms).min(TOOK_MS_MAX);
+        let took_ms = (deps.now_ms() - started_ms).min(TOOK_MS_MAX);
         self.operator_list_at_ms = started_ms + took_ms * OPERATOR_LIST_DIVISOR;
         self.objects = listed?;
         self.requests = target.listing_requests();

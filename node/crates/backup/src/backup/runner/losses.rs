@@ -1,8 +1,6 @@
 //! Lost restore points: gaps between backups, and backups that have vanished from the target.
 
-use kuorum_base::clock::unix_ms;
 use kuorum_base::{error, info, metrics, warn};
-use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::CatalogChain;
 use kuorum_state::policy::backup::{ExistingBackup, newest_full};
 use kuorum_state::refusal::Refusal;
@@ -11,6 +9,7 @@ use kuorum_wal::Index;
 use super::BackupRunner;
 use crate::backup::catalog::{NO_SCHEDULE, Restorable, Rule};
 use crate::backup::gap::{BackupGap, gaps};
+use crate::backup::own_directory::BackupDir;
 use crate::backup::selection::ChosenTarget;
 use crate::backup::state::{BackupRef, LostBackups};
 use crate::backup::status::Consent;
@@ -55,13 +54,13 @@ impl BackupRunner {
         if self.verifier.failure.is_some() {
             return Err(BackupError::new("the backups before it failed their verification"));
         }
-        self.collector.collect();
+        self.deps.env.collect();
         let (first, last) = (Index::new(gap.before.index), Index::new(gap.after.index));
-        let run = self.collector.spool.lock().run_after(first).filter(|run| run.end.through >= last);
+        let run = self.deps.spool.lock().run_after(first).filter(|run| run.end.through >= last);
         let run = run.ok_or_else(|| BackupError::new("this member does not have all changes between the two"))?;
         let run = run.until(last)?;
         let base = BackupRef { id: gap.before.id.clone(), raft_index: gap.before.index };
-        let backup = Self::increment_of(&base, &run, 0);
+        let backup = self.increment_of(&base, &run, 0);
         self.write_increment(target, (&base, &backup), &run, None).map(drop)
     }
 
@@ -73,7 +72,7 @@ impl BackupRunner {
         let chains = self.next_chains(&listed, consent);
         let lost = || chains.iter().filter(|chain| listed.lost(chain) > 0 && !self.may_be_unlisted(&chain.last));
         let count = lost().map(|chain| listed.lost(chain)).sum();
-        let until_ms = unix_ms().saturating_add(self.deps.schedule.keep_ms);
+        let until_ms = self.deps.unix_ms().saturating_add(self.deps.settings.schedule.keep_ms);
         let loss = lost().next_back().map(|chain| LostBackups { id: chain.last.clone(), until_ms, count });
         let is_news =
             loss.as_ref().map(|loss| (&loss.id, loss.count)) != self.state.loss().map(|loss| (&loss.id, loss.count));
@@ -110,7 +109,7 @@ impl BackupRunner {
     /// The chains that the catalog should have after this listing.
     fn next_chains(&mut self, listed: &Restorable<'_>, consent: Consent) -> Vec<CatalogChain> {
         let is_complete = self.record.select(&self.deps, listed, self.state.catalog());
-        self.record.rule = self.rule();
+        self.record.rule = self.schedule.rule();
         let (mut chains, reported) = (self.record.target.chains.clone(), self.state.loss());
         if self.state.catalog().is_none() && chains.is_empty() {
             // A release without a catalog has remembered one backup.
@@ -181,15 +180,16 @@ impl BackupRunner {
     fn may_be_unlisted(&self, id: &str) -> bool {
         let is_unseen = self.state.loss().is_none()
             && self.state.newest().is_some_and(|seen| id > seen && self.listing.object(seen).is_some());
-        is_unseen && BackupId::parse(id).is_some_and(|name| name.taken_ms.abs_diff(unix_ms()) < LISTING_LAG_MS_MAX)
+        is_unseen
+            && BackupId::parse(id).is_some_and(|name| name.taken_ms.abs_diff(self.deps.unix_ms()) < LISTING_LAG_MS_MAX)
     }
 
     /// Whether another member may have deleted a backup without a note in the catalog.
     fn may_be_deleted(&self, id: &str) -> bool {
         let Some(name) = BackupId::parse(id) else { return true };
         // Members may differ a little in their clocks and flags.
-        let is_old = name.taken_ms.saturating_add(self.deps.schedule.keep_ms / 2) < unix_ms();
-        let is_planned = self.deps.plugins.table().decider(PolicyKind::BackupSchedule).is_some();
+        let is_old = name.taken_ms.saturating_add(self.deps.settings.schedule.keep_ms / 2) < self.deps.unix_ms();
+        let is_planned = !self.schedule.is_of_flags();
         self.listing.newest.as_ref().is_some_and(|newest| newest.revision >= name.revision.0) && (is_old || is_planned)
     }
 
@@ -201,13 +201,15 @@ impl BackupRunner {
     /// Reports a backup directory that has vanished. Nothing is persisted, since the next listing tells more.
     pub(super) fn check_missing_dir(&self, chosen: &ChosenTarget) {
         let is_known = self.state.newest().is_some();
-        if let Some(dir) = chosen.dir.as_ref().filter(|dir| is_known && matches!(dir.try_exists(), Ok(false))) {
+        if let Some(dir) =
+            chosen.dir.as_ref().map(BackupDir::name).filter(|dir| is_known && matches!(dir.try_exists(), Ok(false)))
+        {
             self.deps.handle.set_loss(Some(format!("{} is gone: mount its disk", dir.display())));
         }
     }
 
     /// The complete backups with this cluster's id, of every branch.
     pub(super) fn all_backups(&self) -> Vec<ExistingBackup> {
-        restore::complete_backups(&self.listing.objects, Some(self.deps.header.cluster_id.0))
+        restore::complete_backups(&self.listing.objects, Some(self.deps.settings.cluster_id.0))
     }
 }

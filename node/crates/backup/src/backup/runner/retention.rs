@@ -3,10 +3,8 @@
 use std::collections::BTreeSet;
 
 use kuorum_base::{info, warn};
-use kuorum_plugin_host::PolicyKind;
 use kuorum_policy::backup_id::BackupId;
 use kuorum_policy::jobs::backup_plan::BACKOFF_MS_MAX;
-use kuorum_policy::loaded_plugins::Readiness;
 use kuorum_state::policy::backup::BackupPlan;
 
 use super::BackupRunner;
@@ -18,19 +16,10 @@ use crate::backup::target::{ListedObject, Target, TargetError, UNFINISHED_MS_MIN
 const DELETE_RETRY_MS: u64 = 3_600_000;
 
 impl BackupRunner {
-    /// The rule in force. `None` while a plugin that may be a schedule is being prepared.
-    pub(super) fn rule(&self) -> Option<Rule> {
-        match self.deps.plugins.table().decider(PolicyKind::BackupSchedule) {
-            None => Some(Rule::Native { keep_ms: self.deps.schedule.keep_ms }),
-            Some(plugin) if matches!(plugin.readiness(), Readiness::Preparing) => None,
-            Some(plugin) => Some(Rule::Plugin(plugin.rule_digest())),
-        }
-    }
-
     /// Reduces the deletions that a rule requests to those that the catalog allows, and publishes how many backups are
     /// held.
     pub(super) fn allowed(&self, rule: Option<Rule>, requested: &[String]) -> Vec<String> {
-        let is_current = rule == self.record.rule && rule == self.rule() && self.record.failures == 0;
+        let is_current = rule == self.record.rule && rule == self.schedule.rule() && self.record.failures == 0;
         let Some(rule) = rule.filter(|_| is_current) else { return Vec::new() };
         let time_ms = self.clocks.retention.time_ms;
         let Deletions { ids, held } =
@@ -48,7 +37,7 @@ impl BackupRunner {
         let mut chains = self.record.target.chains.clone();
         catalog::trim(&mut chains, &self.listing.backups, ids);
         let confirmed = self.record.confirm(&self.deps);
-        if self.rule() != self.record.rule {
+        if self.schedule.rule() != self.record.rule {
             return false;
         }
         let written = confirmed.and_then(|()| self.record.write(&self.deps, chains));
@@ -62,7 +51,8 @@ impl BackupRunner {
             return;
         }
         let count = self.listing.backups.len();
-        let old_ms = self.clocks.retention.time_ms.saturating_sub(self.deps.schedule.keep_ms.max(UNFINISHED_MS_MIN));
+        let old_ms =
+            self.clocks.retention.time_ms.saturating_sub(self.deps.settings.schedule.keep_ms.max(UNFINISHED_MS_MIN));
         // A lost backup may only lack its metadata. No catalog of this cluster knows those of earlier histories.
         let expired_ms = self.own_founding.own_since_ms..old_ms;
         let has_no_loss = self.state.loss().is_none() && self.record.failures == 0;
@@ -93,9 +83,9 @@ impl BackupRunner {
     pub(super) fn remove(&mut self, target: &mut dyn Target, ids: &[String]) -> Option<TargetError> {
         let (mut removed, mut retained) = (BTreeSet::new(), BTreeSet::new());
         let mut refusal = None;
-        let policy_epoch = self.deps.registry.epoch().get();
+        let policy_epoch = self.deps.env.policy_epoch();
         for id in ids {
-            if self.deps.registry.epoch().get() != policy_epoch {
+            if self.deps.env.policy_epoch() != policy_epoch {
                 // The plugin that planned the deletion may have been disabled.
                 break;
             }

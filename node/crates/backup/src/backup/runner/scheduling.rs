@@ -1,6 +1,5 @@
 //! Decides whether a backup is due, and whether it is this member's turn to take it.
 
-use kuorum_base::clock::unix_ms;
 use kuorum_policy::jobs::backup_plan::{FailureStreak, PlanInput, URGENT_BYTES};
 use kuorum_state::cluster::MemberId;
 use kuorum_state::policy::backup::{BackupAction, BackupPlan, newest_full, tip};
@@ -9,7 +8,7 @@ use kuorum_wal::Index;
 use super::BackupRunner;
 use super::status::OVERDUE_MS;
 use crate::backup::catalog::Rule;
-use crate::backup::selection::ChosenTarget;
+use crate::backup::selection::{ChosenTarget, TargetChoice};
 use crate::backup::turn;
 use crate::backup::verification::verify_backoff_ms;
 use crate::backup::writer::BackupError;
@@ -47,23 +46,23 @@ pub(super) struct Pace {
 impl BackupRunner {
     /// Does what is due: lists, deletes, takes a backup, verifies.
     pub(super) fn step(&mut self) -> Result<(), BackupError> {
-        // A target plugin may need seconds to get ready. Entries are collected in that time too.
-        if !self.deps.targets.is_configured() {
-            return Ok(self.collector.close()?);
+        let choice = self.deps.env.target();
+        if matches!(choice, TargetChoice::None) {
+            return Ok(self.deps.env.stop_collecting()?);
         }
-        self.collector.tap.open();
-        let is_native = matches!(self.rule(), Some(Rule::Native { .. }));
-        let limit_ms = self.deps.schedule.increment_interval_ms.saturating_add(OVERDUE_MS);
-        self.deps.handle.tail.set_schedule(is_native.then_some(limit_ms));
-        let Some(mut chosen) = self.deps.targets.choose() else { return Ok(()) };
+        // A target plugin may need seconds to get ready. Entries are collected in that time too.
+        self.deps.env.start_collecting();
+        let limit_ms = self.deps.settings.schedule.increment_interval_ms.saturating_add(OVERDUE_MS);
+        self.deps.handle.tail.set_schedule(self.schedule.is_of_flags().then_some(limit_ms));
+        let Some(mut chosen) = choice.ready() else { return Ok(()) };
         // An operator may have agreed through another member.
         let may_be_settled = self.deps.handle.awaits_consent() && self.record.is_stale(&self.deps);
-        let has_changed = self.rule() != self.record.rule || self.state.target() != Some(&chosen.name);
+        let has_changed = self.schedule.rule() != self.record.rule || self.state.target() != Some(&chosen.name);
         if self.has_large_backlog() {
             // Another member is about to back it up. Only a listing lets the spool release it.
             self.listing.repeat_within_a_minute();
         }
-        if self.deps.consensus.status().leader.is_none() {
+        if self.deps.env.raft().leader.is_none() {
             // The others may have gone on. An operator who recovers from this member must know how far.
             self.listing.repeat_soon();
         }
@@ -71,7 +70,7 @@ impl BackupRunner {
         if self.now_ms() >= self.listing.list_at_ms || has_news {
             let listed = self.list(&mut chosen);
             if listed.is_err() && self.listing.listed_ms.is_none() {
-                self.planner.record_no_input();
+                self.schedule.record_no_input();
             }
             listed?;
         }
@@ -162,18 +161,18 @@ impl BackupRunner {
 
     /// Plans the next step. Its deletions are the allowed ones, in their order.
     pub(super) fn plan(&mut self) -> BackupPlan {
-        let rule = self.rule();
+        let rule = self.schedule.rule();
         // A backup that failed verification must be replaced, even if nothing has changed.
         let now_ms = self.now_ms();
         let has_changes = self.verifier.failure.is_some() || self.has_changes();
         let is_urgent = self.is_urgent();
-        let keep_ms = self.deps.schedule.keep_ms;
+        let keep_ms = self.deps.settings.schedule.keep_ms;
         let input = PlanInput {
             has_changes,
             is_urgent,
-            ..self.clocks.step((now_ms, unix_ms()), keep_ms, &self.listing.backups)
+            ..self.clocks.step((now_ms, self.deps.unix_ms()), keep_ms, &self.listing.backups)
         };
-        let plan = self.planner.plan(input);
+        let plan = self.schedule.plan(input);
         let ages = input.ages;
         let mut plan = BackupPlan { delete: self.allowed(rule, &plan.delete), ..plan };
         if let Some(newest) = self.listing.newest.as_ref().filter(|_| plan.action == BackupAction::Nothing)
@@ -182,7 +181,7 @@ impl BackupRunner {
             plan.action = BackupAction::Increment(newest.id.clone());
         }
         match &self.verifier.failure {
-            Some(failures) if ages.full_ms < verify_backoff_ms(&self.deps.schedule, failures.count) => {
+            Some(failures) if ages.full_ms < verify_backoff_ms(&self.deps.settings.schedule, failures.count) => {
                 BackupPlan { action: BackupAction::Nothing, ..plan }
             }
             Some(_) | None => plan,
@@ -197,29 +196,29 @@ impl BackupRunner {
 
     fn has_large_backlog(&self) -> bool {
         let newest = self.listing.newest.as_ref();
-        newest.is_some_and(|newest| self.collector.spool.lock().bytes_after(Index::new(newest.index)) > URGENT_BYTES)
+        newest.is_some_and(|newest| self.deps.spool.lock().bytes_after(Index::new(newest.index)) > URGENT_BYTES)
     }
 
     /// Whether the newest backup is useless as a base: entries after it are missing, or it is dated in the future.
     pub(super) fn needs_new_chain(&self) -> bool {
         self.listing.newest.as_ref().is_some_and(|newest| {
-            newest.is_misdated(unix_ms()) || !self.collector.spool.lock().has_all_after(Index::new(newest.index))
+            newest.is_misdated(self.deps.unix_ms()) || !self.deps.spool.lock().has_all_after(Index::new(newest.index))
         })
     }
 
     pub(super) fn has_changes(&self) -> bool {
         let Some(newest) = self.listing.newest.as_ref().filter(|_| !self.state.needs_full()) else { return true };
-        let changed = self.collector.spool.lock().last_change();
+        let changed = self.deps.spool.lock().last_change();
         newest.revision != self.revision().0 || changed.get() > newest.index
     }
 
     /// Whether the newest backup suggests that its member is alive. That member takes an increment right before each
     /// full backup.
     fn is_newest_recent(&self, due: &BackupAction) -> bool {
-        if matches!(self.rule(), Some(Rule::Plugin(_))) && self.planner.failing_plugin().is_none() {
+        if matches!(self.schedule.rule(), Some(Rule::Plugin(_))) && self.schedule.failing_plugin().is_none() {
             return self.is_planned_full_under_way();
         }
-        let schedule = &self.deps.schedule;
+        let schedule = &self.deps.settings.schedule;
         let ages = self.clocks.ages(self.now_ms());
         let recent_ms = schedule.increment_interval_ms.min(TURN_MS_MAX) + self.duration_ms(due);
         // That member may keep taking increments while each full backup fails.
@@ -231,36 +230,34 @@ impl BackupRunner {
     /// The same for a plugin's schedule, whose intervals are unknown: whether an increment has followed its call for a
     /// full backup.
     fn is_planned_full_under_way(&self) -> bool {
-        let (Some(due_ms), Some(newest)) = (self.planner.full_due_since_ms(), &self.listing.newest) else {
+        let (Some(due_ms), Some(newest)) = (self.schedule.full_due_since_ms(), &self.listing.newest) else {
             return false;
         };
-        let is_late = unix_ms().abs_diff(due_ms) > TURN_MS_MAX + self.duration_ms(&BackupAction::Full);
+        let is_late = self.deps.unix_ms().abs_diff(due_ms) > TURN_MS_MAX + self.duration_ms(&BackupAction::Full);
         newest.base.is_some() && newest.taken_ms + SLOT_SKEW_MS_MAX >= due_ms && !is_late
     }
 
     /// How long the due backup may take.
     fn duration_ms(&self, due: &BackupAction) -> u64 {
-        let full_ms = self.deps.store.get().in_use_bytes() / FULL_BYTES_PER_MS;
+        let full_ms = self.deps.env.store_bytes() / FULL_BYTES_PER_MS;
         match (due, &self.listing.newest) {
             (BackupAction::Full, Some(_)) => full_ms,
             // Perhaps no other member takes backups.
             (BackupAction::Full, None) => full_ms.min(TURN_MS_MAX),
-            (BackupAction::Increment(_), _) => {
-                self.collector.spool.lock().bytes_after(Index::new(0)) / FULL_BYTES_PER_MS
-            }
+            (BackupAction::Increment(_), _) => self.deps.spool.lock().bytes_after(Index::new(0)) / FULL_BYTES_PER_MS,
             (BackupAction::Nothing, _) => 0,
         }
     }
 
     /// How long this member waits for its turn. `None` if it should not take the backup at all.
     fn turn_delay_ms(&self, due: &BackupAction) -> Option<u64> {
-        let status = self.deps.consensus.status();
+        let status = self.deps.env.raft();
         if status.committed.since(status.applied) > LAG_MAX {
             return None;
         }
-        let members = self.deps.members.list();
+        let members = self.deps.env.members();
         let voters: Vec<MemberId> =
             members.iter().filter(|member| !member.is_learner).map(|member| member.id).collect();
-        turn::delay_ms(&voters, status.leader?, self.deps.header.member_id, self.owns_newest(), self.duration_ms(due))
+        turn::delay_ms(&voters, status.leader?, self.deps.settings.member_id, self.owns_newest(), self.duration_ms(due))
     }
 }

@@ -1,6 +1,6 @@
 //! Serves operators' requests, and publishes the outcome of each step.
 
-use kuorum_base::clock::{date, unix_ms};
+use kuorum_base::clock::date;
 use kuorum_base::{error, info, metrics};
 use kuorum_policy::backup_id::BackupKind;
 use kuorum_policy::jobs::backup_plan::{FailureStreak, NO_PLAN};
@@ -8,7 +8,7 @@ use kuorum_state::policy::backup::ExistingBackup;
 
 use super::BackupRunner;
 use crate::backup::health::TargetFailure;
-use crate::backup::selection::ChosenTarget;
+use crate::backup::selection::{ChosenTarget, TargetChoice};
 use crate::backup::status::Consent;
 use crate::backup::writer::BackupError;
 use crate::backup::{BackupRequest, TakenBackup};
@@ -23,21 +23,26 @@ const CONSENT_ATTEMPTS_MAX: u32 = 5;
 impl BackupRunner {
     /// Takes a backup for an operator, whoever's turn it is.
     pub(super) fn serve(&mut self, request: BackupRequest) {
-        let Some(mut chosen) = self.deps.targets.choose() else {
-            let reason = match self.deps.targets.is_configured() {
-                true => "the backup-target plugin is not ready on this member: see kuorum plugin list",
-                false => "this member takes no backups: start it with --backup-to",
-            };
-            return (request.done)(Err(self.deps.targets.problem().unwrap_or_else(|| reason.to_owned())));
+        let refusal = match self.deps.env.target() {
+            TargetChoice::Ready(chosen) => return self.serve_with(chosen, request),
+            TargetChoice::None => "this member takes no backups: start it with --backup-to".to_owned(),
+            TargetChoice::Unusable { problem, plugin: None } => problem,
+            TargetChoice::Preparing | TargetChoice::Unusable { .. } => {
+                "the backup-target plugin is not ready on this member: see kuorum plugin list".to_owned()
+            }
         };
+        (request.done)(Err(refusal));
+    }
+
+    fn serve_with(&mut self, mut chosen: ChosenTarget, request: BackupRequest) {
         // The target may be newer than the last step. The writes after this backup must reach the next one.
-        self.collector.tap.open();
+        self.deps.env.start_collecting();
         let outcome = self.list_with(&mut chosen, request.consent).and_then(|released| {
             let taken = self.take_now(&mut chosen, &request)?;
             Ok((self.check_listed(&mut chosen, taken)?, released))
         });
         match &outcome {
-            Ok(_) => self.deps.handle.health.lock().succeeded(unix_ms()),
+            Ok(_) => self.deps.handle.health.lock().succeeded(self.deps.unix_ms()),
             Err(_) => self.deps.handle.health.lock().attempted(),
         }
         let reply = outcome.clone().map_err(|failure| failure.to_string());
@@ -47,7 +52,7 @@ impl BackupRunner {
 
     /// Lists the target, and records what an operator agrees to. Returns the number of backups that are no longer held.
     fn list_with(&mut self, chosen: &mut ChosenTarget, consent: Consent) -> Result<u32, BackupError> {
-        if let Some(dir) = self.deps.targets.dir.as_ref().filter(|_| consent.loss) {
+        if let Some(dir) = chosen.dir.as_ref().filter(|_| consent.loss) {
             dir.forget();
         }
         for _ in 0..CONSENT_ATTEMPTS_MAX {
@@ -72,7 +77,7 @@ impl BackupRunner {
 
     fn take_now(&mut self, chosen: &mut ChosenTarget, request: &BackupRequest) -> Result<TakenBackup, BackupError> {
         // An entry that was just acknowledged may not be in the spool yet.
-        self.collector.collect();
+        self.deps.env.collect();
         if request.consent.new_history {
             self.own_founding.accept();
         }
@@ -80,7 +85,7 @@ impl BackupRunner {
         let Some(newest) = self.listing.newest.clone().filter(|_| !is_full) else {
             return self.take(&mut *chosen.target, None);
         };
-        let is_fresh = unix_ms().checked_sub(newest.taken_ms).is_some_and(|age_ms| age_ms < FRESH_MS);
+        let is_fresh = self.deps.unix_ms().checked_sub(newest.taken_ms).is_some_and(|age_ms| age_ms < FRESH_MS);
         if is_fresh && self.owns_newest() && self.base().is_some() && !self.has_changes() {
             // The newest backup is recent and lacks nothing.
             let ExistingBackup { id, revision, bytes, .. } = newest;
@@ -92,7 +97,8 @@ impl BackupRunner {
 
     /// Refreshes the listing, since another member may have taken backups.
     pub(super) fn list_for_operator(&mut self) {
-        let Some(mut chosen) = self.deps.targets.choose().filter(|_| self.now_ms() >= self.listing.operator_list_at_ms)
+        let Some(mut chosen) =
+            self.deps.env.target().ready().filter(|_| self.now_ms() >= self.listing.operator_list_at_ms)
         else {
             return;
         };
@@ -120,22 +126,22 @@ impl BackupRunner {
     /// Publishes the outcome of a step, and backs off after a failure.
     pub(super) fn record_outcome(&mut self, outcome: Result<(), BackupError>) {
         let now_ms = self.now_ms();
+        let (unusable, plugin) = match self.deps.env.target() {
+            TargetChoice::None | TargetChoice::Preparing => (None, None),
+            TargetChoice::Unusable { problem, plugin } => (Some(problem), plugin),
+            TargetChoice::Ready(chosen) => (None, chosen.plugin),
+        };
         let problem = match &outcome {
             Ok(()) => {
                 let verify_failure = || self.verifier.failure.as_ref().map(|failures| failures.last_reason.clone());
-                self.deps.targets.problem().or_else(|| self.overdue(now_ms)).or_else(verify_failure)
+                unusable.or_else(|| self.overdue(now_ms)).or_else(verify_failure)
             }
             Err(failure) => Some(failure.to_string()),
         };
-        let target_failure = self
-            .deps
-            .plugins
-            .backup_target()
-            .zip(problem.clone())
-            .map(|((plugin, _), cause)| TargetFailure { plugin, cause });
-        self.deps.handle.health.lock().record(target_failure, unix_ms());
+        let target_failure = plugin.zip(problem.clone()).map(|(plugin, cause)| TargetFailure { plugin, cause });
+        self.deps.handle.health.lock().record(target_failure, self.deps.unix_ms());
         let problem = problem.or_else(|| {
-            let plugin = self.planner.failing_plugin()?;
+            let plugin = self.schedule.failing_plugin()?;
             Some(format!("the plugin {plugin} {NO_PLAN}"))
         });
         match outcome {

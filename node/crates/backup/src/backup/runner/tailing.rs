@@ -1,7 +1,6 @@
 //! The `backup` thread's part in the [tail](crate::backup::tail): it says where the backups end, replaces lost pieces,
 //! and removes old ones.
 
-use kuorum_base::clock::unix_ms;
 use kuorum_base::{error, metrics, warn};
 use kuorum_policy::backup_id::BackupId;
 use kuorum_proto::kuorum::v1::BackupTail;
@@ -111,7 +110,7 @@ impl BackupRunner {
     /// Whether the target has pieces with entries that this member has not applied.
     pub(super) fn is_behind_pieces(&self) -> bool {
         let last = self.listing.pieces.last(self.listing.branch);
-        last.is_some_and(|last| last.end.index > self.deps.consensus.status().applied.get())
+        last.is_some_and(|last| last.end.index > self.deps.env.raft().applied.get())
     }
 
     pub(super) fn is_tail_long(&self) -> bool {
@@ -128,10 +127,13 @@ impl BackupRunner {
         if is_in_doubt || self.now_ms() < self.tailing.remove_at_ms || !std::mem::take(&mut self.tailing.may_have_old) {
             return;
         }
-        let grace_ms = self.deps.schedule.increment_interval_ms.min(GRACE_MS_MAX) * self.patience();
+        let grace_ms = self.deps.settings.schedule.increment_interval_ms.min(GRACE_MS_MAX) * self.patience();
         // The retention clock lags after an outage. A wrong wall clock only shortens the grace.
-        let mut ids =
-            upkeep::removable(&self.listing.pieces, &self.listing.backups, unix_ms().saturating_sub(grace_ms));
+        let mut ids = upkeep::removable(
+            &self.listing.pieces,
+            &self.listing.backups,
+            self.deps.unix_ms().saturating_sub(grace_ms),
+        );
         if self.owns_newest() {
             let time_ms = self.clocks.retention.time_ms;
             ids.extend(upkeep::abandoned(&self.listing.objects, self.own_founding.own_since_ms, time_ms));

@@ -1,17 +1,15 @@
 //! Takes a full backup or an increment, and records it in the backup state and the cached listing.
 
-use std::time::Duration;
+use std::sync::Arc;
 
-use crossbeam_channel::{Receiver, TryRecvError};
-use kuorum_base::clock::unix_ms;
 use kuorum_base::{info, warn};
 use kuorum_policy::backup_id::{BackupId, BackupKind};
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Index;
 
-use super::verifying::hash;
-use super::{BackupParts, BackupRunner, READ_INDEX_TIMEOUT};
+use super::BackupRunner;
 use crate::backup::TakenBackup;
+use crate::backup::context::Context;
 use crate::backup::history::origin::BackupOrigin;
 use crate::backup::increment::{IncrementHeader, MemberHash};
 use crate::backup::spool::SpoolRun;
@@ -19,18 +17,13 @@ use crate::backup::state::BackupRef;
 use crate::backup::status::Consent;
 use crate::backup::target::{Target, UploadReceipt};
 use crate::backup::writer::{BackupError, BackupWriter};
-use crate::snapshot::PreparedSnapshot;
-
-/// How long an increment waits for the entries up to the revision that it was hashed at.
-const COLLECT_POLL: Duration = Duration::from_millis(20);
-const COLLECT_POLLS_MAX: u32 = 250;
 
 impl BackupRunner {
     /// Takes an increment on this base if that is possible, and a full backup otherwise.
     pub(super) fn take(&mut self, target: &mut dyn Target, base: Option<&str>) -> Result<TakenBackup, BackupError> {
         self.deps.handle.health.lock().attempted();
         // On a busy machine the collect thread may not have run since the last backup.
-        self.collector.collect();
+        self.deps.env.collect();
         let (wanted, needs_new_chain) = (self.revision(), self.needs_new_chain());
         if self.lacks_recipients() {
             warn!("this backup is not encrypted, but others in its target are; give every member --backup-recipients");
@@ -42,7 +35,7 @@ impl BackupRunner {
                 let taken = self.take_increment(target, &newest, member_hash).inspect_err(|failure| {
                     if failure.is_spool_error {
                         // Without the spool, the next backup is a full one.
-                        self.collector.spool.lock().clear().ok();
+                        self.deps.spool.lock().clear().ok();
                     }
                 })?;
                 self.verifier.unverified = member_hash.map(|member_hash| (taken.id.clone(), member_hash));
@@ -59,11 +52,11 @@ impl BackupRunner {
             None => self.take_full(target)?,
         };
         if needs_new_chain {
-            self.pace.new_chain_at_ms = self.now_ms().saturating_add(self.deps.schedule.increment_interval_ms);
+            self.pace.new_chain_at_ms = self.now_ms().saturating_add(self.deps.settings.schedule.increment_interval_ms);
         }
         let kind = taken.kind.as_str();
         info!("backed up", kind = kind, revision = taken.revision, bytes = taken.bytes, path = taken.location.as_str());
-        self.deps.handle.health.lock().succeeded(unix_ms());
+        self.deps.handle.health.lock().succeeded(self.deps.unix_ms());
         self.update_catalog(Consent::default())?;
         self.publish_tail();
         self.check_gaps(target)?;
@@ -75,7 +68,7 @@ impl BackupRunner {
     /// same Raft log, so each can build on another's backup.
     pub(super) fn base(&self) -> Option<BackupRef> {
         let newest = self.listing.newest.as_ref().filter(|_| !self.state.needs_full())?;
-        let end = self.collector.spool.lock().end_after(Index::new(newest.index));
+        let end = self.deps.spool.lock().end_after(Index::new(newest.index));
         end.map(|_| BackupRef { id: newest.id.clone(), raft_index: newest.index })
     }
 
@@ -83,16 +76,14 @@ impl BackupRunner {
     /// missing, even if this member fails during the full backup.
     fn take_full(&mut self, target: &mut dyn Target) -> Result<TakenBackup, BackupError> {
         let mut before = self.base();
-        let has_gap = |base: &mut BackupRef| !self.collector.spool.lock().has_all_after(Index::new(base.raft_index));
+        let has_gap = |base: &mut BackupRef| !self.deps.spool.lock().has_all_after(Index::new(base.raft_index));
         if let Some(before) = before.take_if(has_gap) {
             self.end_at_gap(target, &before)?;
         }
-        let store = self.deps.store.get();
-        let taken_ms = unix_ms();
-        let stop = self.deps.stop.clone();
-        let snapshot = PreparedSnapshot::read_for_backup(&store, &self.dir, &|| !is_closed(&stop))?;
-        let (revision, index) = (snapshot.revision, snapshot.applied.index);
-        let member_hash = hash(&store, revision.0);
+        let taken_ms = self.deps.unix_ms();
+        let snapshot = self.deps.env.snapshot()?;
+        let (revision, index) = (snapshot.revision(), snapshot.index());
+        let member_hash = snapshot.hash();
         match before.map(|before| self.take_increment(target, &before, member_hash)) {
             // It stays the newest backup if the full one fails.
             Some(Ok(last)) => self.verifier.unverified = member_hash.map(|member_hash| (last.id, member_hash)),
@@ -101,16 +92,11 @@ impl BackupRunner {
         }
         let id = BackupId { taken_ms, revision, kind: BackupKind::Full };
         let tip = BackupRef { id: id.to_string(), raft_index: index.get() };
-        let tail = self.collector.checksum_at(index);
+        let tail = self.deps.checksum_at(index);
         let origin =
             BackupOrigin { founding: self.own_founding.founding, ..self.deps.origin(self.listing.branch, tail) };
         self.begin(&tip)?;
-        let written = self.write(target, &tip.id, |writer| writer.full(&tip, &origin, snapshot));
-        // The value files of a replaced store are deleted, which looks like corruption.
-        let receipt = written.map_err(|failure| match self.deps.store.get() == store {
-            true => failure,
-            false => BackupError::new(format!("a Raft snapshot has replaced the store during the backup: {failure}")),
-        })?;
+        let receipt = self.write(target, &tip.id, |writer| writer.full(&tip, &origin, snapshot))?;
         self.verifier.file_keys.retain(|id, _| *id == tip.id);
         self.verifier.unverified = member_hash.map(|member_hash| (tip.id.clone(), member_hash));
         self.finish(tip, BackupKind::Full, revision, receipt)
@@ -119,10 +105,10 @@ impl BackupRunner {
     /// Backs up the entries between the newest backup and a gap. The spool then releases them, since its disk may be
     /// full.
     fn end_at_gap(&mut self, target: &mut dyn Target, base: &BackupRef) -> Result<(), BackupError> {
-        let run = self.collector.spool.lock().run_after(Index::new(base.raft_index));
+        let run = self.deps.spool.lock().run_after(Index::new(base.raft_index));
         let Some(run) = run.filter(|run| run.end.changed.get() > base.raft_index) else { return Ok(()) };
         match self.take_run(target, base, (&run, 0), None) {
-            Ok(_) => Ok(self.collector.spool.lock().release(run.end.through, run.end.through)?),
+            Ok(_) => Ok(self.deps.spool.lock().release(run.end.through, run.end.through)?),
             Err(failure) if failure.is_spool_error => {
                 warn!("the previous chain of backups ends early", reason = failure.to_string());
                 Ok(())
@@ -139,19 +125,12 @@ impl BackupRunner {
     ) -> Result<TakenBackup, BackupError> {
         let after = Index::new(base.raft_index);
         // If this member has all committed entries, the increment is valid up to this time, even without recent writes.
-        let valid_until_ms = unix_ms();
-        let is_current = self.deps.consensus.read_index_and_wait(READ_INDEX_TIMEOUT).is_ok();
+        let valid_until_ms = self.deps.unix_ms();
+        let is_current = self.deps.env.read_index().is_ok();
         // This revision covers every write acknowledged before the request, and the revision that was hashed.
-        let wanted = self.revision();
-        self.collector.collect();
-        for _ in 0..COLLECT_POLLS_MAX {
-            if self.collector.spool.lock().end().revision >= wanted {
-                break;
-            }
-            std::thread::sleep(COLLECT_POLL);
-        }
+        self.deps.env.await_collected(self.revision());
         let (run, has_all) = {
-            let mut spool = self.collector.spool.lock();
+            let mut spool = self.deps.spool.lock();
             (spool.run_after(after), spool.has_all_after(after))
         };
         let run = run.ok_or_else(|| {
@@ -168,17 +147,17 @@ impl BackupRunner {
         (run, valid_until_ms): (&SpoolRun, u64),
         member_hash: Option<MemberHash>,
     ) -> Result<TakenBackup, BackupError> {
-        let tip = Self::increment_of(base, run, valid_until_ms);
+        let tip = self.increment_of(base, run, valid_until_ms);
         self.begin(&tip)?;
         let receipt = self.write_increment(target, (base, &tip), run, member_hash)?;
         self.finish(tip, BackupKind::Increment, run.end.revision, receipt)
     }
 
     /// The id and last index for the increment of a run.
-    pub(super) fn increment_of(base: &BackupRef, run: &SpoolRun, valid_until_ms: u64) -> BackupRef {
+    pub(super) fn increment_of(&self, base: &BackupRef, run: &SpoolRun, valid_until_ms: u64) -> BackupRef {
         // An id sorts after that of its base, whatever the clock says.
         let after_ms = BackupId::parse(&base.id).map_or(0, |base| base.taken_ms + 1);
-        let taken_ms = run.end.at_ms.min(unix_ms()).max(valid_until_ms).max(after_ms);
+        let taken_ms = run.end.at_ms.min(self.deps.unix_ms()).max(valid_until_ms).max(after_ms);
         let name = BackupId { taken_ms, revision: run.end.revision, kind: BackupKind::Increment };
         BackupRef { id: name.to_string(), raft_index: run.end.through.get() }
     }
@@ -191,7 +170,7 @@ impl BackupRunner {
         member_hash: Option<MemberHash>,
     ) -> Result<UploadReceipt, BackupError> {
         let (header, origin) = (
-            IncrementHeader { cluster: self.deps.header.cluster_id.0, member_hash },
+            IncrementHeader { cluster: self.deps.settings.cluster_id.0, member_hash },
             self.deps.origin(self.listing.branch, run.end.tail),
         );
         self.write(target, &tip.id, |writer| writer.increment((base, tip), (header, &origin), run))
@@ -221,13 +200,13 @@ impl BackupRunner {
         id: &str,
         write: impl FnOnce(&mut BackupWriter<'_>) -> Result<A, BackupError>,
     ) -> Result<A, BackupError> {
-        let BackupParts { handle, stop, header, recipients, .. } = &self.deps;
-        let cluster = header.cluster_id.0;
+        let deps = Arc::clone(&self.deps);
+        let Context { handle, settings, env, .. } = &*deps;
         let on_progress = &|bytes| {
             handle.set_progress(Some(bytes));
-            !is_closed(stop)
+            !env.is_stopping()
         };
-        let mut writer = BackupWriter::new(target, cluster, recipients, on_progress);
+        let mut writer = BackupWriter::new(target, settings.cluster_id.0, &settings.recipients, on_progress);
         let outcome = write(&mut writer);
         handle.set_progress(None);
         let BackupWriter { has_begun, key, written, .. } = writer;
@@ -245,8 +224,4 @@ impl BackupRunner {
         }
         outcome
     }
-}
-
-fn is_closed(stop: &Receiver<()>) -> bool {
-    stop.try_recv() == Err(TryRecvError::Disconnected)
 }

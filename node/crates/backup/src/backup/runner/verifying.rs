@@ -1,25 +1,23 @@
 //! Decides when to verify the newest backup, compares the restored store with this member's, and records the result.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 
-use kuorum_base::clock::{now_ms, unix_ms};
-use kuorum_base::files::disk_reserve;
 use kuorum_base::{info, warn};
 use kuorum_policy::backup_id::{BackupId, BackupKind};
 use kuorum_state::policy::backup::{ExistingBackup, chain};
-use kuorum_store::mvcc::Store;
 use kuorum_store::mvcc::revision::Revision;
 
+use super::BackupRunner;
 use super::listing::Listing;
-use super::{BackupParts, BackupRunner};
+use crate::backup::context::Context;
+use crate::backup::environment::ChainToVerify;
 use crate::backup::increment::MemberHash;
+use crate::backup::restore;
 use crate::backup::selection::ChosenTarget;
 use crate::backup::target::{ListedObject, Target};
-use crate::backup::verification::{self, VerifyOutput, WORK_DIR, is_equal, remove_work_dir};
+use crate::backup::verification::{self, VerifyOutput, is_equal};
 use crate::backup::writer::BackupError;
-use crate::backup::{CopyForm, fetch, restore};
-use crate::encryption::{DecryptionKeys, FileKey};
+use crate::encryption::FileKey;
 
 /// Verification restores a backup. It takes at most one part in this many of the time.
 const VERIFY_TIME_DIVISOR: u64 = 10;
@@ -86,8 +84,8 @@ pub(super) struct Verifier {
 
 impl Verifier {
     /// The current HashKV, if a verification is due.
-    pub(super) fn hash_if_due(&self, deps: &BackupParts) -> Option<MemberHash> {
-        if now_ms(deps.started) >= self.verify_at_ms { hash(&deps.store.get(), 0) } else { None }
+    pub(super) fn hash_if_due(&self, deps: &Context) -> Option<MemberHash> {
+        if deps.now_ms() >= self.verify_at_ms { deps.env.hash() } else { None }
     }
 
     /// Sets the time of the next verification, after one that took `took_ms`.
@@ -95,15 +93,9 @@ impl Verifier {
         self.verify_at_ms = now_ms + (took_ms * (VERIFY_TIME_DIVISOR - 1)).min(VERIFY_PAUSE_MS_MAX);
     }
 
-    /// Takes the backup to verify now, with its chain and the expected hash. It is to be restored in `dir`.
-    fn take_due(
-        &mut self,
-        deps: &BackupParts,
-        listing: &Listing,
-        chosen: &ChosenTarget,
-        dir: &Path,
-    ) -> Option<DueVerification> {
-        let now_ms = now_ms(deps.started);
+    /// Takes the backup to verify now, with its chain and the expected hash.
+    fn take_due(&mut self, deps: &Context, listing: &Listing, chosen: &ChosenTarget) -> Option<DueVerification> {
+        let now_ms = deps.now_ms();
         if now_ms < self.verify_at_ms {
             return None;
         }
@@ -112,17 +104,14 @@ impl Verifier {
         let chain: Vec<ExistingBackup> =
             chain(&listing.backups, &id).unwrap_or_default().into_iter().cloned().collect();
         let download = ChainDownload::of(&chain, now_ms);
-        let interval_ms = deps.schedule.full_interval_ms;
+        let interval_ms = deps.settings.schedule.full_interval_ms;
         if chosen.dir.is_none()
             && self.last_download.as_ref().is_some_and(|last| !download.is_due_after(last, interval_ms))
         {
             return None;
         }
         self.unverified = None;
-        // A download is compressed, and takes about as much as the restored store.
-        let store_bytes = deps.store.get().in_use_disk_bytes().min(download.bytes);
-        let needed_bytes = if chosen.dir.is_some() { store_bytes } else { 2 * store_bytes };
-        if needed_bytes > disk_reserve::available_bytes(dir) {
+        if let Some(needed_bytes) = deps.env.lacks_space(chosen, download.bytes) {
             warn!(
                 "a backup is not verified: there is not enough free disk space",
                 id = id.as_str(),
@@ -148,65 +137,21 @@ impl Verifier {
         chain.iter().all(|backup| self.file_keys.contains_key(&backup.id) || !encrypted.contains(backup.id.as_str()))
     }
 
-    fn restore(
-        &self,
-        dir: &Path,
-        chosen: &mut ChosenTarget,
-        objects: &[ListedObject],
-        chain: &[ExistingBackup],
-    ) -> Result<VerifyOutput, BackupError> {
-        let work_dir = dir.join(WORK_DIR);
-        remove_work_dir(&work_dir)?;
-        std::fs::create_dir_all(&work_dir)?;
-        let restored = self.restore_in(&work_dir, chosen, objects, chain);
-        remove_work_dir(&work_dir)?;
-        restored
+    /// The file keys of a chain, one per line.
+    fn keys_of(&self, chain: &[ExistingBackup]) -> String {
+        chain.iter().filter_map(|backup| Some(format!("{}\n", self.file_keys.get(&backup.id)?))).collect()
     }
-
-    fn restore_in(
-        &self,
-        work_dir: &Path,
-        chosen: &mut ChosenTarget,
-        objects: &[ListedObject],
-        chain: &[ExistingBackup],
-    ) -> Result<VerifyOutput, BackupError> {
-        let newest = chain.last().ok_or_else(|| BackupError::new("the newest backup is gone"))?;
-        let keys: String =
-            chain.iter().filter_map(|backup| Some(format!("{}\n", self.file_keys.get(&backup.id)?))).collect();
-        match &chosen.dir {
-            Some(dir) => verification::restore(dir, &newest.id, work_dir, &keys),
-            None => {
-                let copies = work_dir.join("copies");
-                std::fs::create_dir_all(&copies)?;
-                let keys = DecryptionKeys::of_files(self.file_keys.values());
-                let form = CopyForm::Compressed(&keys);
-                fetch::copy(&mut *chosen.target, objects, &chain.iter().collect::<Vec<_>>(), &copies, form)?;
-                verification::restore(&copies, &newest.id, work_dir, "")
-            }
-        }
-    }
-}
-
-/// This member's HashKV at a revision. `None` if a compaction prevents it.
-pub(super) fn hash(store: &Store, revision: i64) -> Option<MemberHash> {
-    // A restored store could not reproduce a hash from before the last compaction.
-    let hash_at = |at| store.hash_once(at).ok()?.filter(|hash| hash.compact_revision == store.compacted().0);
-    // At the compacted revision the store answers with such a hash, unless it is asked for the current revision.
-    let hash = hash_at(revision).or_else(|| (revision == store.revision().0).then(|| hash_at(0))?)?;
-    if revision > 0 && hash.hash_revision != revision {
-        return None;
-    }
-    let (revision, compacted) = (Revision(hash.hash_revision), Revision(hash.compact_revision));
-    Some(MemberHash { revision, compacted, hash: hash.hash })
 }
 
 impl BackupRunner {
     /// Restores the newest backup, unless it is verified already, and compares it with this member's store.
     pub(super) fn verify(&mut self, chosen: &mut ChosenTarget) -> Result<(), BackupError> {
-        let due = self.verifier.take_due(&self.deps, &self.listing, chosen, &self.dir);
+        let due = self.verifier.take_due(&self.deps, &self.listing, chosen);
         let Some(DueVerification { id, chain, expected }) = due else { return Ok(()) };
         let started_ms = self.now_ms();
-        let restored = self.verifier.restore(&self.dir, chosen, &self.listing.objects, &chain);
+        let keys = &self.verifier.keys_of(&chain);
+        let restored =
+            self.deps.env.restore(chosen, ChainToVerify { backups: &chain, objects: &self.listing.objects, keys });
         let took_ms = self.now_ms() - started_ms;
         self.verifier.postpone(self.now_ms(), took_ms);
         let is_equal = restored.and_then(|restored| Ok((is_equal(&restored, expected)?, restored)));
@@ -242,10 +187,11 @@ impl BackupRunner {
     /// Writes a verification marker next to a backup. It supersedes the earlier markers of the chain, which are
     /// removed.
     fn write_marker(&mut self, target: &mut dyn Target, restored: &VerifyOutput) -> Result<(), BackupError> {
-        let id = BackupId { taken_ms: unix_ms(), revision: Revision(restored.revision), kind: BackupKind::Marker }
-            .to_string();
+        let id =
+            BackupId { taken_ms: self.deps.unix_ms(), revision: Revision(restored.revision), kind: BackupKind::Marker }
+                .to_string();
         let VerifyOutput { revision, compacted, hash, .. } = restored;
-        let member = self.deps.header.member_id;
+        let member = self.deps.settings.member_id;
         let text = serde_json::json!({
             "member": member.to_string(),
             "revision": revision,

@@ -1,14 +1,14 @@
 //! Finds blocks in the spool by their headers alone, without its lock. The last segment stays open meanwhile.
 
-use std::fs::File;
 use std::io::{self, BufReader, Read as _, Seek as _, SeekFrom, Write};
 use std::ops::ControlFlow;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use kuorum_wal::Index;
 
 use super::{Spool, SpoolSegment, checksum};
 use crate::backup::block::{self, Block, BlockHead, UNKNOWN_REVISION};
+use crate::backup::local_files::{LocalPath, ReadSeek};
 
 /// The segments with the entries after an index, each with the length that it had at one moment.
 pub(in crate::backup) struct SpoolView {
@@ -19,13 +19,13 @@ pub(in crate::backup) struct SpoolView {
 /// Whole blocks in one file.
 #[derive(Clone)]
 struct Extent {
-    path: PathBuf,
+    file: LocalPath,
     start: u64,
     end: u64,
 }
 
 /// The place up to which the last search has skipped blocks. The next one begins there.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(in crate::backup) struct Bookmark {
     path: PathBuf,
     offset: u64,
@@ -58,7 +58,7 @@ impl Spool {
 impl SpoolView {
     fn of<'a>(segments: impl Iterator<Item = &'a SpoolSegment>, after: Index) -> Self {
         let later = segments.filter(|segment| segment.end.through > after);
-        let files = later.map(|segment| Extent { path: segment.path.clone(), start: 0, end: segment.bytes });
+        let files = later.map(|segment| Extent { file: segment.path.clone(), start: 0, end: segment.bytes });
         Self { files: files.collect(), after }
     }
 
@@ -77,9 +77,9 @@ impl SpoolView {
     pub(in crate::backup) fn slice(&self, bookmark: &mut Bookmark, bytes_max: u64) -> io::Result<Option<SpoolSlice>> {
         let (mut extents, mut bytes) = (Vec::<Extent>::new(), 0);
         let (mut last, mut last_change) = (None, None);
-        let is_cut = self.visit(bookmark, &mut |path, start, head| {
-            let block = Extent { path: path.to_owned(), start, end: start + head.bytes };
-            match extents.last_mut().filter(|extent| extent.path == path) {
+        let is_cut = self.visit(bookmark, &mut |file, start, head| {
+            let block = Extent { file: file.clone(), start, end: start + head.bytes };
+            match extents.last_mut().filter(|extent| extent.file.path == file.path) {
                 Some(extent) => extent.end = block.end,
                 None => extents.push(block.clone()),
             }
@@ -101,18 +101,18 @@ impl SpoolView {
     fn visit(
         &self,
         bookmark: &mut Bookmark,
-        visitor: &mut dyn FnMut(&Path, u64, BlockHead) -> ControlFlow<()>,
+        visitor: &mut dyn FnMut(&LocalPath, u64, BlockHead) -> ControlFlow<()>,
     ) -> io::Result<bool> {
-        for file in &self.files {
-            let is_marked = bookmark.path == file.path && bookmark.through <= self.after;
+        for extent in &self.files {
+            let path = &extent.file.path;
+            let is_marked = bookmark.path == *path && bookmark.through <= self.after;
             let mut offset = if is_marked { bookmark.offset } else { 0 };
-            let mut reader = Extent { start: offset, ..file.clone() }.open()?;
-            while offset < file.end {
+            let mut reader = Extent { start: offset, ..extent.clone() }.open()?;
+            while offset < extent.end {
                 let head = BlockHead::read_and_skip(&mut reader)?;
                 if head.through <= self.after {
-                    *bookmark =
-                        Bookmark { path: file.path.clone(), offset: offset + head.bytes, through: head.through };
-                } else if visitor(&file.path, offset, head).is_break() {
+                    *bookmark = Bookmark { path: path.clone(), offset: offset + head.bytes, through: head.through };
+                } else if visitor(&extent.file, offset, head).is_break() {
                     return Ok(true);
                 }
                 offset += head.bytes;
@@ -140,8 +140,8 @@ impl SpoolSlice {
 }
 
 impl Extent {
-    fn open(&self) -> io::Result<BufReader<File>> {
-        let mut file = File::open(&self.path)?;
+    fn open(&self) -> io::Result<BufReader<Box<dyn ReadSeek>>> {
+        let mut file = self.file.open()?;
         file.seek(SeekFrom::Start(self.start))?;
         Ok(BufReader::new(file))
     }

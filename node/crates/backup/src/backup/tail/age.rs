@@ -1,6 +1,5 @@
 //! Finds the oldest write that no backup has. It runs on the `collect` thread, which no target can hold up.
 
-use kuorum_base::clock::unix_ms;
 use kuorum_wal::Index;
 use parking_lot::Mutex;
 
@@ -46,7 +45,7 @@ impl AgeMeter {
             // If the spool lacks the write or can't be read, its age counts from now. The next upload reports such an
             // error.
             let at_ms = view.first_change_ms(&mut self.bookmark).ok().flatten();
-            let age_ms = at_ms.map_or(0, |at_ms| unix_ms().saturating_sub(at_ms));
+            let age_ms = at_ms.map_or(0, |at_ms| tail.clock.unix_ms().saturating_sub(at_ms));
             self.found = Some(LastSearch { saved, oldest: OldestWrite { age_ms, seen_ms: tail.now_ms() } });
         }
         tail.set_collected(collected.get(), self.found.map(|search| search.oldest));

@@ -2,15 +2,14 @@
 //! operators.
 
 use std::sync::Arc;
-use std::time::Instant;
 
-use kuorum_base::clock::now_ms;
 use kuorum_base::metrics;
 use kuorum_proto::kuorum::v1::TailProgress;
 use kuorum_state::cluster::MemberId;
 use parking_lot::Mutex;
 
 use super::turn::{Anchor, Claims, PieceOrder, PieceOutcome, Turn};
+use crate::backup::environment::Clock;
 
 /// By this much the oldest write without a backup may be older than the interval. A takeover takes less.
 const BEHIND_MS: u64 = 15_000;
@@ -24,7 +23,7 @@ const LOSS_MS: u64 = 600_000;
 pub struct TailHandle {
     // A lock, since four threads have a part in it. It is held for a few assignments, and never during I/O.
     state: Arc<Mutex<TailState>>,
-    started: Instant,
+    pub(super) clock: Arc<dyn Clock>,
 }
 
 #[derive(Default)]
@@ -111,12 +110,12 @@ impl TailState {
 }
 
 impl TailHandle {
-    pub(in crate::backup) fn new(started: Instant) -> Self {
-        Self { state: Arc::default(), started }
+    pub(in crate::backup) fn new(clock: Arc<dyn Clock>) -> Self {
+        Self { state: Arc::default(), clock }
     }
 
     pub(super) fn now_ms(&self) -> u64 {
-        now_ms(self.started)
+        self.clock.now_ms()
     }
 
     pub(in crate::backup) fn enable(&self, member: MemberId, interval_ms: u64) {

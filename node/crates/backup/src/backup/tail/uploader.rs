@@ -7,19 +7,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError};
-use kuorum_base::clock::unix_ms;
 use kuorum_base::{info, metrics, warn};
-use kuorum_config::age::Recipient;
-use kuorum_state::cluster::HeaderFields;
 use kuorum_wal::Index;
-use parking_lot::Mutex;
 
-use super::handle::TailHandle;
 use super::pieces::{LogPoint, Piece, PieceId};
 use super::turn::{PieceOrder, PieceOutcome};
+use crate::backup::context::Context;
 use crate::backup::directory::DirectoryTarget;
-use crate::backup::selection::BackupTargets;
-use crate::backup::spool::{Bookmark, Spool, SpoolSlice};
+use crate::backup::own_directory::BackupDir;
+use crate::backup::spool::{Bookmark, SpoolSlice};
+use crate::backup::survey::lower_half;
 use crate::backup::target::{ObjectMeta, Target};
 use crate::backup::writer::{BackupError, BackupWriter};
 
@@ -33,14 +30,18 @@ const LAST_UPLOAD_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Clone)]
 pub(in crate::backup) struct Uploader {
-    pub(in crate::backup) tail: TailHandle,
-    pub(in crate::backup) spool: Arc<Mutex<Spool>>,
-    pub(in crate::backup) targets: BackupTargets,
-    pub(in crate::backup) recipients: Vec<Recipient>,
-    pub(in crate::backup) header: Arc<HeaderFields>,
+    context: Arc<Context>,
+    bookmark: Bookmark,
+    has_failed: bool,
 }
 
 impl Uploader {
+    /// `None` without `--backup-tail-interval`.
+    pub(in crate::backup) fn enable(context: &Arc<Context>) -> Option<Self> {
+        context.handle.tail.enable(context.settings.member_id, context.settings.tail_interval_ms?);
+        Some(Self { context: Arc::clone(context), bookmark: Bookmark::default(), has_failed: false })
+    }
+
     /// Starts the thread. It ends when the stop channel closes.
     pub(in crate::backup) fn start(self, stop: Receiver<()>) -> io::Result<()> {
         std::thread::Builder::new().name("tail".into()).spawn(move || self.run(&stop)).map(drop)
@@ -48,7 +49,7 @@ impl Uploader {
 
     /// Uploads the writes that no piece has, when the member stops. The target may hang, so that runs on a thread of
     /// its own.
-    pub(in crate::backup) fn finish(self) {
+    pub(in crate::backup) fn finish(mut self) {
         let (done, outcome) = crossbeam_channel::bounded(1);
         // The member may have given up waiting.
         let upload = move || drop(done.send(self.upload_rest()));
@@ -61,62 +62,70 @@ impl Uploader {
         }
     }
 
-    fn upload_rest(&self) -> Result<(), BackupError> {
-        let mut bookmark = Bookmark::default();
-        let is_due = |order: &PieceOrder| self.spool.lock().last_change().get() > order.after.index;
-        while let Some(order) = self.tail.last_order().filter(is_due) {
-            let outcome = self.upload(order, &mut bookmark)?;
+    pub(in crate::backup) fn upload_rest(&mut self) -> Result<(), BackupError> {
+        let context = Arc::clone(&self.context);
+        let is_due = |order: &PieceOrder| context.spool.lock().last_change().get() > order.after.index;
+        while let Some(order) = context.handle.tail.last_order().filter(is_due) {
+            let outcome = self.upload(order)?;
             if !matches!(outcome, PieceOutcome::Uploaded { .. }) {
                 return Err(BackupError::new("it lacks earlier writes, or its target is not ready"));
             }
-            self.tail.record(order, outcome, None);
+            context.handle.tail.record(order, outcome, None);
         }
         Ok(())
     }
 
-    fn run(&self, stop: &Receiver<()>) {
-        let (mut bookmark, mut pause, mut has_failed) = (Bookmark::default(), POLL_INTERVAL, false);
+    fn run(mut self, stop: &Receiver<()>) {
+        let mut pause = POLL_INTERVAL;
         while stop.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
-            pause = POLL_INTERVAL;
-            let Some(order) = self.tail.order() else { continue };
-            match self.upload(order, &mut bookmark) {
-                Ok(outcome) => {
-                    self.tail.record(order, outcome, None);
-                    let PieceOutcome::Uploaded { is_cut, .. } = outcome else { continue };
-                    metrics::get().backups().tail_pieces.increment(1);
-                    if std::mem::take(&mut has_failed) {
-                        info!("uploads of the backup tail have resumed");
-                    }
-                    pause = if is_cut { Duration::ZERO } else { POLL_INTERVAL };
+            pause = if self.poll() { Duration::ZERO } else { POLL_INTERVAL };
+        }
+    }
+
+    /// Uploads a piece, if one is due. Returns whether more entries wait.
+    pub(in crate::backup) fn poll(&mut self) -> bool {
+        let tail = self.context.handle.tail.clone();
+        let Some(order) = tail.order() else { return false };
+        match self.upload(order) {
+            Ok(outcome) => {
+                tail.record(order, outcome, None);
+                let PieceOutcome::Uploaded { is_cut, .. } = outcome else { return false };
+                metrics::get().backups().tail_pieces.increment(1);
+                if std::mem::take(&mut self.has_failed) {
+                    info!("uploads of the backup tail have resumed");
                 }
-                Err(failure) => {
-                    metrics::get().backups().tail_failures.increment(1);
-                    if !std::mem::replace(&mut has_failed, true) {
-                        warn!("the backup tail can't be uploaded", reason = failure.to_string());
-                    }
-                    let text = format!("a piece can't be uploaded: {failure}");
-                    self.tail.record(order, PieceOutcome::Failed { retry_ms: failure.retry_ms }, Some(text));
+                is_cut
+            }
+            Err(failure) => {
+                metrics::get().backups().tail_failures.increment(1);
+                if !std::mem::replace(&mut self.has_failed, true) {
+                    warn!("the backup tail can't be uploaded", reason = failure.to_string());
                 }
+                let text = format!("a piece can't be uploaded: {failure}");
+                tail.record(order, PieceOutcome::Failed { retry_ms: failure.retry_ms }, Some(text));
+                false
             }
         }
     }
 
-    fn upload(&self, order: PieceOrder, bookmark: &mut Bookmark) -> Result<PieceOutcome, BackupError> {
+    fn upload(&mut self, order: PieceOrder) -> Result<PieceOutcome, BackupError> {
         // The `backup` thread reports a plugin that can't be called. It also lists a new target before pieces go there.
-        let chosen = self.targets.choose().filter(|chosen| chosen.settings == order.anchor.settings);
+        let chosen = self.context.env.target().ready().filter(|chosen| chosen.settings == order.anchor.settings);
         let Some(mut chosen) = chosen else { return Ok(PieceOutcome::Unable) };
         // Pieces below the mount point of a missing disk would keep the other members from taking over.
         let newest = order.anchor.newest.to_string();
-        if let Some(dir) = chosen.dir.as_ref().filter(|dir| !DirectoryTarget::new(dir).was_completed(&newest)) {
+        if let Some(dir) =
+            chosen.dir.as_ref().map(BackupDir::name).filter(|dir| !DirectoryTarget::new(dir).was_completed(&newest))
+        {
             return Err(BackupError::new(format!("{} lacks backup {newest}: mount its disk", dir.display())));
         }
         let after = Index::new(order.after.index);
         let (view, is_behind_gap, own_checksum) = {
-            let spool = self.spool.lock();
+            let spool = self.context.spool.lock();
             let is_behind_gap = spool.seen_through() > after && !spool.has_all_after(after);
             (spool.view_run_after(after), is_behind_gap, spool.checksum_at(after).filter(|_| !order.follows_own))
         };
-        let Some(slice) = view.slice(bookmark, PIECE_BYTES).map_err(unreadable)? else {
+        let Some(slice) = view.slice(&mut self.bookmark, PIECE_BYTES).map_err(unreadable)? else {
             // Another member takes over, or else a full backup follows.
             return Ok(if is_behind_gap { PieceOutcome::Unable } else { PieceOutcome::Empty });
         };
@@ -131,9 +140,11 @@ impl Uploader {
     }
 
     fn write(&self, target: &mut dyn Target, format: String, slice: &SpoolSlice) -> Result<(), BackupError> {
-        let (cluster, revision) = (self.header.cluster_id.0, slice.last.revision);
+        let Context { settings, env, .. } = &*self.context;
+        let (cluster, revision) = (settings.cluster_id.0, slice.last.revision);
+        let taken_ms = slice.last.at_ms.min(self.context.unix_ms());
         let meta = ObjectMeta {
-            id: PieceId { taken_ms: slice.last.at_ms.min(unix_ms()), revision, nonce: rand::random() }.to_string(),
+            id: PieceId { taken_ms, revision, nonce: lower_half(env.random()) }.to_string(),
             base: None,
             revision: revision.0,
             raft_index: slice.last.through.get(),
@@ -141,7 +152,7 @@ impl Uploader {
             size_hint_bytes: slice.bytes(),
             format,
         };
-        BackupWriter::new(target, cluster, &self.recipients, &|_| true).piece(meta, slice).map(drop)
+        BackupWriter::new(target, cluster, &settings.recipients, &|_| true).piece(meta, slice).map(drop)
     }
 }
 

@@ -18,7 +18,7 @@ use crate::request::{Call, container_path};
 const PAGE_NAMES: usize = 1_000;
 /// Pages of one listing. Azure may send empty ones.
 const PAGES_MAX: usize = 2_000;
-/// So many empty pages are worth a warning. Each stands for up to 5,000 deleted blobs.
+/// The number of empty pages that is worth a warning. Each stands for up to 5,000 deleted blobs.
 const EMPTY_PAGES_MAX: usize = 200;
 const DELETED_BLOBS: &str = "Azure scans the deleted blobs that versioning or soft delete keeps; add a lifecycle rule that \
                              deletes previous versions, or shorten the retention of soft delete";

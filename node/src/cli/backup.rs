@@ -11,8 +11,13 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::{Args, Subcommand, ValueEnum};
-use kuorum_backup::backup::{self, BackupFault, CHILD_FLAG, CopyForm, FetchError, Inventory, RestoreRequest};
+use kuorum_backup::backup::{
+    self, BackupFault, BackupPlace, BackupReader, CHILD_FLAG, Inventory, NoRoute, RestorePoint, RestoreRequest,
+    Spelling,
+};
 use kuorum_backup::encryption::DecryptionKeys;
+use kuorum_backup::snapshot::{RestoreError, RestoreSource};
+use kuorum_base::clock;
 use kuorum_client::access::ClusterFlags;
 use kuorum_client::backups;
 use kuorum_client::output;
@@ -20,16 +25,16 @@ use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_client::usage::UsageError;
 use kuorum_lifecycle::restore::{RestoreInput, is_plugin};
 use kuorum_plugin_tools::arguments::PluginSetup;
-use kuorum_plugin_tools::local_target::{self, LocalTarget, NEWEST_BACKUP};
+use kuorum_plugin_tools::local_target::{self, LocalTarget};
 use kuorum_proto::kuorum::v1::BackupTakeRequest;
-use kuorum_state::policy::backup::ExistingBackup;
+use kuorum_store::mvcc::revision::Revision;
 
 use super::snapshot::{self, RestoreArgs, SnapshotCommand, VerifyFlags};
 
 /// The most faults of backups that an error names.
 const FAULTS_SHOWN: usize = 10;
-const COPY_REMEDY: &str =
-    "if these are copies and the source still has that backup, delete it here and run `kuorum backup copy` again";
+const REMEDY: &str = "if a cluster backs up here, `kuorum backup now --full` begins a sound chain; if these are copies \
+                      and the source still has that backup, delete it here and run `kuorum backup copy` again";
 
 #[derive(Subcommand, Debug)]
 pub(super) enum BackupCommand {
@@ -155,25 +160,21 @@ pub(super) fn execute(mut command: BackupCommand) -> Result<()> {
             let keys = if text.is_empty() { Ok(DecryptionKeys::default()) } else { DecryptionKeys::parse(&text) };
             let keys = keys.map_err(anyhow::Error::msg)?;
             // The member has already had the earlier backups of the chain verified.
-            verify_one(&dir, &id, keys, &verify.work_dir(), output.format)?;
+            verify_restore(&dir, &id, || backup::open_one(&dir, &id, keys), &verify, output.format)?;
         }
         BackupCommand::Verify { dir, verify, output, plugin, .. } if is_plugin(&dir) => {
             let copies = ScratchDir::within(&verify.work_dir())?;
-            let keys = DecryptionKeys::read(verify.identity.as_deref()).map_err(anyhow::Error::msg)?;
             let mut target = LocalTarget::open(&dir, &plugin)?;
             let inventory = target.list()?;
-            let cluster = Some(newest(&inventory)?.branch);
-            let request = RestoreRequest { cluster, ..NEWEST_BACKUP };
-            // The download decrypts, so it is the first to find a corrupt encrypted backup.
-            target.fetch(request, &copies.0, CopyForm::Compressed(&keys)).map_err(|error| {
-                let is_corrupt = error.downcast_ref().is_some_and(FetchError::is_corrupt);
-                if is_corrupt { anyhow!("{error:#}; {COPY_REMEDY}") } else { error }
-            })?;
-            verify_all(&copies.0, &dir, &verify, output.format)?;
+            let place = BackupPlace::Plugin { target: target.target(), downloads: &copies.0 };
+            let passed_over = verify_newest(place, &inventory, &dir, &verify, output.format)?;
+            report_faults(&dir, passed_over.into_iter().map(BackupFault::new).collect())?;
         }
         BackupCommand::Verify { dir, verify, output, plugin, .. } => {
             local_target::refuse_flags(&dir, &plugin)?;
-            verify_all(&dir, &dir, &verify, output.format)?;
+            let (inventory, faults) = backup::check(&dir, verify.keys()?).with_context(|| dir.display().to_string())?;
+            let verified = verify_newest(BackupPlace::Directory(&dir), &inventory, &dir, &verify, output.format);
+            report_faults(&dir, faults).and(verified)?;
         }
         BackupCommand::Copy(arguments) => copy::execute(*arguments)?,
         BackupCommand::Restore(arguments) => snapshot::execute(SnapshotCommand::Restore(arguments))?,
@@ -181,26 +182,49 @@ pub(super) fn execute(mut command: BackupCommand) -> Result<()> {
     Ok(())
 }
 
-/// The backup to verify. Says if a restore would not take it unasked.
-fn newest(inventory: &Inventory) -> Result<&ExistingBackup> {
-    let chain = inventory.with_tail(inventory.newest().map_err(anyhow::Error::msg)?);
-    if let Some(refusal) = inventory.problem() {
-        output::say(&format!("A restore of the newest backup is refused: {refusal}"));
-    }
-    Ok(chain[chain.len() - 1])
+/// The reason why a restore of the newest state is refused, by the listing alone. `None` without a backup, too.
+fn refusal_of(inventory: &Inventory) -> Option<String> {
+    let request = RestoreRequest { point: RestorePoint::Newest, cluster: None, spelling: Spelling::Restore };
+    let refusal = backup::route_in(inventory, request).err().filter(|_| !inventory.items.is_empty());
+    refusal.map(|refusal| refusal.text)
 }
 
-/// Checks every backup in a directory, and restores the newest. `name` is the place that the user has named.
-fn verify_all(dir: &Path, name: &Path, flags: &VerifyFlags, format: BackupFormat) -> Result<()> {
-    let keys = DecryptionKeys::read(flags.identity.as_deref()).map_err(anyhow::Error::msg)?;
-    let (inventory, faults) = backup::check(dir, &keys).with_context(|| dir.display().to_string())?;
+/// Restores the newest state of the cluster that has written last, or else the newest that can be read. Returns the
+/// faults that it has met. `name` is the place that the user has named.
+fn verify_newest(
+    place: BackupPlace<'_>,
+    inventory: &Inventory,
+    name: &Path,
+    flags: &VerifyFlags,
+    format: BackupFormat,
+) -> Result<Vec<String>> {
     inventory.gaps().iter().for_each(|gap| output::say(&format!("There is a gap: {gap}")));
-    let newest = newest(&inventory).map_err(|error| anyhow!("{}: {error}", name.display()));
-    let verified = newest.and_then(|newest| verify_one(dir, &newest.id, keys, &flags.work_dir(), format));
-    if faults.is_empty() {
-        return verified;
+    if let Some(refusal) = refusal_of(inventory) {
+        output::say(&format!("A restore of the newest backup is refused: {refusal}"));
     }
-    bail!("{}: {}", name.display(), faults_text(faults))
+    let mut reader = BackupReader::new(place, flags.keys()?);
+    let cluster = inventory.latest_branch(clock::unix_ms());
+    let mut request = RestoreRequest { point: RestorePoint::Newest, cluster, spelling: Spelling::Restore };
+    let failed = |refusal: &NoRoute| match refusal.is_damaged {
+        true => anyhow!("{}: {}; {REMEDY}", name.display(), refusal.text),
+        false => anyhow!("{}: {}", name.display(), refusal.text),
+    };
+    let (route, faults) = match reader.find(request) {
+        Ok(route) => (route.clone(), route.passed_over),
+        Err(refusal) => {
+            let end = refusal.fallback.last().ok_or_else(|| failed(&refusal))?;
+            request.point = RestorePoint::Revision(Revision(end.revision));
+            (reader.find(request).map_err(|_| failed(&refusal))?, vec![refusal.text])
+        }
+    };
+    let id = route.chain[route.chain.len() - 1].id.clone();
+    verify_restore(name, &id, || reader.open(route, request.point), flags, format)?;
+    Ok(faults)
+}
+
+fn report_faults(name: &Path, faults: Vec<BackupFault>) -> Result<()> {
+    ensure!(faults.is_empty(), "{}: {}", name.display(), faults_text(faults));
+    Ok(())
 }
 
 /// The faults on one line, with the remedy. Each increment repeats the fault of its base, which is named once.
@@ -213,17 +237,21 @@ fn faults_text(faults: Vec<BackupFault>) -> String {
     let more = faults.len().saturating_sub(FAULTS_SHOWN);
     faults.truncate(FAULTS_SHOWN);
     faults.extend((more > 0).then(|| format!("and {more} more")));
-    faults.extend((!lacks_key).then(|| COPY_REMEDY.to_owned()));
+    faults.extend((!lacks_key).then(|| REMEDY.to_owned()));
     faults.join("; ")
 }
 
-/// Verifies a backup by restoring it into a temporary directory.
-fn verify_one(dir: &Path, id: &str, keys: DecryptionKeys, work_dir: &Path, format: BackupFormat) -> Result<()> {
-    let open = || {
-        let incoming = backup::open_one(dir, id, keys).with_context(|| dir.display().to_string())?;
-        Ok(RestoreInput { incoming, name: dir, bump_revision: 0 })
-    };
-    show::verified(id, &snapshot::restore_and_remove(open, work_dir)?, format);
+/// Restores backups into a temporary directory. `id` is the last of them.
+fn verify_restore(
+    name: &Path,
+    id: &str,
+    open: impl FnOnce() -> Result<RestoreSource, RestoreError>,
+    flags: &VerifyFlags,
+    format: BackupFormat,
+) -> Result<()> {
+    let open =
+        || Ok(RestoreInput { incoming: open().with_context(|| name.display().to_string())?, name, bump_revision: 0 });
+    show::verified(id, &snapshot::restore_and_remove(open, &flags.work_dir())?, format);
     Ok(())
 }
 
@@ -236,7 +264,7 @@ mod tests {
         let text = |faults: &[&str]| faults_text(faults.iter().map(BackupFault::new).collect());
         assert_eq!(
             text(&["a is missing", "b is damaged", "a is missing"]),
-            format!("a is missing; b is damaged; {COPY_REMEDY}")
+            format!("a is missing; b is damaged; {REMEDY}")
         );
         for fault in ["it is encrypted: name the file with the secret key by --identity", "none of the keys opens it"] {
             assert_eq!(faults_text(vec![BackupFault { text: fault.to_owned(), lacks_key: true }]), fault);

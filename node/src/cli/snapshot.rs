@@ -13,6 +13,8 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, bail};
 use clap::{Args, Subcommand, ValueEnum};
+use kuorum_backup::backup::Spelling;
+use kuorum_backup::encryption::DecryptionKeys;
 use kuorum_backup::snapshot::{PolicyReport, RestoreSummary, SnapshotStatus};
 use kuorum_client::access::ClusterFlags;
 use kuorum_client::scratch_dir::ScratchDir;
@@ -94,6 +96,10 @@ pub(super) struct VerifyFlags {
 }
 
 impl VerifyFlags {
+    pub(super) fn keys(&self) -> Result<DecryptionKeys> {
+        DecryptionKeys::read(self.identity.as_deref()).map_err(anyhow::Error::msg)
+    }
+
     pub(super) fn work_dir(&self) -> PathBuf {
         self.work_dir.clone().unwrap_or_else(std::env::temp_dir)
     }
@@ -168,6 +174,11 @@ pub(super) struct RestoreArgs {
 }
 
 impl RestoreArgs {
+    /// Advice keeps to the older names only for a user of those.
+    fn spelling(&self) -> Spelling {
+        if self.restore_from.is_empty() { Spelling::Short } else { Spelling::Restore }
+    }
+
     /// The flags with which a server would restore at its first start.
     pub(super) fn server_flags(&self) -> Result<Vec<OsString>, UsageError> {
         let [source] = self.file.iter().chain(&self.restore_from).chain(&self.from).collect::<Vec<_>>()[..] else {
@@ -227,7 +238,7 @@ pub(super) fn execute(command: SnapshotCommand) -> Result<()> {
                 bump_revision: 0,
                 without_policy: false,
             };
-            let restored = restore_and_remove(|| restore::open_snapshot(&from), &verify.work_dir())?;
+            let restored = restore_and_remove(|| restore::open_snapshot(&from, Spelling::Short), &verify.work_dir())?;
             say_policy(&restored.policy, common.write_out);
             output::restored(&restored, common.write_out)
         }
@@ -246,33 +257,28 @@ fn restore(arguments: &RestoreArgs) -> Result<RestoreSummary> {
     let config = parse_server_flags(arguments.server_flags()?)?;
     let from = config.restore.as_ref().context("no snapshot is named")?;
     let restored = if restore::is_plugin(&from.file) {
-        restore_from_plugin(&config, from, plugin, work_dir.as_deref())?
+        restore_from_plugin(&config, from, arguments)?
     } else if work_dir.is_some() {
         bail!("--work-dir is for a backup-target plugin, and {} is not one", from.file.display())
     } else {
         local_target::refuse_flags(&from.file, plugin)?;
-        restore::into_new_dir(&config, from)?
+        restore::into_new_dir(&config, from, arguments.spelling())?
     };
     restored.report().iter().for_each(|line| super::say(line));
     Ok(restored)
 }
 
 /// Restores from a backup-target plugin. The backups are first copied to `work_dir`, or into the new data directory.
-fn restore_from_plugin(
-    config: &Config,
-    from: &RestoreConfig,
-    setup: &PluginSetup,
-    work_dir: Option<&Path>,
-) -> Result<RestoreSummary> {
+fn restore_from_plugin(config: &Config, from: &RestoreConfig, arguments: &RestoreArgs) -> Result<RestoreSummary> {
     let data_dir = std::path::absolute(&config.member.data_dir)?;
-    let work_dir = work_dir.map(std::path::absolute).transpose()?;
+    let work_dir = arguments.work_dir.as_ref().map(std::path::absolute).transpose()?;
     if let Some(inside) = work_dir.as_ref().filter(|dir| dir.starts_with(&data_dir)) {
         bail!("--work-dir {} is in the new data directory: name another directory", inside.display());
     }
     let copies = work_dir.as_deref().map(ScratchDir::within).transpose()?;
     restore::download_into_new_dir(config, from, &|from, in_data_dir| {
         let dir = copies.as_ref().map_or(in_data_dir, |copies| &copies.0);
-        restore::download(LocalTarget::open(&from.file, setup)?.target(), from, dir)
+        restore::download(LocalTarget::open(&from.file, &arguments.plugin)?.target(), from, dir, arguments.spelling())
     })
 }
 

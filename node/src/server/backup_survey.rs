@@ -35,7 +35,8 @@ impl<'a> FoundingSurvey<'a> {
         Self { config, settings, plugin, of_policies: Cell::default(), of_url: Cell::default() }
     }
 
-    /// Surveys the plugin, and the place of the flags if that has nothing. Blocks. `restored` is the result of a restore.
+    /// Surveys the plugin, and the place of the flags if that has nothing. Blocks. `restored` is the result of a
+    /// restore.
     pub(super) fn run(&self, restored: Option<Restored>) -> Backups {
         let founders = Founders::of(&self.config.cluster);
         let wanted = match restored {

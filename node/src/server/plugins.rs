@@ -17,7 +17,8 @@ use tokio::sync::watch;
 use super::handles::SharedHandles;
 use super::trusted_keys;
 
-/// The name of the plugin of `--backup-to` in logs and metrics. The cluster may have the same plugin under its own name.
+/// The name of the plugin of `--backup-to` in logs and metrics. The cluster may have the same plugin under its own
+/// name.
 const OWN_TARGET_NAME: &str = "backup-to";
 
 /// The content of the files that the plugin flags name, read at startup.

@@ -6,7 +6,8 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow};
-use kuorum_backup::backup::PluginTarget;
+use kuorum_backup::backup::{PluginTarget, Spelling};
+use kuorum_backup::snapshot::RestoreSource;
 use kuorum_client::block_on;
 use kuorum_config::{Config, Options, RestoreConfig};
 use kuorum_lifecycle::restore;
@@ -28,11 +29,11 @@ impl<'a> RestoreTarget<'a> {
     }
 
     /// Like [`restore::download`]. Blocks.
-    pub(super) fn download(&self, from: &RestoreConfig, dir: &Path) -> Result<RestoreConfig> {
+    pub(super) fn download(&self, from: &RestoreConfig, dir: &Path) -> Result<RestoreSource> {
         let PluginSettings { external, trusted_keys, .. } = self.plugins;
         if let Some(target) = UrlTarget::of(&from.file, external, trusted_keys)? {
             let mut host = TrialHost::within(dir, external)?;
-            return restore::download(&mut PluginTarget::new(host.prepare_url(&target)?), from, dir);
+            return restore::download(&mut PluginTarget::new(host.prepare_url(&target)?), from, dir, Spelling::Restore);
         }
         let file = self.file.context(
             "a plugin needs its configuration and grants: name a policy file that has them, by --restore-settings or \
@@ -43,6 +44,6 @@ impl<'a> RestoreTarget<'a> {
         // Only the data volume may be writable, and the next start removes this directory after a kill.
         let host = TrialHost::within(dir, &self.plugins.external)?;
         let prepared = host.prepare(&wanted)?.map_err(|error| anyhow!("{}: {error}", wanted.place))?;
-        restore::download(&mut PluginTarget::new(prepared), from, dir)
+        restore::download(&mut PluginTarget::new(prepared), from, dir, Spelling::Restore)
     }
 }

@@ -6420,9 +6420,12 @@ pub struct BackupReport {
     /// cluster has written to the target at the same time.
     #[prost(fixed64, optional, tag = "15")]
     pub shared_as: ::core::option::Option<u64>,
-    /// The newest chain is encrypted, and the build that began it did not record for which keys.
-    #[prost(bool, tag = "16")]
-    pub has_unknown_recipients: bool,
+    /// Says why the member's recipients may not open the newest chain. Empty if they do.
+    #[prost(string, tag = "16")]
+    pub keys_trouble: ::prost::alloc::string::String,
+    /// The last Raft index that is backed up, as far as the member knows. unsaved_age_ms is for the writes after it.
+    #[prost(uint64, optional, tag = "17")]
+    pub saved_index: ::core::option::Option<u64>,
 }
 impl ::prost::Name for BackupReport {
     const NAME: &'static str = "BackupReport";

@@ -113,7 +113,7 @@ async fn an_empty_cluster_beside_its_own_backups_is_reported_and_never_restored_
     assert!([revision, real].iter().all(|revision| text.contains(&format!("revision {revision},"))), "{text}");
     assert!(reported["severity"] == "critical" && !advice.contains("backup now"), "{reported}");
     let refused = target.restore(&Member::new(&Subject::kuorum(), &[]), &[]);
-    assert!(!refused.success && refused.stderr.contains("--restore-cluster"), "{refused:?}");
+    assert!(!refused.success && refused.stderr.contains("name one by --cluster"), "{refused:?}");
     let history = advice.split_once("--restore-cluster=").unwrap().1.split_once(';').unwrap().0;
     assert_eq!(target.value(&["--cluster", history]).await, "restored");
 
@@ -142,7 +142,7 @@ async fn check_waits_beside_its_backups(member: &mut Member, place: &str) {
 async fn auto_join_founds_no_cluster_beside_its_backups_in_a_directory() {
     let target = Target::new();
     let mut member = Member::started(&Subject::kuorum(), &[&target.flag, "--auto-join"]).await;
-    check_waits_beside_its_backups(&mut member, &format!("--backup-dir {}", target.dir.display())).await;
+    check_waits_beside_its_backups(&mut member, &format!("the directory {}", target.dir.display())).await;
     member.flags.push("--initial-cluster-token=second".into());
     member.restart().await;
     assert_eq!(put(&member, "new").await, 2);

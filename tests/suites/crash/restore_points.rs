@@ -414,12 +414,12 @@ async fn two_restores_of_one_revision_are_two_histories() {
     check_two_histories(&target, first + 2, ["second", "third"]).await;
     assert_eq!(target.value(&[]).await, "third");
     let said = |flags| target.restore(&Member::new(&Subject::kuorum(), &[]), flags).stderr;
-    assert!(said(&[]).contains("there are backups of several clusters; name another one by --cluster"));
+    assert!(said(&[]).contains("there are backups of several clusters; name another one"));
     assert!(said(&["--cluster", "abc"]).contains("no backup is of cluster abc"));
 }
 
 #[tokio::test]
-async fn a_corrupt_full_backup_is_named_with_the_revision_before_it() {
+async fn a_corrupt_full_backup_is_named_and_the_chain_before_it_restores() {
     let target = Target::new();
     let mut member = target.member().await;
     let before = live(&member, "before", 1).await;
@@ -436,7 +436,8 @@ async fn a_corrupt_full_backup_is_named_with_the_revision_before_it() {
     bytes[9_000] ^= 1;
     std::fs::write(&file, bytes).unwrap();
     let said = target.restore(&member, &["--revision", &after.to_string()]).stderr;
-    assert!(said.contains(full) && said.contains(&format!("add --revision {before}")), "{said}");
+    assert!(said.contains(&format!("Passed over: backup {full}")), "{said}");
+    assert_eq!(target.value(&["--revision", &after.to_string()]).await, "after");
     assert_eq!(target.value(&["--revision", &before.to_string()]).await, "before");
 }
 

@@ -102,7 +102,9 @@ async fn check_remedy(places: &mut Places, second: &str, flags: &[&str]) {
     fs::write(&file, bytes).unwrap();
     let said = backup(&verify).err;
     assert!(
-        said.contains(&format!("{second}: backup {full}")) && said.contains("`kuorum backup copy` again"),
+        said.contains(&format!("{second}: "))
+            && said.contains(&format!("backup {full}"))
+            && said.contains("`kuorum backup copy` again"),
         "{said}"
     );
 

@@ -156,6 +156,9 @@ const EDGES: [Edge; 8] = [
 const PURE: &[&str] = &[
     "api/service/wait_queue/candidate",
     "api/service/wait_queue/removal",
+    "backup/backup/decision",
+    "backup/backup/history",
+    "backup/backup/inventory",
     "diagnosis",
     "lifecycle/plan",
     "lifecycle/disposal",

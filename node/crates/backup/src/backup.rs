@@ -22,13 +22,17 @@
 //! An increment needs every entry since its base. Each member collects entries as it applies them, so it can take over
 //! from a member that fails. If an entry is missing, the next backup is a full one, and the [`gap`] is reported. Each
 //! backup names its [origin](history::origin), which tells clusters with the same id apart.
+//!
+//! The threads and the restore only gather facts and act. The [`decision`]s are pure functions.
 
 mod blobs;
 mod block;
 mod catalog;
 mod collector;
+mod content_check;
 mod context;
 mod copy;
+mod decision;
 mod directory;
 mod encrypted;
 mod environment;
@@ -42,6 +46,8 @@ mod local_files;
 mod member;
 mod own_directory;
 mod plugin_target;
+mod reader;
+mod replay;
 mod restore;
 mod rollback;
 mod runner;
@@ -49,11 +55,11 @@ mod selection;
 mod spool;
 mod state;
 mod status;
+pub mod stepped;
 mod stream;
 mod survey;
 mod tail;
 mod target;
-mod turn;
 mod verification;
 mod writer;
 
@@ -84,16 +90,16 @@ use self::tail::Uploader;
 
 pub use context::BackupSettings;
 pub use copy::{CopiedBackup, Copier, CopyReport, CopySettings, NewestCopy, OnCall, Place};
-pub use fetch::{CopyForm, FetchError, fetch, fetch_chosen};
+pub use decision::reading::{NoRoute, RestorePoint, RestoreRequest, Route, Spelling};
+pub use fetch::fetch;
 pub use gap::BackupGap;
 pub use inventory::{Inventory, InventoryItem};
 pub use kuorum_policy::backup_id::BackupId;
 pub use member::BackupParts;
 pub use own_directory::BackupDir;
 pub use plugin_target::PluginTarget;
-pub use restore::{
-    BackupFault, RestorePoint, RestoreRequest, check, inventory, inventory_of, open, open_chosen, open_one,
-};
+pub use reader::{BackupPlace, BackupReader, route_in};
+pub use restore::{BackupFault, check, inventory, inventory_of, open_one};
 pub use selection::BackupTargets;
 pub use status::{BackupHandle, BackupRequest, Consent, ListedReach, TakenBackup};
 pub use survey::{BackupSurvey, Founders, OwnBackups, Wanted, survey, survey_dir};

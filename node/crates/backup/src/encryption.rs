@@ -63,6 +63,8 @@ pub struct DecryptionKeys {
     identities: Vec<x25519::Identity>,
     /// By [`FileKey::share`].
     file_keys: BTreeMap<String, format::FileKey>,
+    /// The flag that takes an identity file, unless that is `--identity`.
+    flag: Option<String>,
 }
 
 impl DecryptionKeys {
@@ -90,6 +92,12 @@ impl DecryptionKeys {
             }
         }
         if keys.is_empty() { Err("there is no secret key in the file".to_owned()) } else { Ok(keys) }
+    }
+
+    /// Names the flag that takes an identity file, for the error without one.
+    #[must_use]
+    pub fn named_by(self, flag: String) -> Self {
+        Self { flag: Some(flag), ..self }
     }
 
     /// The keys of single files, one per line.
@@ -272,7 +280,9 @@ fn decrypt<R: Read>(head: &[u8], source: R, keys: &DecryptionKeys) -> io::Result
     let decrypted = Decryptor::new_buffered(BufReader::new(source))
         .and_then(|decryptor| decryptor.decrypt(std::iter::once(keys as &dyn age::Identity)));
     decrypted.map_err(|error| match error {
-        DecryptError::NoMatchingKeys if keys.is_empty() => invalid(NoKey::NoneGiven),
+        DecryptError::NoMatchingKeys if keys.is_empty() => {
+            invalid(NoKey::NoneGiven { flag: keys.flag.as_deref().unwrap_or("--identity").to_owned() })
+        }
         DecryptError::NoMatchingKeys => invalid(NoKey::NoneFits),
         DecryptError::Io(error) => reworded(error),
         _ => corrupt(),
@@ -299,16 +309,16 @@ fn invalid(cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Er
 /// Why a file that may be sound can't be decrypted.
 #[derive(Debug)]
 enum NoKey {
-    NoneGiven,
+    NoneGiven { flag: String },
     NoneFits,
 }
 
 impl fmt::Display for NoKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::NoneGiven => "it is encrypted: name the file with the secret key by --identity",
-            Self::NoneFits => "it is encrypted, and none of the keys opens it",
-        })
+        match self {
+            Self::NoneGiven { flag } => write!(f, "it is encrypted: name the file with the secret key by {flag}"),
+            Self::NoneFits => f.write_str("it is encrypted, and none of the keys opens it"),
+        }
     }
 }
 
@@ -319,9 +329,14 @@ pub(crate) fn lacks_key(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|cause| cause.is::<NoKey>())
 }
 
-/// Whether a file could not be decrypted because of its content.
-pub(crate) fn is_corrupt(error: &io::Error) -> bool {
-    error.kind() == ErrorKind::InvalidData && !lacks_key(error)
+/// Whether a file is corrupt or cut short, or none of the given keys opens it.
+pub(crate) fn is_unreadable(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof) && !needs_keys(error)
+}
+
+/// Whether a file is encrypted, and no key was given.
+pub(crate) fn needs_keys(error: &io::Error) -> bool {
+    matches!(error.get_ref().and_then(|cause| cause.downcast_ref()), Some(NoKey::NoneGiven { .. }))
 }
 
 #[cfg(test)]

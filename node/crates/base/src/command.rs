@@ -118,6 +118,7 @@ pub enum PluginAction {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BackupAction {
     Now,
+    Full,
     AcceptLoss,
     AcceptRetention,
     AcceptHistory,
@@ -215,6 +216,7 @@ impl BackupAction {
     fn line(self) -> Line {
         Line::of(match self {
             Self::Now => "kuorum backup now",
+            Self::Full => "kuorum backup now --full",
             Self::AcceptLoss => "kuorum backup now --accept-loss",
             Self::AcceptRetention => "kuorum backup now --accept-retention",
             Self::AcceptHistory => "kuorum backup accept-history",

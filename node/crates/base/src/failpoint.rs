@@ -50,6 +50,16 @@ pub enum Failpoint {
     DroppedMemberVotes,
     /// A lone founder serves on, although a caller lists it.
     SecondClusterServes,
+    /// The first backup of a cluster waits for a regular turn, and so does the tail.
+    FirstBackupWaits,
+    /// Increments for new recipients continue the chain of the old ones.
+    NewKeyContinuesChain,
+    /// Only backups count as signs of life, so a rehearsal passes for the successor of its cluster.
+    RehearsalSucceeds,
+    /// Pieces and old backups make way for a backup that nobody has read.
+    RemovalWithoutReadBack,
+    /// A restore tries one full backup, and no other.
+    RestoreByOneChain,
 }
 
 #[cfg(any(test, feature = "testing"))]

@@ -590,11 +590,12 @@ fn a_restore_point_is_a_revision_or_a_time() {
 fn every_flag_is_once_in_the_table_and_in_the_usage() {
     // etcd 3.7.3's usage lists 113; two of them its parser does not know. --config-file and --version come on top.
     // Of our own there are --client-cert-allowed-cn, --max-client-buffer-bytes, three --plugin-..., the two of the
-    // audit log, --rebuild-if-damaged, --restore-from and the nine that go with it, --max-feature-level,
-    // --initial-policies, --enable-console, the two --follow-..., --auto-join, --desired-members, and six for backups.
-    assert_eq!(flags::all().count(), 144);
+    // audit log, --rebuild-if-damaged, --restore-from and the ten that go with it, --max-feature-level,
+    // --initial-policies, --enable-console, the two --follow-..., --auto-join, --desired-members, and seven for
+    // backups.
+    assert_eq!(flags::all().count(), 146);
     let names: BTreeSet<&str> = flags::all().map(|flag| flag.name).collect();
-    assert_eq!(names.len(), 144);
+    assert_eq!(names.len(), 146);
     let usage = usage::full();
     for flag in flags::all() {
         assert!(usage.contains(&format!("\n  --{} '{}'\n    ", flag.name, flag.default)), "--{}", flag.name);

@@ -8,12 +8,18 @@ use kuorum_proto::kuorum::v1::{BackupReport, ClusterStatusResponse, MemberStatus
 use crate::codes::problem;
 use crate::remedies::Remedies;
 
-/// The least age that a current member reports: the others have not heard of the newest backup yet. A member that is
-/// cut off does not know the newest writes, so it counts only if all are.
-pub(crate) fn unsaved_age_ms(status: &ClusterStatusResponse) -> Option<u64> {
+/// The age by the members that know of the newest backup. Of those the greatest counts, since a member that has caught
+/// up dates the writes too late. A member that is cut off does not know the newest writes, so it counts only if all
+/// are.
+pub fn unsaved_age_ms(status: &ClusterStatusResponse) -> Option<u64> {
     let is_current = |member: &MemberStatus| member.report.as_ref().is_some_and(|report| report.serves_reads);
-    let ages = reports(status).filter_map(|(member, report)| Some((!is_current(member), report.unsaved_age_ms?)));
-    ages.min().map(|(_, age_ms)| age_ms)
+    let aged = || reports(status).filter(|(_, report)| report.unsaved_age_ms.is_some());
+    let has_current = aged().any(|(member, _)| is_current(member));
+    let counted = || aged().filter(|(member, _)| is_current(member) || !has_current).map(|(_, report)| report);
+    let best = counted().filter_map(|report| report.saved_index.zip(report.unsaved_age_ms)).max();
+    // An older build does not tell what it knows. It may know more.
+    let of_older = counted().filter(|report| report.saved_index.is_none()).filter_map(|report| report.unsaved_age_ms);
+    of_older.chain(best.map(|(_, age_ms)| age_ms)).min()
 }
 
 pub(crate) fn problems(remedies: &Remedies<'_>) -> Vec<Problem> {
@@ -93,5 +99,17 @@ mod tests {
         };
         let all = [member(true, None), member(false, Some(0)), member(true, Some(90)), member(true, Some(40))];
         assert_eq!([1, 2, 3, 4].map(|count| age(&all[..count])), [None, Some(0), Some(90), Some(40)]);
+    }
+
+    #[test]
+    fn a_member_that_has_caught_up_does_not_hide_the_age() {
+        let member = |(saved_index, age_ms)| {
+            let backups =
+                BackupReport { saved_index: Some(saved_index), unsaved_age_ms: Some(age_ms), ..Default::default() };
+            let report = MemberReport { serves_reads: true, backups: Some(backups), ..Default::default() };
+            MemberStatus { report: Some(report), ..Default::default() }
+        };
+        let members = [(3, 900), (7, 1), (7, 40), (0, 2)].map(member).into();
+        assert_eq!(unsaved_age_ms(&ClusterStatusResponse { members, ..Default::default() }), Some(40));
     }
 }

@@ -43,6 +43,8 @@ pub const CODES: &[(&str, Severity)] = &[
     ("no-backup-yet", Note),
     ("backup-gap", Note),
     ("backup-held", Note),
+    ("backup-corrupt", Note),
+    ("backup-shared", Note),
     ("backup-recipients", Note),
     ("upgrade", Note),
     ("old-build", Note),

@@ -66,6 +66,7 @@ pub(crate) fn find(status: &ClusterStatusResponse, endpoint: &str, outsiders: &[
     }
     all.extend(of_voters(remedies));
     all.extend(of_earlier_history(remedies).or_else(|| of_backup_age(remedies)));
+    all.extend(of_shared_target(remedies.status));
     all.extend(backup_lag::problems(remedies));
     all.extend(of_builds(remedies));
     all.sort_by_key(|problem| (Reverse(problem.severity), CODES.iter().position(|(code, _)| *code == problem.code)));
@@ -433,7 +434,16 @@ fn of_backups(remedies: &Remedies<'_>, member: &MemberStatus, report: &BackupRep
         let text = "lists backups with a gap: some past revisions can't be restored";
         all.push(problem(Note, "backup-gap", text, format!("{} shows which", backup(BackupAction::List))));
     }
-    all.extend(of_recipients(remedies.status, report));
+    all.extend(of_recipients(remedies.status, report).or_else(|| {
+        let advice = format!("{} begins a chain that they open", backup(BackupAction::Full));
+        (!report.keys_trouble.is_empty()).then(|| problem(Note, "backup-recipients", &report.keys_trouble, advice))
+    }));
+    if let Some(newest) = report.corrupt.last() {
+        let text =
+            format!("has found corrupt backups in its target, {} in all, such as {newest}", report.corrupt.len());
+        let advice = "check the target's storage; a restore passes over them, and this note ends when they expire";
+        all.push(problem(Note, "backup-corrupt", text, advice));
+    }
     if *held > 0 {
         let text = format!("holds {held} backups that an earlier schedule has kept, and the present one would delete");
         all.push(problem(
@@ -478,6 +488,17 @@ fn of_earlier_history(remedies: &Remedies<'_>) -> Option<Problem> {
         remedies.at([member], Command::Backup(BackupAction::AcceptHistory))
     );
     Some(problem(Critical, "earlier-history", text, advice))
+}
+
+/// Like an earlier history, it is reported once.
+fn of_shared_target(status: &ClusterStatusResponse) -> Option<Problem> {
+    let name = status.members.iter().find_map(|member| member.report.as_ref()?.backups.as_ref()?.shared_as)?;
+    let text = "another cluster has written to the backup target at the same time, so a restore will not choose one";
+    let advice = format!(
+        "to restore this cluster, add --restore-cluster={name:x}; give the other one, such as a rehearsal, a \
+         --backup-to of its own"
+    );
+    Some(problem(Note, "backup-shared", text, advice))
 }
 
 fn of_backup_age(remedies: &Remedies<'_>) -> Option<Problem> {

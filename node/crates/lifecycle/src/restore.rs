@@ -12,8 +12,6 @@
 //! The cluster id depends on the snapshot, so the others refuse a member that was restored from another one. A takeover
 //! creates its member in the same way (see `takeover`).
 
-mod member_flags;
-
 use std::fs::{self, File};
 use std::io::Read as _;
 use std::path::Path;
@@ -21,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use kuorum_backup::backup::{self, CopyForm, RestorePoint, RestoreRequest, Target};
+use kuorum_backup::backup::{BackupPlace, BackupReader, RestorePoint, RestoreRequest, Spelling, Target};
 use kuorum_backup::encryption::DecryptionKeys;
 use kuorum_backup::snapshot::{PolicyReport, RestoreSource, RestoreSummary, RestoreTarget};
 use kuorum_base::clock::date;
@@ -51,7 +49,7 @@ const COMPONENT_MAGIC: &[u8; 4] = b"\0asm";
 const MARKER_TEMPORARY: &str = "restoring.tmp";
 
 /// Starts the plugin that a restore names, and calls [`download`] with it.
-pub type Download<'a> = dyn Fn(&RestoreConfig, &Path) -> Result<RestoreConfig> + 'a;
+pub type Download<'a> = dyn Fn(&RestoreConfig, &Path) -> Result<RestoreSource> + 'a;
 
 /// The source of a new store's content.
 pub struct RestoreInput<'a> {
@@ -112,9 +110,9 @@ impl InitialRaftState {
 }
 
 /// Restores a snapshot into the new data directory that `config` names. A failed restore leaves nothing behind.
-pub fn into_new_dir(config: &Config, from: &RestoreConfig) -> Result<RestoreSummary> {
+pub fn into_new_dir(config: &Config, from: &RestoreConfig, spelling: Spelling) -> Result<RestoreSummary> {
     check_is_new(config)?;
-    let source = open_snapshot(from)?;
+    let source = open_snapshot(from, spelling)?;
     in_new_dir(config, |data_dir_id| make_marked(config, source, InitialRaftState::of_new_cluster(config), data_dir_id))
 }
 
@@ -122,8 +120,7 @@ pub fn into_new_dir(config: &Config, from: &RestoreConfig) -> Result<RestoreSumm
 pub fn download_into_new_dir(config: &Config, from: &RestoreConfig, download: &Download<'_>) -> Result<RestoreSummary> {
     check_is_new(config)?;
     in_new_dir(config, |data_dir_id| {
-        let local = download(from, &MemberDir::of(config).path().join(DOWNLOAD))?;
-        let source = RestoreInput { name: &from.file, ..open_snapshot(&local)? };
+        let source = input_of(from, download(from, &MemberDir::of(config).path().join(DOWNLOAD))?);
         make_marked(config, source, InitialRaftState::of_new_cluster(config), data_dir_id)
     })
 }
@@ -259,18 +256,21 @@ pub(crate) fn at_first_start(
 ) -> Result<Option<Restored>> {
     let (dir, initial, mut stale) = (MemberDir::of(config), InitialRaftState::of_new_cluster(config), None);
     let restored = attempt(&dir, |data_dir_id| {
-        let local = match is_plugin(&from.file) {
-            true => download(from, &dir.path().join(DOWNLOAD)).with_context(|| from.file.display().to_string())?,
-            false => from.clone(),
+        let source = match is_plugin(&from.file) {
+            true => {
+                let downloaded = download(from, &dir.path().join(DOWNLOAD));
+                input_of(from, downloaded.with_context(|| from.file.display().to_string())?)
+            }
+            false => open_snapshot(from, Spelling::Restore)?,
         };
-        let restored = begin(config, RestoreInput { name: &from.file, ..open_snapshot(&local)? }, &initial)?;
+        let restored = begin(config, source, &initial)?;
         if let Some(others) = guards.running.filter(|others| *others != restored.cluster_id) {
             log_cluster_mismatch(restored.cluster_id, others);
             bail!(Blocker::OtherData { others, local: restored.cluster_id }.text(&dir.names()));
         }
         let revision = restored.revision.0;
-        let snapshot_revision =
-            (!is_backups(&local.file)).then(|| revision.saturating_sub_unsigned(from.bump_revision));
+        let snapshot_revision = (!is_plugin(&from.file) && !is_backups(&from.file))
+            .then(|| revision.saturating_sub_unsigned(from.bump_revision));
         let result = Restored { cluster: restored.cluster_id, revision, snapshot_revision };
         stale = (guards.is_stale)(result).then_some(result);
         ensure!(stale.is_none(), "the restored state is behind its own backups");
@@ -279,7 +279,7 @@ pub(crate) fn at_first_start(
     let restored = match restored {
         Ok(restored) => restored,
         Err(_) if stale.is_some() => return Ok(stale),
-        Err(error) => bail!(member_flags::translate(&format!("{error:#}"), from.moment)),
+        Err(error) => return Err(error),
     };
     let RestoreSummary { revision, compacted, keys, hash, .. } = restored;
     info!(
@@ -293,6 +293,9 @@ pub(crate) fn at_first_start(
         "auth-enabled" = restored.is_auth_enabled,
         report = restored.report().join(" | ")
     );
+    for fault in &restored.passed_over {
+        warn!("the restore has passed over a backup", reason = fault.as_str());
+    }
     if restored.is_partial {
         warn!("the backups may lack changes of users, leases and alarms at the restored revision");
     }
@@ -319,32 +322,45 @@ pub fn is_plugin(source: &Path) -> bool {
             && magic == *COMPONENT_MAGIC
 }
 
-/// Downloads the backups that a restore needs into `dir`. Returns the settings that restore them from there.
-pub fn download(target: &mut dyn Target, from: &RestoreConfig, dir: &Path) -> Result<RestoreConfig> {
-    let wanted = RestoreRequest { point: from.moment.into(), cluster: from.cluster };
-    let keys = DecryptionKeys::read(from.identity.as_deref()).map_err(anyhow::Error::msg)?;
+/// Downloads the backups that a restore needs into `dir`, and opens them there.
+pub fn download(
+    target: &mut dyn Target,
+    from: &RestoreConfig,
+    dir: &Path,
+    spelling: Spelling,
+) -> Result<RestoreSource> {
+    let keys = keys_of(from, spelling)?;
     dir::make_dir(dir)?;
-    backup::fetch(target, wanted, dir, CopyForm::Compressed(&keys)).map_err(anyhow::Error::msg)?;
-    Ok(RestoreConfig { file: dir.to_owned(), cluster: None, ..from.clone() })
+    Ok(BackupReader::new(BackupPlace::Plugin { target, downloads: dir }, keys).restore(request_of(from, spelling))?)
+}
+
+fn request_of(from: &RestoreConfig, spelling: Spelling) -> RestoreRequest {
+    RestoreRequest { point: from.moment.into(), cluster: from.cluster, spelling }
+}
+
+fn keys_of(from: &RestoreConfig, spelling: Spelling) -> Result<DecryptionKeys> {
+    let keys = DecryptionKeys::read(from.identity.as_deref()).map_err(anyhow::Error::msg)?;
+    Ok(keys.named_by(spelling.flag("identity")))
+}
+
+fn input_of(from: &RestoreConfig, incoming: RestoreSource) -> RestoreInput<'_> {
+    let incoming = if from.without_policy { incoming.without_policy() } else { incoming };
+    RestoreInput { incoming, name: &from.file, bump_revision: from.bump_revision }
 }
 
 /// Opens what `from` names: a snapshot file, a directory of backups, or a stopped etcd's data directory.
-pub fn open_snapshot(from: &RestoreConfig) -> Result<RestoreInput<'_>> {
-    let source = |incoming: RestoreSource| RestoreInput {
-        incoming: if from.without_policy { incoming.without_policy() } else { incoming },
-        name: &from.file,
-        bump_revision: from.bump_revision,
-    };
+pub fn open_snapshot(from: &RestoreConfig, spelling: Spelling) -> Result<RestoreInput<'_>> {
+    let source = |incoming| input_of(from, incoming);
     let context = || from.file.display().to_string();
     if is_plugin(&from.file) {
         let source = &context();
         bail!("{source} is a plugin, and no snapshot: `{}` checks its backups", Command::BackupVerify { source });
     }
     takeover_layout::check_source(&from.file)?;
-    let wanted = RestoreRequest { point: from.moment.into(), cluster: from.cluster };
-    let keys = DecryptionKeys::read(from.identity.as_deref()).map_err(anyhow::Error::msg)?;
+    let (wanted, keys) = (request_of(from, spelling), keys_of(from, spelling)?);
     if is_backups(&from.file) {
-        return backup::open(&from.file, wanted, keys).with_context(context).map(source);
+        let reader = BackupReader::new(BackupPlace::Directory(&from.file), keys);
+        return reader.restore(wanted).with_context(context).map(source);
     }
     if wanted.point != RestorePoint::Newest {
         bail!("{}: a point in time can be chosen only from a directory of backups", context());

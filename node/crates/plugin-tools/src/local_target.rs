@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use kuorum_backup::backup::{self, CopyForm, Inventory, PluginTarget, RestorePoint, RestoreRequest, Target};
+use kuorum_backup::backup::{self, Inventory, PluginTarget, RestorePoint, RestoreRequest, Spelling, Target};
 use kuorum_base::logging::Level;
 use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_client::usage::UsageError;
@@ -23,8 +23,6 @@ use super::local_host::init_logging;
 
 /// The heading of [`PluginSetup`] in the help of `backup` and `snapshot`.
 pub const HEADING: &str = "Backup-target plugin (if a component is named without a URL)";
-
-pub const NEWEST_BACKUP: RestoreRequest = RestoreRequest { point: RestorePoint::Newest, cluster: None };
 
 pub struct LocalTarget {
     target: PluginTarget,
@@ -82,9 +80,10 @@ impl LocalTarget {
         Ok(backup::inventory_of(&self.target.list()?, None))
     }
 
-    /// Copies the backups that a restore point needs into a directory. Returns their ids.
-    pub fn fetch(&mut self, wanted: RestoreRequest, to: &Path, form: CopyForm<'_>) -> Result<Vec<String>> {
+    /// Copies the backups that the newest state needs into a directory. Returns their ids.
+    pub fn fetch(&mut self, to: &Path) -> Result<Vec<String>> {
         fs::create_dir_all(to).with_context(|| to.display().to_string())?;
-        backup::fetch(&mut self.target, wanted, to, form).map_err(anyhow::Error::msg)
+        let wanted = RestoreRequest { point: RestorePoint::Newest, cluster: None, spelling: Spelling::Restore };
+        backup::fetch(&mut self.target, wanted, to).map_err(anyhow::Error::msg)
     }
 }

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use kuorum_backup::backup::CopyForm;
 use kuorum_base::files;
 use kuorum_base::logging::{self, Level};
 use kuorum_client::code_cache::CodeCacheDir;
@@ -31,7 +30,7 @@ use serde_json::{Value, json};
 use super::arguments::TestArgs;
 use super::cases::{AdmissionCase, BackupCase, CompactionCase, QuotaCase, TestCases};
 use super::local_host::init_logging;
-use super::local_target::{LocalTarget, NEWEST_BACKUP};
+use super::local_target::LocalTarget;
 use super::target_test::{self, LargeBackup, TargetTestFlags};
 
 /// The most characters of a verdict in a table.
@@ -98,7 +97,7 @@ pub(super) fn test(output: OutputFormat, test: &TestArgs, target: &TargetTestFla
 
 /// Copies the newest backup that a plugin stores into a directory.
 pub(super) fn fetch(output: OutputFormat, from: &TestArgs, to: &Path) -> Result<()> {
-    let ids = LocalTarget::open(&from.component, &from.setup)?.fetch(NEWEST_BACKUP, to, CopyForm::Exact)?;
+    let ids = LocalTarget::open(&from.component, &from.setup)?.fetch(to)?;
     match output {
         OutputFormat::Json => output::json(&json!({ "backups": ids })),
         OutputFormat::Table => ids.iter().for_each(|id| output::line(id)),

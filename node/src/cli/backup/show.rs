@@ -80,7 +80,7 @@ fn list_with(inventory: &Inventory, reports: MemberReports, format: BackupFormat
     let gaps = [inventory.gaps(), reports.gaps].concat();
     let delays = reports.delays.into_iter().map(|delay| ("There is no new backup", delay));
     let losses = reports.losses.iter().map(|loss| ("The target has lost backups", loss.clone()));
-    let refusal = inventory.problem().map(|refusal| ("A restore of the newest backup is refused", refusal));
+    let refusal = super::refusal_of(inventory).map(|refusal| ("A restore of the newest backup is refused", refusal));
     let problems: Vec<(&str, String)> = delays.chain(losses).chain(refusal).collect();
     let of_member = reports.tail.map(|tail| ShownTail { branch: None, tail });
     let tails: Vec<ShownTail> = inventory.tails.iter().filter_map(ShownTail::of).chain(of_member).collect();

@@ -26,7 +26,8 @@ pub(super) fn contents(contents: &SnapshotStatus, format: SnapshotFormat) -> Str
         let policy = if policy.is_empty() { String::new() } else { format!(",\"policy\":{}", policy.to_json()) };
         // In etcd's order, which json! would not keep.
         return format!(
-            "{{\"hash\":{hash},\"revision\":{revision},\"totalKey\":{keys},\"totalSize\":{file_bytes},\"version\":{}{policy}}}\n",
+            "{{\"hash\":{hash},\"revision\":{revision},\"totalKey\":{keys},\"totalSize\":{file_bytes},\
+             \"version\":{}{policy}}}\n",
             json!(version)
         );
     }
@@ -51,6 +52,7 @@ pub(super) fn restored(restored: &RestoreSummary, format: SnapshotFormat) -> Str
             "compactRevision": compacted,
             "totalKey": keys,
             "time": restored.at_ms.map(date::exact),
+            "passedOver": restored.passed_over,
             "authEnabled": restored.is_auth_enabled,
             "policy": restored.policy.to_json(),
         });

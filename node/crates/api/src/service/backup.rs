@@ -153,10 +153,13 @@ pub(super) async fn report(node: &Node, request: &ClusterStatusRequest) -> Resul
             }),
             gaps: u32::try_from(inventory.gaps().len()).unwrap_or(u32::MAX),
             unsaved_age_ms: Some(tail.age_ms),
+            saved_index: Some(tail.saved_index),
             unsaved_age_limit_ms: tail.age_limit_ms,
             target: Some(target),
             tail_trouble: tail.trouble.unwrap_or_default(),
-            ..BackupReport::default()
+            corrupt: status.corrupt,
+            shared_as: status.shared_as,
+            keys_trouble: status.keys_trouble.unwrap_or_default().to_owned(),
         })
     };
     node.pools.medium.run(JobOwner::CLUSTER, report).await

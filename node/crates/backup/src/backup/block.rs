@@ -24,16 +24,16 @@ pub(super) const FRAME_BYTES: usize = 8;
 pub(super) const UNKNOWN_REVISION: Revision = Revision(0);
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Block {
+pub struct Block {
     /// The entry before this block.
-    pub(super) after: Index,
+    pub after: Index,
     /// The last index that this block covers.
-    pub(super) through: Index,
-    pub(super) revision: Revision,
+    pub through: Index,
+    pub revision: Revision,
     /// The time at which the last entry was known to be applied.
-    pub(super) at_ms: u64,
+    pub at_ms: u64,
     /// Index and payload of each entry, in ascending order.
-    pub(super) entries: Vec<(Index, Bytes)>,
+    pub entries: Vec<(Index, Bytes)>,
 }
 
 /// The header of a block. Its checksum is not checked, since that takes the whole block.

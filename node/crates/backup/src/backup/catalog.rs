@@ -69,6 +69,10 @@ impl<'a> Restorable<'a> {
         self.places.contains_key(id)
     }
 
+    pub(super) fn full_of(&self, id: &str) -> Option<&'a str> {
+        Some(self.places.get(id)?.0)
+    }
+
     /// The number of a chain's backups that should be restorable, and are not.
     pub(super) fn lost(&self, chain: &CatalogChain) -> u32 {
         let is_whole = chain.length == 0 || self.has(&chain.last);

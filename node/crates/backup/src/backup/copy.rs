@@ -8,7 +8,6 @@
 //! The two listings are all the state that a copy needs, so a run may be killed at any time. The source is only read. A
 //! backup that vanishes from it stays at the destination until the copy's own retention deletes it, see [`plan`].
 
-mod check;
 mod place;
 mod plan;
 mod reach;

@@ -96,14 +96,6 @@ impl DirectoryTarget {
         Ok(Box::new(DirectoryDownload { file, path: data }))
     }
 
-    /// The SHA-256 that `meta.json` has for a backup, in hex. The layout of plugins stores none.
-    pub(super) fn recorded_hash(&self, id: &str) -> Option<String> {
-        let dir = self.path_of(id).ok().filter(|_| !self.blobs.contains_key(id))?;
-        let mut text = Vec::new();
-        files::named::open(&dir.join(META_FILE)).ok()?.take(META_BYTES_MAX).read_to_end(&mut text).ok()?;
-        Some(MetaFile::read(&text)?.sha256)
-    }
-
     fn path_of(&self, id: &str) -> Result<PathBuf, TargetError> {
         check_id(id)?;
         if id.ends_with(PART_SUFFIX) {
@@ -210,6 +202,14 @@ impl Target for DirectoryTarget {
 
     fn open(&mut self, id: &str) -> Result<Box<dyn Download + '_>, TargetError> {
         self.download(id)
+    }
+
+    /// The SHA-256 that `meta.json` has for a backup, in hex. The layout of plugins stores none.
+    fn recorded_hash(&self, id: &str) -> Option<String> {
+        let dir = self.path_of(id).ok().filter(|_| !self.blobs.contains_key(id))?;
+        let mut text = Vec::new();
+        files::named::open(&dir.join(META_FILE)).ok()?.take(META_BYTES_MAX).read_to_end(&mut text).ok()?;
+        Some(MetaFile::read(&text)?.sha256)
     }
 
     fn remove(&mut self, id: &str) -> Result<(), TargetError> {

@@ -1,13 +1,56 @@
 //! Adapts [`crate::encryption`] to a target's uploads and downloads.
 
+use std::collections::BTreeSet;
+
 use kuorum_config::age::Recipient;
 use sha2::{Digest as _, Sha256};
 
-use super::target::{Download, TargetError, Upload, UploadReceipt};
+use super::history::origin;
+use super::target::{Download, ListedObject, TargetError, Upload, UploadReceipt};
 use crate::encryption::{Encryptor, FileKey, Plaintext};
 
 /// Ends the format of an encrypted backup.
 pub(super) const SUFFIX: &str = ".age";
+
+/// The recipients that an object is encrypted for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Keys {
+    Plain,
+    /// Their digest. Older builds record none.
+    Encrypted(Option<u32>),
+}
+
+impl Keys {
+    pub(super) fn of_recipients(recipients: &[Recipient]) -> Self {
+        let sorted: BTreeSet<&str> = recipients.iter().map(Recipient::as_str).collect();
+        let digest = |digest, recipient: &&str| crc32c::crc32c_append(digest, recipient.as_bytes());
+        if sorted.is_empty() { Self::Plain } else { Self::Encrypted(Some(sorted.iter().fold(0, digest))) }
+    }
+
+    pub(super) fn of(object: &ListedObject) -> Self {
+        let digest = || origin::values(&object.meta.format, 'k').find_map(|value| u32::from_str_radix(value, 16).ok());
+        if object.is_encrypted() { Self::Encrypted(digest()) } else { Self::Plain }
+    }
+
+    pub(super) fn digest(self) -> Option<u32> {
+        if let Self::Encrypted(digest) = self { digest } else { None }
+    }
+
+    /// The end of a format.
+    pub(super) fn suffix(self) -> String {
+        self.digest().map(|digest| format!("+k{digest:x}{SUFFIX}")).unwrap_or_default()
+    }
+
+    /// Whether an object may have been written with these keys.
+    pub(super) fn may_equal(self, of_object: Self) -> bool {
+        self == of_object || (self != Self::Plain && of_object == Self::Encrypted(None))
+    }
+
+    /// Whether each of these keys may be enough to read an object.
+    pub(super) fn may_open(self, of_object: Self) -> bool {
+        of_object == Self::Plain || self.may_equal(of_object)
+    }
+}
 
 /// An upload that encrypts what is written to it.
 pub(super) struct EncryptedUpload<'a> {

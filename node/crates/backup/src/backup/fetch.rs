@@ -3,7 +3,7 @@
 //! A chain may have thousands of small backups, and each costs a round trip. So several are downloaded at once, while
 //! the full backup still runs. A member's backup thread is throttled, and downloads one after the other.
 
-use std::fmt;
+use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -15,14 +15,16 @@ use kuorum_base::files::disk_reserve;
 use kuorum_base::files::unsynced::UnsyncedBytes;
 use kuorum_base::parallel::Threads;
 use kuorum_base::progress::Progress;
-use kuorum_state::policy::backup::ExistingBackup;
+use kuorum_state::policy::backup::{ExistingBackup, chain};
 use parking_lot::Mutex;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
+use super::decision::reading::{RestoreRequest, Unreadable};
 use super::directory::DirectoryTarget;
-use super::restore::{RestoreRequest, chain_to, inventory_of, total_bytes};
+use super::reader::{route_in, warn_of_others};
+use super::restore::{complete_backups, inventory_of, total_bytes};
 use super::stream::{DownloadReader, UploadWriter};
-use super::target::{self, ListedObject, ObjectMeta, Target};
+use super::target::{self, ListedObject, ObjectMeta, Target, TargetError};
 use super::writer::BackupError;
 use crate::compression;
 use crate::encryption::{self, DecryptionKeys};
@@ -39,7 +41,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 
 /// How downloaded backups are stored.
 #[derive(Clone, Copy)]
-pub enum CopyForm<'a> {
+pub(super) enum CopyForm<'a> {
     /// Byte for byte.
     Exact,
     /// Decrypted with these keys, and compressed. Such a copy takes about as much space as the store, and only serves a
@@ -47,52 +49,34 @@ pub enum CopyForm<'a> {
     Compressed(&'a DecryptionKeys),
 }
 
-/// Why backups were not downloaded. Its text is a message for the user.
-#[derive(Debug)]
-pub struct FetchError(BackupError);
-
-impl FetchError {
-    /// Whether a backup is corrupt. Only the download of a [`CopyForm::Compressed`] notices that, as it decrypts.
-    pub fn is_corrupt(&self) -> bool {
-        self.0.is_corrupt
-    }
+/// Why one object was not downloaded.
+enum DownloadError {
+    /// The target refuses it, or it is corrupt, or no key opens it. Others may do.
+    Unreadable(String),
+    Other(BackupError),
 }
 
-impl fmt::Display for FetchError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
-impl std::error::Error for FetchError {}
-
-/// Downloads the backups needed for a restore point into a directory. Returns their ids.
-pub fn fetch(
-    target: &mut dyn Target,
-    request: RestoreRequest,
-    dir: &Path,
-    form: CopyForm<'_>,
-) -> Result<Vec<String>, FetchError> {
-    let objects = target.list().map_err(|error| FetchError(BackupError::new(error.to_string())))?;
+/// Copies the backups for a restore point into a directory, byte for byte. Returns their ids. The error is a message
+/// for the user.
+pub fn fetch(target: &mut dyn Target, request: RestoreRequest, dir: &Path) -> Result<Vec<String>, String> {
+    let objects = target.list().map_err(|error| error.to_string())?;
     let inventory = inventory_of(&objects, request.cluster);
-    let chain = chain_to(&inventory, request).map_err(|text| FetchError(BackupError::new(text)))?;
-    fetch_chosen(target, &objects, &chain, dir, form)?;
-    Ok(chain.iter().map(|backup| backup.id.clone()).collect())
+    let route = route_in(&inventory, request).map_err(|refusal| refusal.text)?;
+    warn_of_others(&inventory, &route, request.spelling);
+    // An increment of another chain would count as broken without its bases.
+    let listed = complete_backups(&objects, None);
+    let mut wanted: BTreeMap<&str, &ExistingBackup> = BTreeMap::new();
+    for backup in route.chain.iter().rev() {
+        if wanted.insert(&backup.id, backup).is_none() {
+            wanted.extend(chain(&listed, &backup.id).into_iter().flatten().map(|base| (base.id.as_str(), base)));
+        }
+    }
+    let wanted = Vec::from_iter(wanted.into_values().cloned());
+    copy(target, &objects, &wanted, dir, CopyForm::Exact).map_err(|failure| failure.to_string())?;
+    Ok(wanted.into_iter().map(|backup| backup.id).collect())
 }
 
-/// Like [`fetch`], for a chain that the caller has chosen. `objects` is the target's listing.
-pub fn fetch_chosen(
-    target: &mut dyn Target,
-    objects: &[ListedObject],
-    chain: &[&ExistingBackup],
-    dir: &Path,
-    form: CopyForm<'_>,
-) -> Result<(), FetchError> {
-    copy(target, objects, &Vec::from_iter(chain.iter().copied().cloned()), dir, form).map_err(FetchError)
-}
-
-/// Copies a chain into a directory. Reads no more than the listed sizes, so that a faulty target can't fill the disk.
-/// `objects` is the target's listing.
+/// Like [`copy_readable`], and fails if an object can't be read.
 pub(super) fn copy(
     target: &mut dyn Target,
     objects: &[ListedObject],
@@ -100,6 +84,24 @@ pub(super) fn copy(
     dir: &Path,
     form: CopyForm<'_>,
 ) -> Result<(), BackupError> {
+    match copy_readable(target, objects, backups, dir, form)?.first() {
+        Some(Unreadable { backup, reason }) => Err(BackupError::new(format!("backup {}: {reason}", backup.id))),
+        None => Ok(()),
+    }
+}
+
+/// Copies backups into a directory, and returns those that can't be read. Reads no more than the listed sizes, so that
+/// a faulty target can't fill the disk. `objects` is the target's listing.
+pub(super) fn copy_readable(
+    target: &mut dyn Target,
+    objects: &[ListedObject],
+    backups: &[ExistingBackup],
+    dir: &Path,
+    form: CopyForm<'_>,
+) -> Result<Vec<Unreadable>, BackupError> {
+    if backups.is_empty() {
+        return Ok(Vec::new());
+    }
     let find = |backup: &ExistingBackup| {
         target::find(objects, &backup.id).ok_or_else(|| BackupError::new(format!("backup {} is gone", backup.id)))
     };
@@ -125,10 +127,38 @@ pub(super) fn copy(
         let target = idle.lock().pop().expect("each thread has a handle");
         let copied = copies.download(target, object);
         idle.lock().push(target);
-        // The first failure breaks off the other downloads, and is the one to report.
-        copied.or_else(|failure| if copies.has_failed.swap(true, Ordering::Relaxed) { Ok(()) } else { Err(failure) })
+        match copied {
+            Ok(()) => Ok(None),
+            Err(DownloadError::Unreadable(reason)) => Ok(Some((object.meta.id.clone(), reason))),
+            // The first such failure breaks off the other downloads, and is the one to report.
+            Err(DownloadError::Other(_)) if copies.has_failed.swap(true, Ordering::Relaxed) => Ok(None),
+            Err(DownloadError::Other(failure)) => {
+                Err(BackupError::new(format!("backup {}: {failure}", object.meta.id)))
+            }
+        }
     };
-    threads.map("download", &wanted, download).map(drop)
+    let mut reasons: BTreeMap<String, String> =
+        threads.map("download", &wanted, download)?.into_iter().flatten().collect();
+    let unreadable =
+        |backup: &ExistingBackup| Some(Unreadable { reason: reasons.remove(&backup.id)?, backup: backup.clone() });
+    Ok(backups.iter().filter_map(unreadable).collect())
+}
+
+impl DownloadError {
+    fn of_target(error: TargetError) -> Self {
+        match error {
+            TargetError::Permanent(reason) => Self::Unreadable(reason),
+            transient @ TargetError::Transient { .. } => Self::Other(transient.into()),
+        }
+    }
+
+    /// The error may come from either end of the copy.
+    fn of_copy(error: io::Error) -> Self {
+        if encryption::is_unreadable(&error) {
+            return Self::Unreadable(error.to_string());
+        }
+        error.downcast().map_or_else(|error: io::Error| Self::Other(error.into()), Self::of_target)
+    }
 }
 
 /// The destination of all downloads.
@@ -141,9 +171,9 @@ struct Copies<'a> {
 }
 
 impl Copies<'_> {
-    fn download(&self, target: &mut dyn Target, object: &ListedObject) -> Result<(), BackupError> {
+    fn download(&self, target: &mut dyn Target, object: &ListedObject) -> Result<(), DownloadError> {
         let ListedObject { meta, bytes, .. } = object;
-        let download = DownloadReader::new(target.open(&meta.id)?);
+        let download = DownloadReader::new(target.open(&meta.id).map_err(DownloadError::of_target)?);
         let mut source = ListedDownload { download, listed_bytes: *bytes, read_bytes: 0, copies: self };
         let mut write = |sink: &mut dyn Write| match self.form {
             CopyForm::Exact => io::copy(&mut source, sink).map(drop),
@@ -151,25 +181,20 @@ impl Copies<'_> {
                 compression::compress(&mut encryption::plaintext_of(&mut source, keys)?, sink)
             }
         };
-        let failed = |error: io::Error| {
-            let mut failure = BackupError::new(format!("backup {}: {error}", meta.id));
-            failure.is_corrupt = encryption::is_corrupt(&error);
-            failure
-        };
         let is_exact = matches!(self.form, CopyForm::Exact);
         if let Some(name) = file_name(meta).filter(|_| !is_exact) {
-            return write_temporary(self.dir, &name, &mut write).map_err(failed);
+            return write_temporary(self.dir, &name, &mut write).map_err(DownloadError::of_copy);
         }
         // The size of a compressed copy is not known yet.
         let meta = ObjectMeta { size_hint_bytes: if is_exact { *bytes } else { 0 }, ..meta.clone() };
         let mut directory = DirectoryTarget::new(self.dir);
-        let mut sink = UploadWriter::new(directory.begin(&meta)?, &|_| true);
+        let mut sink =
+            UploadWriter::new(directory.begin(&meta).map_err(|error| DownloadError::Other(error.into()))?, &|_| true);
         if let Err(error) = write(&mut sink) {
             sink.abort();
-            return Err(failed(error));
+            return Err(DownloadError::of_copy(error));
         }
-        sink.finish()?;
-        Ok(())
+        sink.finish().map(drop).map_err(|error| DownloadError::Other(error.into()))
     }
 }
 
@@ -239,7 +264,8 @@ impl Read for ListedDownload<'_, '_> {
         self.copies.progress.lock().add(length as u64);
         let has_ended = length == 0 && !out.is_empty();
         if self.read_bytes > self.listed_bytes || (has_ended && self.read_bytes < self.listed_bytes) {
-            return Err(io::Error::other(format!("it does not have its listed size of {} bytes", self.listed_bytes)));
+            let text = format!("it does not have its listed size of {} bytes", self.listed_bytes);
+            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         Ok(length)
     }
@@ -252,9 +278,8 @@ mod tests {
 
     use kuorum_policy::backup_id::BackupKind;
 
-    use super::super::restore::complete_backups;
     use super::super::restore::tests::{name, object};
-    use super::super::target::{Download, TargetError, Upload};
+    use super::super::target::{Download, Upload};
     use super::*;
     use crate::encryption::Plaintext;
 
@@ -350,10 +375,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let objects = chain(30);
         let lost = objects[25].meta.id.clone();
-        let content =
-            move |id: &str| if id == lost { Err(TargetError::Permanent("lost".into())) } else { Ok(&b"1"[..]) };
+        let content = move |id: &str| {
+            if id == lost { Err(TargetError::Transient { text: "lost".into(), retry_ms: 0 }) } else { Ok(&b"1"[..]) }
+        };
         let failure = check(&objects, dir.path(), CopyForm::Exact, Arc::new(content)).unwrap_err();
-        assert_eq!(failure.to_string(), "lost");
+        assert_eq!(failure.to_string(), format!("backup {}: lost", objects[25].meta.id));
     }
 
     #[test]

@@ -4,16 +4,20 @@
 //! founds a cluster too. A history *forks* when a data directory is rolled back or copied, and with
 //! `--force-new-cluster`. Each side of a fork is a *branch*, and a history that has not forked has one.
 //!
-//! Each backup names its branch, see [`origin`]. Two branches of a cluster id share a history if they name a common
-//! data directory, or the same [`Founding::began_ms`].
+//! Each backup names its branch, see [`origin`], and each member finds the one that it [continues](continuation). Two
+//! branches of a cluster id share a history if they name a common data directory, or the same [`Founding::began_ms`].
 //!
 //! A history that began empty continues no other. Its backups are the newest, but the data may be in the earlier ones.
+//! Nor does a branch continue one that has written since it began. Both have been alive then, as with a rehearsal.
 
+pub(super) mod continuation;
 pub(super) mod origin;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
-use kuorum_state::policy::backup::ExistingBackup;
+use kuorum_base::failpoint::{self, Failpoint};
+use kuorum_state::policy::backup::{CLOCK_SKEW_MS_MAX, ExistingBackup};
 
 use self::origin::{BackupOrigin, Beginning, Founding};
 use super::restore::{complete_backups, markers};
@@ -34,6 +38,8 @@ pub(super) struct Branch {
     pub(super) marker: Option<String>,
     /// Each [`Founding::founder`]. Empty if older builds have taken all full backups.
     pub(super) founders: BTreeSet<u32>,
+    /// The dates of its backups and pieces, sorted.
+    dates_ms: Vec<u64>,
     began_ms: u64,
     beginning: Option<Beginning>,
     directories: BTreeSet<u32>,
@@ -49,6 +55,7 @@ impl Branch {
             newest: first.clone(),
             marker: None,
             founders: BTreeSet::new(),
+            dates_ms: Vec::new(),
             began_ms: first.taken_ms,
             beginning: None,
             directories: BTreeSet::new(),
@@ -60,6 +67,7 @@ impl Branch {
         if backup.order() > self.newest.order() {
             self.newest = backup.clone();
         }
+        self.dates_ms.push(backup.taken_ms);
         self.has_inherited_data |= backup.revision.unsigned_abs() > backup.index;
         let Some(origin) = origin else { return };
         self.directories.extend(origin.members);
@@ -71,6 +79,12 @@ impl Branch {
 
     pub(super) fn is_restored(&self) -> bool {
         self.beginning == Some(Beginning::Restored)
+    }
+
+    /// Its first and last date. Those in the future count only if it has no other.
+    fn span_ms(&self, unix_ms: u64) -> RangeInclusive<u64> {
+        let past = self.dates_ms.partition_point(|date_ms| !is_in_future(*date_ms, unix_ms));
+        self.dates_ms[0]..=self.dates_ms[past.max(1) - 1]
     }
 
     fn is_empty(&self) -> bool {
@@ -90,6 +104,16 @@ pub(super) struct History {
     pub(super) began_ms: Option<u64>,
     /// `None` until a build that records it has taken a full backup.
     pub(super) beginning: Option<Beginning>,
+}
+
+/// Why a restore may not take a branch unless the user names it.
+pub(super) enum Doubt<'a> {
+    /// Both were alive at the same time.
+    Overlap { own: &'a Branch, other: &'a Branch },
+    /// It may have lost its data and begun anew.
+    Rival { own: &'a Branch, earlier: &'a Branch },
+    /// This backup ends a branch, and is dated in the future. A clock was wrong then, or is wrong now.
+    Misdated(&'a ExistingBackup),
 }
 
 /// All branches in a listing.
@@ -113,6 +137,10 @@ impl Branches {
         }
         let pieces = Pieces::of(objects);
         for branch in branches.values_mut() {
+            if !failpoint::is_enabled(Failpoint::RehearsalSucceeds) {
+                branch.dates_ms.extend(pieces.of_branch(branch.id).map(|piece| piece.taken_ms));
+            }
+            branch.dates_ms.sort_unstable();
             if let Some(last) = pieces.last(branch.id).filter(|last| !last.is_covered_by(&branch.newest)) {
                 branch.newest = last.as_increment_of(&branch.newest.id);
             }
@@ -150,9 +178,58 @@ impl Branches {
         }
     }
 
-    /// The [`Founding::began_ms`] of a new history. It is later than all others, whatever the clock says.
+    /// The [`Founding::began_ms`] of a new history. It is later than all that the target has, whatever the clock says.
     pub(super) fn next_beginning_ms(&self, now_ms: u64) -> u64 {
-        self.iter().map(|branch| branch.began_ms.saturating_add(1)).fold(now_ms, u64::max)
+        let last_ms = |branch: &Branch| branch.began_ms.max(branch.newest.taken_ms);
+        self.iter().map(|branch| last_ms(branch).saturating_add(1)).fold(now_ms, u64::max)
+    }
+
+    /// The branch that has written last.
+    pub(super) fn latest(&self, unix_ms: u64) -> Option<u64> {
+        Some(self.iter().max_by_key(|branch| *branch.span_ms(unix_ms).end())?.id)
+    }
+
+    /// Like [`Self::doubt_of`], for a restore of the newest state.
+    pub(super) fn doubt_of_newest(&self, id: u64, unix_ms: u64) -> Option<Doubt<'_>> {
+        let misdated = self.iter().find(|branch| self.0.len() > 1 && is_in_future(branch.newest.taken_ms, unix_ms));
+        let own = self.get(id)?;
+        // The other began after this one had ended, so its dates come from a clock that was behind.
+        let is_successor = |other: &&Branch| other.began_ms > own.began_ms.max(*own.span_ms(unix_ms).end());
+        let successor = || self.iter().filter(|other| !other.is_empty()).find(is_successor);
+        (misdated.map(|branch| Doubt::Misdated(&branch.newest)))
+            .or_else(|| self.doubt_of(id, unix_ms))
+            .or_else(|| Some(Doubt::Overlap { own, other: successor()? }))
+    }
+
+    /// `None` if a restore may take this branch unasked, for a time within it.
+    pub(super) fn doubt_of(&self, id: u64, unix_ms: u64) -> Option<Doubt<'_>> {
+        let own = self.get(id)?;
+        let overlap = self.overlapping(own, unix_ms).map(|other| Doubt::Overlap { own, other });
+        overlap.or_else(|| Some(Doubt::Rival { own, earlier: self.rival_of(own)? }))
+    }
+
+    /// Another branch with data that was alive at the same time.
+    pub(super) fn overlapping(&self, own: &Branch, unix_ms: u64) -> Option<&Branch> {
+        let own_ms = own.span_ms(unix_ms);
+        self.iter().filter(|other| other.id != own.id && !other.is_empty()).find(|other| {
+            let other_ms = other.span_ms(unix_ms);
+            other_ms.start() <= own_ms.end() && own_ms.start() <= other_ms.end()
+        })
+    }
+
+    /// Whether another branch began after this one last wrote, and so looks like its successor. A backup at this time
+    /// would show that it is not.
+    pub(super) fn is_overshadowed(&self, id: u64, unix_ms: u64) -> bool {
+        let Some(own) = self.get(id).filter(|_| !failpoint::is_enabled(Failpoint::RehearsalSucceeds)) else {
+            return false;
+        };
+        let silent_ms = own.span_ms(unix_ms).end() + 1..unix_ms;
+        self.iter().any(|other| other.id != id && silent_ms.contains(other.span_ms(unix_ms).start()))
+    }
+
+    /// The value of `--restore-cluster` for a branch: the id of its cluster, or its own where several have that id.
+    pub(super) fn name_of(&self, own: &Branch) -> u64 {
+        if self.iter().filter(|other| other.cluster == own.cluster).count() > 1 { own.id } else { own.cluster }
     }
 
     /// The branches with data whose histories began before this one.
@@ -164,7 +241,7 @@ impl Branches {
     }
 
     /// The branch that a restore may be meant for instead of this one. `None` if there is no such doubt.
-    pub(super) fn rival_of(&self, branch: &Branch) -> Option<&Branch> {
+    fn rival_of(&self, branch: &Branch) -> Option<&Branch> {
         self.likeliest(self.rivals_of(branch))
     }
 
@@ -190,6 +267,10 @@ impl Branches {
     pub(super) fn likeliest<'a>(&self, candidates: Vec<&'a Branch>) -> Option<&'a Branch> {
         candidates.into_iter().max_by_key(|branch| (self.rivals_of(branch).is_empty(), branch.newest.taken_ms))
     }
+}
+
+fn is_in_future(date_ms: u64, unix_ms: u64) -> bool {
+    date_ms > unix_ms.saturating_add(CLOCK_SKEW_MS_MAX)
 }
 
 #[cfg(test)]

@@ -149,6 +149,10 @@ impl Target for OwnDirectory {
         DirectoryTarget::new(&self.dir.name).download(id)
     }
 
+    fn recorded_hash(&self, id: &str) -> Option<String> {
+        DirectoryTarget::new(&self.dir.name).recorded_hash(id)
+    }
+
     fn remove(&mut self, id: &str) -> Result<(), TargetError> {
         let (Opened { dir, target }, name) = self.open_to_write()?;
         target.remove(id).map_err(named_error(dir, name))

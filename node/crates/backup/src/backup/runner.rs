@@ -1,8 +1,8 @@
 //! The `backup` thread and its loop. Each of its jobs has its own state, and the runner calls them in turn.
 //!
-//! Each step lists the target if needed, plans, and waits for this member's turn ([`scheduling`]). It then takes a
-//! backup ([`taking`]), verifies it ([`verifying`]), and publishes the outcome ([`status`]). After each listing it
-//! looks after the pieces of the tail ([`tailing`]).
+//! Each step lists the target if needed, removes what is replaced ([`retention`]), and waits for this member's turn
+//! ([`scheduling`]). It then takes a backup ([`taking`]), verifies it ([`verifying`]), and publishes the outcome
+//! ([`status`]). After each listing it tells the tail where the backups end ([`tailing`]).
 //!
 //! Nothing waits for this thread. A failed step is retried with exponential backoff. A member that was killed during an
 //! upload removes the partial backup, and starts again.
@@ -10,6 +10,7 @@
 mod branch;
 mod cataloging;
 mod founding;
+mod keys;
 mod listing;
 mod losses;
 mod retention;
@@ -30,10 +31,11 @@ use kuorum_state::policy::backup::{ExistingBackup, tip};
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Index;
 
-use self::branch::BranchChoice;
 use self::cataloging::TargetRecord;
 use self::founding::OwnFounding;
+use self::keys::ChainKeys;
 use self::listing::Listing;
+use self::retention::Retention;
 use self::schedule::Schedule;
 use self::scheduling::Pace;
 use self::tailing::Tailing;
@@ -57,6 +59,8 @@ pub(super) struct BackupRunner {
     pace: Pace,
     verifier: Verifier,
     tailing: Tailing,
+    keys: ChainKeys,
+    retention: Retention,
 }
 
 impl BackupRunner {
@@ -71,6 +75,8 @@ impl BackupRunner {
             pace: Pace::default(),
             verifier: Verifier::default(),
             tailing: Tailing::default(),
+            keys: ChainKeys::new(&deps.settings.recipients),
+            retention: Retention::default(),
             deps,
             state,
         };
@@ -129,8 +135,7 @@ impl BackupRunner {
         self.tailing.follow_listing(chosen.settings, claims);
         let all = self.all_backups();
         self.state.record_first_listing(all.last().map(|backup| backup.id.as_str()))?;
-        let Self { deps, state, listing, .. } = self;
-        self.listing.branch = BranchChoice { deps, state, listing }.choose_branch(&all)?;
+        self.listing.branch = self.choose_branch(&all)?;
         self.select_branch(&all);
         self.find_founding(&mut *chosen.target);
         let had_backups = self.state.newest().is_some();
@@ -146,6 +151,8 @@ impl BackupRunner {
             // They may be of another branch, which only a quorum can tell.
             self.listing.repeat_soon();
         }
+        self.retention.follow_listing();
+        self.note_fitting_chain()?;
         self.update_catalog(Consent::default())?;
         self.publish_tail();
         self.check_gaps(&mut *chosen.target)?;
@@ -179,11 +186,8 @@ impl BackupRunner {
         self.listing.backups = backups;
         let encrypted = self.listing.objects.iter().filter(|object| object.is_encrypted());
         self.deps.handle.set_backups(&self.listing.backups, encrypted.map(|object| object.meta.id.clone()).collect());
-        self.deps.handle.set_lacks_recipients(self.lacks_recipients());
-    }
-
-    fn lacks_recipients(&self) -> bool {
-        self.deps.settings.recipients.is_empty() && self.listing.objects.iter().any(|object| object.is_encrypted())
+        self.compare_keys();
+        self.publish_corrupt();
     }
 
     /// Whether this member took the newest backup, and so should take the next one.

@@ -1,8 +1,9 @@
 //! The backup state that a member persists across restarts, in `notes.json`.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::{fmt, io};
 
+use kuorum_policy::backup_id::{BackupId, BackupKind};
 use kuorum_state::policy::backup::ExistingBackup;
 use kuorum_wal::Index;
 use serde::{Deserialize, Serialize};
@@ -85,7 +86,24 @@ struct StateFile {
     /// Recent targets, the last one first: that digest, and the id of the catalog.
     #[serde(default)]
     catalogs: VecDeque<(u64, u64)>,
+    /// The digest of this member's recipients, when it last saw a chain for them in this target.
+    recipients: Option<u32>,
+    /// The backups that this member has written or read back, by id.
+    #[serde(default)]
+    read_backs: BTreeMap<String, ReadBack>,
 }
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum ReadBack {
+    /// It is not read yet, and should have this SHA-256, in hex.
+    Written(String),
+    Sound,
+    Corrupt,
+}
+
+/// The most entries of `read_backs`. An increment needs one only until its pieces are removed.
+const READ_BACKS_MAX: usize = 128;
 
 /// How many invalid backups are remembered. The target has been asked to remove them.
 const INVALID_MAX: usize = 16;
@@ -185,7 +203,8 @@ impl BackupState {
         self.update(|content| {
             let is_renamed = content.place.replace(target.to_owned()).is_some_and(|before| before != target);
             if content.settings.replace(settings).map_or(is_renamed, |before| before != settings) {
-                (content.newest, content.loss) = (None, None);
+                (content.newest, content.loss, content.recipients) = (None, None, None);
+                content.read_backs.clear();
             }
         })
     }
@@ -221,6 +240,31 @@ impl BackupState {
 
     pub(super) fn set_loss(&mut self, loss: Option<LostBackups>) -> io::Result<()> {
         self.update(|content| content.loss = loss)
+    }
+
+    pub(super) fn recipients(&self) -> Option<u32> {
+        self.content.recipients
+    }
+
+    pub(super) fn set_recipients(&mut self, digest: Option<u32>) -> io::Result<()> {
+        self.update(|content| content.recipients = digest)
+    }
+
+    pub(super) fn read_back(&self, id: &str) -> Option<&ReadBack> {
+        self.content.read_backs.get(id)
+    }
+
+    /// Remembers it, and the next change of the state writes it. If there is no room, the oldest sound increment goes
+    /// first.
+    pub(super) fn note_read_back(&mut self, id: &str, read_back: ReadBack) {
+        let known = &mut self.content.read_backs;
+        if known.len() >= READ_BACKS_MAX && !known.contains_key(id) {
+            let is_full = |id: &str| BackupId::parse(id).is_some_and(|name| name.kind == BackupKind::Full);
+            let older = known.iter().take(READ_BACKS_MAX / 2);
+            let victim = older.min_by_key(|(id, known)| (**known != ReadBack::Sound, is_full(id)));
+            known.remove(&victim.expect("the map is full").0.clone());
+        }
+        known.insert(id.to_owned(), read_back);
     }
 
     pub(super) fn last_taken(&self) -> Option<&BackupRef> {
@@ -301,7 +345,7 @@ impl BackupState {
         if self.content == before { Ok(()) } else { self.write() }
     }
 
-    fn write(&self) -> io::Result<()> {
+    pub(super) fn write(&self) -> io::Result<()> {
         self.path.replace(&serde_json::to_vec(&self.content).expect("numbers and strings always serialize"))
     }
 }
@@ -328,10 +372,10 @@ mod tests {
         );
         state.finish(tip("b"), true).unwrap();
         assert!(!state.needs_full() && state.shares_log_with("b") && !state.shares_log_with("a"));
-        fs::write(dir.path().join("notes.json.part"), "{").unwrap();
+        std::fs::write(dir.path().join("notes.json.part"), "{").unwrap();
         let state = BackupState::read(&crate::backup::local_files::LocalPath::on_disk(dir.path()));
         assert_eq!((state.last_taken(), state.unfinished(), state.ageing_ms()), (Some(&tip("b")), None, 9));
-        fs::write(dir.path().join(FILE_NAME), "{").unwrap();
+        std::fs::write(dir.path().join(FILE_NAME), "{").unwrap();
         assert_eq!(BackupState::read(&crate::backup::local_files::LocalPath::on_disk(dir.path())).last_taken(), None);
     }
 }

@@ -113,6 +113,12 @@ pub struct BackupStatus {
     pub held: u32,
     /// True if this member writes plaintext to a target that has encrypted backups.
     pub lacks_recipients: bool,
+    /// Why this member's recipients may not open the newest chain.
+    pub keys_trouble: Option<&'static str>,
+    /// The listed backups that this member has read back, and found corrupt.
+    pub corrupt: Vec<String>,
+    /// The value of `--restore-cluster` for this cluster, if another has written to the target at the same time.
+    pub shared_as: Option<u64>,
     /// Bytes written of the backup in progress. `None` while there is none.
     pub progress_bytes: Option<u64>,
     /// When the backup thread began its current step. The thread may hang on a disk, so other threads must detect that.
@@ -222,8 +228,8 @@ impl BackupHandle {
         self.status.lock().reach
     }
 
-    pub(super) fn set_lacks_recipients(&self, lacks_recipients: bool) {
-        self.status.lock().lacks_recipients = lacks_recipients;
+    pub(super) fn update(&self, change: impl FnOnce(&mut BackupStatus)) {
+        change(&mut self.status.lock());
     }
 
     pub(super) fn set_problem(&self, problem: Option<String>) {

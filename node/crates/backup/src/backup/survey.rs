@@ -87,6 +87,12 @@ pub fn survey(target: &mut dyn Target, wanted: Wanted<'_>) -> BackupSurvey {
     branches.likeliest(own).map_or(BackupSurvey::Nothing, |branch| BackupSurvey::Own(OwnBackups::of(branch)))
 }
 
+impl From<Vec<MemberId>> for Founders {
+    fn from(ids: Vec<MemberId>) -> Self {
+        Self(ids)
+    }
+}
+
 impl Founders {
     pub fn of(flags: &ClusterConfig) -> Self {
         let id = |urls: &Vec<Url>| {

@@ -9,14 +9,13 @@
 //! Pieces are in no catalog, and are never merged: the next increment has the same entries, and they are then removed.
 //! A restore appends the [`pieces`] that continue the newest backup.
 //!
-//! One member uploads, by a [`turn`] of its own. The `backup` thread tells it where the backups end, and does the
-//! [`upkeep`].
+//! One member uploads, by a [turn](super::decision::tail_turn) of its own. The `backup` thread tells it where the
+//! backups end, and does the [`upkeep`].
 
 mod age;
 mod handle;
 pub(super) mod pieces;
 mod restorable;
-mod turn;
 pub(super) mod upkeep;
 mod uploader;
 
@@ -24,5 +23,4 @@ pub(super) use age::AgeMeter;
 pub use handle::{TailHandle, TailStatus};
 pub use restorable::RestorableTail;
 pub(super) use restorable::tails;
-pub(super) use turn::{Anchor, Claims};
 pub(super) use uploader::Uploader;

@@ -31,6 +31,11 @@ pub trait Target: Send {
     /// Removes a backup, finished or not. One that is gone already is no error.
     fn remove(&mut self, id: &str) -> Result<(), TargetError>;
 
+    /// The SHA-256 that the target has stored beside a backup, in hex.
+    fn recorded_hash(&self, _id: &str) -> Option<String> {
+        None
+    }
+
     /// The HTTP requests that the last listing took. A server may send many pages that show no object.
     fn listing_requests(&self) -> u32 {
         0
@@ -66,25 +71,25 @@ pub trait Download {
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct ObjectMeta {
     /// 1 to [`ID_BYTES_MAX`] letters, digits, `-`, `_` and `.`, and no `.` at the front.
-    pub(crate) id: String,
+    pub id: String,
     /// The backup that this one builds on. `None` for a full one.
-    pub(crate) base: Option<String>,
-    pub(crate) revision: i64,
+    pub base: Option<String>,
+    pub revision: i64,
     /// The last Raft index in the backup.
-    pub(crate) raft_index: u64,
-    pub(crate) cluster: u64,
+    pub raft_index: u64,
+    pub cluster: u64,
     /// The expected size. The true one may differ a little.
-    pub(crate) size_hint_bytes: u64,
-    pub(crate) format: String,
+    pub size_hint_bytes: u64,
+    pub format: String,
 }
 
 /// An entry in a target's listing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ListedObject {
     /// Only the id is reliable for an unfinished backup.
-    pub(crate) meta: ObjectMeta,
-    pub(crate) bytes: u64,
-    pub(crate) is_complete: bool,
+    pub meta: ObjectMeta,
+    pub bytes: u64,
+    pub is_complete: bool,
 }
 
 impl ListedObject {
@@ -96,9 +101,9 @@ impl ListedObject {
 /// A backup that was finished.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct UploadReceipt {
-    pub(crate) bytes: u64,
+    pub bytes: u64,
     /// A path or a URL, for people.
-    pub(crate) location: String,
+    pub location: String,
 }
 
 /// Finds a backup in a list that is sorted by id.

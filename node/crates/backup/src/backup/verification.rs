@@ -6,10 +6,9 @@
 use std::io::{self, Write as _};
 use std::path::Path;
 
+use kuorum_base::child;
 use kuorum_base::clock::throttle;
 use kuorum_base::files::removal;
-use kuorum_base::{backoff, child};
-use kuorum_state::policy::backup::BuiltinBackupSchedule;
 use serde::Deserialize;
 
 use super::increment::MemberHash;
@@ -71,12 +70,6 @@ pub fn prepare_child(work_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The backoff between full backups after this many failed verifications. Each failure triggers a full backup, and the
-/// cause may be in this member. Without exponential backoff those backups would fill any target.
-pub(super) fn verify_backoff_ms(schedule: &BuiltinBackupSchedule, failures: u32) -> u64 {
-    backoff::doubled_ms(schedule.increment_interval_ms, (failures - 1).min(16), schedule.full_interval_ms)
-}
-
 /// Whether a restored backup is known to match the member's data. False if a compaction prevented the comparison.
 pub(super) fn is_equal(restored: &VerifyOutput, expected: MemberHash) -> Result<bool, BackupError> {
     let is_comparable = (expected.revision.0, expected.compacted.0) == (restored.revision, restored.compacted);
@@ -91,15 +84,4 @@ pub(super) const WORK_DIR: &str = "work";
 
 pub(super) fn remove_work_dir(work_dir: &Path) -> io::Result<()> {
     super::ignore_not_found(removal::remove_dir_all(work_dir))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn failed_verifications_back_off() {
-        let schedule = BuiltinBackupSchedule { full_interval_ms: 1_000, increment_interval_ms: 10, keep_ms: 0 };
-        assert_eq!([1, 2, 3, 8, 99].map(|failures| verify_backoff_ms(&schedule, failures)), [10, 20, 40, 1_000, 1_000]);
-    }
 }

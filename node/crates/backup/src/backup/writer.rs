@@ -1,12 +1,13 @@
 //! Writes backups to a target.
 
+use std::cell::Cell;
 use std::fmt;
 use std::io::{self, Write as _};
 
 use kuorum_config::age::Recipient;
 use kuorum_store::storage::StorageError;
 
-use super::encrypted::{self, EncryptedUpload};
+use super::encrypted::{EncryptedUpload, Keys};
 use super::environment::Snapshot;
 use super::history::origin::BackupOrigin;
 use super::increment::{self, IncrementHeader};
@@ -32,13 +33,11 @@ pub struct BackupError {
     pub(super) is_spool_error: bool,
     /// Whether the target definitely has no valid backup, as opposed to an unknown outcome.
     pub(super) is_permanent: bool,
-    /// Whether a download has found the backup corrupt.
-    pub(super) is_corrupt: bool,
 }
 
 impl BackupError {
     pub fn new(text: impl Into<String>) -> Self {
-        Self { text: text.into(), retry_ms: 0, is_spool_error: false, is_permanent: false, is_corrupt: false }
+        Self { text: text.into(), retry_ms: 0, is_spool_error: false, is_permanent: false }
     }
 }
 
@@ -85,10 +84,33 @@ pub(super) struct BackupWriter<'a> {
     pub(super) has_begun: bool,
     /// The file key of the backup, if it was encrypted.
     pub(super) key: Option<FileKey>,
+    /// The hash of the backup that was written, as the target stores it.
+    pub(super) sha256: Option<[u8; 32]>,
     /// The backup that was written, as the target would list it.
     pub(super) written: Option<ListedObject>,
     /// Gets the number of bytes written so far. Stops the backup by returning false.
     on_progress: &'a dyn Fn(u64) -> bool,
+}
+
+/// Notes the hash that an upload is finished with.
+struct HashedUpload<'a> {
+    upload: Box<dyn Upload + 'a>,
+    sha256: &'a Cell<[u8; 32]>,
+}
+
+impl Upload for HashedUpload<'_> {
+    fn write(&mut self, chunk: &[u8]) -> Result<(), TargetError> {
+        self.upload.write(chunk)
+    }
+
+    fn finish(self: Box<Self>, sha256: [u8; 32]) -> Result<UploadReceipt, TargetError> {
+        self.sha256.set(sha256);
+        self.upload.finish(sha256)
+    }
+
+    fn abort(self: Box<Self>) {
+        self.upload.abort();
+    }
 }
 
 impl<'a> BackupWriter<'a> {
@@ -98,7 +120,7 @@ impl<'a> BackupWriter<'a> {
         recipients: &'a [Recipient],
         on_progress: &'a dyn Fn(u64) -> bool,
     ) -> Self {
-        Self { target, cluster, recipients, has_begun: false, key: None, written: None, on_progress }
+        Self { target, cluster, recipients, has_begun: false, key: None, sha256: None, written: None, on_progress }
     }
 
     /// Writes a full backup. It is the file that a client gets from `snapshot save`.
@@ -181,10 +203,9 @@ impl<'a> BackupWriter<'a> {
         mut meta: ObjectMeta,
         content: impl FnOnce(&mut UploadWriter<'_>) -> Result<(), BackupError>,
     ) -> Result<UploadReceipt, BackupError> {
-        if !self.recipients.is_empty() {
-            meta.format.push_str(encrypted::SUFFIX);
-        }
-        let upload = self.target.begin(&meta)?;
+        meta.format += &Keys::of_recipients(self.recipients).suffix();
+        let sha256 = Cell::new([0; 32]);
+        let upload = Box::new(HashedUpload { upload: self.target.begin(&meta)?, sha256: &sha256 });
         self.has_begun = true;
         let (upload, key): (Box<dyn Upload + '_>, _) = if self.recipients.is_empty() {
             (upload, None)
@@ -194,6 +215,7 @@ impl<'a> BackupWriter<'a> {
         };
         let receipt = write(upload, self.on_progress, content)?;
         self.key = key;
+        self.sha256 = Some(sha256.get());
         self.record_written(meta, &receipt);
         Ok(receipt)
     }

@@ -59,10 +59,10 @@ fn released_backups_open_with_a_key_file_from_any_editor() {
     for key in [SECRET_KEY, &SECRET_KEY.to_lowercase()] {
         std::fs::write(&key_file, format!("\u{feff}# public key: {PUBLIC_KEY}\r\n\r\n {key} \r\n")).unwrap();
         let (inventory, faults) =
-            crate::backup::check(&backups, &DecryptionKeys::read(Some(key_file.path())).unwrap()).unwrap();
+            crate::backup::check(&backups, DecryptionKeys::read(Some(key_file.path())).unwrap()).unwrap();
         assert_eq!((inventory.items.len(), faults), (2, Vec::new()));
     }
-    let (_, faults) = crate::backup::check(&backups, &DecryptionKeys::default()).unwrap();
+    let (_, faults) = crate::backup::check(&backups, DecryptionKeys::default()).unwrap();
     assert!(faults.len() == 2 && faults.iter().all(|fault| fault.text.contains("by --identity")), "{faults:?}");
     assert!(faults.iter().all(|fault| fault.lacks_key), "{faults:?}");
 }

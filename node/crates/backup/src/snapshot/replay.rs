@@ -51,6 +51,8 @@ pub struct Replay {
     pub(crate) at_ms: Option<u64>,
     /// True if the backups may lack some of what happened at the revision that was asked for.
     pub(crate) is_partial: bool,
+    /// Says of each backup that the restore has avoided what is wrong with it.
+    pub(crate) passed_over: Vec<String>,
     /// The last entry that changed users, leases or alarms since the last new revision.
     pub(super) last_non_kv_change: Option<Index>,
     pub(super) last_hash: Option<KvHash>,
@@ -84,6 +86,7 @@ impl Replay {
             verified_revision: Revision(0),
             at_ms: None,
             is_partial: false,
+            passed_over: Vec::new(),
             last_non_kv_change: None,
             last_hash: None,
         })

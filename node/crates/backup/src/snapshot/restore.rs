@@ -40,6 +40,9 @@ const WAL_DIR: &str = "member/wal";
 /// The size of each cache of the new store. Hardly anything is read twice before the restore closes the store.
 const CACHE_BYTES: u64 = 4 << 20;
 
+/// The most backups that a report names.
+const PASSED_OVER_SHOWN_MAX: usize = 10;
+
 /// The source of a restore: an open snapshot, or the database of a stopped etcd.
 pub struct RestoreSource {
     pub(super) buckets: Buckets,
@@ -103,6 +106,8 @@ pub struct RestoreSummary {
     pub at_ms: Option<u64>,
     /// True if the backups may lack some of what happened between that revision and the next.
     pub is_partial: bool,
+    /// Says of each backup that the restore has avoided what is wrong with it.
+    pub passed_over: Vec<String>,
     pub is_auth_enabled: bool,
     pub policy: PolicyReport,
     /// The size of the source, if it is a file that etcd has written.
@@ -116,6 +121,11 @@ impl RestoreSummary {
         let time = self.at_ms.map(|at_ms| format!(" as of {}", date::exact(at_ms))).unwrap_or_default();
         let auth = if self.is_auth_enabled { "on" } else { "off" };
         let mut lines = vec![format!("Restored revision {revision}{time}. Authentication is {auth}.")];
+        let shown = self.passed_over.iter().take(PASSED_OVER_SHOWN_MAX);
+        lines.extend(shown.map(|fault| format!("Passed over: {fault}")));
+        if let Some(more) = self.passed_over.len().checked_sub(PASSED_OVER_SHOWN_MAX).filter(|more| *more > 0) {
+            lines.push(format!("Passed over {more} more."));
+        }
         if self.is_partial {
             lines.push(format!(
                 "The backups that follow revision {revision} are missing or corrupt. Later changes of users, leases \
@@ -291,12 +301,14 @@ impl RestoreSource {
         };
         writer.commit(target.applied)?;
         let (mut verified_revision, mut source_revision, mut at_ms, mut is_partial) = (Revision(0), last, None, false);
+        let mut passed_over = Vec::new();
         if let Some(replay_fn) = self.replay_fn {
             let mut replay = Replay::new(store, writer, dir, policy, target.applied, target.ttl_seconds_min)?;
             replay.last_hash = Some(hash);
             replay_fn(&mut replay)?;
             (verified_revision, source_revision) = (replay.verified_revision, replay.revision());
             (at_ms, is_partial) = (replay.at_ms, replay.is_partial);
+            passed_over = std::mem::take(&mut replay.passed_over);
             if target.is_new_cluster {
                 // Members restored to different points must get different cluster ids, though they began with the same
                 // file.
@@ -332,6 +344,7 @@ impl RestoreSource {
             source_revision,
             at_ms,
             is_partial,
+            passed_over,
             is_auth_enabled: is_auth_enabled(store)?,
             policy,
             etcd_bytes: self.buckets.etcd_bytes(written)?,

@@ -59,7 +59,8 @@ fn successor<'a>(
         },
         Command::PluginExport { .. } => Command::Backup(BackupAction::Now),
         Command::Backup(action) => match action {
-            BackupAction::Now => Command::Backup(BackupAction::AcceptLoss),
+            BackupAction::Now => Command::Backup(BackupAction::Full),
+            BackupAction::Full => Command::Backup(BackupAction::AcceptLoss),
             BackupAction::AcceptLoss => Command::Backup(BackupAction::AcceptRetention),
             BackupAction::AcceptRetention => Command::Backup(BackupAction::AcceptHistory),
             BackupAction::AcceptHistory => Command::Backup(BackupAction::List),

@@ -31,7 +31,7 @@ const INTERVAL_SLACK_MS: u64 = 5_000;
 const BACKUPS_MAX: usize = 50_000;
 
 /// The tolerated clock skew between members.
-pub(crate) const CLOCK_SKEW_MS_MAX: u64 = 3_600_000;
+pub const CLOCK_SKEW_MS_MAX: u64 = 3_600_000;
 
 /// How far a backup may be dated in the future. Past that a new chain begins, so that its times are right.
 pub(crate) const MISDATED_MS_MAX: u64 = 60_000;
@@ -319,12 +319,7 @@ pub fn chain_from<'a>(existing: &'a [ExistingBackup], full: &'a ExistingBackup) 
     chain
 }
 
-/// The number of backups that are not dated in the future. The others come last.
-pub fn count_until(existing: &[ExistingBackup], now_ms: u64) -> usize {
-    existing.partition_point(|backup| backup.taken_ms <= now_ms.saturating_add(CLOCK_SKEW_MS_MAX))
-}
-
-/// The last full backup of one history.
+/// The last full backup of one branch.
 pub fn newest_full(existing: &[ExistingBackup]) -> Option<&ExistingBackup> {
     existing.iter().filter(|backup| backup.base.is_none()).max_by_key(|backup| backup.order())
 }

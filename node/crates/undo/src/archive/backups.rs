@@ -3,13 +3,13 @@
 //! Each command lists the target and chooses its chain anew. Only then does it look for a kept store, so newer backups
 //! never lead to a stale answer.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use kuorum_backup::backup::{self, CopyForm, Inventory, ListedObject, RestorePoint};
+use kuorum_backup::backup::{
+    self, BackupPlace, BackupReader, Inventory, RestorePoint, RestoreRequest, Route, Spelling,
+};
 use kuorum_backup::encryption::DecryptionKeys;
-use kuorum_client::output;
 use kuorum_client::usage::UsageError;
 use kuorum_config::place::Place;
 use kuorum_lifecycle::restore::{RestoreInput, is_plugin};
@@ -23,22 +23,18 @@ use crate::arguments::Moment;
 use crate::backups_hint;
 use crate::cluster::Cluster;
 
-/// A running cluster removes the pieces of its tail, and old backups, also while they are read. The command then starts
-/// over.
-const ATTEMPTS_MAX: usize = 3;
-
 pub(super) fn open(request: ArchiveRequest<'_>) -> Result<Archive> {
     let ArchiveRequest { from, flags, moment, .. } = request;
     if flags.skip_hash_check {
         bail!(UsageError(format!("--skip-hash-check is for a snapshot, and {} has backups", from.display())));
     }
     let plugin = is_plugin(from).then(|| LocalTarget::open(from, &flags.plugin)).transpose()?;
-    let mut reader = BackupReader { request, plugin };
-    let mut listing = reader.list()?;
+    let mut reader = ArchiveReader { request, plugin };
+    let listing = reader.list()?;
     if listing.clusters.is_empty() && listing.inventory.items.is_empty() {
         bail!("{}{}", from.display(), explain_no_backups(from));
     }
-    let failure = match reader.read_chain_with_retries(&mut listing) {
+    let failure = match reader.read_moment(&listing) {
         Ok(archive) => return Ok(archive),
         Err(failure) => failure,
     };
@@ -46,7 +42,7 @@ pub(super) fn open(request: ArchiveRequest<'_>) -> Result<Archive> {
     let Some(full) = listing.inventory.full_after(revision).filter(|_| !is_disk_full(&failure)) else {
         return Err(failure);
     };
-    let has_chain = listing.inventory.chain_to(point_of(moment)).is_ok();
+    let has_chain = listing.route_to(moment).is_ok();
     match reader.read_history_of(&listing, full, revision) {
         Ok(archive) if has_chain => {
             request.warnings.add(format!("{failure:#}; the history in backup {} is read instead", full.id));
@@ -86,13 +82,26 @@ fn point_of(moment: Moment) -> RestorePoint {
     }
 }
 
-struct BackupReader<'a> {
+#[derive(Clone, Copy)]
+enum Wanted<'a> {
+    Point {
+        point: RestorePoint,
+        branch: u64,
+    },
+    /// A revision in the MVCC history of a later full backup.
+    History {
+        full: &'a ExistingBackup,
+        revision: i64,
+    },
+}
+
+struct ArchiveReader<'a> {
     request: ArchiveRequest<'a>,
     /// `None` for a directory.
     plugin: Option<LocalTarget>,
 }
 
-impl BackupReader<'_> {
+impl ArchiveReader<'_> {
     fn list(&mut self) -> Result<Listing> {
         let ArchiveRequest { from, flags, live_cluster, .. } = self.request;
         let objects = self.plugin.as_mut().map(|plugin| plugin.target().list()).transpose();
@@ -106,29 +115,14 @@ impl BackupReader<'_> {
         let has_backups = |cluster: &u64| all.items.iter().any(|item| item.cluster == Some(*cluster));
         let cluster = flags.cluster.or(live_cluster.map(Cluster::id).filter(has_backups));
         let inventory = if cluster.is_some() { inventory_of(cluster)? } else { all };
-        Ok(Listing { inventory, clusters, cluster, objects: objects.unwrap_or_default() })
+        Ok(Listing { inventory, clusters, cluster })
     }
 
-    fn read_chain_with_retries(&mut self, listing: &mut Listing) -> Result<Archive> {
+    fn read_moment(&mut self, listing: &Listing) -> Result<Archive> {
         let ArchiveRequest { from, moment, .. } = self.request;
-        let mut attempts = 0;
-        loop {
-            let chain = listing
-                .chain_to(moment)
-                .map_err(|refusal| anyhow!("{}: {refusal}{}", from.display(), self.live_branch_text(listing)))?;
-            let failure = match self.read_chain(listing, &chain) {
-                Ok(archive) => return Ok(archive),
-                Err(failure) => failure,
-            };
-            attempts += 1;
-            let may_retry = attempts < ATTEMPTS_MAX && !is_disk_full(&failure);
-            // If the target can't be listed, the first failure is the one to report.
-            match may_retry.then(|| self.list()) {
-                Some(Ok(newer)) if !newer.has_all(&chain) => *listing = newer,
-                Some(Ok(_) | Err(_)) | None => return Err(failure),
-            }
-            output::say("A backup was removed while it was read. Starting over.");
-        }
+        let refused = |refusal| anyhow!("{}: {refusal}{}", from.display(), self.live_branch_text(listing));
+        let route = listing.route_to(moment).map_err(refused)?;
+        self.read_chain(listing, &route.chain)
     }
 
     /// Says which of several branches is the live one, as the end of a refusal. Empty if that is not known.
@@ -143,10 +137,10 @@ impl BackupReader<'_> {
     }
 
     /// Replays a chain up to the moment, unless that store is kept.
-    fn read_chain(&mut self, listing: &Listing, chain: &[&ExistingBackup]) -> Result<Archive> {
+    fn read_chain(&mut self, listing: &Listing, chain: &[ExistingBackup]) -> Result<Archive> {
         let ArchiveRequest { flags, moment, workspace, .. } = self.request;
-        let full = chain[0];
-        let last = chain[chain.len() - 1];
+        let full = &chain[0];
+        let last = &chain[chain.len() - 1];
         let time_label = |at_ms: u64| Label::new("time", &(self.label(full, last.revision), &last.id, at_ms));
         let (time_label, known) = match moment {
             Moment::Newest => (None, Some(ResolvedTime { revision: last.revision, at_ms: Some(last.taken_ms) })),
@@ -156,7 +150,7 @@ impl BackupReader<'_> {
         let (built, at_ms) = match known.and_then(|known| workspace.kept(&self.label(full, known.revision))) {
             Some(kept) => (kept, known.and_then(|known| known.at_ms)),
             None => {
-                let mut built = self.build(listing, chain, point_of(moment), None)?;
+                let mut built = self.build(Wanted::Point { point: point_of(moment), branch: full.branch })?;
                 let resolved = ResolvedTime { revision: built.store.revision().0, at_ms: built.facts.at_ms };
                 workspace.keep(&mut built, &self.label(full, resolved.revision));
                 time_label.iter().for_each(|label| workspace.keep_time(label, resolved));
@@ -184,7 +178,7 @@ impl BackupReader<'_> {
         let built = match workspace.kept(&label) {
             Some(kept) => kept,
             None => {
-                let mut built = self.build(listing, &[full], RestorePoint::Newest, Some(revision))?;
+                let mut built = self.build(Wanted::History { full, revision })?;
                 workspace.keep(&mut built, &label);
                 built
             }
@@ -200,27 +194,28 @@ impl BackupReader<'_> {
         Label::new("backups", &(id, branch, index, bytes, revision, &self.request.flags.identity))
     }
 
-    /// Fails early if the full backup has compacted the revision `needed`. The downloads are removed on return.
-    fn build(
-        &mut self,
-        listing: &Listing,
-        chain: &[&ExistingBackup],
-        point: RestorePoint,
-        needed: Option<i64>,
-    ) -> Result<ScratchStore> {
-        let ArchiveRequest { from, flags, workspace, .. } = self.request;
+    /// The downloads are removed on return.
+    fn build(&mut self, wanted: Wanted<'_>) -> Result<ScratchStore> {
+        let ArchiveRequest { from, flags, workspace, warnings, .. } = self.request;
         let name = || from.display().to_string();
         let keys = DecryptionKeys::read(flags.identity.as_deref()).map_err(anyhow::Error::msg)?;
-        let download = |plugin: &mut LocalTarget| -> Result<_> {
-            let dir = workspace.new_dir()?;
-            backup::fetch_chosen(plugin.target(), &listing.objects, chain, &dir.0, CopyForm::Compressed(&keys))
-                .map_err(|error| anyhow!("{}: {error}", name()))?;
-            Ok(dir)
+        let downloads = self.plugin.as_ref().map(|_| workspace.new_dir()).transpose()?;
+        let place = match self.plugin.as_mut().zip(downloads.as_ref()) {
+            Some((plugin, downloads)) => BackupPlace::Plugin { target: plugin.target(), downloads: &downloads.0 },
+            None => BackupPlace::Directory(from),
         };
-        let downloads = self.plugin.as_mut().map(download).transpose()?;
-        let dir = downloads.as_ref().map_or(from, |downloads| &downloads.0);
-        let source = backup::open_chosen(dir, &listing.inventory, chain, point, keys).with_context(name)?;
-        if let Some(revision) = needed {
+        let mut reader = BackupReader::new(place, keys);
+        let (route, point) = match wanted {
+            Wanted::Point { point, branch } => {
+                let request = RestoreRequest { point, cluster: Some(branch), spelling: Spelling::Short };
+                (reader.find(request).map_err(|refusal| refusal.text), point)
+            }
+            Wanted::History { full, .. } => (reader.find_full(full), RestorePoint::Newest),
+        };
+        let route = route.map_err(anyhow::Error::msg).with_context(name)?;
+        route.passed_over.iter().for_each(|fault| warnings.add(format!("{fault}; other backups are read instead")));
+        let source = reader.open(route, point).with_context(name)?;
+        if let Wanted::History { revision, .. } = wanted {
             check_not_compacted(source.compacted().with_context(name)?, revision)?;
         }
         workspace.build(RestoreInput { incoming: source.without_policy(), name: from, bump_revision: 0 })
@@ -245,26 +240,26 @@ struct Listing {
     cluster: Option<u64>,
     /// All branches, those of other clusters too.
     clusters: Vec<ClusterName>,
-    /// A plugin's listing. Empty for a directory.
-    objects: Vec<ListedObject>,
 }
 
 impl Listing {
     /// Refuses a moment after the newest backup too.
-    fn chain_to(&self, moment: Moment) -> Result<Vec<&ExistingBackup>> {
-        let mut refusal = match (self.inventory.chain_to(point_of(moment)), self.cluster) {
-            (Ok(chain), _) => return Ok(chain),
-            (Err(_), Some(cluster)) if self.inventory.items.is_empty() => {
-                format!("no backup is of cluster {cluster:x}")
-            }
-            (Err(refusal), _) if self.ends_before(moment) => {
-                format!(
-                    "{refusal}, which lacks the later writes; if the cluster still runs, `kuorum backup now` adds \
+    fn route_to(&self, moment: Moment) -> Result<Route> {
+        let request = RestoreRequest { point: point_of(moment), cluster: None, spelling: Spelling::Short };
+        let mut refusal =
+            match (backup::route_in(&self.inventory, request).map_err(|refusal| refusal.text), self.cluster) {
+                (Ok(route), _) => return Ok(route),
+                (Err(_), Some(cluster)) if self.inventory.items.is_empty() => {
+                    format!("no backup is of cluster {cluster:x}")
+                }
+                (Err(refusal), _) if self.ends_before(moment) => {
+                    format!(
+                        "{refusal}, which lacks the later writes; if the cluster still runs, `kuorum backup now` adds \
                      them, also after a compaction: run it, and then this command again"
-                )
-            }
-            (Err(refusal), _) => refusal,
-        };
+                    )
+                }
+                (Err(refusal), _) => refusal,
+            };
         let listed = self.inventory.cluster_names();
         let others = self.names(|branch| !listed.contains_key(&branch));
         if !others.is_empty() {
@@ -285,12 +280,8 @@ impl Listing {
             Moment::Revision(revision) => backup.revision < revision,
             Moment::Time(at_ms) => backup.taken_ms < at_ms,
         };
-        self.inventory.newest().is_ok() && self.backups_and_pieces().all(is_earlier)
-    }
-
-    fn has_all(&self, chain: &[&ExistingBackup]) -> bool {
-        let ids: BTreeSet<&str> = self.backups_and_pieces().map(|backup| backup.id.as_str()).collect();
-        chain.iter().all(|backup| ids.contains(backup.id.as_str()))
+        self.inventory.items.last().is_some_and(|item| item.fault.is_none())
+            && self.backups_and_pieces().all(is_earlier)
     }
 
     fn origin_of(&self, full: &ExistingBackup) -> Origin {

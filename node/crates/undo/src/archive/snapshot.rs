@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use kuorum_backup::backup::Spelling;
 use kuorum_client::usage::UsageError;
 use kuorum_config::{RestoreConfig, RestoreMoment};
 use kuorum_lifecycle::restore;
@@ -64,7 +65,7 @@ fn kept_or_built(request: ArchiveRequest<'_>) -> Result<ScratchStore> {
         bump_revision: 0,
         without_policy: true,
     };
-    let built = restore::open_snapshot(&config).and_then(|source| workspace.build(source));
+    let built = restore::open_snapshot(&config, Spelling::Short).and_then(|source| workspace.build(source));
     // This also explains any error of the restore.
     ensure!(
         current_label()? == label,

@@ -48,7 +48,8 @@ pub(super) struct CopyPlan {
     pub(super) orphans: Vec<ListedObject>,
     /// The destination's expired objects, each before its base.
     pub(super) expired: Vec<String>,
-    /// The destination's pieces that a backup there covers.
+    /// The destination's pieces that the source has removed, and that a backup of an earlier run covers. A restore that
+    /// began before that backup came has had the time between two backups to read them.
     pub(super) covered: Vec<String>,
     /// The newest chain of each branch in which backups expire. It must be sound before they are deleted.
     pub(super) staying: Vec<String>,
@@ -93,7 +94,8 @@ pub(super) fn plan(situation: &Situation<'_>) -> CopyPlan {
     let is_due = |(marker, base): &(&str, &str)| reached.contains(base) && is_wanted(base) && !has(destination, marker);
     let mut due: Vec<(&str, &str)> = markers(source).filter(is_due).collect();
     plan.copy = with_markers(std::mem::take(&mut plan.copy), &mut due, source);
-    let (ends, expected_ends) = (ends(&restorable), ends(&expected));
+    let settled = Vec::from_iter(restorable.iter().copied().filter(|backup| !situation.new.contains(&backup.id)));
+    let (ends, expected_ends) = (ends(&settled), ends(&expected));
     let is_needed = |piece: Piece| expected_ends.get(&piece.branch).is_some_and(|end| !piece.is_covered_by(end));
     let missing = source.iter().filter(|object| !has(destination, &object.meta.id));
     plan.pieces = missing.filter(|object| Piece::of(object).is_some_and(is_needed)).cloned().collect();
@@ -101,7 +103,7 @@ pub(super) fn plan(situation: &Situation<'_>) -> CopyPlan {
         by_branch(&all).filter(|branch| is_advanced(situation, branch)).map(|branch| branch[0].branch).collect();
     let is_covered = |piece: &Piece| ends.get(&piece.branch).is_some_and(|end| piece.is_covered_by(end));
     let pieces = destination.iter().filter_map(Piece::of).filter(|piece| advanced.contains(&piece.branch));
-    plan.covered = pieces.filter(is_covered).map(|piece| piece.id).collect();
+    plan.covered = pieces.filter(|piece| is_covered(piece) && !has(source, &piece.id)).map(|piece| piece.id).collect();
     expire(&mut plan, situation, &all, &unwanted, &advanced);
     plan.expired.extend(abandoned(situation, &all, &advanced));
     CopyPlan { leads, ..plan }

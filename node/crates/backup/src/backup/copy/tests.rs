@@ -239,14 +239,16 @@ fn pieces_are_copied_until_a_backup_covers_them() {
     [piece(5, 10), piece(10, 15), piece(15, 25)].into_iter().for_each(|piece| source.add(piece.meta));
     assert_eq!(check(&mut source, &mut destination, None).copied_pieces, 2);
     let report = check(&mut Memory::with("fi"), &mut destination, None);
-    assert_eq!((report.removed_pieces, destination.objects.len()), (1, 3));
+    assert_eq!(report.removed_pieces, 0, "a restore may have listed them");
+    let report = check(&mut Memory::with("fii"), &mut destination, None);
+    assert_eq!((report.removed_pieces, destination.objects.len()), (1, 4));
 }
 
 #[test]
 fn the_removal_of_many_pieces_is_announced() {
     for (ends, announced) in [(&[10, 11, 12][..], 0), (&[10, 11, 12, 13, 14], 1)] {
-        let mut destination = Memory::with("f").with_pieces(ends);
-        let report = check(&mut Memory::with("fi"), &mut destination, None);
+        let mut destination = Memory::with("fi").with_pieces(ends);
+        let report = check(&mut Memory::with("fii"), &mut destination, None);
         assert_eq!((report.removed_pieces, destination.announced_removals), (ends.len() - 1, announced));
     }
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use kuorum_base::progress::Progress;
 
-use super::check::ContentCheck;
 use super::place::Side;
+use crate::backup::content_check::ContentCheck;
 use crate::backup::target::{Download, ListedObject, ObjectMeta, find};
 
 /// Bytes per call. The plugin interface allows no more.

@@ -5,11 +5,12 @@
 //! is the only free text that targets store with a backup, so the origin is appended to it:
 //!
 //! ```text
-//! etcd-snapshot+h5f0c91d2a4e7b863+t9a41c07e+m1d0b77f3+m80e2c5a9.age
+//! etcd-snapshot+h5f0c91d2a4e7b863+t9a41c07e+m1d0b77f3+m80e2c5a9+k6e01b2d4.age
 //! ```
 //!
-//! A full backup also names its [`Founding`], such as `+f3c1e90ab+e1a2b3c4d5e6`. Older builds ignore that. Increments
-//! leave it out, since some targets put the format and the base into a file name.
+//! `k` is the digest of the [recipients](encrypted::Keys). A full backup also names its [`Founding`], such as
+//! `+f3c1e90ab+e1a2b3c4d5e6`. Older builds ignore that. Increments leave it out, since some targets put the format and
+//! the base into a file name.
 //!
 //! A backup without an origin belongs to the branch of its chain. A chain without one belongs to that of its
 //! neighbours, if the entries and revisions rise from one to the next.
@@ -24,8 +25,8 @@ use crate::backup::target::ObjectMeta;
 
 /// The most members that an origin names, with and without a founding. Some targets put the format and the base into a
 /// file name. With these bounds that stays within 255 bytes, up to a revision of twelve digits.
-const FULL_MEMBERS_MAX: usize = 8;
-const INCREMENT_MEMBERS_MAX: usize = 5;
+const FULL_MEMBERS_MAX: usize = 7;
+const INCREMENT_MEMBERS_MAX: usize = 4;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(in crate::backup) struct BackupOrigin {
@@ -192,11 +193,15 @@ mod tests {
             (&increment, format!("{}{}", crate::backup::increment::FORMAT, origin(u32::MAX, None)), &increment),
         ] {
             // The SDK names a blob in this way.
-            let file = format!("{id}@{revision}@{revision}@{:x}@{}.age@{base}", u64::MAX, format.replace('+', "%2b"));
+            let file = format!(
+                "{id}@{revision}@{revision}@{:x}@{}%2bkffffffff.age@{base}",
+                u64::MAX,
+                format.replace('+', "%2b")
+            );
             assert!(file.len() <= 255, "{file}");
         }
         let named = |tail| Vec::from_iter(origin(tail, None).named_members().copied());
-        assert_eq!([named(0), named(4)], [&members[..5], &members[4..]]);
+        assert_eq!([named(0), named(4)], [&members[..4], &members[4..8]]);
     }
 
     #[test]

@@ -21,6 +21,8 @@ pub(super) struct OwnFounding {
     pub(super) founding: Option<Founding>,
     /// Backups before this Unix time in milliseconds may belong to another history.
     pub(super) own_since_ms: u64,
+    /// Whether a restore would take another cluster for the successor of this one. The next backup ends that.
+    pub(super) is_overshadowed: bool,
     verifiers: Verifiers,
 }
 
@@ -43,6 +45,11 @@ impl BackupRunner {
             beginning: history.beginning.unwrap_or_else(|| deps.beginning()),
             began_ms: history.began_ms.unwrap_or_else(|| branches.next_beginning_ms(deps.unix_ms())),
         };
+        own_founding.is_overshadowed = branches.is_overshadowed(listing.branch, deps.unix_ms());
+        let shared = branches
+            .get(listing.branch)
+            .filter(|own| own_founding.is_overshadowed || branches.overlapping(own, deps.unix_ms()).is_some());
+        deps.handle.update(|status| status.shared_as = shared.map(|own| branches.name_of(own)));
         let earlier = branches.earlier_than(&history);
         own_founding.own_since_ms = if earlier.is_empty() { 0 } else { founding.began_ms };
         own_founding.founding = Some(founding);

@@ -1,19 +1,54 @@
-//! Retention: deletes old backups.
+//! Removes old backups and pieces, as [decided](crate::backup::decision::removal), and reads back what replaces them.
 
 use std::collections::BTreeSet;
+use std::io::Read as _;
 
-use kuorum_base::{info, warn};
-use kuorum_policy::backup_id::BackupId;
+use kuorum_base::{error, info, metrics, warn};
 use kuorum_policy::jobs::backup_plan::BACKOFF_MS_MAX;
-use kuorum_state::policy::backup::BackupPlan;
+use kuorum_state::policy::backup::{ExistingBackup, chain_from, newest_full};
 
 use super::BackupRunner;
+use super::verifying::Finder;
 use crate::backup::catalog::{self, Deletions, Rule};
+use crate::backup::content_check::ContentCheck;
+use crate::backup::decision::removal::{Evidence, Remains, Removals, Situation};
+use crate::backup::decision::upload::patience;
 use crate::backup::restore;
-use crate::backup::target::{ListedObject, Target, TargetError, UNFINISHED_MS_MIN};
+use crate::backup::selection::ChosenTarget;
+use crate::backup::state::ReadBack;
+use crate::backup::stream::DownloadReader;
+use crate::backup::target::{ListedObject, Target, TargetError};
+use crate::backup::writer::BackupError;
 
-/// The backoff after a target refused to delete an old backup.
+/// The backoff after a target refused to delete an old backup, to remove a piece, or to hand out a backup.
 const DELETE_RETRY_MS: u64 = 3_600_000;
+const REMOVE_RETRY_MS: u64 = 300_000;
+const READ_RETRY_MS: u64 = 30_000;
+/// The longest time that a piece stays after a backup has replaced it.
+const GRACE_MS_MAX: u64 = 600_000;
+/// The most backups that are read back in one step, so that a due backup does not wait for more.
+const READS_MAX: usize = 16;
+const READ_BYTES: usize = 256 << 10;
+
+#[derive(Default)]
+pub(super) struct Retention {
+    /// True if the last listing may have something to remove, besides expired backups.
+    may_have_old: bool,
+    /// The earliest times to delete old backups, to remove pieces, and to read back.
+    delete_at_ms: u64,
+    remove_at_ms: u64,
+    read_at_ms: u64,
+    /// True if the newest chain has a corrupt backup. It is the newest again if the target loses its successor.
+    has_corrupt_chain: bool,
+    /// Why old pieces stay.
+    pub(super) refusal: Option<String>,
+}
+
+impl Retention {
+    pub(super) fn follow_listing(&mut self) {
+        self.may_have_old = true;
+    }
+}
 
 impl BackupRunner {
     /// Reduces the deletions that a rule requests to those that the catalog allows, and publishes how many backups are
@@ -32,6 +67,134 @@ impl BackupRunner {
         ids
     }
 
+    /// Removes what other backups have replaced. `expired` are the backups that the catalog allows to delete.
+    pub(super) fn remove_replaced(&mut self, chosen: &mut ChosenTarget, expired: &[String]) {
+        let expired = if self.now_ms() >= self.retention.delete_at_ms { expired } else { &[] };
+        if !std::mem::take(&mut self.retention.may_have_old) && expired.is_empty() {
+            return;
+        }
+        let mut removals = self.removals(chosen, expired);
+        for _ in 0..READS_MAX {
+            let next = removals.to_read.first().filter(|_| self.now_ms() >= self.retention.read_at_ms);
+            let Some(id) = next else { break };
+            if let Err(failure) = self.read_back(&mut *chosen.target, id) {
+                let reason = format!("backup {id} can't be read back: {failure}");
+                warn!("nothing that a backup replaces is removed yet", reason = reason.as_str());
+                self.retention.read_at_ms = self.now_ms() + READ_RETRY_MS;
+                self.retention.refusal = Some(reason).filter(|_| failure.is_permanent);
+                break;
+            }
+            removals = self.removals(chosen, expired);
+            self.retention.may_have_old = !removals.to_read.is_empty();
+        }
+        let target = &mut *chosen.target;
+        let since_ms = self.own_founding.own_since_ms;
+        let remains = self.owns_newest().then_some(Remains { since_ms, now_ms: self.clocks.retention.time_ms });
+        if self.now_ms() >= self.retention.delete_at_ms {
+            self.delete_backups(target, removals.backups, remains);
+        }
+        if self.now_ms() >= self.retention.remove_at_ms {
+            removals.pieces.extend(remains.iter().flat_map(|remains| remains.of_pieces(&self.listing.objects)));
+            self.remove_pieces(target, &removals.pieces);
+        }
+        if removals.to_read.is_empty() && self.now_ms() >= self.retention.remove_at_ms {
+            self.retention.refusal = None;
+        }
+        self.publish_tail();
+    }
+
+    fn removals(&self, chosen: &ChosenTarget, expired: &[String]) -> Removals {
+        let evidence = |backup: &ExistingBackup| {
+            let is_plain = || self.listing.object(&backup.id).is_some_and(|object| !object.is_encrypted());
+            match self.state.read_back(&backup.id) {
+                Some(ReadBack::Corrupt) => Evidence::Corrupt,
+                Some(ReadBack::Sound) => Evidence::Sound,
+                // An increment is small. It is read right before its pieces go, however long ago it was verified.
+                _ if backup.is_verified && backup.base.is_none() => Evidence::Sound,
+                Some(ReadBack::Written(_)) => Evidence::Written,
+                None if chosen.dir.is_some() || is_plain() => Evidence::Checkable,
+                None if backup.is_verified => Evidence::Sound,
+                None => Evidence::Unknowable,
+            }
+        };
+        let grace_ms =
+            self.deps.settings.schedule.increment_interval_ms.min(GRACE_MS_MAX) * patience(self.owns_newest());
+        let situation = Situation {
+            backups: &self.listing.backups,
+            pieces: &self.listing.pieces,
+            expired,
+            evidence: &evidence,
+            // The retention clock lags after an outage. A wrong wall clock only shortens the grace.
+            settled_ms: self.deps.unix_ms().saturating_sub(grace_ms),
+            kept_since_ms: match self.schedule.rule() {
+                Some(Rule::Plugin(_)) => None,
+                Some(Rule::Native { keep_ms }) => Some(self.clocks.retention.time_ms.saturating_sub(keep_ms)),
+                None => Some(0),
+            },
+            is_in_doubt: self.verifier.failure.is_some() || self.needs_full() || self.tailing.has_hole(),
+        };
+        situation.decide()
+    }
+
+    /// Reads a backup, and records whether it is sound. A corrupt one ends the newest chain, if it is a part of that.
+    fn read_back(&mut self, target: &mut dyn Target, id: &str) -> Result<(), BackupError> {
+        let object = self.listing.object(id).expect("the backups come from the listing");
+        let expected = match self.state.read_back(id) {
+            Some(ReadBack::Written(sha256)) => Some(sha256.clone()),
+            Some(ReadBack::Sound | ReadBack::Corrupt) | None => target.recorded_hash(id),
+        };
+        if expected.is_none() && object.is_encrypted() {
+            return Err(BackupError::new("its SHA-256 is not known"));
+        }
+        let fault = find_fault(target, object, expected)?;
+        self.state.note_read_back(id, if fault.is_some() { ReadBack::Corrupt } else { ReadBack::Sound });
+        let backups = &self.listing.backups;
+        let chain = newest_full(backups).map(|full| chain_from(backups, full)).unwrap_or_default();
+        let position = chain.iter().position(|backup| backup.id == id).filter(|_| !self.state.needs_full());
+        match fault {
+            Some(fault) => {
+                metrics::get().backups().failures.increment(1);
+                error!("the target has corrupted a backup", id = id, reason = fault.as_str());
+                self.publish_corrupt();
+                if position.is_some() {
+                    self.end_chain(format!("backup {id} is corrupt in the target: {fault}"), Finder::ReadBack)?;
+                }
+            }
+            None if position == Some(0) => {
+                self.verifier.failure.take_if(|failures| failures.finder == Finder::ReadBack);
+            }
+            None => {}
+        }
+        Ok(self.state.write()?)
+    }
+
+    /// Call it when the backups have changed, or one was found corrupt.
+    pub(super) fn publish_corrupt(&mut self) {
+        let backups = &self.listing.backups;
+        let is_corrupt = |backup: &&ExistingBackup| self.state.read_back(&backup.id) == Some(&ReadBack::Corrupt);
+        let chain = newest_full(backups).map(|full| chain_from(backups, full)).unwrap_or_default();
+        self.retention.has_corrupt_chain = chain.iter().any(is_corrupt);
+        let corrupt = backups.iter().filter(is_corrupt).map(|backup| backup.id.clone()).collect();
+        self.deps.handle.update(|status| status.corrupt = corrupt);
+    }
+
+    /// Whether no increment may build on the newest chain.
+    pub(super) fn needs_full(&self) -> bool {
+        self.state.needs_full() || self.retention.has_corrupt_chain
+    }
+
+    fn remove_pieces(&mut self, target: &mut dyn Target, ids: &[String]) {
+        if ids.len() as u64 > self.listing.pages() {
+            target.expect_removals();
+        }
+        // One piece shows whether the target allows it. A target that does not would refuse thousands.
+        let (first, rest) = ids.split_at(ids.len().min(1));
+        if let Some(refusal) = self.remove(target, first).or_else(|| self.remove(target, rest)) {
+            self.retention.remove_at_ms = self.now_ms() + REMOVE_RETRY_MS;
+            self.retention.refusal = Some(refusal.to_string());
+        }
+    }
+
     /// Takes backups out of the catalog. Returns whether they may be deleted now.
     fn release(&mut self, ids: &[String]) -> bool {
         let mut chains = self.record.target.chains.clone();
@@ -45,23 +208,14 @@ impl BackupRunner {
     }
 
     /// Deletes old backups, and what is left of unfinished ones.
-    pub(super) fn delete(&mut self, target: &mut dyn Target, plan: &BackupPlan) {
-        let mut expired = plan.delete.clone();
+    fn delete_backups(&mut self, target: &mut dyn Target, mut expired: Vec<String>, remains: Option<Remains>) {
         if !expired.is_empty() && !self.release(&expired) {
             return;
         }
         let count = self.listing.backups.len();
-        let old_ms =
-            self.clocks.retention.time_ms.saturating_sub(self.deps.settings.schedule.keep_ms.max(UNFINISHED_MS_MIN));
-        // A lost backup may only lack its metadata. No catalog of this cluster knows those of earlier histories.
-        let expired_ms = self.own_founding.own_since_ms..old_ms;
-        let has_no_loss = self.state.loss().is_none() && self.record.failures == 0;
-        let is_abandoned = |object: &&ListedObject| {
-            has_no_loss
-                && !object.is_complete
-                && BackupId::parse(&object.meta.id).is_some_and(|name| expired_ms.contains(&name.taken_ms))
-        };
-        expired.extend(self.listing.objects.iter().filter(is_abandoned).map(|object| object.meta.id.clone()));
+        if let Some(remains) = remains.filter(|_| self.state.loss().is_none() && self.record.failures == 0) {
+            expired.extend(remains.of_backups(&self.listing.objects, self.deps.settings.schedule.keep_ms));
+        }
         let markers: Vec<String> = restore::markers(&self.listing.objects)
             .filter(|(_, base)| expired.iter().any(|id| id == base))
             .map(|(id, _)| id.to_owned())
@@ -74,7 +228,7 @@ impl BackupRunner {
         if let Some(refusal) = refusal {
             warn!("old backups can't be deleted", reason = refusal.to_string());
             let is_transient = matches!(refusal, TargetError::Transient { .. });
-            self.pace.delete_at_ms = self.now_ms() + if is_transient { BACKOFF_MS_MAX } else { DELETE_RETRY_MS };
+            self.retention.delete_at_ms = self.now_ms() + if is_transient { BACKOFF_MS_MAX } else { DELETE_RETRY_MS };
         }
     }
 
@@ -109,5 +263,26 @@ impl BackupRunner {
             self.refresh_backups();
         }
         refusal
+    }
+}
+
+/// Reads an object, and says what is wrong with its bytes. `sha256` is the hash that they should have, in hex.
+fn find_fault(
+    target: &mut dyn Target,
+    object: &ListedObject,
+    sha256: Option<String>,
+) -> Result<Option<String>, BackupError> {
+    let mut check = ContentCheck::new(object, sha256);
+    let mut download = DownloadReader::new(target.open(&object.meta.id)?);
+    let mut chunk = vec![0; usize::try_from(object.bytes).map_or(READ_BYTES, |bytes| bytes.clamp(1, READ_BYTES))];
+    loop {
+        let length = download.read(&mut chunk)?;
+        if length == 0 {
+            return Ok(check.finish().err());
+        }
+        if let Err(fault) = check.add(&chunk[..length]) {
+            return Ok(Some(fault));
+        }
+        kuorum_base::clock::throttle::pause_if_due();
     }
 }

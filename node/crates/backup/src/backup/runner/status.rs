@@ -7,6 +7,7 @@ use kuorum_policy::jobs::backup_plan::{FailureStreak, NO_PLAN};
 use kuorum_state::policy::backup::ExistingBackup;
 
 use super::BackupRunner;
+use crate::backup::decision::upload::Kind;
 use crate::backup::health::TargetFailure;
 use crate::backup::selection::{ChosenTarget, TargetChoice};
 use crate::backup::status::Consent;
@@ -22,7 +23,7 @@ const CONSENT_ATTEMPTS_MAX: u32 = 5;
 
 impl BackupRunner {
     /// Takes a backup for an operator, whoever's turn it is.
-    pub(super) fn serve(&mut self, request: BackupRequest) {
+    pub(in crate::backup) fn serve(&mut self, request: BackupRequest) {
         let refusal = match self.deps.env.target() {
             TargetChoice::Ready(chosen) => return self.serve_with(chosen, request),
             TargetChoice::None => "this member takes no backups: start it with --backup-to".to_owned(),
@@ -68,7 +69,7 @@ impl BackupRunner {
             if self.record.failures == 0 && self.update_catalog(consent)? {
                 // The new backup may need the space.
                 let plan = self.plan();
-                self.delete(&mut *chosen.target, &plan);
+                self.remove_replaced(chosen, &plan.delete);
                 return Ok(held);
             }
         }
@@ -83,20 +84,20 @@ impl BackupRunner {
         }
         let is_full = request.is_full || request.consent.new_history;
         let Some(newest) = self.listing.newest.clone().filter(|_| !is_full) else {
-            return self.take(&mut *chosen.target, None);
+            return self.take(&mut *chosen.target, Kind::Full);
         };
         let is_fresh = self.deps.unix_ms().checked_sub(newest.taken_ms).is_some_and(|age_ms| age_ms < FRESH_MS);
-        if is_fresh && self.owns_newest() && self.base().is_some() && !self.has_changes() {
+        if is_fresh && self.owns_newest() && self.chain_end().is_none() && !self.has_changes() {
             // The newest backup is recent and lacks nothing.
             let ExistingBackup { id, revision, bytes, .. } = newest;
             let kind = if newest.base.is_none() { BackupKind::Full } else { BackupKind::Increment };
             return Ok(TakenBackup { location: id.clone(), id, kind, revision, bytes });
         }
-        self.take(&mut *chosen.target, Some(&newest.id))
+        self.take(&mut *chosen.target, Kind::Increment)
     }
 
     /// Refreshes the listing, since another member may have taken backups.
-    pub(super) fn list_for_operator(&mut self) {
+    pub(in crate::backup) fn list_for_operator(&mut self) {
         let Some(mut chosen) =
             self.deps.env.target().ready().filter(|_| self.now_ms() >= self.listing.operator_list_at_ms)
         else {

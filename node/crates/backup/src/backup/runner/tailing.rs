@@ -1,23 +1,17 @@
-//! The `backup` thread's part in the [tail](crate::backup::tail): it says where the backups end, replaces lost pieces,
-//! and removes old ones.
+//! The `backup` thread's part in the [tail](crate::backup::tail): it says where the backups end, and notices lost
+//! pieces.
 
 use kuorum_base::{error, metrics, warn};
 use kuorum_policy::backup_id::BackupId;
 use kuorum_proto::kuorum::v1::BackupTail;
 
 use super::BackupRunner;
+use crate::backup::context::Context;
+use crate::backup::decision::tail_turn::{Anchor, Claims};
+use crate::backup::decision::upload::TailFacts;
 use crate::backup::status::ListedReach;
 use crate::backup::tail::pieces::{LogPoint, Tail};
-use crate::backup::tail::upkeep::{self, MissingEnd, PIECES_MAX, TAIL_PIECES_MAX};
-use crate::backup::tail::{Anchor, Claims};
-use crate::backup::target::Target;
-
-/// The longest time that a piece stays after a backup has replaced it.
-const GRACE_MS_MAX: u64 = 600_000;
-/// The member that takes the backups looks after the pieces. The others wait this many times as long.
-const STANDBY_FACTOR: u64 = 3;
-/// The pause after a target refused to remove a piece.
-const REMOVE_RETRY_MS: u64 = 300_000;
+use crate::backup::tail::upkeep::{self, MissingEnd, PIECES_MAX};
 
 #[derive(Default)]
 pub(super) struct Tailing {
@@ -30,17 +24,15 @@ pub(super) struct Tailing {
     hole: Option<u64>,
     /// The pieces after the newest backup.
     length: usize,
-    /// True if the last listing has not been searched for old pieces yet.
-    may_have_old: bool,
-    /// True until the hole in the last listing has had its attempt of repair.
+    /// Whether one of them needs other keys than its chain.
+    has_other_keys: bool,
+    /// True until the last listing has had its attempt of repair.
     may_repair: bool,
-    remove_at_ms: u64,
-    refusal: Option<String>,
 }
 
 impl Tailing {
     pub(super) fn follow_listing(&mut self, settings: u64, claims: Option<Claims>) {
-        (self.settings, self.claims, self.may_have_old, self.may_repair) = (settings, claims, true, true);
+        (self.settings, self.claims, self.may_repair) = (settings, claims, true);
     }
 
     /// Whether a piece is missing: in the middle of the listed tail, or at its end.
@@ -51,16 +43,29 @@ impl Tailing {
         self.missing_end.is_lost(tail.end.index, reported, listed_ms) || tail.end.index < own || tail.stranded.is_some()
     }
 
-    /// Whether to replace a lost piece now. True once for each listing that shows a hole.
-    pub(super) fn take_repair(&mut self) -> bool {
-        std::mem::take(&mut self.may_repair) && self.hole.is_some()
+    pub(super) fn has_hole(&self) -> bool {
+        self.hole.is_some()
+    }
+
+    /// Leaves any further repair to the next listing, since an increment may not help.
+    pub(super) fn forgo_repair(&mut self) {
+        self.may_repair = false;
+    }
+
+    pub(super) fn facts(&self, deps: &Context) -> TailFacts {
+        TailFacts {
+            interval_ms: deps.settings.tail_interval_ms,
+            pieces: self.length as u64,
+            unsaved_ms: deps.handle.tail.status().age_ms,
+            needs_repair: self.may_repair && (self.has_hole() || self.has_other_keys),
+        }
     }
 }
 
 impl BackupRunner {
     /// Tells the `tail` thread and the operators where the backups end. Call it after each listing and each backup.
     pub(super) fn publish_tail(&mut self) {
-        let Self { deps, listing, tailing, state, record, .. } = self;
+        let Self { deps, listing, tailing, state, record, keys, .. } = self;
         let base = upkeep::base(&listing.backups);
         let start = base.and_then(|base| listing.object(&base.id)).map(LogPoint::at_end_of);
         let tail = start.map(|start| listing.pieces.after(listing.branch, start));
@@ -75,6 +80,7 @@ impl BackupRunner {
             deps.handle.tail.report_loss(format!("the target has lost the piece after revision {revision}"));
         }
         (tailing.hole, tailing.length) = (hole, tail.as_ref().map_or(0, |tail| tail.pieces.len()));
+        tailing.has_other_keys = tail.iter().flat_map(|tail| &tail.pieces).any(|piece| keys.should_replace(piece.keys));
         // A member that misses other backups than its peers may write to another disk, such as the one below a mount
         // point.
         let loss = state.loss().map_or(0, |loss| crc32c::crc32c(loss.id.as_bytes()));
@@ -86,6 +92,7 @@ impl BackupRunner {
             catalog: record.target.id ^ u64::from(loss),
             end: tail.end,
             has_hole: hole.is_some(),
+            has_other_keys: keys.differ(),
             is_crowded: listing.pieces.of_branch(listing.branch).count() >= PIECES_MAX,
         }));
         let reach = base.zip(tail.as_ref()).map_or(ListedReach::NoBackup, |(base, tail)| ListedReach::Until {
@@ -97,10 +104,18 @@ impl BackupRunner {
         self.publish_clutter();
     }
 
+    /// After a change of target, no write counts as backed up until the new one is listed.
+    pub(super) fn leave_former_target(&self, settings: u64) {
+        if self.listing.listed_ms.is_some() && settings != self.tailing.settings {
+            self.deps.handle.tail.set_anchor(None);
+            self.deps.handle.set_listed_tail(None, ListedReach::Unknown);
+        }
+    }
+
     fn publish_clutter(&self) {
         let count = self.listing.pieces.of_branch(self.listing.branch).count();
         let crowded = (count >= PIECES_MAX).then(|| format!("the target has {count} pieces, so no more are uploaded"));
-        let refusal = self.tailing.refusal.as_ref().map(|refusal| format!("old pieces can't be removed: {refusal}"));
+        let refusal = self.retention.refusal.as_ref().map(|refusal| format!("old pieces can't be removed: {refusal}"));
         let text = crowded.into_iter().chain(refusal).reduce(|all, text| format!("{all}; {text}"));
         if let (None, Some(text)) = (self.deps.handle.tail.set_clutter(text.clone()), text) {
             warn!("pieces of the backup tail pile up", reason = text);
@@ -111,44 +126,6 @@ impl BackupRunner {
     pub(super) fn is_behind_pieces(&self) -> bool {
         let last = self.listing.pieces.last(self.listing.branch);
         last.is_some_and(|last| last.end.index > self.deps.env.raft().applied.get())
-    }
-
-    pub(super) fn is_tail_long(&self) -> bool {
-        self.tailing.length as u64 >= TAIL_PIECES_MAX as u64 * self.patience()
-    }
-
-    fn patience(&self) -> u64 {
-        if self.owns_newest() { 1 } else { STANDBY_FACTOR }
-    }
-
-    /// Removes the pieces that backups have replaced. While backups are in doubt, they stay.
-    pub(super) fn remove_old_pieces(&mut self, target: &mut dyn Target) {
-        let is_in_doubt = self.verifier.failure.is_some() || self.state.needs_full() || self.tailing.hole.is_some();
-        if is_in_doubt || self.now_ms() < self.tailing.remove_at_ms || !std::mem::take(&mut self.tailing.may_have_old) {
-            return;
-        }
-        let grace_ms = self.deps.settings.schedule.increment_interval_ms.min(GRACE_MS_MAX) * self.patience();
-        // The retention clock lags after an outage. A wrong wall clock only shortens the grace.
-        let mut ids = upkeep::removable(
-            &self.listing.pieces,
-            &self.listing.backups,
-            self.deps.unix_ms().saturating_sub(grace_ms),
-        );
-        if self.owns_newest() {
-            let time_ms = self.clocks.retention.time_ms;
-            ids.extend(upkeep::abandoned(&self.listing.objects, self.own_founding.own_since_ms, time_ms));
-        }
-        if ids.len() as u64 > self.listing.pages() {
-            target.expect_removals();
-        }
-        // One piece shows whether the target allows it. A target that does not would refuse thousands.
-        let (first, rest) = ids.split_at(ids.len().min(1));
-        let refusal = self.remove(target, first).or_else(|| self.remove(target, rest));
-        if refusal.is_some() {
-            self.tailing.remove_at_ms = self.now_ms() + REMOVE_RETRY_MS;
-        }
-        self.tailing.refusal = refusal.map(|refusal| refusal.to_string());
-        self.publish_tail();
     }
 }
 

@@ -10,42 +10,37 @@ use kuorum_wal::Index;
 use super::BackupRunner;
 use crate::backup::TakenBackup;
 use crate::backup::context::Context;
+use crate::backup::decision::upload::Kind;
 use crate::backup::history::origin::BackupOrigin;
 use crate::backup::increment::{IncrementHeader, MemberHash};
 use crate::backup::spool::SpoolRun;
-use crate::backup::state::BackupRef;
+use crate::backup::state::{BackupRef, ReadBack};
 use crate::backup::status::Consent;
 use crate::backup::target::{Target, UploadReceipt};
 use crate::backup::writer::{BackupError, BackupWriter};
 
 impl BackupRunner {
-    /// Takes an increment on this base if that is possible, and a full backup otherwise.
-    pub(super) fn take(&mut self, target: &mut dyn Target, base: Option<&str>) -> Result<TakenBackup, BackupError> {
+    /// Takes an increment if that is asked for and possible, and a full backup otherwise.
+    pub(super) fn take(&mut self, target: &mut dyn Target, kind: Kind) -> Result<TakenBackup, BackupError> {
         self.deps.handle.health.lock().attempted();
         // On a busy machine the collect thread may not have run since the last backup.
         self.deps.env.collect();
-        let (wanted, needs_new_chain) = (self.revision(), self.needs_new_chain());
+        let (wanted, needs_new_chain) = (self.revision(), self.chain_end().is_some());
         if self.lacks_recipients() {
             warn!("this backup is not encrypted, but others in its target are; give every member --backup-recipients");
         }
         let mut increment = None;
-        match (self.base().filter(|_| !needs_new_chain), base) {
-            (Some(newest), Some(base)) if base == newest.id => {
-                let member_hash = self.verifier.hash_if_due(&self.deps);
-                let taken = self.take_increment(target, &newest, member_hash).inspect_err(|failure| {
-                    if failure.is_spool_error {
-                        // Without the spool, the next backup is a full one.
-                        self.deps.spool.lock().clear().ok();
-                    }
-                })?;
-                self.verifier.unverified = member_hash.map(|member_hash| (taken.id.clone(), member_hash));
-                // A gap may have arisen meanwhile.
-                increment = Some(taken).filter(|taken| taken.revision >= wanted.0);
-            }
-            (Some(_), Some(base)) => {
-                info!("an increment can only build on the newest backup: taking a full one", asked = base);
-            }
-            (None, _) | (_, None) => {}
+        if let Some(newest) = self.base().filter(|_| kind == Kind::Increment && !needs_new_chain) {
+            let member_hash = self.verifier.hash_if_due(&self.deps);
+            let taken = self.take_increment(target, &newest, member_hash).inspect_err(|failure| {
+                if failure.is_spool_error {
+                    // Without the spool, the next backup is a full one.
+                    self.deps.spool.lock().clear().ok();
+                }
+            })?;
+            self.verifier.unverified = member_hash.map(|member_hash| (taken.id.clone(), member_hash));
+            // A gap may have arisen meanwhile.
+            increment = Some(taken).filter(|taken| taken.revision >= wanted.0);
         }
         let taken = match increment {
             Some(taken) => taken,
@@ -57,6 +52,8 @@ impl BackupRunner {
         let kind = taken.kind.as_str();
         info!("backed up", kind = kind, revision = taken.revision, bytes = taken.bytes, path = taken.location.as_str());
         self.deps.handle.health.lock().succeeded(self.deps.unix_ms());
+        self.own_founding.is_overshadowed = false;
+        self.note_fitting_chain()?;
         self.update_catalog(Consent::default())?;
         self.publish_tail();
         self.check_gaps(target)?;
@@ -67,7 +64,7 @@ impl BackupRunner {
     /// The newest backup, if the spool has the entries that follow it, up to the present or a gap. All members have the
     /// same Raft log, so each can build on another's backup.
     pub(super) fn base(&self) -> Option<BackupRef> {
-        let newest = self.listing.newest.as_ref().filter(|_| !self.state.needs_full())?;
+        let newest = self.listing.newest.as_ref().filter(|_| !self.needs_full())?;
         let end = self.deps.spool.lock().end_after(Index::new(newest.index));
         end.map(|_| BackupRef { id: newest.id.clone(), raft_index: newest.index })
     }
@@ -209,13 +206,16 @@ impl BackupRunner {
         let mut writer = BackupWriter::new(target, settings.cluster_id.0, &settings.recipients, on_progress);
         let outcome = write(&mut writer);
         handle.set_progress(None);
-        let BackupWriter { has_begun, key, written, .. } = writer;
+        let BackupWriter { has_begun, key, sha256, written, .. } = writer;
         if has_begun && outcome.as_ref().is_err_and(|failure| failure.is_permanent) {
             self.state.mark_invalid(id).ok();
         }
         if !has_begun {
             // A backup with this id is another member's. If this can't be recorded, the next listing checks again.
             self.state.forget_unfinished().ok();
+        }
+        if let Some(sha256) = sha256 {
+            self.state.note_read_back(id, ReadBack::Written(kuorum_base::hex(&sha256)));
         }
         if let Some(written) = written {
             self.verifier.file_keys.extend(key.map(|key| (id.to_owned(), key)));

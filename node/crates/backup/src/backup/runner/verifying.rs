@@ -64,10 +64,18 @@ struct DueVerification {
     expected: MemberHash,
 }
 
-/// Consecutive verifications that failed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Finder {
+    Verification,
+    ReadBack,
+}
+
+/// Consecutive backups that were found corrupt.
 pub(super) struct VerifyFailures {
     pub(super) last_reason: String,
     pub(super) count: u32,
+    /// The check that has found the last one. A later full backup ends them by passing that check, or a verification.
+    pub(super) finder: Finder,
 }
 
 #[derive(Default)]
@@ -175,13 +183,17 @@ impl BackupRunner {
             Err(failure) => {
                 // An unreachable target says nothing about the backups in it.
                 self.list(chosen)?;
-                // Nothing may build on this backup, so the next one is a full one.
-                self.state.require_full()?;
-                let count = self.verifier.failure.as_ref().map_or(0, |failures| failures.count) + 1;
-                self.verifier.failure = Some(VerifyFailures { last_reason: failure.to_string(), count });
+                self.end_chain(failure.to_string(), Finder::Verification)?;
                 Err(failure)
             }
         }
+    }
+
+    /// Records that the newest chain is corrupt. Nothing may build on it, so the next backup is a full one.
+    pub(super) fn end_chain(&mut self, last_reason: String, finder: Finder) -> std::io::Result<()> {
+        let count = self.verifier.failure.as_ref().map_or(0, |failures| failures.count) + 1;
+        self.verifier.failure = Some(VerifyFailures { last_reason, count, finder });
+        self.state.require_full()
     }
 
     /// Writes a verification marker next to a backup. It supersedes the earlier markers of the chain, which are

@@ -9,7 +9,7 @@ use crate::backup::spool::{Bookmark, Spool};
 #[derive(Default)]
 pub(in crate::backup) struct AgeMeter {
     bookmark: Bookmark,
-    /// When this member got its target.
+    /// Since when no backup is known.
     began_ms: Option<u64>,
     found: Option<LastSearch>,
 }
@@ -34,10 +34,12 @@ impl AgeMeter {
             // Nothing is known to have a backup. The spool also has writes that do, so their times say nothing.
             TargetState::Unlisted => {
                 let seen_ms = *self.began_ms.get_or_insert_with(|| tail.now_ms());
-                return tail.set_collected(collected.get(), Some(OldestWrite { age_ms: 0, seen_ms }));
+                return tail.set_collected(collected.get(), 0, Some(OldestWrite { age_ms: 0, seen_ms }));
             }
+            TargetState::Empty => Index::new(0),
             TargetState::Reaches(index) => Index::new(index),
         };
+        self.began_ms = (target == TargetState::Empty).then(|| self.began_ms.unwrap_or_else(|| tail.now_ms()));
         if changed <= saved {
             self.found = None;
         } else if self.found.is_none_or(|search| search.saved != saved) {
@@ -48,6 +50,9 @@ impl AgeMeter {
             let age_ms = at_ms.map_or(0, |at_ms| tail.clock.unix_ms().saturating_sub(at_ms));
             self.found = Some(LastSearch { saved, oldest: OldestWrite { age_ms, seen_ms: tail.now_ms() } });
         }
-        tail.set_collected(collected.get(), self.found.map(|search| search.oldest));
+        // A restored store has data without a write of its own.
+        let of_store = self.began_ms.map(|seen_ms| OldestWrite { age_ms: 0, seen_ms });
+        let all = self.found.map(|search| search.oldest).into_iter().chain(of_store);
+        tail.set_collected(collected.get(), saved.get(), all.max_by_key(|oldest| oldest.age_at(tail.now_ms())));
     }
 }

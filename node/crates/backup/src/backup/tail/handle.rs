@@ -8,7 +8,7 @@ use kuorum_proto::kuorum::v1::TailProgress;
 use kuorum_state::cluster::MemberId;
 use parking_lot::Mutex;
 
-use super::turn::{Anchor, Claims, PieceOrder, PieceOutcome, Turn};
+use crate::backup::decision::tail_turn::{Anchor, Claims, PieceOrder, PieceOutcome, Turn};
 use crate::backup::environment::Clock;
 
 /// By this much the oldest write without a backup may be older than the interval. A takeover takes less.
@@ -36,6 +36,8 @@ struct TailState {
     schedule_limit_ms: Option<u64>,
     /// The last Raft index in the spool.
     collected_index: u64,
+    /// The Raft index after which `oldest` was looked for.
+    saved_index: u64,
     oldest: Option<OldestWrite>,
     upload_began_ms: Option<u64>,
     failure: Option<Incident>,
@@ -49,6 +51,8 @@ pub(super) enum TargetState {
     #[default]
     Absent,
     Unlisted,
+    /// The target has no backup of this cluster.
+    Empty,
     /// A restore would reach this Raft index.
     Reaches(u64),
 }
@@ -70,27 +74,29 @@ struct Incident {
 pub struct TailStatus {
     /// The age of the oldest write that no backup has. 0 if there is none.
     pub age_ms: u64,
+    /// The last Raft index that is backed up, as far as this member knows.
+    pub saved_index: u64,
     /// The age above which the backups are behind. `None` if only a plugin knows the schedule.
     pub age_limit_ms: Option<u64>,
     pub trouble: Option<String>,
 }
 
 impl OldestWrite {
-    fn age_at(self, now_ms: u64) -> u64 {
+    pub(super) fn age_at(self, now_ms: u64) -> u64 {
         self.age_ms + now_ms.saturating_sub(self.seen_ms)
     }
 }
 
 impl TailState {
+    /// Only a complete backup gives 0, whatever the clock says.
     fn age_ms(&self, now_ms: u64) -> u64 {
-        self.oldest.map_or(0, |oldest| oldest.age_at(now_ms))
+        self.oldest.map_or(0, |oldest| oldest.age_at(now_ms).max(1))
     }
 
-    /// The tail begins with the first backup.
+    /// The limit of a tail holds before the first backup too, which is due at once.
     fn age_limit_ms(&self) -> Option<u64> {
-        let may_have_tail = self.turn.anchor().is_some() || self.target == TargetState::Unlisted;
-        let of_tail = self.interval_ms.filter(|_| may_have_tail).map(|interval_ms| interval_ms + BEHIND_MS);
-        of_tail.or(self.schedule_limit_ms)
+        let of_tail = self.interval_ms.filter(|_| self.target != TargetState::Absent);
+        of_tail.map(|interval_ms| interval_ms + BEHIND_MS).or(self.schedule_limit_ms)
     }
 
     fn trouble(&self, now_ms: u64) -> Option<String> {
@@ -143,7 +149,12 @@ impl TailHandle {
     pub fn status(&self) -> TailStatus {
         let state = self.state.lock();
         let now_ms = self.now_ms();
-        TailStatus { age_ms: state.age_ms(now_ms), age_limit_ms: state.age_limit_ms(), trouble: state.trouble(now_ms) }
+        TailStatus {
+            age_ms: state.age_ms(now_ms),
+            saved_index: state.saved_index,
+            age_limit_ms: state.age_limit_ms(),
+            trouble: state.trouble(now_ms),
+        }
     }
 
     /// Records that this member has a target, and the age that its schedule allows.
@@ -168,7 +179,7 @@ impl TailHandle {
     pub(in crate::backup) fn set_anchor(&self, anchor: Option<Anchor>) {
         let mut state = self.state.lock();
         state.turn.set_anchor(anchor);
-        state.target = TargetState::Reaches(0);
+        state.target = if anchor.is_some() { TargetState::Reaches(0) } else { TargetState::Empty };
     }
 
     pub(in crate::backup) fn claims(&self) -> Option<Claims> {
@@ -188,14 +199,14 @@ impl TailHandle {
         let state = self.state.lock();
         match state.target {
             TargetState::Reaches(_) => TargetState::Reaches(state.turn.restorable_index()),
-            TargetState::Absent | TargetState::Unlisted => state.target,
+            TargetState::Absent | TargetState::Unlisted | TargetState::Empty => state.target,
         }
     }
 
-    pub(super) fn set_collected(&self, index: u64, oldest: Option<OldestWrite>) {
+    pub(super) fn set_collected(&self, index: u64, saved_index: u64, oldest: Option<OldestWrite>) {
         let mut state = self.state.lock();
         if state.target != TargetState::Absent {
-            (state.collected_index, state.oldest) = (index, oldest);
+            (state.collected_index, state.saved_index, state.oldest) = (index, saved_index, oldest);
             metrics::get().backups().set_unsaved_age(state.age_ms(self.now_ms()), state.age_limit_ms());
         }
     }

@@ -16,6 +16,7 @@ use kuorum_base::clock::date;
 use kuorum_state::policy::backup::ExistingBackup;
 use kuorum_store::mvcc::revision::Revision;
 
+use crate::backup::encrypted::Keys;
 use crate::backup::history::origin::{self, BackupOrigin};
 use crate::backup::target::ListedObject;
 
@@ -49,6 +50,7 @@ pub(in crate::backup) struct Piece {
     pub(in crate::backup) revision: i64,
     pub(in crate::backup) taken_ms: u64,
     pub(in crate::backup) bytes: u64,
+    pub(in crate::backup) keys: Keys,
 }
 
 /// The complete pieces of a listing, of all branches. They are sorted by their start.
@@ -112,6 +114,7 @@ impl Piece {
             revision: name.revision.0,
             taken_ms: name.taken_ms,
             bytes: object.bytes,
+            keys: Keys::of(object),
         })
     }
 

@@ -1,4 +1,4 @@
-//! The `tail` thread: uploads pieces in this member's [turn](super::turn).
+//! The `tail` thread: uploads pieces in this member's [turn](crate::backup::decision::tail_turn).
 //!
 //! It has normal priority and is not throttled, so that it keeps up on a saturated CPU and during a full backup.
 
@@ -11,8 +11,8 @@ use kuorum_base::{info, metrics, warn};
 use kuorum_wal::Index;
 
 use super::pieces::{LogPoint, Piece, PieceId};
-use super::turn::{PieceOrder, PieceOutcome};
 use crate::backup::context::Context;
+use crate::backup::decision::tail_turn::{PieceOrder, PieceOutcome};
 use crate::backup::directory::DirectoryTarget;
 use crate::backup::own_directory::BackupDir;
 use crate::backup::spool::{Bookmark, SpoolSlice};

@@ -81,8 +81,12 @@ fn a_piece_goes_only_when_a_backup_at_the_destination_covers_it() {
     assert_eq!((behind.pieces, behind.covered), (vec![piece(20, 25)], vec![]));
     let broken = check(&[], &sorted(vec![increment.clone(), piece(10, 15)]), None);
     assert_eq!(broken, CopyPlan::default(), "the increment can't be restored");
-    let ahead = check(&source, &sorted(vec![full, increment, piece(10, 15), piece(20, 25)]), None);
-    assert_eq!((ahead.pieces, ahead.covered), (vec![], ids(&[piece(10, 15)])));
+    let later = backup(1, 22, 22, Some(&increment.meta.id));
+    let ahead = sorted(vec![full.clone(), increment.clone(), later.clone(), piece(10, 15), piece(20, 25)]);
+    let (source, new) = (sorted(vec![full, increment, later.clone(), piece(20, 25)]), [later]);
+    assert_eq!(check_after(&new, &source, &ahead, None).covered, ids(&[piece(10, 15)]));
+    assert_eq!(check_after(&new, &ahead, &ahead, None).covered, ids(&[]), "the source still needs it");
+    assert_eq!(check(&source, &ahead, None).covered, ids(&[]), "a restore may have listed it before this run");
 }
 
 #[test]

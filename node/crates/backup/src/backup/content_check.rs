@@ -3,7 +3,7 @@
 use kuorum_policy::backup_id::{BackupId, BackupKind};
 use sha2::{Digest as _, Sha256};
 
-use crate::backup::target::ListedObject;
+use super::target::ListedObject;
 
 /// The size of the SHA-256 that ends a snapshot, an increment and a piece.
 const HASH_BYTES: usize = 32;
@@ -18,7 +18,7 @@ const CHUNK_BYTES: u64 = (64 << 10) + TAG_BYTES;
 
 pub(super) struct ContentCheck<'a> {
     object: &'a ListedObject,
-    /// The hash that the target has stored beside the backup, in hex.
+    /// The hash that the writer knows, or that the target has stored beside the backup, in hex.
     recorded: Option<String>,
     /// The hash of all but `last`.
     hash: Sha256,
@@ -63,7 +63,7 @@ impl<'a> ContentCheck<'a> {
         }
         let hash: [u8; 32] = self.hash.chain_update(&self.last).finalize().into();
         if self.recorded.is_some_and(|recorded| recorded != kuorum_base::hex(&hash)) {
-            return Err("it does not have the SHA-256 of its meta.json".to_owned());
+            return Err("it does not have the SHA-256 that was recorded for it".to_owned());
         }
         Ok(hash)
     }
@@ -114,7 +114,7 @@ mod tests {
 
     #[test]
     fn an_encrypted_backup_needs_a_header_and_whole_chunks() {
-        let bytes = include_bytes!("../../../testdata/encrypted-backups/20261226T010418482Z-r3-increment/backup");
+        let bytes = include_bytes!("../../testdata/encrypted-backups/20261226T010418482Z-r3-increment/backup");
         assert!(check(bytes, "a.age", 100).is_ok());
         let header_bytes = bytes.windows(4).position(|start| start == b"--- ").unwrap() + 48;
         for cut in [&bytes[1..], &bytes[..header_bytes - 1], &bytes[..header_bytes + 16], &bytes[..header_bytes + 32]] {

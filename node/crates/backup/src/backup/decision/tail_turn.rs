@@ -1,4 +1,4 @@
-//! Decides which member uploads the next piece, and where it begins. Nothing here does I/O or reads a clock.
+//! Decides which member uploads the next piece, and where it begins.
 //!
 //! Each second, the members ask each other how far the tail reaches. All rank themselves in the same order, and the
 //! first one uploads. It stays the first until it fails, lags or stops answering. The others wait for progress, each
@@ -12,7 +12,7 @@ use kuorum_base::backoff;
 use kuorum_policy::backup_id::BackupId;
 use kuorum_proto::kuorum::v1::TailProgress;
 
-use super::pieces::LogPoint;
+use crate::backup::tail::pieces::LogPoint;
 
 /// The time that a member gets to make progress before the next one takes over, in addition to the interval.
 const TAKEOVER_MS: u64 = 3_000;
@@ -39,6 +39,8 @@ pub(in crate::backup) struct Anchor {
     pub(in crate::backup) has_hole: bool,
     /// True if the target has too many pieces to take another.
     pub(in crate::backup) is_crowded: bool,
+    /// True if this member has other recipients than the chain. It then uploads only if nobody else does.
+    pub(in crate::backup) has_other_keys: bool,
 }
 
 /// The last Raft indexes that should be in a tail.
@@ -53,17 +55,17 @@ pub(in crate::backup) struct Claims {
 
 /// The permission to upload one piece.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct PieceOrder {
-    pub(super) anchor: Anchor,
-    pub(super) after: LogPoint,
+pub(in crate::backup) struct PieceOrder {
+    pub(in crate::backup) anchor: Anchor,
+    pub(in crate::backup) after: LogPoint,
     /// True if this member has uploaded the piece that ends there.
-    pub(super) follows_own: bool,
+    pub(in crate::backup) follows_own: bool,
     term: u64,
 }
 
 /// The outcome of an order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum PieceOutcome {
+pub(in crate::backup) enum PieceOutcome {
     Uploaded {
         end: LogPoint,
         /// True if more entries wait.
@@ -88,7 +90,7 @@ struct Standing {
 }
 
 #[derive(Default)]
-pub(super) struct Turn {
+pub(in crate::backup) struct Turn {
     member: u64,
     interval_ms: u64,
     anchor: Option<Anchor>,
@@ -111,12 +113,12 @@ pub(super) struct Turn {
 }
 
 impl Turn {
-    pub(super) fn new(member: u64, interval_ms: u64) -> Self {
+    pub(in crate::backup) fn new(member: u64, interval_ms: u64) -> Self {
         Self { member, interval_ms, ..Self::default() }
     }
 
     /// `None` while the target has no backup to continue.
-    pub(super) fn set_anchor(&mut self, anchor: Option<Anchor>) {
+    pub(in crate::backup) fn set_anchor(&mut self, anchor: Option<Anchor>) {
         let tail_of = |anchor: Option<Anchor>| anchor.map(|anchor| (anchor.branch, anchor.settings));
         if tail_of(anchor) != tail_of(self.anchor) {
             *self = Self::new(self.member, self.interval_ms);
@@ -124,16 +126,12 @@ impl Turn {
         self.anchor = anchor;
     }
 
-    pub(super) fn anchor(&self) -> Option<Anchor> {
-        self.anchor
-    }
-
-    pub(super) fn claims(&self) -> Option<Claims> {
+    pub(in crate::backup) fn claims(&self) -> Option<Claims> {
         Some(Claims { anchor: self.anchor?, own: self.own.index, reported: self.reported.index })
     }
 
     /// The last Raft index that a restore would reach.
-    pub(super) fn restorable_index(&self) -> u64 {
+    pub(in crate::backup) fn restorable_index(&self) -> u64 {
         self.anchor.map_or(0, |anchor| if anchor.has_hole { anchor.end.index } else { self.end(anchor).index })
     }
 
@@ -142,7 +140,7 @@ impl Turn {
         std::cmp::max_by_key(anchor.end, self.reported, |point| point.index)
     }
 
-    pub(super) fn report(&self, collected_index: u64) -> Option<TailProgress> {
+    pub(in crate::backup) fn report(&self, collected_index: u64) -> Option<TailProgress> {
         let anchor = self.anchor?;
         let end = self.end(anchor);
         Some(TailProgress {
@@ -158,7 +156,7 @@ impl Turn {
     }
 
     /// Takes the answers of one round.
-    pub(super) fn hear(&mut self, answers: &[TailProgress], leader: u64, collected_index: u64, now_ms: u64) {
+    pub(in crate::backup) fn hear(&mut self, answers: &[TailProgress], leader: u64, collected_index: u64, now_ms: u64) {
         let Some(anchor) = self.anchor else { return };
         self.is_leader = leader == self.member;
         self.collected.push_back(collected_index);
@@ -187,12 +185,13 @@ impl Turn {
     }
 
     fn standing(&self) -> Standing {
-        let is_able = self.failures == 0 && self.anchor.is_some_and(|anchor| !anchor.is_crowded);
+        let is_able =
+            self.failures == 0 && self.anchor.is_some_and(|anchor| !anchor.is_crowded && !anchor.has_other_keys);
         Standing { is_able, term: self.term, is_follower: !self.is_leader, member: Reverse(self.member) }
     }
 
     /// Whether this member uploads a piece now. `age_ms` is the age of the oldest write that no backup has.
-    pub(super) fn order(&mut self, age_ms: u64, now_ms: u64) -> Option<PieceOrder> {
+    pub(in crate::backup) fn order(&mut self, age_ms: u64, now_ms: u64) -> Option<PieceOrder> {
         let order = self.last_order().filter(|_| now_ms >= self.next_ms)?;
         let own = self.standing();
         let peers = self.peers.as_ref()?;
@@ -208,13 +207,13 @@ impl Turn {
     }
 
     /// The piece that a member uploads when it stops, whoever's turn it is.
-    pub(super) fn last_order(&self) -> Option<PieceOrder> {
+    pub(in crate::backup) fn last_order(&self) -> Option<PieceOrder> {
         let anchor = self.anchor.filter(|anchor| !anchor.is_crowded)?;
         let after = self.end(anchor);
         Some(PieceOrder { anchor, after, follows_own: after == self.own, term: self.term })
     }
 
-    pub(super) fn record(&mut self, order: PieceOrder, outcome: PieceOutcome, now_ms: u64) {
+    pub(in crate::backup) fn record(&mut self, order: PieceOrder, outcome: PieceOutcome, now_ms: u64) {
         let is_same_tail = |now: Anchor| (now.branch, now.settings) == (order.anchor.branch, order.anchor.settings);
         if !self.anchor.is_some_and(is_same_tail) {
             return;

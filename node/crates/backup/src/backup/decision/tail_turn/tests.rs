@@ -18,6 +18,7 @@ const ANCHOR: Anchor = Anchor {
     branch: 1,
     settings: 0,
     catalog: 0,
+    has_other_keys: false,
     newest: BackupId { taken_ms: 0, revision: Revision(1), kind: BackupKind::Full },
     end: LogPoint { index: 0, checksum: None },
     has_hole: false,

@@ -1,0 +1,15 @@
+//! The decisions about backups. Each is a pure function with one owner, and the simulation runs them all.
+//!
+//! | question | owner |
+//! |---|---|
+//! | Which backup is due, and which member takes it? | [`upload`] |
+//! | Which member uploads the next piece of the tail? | [`tail_turn`] |
+//! | Which objects may be removed? | [`removal`] |
+//! | Which objects does a restore read? | [`reading`] |
+//!
+//! [`super::history`] tells them how the backups in a target are related.
+
+pub(super) mod reading;
+pub(super) mod removal;
+pub(super) mod tail_turn;
+pub(super) mod upload;

@@ -1,0 +1,298 @@
+//! Decides which objects a member removes from its target.
+//!
+//! Nothing is removed until what replaces it has been read back. An expired backup waits for a later full one, and a
+//! piece for each increment that has its entries. A member can read back an encrypted backup only by its SHA-256, which
+//! the writer knows and a directory stores. Where nobody has that, the pieces stay until the increment expires.
+//! So do the pieces of an increment that is corrupt or lost: they still restore the moments between two chains.
+//!
+//! The schedule says which backups have expired, and the [catalog](crate::backup::catalog) which of those it may
+//! delete.
+
+use std::collections::BTreeSet;
+
+use kuorum_base::failpoint::{self, Failpoint};
+use kuorum_policy::backup_id::BackupId;
+use kuorum_state::policy::backup::{ExistingBackup, chain_from, deletable, tip};
+
+use crate::backup::catalog::Restorable;
+use crate::backup::tail::pieces::{Piece, PieceId, Pieces};
+use crate::backup::tail::upkeep::PIECES_MAX;
+use crate::backup::target::{ListedObject, UNFINISHED_MS_MIN};
+
+/// The knowledge that a member has of a backup's bytes in the target.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::backup) enum Evidence {
+    Sound,
+    Corrupt,
+    /// This member has written it, and not read it yet.
+    Written,
+    /// Reading it would tell.
+    Checkable,
+    Unknowable,
+}
+
+pub(in crate::backup) struct Situation<'a> {
+    /// Those of this member's branch, sorted by id.
+    pub(in crate::backup) backups: &'a [ExistingBackup],
+    pub(in crate::backup) pieces: &'a Pieces,
+    /// The backups that retention may delete.
+    pub(in crate::backup) expired: &'a [String],
+    pub(in crate::backup) evidence: &'a dyn Fn(&ExistingBackup) -> Evidence,
+    /// A backup replaces pieces only if it was taken by this Unix time. The delay is for restores and copies that have
+    /// listed them.
+    pub(in crate::backup) settled_ms: u64,
+    /// The Unix time from which the schedule promises each moment. `None` if a plugin decides.
+    pub(in crate::backup) kept_since_ms: Option<u64>,
+    /// True while the newest chain or its tail is known to be broken.
+    pub(in crate::backup) is_in_doubt: bool,
+}
+
+#[derive(Default, PartialEq, Eq, Debug)]
+pub(in crate::backup) struct Removals {
+    /// The backups to read back. More may be removed afterwards.
+    pub(in crate::backup) to_read: BTreeSet<String>,
+    /// Each before its base.
+    pub(in crate::backup) backups: Vec<String>,
+    pub(in crate::backup) pieces: Vec<String>,
+}
+
+impl Situation<'_> {
+    pub(in crate::backup) fn decide(&self) -> Removals {
+        let is_own_unread = |backup: &&ExistingBackup| self.is_settled(backup) && self.of(backup) == Evidence::Written;
+        let mut to_read = self.backups.iter().filter(is_own_unread).map(|backup| backup.id.clone()).collect();
+        let backups = self.replaced_backups(&mut to_read);
+        let pieces = if self.is_in_doubt { Vec::new() } else { self.replaced_pieces(&mut to_read) };
+        Removals { to_read, backups, pieces }
+    }
+
+    fn of(&self, backup: &ExistingBackup) -> Evidence {
+        if failpoint::is_enabled(Failpoint::RemovalWithoutReadBack) { Evidence::Sound } else { (self.evidence)(backup) }
+    }
+
+    fn is_settled(&self, backup: &ExistingBackup) -> bool {
+        backup.taken_ms <= self.settled_ms
+    }
+
+    fn can_read(&self, backup: &ExistingBackup) -> bool {
+        matches!(self.of(backup), Evidence::Written | Evidence::Checkable)
+    }
+
+    /// The expired backups that a sound chain, which stays, has all entries of.
+    fn replaced_backups(&self, to_read: &mut BTreeSet<String>) -> Vec<String> {
+        let expired: BTreeSet<&String> = self.expired.iter().collect();
+        let due = || self.backups.iter().filter(|backup| expired.contains(&backup.id));
+        let Some(wanted) = due().map(|backup| backup.index).max() else { return Vec::new() };
+        let staying = self.backups.iter().filter(|backup| backup.base.is_none() && !expired.contains(&backup.id));
+        if due().map(|backup| backup.revision).max().is_some_and(|revision| self.leans_on(revision, &expired)) {
+            return Vec::new();
+        }
+        let usable = staying.filter(|full| self.of(full) == Evidence::Sound || self.can_read(full));
+        // One that is known to be sound saves a download.
+        let rank = |full: &&'_ ExistingBackup| (full.index >= wanted && self.of(full) == Evidence::Sound, full.index);
+        let Some(full) = usable.max_by_key(rank) else { return Vec::new() };
+        let mut reached = None;
+        for backup in chain_from(self.backups, full).into_iter().take_while(|backup| !expired.contains(&backup.id)) {
+            if self.of(backup) != Evidence::Sound {
+                to_read.extend(self.can_read(backup).then(|| backup.id.clone()));
+                break;
+            }
+            reached = Some(backup.index);
+            if backup.index >= wanted {
+                break;
+            }
+        }
+        let replaced = due().filter(|backup| Some(backup.index) <= reached).map(|backup| backup.id.clone());
+        deletable(self.backups, &Vec::from_iter(replaced))
+    }
+
+    /// Whether promised moments may depend on the expired backups up to a revision. Those before the next intact chain
+    /// do if pieces have them, or if the way to them leads around a corrupt backup. They may if the increment that
+    /// closes the gap is still on its way, since it follows the full backup.
+    fn leans_on(&self, revision: i64, expired: &BTreeSet<&String>) -> bool {
+        let restorable = Restorable::of(self.backups);
+        let corrupt = self.backups.iter().filter(|backup| self.of(backup) == Evidence::Corrupt);
+        let tainted = BTreeSet::from_iter(corrupt.filter_map(|backup| restorable.full_of(&backup.id)));
+        let kept = self.backups.iter().filter(|backup| backup.revision >= revision && !expired.contains(&backup.id));
+        let (detoured, intact): (Vec<&ExistingBackup>, Vec<_>) = kept
+            .filter(|backup| restorable.has(&backup.id))
+            .partition(|backup| restorable.full_of(&backup.id).is_some_and(|full| tainted.contains(full)));
+        let Some(next) = intact.into_iter().min_by_key(|backup| backup.order()) else { return false };
+        let has_detour = detoured.iter().any(|backup| backup.order() < next.order());
+        let has_pieces = self.pieces.of_branch(next.branch).any(|piece| piece.after.index < next.index);
+        let follows_gap = next.base.is_none() && next.revision > revision;
+        follows_gap && self.is_promised(next) && (has_detour || has_pieces || !self.is_settled(next))
+    }
+
+    fn is_promised(&self, backup: &ExistingBackup) -> bool {
+        self.kept_since_ms.is_some_and(|since_ms| backup.taken_ms >= since_ms)
+    }
+
+    fn replaced_pieces(&self, to_read: &mut BTreeSet<String>) -> Vec<String> {
+        let restorable = Restorable::of(self.backups);
+        let settled = || self.backups.iter().filter(|backup| restorable.has(&backup.id) && self.is_settled(backup));
+        // The last increment of the previous chain may reach further than the full backup that the tail continues.
+        let Some((tip, last)) = tip(self.backups).zip(settled().max_by_key(|backup| backup.index)) else {
+            return Vec::new();
+        };
+        let own = self.pieces.of_branch(tip.branch);
+        let covered: Vec<&Piece> = own.filter(|piece| piece.is_covered_by(last) && piece.is_covered_by(tip)).collect();
+        let Some(first) = covered.iter().map(|piece| piece.after.index).min() else { return Vec::new() };
+        let spans = self.increments_after(first);
+        let sound = || settled().filter(|backup| self.of(backup) == Evidence::Sound);
+        let sound_index = sound().map(|backup| backup.index).max();
+        // Before the uploads pause, the newest state counts for more than the moments before a sound full backup.
+        let is_crowded = self.pieces.of_branch(tip.branch).count() >= PIECES_MAX / 2;
+        let spare_index = sound().filter(|backup| is_crowded && backup.base.is_none()).map(|full| full.index).max();
+        let mut by_index = Vec::from_iter(self.backups.iter().filter(|backup| restorable.has(&backup.id)));
+        by_index.sort_by_key(|backup| backup.index);
+        let oldest_index = self.backups.iter().map(|backup| backup.index).min().unwrap_or(0);
+        let mut replaced = Vec::new();
+        for piece in covered {
+            let parts = Vec::from_iter(spans.iter().filter(|span| span.overlaps(piece)));
+            let mut awaited = Vec::from_iter(parts.iter().map(|span| span.increment));
+            awaited.retain(|increment| self.of(increment) != Evidence::Sound);
+            if awaited.is_empty() && Some(piece.end.index) > sound_index {
+                awaited.push(last);
+            }
+            let reach = |index: u64, span: &&Span<'_>| match span.after.is_some_and(|after| after <= index) {
+                true => index.max(span.increment.index),
+                false => index,
+            };
+            let is_in_increments = parts.iter().fold(piece.after.index.max(oldest_index), reach) >= piece.end.index;
+            // The later pieces of a gap need the earlier ones, so all expire with the backup that ends it.
+            let next = by_index.get(by_index.partition_point(|backup| backup.index < piece.end.index));
+            let is_promised = next.is_some_and(|next| self.is_promised(next));
+            if awaited.is_empty() && (is_in_increments || !is_promised) || Some(piece.end.index) <= spare_index {
+                replaced.push(piece.id.clone());
+            }
+            let readable = awaited.into_iter().filter(|backup| self.is_settled(backup) && self.can_read(backup));
+            to_read.extend(readable.map(|backup| backup.id.clone()));
+        }
+        replaced
+    }
+
+    /// The increments that reach past an index, ordered by their start.
+    fn increments_after(&self, index: u64) -> Vec<Span<'_>> {
+        let index_of =
+            |id: &String| Some(self.backups[self.backups.binary_search_by(|base| base.id.cmp(id)).ok()?].index);
+        let later = self.backups.iter().filter(|backup| backup.index > index);
+        let spans = later.filter_map(|increment| Some(Span { after: index_of(increment.base.as_ref()?), increment }));
+        let mut spans = Vec::from_iter(spans);
+        spans.sort_by_key(|span| span.after);
+        spans
+    }
+}
+
+struct Span<'a> {
+    /// The last index of the base. `None` if that is lost.
+    after: Option<u64>,
+    increment: &'a ExistingBackup,
+}
+
+impl Span<'_> {
+    fn overlaps(&self, piece: &Piece) -> bool {
+        self.after < Some(piece.end.index) && piece.after.index < self.increment.index
+    }
+}
+
+/// The times within which the remains of uploads are removed. Those before `since_ms` may be another history's.
+#[derive(Clone, Copy)]
+pub(in crate::backup) struct Remains {
+    pub(in crate::backup) since_ms: u64,
+    /// The retention clock.
+    pub(in crate::backup) now_ms: u64,
+}
+
+impl Remains {
+    /// A lost backup may only lack its metadata, so its remains stay for the whole retention.
+    pub(in crate::backup) fn of_backups(self, objects: &[ListedObject], keep_ms: u64) -> Vec<String> {
+        self.older_than(objects, keep_ms.max(UNFINISHED_MS_MIN), |id| Some(BackupId::parse(id)?.taken_ms))
+    }
+
+    pub(in crate::backup) fn of_pieces(self, objects: &[ListedObject]) -> Vec<String> {
+        self.older_than(objects, UNFINISHED_MS_MIN, |id| Some(PieceId::parse(id)?.taken_ms))
+    }
+
+    fn older_than(self, objects: &[ListedObject], age_ms: u64, taken_ms: fn(&str) -> Option<u64>) -> Vec<String> {
+        let expired_ms = self.since_ms..self.now_ms.saturating_sub(age_ms);
+        let ids = objects.iter().filter(|object| !object.is_complete).map(|object| &object.meta.id);
+        ids.filter(|id| taken_ms(id).is_some_and(|taken_ms| expired_ms.contains(&taken_ms))).cloned().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::tail::pieces::tests::piece;
+
+    /// Each backup is its last index, its kind, and the first letter of its evidence: `5iS` is a sound increment.
+    /// Pieces end at 3, 5 and 7, and the retention begins at 7. Returns the indexes of the backups to read and to
+    /// delete, and the pieces that go.
+    fn check(text: &str, expired: usize, settled_ms: u64) -> (Vec<u64>, Vec<u64>, usize) {
+        let words: Vec<&[u8]> = text.split(' ').map(str::as_bytes).collect();
+        let backup = |(number, word): (usize, &&[u8])| {
+            let index = u64::from(word[0] - b'0');
+            let (id, base) = (number.to_string(), (word[1] == b'i').then(|| (number - 1).to_string()));
+            let revision = index.cast_signed();
+            ExistingBackup { id, base, revision, index, branch: 1, taken_ms: index, bytes: 1, is_verified: false }
+        };
+        let backups: Vec<ExistingBackup> = words.iter().enumerate().map(backup).collect();
+        let number = |id: &String| id.parse::<usize>().unwrap();
+        let evidence = &|backup: &ExistingBackup| match words[number(&backup.id)][2] {
+            b'S' => Evidence::Sound,
+            b'X' => Evidence::Corrupt,
+            b'W' => Evidence::Written,
+            b'C' => Evidence::Checkable,
+            _ => Evidence::Unknowable,
+        };
+        let pieces = &Pieces::of(&[piece(1, 3), piece(3, 5), piece(5, 7)]);
+        let expired = &Vec::from_iter((0..expired).map(|number| number.to_string()));
+        let removals = Situation {
+            backups: &backups,
+            pieces,
+            expired,
+            evidence,
+            settled_ms,
+            kept_since_ms: Some(7),
+            is_in_doubt: false,
+        }
+        .decide();
+        let index = |id: &String| backups[number(id)].index;
+        (
+            removals.to_read.iter().map(index).collect(),
+            removals.backups.iter().map(index).collect(),
+            removals.pieces.len(),
+        )
+    }
+
+    #[test]
+    fn a_piece_stays_until_each_increment_with_its_entries_is_read_back() {
+        assert_eq!(check("1fS 6iW", 0, 5), (vec![], vec![], 0), "a restore may have listed them");
+        assert_eq!(check("1fS 6iW", 0, 6), (vec![6], vec![], 0));
+        assert_eq!(check("1fU 6iS", 0, 6), (vec![], vec![], 2));
+        assert_eq!(check("1fS 4iS 7iC", 0, 9), (vec![7], vec![], 1));
+        assert_eq!(check("1fS 3iS 5iX 7iS 8fS", 0, 9), (vec![], vec![], 2));
+        assert_eq!(check("1fS 3iU 7iS", 0, 9), (vec![], vec![], 2));
+        assert_eq!(check("1fS 7fC", 0, 9), (vec![7], vec![], 0));
+        assert_eq!(check("1fS 7fS", 0, 9), (vec![], vec![], 0), "they alone have their moments");
+        assert_eq!(check("1fS 6fS 7iS", 0, 9), (vec![], vec![], 2), "the gap has expired");
+        assert_eq!(check("7fS", 0, 9), (vec![], vec![], 3));
+    }
+
+    #[test]
+    fn an_expired_backup_stays_until_a_later_chain_is_read_back() {
+        assert_eq!(check("1fC 2iC 2fC", 2, 0), (vec![2], vec![], 0));
+        assert_eq!(check("1fC 2iC 2fS", 2, 0), (vec![], vec![2, 1], 0));
+        assert_eq!(check("1fC 2iC 2fS 3fC", 2, 0), (vec![], vec![2, 1], 0));
+        assert_eq!(check("1fC 2iC 2fX 3fU", 2, 0), (vec![], vec![], 0));
+        assert_eq!(check("1fC 3iC 2fS 4iC", 2, 0), (vec![4], vec![], 0), "the full backup lacks an entry");
+        assert_eq!(check("1fC 3iC 2fS 4iS", 2, 0), (vec![], vec![3, 1], 0));
+    }
+
+    #[test]
+    fn an_expired_backup_stays_while_promised_moments_depend_on_it() {
+        let deleted = |text| check(text, 1, 9).1;
+        assert_eq!(["1fS 6fS", "1fS 7fS"].map(deleted), [vec![1], vec![]], "pieces fill the gap");
+        assert_eq!(["1fS 1fS 7fS", "1fS 1fX 7fS"].map(deleted), [vec![1], vec![]], "it replaces a corrupt one");
+    }
+}

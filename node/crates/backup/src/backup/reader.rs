@@ -1,0 +1,213 @@
+//! Finds a route that can be read, and opens it for a restore.
+//!
+//! Only reading an object shows that it is corrupt. So each object of a route is checked before the replay begins. If
+//! one fails, the target is listed again, and the [route](super::decision::reading) is chosen anew without it.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
+
+use kuorum_base::clock::unix_ms;
+use kuorum_base::warn;
+use kuorum_state::policy::backup::ExistingBackup;
+
+use super::decision::reading::{NoRoute, Reading, RestorePoint, RestoreRequest, Route, Spelling, Unreadable};
+use super::directory::DirectoryTarget;
+use super::fetch::{self, CopyForm};
+use super::inventory::Inventory;
+use super::replay::BackupFiles;
+use super::restore;
+use super::target::{ListedObject, Target};
+use crate::encryption::{self, DecryptionKeys};
+use crate::snapshot::{RestoreError, RestoreSource};
+
+/// The most routes that are tried. Each lacks at least one object of those before.
+const ROUTES_MAX: usize = 32;
+
+/// The backups that a restore tries.
+pub trait RouteSource {
+    /// Lists the target anew. The error is a message for the user, like the next.
+    fn inventory(&mut self, cluster: Option<u64>) -> Result<Inventory, String>;
+    /// Reads the objects of a route, and returns those that are of no use. Fails if a later attempt may succeed.
+    fn check(&mut self, route: &[ExistingBackup]) -> Result<Vec<Unreadable>, String>;
+}
+
+pub enum BackupPlace<'a> {
+    Directory(&'a Path),
+    /// Its backups are downloaded into an existing directory.
+    Plugin {
+        target: &'a mut dyn Target,
+        downloads: &'a Path,
+    },
+}
+
+pub struct BackupReader<'a> {
+    place: BackupPlace<'a>,
+    /// A plugin's last listing.
+    objects: Vec<ListedObject>,
+    downloaded: BTreeSet<String>,
+    files: BackupFiles,
+    /// The increments and pieces that have passed their check.
+    sound: BTreeSet<String>,
+    /// The last full backup that has, by id.
+    full: Option<(String, RestoreSource)>,
+}
+
+/// The route by the listing alone.
+pub fn route_in(inventory: &Inventory, request: RestoreRequest) -> Result<Route, NoRoute> {
+    Reading { inventory, request, unreadable: &[], unix_ms: unix_ms() }.route()
+}
+
+/// Tries routes until one can be read. If it has to refuse after that, it has read the state that it offers instead.
+pub fn find_route(
+    source: &mut dyn RouteSource,
+    request: RestoreRequest,
+    unix_ms: u64,
+) -> Result<(Route, Inventory), NoRoute> {
+    let mut unreadable: Vec<Unreadable> = Vec::new();
+    let mut inventory = source.inventory(request.cluster)?;
+    for _ in 0..ROUTES_MAX {
+        let outcome = Reading { inventory: &inventory, request, unreadable: &unreadable, unix_ms }.route();
+        let route = match &outcome {
+            Ok(route) => &route.chain,
+            Err(refusal) if unreadable.is_empty() || refusal.fallback.is_empty() => return Err(refusal.clone()),
+            Err(refusal) => &refusal.fallback,
+        };
+        match source.check(route) {
+            Ok(found) if found.is_empty() => return outcome.map(|route| (route, inventory)),
+            Ok(found) => {
+                unreadable.extend(found);
+                inventory = source.inventory(request.cluster)?;
+            }
+            // The failure may come from an object that was removed while it was read.
+            Err(failure) => match source.inventory(request.cluster) {
+                Ok(newer) if route.iter().any(|backup| newer.link(&backup.id).is_none()) => inventory = newer,
+                Ok(_) | Err(_) => return Err(failure.into()),
+            },
+        }
+    }
+    let first = unreadable.first().map(|first| format!(", such as {}: {}", first.backup.id, first.reason));
+    Err(format!("too many backups can't be read{}", first.unwrap_or_default()).into())
+}
+
+/// Warns if a route is of one of several clusters.
+pub(super) fn warn_of_others(inventory: &Inventory, route: &Route, spelling: Spelling) {
+    let mut names = inventory.cluster_names();
+    if let Some(chosen) = names.remove(&route.chain[0].branch).filter(|_| !names.is_empty()) {
+        warn!(
+            "there are backups of several clusters; name another one if this is not the one that you mean",
+            restored = format!("{chosen:x}"),
+            others = Vec::from_iter(names.values().map(|name| format!("{name:x}"))).join(" "),
+            flag = spelling.flag("cluster")
+        );
+    }
+}
+
+impl<'a> BackupReader<'a> {
+    pub fn new(place: BackupPlace<'a>, keys: DecryptionKeys) -> Self {
+        let files = BackupFiles::new(DirectoryTarget::new(place.dir()), keys);
+        Self { place, objects: Vec::new(), downloaded: BTreeSet::new(), files, sound: BTreeSet::new(), full: None }
+    }
+
+    /// Opens the backups for a restore. The error says which backup is unusable, or which restore points exist.
+    pub fn restore(mut self, request: RestoreRequest) -> Result<RestoreSource, RestoreError> {
+        let found = find_route(&mut self, request, unix_ms());
+        let (route, inventory) = found.map_err(|refusal| RestoreError::Backups(refusal.text))?;
+        warn_of_others(&inventory, &route, request.spelling);
+        self.open(route, request.point)
+    }
+
+    /// Finds a route that can be read, for [`Self::open`].
+    pub fn find(&mut self, request: RestoreRequest) -> Result<Route, NoRoute> {
+        find_route(self, request, unix_ms()).map(|(route, _)| route)
+    }
+
+    /// Like [`Self::find`], for one full backup alone.
+    pub fn find_full(&mut self, full: &ExistingBackup) -> Result<Route, String> {
+        let route = Route::whole([full]);
+        self.inventory(None)?;
+        match self.check(&route.chain)?.pop() {
+            Some(Unreadable { reason, .. }) => Err(format!("backup {}: {reason}", full.id)),
+            None => Ok(route),
+        }
+    }
+
+    /// Opens the route that was found last.
+    pub fn open(self, route: Route, point: RestorePoint) -> Result<RestoreSource, RestoreError> {
+        let full = self.full.filter(|(id, _)| *id == route.chain[0].id);
+        self.files.replay(full.expect("the check has opened the route's full backup").1, route, point)
+    }
+
+    /// Returns the objects that can't be downloaded.
+    fn download(&mut self, route: &[ExistingBackup]) -> Result<Vec<Unreadable>, String> {
+        let BackupPlace::Plugin { target, downloads } = &mut self.place else { return Ok(Vec::new()) };
+        let wanted = Vec::from_iter(route.iter().filter(|backup| !self.downloaded.contains(&backup.id)).cloned());
+        let form = CopyForm::Compressed(&self.files.keys);
+        let copied = fetch::copy_readable(&mut **target, &self.objects, &wanted, downloads, form);
+        // Also after a failure, some have arrived.
+        let arrived = DirectoryTarget::for_reading(downloads).and_then(|mut copies| copies.list());
+        self.downloaded.extend(arrived.map_err(|error| error.to_string())?.into_iter().map(|copy| copy.meta.id));
+        copied.map_err(|failure| failure.to_string())
+    }
+
+    /// The reason why an object of the route is of no use.
+    fn fault_of(&mut self, backup: &ExistingBackup) -> Result<Option<String>, String> {
+        let of_io = |error: io::Error| match encryption::needs_keys(&error) {
+            true => Err(format!("backup {}: {error}", backup.id)),
+            false => Ok(Some(error.to_string())),
+        };
+        if backup.base.is_some() {
+            if !self.sound.contains(&backup.id)
+                && let Err(error) = self.files.check_increment(&backup.id)
+            {
+                return of_io(error);
+            }
+            self.sound.insert(backup.id.clone());
+        } else if self.full.as_ref().is_none_or(|(id, _)| *id != backup.id) {
+            match self.files.open_full(&backup.id) {
+                Ok(source) => self.full = Some((backup.id.clone(), source)),
+                Err(RestoreError::Open(error)) => return of_io(error),
+                Err(RestoreError::NoHash) => return Ok(Some("it is cut short".to_owned())),
+                Err(error @ RestoreError::File(_)) => return Ok(Some(error.to_string())),
+                Err(error) if error.is_corruption() => return Ok(Some(error.to_string())),
+                Err(error) => return Err(format!("backup {}: {error}", backup.id)),
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl BackupPlace<'_> {
+    /// The directory that the files are read from.
+    fn dir(&self) -> &Path {
+        match self {
+            Self::Directory(dir) | Self::Plugin { downloads: dir, .. } => dir,
+        }
+    }
+}
+
+impl RouteSource for BackupReader<'_> {
+    fn inventory(&mut self, cluster: Option<u64>) -> Result<Inventory, String> {
+        let listed = match &mut self.place {
+            BackupPlace::Directory(dir) => restore::inventory(dir, cluster),
+            BackupPlace::Plugin { target, .. } => target.list().map(|objects| {
+                self.objects = objects;
+                restore::inventory_of(&self.objects, cluster)
+            }),
+        };
+        listed.map_err(|error| error.to_string())
+    }
+
+    fn check(&mut self, route: &[ExistingBackup]) -> Result<Vec<Unreadable>, String> {
+        let mut unreadable = self.download(route)?;
+        let failed: BTreeSet<String> = unreadable.iter().map(|failed| failed.backup.id.clone()).collect();
+        self.files.directory = DirectoryTarget::for_reading(self.place.dir()).map_err(|error| error.to_string())?;
+        if matches!(self.place, BackupPlace::Directory(_)) {
+            self.files.hold(route);
+        }
+        for backup in route.iter().filter(|backup| !failed.contains(&backup.id)) {
+            unreadable.extend(self.fault_of(backup)?.map(|reason| Unreadable { backup: backup.clone(), reason }));
+        }
+        Ok(unreadable)
+    }
+}

@@ -1,0 +1,123 @@
+//! The backup threads of one member, to be stepped one at a time by the simulation.
+
+use std::io::{self, Read as _};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use kuorum_wal::Index;
+use parking_lot::Mutex;
+use sha2::{Digest as _, Sha256};
+
+pub use super::block::Block;
+use super::context::{BackupSettings, Context};
+pub use super::decision::reading::{Reading, TimeCut, Unreadable};
+pub use super::environment::{ChainToVerify, Clock, Environment, Peer, RaftView, Snapshot};
+use super::increment::IncrementReader;
+pub use super::increment::MemberHash;
+use super::local_files::LocalPath;
+pub use super::local_files::{LocalFiles, ReadSeek};
+pub use super::reader::{RouteSource, find_route};
+use super::runner::BackupRunner;
+pub use super::selection::{ChosenTarget, TargetChoice};
+use super::spool::Spool;
+use super::status::{BackupHandle, BackupRequest};
+use super::tail::{AgeMeter, Uploader};
+pub use super::target::{Download, ObjectMeta, TargetError, Upload, UploadReceipt};
+pub use super::verification::VerifyOutput;
+pub use super::writer::BackupError;
+use crate::encryption::{self, DecryptionKeys};
+
+/// A member's spool. The environment fills it.
+pub struct SteppedSpool {
+    spool: Arc<Mutex<Spool>>,
+    dir: LocalPath,
+}
+
+pub struct Threads {
+    pub handle: BackupHandle,
+    pub backup: BackupThread,
+    /// `None` without a tail.
+    pub tail: Option<TailThread>,
+    pub collect: CollectThread,
+}
+
+pub struct BackupThread(BackupRunner);
+
+pub struct TailThread(Uploader);
+
+pub struct CollectThread {
+    context: Arc<Context>,
+    age: AgeMeter,
+}
+
+impl SteppedSpool {
+    pub fn new(files: Arc<dyn LocalFiles>) -> Self {
+        let dir = LocalPath { files, path: PathBuf::new() };
+        Self { spool: Arc::new(Mutex::new(Spool::new(dir.join(super::SPOOL_DIR)))), dir }
+    }
+
+    /// The last entry that was added or skipped.
+    pub fn seen_through(&self) -> Index {
+        self.spool.lock().seen_through()
+    }
+
+    /// Entries that can't be written leave a gap.
+    pub fn add(&self, block: Block) {
+        let (mut spool, through) = (self.spool.lock(), block.through);
+        if spool.add(block).is_err() {
+            spool.skip_through(through);
+        }
+    }
+
+    /// Starts the member's threads, as a new process does.
+    pub fn start(&self, settings: BackupSettings, env: Arc<dyn Environment>, clock: Arc<dyn Clock>) -> Threads {
+        let handle = BackupHandle::with_clock(clock);
+        let context = Arc::new(Context { settings, env, handle: handle.clone(), spool: Arc::clone(&self.spool) });
+        let tail = Uploader::enable(&context).map(TailThread);
+        let state = super::recover(&context, &self.dir, None);
+        let backup = BackupThread(BackupRunner::new(Arc::clone(&context), &self.dir, state, None));
+        Threads { handle, backup, tail, collect: CollectThread { context, age: AgeMeter::default() } }
+    }
+}
+
+impl BackupThread {
+    pub fn step(&mut self) {
+        self.0.poll();
+    }
+
+    pub fn serve(&mut self, request: BackupRequest) {
+        self.0.serve(request);
+    }
+}
+
+impl TailThread {
+    pub fn step(&mut self) {
+        self.0.poll();
+    }
+
+    /// Uploads the last writes, as a member that stops does. Returns whether that has worked.
+    pub fn finish(&mut self) -> bool {
+        self.0.upload_rest().is_ok()
+    }
+}
+
+impl CollectThread {
+    pub fn step(&mut self) {
+        self.context.env.collect();
+        self.age.update(&self.context.spool, &self.context.handle.tail);
+    }
+}
+
+/// Decrypts an object, and verifies the SHA-256 that ends it.
+pub fn plaintext(stored: &[u8], keys: &DecryptionKeys) -> io::Result<Vec<u8>> {
+    let mut plaintext = Vec::new();
+    encryption::plaintext_of(stored, keys)?.read_to_end(&mut plaintext)?;
+    let is_sound = plaintext.split_last_chunk::<32>().is_some_and(|(rest, hash)| Sha256::digest(rest)[..] == *hash);
+    if is_sound { Ok(plaintext) } else { Err(super::block::corrupt()) }
+}
+
+/// The blocks of an increment or a piece.
+pub fn blocks(plaintext: Box<dyn Download + '_>) -> io::Result<Vec<Block>> {
+    let mut increment = IncrementReader::open(plaintext)?;
+    std::iter::from_fn(|| increment.next_block().transpose()).collect()
+}

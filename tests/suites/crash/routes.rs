@@ -1,0 +1,124 @@
+//! A restore finds the newest state after bad days in the target, and never takes one cluster for another.
+
+use std::fs;
+use std::path::PathBuf;
+
+use kuorum_tests::member::Member;
+use kuorum_tests::plugin_command::{Printed, kuorum, run_with};
+use kuorum_tests::subject::Subject;
+use kuorum_tests::{eventually, kv};
+use tempfile::TempDir;
+
+use crate::crash::backup::{PUBLIC_KEY, SECRET_KEY};
+
+/// Nobody has its secret key.
+const LOST_KEY: &str = "age1pyysjzgfpyysjzgfpyysjzgfpyysjzgfpyysjzgfpyysjzgfpyyscxl7ka";
+
+struct Target(TempDir);
+
+impl Target {
+    fn new() -> Self {
+        Self(tempfile::tempdir().unwrap())
+    }
+
+    fn path(&self) -> &str {
+        self.0.path().to_str().unwrap()
+    }
+
+    async fn member(&self, flags: &[&str]) -> Member {
+        Member::started(&Subject::kuorum(), &[&["--backup-to", self.path()], flags].concat()).await
+    }
+
+    /// The files of the backups of one kind, the oldest first.
+    fn files(&self, kind: &str) -> Vec<PathBuf> {
+        let dirs = fs::read_dir(self.path()).unwrap().map(|entry| entry.unwrap().path());
+        let mut files = Vec::from_iter(dirs.filter(|dir| dir.to_str().unwrap().ends_with(kind)));
+        files.sort();
+        files.into_iter().map(|dir| dir.join("backup")).collect()
+    }
+
+    fn corrupt_newest(&self, kind: &str) {
+        let file = self.files(kind).pop().unwrap();
+        let mut bytes = fs::read(&file).unwrap();
+        let middle = bytes.len() / 2;
+        bytes[middle] ^= 1;
+        fs::write(file, bytes).unwrap();
+    }
+
+    fn restore(&self, flags: &[&str]) -> Printed {
+        let home = tempfile::tempdir().unwrap();
+        let data_dir = format!("--data-dir={}", home.path().join("data").display());
+        let words = ["snapshot", "restore", "--restore-from", self.path(), &data_dir, "--write-out=json"];
+        run_with(&[], &[&words, flags].concat())
+    }
+}
+
+/// Returns the revision of the write.
+async fn write_and_back_up(member: &Member, flags: &[&str]) -> i64 {
+    let revision = member.client().put("k", "v").await.unwrap();
+    kuorum(&[&["backup", "now", "--endpoints", &member.endpoint()], flags].concat());
+    revision
+}
+
+#[tokio::test]
+async fn a_corrupt_backup_is_passed_over_unless_that_loses_writes() {
+    let target = Target::new();
+    let mut member = target.member(&["--backup-tail-interval=0"]).await;
+    write_and_back_up(&member, &[]).await;
+    write_and_back_up(&member, &[]).await;
+    write_and_back_up(&member, &["--full"]).await;
+    let newest = write_and_back_up(&member, &[]).await;
+    member.kill();
+
+    target.corrupt_newest("-full");
+    let restored = target.restore(&[]).json();
+    assert_eq!(restored["revision"], newest);
+    assert!(restored["passedOver"][0].as_str().unwrap().contains("-full can't be read"), "{restored}");
+    assert_eq!(run_with(&[], &["backup", "verify", target.path()]).code, 1);
+
+    target.corrupt_newest("-increment");
+    let advice = format!("add --restore-revision {}", newest - 1);
+    assert!(target.restore(&[]).refusal().ends_with(&advice), "{:?}", target.restore(&[]));
+    assert_eq!(target.restore(&[&format!("--restore-revision={}", newest - 1)]).json()["revision"], newest - 1);
+
+    member.start_ready().await;
+    let mended = write_and_back_up(&member, &["--full"]).await;
+    member.kill();
+    assert_eq!(target.restore(&[]).json()["revision"], mended);
+}
+
+#[tokio::test]
+async fn a_new_key_alone_opens_the_newest_state() {
+    let (target, key) = (Target::new(), tempfile::NamedTempFile::new().unwrap());
+    fs::write(&key, SECRET_KEY).unwrap();
+    let mut member = target.member(&["--backup-tail-interval=100ms", "--backup-recipients", LOST_KEY]).await;
+    write_and_back_up(&member, &[]).await;
+    member.kill();
+    *member.flags.last_mut().unwrap() = PUBLIC_KEY.to_owned();
+    let newest = member.start_ready().await.put("k", "new").await.unwrap();
+    let restore = || target.restore(&["--restore-identity", key.path().to_str().unwrap()]);
+    eventually!(restore().out.contains(&format!("\"revision\":{newest}")), "{:?}", restore());
+}
+
+#[tokio::test]
+async fn a_rehearsal_in_the_same_target_is_never_restored_in_place_of_production() {
+    let target = Target::new();
+    let mut production = target.member(&["--backup-tail-interval=100ms"]).await;
+    write_and_back_up(&production, &[]).await;
+    let mut rehearsal = target.member(&["--restore-from", target.path(), "--notify-clients"]).await;
+    write_and_back_up(&rehearsal, &[]).await;
+    let header = production.client().kv.put(kv::put("k", "real")).await.unwrap().into_inner().header.unwrap();
+    let named = format!("--restore-cluster={:x}", header.cluster_id);
+    eventually!(
+        target.restore(&[&named]).out.contains(&format!("\"revision\":{}", header.revision)),
+        "{}",
+        production.log_tail()
+    );
+    production.kill();
+    write_and_back_up(&rehearsal, &[]).await;
+    rehearsal.kill();
+
+    let refused = target.restore(&[]);
+    assert!(refused.refusal().contains("name one by --restore-cluster"), "{refused:?}");
+    assert!(refused.refusal().contains(&format!("{:x}", header.cluster_id)), "{refused:?}");
+}

@@ -51,14 +51,14 @@ SIMULATE = xargs -L 1 -P $(JOBS) $(TARGET)/fast/sim
 
 # The unit tests have the first seeds of each kind: plain, of recovery, and with the shipped limits. The searches for injected bugs
 # come first, since one of them takes the longest.
-sim-test: ## simulate 800 clusters, and find each injected bug
+sim-test: ## simulate 900 clusters, and find each injected bug
 	$(BUILD_FAST)
-	{ $(TARGET)/fast/sim --self-checks | sed 's/^/--self-check /' && $(call seeds_from,10 110 210 310 410 510 1000010 2000004); } | $(SIMULATE)
+	{ $(TARGET)/fast/sim --self-checks | sed 's/^/--self-check /' && $(call seeds_from,10 110 210 310 410 510 1000010 2000004 3000010); } | $(SIMULATE)
 
-sim-fresh: ## simulate 300 clusters with fresh seeds
+sim-fresh: ## simulate 400 clusters with fresh seeds
 	$(BUILD_FAST)
 	@export $(FRESH_SEED); fresh=$$((KUORUM_SEED % 999000)); echo "simulating with KUORUM_SEED=$$KUORUM_SEED"; \
-	{ $(call seeds_from,$$fresh $$((1000000 + fresh)) $$((2000000 + fresh))); echo --self-check Activations; } | $(SIMULATE)
+	{ $(call seeds_from,$$fresh $$((1000000 + fresh)) $$((2000000 + fresh)) $$((3000000 + fresh))); echo --self-check Activations; } | $(SIMULATE)
 
 script-test: ## the unit tests in Go and Python
 	cd plugin-sdk/go && CGO_ENABLED=0 $(GO) test $(GO_FLAGS) ./...

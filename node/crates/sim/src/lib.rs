@@ -13,12 +13,14 @@
 //! - `world::recovery` has the seeds from 1,000,000. Volumes are lost, unmounted, rolled back and corrupted there, and
 //!   the decisions of the crate `lifecycle` start, heal and replace the members. `unreadable` stops apply at an entry
 //!   that needs a corrupt value.
+//! - `backups` has the seeds from 3,000,000, and a world of its own.
 //! - `checker` and `replies` verify the invariants, with `history` and `policies` as the reference model.
 //! - `self_check` injects bugs, which they must find.
 //!
 //! A run is a function of its seed: calling [`run`] twice gives the same trace. A violation is reported with its seed,
 //! which `sim --seed N` replays. The crate `kuorum` has that program, behind its feature `sim`.
 
+mod backups;
 mod checker;
 mod client;
 mod environment;
@@ -58,12 +60,25 @@ pub struct Outcome {
 
 /// Runs one seed.
 pub fn run(seed: u64, traces: bool) -> Outcome {
-    run_world(&mut World::new(seed, traces))
+    if !backups::SEEDS.contains(&seed) {
+        return run_world(&mut World::new(seed, traces));
+    }
+    let mut trace = String::new();
+    let violation = violation_of(|| {
+        let run = backups::run(seed, traces);
+        trace = run.trace;
+        run.violation.map_or(Ok(()), Err)
+    });
+    Outcome { violation, trace }
 }
 
 fn run_world(world: &mut World) -> Outcome {
+    Outcome { violation: violation_of(|| world.run()), trace: world.take_trace() }
+}
+
+fn violation_of(run: impl FnOnce() -> Result<(), String>) -> Option<String> {
     // A failed assertion in the server counts as a violation. With `panic = "abort"` this catches nothing.
-    let ended = catch_unwind(AssertUnwindSafe(|| world.run()));
+    let ended = catch_unwind(AssertUnwindSafe(run));
     let violation = ended.map_or_else(
         |panic| {
             let text = panic.downcast_ref::<String>().map(String::as_str);
@@ -74,5 +89,5 @@ fn run_world(world: &mut World) -> Outcome {
     );
     // Metric samples accumulate until they are scraped, and nothing scrapes them here.
     metrics::get().fold_samples();
-    Outcome { violation, trace: world.take_trace() }
+    violation
 }

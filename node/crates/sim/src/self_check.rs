@@ -9,7 +9,7 @@ use kuorum_base::failpoint::{self, Failpoint};
 
 use super::checker::Violation;
 use super::plan::RECOVERY_SEEDS;
-use super::{World, run, run_world};
+use super::{World, backups, run, run_world};
 
 /// The number of changes to the enforced policy.
 const ACTIVATIONS: u64 = 1_000;
@@ -128,6 +128,41 @@ const REACHED: [&str; 76] = [
     "the ordinary invariants are suspended",
 ];
 
+/// The same for backups. Each is a fault that a release has had.
+const BACKUP_FAILPOINTS: [(Failpoint, &str); 5] = [
+    (Failpoint::FirstBackupWaits, "without a fault, the backups are"),
+    (Failpoint::NewKeyContinuesChain, "key does not restore"),
+    (Failpoint::RehearsalSucceeds, "in place of production"),
+    (Failpoint::RemovalWithoutReadBack, "which the retention promises"),
+    (Failpoint::RestoreByOneChain, "a restore stops short"),
+];
+const BACKUP_FAILPOINT_SEEDS: u64 = 500;
+
+const REACHED_BY_BACKUPS: [&str; 22] = [
+    "a call fails",
+    "a removal costs nothing",
+    "a removal ends expired moments",
+    "a restore asks for the cluster",
+    "a restore passes over a backup",
+    "a restore takes production unasked",
+    "an answer is lost",
+    "an operator follows a refusal's advice",
+    "backup now is checked",
+    "fault: a clock jumps",
+    "fault: a member is cut off",
+    "fault: a member is down",
+    "fault: a member is rebuilt",
+    "fault: an object is damaged",
+    "fault: the target is down",
+    "operator: a copy",
+    "operator: a forced recovery",
+    "operator: a rehearsal",
+    "operator: a restore",
+    "operator: another key",
+    "operator: another target",
+    "status is checked",
+];
+
 #[derive(Clone)]
 pub struct SelfCheck(Search);
 
@@ -141,6 +176,7 @@ enum Search {
     },
     Activations,
     Reach,
+    BackupReach,
 }
 
 impl SelfCheck {
@@ -152,7 +188,11 @@ impl SelfCheck {
             seeds: first..first + RECOVERY_FAILPOINT_SEEDS,
             words,
         });
-        [Search::Reach, Search::Activations].into_iter().chain(of_recovery).chain(plain).map(Self).collect()
+        let seeds = backups::SEEDS.start..backups::SEEDS.start + BACKUP_FAILPOINT_SEEDS;
+        let of_backups =
+            BACKUP_FAILPOINTS.map(|(failpoint, words)| Search::Bug { failpoint, seeds: seeds.clone(), words });
+        let searches = [Search::Reach, Search::Activations, Search::BackupReach].into_iter();
+        searches.chain(of_recovery).chain(plain).chain(of_backups).map(Self).collect()
     }
 
     pub fn name(&self) -> String {
@@ -160,6 +200,7 @@ impl SelfCheck {
             Search::Bug { failpoint, .. } => format!("{failpoint:?}"),
             Search::Activations => "Activations".to_owned(),
             Search::Reach => "Reach".to_owned(),
+            Search::BackupReach => "BackupReach".to_owned(),
         }
     }
 
@@ -184,6 +225,7 @@ impl SelfCheck {
             }
             Search::Activations => activate_policies(),
             Search::Reach => reach_all(),
+            Search::BackupReach => reach_all_of_backups(),
         }
     }
 }
@@ -214,6 +256,19 @@ fn reach_all() -> Result<String, String> {
         missed.retain(|what| !world.recovery.tally.contains_key(what));
         if missed.is_empty() {
             return Ok(format!("every fault, plan and outcome by seed {seed}"));
+        }
+    }
+    Err(format!("{REACH_SEEDS} seeds never reach {missed:?}"))
+}
+
+fn reach_all_of_backups() -> Result<String, String> {
+    let mut missed = REACHED_BY_BACKUPS.to_vec();
+    for seed in backups::SEEDS.take(REACH_SEEDS) {
+        let run = backups::run(seed, false);
+        run.violation.map_or(Ok(()), |violation| Err(format!("seed {seed}: {violation}")))?;
+        missed.retain(|what| !run.tally.contains_key(what));
+        if missed.is_empty() {
+            return Ok(format!("every fault and outcome by seed {seed}"));
         }
     }
     Err(format!("{REACH_SEEDS} seeds never reach {missed:?}"))

@@ -8,9 +8,10 @@ use super::*;
 /// Seeds that every change of the node has to pass. Unoptimized, each takes half a second. `make sim-test` runs many
 /// more.
 const SEEDS: u64 = 10;
-/// Further seeds, with the shipped limits, and with faults of volumes.
+/// Further seeds, with the shipped limits, with faults of volumes, and with backups.
 const SHIPPED_SEEDS: u64 = 4;
 const RECOVERY_SEEDS: u64 = 10;
+const BACKUP_SEEDS: u64 = 10;
 
 fn check(seed: u64) {
     let Outcome { violation, .. } = run(seed, false);
@@ -66,12 +67,17 @@ fn the_recovery_seeds_pass() {
 }
 
 #[test]
+fn the_backup_seeds_pass() {
+    seed::among(backups::SEEDS, BACKUP_SEEDS).for_each(check);
+}
+
+#[test]
 #[ignore = "slow"]
 fn a_seed_replays_to_the_byte() {
-    for seed in [8, 9, plan::RECOVERY_SEEDS.start + 1] {
+    for seed in [8, 9, plan::RECOVERY_SEEDS.start + 1, backups::SEEDS.start] {
         let first = run(seed, true).trace;
         let second = run(seed, true).trace;
-        assert!(first.lines().count() > 500, "{} lines", first.lines().count());
+        assert!(first.lines().count() > 100, "{} lines", first.lines().count());
         assert!(first == second, "seed {seed} runs in two ways");
     }
 }

@@ -32,20 +32,24 @@ tls:
   secret: ""
 
 backup:
-  # An existing PersistentVolumeClaim for backups. Several members need ReadWriteMany.
+  # The place of backups, as for --backup-to: s3://BUCKET/PREFIX, azure://ACCOUNT/CONTAINER/PREFIX or webdav://HOST/PATH. Its
+  # credentials come from extraEnvFrom, or from the identity in serviceAccountAnnotations.
+  to: ""
+  # An existing PersistentVolumeClaim, which is mounted at /backups. Without `to`, the backups go there. Several members need
+  # ReadWriteMany.
   claim: ""
-  # A Secret with credentials.toml, for a plugin such as backup-s3 or backup-azure.
+  # A Secret with credentials.toml, for plugins.
   credentialsSecret: ""
-  # How often the newest writes are uploaded between backups, such as 2s. Empty leaves them to the next backup.
+  # How often the newest writes are uploaded between backups, such as 2s. By default every 5s with `to`, and never without it.
   tailInterval: ""
 
 # A ConfigMap with policies.toml, which a new cluster begins with. It is mounted at /etc/kuorum/policies. Pods that have lost all
-# volumes find their backups through the backup target in it, and a restore takes that plugin's settings.
+# volumes also find their backups through a backup target in it, and a restore takes that plugin's settings.
 policiesConfigMap: ""
 
-# Founds the cluster from backups, such as {from: /backups} or {from: "builtin:backup-s3", activate: [backup-s3]}. The keys are the
-# --restore-... flags: from, settings, revision, time, cluster and identity. Backup plugins come back off, and a job turns on those
-# in the list `activate`, which must be plugins that the backed-up cluster had.
+# Founds the cluster from backups, such as {from: "s3://BUCKET/PREFIX"} or {from: /backups}. The keys are the --restore-... flags:
+# from, revision, time, cluster, identity and settings. Backup plugins come back off, and a job turns on those in the list
+# `activate`, which must be plugins that the backed-up cluster had. backup.to needs no such step.
 # Without this value, pods that have lost all volumes wait beside their backups.
 restore: {}
 

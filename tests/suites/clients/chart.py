@@ -227,6 +227,17 @@ class ChartTest(unittest.TestCase):
         self.assertRaisesRegex(Refused, "set policiesConfigMap", self.pod, {"restore": {"from": "builtin:backup-s3", "activate": []}})
         self.assertRaisesRegex(Refused, "from", self.pod, {"restore": {"from": "builtin:backup-retention"}})
 
+    def test_one_url_names_the_backups_for_members_and_for_a_restore(self) -> None:
+        url = "s3://bucket/prod?endpoint=https://s3.example.com&region=eu"
+        objects = self.render({"backup": {"to": url, "claim": "old"}, "restore": {"from": url}, "extraArgs": ["--backup-keep=9d"]})
+        by_name = {(found["kind"], found["metadata"]["name"]): found for found in objects}
+        (member,) = by_name["StatefulSet", "shop-kuorum"]["spec"]["template"]["spec"]["containers"]
+        self.assertEqual([flag for flag in member["args"] if flag.startswith("--backup-")], [f"--backup-to={url}", "--backup-keep=9d"])
+        self.assertEqual(by_name["ConfigMap", "shop-kuorum-restore"]["data"]["ETCD_RESTORE_FROM"], url)
+        self.assertIn("post-install", by_name["Job", "shop-kuorum-backup"]["metadata"]["annotations"]["helm.sh/hook"])
+        self.assertRaisesRegex(Refused, "use the value backup.to", self.pod, {"extraArgs": [f"--backup-to={url}"]})
+        self.assertRaisesRegex(Refused, "to", self.pod, {"backup": {"to": "bucket/prod"}})
+
     def test_members_get_their_policies_and_a_tail_interval(self) -> None:
         values = {"policiesConfigMap": "policies", "backup": {"tailInterval": "2s"}}
         pod = self.pod(values)["spec"]

@@ -121,7 +121,9 @@ securityContext:
 - --peer-skip-client-san-verification
 - --peer-cert-allowed-hostname={{ $name }}-0.{{ $domain }}
 {{- end }}
-{{- if .Values.backup.claim }}
+{{- if .Values.backup.to }}
+- {{ printf "--backup-to=%s" .Values.backup.to | quote }}
+{{- else if .Values.backup.claim }}
 - --backup-dir=/backups
 {{- end }}
 {{- if .Values.backup.credentialsSecret }}

@@ -36,8 +36,9 @@ data:
 {{- end }}
 
 {{- /* Backups that do not work fail the release. A plugin may be loaded after the install, and then only `helm test` can check it. */}}
-{{- if or .Values.backup.claim .Values.backup.credentialsSecret $plugins }}
-{{- $hooks := ternary "test" "post-install,post-upgrade,test" (empty (or .Values.backup.claim $plugins)) }}
+{{- $hasTarget := or .Values.backup.to .Values.backup.claim $plugins }}
+{{- if or $hasTarget .Values.backup.credentialsSecret }}
+{{- $hooks := ternary "test" "post-install,post-upgrade,test" (empty $hasTarget) }}
 ---
 {{ include "kuorum.job" (dict "root" . "name" "backup" "hooks" $hooks "weight" 2 "args" (list "backup" "now")) }}
 {{- end }}

@@ -42,10 +42,13 @@
 {{- end }}
 {{- end }}
 {{- $hasPolicies := .Values.policiesConfigMap }}
-{{- $hasBackups := or .Values.backup.claim .Values.backup.credentialsSecret .Values.policiesConfigMap }}
+{{- $hasBackups := or .Values.backup.to .Values.backup.claim .Values.backup.credentialsSecret .Values.policiesConfigMap }}
 {{- range $settings }}
 {{- if regexMatch "^--(name|auto-join|desired-members|data-dir|wal-dir|config-file|backup-dir|initial-cluster(-state)?|initial-advertise-peer-urls|listen-(peer|client|metrics)-urls)(=|$)" .flag }}
 {{- fail (printf "%s: %s would override the chart's own settings: remove it" .value .text) }}
+{{- end }}
+{{- if regexMatch "^--backup-to(=|$)" .flag }}
+{{- fail (printf "%s: with %s no job would check the backups: use the value backup.to" .value .text) }}
 {{- end }}
 {{- if hasPrefix "--restore-" .flag }}
 {{- fail (printf "%s: with %s the members could not restart: use the value restore" .value .text) }}
@@ -54,7 +57,7 @@
 {{- fail (printf "%s: %s would make each member a cluster of its own: restore a backup into a new release" .value .text) }}
 {{- end }}
 {{- if and (hasPrefix "--backup-" .flag) (not $hasBackups) }}
-{{- fail (printf "%s: %s has no effect, because backups are off: set backup.claim or backup.credentialsSecret" .value .text) }}
+{{- fail (printf "%s: %s has no effect, because backups are off: set backup.to" .value .text) }}
 {{- end }}
 {{- if hasPrefix "--initial-policies" .flag }}
 {{- if $.Values.policiesConfigMap }}
@@ -65,7 +68,7 @@
 {{- end }}
 
 {{- if and .Values.backup.tailInterval (not $hasBackups) }}
-{{- fail "backup.tailInterval has no effect, because backups are off: set backup.claim or backup.credentialsSecret" }}
+{{- fail "backup.tailInterval has no effect, because backups are off: set backup.to" }}
 {{- end }}
 {{- if and .Values.serviceAccountName .Values.serviceAccountAnnotations }}
 {{- fail "serviceAccountAnnotations are for a ServiceAccount of the chart's own: annotate the one of serviceAccountName yourself, or remove that value" }}

@@ -9,7 +9,7 @@ use crate::subject::{isolated, target_dir};
 
 const ACCOUNT: &str = "tester";
 /// The account's key, in base64.
-const KEY: &str = "a2V5LW9mLXRoZS10ZXN0cw==";
+pub const KEY: &str = "a2V5LW9mLXRoZS10ZXN0cw==";
 const VERSION: &str = "2021-12-02";
 const CONTAINER: &str = "backups";
 /// An expiry that no test reaches.
@@ -49,6 +49,11 @@ impl Azurite {
 
     pub fn url(&self) -> String {
         format!("http://127.0.0.1:{}", self.port)
+    }
+
+    /// The URL of a prefix in the container, as `--backup-to` takes it.
+    pub fn backup_url(&self, prefix: &str) -> String {
+        format!("azure://{ACCOUNT}/{CONTAINER}/{prefix}?endpoint={}/{ACCOUNT}", self.url())
     }
 
     pub fn container_url(&self) -> String {

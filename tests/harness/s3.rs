@@ -9,6 +9,8 @@ use crate::process::KillOnDrop;
 use crate::socket::wait_for_listener;
 use crate::subject::oracle;
 
+/// The variables that give a member the key.
+pub const VARIABLES: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", KEY_ID), ("AWS_SECRET_ACCESS_KEY", SECRET)];
 const KEY_ID: &str = "tester";
 const SECRET: &str = "s3cret-of-the-tests";
 

@@ -10,6 +10,8 @@ use crate::socket::wait_for_listener;
 use crate::subject::isolated;
 
 const PASSWORD: &str = "s3cret-of-the-tests";
+/// The variables that give a member the login.
+pub const VARIABLES: [(&str, &str); 2] = [("WEBDAV_USER", "tester"), ("WEBDAV_PASSWORD", PASSWORD)];
 
 /// A running server. It ends when dropped.
 pub struct WebDav {

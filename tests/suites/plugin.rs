@@ -13,6 +13,7 @@
 //! | `deletes` | plugins that refuse deletes |
 //! | `rules` | the included plugin `admission-rules` |
 //! | `backups` | the decisions of plugins about backups |
+//! | `urls` | backups and restores by one URL, as the manual teaches them |
 //! | `restored` | plugins and the quota after a restore |
 //! | `second_place` | copies of backups, and a restore from a plugin at the first start |
 //! | `simulated` | plugins on a virtual clock, compared with a real member |
@@ -83,6 +84,7 @@ mod slips;
 mod streams;
 mod tail;
 mod targets;
+mod urls;
 mod users;
 
 use std::path::PathBuf;

@@ -240,7 +240,7 @@ tests:
           - exp_labels: {job: kuorum, cluster: a, instance: m0, severity: info}
             exp_annotations:
               summary: "Some revisions can't be restored from the backups of m0: kuorum backup list tells which"
-              runbook_url: node/docs/backup-and-restore.md#gaps
+              runbook_url: node/docs/reference/backups.md#gaps
       - alertname: KuorumBackupGap
         eval_time: 80m
         exp_alerts: []
@@ -259,7 +259,7 @@ tests:
           - exp_labels: {job: kuorum, cluster: a, instance: m0, severity: info}
             exp_annotations:
               summary: "Some revisions can't be restored from the backups of m0: kuorum backup list tells which"
-              runbook_url: node/docs/backup-and-restore.md#gaps
+              runbook_url: node/docs/reference/backups.md#gaps
       - alertname: KuorumBackupGap
         eval_time: 80m
         exp_alerts: []

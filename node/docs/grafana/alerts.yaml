@@ -179,7 +179,7 @@ groups:
           severity: info
         annotations:
           summary: "Some revisions can't be restored from the backups of {{ $labels.instance }}: kuorum backup list tells which"
-          runbook_url: node/docs/backup-and-restore.md#gaps
+          runbook_url: node/docs/reference/backups.md#gaps
       - alert: KuorumPluginFails
         expr: plugin_quarantined == 1
         for: 5m

@@ -447,10 +447,10 @@ class Keys(ConsoleTest):
         row = self.main.get_by_role("row").filter(has=self.page.get_by_role("cell", name=revisions[0], exact=True))
         row.get_by_role("link").first.click()
         command = self.page.get_by_label("Restore command")
-        expect(command).to_contain_text(f"--revision {revisions[0]} ")
+        expect(command).to_contain_text(f"--restore-revision {revisions[0]} ")
         by_revision = command.inner_text()
         self.page.get_by_label("Moment to restore").press("End")
-        expect(command).to_contain_text("--time ")
+        expect(command).to_contain_text("--restore-time ")
         for text, revision in zip((by_revision, command.inner_text()), revisions):
             words = [KUORUM, *shlex.split(text)[1:], "-w", "json"]
             restored = subprocess.run(words, cwd=tempfile.mkdtemp(dir=self.home), capture_output=True, text=True)

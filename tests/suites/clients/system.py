@@ -20,7 +20,7 @@ from guest import Guest, build_image, check_tools
 from kuorum import TARGET, wait_for
 from packages import build, only, run
 
-SETTINGS = "ETCD_BACKUP_DIR=/var/backups/kuorum\nETCD_BACKUP_TAIL_INTERVAL=2s\n"
+SETTINGS = "ETCD_BACKUP_TO=/var/backups/kuorum\nETCD_BACKUP_TAIL_INTERVAL=2s\n"
 GUARD = '{"protected": [{"prefix": "/boot/", "refuse": ["delete"]}]}'
 # Prints each put that was acknowledged. Every other value is large enough for a value file.
 WRITER = """
@@ -39,11 +39,11 @@ for writer in range(4):
 """
 WRITES_BEFORE_CUT = 1000
 # The commands of node/docs/installing.md.
-RESTORE = """sudo -u kuorum kuorum snapshot restore --from /var/backups/kuorum --revision {revision} --data-dir /var/lib/kuorum/restored
-sudo systemctl stop kuorum
+RESTORE = r"""sudo systemctl stop kuorum
 sudo mv -T /var/lib/kuorum/data /var/lib/kuorum/data.old
-sudo mv -T /var/lib/kuorum/restored /var/lib/kuorum/data
+printf 'ETCD_RESTORE_FROM=/var/backups/kuorum\nETCD_RESTORE_REVISION={revision}\nETCD_NOTIFY_CLIENTS=true\n' | sudo tee -a /etc/default/kuorum
 sudo systemctl start kuorum
+sudo sed -i '/^ETCD_RESTORE_/d; /^ETCD_NOTIFY_CLIENTS=/d' /etc/default/kuorum
 """
 # The member's warnings that are no fault here, and why.
 EXPLAINED = {
@@ -51,7 +51,7 @@ EXPLAINED = {
     "apply request took too long": "the replay of the WAL on an emulated core",
     "truncated a torn write at the end of the WAL": "the power cut",
     "compiled code was corrupt on disk, and is recompiled": "the power cut: the code cache is checksummed, and not synced",
-    "the target's settings have changed, and it has none of the earlier backups": "the plugin backup-dir replaces --backup-dir",
+    "the target's settings have changed, and it has none of the earlier backups": "the plugin backup-dir replaces --backup-to",
 }
 # After a verification the member pauses nine times as long as that took. On 64 emulated cores, that is six minutes.
 WAIT_SECONDS_MAX = 1200

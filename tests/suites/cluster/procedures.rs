@@ -120,8 +120,7 @@ async fn salvage_a_damaged_member(site: &mut Site) {
 
 async fn restore_snapshot(site: &mut Site, file: &str) {
     site.lose(0..LEARNER + 1);
-    site.run(&site.for_this_site(&scripts("## Restore a cluster from a snapshot")[1]).replace("backup.db", file));
-    site.start(0..VOTERS).await;
+    site.restore_snapshot(file).await;
     site.add_learner().await;
     site.check_is_whole("v").await;
 }

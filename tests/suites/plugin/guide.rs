@@ -109,11 +109,11 @@ fn a_cluster_that_was_lost_comes_back_as_the_page_says() {
         starts.iter().partition(|command| command.starts_with("etcdctl"));
     let fourth = [of_etcdctl[1], starts.pop().expect("there are starts")];
     let disasters = std::fs::read_to_string(workspace().join("node/docs/disaster-recovery.md")).expect("it is there");
-    let recovery = blocks(section(&disasters, "## Restore a cluster from a snapshot"));
-    let (before, after): (Vec<_>, Vec<_>) = recovery
-        .into_iter()
-        .partition(|step| ["save", "status", "verify"].iter().any(|word| step.command.contains(word)));
-    assert_eq!((starts.len(), before.len(), after.len()), (6, 3, 5));
+    let recovery = section(&disasters, "## Restore a cluster from a snapshot");
+    let before = blocks(recovery);
+    let restore = recovery.split('`').find(|span| span.starts_with("--restore-from")).expect("it has the flags");
+    let restore = restore.replace("=ALL", "=$C");
+    assert_eq!((starts.len(), before.len()), (6, 3));
     let home = tempfile::tempdir().unwrap();
     let mut shell = Shell::start(home.path(), ports());
     let mut run = |command: &str| {
@@ -123,14 +123,18 @@ fn a_cluster_that_was_lost_comes_back_as_the_page_says() {
     };
     run("export PATH=$PWD/target/release:$PATH");
     run("all='etcdctl --endpoints 127.0.0.1:12379,127.0.0.1:22379,127.0.0.1:32379'");
-    let start = |run: &mut dyn FnMut(&str) -> String| {
+    let start = |run: &mut dyn FnMut(&str) -> String, flags: &str| {
         for command in &starts {
             // Each member has a terminal of its own on the page.
-            run(&if command.starts_with("kuorum") { format!("{command} >>log 2>&1 &") } else { (*command).clone() });
+            run(&if command.starts_with("kuorum") {
+                format!("{command} {flags} >>log 2>&1 &")
+            } else {
+                (*command).clone()
+            });
         }
         run("until $all endpoint health >>log 2>&1; do sleep 0.1; done");
     };
-    start(&mut run);
+    start(&mut run, "");
     run("for n in $(seq 9); do $all put k$n $n; done; $all del k3; $all put k4 again");
     let read = "$all get '' --prefix --write-out=fields | grep -E 'Key|Value|Version|Lease'";
     let expected = run(read);
@@ -138,8 +142,7 @@ fn a_cluster_that_was_lost_comes_back_as_the_page_says() {
     before.iter().for_each(|step| drop(run(&step.command)));
 
     run("kill -KILL $(jobs -p); wait; rm -r a.etcd b.etcd c.etcd");
-    after.iter().for_each(|step| drop(run(&step.command)));
-    start(&mut run);
+    start(&mut run, &restore);
     assert_eq!(run(read), expected);
     let hashes = run("$all endpoint hashkv | cut -d, -f2 | sort -u");
     assert_eq!(hashes.lines().filter(|line| !line.is_empty()).count(), 1, "{hashes}");

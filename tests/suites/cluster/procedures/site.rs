@@ -221,10 +221,18 @@ impl Site {
 
     /// "Restore the cluster from backups", for the voters.
     pub(super) async fn restore_backups(&mut self) {
-        let flags = flags_in("## Restore the cluster from backups", "--restore-from=DIR");
-        let flags = flags.replace("=ALL", &format!("={}", self.list(0..VOTERS)));
-        let flags = flags.replace("=DIR", &format!("={}", self.home().join("backups").display()));
-        self.start_once_with(0..VOTERS, &flags).await;
+        let flags = flags_in("## Restore the cluster from backups", "--restore-from=URL");
+        self.restore_with(&flags.replace("=URL", &format!("={}", self.home().join("backups").display()))).await;
+    }
+
+    /// "Restore a cluster from a snapshot", for the voters.
+    pub(super) async fn restore_snapshot(&mut self, file: &str) {
+        let flags = flags_in("## Restore a cluster from a snapshot", "--restore-from=backup.db");
+        self.restore_with(&flags.replace("backup.db", self.home().join(file).to_str().unwrap())).await;
+    }
+
+    async fn restore_with(&mut self, flags: &str) {
+        self.start_once_with(0..VOTERS, &flags.replace("=ALL", &format!("={}", self.list(0..VOTERS)))).await;
     }
 
     /// Takes the numbered steps of a status whose survivor is the first member.

@@ -206,7 +206,7 @@ fn verify_newest(
     let cluster = inventory.latest_branch(clock::unix_ms());
     let mut request = RestoreRequest { point: RestorePoint::Newest, cluster, spelling: Spelling::Restore };
     let failed = |refusal: &NoRoute| match refusal.is_damaged {
-        true => anyhow!("{}: {}; {REMEDY}", name.display(), refusal.text),
+        true => anyhow!("{}: {}", name.display(), faults_text(vec![BackupFault::new(&refusal.text)])),
         false => anyhow!("{}: {}", name.display(), refusal.text),
     };
     let (route, faults) = match reader.find(request) {

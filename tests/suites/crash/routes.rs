@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::{Printed, kuorum, run_with};
@@ -98,6 +99,31 @@ async fn a_new_key_alone_opens_the_newest_state() {
     let newest = member.start_ready().await.put("k", "new").await.unwrap();
     let restore = || target.restore(&["--restore-identity", key.path().to_str().unwrap()]);
     eventually!(restore().out.contains(&format!("\"revision\":{newest}")), "{:?}", restore());
+    member.kill();
+    let refused = run_with(&[], &["backup", "verify", target.path(), "--identity", key.path().to_str().unwrap()]);
+    assert!(refused.err.contains("put that key into the file") && !refused.err.contains("delete"), "{refused:?}");
+}
+
+#[tokio::test]
+async fn status_names_a_backup_that_has_failed_a_verification() {
+    let target = Target::new();
+    let member = target.member(&["--backup-tail-interval=0"]).await;
+    let status = || run_with(&[], &["status", "--endpoints", &member.endpoint()]).out;
+    member.wait_for_log("verified backup");
+    let file = target.files("-full").pop().unwrap();
+    target.corrupt_newest("-full");
+    // A verification is followed by a pause.
+    eventually!(
+        every = Duration::from_millis(500),
+        {
+            write_and_back_up(&member, &[]).await;
+            target.files("-full").len() > 1
+        },
+        "{}",
+        member.log_tail()
+    );
+    let id = file.parent().unwrap().file_name().unwrap().to_str().unwrap();
+    eventually!(status().contains(&format!("1 in all, such as {id}")), "{}", status());
 }
 
 #[tokio::test]

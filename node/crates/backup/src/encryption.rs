@@ -313,11 +313,14 @@ enum NoKey {
     NoneFits,
 }
 
+pub(crate) const NO_KEY_FITS: &str =
+    "it is encrypted, and none of the keys opens it (if the recipients have changed, put that key into the file too)";
+
 impl fmt::Display for NoKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NoneGiven { flag } => write!(f, "it is encrypted: name the file with the secret key by {flag}"),
-            Self::NoneFits => f.write_str("it is encrypted, and none of the keys opens it"),
+            Self::NoneFits => f.write_str(NO_KEY_FITS),
         }
     }
 }

@@ -146,8 +146,10 @@ pub struct BackupFault {
 }
 
 impl BackupFault {
+    /// A fault of which only the message is left.
     pub fn new(text: impl ToString) -> Self {
-        Self { text: text.to_string(), lacks_key: false }
+        let text = text.to_string();
+        Self { lacks_key: text.contains(encryption::NO_KEY_FITS), text }
     }
 }
 

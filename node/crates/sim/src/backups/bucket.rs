@@ -35,7 +35,7 @@ pub(super) struct Object {
     pub(super) damage: Option<Damage>,
     /// Whether a member has read it while it was intact. Nobody can know of damage after that.
     pub(super) was_read: bool,
-    /// The members that have read it while it was damaged.
+    /// The members that have read it back while it was damaged. A failed verification does not name the object.
     pub(super) finders: Vec<usize>,
 }
 
@@ -204,7 +204,8 @@ impl Target for Connection {
             let object = state.buckets[self.bucket].objects.get_mut(id);
             let bytes = object.and_then(|object| {
                 object.was_read |= object.damage.is_none();
-                object.finders.extend(object.damage.map(|_| self.host.seat.member));
+                let is_found = object.damage.is_some() && !self.host.is_verifying.load(Ordering::Relaxed);
+                object.finders.extend(is_found.then_some(self.host.seat.member));
                 object.bytes_in(View::Actual)
             });
             bytes.ok_or_else(|| TargetError::Permanent(format!("there is no {id}")))

@@ -66,6 +66,11 @@ impl World {
         if state.violation.is_some() {
             return;
         }
+        // Only its writer can check an encrypted backup, and may be gone or have missed the answer to the upload.
+        let encrypts = state.params.encrypts;
+        for object in state.buckets.iter_mut().flat_map(|bucket| bucket.objects.values_mut()) {
+            object.was_read |= encrypts && object.damage == Some(Damage::Corrupt) && object.finders.is_empty();
+        }
         let cluster = &state.clusters[state.production];
         let (expected, key) = (cluster.last().content, cluster.members[0].key);
         let attempt = Attempt { key, ..Attempt::newest(cluster.bucket, View::Knowable, branch) };

@@ -40,6 +40,7 @@ pub(super) struct Host {
     pub(super) listed_bucket: Arc<AtomicUsize>,
     /// The time of its last listing.
     pub(super) listed_ms: Arc<AtomicU64>,
+    pub(super) is_verifying: Arc<AtomicBool>,
     spool: Arc<SteppedSpool>,
     started_ms: u64,
 }
@@ -95,6 +96,7 @@ impl World {
             is_alive,
             listed_bucket,
             listed_ms: Arc::default(),
+            is_verifying: Arc::default(),
             spool: Arc::clone(&spool),
             started_ms,
         };
@@ -311,7 +313,10 @@ impl Environment for Host {
     }
 
     fn restore(&self, chosen: &mut ChosenTarget, chain: ChainToVerify<'_>) -> Result<VerifyOutput, BackupError> {
-        let content = restore::for_member(&mut *chosen.target, chain).map_err(BackupError::new)?;
+        self.is_verifying.store(true, Ordering::Relaxed);
+        let restored = restore::for_member(&mut *chosen.target, chain);
+        self.is_verifying.store(false, Ordering::Relaxed);
+        let content = restored.map_err(BackupError::new)?;
         let id = chain.backups[chain.backups.len() - 1].id.clone();
         // A restored store has the revision of the hash, or a later one.
         Ok(VerifyOutput { id, revision: content.revision, compacted: -1, hash: 0, verified_revision: content.revision })

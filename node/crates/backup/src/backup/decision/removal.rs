@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 use kuorum_base::failpoint::{self, Failpoint};
 use kuorum_policy::backup_id::BackupId;
-use kuorum_state::policy::backup::{ExistingBackup, chain_from, deletable, tip};
+use kuorum_state::policy::backup::{ExistingBackup, chain_from, deletable, newest_full, tip};
 
 use crate::backup::catalog::Restorable;
 use crate::backup::tail::pieces::{Piece, PieceId, Pieces};
@@ -45,6 +45,8 @@ pub(in crate::backup) struct Situation<'a> {
     pub(in crate::backup) kept_since_ms: Option<u64>,
     /// True while the newest chain or its tail is known to be broken.
     pub(in crate::backup) is_in_doubt: bool,
+    /// True if this member has taken the newest backup.
+    pub(in crate::backup) owns_newest: bool,
 }
 
 #[derive(Default, PartialEq, Eq, Debug)]
@@ -59,10 +61,18 @@ pub(in crate::backup) struct Removals {
 impl Situation<'_> {
     pub(in crate::backup) fn decide(&self) -> Removals {
         let is_own_unread = |backup: &&ExistingBackup| self.is_settled(backup) && self.of(backup) == Evidence::Written;
-        let mut to_read = self.backups.iter().filter(is_own_unread).map(|backup| backup.id.clone()).collect();
+        let unread = self.backups.iter().filter(is_own_unread).chain(self.inherited());
+        let mut to_read = unread.map(|backup| backup.id.clone()).collect();
         let backups = self.replaced_backups(&mut to_read);
         let pieces = if self.is_in_doubt { Vec::new() } else { self.replaced_pieces(&mut to_read) };
         Removals { to_read, backups, pieces }
+    }
+
+    /// The backups of the newest chain that their writer may never read: it is gone, or has missed the target's answer.
+    fn inherited(&self) -> impl Iterator<Item = &ExistingBackup> {
+        let full = newest_full(self.backups).filter(|_| self.owns_newest);
+        let chain = full.map(|full| chain_from(self.backups, full)).unwrap_or_default().into_iter();
+        chain.filter(|backup| !backup.is_verified && self.is_settled(backup) && self.of(backup) == Evidence::Checkable)
     }
 
     fn of(&self, backup: &ExistingBackup) -> Evidence {
@@ -255,6 +265,7 @@ mod tests {
             settled_ms,
             kept_since_ms: Some(7),
             is_in_doubt: false,
+            owns_newest: true,
         }
         .decide();
         let index = |id: &String| backups[number(id)].index;
@@ -287,6 +298,11 @@ mod tests {
         assert_eq!(check("1fC 2iC 2fX 3fU", 2, 0), (vec![], vec![], 0));
         assert_eq!(check("1fC 3iC 2fS 4iC", 2, 0), (vec![4], vec![], 0), "the full backup lacks an entry");
         assert_eq!(check("1fC 3iC 2fS 4iS", 2, 0), (vec![], vec![3, 1], 0));
+    }
+
+    #[test]
+    fn the_newest_chain_is_read_back_whoever_has_written_it() {
+        assert_eq!(check("7fU 8fC 9iC", 0, 8).0, [8]);
     }
 
     #[test]

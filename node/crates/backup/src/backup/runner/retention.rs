@@ -132,8 +132,21 @@ impl BackupRunner {
                 None => Some(0),
             },
             is_in_doubt: self.verifier.failure.is_some() || self.needs_full() || self.tailing.has_hole(),
+            owns_newest: self.owns_newest(),
         };
         situation.decide()
+    }
+
+    /// Looks for the backup that has failed a chain's verification, so that retention knows of it. A failure to read
+    /// one leaves it to the later checks.
+    pub(super) fn find_corrupt<'a>(&mut self, target: &mut dyn Target, chain: &'a [ExistingBackup]) -> Option<&'a str> {
+        let (full, increments) = chain.split_first()?;
+        let suspects = increments.iter().rev().take(READS_MAX).chain([full]);
+        suspects.map(|backup| backup.id.as_str()).find(|id| {
+            self.listing.object(id).is_some()
+                && self.read_back(target, id).is_ok()
+                && self.state.read_back(id) == Some(&ReadBack::Corrupt)
+        })
     }
 
     /// Reads a backup, and records whether it is sound. A corrupt one ends the newest chain, if it is a part of that.

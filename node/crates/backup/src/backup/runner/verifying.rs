@@ -184,7 +184,11 @@ impl BackupRunner {
                 // An unreachable target says nothing about the backups in it.
                 self.list(chosen)?;
                 self.end_chain(failure.to_string(), Finder::Verification)?;
-                Err(failure)
+                let corrupt = self.find_corrupt(&mut *chosen.target, &chain);
+                let Some((failures, id)) = self.verifier.failure.as_mut().zip(corrupt) else { return Err(failure) };
+                // The restore knows only its local copy.
+                failures.last_reason = format!("backup {id} is corrupt in the target");
+                Err(BackupError::new(failures.last_reason.clone()))
             }
         }
     }

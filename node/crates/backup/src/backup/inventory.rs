@@ -86,7 +86,7 @@ pub(super) struct Link {
     pub(super) backup: ExistingBackup,
     pub(super) start: Start,
     /// The checksum of its last change, where that is known.
-    checksum: Option<u32>,
+    pub(super) checksum: Option<u32>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

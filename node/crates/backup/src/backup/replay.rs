@@ -14,7 +14,7 @@ use kuorum_store::storage::StorageError;
 use kuorum_wal::Index;
 
 use super::block::{Block, UNKNOWN_REVISION};
-use super::decision::reading::{RestorePoint, Route, TimeCut};
+use super::decision::reading::{RestorePoint, Route, Seam, TimeCut};
 use super::directory::DirectoryTarget;
 use super::encrypted::PlaintextDownload;
 use super::increment::{IncrementReader, MemberHash};
@@ -87,9 +87,9 @@ impl BackupFiles {
         route: Route,
         point: RestorePoint,
     ) -> Result<RestoreSource, RestoreError> {
-        let Route { chain, passed_over, is_partial, time_cut } = route;
+        let Route { chain, passed_over, is_partial, time_cut, seam } = route;
         let time_cut = time_cut.map(|cut| self.find_last_entry(&chain, cut)).transpose()?;
-        let mut cursor = ChainReplay { point, reached: full.index()?, time_cut, last: None, last_change: None };
+        let mut cursor = ChainReplay { point, reached: full.index()?, time_cut, seam, last: None, last_change: None };
         let follow = move |replay: &mut Replay| {
             replay.at_ms = Some(chain[0].taken_ms);
             replay.is_partial = is_partial;
@@ -163,6 +163,7 @@ struct ChainReplay {
     /// The last entry that is in the store.
     reached: Index,
     time_cut: Option<TimeCut>,
+    seam: Option<Seam>,
     /// The last entry before the wanted time, once the replay is past the objects that it takes whole.
     last: Option<Index>,
     /// The last entry that was replayed. The next piece may have it too, and must agree.
@@ -248,6 +249,11 @@ impl ChainReplay {
         member_hash: &mut Option<MemberHash>,
         replay: &mut Replay,
     ) -> Result<bool, ReplayError> {
+        if self.seam.as_mut().is_some_and(|seam| !seam.accepts(&block)) {
+            let text = "it differs from the full backup, so a copy of a member has written to this target too; name an \
+                        earlier revision";
+            return Err(ReplayError::Mismatch(text.to_owned()));
+        }
         let Block { after, through, revision, at_ms, entries } = block;
         if after > self.reached {
             let text = format!("it starts after entry {after}, but its base ends with entry {}", self.reached);

@@ -10,7 +10,7 @@ use sha2::{Digest as _, Sha256};
 
 pub use super::block::Block;
 use super::context::{BackupSettings, Context};
-pub use super::decision::reading::{Reading, TimeCut, Unreadable};
+pub use super::decision::reading::{Reading, Seam, TimeCut, Unreadable};
 pub use super::environment::{ChainToVerify, Clock, Environment, Peer, RaftView, Snapshot};
 use super::increment::IncrementReader;
 pub use super::increment::MemberHash;

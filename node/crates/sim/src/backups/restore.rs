@@ -186,12 +186,14 @@ fn replay(route: &Route, objects: &[Arc<Parsed>], point: RestorePoint) -> Result
         cut.last_index
     });
     let (mut reached, mut last_change) = (route.chain[0].index, None);
-    for Block { after, through, revision, entries, .. } in blocks(1) {
+    let mut seam = route.seam;
+    for block @ Block { after, through, revision, entries, .. } in blocks(1) {
         if reached >= last_index {
             break;
         }
         let has_last = |last: &(_, Bytes)| *after >= last.0 || last.0 > *through || entries.contains(last);
-        if after.get() > reached || !last_change.is_none_or(has_last) {
+        let fits_full = seam.as_mut().is_none_or(|seam| seam.accepts(block));
+        if after.get() > reached || !fits_full || !last_change.is_none_or(has_last) {
             return Err(format!("the block after entry {after} does not continue entry {reached}"));
         }
         for entry @ (index, change) in entries.iter().filter(|(index, _)| index.get() > reached) {

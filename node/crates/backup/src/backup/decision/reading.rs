@@ -7,12 +7,14 @@
 //! A restore never gives less than was asked for. If writes are known that no route reaches, it is refused, and the
 //! refusal names the newest state that can be read. Nor does it choose between two branches that may both be alive.
 
+mod seam;
 mod time;
 
 use kuorum_base::failpoint::{self, Failpoint};
 use kuorum_state::policy::backup::ExistingBackup;
 use kuorum_store::mvcc::revision::Revision;
 
+pub use self::seam::Seam;
 pub use self::time::TimeCut;
 use crate::backup::gap::describe_end;
 use crate::backup::history::Doubt;
@@ -66,6 +68,7 @@ pub struct Route {
     pub is_partial: bool,
     /// For a time that lies within the route's last objects.
     pub time_cut: Option<TimeCut>,
+    pub seam: Option<Seam>,
 }
 
 #[derive(Clone, Debug)]
@@ -98,7 +101,8 @@ impl Spelling {
 impl Route {
     /// The route through all of a chain, without a decision.
     pub fn whole<'a>(chain: impl IntoIterator<Item = &'a ExistingBackup>) -> Self {
-        Self { chain: chain.into_iter().cloned().collect(), passed_over: Vec::new(), is_partial: false, time_cut: None }
+        let chain = chain.into_iter().cloned().collect();
+        Self { chain, passed_over: Vec::new(), is_partial: false, time_cut: None, seam: None }
     }
 }
 
@@ -265,7 +269,7 @@ impl Reading<'_> {
         };
         let lost = self.inventory.items.iter().filter(is_on_way).filter_map(|item| item.fault.as_ref());
         let passed_over = failed.chain(lost.map(|fault| format!("backup {fault}"))).collect();
-        Route { passed_over, ..Route::whole(route.iter().map(|link| &link.backup)) }
+        Route { passed_over, seam: Seam::of(route), ..Route::whole(route.iter().map(|link| &link.backup)) }
     }
 
     /// Refuses the newest state, and offers the end of a route. Without one, it offers the latest other branch.

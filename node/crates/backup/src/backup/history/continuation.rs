@@ -120,12 +120,12 @@ impl Evidence<'_> {
 
     fn relation(&self, backup: &ExistingBackup, barrier: Barrier) -> Relation {
         let last_taken = self.state.last_taken();
-        if last_taken.is_some_and(|last_taken| last_taken.id == backup.id) {
-            return Relation::Own;
-        }
         let origin = self.origin_of(&backup.id);
         let end = LogPoint { index: backup.index, checksum: origin.as_ref().and_then(|origin| origin.tail) };
-        match (self.compare)(end, barrier) {
+        // A copy of this member may have chosen the same id, so the log counts for more.
+        let has_own_id = last_taken.is_some_and(|last_taken| last_taken.id == backup.id);
+        match (self.compare)(end, if has_own_id { Barrier::None } else { barrier }) {
+            Relation::Unknown if has_own_id => return Relation::Own,
             Relation::Unknown => {}
             known @ (Relation::Own | Relation::Foreign) => return known,
         }

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use kuorum_config::RestoreMoment;
 use kuorum_policy::backup_id::{BackupId, BackupKind};
-use kuorum_state::policy::backup::{ExistingBackup, chain};
+use kuorum_state::policy::backup::{ExistingBackup, chain, chain_from, newest_full};
 use kuorum_store::mvcc::revision::Revision;
 
 use super::decision::reading::{RestorePoint, Route};
@@ -25,6 +25,11 @@ impl From<RestoreMoment> for RestorePoint {
             RestoreMoment::Time(at_ms) => Self::Time(at_ms),
         }
     }
+}
+
+/// The last full backup of one branch, and the increments that follow it. Empty without a full backup.
+pub(super) fn newest_chain(backups: &[ExistingBackup]) -> Vec<&ExistingBackup> {
+    newest_full(backups).map(|full| chain_from(backups, full)).unwrap_or_default()
 }
 
 /// The complete backups in a target's listing, sorted by id. `cluster` selects one cluster or one branch.

@@ -12,9 +12,10 @@ use std::collections::BTreeSet;
 
 use kuorum_base::failpoint::{self, Failpoint};
 use kuorum_policy::backup_id::BackupId;
-use kuorum_state::policy::backup::{ExistingBackup, chain_from, deletable, newest_full, tip};
+use kuorum_state::policy::backup::{ExistingBackup, chain_from, deletable, tip};
 
 use crate::backup::catalog::Restorable;
+use crate::backup::restore::newest_chain;
 use crate::backup::tail::pieces::{Piece, PieceId, Pieces};
 use crate::backup::tail::upkeep::PIECES_MAX;
 use crate::backup::target::{ListedObject, UNFINISHED_MS_MIN};
@@ -70,8 +71,7 @@ impl Situation<'_> {
 
     /// The backups of the newest chain that their writer may never read: it is gone, or has missed the target's answer.
     fn inherited(&self) -> impl Iterator<Item = &ExistingBackup> {
-        let full = newest_full(self.backups).filter(|_| self.owns_newest);
-        let chain = full.map(|full| chain_from(self.backups, full)).unwrap_or_default().into_iter();
+        let chain = if self.owns_newest { newest_chain(self.backups) } else { Vec::new() }.into_iter();
         chain.filter(|backup| !backup.is_verified && self.is_settled(backup) && self.of(backup) == Evidence::Checkable)
     }
 

@@ -3,11 +3,11 @@
 use std::io;
 
 use kuorum_config::age::Recipient;
-use kuorum_state::policy::backup::{chain_from, newest_full};
 
 use super::BackupRunner;
 use crate::backup::decision::upload;
 use crate::backup::encrypted::Keys;
+use crate::backup::restore::newest_chain;
 
 const OTHER_KEYS: &str = "has recipients whose keys do not open the newest chain of backups";
 const UNKNOWN_KEYS: &str = "continues a chain of backups whose recipients an older build did not record: if \
@@ -41,7 +41,7 @@ impl BackupRunner {
     /// Call it when the backups have changed.
     pub(super) fn compare_keys(&mut self) {
         let backups = &self.listing.backups;
-        let chain = newest_full(backups).map(|full| chain_from(backups, full)).unwrap_or_default();
+        let chain = newest_chain(backups);
         let keys = || chain.iter().filter_map(|backup| self.listing.object(&backup.id)).map(Keys::of);
         self.keys.of_full = keys().next();
         self.keys.fit = upload::fits_chain(self.keys.own, keys());

@@ -5,7 +5,7 @@ use std::io::Read as _;
 
 use kuorum_base::{error, info, metrics, warn};
 use kuorum_policy::jobs::backup_plan::BACKOFF_MS_MAX;
-use kuorum_state::policy::backup::{ExistingBackup, chain_from, newest_full};
+use kuorum_state::policy::backup::ExistingBackup;
 
 use super::BackupRunner;
 use super::verifying::Finder;
@@ -14,6 +14,7 @@ use crate::backup::content_check::ContentCheck;
 use crate::backup::decision::removal::{Evidence, Remains, Removals, Situation};
 use crate::backup::decision::upload::patience;
 use crate::backup::restore;
+use crate::backup::restore::newest_chain;
 use crate::backup::selection::ChosenTarget;
 use crate::backup::state::ReadBack;
 use crate::backup::stream::DownloadReader;
@@ -162,7 +163,7 @@ impl BackupRunner {
         let fault = find_fault(target, object, expected)?;
         self.state.note_read_back(id, if fault.is_some() { ReadBack::Corrupt } else { ReadBack::Sound });
         let backups = &self.listing.backups;
-        let chain = newest_full(backups).map(|full| chain_from(backups, full)).unwrap_or_default();
+        let chain = newest_chain(backups);
         let position = chain.iter().position(|backup| backup.id == id).filter(|_| !self.state.needs_full());
         match fault {
             Some(fault) => {
@@ -185,7 +186,7 @@ impl BackupRunner {
     pub(super) fn publish_corrupt(&mut self) {
         let backups = &self.listing.backups;
         let is_corrupt = |backup: &&ExistingBackup| self.state.read_back(&backup.id) == Some(&ReadBack::Corrupt);
-        let chain = newest_full(backups).map(|full| chain_from(backups, full)).unwrap_or_default();
+        let chain = newest_chain(backups);
         self.retention.has_corrupt_chain = chain.iter().any(is_corrupt);
         let corrupt = backups.iter().filter(is_corrupt).map(|backup| backup.id.clone()).collect();
         self.deps.handle.update(|status| status.corrupt = corrupt);

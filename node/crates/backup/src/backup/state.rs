@@ -103,7 +103,7 @@ pub(super) enum ReadBack {
 }
 
 /// The most entries of `read_backs`. An increment needs one only until its pieces are removed.
-const READ_BACKS_MAX: usize = 128;
+pub(super) const READ_BACKS_MAX: usize = 128;
 
 /// How many invalid backups are remembered. The target has been asked to remove them.
 const INVALID_MAX: usize = 16;

@@ -16,9 +16,14 @@ use kuorum_state::policy::backup::{ExistingBackup, chain_from, deletable, tip};
 
 use crate::backup::catalog::Restorable;
 use crate::backup::restore::newest_chain;
+use crate::backup::state::READ_BACKS_MAX;
 use crate::backup::tail::pieces::{Piece, PieceId, Pieces};
 use crate::backup::tail::upkeep::PIECES_MAX;
 use crate::backup::target::{ListedObject, UNFINISHED_MS_MIN};
+
+/// The most increments that a member reads back for another writer. It must remember them all, or it would read them
+/// without end. Earlier ones were read while they were the last.
+const INHERITED_MAX: usize = READ_BACKS_MAX / 4;
 
 /// The knowledge that a member has of a backup's bytes in the target.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -71,8 +76,11 @@ impl Situation<'_> {
 
     /// The backups of the newest chain that their writer may never read: it is gone, or has missed the target's answer.
     fn inherited(&self) -> impl Iterator<Item = &ExistingBackup> {
-        let chain = if self.owns_newest { newest_chain(self.backups) } else { Vec::new() }.into_iter();
-        chain.filter(|backup| !backup.is_verified && self.is_settled(backup) && self.of(backup) == Evidence::Checkable)
+        let mut chain = if self.owns_newest { newest_chain(self.backups) } else { Vec::new() };
+        chain.retain(|backup| self.is_settled(backup));
+        let first_recent = chain.len().saturating_sub(INHERITED_MAX);
+        let recent = chain.into_iter().enumerate().filter(move |(at, _)| *at == 0 || *at >= first_recent);
+        recent.map(|(_, backup)| backup).filter(|backup| !backup.is_verified && self.of(backup) == Evidence::Checkable)
     }
 
     fn of(&self, backup: &ExistingBackup) -> Evidence {
@@ -239,10 +247,11 @@ mod tests {
     /// Pieces end at 3, 5 and 7, and the retention begins at 7. Returns the indexes of the backups to read and to
     /// delete, and the pieces that go.
     fn check(text: &str, expired: usize, settled_ms: u64) -> (Vec<u64>, Vec<u64>, usize) {
+        let id_of = |number: usize| format!("{number:03}");
         let words: Vec<&[u8]> = text.split(' ').map(str::as_bytes).collect();
         let backup = |(number, word): (usize, &&[u8])| {
             let index = u64::from(word[0] - b'0');
-            let (id, base) = (number.to_string(), (word[1] == b'i').then(|| (number - 1).to_string()));
+            let (id, base) = (id_of(number), (word[1] == b'i').then(|| id_of(number - 1)));
             let revision = index.cast_signed();
             ExistingBackup { id, base, revision, index, branch: 1, taken_ms: index, bytes: 1, is_verified: false }
         };
@@ -256,7 +265,7 @@ mod tests {
             _ => Evidence::Unknowable,
         };
         let pieces = &Pieces::of(&[piece(1, 3), piece(3, 5), piece(5, 7)]);
-        let expired = &Vec::from_iter((0..expired).map(|number| number.to_string()));
+        let expired = &Vec::from_iter((0..expired).map(id_of));
         let removals = Situation {
             backups: &backups,
             pieces,
@@ -303,6 +312,8 @@ mod tests {
     #[test]
     fn the_newest_chain_is_read_back_whoever_has_written_it() {
         assert_eq!(check("7fU 8fC 9iC", 0, 8).0, [8]);
+        let long = format!("8fC{}", " 9iC".repeat(2 * READ_BACKS_MAX));
+        assert_eq!(check(&long, 0, 9).0.len(), 1 + INHERITED_MAX, "it forgets some, and reads them again");
     }
 
     #[test]

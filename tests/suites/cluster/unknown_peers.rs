@@ -108,21 +108,49 @@ async fn an_unknown_peer_can_send_no_member_away_and_leaves_no_trace() {
     drop(connection);
 }
 
-#[tokio::test]
-async fn a_member_with_another_token_is_kept_out_and_told_why() {
+/// Three founders, of which the last has another token.
+fn with_another_token() -> Cluster {
     let mut cluster = Cluster::new(&Subject::kuorum(), 3, &[]);
     cluster.members[2].flags.push("--initial-cluster-token=another".to_owned());
-    for member in &mut cluster.members {
-        member.start();
+    cluster
+}
+
+async fn start_first_two(cluster: &mut Cluster) {
+    cluster.members[..2].iter_mut().for_each(Member::start);
+    for member in &mut cluster.members[..2] {
+        member.ready().await;
     }
-    for number in 0..2 {
-        cluster.members[number].ready().await;
-    }
+}
+
+async fn check_last_is_kept_out(cluster: &mut Cluster) {
     cluster.members[2].wait_for_log("cluster ID mismatch");
     cluster.members[2]
         .wait_for_log("give all members the same --initial-cluster, --initial-cluster-token and --restore-from");
     cluster.client(0).put("k", "v").await.unwrap();
     assert!(cluster.members[2].is_running());
+}
+
+#[tokio::test]
+async fn a_member_with_another_token_is_kept_out_and_told_why() {
+    let mut cluster = with_another_token();
+    cluster.members[2].start();
+    cluster.members[2].wait_for_log("a peer can't be reached");
+    // Founders that see a member of another cluster wait. Those that start at the same time do not see it.
+    cluster.members[2].signal("STOP");
+    start_first_two(&mut cluster).await;
+    cluster.members[2].signal("CONT");
+    check_last_is_kept_out(&mut cluster).await;
+}
+
+#[tokio::test]
+async fn a_late_founder_with_another_token_is_told_why_and_joins_with_the_right_one() {
+    let mut cluster = with_another_token();
+    start_first_two(&mut cluster).await;
+    cluster.members[2].start();
+    check_last_is_kept_out(&mut cluster).await;
+    cluster.members[2].flags.pop();
+    cluster.members[2].restart().await;
+    cluster.aligned().await;
 }
 
 /// A member whose data was wiped could cast a vote that loses writes which it has acknowledged.

@@ -259,7 +259,9 @@ impl Blocker {
             }
             Self::ListedElsewhere { .. } => format!(
                 "if the volume is only not mounted, mount it. If it is lost, stop this member, and run {REBUILD}; \
-                 `kuorum status` guides through a lost quorum. If a new cluster is intended, stop that member"
+                 `kuorum status` guides through a lost quorum. If this is its first start, give all members the same \
+                 --initial-cluster, --initial-cluster-token and --restore-from. If a new cluster is intended, stop \
+                 that member"
             ),
             Self::OtherFounders { .. } => "stop all members, move the data that they have restored away, and start \
                 them with one and the same --initial-cluster, which names them all"

@@ -112,6 +112,8 @@ async fn an_empty_cluster_beside_its_own_backups_is_reported_and_never_restored_
     let advice = reported["advice"].as_str().unwrap();
     assert!([revision, real].iter().all(|revision| text.contains(&format!("revision {revision},"))), "{text}");
     assert!(reported["severity"] == "critical" && !advice.contains("backup now"), "{reported}");
+    // Clients have seen the revisions of the new cluster, which are higher than the restored one.
+    assert!(advice.contains("--notify-clients"), "{advice}");
     let refused = target.restore(&Member::new(&Subject::kuorum(), &[]), &[]);
     assert!(!refused.success && refused.stderr.contains("name one by --cluster"), "{refused:?}");
     let history = advice.split_once("--restore-cluster=").unwrap().1.split_once(';').unwrap().0;

@@ -483,8 +483,8 @@ fn of_earlier_history(remedies: &Remedies<'_>) -> Option<Problem> {
     };
     let advice = format!(
         "stop the clients; if the members' disks are only not mounted, stop the members, mount the disks, and start \
-         the members; to restore the backups, stop all members, move their data directories away, and {restore}; only \
-         if the new cluster is intended, run {}",
+         the members; to restore the backups, stop all members, move their data directories away, add \
+         --notify-clients to their flags, and {restore}; only if the new cluster is intended, run {}",
         remedies.at([member], Command::Backup(BackupAction::AcceptHistory))
     );
     Some(problem(Critical, "earlier-history", text, advice))

@@ -236,3 +236,13 @@ fn a_url_with_a_secret_is_refused_everywhere_and_never_printed() {
     let refused = run_with(&[], &["--backup-to=s3://bucket?endpoint=http://127.0.0.1:1", &data_dir]);
     assert!(refused.code != 0 && refused.err.contains("set AWS_ACCESS_KEY_ID"), "{refused:?}");
 }
+
+#[test]
+#[ignore = "needs an S3 server"]
+fn the_list_of_a_mistyped_prefix_says_that_it_is_empty() {
+    let s3 = S3::started();
+    let target = in_s3(&s3);
+    let listed = target.run(&["backup", "list", "URL"]);
+    assert!(listed.err.contains("There is no backup in that place"), "{listed:?}");
+    assert_eq!(target.run(&["backup", "list", "URL", "-o", "json"]).json()["backups"], Value::Array(Vec::new()));
+}

@@ -73,6 +73,10 @@ impl MemberReports {
 
 pub(super) fn list(inventory: &Inventory, format: BackupFormat) {
     list_with(inventory, MemberReports::default(), format);
+    if inventory.items.is_empty() && format != BackupFormat::Json {
+        // An object store lists a mistyped prefix without an error.
+        output::say("There is no backup in that place. If you expect some, compare it with the members' --backup-to");
+    }
 }
 
 fn list_with(inventory: &Inventory, reports: MemberReports, format: BackupFormat) {

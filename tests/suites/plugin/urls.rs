@@ -25,6 +25,10 @@ const EXAMPLE_URL: &str = "s3://my-backups/prod";
 const LOSS_MAX: Duration = Duration::from_secs(10);
 /// Longer than the loss may be, so that the first backup alone would fail the test.
 const WRITING: Duration = Duration::from_secs(12);
+/// The revisions that `--notify-clients` adds.
+const NOTIFY_BUMP: i64 = 1_000_000_000;
+/// Each listing starts a process, which compiles a plugin.
+const LIST_POLL: Duration = Duration::from_millis(500);
 
 /// The time of each acknowledged put, by its revision.
 type Acknowledged = Arc<Mutex<BTreeMap<i64, Duration>>>;
@@ -116,10 +120,16 @@ async fn lose_and_restore(target: &Target<'_>, heading: &str, identity: &[&str])
     eprintln!("restored revision {revision}, and lost {loss:.1?}");
     assert!(revision > 1 && loss <= LOSS_MAX);
 
+    // The first backup of the restored cluster comes first, so that it can't have the later write.
+    let reaches = |kind: &str, revision: i64| {
+        let listed = target.run(&["backup", "list", "URL", "--output=json"]).json();
+        listed[kind].as_array().unwrap().iter().any(|end| end["revision"].as_i64().unwrap() >= revision)
+    };
+    eventually!(every = LIST_POLL, reaches("backups", NOTIFY_BUMP), "{}", status(&cluster.members[0]));
     let later = cluster.client(1).put("later", "write").await.unwrap();
-    assert!(later > 1_000_000_000, "clients are not notified");
-    let is_backed_up = || target.run(&["backup", "list", "URL"]).out.contains(&later.to_string());
-    eventually!(every = Duration::from_millis(500), is_backed_up(), "{}", status(&cluster.members[0]));
+    assert!(later > NOTIFY_BUMP, "clients are not notified");
+    let is_backed_up = || reaches("tails", later) || reaches("backups", later);
+    eventually!(every = LIST_POLL, is_backed_up(), "{}", status(&cluster.members[0]));
     cluster.kill();
     target.run(&[&["backup", "verify", "URL"], identity].concat());
 }

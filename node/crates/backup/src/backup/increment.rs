@@ -16,10 +16,11 @@
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
 
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read, Write as _};
 
 use bytes::Buf as _;
 use kuorum_store::mvcc::revision::Revision;
+use sha2::{Digest as _, Sha256};
 
 use super::block::{self, Block};
 use super::stream::{DownloadReader, UploadWriter};
@@ -63,13 +64,27 @@ pub(super) fn write_trailer(out: &mut UploadWriter<'_>) -> io::Result<()> {
 }
 
 pub(super) struct IncrementReader<'a> {
-    source: DownloadReader<'a>,
+    source: HashingReader<'a>,
     pub(super) header: IncrementHeader,
+}
+
+struct HashingReader<'a> {
+    download: DownloadReader<'a>,
+    /// The hash of all that was read.
+    hash: Sha256,
+}
+
+impl Read for HashingReader<'_> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        let length = self.download.read(out)?;
+        self.hash.update(&out[..length]);
+        Ok(length)
+    }
 }
 
 impl<'a> IncrementReader<'a> {
     pub(super) fn open(download: Box<dyn Download + 'a>) -> io::Result<Self> {
-        let mut source = DownloadReader::new(download);
+        let mut source = HashingReader { download: DownloadReader::new(download), hash: Sha256::new() };
         let mut magic = [0; MAGIC.len()];
         source.read_exact(&mut magic)?;
         if magic != *MAGIC {
@@ -89,7 +104,7 @@ impl<'a> IncrementReader<'a> {
         if let Some(bytes) = Block::read_bytes(&mut self.source)? {
             return Block::decode(bytes).map(Some);
         }
-        let expected = self.source.hash();
+        let expected: [u8; 32] = self.source.hash.clone().finalize().into();
         let mut found = [0; 32];
         self.source.read_exact(&mut found)?;
         if found == expected && self.source.read(&mut [0])? == 0 { Ok(None) } else { Err(block::corrupt()) }

@@ -1,4 +1,4 @@
-//! `Write` and `Read` over a target's uploads and downloads, with buffering and SHA-256.
+//! `Write` and `Read` over a target's uploads and downloads, with buffering. An upload has a SHA-256.
 
 use std::io::{self, Read, Write};
 
@@ -78,17 +78,11 @@ pub(super) struct DownloadReader<'a> {
     chunk: Vec<u8>,
     /// The next byte of the chunk.
     offset: usize,
-    hash: Sha256,
 }
 
 impl<'a> DownloadReader<'a> {
     pub(super) fn new(download: Box<dyn Download + 'a>) -> Self {
-        DownloadReader { download, chunk: Vec::new(), offset: 0, hash: Sha256::new() }
-    }
-
-    /// The hash of all that was read.
-    pub(super) fn hash(&self) -> [u8; 32] {
-        self.hash.clone().finalize().into()
+        DownloadReader { download, chunk: Vec::new(), offset: 0 }
     }
 }
 
@@ -99,9 +93,7 @@ impl Read for DownloadReader<'_> {
             self.offset = 0;
         }
         let taken = out.len().min(self.chunk.len() - self.offset);
-        let bytes = &self.chunk[self.offset..self.offset + taken];
-        out[..taken].copy_from_slice(bytes);
-        self.hash.update(bytes);
+        out[..taken].copy_from_slice(&self.chunk[self.offset..self.offset + taken]);
         self.offset += taken;
         Ok(taken)
     }

@@ -110,6 +110,8 @@ struct Scrubber {
     table_fault: Option<TableFault>,
     wal_fault: Option<LogError>,
     is_scrub_due: bool,
+    /// For one poll at a time, so that a stream of damaged values does not prevent it.
+    is_scrub_put_off: bool,
     polls_since_scrub: u32,
     polls_until_repair: u32,
     /// The revisions and sub-revisions of the corrupt values that the log has named.
@@ -125,6 +127,7 @@ impl Scrubber {
             table_fault: None,
             wal_fault: None,
             is_scrub_due: true,
+            is_scrub_put_off: false,
             polls_since_scrub: 0,
             polls_until_repair: 0,
             logged: HashSet::new(),
@@ -136,11 +139,14 @@ impl Scrubber {
         self.is_scrub_due |= self.store.rescue_deleted_files();
         self.is_scrub_due |= self.store.take_corruption_flag() || self.polls_since_scrub >= SCRUB_POLLS;
         self.check_wal();
+        // A scrub takes minutes. Values that reads have met are reported and repaired before it.
+        let is_new = |value: &DamagedValue| !self.logged.contains(&(value.revision, value.sub));
+        self.is_scrub_put_off = !self.is_scrub_put_off && self.store.damaged_values().iter().any(is_new);
         // A scrub would end at the faulty table, so it waits until that has passed.
         match (self.store.rescue_deleted_tables(), self.table_fault.take()) {
             (_, Some(fault)) => self.check_again(fault),
             (Err(error), None) => self.note_table(error),
-            (Ok(()), None) if self.is_scrub_due => self.scrub(),
+            (Ok(()), None) if self.is_scrub_due && !self.is_scrub_put_off => self.scrub(),
             (Ok(()), None) => {}
         }
         self.list_files();

@@ -39,7 +39,9 @@ impl AccessKey {
     pub(super) fn sign(&self, scope: &CredentialScope, request: &UnsignedRequest<'_>, unix_ms: u64) -> Headers {
         let timestamp = amz_date(unix_ms);
         let day = &timestamp[..8];
-        let content = request.body.map_or_else(|| "UNSIGNED-PAYLOAD".to_owned(), |body| hex(&Sha256::digest(body)));
+        // A body has megabytes. ring hashes it nearly twice as fast on a CPU without SHA instructions.
+        let hash = |body| hex(ring::digest::digest(&ring::digest::SHA256, body).as_ref());
+        let content = request.body.map_or_else(|| "UNSIGNED-PAYLOAD".to_owned(), hash);
         let mut added =
             vec![("x-amz-content-sha256".to_owned(), content.clone()), ("x-amz-date".to_owned(), timestamp.clone())];
         added.extend(self.session_token.iter().map(|token| ("x-amz-security-token".to_owned(), token.clone())));

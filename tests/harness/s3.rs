@@ -1,8 +1,11 @@
 //! An S3-compatible server for backup target plugins. It keeps its buckets in a directory.
 
+use std::io::{self, Read as _, Write as _};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 
 use crate::ports::free_ports;
 use crate::process::KillOnDrop;
@@ -47,6 +50,22 @@ impl S3 {
         format!("http://127.0.0.1:{}", self.port)
     }
 
+    /// Starts a relay to this server, and returns its URL. It lasts as long as the process. `delay` gets the first line
+    /// of each request, which waits until that call returns. With false, its connection is closed.
+    pub fn relay(&self, delay: impl Fn(&str) -> bool + Send + Sync + 'static) -> String {
+        let listener = TcpListener::bind(("127.0.0.1", 0)).expect("loopback has a free port");
+        let url = format!("http://{}", listener.local_addr().expect("a bound listener has an address"));
+        let (port, delay) = (self.port, Arc::new(delay));
+        std::thread::spawn(move || {
+            for client in listener.incoming().flatten() {
+                let delay = Arc::clone(&delay);
+                // Either side may close a connection.
+                std::thread::spawn(move || relay(&client, port, &*delay).ok());
+            }
+        });
+        url
+    }
+
     /// Sends a signed request with curl. Returns what it prints.
     pub fn curl(&self, path: &str, words: &[&str]) -> String {
         let user = format!("{KEY_ID}:{SECRET}");
@@ -88,6 +107,24 @@ impl S3 {
         write_private(&path, &format!("[s3]\nserver = \"{}\"\naws = {aws}\n", self.url()));
         path
     }
+}
+
+fn relay(mut client: &TcpStream, port: u16, delay: &(dyn Fn(&str) -> bool + Sync)) -> io::Result<()> {
+    let server = &TcpStream::connect(("127.0.0.1", port))?;
+    [client, server].iter().try_for_each(|stream| stream.set_nodelay(true))?;
+    std::thread::scope(|scope| {
+        scope.spawn(move || io::copy(&mut &*server, &mut &*client).and(client.shutdown(Shutdown::Both)).ok());
+        let mut piece = vec![0; 256 << 10];
+        while let Ok(count @ 1..) = client.read(&mut piece) {
+            // A client sends its next request only after the answer, so a request begins a piece.
+            let line = String::from_utf8_lossy(&piece[..count.min(1_024)]);
+            let passes = line.lines().next().filter(|line| line.ends_with(" HTTP/1.1")).is_none_or(delay);
+            if !passes || (&*server).write_all(&piece[..count]).is_err() {
+                break;
+            }
+        }
+        server.shutdown(Shutdown::Both)
+    })
 }
 
 /// Writes a file that only its owner may read.

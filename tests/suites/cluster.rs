@@ -15,6 +15,7 @@
 //! `waiting` has the status of members that wait, or whose histories differ.
 //! `start_scripts` has the command lines that scripts pass, and the log lines that they wait for.
 //! `drills` provokes each problem of `status`, and follows its remedy.
+//! `copies` has large values on their way to a new member or a client, and backups that take long.
 //! `locks` has clients that give up on a lock, and try again.
 //! `undo` has `kuorum keys` on the live history.
 
@@ -22,6 +23,7 @@ mod agreement;
 mod auto_join;
 mod catch_up;
 mod closed_port;
+mod copies;
 mod corruption;
 mod discovery;
 mod divergence;

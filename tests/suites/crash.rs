@@ -23,7 +23,7 @@ mod restart;
 mod restore_points;
 mod ring;
 mod routes;
-mod snapshot;
+pub(crate) mod snapshot;
 mod tail;
 
 use kuorum_tests::block_on;

@@ -283,7 +283,10 @@ fn restore_from_plugin(config: &Config, from: &RestoreConfig, arguments: &Restor
 }
 
 fn parse_server_flags(flags: Vec<OsString>) -> Result<Config> {
-    match kuorum_config::parse(flags.into_iter(), std::iter::empty()) {
+    /// It decides whether the store may have value files. As with etcdutl, no other variable counts.
+    const LEVEL_VARIABLE: &str = "ETCD_MAX_FEATURE_LEVEL";
+    let level_max = std::env::var(LEVEL_VARIABLE).into_iter().map(|level| (LEVEL_VARIABLE.to_owned(), level));
+    match kuorum_config::parse(flags.into_iter(), level_max) {
         Ok(Command::Serve(config, _)) => Ok(*config),
         Ok(Command::PrintVersion | Command::PrintHelp(_)) => bail!("no snapshot is named"),
         Err(error) => bail!("{error}"),

@@ -1,6 +1,7 @@
 //! `kuorum status`: the state of all members, and each problem with what to do. The serving member finds the problems;
 //! this module prints.
 
+mod copies;
 mod survey;
 
 use std::collections::BTreeMap;
@@ -21,6 +22,7 @@ use kuorum_proto::kuorum::v1::{
 };
 use serde_json::{Value, json};
 
+use self::copies::{copies_text, copy_json};
 use self::survey::Survey;
 
 const EVENTS_SHOWN: usize = 8;
@@ -153,7 +155,8 @@ fn show(status: &ClusterStatusResponse) {
         ("not backed up:", unsaved_text(status.unsaved_age_ms)),
         ("certificates:", list(Vec::from_iter(first_end))),
     ];
-    output::table(facts.into_iter().map(|(name, text)| vec![name.to_owned(), text]).collect());
+    let copies = copies_text(status).into_iter().map(|text| ("under way:", text));
+    output::table(facts.into_iter().chain(copies).map(|(name, text)| vec![name.to_owned(), text]).collect());
     if !status.events.is_empty() {
         output::line("");
         let row = |event: &ClusterEvent| vec![date::text(event.at_ms), event.kind.clone(), sentence_of(event)];
@@ -385,6 +388,7 @@ fn member_json(member: &MemberStatus) -> Value {
         "fsync_p99_us": number(|report| report.fsync_p99_us.into()),
         "skips_fsync": report.and_then(|report| report.skips_fsync),
         "uptime_ms": number(|report| report.uptime_ms),
+        "copies": report.map(|report| Value::from_iter(report.copies.iter().map(copy_json))),
         "certificates": report.map(|report| Value::from_iter(report.certificates.iter().map(certificate))),
     })
 }

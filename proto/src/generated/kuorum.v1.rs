@@ -89,6 +89,9 @@ pub struct BackupListResponse {
     /// Absent if no piece follows the newest backup.
     #[prost(message, optional, tag = "9")]
     pub tail: ::core::option::Option<BackupTail>,
+    /// The work on backups that is under way, the oldest first. Empty from older builds.
+    #[prost(message, repeated, tag = "10")]
+    pub copies: ::prost::alloc::vec::Vec<CopyProgress>,
 }
 impl ::prost::Name for BackupListResponse {
     const NAME: &'static str = "BackupListResponse";
@@ -98,6 +101,35 @@ impl ::prost::Name for BackupListResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/kuorum.v1.BackupListResponse".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CopyProgress {
+    /// "full-backup", "increment", "verification", "read-back", "snapshot" or "transfer".
+    #[prost(string, tag = "1")]
+    pub kind: ::prost::alloc::string::String,
+    /// The member that receives a transfer.
+    #[prost(uint64, tag = "2")]
+    pub receiver: u64,
+    #[prost(uint64, tag = "3")]
+    pub done_bytes: u64,
+    /// An estimate. 0 for a step that counts no bytes.
+    #[prost(uint64, tag = "4")]
+    pub total_bytes: u64,
+    #[prost(uint64, tag = "5")]
+    pub elapsed_ms: u64,
+    /// Absent until the rate is known.
+    #[prost(uint64, optional, tag = "6")]
+    pub left_ms: ::core::option::Option<u64>,
+}
+impl ::prost::Name for CopyProgress {
+    const NAME: &'static str = "CopyProgress";
+    const PACKAGE: &'static str = "kuorum.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "kuorum.v1.CopyProgress".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/kuorum.v1.CopyProgress".into()
     }
 }
 /// The pieces that continue the newest backup without a hole.
@@ -2030,6 +2062,9 @@ pub struct BackupHealthResponse {
     /// Absent without --backup-tail-interval, and before the first backup.
     #[prost(message, optional, tag = "5")]
     pub tail: ::core::option::Option<TailProgress>,
+    /// Absent from older builds.
+    #[prost(message, optional, tag = "6")]
+    pub work: ::core::option::Option<BackupWork>,
 }
 impl ::prost::Name for BackupHealthResponse {
     const NAME: &'static str = "BackupHealthResponse";
@@ -2039,6 +2074,26 @@ impl ::prost::Name for BackupHealthResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/kuorum.v1.BackupHealthResponse".into()
+    }
+}
+/// Counters that rise while a member's backup makes progress. 0 while it takes none, or its last attempt has failed.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupWork {
+    #[prost(fixed64, tag = "1")]
+    pub member_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub full_steps: u64,
+    #[prost(uint64, tag = "3")]
+    pub increment_steps: u64,
+}
+impl ::prost::Name for BackupWork {
+    const NAME: &'static str = "BackupWork";
+    const PACKAGE: &'static str = "kuorum.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "kuorum.v1.BackupWork".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/kuorum.v1.BackupWork".into()
     }
 }
 /// A member's part in uploading the tail of the backups.
@@ -6302,6 +6357,9 @@ pub struct MemberReport {
     /// The member has --backup-tail-interval.
     #[prost(bool, tag = "43")]
     pub has_backup_tail: bool,
+    /// The copies of its store that it is making, the oldest first.
+    #[prost(message, repeated, tag = "44")]
+    pub copies: ::prost::alloc::vec::Vec<CopyProgress>,
 }
 impl ::prost::Name for MemberReport {
     const NAME: &'static str = "MemberReport";

@@ -159,6 +159,7 @@ const PURE: &[&str] = &[
     "backup/backup/decision",
     "backup/backup/history",
     "backup/backup/inventory",
+    "base/copy/controller",
     "diagnosis",
     "lifecycle/plan",
     "lifecycle/disposal",

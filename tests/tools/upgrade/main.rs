@@ -27,6 +27,7 @@ const MEMBERS: usize = 3;
 /// The usual election timeout, and a Raft log that is long enough for a restart but not for [`MISSED_WRITES`].
 const FLAGS: [&str; 3] = ["--election-timeout=1000", "--snapshot-count=200", "--snapshot-catchup-entries=500"];
 const MISSED_WRITES: usize = 1_000;
+const LARGE_VALUES: usize = 100;
 const WRITES_AT_ONCE: usize = 16;
 /// The longest pause of writes while members are replaced.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
@@ -53,6 +54,10 @@ fn main() -> ExitCode {
 async fn upgrade(previous: &Subject, current: &Subject) -> Duration {
     let seed = seed("upgrade");
     let mut cluster = Cluster::started(previous, MEMBERS, &FLAGS).await;
+    // Each Raft snapshot then has values from value files.
+    for number in 0..LARGE_VALUES {
+        cluster.client(0).put_for_sure(put(format!("large/{number}"), 15_000)).await;
+    }
     ask(&cluster.members[0], &["load", &golden_path(GUARD.0).to_string_lossy()]).json();
     ask(&cluster.members[0], &["activate", GUARD.0]).json();
 

@@ -61,6 +61,7 @@ mod survey;
 mod tail;
 mod target;
 mod verification;
+mod work;
 mod writer;
 
 #[cfg(any(test, feature = "fuzz"))]

@@ -7,4 +7,5 @@
 pub mod backup;
 mod compression;
 pub mod encryption;
+pub mod sha256;
 pub mod snapshot;

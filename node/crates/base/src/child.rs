@@ -3,14 +3,19 @@
 //! The member starts the child with [`command`], and the child first calls [`attach`]. Its priority, its further limits
 //! and the meaning of its output are up to the caller.
 
-use std::io;
+use std::io::{self, Read};
 use std::os::unix::process::{CommandExt as _, parent_id};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Output, Stdio};
+use std::thread;
+use std::time::Duration;
 
-use rustix::process::{Resource, Rlimit, Signal, getrlimit, set_parent_process_death_signal, setrlimit};
+use rustix::process::{
+    Pid, Resource, Rlimit, Signal, getrlimit, kill_process, set_parent_process_death_signal, setrlimit,
+};
 
-use crate::clock::throttle;
+use crate::clock::{Stopwatch, throttle};
+use crate::copy::pace;
 use crate::files::disk_reserve;
 use crate::machine;
 
@@ -20,6 +25,11 @@ const OWN_BINARY: &str = "/proc/self/exe";
 const MEMBER_PID: &str = "MEMBER_PID";
 /// The variable that tells the child how much of the disk only client writes may use.
 const RESERVED_BYTES: &str = "RESERVED_BYTES";
+
+/// How often a paced child is looked after.
+const PACE_POLL: Duration = Duration::from_millis(5);
+/// A child is not stopped before this time, in which it calls [`attach`].
+const PACED_AFTER: Duration = Duration::from_secs(1);
 
 /// A command for this binary, with all three streams piped. The child gets none of the member's environment, which may
 /// hold credentials.
@@ -35,6 +45,41 @@ pub fn command_of(program: &Path) -> Command {
     command.env(RESERVED_BYTES, disk_reserve::reserved_bytes().to_string());
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command
+}
+
+/// Waits for a child, and stops it during each rest of the [`pace`].
+pub fn wait_paced(mut child: Child) -> io::Result<Output> {
+    fn read_all(pipe: Option<impl Read>) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        pipe.map(|mut pipe| pipe.read_to_end(&mut bytes)).transpose().map(|_| bytes)
+    }
+    let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
+    drop(child.stdin.take());
+    thread::scope(|scope| {
+        let reader = || thread::Builder::new().name("child-output".into());
+        let readers =
+            [reader().spawn_scoped(scope, || read_all(stdout)), reader().spawn_scoped(scope, || read_all(stderr))];
+        // Only its end lets the readers end.
+        let status = pace_until_exit(&mut child).inspect_err(|_| drop(child.kill().and_then(|()| child.wait())))?;
+        let [stdout, stderr] = readers.map(|reader| reader?.join().expect("reading does not panic"));
+        Ok(Output { status, stdout: stdout?, stderr: stderr? })
+    })
+}
+
+fn pace_until_exit(child: &mut Child) -> io::Result<ExitStatus> {
+    let (id, started) = (Pid::from_child(child), Stopwatch::start());
+    loop {
+        if let Some(status) = child.try_wait()? {
+            return Ok(status);
+        }
+        thread::sleep(PACE_POLL);
+        if let Some(rest) = pace::rest_of_child(PACE_POLL).filter(|_| started.elapsed() >= PACED_AFTER) {
+            kill_process(id, Signal::STOP)?;
+            thread::sleep(rest);
+            pace::rest_of_child(Duration::ZERO);
+            kill_process(id, Signal::CONT)?;
+        }
+    }
 }
 
 /// Makes the calling child die with the thread that has started it, and makes the OOM killer pick it first.

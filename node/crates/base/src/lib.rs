@@ -1,6 +1,7 @@
 //! The foundation that every layer uses.
 //!
 //! - [`clock`]: monotonic and wall-clock time, dates and durations as text, throttling of background threads
+//! - [`copy`]: the progress and the pace of backups, snapshots and transfers
 //! - [`files`]: the shares of the open-file limit, the disk space reserve, large files, text decoding
 //! - [`machine`]: the cores, memory and descriptors that the process may use
 //! - [`logging`] and [`metrics`]: log lines and Prometheus metrics, in etcd's formats
@@ -23,6 +24,7 @@ pub mod budget;
 pub mod child;
 pub mod clock;
 pub mod command;
+pub mod copy;
 pub mod failpoint;
 pub mod files;
 pub mod inbox;

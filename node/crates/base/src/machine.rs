@@ -3,7 +3,8 @@
 //! Whatever has a size that depends on the machine takes it from here, and a lint keeps it so. A library that would
 //! count the cores itself is given a number. [`files::FileLimits`](crate::files::FileLimits) divides the descriptors.
 //!
-//! Tests replace the answers with `KUORUM_TEST_MACHINE=cores=64,memory-bytes=536870912`. Either part may be left out.
+//! Tests replace the answers with `KUORUM_TEST_MACHINE=cores=64,memory-bytes=536870912,cpu-quota=0.5`. Any part may be
+//! left out.
 
 mod cgroup;
 
@@ -53,6 +54,11 @@ impl Machine {
 /// All cores that this process may use. To size a thread pool, take [`parallelism`].
 pub fn cores() -> usize {
     *CORES
+}
+
+/// The CPU quota of this process's cgroups, in cores. `None` without one.
+pub fn cpu_quota() -> Option<f64> {
+    injected("cpu-quota").or_else(|| cgroup::cpu_quota(&read_text))
 }
 
 /// [`Machine::parallelism`] of this process.

@@ -216,7 +216,7 @@ mod tests {
     #[test]
     fn a_throttled_thread_does_all_the_work_itself() {
         let check = || {
-            throttle::enable_sleeping();
+            throttle::enable_yielding();
             let (threads, own) = (Threads::of_cores(), thread::current().id());
             assert_eq!(threads.map("test", &[(); 50], |()| Ok::<_, ()>(thread::current().id())), Ok(vec![own; 50]));
             let produce = || Err::<Option<Vec<u8>>, _>(thread::current().id());

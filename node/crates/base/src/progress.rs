@@ -6,11 +6,13 @@ use std::time::Duration;
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
 use parking_lot::Mutex;
 
-use crate::clock::Stopwatch;
+use crate::clock::{Stopwatch, duration};
 
 const BAR_AFTER: Duration = Duration::from_millis(300);
 const FIRST_LINE_AFTER: Duration = Duration::from_secs(2);
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
+/// A shorter time says too little about the rate.
+const ESTIMATE_AFTER: Duration = Duration::from_secs(1);
 
 /// Where progress goes when standard error is no terminal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,6 +38,18 @@ pub fn show(lines: Option<LineOutput>) {
     *SCHEDULE.lock() = lines.map(|lines| Schedule { lines, started: Stopwatch::start(), next_line: FIRST_LINE_AFTER });
 }
 
+/// The time that `remaining` takes, at the rate of `done` in `elapsed`. In whole seconds, and one at least.
+pub fn time_left(done: u64, remaining: u64, elapsed: Duration) -> Option<Duration> {
+    let millis = elapsed.as_millis().saturating_mul(remaining.into()).checked_div(done.into())?;
+    let seconds = u32::try_from(millis.div_ceil(1_000).max(1)).unwrap_or(u32::MAX);
+    (elapsed >= ESTIMATE_AFTER).then(|| Duration::from_secs(seconds.into()))
+}
+
+/// The text for a result of [`time_left`].
+pub fn left_text(left: Duration) -> String {
+    format!("about {} left", duration::text(left.as_nanos().try_into().unwrap_or(i64::MAX)))
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Unit {
     Bytes,
@@ -49,6 +63,8 @@ pub struct Progress {
     /// An upper bound, or 0 if none is known.
     total: u64,
     done: u64,
+    /// The first amount that was reported, and the time since. The work may have begun earlier.
+    first: Option<(u64, Stopwatch)>,
     schedule: Option<Schedule>,
     is_terminal: bool,
     bar: Option<ProgressBar>,
@@ -57,7 +73,16 @@ pub struct Progress {
 impl Progress {
     pub fn new(step: &'static str, total_bytes: u64) -> Self {
         let (unit, total) = (Unit::Bytes, total_bytes);
-        Self { step, unit, total, done: 0, schedule: *SCHEDULE.lock(), is_terminal: draws_bars(), bar: None }
+        Self {
+            step,
+            unit,
+            total,
+            done: 0,
+            first: None,
+            schedule: *SCHEDULE.lock(),
+            is_terminal: draws_bars(),
+            bar: None,
+        }
     }
 
     /// A step that counts the items that its name says, in place of bytes.
@@ -71,6 +96,7 @@ impl Progress {
 
     pub fn set(&mut self, done: u64) {
         self.done = done;
+        self.first.get_or_insert_with(|| (done, Stopwatch::start()));
         let Some(schedule) = &mut self.schedule else { return };
         let (step, unit, total, elapsed) = (self.step, self.unit, self.total, schedule.started.elapsed());
         if self.is_terminal && elapsed >= BAR_AFTER {
@@ -99,10 +125,14 @@ impl Progress {
             Unit::Bytes => HumanBytes(amount).to_string(),
             Unit::Items => amount.to_string(),
         };
-        match total {
-            0 => format!("{step}: {}", text(done)),
-            _ => format!("{step}: {} of {}", text(done), text(total.max(done))),
+        if total == 0 {
+            return format!("{step}: {}", text(done));
         }
+        let left = self.first.and_then(|(first, since)| {
+            time_left(done.saturating_sub(first), total.saturating_sub(done), since.elapsed())
+        });
+        let left = left.map(|left| format!(", {}", left_text(left))).unwrap_or_default();
+        format!("{step}: {} of {}{left}", text(done), text(total.max(done)))
     }
 }
 
@@ -129,10 +159,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_time_left_follows_from_the_rate_so_far() {
+        let left = |done, remaining, millis| time_left(done, remaining, Duration::from_millis(millis)).map(left_text);
+        assert_eq!([left(0, 9, 5_000), left(1, 9, 999)], [None, None]);
+        assert_eq!([left(1, 9, 10_000).unwrap(), left(9, 0, 2_000).unwrap()], ["about 1m30s left", "about 1s left"]);
+    }
+
+    #[test]
     fn a_line_never_shows_more_than_the_total() {
         let line = |total| {
             let mut progress = Progress::new("saving", total);
             (0..3).for_each(|_| progress.add(1 << 20));
+            progress.first = None;
             progress.line()
         };
         assert_eq!(line(1 << 30), "saving: 3.00 MiB of 1.00 GiB");

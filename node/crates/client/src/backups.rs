@@ -8,10 +8,12 @@ use kuorum_base::progress::Progress;
 use kuorum_proto::etcdserverpb::MemberListRequest;
 use kuorum_proto::etcdserverpb::cluster_client::ClusterClient;
 use kuorum_proto::kuorum::v1::backups_client::BackupsClient;
-use kuorum_proto::kuorum::v1::{BackupListRequest, BackupListResponse, BackupTakeRequest, BackupTakeResponse};
+use kuorum_proto::kuorum::v1::{
+    BackupListRequest, BackupListResponse, BackupTakeRequest, BackupTakeResponse, CopyProgress,
+};
 
-use crate::block_on;
 use crate::connection::{ClusterEndpoints, MemberConnection};
+use crate::{block_on, output};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -32,13 +34,13 @@ pub fn take(members: &ClusterEndpoints, request: BackupTakeRequest) -> Result<Ba
         let mut client = BackupsClient::new(connection.service.clone());
         let taken = client.take(request);
         tokio::pin!(taken);
-        let mut progress = Progress::new("backing up", 0);
+        let mut progress = TakeProgress::default();
         let taken = loop {
             tokio::select! {
                 taken = &mut taken => break taken.map_err(|status| connection.error_of(&status))?.into_inner(),
                 () = tokio::time::sleep(PROGRESS_INTERVAL) => {
                     if let Ok(listed) = list_at(&connection).await {
-                        progress.set(listed.under_way_bytes);
+                        progress.show(&listed);
                     }
                 }
             }
@@ -49,6 +51,36 @@ pub fn take(members: &ClusterEndpoints, request: BackupTakeRequest) -> Result<Ba
         }
         Ok(taken)
     })
+}
+
+/// Shows what the member does while `take` waits.
+#[derive(Default)]
+struct TakeProgress {
+    /// The kind of the work, and its size.
+    shown: Option<(String, u64)>,
+    bytes: Option<Progress>,
+}
+
+impl TakeProgress {
+    fn show(&mut self, listed: &BackupListResponse) {
+        // An older build tells only these bytes.
+        let untold = CopyProgress { done_bytes: listed.under_way_bytes, ..CopyProgress::default() };
+        let copy = listed.copies.first().unwrap_or(&untold);
+        let work = (copy.kind.clone(), copy.total_bytes);
+        if self.shown.as_ref() != Some(&work) {
+            self.bytes = None;
+            match (copy.kind.as_str(), copy.total_bytes) {
+                ("verification", _) => output::say("waiting: the member verifies an earlier backup"),
+                ("full-backup", 0) => output::say("waiting: the member sorts its keys for a full backup"),
+                ("read-back", total) => {
+                    self.bytes = Some(Progress::new("waiting: reading back an earlier backup", total))
+                }
+                (_, total) => self.bytes = Some(Progress::new("backing up", total)),
+            }
+            self.shown = Some(work);
+        }
+        self.bytes.iter_mut().for_each(|bytes| bytes.set(copy.done_bytes));
+    }
 }
 
 /// Calls the member and the others of its cluster: any of them may be the one that takes the backups.

@@ -265,8 +265,12 @@ fn of_report(remedies: &Remedies<'_>, member: &MemberStatus, report: &MemberRepo
     // If no member serves, that is one problem of the cluster.
     if !report.serves_reads && serves_reads(status) {
         let text = if report.leader == 0 { "knows no leader" } else { "serves no linearizable read within a second" };
+        let reports = status.members.iter().filter_map(|other| other.report.as_ref());
         let advice = if is_stuck {
             "mend its disk".to_owned()
+        } else if reports.flat_map(|other| &other.copies).any(|copy| copy.receiver == member.id) {
+            "wait until it has received the leader's store; if that keeps beginning anew, the leader's log says why"
+                .to_owned()
         } else {
             format!("check its network to the leader, and {check_disk}")
         };

@@ -20,7 +20,8 @@ use kuorum_base::warn;
 use kuorum_config::Config;
 use kuorum_raft::snapshot_transfer;
 use kuorum_state::cluster::{
-    self, BOOTSTRAP_TERM, ClusterId, Fence, Level, Member, MemberId, MemberIdentity, Members, bootstrap_entries,
+    self, BOOTSTRAP_TERM, ClusterId, Feature, Fence, Level, Member, MemberId, MemberIdentity, Members,
+    bootstrap_entries,
 };
 use kuorum_state::command::Command;
 use kuorum_store::mvcc::filter::CompactionFloor;
@@ -99,7 +100,9 @@ impl DataDir {
             drop(log);
             (log, recovered) = open_wal(config, &dir, Some(&mark))?;
         }
-        fence::cover_store(config, &fence, members.level())?;
+        // A restore makes value files before the cluster has a level.
+        let of_files = if store.has_value_files() { Feature::ValueFiles.level() } else { Level(0) };
+        fence::cover_store(config, &fence, members.level().max(of_files))?;
         let founder_level = founder_level(config, &dir)?;
         Ok(Self {
             dir,

@@ -27,14 +27,14 @@ use kuorum_base::command::Command;
 use kuorum_base::{info, warn};
 use kuorum_config::place::Place;
 use kuorum_config::{Config, RestoreConfig};
-use kuorum_state::cluster::{ClusterId, MemberIdentity, Members, RESTORED_TERM};
+use kuorum_state::cluster::{ClusterId, Feature, MemberIdentity, Members, RESTORED_TERM};
 use kuorum_store::mvcc::filter::CompactionFloor;
 use kuorum_store::mvcc::{self, LastApplied, MvccOptions, Store};
 use kuorum_store::storage::{self, Storage, StorageError};
 use kuorum_wal::{Disk, FileDisk, HardState, Index, Log, LogEntry, LogError, LogOptions, Metadata};
 
-use crate::dir::{self, DOWNLOAD, FirstStart, Marker, MemberDir, STORE_TEMPORARY, current};
-use crate::flags::{check_can_bootstrap, identity_from_flags, members_from_flags, ttl_seconds_min};
+use crate::dir::{self, DOWNLOAD, FirstStart, Marker, MemberDir, STORE_TEMPORARY, current, fence};
+use crate::flags::{check_can_bootstrap, identity_from_flags, level_max, members_from_flags, ttl_seconds_min};
 use crate::open::record_founder;
 use crate::plan::Blocker;
 use crate::takeover_layout;
@@ -403,7 +403,11 @@ fn make_marked(
     initial: InitialRaftState,
     data_dir_id: u64,
 ) -> Result<RestoreSummary> {
-    finish(&MemberDir::of(config), begin(config, source, &initial)?, &initial, data_dir_id)
+    let restored = begin(config, source, &initial)?;
+    // Any build may be the first to start here. The fence holds the lock until it is dropped.
+    let fence = restored.has_value_files.then(|| fence::open(config)).transpose()?;
+    fence.iter().try_for_each(|fence| fence::cover_store(config, fence, Feature::ValueFiles.level()))?;
+    finish(&MemberDir::of(config), restored, &initial, data_dir_id)
 }
 
 /// Builds the store, which is not in use yet.
@@ -445,7 +449,9 @@ pub fn make_store(
     let InitialRaftState { identity, is_new_cluster, applied, ref members, .. } = *initial;
     let target = RestoreTarget { identity, is_new_cluster, members, applied, ttl_seconds_min: ttl_seconds_min(config) };
     let temporary = member_dir.join(STORE_TEMPORARY);
-    let options = mvcc_options(config, member_dir);
+    // The members of a cluster that goes on must be able to return to older builds.
+    let has_value_files = is_new_cluster && level_max(config).require(Feature::ValueFiles).is_ok();
+    let options = MvccOptions { has_value_files, ..mvcc_options(config, member_dir) };
     let restored = source.incoming.restore(&target, source.bump_revision, member_dir, &temporary, options);
     restored.with_context(|| source.name.display().to_string())
 }

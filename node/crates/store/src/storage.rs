@@ -56,8 +56,8 @@ pub use self::garbage::UnscannedHistory;
 pub(crate) use self::garbage::{Census, ObsoleteRecords, TableSize};
 pub use self::limits::StorageLimits;
 pub use self::remains::FileDamage;
-pub use self::values::{CollectionStats, DamagedValue, LARGE_BYTES, ValueSource};
-use self::values::{KnownDamage, Layout, Pointer, Tolerance, ValueFiles, ValueReader, VersionName};
+pub use self::values::{CollectionStats, DamagedValue, LARGE_BYTES, ValueSource, is_large};
+use self::values::{KnownDamage, Layout, MovedAddresses, Pointer, Tolerance, ValueFiles, ValueReader, VersionName};
 use self::view::{FjallView, MergedScan};
 
 /// The longest record key. fjall panics on a longer one, even in a lookup.
@@ -95,7 +95,7 @@ enum ScanOrder {
 
 /// The records of a new store.
 pub(crate) struct BulkLoad<'a> {
-    /// Yields them sorted by [`Keyspace::ALL`] and then by key, with their values inline.
+    /// Yields them sorted by [`Keyspace::ALL`] and then by key. A pointer must be to a value that is loaded.
     pub(crate) next: &'a mut dyn FnMut() -> Result<Option<(Keyspace, Record)>, StorageError>,
     /// Finds where the value begins in a record of `kv`. With `None`, the store has no value files.
     pub(crate) head_bytes: Option<fn(&[u8]) -> usize>,
@@ -184,17 +184,32 @@ impl Storage {
         Ok(Self(Engine::Fjall(Arc::new(RunningEngine::open(path, make_filter, limits)?))))
     }
 
-    /// Creates a store, which is durable on return. Returns `CorruptRecord` for unsorted records. After any error, the
-    /// directory is unusable.
-    pub(crate) fn bulk_load(
+    /// Creates a store for [`Storage::load`]. Until that has returned, the directory is unusable.
+    pub(crate) fn for_load(
         path: &Path,
         make_filter: FilterFactory,
         options: EngineOptions,
-        source: BulkLoad<'_>,
     ) -> Result<Self, StorageError> {
-        let engine = RunningEngine::start(path, make_filter, options, false)?;
-        engine.load(source)?;
-        Ok(Self(Engine::Fjall(Arc::new(engine))))
+        Ok(Self(Engine::Fjall(Arc::new(RunningEngine::start(path, make_filter, options, false)?))))
+    }
+
+    /// Adds a value ahead of the records. The layout must have value files.
+    pub(crate) fn load_value(&self, value: &[u8]) -> Result<Pointer, StorageError> {
+        self.loading().load_value(value)
+    }
+
+    /// The same for values of [`ValueReader::pack`].
+    pub(crate) fn load_packed(&self, packed: &[u8], moved: &mut MovedAddresses) -> Result<(), StorageError> {
+        self.loading().load_packed(packed, moved)
+    }
+
+    /// Writes all records. The store is durable on return. Returns `CorruptRecord` for unsorted records.
+    pub(crate) fn load(&self, source: BulkLoad<'_>) -> Result<(), StorageError> {
+        self.loading().load(source)
+    }
+
+    fn loading(&self) -> &RunningEngine {
+        self.fjall().expect("only a store on disk is loaded")
     }
 
     pub fn batch(&self) -> WriteBatch {

@@ -215,7 +215,7 @@ impl Voter {
         let status = self.call(async |service| MaintenanceClient::new(service).status(StatusRequest {}).await).await?;
         Ok(View {
             members: listed.members,
-            responding: responding.map(|member| (member.id, member.in_use_bytes)).collect(),
+            responding: responding.map(|member| member.id).collect(),
             leader: status.leader,
             commit_index: status.raft_index,
         })

@@ -9,8 +9,9 @@ use kuorum_base::progress::Progress;
 use kuorum_client::output;
 use kuorum_net::channel::AuthChannel;
 use kuorum_proto::etcdserverpb::Member;
+use kuorum_proto::kuorum::v1::monitor_client::MonitorClient;
 use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
-use kuorum_proto::kuorum::v1::{Plugin, PluginListRequest, PluginMode};
+use kuorum_proto::kuorum::v1::{ClusterStatusRequest, CopyProgress, Plugin, PluginListRequest, PluginMode};
 
 use super::cluster::{CallError, Cluster, LearnerStatus};
 use super::plan::View;
@@ -24,10 +25,14 @@ const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
 pub(super) enum Lack {
     Start,
     Response,
-    Data,
+    /// With the Raft snapshot that is on its way to it.
+    Data(Option<CopyProgress>),
     Entries(u64),
     Plugin(String),
-    Preparation { plugin: String, failure: String },
+    Preparation {
+        plugin: String,
+        failure: String,
+    },
 }
 
 impl fmt::Display for Lack {
@@ -35,7 +40,7 @@ impl fmt::Display for Lack {
         match self {
             Self::Start => write!(f, "has not started, or is not reachable at its peer URL"),
             Self::Response => write!(f, "has started, but does not respond at its peer URL"),
-            Self::Data => write!(f, "is catching up"),
+            Self::Data(_) => write!(f, "is catching up"),
             Self::Entries(entries) => write!(f, "is {entries} entries behind"),
             Self::Plugin(plugin) => write!(f, "is preparing the plugin {plugin}"),
             Self::Preparation { plugin, failure } => write!(f, "can't prepare the plugin {plugin} ({failure})"),
@@ -47,13 +52,13 @@ impl fmt::Display for Lack {
 pub(super) async fn lack(cluster: &mut Cluster, learner: &Member, view: &View) -> Result<Option<Lack>, CallError> {
     match (learner.name.is_empty(), view.responds(learner)) {
         (true, false) => return Ok(Some(Lack::Start)),
-        (true, true) => return Ok(Some(Lack::Data)),
+        (true, true) => return Ok(Some(Lack::Data(transfer_to(cluster, learner).await))),
         (false, false) => return Ok(Some(Lack::Response)),
         (false, true) => {}
     }
     // The leader is content with 90% of all entries ever written, which can leave millions.
     match cluster.learner_status(learner).await {
-        LearnerStatus::Starting => return Ok(Some(Lack::Data)),
+        LearnerStatus::Starting => return Ok(Some(Lack::Data(transfer_to(cluster, learner).await))),
         LearnerStatus::Applied(index) if view.commit_index.saturating_sub(index) > LAG_ENTRIES_MAX => {
             return Ok(Some(Lack::Entries(view.commit_index - index)));
         }
@@ -64,6 +69,15 @@ pub(super) async fn lack(cluster: &mut Cluster, learner: &Member, view: &View) -
         client.list(PluginListRequest { serializable: true }).await
     };
     Ok(cluster.voter.call(list).await?.plugins.iter().find_map(|plugin| unprepared(plugin, learner.id)))
+}
+
+/// `None` too if the leader does not tell. Only the display depends on it.
+async fn transfer_to(cluster: &mut Cluster, learner: &Member) -> Option<CopyProgress> {
+    let status = async |service: AuthChannel| {
+        MonitorClient::new(service).status(ClusterStatusRequest { skips_listing: true, ..Default::default() }).await
+    };
+    let reports = cluster.voter.call(status).await.ok()?.members.into_iter().filter_map(|member| member.report);
+    reports.flat_map(|report| report.copies).find(|copy| copy.receiver == learner.id)
 }
 
 fn unprepared(plugin: &Plugin, learner: u64) -> Option<Lack> {
@@ -89,7 +103,7 @@ struct ShownWait {
 }
 
 impl WaitProgress {
-    pub(super) fn show(&mut self, name: &str, lack: &Lack, learner: &Member, view: &View) {
+    pub(super) fn show(&mut self, name: &str, lack: &Lack) {
         let is_due = self.shown.is_none_or(|ShownWait { reason, since }| {
             reason != discriminant(lack) || (self.bytes.is_none() && since.elapsed() >= REMINDER_INTERVAL)
         });
@@ -98,10 +112,12 @@ impl WaitProgress {
                 Self { shown: Some(ShownWait { reason: discriminant(lack), since: Stopwatch::start() }), bytes: None };
             output::say(&format!("waiting: {name} {lack}"));
         }
-        if matches!(lack, Lack::Data) {
-            let total_bytes = view.responding.values().copied().max().unwrap_or(0);
-            let bytes = self.bytes.get_or_insert_with(|| Progress::new("catching up", total_bytes));
-            bytes.set(view.responding.get(&learner.id).copied().unwrap_or(0));
+        match lack {
+            Lack::Data(Some(copy)) => {
+                self.bytes.get_or_insert_with(|| Progress::new("catching up", copy.total_bytes)).set(copy.done_bytes);
+            }
+            // A transfer that failed begins anew.
+            _ => self.clear(),
         }
     }
 

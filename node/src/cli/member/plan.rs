@@ -1,7 +1,7 @@
 //! Finds the members that the arguments of `member replace` name, and words the steps and refusals of
 //! [`kuorum_lifecycle::replacement`] for the operator. It does no I/O.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use anyhow::{Error, Result, anyhow, bail, ensure};
 use kuorum_base::command::Command;
@@ -18,8 +18,8 @@ use super::new_member::NewMember;
 #[derive(Default)]
 pub(super) struct View {
     pub(super) members: Vec<Member>,
-    /// The members that respond over their peer URLs, each with the bytes that its store has in use.
-    pub(super) responding: BTreeMap<u64, u64>,
+    /// The members that respond over their peer URLs.
+    pub(super) responding: BTreeSet<u64>,
     pub(super) leader: u64,
     pub(super) commit_index: u64,
 }
@@ -30,7 +30,7 @@ impl View {
     }
 
     pub(super) fn responds(&self, member: &Member) -> bool {
-        self.responding.contains_key(&member.id)
+        self.responding.contains(&member.id)
     }
 
     pub(super) fn voters(&self) -> impl Iterator<Item = &Member> {
@@ -245,7 +245,7 @@ mod tests {
             let id = if text.contains('*') { MemberId::when_added(&peer_ur_ls, NOW - 5).0 } else { id };
             let is_learner = text.contains('?');
             view.members.push(Member { id, name: name.to_owned(), peer_ur_ls, is_learner, ..Member::default() });
-            view.responding.extend((!text.contains('!')).then_some((id, 0)));
+            view.responding.extend((!text.contains('!')).then_some(id));
         }
         let new = NewMember::parse(&format!("{}:2380", with.replace('@', "=http://"))).unwrap();
         let step = Plan::new(old, new, &view, NOW).and_then(|mut plan| match plan.next(&view)? {

@@ -158,14 +158,14 @@ impl Replacement {
                 self.print_start(learner, view);
             }
             match learner::lack(&mut self.cluster, learner, view).await? {
-                Some(lack) => self.wait(&lack, learner, view)?,
+                Some(lack) => self.wait(&lack)?,
                 None => step = self.plan.when_ready(learner, view)?,
             }
         }
         match step {
             Step::Add => self.add(view).await?,
             Step::Await(_) => {}
-            Step::Promote(learner) => self.promote(learner, view).await?,
+            Step::Promote(learner) => self.promote(learner).await?,
             Step::Remove(old) => return self.remove(old, view).await,
             Step::Done(new) => {
                 self.finish(new, view).await;
@@ -196,20 +196,20 @@ impl Replacement {
         Ok(())
     }
 
-    fn wait(&mut self, lack: &Lack, learner: &Member, view: &View) -> Result<()> {
+    fn wait(&mut self, lack: &Lack) -> Result<()> {
         if self.started.elapsed() >= self.timeout {
             bail!("--timeout has passed after {} s: {} {lack}", self.timeout.as_secs(), self.plan.new.name);
         }
-        self.progress.show(&self.plan.new.name, lack, learner, view);
+        self.progress.show(&self.plan.new.name, lack);
         Ok(())
     }
 
-    async fn promote(&mut self, learner: &Member, view: &View) -> Result<()> {
+    async fn promote(&mut self, learner: &Member) -> Result<()> {
         let request = MemberPromoteRequest { id: learner.id };
         let promoted =
             self.cluster.voter.call(async |service| ClusterClient::new(service).member_promote(request).await);
         match promoted.await {
-            Err(error) if error.text.contains("in sync with leader") => return self.wait(&Lack::Data, learner, view),
+            Err(error) if error.text.contains("in sync with leader") => return self.wait(&Lack::Data(None)),
             promoted => promoted?,
         };
         self.learner_id = None;

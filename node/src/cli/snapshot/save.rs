@@ -4,16 +4,21 @@ use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use kuorum_backup::sha256::Sha256;
 use kuorum_base::files::disk_reserve;
+use kuorum_base::files::unsynced::WriteBehind;
 use kuorum_base::progress::Progress;
 use kuorum_client::connection::{ClusterEndpoints, MemberConnection};
+use kuorum_client::output;
 use kuorum_proto::etcdserverpb::SnapshotRequest;
 use kuorum_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use sha2::{Digest as _, Sha256};
 
 const HASH_BYTES: usize = 32;
+/// A longer wait for the first bytes is explained.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
 
 /// Saves a snapshot. Returns etcdctl's message.
 pub(super) fn save(members: &ClusterEndpoints, file: &Path) -> Result<String> {
@@ -54,21 +59,28 @@ async fn receive(members: &ClusterEndpoints, mut out: File) -> Result<String> {
     let endpoint = &connection.endpoint;
     let refused = |status| connection.error_of(&status);
     let mut messages = client.snapshot(SnapshotRequest {}).await.map_err(refused)?.into_inner();
-    let mut hash = Sha256::new();
+    let (mut hash, mut write_behind) = (Sha256::default(), WriteBehind::default());
     let mut version = String::new();
     let mut ended = false;
     let mut progress = None;
-    while let Some(message) = messages.message().await.map_err(refused)? {
+    let mut first = tokio::time::timeout(SILENCE_MAX, messages.message()).await.ok();
+    if first.is_none() {
+        output::say("waiting: the member sorts its keys for the snapshot");
+    }
+    loop {
+        let message = if let Some(first) = first.take() { first } else { messages.message().await };
+        let Some(message) = message.map_err(refused)? else { break };
         let bytes = message.blob.len() as u64;
         let total = message.remaining_bytes.saturating_add(bytes);
         if progress.is_none() {
             check_fits(&out, total)?;
         }
-        out.write_all(&message.blob).context("the file can't be written")?;
+        let written = out.write_all(&message.blob).and_then(|()| write_behind.add(bytes, &out));
+        written.context("the file can't be written")?;
         progress.get_or_insert_with(|| Progress::new("saving", total)).add(bytes);
         version = message.version;
         if message.remaining_bytes == 0 && message.blob.len() == HASH_BYTES {
-            ended = hash.finalize_reset()[..] == message.blob[..];
+            ended = hash.get()[..] == message.blob[..];
         } else {
             hash.update(&message.blob);
         }

@@ -247,7 +247,7 @@ impl IoWorker {
             tokio::spawn(service::serve_peers(Arc::clone(&node)));
             tokio::spawn(service::activity::keep_time(Arc::clone(&node)));
             tokio::spawn(service::monitor::run(Arc::clone(&node), becomes_true(self.opened)));
-            tokio::spawn(service::backup::share_tail(Arc::clone(&node)));
+            tokio::spawn(service::backup::share_progress(Arc::clone(&node)));
             tokio::spawn(service::full_disk::monitor(node));
         }
         let routes = connection::Routers::new(&self.api);

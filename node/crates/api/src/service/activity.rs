@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kuorum_base::clock::now_ms;
+use kuorum_base::copy::pace;
 use kuorum_base::method::Method;
 use kuorum_base::metrics;
 use kuorum_policy::loaded_plugins::refusals::{RefusalLog, caller_name};
@@ -55,6 +56,8 @@ const TXN_SUCCEEDED_TAG: u8 = (2 << 3) | WireType::Varint as u8;
 pub struct Activity {
     /// The calls since the current reservoir began.
     calls: AtomicU64,
+    /// The calls before that.
+    earlier_calls: AtomicU64,
     // A lock, since every I/O worker samples. Under load it is taken for a few calls in a thousand.
     recent: Mutex<Recent>,
     pub(super) refusals: RefusalLog,
@@ -69,9 +72,9 @@ pub struct Activity {
 
 impl Default for Activity {
     fn default() -> Self {
-        let (calls, recent, refusals, leases, backup_list_due_ms) = Default::default();
+        let (calls, earlier_calls, recent, refusals, leases, backup_list_due_ms) = Default::default();
         let (queries, rankings) = (Semaphore::new(QUERIES_MAX), Semaphore::new(RANKINGS_MAX));
-        Self { calls, recent, refusals, leases, queries, rankings, backup_list_due_ms }
+        Self { calls, earlier_calls, recent, refusals, leases, queries, rankings, backup_list_due_ms }
     }
 }
 
@@ -200,6 +203,8 @@ pub(super) fn refused(node: &Node, caller: &Caller, write: &WriteRequest, refusa
 
 /// Records the load, and begins each new reservoir. Runs on one I/O worker.
 pub(crate) async fn keep_time(node: Arc<Node>) {
+    let weak = Arc::downgrade(&node);
+    pace::count_calls_with(move || weak.upgrade().map_or(0, |node| node.activity.total_calls()));
     let mut ticks = tokio::time::interval(LOAD_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks.tick().await;
@@ -226,6 +231,11 @@ pub(crate) async fn keep_time(node: Arc<Node>) {
 }
 
 impl Activity {
+    /// It may be too low for a moment, while a reservoir ends.
+    fn total_calls(&self) -> u64 {
+        self.earlier_calls.load(Ordering::Relaxed) + self.calls.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn count_error(&self, method: Method, code: &'static str, sample: Option<&Sample>) {
         if let Some(sample) = sample {
             sample.outcome.get_or_init(|| CallOutcome::Error(code));
@@ -261,6 +271,7 @@ impl Activity {
         }
         let ended = std::mem::replace(&mut recent.current, Reservoir { began_ms: now_ms, ..Reservoir::default() });
         let calls = self.calls.swap(0, Ordering::Relaxed);
+        self.earlier_calls.fetch_add(calls, Ordering::Relaxed);
         recent.past.push_back(Arc::new(Reservoir { calls, ..ended }));
         recent.past.retain(|past| now_ms - past.began_ms <= WINDOW_MS_MAX + RESERVOIR_MS);
         (calls, true)

@@ -6,12 +6,14 @@ use std::time::Duration;
 
 use kuorum_backup::backup::{BackupId, BackupRequest, Consent, Inventory, OwnBackups, TakenBackup};
 use kuorum_base::clock::now_ms;
+use kuorum_base::copy::{self, CopyKind};
 use kuorum_config::BackupConfig;
 use kuorum_config::Options;
 use kuorum_proto::kuorum::v1::{
     Backup, BackupGap, BackupListRequest, BackupListResponse, BackupReport, BackupTakeRequest, BackupTakeResponse,
-    BackupTarget, ClusterStatusRequest, EarlierHistory,
+    BackupTarget, ClusterStatusRequest, CopyProgress, EarlierHistory,
 };
+use kuorum_state::cluster::Feature;
 use kuorum_state::policy::backup::ExistingBackup;
 use kuorum_state::refusal::Refusal;
 use tokio::sync::oneshot;
@@ -29,22 +31,29 @@ const PREPARATION_TIMEOUT: Duration = Duration::from_secs(120);
 /// listing.
 const REPORT_LIST_INTERVAL_MS: u64 = 30_000;
 const REPORT_LIST_TIMEOUT: Duration = Duration::from_millis(500);
-/// How often the members that share a tail ask each other how far it reaches.
-const TAIL_ROUND: Duration = Duration::from_secs(1);
-/// The wait for the first round, once there is a backup to continue.
-const TAIL_POLL: Duration = Duration::from_millis(250);
+/// How often a member asks the others, if it shares a tail or waits for its turn.
+const SHARING_ROUND: Duration = Duration::from_secs(1);
+/// The wait for the first round.
+const SHARING_POLL: Duration = Duration::from_millis(250);
 
-/// Tells this member's tail what the others have uploaded, until the node stops.
-pub(crate) async fn share_tail(node: Arc<Node>) {
-    let tail = &node.backups.handle.tail;
-    while tail.is_enabled() {
-        if tail.progress().is_none() {
-            tokio::time::sleep(TAIL_POLL).await;
+/// Tells this member how far the others are with the tail and their backups, until the node stops.
+pub(crate) async fn share_progress(node: Arc<Node>) {
+    let (handle, own_id) = (&node.backups.handle, node.header_fields.member_id.0);
+    loop {
+        let do_all_tell = node.members.level().require(Feature::BackupProgress).is_ok();
+        if handle.tail.progress().is_none() && !handle.is_waiting() {
+            handle.hear(&[], do_all_tell);
+            tokio::time::sleep(SHARING_POLL).await;
             continue;
         }
-        let next_round = tokio::time::sleep(TAIL_ROUND);
-        let answers = plugin_health::ask_members(&node).await.into_iter().filter_map(|health| health.tail);
-        tail.hear(&answers.collect::<Vec<_>>(), node.consensus.status().leader);
+        let next_round = tokio::time::sleep(SHARING_ROUND);
+        let answers = plugin_health::ask_members(&node).await;
+        let work = answers.iter().filter_map(|health| health.work).filter(|work| work.member_id != own_id);
+        handle.hear(&Vec::from_iter(work), do_all_tell);
+        if handle.tail.progress().is_some() {
+            let tails = Vec::from_iter(answers.into_iter().filter_map(|health| health.tail));
+            handle.tail.hear(&tails, node.consensus.status().leader);
+        }
         next_round.await;
     }
 }
@@ -91,6 +100,10 @@ pub(crate) async fn list(node: Arc<Node>, caller: Arc<Caller>, _: BackupListRequ
     let target = target(&node);
     let unlisted = (target.is_some() && !status.has_listed)
         .then(|| "this member has not listed its target yet, so backups may be missing here: try again".to_owned());
+    let mut copies = copy::running();
+    copies.retain(|copy| !matches!(copy.kind, CopyKind::Snapshot | CopyKind::Transfer(_)));
+    let upload = copies.iter().find(|copy| matches!(copy.kind, CopyKind::FullBackup | CopyKind::Increment));
+    let under_way_bytes = upload.map_or(0, |copy| copy.done_bytes);
     // A list may have 50,000 backups.
     let list = move || {
         let inventory = Inventory::of_member(status.backups.clone());
@@ -105,7 +118,8 @@ pub(crate) async fn list(node: Arc<Node>, caller: Arc<Caller>, _: BackupListRequ
             trouble: status.problem.or(status.loss.clone()).or(unlisted).unwrap_or_default(),
             loss: status.loss.unwrap_or_default(),
             held: status.held,
-            under_way_bytes: status.progress_bytes.unwrap_or(0),
+            under_way_bytes,
+            copies: copies.into_iter().map(copy_progress).collect(),
             gaps: inventory.gaps().into_iter().map(gap).collect(),
             unrestorable: unrestorable.map(|item| item.backup.id.clone()).collect(),
             target,
@@ -113,6 +127,18 @@ pub(crate) async fn list(node: Arc<Node>, caller: Arc<Caller>, _: BackupListRequ
         }
     };
     node.pools.medium.run(JobOwner::of(&node, &caller), list).await
+}
+
+pub(super) fn copy_progress(copy: copy::CopyProgress) -> CopyProgress {
+    let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    CopyProgress {
+        kind: copy.kind.as_str().to_owned(),
+        receiver: if let CopyKind::Transfer(to) = copy.kind { to } else { 0 },
+        done_bytes: copy.done_bytes,
+        total_bytes: copy.total_bytes,
+        elapsed_ms: millis(copy.elapsed),
+        left_ms: copy.left.map(millis),
+    }
 }
 
 /// Has the target listed anew. After the timeout, the previous listing stays.

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use kuorum_base::clock::{now_ms, unix_ms};
+use kuorum_base::copy;
 use kuorum_base::{files, metrics};
 use kuorum_diagnosis::{KeyVisibility, Observation};
 pub(super) use kuorum_lifecycle::advice::label;
@@ -362,6 +363,7 @@ async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<Me
         standings: node.loaded_plugins.statuses(&node.plugins.list()),
         load: if request.with_load { node.activity.load(uptime_ms) } else { Vec::new() },
         backups: backups?,
+        copies: copy::running().into_iter().map(backup::copy_progress).collect(),
         has_backup_tail: node.backups.handle.tail.is_enabled(),
         wal_wait_ms: millis(files::WAL_WRITES.oldest()),
         flush_wait_ms: millis(files::FLUSHES.oldest()),

@@ -108,5 +108,6 @@ async fn health_local(node: &Node, _: &BackupHealthRequest) -> Result<BackupHeal
     standings.retain(|standing| {
         !standing.call_failures.is_empty() || !standing.warnings.is_empty() || !standing.notices.is_empty()
     });
-    Ok(BackupHealthResponse { standings, ..node.backups.handle.health() })
+    let work = Some(node.backups.handle.work(node.header_fields.member_id.0));
+    Ok(BackupHealthResponse { standings, work, ..node.backups.handle.health() })
 }

@@ -11,10 +11,13 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use kuorum_backup::snapshot::{HashingWriter, PreparedSnapshot, SnapshotError};
+use kuorum_base::clock::now_ms;
+use kuorum_base::copy::{CopyKind, RunningCopy};
 use kuorum_base::{info, metrics, warn};
 use kuorum_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use kuorum_state::auth::{AuthError, Author};
 use kuorum_state::refusal::Refusal;
+use kuorum_store::mvcc::HeldFiles;
 use prost::Message as _;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -24,19 +27,21 @@ use super::caller::Caller;
 use super::stream_slots::{StreamSlot, StreamSlots};
 use super::{Node, Result, authorization};
 
-/// Concurrent snapshots. Each may hold a copy of the store on disk, or the store's old files.
+/// Concurrent snapshots. Each may hold a sort file, and the store's old files.
 const SNAPSHOTS_MAX: usize = 4;
 /// Snapshots that read the store concurrently. The duration of that phase does not depend on the client.
 const READS_MAX: usize = 2;
 /// How long a snapshot waits for its permit to read the store.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
-/// Bytes of the file in one message (etcd: snapshotSendBufferSize).
-const PIECE_BYTES: usize = 32 << 10;
+/// Bytes of the file in one message. With etcd's 32 KiB, the messages cost both ends more CPU than their bytes.
+const PIECE_BYTES: usize = 256 << 10;
 /// Messages that may be queued for the client: 1 MiB.
-const PIECES_MAX: usize = 32;
+const PIECES_MAX: usize = 4;
 /// How often and how many times a full queue is polled. A client that reads nothing for a minute is cut off.
 const QUEUE_POLL: Duration = Duration::from_millis(2);
 const QUEUE_POLLS_MAX: u32 = 30_000;
+/// How often the files that a snapshot keeps are checked against their bounds.
+const HOLD_CHECK_MS: u64 = 1_000;
 
 /// The directory and limits that all snapshots share.
 pub struct Snapshots {
@@ -97,19 +102,29 @@ fn send(
     read: OwnedSemaphorePermit,
 ) -> Result<()> {
     let (store, dir) = (node.store.get(), &node.transfers.snapshots.dir);
+    let preparing = RunningCopy::begin(CopyKind::Snapshot, 0);
     let snapshot = PreparedSnapshot::read(&store, dir, &|| !client.is_closed());
+    drop(preparing);
     if let Err(refused) = node.users.auth.view().check_root(author) {
         // The snapshot may hold writes from after the caller lost its rights. Clients log in again after `OldRevision`.
         return Err(if author.is_anonymous() { AuthError::OldRevision } else { refused }.into());
     }
-    // A Raft snapshot may replace the store while the client reads.
-    drop((store, read));
+    // A Raft snapshot may replace the store while the client reads. Only value files tie the snapshot to it.
+    let source = snapshot.as_ref().is_ok_and(|snapshot| snapshot.held_files.is_some()).then_some(store);
+    drop(read);
     slot.begin();
     snapshot.and_then(|snapshot| write(node, client, &slot, snapshot)).map_err(|error| {
         if client.is_closed() {
             return Refusal::Stopped;
         }
-        warn!("a snapshot was not sent", error = error.to_string());
+        let error = match error {
+            // Its files are deleted, which looks like corruption.
+            SnapshotError::Storage(_) if source.is_some_and(|source| source != node.store.get()) => {
+                "a Raft snapshot has replaced this member's store; try again".to_owned()
+            }
+            error => error.to_string(),
+        };
+        warn!("a snapshot was not sent", error = error.as_str());
         if slot.is_evicted() {
             Refusal::StreamSlotLost
         } else {
@@ -122,7 +137,7 @@ fn write(
     node: &Node,
     client: &mpsc::Sender<Bytes>,
     slot: &StreamSlot,
-    snapshot: PreparedSnapshot,
+    mut snapshot: PreparedSnapshot,
 ) -> Result<(), SnapshotError> {
     let (bytes, revision) = (snapshot.file_bytes(), snapshot.revision.0);
     let version = node.members.versions().cluster.to_string();
@@ -132,7 +147,18 @@ fn write(
         revision = revision,
         "storage-version" = version
     );
-    let pieces = SnapshotChunker { client, slot, version, piece: BytesMut::new(), remaining_bytes: bytes };
+    let pieces = SnapshotChunker {
+        node,
+        client,
+        slot,
+        version,
+        piece: BytesMut::new(),
+        file_bytes: bytes,
+        remaining_bytes: bytes,
+        copy: RunningCopy::begin(CopyKind::Snapshot, bytes),
+        held_files: snapshot.held_files.take(),
+        checked_ms: 0,
+    };
     let begun = Instant::now();
     let (mut pieces, hash) = snapshot.write(HashingWriter::new(pieces))?.finish();
     let sent = pieces.flush().and_then(|()| pieces.send(Bytes::copy_from_slice(&hash)));
@@ -144,17 +170,23 @@ fn write(
 
 /// Splits the file into messages.
 struct SnapshotChunker<'a> {
+    node: &'a Node,
     client: &'a mpsc::Sender<Bytes>,
     slot: &'a StreamSlot,
     /// The storage version.
     version: String,
     piece: BytesMut,
+    file_bytes: u64,
     remaining_bytes: u64,
+    copy: RunningCopy,
+    held_files: Option<HeldFiles>,
+    /// The time of their last check.
+    checked_ms: u64,
 }
 
 impl SnapshotChunker<'_> {
     /// Sends a message. Blocks while the queue is full.
-    fn send(&self, blob: Bytes) -> io::Result<()> {
+    fn send(&mut self, blob: Bytes) -> io::Result<()> {
         let version = self.version.clone();
         let response = SnapshotResponse { header: None, remaining_bytes: self.remaining_bytes, blob, version };
         let mut message: Bytes = response.encode_to_vec().into();
@@ -163,6 +195,7 @@ impl SnapshotChunker<'_> {
             if self.slot.is_evicted() {
                 return Err(io::Error::new(io::ErrorKind::TimedOut, "evicted as the slowest client while others wait"));
             }
+            self.check_held_files()?;
             match self.client.try_send(message) {
                 Ok(()) => {
                     self.slot.count_bytes(bytes);
@@ -174,6 +207,15 @@ impl SnapshotChunker<'_> {
             std::thread::sleep(QUEUE_POLL);
         }
         Err(io::Error::new(io::ErrorKind::TimedOut, "the client stopped reading"))
+    }
+
+    fn check_held_files(&mut self) -> io::Result<()> {
+        let now_ms = now_ms(self.node.started);
+        let Some(held) = self.held_files.as_mut().filter(|_| now_ms >= self.checked_ms + HOLD_CHECK_MS) else {
+            return Ok(());
+        };
+        self.checked_ms = now_ms;
+        held.check(now_ms, self.file_bytes - self.remaining_bytes).map_err(|end| io::Error::other(end.to_string()))
     }
 }
 
@@ -194,6 +236,7 @@ impl Write for SnapshotChunker<'_> {
         }
         let piece = std::mem::replace(&mut self.piece, BytesMut::with_capacity(PIECE_BYTES)).freeze();
         self.remaining_bytes -= piece.len() as u64;
+        self.copy.add(piece.len() as u64);
         self.send(piece)
     }
 }

@@ -1,9 +1,9 @@
 //! Checks the bytes of a backup as they pass, as far as that is possible without a secret key.
 
 use kuorum_policy::backup_id::{BackupId, BackupKind};
-use sha2::{Digest as _, Sha256};
 
 use super::target::ListedObject;
+use crate::sha256::Sha256;
 
 /// The size of the SHA-256 that ends a snapshot, an increment and a piece.
 const HASH_BYTES: usize = 32;
@@ -30,7 +30,7 @@ pub(super) struct ContentCheck<'a> {
 
 impl<'a> ContentCheck<'a> {
     pub(super) fn new(object: &'a ListedObject, recorded: Option<String>) -> Self {
-        Self { object, recorded, hash: Sha256::new(), head: Vec::new(), last: Vec::new(), bytes: 0 }
+        Self { object, recorded, hash: Sha256::default(), head: Vec::new(), last: Vec::new(), bytes: 0 }
     }
 
     /// Takes the next bytes. Refuses more than the listed size, so that a faulty target can't fill the other one.
@@ -48,7 +48,7 @@ impl<'a> ContentCheck<'a> {
     }
 
     /// Returns the SHA-256 of all bytes, or the reason why they are corrupt.
-    pub(super) fn finish(self) -> Result<[u8; 32], String> {
+    pub(super) fn finish(mut self) -> Result<[u8; 32], String> {
         if self.bytes != self.object.bytes {
             return Err(self.wrong_size());
         }
@@ -56,12 +56,13 @@ impl<'a> ContentCheck<'a> {
         let (is_sound, reason) = match (is_marker, self.object.is_encrypted()) {
             (true, _) => (serde_json::from_slice::<serde_json::Value>(&self.head).is_ok(), "it is no JSON"),
             (false, true) => (self.is_age_file(), "it is not a whole age file"),
-            (false, false) => (self.hash.clone().finalize()[..] == self.last[..], "it does not end with its SHA-256"),
+            (false, false) => (self.hash.get()[..] == self.last[..], "it does not end with its SHA-256"),
         };
         if !is_sound {
             return Err(reason.to_owned());
         }
-        let hash: [u8; 32] = self.hash.chain_update(&self.last).finalize().into();
+        self.hash.update(&self.last);
+        let hash = self.hash.get();
         if self.recorded.is_some_and(|recorded| recorded != kuorum_base::hex(&hash)) {
             return Err("it does not have the SHA-256 that was recorded for it".to_owned());
         }
@@ -88,6 +89,8 @@ impl<'a> ContentCheck<'a> {
 
 #[cfg(test)]
 mod tests {
+    use sha2::{Digest as _, Sha256};
+
     use super::*;
     use crate::backup::restore::tests::{name, object};
 

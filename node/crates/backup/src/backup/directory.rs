@@ -15,6 +15,7 @@ use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
+use kuorum_base::files::unsynced::WriteBehind;
 use kuorum_base::files::{self, disk_reserve, removal};
 use serde::{Deserialize, Serialize};
 
@@ -29,9 +30,6 @@ const META_FILE: &str = "meta.json";
 const PART_SUFFIX: &str = ".part";
 /// The largest `meta.json` that is read. A normal one has a few hundred bytes.
 const META_BYTES_MAX: u64 = 16 << 10;
-/// A backup is synced in steps of this size, so that its write-back stalls no WAL on the same disk. The throttle
-/// multiplies the time of each sync, so smaller steps make a large backup much slower.
-const SYNC_BYTES: u64 = 2 << 20;
 
 pub(crate) struct DirectoryTarget {
     path: PathBuf,
@@ -184,7 +182,15 @@ impl Target for DirectoryTarget {
             fs::remove_dir(&part).ok();
             io_error(&data)(error)
         })?;
-        Ok(Box::new(DirectoryUpload { directory: self, final_path, part, file, bytes: 0, meta: meta.clone() }))
+        Ok(Box::new(DirectoryUpload {
+            directory: self,
+            final_path,
+            part,
+            file,
+            bytes: 0,
+            write_behind: WriteBehind::default(),
+            meta: meta.clone(),
+        }))
     }
 
     fn list(&mut self) -> Result<Vec<ListedObject>, TargetError> {
@@ -231,6 +237,7 @@ struct DirectoryUpload<'a> {
     part: PathBuf,
     file: File,
     bytes: u64,
+    write_behind: WriteBehind,
     meta: ObjectMeta,
 }
 
@@ -239,12 +246,8 @@ impl Upload for DirectoryUpload<'_> {
         // If the backup disk is not mounted, these writes go to the store's disk.
         disk_reserve::check(&self.part, chunk.len() as u64).map_err(io_error(&self.part))?;
         self.file.write_all(chunk).map_err(io_error(&self.part))?;
-        let end = self.bytes + chunk.len() as u64;
-        if end / SYNC_BYTES > self.bytes / SYNC_BYTES {
-            self.file.sync_data().map_err(io_error(&self.part))?;
-        }
-        self.bytes = end;
-        Ok(())
+        self.bytes += chunk.len() as u64;
+        self.write_behind.add(chunk.len() as u64, &self.file).map_err(io_error(&self.part))
     }
 
     fn finish(self: Box<Self>, sha256: [u8; 32]) -> Result<UploadReceipt, TargetError> {

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use kuorum_config::age::Recipient;
-use sha2::{Digest as _, Sha256};
 
 use super::history::origin;
 use super::target::{Download, ListedObject, TargetError, Upload, UploadReceipt};
 use crate::encryption::{Encryptor, FileKey, Plaintext};
+use crate::sha256::Sha256;
 
 /// Ends the format of an encrypted backup.
 pub(super) const SUFFIX: &str = ".age";
@@ -64,7 +64,7 @@ impl<'a> EncryptedUpload<'a> {
     /// Returns the file key too.
     pub(super) fn new(upload: Box<dyn Upload + 'a>, recipients: &[Recipient]) -> (Self, FileKey) {
         let (encryptor, key) = Encryptor::new(recipients);
-        (EncryptedUpload { upload, encryptor, hash: Sha256::new() }, key)
+        (EncryptedUpload { upload, encryptor, hash: Sha256::default() }, key)
     }
 }
 
@@ -83,7 +83,7 @@ impl Upload for EncryptedUpload<'_> {
             upload.abort();
             return Err(error);
         }
-        upload.finish(hash.finalize().into())
+        upload.finish(hash.get())
     }
 
     fn abort(self: Box<Self>) {

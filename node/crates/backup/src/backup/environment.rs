@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use kuorum_base::clock;
+use kuorum_base::copy::pace::Steps;
 use kuorum_proto::kuorum::v1::{BackupCatalog, BackupCatalogCommand};
 use kuorum_state::cluster::MemberId;
 use kuorum_state::policy::backup::ExistingBackup;
@@ -30,6 +31,8 @@ pub trait Clock: Send + Sync {
 pub trait Environment: Send + Sync {
     fn random(&self) -> u64;
     fn is_stopping(&self) -> bool;
+    /// Runs long work on another thread, and counts its `steps`. Calls `meanwhile` about once a second until it ends.
+    fn run_beside(&self, steps: &Steps, work: &mut (dyn FnMut() + Send), meanwhile: &mut dyn FnMut());
 
     fn raft(&self) -> RaftView;
     /// Returns once this member has applied all entries that were committed at the call.
@@ -55,7 +58,7 @@ pub trait Environment: Send + Sync {
     fn revision(&self) -> Revision;
     fn store_bytes(&self) -> u64;
     /// The current HashKV. `None` if a compaction prevents it.
-    fn hash(&self) -> Option<MemberHash>;
+    fn hash(&self, steps: &Steps) -> Option<MemberHash>;
     fn snapshot(&self) -> Result<Box<dyn Snapshot>, BackupError>;
 
     /// The free space that the verification of a chain of this size needs, if the disk has less.
@@ -65,7 +68,7 @@ pub trait Environment: Send + Sync {
 }
 
 /// The store at one revision, for a full backup.
-pub trait Snapshot {
+pub trait Snapshot: Send {
     fn revision(&self) -> Revision;
     fn index(&self) -> Index;
     fn file_bytes(&self) -> u64;

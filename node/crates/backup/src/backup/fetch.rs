@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use kuorum_base::clock::throttle;
 use kuorum_base::files::disk_reserve;
-use kuorum_base::files::unsynced::UnsyncedBytes;
+use kuorum_base::files::unsynced::WriteBehind;
 use kuorum_base::parallel::Threads;
 use kuorum_base::progress::Progress;
 use kuorum_state::policy::backup::{ExistingBackup, chain};
@@ -213,7 +213,7 @@ fn write_temporary(dir: &Path, name: &str, write: &mut dyn FnMut(&mut dyn Write)
     let path = dir.join(name);
     // Other users must not read the file, since it holds keys and values.
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).map_err(in_dir(dir))?;
-    let unsynced = throttle::is_enabled().then(UnsyncedBytes::default);
+    let unsynced = throttle::is_enabled().then(WriteBehind::default);
     // Best effort: the directory is temporary too.
     write(&mut TemporaryCopy { dir, file, unsynced }).inspect_err(|_| drop(fs::remove_file(&path)))
 }
@@ -222,17 +222,16 @@ struct TemporaryCopy<'a> {
     dir: &'a Path,
     file: File,
     /// Only a member syncs, to keep the write-back from stalling its WAL.
-    unsynced: Option<UnsyncedBytes>,
+    unsynced: Option<WriteBehind>,
 }
 
 impl Write for TemporaryCopy<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let chunk = &bytes[..bytes.len().min(CHUNK_BYTES)];
         disk_reserve::check(self.dir, chunk.len() as u64).map_err(in_dir(self.dir))?;
-        let written = match &mut self.unsynced {
-            Some(unsynced) => unsynced.write(chunk, &self.file),
-            None => self.file.write_all(chunk),
-        };
+        let written = self.file.write_all(chunk).and_then(|()| {
+            self.unsynced.as_mut().map_or(Ok(()), |unsynced| unsynced.add(chunk.len() as u64, &self.file))
+        });
         throttle::pause_if_due();
         written.map(|()| chunk.len()).map_err(in_dir(self.dir))
     }

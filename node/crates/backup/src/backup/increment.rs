@@ -20,11 +20,11 @@ use std::io::{self, Read, Write as _};
 
 use bytes::Buf as _;
 use kuorum_store::mvcc::revision::Revision;
-use sha2::{Digest as _, Sha256};
 
 use super::block::{self, Block};
 use super::stream::{DownloadReader, UploadWriter};
 use super::target::Download;
+use crate::sha256::Sha256;
 
 /// The beginning of `meta.format` for this file.
 pub(super) const FORMAT: &str = "kuorum-increment-1";
@@ -84,7 +84,7 @@ impl Read for HashingReader<'_> {
 
 impl<'a> IncrementReader<'a> {
     pub(super) fn open(download: Box<dyn Download + 'a>) -> io::Result<Self> {
-        let mut source = HashingReader { download: DownloadReader::new(download), hash: Sha256::new() };
+        let mut source = HashingReader { download: DownloadReader::new(download), hash: Sha256::default() };
         let mut magic = [0; MAGIC.len()];
         source.read_exact(&mut magic)?;
         if magic != *MAGIC {
@@ -104,7 +104,7 @@ impl<'a> IncrementReader<'a> {
         if let Some(bytes) = Block::read_bytes(&mut self.source)? {
             return Block::decode(bytes).map(Some);
         }
-        let expected: [u8; 32] = self.source.hash.clone().finalize().into();
+        let expected: [u8; 32] = self.source.hash.get();
         let mut found = [0; 32];
         self.source.read_exact(&mut found)?;
         if found == expected && self.source.read(&mut [0])? == 0 { Ok(None) } else { Err(block::corrupt()) }

@@ -5,8 +5,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crossbeam_channel::{Receiver, TryRecvError};
+use crossbeam_channel::{Receiver, RecvTimeoutError, TryRecvError};
+use kuorum_base::copy::pace::{self, Steps};
 use kuorum_base::files::disk_reserve;
+use kuorum_policy::jobs::backup_plan::POLL_INTERVAL;
 use kuorum_proto::kuorum::v1::{BackupCatalog, BackupCatalogCommand};
 use kuorum_raft::consensus;
 use kuorum_state::admission::Admitter;
@@ -74,6 +76,24 @@ impl Environment for Member {
         self.stop.try_recv() == Err(TryRecvError::Disconnected)
     }
 
+    fn run_beside(&self, steps: &Steps, work: &mut (dyn FnMut() + Send), meanwhile: &mut dyn FnMut()) {
+        let has_run = std::thread::scope(|scope| {
+            let (running, ended) = crossbeam_channel::bounded::<()>(0);
+            let run = || {
+                let _running = running;
+                pace::run(Some(steps), &mut *work);
+            };
+            let spawned = std::thread::Builder::new().name("backup-work".into()).spawn_scoped(scope, run);
+            while ended.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                meanwhile();
+            }
+            spawned.is_ok()
+        });
+        if !has_run {
+            pace::run(Some(steps), work);
+        }
+    }
+
     fn raft(&self) -> RaftView {
         let status = self.consensus.status();
         RaftView { committed: status.committed, applied: status.applied, leader: status.leader }
@@ -139,13 +159,13 @@ impl Environment for Member {
         self.store.get().in_use_bytes()
     }
 
-    fn hash(&self) -> Option<MemberHash> {
-        hash(&self.store.get(), 0)
+    fn hash(&self, steps: &Steps) -> Option<MemberHash> {
+        pace::run(Some(steps), || hash(&self.store.get(), 0))
     }
 
     fn snapshot(&self) -> Result<Box<dyn Snapshot>, BackupError> {
         let store = self.store.get();
-        let prepared = PreparedSnapshot::read_for_backup(&store, &self.dir, &|| !self.is_stopping())?;
+        let prepared = PreparedSnapshot::read(&store, &self.dir, &|| !self.is_stopping())?;
         Ok(Box::new(StoreSnapshot { prepared, store, current: self.store.clone() }))
     }
 

@@ -2,7 +2,8 @@
 //!
 //! Each step lists the target if needed, removes what is replaced ([`retention`]), and waits for this member's turn
 //! ([`scheduling`]). It then takes a backup ([`taking`]), verifies it ([`verifying`]), and publishes the outcome
-//! ([`status`]). After each listing it tells the tail where the backups end ([`tailing`]).
+//! ([`status`]). After each listing it tells the tail where the backups end ([`tailing`]). Increments go on during its
+//! long jobs ([`interim`]).
 //!
 //! Nothing waits for this thread. A failed step is retried with exponential backoff. A member that was killed during an
 //! upload removes the partial backup, and starts again.
@@ -10,6 +11,7 @@
 mod branch;
 mod cataloging;
 mod founding;
+mod interim;
 mod keys;
 mod listing;
 mod losses;
@@ -24,7 +26,7 @@ mod verifying;
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, select};
-use kuorum_base::clock::throttle;
+use kuorum_base::copy::pace;
 use kuorum_base::warn;
 use kuorum_policy::jobs::backup_plan::{BackupPlanner, POLL_INTERVAL, ScheduleClocks};
 use kuorum_state::policy::backup::{ExistingBackup, tip};
@@ -33,6 +35,7 @@ use kuorum_wal::Index;
 
 use self::cataloging::TargetRecord;
 use self::founding::OwnFounding;
+use self::interim::Interim;
 use self::keys::ChainKeys;
 use self::listing::Listing;
 use self::retention::Retention;
@@ -61,6 +64,7 @@ pub(super) struct BackupRunner {
     tailing: Tailing,
     keys: ChainKeys,
     retention: Retention,
+    interim: Interim,
 }
 
 impl BackupRunner {
@@ -77,6 +81,7 @@ impl BackupRunner {
             tailing: Tailing::default(),
             keys: ChainKeys::new(&deps.settings.recipients),
             retention: Retention::default(),
+            interim: Interim::default(),
             deps,
             state,
         };
@@ -88,15 +93,18 @@ impl BackupRunner {
 
     /// Runs until the stop channel closes.
     pub(super) fn run(mut self, stop: &Receiver<()>) {
-        throttle::lower_priority(throttle::NICENESS);
-        throttle::enable_sleeping();
         let (requests, lists) = (self.deps.handle.request_rx.clone(), self.deps.handle.list_rx.clone());
         loop {
+            while let Some(request) = self.interim.deferred.take() {
+                self.deps.handle.set_busy(true);
+                pace::run(None, || self.serve(request));
+                self.deps.handle.set_busy(false);
+            }
             select! {
                 recv(stop) -> _ => return,
                 recv(requests) -> request => if let Ok(request) = request {
                     self.deps.handle.set_busy(true);
-                    self.serve(request);
+                    pace::run(None, || self.serve(request));
                 },
                 recv(lists) -> listed => if let Ok(listed) = listed {
                     self.deps.handle.set_busy(true);
@@ -105,7 +113,7 @@ impl BackupRunner {
                 },
                 default(POLL_INTERVAL) => {}
             }
-            self.poll();
+            pace::run(None, || self.poll());
         }
     }
 
@@ -164,6 +172,7 @@ impl BackupRunner {
     fn release_spool(&self) -> Result<(), BackupError> {
         let Some(newest) = &self.listing.newest else { return Ok(()) };
         let before = self.listing.last_index(newest.base.as_ref().unwrap_or(&newest.id)).unwrap_or_default();
+        let before = self.interim.full_after.map_or(before, |full_after| before.min(full_after));
         Ok(self.deps.spool.lock().release(before, Index::new(newest.index))?)
     }
 

@@ -95,8 +95,9 @@ impl Spool {
         Self { dir, bytes_max, segments, file: None, number: 0, is_loaded: false, skipped: none, backed_up: none }
     }
 
-    /// Lets the spool grow to the size of a full backup. No increment is taken during such a backup and its
-    /// verification. With a fixed bound, each full backup of a large store would leave a gap, and so cause the next.
+    /// Lets the spool grow to the size of a full backup. Its first increment needs all entries since it began,
+    /// and its minimum rate keeps those below its size. With a fixed bound, each full backup of a large store could
+    /// cause the next.
     ///
     /// It grows so only into half of the space that it and `available_bytes` are together.
     pub(super) fn fit_store(&mut self, store_bytes: u64, available_bytes: u64) {

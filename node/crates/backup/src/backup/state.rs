@@ -50,6 +50,9 @@ struct StateFile {
     tip: Option<BackupRef>,
     /// The backup that is being written. A process that was killed leaves it behind.
     unfinished: Option<BackupRef>,
+    /// The full backup that was being written when an increment took that place.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    unfinished_full: Option<BackupRef>,
     /// The retention clock when the last backup was begun, as Unix time in milliseconds.
     #[serde(default)]
     ageing_ms: u64,
@@ -115,6 +118,8 @@ const LEFT_BRANCHES_MAX: usize = 16;
 pub(super) struct BackupState {
     path: LocalPath,
     content: StateFile,
+    /// The id of the full backup that another thread is writing.
+    running: Option<String>,
 }
 
 impl BackupState {
@@ -126,7 +131,7 @@ impl BackupState {
         if content.place.is_none() {
             content.newest = content.tip.as_ref().map(|tip| tip.id.clone());
         }
-        Self { path, content }
+        Self { path, content, running: None }
     }
 
     pub(super) fn branch(&self) -> Option<u64> {
@@ -177,13 +182,14 @@ impl BackupState {
 
     /// Whether this member has taken or begun a backup with entries after this index.
     pub(super) fn has_backup_after(&self, index: Index) -> bool {
-        self.content.tip.iter().chain(&self.content.unfinished).any(|backup| backup.raft_index > index.get())
+        let StateFile { tip, unfinished, unfinished_full, .. } = &self.content;
+        [tip, unfinished, unfinished_full].into_iter().flatten().any(|backup| backup.raft_index > index.get())
     }
 
     /// Forgets that this member has taken backups with entries after this index.
     pub(super) fn forget_backups_after(&mut self, index: Index) -> io::Result<()> {
         self.update(|content| {
-            for backup in [&mut content.tip, &mut content.unfinished] {
+            for backup in [&mut content.tip, &mut content.unfinished, &mut content.unfinished_full] {
                 backup.take_if(|backup| backup.raft_index > index.get());
             }
         })
@@ -271,8 +277,15 @@ impl BackupState {
         self.content.tip.as_ref()
     }
 
-    pub(super) fn unfinished(&self) -> Option<&BackupRef> {
-        self.content.unfinished.as_ref()
+    /// The backups that were begun, and that no thread is writing. A full one comes last, since it begins the newer
+    /// chain.
+    pub(super) fn interrupted(&self) -> Vec<BackupRef> {
+        let begun = self.content.unfinished.iter().chain(&self.content.unfinished_full);
+        begun.filter(|backup| Some(&backup.id) != self.running.as_ref()).cloned().collect()
+    }
+
+    pub(super) fn set_running(&mut self, id: Option<&str>) {
+        self.running = id.map(str::to_owned);
     }
 
     pub(super) fn ageing_ms(&self) -> u64 {
@@ -319,23 +332,33 @@ impl BackupState {
 
     /// Call it before a backup is written.
     pub(super) fn begin(&mut self, backup: &BackupRef, ageing_ms: u64) -> io::Result<()> {
-        self.content.unfinished = Some(backup.clone());
+        let before = self.content.unfinished.replace(backup.clone());
+        if let Some(full) = before.filter(|before| Some(&before.id) == self.running.as_ref()) {
+            self.content.unfinished_full = Some(full);
+        }
         self.content.ageing_ms = ageing_ms;
         self.write()
     }
 
     /// Call it once a backup is complete.
     pub(super) fn finish(&mut self, backup: BackupRef, is_full: bool) -> io::Result<()> {
-        (self.content.tip, self.content.unfinished) = (Some(backup), None);
+        self.clear_unfinished(&backup.id);
+        self.content.tip = Some(backup);
         self.content.needs_full &= !is_full;
         self.content.is_forced = false;
         self.write()
     }
 
-    /// Forgets the unfinished backup, which was removed.
-    pub(super) fn forget_unfinished(&mut self) -> io::Result<()> {
-        self.content.unfinished = None;
+    /// Forgets an unfinished backup, which was removed.
+    pub(super) fn forget_unfinished(&mut self, id: &str) -> io::Result<()> {
+        self.clear_unfinished(id);
         self.write()
+    }
+
+    fn clear_unfinished(&mut self, id: &str) {
+        for begun in [&mut self.content.unfinished, &mut self.content.unfinished_full] {
+            begun.take_if(|backup| backup.id == id);
+        }
     }
 
     /// Changes the state, and writes it if it differs.
@@ -355,6 +378,23 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_crash_during_an_interim_increment_leaves_both_backups_to_settle() {
+        let dir = tempfile::tempdir().unwrap();
+        let read = || BackupState::read(&LocalPath::on_disk(dir.path()));
+        let [full, increment] = ["full", "increment"].map(|id| BackupRef { id: id.to_owned(), raft_index: 7 });
+        let mut state = read();
+        state.begin(&full, 0).unwrap();
+        state.set_running(Some("full"));
+        state.begin(&increment, 0).unwrap();
+        assert_eq!(state.interrupted(), std::slice::from_ref(&increment));
+        assert_eq!(read().interrupted(), [increment.clone(), full.clone()]);
+        state.finish(increment, false).unwrap();
+        assert_eq!(read().interrupted(), std::slice::from_ref(&full));
+        state.finish(full, true).unwrap();
+        assert_eq!(read().interrupted(), []);
+    }
+
+    #[test]
     fn the_state_survives_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let tip = |id: &str| BackupRef { id: id.to_owned(), raft_index: 7 };
@@ -367,14 +407,14 @@ mod tests {
         state.begin(&tip("b"), 9).unwrap();
         let mut state = BackupState::read(&crate::backup::local_files::LocalPath::on_disk(dir.path()));
         assert_eq!(
-            (state.last_taken(), state.unfinished(), state.needs_full()),
-            (Some(&tip("a")), Some(&tip("b")), true)
+            (state.last_taken(), state.interrupted(), state.needs_full()),
+            (Some(&tip("a")), vec![tip("b")], true)
         );
         state.finish(tip("b"), true).unwrap();
         assert!(!state.needs_full() && state.shares_log_with("b") && !state.shares_log_with("a"));
         std::fs::write(dir.path().join("notes.json.part"), "{").unwrap();
         let state = BackupState::read(&crate::backup::local_files::LocalPath::on_disk(dir.path()));
-        assert_eq!((state.last_taken(), state.unfinished(), state.ageing_ms()), (Some(&tip("b")), None, 9));
+        assert_eq!((state.last_taken(), state.interrupted(), state.ageing_ms()), (Some(&tip("b")), Vec::new(), 9));
         std::fs::write(dir.path().join(FILE_NAME), "{").unwrap();
         assert_eq!(BackupState::read(&crate::backup::local_files::LocalPath::on_disk(dir.path())).last_taken(), None);
     }

@@ -8,7 +8,7 @@ use std::time::Instant;
 use crossbeam_channel::{Receiver, Sender, TrySendError};
 use kuorum_base::metrics;
 use kuorum_policy::backup_id::BackupKind;
-use kuorum_proto::kuorum::v1::{BackupHealthResponse, BackupTail};
+use kuorum_proto::kuorum::v1::{BackupHealthResponse, BackupTail, BackupWork};
 use kuorum_state::policy::backup::ExistingBackup;
 use parking_lot::Mutex;
 
@@ -16,6 +16,7 @@ use super::environment::{Clock, SystemClock};
 use super::health::BackupHealth;
 use super::survey::OwnBackups;
 use super::tail::TailHandle;
+use super::work::Work;
 
 /// Requests that may wait for the backup thread.
 const REQUESTS_MAX: usize = 8;
@@ -73,6 +74,7 @@ pub struct BackupHandle {
     // A lock, for the same reason.
     pub(super) health: Arc<Mutex<BackupHealth>>,
     pub tail: TailHandle,
+    pub(super) work: Arc<Work>,
     pub(super) clock: Arc<dyn Clock>,
 }
 
@@ -119,8 +121,8 @@ pub struct BackupStatus {
     pub corrupt: Vec<String>,
     /// The value of `--restore-cluster` for this cluster, if another has written to the target at the same time.
     pub shared_as: Option<u64>,
-    /// Bytes written of the backup in progress. `None` while there is none.
-    pub progress_bytes: Option<u64>,
+    /// Whether the last step has failed.
+    pub(super) has_failed: bool,
     /// When the backup thread began its current step. The thread may hang on a disk, so other threads must detect that.
     step_began_ms: Option<u64>,
 }
@@ -145,7 +147,7 @@ impl BackupHandle {
         let (requests, request_rx) = crossbeam_channel::bounded(REQUESTS_MAX);
         let (lists, list_rx) = crossbeam_channel::bounded(REQUESTS_MAX);
         let (status, health, tail) = (Arc::default(), Arc::default(), TailHandle::new(Arc::clone(&clock)));
-        Self { requests, request_rx, lists, list_rx, status, health, tail, clock }
+        Self { requests, request_rx, lists, list_rx, status, health, tail, work: Arc::default(), clock }
     }
 
     /// Requests a fresh listing of the target. Drops `on_listed` if the backup thread is busy.
@@ -171,6 +173,21 @@ impl BackupHandle {
     pub fn health(&self) -> BackupHealthResponse {
         let loss = self.status.lock().loss.clone().unwrap_or_default();
         BackupHealthResponse { loss, tail: self.tail.progress(), ..self.health.lock().report() }
+    }
+
+    /// The progress of this member's backups, for the others.
+    pub fn work(&self, member_id: u64) -> BackupWork {
+        self.work.report(member_id, self.status.lock().has_failed)
+    }
+
+    /// Whether this member waits for its turn, and so needs to [`hear`](Self::hear) of the others.
+    pub fn is_waiting(&self) -> bool {
+        self.work.is_waiting()
+    }
+
+    /// Takes the progress of the other members. `do_all_tell` is false while one may be of an older build.
+    pub fn hear(&self, others: &[BackupWork], do_all_tell: bool) {
+        self.work.hear(others, do_all_tell, self.clock.now_ms());
     }
 
     /// The number of complete backups.
@@ -244,10 +261,6 @@ impl BackupHandle {
     /// Returns the previous value.
     pub(super) fn set_earlier_history(&self, backups: Option<OwnBackups>) -> Option<OwnBackups> {
         std::mem::replace(&mut self.status.lock().earlier_history, backups)
-    }
-
-    pub(super) fn set_progress(&self, bytes: Option<u64>) {
-        self.status.lock().progress_bytes = bytes;
     }
 }
 

@@ -3,9 +3,9 @@
 use std::io::{self, Read, Write};
 
 use kuorum_base::clock::throttle;
-use sha2::{Digest as _, Sha256};
 
 use super::target::{Download, TargetError, Upload, UploadReceipt};
+use crate::sha256::StreamHash;
 
 /// Bytes written to a target per call.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -16,7 +16,7 @@ const READ_BYTES: usize = 1 << 20;
 pub(super) struct UploadWriter<'a> {
     upload: Box<dyn Upload + 'a>,
     chunk: Vec<u8>,
-    hash: Sha256,
+    hash: StreamHash,
     /// Called before each chunk, with the number of bytes written so far. Returns false to cancel the backup.
     on_progress: &'a dyn Fn(u64) -> bool,
     bytes: u64,
@@ -24,12 +24,18 @@ pub(super) struct UploadWriter<'a> {
 
 impl<'a> UploadWriter<'a> {
     pub(super) fn new(upload: Box<dyn Upload + 'a>, on_progress: &'a dyn Fn(u64) -> bool) -> Self {
-        UploadWriter { upload, chunk: Vec::with_capacity(CHUNK_BYTES), hash: Sha256::new(), on_progress, bytes: 0 }
+        UploadWriter {
+            upload,
+            chunk: Vec::with_capacity(CHUNK_BYTES),
+            hash: StreamHash::default(),
+            on_progress,
+            bytes: 0,
+        }
     }
 
     /// The hash of all that was written.
-    pub(super) fn hash(&self) -> [u8; 32] {
-        self.hash.clone().finalize().into()
+    pub(super) fn hash(&mut self) -> [u8; 32] {
+        self.hash.get()
     }
 
     pub(super) fn finish(mut self) -> io::Result<UploadReceipt> {

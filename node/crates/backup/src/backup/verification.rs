@@ -14,8 +14,6 @@ use serde::Deserialize;
 use super::increment::MemberHash;
 use super::writer::BackupError;
 
-/// The nice value of the child, added to that of this thread.
-const NICE_INCREMENT: i32 = 15;
 /// The hidden flag that marks the child process. Its value is the backup to restore.
 pub const CHILD_FLAG: &str = "--for-member";
 
@@ -50,7 +48,7 @@ pub(super) fn restore(dir: &Path, id: &str, work_dir: &Path, keys: &str) -> Resu
     let mut child = command.spawn()?;
     // If the child exits before reading the keys, its stderr says why.
     child.stdin.take().expect("stdin is piped").write_all(keys.as_bytes()).ok();
-    let output = child.wait_with_output()?;
+    let output = child::wait_paced(child)?;
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr);
         let stderr = stderr.trim().strip_prefix("kuorum backup verify: ").unwrap_or(&stderr).trim();
@@ -65,8 +63,9 @@ pub(super) fn restore(dir: &Path, id: &str, work_dir: &Path, keys: &str) -> Resu
 pub fn prepare_child(work_dir: &Path) -> io::Result<()> {
     child::attach()?;
     child::inherit_disk_reserve(work_dir);
-    throttle::lower_priority_by(NICE_INCREMENT)?;
-    throttle::enable_sleeping();
+    throttle::lower_priority_by(throttle::NICENESS)?;
+    // That keeps the work on one thread. The member stops the whole process for each rest.
+    throttle::enable_yielding();
     Ok(())
 }
 

@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::fmt;
 use std::io::{self, Write as _};
 
+use kuorum_base::copy::{CopyKind, RunningCopy};
 use kuorum_config::age::Recipient;
 use kuorum_store::storage::StorageError;
 
@@ -139,7 +140,7 @@ impl<'a> BackupWriter<'a> {
             size_hint_bytes: snapshot.file_bytes() + HASH_BYTES,
             format: format!("{SNAPSHOT_FORMAT}{origin}"),
         };
-        self.write_backup(meta, |out| {
+        self.write_backup(meta, Some(CopyKind::FullBackup), |out| {
             snapshot.write(out)?;
             let hash = out.hash();
             Ok(out.write_all(&hash)?)
@@ -162,7 +163,7 @@ impl<'a> BackupWriter<'a> {
             size_hint_bytes: run.bytes().map_err(|error| BackupError { is_spool_error: true, ..error.into() })?,
             format: format!("{}{origin}", increment::FORMAT),
         };
-        self.write_backup(meta, |out| {
+        self.write_backup(meta, Some(CopyKind::Increment), |out| {
             increment::write_header(out, header)?;
             let mut is_written = true;
             let visited = run.visit(&mut |bytes, _| out.write_all(bytes).inspect_err(|_| is_written = false));
@@ -174,7 +175,7 @@ impl<'a> BackupWriter<'a> {
     /// Writes a piece of the tail, in the format of an increment.
     pub(super) fn piece(&mut self, meta: ObjectMeta, slice: &SpoolSlice) -> Result<UploadReceipt, BackupError> {
         let header = IncrementHeader { cluster: self.cluster, member_hash: None };
-        self.write_backup(meta, |out| {
+        self.write_backup(meta, None, |out| {
             increment::write_header(out, header)?;
             slice.copy_to(out)?;
             Ok(increment::write_trailer(out)?)
@@ -198,12 +199,19 @@ impl<'a> BackupWriter<'a> {
         Ok(())
     }
 
+    /// With a `kind`, operators see its progress.
     fn write_backup(
         &mut self,
         mut meta: ObjectMeta,
+        kind: Option<CopyKind>,
         content: impl FnOnce(&mut UploadWriter<'_>) -> Result<(), BackupError>,
     ) -> Result<UploadReceipt, BackupError> {
         meta.format += &Keys::of_recipients(self.recipients).suffix();
+        let copy = kind.map(|kind| RunningCopy::begin(kind, meta.size_hint_bytes));
+        let on_progress = |bytes| {
+            copy.iter().for_each(|copy| copy.set(bytes));
+            (self.on_progress)(bytes)
+        };
         let sha256 = Cell::new([0; 32]);
         let upload = Box::new(HashedUpload { upload: self.target.begin(&meta)?, sha256: &sha256 });
         self.has_begun = true;
@@ -213,7 +221,7 @@ impl<'a> BackupWriter<'a> {
             let (encrypted, key) = EncryptedUpload::new(upload, self.recipients);
             (Box::new(encrypted), Some(key))
         };
-        let receipt = write(upload, self.on_progress, content)?;
+        let receipt = write(upload, &on_progress, content)?;
         self.key = key;
         self.sha256 = Some(sha256.get());
         self.record_written(meta, &receipt);

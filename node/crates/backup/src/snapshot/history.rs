@@ -2,10 +2,10 @@
 //!
 //! ```text
 //!            another thread                          the calling thread
-//! 1. sort    reads and decodes the file's records -> sorts them by key
+//! 1. sort    reads and decodes the file's records -> appends large values to their files; sorts the rest by key
 //! 2. write   merges the runs; derives the changes,
 //!            the key index and HashKV             -> writes the tables
-//! 3. verify  all threads read the store back, and compare its digest with the file's
+//! 3. verify  all threads read the tables back, and compare their digest with the file's; then the value files
 //! ```
 
 use std::io;
@@ -23,11 +23,12 @@ use kuorum_store::mvcc::hash::{HashPurpose, HistoryHasher};
 use kuorum_store::mvcc::record::{self, ChangeRecord, VersionRecord};
 use kuorum_store::mvcc::revision::{ChangeId, Revision};
 use kuorum_store::mvcc::{
-    ExportedVersion, ImportedStore, InitialState, KvHash, MvccOptions, Store, StorePart, StoreWriter, VersionIndexer,
+    ExportedVersion, InitialState, KvHash, Store, StoreImport, StorePart, StoreWriter, VersionIndexer,
 };
-use kuorum_store::storage::{Keyspace, Record, StorageError};
+use kuorum_store::storage::{Keyspace, Record, StorageError, is_large};
 use parking_lot::Mutex;
 use prost::Message as _;
+use prost::encoding::encoded_len_varint;
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::bolt::{BoltReader, BoltRecord};
@@ -75,8 +76,7 @@ struct Version {
 pub(super) struct StorePlan<'a> {
     /// The directory of the sort files, on the store's disk.
     pub(super) dir: &'a Path,
-    pub(super) store_dir: &'a Path,
-    pub(super) options: MvccOptions,
+    pub(super) import: StoreImport,
     pub(super) state: InitialState,
     /// The records of the keyspace `sys`, sorted, and the one that names the member.
     pub(super) sys_records: Vec<Record>,
@@ -96,8 +96,13 @@ impl HistorySorter {
         Self { versions: ExternalSorter::new(dir), totals: HistoryTotals::default() }
     }
 
-    /// Reads the whole history of a file.
-    pub(super) fn of_file(reader: &BoltReader, dir: &Path, threads: Threads) -> Result<Self, RestoreError> {
+    /// Reads the whole history of a file. Its large values go to the new store at once.
+    pub(super) fn of_file(
+        reader: &BoltReader,
+        dir: &Path,
+        import: &mut StoreImport,
+        threads: Threads,
+    ) -> Result<Self, RestoreError> {
         let (mut versions, mut totals) = (sorter(dir, threads), HistoryTotals::default());
         let mut progress = Progress::new("reading the history", reader.database_bytes());
         let mut records = key_bucket(reader)?.records();
@@ -110,8 +115,18 @@ impl HistorySorter {
             Ok(None)
         };
         threads.read_ahead("restore-read", read, |next| -> Result<(), RestoreError> {
+            let mut checked_bytes = 0;
             while let Some(version) = next()? {
-                version.push_to(&mut versions)?;
+                let large_bytes = if is_large(&version.value) { version.value.len() as u64 } else { 0 };
+                if checked_bytes < large_bytes {
+                    checked_bytes = large_bytes + CHECKED_BYTES;
+                    disk_reserve::check(dir, checked_bytes).map_err(io_error(dir))?;
+                }
+                checked_bytes -= large_bytes;
+                match import.set_apart(&version.head, &version.value)? {
+                    Some(record) => versions.push(&version.key, &[&record])?,
+                    None => version.push_to(&mut versions)?,
+                }
             }
             Ok(())
         })?;
@@ -163,7 +178,11 @@ impl HistoryTotals {
             ),
         };
         let version = Version { key: record::kv_key(&key, id), head: head.encode(), value };
-        self.digest.add(&found.key, &[&found.value]);
+        // Only the lease follows the value. The digest is the same wherever a small value is taken to begin.
+        let tail_bytes = if lease == 0 { 0 } else { 1 + encoded_len_varint(lease.cast_unsigned()) };
+        let (rest, tail) = found.value.split_at(found.value.len().saturating_sub(tail_bytes));
+        let (head, value) = rest.split_at(rest.len().saturating_sub(version.value.len()));
+        self.digest.add(&found.key, [head, value, tail], None);
         self.written_bytes += version.weight_bytes() as u64;
         Ok(Some(version))
     }
@@ -184,7 +203,7 @@ impl Weighed for Version {
 impl SortedHistory {
     /// Writes the store, opens it, and compares its whole history with the file's.
     pub(super) fn into_store(mut self, plan: StorePlan<'_>, threads: Threads) -> Result<VerifiedStore, RestoreError> {
-        let StorePlan { dir, store_dir, options, state, sys_records, identity_record } = plan;
+        let StorePlan { dir, import, state, sys_records, identity_record } = plan;
         let InitialState { revision, compacted, removed, written_bytes, .. } = state;
         let mut indexer = VersionIndexer::new(revision);
         let mut hasher = HistoryHasher::new(sorter(dir, threads), compacted, revision, HashPurpose::Read);
@@ -206,7 +225,7 @@ impl SortedHistory {
         };
         let write = |next: &mut Next<'_, StoreRecord, StorageError>| {
             let mut next = || Ok(next()?.map(|StoreRecord { keyspace, record }| (keyspace, record)));
-            ImportedStore::write(store_dir, identity_record, options, &mut next)
+            import.finish(identity_record, &mut next)
         };
         let imported = threads.read_ahead("restore-merge", move || records.next(), write)?;
         drop((self.versions, sorted_changes));
@@ -234,8 +253,8 @@ struct ChangeSorter {
 impl ChangeSorter {
     fn push(&mut self, kv_key: &[u8], value: &[u8]) -> io::Result<()> {
         let (prefix, id) = record::split_kv_key(kv_key).ok_or_else(|| io::Error::other("a sorted key is malformed"))?;
-        let record_bytes =
-            u32::try_from(kv_key.len() + value.len()).map_err(|_| io::Error::other("a record of 4 GiB"))?;
+        let record_bytes = u32::try_from(kv_key.len() + record::inline_bytes(value))
+            .map_err(|_| io::Error::other("a record of 4 GiB"))?;
         let (key, tombstone) = (Bytes::from(record::unescape(prefix)), record::is_tombstone(value));
         let is_replaced = self.newer.as_ref().is_some_and(|(_, newer)| newer.key == key) && !tombstone;
         self.push_newer(if is_replaced { record_bytes } else { 0 })?;
@@ -299,7 +318,9 @@ impl StoreRecords<'_> {
             return Ok(self.sys_records.next().map(|record| StoreRecord { keyspace: Keyspace::Sys, record }));
         };
         throttle::pause_if_due();
-        self.progress.add(record.weight_bytes() as u64);
+        let (key, value) = &record.record;
+        let value_bytes = if record.keyspace == Keyspace::Kv { record::inline_bytes(value) } else { value.len() };
+        self.progress.add((key.len() + value_bytes) as u64);
         self.unchecked_bytes += record.weight_bytes() as u64;
         Ok(Some(record))
     }
@@ -340,23 +361,25 @@ fn digest_of(store: &Store, threads: Threads) -> Result<RecordsDigest, StorageEr
     // A lock, since all threads report to one bar.
     let progress = Mutex::new(Progress::new("verifying the store", store.in_use_bytes()));
     let export = store.export()?;
-    let digest_part = |part: &StorePart| -> Result<RecordsDigest, StorageError> {
+    let digest_part = |part: &StorePart| -> Result<_, StorageError> {
         let (mut digest, mut encoded) = (RecordsDigest::default(), etcd::EncodedKeyValue::default());
         let mut unreported_bytes = 0;
-        export.visit_part::<StorageError>(part, &mut |version: ExportedVersion<'_>| {
+        let unread = export.visit_part(part, &mut |version: ExportedVersion<'_>, crc| {
             encoded.set(&version);
             let value = version.value.map_or(&[][..], |record| record.value);
-            digest.add(&etcd::change_key(version.id, version.value.is_none()), &[&encoded.head, value, &encoded.tail]);
-            unreported_bytes += (encoded.head.len() + value.len()) as u64;
+            let key = etcd::change_key(version.id, version.value.is_none());
+            digest.add(&key, [&encoded.head, value, &encoded.tail], crc);
+            unreported_bytes += (encoded.head.len() + if crc.is_some() { 0 } else { value.len() }) as u64;
             if unreported_bytes >= REPORTED_BYTES {
                 progress.lock().add(std::mem::take(&mut unreported_bytes));
             }
-            Ok(())
         })?;
-        Ok(digest)
+        Ok((digest, unread))
     };
-    let parts = threads.map("restore-verify", &export.parts(), digest_part)?;
-    Ok(parts.into_iter().fold(RecordsDigest::default(), RecordsDigest::joined))
+    let (digests, unread): (Vec<_>, _) =
+        threads.map("restore-verify", &export.parts(), digest_part)?.into_iter().unzip();
+    export.check_values(unread, threads, &|bytes| progress.lock().add(bytes))?;
+    Ok(digests.into_iter().fold(RecordsDigest::default(), RecordsDigest::joined))
 }
 
 /// An order-independent digest of records: the sum of their 128-bit hashes. It finds faults of this code and of the
@@ -368,11 +391,15 @@ pub(super) struct RecordsDigest {
 }
 
 impl RecordsDigest {
-    fn add(&mut self, key: &[u8], value: &[&[u8]]) {
+    /// Adds a record, in the parts before, of and after the user's value. A large value counts by its CRC-32C, so that
+    /// the store need not read it in key order.
+    fn add(&mut self, key: &[u8], [head, value, tail]: [&[u8]; 3], known_crc: Option<u32>) {
+        let crc = known_crc.or_else(|| is_large(value).then(|| crc32c::crc32c(value))).map(u32::to_be_bytes);
+        let value = crc.as_ref().map_or(value, |crc| crc);
         let mut hash = Xxh3Default::new();
         hash.update(&(key.len() as u64).to_be_bytes());
         hash.update(key);
-        value.iter().for_each(|part| hash.update(part));
+        [head, value, tail].iter().for_each(|part| hash.update(part));
         *self = self.joined(Self { count: 1, sum: hash.digest128() });
     }
 

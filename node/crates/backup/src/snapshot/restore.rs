@@ -1,6 +1,7 @@
 //! Restores a store from a snapshot.
 //!
-//! The file is only read. Its MVCC history is sorted by key, which shows what each change replaced. The changes are
+//! The file is only read. Its large values go straight to value files, and the rest of its MVCC history is sorted by
+//! key, which shows what each change replaced. The changes are
 //! then sorted back by revision. Finally the new store's whole history is compared with the file's. See
 //! [`super::history`].
 //!
@@ -20,7 +21,7 @@ use kuorum_state::auth::Auth;
 use kuorum_state::cluster::{self, ClusterId, MemberId, MemberIdentity, Members, VERSIONS_KEY};
 use kuorum_state::lease::{LeaseId, StoredLease};
 use kuorum_store::mvcc::revision::Revision;
-use kuorum_store::mvcc::{self, InitialState, LastApplied, MvccOptions, Store};
+use kuorum_store::mvcc::{self, InitialState, LastApplied, MvccOptions, Store, StoreImport};
 use kuorum_store::storage::{Record, StorageError};
 use kuorum_wal::Index;
 
@@ -109,6 +110,7 @@ pub struct RestoreSummary {
     /// Says of each backup that the restore has avoided what is wrong with it.
     pub passed_over: Vec<String>,
     pub is_auth_enabled: bool,
+    pub has_value_files: bool,
     pub policy: PolicyReport,
     /// The size of the source, if it is a file that etcd has written.
     pub etcd_bytes: Option<u64>,
@@ -240,15 +242,18 @@ impl RestoreSource {
     ) -> Result<RestoreSummary, RestoreError> {
         // A copy of a running etcd must leave the machine to that etcd.
         let threads = if matches!(self.buckets, Buckets::File(_)) { Threads::of_cores() } else { Threads::ONE };
+        let checkpoint = options.checkpoint_path.clone();
+        let options = MvccOptions { value_cache_bytes: CACHE_BYTES, block_cache_bytes: CACHE_BYTES, ..options };
+        let mut import = StoreImport::for_restore(store_dir, options)?;
         let history = match &self.buckets {
             Buckets::File(reader) if self.is_hash_pending => {
                 let check = || reader.compare_hash(Threads::ONE, &mut |_| {});
                 let (checked, history) =
-                    threads.join("restore-hash", check, || HistorySorter::of_file(reader, dir, threads));
+                    threads.join("restore-hash", check, || HistorySorter::of_file(reader, dir, &mut import, threads));
                 checked?;
                 history?
             }
-            Buckets::File(reader) => HistorySorter::of_file(reader, dir, threads)?,
+            Buckets::File(reader) => HistorySorter::of_file(reader, dir, &mut import, threads)?,
             Buckets::Copied(_) => self.history.take().unwrap_or_else(|| HistorySorter::new(dir)),
         };
         let history = history.finish()?;
@@ -270,9 +275,7 @@ impl RestoreSource {
             false => target.identity.cluster_id,
         };
         let identity_record = (cluster::IDENTITY_KEY, MemberIdentity { cluster_id, ..target.identity }.to_record());
-        let checkpoint = options.checkpoint_path.clone();
-        let options = MvccOptions { value_cache_bytes: CACHE_BYTES, block_cache_bytes: CACHE_BYTES, ..options };
-        let plan = StorePlan { dir, store_dir, options, state, sys_records, identity_record };
+        let plan = StorePlan { dir, import, state, sys_records, identity_record };
         let verified = history.into_store(plan, threads)?;
         let store = verified.store.clone();
         let summary = self.complete(verified, target, ImportedFile { cluster_id, last, written, bump }, dir)?;
@@ -346,6 +349,7 @@ impl RestoreSource {
             is_partial,
             passed_over,
             is_auth_enabled: is_auth_enabled(store)?,
+            has_value_files: store.has_value_files(),
             policy,
             etcd_bytes: self.buckets.etcd_bytes(written)?,
         })

@@ -1,9 +1,9 @@
 //! Makes a snapshot of the store.
 //!
-//! The store is read as of one commit. If the disk has space for a copy, the history is sorted by revision there. Old
-//! tables and value files are kept only until then, and a client may take the snapshot as slowly as it likes. A backup
-//! does not copy the large values, and keeps their files until it ends. Without space for the copy, the whole history
-//! is read from the store while the file is written. That is slower, and keeps all old files to the end.
+//! The store is read as of one commit, and its history is sorted by revision on disk. Old tables are kept only until
+//! then. Large values are not copied. They are read while the file is written, so their files stay until it ends.
+//! Without space for the sort, the whole history is read from the store meanwhile. That is slower, and keeps the old
+//! tables too.
 
 use std::fmt;
 use std::io::{self, Write};
@@ -21,7 +21,9 @@ use kuorum_state::auth;
 use kuorum_state::cluster::{self, Members};
 use kuorum_state::lease::{Leases, StoredLease};
 use kuorum_store::mvcc::revision::{ChangeId, Revision};
-use kuorum_store::mvcc::{ExportedVersion, LargeValues, LastApplied, SortedAs, SortedVersions, Store, StoreExport};
+use kuorum_store::mvcc::{
+    ExportedVersion, HeldFiles, LargeValues, LastApplied, SortedAs, SortedVersions, Store, StoreExport,
+};
 use kuorum_store::storage::StorageError;
 use prost::Message as _;
 
@@ -47,6 +49,8 @@ pub struct PreparedSnapshot {
     /// All other buckets.
     buckets: Vec<SmallBucket>,
     layout: FileLayout,
+    /// The value files that it reads, for a caller that must bound their time.
+    pub held_files: Option<HeldFiles>,
 }
 
 /// The source of the bucket `key`: the MVCC history in revision order.
@@ -121,15 +125,6 @@ impl PreparedSnapshot {
     /// Reads the store as of its last commit. Sorts a large history in a file in `dir`, if that fits. Stops early when
     /// `is_wanted` returns false.
     pub fn read(store: &Store, dir: &Path, is_wanted: &dyn Fn() -> bool) -> Result<Self, SnapshotError> {
-        Self::prepare(store, SortedAs::Values, None, dir, is_wanted)
-    }
-
-    /// Like [`PreparedSnapshot::read`], for a caller that writes it without a stall. Large values stay in their files.
-    pub(crate) fn read_for_backup(
-        store: &Store,
-        dir: &Path,
-        is_wanted: &dyn Fn() -> bool,
-    ) -> Result<Self, SnapshotError> {
         Self::prepare(store, SortedAs::Pointers, None, dir, is_wanted)
     }
 
@@ -153,7 +148,7 @@ impl PreparedSnapshot {
         let export = Arc::new(store.export()?);
         let (revision, applied, mut buckets) = (export.revision, export.applied, buckets(&export)?);
         let policy = PolicyRecords::read(&export, dir)?;
-        let compacted = export.compacted;
+        let (compacted, held_files) = (export.compacted, store.held_files(&export));
         let versions = Versions::of(export, store, sorted_as, dir, is_wanted)?;
         assert!(
             placeholder.is_none() || sorted_as == SortedAs::Values,
@@ -185,7 +180,7 @@ impl PreparedSnapshot {
             layout.bucket(bucket.name);
             bucket.records.iter().for_each(|(key, value)| layout.record(RecordSize::of(key, value)));
         }
-        Ok(Self { revision, applied, history, policy, buckets, layout })
+        Ok(Self { revision, applied, history, policy, buckets, layout, held_files })
     }
 
     /// The size of the file, without the trailing hash.

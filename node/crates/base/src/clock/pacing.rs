@@ -45,7 +45,7 @@ struct Slice {
 }
 
 /// Records a WAL write, which means that clients are writing.
-pub(super) fn record_wal_write() {
+pub(crate) fn record_wal_write() {
     WAL_WRITES.fetch_add(1, Ordering::Relaxed);
 }
 

@@ -1,11 +1,11 @@
 //! Throttling of threads that do long background work in parallel with requests.
 //!
 //! A low priority alone does not protect requests. While such a thread runs, request threads wake up later and the disk
-//! is busy with its writes. So it works in short time slices. If no caller waits for the result, the thread sleeps for
-//! longer than each slice took. Otherwise it only yields the CPU.
+//! is busy with its writes. So it works in short time slices. A copy of the store then follows its
+//! [pace](crate::copy::pace). Other work only yields the CPU.
 //!
 //! In Kuorum's own tests, work at a low priority would starve beside other tests. So they [`keep_normal_priority`].
-//! Sleeps stay as they are, since they end on any machine.
+//! The pace stays as it is, since its rests end on any machine.
 
 use std::cell::Cell;
 use std::io;
@@ -17,15 +17,8 @@ use super::Stopwatch;
 
 /// The nice value of threads whose work is less urgent than requests and may occupy a core for seconds.
 pub const NICENESS: i32 = 10;
-/// The length of a time slice before a sleep, unless one step of the work takes longer.
+/// The length of a paced thread's time slice, unless one step of the work takes longer.
 const SLICE: Duration = Duration::from_millis(1);
-/// A sleep is this many times as long as the slice before it.
-const SLEEP_FACTOR: u32 = 4;
-/// The same factor after a slice in which clients wrote. Writes nearly stall during a slice, and must lose less than
-/// 10%.
-const BUSY_SLEEP_FACTOR: u32 = 14;
-/// The longest slice that counts toward a sleep. A thread that was blocked did not work all the time.
-const SLICE_MAX: Duration = Duration::from_millis(50);
 /// The usual length of a time slice before a yield. The OS scheduler alone lets other threads wait for milliseconds.
 const YIELDING_SLICE: Duration = Duration::from_micros(200);
 /// After a long yield, the next slice is the yield's duration divided by this.
@@ -38,12 +31,10 @@ const NORMAL_PRIORITY_VARIABLE: &str = "KUORUM_TEST_NORMAL_PRIORITY";
 /// The action of a thread when its time slice ends.
 #[derive(Clone, Copy)]
 enum Pause {
-    Sleep,
+    Call(fn()),
     Yield { after: Duration },
 }
 
-/// Whether the WAL was written since the last sleep. A process has only one thread that sleeps this way.
-static HAS_WAL_WRITE: AtomicBool = AtomicBool::new(false);
 static KEEPS_NORMAL_PRIORITY: LazyLock<AtomicBool> =
     LazyLock::new(|| AtomicBool::new(std::env::var_os(NORMAL_PRIORITY_VARIABLE).is_some_and(|value| value == "1")));
 
@@ -81,15 +72,12 @@ pub fn lower_priority_by(increment: i32) -> io::Result<()> {
     Ok(())
 }
 
-/// Records a WAL write, which means that clients are waiting for the disk.
-pub fn record_wal_write() {
-    HAS_WAL_WRITE.store(true, Ordering::Relaxed);
-    super::pacing::record_wal_write();
-}
-
-/// Makes the calling thread sleep after each time slice.
-pub fn enable_sleeping() {
-    CURRENT_SLICE.set(Some((Pause::Sleep, Stopwatch::start())));
+/// Runs work on the calling thread, and calls `pause` after each time slice.
+pub(crate) fn paced<T>(pause: fn(), work: impl FnOnce() -> T) -> T {
+    let outer = CURRENT_SLICE.replace(Some((Pause::Call(pause), Stopwatch::start())));
+    let outcome = work();
+    CURRENT_SLICE.set(outer);
+    outcome
 }
 
 /// Makes the calling thread yield after each time slice.
@@ -108,18 +96,16 @@ pub fn pause_if_due() {
     let Some((pause, began)) = CURRENT_SLICE.get() else { return };
     let slice = began.elapsed();
     let next = match pause {
-        Pause::Sleep if slice >= SLICE => {
-            let factor = if HAS_WAL_WRITE.load(Ordering::Relaxed) { BUSY_SLEEP_FACTOR } else { SLEEP_FACTOR };
-            std::thread::sleep(slice.min(SLICE_MAX) * factor);
-            HAS_WAL_WRITE.store(false, Ordering::Relaxed);
-            Pause::Sleep
+        Pause::Call(call) if slice >= SLICE => {
+            call();
+            pause
         }
         Pause::Yield { after } if slice >= after && !keeps_normal_priority() => {
             let yielded = Stopwatch::start();
             std::thread::yield_now();
             Pause::Yield { after: slice_after_yield(yielded.elapsed()) }
         }
-        Pause::Sleep | Pause::Yield { .. } => return,
+        Pause::Call(_) | Pause::Yield { .. } => return,
     };
     CURRENT_SLICE.set(Some((next, Stopwatch::start())));
 }
@@ -141,24 +127,5 @@ mod tests {
     fn a_long_yield_earns_a_longer_slice() {
         let slice_us = |yielded_us| slice_after_yield(Duration::from_micros(yielded_us)).as_micros();
         assert_eq!([0, 1_600, 4_000, 72_000, 60_000_000].map(slice_us), [200, 200, 500, 9_000, 10_000]);
-    }
-
-    #[test]
-    fn only_throttled_threads_sleep() {
-        let pause_after = |slice: Option<Duration>| {
-            let handle = std::thread::spawn(move || {
-                if let Some(slice) = slice {
-                    enable_sleeping();
-                    std::thread::sleep(slice);
-                }
-                let stopwatch = Stopwatch::start();
-                pause_if_due();
-                stopwatch.elapsed()
-            });
-            handle.join().unwrap()
-        };
-        assert!(pause_after(Some(SLICE)) >= SLICE * SLEEP_FACTOR);
-        // A busy machine may delay some attempts, but not all.
-        assert!((0..100).any(|_| pause_after(None) < SLICE));
     }
 }

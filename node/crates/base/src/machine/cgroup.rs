@@ -1,26 +1,33 @@
-//! Reads the memory limit of this process, and its use, from `/proc` and from cgroups of both versions.
+//! Reads the limits of this process, and its use of memory, from `/proc` and from cgroups of both versions.
 
 /// Returns the text of a file.
 type ReadText<'a> = &'a dyn Fn(&str) -> Option<String>;
 
-/// The files of one cgroup version.
+/// The files of one controller in one cgroup version.
 struct Hierarchy {
     root: &'static str,
     limit_files: &'static [&'static str],
     /// The lines of `memory.stat` that count what the kernel can't reclaim.
-    anonymous_fields: [&'static str; 2],
+    anonymous_fields: &'static [&'static str],
 }
 
 /// Above `memory.high` the kernel kills nothing, but slows the processes down until they nearly stand still.
 const V2: Hierarchy = Hierarchy {
     root: "/sys/fs/cgroup",
     limit_files: &["memory.max", "memory.high"],
-    anonymous_fields: ["anon ", "shmem "],
+    anonymous_fields: &["anon ", "shmem "],
 };
 const V1: Hierarchy = Hierarchy {
     root: "/sys/fs/cgroup/memory",
     limit_files: &["memory.limit_in_bytes"],
-    anonymous_fields: ["total_rss ", "total_shmem "],
+    anonymous_fields: &["total_rss ", "total_shmem "],
+};
+/// These files have the quota, and then its period.
+const V2_CPU: Hierarchy = Hierarchy { root: V2.root, limit_files: &["cpu.max"], anonymous_fields: &[] };
+const V1_CPU: Hierarchy = Hierarchy {
+    root: "/sys/fs/cgroup/cpu",
+    limit_files: &["cpu.cfs_quota_us", "cpu.cfs_period_us"],
+    anonymous_fields: &[],
 };
 /// Version 1 writes "no limit" as a number above this.
 const UNLIMITED_BYTES: u64 = 1 << 62;
@@ -43,12 +50,27 @@ pub(super) fn anonymous_bytes(read: ReadText<'_>, child_id: u32) -> u64 {
     // In a container the path may be the host's, and only the root exists.
     let own = cgroups(read).into_iter().find_map(|group| Some((read(&format!("{}/memory.stat", group.dir))?, group)));
     let limited = own.filter(|(_, group)| group.limit(read).is_some());
-    let of_group = limited.map_or(0, |(stat, group)| sum(&stat, &group.hierarchy.anonymous_fields));
+    let of_group = limited.map_or(0, |(stat, group)| sum(&stat, group.hierarchy.anonymous_fields));
     of_group.max(of_process("self") + of_process(&child_id.to_string()))
 }
 
-/// The cgroups that may limit this process's memory, from its own up to the root.
+/// The lowest CPU quota of the cgroups, in cores. Version 2 writes "no limit" as `max`, and version 1 as -1.
+pub(super) fn cpu_quota(read: ReadText<'_>) -> Option<f64> {
+    let quota_of = |group: Cgroup| {
+        let texts = group.hierarchy.limit_files.iter().map(|file| read(&format!("{}/{file}", group.dir)));
+        let text = texts.collect::<Option<Vec<_>>>()?.join(" ");
+        let mut numbers = text.split_whitespace().map(|number| number.parse::<u32>().ok().filter(|number| *number > 0));
+        Some(f64::from(numbers.next()??) / f64::from(numbers.next()??))
+    };
+    cgroups_of(read, "cpu", [&V1_CPU, &V2_CPU]).into_iter().filter_map(quota_of).reduce(f64::min)
+}
+
 fn cgroups(read: ReadText<'_>) -> Vec<Cgroup> {
+    cgroups_of(read, "memory", [&V1, &V2])
+}
+
+/// The cgroups in which a controller may limit this process, from its own up to the root.
+fn cgroups_of(read: ReadText<'_>, controller: &str, [v1, v2]: [&'static Hierarchy; 2]) -> Vec<Cgroup> {
     let mut groups = Vec::new();
     for line in read("/proc/self/cgroup").unwrap_or_default().lines() {
         // The format is number:controllers:path. cgroup v2 names no controllers.
@@ -56,8 +78,8 @@ fn cgroups(read: ReadText<'_>) -> Vec<Cgroup> {
             continue;
         };
         let hierarchy = match controllers {
-            "" => &V2,
-            _ if controllers.split(',').any(|name| name == "memory") => &V1,
+            "" => v2,
+            _ if controllers.split(',').any(|name| name == controller) => v1,
             _ => continue,
         };
         let paths = std::iter::successors(Some(path.trim_end_matches('/')), |group| Some(group.rsplit_once('/')?.0));
@@ -85,6 +107,25 @@ mod tests {
 
     fn reader<'a>(files: &'a [(&str, &str)]) -> impl Fn(&str) -> Option<String> + 'a {
         |path| files.iter().find(|(name, _)| *name == path).map(|(_, text)| (*text).to_owned())
+    }
+
+    #[test]
+    fn the_cpu_quota_is_the_lowest_of_the_groups() {
+        let v2 = [
+            ("/proc/self/cgroup", "0::/a/b\n"),
+            ("/sys/fs/cgroup/a/b/cpu.max", "max 100000\n"),
+            ("/sys/fs/cgroup/a/cpu.max", "50000 100000\n"),
+            ("/sys/fs/cgroup/cpu.max", "200000 100000\n"),
+        ];
+        assert_eq!([2, 4].map(|count| cpu_quota(&reader(&v2[..count]))), [None, Some(0.5)]);
+        let v1 = |quota| {
+            cpu_quota(&reader(&[
+                ("/proc/self/cgroup", "3:cpu,cpuacct:/\n"),
+                ("/sys/fs/cgroup/cpu/cpu.cfs_quota_us", quota),
+                ("/sys/fs/cgroup/cpu/cpu.cfs_period_us", "100000\n"),
+            ]))
+        };
+        assert_eq!(["-1\n", "150000\n"].map(v1), [None, Some(1.5)]);
     }
 
     #[test]

@@ -25,7 +25,7 @@ use crate::flags::level_max;
 /// The name of the directory until it replaces the file.
 pub(super) const TEMPORARY: &str = "lock.new";
 const PREFIX: &str = "level-";
-const NOTE: &str = "The cluster was finalized at the feature level in this file's name. Builds of Kuorum that do not \
+const NOTE: &str = "The data here needs the feature level in this file's name. Builds of Kuorum that do not \
     know that level would damage the data, so this directory keeps them from starting. Do not remove it.\n";
 
 /// Reads the level of the fence at `lock`. Refuses one that this build does not know.

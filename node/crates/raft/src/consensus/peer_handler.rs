@@ -114,6 +114,7 @@ impl transport::PeerHandler for RaftPeerHandler {
             | FrameKind::Refused
             | FrameKind::Head
             | FrameKind::Rows
+            | FrameKind::Values
             | FrameKind::End
             | FrameKind::Taken
             | FrameKind::Level

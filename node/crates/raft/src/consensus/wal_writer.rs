@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kuorum_base::clock::{Stopwatch, throttle};
+use kuorum_base::copy::pace::WalWrite;
 use kuorum_base::files::ballast;
 use kuorum_base::{error, metrics, warn};
 use kuorum_state::admission::space::FreeSpace;
@@ -71,13 +71,13 @@ impl WalWriter {
     /// The WAL may differ from the member's state in memory. The member must stop, and only a restart reconciles them.
     #[expect(clippy::cast_precision_loss, reason = "a write is far smaller than 2^53 bytes")]
     pub fn write(&self, append: &WalAppend) -> Result<bool, LogError> {
-        throttle::record_wal_write();
-        let begun = Stopwatch::start();
+        let write = WalWrite::begin();
         match ballast::retry_if_full(LogError::is_no_space, || self.append(append)) {
             Ok(appended) => {
                 self.free_space.set_wal_blocked(false);
                 let metrics = metrics::get();
-                let write_seconds = begun.elapsed().as_secs_f64() - appended.sync_seconds;
+                let write_seconds =
+                    write.end(append.entries.len(), appended.bytes).as_secs_f64() - appended.sync_seconds;
                 metrics.disk.wal_write_seconds.record(write_seconds.max(0.0));
                 metrics.disk.wal_fsync_seconds.record(appended.sync_seconds);
                 metrics.recent.fsyncs.record(Duration::from_secs_f64(appended.sync_seconds));

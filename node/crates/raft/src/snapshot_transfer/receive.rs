@@ -11,7 +11,7 @@ use kuorum_base::files::disk_reserve;
 use kuorum_base::inbox::Inbox;
 use kuorum_base::{info, metrics, warn};
 use kuorum_state::cluster::{self, Feature, Fence, MemberId, MemberIdentity};
-use kuorum_store::mvcc::{self, LastApplied, MvccLimits, MvccOptions, Store, StoreWriter};
+use kuorum_store::mvcc::{LastApplied, MvccLimits, MvccOptions, Store, StoreImport, StoreWriter};
 use kuorum_store::storage::{Keyspace, Record, StorageError};
 use kuorum_wal::{Index, SnapshotMark};
 use parking_lot::Mutex;
@@ -141,9 +141,21 @@ impl SnapshotReceiver {
         let identity = self.0.options.identity.to_record();
         let local_record = (cluster::IDENTITY_KEY, identity);
         let (dir, waiting) = (self.0.options.dir.as_path(), VecDeque::new());
-        let mut records =
-            RecordStream { dir, connection, waiting, count: 0, checksum: 0, store_bytes: 0, is_refused: false };
-        let imported = mvcc::import(&path, local_record, options, &mut || records.next()).map_err(io::Error::other);
+        let mut records = RecordStream {
+            dir,
+            connection,
+            waiting,
+            count: 0,
+            checksum: 0,
+            store_bytes: 0,
+            is_refused: false,
+            has_ended: false,
+        };
+        let imported = StoreImport::begin(&path, options).and_then(|mut import| {
+            records.read_values(&mut import)?;
+            import.finish(local_record, &mut || records.next())?.open()
+        });
+        let imported = imported.map_err(io::Error::other);
         let imported = imported.and_then(|imported| match imported.2 {
             applied if (applied.index, applied.term) == (mark.index, mark.term) => Ok(imported),
             applied => Err(io::Error::other(format!("rows as of entry {}, not {}", applied.index, mark.index))),
@@ -225,50 +237,65 @@ struct RecordStream<'a> {
     store_bytes: u64,
     /// Whether records were refused for lack of disk space.
     is_refused: bool,
+    has_ended: bool,
 }
 
 impl RecordStream<'_> {
-    fn next(&mut self) -> Result<Option<(Keyspace, Record)>, StorageError> {
-        let failed = |source: io::Error| StorageError::Io { path: PathBuf::from("a member's snapshot"), source };
-        loop {
-            if let Some(record) = self.waiting.pop_front() {
-                self.count += 1;
-                return Ok(Some(record));
-            }
-            let (kind, payload) = self.connection.receive(READ_TIMEOUT).map_err(failed)?;
-            match kind {
-                FrameKind::Rows => {
-                    self.checksum = crc32c::crc32c_append(self.checksum, payload);
-                    let (keyspace, records) =
-                        payload::decode_records(payload).map_err(io::Error::other).map_err(failed)?;
-                    let announced = payload::decode_size(keyspace, &records);
-                    self.store_bytes = announced.unwrap_or(self.store_bytes);
-                    let fits = disk_reserve::check(self.dir, announced.unwrap_or(payload.len() as u64));
-                    self.is_refused = fits.is_err();
-                    fits.map_err(failed)?;
-                    let is_identity = |(name, _): &Record| keyspace == Keyspace::Sys && name == cluster::IDENTITY_KEY;
-                    let before = records.len();
-                    let imported = records.into_iter().filter(|record| !is_identity(record));
-                    self.waiting.extend(imported.map(|record| (keyspace, record)));
-                    // Counted but not imported: this member keeps its own identity record.
-                    self.count += (before - self.waiting.len()) as u64;
-                }
-                FrameKind::End => {
-                    let end = payload::decode_end(payload).map_err(io::Error::other).map_err(failed)?;
-                    if end != (self.count, self.checksum) {
-                        return Err(failed(io::Error::other("rows are missing or differ from those that were sent")));
-                    }
-                    return Ok(None);
-                }
-                _ => return Err(failed(io::Error::other("a frame that has no place among rows"))),
-            }
+    /// Imports the values that come before the first record.
+    fn read_values(&mut self, import: &mut StoreImport) -> Result<(), StorageError> {
+        while self.waiting.is_empty() && !self.has_ended {
+            self.read_frame(Some(import))?;
         }
+        Ok(())
+    }
+
+    fn next(&mut self) -> Result<Option<(Keyspace, Record)>, StorageError> {
+        while self.waiting.is_empty() && !self.has_ended {
+            self.read_frame(None)?;
+        }
+        Ok(self.waiting.pop_front())
+    }
+
+    /// `import` takes values, as long as they may come.
+    fn read_frame(&mut self, import: Option<&mut StoreImport>) -> Result<(), StorageError> {
+        let failed = |source: io::Error| StorageError::Io { path: PathBuf::from("a member's snapshot"), source };
+        let (kind, payload) = self.connection.receive(READ_TIMEOUT).map_err(failed)?;
+        let mut check_space =
+            |bytes: u64| disk_reserve::check(self.dir, bytes).inspect_err(|_| self.is_refused = true).map_err(failed);
+        match (kind, import) {
+            (FrameKind::Values, Some(import)) => {
+                check_space(payload.len() as u64)?;
+                import.add_packed(payload)?;
+            }
+            (FrameKind::Rows, _) => {
+                let (keyspace, records) = payload::decode_records(payload).map_err(io::Error::other).map_err(failed)?;
+                let announced = payload::decode_size(keyspace, &records);
+                self.store_bytes = announced.unwrap_or(self.store_bytes);
+                check_space(announced.unwrap_or(payload.len() as u64))?;
+                self.count += records.len() as u64;
+                // This member keeps its own identity record.
+                let is_identity = |(name, _): &Record| keyspace == Keyspace::Sys && name == cluster::IDENTITY_KEY;
+                let imported = records.into_iter().filter(|record| !is_identity(record));
+                self.waiting.extend(imported.map(|record| (keyspace, record)));
+            }
+            (FrameKind::End, _) => {
+                let end = payload::decode_end(payload).map_err(io::Error::other).map_err(failed)?;
+                if end != (self.count, self.checksum) {
+                    return Err(failed(io::Error::other("rows are missing or differ from those that were sent")));
+                }
+                self.has_ended = true;
+            }
+            _ => return Err(failed(io::Error::other("a frame that has no place among rows"))),
+        }
+        self.checksum = crc32c::crc32c_append(self.checksum, payload);
+        Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use kuorum_state::cluster::{ClusterId, Level};
+    use kuorum_store::mvcc;
     use kuorum_store::mvcc::filter::CompactionFloor;
     use kuorum_store::storage::Storage;
     use kuorum_wal::Term;

@@ -3,25 +3,33 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender};
+use kuorum_base::clock::{Stopwatch, throttle};
+use kuorum_base::copy::{CopyKind, RunningCopy, pace};
 use kuorum_base::inbox::Inbox;
 use kuorum_base::{error, info, metrics, warn};
-use kuorum_state::cluster::{self, MemberId, Members};
-use kuorum_store::mvcc::{CurrentStore, Store, StoreExport};
-use kuorum_wal::SnapshotMark;
+use kuorum_state::cluster::{self, Feature, Level, MemberId, Members};
+use kuorum_store::mvcc::{CurrentStore, StoreExport};
+use kuorum_store::storage::{Keyspace, Record, StorageError};
+use kuorum_wal::{SnapshotMark, Term};
 use parking_lot::Mutex;
 
-use super::pace::{self, TransferProgress};
 use super::payload::{self, SnapshotHeader};
 use crate::consensus::effects::SendSnapshot;
 use crate::consensus::event::RaftEvent;
 use crate::consensus::handle::SharedStatus;
 use crate::transport::{FrameKind, Peers, TransferConnection};
 
-/// Bytes of records in one frame, or one larger record.
+/// Bytes of records or values in one frame, or a single larger one.
 const FRAME_BYTES: usize = 256 << 10;
+/// How often an empty frame is sent while the store is scanned for its large values.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
+/// How long the receiver of an empty store may take to sync and open it.
+const ACK_TIMEOUT_MIN: Duration = Duration::from_secs(600);
+/// It reads all records once, to build the key index, and gets a second for each this many bytes.
+const ACK_BYTES_PER_SECOND: u64 = 64 << 20;
 /// How long an export is held for Raft to use it: several heartbeats at the longest allowed interval.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The backoff after a failed transfer.
@@ -135,13 +143,13 @@ impl SnapshotSender {
         Ok((export, mark))
     }
 
-    /// Sends a snapshot and waits for the acknowledgement. Returns the bytes of its records.
+    /// Sends a snapshot and waits for the acknowledgement. Returns the bytes sent.
     fn stream(&self, to: MemberId, header: &SnapshotHeader, export: StoreExport) -> io::Result<u64> {
         let mut connection = self.0.peers.open_transfer(to)?;
-        let bytes = self
-            .send_records(&mut connection, header, export)
-            .map_err(|error| refusal(&mut connection, &error).unwrap_or(error))?;
-        let (mut waited, timeout) = (Duration::ZERO, pace::ack_timeout(bytes));
+        let sent = pace::run(None, || self.send_store(&mut connection, to, header, export));
+        let bytes = sent.map_err(|error| refusal(&mut connection, &error).unwrap_or(error))?;
+        let (mut waited, timeout) =
+            (Duration::ZERO, ACK_TIMEOUT_MIN + Duration::from_secs(bytes / ACK_BYTES_PER_SECOND));
         loop {
             match connection.receive(ACK_POLL_INTERVAL) {
                 Ok((FrameKind::Taken, _)) => return Ok(bytes),
@@ -155,34 +163,30 @@ impl SnapshotSender {
         }
     }
 
-    /// Sends the header, the records and the end frame. Returns the bytes of the records.
-    fn send_records(
+    /// Sends all frames. Returns the bytes of the records and values.
+    fn send_store(
         &self,
         connection: &mut TransferConnection,
+        to: MemberId,
         header: &SnapshotHeader,
         export: StoreExport,
     ) -> io::Result<u64> {
         connection.send(FrameKind::Head, |out| header.encode(out))?;
-        let mut writer = RecordWriter::new(connection, self.0.store.get());
+        let store = self.0.store.get();
+        let copy = RunningCopy::begin(CopyKind::Transfer(to.0), store.in_use_bytes());
+        copy.begin_scan(store.in_use_bytes());
+        let (shared, term) = (&*self.0.shared, header.term);
+        let mut writer = FrameWriter { connection, shared, term, copy, frame: Vec::new(), checksum: 0, bytes: 0 };
+        payload::encode_size(store.sizes().in_use_bytes, &mut writer.frame);
+        writer.flush(FrameKind::Rows)?;
+        let level = export.sys_get(cluster::LEVEL_KEY).map_err(io::Error::other)?;
+        let level = level.and_then(|record| Level::from_record(&record)).unwrap_or_default();
+        let records = match level.require(Feature::PackedValues) {
+            Ok(()) => writer.send_values(export).and_then(|records| writer.send_records(records))?,
+            Err(_) => writer.send_records(export.into_records())?,
+        };
         // The record with the size counts too.
-        let (mut records, mut open) = (1, None);
-        payload::encode_size(self.0.store.get().sizes().in_use_bytes, &mut writer.frame);
-        for found in export.into_records() {
-            let (keyspace, record) = found.map_err(io::Error::other)?;
-            if open != Some(keyspace) || writer.frame.len() >= FRAME_BYTES {
-                if !self.0.shared.leads_in(header.term) {
-                    // The receiver's Raft would refuse this snapshot, and the next leader's would have to wait.
-                    return Err(io::Error::other("this member is no longer the leader"));
-                }
-                writer.flush()?;
-                payload::encode_keyspace(keyspace, &mut writer.frame);
-                open = Some(keyspace);
-            }
-            payload::encode_record(&record, &mut writer.frame);
-            records += 1;
-        }
-        writer.flush()?;
-        writer.connection.send(FrameKind::End, |out| payload::encode_end(records, writer.checksum, out))?;
+        writer.connection.send(FrameKind::End, |out| payload::encode_end(records + 1, writer.checksum, out))?;
         Ok(writer.bytes)
     }
 }
@@ -198,50 +202,87 @@ fn refusal(connection: &mut TransferConnection, error: &io::Error) -> Option<io:
     }
 }
 
-/// The bytes of all versions that a store has ever had.
-fn written_bytes(store: &Store) -> u64 {
-    store.in_use_bytes() + store.freed_bytes()
-}
-
 fn is_timeout(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut)
 }
 
-/// Sends frames of records, at the [`pace`] of a transfer.
-struct RecordWriter<'a> {
+/// Sends frames of records and values, while this member leads in a term.
+struct FrameWriter<'a> {
     connection: &'a mut TransferConnection,
+    shared: &'a SharedStatus,
+    term: Term,
+    copy: RunningCopy,
     frame: Vec<u8>,
     checksum: u32,
-    store: Store,
-    /// The time, the store's size and its total of written bytes when the transfer began.
-    begun: Instant,
-    store_bytes: u64,
-    written_before_bytes: u64,
     bytes: u64,
 }
 
-impl<'a> RecordWriter<'a> {
-    #[expect(clippy::disallowed_methods, reason = "the clock seam of transfers: their pace")]
-    fn new(connection: &'a mut TransferConnection, store: Store) -> Self {
-        let (begun, store_bytes, written_before_bytes) = (Instant::now(), store.in_use_bytes(), written_bytes(&store));
-        Self { connection, frame: Vec::new(), checksum: 0, store, begun, store_bytes, written_before_bytes, bytes: 0 }
+/// A failure of the store, or of the connection.
+struct ScanError(io::Error);
+
+impl From<StorageError> for ScanError {
+    fn from(error: StorageError) -> Self {
+        Self(io::Error::other(error))
+    }
+}
+
+impl FrameWriter<'_> {
+    /// Returns the records that are left to send.
+    fn send_values(
+        &mut self,
+        export: StoreExport,
+    ) -> io::Result<impl Iterator<Item = Result<(Keyspace, Record), StorageError>> + use<>> {
+        let mut silence = Stopwatch::start();
+        let mut keep_alive = || {
+            throttle::pause_if_due();
+            if silence.elapsed() >= KEEPALIVE_INTERVAL {
+                silence = Stopwatch::start();
+                self.flush(FrameKind::Values).map_err(ScanError)?;
+            }
+            Ok(())
+        };
+        let mut export = export.values_first(&mut keep_alive).map_err(|ScanError(error)| error)?;
+        while let bytes @ 1.. = export.pack(&mut self.frame, FRAME_BYTES as u64).map_err(io::Error::other)? {
+            self.copy.add(bytes);
+            self.flush(FrameKind::Values)?;
+        }
+        Ok(export.into_records())
     }
 
-    fn flush(&mut self) -> io::Result<()> {
-        if self.frame.is_empty() {
-            return Ok(());
+    /// Returns their number.
+    fn send_records(
+        &mut self,
+        records: impl Iterator<Item = Result<(Keyspace, Record), StorageError>>,
+    ) -> io::Result<u64> {
+        let (mut count, mut open) = (0, None);
+        for found in records {
+            let (keyspace, record) = found.map_err(io::Error::other)?;
+            if open != Some(keyspace) || self.frame.len() >= FRAME_BYTES {
+                self.flush_records()?;
+                payload::encode_keyspace(keyspace, &mut self.frame);
+                open = Some(keyspace);
+            }
+            payload::encode_record(&record, &mut self.frame);
+            count += 1;
+        }
+        self.flush_records().map(|()| count)
+    }
+
+    fn flush_records(&mut self) -> io::Result<()> {
+        self.copy.add(self.frame.len() as u64);
+        if self.frame.is_empty() { Ok(()) } else { self.flush(FrameKind::Rows) }
+    }
+
+    fn flush(&mut self, kind: FrameKind) -> io::Result<()> {
+        if !self.shared.leads_in(self.term) {
+            // The receiver's Raft would refuse this snapshot, and the next leader's would have to wait.
+            return Err(io::Error::other("this member is no longer the leader"));
         }
         self.checksum = crc32c::crc32c_append(self.checksum, &self.frame);
-        self.connection.send(FrameKind::Rows, |out| out.extend_from_slice(&self.frame))?;
+        self.connection.send(kind, |out| out.extend_from_slice(&self.frame))?;
         self.bytes += self.frame.len() as u64;
-        let progress = TransferProgress {
-            store_bytes: self.store_bytes,
-            sent_bytes: self.bytes,
-            written_bytes: written_bytes(&self.store).saturating_sub(self.written_before_bytes),
-            elapsed: self.begun.elapsed(),
-        };
-        std::thread::sleep(progress.pause());
         self.frame.clear();
+        throttle::pause_if_due();
         Ok(())
     }
 }

@@ -54,9 +54,11 @@ pub enum FrameKind {
     Offer,
     /// Asks the peer that has offered this connection to offer another, for a snapshot transfer.
     OfferRequest,
+    /// Large values of a Raft snapshot. From feature level 6 on.
+    Values,
 }
 
-const KINDS: [FrameKind; 16] = {
+const KINDS: [FrameKind; 17] = {
     use FrameKind::*;
     [
         Ping,
@@ -75,6 +77,7 @@ const KINDS: [FrameKind; 16] = {
         Level,
         Offer,
         OfferRequest,
+        Values,
     ]
 };
 

@@ -120,12 +120,14 @@ impl Bucket {
 impl World {
     /// In the storm, lets up to so many ticks pass, with this chance.
     pub(super) fn maybe_wait(self: &Arc<Self>, permille: u64, ticks_max: u64) {
+        self.wait(self.draw_wait(permille, ticks_max));
+    }
+
+    /// The ticks for [`World::maybe_wait`].
+    pub(super) fn draw_wait(&self, permille: u64, ticks_max: u64) -> u64 {
         let mut state = self.state();
-        if state.is_stormy() && state.depth < DEPTH_MAX && state.random.permille(permille) {
-            let ticks = state.random.between(1, ticks_max);
-            drop(state);
-            self.wait(ticks);
-        }
+        let waits = state.is_stormy() && state.depth < DEPTH_MAX && state.random.permille(permille);
+        if waits { state.random.between(1, ticks_max) } else { 0 }
     }
 }
 

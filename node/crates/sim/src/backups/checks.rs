@@ -49,8 +49,9 @@ impl World {
         let mut state = self.state();
         let witness = informed.map(|(process, _)| (process.host.connected_since_ms(&state), process));
         let (since_ms, witness) = witness.min_by_key(|(since_ms, _)| *since_ms).expect("there is an age");
-        let limit_ms = state.params.tail_interval_ms.map(|interval_ms| interval_ms + 15_000);
-        if is_spared && limit_ms.is_some_and(|limit_ms| age_ms > limit_ms) {
+        // That holds during a long full backup too.
+        let interval_ms = state.params.tail_interval_ms.unwrap_or(state.params.schedule.increment_interval_ms);
+        if is_spared && age_ms > interval_ms + 15_000 {
             state.violate(format!("without a fault, the backups are {age_ms} ms behind"));
         }
         if let (true, ListedReach::Until { branch, .. }) = (is_due, witness.handle.reach()) {

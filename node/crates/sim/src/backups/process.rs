@@ -10,6 +10,7 @@ use kuorum_backup::backup::stepped::{
     RaftView, Snapshot, SteppedSpool, TailThread, TargetChoice, Threads, VerifyOutput,
 };
 use kuorum_backup::backup::{BackupHandle, BackupSettings};
+use kuorum_base::copy::pace::Steps;
 use kuorum_proto::kuorum::v1::{BackupCatalog, BackupCatalogCommand};
 use kuorum_state::policy::catalog::Catalog;
 use kuorum_state::refusal::Refusal;
@@ -18,10 +19,13 @@ use kuorum_wal::Index;
 use parking_lot::Mutex;
 use prost::Message as _;
 
-use super::bucket::Connection;
+use super::bucket::{Connection, Object};
 use super::cluster::{Cluster, Content, Entry};
 use super::disk::MountedDisk;
 use super::{State, World, restore};
+
+/// The longest full backup, verification or read-back. It outlasts a turn.
+const LONG_WORK_TICKS_MAX: u64 = 45;
 
 /// Which member of which cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -128,7 +132,7 @@ impl Process {
         self.collect.lock().step();
     }
 
-    /// Asks the members that it reaches how far the tail is.
+    /// Asks the members that it reaches how far they are with the tail and their backups.
     pub(super) fn hear(&self, all: &[Arc<Self>]) {
         let Host { seat, .. } = self.host;
         let state = self.host.world.state();
@@ -138,10 +142,13 @@ impl Process {
             let Seat { cluster, member } = other.host.seat;
             cluster == seat.cluster && (member == seat.member || is_reachable(member) && is_reachable(seat.member))
         });
+        let others = answers.clone().filter(|other| other.host.seat != seat);
+        let work = Vec::from_iter(others.map(|other| other.handle.work(cluster.members[other.host.seat.member].id.0)));
         let answers = Vec::from_iter(answers.filter_map(|other| other.handle.tail.progress()));
         let leader = cluster.leader(state.now_ms).filter(|_| is_reachable(seat.member));
         drop(state);
         self.handle.tail.hear(&answers, leader);
+        self.handle.hear(&work, true);
     }
 
     pub(super) fn step(&self) {
@@ -204,6 +211,35 @@ impl Environment for Host {
 
     fn is_stopping(&self) -> bool {
         !self.is_alive()
+    }
+
+    /// The work may take long, and may hang. Its outcome may be in the target before the backup thread learns of it.
+    fn run_beside(&self, steps: &Steps, work: &mut (dyn FnMut() + Send), meanwhile: &mut dyn FnMut()) {
+        let hangs = self.world.state().random.permille(300);
+        let mut take_time = || {
+            let ticks = self.world.draw_wait(60, LONG_WORK_TICKS_MAX);
+            let mut state = self.world.state();
+            let cluster = &state.clusters[self.seat.cluster];
+            // No write can be backed up until the first backup has ended.
+            let is_own = |object: &Object| object.cluster == self.seat.cluster;
+            let is_first =
+                !state.buckets[cluster.bucket].objects.values().any(|object| is_own(object) && !object.is_full());
+            state.clusters[self.seat.cluster].is_spared &= ticks == 0 || !is_first;
+            drop(state);
+            for _ in 0..ticks {
+                self.world.wait(1);
+                if !hangs {
+                    steps.add();
+                }
+                if self.is_alive() {
+                    self.world.state().count("a member looks for increments during long work");
+                    meanwhile();
+                }
+            }
+        };
+        take_time();
+        work();
+        take_time();
     }
 
     fn raft(&self) -> RaftView {
@@ -297,7 +333,7 @@ impl Environment for Host {
         0
     }
 
-    fn hash(&self) -> Option<MemberHash> {
+    fn hash(&self, _: &Steps) -> Option<MemberHash> {
         self.store().hash()
     }
 

@@ -48,9 +48,17 @@ pub enum Feature {
     Notices,
     /// A large store may take no hash of a compaction. An older leader would ask for each one again and again.
     SkippedHashes,
+    /// A Raft snapshot has the large values as they are stored, ahead of the records.
+    PackedValues,
+    /// All members tell the progress of their backups, so none needs a fixed time for one.
+    BackupProgress,
 }
 
 impl Feature {
+    pub fn level(self) -> Level {
+        self.describe().0
+    }
+
     /// The level that brought the feature, and its name in messages.
     fn describe(self) -> (Level, &'static str) {
         match self {
@@ -68,6 +76,8 @@ impl Feature {
             }
             Self::Notices => (Level(5), "a webhook for notices"),
             Self::SkippedHashes => (Level(5), "a compaction without a hash"),
+            Self::PackedValues => (Level(6), "a Raft snapshot with values in file order"),
+            Self::BackupProgress => (Level(6), "the progress of other members' backups"),
         }
     }
 }
@@ -84,7 +94,7 @@ pub enum LevelError {
 
 impl Level {
     /// The highest level that this build knows.
-    pub const MAX: Self = Self(5);
+    pub const MAX: Self = Self(6);
 
     /// The gate of every feature. Call it on the cluster's level before anything of the feature is written or sent.
     ///

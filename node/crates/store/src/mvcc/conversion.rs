@@ -6,17 +6,24 @@ use std::collections::BinaryHeap;
 
 use bytes::Bytes;
 use kuorum_base::clock::throttle;
+use kuorum_base::parallel::Threads;
 
 use crate::mvcc::compaction::{COMPACTION_RECORD, CompactionState, RETAINED_RECORD};
 use crate::mvcc::export::StoreExport;
-use crate::mvcc::record::{self, BAD_VERSION, ValueRecord};
+use crate::mvcc::record::{self, BAD_VERSION, PutMetadata, StoredValue, ValueRecord};
 use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::writer::{COMPACTED_RECORD, STATE_RECORD, StoreState};
 use crate::mvcc::{LastApplied, StorePart};
+use crate::storage::values::Pointer;
 use crate::storage::{Keyspace, StorageError};
 
 /// The memory overhead of a key that [`StoreExport::visit_by_revision`] collects.
 const WINDOW_KEY_BYTES: usize = 48;
+/// The values that a thread checks in a row.
+const CHECKED_VALUES: usize = 4_096;
+
+/// The large values that [`StoreExport::visit_part`] has passed over.
+pub struct UnreadValues(Vec<Pointer>);
 
 #[derive(Clone, Copy, Debug)]
 pub struct ExportedVersion<'a> {
@@ -46,16 +53,54 @@ impl StoreExport {
         StorePart::all_of(&self.view)
     }
 
-    /// Visits all stored versions of one part.
-    pub fn visit_part<E: From<StorageError>>(
+    /// Visits all stored versions of one part, without reading value files. A value in such a file is given as zeros,
+    /// together with its CRC-32C.
+    pub fn visit_part(
         &self,
         part: &StorePart,
-        visit: &mut dyn FnMut(ExportedVersion<'_>) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let mut key = Vec::new();
-        self.visit_records(part, Revision(0), &mut |record_key, _, record| {
-            self.decode(record_key, record, &mut key, visit)
-        })
+        visit: &mut dyn FnMut(ExportedVersion<'_>, Option<u32>),
+    ) -> Result<UnreadValues, StorageError> {
+        let (mut key, mut zeros, mut unread) = (Vec::new(), Vec::new(), Vec::new());
+        self.visit_records::<StorageError>(part, Revision(0), &mut |record_key, id, record| {
+            record::unescape_into(record::split_kv_key(record_key).ok_or(BAD_VERSION)?.0, &mut key);
+            if record::is_tombstone(&record) {
+                visit(ExportedVersion { key: &key, id, value: None }, None);
+                return Ok(());
+            }
+            let (PutMetadata { created, version, lease }, stored) =
+                record::stored_version(&record).ok_or(BAD_VERSION)?;
+            let (value, crc) = match stored {
+                StoredValue::Inline(value) => (value, None),
+                StoredValue::Apart(pointer) => {
+                    unread.push(pointer);
+                    (zeros_for(pointer, &mut zeros), Some(pointer.crc))
+                }
+            };
+            visit(ExportedVersion { key: &key, id, value: Some(ValueRecord { created, version, lease, value }) }, crc);
+            Ok(())
+        })?;
+        Ok(UnreadValues(unread))
+    }
+
+    /// Reads values in the order of their files, and verifies their checksums. `on_read` gets the bytes of each step.
+    pub fn check_values(
+        &self,
+        unread: Vec<UnreadValues>,
+        threads: Threads,
+        on_read: &(dyn Fn(u64) + Sync),
+    ) -> Result<(), StorageError> {
+        let mut pointers = Vec::from_iter(unread.into_iter().flat_map(|unread| unread.0));
+        pointers.sort_unstable();
+        let values = self.view.values();
+        let check = |step: &&[Pointer]| {
+            for pointer in *step {
+                throttle::pause_if_due();
+                values.check(*pointer)?;
+            }
+            on_read(step.iter().map(|pointer| u64::from(pointer.value_bytes)).sum());
+            Ok(())
+        };
+        threads.map("restore-verify", &Vec::from_iter(pointers.chunks(CHECKED_VALUES)), check).map(drop)
     }
 
     /// Visits the versions that the export's own compaction keeps, in revision order and without a temporary file. Each
@@ -135,6 +180,12 @@ impl StoreExport {
         let value = if is_deletion { None } else { Some(record::value_record(&record).ok_or(BAD_VERSION)?) };
         visit(ExportedVersion { key, id, value })
     }
+}
+
+/// Stands for a value that is not read.
+fn zeros_for(pointer: Pointer, zeros: &mut Vec<u8>) -> &[u8] {
+    zeros.resize(zeros.len().max(pointer.value_bytes as usize), 0);
+    &zeros[..pointer.value_bytes as usize]
 }
 
 /// Receives the key, the change id and the value of a record of `kv`.

@@ -1,20 +1,18 @@
-//! Exports the whole store as raw records for a Raft snapshot, and imports them.
+//! Exports the whole store as raw records for a Raft snapshot. [`StoreImport`](super::StoreImport) reads them.
 
 use std::ops::Bound;
-use std::path::Path;
 
 use bytes::Bytes;
 
 use crate::mvcc::compaction::{COMPACTION_RECORD, CompactionState};
 use crate::mvcc::filter::CompactionFloor;
 use crate::mvcc::revision::Revision;
-use crate::mvcc::startup::IndexSource;
 use crate::mvcc::store::Store;
-use crate::mvcc::{LastApplied, MvccOptions, StoreWriter, VersionIndexer, record, startup};
-use crate::storage::values::has_pointer;
-use crate::storage::{BulkLoad, EngineOptions, Keyspace, Record, Storage, StorageError, StorageView};
+use crate::mvcc::{LastApplied, record, startup};
+use crate::storage::values::{Pointer, ValueReader};
+use crate::storage::{Keyspace, Record, StorageError, StorageView};
 
-/// All records as of one commit, in the order that [`import`] expects. Later writes and drops are not visible.
+/// All records as of one commit, in the order that an import expects. Later writes and drops are not visible.
 /// Drop or consume it soon: its view keeps all tables that are replaced meanwhile.
 pub struct StoreExport {
     /// The last entry that is applied in this export.
@@ -51,78 +49,114 @@ impl StoreExport {
     /// All records but obsolete versions, with their values inline. The caller may read slowly: only the files of this
     /// export stay alive for it.
     pub fn into_records(self) -> impl Iterator<Item = Result<(Keyspace, Record), StorageError>> {
-        let [rev, sys] = [Keyspace::Rev, Keyspace::Sys]
-            .map(|keyspace| self.view.all(keyspace).map(move |record| Ok((keyspace, record?))));
+        self.records(Inlined::All)
+    }
+
+    /// Prepares to send the large values ahead of the records. Scans the store, and calls `check` for each version.
+    pub fn values_first<E: From<StorageError>>(
+        self,
+        check: &mut dyn FnMut() -> Result<(), E>,
+    ) -> Result<ValuesFirst, E> {
+        let (values, mut pointers) = (self.view.values(), Vec::new());
+        for found in self.versions().take_while(|_| values.has_files()) {
+            check()?;
+            let (key, record) = found?;
+            let Some(pointer) = Pointer::of(&record) else { continue };
+            if values.is_known_damaged(pointer) {
+                // Without a good copy, the transfer would fail only after all other values.
+                with_value(&values, &key, record)?;
+            }
+            pointers.push(pointer);
+        }
+        pointers.sort_unstable();
+        pointers.dedup();
+        Ok(ValuesFirst { export: self, values, pointers: pointers.into_iter(), damaged: Vec::new() })
+    }
+
+    fn versions(&self) -> impl Iterator<Item = Result<Record, StorageError>> + use<> {
         let floor = CompactionFloor::new();
         floor.raise(self.removed.0);
-        let (mut obsolete, versions, values) = (floor.filters()(), self.view.all(Keyspace::Kv), self.view.values());
-        let versions = versions.filter(move |found| !matches!(found, Ok((key, _)) if obsolete.should_drop(key)));
+        let mut obsolete = floor.filters()();
+        self.view.all(Keyspace::Kv).filter(move |found| !matches!(found, Ok((key, _)) if obsolete.should_drop(key)))
+    }
+
+    fn records(self, inlined: Inlined) -> impl Iterator<Item = Result<(Keyspace, Record), StorageError>> {
+        let [rev, sys] = [Keyspace::Rev, Keyspace::Sys]
+            .map(|keyspace| self.view.all(keyspace).map(move |record| Ok((keyspace, record?))));
+        let values = self.view.values();
         let inline = move |(key, mut record): Record| {
-            if has_pointer(&record) {
-                let (prefix, id) = record::split_kv_key(&key).ok_or(record::BAD_KV_KEY)?;
-                record = values.inline(id.of(&record::unescape(prefix)), record)?;
+            if Pointer::of(&record).is_some_and(|pointer| inlined.has(pointer)) {
+                record = with_value(&values, &key, record)?;
             }
             Ok((Keyspace::Kv, (key, record)))
         };
-        versions.map(move |found| found.and_then(&inline)).chain(rev).chain(sys)
+        self.versions().map(move |found| found.and_then(&inline)).chain(rev).chain(sys)
     }
 }
 
-/// Builds a store from another member's records, adds this member's own `sys` record, and opens it. Durable on return.
-///
-/// # Errors
-/// Errors of the source or the disk, and `CorruptRecord` for invalid records.
-pub fn import(
-    path: &Path,
-    local_record: (&'static [u8], Vec<u8>),
-    options: MvccOptions,
-    next: &mut dyn FnMut() -> Result<Option<(Keyspace, Record)>, StorageError>,
-) -> Result<(Store, StoreWriter, LastApplied), StorageError> {
-    let ImportedStore { storage, floor, options } = ImportedStore::write(path, local_record, options, next)?;
-    startup::open(storage, floor, options)
+fn with_value(values: &ValueReader, key: &[u8], record: Bytes) -> Result<Bytes, StorageError> {
+    let (prefix, id) = record::split_kv_key(key).ok_or(record::BAD_KV_KEY)?;
+    values.inline(id.of(&record::unescape(prefix)), record)
 }
 
-/// A store that is durable, but has no key index yet.
-pub struct ImportedStore {
-    storage: Storage,
-    floor: CompactionFloor,
-    options: MvccOptions,
+/// The large values that travel in their records.
+enum Inlined {
+    All,
+    /// Sorted.
+    Only(Vec<Pointer>),
 }
 
-impl ImportedStore {
-    /// Like [`import`], but does not open the store.
-    pub fn write(
-        path: &Path,
-        local_record: (&'static [u8], Vec<u8>),
-        options: MvccOptions,
-        next: &mut dyn FnMut() -> Result<Option<(Keyspace, Record)>, StorageError>,
-    ) -> Result<Self, StorageError> {
-        let floor = CompactionFloor::new();
-        let source = BulkLoad { next, head_bytes: options.has_value_files.then_some(record::head_bytes) };
-        let engine = EngineOptions { limits: options.storage_limits, block_cache_bytes: options.block_cache_bytes };
-        let storage = Storage::bulk_load(path, floor.filters(), engine, source)?;
-        let mut batch = storage.batch();
-        batch.put(Keyspace::Sys, local_record.0, local_record.1);
-        batch.commit()?;
-        storage.persist()?;
-        Ok(Self { storage, floor, options })
+impl Inlined {
+    fn has(&self, pointer: Pointer) -> bool {
+        match self {
+            Self::All => true,
+            Self::Only(pointers) => pointers.binary_search(&pointer).is_ok(),
+        }
+    }
+}
+
+/// An export that gives its large values in the order of their files, and then records that point to them.
+pub struct ValuesFirst {
+    export: StoreExport,
+    values: ValueReader,
+    pointers: std::vec::IntoIter<Pointer>,
+    damaged: Vec<Pointer>,
+}
+
+impl ValuesFirst {
+    /// Packs values into `out` until they have `bytes_max` before compression. Returns those bytes, and 0 at the end.
+    pub fn pack(&mut self, out: &mut Vec<u8>, bytes_max: u64) -> Result<u64, StorageError> {
+        let (mut bytes, mut plain) = (0, Vec::new());
+        while bytes < bytes_max
+            && let Some(pointer) = self.pointers.next()
+        {
+            match self.values.pack(pointer, out, &mut plain) {
+                Ok(()) => bytes += u64::from(pointer.value_bytes),
+                Err(error) if error.is_corruption() => self.damaged.push(pointer),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(bytes)
     }
 
-    /// Opens the store without a scan. `indexer` has seen all its records of `kv`.
-    pub fn open_indexed(self, indexer: VersionIndexer) -> Result<(Store, StoreWriter, LastApplied), StorageError> {
-        startup::open_from(self.storage, self.floor, self.options, IndexSource::Import(indexer))
+    /// The records. A damaged value was not packed. Its record has a good copy from a peer, or is an error.
+    pub fn into_records(self) -> impl Iterator<Item = Result<(Keyspace, Record), StorageError>> {
+        assert_eq!(self.pointers.len(), 0, "some values are not packed");
+        self.export.records(Inlined::Only(self.damaged))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use kuorum_base::position::{Index, Term};
 
     use super::*;
-    use crate::mvcc::HistoryLimit;
     use crate::mvcc::query::RangeQuery;
     use crate::mvcc::revision::Revision;
-    use crate::storage::StorageLimits;
+    use crate::mvcc::{HistoryLimit, MvccOptions, StoreWriter, import};
+    use crate::storage::{Storage, StorageLimits};
 
     fn opened(dir: &Path) -> (Store, StoreWriter, LastApplied) {
         let floor = CompactionFloor::new();
@@ -202,12 +236,8 @@ mod tests {
             let mut records = records.into_iter();
             let mut next = || records.next().map_or(Ok(None), |(keyspace, key)| record(keyspace, key));
             let path = dir.path().join(number.to_string());
-            let refused = Storage::bulk_load(
-                &path,
-                CompactionFloor::new().filters(),
-                EngineOptions { limits: StorageLimits::SMALL, block_cache_bytes: 1 << 20 },
-                BulkLoad { next: &mut next, head_bytes: None },
-            );
+            let options = MvccOptions::small(dir.path().join("index"), 3);
+            let refused = import(&path, (b"own", Vec::new()), options, &mut next);
             assert!(matches!(refused.err(), Some(StorageError::CorruptRecord { .. })), "{number}");
         }
     }

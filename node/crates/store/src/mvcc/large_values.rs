@@ -135,6 +135,11 @@ impl Store {
         step
     }
 
+    /// Whether new large values go to value files. Builds below their feature level would misread the store.
+    pub fn has_value_files(&self) -> bool {
+        self.0.storage.layout() != Layout::Inline
+    }
+
     /// Whether the store has all large values in value files.
     pub fn is_converted(&self) -> bool {
         self.0.storage.layout() == Layout::Converted

@@ -197,7 +197,7 @@ impl Store {
     }
 
     /// Held views must leave space for writes, and for the copy of the tables that a defragmentation makes.
-    fn low_disk(&self) -> Option<PinLoss> {
+    pub(super) fn low_disk(&self) -> Option<PinLoss> {
         let needed_bytes = disk_reserve::reserved_bytes() + self.0.storage.version_table_bytes();
         self.check_free_space(needed_bytes).is_err().then_some(PinLoss::LowDisk)
     }

@@ -3,8 +3,8 @@
 //! ```text
 //! kv   key:   user key (00 written as 00 ff), 00 01, main revision and sub-revision, both inverted
 //!      value: flags, [created, version, lease as varints, user value]     (a tombstone ends after the flags)
-//!             A large value may be replaced by a pointer into a value file. The storage layer then sets the highest flag.
-//! rev  key:   main revision, sub-revision
+//!             A large value may be replaced by a pointer into a value file. The storage layer then sets the highest
+//! flag. rev  key:   main revision, sub-revision
 //!      value: flags, record bytes, superseded bytes as varints, [created, version, lease as varints], user key
 //! ```
 //!
@@ -203,7 +203,7 @@ pub(crate) fn head_bytes(record: &[u8]) -> usize {
 }
 
 /// The size of a version's record with its value inline. That is the same on all members.
-pub(crate) fn inline_bytes(record: &[u8]) -> usize {
+pub fn inline_bytes(record: &[u8]) -> usize {
     Pointer::of(record).map_or(record.len(), |pointer| record.len() - Pointer::BYTES + pointer.value_bytes as usize)
 }
 

@@ -33,7 +33,7 @@ use super::merging::MergeState;
 use super::space::SpaceState;
 use super::tables::{self, Tables};
 use super::trees::{KEYSPACES_DIR, TreeLimits, Trees, UNUSED_KEY};
-use super::values::{self, Appender, KnownDamage, Layout, ValueDir, ValueDirOptions, ValueFiles};
+use super::values::{self, Appender, KnownDamage, Layout, Pointer, ValueDir, ValueDirOptions, ValueFiles};
 use super::view::{FjallView, Sources};
 use super::write_back::WriteBack;
 use super::{
@@ -183,12 +183,9 @@ impl RunningEngine {
 }
 
 impl FjallEngine {
-    /// Writes sorted records straight into tables and value files. See [`super::Storage::bulk_load`].
+    /// Writes sorted records straight into tables and value files. See [`super::Storage::load`].
     pub(super) fn load(&self, source: BulkLoad<'_>) -> Result<(), StorageError> {
         const UNSORTED: StorageError = StorageError::CorruptRecord { what: "records are out of order" };
-        if source.head_bytes.is_some() {
-            self.set_layout(Layout::Converted)?;
-        }
         let mut records = std::iter::from_fn(|| (source.next)().transpose()).peekable();
         for keyspace in Keyspace::ALL {
             let mut last: Option<Bytes> = None;
@@ -216,21 +213,13 @@ impl FjallEngine {
 
     fn load_version(&self, record: Bytes, head_bytes: Option<fn(&[u8]) -> usize>) -> Result<Bytes, StorageError> {
         if values::has_pointer(&record) {
-            return Err(StorageError::CorruptRecord { what: "a received version points into a value file" });
+            let is_loaded = Pointer::of(&record).is_some_and(|pointer| self.sources().value_files.has(pointer));
+            return if is_loaded { Ok(record) } else { Err(values::NOT_LOADED) };
         }
         let Some((head, value)) = head_bytes.map(|head_bytes| record.split_at(head_bytes(&record))) else {
             return Ok(record);
         };
-        if !values::is_large(value) {
-            return Ok(record);
-        }
-        let mut appender = self.appender.lock();
-        let pointers = appender.append([value].into_iter(), &mut |file| self.add_value_file(file))?;
-        if appender.has_unsynced_sealed() {
-            // That closes the file. A large store has more of them than there are descriptors.
-            appender.take_unsynced().sync()?;
-        }
-        Ok(pointers[0].to_record(head).into())
+        Ok(if values::is_large(value) { self.load_value(value)?.to_record(head).into() } else { record })
     }
 
     pub(super) fn sources(&self) -> Arc<Sources> {
@@ -263,7 +252,7 @@ impl FjallEngine {
         });
     }
 
-    fn add_value_file(&self, file: Arc<values::ValueFile>) {
+    pub(super) fn add_value_file(&self, file: Arc<values::ValueFile>) {
         self.publish(|sources| sources.value_files = sources.value_files.replaced(&[], Some(file)));
     }
 

@@ -40,4 +40,9 @@ impl StorageLimits {
         replay_chunk_bytes: 1 << 10,
         export_window_bytes_max: 1 << 10,
     };
+
+    #[must_use]
+    pub const fn with_value_files_of(self, value_file_bytes: u64) -> Self {
+        Self { value_file_bytes, ..self }
+    }
 }

@@ -7,8 +7,8 @@
 //! The record of an obsolete version may outlive its value. Nobody may follow its pointer.
 //!
 //! ```text
-//! pointer  address u64, stored length u32, length u32, CRC-32C of the value u32    (equal lengths: not compressed, else LZ4)
-//! ```
+//! pointer  address u64, stored length u32, length u32, CRC-32C of the value u32    (equal lengths: not compressed,
+//! else LZ4) ```
 
 mod appender;
 mod collection;
@@ -16,11 +16,13 @@ mod damage;
 mod encoding;
 mod file;
 mod overlap;
+mod packed;
 mod remains;
 mod synced;
 
 use std::fs::{self, File};
 use std::io;
+use std::num::NonZeroU64;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -31,6 +33,7 @@ use kuorum_base::clock;
 use kuorum_base::files::removal;
 use parking_lot::{Mutex, RwLock};
 use quick_cache::sync::Cache;
+use rustix::fs::{Advice, fadvise};
 
 pub(super) use self::appender::{Appender, UnsyncedFiles};
 pub use self::collection::CollectionStats;
@@ -40,6 +43,7 @@ pub(crate) use self::damage::{KnownDamage, VersionName};
 use self::file::LoadedFiles;
 pub(super) use self::file::ValueFile;
 pub(crate) use self::file::ValueFiles;
+pub(crate) use self::packed::MovedAddresses;
 pub(crate) use self::remains::{ValueRead, ValueRemains};
 use super::error::{StorageError, corrupt_file, io_error, retry_read};
 use super::limits::StorageLimits;
@@ -55,6 +59,9 @@ const HAS_POINTER: u8 = 0x80;
 /// The marker files of [`Layout::Converting`] and [`Layout::Converted`].
 const CONVERTING: &str = "converting";
 const CONVERTED: &str = "converted";
+
+pub(crate) const NOT_LOADED: StorageError =
+    StorageError::CorruptRecord { what: "a received version points to a value that has not arrived" };
 
 /// Where a store has its large values. It only moves forward. Earlier releases can read only the first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -99,7 +106,7 @@ pub(super) struct ValueDir {
 /// Reads the values of one view. It outlives the view, and keeps their files.
 pub(crate) struct ValueReader(Option<(Arc<ValueDir>, ValueFiles)>);
 
-pub(crate) fn is_large(value: &[u8]) -> bool {
+pub fn is_large(value: &[u8]) -> bool {
     value.len() >= LARGE_BYTES
 }
 
@@ -128,7 +135,12 @@ impl Pointer {
         bytes
     }
 
-    pub(super) fn to_record(self, head: &[u8]) -> Vec<u8> {
+    /// Whether this value comes right after another, in its file or at the start of the next.
+    pub(crate) fn follows(self, other: Self) -> bool {
+        matches!(self.address.checked_sub(other.address + u64::from(other.stored_bytes)), Some(0 | 1))
+    }
+
+    pub(crate) fn to_record(self, head: &[u8]) -> Vec<u8> {
         let mut record = [head, &self.encode()].concat();
         record[0] |= HAS_POINTER;
         record
@@ -233,8 +245,11 @@ impl ValueDir {
 
     /// Fills `out` from an offset of a file.
     fn read_at(&self, file: &ValueFile, out: &mut [u8], offset: u64) -> Result<(), StorageError> {
-        let open = || self.open.get_or_insert_with(&file.path, || File::open(&file.path).map(Arc::new));
-        retry_read(&file.path, offset, || open()?.read_exact_at(out, offset))
+        retry_read(&file.path, offset, || self.opened(file)?.read_exact_at(out, offset))
+    }
+
+    fn opened(&self, file: &ValueFile) -> io::Result<Arc<File>> {
+        self.open.get_or_insert_with(&file.path, || File::open(&file.path).map(Arc::new))
     }
 
     /// Whether the next start would find this file as it is known here.
@@ -328,6 +343,32 @@ impl ValueReader {
     pub(crate) fn check(&self, pointer: Pointer) -> Result<usize, StorageError> {
         let (dir, files) = self.parts()?;
         dir.read(files, pointer, &[]).map(|_| pointer.stored_bytes as usize)
+    }
+
+    /// Has the OS begin to read a value. A failure is left to the read.
+    pub(crate) fn prefetch(&self, pointer: Pointer) {
+        let Some(((dir, _), (file, offset))) =
+            self.0.as_ref().and_then(|parts| Some((parts, parts.1.locate(pointer)?)))
+        else {
+            return;
+        };
+        if let Ok(opened) = dir.opened(file) {
+            fadvise(&opened, offset, NonZeroU64::new(pointer.stored_bytes.into()), Advice::WillNeed).ok();
+        }
+    }
+
+    pub(crate) fn is_known_damaged(&self, pointer: Pointer) -> bool {
+        self.0.as_ref().is_some_and(|(dir, _)| dir.damage.has(pointer))
+    }
+
+    pub(crate) fn has_files(&self) -> bool {
+        self.0.as_ref().is_some_and(|(_, files)| !files.is_empty())
+    }
+
+    /// Whether it keeps files that a garbage collection has replaced.
+    pub(crate) fn keeps_replaced_files(&self) -> bool {
+        let Some((dir, files)) = &self.0 else { return false };
+        dir.retired.lock().iter().any(|retired| files.0.iter().any(|file| Arc::ptr_eq(file, retired)))
     }
 
     /// Verifies the names and the indexes of the files. The next garbage collection replaces those that fail.

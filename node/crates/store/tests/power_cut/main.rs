@@ -21,8 +21,8 @@ use kuorum_store::external_sort::ExternalSorter;
 use kuorum_store::mvcc::filter::CompactionFloor;
 use kuorum_store::mvcc::query::RangeQuery;
 use kuorum_store::mvcc::record::rev_key;
-use kuorum_store::mvcc::{self, Conversion, HistoryLimit, LastApplied, MvccOptions, Store, StoreWriter};
-use kuorum_store::storage::{Storage, StorageError};
+use kuorum_store::mvcc::{self, Conversion, HistoryLimit, LastApplied, MvccOptions, Store, StoreImport, StoreWriter};
+use kuorum_store::storage::{Storage, StorageError, StorageLimits};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -33,6 +33,8 @@ const ENTRIES: u64 = 60;
 const KEYS: u32 = 12;
 /// Each entry whose index is a multiple of this is a compaction.
 const COMPACTION_EVERY: u64 = 15;
+/// An import seals a value file after a few values.
+const TINY_FILES: StorageLimits = StorageLimits::SMALL.with_value_files_of(10_000);
 
 /// All that a client can read: keys, the events since the compaction, the hash, and a record of `sys`.
 type Content = (Vec<KeyValue>, Vec<KeyValue>, u32, Option<Bytes>);
@@ -102,13 +104,21 @@ impl Member {
         Ok(())
     }
 
-    /// Builds a second store from this one's records, as a member does with a Raft snapshot.
+    /// Builds a second store in `dir` from this one's values and records, as a member does with a Raft snapshot.
+    fn copy_to(&self, dir: &Path) -> Result<Store, StorageError> {
+        let options = MvccOptions { has_value_files: true, ..MvccOptions::small(dir.join("index"), 2) };
+        let mut import = StoreImport::begin(&dir.join("store"), MvccOptions { storage_limits: TINY_FILES, ..options })?;
+        let (mut export, mut packed) = (self.store.export()?.values_first::<StorageError>(&mut || Ok(()))?, Vec::new());
+        while export.pack(&mut packed, 5_000)? > 0 {
+            import.add_packed(&std::mem::take(&mut packed))?;
+        }
+        let mut records = export.into_records();
+        Ok(import.finish((b"own", Vec::new()), &mut || records.next().transpose())?.open()?.0)
+    }
+
     fn install(&self, dir: &Path) -> Result<(), StorageError> {
-        let mut records = self.store.export()?.into_records();
         let dir = tempfile::tempdir_in(dir).unwrap();
-        let options = MvccOptions { has_value_files: true, ..MvccOptions::small(dir.path().join("index"), 2) };
-        let own = (&b"own"[..], Vec::new());
-        let (store, ..) = mvcc::import(&dir.path().join("store"), own, options, &mut || records.next().transpose())?;
+        let store = self.copy_to(dir.path())?;
         // The injected failure may hit these reads instead.
         let [theirs, ours] = [&store, &self.store].map(|store| store.range(&all()).ok().map(|found| found.kvs));
         assert!(theirs.zip(ours).is_none_or(|(theirs, ours)| theirs == ours), "the copy differs");
@@ -184,6 +194,37 @@ fn a_crash_before_any_sync_loses_nothing_that_was_durable() {
         member.compact().unwrap();
         member.store.check_tables(&mut |_| ()).unwrap();
         assert!(Some(&member.content()) == contents.last(), "after the replay");
+    }
+}
+
+/// A member uses an imported store only after the import has returned. By then no crash may lose any of it.
+#[test]
+fn an_import_is_durable_when_it_returns() {
+    // Large values come from value files, from the tables, or from both.
+    for converts_at in [1, 52, ENTRIES] {
+        let (from, to) = (scratch(), scratch());
+        let mut source = Member::open(from.path());
+        while source.applied < ENTRIES - 1 {
+            source.apply();
+            if source.applied == converts_at {
+                source.store.convert_values().unwrap();
+            }
+        }
+        source.compact().unwrap();
+        let copy = || {
+            let copy = source.copy_to(to.path()).unwrap();
+            // The receiver syncs the name of the store.
+            std::fs::File::open(to.path()).unwrap().sync_all().unwrap();
+            copy
+        };
+        for image in disk::crash_after(&Image::new(), to.path(), copy).1 {
+            assert!(image.keys().filter(|path| path.starts_with("store/values")).count() > 5, "{:?}", image.keys());
+            let dir = scratch();
+            disk::write(&image, dir.path());
+            let copy = Member::open(dir.path());
+            assert!(copy.applied == source.applied && copy.content() == source.content(), "{converts_at}");
+            copy.store.check_tables(&mut |_| ()).unwrap();
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! Decides which backup is due, and which member takes it.
 //!
-//! The members exchange no messages for this. Each lists the target to see what is due. Then each waits for its turn,
+//! The members elect nobody for this. Each lists the target to see what is due. Then each waits for its turn,
 //! and lists the target again before it begins:
 //!
 //! ```text
@@ -10,9 +10,12 @@
 //!   last          the leader
 //! ```
 //!
-//! Each turn is longer by the time that the backup takes. So the next member takes over when one is down. It builds on
-//! the other's last backup, because all members spool the entries. While the tail waits for a backup, a turn takes
-//! three seconds in place of thirty.
+//! The turns begin anew while a member is heard to make [progress](crate::backup::work) with that backup. So the next
+//! member takes over when one is down or hangs. It builds on the other's last backup, because all members spool the
+//! entries. While the tail waits for a backup, a turn takes three seconds in place of thirty.
+//!
+//! Builds below feature level 6 tell no progress. Beside them, each turn is longer by the time that the backup may
+//! take.
 
 use kuorum_base::backoff;
 use kuorum_base::failpoint::{self, Failpoint};
@@ -23,15 +26,15 @@ use kuorum_state::policy::backup::{BackupAction, BackupAges, BuiltinBackupSchedu
 use crate::backup::encrypted::Keys;
 use crate::backup::environment::{Peer, RaftView};
 
-/// The time that a member gets before the next one takes over, in addition to the backup's duration.
+/// The time without progress that a member gets before the next one takes over.
 const TURN_MS: u64 = 30_000;
 const SHORT_TURN_MS: u64 = 3_000;
 /// How long the first backup waits for a voter to publish its data directory. The id of the branch follows from those,
 /// and members that begin at the same time must choose the same.
 const PUBLICATION_MS: u64 = 5_000;
-/// The most time that a member gets for a backup before another takes over. A full backup gets extra time by the
-/// store's size, at half the rate that a member reaches under constant writes.
+/// The most time that a member gets for a backup before the turns of the others begin.
 const TURN_MS_MAX: u64 = 600_000;
+/// Half the rate that a build below feature level 6 reaches under constant writes.
 const BYTES_PER_MS: u64 = 3_000;
 /// By this much another member may have seen a slot earlier.
 const SLOT_SKEW_MS_MAX: u64 = 10_000;
@@ -61,6 +64,9 @@ pub(in crate::backup) struct Situation<'a> {
     /// Whether a restore would take another cluster for this one's successor.
     pub(in crate::backup) is_overshadowed: bool,
     pub(in crate::backup) owns_newest: bool,
+    /// Whether increments of the previous chain have overtaken this member's full backup while it was written.
+    pub(in crate::backup) trails_old_chain: bool,
+    pub(in crate::backup) peer_work: PeerWork,
     pub(in crate::backup) member: MemberId,
     pub(in crate::backup) members: Vec<Peer>,
     pub(in crate::backup) raft: RaftView,
@@ -69,6 +75,16 @@ pub(in crate::backup) struct Situation<'a> {
     /// The part of the spool that the newest backup lacks.
     pub(in crate::backup) backlog_bytes: u64,
     pub(in crate::backup) unix_ms: u64,
+}
+
+/// The backups that other members are taking.
+#[derive(Clone, Copy, Default)]
+pub(in crate::backup) struct PeerWork {
+    /// Whether all members tell their progress.
+    pub(in crate::backup) do_all_tell: bool,
+    /// The time since one was last heard to make progress. `None` if none is running.
+    pub(in crate::backup) full_idle_ms: Option<u64>,
+    pub(in crate::backup) increment_idle_ms: Option<u64>,
 }
 
 /// The source of the plan.
@@ -111,7 +127,7 @@ pub(in crate::backup) struct Due {
     pub(in crate::backup) urgency: Urgency,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(in crate::backup) enum Kind {
     Full,
     Increment,
@@ -157,11 +173,30 @@ impl Situation<'_> {
             (Some(ChainEnd::Gap), _) if is_stalled && self.may_begin_chain => due(Kind::Full, Urgency::Soon),
             (None, _) if tail.needs_repair => due(Kind::Increment, Urgency::Now),
             (None | Some(ChainEnd::Gap), _) if self.is_overshadowed => due(next, Urgency::Soon),
+            // The others have released the entries that the new chain needs next.
+            (None, _) if self.trails_old_chain && self.owns_newest => due(Kind::Increment, Urgency::Now),
             (_, BackupAction::Full) => due(Kind::Full, Urgency::Scheduled),
             (_, BackupAction::Increment(_)) => due(next, Urgency::Scheduled),
             _ if tail.pieces >= TAIL_PIECES_MAX * patience(self.owns_newest) => due(next, Urgency::Scheduled),
             _ => None,
         }
+    }
+
+    /// Whether this member takes an increment now, while it is busy with a full backup, a verification or a read-back.
+    pub(in crate::backup) fn wants_interim_increment(&self, planned: &BackupAction) -> bool {
+        let is_wanted = |due: &Due| match due.kind {
+            Kind::Increment => true,
+            Kind::Full => self.ages.tip_ms >= self.schedule.increment_interval_ms || self.has_large_backlog(),
+        };
+        let can_continue = self.owns_newest && self.chain_end.is_none();
+        can_continue && self.due(planned).filter(is_wanted).is_some_and(|due| self.wait_ms(due).is_some())
+    }
+
+    /// Whether another member makes progress with the backup that is due.
+    pub(in crate::backup) fn is_under_way(&self, due: Due) -> bool {
+        let PeerWork { full_idle_ms, increment_idle_ms, .. } = self.peer_work;
+        let idle_ms = if due.kind == Kind::Full { full_idle_ms } else { increment_idle_ms };
+        !self.owns_newest && due.urgency != Urgency::Now && idle_ms.is_some_and(|idle_ms| idle_ms < TURN_MS)
     }
 
     /// How long this member waits once a backup is due. `None` if it leaves that backup to the others.
@@ -207,9 +242,10 @@ impl Situation<'_> {
         }
     }
 
-    /// How long a backup may take.
+    /// How long a backup may take on a member that tells no progress.
     fn duration_ms(&self, kind: Kind) -> u64 {
         match (kind, self.newest) {
+            _ if self.peer_work.do_all_tell => 0,
             (Kind::Full, Some(_)) => self.store_bytes / BYTES_PER_MS,
             // Perhaps no other member takes backups.
             (Kind::Full, None) => (self.store_bytes / BYTES_PER_MS).min(TURN_MS_MAX),
@@ -265,6 +301,8 @@ mod tests {
             tail: TailFacts { interval_ms: Some(5_000), ..TailFacts::default() },
             is_overshadowed: false,
             owns_newest: false,
+            trails_old_chain: false,
+            peer_work: PeerWork::default(),
             member: MemberId(1),
             members: [3, 2, 1].map(|id| Peer { id: MemberId(id), is_learner: false, data_dir: id }).to_vec(),
             raft: RaftView { committed: Index::new(1), applied: Index::new(1), leader: Some(MemberId(2)) },
@@ -289,6 +327,37 @@ mod tests {
         let mut founding = situation(None);
         founding.members[0].data_dir = 0;
         assert_eq!(founding.wait_ms(founding.due(&BackupAction::Nothing).unwrap()), Some(PUBLICATION_MS));
+    }
+
+    #[test]
+    fn a_turn_lasts_as_long_as_its_progress_whatever_the_size_of_the_store() {
+        let (newest, due) = (backup(), Due { kind: FULL, urgency: Urgency::Scheduled });
+        let beside = |full_idle_ms| Situation {
+            store_bytes: 20 << 30,
+            peer_work: PeerWork { do_all_tell: true, full_idle_ms, increment_idle_ms: Some(0) },
+            ..situation(Some(&newest))
+        };
+        assert_eq!(beside(None).wait_ms(due), Some(TURN_MS));
+        let idle_times = [Some(0), Some(TURN_MS - 1), Some(TURN_MS), None];
+        assert_eq!(idle_times.map(|idle_ms| beside(idle_ms).is_under_way(due)), [true, true, false, false]);
+        assert!(!Situation { owns_newest: true, ..beside(Some(0)) }.is_under_way(due), "its target may be another");
+    }
+
+    #[test]
+    fn increments_keep_their_interval_during_a_full_backup() {
+        let newest = backup();
+        let owner = |tip_ms| Situation {
+            owns_newest: true,
+            ages: BackupAges { full_ms: 5_000, tip_ms },
+            ..situation(Some(&newest))
+        };
+        let wants = |situation: Situation<'_>| situation.wants_interim_increment(&BackupAction::Full);
+        assert_eq!([99, 100].map(|tip_ms| wants(owner(tip_ms))), [false, true]);
+        assert!(wants(Situation { backlog_bytes: URGENT_BYTES + 1, ..owner(0) }));
+        assert!(!wants(Situation { owns_newest: false, ..owner(100) }));
+        assert!(!wants(Situation { chain_end: Some(ChainEnd::Corrupt), ..owner(100) }));
+        assert!(!owner(100).wants_interim_increment(&BackupAction::Nothing));
+        assert!(Situation { trails_old_chain: true, ..owner(0) }.wants_interim_increment(&BackupAction::Nothing));
     }
 
     #[test]

@@ -64,7 +64,7 @@ impl Listing {
         self.objects.sort_by(|one, other| one.meta.id.cmp(&other.meta.id));
         self.objects.retain(|object| !state.is_invalid(&object.meta.id));
         // This member stopped while writing that backup, or does not know whether the upload completed.
-        if let Some(unfinished) = state.unfinished().cloned() {
+        for unfinished in state.interrupted() {
             let found = self.objects.iter().find(|object| object.meta.id == unfinished.id);
             if found.is_some_and(|found| found.is_complete) {
                 // Keep it: other backups may build on it.
@@ -77,7 +77,7 @@ impl Listing {
                     warn!("an interrupted backup can't be removed", id = id, error = error);
                 }
                 self.objects.retain(|object| object.meta.id != unfinished.id);
-                state.forget_unfinished()?;
+                state.forget_unfinished(&unfinished.id)?;
             }
         }
         self.pieces = Pieces::of(&self.objects);

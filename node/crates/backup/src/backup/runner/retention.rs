@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::io::Read as _;
 
+use kuorum_base::copy::pace::Steps;
+use kuorum_base::copy::{CopyKind, RunningCopy};
 use kuorum_base::{error, info, metrics, warn};
 use kuorum_policy::jobs::backup_plan::BACKOFF_MS_MAX;
 use kuorum_state::policy::backup::ExistingBackup;
@@ -74,7 +76,7 @@ impl BackupRunner {
         if !std::mem::take(&mut self.retention.may_have_old) && expired.is_empty() {
             return;
         }
-        let mut removals = self.removals(chosen, expired);
+        let (mut removals, attempts) = (self.removals(chosen, expired), self.interim.attempts);
         for _ in 0..READS_MAX {
             let next = removals.to_read.first().filter(|_| self.now_ms() >= self.retention.read_at_ms);
             let Some(id) = next else { break };
@@ -85,8 +87,15 @@ impl BackupRunner {
                 self.retention.refusal = Some(reason).filter(|_| failure.is_permanent);
                 break;
             }
+            if self.interim.attempts != attempts {
+                break;
+            }
             removals = self.removals(chosen, expired);
             self.retention.may_have_old = !removals.to_read.is_empty();
+        }
+        if self.interim.attempts != attempts {
+            // The plan is older than the listing now. The next step makes a new one.
+            return;
         }
         let target = &mut *chosen.target;
         let since_ms = self.own_founding.own_since_ms;
@@ -152,7 +161,7 @@ impl BackupRunner {
 
     /// Reads a backup, and records whether it is sound. A corrupt one ends the newest chain, if it is a part of that.
     fn read_back(&mut self, target: &mut dyn Target, id: &str) -> Result<(), BackupError> {
-        let object = self.listing.object(id).expect("the backups come from the listing");
+        let object = &self.listing.object(id).expect("the backups come from the listing").clone();
         let expected = match self.state.read_back(id) {
             Some(ReadBack::Written(sha256)) => Some(sha256.clone()),
             Some(ReadBack::Sound | ReadBack::Corrupt) | None => target.recorded_hash(id),
@@ -160,7 +169,7 @@ impl BackupRunner {
         if expected.is_none() && object.is_encrypted() {
             return Err(BackupError::new("its SHA-256 is not known"));
         }
-        let fault = find_fault(target, object, expected)?;
+        let fault = self.beside_increments(&Steps::default(), || find_fault(target, object, expected))?;
         self.state.note_read_back(id, if fault.is_some() { ReadBack::Corrupt } else { ReadBack::Sound });
         let backups = &self.listing.backups;
         let chain = newest_chain(backups);
@@ -286,7 +295,7 @@ fn find_fault(
     object: &ListedObject,
     sha256: Option<String>,
 ) -> Result<Option<String>, BackupError> {
-    let mut check = ContentCheck::new(object, sha256);
+    let (mut check, copy) = (ContentCheck::new(object, sha256), RunningCopy::begin(CopyKind::ReadBack, object.bytes));
     let mut download = DownloadReader::new(target.open(&object.meta.id)?);
     let mut chunk = vec![0; usize::try_from(object.bytes).map_or(READ_BYTES, |bytes| bytes.clamp(1, READ_BYTES))];
     loop {
@@ -297,6 +306,7 @@ fn find_fault(
         if let Err(fault) = check.add(&chunk[..length]) {
             return Ok(Some(fault));
         }
+        copy.add(length as u64);
         kuorum_base::clock::throttle::pause_if_due();
     }
 }

@@ -99,9 +99,10 @@ impl BackupRunner {
         let situation = self.situation();
         let Some(due) = situation.due(&plan.action).filter(|due| !situation.is_left_to_owner(*due)) else {
             self.pace.due_since_ms = None;
+            self.deps.handle.work.set_waiting(false);
             return None;
         };
-        let wait_ms = situation.wait_ms(due);
+        let (wait_ms, is_under_way) = (situation.wait_ms(due), situation.is_under_way(due));
         let (backups, chain) = (&self.listing.backups, self.record.newest_chain(&self.deps));
         let (last, cataloged) = match due.kind {
             Kind::Full => (newest_full(backups), chain.map(|chain| chain.full)),
@@ -109,12 +110,14 @@ impl BackupRunner {
         };
         let due_after = last.map(|last| last.id.clone());
         let is_more_urgent = self.pace.due.replace(due).is_some_and(|before| before.urgency < due.urgency);
-        if is_more_urgent || (&self.pace.due_after, &self.pace.cataloged) != (&due_after, &cataloged) {
+        if is_more_urgent || is_under_way || (&self.pace.due_after, &self.pace.cataloged) != (&due_after, &cataloged) {
             (self.pace.due_after, self.pace.cataloged, self.pace.due_since_ms) = (due_after, cataloged, None);
         }
         let now_ms = self.now_ms();
         let due_ms = *self.pace.due_since_ms.get_or_insert(now_ms);
-        (now_ms >= due_ms + wait_ms?).then_some(due)
+        let is_own_turn = !is_under_way && wait_ms.is_some_and(|wait_ms| now_ms >= due_ms + wait_ms);
+        self.deps.handle.work.set_waiting(!is_own_turn && wait_ms.is_some());
+        is_own_turn.then_some(due)
     }
 
     /// Whether the cached listing serves for this backup. If backups are lost meanwhile, the next regular listing
@@ -138,10 +141,11 @@ impl BackupRunner {
         BackupPlan { delete: self.allowed(rule, &plan.delete), ..plan }
     }
 
-    fn situation(&self) -> Situation<'_> {
+    pub(super) fn situation(&self) -> Situation<'_> {
         let (deps, newest) = (&self.deps, self.listing.newest.as_ref());
         let follows_plugin = matches!(self.schedule.rule(), Some(Rule::Plugin(_)));
         let spool_bytes = |index| deps.spool.lock().bytes_after(Index::new(index));
+        let members = deps.env.members();
         Situation {
             schedule: deps.settings.schedule,
             scheduler: match follows_plugin && self.schedule.failing_plugin().is_none() {
@@ -157,7 +161,9 @@ impl BackupRunner {
             is_overshadowed: self.own_founding.is_overshadowed,
             owns_newest: self.owns_newest(),
             member: deps.settings.member_id,
-            members: deps.env.members(),
+            trails_old_chain: self.trails_old_chain(),
+            peer_work: deps.handle.work.of_peers(self.now_ms(), |id| members.iter().any(|member| member.id.0 == id)),
+            members,
             raft: deps.env.raft(),
             store_bytes: deps.env.store_bytes(),
             spool_bytes: spool_bytes(0),

@@ -113,7 +113,11 @@ impl BackupRunner {
 
     /// Checks that the target lists a backup that it has accepted. An operator may rely on the backup before it is
     /// verified.
-    fn check_listed(&mut self, chosen: &mut ChosenTarget, taken: TakenBackup) -> Result<TakenBackup, BackupError> {
+    pub(super) fn check_listed(
+        &mut self,
+        chosen: &mut ChosenTarget,
+        taken: TakenBackup,
+    ) -> Result<TakenBackup, BackupError> {
         let list_failed = |failure| {
             BackupError::new(format!("the target accepted {}, but listing it failed: {failure}", taken.location))
         };
@@ -145,6 +149,7 @@ impl BackupRunner {
             let plugin = self.schedule.failing_plugin()?;
             Some(format!("the plugin {plugin} {NO_PLAN}"))
         });
+        self.deps.handle.update(|status| status.has_failed = outcome.is_err());
         match outcome {
             Ok(()) => self.pace.backoff = FailureStreak::default(),
             Err(failure) => {

@@ -43,6 +43,11 @@ impl Tailing {
         self.missing_end.is_lost(tail.end.index, reported, listed_ms) || tail.end.index < own || tail.stranded.is_some()
     }
 
+    /// Whether the last listing was of the target with these settings.
+    pub(super) fn is_listed(&self, settings: u64) -> bool {
+        self.settings == settings
+    }
+
     pub(super) fn has_hole(&self) -> bool {
         self.hole.is_some()
     }

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use kuorum_base::copy::pace::Steps;
+use kuorum_base::copy::{CopyKind, RunningCopy};
 use kuorum_base::{info, warn};
 use kuorum_policy::backup_id::{BackupId, BackupKind};
 use kuorum_store::mvcc::revision::Revision;
@@ -11,13 +13,58 @@ use super::BackupRunner;
 use crate::backup::TakenBackup;
 use crate::backup::context::Context;
 use crate::backup::decision::upload::Kind;
+use crate::backup::environment::Snapshot;
 use crate::backup::history::origin::BackupOrigin;
 use crate::backup::increment::{IncrementHeader, MemberHash};
 use crate::backup::spool::SpoolRun;
 use crate::backup::state::{BackupRef, ReadBack};
 use crate::backup::status::Consent;
-use crate::backup::target::{Target, UploadReceipt};
+use crate::backup::target::{ListedObject, Target, UploadReceipt};
 use crate::backup::writer::{BackupError, BackupWriter};
+use crate::encryption::FileKey;
+
+struct DatedSnapshot {
+    snapshot: Box<dyn Snapshot>,
+    taken_ms: u64,
+    member_hash: Option<MemberHash>,
+}
+
+impl DatedSnapshot {
+    fn read(deps: &Context) -> Result<Self, BackupError> {
+        let copy = RunningCopy::begin(CopyKind::FullBackup, 0);
+        copy.begin_scan(deps.env.store_bytes());
+        // A restore to a time relies on this date, so nothing may come between the two.
+        let (taken_ms, snapshot) = (deps.unix_ms(), deps.env.snapshot()?);
+        Ok(Self { member_hash: snapshot.hash(), snapshot, taken_ms })
+    }
+}
+
+/// The outcome of an upload, with the findings of its [`BackupWriter`].
+struct Uploaded<A> {
+    outcome: Result<A, BackupError>,
+    has_begun: bool,
+    key: Option<FileKey>,
+    sha256: Option<[u8; 32]>,
+    written: Option<ListedObject>,
+}
+
+impl<A> Uploaded<A> {
+    fn by(
+        Context { settings, env, .. }: &Context,
+        target: &mut dyn Target,
+        steps: &Steps,
+        write: impl FnOnce(&mut BackupWriter<'_>) -> Result<A, BackupError>,
+    ) -> Self {
+        let on_progress = &|_| {
+            steps.add();
+            !env.is_stopping()
+        };
+        let mut writer = BackupWriter::new(target, settings.cluster_id.0, &settings.recipients, on_progress);
+        let outcome = write(&mut writer);
+        let BackupWriter { has_begun, key, sha256, written, .. } = writer;
+        Self { outcome, has_begun, key, sha256, written }
+    }
+}
 
 impl BackupRunner {
     /// Takes an increment if that is asked for and possible, and a full backup otherwise.
@@ -31,7 +78,8 @@ impl BackupRunner {
         }
         let mut increment = None;
         if let Some(newest) = self.base().filter(|_| kind == Kind::Increment && !needs_new_chain) {
-            let member_hash = self.verifier.hash_if_due(&self.deps);
+            let running = self.deps.handle.work.begin(Kind::Increment);
+            let member_hash = self.verifier.hash_if_due(&self.deps, &running.steps);
             let taken = self.take_increment(target, &newest, member_hash).inspect_err(|failure| {
                 if failure.is_spool_error {
                     // Without the spool, the next backup is a full one.
@@ -44,11 +92,21 @@ impl BackupRunner {
         }
         let taken = match increment {
             Some(taken) => taken,
-            None => self.take_full(target)?,
+            None => {
+                self.interim.full_after = Some(self.deps.env.raft().applied);
+                let taken = self.take_full(target);
+                self.interim.full_after = None;
+                taken?
+            }
         };
         if needs_new_chain {
             self.pace.new_chain_at_ms = self.now_ms().saturating_add(self.deps.settings.schedule.increment_interval_ms);
         }
+        self.publish_taken(target, &taken)?;
+        Ok(taken)
+    }
+
+    pub(super) fn publish_taken(&mut self, target: &mut dyn Target, taken: &TakenBackup) -> Result<(), BackupError> {
         let kind = taken.kind.as_str();
         info!("backed up", kind = kind, revision = taken.revision, bytes = taken.bytes, path = taken.location.as_str());
         self.deps.handle.health.lock().succeeded(self.deps.unix_ms());
@@ -57,8 +115,7 @@ impl BackupRunner {
         self.update_catalog(Consent::default())?;
         self.publish_tail();
         self.check_gaps(target)?;
-        self.release_spool()?;
-        Ok(taken)
+        self.release_spool()
     }
 
     /// The newest backup, if the spool has the entries that follow it, up to the present or a gap. All members have the
@@ -77,10 +134,13 @@ impl BackupRunner {
         if let Some(before) = before.take_if(has_gap) {
             self.end_at_gap(target, &before)?;
         }
-        let taken_ms = self.deps.unix_ms();
-        let snapshot = self.deps.env.snapshot()?;
+        let deps = Arc::clone(&self.deps);
+        let running = deps.handle.work.begin(Kind::Full);
+        let DatedSnapshot { snapshot, taken_ms, member_hash } =
+            self.beside_increments(&running.steps, || DatedSnapshot::read(&deps))?;
         let (revision, index) = (snapshot.revision(), snapshot.index());
-        let member_hash = snapshot.hash();
+        // An increment may have passed the snapshot meanwhile.
+        let before = before.and_then(|_| self.base()).filter(|base| base.raft_index <= index.get());
         match before.map(|before| self.take_increment(target, &before, member_hash)) {
             // It stays the newest backup if the full one fails.
             Some(Ok(last)) => self.verifier.unverified = member_hash.map(|member_hash| (last.id, member_hash)),
@@ -93,7 +153,11 @@ impl BackupRunner {
         let origin =
             BackupOrigin { founding: self.own_founding.founding, ..self.deps.origin(self.listing.branch, tail) };
         self.begin(&tip)?;
-        let receipt = self.write(target, &tip.id, |writer| writer.full(&tip, &origin, snapshot))?;
+        self.state.set_running(Some(&tip.id));
+        let upload = || Uploaded::by(&deps, target, &running.steps, |writer| writer.full(&tip, &origin, snapshot));
+        let uploaded = self.beside_increments(&running.steps, upload);
+        self.state.set_running(None);
+        let receipt = self.record_upload(&tip.id, uploaded)?;
         self.verifier.file_keys.retain(|id, _| *id == tip.id);
         self.verifier.unverified = member_hash.map(|member_hash| (tip.id.clone(), member_hash));
         self.finish(tip, BackupKind::Full, revision, receipt)
@@ -114,7 +178,7 @@ impl BackupRunner {
         }
     }
 
-    fn take_increment(
+    pub(super) fn take_increment(
         &mut self,
         target: &mut dyn Target,
         base: &BackupRef,
@@ -197,28 +261,27 @@ impl BackupRunner {
         id: &str,
         write: impl FnOnce(&mut BackupWriter<'_>) -> Result<A, BackupError>,
     ) -> Result<A, BackupError> {
-        let deps = Arc::clone(&self.deps);
-        let Context { handle, settings, env, .. } = &*deps;
-        let on_progress = &|bytes| {
-            handle.set_progress(Some(bytes));
-            !env.is_stopping()
-        };
-        let mut writer = BackupWriter::new(target, settings.cluster_id.0, &settings.recipients, on_progress);
-        let outcome = write(&mut writer);
-        handle.set_progress(None);
-        let BackupWriter { has_begun, key, sha256, written, .. } = writer;
+        let running = self.deps.handle.work.begin(Kind::Increment);
+        let uploaded = Uploaded::by(&self.deps, target, &running.steps, write);
+        self.record_upload(id, uploaded)
+    }
+
+    fn record_upload<A>(&mut self, id: &str, uploaded: Uploaded<A>) -> Result<A, BackupError> {
+        let Uploaded { outcome, has_begun, key, sha256, written } = uploaded;
         if has_begun && outcome.as_ref().is_err_and(|failure| failure.is_permanent) {
             self.state.mark_invalid(id).ok();
         }
         if !has_begun {
             // A backup with this id is another member's. If this can't be recorded, the next listing checks again.
-            self.state.forget_unfinished().ok();
+            self.state.forget_unfinished(id).ok();
         }
         if let Some(sha256) = sha256 {
             self.state.note_read_back(id, ReadBack::Written(kuorum_base::hex(&sha256)));
         }
         if let Some(written) = written {
             self.verifier.file_keys.extend(key.map(|key| (id.to_owned(), key)));
+            // A listing during the upload may have shown it.
+            self.listing.objects.retain(|object| object.meta.id != written.meta.id);
             self.listing.objects.push(written);
             self.refresh_backups();
         }

@@ -1,7 +1,10 @@
 //! Decides when to verify the newest backup, compares the restored store with this member's, and records the result.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
+use kuorum_base::copy::pace::Steps;
+use kuorum_base::copy::{CopyKind, RunningCopy};
 use kuorum_base::{info, warn};
 use kuorum_policy::backup_id::{BackupId, BackupKind};
 use kuorum_state::policy::backup::{ExistingBackup, chain};
@@ -92,8 +95,13 @@ pub(super) struct Verifier {
 
 impl Verifier {
     /// The current HashKV, if a verification is due.
-    pub(super) fn hash_if_due(&self, deps: &Context) -> Option<MemberHash> {
-        if deps.now_ms() >= self.verify_at_ms { deps.env.hash() } else { None }
+    pub(super) fn hash_if_due(&self, deps: &Context, steps: &Steps) -> Option<MemberHash> {
+        if deps.now_ms() < self.verify_at_ms {
+            return None;
+        }
+        let copy = RunningCopy::begin(CopyKind::Increment, 0);
+        copy.begin_scan(deps.env.store_bytes());
+        deps.env.hash(steps)
     }
 
     /// Sets the time of the next verification, after one that took `took_ms`.
@@ -158,8 +166,12 @@ impl BackupRunner {
         let Some(DueVerification { id, chain, expected }) = due else { return Ok(()) };
         let started_ms = self.now_ms();
         let keys = &self.verifier.keys_of(&chain);
-        let restored =
-            self.deps.env.restore(chosen, ChainToVerify { backups: &chain, objects: &self.listing.objects, keys });
+        let (deps, objects) = (Arc::clone(&self.deps), &self.listing.objects.clone());
+        let restored = self.beside_increments(&Steps::default(), || {
+            let copy = RunningCopy::begin(CopyKind::Verification, 0);
+            copy.begin_scan(deps.env.store_bytes());
+            deps.env.restore(chosen, ChainToVerify { backups: &chain, objects, keys })
+        });
         let took_ms = self.now_ms() - started_ms;
         self.verifier.postpone(self.now_ms(), took_ms);
         let is_equal = restored.and_then(|restored| Ok((is_equal(&restored, expected)?, restored)));

@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 
-use sha2::{Digest as _, Sha256};
+use crate::sha256::StreamHash;
 
 pub(super) const HASH_BYTES: usize = 32;
 /// The size of a sector. Pages are whole sectors, so a file ends with a hash if 32 bytes remain after its last
@@ -12,17 +12,17 @@ pub(super) const SECTOR_BYTES: u64 = 512;
 /// Passes bytes on and hashes them.
 pub struct HashingWriter<W> {
     out: W,
-    hash: Sha256,
+    hash: StreamHash,
 }
 
 impl<W: Write> HashingWriter<W> {
     pub fn new(out: W) -> Self {
-        Self { out, hash: Sha256::new() }
+        Self { out, hash: StreamHash::default() }
     }
 
     /// Returns the inner writer, and the hash to append.
-    pub fn finish(self) -> (W, [u8; HASH_BYTES]) {
-        (self.out, self.hash.finalize().into())
+    pub fn finish(mut self) -> (W, [u8; HASH_BYTES]) {
+        (self.out, self.hash.get())
     }
 }
 

@@ -6,7 +6,6 @@ use std::io::ErrorKind;
 use bytes::Bytes;
 use kuorum_base::parallel::Threads;
 use kuorum_base::progress::Progress;
-use sha2::{Digest as _, Sha256};
 
 use super::error::BoltReadError;
 use super::format::{BUCKET_BYTES, BoltHeader, HEADER_PAGES, PAGE_HEADER_BYTES, PageKind, u64_at};
@@ -14,6 +13,7 @@ use super::hash::{HASH_BYTES, SECTOR_BYTES};
 use super::page::{BoltPage, PageHeader};
 use super::records::{BoltRecord, BucketEntries};
 use crate::encryption::Plaintext;
+use crate::sha256::Sha256;
 
 /// How many levels a bucket's tree may have. A branch of etcd's has at least sixty children, so six levels hold 3
 /// TiB.
@@ -99,7 +99,7 @@ impl BoltReader {
 
     /// Verifies the trailing hash of a file that has one. `on_read` gets the size of each chunk.
     pub(crate) fn compare_hash(&self, threads: Threads, on_read: &mut dyn FnMut(u64)) -> Result<(), BoltReadError> {
-        let (mut hash, end) = (Sha256::new(), self.file_bytes - HASH_BYTES as u64);
+        let (mut hash, end) = (Sha256::default(), self.file_bytes - HASH_BYTES as u64);
         let mut offsets = (0..end).step_by(HASH_CHUNK_BYTES);
         let read_chunk = |offset: u64| {
             let mut chunk =
@@ -116,7 +116,7 @@ impl BoltReader {
         })?;
         let mut expected = [0; HASH_BYTES];
         read_at(&self.content, &mut expected, end)?;
-        match hash.finalize()[..] == expected {
+        match hash.get()[..] == expected {
             true => Ok(()),
             false => Err(BoltReadError::file("is corrupt: it does not match the SHA-256 at its end")),
         }

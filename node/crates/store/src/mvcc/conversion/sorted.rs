@@ -11,25 +11,30 @@
 use std::io;
 use std::path::Path;
 
-use super::ExportedVersion;
-use crate::external_sort::{ExternalSorter, SortedRecords};
+use super::{ExportedVersion, zeros_for};
+use crate::external_sort::{ExternalSorter, SortedCursor, SortedRecords};
 use crate::mvcc::StorePart;
 use crate::mvcc::export::StoreExport;
 use crate::mvcc::record::{self, BAD_KV_KEY, BAD_VERSION, PutMetadata, StoredValue, ValueRecord};
 use crate::mvcc::store::Store;
 use crate::storage::StorageError;
-use crate::storage::values::{self, ValueReader};
+use crate::storage::values::{self, Pointer, ValueReader};
+
+/// The records by which the OS reads ahead of a visit, where the values are scattered.
+const PREFETCHED_RECORDS: usize = 64;
 
 /// The versions of an export, in revision order.
 pub struct SortedVersions {
     records: SortedRecords,
     values: ValueReader,
+    /// Whether most large values lie in key order, as an earlier release's restore or Raft snapshot has left them.
+    is_scattered: bool,
 }
 
 /// How a sort treats the values that are in value files.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum SortedAs {
-    /// The result keeps no file of the store, so its reader may stall.
+    /// The result keeps no file of the store.
     Values,
     /// Faster, and needs less space. The result keeps the value files.
     Pointers,
@@ -63,8 +68,13 @@ impl StoreExport {
         check: &mut dyn FnMut() -> Result<(), E>,
     ) -> Result<SortedVersions, E> {
         let mut sorter = ExternalSorter::new(dir);
+        let (mut last, mut large, mut in_key_order) = (None, 0_u64, 0);
         self.visit_records::<E>(&StorePart::default(), self.compacted, &mut |record_key, id, record| {
             check()?;
+            if let Some(pointer) = Pointer::of(&record) {
+                large += 1;
+                in_key_order += u64::from(last.replace(pointer).is_some_and(|last| pointer.follows(last)));
+            }
             let (escaped, _) = record::split_kv_key(record_key).ok_or(BAD_KV_KEY)?;
             let length = u32::try_from(escaped.len()).map_err(|_| BAD_KV_KEY)?;
             let record = match sorted_as == SortedAs::Values && values::has_pointer(&record) {
@@ -77,7 +87,7 @@ impl StoreExport {
             SortedAs::Values => ValueReader::without_files(),
             SortedAs::Pointers => self.view.values(),
         };
-        Ok(SortedVersions { records: sorter.finish()?, values })
+        Ok(SortedVersions { records: sorter.finish()?, values, is_scattered: in_key_order > large / 2 })
     }
 }
 
@@ -88,7 +98,12 @@ impl SortedVersions {
         visit: &mut dyn FnMut(ExportedVersion<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
         let (mut records, mut key, mut zeros) = (self.records.records()?, Vec::new(), Vec::new());
+        let prefetches = self.is_scattered && large_values == LargeValues::Read;
+        let (mut ahead, mut step) = (prefetches.then(|| self.records.records()).transpose()?, PREFETCHED_RECORDS);
         while let Some((change, sorted)) = records.next()? {
+            if let Some(ahead) = &mut ahead {
+                self.prefetch(ahead, std::mem::replace(&mut step, 1))?;
+            }
             let id = record::parse_rev_key(change).ok_or(BAD_VERSION)?;
             let (escaped, record) = split(sorted).ok_or(BAD_VERSION)?;
             record::unescape_into(escaped, &mut key);
@@ -105,12 +120,17 @@ impl SortedVersions {
                     read = self.values.value(id.of(&key), pointer)?;
                     &read[..]
                 }
-                (StoredValue::Apart(pointer), LargeValues::Zeroed) => {
-                    zeros.resize(zeros.len().max(pointer.value_bytes as usize), 0);
-                    &zeros[..pointer.value_bytes as usize]
-                }
+                (StoredValue::Apart(pointer), LargeValues::Zeroed) => zeros_for(pointer, &mut zeros),
             };
             visit(ExportedVersion { key: &key, id, value: Some(ValueRecord { created, version, lease, value }) })?;
+        }
+        Ok(())
+    }
+
+    fn prefetch(&self, ahead: &mut SortedCursor<'_>, records: usize) -> io::Result<()> {
+        for _ in 0..records {
+            let pointer = ahead.next()?.and_then(|(_, sorted)| Pointer::of(split(sorted)?.1));
+            pointer.into_iter().for_each(|pointer| self.values.prefetch(pointer));
         }
         Ok(())
     }

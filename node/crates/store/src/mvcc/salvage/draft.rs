@@ -98,8 +98,8 @@ impl DamagedStore {
         };
         let floor = CompactionFloor::new();
         let engine = EngineOptions { limits: options.storage_limits, block_cache_bytes: options.block_cache_bytes };
-        let storage =
-            Storage::bulk_load(path, floor.filters(), engine, BulkLoad { next: &mut next, head_bytes: None })?;
+        let storage = Storage::for_load(path, floor.filters(), engine)?;
+        storage.load(BulkLoad { next: &mut next, head_bytes: None })?;
         let (state, mut batch) = (counters.state.unwrap_or(StoreState::EMPTY), storage.batch());
         batch.put(Keyspace::Sys, STATE_RECORD, state.encode());
         batch.put(Keyspace::Sys, RETAINED_RECORD, state.revision.next().0.to_be_bytes());

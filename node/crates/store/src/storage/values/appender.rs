@@ -1,15 +1,16 @@
 //! Appends values to the newest value file. They are synced before a table points to them.
 
-use std::borrow::Cow;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, IoSlice};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use kuorum_base::clock::throttle;
+use kuorum_base::files::unsynced::WriteBehind;
 use kuorum_base::warn;
 
-use super::encoding::encode_all;
+use super::encoding::{Encoded, encode_all};
 use super::file::{CHUNK_BYTES, RESTORED_NAME};
 use super::{Layout, Pointer, ValueDir, ValueFile, sync_dir, synced};
 use crate::storage::error::{StorageError, io_error};
@@ -31,6 +32,8 @@ pub(in crate::storage) struct Appender {
     has_new_name: bool,
     /// Whether the last append has failed.
     is_failing: bool,
+    /// The write-back of the newest file, while the store is being loaded.
+    write_behind: WriteBehind,
 }
 
 /// The files that a flush must sync.
@@ -43,7 +46,8 @@ pub(in crate::storage) struct UnsyncedFiles {
 
 impl Appender {
     pub(super) fn new(dir: Arc<ValueDir>, end: u64) -> Self {
-        Self { dir, end, newest: None, unsynced: Vec::new(), has_new_name: false, is_failing: false }
+        let (unsynced, write_behind) = (Vec::new(), WriteBehind::default());
+        Self { dir, end, newest: None, unsynced, has_new_name: false, is_failing: false, write_behind }
     }
 
     /// Appends all values or none. Calls `add_file` with a new file before anything is in it.
@@ -52,16 +56,37 @@ impl Appender {
         values: impl Iterator<Item = &'a [u8]>,
         add_file: &mut dyn FnMut(Arc<ValueFile>),
     ) -> Result<Vec<Pointer>, StorageError> {
-        let appended = self.try_append(values, add_file);
+        let appended = self.try_append(&encode_all(&Vec::from_iter(values)), add_file);
         if let (false, Err(error)) = (std::mem::replace(&mut self.is_failing, appended.is_err()), &appended) {
             warn!("large values go to tables while their file can't be written", error = error.to_string());
         }
         appended
     }
 
-    fn try_append<'a>(
+    /// Like [`Appender::append`], for a store that is being loaded. No flush syncs its files.
+    pub(super) fn load(
         &mut self,
-        values: impl Iterator<Item = &'a [u8]>,
+        values: &[Encoded<'_>],
+        add_file: &mut dyn FnMut(Arc<ValueFile>),
+    ) -> Result<Vec<Pointer>, StorageError> {
+        let pointers = self.try_append(values, add_file)?;
+        let (file, opened) = self.newest.as_ref().expect("values were appended");
+        let bytes = values.iter().map(|value| value.stored.len() as u64).sum();
+        // Only the verification of a backup loads a store beside a member that serves.
+        match throttle::is_enabled() {
+            true => self.write_behind.add(bytes, opened).map_err(io_error(&file.path))?,
+            false => self.write_behind.start(bytes, opened),
+        }
+        if self.unsynced.len() > 1 {
+            // That closes the sealed file. A large store has more of them than there are descriptors.
+            self.take_unsynced().sync()?;
+        }
+        Ok(pointers)
+    }
+
+    fn try_append(
+        &mut self,
+        values: &[Encoded<'_>],
         add_file: &mut dyn FnMut(Arc<ValueFile>),
     ) -> Result<Vec<Pointer>, StorageError> {
         let (file, opened) =
@@ -69,17 +94,14 @@ impl Appender {
                 Some(newest) => newest,
                 None => self.create(add_file)?,
             };
-        let (mut pointers, mut stored, mut bytes) = (Vec::new(), Vec::new(), 0);
-        let values: Vec<_> = values.collect();
-        for (value, (encoded, crc)) in values.iter().zip(encode_all(&values)) {
-            let [stored_bytes, value_bytes] = [encoded.len(), value.len()]
-                .map(|bytes| u32::try_from(bytes).expect("a request is smaller than 4 GiB"));
+        let (mut pointers, mut bytes) = (Vec::new(), 0);
+        for &Encoded { ref stored, value_bytes, crc } in values {
+            let stored_bytes = u32::try_from(stored.len()).expect("no value grows");
             pointers.push(Pointer { address: self.end + bytes, stored_bytes, value_bytes, crc });
             bytes += u64::from(stored_bytes);
-            stored.push(encoded);
         }
         assert_eq!(file.addresses().end, self.end, "{} does not end at the last address", file.path.display());
-        write_all_at(&opened, &stored, file.bytes()).map_err(io_error(&file.path))?;
+        write_all_at(&opened, values, file.bytes()).map_err(io_error(&file.path))?;
         file.bytes.fetch_add(bytes, Ordering::Release);
         self.end += bytes;
         if !self.unsynced.last().is_some_and(|(_, last)| Arc::ptr_eq(last, &opened)) {
@@ -96,7 +118,7 @@ impl Appender {
         let opened = Arc::new(File::create_new(&file.path).map_err(io_error(&file.path))?);
         // Reads go on if another program deletes the file.
         self.dir.open.insert(Arc::clone(&file.path), Arc::clone(&opened));
-        self.has_new_name = true;
+        (self.has_new_name, self.write_behind) = (true, WriteBehind::default());
         add_file(Arc::clone(&file));
         Ok(self.newest.insert((file, opened)).clone())
     }
@@ -104,11 +126,6 @@ impl Appender {
     /// Later values go to a new file.
     pub(in crate::storage) fn seal(&mut self) {
         self.newest = None;
-    }
-
-    /// Whether a sealed file is not synced yet.
-    pub(in crate::storage) fn has_unsynced_sealed(&self) -> bool {
-        self.unsynced.len() > 1
     }
 
     pub(in crate::storage) fn take_unsynced(&mut self) -> UnsyncedFiles {
@@ -166,8 +183,8 @@ impl UnsyncedFiles {
 }
 
 /// Writes the values one after the other, without copying them together first.
-fn write_all_at(file: &File, values: &[Cow<'_, [u8]>], mut offset: u64) -> io::Result<()> {
-    let mut slices: Vec<_> = values.iter().map(|value| IoSlice::new(value)).collect();
+fn write_all_at(file: &File, values: &[Encoded<'_>], mut offset: u64) -> io::Result<()> {
+    let mut slices: Vec<_> = values.iter().map(|value| IoSlice::new(&value.stored)).collect();
     let mut rest = &mut slices[..];
     while !rest.is_empty() {
         let written =

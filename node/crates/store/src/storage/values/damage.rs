@@ -109,6 +109,10 @@ impl KnownDamage {
         true
     }
 
+    pub(super) fn has(&self, pointer: Pointer) -> bool {
+        self.values.lock().contains_key(&pointer)
+    }
+
     /// The values in the order of their addresses, each with the floor at which it was last found live.
     pub(crate) fn list(&self) -> Vec<(DamagedValue, Option<i64>)> {
         self.values.lock().values().cloned().collect()

@@ -10,8 +10,13 @@ const SAVING_DIVISOR: usize = 8;
 /// The least bytes for one thread. They take several times as long as its start.
 const THREAD_BYTES_MIN: usize = 256 << 10;
 
-/// The bytes to store, and the checksum of the value.
-type Encoded<'a> = (Cow<'a, [u8]>, u32);
+/// A value as a file has it.
+#[derive(PartialEq, Eq, Debug)]
+pub(super) struct Encoded<'a> {
+    pub(super) stored: Cow<'a, [u8]>,
+    pub(super) value_bytes: u32,
+    pub(super) crc: u32,
+}
 
 pub(super) fn encode_all<'a>(values: &[&'a [u8]]) -> Vec<Encoded<'a>> {
     let bytes: usize = values.iter().map(|value| value.len()).sum();
@@ -21,7 +26,7 @@ pub(super) fn encode_all<'a>(values: &[&'a [u8]]) -> Vec<Encoded<'a>> {
 }
 
 fn encode_on<'a>(values: &[&'a [u8]], threads: usize) -> Vec<Encoded<'a>> {
-    let encode_part = |part: &[&'a [u8]]| part.iter().copied().map(encode).collect::<Vec<_>>();
+    let encode_part = |part: &[&'a [u8]]| part.iter().copied().map(Encoded::of).collect::<Vec<_>>();
     let mut parts = values.chunks(values.len().div_ceil(threads).max(1));
     thread::scope(|scope| {
         let own = parts.next().unwrap_or_default();
@@ -39,11 +44,14 @@ fn encode_on<'a>(values: &[&'a [u8]], threads: usize) -> Vec<Encoded<'a>> {
     })
 }
 
-/// The result depends on the value alone, so the same values take the same space in any order.
-fn encode(value: &[u8]) -> Encoded<'_> {
-    let compressed = lz4_flex::block::compress(value);
-    let saves = compressed.len() <= value.len() - value.len() / SAVING_DIVISOR;
-    (if saves { compressed.into() } else { value.into() }, crc32c::crc32c(value))
+impl<'a> Encoded<'a> {
+    /// The result depends on the value alone, so the same values take the same space in any order.
+    pub(super) fn of(value: &'a [u8]) -> Self {
+        let compressed = lz4_flex::block::compress(value);
+        let saves = compressed.len() <= value.len() - value.len() / SAVING_DIVISOR;
+        let value_bytes = u32::try_from(value.len()).expect("a request is smaller than 4 GiB");
+        Self { stored: if saves { compressed.into() } else { value.into() }, value_bytes, crc: crc32c::crc32c(value) }
+    }
 }
 
 #[cfg(test)]
@@ -55,7 +63,7 @@ mod tests {
         let values: Vec<Vec<u8>> = (0..11).map(|byte| vec![byte; 5 * usize::from(byte)]).collect();
         let values: Vec<_> = values.iter().map(Vec::as_slice).collect();
         for threads in [1, 3, 20] {
-            assert_eq!(encode_on(&values, threads), values.iter().copied().map(encode).collect::<Vec<_>>());
+            assert_eq!(encode_on(&values, threads), values.iter().copied().map(Encoded::of).collect::<Vec<_>>());
         }
     }
 }

@@ -11,10 +11,10 @@
 //! | new member | its store |
 //! | backup | the backup, which is not compressed |
 //! | snapshot | the snapshot, which is not compressed either |
-//! | restore | the snapshot and a sort file. The first store is deleted before. |
+//! | restore | the snapshot. The first store is deleted before. |
 
-mod contents;
-mod steps;
+pub(crate) mod contents;
+pub(crate) mod steps;
 
 use super::report::{Measure, Report};
 use super::stages::Plan;

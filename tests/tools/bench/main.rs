@@ -10,6 +10,7 @@
 //!   [`restore`] has the time from a snapshot to the first get, and [`tail`] the cost of backups within seconds.
 //!   [`undo`] has the time in which deleted keys return from the history.
 //!   [`large_store`] has a store of 20 GB beside one of 2 GB.
+//!   [`copies`] has the time of a snapshot, a new member, a restore and a backup.
 //!   [`cold_reads`] has gets and paged lists on a store far beyond the caches.
 //! - [`workloads`], [`watchers`] and [`traffic`] make the requests of the clients, and [`events`] reads their events.
 //! - [`servers`] starts the servers, and [`load`] is the light client.
@@ -18,6 +19,7 @@
 mod browse;
 mod clusters;
 mod cold_reads;
+mod copies;
 mod disk;
 mod events;
 mod lag;
@@ -52,7 +54,8 @@ use workloads::TXN_BYTES_MAX;
 const USAGE: &str =
     "usage: bench [--quick] [--row PART_OF_A_NAME]... [--seed NUMBER] [--seconds NUMBER] [--large-keys NUMBER]
              [--large-store-gb NUMBER] [--missed-entries NUMBER] [--upkeep-keys NUMBER] [--upkeep-value-bytes NUMBER]
-             [--upkeep-clients NUMBER] [--pods NUMBER] [--turns NUMBER] [--tls] [--kuorum-alone] [--profile]";
+             [--upkeep-clients NUMBER] [--copies-mb NUMBER] [--copies-value-bytes NUMBER] [--pods NUMBER]
+             [--turns NUMBER] [--tls] [--kuorum-alone] [--profile]";
 
 fn main() -> ExitCode {
     match bench() {
@@ -94,6 +97,8 @@ fn plan(arguments: impl Iterator<Item = String>, certificates: &Path) -> Result<
         upkeep_keys: 200_000,
         upkeep_value_bytes: 1_024,
         upkeep_clients: 100,
+        copies_bytes: 2_000_000_000,
+        copies_value_bytes: 15_000,
         pods: 200_000,
         seed: 1,
         only: Vec::new(),
@@ -109,7 +114,7 @@ fn plan(arguments: impl Iterator<Item = String>, certificates: &Path) -> Result<
                 (plan.warm_up, plan.measured) = (Duration::from_millis(200), Duration::from_millis(600));
                 (plan.read_keys, plan.large_keys, plan.old_revisions) = (20_000, 50_000, 50_000);
                 (plan.missed_entries, plan.upkeep_keys, plan.pods) = (20_000, 20_000, 20_000);
-                plan.large_store_bytes = 300_000_000;
+                (plan.large_store_bytes, plan.copies_bytes) = (300_000_000, 200_000_000);
             }
             "--kuorum-alone" => (plan.kuorum_alone, plan.alternations) = (true, 1),
             "--profile" => (plan.kuorum_alone, plan.profile, plan.alternations) = (true, true, 1),
@@ -122,6 +127,8 @@ fn plan(arguments: impl Iterator<Item = String>, certificates: &Path) -> Result<
             "--upkeep-clients" => plan.upkeep_clients = number::<std::num::NonZeroUsize>(&value()?)?.get(),
             "--upkeep-keys" => plan.upkeep_keys = number(&value()?)?,
             "--upkeep-value-bytes" => plan.upkeep_value_bytes = number(&value()?)?,
+            "--copies-mb" => plan.copies_bytes = number::<u64>(&value()?)?.saturating_mul(1_000_000),
+            "--copies-value-bytes" => plan.copies_value_bytes = number(&value()?)?,
             "--pods" => plan.pods = number::<std::num::NonZeroU64>(&value()?)?.get(),
             "--turns" => plan.alternations = number::<std::num::NonZeroUsize>(&value()?)?.get(),
             "--seconds" => plan.measured = Duration::from_secs(number(&value()?)?),
@@ -130,6 +137,9 @@ fn plan(arguments: impl Iterator<Item = String>, certificates: &Path) -> Result<
     }
     if !(1..=TXN_BYTES_MAX).contains(&plan.upkeep_value_bytes) {
         return Err(format!("--upkeep-value-bytes must be from 1 to {TXN_BYTES_MAX}"));
+    }
+    if !(1..=copies::VALUE_BYTES_MAX).contains(&plan.copies_value_bytes) {
+        return Err(format!("--copies-value-bytes must be from 1 to {}", copies::VALUE_BYTES_MAX));
     }
     Ok(plan)
 }

@@ -91,7 +91,7 @@ pub(crate) async fn save(member: &Member, path: &Path) -> Result<(), String> {
 }
 
 /// Restores a snapshot into the member's data directory, with its server's own tool.
-fn restore(member: &Member, snapshot: &Path) -> Result<(), String> {
+pub(crate) fn restore(member: &Member, snapshot: &Path) -> Result<(), String> {
     let mut command = command(member, snapshot);
     let output = command.output().map_err(|error| format!("{}: {error}", command.get_program().display()))?;
     if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }

@@ -47,6 +47,9 @@ pub(crate) struct Plan {
     pub(crate) upkeep_value_bytes: usize,
     /// The number of clients that put during maintenance.
     pub(crate) upkeep_clients: usize,
+    /// The size of all values in the rows of [`super::copies`], and that of one.
+    pub(crate) copies_bytes: u64,
+    pub(crate) copies_value_bytes: usize,
     /// The number of keys in the largest row of watch lag.
     pub(crate) pods: u64,
     pub(crate) seed: u64,
@@ -134,6 +137,7 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
     super::undo::run(plan, report)?;
     super::browse::run(plan, report)?;
     upkeep::run_backup(plan, report)?;
+    super::copies::run(plan, report)?;
     super::large_store::run(plan, report)
 }
 

@@ -16,6 +16,7 @@ use kuorum_tests::member::Member;
 use kuorum_tests::process::resident_bytes;
 use kuorum_tests::subject::Subject;
 
+use super::copies;
 use super::load::{LONG_PAUSE, Length, Run, Workload, block_on};
 use super::report::{Measure, Report};
 use super::servers;
@@ -46,6 +47,8 @@ pub(crate) enum Upkeep {
     Snapshot,
     /// The first backup of a member, until its metrics show it in this state.
     Backup(&'static str),
+    /// `kuorum backup now --full`.
+    FullBackup,
     /// A search of all keys for a text that none has.
     Search {
         in_values: bool,
@@ -193,6 +196,10 @@ async fn carry_out(port: u16, upkeep: Upkeep, measured: Duration) -> Result<(), 
         Upkeep::Snapshot => {
             let mut parts = client.maintenance.snapshot(SnapshotRequest {}).await.map_err(failed)?.into_inner();
             while parts.message().await.map_err(failed)?.is_some() {}
+        }
+        Upkeep::FullBackup => {
+            let command = tokio::task::spawn_blocking(move || copies::back_up_fully(&Subject::shipped().binary, port));
+            command.await.map_err(|error| error.to_string())??;
         }
         Upkeep::Search { in_values } => {
             let mut keys = KeysClient::new(client.channel);

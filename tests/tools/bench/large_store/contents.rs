@@ -15,7 +15,7 @@ const KEY_STRIDE: u128 = 2_654_435_761;
 const SAMPLED_KEYS: u64 = 200;
 
 /// Puts values that compress by half.
-pub(super) struct Objects {
+pub(crate) struct Objects {
     source: Source,
     order: Order,
     left: u64,
@@ -29,11 +29,11 @@ enum Order {
 }
 
 impl Objects {
-    pub(super) fn all_of(Resource { keys, value_bytes }: Resource, seed: u64) -> Self {
+    pub(crate) fn all_of(Resource { keys, value_bytes }: Resource, seed: u64) -> Self {
         Self { source: Source::with_values_of(value_bytes, keys, seed), order: Order::Scattered, left: keys.count }
     }
 
-    pub(super) fn some_of(resource: Resource, count: u64, seed: u64) -> Self {
+    pub(crate) fn some_of(resource: Resource, count: u64, seed: u64) -> Self {
         Self { order: Order::Random, left: count, ..Self::all_of(resource, seed) }
     }
 }
@@ -58,7 +58,7 @@ impl Workload for Objects {
 
 /// A member's data at one revision.
 #[derive(PartialEq)]
-pub(super) struct Contents {
+pub(crate) struct Contents {
     revision: i64,
     compacted: i64,
     hash: u32,
@@ -67,12 +67,12 @@ pub(super) struct Contents {
 
 impl Contents {
     /// Reads the data at the current revision. No compaction may run meanwhile.
-    pub(super) fn of(member: &Member, keys: Keys) -> Result<Self, String> {
+    pub(crate) fn of(member: &Member, keys: Keys) -> Result<Self, String> {
         Self::at(member, keys, revision(member)?)
     }
 
     /// Checks that another member has the same data at that revision.
-    pub(super) fn check(&self, copy: &Member, keys: Keys) -> Result<(), String> {
+    pub(crate) fn check(&self, copy: &Member, keys: Keys) -> Result<(), String> {
         let found = Self::at(copy, keys, self.revision)?;
         if found == *self {
             return Ok(());
@@ -100,7 +100,7 @@ impl Contents {
 }
 
 /// The revision of a linearizable read.
-pub(super) fn revision(member: &Member) -> Result<i64, String> {
+pub(crate) fn revision(member: &Member) -> Result<i64, String> {
     block_on(async {
         let answer = member.client().kv.range(RangeRequest { key: "x".into(), ..RangeRequest::default() }).await;
         Ok(answer.map_err(|status| status.to_string())?.into_inner().header.map_or(0, |header| header.revision))

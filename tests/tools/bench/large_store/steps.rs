@@ -128,14 +128,7 @@ impl<'a> LargeStore<'a> {
     /// Adds a learner, and waits until it has caught up. Then promotes it, checks its data, and removes it.
     pub(super) fn add_member(&self) -> Result<Cost, String> {
         let leader = &self.member;
-        let mut joining = Member::new(&leader.subject, &servers::FLAGS);
-        joining.name = "joining".to_owned();
-        let members = [leader, &joining].map(|member| format!("{}={}", member.name, member.peer_url()));
-        joining.flags.push(format!("--initial-cluster={}", members.join(",")));
-        joining.flags.push("--initial-cluster-state=existing".to_owned());
-        let request = MemberAddRequest { peer_ur_ls: vec![joining.peer_url()], is_learner: true };
-        let added = until_accepted(async || leader.client().cluster.member_add(request.clone()).await)?;
-        let id = added.into_inner().member.ok_or("no member was added")?.id;
+        let (mut joining, id) = add_learner(leader)?;
         let cost = self.time_under_traffic(Compactions::Regular, || {
             joining.start();
             block_on(wait_until_caught_up(&mut joining, leader))
@@ -154,7 +147,7 @@ impl<'a> LargeStore<'a> {
         std::fs::create_dir(&dir).map_err(unusable)?;
         self.member.flags.push(format!("--backup-dir={}", dir.display()));
         restart_member(&mut self.member, End::Terminated, self.pods.keys, self.plan.seed)?;
-        let cost = self.time_under_traffic(Compactions::Regular, || wait_for_backup(&self.member))?;
+        let cost = self.time_under_traffic(Compactions::Regular, || wait_for_backup(&self.member, "whole"))?;
         self.member.flags.pop();
         // The kill ends the verification too, which needs the space of another store.
         restart_member(&mut self.member, End::Killed, self.pods.keys, self.plan.seed)?;
@@ -255,13 +248,25 @@ impl<'a> LargeStore<'a> {
 }
 
 /// Compacts at the current revision, and waits until that is done on disk.
-fn compact(member: &Member) -> Result<(), String> {
+pub(crate) fn compact(member: &Member) -> Result<(), String> {
     let request = CompactionRequest { revision: revision(member)?, physical: true };
     block_on(async { member.client().kv.compact(request).await.map(drop).map_err(|status| status.to_string()) })
 }
 
+/// Returns a learner that is not started yet, and its id.
+pub(crate) fn add_learner(leader: &Member) -> Result<(Member, u64), String> {
+    let mut joining = Member::new(&leader.subject, &servers::FLAGS);
+    joining.name = "joining".to_owned();
+    let members = [leader, &joining].map(|member| format!("{}={}", member.name, member.peer_url()));
+    joining.flags.push(format!("--initial-cluster={}", members.join(",")));
+    joining.flags.push("--initial-cluster-state=existing".to_owned());
+    let request = MemberAddRequest { peer_ur_ls: vec![joining.peer_url()], is_learner: true };
+    let added = until_accepted(async || leader.client().cluster.member_add(request.clone()).await)?;
+    Ok((joining, added.into_inner().member.ok_or("no member was added")?.id))
+}
+
 /// Repeats a change of the members until the leader accepts it.
-fn until_accepted<T>(change: impl AsyncFn() -> Result<T, tonic::Status>) -> Result<T, String> {
+pub(crate) fn until_accepted<T>(change: impl AsyncFn() -> Result<T, tonic::Status>) -> Result<T, String> {
     let deadline = Deadline::after(ACCEPTED_WITHIN);
     block_on(async {
         loop {
@@ -274,7 +279,7 @@ fn until_accepted<T>(change: impl AsyncFn() -> Result<T, tonic::Status>) -> Resu
 }
 
 /// Waits until a member has the revision that the leader had a moment before.
-async fn wait_until_caught_up(joining: &mut Member, leader: &Member) -> Result<(), String> {
+pub(crate) async fn wait_until_caught_up(joining: &mut Member, leader: &Member) -> Result<(), String> {
     let deadline = Deadline::after(STEP_TIME_MAX);
     let leader = leader.client();
     while joining.is_running() && !deadline.has_passed() {
@@ -288,8 +293,8 @@ async fn wait_until_caught_up(joining: &mut Member, leader: &Member) -> Result<(
     Err(format!("the new member has not caught up:\n{}", joining.log_tail()))
 }
 
-/// Waits for the backup that a member takes by itself, when it finds its target empty.
-fn wait_for_backup(member: &Member) -> Result<(), String> {
+/// Waits for the backup that a member takes by itself, when it finds its target empty, to reach this state.
+pub(crate) fn wait_for_backup(member: &Member, state: &str) -> Result<(), String> {
     let deadline = Deadline::after(STEP_TIME_MAX);
     while !deadline.has_passed() {
         let metrics = Answer::ask(member.client_port, "GET", "/metrics", "", b"").text();
@@ -297,7 +302,7 @@ fn wait_for_backup(member: &Member) -> Result<(), String> {
         if is_set("kuorum_backup_failures_total") {
             return Err("the backup failed".to_owned());
         }
-        if is_set("kuorum_backup_revision{state=\"whole\"}") {
+        if is_set(&format!("kuorum_backup_revision{{state=\"{state}\"}}")) {
             return Ok(());
         }
         std::thread::sleep(SLOW_POLL);

@@ -133,7 +133,7 @@ const BACKUP_FAILPOINTS: [(Failpoint, &str); 5] = [
     (Failpoint::FirstBackupWaits, "without a fault, the backups are"),
     (Failpoint::NewKeyContinuesChain, "key does not restore"),
     (Failpoint::RehearsalSucceeds, "in place of production"),
-    (Failpoint::RemovalWithoutReadBack, "which the retention promises"),
+    (Failpoint::RemovalWithoutReadBack, "does not restore all writes"),
     (Failpoint::RestoreByOneChain, "a restore stops short"),
 ];
 const BACKUP_FAILPOINT_SEEDS: u64 = 500;

@@ -2,8 +2,9 @@
 //!
 //! ```text
 //! header   leader's term u64, index u64, term of that entry u64, voters: u32 and that many u64, learners: the same
-//! records  keyspace u8, for each record: key: u32 and that many bytes, value: the same; the first frame has the
-//! store's size values   as the store packs them; an empty frame only shows that the sender is alive
+//! records  keyspace u8, for each record: key: u32 and that many bytes, value: the same
+//!          the first frame has the store's size
+//! values   as the store packs them; an empty frame only shows that the sender is alive
 //! end      record count u64, crc32c of the frames of records and values u32
 //! ```
 

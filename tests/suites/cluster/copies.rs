@@ -1,10 +1,12 @@
 //! Copies of a store: large values on their way to a new member or a client, and backups that take long.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use kuorum_proto::etcdserverpb as pb;
-use kuorum_tests::clock::POLL;
+use kuorum_tests::client::Client;
+use kuorum_tests::clock::{POLL, now};
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::{kuorum, metric_sum, run_with};
@@ -53,10 +55,7 @@ impl HeldBucket {
             }
             !refuses.load(Ordering::Relaxed)
         });
-        let target = format!("--backup-to=s3://backups?endpoint={relay}");
-        member.flags.extend([target, "--backup-tail-interval=0s".to_owned()]);
-        let variables = s3::VARIABLES.iter().map(|(name, value)| format!("{name}={value}").into());
-        member.wrapper = std::iter::once("env".into()).chain(variables).collect();
+        back_up_to(&relay, member);
     }
 
     /// Restores the newest state, and returns the value of `last`.
@@ -68,6 +67,20 @@ impl HeldBucket {
         assert_eq!(printed.code, 0, "{printed:?}");
         get(&mut member.start_ready().await, "last", false).await.unwrap()
     }
+}
+
+fn back_up_to(url: &str, member: &mut Member) {
+    member.flags.extend([format!("--backup-to=s3://backups?endpoint={url}"), "--backup-tail-interval=0s".to_owned()]);
+    let variables = s3::VARIABLES.iter().map(|(name, value)| format!("{name}={value}").into());
+    member.wrapper = std::iter::once("env".into()).chain(variables).collect();
+}
+
+fn put_steadily(client: Client) {
+    tokio::spawn(async move {
+        while client.put("last", "value").await.is_ok() {
+            tokio::time::sleep(POLL).await;
+        }
+    });
 }
 
 fn status(member: &Member, format: &str) -> String {
@@ -227,11 +240,7 @@ async fn an_increment_does_not_hide_that_full_backups_fail() {
     eventually!(has_backed_up(&member), "no first backup: {}", member.log_tail());
     bucket.refuses.store(true, Ordering::Relaxed);
     // With steady writes, the full backup stays due.
-    tokio::spawn(async move {
-        while client.put("last", "value").await.is_ok() {
-            tokio::time::sleep(POLL).await;
-        }
-    });
+    put_steadily(client);
     eventually!(member.log().contains("there is no new backup"), "no full backup fails: {}", member.log_tail());
     bucket.holds_next.store(true, Ordering::Relaxed);
     eventually!(!bucket.holds_next.load(Ordering::Relaxed), "no full backup begins: {}", member.log_tail());
@@ -242,4 +251,26 @@ async fn an_increment_does_not_hide_that_full_backups_fail() {
     assert_eq!(resumptions(), resumed, "{}", member.log_tail());
     bucket.is_released.store(true, Ordering::Relaxed);
     eventually!(resumptions() > resumed, "the problem stays: {}", member.log_tail());
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn old_backups_go_although_an_increment_interrupts_each_read_back() {
+    let flags = ["--backup-interval=1s", "--backup-full-interval=2s", "--backup-keep=1s"];
+    let (bucket, mut member) = (HeldBucket::new(), Member::new(&Subject::kuorum(), &flags));
+    let uploads = AtomicUsize::new(0);
+    let relay = bucket.server.relay(move |line| {
+        uploads.fetch_add(usize::from(line.starts_with("PUT ") && line.contains("-incr")), Ordering::Relaxed);
+        if line.starts_with("GET /backups/") && !line.contains("list-type") {
+            // No increment follows while the backup thread itself reads.
+            let (wanted, deadline) = (uploads.load(Ordering::Relaxed) + 2, now() + Duration::from_secs(5));
+            while uploads.load(Ordering::Relaxed) < wanted && now() < deadline {
+                std::thread::sleep(POLL);
+            }
+        }
+        true
+    });
+    back_up_to(&relay, &mut member);
+    put_steadily(member.start_ready().await);
+    eventually!(member.log().contains("deleted old backups"), "all backups stay: {}", member.log_tail());
 }

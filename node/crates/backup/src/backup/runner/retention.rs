@@ -37,6 +37,8 @@ const READ_BYTES: usize = 256 << 10;
 pub(super) struct Retention {
     /// True if the last listing may have something to remove, besides expired backups.
     may_have_old: bool,
+    /// True if an increment during a read-back has outdated the last plan, so that nothing was removed.
+    was_interrupted: bool,
     /// The earliest times to delete old backups, to remove pieces, and to read back.
     delete_at_ms: u64,
     remove_at_ms: u64,
@@ -77,7 +79,10 @@ impl BackupRunner {
             return;
         }
         let (mut removals, attempts) = (self.removals(chosen, expired), self.interim.attempts);
-        for _ in 0..READS_MAX {
+        // Under steady writes, each read-back may be interrupted. So the next step first removes what it can.
+        let reads_max = if std::mem::take(&mut self.retention.was_interrupted) { 0 } else { READS_MAX };
+        self.retention.may_have_old = reads_max == 0 && !removals.to_read.is_empty();
+        for _ in 0..reads_max {
             let next = removals.to_read.first().filter(|_| self.now_ms() >= self.retention.read_at_ms);
             let Some(id) = next else { break };
             if let Err(failure) = self.read_back(&mut *chosen.target, id) {
@@ -95,6 +100,7 @@ impl BackupRunner {
         }
         if self.interim.attempts != attempts {
             // The plan is older than the listing now. The next step makes a new one.
+            (self.retention.was_interrupted, self.retention.may_have_old) = (true, true);
             return;
         }
         let target = &mut *chosen.target;

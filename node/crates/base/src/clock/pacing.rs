@@ -5,12 +5,12 @@
 //! not slowed further.
 
 use std::cell::RefCell;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
 use super::Stopwatch;
+use crate::copy::pace;
 
 /// Work that needs less CPU time than this is never paused.
 const UNPACED_CPU: Duration = Duration::from_secs(1);
@@ -21,8 +21,6 @@ const SLICE: Duration = Duration::from_millis(2);
 const SLEEP_MAX: Duration = Duration::from_millis(50);
 /// How often the work is asked whether it has become urgent.
 const URGENCY_POLL: Duration = Duration::from_millis(200);
-
-static WAL_WRITES: AtomicU64 = AtomicU64::new(0);
 
 thread_local! {
     static PACER: RefCell<Option<Pacer>> = const { RefCell::new(None) };
@@ -41,12 +39,7 @@ struct Pacer {
 struct Slice {
     wall: Stopwatch,
     cpu: Duration,
-    wal_writes: u64,
-}
-
-/// Records a WAL write, which means that clients are writing.
-pub(crate) fn record_wal_write() {
-    WAL_WRITES.fetch_add(1, Ordering::Relaxed);
+    wal_entries: u64,
 }
 
 /// Runs work that calls [`pause_if_due`]. Once `is_urgent` returns true, the rest runs at full speed.
@@ -70,7 +63,7 @@ pub fn pause_if_due() {
     PACER.with_borrow_mut(|slot| {
         let Some(pacer) = slot.as_mut().filter(|pacer| pacer.slice.wall.elapsed() >= SLICE) else { return };
         let (wall, next) = (pacer.slice.wall.elapsed(), Slice::start());
-        let has_writes = next.wal_writes != pacer.slice.wal_writes;
+        let has_writes = next.wal_entries != pacer.slice.wal_entries;
         if !has_writes || next.cpu - pacer.cpu_at_start < UNPACED_CPU {
             pacer.slice = next;
         } else if pacer.has_become_urgent() {
@@ -95,7 +88,7 @@ impl Pacer {
 impl Slice {
     fn start() -> Self {
         let cpu = Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).expect("CPU time is not negative");
-        Self { wall: Stopwatch::start(), cpu, wal_writes: WAL_WRITES.load(Ordering::Relaxed) }
+        Self { wall: Stopwatch::start(), cpu, wal_entries: pace::wal_entries() }
     }
 }
 

@@ -105,6 +105,11 @@ impl Controller {
         self.resting.add(span);
     }
 
+    #[cfg(test)]
+    pub(super) fn has_rested(&self) -> bool {
+        self.resting.seconds > 0.0
+    }
+
     fn age(&mut self, seconds: f64) {
         let weight = (-seconds / MEMORY_SECONDS).exp();
         self.working.scale(weight);

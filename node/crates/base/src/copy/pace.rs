@@ -57,14 +57,15 @@ struct State {
     child_cpu: Duration,
     /// The length of that span, if it is a rest.
     rest: Option<Duration>,
+    /// Whether a copy below its minimum rate has worked in that rest. It is then no measure of a time without copies.
+    is_rest_broken: bool,
     calls: Option<CallCounter>,
 }
 
-/// Runs work at the controller's pace. With `steps`, it counts there; otherwise where the enclosing call does.
+/// Runs work at the controller's pace, and counts its steps in `steps`.
 pub fn run<T>(steps: Option<&Steps>, work: impl FnOnce() -> T) -> T {
     STATE.lock().enter();
-    let outer = STEPS.with_borrow(Clone::clone);
-    STEPS.set(steps.cloned().or(outer.clone()));
+    let outer = STEPS.replace(steps.cloned());
     let outcome = throttle::paced(pause, work);
     STEPS.set(outer);
     STATE.lock().running -= 1;
@@ -80,16 +81,13 @@ pub fn count_calls_with(calls: impl Fn() -> u64 + Send + 'static) {
 pub fn rest_of_child(ran: Duration) -> Option<Duration> {
     let mut state = STATE.lock();
     state.child_cpu += ran;
-    if is_behind() { None } else { state.rest_left() }
+    state.rest_to_take(is_behind())
 }
 
 /// Sleeps through the present rest, or one that is due.
 fn pause() {
     STEPS.with_borrow(|steps| steps.iter().for_each(Steps::add));
-    if is_behind() {
-        return;
-    }
-    let left = STATE.lock().rest_left();
+    let left = STATE.lock().rest_to_take(is_behind());
     if let Some(left) = left {
         std::thread::sleep(left);
         // Ends the rest before any work is done.
@@ -100,6 +98,10 @@ fn pause() {
 /// Whether the calling thread's copy is below its minimum rate.
 fn is_behind() -> bool {
     wal_bytes() > RESTS_UNTIL.get()
+}
+
+pub(crate) fn wal_entries() -> u64 {
+    WAL_ENTRIES.load(Ordering::Relaxed)
 }
 
 pub(super) fn wal_bytes() -> u64 {
@@ -123,7 +125,6 @@ impl Steps {
 impl WalWrite {
     /// A write counts for the span in which it begins. A stall that work has caused often ends in the next rest.
     pub fn begin() -> Self {
-        crate::clock::pacing::record_wal_write();
         let squares = if IS_RESTING.load(Ordering::Relaxed) { &REST_WAL_SQUARES } else { &WORK_WAL_SQUARES };
         Self { began: Stopwatch::start(), squares }
     }
@@ -149,6 +150,7 @@ impl State {
             cpu: Duration::ZERO,
             child_cpu: Duration::ZERO,
             rest: None,
+            is_rest_broken: false,
             calls: None,
         }
     }
@@ -162,14 +164,22 @@ impl State {
         self.running += 1;
     }
 
+    fn rest_to_take(&mut self, is_behind: bool) -> Option<Duration> {
+        let left = self.rest_left();
+        self.is_rest_broken |= is_behind && left.is_some();
+        left.filter(|_| !is_behind)
+    }
+
     /// Ends the present span if it is over. Returns what is left of a rest.
     fn rest_left(&mut self) -> Option<Duration> {
         let elapsed = self.began.elapsed();
         match self.rest {
             Some(length) if elapsed < length => Some(length - elapsed),
             Some(_) => {
-                let span = self.end_span();
-                self.controller.rested(span);
+                let (is_broken, span) = (self.is_rest_broken, self.end_span());
+                if !is_broken {
+                    self.controller.rested(span);
+                }
                 None
             }
             None if elapsed < SLICE => None,
@@ -184,7 +194,7 @@ impl State {
 
     #[expect(clippy::cast_precision_loss, reason = "these are estimates")]
     fn end_span(&mut self) -> Span {
-        let requests = WAL_ENTRIES.load(Ordering::Relaxed) + self.calls.as_ref().map_or(0, |calls| calls());
+        let requests = wal_entries() + self.calls.as_ref().map_or(0, |calls| calls());
         let cpu = Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).expect("CPU time is not negative");
         let squares = if self.rest.is_some() { &REST_WAL_SQUARES } else { &WORK_WAL_SQUARES };
         let span = Span {
@@ -200,7 +210,7 @@ impl State {
     }
 
     fn set_rest(&mut self, rest: Option<Duration>) {
-        self.rest = rest;
+        (self.rest, self.is_rest_broken) = (rest, false);
         IS_RESTING.store(rest.is_some(), Ordering::Relaxed);
     }
 }
@@ -216,8 +226,34 @@ mod tests {
             std::thread::sleep(Duration::from_millis(2));
             throttle::pause_if_due();
         };
-        run(Some(&steps), || (step(), run(None, step)));
+        run(Some(&steps), || (step(), run(None, step), step()));
         step();
         assert_eq!((steps.get(), throttle::is_enabled()), (2, false));
+    }
+
+    #[test]
+    fn a_thread_rests_beside_clients() {
+        let calls = AtomicU64::new(0);
+        count_calls_with(move || calls.fetch_add(100, Ordering::Relaxed));
+        run(None, || {
+            // A decision is due after each slice, so a rest is soon owed.
+            while STATE.lock().rest_to_take(false).is_none() {
+                std::thread::sleep(SLICE);
+            }
+            pause();
+            assert_eq!(STATE.lock().rest, None, "the thread goes on in its rest");
+        });
+    }
+
+    #[test]
+    fn a_rest_that_a_late_copy_works_through_ends_and_is_not_measured() {
+        let is_measured = |is_behind| {
+            let mut state = State { rest: Some(Duration::MAX), ..State::new() };
+            assert_eq!(state.rest_to_take(is_behind).is_none(), is_behind);
+            state.rest = Some(Duration::ZERO);
+            assert_eq!((state.rest_to_take(is_behind), state.rest), (None, None));
+            state.controller.has_rested()
+        };
+        assert_eq!([false, true].map(is_measured), [true, false]);
     }
 }

@@ -133,7 +133,7 @@ const BACKUP_FAILPOINTS: [(Failpoint, &str); 5] = [
     (Failpoint::FirstBackupWaits, "without a fault, the backups are"),
     (Failpoint::NewKeyContinuesChain, "key does not restore"),
     (Failpoint::RehearsalSucceeds, "in place of production"),
-    (Failpoint::RemovalWithoutReadBack, "does not restore all writes"),
+    (Failpoint::RemovalWithoutReadBack, "which the retention promises"),
     (Failpoint::RestoreByOneChain, "a restore stops short"),
 ];
 const BACKUP_FAILPOINT_SEEDS: u64 = 500;
@@ -168,7 +168,7 @@ pub struct SelfCheck(Search);
 
 #[derive(Clone)]
 enum Search {
-    /// The first violation in these seeds must have these words. Any change to the server changes which seed that is.
+    /// A violation in these seeds must have these words. Any change to the server changes which seed that is.
     Bug {
         failpoint: Failpoint,
         seeds: Range<u64>,
@@ -215,19 +215,29 @@ impl SelfCheck {
     /// What it has missed, or an unexpected violation.
     pub fn run(&self) -> Result<String, String> {
         match &self.0 {
-            Search::Bug { failpoint, seeds, .. } => {
-                failpoint::set(Some(*failpoint));
-                let found =
-                    seeds.clone().find_map(|seed| Some(format!("seed {seed}: {}", run(seed, false).violation?)));
-                failpoint::set(None);
-                let found = found.ok_or_else(|| format!("the seeds {seeds:?} do not find it"))?;
-                if self.expects(&found) { Ok(found) } else { Err(found) }
-            }
+            Search::Bug { failpoint, seeds, words } => find_bug(*failpoint, seeds.clone(), words),
             Search::Activations => activate_policies(),
             Search::Reach => reach_all(),
             Search::BackupReach => reach_all_of_backups(),
         }
     }
+}
+
+/// The bug may break other rules first. Such a seed must keep them without it.
+fn find_bug(bug: Failpoint, seeds: Range<u64>, words: &str) -> Result<String, String> {
+    for seed in seeds.clone() {
+        failpoint::set(Some(bug));
+        let violation = run(seed, false).violation;
+        failpoint::set(None);
+        let Some(violation) = violation.map(|violation| format!("seed {seed}: {violation}")) else { continue };
+        if violation.contains(words) {
+            return Ok(violation);
+        }
+        if let Some(violation) = run(seed, false).violation {
+            return Err(format!("seed {seed}, without the bug: {violation}"));
+        }
+    }
+    Err(format!("the seeds {seeds:?} do not find it"))
 }
 
 /// Policies are activated and rolled back while leaders die, links fail and disks lose power. `KUORUM_SEED` is the

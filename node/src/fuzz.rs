@@ -56,7 +56,9 @@ fn peer_seeds() -> Vec<Vec<u8>> {
 
 fn check_peer_frames(input: &[u8]) -> bool {
     transport::fuzz::check(input, |kind, payload| match kind {
-        FrameKind::Head | FrameKind::Rows | FrameKind::End => snapshot_transfer::fuzz::check(kind, payload),
+        FrameKind::Head | FrameKind::Values | FrameKind::Rows | FrameKind::End => {
+            snapshot_transfer::fuzz::check(kind, payload)
+        }
         _ => consensus::fuzz::check(kind, payload),
     })
 }

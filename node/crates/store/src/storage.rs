@@ -56,6 +56,8 @@ pub use self::garbage::UnscannedHistory;
 pub(crate) use self::garbage::{Census, ObsoleteRecords, TableSize};
 pub use self::limits::StorageLimits;
 pub use self::remains::FileDamage;
+#[cfg(feature = "fuzz")]
+pub use self::values::fuzz;
 pub use self::values::{CollectionStats, DamagedValue, LARGE_BYTES, ValueSource, is_large};
 use self::values::{KnownDamage, Layout, MovedAddresses, Pointer, Tolerance, ValueFiles, ValueReader, VersionName};
 use self::view::{FjallView, MergedScan};

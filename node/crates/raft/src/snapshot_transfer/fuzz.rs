@@ -1,5 +1,6 @@
 //! Fuzzes the payloads of peer frames that carry a Raft snapshot.
 
+use kuorum_store::storage::fuzz as values;
 use kuorum_wal::{Index, SnapshotMark, Term};
 
 use super::payload::{self, SnapshotHeader};
@@ -11,13 +12,19 @@ pub fn payloads() -> Vec<(FrameKind, Vec<u8>)> {
     SnapshotHeader { term: Term::new(3), mark }.encode(&mut first);
     payload::encode_size(4_096, &mut records);
     payload::encode_end(1, 2, &mut end);
-    vec![(FrameKind::Head, first), (FrameKind::Rows, records), (FrameKind::End, end)]
+    vec![
+        (FrameKind::Head, first),
+        (FrameKind::Values, values::payload()),
+        (FrameKind::Rows, records),
+        (FrameKind::End, end),
+    ]
 }
 
 /// Every decoded payload encodes to the same bytes.
 pub fn check(kind: FrameKind, payload: &[u8]) -> bool {
     let mut again = Vec::new();
     let decoded = match kind {
+        FrameKind::Values => return values::check(payload),
         FrameKind::Head => SnapshotHeader::decode(payload).map(|head| head.encode(&mut again)),
         FrameKind::Rows => payload::decode_records(payload).map(|(keyspace, records)| {
             payload::decode_size(keyspace, &records);

@@ -44,6 +44,8 @@ use self::file::LoadedFiles;
 pub(super) use self::file::ValueFile;
 pub(crate) use self::file::ValueFiles;
 pub(crate) use self::packed::MovedAddresses;
+#[cfg(feature = "fuzz")]
+pub use self::packed::fuzz;
 pub(crate) use self::remains::{ValueRead, ValueRemains};
 use super::error::{StorageError, corrupt_file, io_error, retry_read};
 use super::limits::StorageLimits;

@@ -6,6 +6,9 @@
 //!
 //! The receiver appends them to its own files, without the garbage between them. So their addresses change.
 
+#[cfg(feature = "fuzz")]
+pub mod fuzz;
+
 use std::borrow::Cow;
 
 use super::encoding::Encoded;
@@ -50,23 +53,10 @@ impl FjallEngine {
     /// Verifies packed values, and appends them to a store that is being loaded.
     pub(in crate::storage) fn load_packed(
         &self,
-        mut packed: &[u8],
+        packed: &[u8],
         moved: &mut MovedAddresses,
     ) -> Result<(), StorageError> {
-        let (mut sent, mut values, mut plain, mut end) = (Vec::new(), Vec::new(), Vec::new(), moved.end());
-        while !packed.is_empty() {
-            let (pointer, rest) = packed.split_first_chunk().ok_or(MALFORMED)?;
-            let pointer = Pointer::decode(pointer);
-            let stored;
-            (stored, packed) = rest.split_at_checked(pointer.stored_bytes as usize).ok_or(MALFORMED)?;
-            let is_in_order = pointer.address >= end && !stored.is_empty();
-            end = pointer.address.checked_add(stored.len() as u64).filter(|_| is_in_order).ok_or(MALFORMED)?;
-            if !is_intact(pointer, stored, &mut plain) {
-                return Err(DAMAGED);
-            }
-            sent.push(pointer);
-            values.push(Encoded { stored: Cow::Borrowed(stored), value_bytes: pointer.value_bytes, crc: pointer.crc });
-        }
+        let (sent, values): (Vec<_>, Vec<_>) = unpack(packed, moved.end())?.into_iter().unzip();
         if !values.is_empty() {
             sent.into_iter().zip(self.load_encoded(&values)?).for_each(|(from, to)| moved.add(from, to));
         }
@@ -105,6 +95,25 @@ impl MovedAddresses {
             Some(_) | None => self.0.push(MovedExtent { from: from.address, to: to.address, bytes }),
         }
     }
+}
+
+/// Splits and verifies packed values. Those before them have ended at the address `end`.
+fn unpack(mut packed: &[u8], mut end: u64) -> Result<Vec<(Pointer, Encoded<'_>)>, StorageError> {
+    let (mut values, mut plain) = (Vec::new(), Vec::new());
+    while !packed.is_empty() {
+        let (pointer, rest) = packed.split_first_chunk().ok_or(MALFORMED)?;
+        let pointer = Pointer::decode(pointer);
+        let stored;
+        (stored, packed) = rest.split_at_checked(pointer.stored_bytes as usize).ok_or(MALFORMED)?;
+        let is_in_order = pointer.address >= end && !stored.is_empty();
+        end = pointer.address.checked_add(stored.len() as u64).filter(|_| is_in_order).ok_or(MALFORMED)?;
+        if !is_intact(pointer, stored, &mut plain) {
+            return Err(DAMAGED);
+        }
+        let Pointer { value_bytes, crc, .. } = pointer;
+        values.push((pointer, Encoded { stored: Cow::Borrowed(stored), value_bytes, crc }));
+    }
+    Ok(values)
 }
 
 fn is_intact(pointer: Pointer, stored: &[u8], plain: &mut Vec<u8>) -> bool {

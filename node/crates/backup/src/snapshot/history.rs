@@ -96,12 +96,14 @@ impl HistorySorter {
         Self { versions: ExternalSorter::new(dir), totals: HistoryTotals::default() }
     }
 
-    /// Reads the whole history of a file. Its large values go to the new store at once.
+    /// Reads the whole history of a file. Its large values go to the new store at once. Of the restore's `threads`, it
+    /// uses those of `reading`.
     pub(super) fn of_file(
         reader: &BoltReader,
         dir: &Path,
         import: &mut StoreImport,
         threads: Threads,
+        reading: Threads,
     ) -> Result<Self, RestoreError> {
         let (mut versions, mut totals) = (sorter(dir, threads), HistoryTotals::default());
         let mut progress = Progress::new("reading the history", reader.database_bytes());
@@ -114,7 +116,7 @@ impl HistorySorter {
             }
             Ok(None)
         };
-        threads.read_ahead("restore-read", read, |next| -> Result<(), RestoreError> {
+        reading.read_ahead("restore-read", read, |next| -> Result<(), RestoreError> {
             let mut checked_bytes = 0;
             while let Some(version) = next()? {
                 let large_bytes = if is_large(&version.value) { version.value.len() as u64 } else { 0 };

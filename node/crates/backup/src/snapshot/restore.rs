@@ -9,11 +9,13 @@
 
 use std::io;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use kuorum_base::clock::date;
 use kuorum_base::files;
 use kuorum_base::parallel::Threads;
+use kuorum_base::progress::Progress;
 use kuorum_proto::leasepb::Lease;
 use kuorum_state::alarm;
 use kuorum_state::apply;
@@ -72,6 +74,14 @@ struct ImportedFile {
     last: Revision,
     written: Revision,
     bump: u64,
+}
+
+/// The arguments of [`RestoreSource::restore`] that shape the new store.
+#[derive(Clone, Copy)]
+struct Destination<'a> {
+    target: &'a RestoreTarget<'a>,
+    bump: u64,
+    dir: &'a Path,
 }
 
 /// Replays the Raft entries that follow a snapshot.
@@ -146,7 +156,7 @@ impl RestoreSource {
         Self::open_with(path, if skip_hash_check { HashCheck::Skipped } else { HashCheck::Now }, keys)
     }
 
-    /// Like [`Self::open`] with a hash check, but [`Self::restore`] may make that check, while it reads the history.
+    /// Like [`Self::open`] with a hash check, but [`Self::restore`] may make that check, while it builds the store.
     pub fn open_for_restore(path: &Path, keys: &DecryptionKeys) -> Result<Self, RestoreError> {
         Self::open_with(path, HashCheck::InRestore, keys)
     }
@@ -244,18 +254,39 @@ impl RestoreSource {
         let threads = if matches!(self.buckets, Buckets::File(_)) { Threads::of_cores() } else { Threads::ONE };
         let checkpoint = options.checkpoint_path.clone();
         let options = MvccOptions { value_cache_bytes: CACHE_BYTES, block_cache_bytes: CACHE_BYTES, ..options };
-        let mut import = StoreImport::for_restore(store_dir, options)?;
-        let history = match &self.buckets {
-            Buckets::File(reader) if self.is_hash_pending => {
-                let check = || reader.compare_hash(Threads::ONE, &mut |_| {});
-                let (checked, history) =
-                    threads.join("restore-hash", check, || HistorySorter::of_file(reader, dir, &mut import, threads));
-                checked?;
-                history?
-            }
-            Buckets::File(reader) => HistorySorter::of_file(reader, dir, &mut import, threads)?,
-            Buckets::Copied(_) => self.history.take().unwrap_or_else(|| HistorySorter::new(dir)),
+        let (mut import, copied) = (StoreImport::for_restore(store_dir, options)?, self.history.take());
+        let build = |reading: Threads| {
+            let history = match &self.buckets {
+                Buckets::File(reader) => HistorySorter::of_file(reader, dir, &mut import, threads, reading)?,
+                Buckets::Copied(_) => copied.unwrap_or_else(|| HistorySorter::new(dir)),
+            };
+            self.import(history, import, Destination { target, bump, dir }, threads)
         };
+        let (verified, file) = match &self.buckets {
+            Buckets::File(reader) if self.is_hash_pending => beside_hash_check(reader, threads, build)?,
+            Buckets::File(_) | Buckets::Copied(_) => build(threads)?,
+        };
+        let store = verified.store.clone();
+        let summary = self.complete(verified, target, file, dir)?;
+        // A replay may have written one, and a start takes that for a sign of other data.
+        if checkpoint.exists() {
+            std::fs::remove_file(checkpoint)?;
+        }
+        // Nobody starts on the store of a member's verification, and no outage waits for that of a follower.
+        if threads != Threads::ONE {
+            store.leave_index();
+        }
+        Ok(summary)
+    }
+
+    /// Writes the history and the state into the new store, and verifies it.
+    fn import(
+        &self,
+        history: HistorySorter,
+        import: StoreImport,
+        Destination { target, bump, dir }: Destination<'_>,
+        threads: Threads,
+    ) -> Result<(VerifiedStore, ImportedFile), RestoreError> {
         let history = history.finish()?;
         let HistoryTotals { newest, written, written_bytes, digest } = history.totals;
         let Compactions { scheduled, finished } = self.buckets.compactions()?;
@@ -276,18 +307,7 @@ impl RestoreSource {
         };
         let identity_record = (cluster::IDENTITY_KEY, MemberIdentity { cluster_id, ..target.identity }.to_record());
         let plan = StorePlan { dir, import, state, sys_records, identity_record };
-        let verified = history.into_store(plan, threads)?;
-        let store = verified.store.clone();
-        let summary = self.complete(verified, target, ImportedFile { cluster_id, last, written, bump }, dir)?;
-        // A replay may have written one, and a start takes that for a sign of other data.
-        if checkpoint.exists() {
-            std::fs::remove_file(checkpoint)?;
-        }
-        // Nobody starts on the store of a member's verification, and no outage waits for that of a follower.
-        if threads != Threads::ONE {
-            store.leave_index();
-        }
-        Ok(summary)
+        Ok((history.into_store(plan, threads)?, ImportedFile { cluster_id, last, written, bump }))
     }
 
     /// Adds the policy and the entries that follow the file to an imported store, and makes it durable.
@@ -374,6 +394,35 @@ impl RestoreSource {
         sys.sort_unstable();
         Ok(sys)
     }
+}
+
+/// Verifies a file's SHA-256 while `build` runs. A wrong hash explains any other fault, so it is reported first.
+///
+/// Without SHA instructions, the hash takes longer than all other work on large values. So it gets a core of its own,
+/// and `build` gets the threads that are left for reading the file.
+fn beside_hash_check<T>(
+    reader: &BoltReader,
+    threads: Threads,
+    build: impl FnOnce(Threads) -> Result<T, RestoreError>,
+) -> Result<T, RestoreError> {
+    let is_built = AtomicBool::new(false);
+    let check = || {
+        let (mut progress, mut done_bytes) = (Progress::new("checking the hash", reader.database_bytes()), 0);
+        reader.compare_hash(Threads::ONE, &mut |bytes| {
+            done_bytes += bytes;
+            // Until then, the build shows its own progress.
+            if is_built.load(Ordering::Relaxed) {
+                progress.set(done_bytes);
+            }
+        })
+    };
+    let (checked, built) = threads.join("restore-hash", check, || {
+        let built = build(Threads::up_to(threads.count() - 1));
+        is_built.store(true, Ordering::Relaxed);
+        built
+    });
+    checked?;
+    built
 }
 
 fn bumped(revision: Revision, bump: u64) -> Result<Revision, RestoreError> {

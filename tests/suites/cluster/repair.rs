@@ -27,6 +27,7 @@ const DONE_WITHIN: Duration = Duration::from_secs(90);
 /// Values of the first size go to value files, and those of the second stay in tables.
 const LARGE: usize = 4_096;
 const SMALL: usize = 1_024;
+const DAMAGED: &str = r#""msg":"a value is damaged""#;
 const REPAIRED: &str = "repaired a damaged value";
 
 /// Fails each read of a byte that the file `SECTORS` lists, as pairs of an inode and an offset.
@@ -273,6 +274,20 @@ async fn a_plugin_reads_the_copy_of_a_learner() {
     flip(&place(&cluster.members[0], 0));
     assert_eq!(client.put("guarded", "").await.unwrap_err().message(), "k000 is there");
     eventually!(cluster.members[0].log().contains(REPAIRED), "timeout until it is repaired");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn damage_that_a_read_meets_is_reported_before_the_scrub_that_it_causes() {
+    let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
+    fill(&mut cluster, 3, LARGE).await;
+    start_intact(&mut cluster).await;
+    let member = &cluster.members[0];
+    (0..3).for_each(|number| flip(&place(member, number)));
+    assert!(read(&mut cluster.client(0), 1).await.is_err());
+    let reports = || Vec::from_iter(member.log().lines().filter(|line| line.contains(DAMAGED)).map(str::to_owned));
+    eventually!(reports().len() == 3, "the scrub does not find the others: {}", member.log_tail());
+    assert!(reports()[0].contains("k001"), "{:?}", reports());
 }
 
 #[tokio::test]

@@ -38,7 +38,7 @@ pub(super) enum Lack {
 impl fmt::Display for Lack {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Start => write!(f, "has not started, or is not reachable at its peer URL"),
+            Self::Start => write!(f, "has not started, or is not reachable at its peer URL: see its log"),
             Self::Response => write!(f, "has started, but does not respond at its peer URL"),
             Self::Data(_) => write!(f, "is catching up"),
             Self::Entries(entries) => write!(f, "is {entries} entries behind"),

@@ -76,7 +76,7 @@ pub use current::CurrentStore;
 pub use export::{StoreExport, ValuesFirst};
 pub use held_files::{HeldFiles, HoldEnd};
 pub use history::HistoryLimit;
-pub use import::{ImportedStore, StoreImport, import};
+pub use import::{ImportedStore, StoreImport};
 pub use indexer::VersionIndexer;
 pub use large_values::Conversion;
 pub use limits::{OverLimit, PrefixLimit, PrefixLimits};
@@ -135,11 +135,11 @@ pub struct MvccOptions {
     pub compaction_records_max: usize,
     /// The size of the cache for current values of hot keys.
     pub value_cache_bytes: u64,
-    /// The size of the engine's block cache, in a store made by [`import`].
+    /// The size of the engine's block cache, in a store made by [`StoreImport`].
     pub block_cache_bytes: u64,
-    /// Whether a store made by [`import`] has value files, see [`Store::convert_values`].
+    /// Whether a store made by [`StoreImport`] has value files, see [`Store::convert_values`].
     pub has_value_files: bool,
-    /// The limits of the engine, in a store made by [`import`].
+    /// The limits of the engine, in a store made by [`StoreImport`].
     pub storage_limits: StorageLimits,
     pub limits: MvccLimits,
 }

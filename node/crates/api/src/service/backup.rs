@@ -129,8 +129,11 @@ pub(crate) async fn list(node: Arc<Node>, caller: Arc<Caller>, _: BackupListRequ
     node.pools.medium.run(JobOwner::of(&node, &caller), list).await
 }
 
+pub(super) fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
 pub(super) fn copy_progress(copy: copy::CopyProgress) -> CopyProgress {
-    let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     CopyProgress {
         kind: copy.kind.as_str().to_owned(),
         receiver: if let CopyKind::Transfer(to) = copy.kind { to } else { 0 },

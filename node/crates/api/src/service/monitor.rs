@@ -40,6 +40,7 @@ use tokio::time::timeout;
 
 pub use self::health::{Monitor, Sighting};
 use super::activity::top::{self, Viewer};
+use super::backup::millis;
 use super::caller::Caller;
 use super::peer_rpc::{PeerHandlers, PeerMethod, call_member};
 use super::thread_pool::JobOwner;
@@ -327,7 +328,6 @@ fn blocked_peers(node: &Node) -> Vec<BlockedPeer> {
 
 async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<MemberReport> {
     let (serves_reads, backups) = tokio::join!(serves_reads(node), backup::report(node, request));
-    let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let raft = node.consensus.status();
     let sizes = node.sizes();
     let store = node.store.get();

@@ -43,6 +43,7 @@ use self::schedule::Schedule;
 use self::scheduling::Pace;
 use self::tailing::Tailing;
 use self::verifying::Verifier;
+use super::BackupRequest;
 use super::context::Context;
 use super::local_files::LocalPath;
 use super::selection::{ChosenTarget, TargetChoice};
@@ -96,16 +97,12 @@ impl BackupRunner {
         let (requests, lists) = (self.deps.handle.request_rx.clone(), self.deps.handle.list_rx.clone());
         loop {
             while let Some(request) = self.interim.deferred.take() {
-                self.deps.handle.set_busy(true);
-                pace::run(None, || self.serve(request));
-                self.deps.handle.set_busy(false);
+                self.serve_paced(request);
             }
+            self.deps.handle.set_busy(false);
             select! {
                 recv(stop) -> _ => return,
-                recv(requests) -> request => if let Ok(request) = request {
-                    self.deps.handle.set_busy(true);
-                    pace::run(None, || self.serve(request));
-                },
+                recv(requests) -> request => request.into_iter().for_each(|request| self.serve_paced(request)),
                 recv(lists) -> listed => if let Ok(listed) = listed {
                     self.deps.handle.set_busy(true);
                     self.list_for_operator();
@@ -115,6 +112,11 @@ impl BackupRunner {
             }
             pace::run(None, || self.poll());
         }
+    }
+
+    fn serve_paced(&mut self, request: BackupRequest) {
+        self.deps.handle.set_busy(true);
+        pace::run(None, || self.serve(request));
     }
 
     /// Takes a step, unless a backoff is running.

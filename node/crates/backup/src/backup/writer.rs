@@ -81,6 +81,14 @@ pub(super) struct BackupWriter<'a> {
     cluster: u64,
     /// The age recipients that backups are encrypted to.
     recipients: &'a [Recipient],
+    pub(super) record: UploadRecord,
+    /// Called for each chunk. Stops the backup by returning false.
+    on_progress: &'a dyn Fn() -> bool,
+}
+
+/// The facts of an upload, also of one that has failed.
+#[derive(Default)]
+pub(super) struct UploadRecord {
     /// Whether the upload has begun, so that the target may have a partial backup.
     pub(super) has_begun: bool,
     /// The file key of the backup, if it was encrypted.
@@ -89,8 +97,6 @@ pub(super) struct BackupWriter<'a> {
     pub(super) sha256: Option<[u8; 32]>,
     /// The backup that was written, as the target would list it.
     pub(super) written: Option<ListedObject>,
-    /// Gets the number of bytes written so far. Stops the backup by returning false.
-    on_progress: &'a dyn Fn(u64) -> bool,
 }
 
 /// Notes the hash that an upload is finished with.
@@ -119,9 +125,9 @@ impl<'a> BackupWriter<'a> {
         target: &'a mut dyn Target,
         cluster: u64,
         recipients: &'a [Recipient],
-        on_progress: &'a dyn Fn(u64) -> bool,
+        on_progress: &'a dyn Fn() -> bool,
     ) -> Self {
-        Self { target, cluster, recipients, has_begun: false, key: None, sha256: None, written: None, on_progress }
+        Self { target, cluster, recipients, record: UploadRecord::default(), on_progress }
     }
 
     /// Writes a full backup. It is the file that a client gets from `snapshot save`.
@@ -194,7 +200,7 @@ impl<'a> BackupWriter<'a> {
             format: "json".to_owned(),
         };
         let upload = self.target.begin(&meta)?;
-        let receipt = write(upload, self.on_progress, |out| Ok(out.write_all(text.as_bytes())?))?;
+        let receipt = write(upload, &|_| (self.on_progress)(), |out| Ok(out.write_all(text.as_bytes())?))?;
         self.record_written(meta, &receipt);
         Ok(())
     }
@@ -210,11 +216,11 @@ impl<'a> BackupWriter<'a> {
         let copy = kind.map(|kind| RunningCopy::begin(kind, meta.size_hint_bytes));
         let on_progress = |bytes| {
             copy.iter().for_each(|copy| copy.set(bytes));
-            (self.on_progress)(bytes)
+            (self.on_progress)()
         };
         let sha256 = Cell::new([0; 32]);
         let upload = Box::new(HashedUpload { upload: self.target.begin(&meta)?, sha256: &sha256 });
-        self.has_begun = true;
+        self.record.has_begun = true;
         let (upload, key): (Box<dyn Upload + '_>, _) = if self.recipients.is_empty() {
             (upload, None)
         } else {
@@ -222,14 +228,14 @@ impl<'a> BackupWriter<'a> {
             (Box::new(encrypted), Some(key))
         };
         let receipt = write(upload, &on_progress, content)?;
-        self.key = key;
-        self.sha256 = Some(sha256.get());
+        self.record.key = key;
+        self.record.sha256 = Some(sha256.get());
         self.record_written(meta, &receipt);
         Ok(receipt)
     }
 
     fn record_written(&mut self, meta: ObjectMeta, receipt: &UploadReceipt) {
-        self.written = Some(ListedObject { meta, bytes: receipt.bytes, is_complete: true });
+        self.record.written = Some(ListedObject { meta, bytes: receipt.bytes, is_complete: true });
     }
 }
 

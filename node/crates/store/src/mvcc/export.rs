@@ -155,7 +155,7 @@ mod tests {
     use super::*;
     use crate::mvcc::query::RangeQuery;
     use crate::mvcc::revision::Revision;
-    use crate::mvcc::{HistoryLimit, MvccOptions, StoreWriter, import};
+    use crate::mvcc::{HistoryLimit, MvccOptions, StoreImport, StoreWriter};
     use crate::storage::{Storage, StorageLimits};
 
     fn opened(dir: &Path) -> (Store, StoreWriter, LastApplied) {
@@ -200,8 +200,12 @@ mod tests {
         let options =
             MvccOptions { storage_limits: StorageLimits::SMALL, ..MvccOptions::small(to.path().join("index"), 3) };
         let own = (&b"own"[..], b"mine".to_vec());
-        let (copy, _, applied) =
-            import(&to.path().join("store"), own, options, &mut || records.next().transpose()).unwrap();
+        let (copy, _, applied) = StoreImport::begin(&to.path().join("store"), options)
+            .unwrap()
+            .finish(own, &mut || records.next().transpose())
+            .unwrap()
+            .open()
+            .unwrap();
         assert_eq!(applied, LastApplied { index: Index::new(9), term: Term::new(3) });
         assert_eq!((copy.revision(), copy.compacted(), copy.key_count()), (Revision(1_502), Revision(700), 499));
         assert_eq!(copy.sys_get(b"own").unwrap().unwrap(), "mine");
@@ -237,7 +241,8 @@ mod tests {
             let mut next = || records.next().map_or(Ok(None), |(keyspace, key)| record(keyspace, key));
             let path = dir.path().join(number.to_string());
             let options = MvccOptions::small(dir.path().join("index"), 3);
-            let refused = import(&path, (b"own", Vec::new()), options, &mut next);
+            let refused = StoreImport::begin(&path, options)
+                .and_then(|import| import.finish((b"own", Vec::new()), &mut next)?.open());
             assert!(matches!(refused.err(), Some(StorageError::CorruptRecord { .. })), "{number}");
         }
     }

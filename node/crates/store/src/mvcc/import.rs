@@ -11,20 +11,6 @@ use crate::storage::{BulkLoad, EngineOptions, Keyspace, Record, Storage, Storage
 
 type NextRecord<'a> = &'a mut dyn FnMut() -> Result<Option<(Keyspace, Record)>, StorageError>;
 
-/// Builds a store from records with inline values, adds this member's own `sys` record, and opens it. Durable on
-/// return.
-///
-/// # Errors
-/// Errors of the source or the disk, and `CorruptRecord` for invalid records.
-pub fn import(
-    path: &Path,
-    local_record: (&'static [u8], Vec<u8>),
-    options: MvccOptions,
-    next: NextRecord<'_>,
-) -> Result<(Store, StoreWriter, LastApplied), StorageError> {
-    StoreImport::begin(path, options)?.finish(local_record, next)?.open()
-}
-
 /// A store that takes large values, and then its records. The directory is unusable until [`StoreImport::finish`] has
 /// succeeded.
 pub struct StoreImport {

@@ -19,9 +19,8 @@ use crate::backup::increment::{IncrementHeader, MemberHash};
 use crate::backup::spool::SpoolRun;
 use crate::backup::state::{BackupRef, ReadBack};
 use crate::backup::status::Consent;
-use crate::backup::target::{ListedObject, Target, UploadReceipt};
-use crate::backup::writer::{BackupError, BackupWriter};
-use crate::encryption::FileKey;
+use crate::backup::target::{Target, UploadReceipt};
+use crate::backup::writer::{BackupError, BackupWriter, UploadRecord};
 
 struct DatedSnapshot {
     snapshot: Box<dyn Snapshot>,
@@ -39,13 +38,9 @@ impl DatedSnapshot {
     }
 }
 
-/// The outcome of an upload, with the findings of its [`BackupWriter`].
 struct Uploaded<A> {
     outcome: Result<A, BackupError>,
-    has_begun: bool,
-    key: Option<FileKey>,
-    sha256: Option<[u8; 32]>,
-    written: Option<ListedObject>,
+    record: UploadRecord,
 }
 
 impl<A> Uploaded<A> {
@@ -55,14 +50,12 @@ impl<A> Uploaded<A> {
         steps: &Steps,
         write: impl FnOnce(&mut BackupWriter<'_>) -> Result<A, BackupError>,
     ) -> Self {
-        let on_progress = &|_| {
+        let on_progress = &|| {
             steps.add();
             !env.is_stopping()
         };
         let mut writer = BackupWriter::new(target, settings.cluster_id.0, &settings.recipients, on_progress);
-        let outcome = write(&mut writer);
-        let BackupWriter { has_begun, key, sha256, written, .. } = writer;
-        Self { outcome, has_begun, key, sha256, written }
+        Self { outcome: write(&mut writer), record: writer.record }
     }
 }
 
@@ -267,7 +260,7 @@ impl BackupRunner {
     }
 
     fn record_upload<A>(&mut self, id: &str, uploaded: Uploaded<A>) -> Result<A, BackupError> {
-        let Uploaded { outcome, has_begun, key, sha256, written } = uploaded;
+        let Uploaded { outcome, record: UploadRecord { has_begun, key, sha256, written } } = uploaded;
         if has_begun && outcome.as_ref().is_err_and(|failure| failure.is_permanent) {
             self.state.mark_invalid(id).ok();
         }

@@ -152,7 +152,7 @@ impl Uploader {
             size_hint_bytes: slice.bytes(),
             format,
         };
-        BackupWriter::new(target, cluster, &settings.recipients, &|_| true).piece(meta, slice).map(drop)
+        BackupWriter::new(target, cluster, &settings.recipients, &|| true).piece(meta, slice).map(drop)
     }
 }
 

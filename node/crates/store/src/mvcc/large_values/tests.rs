@@ -190,7 +190,9 @@ fn an_export_keeps_its_values_and_leaves_out_collected_ones() {
             ..MvccOptions::small(dir.path().join("index"), 100)
         };
         drop(
-            mvcc::import(&dir.path().join("store"), (b"own", Vec::new()), options, &mut || Ok(records.next())).unwrap(),
+            mvcc::StoreImport::begin(&dir.path().join("store"), options)
+                .and_then(|import| import.finish((b"own", Vec::new()), &mut || Ok(records.next()))?.open())
+                .unwrap(),
         );
         let (copy, _) = open(dir.path()).unwrap();
         assert!(read(&copy).unwrap() == then && copy.hash(0).unwrap().hash == hash);

@@ -6,7 +6,6 @@
 pub mod date;
 pub mod duration;
 pub mod in_flight;
-pub mod pacing;
 pub mod throttle;
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};

@@ -2,6 +2,7 @@
 //!
 //! - [`clock`]: monotonic and wall-clock time, dates and durations as text, throttling of background threads
 //! - [`copy`]: the progress and the pace of backups, snapshots and transfers
+//! - [`pacing`]: the CPU share of a compaction's scans
 //! - [`files`]: the shares of the open-file limit, the disk space reserve, large files, text decoding
 //! - [`machine`]: the cores, memory and descriptors that the process may use
 //! - [`logging`] and [`metrics`]: log lines and Prometheus metrics, in etcd's formats
@@ -33,6 +34,7 @@ pub mod logging;
 pub mod machine;
 pub mod method;
 pub mod metrics;
+pub mod pacing;
 pub mod parallel;
 pub mod position;
 pub mod progress;

@@ -9,8 +9,9 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
 use crossbeam_channel::{Receiver, after, select, tick};
-use kuorum_base::clock::{self, Stopwatch, pacing, throttle};
+use kuorum_base::clock::{self, Stopwatch, throttle};
 use kuorum_base::files::{ballast, disk_reserve};
+use kuorum_base::pacing;
 use kuorum_base::{error, info, metrics, warn};
 use kuorum_raft::consensus::RaftHandle;
 use kuorum_state::admission::Admitter;

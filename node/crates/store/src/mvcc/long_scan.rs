@@ -7,7 +7,8 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
-use kuorum_base::clock::{pacing, throttle};
+use kuorum_base::clock::throttle;
+use kuorum_base::pacing;
 
 use crate::storage::{Keyspace, Storage, StorageError, StorageView};
 

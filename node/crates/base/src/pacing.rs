@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-use super::Stopwatch;
+use crate::clock::Stopwatch;
 use crate::copy::pace;
 
 /// Work that needs less CPU time than this is never paused.

@@ -75,6 +75,10 @@ fn back_up_to(url: &str, member: &mut Member) {
     member.wrapper = std::iter::once("env".into()).chain(variables).collect();
 }
 
+fn is_download(request_line: &str) -> bool {
+    request_line.starts_with("GET /backups/") && !request_line.contains("list-type")
+}
+
 fn put_steadily(client: Client) {
     tokio::spawn(async move {
         while client.put("last", "value").await.is_ok() {
@@ -261,7 +265,7 @@ async fn old_backups_go_although_an_increment_interrupts_each_read_back() {
     let uploads = AtomicUsize::new(0);
     let relay = bucket.server.relay(move |line| {
         uploads.fetch_add(usize::from(line.starts_with("PUT ") && line.contains("-incr")), Ordering::Relaxed);
-        if line.starts_with("GET /backups/") && !line.contains("list-type") {
+        if is_download(line) {
             // No increment follows while the backup thread itself reads.
             let (wanted, deadline) = (uploads.load(Ordering::Relaxed) + 2, now() + Duration::from_secs(5));
             while uploads.load(Ordering::Relaxed) < wanted && now() < deadline {
@@ -273,4 +277,18 @@ async fn old_backups_go_although_an_increment_interrupts_each_read_back() {
     back_up_to(&relay, &mut member);
     put_steadily(member.start_ready().await);
     eventually!(member.log().contains("deleted old backups"), "all backups stay: {}", member.log_tail());
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_download_that_breaks_off_ends_no_chain() {
+    let (bucket, mut member) = (HeldBucket::new(), Member::new(&Subject::kuorum(), &[]));
+    let is_down = Arc::new(AtomicBool::new(true));
+    let fails = Arc::clone(&is_down);
+    back_up_to(&bucket.server.relay(move |line| !is_download(line) || !fails.load(Ordering::Relaxed)), &mut member);
+    member.start_ready().await;
+    eventually!(member.log().contains("its download has failed"), "nobody is told: {}", member.log_tail());
+    is_down.store(false, Ordering::Relaxed);
+    eventually!(member.log().contains("verified backup"), "it is not repeated: {}", member.log_tail());
+    assert_eq!(member.log().matches("backed up").count(), 1, "{}", member.log_tail());
 }

@@ -133,7 +133,7 @@ pub(super) fn copy_readable(
             // The first such failure breaks off the other downloads, and is the one to report.
             Err(DownloadError::Other(_)) if copies.has_failed.swap(true, Ordering::Relaxed) => Ok(None),
             Err(DownloadError::Other(failure)) => {
-                Err(BackupError::new(format!("backup {}: {failure}", object.meta.id)))
+                Err(BackupError::inconclusive(format!("backup {}: {failure}", object.meta.id)))
             }
         }
     };

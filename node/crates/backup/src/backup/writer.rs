@@ -34,11 +34,17 @@ pub struct BackupError {
     pub(super) is_spool_error: bool,
     /// Whether the target definitely has no valid backup, as opposed to an unknown outcome.
     pub(super) is_permanent: bool,
+    /// Whether a download has failed for a reason that may pass, and so says nothing about the backup.
+    pub(super) is_inconclusive: bool,
 }
 
 impl BackupError {
     pub fn new(text: impl Into<String>) -> Self {
-        Self { text: text.into(), retry_ms: 0, is_spool_error: false, is_permanent: false }
+        Self { text: text.into(), retry_ms: 0, is_spool_error: false, is_permanent: false, is_inconclusive: false }
+    }
+
+    pub fn inconclusive(text: impl Into<String>) -> Self {
+        Self { is_inconclusive: true, ..Self::new(text) }
     }
 }
 

@@ -352,7 +352,7 @@ impl Environment for Host {
         self.is_verifying.store(true, Ordering::Relaxed);
         let restored = restore::for_member(&mut *chosen.target, chain);
         self.is_verifying.store(false, Ordering::Relaxed);
-        let content = restored.map_err(BackupError::new)?;
+        let content = restored?;
         let id = chain.backups[chain.backups.len() - 1].id.clone();
         // A restored store has the revision of the hash, or a later one.
         Ok(VerifyOutput { id, revision: content.revision, compacted: -1, hash: 0, verified_revision: content.revision })

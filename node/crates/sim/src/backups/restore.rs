@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kuorum_backup::backup::stepped::{self, Block, ChainToVerify, RouteSource, Unreadable, find_route};
+use kuorum_backup::backup::stepped::{
+    self, BackupError, Block, ChainToVerify, RouteSource, TargetError, Unreadable, find_route,
+};
 use kuorum_backup::backup::{self, Inventory, NoRoute, RestorePoint, RestoreRequest, Route, Spelling, Target};
 use kuorum_backup::encryption::DecryptionKeys;
 use kuorum_config::age::Recipient;
@@ -148,14 +150,20 @@ impl State {
 }
 
 /// The verification of a member.
-pub(super) fn for_member(target: &mut dyn Target, chain: ChainToVerify<'_>) -> Result<Content, String> {
+pub(super) fn for_member(target: &mut dyn Target, chain: ChainToVerify<'_>) -> Result<Content, BackupError> {
     let keys = DecryptionKeys::of_files(chain.keys);
     let mut read = |backup: &ExistingBackup| {
         let bytes = target.open(&backup.id).and_then(|mut download| download.read(usize::MAX));
-        parse(backup, &bytes.map_err(|error| error.to_string())?, &keys).map(Arc::new)
+        let bytes = bytes.map_err(|error| match error {
+            TargetError::Transient { text, .. } => BackupError::inconclusive(text),
+            TargetError::Permanent(text) => BackupError::new(text),
+        })?;
+        parse(backup, &bytes, &keys).map(Arc::new).map_err(BackupError::new)
     };
     let objects = chain.backups.iter().map(&mut read).collect::<Result<Vec<_>, _>>()?;
-    replay(&Route::whole(chain.backups), &objects, RestorePoint::Newest).map(|(content, _)| content)
+    replay(&Route::whole(chain.backups), &objects, RestorePoint::Newest)
+        .map(|(content, _)| content)
+        .map_err(BackupError::new)
 }
 
 fn parse(backup: &ExistingBackup, bytes: &[u8], keys: &DecryptionKeys) -> Result<Parsed, String> {

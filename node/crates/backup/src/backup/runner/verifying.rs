@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use kuorum_base::copy::pace::Steps;
 use kuorum_base::copy::{CopyKind, RunningCopy};
-use kuorum_base::{info, warn};
+use kuorum_base::{info, metrics, warn};
 use kuorum_policy::backup_id::{BackupId, BackupKind};
 use kuorum_state::policy::backup::{ExistingBackup, chain};
 use kuorum_store::mvcc::revision::Revision;
@@ -26,6 +26,9 @@ use crate::encryption::FileKey;
 const VERIFY_TIME_DIVISOR: u64 = 10;
 /// The longest pause after a verification. Its duration includes any time in which the process was suspended.
 const VERIFY_PAUSE_MS_MAX: u64 = 6 * 3_600_000;
+/// The least pause after a download that has failed, and how long such failures may last before a new chain begins.
+const DOWNLOAD_RETRY_MS: u64 = 10_000;
+const UNREADABLE_MS_MAX: u64 = 3_600_000;
 /// How often a chain that hardly grows is downloaded again in the interval between two full backups.
 const DOWNLOADS_MAX: u64 = 4;
 /// A chain of this size and length may be downloaded after each backup. Each of its backups costs requests.
@@ -89,6 +92,8 @@ pub(super) struct Verifier {
     pub(super) unverified: Option<(String, MemberHash)>,
     pub(super) failure: Option<VerifyFailures>,
     last_download: Option<ChainDownload>,
+    /// The time since which each download has failed.
+    unreadable_since_ms: Option<u64>,
     /// The file keys of the current chain, by backup id. They are never written to disk.
     pub(super) file_keys: BTreeMap<String, FileKey>,
 }
@@ -107,6 +112,14 @@ impl Verifier {
     /// Sets the time of the next verification, after one that took `took_ms`.
     fn postpone(&mut self, now_ms: u64, took_ms: u64) {
         self.verify_at_ms = now_ms + (took_ms * (VERIFY_TIME_DIVISOR - 1)).min(VERIFY_PAUSE_MS_MAX);
+    }
+
+    /// Notes a download that has failed after `took_ms`. Returns whether it is repeated, and the chain spared.
+    fn repeats_download(&mut self, now_ms: u64, took_ms: u64) -> bool {
+        self.last_download = None;
+        self.verify_at_ms = now_ms + took_ms.clamp(DOWNLOAD_RETRY_MS, UNREADABLE_MS_MAX);
+        self.unreadable_since_ms.get_or_insert(now_ms);
+        self.unreadable_since_ms.take_if(|since_ms| now_ms - *since_ms >= UNREADABLE_MS_MAX).is_none()
     }
 
     /// Takes the backup to verify now, with its chain and the expected hash.
@@ -174,6 +187,9 @@ impl BackupRunner {
         });
         let took_ms = self.now_ms() - started_ms;
         self.verifier.postpone(self.now_ms(), took_ms);
+        if !restored.as_ref().is_err_and(|failure| failure.is_inconclusive) {
+            self.verifier.unreadable_since_ms = None;
+        }
         let is_equal = restored.and_then(|restored| Ok((is_equal(&restored, expected)?, restored)));
         match is_equal {
             Ok((false, _)) => Ok(()),
@@ -190,6 +206,13 @@ impl BackupRunner {
                     id = id.as_str(),
                     error = failure.to_string()
                 );
+                Ok(())
+            }
+            Err(failure) if failure.is_inconclusive && self.verifier.repeats_download(deps.now_ms(), took_ms) => {
+                metrics::get().backups().failures.increment(1);
+                let message = "a backup is not verified yet: its download has failed";
+                warn!(message, id = id.as_str(), error = failure.to_string());
+                self.verifier.unverified = Some((id, expected));
                 Ok(())
             }
             Err(failure) => {
@@ -249,6 +272,13 @@ mod tests {
             verifier.verify_at_ms
         };
         assert_eq!([60_000, 86_400_000].map(next_ms), [540_000, 6 * 3_600_000]);
+    }
+
+    #[test]
+    fn a_chain_that_can_not_be_downloaded_is_given_up_after_an_hour() {
+        let mut verifier = Verifier::default();
+        let repeats = [5, 3_600_004, 3_600_005, 3_700_000].map(|now_ms| verifier.repeats_download(now_ms, 1));
+        assert_eq!((repeats, verifier.verify_at_ms), ([true, true, false, true], 3_710_000));
     }
 
     #[test]

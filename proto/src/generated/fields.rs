@@ -116,7 +116,7 @@ static MESSAGES: &[(&str, &[Field])] = &[
     ("kuorum.v1.BackupHealthResponse", &[Field(1, 4, Some(167)), Field(2, 1, None), Field(3, 4, None), Field(4, 4, Some(215)), Field(5, 4, Some(253)), Field(6, 4, Some(122))]),
     ("kuorum.v1.BackupListRequest", &[]),
     ("kuorum.v1.BackupListResponse", &[Field(1, 4, Some(109)), Field(2, 4, None), Field(3, 1, None), Field(4, 4, None), Field(5, 4, Some(112)), Field(6, 4, None), Field(7, 4, Some(121)), Field(8, 1, None), Field(9, 4, Some(118)), Field(10, 4, Some(136))]),
-    ("kuorum.v1.BackupReport", &[Field(1, 4, Some(109)), Field(2, 4, Some(109)), Field(3, 4, None), Field(4, 4, None), Field(5, 1, None), Field(6, 1, None), Field(7, 1, None), Field(8, 4, None), Field(9, 4, Some(140)), Field(10, 1, None), Field(11, 1, None), Field(12, 4, None), Field(13, 4, Some(121)), Field(14, 4, None), Field(15, 2, None), Field(16, 4, None), Field(17, 1, None)]),
+    ("kuorum.v1.BackupReport", &[Field(1, 4, Some(109)), Field(2, 4, Some(109)), Field(3, 4, None), Field(4, 4, None), Field(5, 1, None), Field(6, 1, None), Field(7, 1, None), Field(8, 4, None), Field(9, 4, Some(140)), Field(10, 1, None), Field(11, 1, None), Field(12, 4, None), Field(13, 4, Some(121)), Field(14, 4, None), Field(15, 2, None), Field(16, 4, None), Field(17, 1, None), Field(18, 4, None)]),
     ("kuorum.v1.BackupTail", &[Field(1, 1, None), Field(2, 1, None), Field(3, 1, None), Field(4, 1, None)]),
     ("kuorum.v1.BackupTakeRequest", &[Field(1, 1, None), Field(2, 1, None), Field(3, 1, None), Field(4, 1, None)]),
     ("kuorum.v1.BackupTakeResponse", &[Field(1, 4, Some(109)), Field(2, 4, None), Field(3, 1, None), Field(4, 1, None)]),

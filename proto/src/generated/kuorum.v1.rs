@@ -6484,6 +6484,9 @@ pub struct BackupReport {
     /// The last Raft index that is backed up, as far as the member knows. unsaved_age_ms is for the writes after it.
     #[prost(uint64, optional, tag = "17")]
     pub saved_index: ::core::option::Option<u64>,
+    /// Why the target has not deleted expired backups. Empty if it has.
+    #[prost(string, tag = "18")]
+    pub delete_refusal: ::prost::alloc::string::String,
 }
 impl ::prost::Name for BackupReport {
     const NAME: &'static str = "BackupReport";

@@ -292,3 +292,14 @@ async fn a_download_that_breaks_off_ends_no_chain() {
     eventually!(member.log().contains("verified backup"), "it is not repeated: {}", member.log_tail());
     assert_eq!(member.log().matches("backed up").count(), 1, "{}", member.log_tail());
 }
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn status_tells_of_backups_that_the_target_does_not_delete() {
+    let flags = ["--backup-interval=1s", "--backup-full-interval=2s", "--backup-keep=1s"];
+    let (bucket, mut member) = (HeldBucket::new(), Member::new(&Subject::kuorum(), &flags));
+    back_up_to(&bucket.server.relay(|line| !line.starts_with("DELETE ")), &mut member);
+    put_steadily(member.start_ready().await);
+    eventually!(member.log().contains("old backups can't be deleted"), "none expires: {}", member.log_tail());
+    eventually!(status(&member, "json").contains("backup-undeleted"), "{}", status(&member, "table"));
+}

@@ -44,6 +44,7 @@ pub const CODES: &[(&str, Severity)] = &[
     ("backup-gap", Note),
     ("backup-held", Note),
     ("backup-corrupt", Note),
+    ("backup-undeleted", Note),
     ("backup-shared", Note),
     ("backup-recipients", Note),
     ("upgrade", Note),

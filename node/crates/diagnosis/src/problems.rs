@@ -448,6 +448,11 @@ fn of_backups(remedies: &Remedies<'_>, member: &MemberStatus, report: &BackupRep
         let advice = "check the target's storage; a restore passes over them, and this note ends when they expire";
         all.push(problem(Note, "backup-corrupt", text, advice));
     }
+    if !report.delete_refusal.is_empty() {
+        let text = format!("can't delete expired backups: {}", report.delete_refusal);
+        let advice = "allow the member to delete in the target, unless they are locked; it tries again within an hour";
+        all.push(problem(Note, "backup-undeleted", text, advice));
+    }
     if *held > 0 {
         let text = format!("holds {held} backups that an earlier schedule has kept, and the present one would delete");
         all.push(problem(

@@ -119,6 +119,8 @@ pub struct BackupStatus {
     pub keys_trouble: Option<&'static str>,
     /// The listed backups that this member has read back, and found corrupt.
     pub corrupt: Vec<String>,
+    /// Why the target has not deleted expired backups at this member's last attempt.
+    pub delete_refusal: Option<String>,
     /// The value of `--restore-cluster` for this cluster, if another has written to the target at the same time.
     pub shared_as: Option<u64>,
     /// Whether the last step has failed.

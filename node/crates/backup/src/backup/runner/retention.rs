@@ -254,6 +254,7 @@ impl BackupRunner {
         if self.listing.backups.len() < count {
             info!("deleted old backups", count = count - self.listing.backups.len());
         }
+        self.deps.handle.update(|status| status.delete_refusal = refusal.as_ref().map(ToString::to_string));
         if let Some(refusal) = refusal {
             warn!("old backups can't be deleted", reason = refusal.to_string());
             let is_transient = matches!(refusal, TargetError::Transient { .. });

@@ -256,6 +256,8 @@ fn restore(arguments: &RestoreArgs) -> Result<RestoreSummary> {
     let RestoreArgs { plugin, work_dir, .. } = arguments;
     let config = parse_server_flags(arguments.server_flags()?)?;
     let from = config.restore.as_ref().context("no snapshot is named")?;
+    // The restore is a server's code, and would print lines of its log.
+    kuorum_base::logging::set_level(kuorum_base::logging::Level::Warn);
     let restored = if restore::is_plugin(&from.file) {
         restore_from_plugin(&config, from, arguments)?
     } else if work_dir.is_some() {

@@ -179,7 +179,8 @@ async fn a_stalled_snapshot_keeps_its_values_and_shows_its_progress() {
     eventually!(bytes() < 1 << 20, "the files stay: {:?}", value_files());
     let (path, mut restored) = (member.home().join("snapshot"), Member::new(&Subject::kuorum(), &[]));
     std::fs::write(&path, file).unwrap();
-    assert_eq!(run_with(&[], &words(&restore_flags(&restored, &path))).code, 0);
+    let printed = run_with(&[], &words(&restore_flags(&restored, &path)));
+    assert!(printed.code == 0 && !printed.err.contains('{'), "{printed:?}");
     let has = |name: &str| restored.data_dir().join("member").join(name).exists();
     assert!(has("store/values/converted") && has("lock/level-3"), "the values are moved once, behind a fence");
     assert_eq!(restored.start_ready().await.count(kv::range("k", "l")).await, 41);

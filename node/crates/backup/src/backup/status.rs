@@ -121,6 +121,8 @@ pub struct BackupStatus {
     pub corrupt: Vec<String>,
     /// Why the target has not deleted expired backups at this member's last attempt.
     pub delete_refusal: Option<String>,
+    /// Why the download for a verification has failed, while it is repeated.
+    pub download_failure: Option<String>,
     /// The value of `--restore-cluster` for this cluster, if another has written to the target at the same time.
     pub shared_as: Option<u64>,
     /// Whether the last step has failed.

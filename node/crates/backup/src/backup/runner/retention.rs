@@ -44,7 +44,7 @@ pub(super) struct Retention {
     remove_at_ms: u64,
     read_at_ms: u64,
     /// True if the newest chain has a corrupt backup. It is the newest again if the target loses its successor.
-    has_corrupt_chain: bool,
+    pub(super) has_corrupt_chain: bool,
     /// Why old pieces stay.
     pub(super) refusal: Option<String>,
 }

@@ -114,7 +114,17 @@ impl BackupRunner {
     /// The newest backup, if the spool has the entries that follow it, up to the present or a gap. All members have the
     /// same Raft log, so each can build on another's backup.
     pub(super) fn base(&self) -> Option<BackupRef> {
-        let newest = self.listing.newest.as_ref().filter(|_| !self.needs_full())?;
+        self.newest_in_spool().filter(|_| !self.needs_full())
+    }
+
+    /// The same for the last increment of a chain. A chain that could not be downloaded may be sound, and gets one.
+    fn last_of_old_chain(&self) -> Option<BackupRef> {
+        let is_unread = self.verifier.failure.as_ref().is_some_and(|failures| failures.is_unread);
+        self.newest_in_spool().filter(|_| !self.needs_full() || (is_unread && !self.retention.has_corrupt_chain))
+    }
+
+    fn newest_in_spool(&self) -> Option<BackupRef> {
+        let newest = self.listing.newest.as_ref()?;
         let end = self.deps.spool.lock().end_after(Index::new(newest.index));
         end.map(|_| BackupRef { id: newest.id.clone(), raft_index: newest.index })
     }
@@ -122,7 +132,7 @@ impl BackupRunner {
     /// Takes a full backup. The previous chain first gets a last increment, so that no restore point between the two is
     /// missing, even if this member fails during the full backup.
     fn take_full(&mut self, target: &mut dyn Target) -> Result<TakenBackup, BackupError> {
-        let mut before = self.base();
+        let mut before = self.last_of_old_chain();
         let has_gap = |base: &mut BackupRef| !self.deps.spool.lock().has_all_after(Index::new(base.raft_index));
         if let Some(before) = before.take_if(has_gap) {
             self.end_at_gap(target, &before)?;
@@ -132,8 +142,11 @@ impl BackupRunner {
         let DatedSnapshot { snapshot, taken_ms, member_hash } =
             self.beside_increments(&running.steps, || DatedSnapshot::read(&deps))?;
         let (revision, index) = (snapshot.revision(), snapshot.index());
-        // An increment may have passed the snapshot meanwhile.
-        let before = before.and_then(|_| self.base()).filter(|base| base.raft_index <= index.get());
+        // An increment may have reached the snapshot meanwhile.
+        let is_closed = |base: &BackupRef| {
+            base.raft_index > index.get() || (base.raft_index == index.get() && Some(base) != before.as_ref())
+        };
+        let before = before.as_ref().and_then(|_| self.last_of_old_chain()).filter(|base| !is_closed(base));
         match before.map(|before| self.take_increment(target, &before, member_hash)) {
             // It stays the newest backup if the full one fails.
             Some(Ok(last)) => self.verifier.unverified = member_hash.map(|member_hash| (last.id, member_hash)),

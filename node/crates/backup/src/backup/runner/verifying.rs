@@ -1,6 +1,7 @@
 //! Decides when to verify the newest backup, compares the restored store with this member's, and records the result.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read;
 use std::sync::Arc;
 
 use kuorum_base::copy::pace::Steps;
@@ -17,6 +18,7 @@ use crate::backup::environment::ChainToVerify;
 use crate::backup::increment::MemberHash;
 use crate::backup::restore;
 use crate::backup::selection::ChosenTarget;
+use crate::backup::stream::DownloadReader;
 use crate::backup::target::{ListedObject, Target};
 use crate::backup::verification::{self, VerifyOutput, is_equal};
 use crate::backup::writer::BackupError;
@@ -82,6 +84,8 @@ pub(super) struct VerifyFailures {
     pub(super) count: u32,
     /// The check that has found the last one. A later full backup ends them by passing that check, or a verification.
     pub(super) finder: Finder,
+    /// Whether the target has not handed out the last one, so that nothing is known of its content.
+    pub(super) is_unread: bool,
 }
 
 #[derive(Default)]
@@ -190,6 +194,7 @@ impl BackupRunner {
         if !restored.as_ref().is_err_and(|failure| failure.is_inconclusive) {
             self.verifier.unreadable_since_ms = None;
         }
+        deps.handle.update(|status| status.download_failure = None);
         let is_equal = restored.and_then(|restored| Ok((is_equal(&restored, expected)?, restored)));
         match is_equal {
             Ok((false, _)) => Ok(()),
@@ -212,6 +217,7 @@ impl BackupRunner {
                 metrics::get().backups().failures.increment(1);
                 let message = "a backup is not verified yet: its download has failed";
                 warn!(message, id = id.as_str(), error = failure.to_string());
+                deps.handle.update(|status| status.download_failure = Some(failure.to_string()));
                 self.verifier.unverified = Some((id, expected));
                 Ok(())
             }
@@ -220,7 +226,11 @@ impl BackupRunner {
                 self.list(chosen)?;
                 self.end_chain(failure.to_string(), Finder::Verification)?;
                 let corrupt = self.find_corrupt(&mut *chosen.target, &chain);
-                let Some((failures, id)) = self.verifier.failure.as_mut().zip(corrupt) else { return Err(failure) };
+                let failures = self.verifier.failure.as_mut().expect("the chain has just been ended");
+                let Some(id) = corrupt else {
+                    failures.is_unread = !is_handed_out(&mut *chosen.target, &id);
+                    return Err(failure);
+                };
                 // The restore knows only its local copy.
                 failures.last_reason = format!("backup {id} is corrupt in the target");
                 Err(BackupError::new(failures.last_reason.clone()))
@@ -231,7 +241,7 @@ impl BackupRunner {
     /// Records that the newest chain is corrupt. Nothing may build on it, so the next backup is a full one.
     pub(super) fn end_chain(&mut self, last_reason: String, finder: Finder) -> std::io::Result<()> {
         let count = self.verifier.failure.as_ref().map_or(0, |failures| failures.count) + 1;
-        self.verifier.failure = Some(VerifyFailures { last_reason, count, finder });
+        self.verifier.failure = Some(VerifyFailures { last_reason, count, finder, is_unread: false });
         self.state.require_full()
     }
 
@@ -258,6 +268,11 @@ impl BackupRunner {
         self.remove(target, &older);
         Ok(())
     }
+}
+
+/// Whether the download of a backup begins.
+fn is_handed_out(target: &mut dyn Target, id: &str) -> bool {
+    target.open(id).is_ok_and(|download| DownloadReader::new(download).read(&mut [0]).is_ok())
 }
 
 #[cfg(test)]

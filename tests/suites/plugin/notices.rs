@@ -150,3 +150,24 @@ async fn a_schedule_without_its_target_or_its_credentials_is_not_silent() {
     let status = || inspected(&cluster, 0, "hourly").to_string();
     eventually!(status().contains("can't be listed"), "the schedule waits for its webhook");
 }
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn nospace_reaches_each_alertmanager_and_a_webhook_with_a_secret_url() {
+    let home = tempfile::tempdir().unwrap();
+    let mock = Mock::start(|_| Reply::new(200, ""));
+    let file = tempfile::NamedTempFile::new_in(home.path()).unwrap();
+    fs::write(&file, format!("[chat]\nserver = '{}'\nsecret_path = '/T0/hush?sig=a%2Fb'", mock.url())).unwrap();
+    let cluster =
+        Cluster::started(&Subject::kuorum(), 1, &[&format!("--plugin-credentials={}", file.path().display())]).await;
+    let grants = [("webhook", "services"), ("alertmanager", "a"), ("alertmanager-2", "b")];
+    let [hook, first, second] = grants.map(|(name, path)| format!("--http={name}={}/{path}", mock.url()));
+    let script = recipe("quota-warning").replace("'none'", "'nospace'");
+    load_script(&cluster, 0, &script, &[&hook, &first, &second, "--credentials=webhook=chat"]).json();
+    ask(&cluster.members[0], &["activate", "quota-warning"]).json();
+    for target in ["/services/T0/hush?sig=a%2Fb", "/a/api/v2/alerts", "/b/api/v2/alerts"] {
+        let has_alarm = |body: &[u8]| String::from_utf8_lossy(body).contains("puts are refused");
+        eventually!(mock.asked().iter().any(|asked| asked.target == target && has_alarm(&asked.body)), "{target}");
+    }
+    assert!(!(inspected(&cluster, 0, "quota-warning").to_string() + &cluster.members[0].log()).contains("hush"));
+}

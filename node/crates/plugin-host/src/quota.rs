@@ -10,6 +10,9 @@ pub use super::bindings::exports::kuorum::policy::quota::{
     Alarm, Decision, Input, MemberUsage, PrefixLimit, PrefixUsage,
 };
 
+/// The name of the notice for NOSPACE, beside those that a plugin raises itself.
+const NOSPACE_NOTICE: &str = "KuorumPolicyNoSpace";
+
 /// A plugin's decision, and the cost of making it.
 #[derive(Debug)]
 pub struct QuotaResult {
@@ -41,20 +44,22 @@ impl PreparedPlugin {
         bounds::check_prefix_limits(decision.limits.iter().map(|limit| &limit.prefix[..]))
             .map_err(PluginFailure::Permanent)?;
         decision.reason = super::compile::one_line(&decision.reason);
-        if !self.0.raises_notices && self.receivers().next().is_some() {
-            store.data_mut().call.notices.extend(alarm_notice(self.name(), &decision));
+        // A plugin with notices of its own chooses when to warn. But nobody may miss that puts are refused.
+        let name = if self.0.raises_notices { NOSPACE_NOTICE } else { self.name() };
+        if (!self.0.raises_notices || decision.alarm == Alarm::Nospace) && self.receivers().next().is_some() {
+            store.data_mut().call.notices.extend(alarm_notice(name, &decision));
         }
         Ok(QuotaResult { decision, spent })
     }
 }
 
-/// The notice of a plugin that raises none itself. Such a plugin needs no host call that older members lack.
-fn alarm_notice(plugin: &str, decision: &Decision) -> Option<PluginNotice> {
+/// The notice for an alarm. So a plugin needs no host call for it, which older members lack.
+fn alarm_notice(name: &str, decision: &Decision) -> Option<PluginNotice> {
     let (severity, state) = match decision.alarm {
         Alarm::None => return None,
         Alarm::Warn => ("warning", "space is running out"),
         Alarm::Nospace => ("critical", "puts are refused for lack of space"),
     };
     let text = if decision.reason.is_empty() { state.to_owned() } else { format!("{state}: {}", decision.reason) };
-    Some(PluginNotice { name: plugin.to_owned(), severity: severity.to_owned(), text })
+    Some(PluginNotice { name: name.to_owned(), severity: severity.to_owned(), text })
 }

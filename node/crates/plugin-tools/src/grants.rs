@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 pub(super) struct GrantFlags {
     /// Let the plugin send requests to URL (https://host:port/path), which it knows as NAME. Repeatable.
     ///
-    /// The names webhook and alertmanager get the notices of a compaction, quota or backup-schedule plugin.
+    /// The names webhook and alertmanager get the notices of a compaction, quota or backup-schedule plugin. So do
+    /// alertmanager-2 and so on, for replicas.
     #[arg(long, value_name = "NAME=URL", value_parser = pair)]
     http: Vec<(String, String)>,
     /// Add this entry of the credentials file (on members: --plugin-credentials) to requests to NAME. Repeatable.

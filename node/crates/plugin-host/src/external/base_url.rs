@@ -41,7 +41,9 @@ impl BaseUrl {
         }
         if path.contains('?') {
             // The query may hold a signature, so it is not repeated.
-            return Err("the URL of a server has no query: a SAS token goes into the credentials file".to_owned());
+            return Err("the URL of a server has no query: a SAS token goes into the credentials file, and so does \
+                a webhook's secret, as secret_path"
+                .to_owned());
         }
         let wrong = |what: &str| format!("{url:?} has no {what}: a server is written as https://host:port/path");
         let (host, port) = split_port(authority).ok_or_else(|| wrong("valid port"))?;
@@ -234,8 +236,8 @@ mod tests {
         }
         let refused = BaseUrl::parse("https://me:secret@a").unwrap_err();
         assert!(refused.contains("no user") && !refused.contains("secret"), "{refused}");
-        let refused = BaseUrl::parse("https://a/b?sv=1&sig=secret").unwrap_err();
-        assert!(refused.contains("no query") && !refused.contains("secret"), "{refused}");
+        let refused = BaseUrl::parse("https://a/b?sv=1&sig=hush").unwrap_err();
+        assert!(refused.contains("no query") && !refused.contains("hush"), "{refused}");
     }
 
     #[test]

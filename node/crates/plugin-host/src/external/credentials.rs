@@ -95,6 +95,9 @@ pub(super) struct Credential {
     /// The URL of an HTTP proxy, or `none`. It overrides the environment.
     #[serde(default)]
     pub(super) proxy: Option<String>,
+    /// The rest of a webhook's URL, which is a secret: a path, a query, or both.
+    #[serde(default)]
+    pub(super) secret_path: Option<String>,
     #[serde(default)]
     bearer: Option<String>,
     #[serde(default)]
@@ -246,6 +249,12 @@ impl Credential {
     fn validate(&self) -> Result<(), String> {
         BaseUrl::parse(&self.server)?;
         check_value("bearer", &self.bearer)?;
+        if let Some(secret) = &self.secret_path {
+            let is_valid = |path: &str| BaseUrl::parse("https://host").is_ok_and(|any| any.target(path).is_some());
+            if !is_valid(secret) && !(secret.starts_with('?') && is_valid(&format!("/{secret}"))) {
+                return Err("secret_path must be the end of a URL, from a / or a ? on, without spaces or #".to_owned());
+            }
+        }
         self.aws.iter().try_for_each(AwsConfig::validate)?;
         self.azure.iter().try_for_each(AzureConfig::validate)?;
         if let Some(url) = self.proxy.as_deref().filter(|url| *url != proxy::NONE) {
@@ -262,7 +271,8 @@ impl Credential {
         let has_proxy_login = self.proxy.as_ref().is_some_and(|url| url.contains('@'));
         let has_aws_secret = self.aws.as_ref().is_some_and(AwsConfig::has_secret);
         let has_sas = self.azure.as_ref().is_some_and(AzureConfig::has_secret);
-        self.bearer.is_some() || self.basic.is_some() || has_proxy_login || has_aws_secret || has_sas
+        let has_token = self.bearer.is_some() || self.secret_path.is_some();
+        has_token || self.basic.is_some() || has_proxy_login || has_aws_secret || has_sas
     }
 
     /// Checks that these credentials may be sent to a URL. The error is a sentence.

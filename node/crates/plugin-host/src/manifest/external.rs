@@ -95,6 +95,9 @@ impl Manifest {
         }
         let duplicate = first_duplicate(granted.http.iter().map(|grant| &grant.name));
         match duplicate.or_else(|| first_duplicate(granted.files.iter().map(|grant| &grant.name))) {
+            Some(name) if NoticeFormat::named(name) == Some(NoticeFormat::Alertmanager) => {
+                Err(format!("{name:?} is granted twice: name further ones alertmanager-2, alertmanager-3 and so on"))
+            }
             Some(name) => Err(format!("{name:?} is granted twice")),
             None => Ok(()),
         }

@@ -2,6 +2,8 @@
 //!
 //! A notice is posted when it begins, changes and ends. It ends only on evidence: an answer that lacks it, or the end
 //! of its plugin or grant. A plugin that has not answered, or fails, ends none.
+//!
+//! An Alertmanager gets its alerts again and again, and each end for as long as the alert could still live there.
 
 #[cfg(test)]
 mod tests;
@@ -9,15 +11,17 @@ mod tests;
 use kuorum_plugin_host::{NoticeFormat, is_same_notice};
 use kuorum_proto::kuorum::v1::{NoticeOutbox, OutgoingNotice, PluginHttpGrant, PluginNotice};
 
+use super::body::ALERT_LIFE_MS;
 use crate::jobs::backup_plan::FailureStreak;
 
-/// Three plugins with two receivers each have up to 102 standing notices. Beyond the bound, the oldest ends are
+/// Three plugins with four receivers each have up to 216 standing notices. Beyond the bound, the oldest ends are
 /// dropped.
-const OUTBOX_MAX: usize = 160;
-/// Failures in a row, after which a receiver is given up. With the backoff, that is a day.
+const OUTBOX_MAX: usize = 320;
+/// Failures in a row, after which a webhook is given up. With the backoff, that is a day. An Alertmanager then
+/// loses only the ends, since its alerts would expire without renewal.
 const ATTEMPTS_MAX: usize = 300;
-/// Alertmanager forgets its alerts when it restarts. It tells nobody of one that it has already.
-const RENEWAL_MS: u64 = 600_000;
+/// The time between two posts to an Alertmanager. It tells nobody of an alert that it has already.
+const RENEWAL_MS: u64 = 30_000;
 /// The shortest time until a notice is posted again because only its figures have changed.
 const NEW_FIGURES_MS: u64 = 3_600_000;
 
@@ -50,7 +54,7 @@ struct Pace {
     failures: usize,
     backoff: FailureStreak,
     retry_at_ms: u64,
-    /// When Alertmanager last got its standing alerts. `None` before the first look in this term.
+    /// When Alertmanager last got its alerts. `None` if this leader has posted none to it.
     renewed_ms: Option<u64>,
 }
 
@@ -82,10 +86,14 @@ impl Dispatch {
         for new in raised {
             match all.iter_mut().find(|known| is_about_same(known, &new)) {
                 Some(known) if known.ended_ms == 0 && !has_news(known, &new) => known.receiver = new.receiver,
+                Some(known) if known.ended_ms > 0 && known.is_delivered => *known = new,
                 Some(known) => *known = OutgoingNotice { since_ms: known.since_ms, ..new },
                 None => all.push(new),
             }
         }
+        all.retain(|known| {
+            known.ended_ms == 0 || !known.is_delivered || clock_ms.abs_diff(known.ended_ms) < ALERT_LIFE_MS
+        });
         let excess = all.len().saturating_sub(OUTBOX_MAX);
         all.extract_if(.., |known| known.ended_ms > 0).take(excess).for_each(drop);
         self.paces.retain(|pace| all.iter().any(|known| pace.is_for(known)));
@@ -100,11 +108,13 @@ impl Dispatch {
     }
 
     /// The batches to post at this monotonic time. A batch stays due until its outcome is reported.
-    pub(super) fn due(&mut self, now_ms: u64) -> Vec<Batch> {
-        let ready = self.paces.iter_mut().filter(|pace| now_ms >= pace.retry_at_ms && pace.failures < ATTEMPTS_MAX);
+    pub(super) fn due(&self, now_ms: u64) -> Vec<Batch> {
+        let is_tried = |pace: &&Pace| pace.failures < ATTEMPTS_MAX || pace.is_alertmanager();
+        let ready = self.paces.iter().filter(is_tried).filter(|pace| now_ms >= pace.retry_at_ms);
         let batches = ready.filter_map(|pace| {
-            let is_stale = now_ms - *pace.renewed_ms.get_or_insert(now_ms) >= RENEWAL_MS || pace.failures > 0;
-            let renews = is_stale && NoticeFormat::of(&pace.receiver) == Some(NoticeFormat::Alertmanager);
+            let is_stale =
+                pace.renewed_ms.is_none_or(|renewed_ms| now_ms - renewed_ms >= RENEWAL_MS) || pace.failures > 0;
+            let renews = is_stale && pace.is_alertmanager();
             let mut notices = Vec::from_iter(
                 self.outbox
                     .notices
@@ -123,14 +133,15 @@ impl Dispatch {
     /// Records a post. A notice that has changed meanwhile stays due.
     pub(super) fn delivered(&mut self, posted: &OutgoingNotice, now_ms: u64) {
         self.outbox.notices.iter_mut().filter(|known| *known == posted).for_each(|known| known.is_delivered = true);
-        self.outbox.notices.retain(|known| known.ended_ms == 0 || !known.is_delivered);
-        if let Some(pace) = self.paces.iter_mut().find(|pace| pace.is_for(posted)) {
-            pace.failures = 0;
-            if posted.is_delivered {
-                pace.renewed_ms = Some(now_ms);
-            } else {
-                pace.backoff = FailureStreak::default();
-            }
+        let Some(pace) = self.paces.iter_mut().find(|pace| pace.is_for(posted)) else { return };
+        let is_over = |known: &OutgoingNotice| pace.is_for(known) && known.ended_ms > 0 && known.is_delivered;
+        self.outbox.notices.retain(|known| pace.is_alertmanager() || !is_over(known));
+        pace.failures = 0;
+        if posted.is_delivered {
+            pace.renewed_ms = Some(now_ms);
+        } else {
+            pace.renewed_ms.get_or_insert(now_ms);
+            pace.backoff = FailureStreak::default();
         }
     }
 
@@ -138,14 +149,19 @@ impl Dispatch {
     pub(super) fn failed(&mut self, receiver: &PluginHttpGrant, now_ms: u64) -> bool {
         let Some(pace) = self.paces.iter_mut().find(|pace| pace.receiver == *receiver) else { return true };
         pace.failures += 1;
-        pace.retry_at_ms = now_ms + pace.backoff.next_ms(0);
+        let pause_ms = pace.backoff.next_ms(0);
+        pace.retry_at_ms = now_ms + if pace.is_alertmanager() { pause_ms.min(RENEWAL_MS) } else { pause_ms };
         let will_retry = pace.failures < ATTEMPTS_MAX;
         self.outbox.notices.retain(|known| will_retry || known.ended_ms == 0 || !pace.is_for(known));
-        will_retry
+        will_retry || pace.is_alertmanager()
     }
 }
 
 impl Pace {
+    fn is_alertmanager(&self) -> bool {
+        NoticeFormat::of(&self.receiver) == Some(NoticeFormat::Alertmanager)
+    }
+
     fn is_for(&self, notice: &OutgoingNotice) -> bool {
         notice.receiver.as_ref() == Some(&self.receiver)
     }

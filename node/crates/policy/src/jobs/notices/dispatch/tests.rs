@@ -118,3 +118,17 @@ fn a_receiver_comes_to_know_what_stands() {
         assert_eq!(Vec::from_iter(firing), raised, "seed {seed}");
     }
 }
+
+#[test]
+fn the_end_of_an_alert_is_repeated_while_the_alert_could_live_and_by_the_next_leader() {
+    let (dispatch, alerts) = (&mut Dispatch::default(), |notices| source("alertmanager-2", Some(notices)));
+    check(dispatch, alerts(&["a warning x"]), 1, &["a warning x"]);
+    check(dispatch, alerts(&[]), 2, &["end a warning x"]);
+    check(dispatch, alerts(&[]), 3, &[]);
+    check(dispatch, alerts(&[]), RENEWAL_MS + 1, &["end a warning x"]);
+    let dispatch = &mut Dispatch::resume(dispatch.outbox().clone());
+    check(dispatch, None, RENEWAL_MS + 2, &["end a warning x"]);
+    check(dispatch, None, ALERT_LIFE_MS + 1, &["end a warning x"]);
+    check(dispatch, None, ALERT_LIFE_MS + RENEWAL_MS + 1, &[]);
+    assert_eq!(dispatch.outbox().notices, []);
+}

@@ -14,7 +14,7 @@ import (
 type Blobs interface {
 	// Create fails if the blob exists.
 	Create(name string) (BlobWriter, error)
-	// List returns the blobs whose names begin with the prefix.
+	// List returns the blobs whose names begin with the prefix. Other names in the result are ignored.
 	List(prefix string) ([]Blob, error)
 	// Get returns up to limit bytes, and none at the end of the blob.
 	Get(name string, offset uint64, limit uint32) ([]byte, error)
@@ -78,7 +78,7 @@ func (t blobTarget) ListObjects() ([]Object, error) {
 }
 
 func (t blobTarget) Open(id string) (Download, error) {
-	blobs, err := t.blobs.List(prefixOf(id))
+	blobs, err := t.blobsOf(id)
 	if err != nil {
 		return nil, err
 	}
@@ -91,7 +91,7 @@ func (t blobTarget) Open(id string) (Download, error) {
 }
 
 func (t blobTarget) Remove(id string) error {
-	blobs, err := t.blobs.List(prefixOf(id))
+	blobs, err := t.blobsOf(id)
 	if err != nil {
 		return err
 	}
@@ -101,6 +101,18 @@ func (t blobTarget) Remove(id string) error {
 		}
 	}
 	return nil
+}
+
+// blobsOf returns the blob of a backup, and the remains of its uploads. A storage may ignore the prefix, and list much more.
+func (t blobTarget) blobsOf(id string) ([]Blob, error) {
+	listed, err := t.blobs.List(prefixOf(id))
+	var blobs []Blob
+	for _, blob := range listed {
+		if meta, ok := metaOf(blob.Name); ok && meta.ID == id {
+			blobs = append(blobs, blob)
+		}
+	}
+	return blobs, err
 }
 
 type blobUpload struct {

@@ -38,3 +38,25 @@ func TestRemainsDoNotHideACompleteBackup(t *testing.T) {
 	check(t, []Blob{remains}, Object{Meta: meta})
 	check(t, []Blob{remains, {Name: remains.Name}}, Object{Meta: meta, Complete: true})
 }
+
+type deleting struct {
+	listing
+	deleted *[]string
+}
+
+func (d deleting) Delete(name string) error {
+	*d.deleted = append(*d.deleted, name)
+	return nil
+}
+
+func TestAStorageThatListsTooMuchLosesOnlyThatBackup(t *testing.T) {
+	var deleted []string
+	all := []Blob{{Name: "b1@7@0@0@@"}, {Name: "b1@notes"}, {Name: "b10@8@0@0@@"}, {Name: "invoices.csv"}}
+	target := FromBlobs(deleting{listing{blobs: all}, &deleted})
+	if err := target.Remove("b1"); err != nil || !slices.Equal(deleted, []string{"b1@7@0@0@@"}) {
+		t.Errorf("deleted %v, %v", deleted, err)
+	}
+	if _, err := target.Open("b2"); err == nil {
+		t.Error("another backup was opened")
+	}
+}

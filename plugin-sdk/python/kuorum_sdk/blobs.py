@@ -35,7 +35,7 @@ class Blobs(BackupTarget):
 
     @abstractmethod
     def sizes(self, prefix: str, /) -> dict[str, int]:
-        """The names and sizes in bytes of the committed blobs whose names begin with `prefix`."""
+        """The names and sizes in bytes of the committed blobs whose names begin with `prefix`. Others are ignored."""
 
     @abstractmethod
     def get(self, name: str, offset: int, bytes_max: int, /) -> bytes:
@@ -53,14 +53,18 @@ class Blobs(BackupTarget):
         return [Object(meta, size, complete=True) for name, size in sizes if (meta := _meta_of(name, size))]
 
     def open(self, id: str, /) -> Download:
-        names = list(self.sizes(f"{_escape(id)}@"))
+        names = self._names_of(id)
         if not names:
             raise Failure(f"no backup {id}")
         return _Download(self, names[-1])
 
     def remove(self, id: str, /) -> None:
-        for name in self.sizes(f"{_escape(id)}@"):
+        for name in self._names_of(id):
             self.delete(name)
+
+    def _names_of(self, id: str) -> list[str]:
+        """The blobs of a backup. A storage may ignore the prefix, and list much more."""
+        return [name for name in self.sizes(f"{_escape(id)}@") if (meta := _meta_of(name, 0)) and meta.id == id]
 
 
 @dataclass

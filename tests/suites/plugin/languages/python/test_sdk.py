@@ -17,6 +17,7 @@ import kuorum_sdk
 from app import Probe
 from kuorum_sdk import U32, FieldError, Plugin, testing
 from kuorum_sdk.admission import DeleteOp, LeaseGrantOp, PutOp, Request, Warn
+from kuorum_sdk.blobs import Blobs
 from kuorum_sdk.host import HostError, backup_status, calendar, files, kv_read, metrics
 
 SDK = Path(kuorum_sdk.__file__).resolve().parent
@@ -40,6 +41,14 @@ class Rules(Plugin):
 
 
 class SdkTest(unittest.TestCase):
+    def test_a_storage_that_lists_too_much_loses_only_that_backup(self) -> None:
+        names = ["b1@7@0@0@@", "b1@notes", "b10@8@0@0@@", "invoices.csv"]
+        methods = {"sizes": lambda _, prefix: dict.fromkeys(names, 1), "delete": lambda _, name: names.remove(name)}
+        storage = type("Careless", (Blobs,), {**methods, "create": None, "get": None})()
+        storage.remove("b1")
+        self.assertEqual(names, ["b1@notes", "b10@8@0@0@@", "invoices.csv"])
+        self.assertRaises(kuorum_sdk.Failure, storage.open, "b1")
+
     def test_records_and_enums_have_the_order_of_the_wit(self) -> None:
         wit = re.sub(r"//.*", "", (SDK.parents[1] / "wit/policy.wit").read_text()).replace("-", "_")
         interfaces = dict(re.findall(r"^interface (\w+) \{(.*?)^\}", wit, re.M | re.S))

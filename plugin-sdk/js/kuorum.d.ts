@@ -31,6 +31,8 @@ declare namespace kuorum {
     valueBytes: number;
     /** 0n: none. */
     lease: bigint;
+    /** The TTL with which that lease was granted, in seconds. Undefined without a lease. */
+    leaseTtlS?: bigint;
     prevKv: boolean;
     /** The whole value. */
     rawValue: Uint8Array;
@@ -131,13 +133,15 @@ declare namespace kuorum {
    * keep: '7 daily, 4 weekly, 12 monthly' }. Each slot gets one backup, and a missed one is made up once.
    */
   function backups(rules: { full: string; incremental?: string; keep: string }): BackupAction & { delete: string[]; nextCallInMs: number; reason: string };
-  /** Whether now, or this Unix time, lies in a window such as 'Mon-Fri 08:00-18:00 in Europe/Berlin'. */
+  /** Whether now, or this Unix time, lies in a window such as 'Mon-Fri 08:00-18:00 in Europe/Berlin' or 'Fri 16:00-Mon 06:00'. */
   function within(window: string, atMs?: Integer): boolean;
   /** `month` and `day` count from 1. `weekday` is 1 on Monday, and 7 on Sunday. */
   function localTime(zone: string, atMs?: Integer): Record<'year' | 'month' | 'day' | 'hour' | 'minute' | 'second' | 'weekday' | 'offsetS', number>;
   /** The milliseconds of '90s', '30m', '12h', '7d' or '4w'. */
   function ms(duration: string): bigint;
-  /** In `check`: the newest backup that a member has restored and compared with its store. It may be a minute behind. */
+  /** The bytes of a share of the quota, such as 0.8. Undefined if there is no quota. Throws in `planBackup`. */
+  function quotaShare(fraction: number): bigint | undefined;
+  /** In `check` and `planCompaction`: the newest backup that a member has restored and compared with its store. It may be a minute behind. */
   function lastVerifiedBackup(): { revision: bigint; takenMs: bigint; ageMs: bigint } | undefined;
 
   interface Kv {

@@ -8,15 +8,23 @@
 #![doc = include_str!("../examples/tiny_admission.rs")]
 //! ```
 
+mod object;
+
+pub use self::object::{KubernetesObject, OwnerReference};
 pub use crate::bindings::admission::exports::kuorum::policy::admission::{
     Code, DeleteOp, Denial, LeaseGrantOp, Op, PutOp, Request, Space, Verdict,
 };
+use serde::de::DeserializeOwned;
+
+use crate::host::request_values;
 use crate::{
     Ctx, Failure, KeyRange, Plugin, Prefix,
     bindings::admission::exports::kuorum::policy::admission::Guest,
     export::{Adapter, Exported},
 };
 
+/// The most that the host returns of a value at once.
+const READ_BYTES_MAX: u32 = 64 << 10;
 /// The maximum number of value bytes that the host includes in a request.
 const VALUE_BYTES_MAX: usize = 8 << 10;
 
@@ -29,6 +37,52 @@ pub trait Admission: Plugin {
 impl<T: Exported + Admission> Guest for Adapter<T> {
     fn check(request: Request) -> Result<Verdict, Failure> {
         Self::ask(|plugin| plugin.check(&request))
+    }
+}
+
+impl Space {
+    /// The bytes of a share of the quota, such as 0.8. `None` if there is no quota.
+    ///
+    /// # Panics
+    /// Unless the fraction is from 0 to 1.
+    #[track_caller]
+    pub fn quota_share(&self, fraction: f64) -> Option<u64> {
+        crate::units::quota_share(self.quota_bytes, fraction)
+    }
+}
+
+impl Request {
+    /// The whole value of the put at this index in `ops`, whatever the manifest asks for. Fails if that is no put.
+    pub fn value(&self, op: usize) -> Result<Vec<u8>, Failure> {
+        let (Some(Op::Put(put)), Ok(op)) = (self.ops.get(op), u32::try_from(op)) else {
+            return Err(Failure::Permanent("only a put has a value".into()));
+        };
+        let mut value = put.value.clone().unwrap_or_default();
+        let inline_bytes = u32::try_from(value.len()).unwrap_or(u32::MAX);
+        for offset in (inline_bytes..put.value_bytes).step_by(READ_BYTES_MAX as usize) {
+            value.extend(request_values::read(op, offset, READ_BYTES_MAX));
+        }
+        Ok(value)
+    }
+
+    /// Reads that [value](Self::value) as JSON.
+    pub fn json<T: DeserializeOwned>(&self, op: usize) -> Result<T, Failure> {
+        let parsed = serde_json::from_slice(&self.value(op)?);
+        parsed.map_err(|error| Failure::Permanent(format!("the value is not the expected JSON: {error}")))
+    }
+
+    /// Reads that [value](Self::value) as a Kubernetes object, in protobuf or JSON. Fails if it is none, or is encrypted.
+    ///
+    /// ```
+    /// use kuorum_plugin_sdk::admission::{PutOp, Request};
+    ///
+    /// let pod = r#"{"apiVersion": "v1", "kind": "Pod", "metadata": {"labels": {"team": "shop"}, "uid": null}}"#;
+    /// let request = Request { ops: vec![PutOp::new("/a", pod).into(), PutOp::new("/b", "{}").into()], ..Request::default() };
+    /// assert_eq!(request.kubernetes(0).unwrap().labels["team"], "shop");
+    /// assert!(request.kubernetes(1).is_err());
+    /// ```
+    pub fn kubernetes(&self, op: usize) -> Result<KubernetesObject, Failure> {
+        KubernetesObject::decode(&self.value(op)?)
     }
 }
 

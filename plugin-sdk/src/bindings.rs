@@ -16,6 +16,7 @@ pub mod host {
                 import kuorum:policy/metrics@0.1.0;
                 import kuorum:policy/kv-read@0.1.0;
                 import kuorum:policy/request-values@0.1.0;
+                import kuorum:policy/request-leases@0.1.0;
                 import kuorum:policy/delete-impact@0.1.0;
                 import kuorum:policy/calendar@0.1.0;
                 import kuorum:policy/backup-rules@0.1.0;
@@ -38,6 +39,7 @@ pub mod lifecycle {
         path: "wit",
         inline: "package kuorum:sdk-lifecycle; world lifecycle { export kuorum:policy/lifecycle@0.1.0; }",
         additional_derives: [PartialEq, Eq],
+        with: { "kuorum:policy/types@0.1.0/failure": crate::Failure },
         generate_unused_types: true,
         generate_all,
         pub_export_macro: true,
@@ -51,7 +53,10 @@ macro_rules! kind {
             wit_bindgen::generate!({
                 path: "wit",
                 inline: $world,
-                with: { "kuorum:policy/types@0.1.0": crate::bindings::lifecycle::kuorum::policy::types },
+                with: {
+                    "kuorum:policy/types@0.1.0": crate::bindings::lifecycle::kuorum::policy::types,
+                    "kuorum:policy/types@0.1.0/failure": crate::Failure,
+                },
                 additional_derives: [PartialEq, Eq],
                 generate_all,
                 pub_export_macro: true,

@@ -9,7 +9,7 @@
 
 pub use crate::bindings::compaction::exports::kuorum::policy::compaction::{Input, LastRun, Mark, MemberSpace, Plan};
 use crate::{
-    Ctx, Failure, Plugin,
+    Ctx, Failure, Plugin, Revision,
     bindings::compaction::exports::kuorum::policy::compaction::Guest,
     export::{Adapter, Exported},
 };
@@ -23,6 +23,27 @@ pub trait Compaction: Plugin {
 impl<T: Exported + Compaction> Guest for Adapter<T> {
     fn plan_compaction(input: Input) -> Result<Plan, Failure> {
         Self::ask(|plugin| plugin.plan_compaction(&input))
+    }
+}
+
+impl Input {
+    /// The newest revision that the timeline has up to a Unix time. `None` if it does not reach back so far.
+    pub fn revision_at(&self, at_ms: u64) -> Option<Revision> {
+        self.timeline.iter().rfind(|mark| mark.at_ms <= at_ms).map(|mark| mark.revision)
+    }
+
+    /// The same for a [duration](crate::ms) before now, such as `7d`. Fails if the duration can't be read.
+    pub fn revision_ago(&self, duration: &str) -> Result<Option<Revision>, Failure> {
+        Ok(self.ctx.now_ms.checked_sub(crate::ms(duration)?).and_then(|at_ms| self.revision_at(at_ms)))
+    }
+
+    /// The bytes of a share of the quota, such as 0.8. `None` if there is no quota.
+    ///
+    /// # Panics
+    /// Unless the fraction is from 0 to 1.
+    #[track_caller]
+    pub fn quota_share(&self, fraction: f64) -> Option<u64> {
+        crate::units::quota_share(self.quota_bytes, fraction)
     }
 }
 

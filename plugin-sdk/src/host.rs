@@ -12,4 +12,5 @@ pub mod log;
 pub mod metrics;
 pub mod notices;
 pub mod outbound_http;
+pub mod request_leases;
 pub mod request_values;

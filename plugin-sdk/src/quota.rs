@@ -28,6 +28,17 @@ impl<T: Exported + Quota> Guest for Adapter<T> {
     }
 }
 
+impl Input {
+    /// The bytes of a share of the quota, such as 0.8. `None` if there is no quota.
+    ///
+    /// # Panics
+    /// Unless the fraction is from 0 to 1.
+    #[track_caller]
+    pub fn quota_share(&self, fraction: f64) -> Option<u64> {
+        crate::units::quota_share(self.quota_bytes, fraction)
+    }
+}
+
 impl Decision {
     /// A decision with an alarm, or [`Alarm::None`], and no prefix limits.
     pub fn alarm(alarm: Alarm, next_call_in_ms: u32, reason: impl Into<String>) -> Self {

@@ -31,6 +31,7 @@ pub mod log;
 pub mod metrics;
 pub mod notices;
 pub mod outbound_http;
+pub mod request_leases;
 pub mod request_values;
 
 use crate::{FieldError, Plugin};
@@ -50,6 +51,7 @@ pub fn plugin<T: Plugin>(json: &str) -> T {
     metrics::reset();
     notices::take();
     outbound_http::reset();
+    request_leases::reset();
     request_values::reset();
     match crate::plugin::make(json) {
         Ok(plugin) => plugin,

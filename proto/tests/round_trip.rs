@@ -25,7 +25,7 @@ const NOT_CARRIED: [&str; 4] =
     ["leasepb.LeaseInternalRequest", "leasepb.LeaseInternalResponse", "raftpb.Message", "raftpb.MessageType"];
 
 /// Messages that etcd does not have.
-const ADDED: [&str; 13] = [
+const ADDED: [&str; 14] = [
     "field etcdserverpb.ReadSetEntry 1 key bytes optional",
     "field etcdserverpb.ReadSetEntry 2 mod_revision int64 optional",
     "field etcdserverpb.RequestHeader 2000 policy_epoch uint64 optional",
@@ -38,6 +38,7 @@ const ADDED: [&str; 13] = [
     "field etcdserverpb.RequestHeader 2008 lease_keys fixed64 oneof:_lease_keys",
     "field etcdserverpb.RequestHeader 2009 catalog kuorum.v1.BackupCatalogCommand optional",
     "field etcdserverpb.RequestHeader 2010 outbox kuorum.v1.NoticeOutbox optional",
+    "field etcdserverpb.RequestHeader 2011 lease_ttls kuorum.v1.LeaseTtl repeated",
     "field membershippb.Attributes 2000 data_dir uint64 optional",
 ];
 
@@ -255,6 +256,7 @@ fn additions_travel_under_their_numbers() {
         lease_keys: None,
         catalog: None,
         outbox: None,
+        lease_ttls: Vec::new(),
     };
     // Tags 2000 (varint) and 2001 (length-delimited) are 0x80fd and 0x8afd, low seven bits first.
     let bytes = "08011201751803807d048a7d050a01611005".to_owned() + "8a7d050a01621006";

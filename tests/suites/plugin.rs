@@ -68,6 +68,8 @@ mod mixed_load;
 mod notices;
 mod offline;
 mod outside;
+mod past;
+mod preview;
 mod priority;
 mod quota;
 mod recorded;
@@ -150,7 +152,7 @@ fn load_script(cluster: &Cluster, asked: usize, text: &str, words: &[&str]) -> P
 /// Uploads a file to a member without the command line. Returns its hash.
 async fn upload(plugins: &mut PluginsClient<Channel>, file: &Bytes) -> Result<Bytes, Status> {
     let sha256 = Bytes::copy_from_slice(&Sha256::digest(file));
-    let begin = PluginUploadBegin { sha256, component_bytes: file.len() as u64 };
+    let begin = PluginUploadBegin { sha256, component_bytes: file.len() as u64, content: None };
     let parts = [Part::Begin(begin), Part::Chunk(file.clone())].map(|part| PluginUploadRequest { part: Some(part) });
     Ok(plugins.upload(tokio_stream::iter(parts)).await?.into_inner().sha256)
 }

@@ -9,5 +9,5 @@ type VerifiedBackup struct {
 	Age      time.Duration
 }
 
-// LastVerifiedBackup returns the newest one that this member knew some seconds ago, or nil. It traps outside an admission check.
+// LastVerifiedBackup returns the newest one that this member knew some seconds ago, or nil. Only admission and compaction may call it.
 func LastVerifiedBackup() *VerifiedBackup { return lastVerifiedBackup() }

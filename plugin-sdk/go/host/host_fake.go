@@ -24,6 +24,8 @@ type FakeHost struct {
 	// Within answers [Within], which panics without it. Only the real host parses windows.
 	Within             func(window string, at time.Time) (bool, error)
 	LastVerifiedBackup *VerifiedBackup
+	// LeaseTTLs has the leases that exist, by id.
+	LeaseTTLs map[int64]time.Duration
 	Notices            []Notice // of all calls, in order
 
 	Files map[string][]byte // by "grant/path". Every grant exists.

@@ -31,6 +31,15 @@ type Input struct {
 	Raised               Alarm
 }
 
+// QuotaShare returns the bytes of a share of the quota, such as 0.8. It is false if there is no quota.
+// It panics unless the fraction is from 0 to 1.
+func (i Input) QuotaShare(fraction float64) (uint64, bool) {
+	if !(0 <= fraction && fraction <= 1) {
+		panic("a share of the quota is a fraction from 0 to 1, such as 0.8")
+	}
+	return uint64(float64(i.QuotaBytes)*fraction + 0.5), i.QuotaBytes > 0
+}
+
 // MemberUsage is the size of one member's database.
 type MemberUsage struct {
 	Member        uint64

@@ -43,6 +43,12 @@ class Input:
     growth_bytes_per_s: int = 0
     raised: Alarm = Alarm.NONE
 
+    def quota_share(self, fraction: float) -> int | None:
+        """The bytes of a share of the quota, such as 0.8. None if there is no quota."""
+        if not 0 <= fraction <= 1:
+            raise ValueError("a share of the quota is a fraction from 0 to 1, such as 0.8")
+        return round(self.quota_bytes * fraction) if self.quota_bytes else None
+
 
 @dataclass
 class PrefixLimit:

@@ -57,6 +57,8 @@ class FakeHost:
     planner: Callable[[str, str, str], Outcome] | None = None
     """Answers `backup_rules.plan`, given `full`, `incremental` and `keep`. Only the real host parses rules."""
     last_verified_backup: VerifiedBackup | None = None
+    lease_ttls: dict[int, int] = field(default_factory=dict)
+    """The TTL of each lease that exists, in seconds, by id."""
     notices: list[tuple[str, Severity, str]] = field(default_factory=list)
     """The names, severities and texts of all calls, in order."""
 
@@ -109,6 +111,9 @@ class FakeHost:
 
     def _backup_status_last_verified(self) -> VerifiedBackup | None:
         return self.last_verified_backup
+
+    def _request_leases_ttl_s(self, lease: int) -> int | None:
+        return self.lease_ttls.get(lease)
 
     def _notices_raise_(self, name: str, severity: Severity, text: str) -> None:
         self.notices.append((name, severity, text))

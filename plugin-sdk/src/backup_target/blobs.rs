@@ -30,7 +30,8 @@ pub trait Blobs: Plugin {
     /// Creates a blob. Fails if a blob with this name exists.
     fn create(&mut self, name: &str) -> Result<Self::Writer, Failure>;
 
-    /// Lists the names and sizes in bytes of the committed blobs whose names begin with `prefix`.
+    /// Lists the names and sizes in bytes of the committed blobs whose names begin with `prefix`. Other names in the result
+    /// are ignored.
     fn list(&mut self, prefix: &str) -> Result<Vec<(String, u64)>, Failure>;
 
     /// Returns up to `max` bytes starting at `offset`. The result is empty at the end of the blob.
@@ -122,7 +123,7 @@ impl<T: Blobs> BackupTarget for T {
     }
 
     fn open(&mut self, id: &str) -> Result<Self::Download, Failure> {
-        let blob = self.list_with_remains(&beginning_of(id))?.into_iter().rfind(|blob| blob.is_committed);
+        let blob = blobs_of(self, id)?.into_iter().rfind(|blob| blob.is_committed);
         blob.map(|blob| blob.key).ok_or_else(|| Failure::Permanent(format!("no backup {id}")))
     }
 
@@ -136,8 +137,16 @@ impl<T: Blobs> BackupTarget for T {
             // A piece that is gone since the listing is no error.
             Some(Err(Failure::Permanent(_) | Failure::Internal(_))) | None => {}
         }
-        self.list_with_remains(&beginning_of(id))?.iter().try_for_each(|blob| self.delete(&blob.key))
+        blobs_of(self, id)?.iter().try_for_each(|blob| self.delete(&blob.key))
     }
+}
+
+/// The blob of a backup, and the remains of its uploads. A storage may ignore the prefix, and list much more.
+fn blobs_of(storage: &mut impl Blobs, id: &str) -> Result<Vec<ListedBlob>, Failure> {
+    let prefix = beginning_of(id);
+    let mut blobs = storage.list_with_remains(&prefix)?;
+    blobs.retain(|blob| blob.name.starts_with(&prefix) && is_blob_name(&blob.name));
+    Ok(blobs)
 }
 
 /// Whether a name has the form that [`Blobs`] gives to backups. In shared storage, do not touch blobs with other names.
@@ -236,5 +245,46 @@ mod tests {
         ] {
             assert_eq!(meta_of(name, 1), None, "{name}");
         }
+    }
+
+    /// Ignores the prefix of a listing.
+    struct Careless(Vec<&'static str>);
+
+    impl Plugin for Careless {
+        type Config = crate::NoConfig;
+
+        fn new(_: Self::Config) -> Result<Self, Failure> {
+            Ok(Self(vec!["b1@7@0@0@@", "b1@notes", "b10@8@0@0@@", "invoices.csv"]))
+        }
+    }
+
+    impl Blobs for Careless {
+        type Writer = crate::host::files::Writer;
+
+        fn create(&mut self, _: &str) -> Result<Self::Writer, Failure> {
+            unreachable!("the test writes nothing")
+        }
+
+        fn list(&mut self, _: &str) -> Result<Vec<(String, u64)>, Failure> {
+            Ok(self.0.iter().map(|name| (name.to_string(), 1)).collect())
+        }
+
+        fn get(&mut self, _: &str, _: u64, _: u32) -> Result<Vec<u8>, Failure> {
+            unreachable!("the test reads nothing")
+        }
+
+        fn delete(&mut self, name: &str) -> Result<(), Failure> {
+            self.0.retain(|known| *known != name);
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn a_storage_that_lists_too_much_loses_only_that_backup() {
+        let mut storage: Careless = crate::testing::plugin("{}");
+        assert_eq!(storage.open("b1").as_deref(), Ok("b1@7@0@0@@"));
+        storage.remove("b1").unwrap();
+        assert_eq!(storage.0, ["b1@notes", "b10@8@0@0@@", "invoices.csv"]);
+        assert!(storage.open("b1").is_err());
     }
 }

@@ -9,12 +9,13 @@ use super::zone::{DAY_MS, HOUR_MS, MINUTE_MS, Zone};
 
 const TEXT_BYTES_MAX: usize = 256;
 const DAY_MINUTES: u16 = 24 * 60;
+const WEEK_MINUTES: u16 = 7 * DAY_MINUTES;
 /// The days that are searched for a slot. The rarest schedule is monthly.
 const SEARCH_DAYS_MAX: usize = 34;
 const WEEKDAYS: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
 const SCHEDULES: &str = "'daily at 02:00 in Europe/Berlin', 'Mon-Fri at 06:00,18:00', 'monthly', 'hourly' or 'every 15 minutes'; \
                          a number of hours must divide 24";
-const WINDOWS: &str = "'Mon-Fri 08:00-18:00 in Europe/Berlin', '22:00-06:00' or 'Sat,Sun'";
+const WINDOWS: &str = "'Mon-Fri 08:00-18:00 in Europe/Berlin', 'Fri 16:00-Mon 06:00', '22:00-06:00' or 'Sat,Sun'";
 
 pub struct Schedule {
     pub zone: Zone,
@@ -40,7 +41,8 @@ pub struct Window {
     /// The days on which it opens.
     days: Days,
     from_minute: u16,
-    to_minute: u16,
+    /// How long it stays open, by the local clock. At most a week.
+    minutes: u16,
 }
 
 impl Schedule {
@@ -117,11 +119,10 @@ impl Days {
         if text == "daily" {
             return Some(Self::ALL);
         }
-        let number = |name: &str| WEEKDAYS.iter().position(|day| name.len() >= 3 && day.starts_with(name));
         let mut days = [false; 7];
         for part in text.split(',') {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
-            let (first, last) = (number(first)?, number(last)?);
+            let (first, last) = (weekday_of(first)?, weekday_of(last)?);
             (0..=(last + 7 - first) % 7).for_each(|later| days[(first + later) % 7] = true);
         }
         Some(Self::OfWeek(days))
@@ -139,6 +140,7 @@ impl Window {
     pub fn parse(text: &str) -> Result<Self, String> {
         let (words, zone) = split_zone(text)?;
         let window = match Vec::from_iter(words.split_whitespace())[..] {
+            [first_day, middle, to] => Self::spanning(zone, first_day, middle, to),
             [days, hours] => Self::of(zone, days, hours),
             [hours] if hours.contains(':') => Self::of(zone, "daily", hours),
             [days] => Self::of(zone, days, "00:00-24:00"),
@@ -150,18 +152,33 @@ impl Window {
     fn of(zone: Zone, days: &str, hours: &str) -> Option<Self> {
         let (from, to) = hours.split_once('-')?;
         let (days, from_minute, to_minute) = (Days::parse(days)?, minute_of(from)?, minute_of(to)?);
-        (from_minute != to_minute && from_minute < DAY_MINUTES).then_some(Self { zone, days, from_minute, to_minute })
+        let minutes =
+            if from_minute < to_minute { to_minute - from_minute } else { DAY_MINUTES + to_minute - from_minute };
+        (from_minute != to_minute && from_minute < DAY_MINUTES).then_some(Self { zone, days, from_minute, minutes })
+    }
+
+    /// Reads the words of `fri 16:00-mon 06:00`.
+    fn spanning(zone: Zone, first_day: &str, middle: &str, to: &str) -> Option<Self> {
+        let (from, last_day) = middle.split_once('-')?;
+        let from_minute = minute_of(from).filter(|minute| *minute < DAY_MINUTES)?;
+        let start_of = |day: &str| Some(u16::try_from(weekday_of(day)?).ok()? * DAY_MINUTES);
+        let (opens, closes) = (start_of(first_day)? + from_minute, start_of(last_day)? + minute_of(to)?);
+        let minutes = (WEEK_MINUTES + closes - opens) % WEEK_MINUTES;
+        (minutes > 0).then_some(Self { zone, days: Days::parse(first_day)?, from_minute, minutes })
     }
 
     pub fn contains(&self, unix_ms: u64) -> bool {
         let local = self.zone.local(unix_ms);
         let minute = u16::from(local.hour().unsigned_abs()) * 60 + u16::from(local.minute().unsigned_abs());
-        let has_opened_today = self.days.has(local.date()) && minute >= self.from_minute;
-        if self.from_minute < self.to_minute {
-            return has_opened_today && minute < self.to_minute;
-        }
-        has_opened_today || (minute < self.to_minute && local.date().yesterday().is_ok_and(|day| self.days.has(day)))
+        let past_days = successors(Some(local.date()), |day| day.yesterday().ok());
+        let minutes_since = (minute..self.from_minute + self.minutes).step_by(DAY_MINUTES.into());
+        minutes_since.zip(past_days).any(|(minute, day)| minute >= self.from_minute && self.days.has(day))
     }
+}
+
+/// The number of a day of the week. Monday is 0.
+fn weekday_of(name: &str) -> Option<usize> {
+    WEEKDAYS.iter().position(|day| name.len() >= 3 && day.starts_with(name))
 }
 
 /// Splits off `in ZONE`. The rest is in lower case, and has no space after a comma.

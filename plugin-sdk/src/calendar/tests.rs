@@ -53,6 +53,9 @@ fn a_window_belongs_to_the_day_on_which_it_opens() {
     for (text, inside, outside) in [
         ("Mon-Fri 08:00-18:00 in Europe/Berlin", "01-05T07:00 07-01T15:59", "01-05T06:59 07-01T16:00 01-04T12:00"),
         ("Fri 22:00-06:00", "01-02T22:00 01-03T05:59", "01-02T05:00 01-03T06:00 01-03T23:00"),
+        ("Fri 16:00-Mon 06:00", "01-02T16:00 01-03T12:00 01-05T05:59", "01-02T15:59 01-05T06:00 01-07T17:00"),
+        ("Mon 12:00-Mon 06:00", "01-05T12:00 01-08T07:00 01-05T05:59", "01-05T06:00 01-05T11:59"),
+        ("Sat 20:00-Sun 24:00 in Europe/Berlin", "03-28T19:00 03-29T21:59", "03-28T18:59 03-29T22:00"),
         ("Sat, Sun", "01-03T00:00 01-04T23:59", "01-05T00:00"),
     ] {
         let window = Window::parse(text).unwrap();
@@ -69,7 +72,9 @@ fn nothing_is_guessed() {
     {
         assert!(Schedule::parse(text).is_err(), "{text}");
     }
-    for text in ["", "08:00", "08:00-08:00", "Mo-Fr", "Mon 08:00-18:60"] {
+    for text in
+        ["", "08:00", "08:00-08:00", "Mo-Fr", "Mon 08:00-18:60", "Fri 16:00-Fri 16:00", "Fri,Sat 16:00-Mon 06:00"]
+    {
         assert!(Window::parse(text).is_err(), "{text}");
     }
     for keep in ["", "7", "0 daily", "7 days", "7 daily 4 weekly", "7 daily, 3 daily", "-1 daily"] {

@@ -1,4 +1,4 @@
-//! Tells an admission check about the cluster's backups. The answer may be some seconds old.
+//! Tells an admission check or a compaction plugin about the cluster's backups. The answer may be some seconds old.
 //!
 //! ```
 //! use kuorum_plugin_sdk::{host::backup_status::{self, VerifiedBackup}, testing};

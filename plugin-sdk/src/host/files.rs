@@ -55,16 +55,16 @@ pub fn remove(grant: &str, path: &str) -> Result<(), FsError> {
 /// The retry delay after a disk error. It is long because an operator has to free space.
 const RETRY_MS: u32 = 60_000;
 
-impl From<FsError> for Failure {
+impl FsError {
     /// Only errors that may clear by themselves become transient failures.
-    fn from(error: FsError) -> Self {
-        match error {
-            FsError::Denied => Self::Permanent("a path that no grant covers".into()),
-            FsError::NotFound => Self::Permanent("the file is not there".into()),
-            FsError::Exists => Self::Permanent("the file is there already".into()),
-            FsError::TooLarge => Self::Permanent("a read or a write is larger than the host hands over".into()),
-            FsError::NoSpace => Self::Transient(("no space left for the file".into(), RETRY_MS)),
-            FsError::Io => Self::Transient(("the disk fails".into(), RETRY_MS)),
+    pub(crate) fn to_failure(self) -> Failure {
+        match self {
+            Self::Denied => Failure::Permanent("a path that no grant covers".into()),
+            Self::NotFound => Failure::Permanent("the file is not there".into()),
+            Self::Exists => Failure::Permanent("the file is there already".into()),
+            Self::TooLarge => Failure::Permanent("a read or a write is larger than the host hands over".into()),
+            Self::NoSpace => Failure::Transient(("no space left for the file".into(), RETRY_MS)),
+            Self::Io => Failure::Transient(("the disk fails".into(), RETRY_MS)),
         }
     }
 }

@@ -150,12 +150,12 @@ fn is_rest(content_range: &str, offset: u64) -> bool {
     rest.is_some_and(|(last, size)| last.parse::<u64>().is_ok_and(|last| size.parse() == Ok(last.saturating_add(1))))
 }
 
-impl From<StreamError> for Failure {
-    fn from(error: StreamError) -> Self {
-        match error {
-            StreamError::Failed(error) => error.into(),
-            StreamError::Refused(response) => response.to_failure(),
-            StreamError::WrongLength => Self::Permanent("a body has another length than was announced".into()),
+impl StreamError {
+    pub(crate) fn to_failure(&self) -> Failure {
+        match self {
+            Self::Failed(error) => error.to_failure(),
+            Self::Refused(response) => response.to_failure(),
+            Self::WrongLength => Failure::Permanent("a body has another length than was announced".into()),
         }
     }
 }

@@ -46,16 +46,16 @@ pub fn scan(scan: Scan) -> Result<Vec<Kv>, ReadError> {
     }
 }
 
-impl From<ReadError> for Failure {
+impl ReadError {
     /// Only a revision that was compacted meanwhile becomes a transient failure.
-    fn from(error: ReadError) -> Self {
-        match error {
-            ReadError::Denied => {
-                Self::Permanent("a key was read that is not granted, or in a call that may read none".into())
+    pub(crate) fn to_failure(self) -> Failure {
+        match self {
+            Self::Denied => {
+                Failure::Permanent("a key was read that is not granted, or in a call that may read none".into())
             }
-            ReadError::TooLarge => Self::Permanent("a read is larger than the host hands over".into()),
-            ReadError::Budget => Self::Permanent("a call read more than its budget".into()),
-            ReadError::Compacted => Self::Transient(("the revision of the call is compacted".into(), 0)),
+            Self::TooLarge => Failure::Permanent("a read is larger than the host hands over".into()),
+            Self::Budget => Failure::Permanent("a call read more than its budget".into()),
+            Self::Compacted => Failure::Transient(("the revision of the call is compacted".into(), 0)),
         }
     }
 }

@@ -52,18 +52,18 @@ impl Response {
     }
 }
 
-impl From<HttpError> for Failure {
+impl HttpError {
     /// Network errors and server errors are transient.
-    fn from(error: HttpError) -> Self {
-        let transient = |text: &str| Self::Transient((text.into(), RETRY_MS));
-        match error {
-            HttpError::Denied => Self::Permanent("a request that no grant covers".into()),
-            HttpError::TooLarge => Self::Permanent("a request or an answer is larger than the host hands over".into()),
-            HttpError::Dns => transient("the name of the server can't be resolved"),
-            HttpError::Connect => transient("no connection to the server"),
-            HttpError::Tls => transient("TLS with the server fails"),
-            HttpError::Timeout => transient("the server does not answer in time"),
-            HttpError::Protocol => transient("the server does not speak HTTP"),
+    pub(crate) fn to_failure(self) -> Failure {
+        let transient = |text: &str| Failure::Transient((text.into(), RETRY_MS));
+        match self {
+            Self::Denied => Failure::Permanent("a request that no grant covers".into()),
+            Self::TooLarge => Failure::Permanent("a request or an answer is larger than the host hands over".into()),
+            Self::Dns => transient("the name of the server can't be resolved"),
+            Self::Connect => transient("no connection to the server"),
+            Self::Tls => transient("TLS with the server fails"),
+            Self::Timeout => transient("the server does not answer in time"),
+            Self::Protocol => transient("the server does not speak HTTP"),
         }
     }
 }

@@ -41,7 +41,7 @@ impl Bucket {
         for _ in 0..PAGES_MAX {
             let answer = self.ask(&Call::new("GET", "", &query), |answer| self.page(answer))?;
             let text = answer.text();
-            let last = self.read_page(text, &mut blobs);
+            let last = self.read_page(text, prefix, &mut blobs);
             let next = if prefix.is_empty() { next_place(&last) } else { Next::Here };
             if element(text, "IsTruncated") != Some("true") || next == Next::Nowhere {
                 return Ok(Listed { blobs, now: answer.now() });
@@ -85,13 +85,13 @@ impl Bucket {
         }
     }
 
-    /// Adds the blobs of a page. Returns the last name on it, of whatever kind.
-    fn read_page(&self, text: &str, blobs: &mut Vec<(String, u64)>) -> String {
+    /// Adds the blobs of a page whose names begin with `prefix`. Returns the last name on it, of whatever kind.
+    fn read_page(&self, text: &str, prefix: &str, blobs: &mut Vec<(String, u64)>) -> String {
         let mut last = "";
         for object in elements(text, "Contents") {
             let Some(name) = element(object, "Key").and_then(|key| key.strip_prefix(&self.0.prefix)) else { continue };
             last = name;
-            if is_blob_name(name) {
+            if name.starts_with(prefix) && is_blob_name(name) {
                 blobs.extend(element(object, "Size").and_then(|size| Some((name.to_string(), size.parse().ok()?))));
             }
         }

@@ -6149,6 +6149,9 @@ pub struct RequestHeader {
     pub outbox: ::core::option::Option<
         ::prost::alloc::boxed::Box<super::kuorum::v1::NoticeOutbox>,
     >,
+    /// Kuorum: the leases that the policies asked about, from feature level 7 on; apply refuses the request if they differ.
+    #[prost(message, repeated, tag = "2011")]
+    pub lease_ttls: ::prost::alloc::vec::Vec<super::kuorum::v1::LeaseTtl>,
 }
 impl ::prost::Name for RequestHeader {
     const NAME: &'static str = "RequestHeader";

@@ -1170,6 +1170,9 @@ pub struct PluginRecordedPut {
     pub lease: i64,
     #[prost(bool, tag = "5")]
     pub prev_kv: bool,
+    /// The granted TTL of the lease. 0 without one, and in recordings of older members.
+    #[prost(int64, tag = "6")]
+    pub lease_ttl_s: i64,
 }
 impl ::prost::Name for PluginRecordedPut {
     const NAME: &'static str = "PluginRecordedPut";
@@ -1550,12 +1553,15 @@ impl ::prost::Name for Plugin {
         "/kuorum.v1.Plugin".into()
     }
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PluginUploadBegin {
     #[prost(bytes = "bytes", tag = "1")]
     pub sha256: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "2")]
     pub component_bytes: u64,
+    /// Only for TryUpload: the revision to try. With `component_bytes` 0, its component is one that the cluster has.
+    #[prost(message, optional, tag = "3")]
+    pub content: ::core::option::Option<PluginLoadRequest>,
 }
 impl ::prost::Name for PluginUploadBegin {
     const NAME: &'static str = "PluginUploadBegin";
@@ -1567,14 +1573,14 @@ impl ::prost::Name for PluginUploadBegin {
         "/kuorum.v1.PluginUploadBegin".into()
     }
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PluginUploadRequest {
     #[prost(oneof = "plugin_upload_request::Part", tags = "1, 2")]
     pub part: ::core::option::Option<plugin_upload_request::Part>,
 }
 /// Nested message and enum types in `PluginUploadRequest`.
 pub mod plugin_upload_request {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Part {
         /// Only in the first message.
         #[prost(message, tag = "1")]
@@ -1791,7 +1797,7 @@ impl ::prost::Name for PluginListResponse {
     }
 }
 /// The state that the effect of a policy depends on, as the serving member knows it.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PolicyFacts {
     #[prost(uint32, tag = "1")]
     pub feature_level: u32,
@@ -1801,6 +1807,12 @@ pub struct PolicyFacts {
     pub has_backup_dir: bool,
     #[prost(uint64, tag = "4")]
     pub backups: u64,
+    /// What the member's --auto-compaction-retention keeps, such as "1000 revisions". Empty if it is off.
+    #[prost(string, tag = "5")]
+    pub auto_compaction: ::prost::alloc::string::String,
+    /// The compaction plugin whose history is held while no other is enforced. Empty if there is none.
+    #[prost(string, tag = "6")]
+    pub history_held_for: ::prost::alloc::string::String,
 }
 impl ::prost::Name for PolicyFacts {
     const NAME: &'static str = "PolicyFacts";
@@ -1968,6 +1980,12 @@ pub struct PluginTrialResponse {
     /// check them.
     #[prost(string, repeated, tag = "3")]
     pub objections: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Set if all objections may pass without another revision, as when a target's server is down. They stop no load.
+    #[prost(bool, tag = "4")]
+    pub may_load: bool,
+    /// Only for a guard that matches puts.
+    #[prost(message, optional, tag = "5")]
+    pub existing_keys: ::core::option::Option<PluginKeysTrial>,
 }
 impl ::prost::Name for PluginTrialResponse {
     const NAME: &'static str = "PluginTrialResponse";
@@ -1977,6 +1995,54 @@ impl ::prost::Name for PluginTrialResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/kuorum.v1.PluginTrialResponse".into()
+    }
+}
+/// What a guard would say if a client without a user wrote the existing keys again.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PluginKeysTrial {
+    /// The keys that it matches, and how many of them it was asked about.
+    #[prost(uint64, tag = "1")]
+    pub matched: u64,
+    #[prost(uint64, tag = "2")]
+    pub checked: u64,
+    #[prost(uint64, tag = "3")]
+    pub refused: u64,
+    /// The keys that it fails on.
+    #[prost(uint64, tag = "4")]
+    pub failed: u64,
+    #[prost(message, repeated, tag = "5")]
+    pub examples: ::prost::alloc::vec::Vec<PluginKeyExample>,
+    /// All of it, for people. It follows the words "it would".
+    #[prost(string, tag = "6")]
+    pub text: ::prost::alloc::string::String,
+}
+impl ::prost::Name for PluginKeysTrial {
+    const NAME: &'static str = "PluginKeysTrial";
+    const PACKAGE: &'static str = "kuorum.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "kuorum.v1.PluginKeysTrial".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/kuorum.v1.PluginKeysTrial".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PluginKeyExample {
+    /// Truncated.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The message of the denial or the failure.
+    #[prost(string, tag = "2")]
+    pub text: ::prost::alloc::string::String,
+}
+impl ::prost::Name for PluginKeyExample {
+    const NAME: &'static str = "PluginKeyExample";
+    const PACKAGE: &'static str = "kuorum.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "kuorum.v1.PluginKeyExample".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/kuorum.v1.PluginKeyExample".into()
     }
 }
 /// What a revision would do first, after the guard rails.
@@ -2033,8 +2099,18 @@ impl ::prost::Name for PluginBackupFailure {
     }
 }
 /// A peer RPC of feature level 2.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct BackupHealthRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupHealthRequest {
+    /// The plugin whose history the answer should have.
+    #[prost(string, tag = "1")]
+    pub history_of: ::prost::alloc::string::String,
+    /// How far back it should reach, by the answering member's clock.
+    #[prost(uint64, tag = "2")]
+    pub history_ms: u64,
+    /// As in PluginInspectRequest.
+    #[prost(uint32, tag = "3")]
+    pub history_lines_max: u32,
+}
 impl ::prost::Name for BackupHealthRequest {
     const NAME: &'static str = "BackupHealthRequest";
     const PACKAGE: &'static str = "kuorum.v1";
@@ -2043,6 +2119,25 @@ impl ::prost::Name for BackupHealthRequest {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/kuorum.v1.BackupHealthRequest".into()
+    }
+}
+/// The recent lines about a plugin, the oldest first.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PluginHistory {
+    #[prost(message, repeated, tag = "1")]
+    pub lines: ::prost::alloc::vec::Vec<PluginTailLine>,
+    /// Sentences on what is missing, such as the lines of a member that does not answer.
+    #[prost(string, repeated, tag = "2")]
+    pub gaps: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for PluginHistory {
+    const NAME: &'static str = "PluginHistory";
+    const PACKAGE: &'static str = "kuorum.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "kuorum.v1.PluginHistory".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/kuorum.v1.PluginHistory".into()
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2065,6 +2160,9 @@ pub struct BackupHealthResponse {
     /// Absent from older builds.
     #[prost(message, optional, tag = "6")]
     pub work: ::core::option::Option<BackupWork>,
+    /// Absent unless it was asked for, and from older builds.
+    #[prost(message, optional, tag = "7")]
+    pub history: ::core::option::Option<PluginHistory>,
 }
 impl ::prost::Name for BackupHealthResponse {
     const NAME: &'static str = "BackupHealthResponse";
@@ -2137,6 +2235,12 @@ pub struct PluginInspectRequest {
     pub name: ::prost::alloc::string::String,
     #[prost(bool, tag = "2")]
     pub serializable: bool,
+    /// Also returns what the plugin has decided and logged on all members, up to this long ago.
+    #[prost(uint64, tag = "3")]
+    pub history_ms: u64,
+    /// At most this many lines of each sort from each member, the newest. 0 for all.
+    #[prost(uint32, tag = "4")]
+    pub history_lines_max: u32,
 }
 impl ::prost::Name for PluginInspectRequest {
     const NAME: &'static str = "PluginInspectRequest";
@@ -2166,6 +2270,9 @@ pub struct PluginInspectResponse {
     /// The plugin's quota decision.
     #[prost(message, optional, tag = "6")]
     pub decision: ::core::option::Option<QuotaDecision>,
+    /// Absent unless it was asked for, and from older builds.
+    #[prost(message, optional, tag = "7")]
+    pub history: ::core::option::Option<PluginHistory>,
 }
 impl ::prost::Name for PluginInspectResponse {
     const NAME: &'static str = "PluginInspectResponse";
@@ -2329,6 +2436,21 @@ impl ::prost::Name for PluginRemoveResponse {
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PluginReleaseHistoryRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+impl ::prost::Name for PluginReleaseHistoryRequest {
+    const NAME: &'static str = "PluginReleaseHistoryRequest";
+    const PACKAGE: &'static str = "kuorum.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "kuorum.v1.PluginReleaseHistoryRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/kuorum.v1.PluginReleaseHistoryRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PluginTailRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
@@ -2388,6 +2510,21 @@ pub struct PluginTailLine {
     pub left_out: u64,
     #[prost(uint64, tag = "16")]
     pub fuel: u64,
+    /// For a plan: the main inputs, for people.
+    #[prost(string, tag = "17")]
+    pub inputs: ::prost::alloc::string::String,
+    /// For a plan or its failure: the Unix time at which the plugin is due again.
+    #[prost(int64, tag = "18")]
+    pub next_call_ms: i64,
+    /// Only in a history: the member, and how many equal lines came directly before this one, since when.
+    #[prost(uint64, tag = "19")]
+    pub member_id: u64,
+    #[prost(string, tag = "20")]
+    pub member_name: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "21")]
+    pub repeats: u64,
+    #[prost(int64, tag = "22")]
+    pub first_ms: i64,
 }
 impl ::prost::Name for PluginTailLine {
     const NAME: &'static str = "PluginTailLine";
@@ -2658,8 +2795,8 @@ pub mod plugins_client {
             req.extensions_mut().insert(GrpcMethod::new("kuorum.v1.Plugins", "Load"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Calls a prepared revision on the serving member, without effects: with the cluster's present input, or with generated
-        /// requests.
+        /// Calls a prepared revision on the serving member, without effects: with the cluster's present input, with generated
+        /// requests, and with the existing keys. A backup target gets a small test backup, which is deleted again.
         pub async fn trial(
             &mut self,
             request: impl tonic::IntoRequest<super::PluginTrialRequest>,
@@ -2680,6 +2817,33 @@ pub mod plugins_client {
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("kuorum.v1.Plugins", "Trial"));
             self.inner.unary(req, path, codec).await
+        }
+        /// The same for a revision that is not loaded. Only the serving member gets the component, and it stores nothing.
+        pub async fn try_upload(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<
+                Message = super::PluginUploadRequest,
+            >,
+        ) -> std::result::Result<
+            tonic::Response<super::PluginTrialResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kuorum.v1.Plugins/TryUpload",
+            );
+            let mut req = request.into_streaming_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kuorum.v1.Plugins", "TryUpload"));
+            self.inner.client_streaming(req, path, codec).await
         }
         pub async fn list(
             &mut self,
@@ -2795,6 +2959,31 @@ pub mod plugins_client {
             let path = http::uri::PathAndQuery::from_static("/kuorum.v1.Plugins/Remove");
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("kuorum.v1.Plugins", "Remove"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lets --auto-compaction-retention compact the history that is held for a plugin, which may be removed already.
+        pub async fn release_history(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PluginReleaseHistoryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PluginRemoveResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kuorum.v1.Plugins/ReleaseHistory",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kuorum.v1.Plugins", "ReleaseHistory"));
             self.inner.unary(req, path, codec).await
         }
         /// Streams a plugin's decisions and log lines on the serving member.
@@ -2956,11 +3145,19 @@ pub mod plugins_server {
             &self,
             request: tonic::Request<super::PluginLoadRequest>,
         ) -> std::result::Result<tonic::Response<Self::LoadStream>, tonic::Status>;
-        /// Calls a prepared revision on the serving member, without effects: with the cluster's present input, or with generated
-        /// requests.
+        /// Calls a prepared revision on the serving member, without effects: with the cluster's present input, with generated
+        /// requests, and with the existing keys. A backup target gets a small test backup, which is deleted again.
         async fn trial(
             &self,
             request: tonic::Request<super::PluginTrialRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PluginTrialResponse>,
+            tonic::Status,
+        >;
+        /// The same for a revision that is not loaded. Only the serving member gets the component, and it stores nothing.
+        async fn try_upload(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::PluginUploadRequest>>,
         ) -> std::result::Result<
             tonic::Response<super::PluginTrialResponse>,
             tonic::Status,
@@ -3000,6 +3197,14 @@ pub mod plugins_server {
         async fn remove(
             &self,
             request: tonic::Request<super::PluginRemoveRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PluginRemoveResponse>,
+            tonic::Status,
+        >;
+        /// Lets --auto-compaction-retention compact the history that is held for a plugin, which may be removed already.
+        async fn release_history(
+            &self,
+            request: tonic::Request<super::PluginReleaseHistoryRequest>,
         ) -> std::result::Result<
             tonic::Response<super::PluginRemoveResponse>,
             tonic::Status,
@@ -3313,6 +3518,53 @@ pub mod plugins_server {
                     };
                     Box::pin(fut)
                 }
+                "/kuorum.v1.Plugins/TryUpload" => {
+                    #[allow(non_camel_case_types)]
+                    struct TryUploadSvc<T: Plugins>(pub Arc<T>);
+                    impl<
+                        T: Plugins,
+                    > tonic::server::ClientStreamingService<super::PluginUploadRequest>
+                    for TryUploadSvc<T> {
+                        type Response = super::PluginTrialResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                tonic::Streaming<super::PluginUploadRequest>,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Plugins>::try_upload(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TryUploadSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.client_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/kuorum.v1.Plugins/List" => {
                     #[allow(non_camel_case_types)]
                     struct ListSvc<T: Plugins>(pub Arc<T>);
@@ -3523,6 +3775,51 @@ pub mod plugins_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RemoveSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kuorum.v1.Plugins/ReleaseHistory" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReleaseHistorySvc<T: Plugins>(pub Arc<T>);
+                    impl<
+                        T: Plugins,
+                    > tonic::server::UnaryService<super::PluginReleaseHistoryRequest>
+                    for ReleaseHistorySvc<T> {
+                        type Response = super::PluginRemoveResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PluginReleaseHistoryRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Plugins>::release_history(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReleaseHistorySvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -3808,7 +4105,7 @@ pub struct PluginCommand {
     /// Who requested the change. Absent if a member proposed it by itself.
     #[prost(message, optional, tag = "100")]
     pub note: ::core::option::Option<PluginChange>,
-    #[prost(oneof = "plugin_command::Change", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "plugin_command::Change", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
     pub change: ::core::option::Option<plugin_command::Change>,
 }
 /// Nested message and enum types in `PluginCommand`.
@@ -3832,6 +4129,9 @@ pub mod plugin_command {
         RevocableLoad(super::PluginLoad),
         #[prost(message, tag = "8")]
         Withdraw(super::PluginWithdraw),
+        /// From feature level 7 on.
+        #[prost(message, tag = "9")]
+        ReleaseHistory(super::PluginReleaseHistoryRequest),
     }
 }
 impl ::prost::Name for PluginCommand {
@@ -3954,6 +4254,9 @@ pub struct PluginSetMode {
     pub expected_policy_epoch: ::core::option::Option<u64>,
     #[prost(bool, tag = "5")]
     pub allow_missing_members: bool,
+    /// From feature level 7 on, if the plugin is enforced for compaction: the store's revision. See HeldHistory.
+    #[prost(int64, tag = "6")]
+    pub holds_history_to: i64,
 }
 impl ::prost::Name for PluginSetMode {
     const NAME: &'static str = "PluginSetMode";
@@ -3973,6 +4276,9 @@ pub struct PluginRollback {
     pub expected_policy_epoch: ::core::option::Option<u64>,
     #[prost(bool, tag = "3")]
     pub allow_missing_members: bool,
+    /// As in PluginSetMode.
+    #[prost(int64, tag = "4")]
+    pub holds_history_to: i64,
 }
 impl ::prost::Name for PluginRollback {
     const NAME: &'static str = "PluginRollback";
@@ -4074,11 +4380,15 @@ impl ::prost::Name for PluginComponent {
         "/kuorum.v1.PluginComponent".into()
     }
 }
-/// The record of all components, oldest first.
+/// The record of all that belongs to no single plugin.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PluginComponents {
+    /// Oldest first.
     #[prost(message, repeated, tag = "1")]
     pub components: ::prost::alloc::vec::Vec<PluginComponent>,
+    /// From feature level 7 on.
+    #[prost(message, optional, tag = "2")]
+    pub held_history: ::core::option::Option<HeldHistory>,
 }
 impl ::prost::Name for PluginComponents {
     const NAME: &'static str = "PluginComponents";
@@ -4088,6 +4398,43 @@ impl ::prost::Name for PluginComponents {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/kuorum.v1.PluginComponents".into()
+    }
+}
+/// The history that a compaction plugin had kept at its last change. It outlives the plugin.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HeldHistory {
+    #[prost(string, tag = "1")]
+    pub plugin: ::prost::alloc::string::String,
+    /// The store's revision at that change. A compaction to it leaves nothing to hold.
+    #[prost(int64, tag = "2")]
+    pub revision: i64,
+}
+impl ::prost::Name for HeldHistory {
+    const NAME: &'static str = "HeldHistory";
+    const PACKAGE: &'static str = "kuorum.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "kuorum.v1.HeldHistory".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/kuorum.v1.HeldHistory".into()
+    }
+}
+/// The granted TTL of a put's lease, or 0 if there is no such lease.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaseTtl {
+    #[prost(int64, tag = "1")]
+    pub id: i64,
+    #[prost(int64, tag = "2")]
+    pub ttl_s: i64,
+}
+impl ::prost::Name for LeaseTtl {
+    const NAME: &'static str = "LeaseTtl";
+    const PACKAGE: &'static str = "kuorum.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "kuorum.v1.LeaseTtl".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/kuorum.v1.LeaseTtl".into()
     }
 }
 /// The notices that receivers know of, or are still to get. The leader replaces it whole. From feature level 5 on.
@@ -6360,6 +6707,9 @@ pub struct MemberReport {
     /// The copies of its store that it is making, the oldest first.
     #[prost(message, repeated, tag = "44")]
     pub copies: ::prost::alloc::vec::Vec<CopyProgress>,
+    /// As in PolicyFacts.
+    #[prost(string, tag = "45")]
+    pub history_held_for: ::prost::alloc::string::String,
 }
 impl ::prost::Name for MemberReport {
     const NAME: &'static str = "MemberReport";
@@ -6487,6 +6837,9 @@ pub struct BackupReport {
     /// Why the target has not deleted expired backups. Empty if it has.
     #[prost(string, tag = "18")]
     pub delete_refusal: ::prost::alloc::string::String,
+    /// Why the download for a verification has failed, while it is repeated. Else empty.
+    #[prost(string, tag = "19")]
+    pub download_failure: ::prost::alloc::string::String,
 }
 impl ::prost::Name for BackupReport {
     const NAME: &'static str = "BackupReport";

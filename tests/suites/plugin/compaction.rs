@@ -123,7 +123,7 @@ async fn a_plugin_decides_what_is_compacted_under_one_leader_and_the_next() {
     is_compacted_to(&cluster, next, revision - 5, OLD_WITHIN).await;
     stays_compacted_to(&cluster, next, revision - 5).await;
 
-    ask(&cluster.members[next], &["off", "tiny-compaction"]).json();
+    ask(&cluster.members[next], &["off", "tiny-compaction", "--accept-loss"]).json();
     is_compacted_to(&cluster, next, revision, DONE_WITHIN).await;
     cluster.aligned().await;
 }

@@ -285,9 +285,10 @@ fn pieces_are_read_ahead_and_a_busy_server_is_asked_again() {
     let lists = AtomicUsize::new(0);
     let is_fourth_asked = AtomicBool::new(false);
     let s3 = Mock::start(move |asked| {
-        // The first list belongs to the upload, which the schedule of backups would repeat.
+        // The list of a whole name belongs to an upload, which the schedule of backups would repeat.
+        let is_list = asked.target.contains("list-type") && !asked.target.contains("%401%40");
         let is_busy = match start_of(asked) {
-            None => asked.target.contains("list-type") && lists.fetch_add(1, Ordering::Relaxed) % 2 == 1,
+            None => is_list && lists.fetch_add(1, Ordering::Relaxed) == 0,
             Some(3) => !is_fourth_asked.swap(true, Ordering::Relaxed),
             Some(2) => {
                 let deadline = HangDeadline::after(Duration::from_secs(30));
@@ -303,7 +304,9 @@ fn pieces_are_read_ahead_and_a_busy_server_is_asked_again() {
     });
     let kept = keep(&s3.url(), "", &[]);
     assert_eq!(kept.code, 0, "{kept:?}");
-    let mut pieces: Vec<usize> = s3.asked().iter().filter_map(start_of).collect();
+    let asked = s3.asked();
+    let first = &asked.iter().find(|asked| start_of(asked).is_some()).unwrap().target;
+    let mut pieces: Vec<usize> = asked.iter().filter(|asked| asked.target == *first).filter_map(start_of).collect();
     pieces.sort_unstable();
     // The last request finds the end, within the sixth MiB.
     assert_eq!(pieces, [0, 1, 2, 3, 3, 4, 5, 5]);

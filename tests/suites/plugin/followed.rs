@@ -112,7 +112,7 @@ async fn a_quarantined_plugin_is_seen_wherever_an_operator_looks() {
     let member = &cluster.members[0];
     // This fuel is not enough for a single call.
     load(&cluster, 0, &path, &["--fuel", "1"]).json();
-    ask(member, &["activate", "guard"]).json();
+    ask(member, &["activate", "guard", "--force"]).json();
     let standing = || inspected(&cluster, 0, "guard")["current"]["here"].clone();
     assert_eq!((&standing()["health"], &standing()["limits"]["fuel"]), (&"ok".into(), &1.into()));
     assert_eq!(standing()["kinds"], serde_json::json!(["admission"]));

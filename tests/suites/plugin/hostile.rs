@@ -267,8 +267,8 @@ fn a_plugin_that_starts_slowly_later_holds_up_nobody_else() {
         manifest["admission"]["match"][0]["prefix"] = json!("/bad/");
         let file = PluginFile::of_module(&wat::parse_str(TWO_FACED).unwrap(), &manifest);
         load(&cluster, 0, &write_file(&cluster, "two-faced", &file), &["--name", "probe"]).json();
-        for mode in ["shadow", "activate"] {
-            ask(&cluster.members[0], &[mode, "probe"]).json();
+        for words in [&["shadow", "probe"][..], &["activate", "probe", "--force"]] {
+            ask(&cluster.members[0], words).json();
             // Each put has a connection of its own, so every thread of the member serves some of them.
             let bad: Vec<_> = (0..4).map(|_| put(&cluster, 0, "/bad/k", "v")).collect();
             let good = async {
@@ -321,7 +321,7 @@ async fn uploads_that_do_not_go_on_are_evicted_for_others() {
     let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
     let client = PluginsClient::new(cluster.client(0).channel.clone());
     let begin = |number: u8| {
-        let begin = PluginUploadBegin { sha256: vec![number; 32].into(), component_bytes: 300_000 };
+        let begin = PluginUploadBegin { sha256: vec![number; 32].into(), component_bytes: 300_000, content: None };
         PluginUploadRequest { part: Some(Part::Begin(begin)) }
     };
     // The limit on uploads in progress.

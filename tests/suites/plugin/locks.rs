@@ -21,7 +21,7 @@ fn lock_dates(s3: &S3) -> Vec<String> {
         let date = head.lines().find_map(|line| line.strip_prefix("x-amz-object-lock-retain-until-date: "));
         date.unwrap_or_default().to_owned()
     };
-    keys.filter(|key| !key.contains("-proof@")).map(date).collect()
+    keys.filter(|key| !key.contains("-proof@") && !key.starts_with("kuorum-plugin-test")).map(date).collect()
 }
 
 #[tokio::test]

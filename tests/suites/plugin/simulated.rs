@@ -92,14 +92,14 @@ __attribute__((constructor)) static void begin(void) {
 }"#;
 
 /// The clock of a member, which the test moves ahead.
-struct ShortenedClock {
+pub(crate) struct ShortenedClock {
     ahead: File,
     started: Stopwatch,
 }
 
 impl ShortenedClock {
     /// Call it right before the member starts.
-    fn of(member: &mut Member) -> Self {
+    pub(crate) fn of(member: &mut Member) -> Self {
         let [source, library, ahead] = ["clock.c", "clock.so", "ahead"].map(|name| member.home().join(name));
         std::fs::write(&source, CLOCK).unwrap();
         let constants = [format!("-DSTART={START_S}"), format!("-DAHEAD={ahead:?}")];
@@ -111,7 +111,7 @@ impl ShortenedClock {
     }
 
     /// Jumps to about this many seconds after the start, and by a few seconds at least.
-    fn jump_to(&self, seconds: u64) {
+    pub(crate) fn jump_to(&self, seconds: u64) {
         let least = self.ahead.metadata().unwrap().len() + 3;
         self.ahead.set_len(least.max(seconds - self.started.elapsed_us() / 1_000_000)).unwrap();
     }

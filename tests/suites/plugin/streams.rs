@@ -54,7 +54,7 @@ impl Streams {
             Some(user) => Some(log_in(channel, user, user).await.unwrap()),
             None => None,
         };
-        let begin = PluginUploadBegin { sha256: vec![7; 32].into(), component_bytes: 100 };
+        let begin = PluginUploadBegin { sha256: vec![7; 32].into(), component_bytes: 100, content: None };
         let calls = [
             Call::new("/kuorum.v1.Plugins/Upload", &PluginUploadRequest { part: Some(Part::Begin(begin)) }),
             Call::new("/kuorum.v1.Plugins/Record", &PluginRecordRequest::default()),

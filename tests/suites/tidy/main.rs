@@ -8,6 +8,7 @@
 
 mod deletions;
 mod documents;
+mod interface;
 mod layers;
 mod problems;
 mod speech;
@@ -100,6 +101,7 @@ const EDGES: [Edge; 8] = [
             "policy/jobs",
             "policy/loaded_plugins/tail",
             "policy/loaded_plugins/recorder",
+            "policy/loaded_plugins/unloaded",
             "api/rpc",
             "api/service",
             "api/http",

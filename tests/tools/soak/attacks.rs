@@ -352,7 +352,7 @@ fn many_leases(ground: &Ground, until: Deadline) {
 }
 
 fn trickling_uploads(ground: &Ground, until: Deadline) {
-    let begin = plugins::PluginUploadBegin { sha256: vec![7; 32].into(), component_bytes: 100_000 };
+    let begin = plugins::PluginUploadBegin { sha256: vec![7; 32].into(), component_bytes: 100_000, content: None };
     let begin = plugins::PluginUploadRequest { part: Some(plugins::plugin_upload_request::Part::Begin(begin)) };
     let mut clients: Vec<Hostile> = (0..60).filter_map(|n| Hostile::connect(ground.client(n))).collect();
     for client in &mut clients {

@@ -113,6 +113,8 @@ pub enum PluginAction {
     Shadow(Option<u64>),
     Rollback,
     Off,
+    /// Releases the history that is held for it.
+    AcceptLoss,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -203,6 +205,7 @@ impl PluginAction {
             Self::Shadow(revision) => ("shadow", revision),
             Self::Rollback => ("rollback", None),
             Self::Off => ("off", None),
+            Self::AcceptLoss => return Self::Off.line(name).words(&["--accept-loss"]),
         };
         let line = Line::of("kuorum plugin").words(&[verb, name]);
         match revision {

@@ -126,6 +126,8 @@ methods! {
     (MonitorTop, "/kuorum.v1.Monitor/Top", Unary, Authenticated),
     (MonitorRefusals, "/kuorum.v1.Monitor/Refusals", Unary, Authenticated),
     (MonitorIdentity, "/kuorum.v1.Monitor/Identity", Unary, Anyone),
+    (PluginTryUpload, "/kuorum.v1.Plugins/TryUpload", ClientStream, Root),
+    (PluginReleaseHistory, "/kuorum.v1.Plugins/ReleaseHistory", Unary, Root),
 }
 
 impl Method {

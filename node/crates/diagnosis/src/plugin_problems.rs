@@ -8,8 +8,8 @@ use kuorum_base::metrics::FailingPlugin;
 use kuorum_plugin_host::{DELIVERY, PREPARATION};
 use kuorum_proto::kuorum::v1::Severity::{Critical, Note, Warning};
 use kuorum_proto::kuorum::v1::{
-    ClusterStatusResponse, MemberReport, PluginCallFailure, PluginHealth, PluginMode, PluginStanding, PolicyStatus,
-    Problem,
+    ClusterStatusResponse, MemberReport, MemberStatus, PluginCallFailure, PluginHealth, PluginMode, PluginStanding,
+    PolicyStatus, Problem,
 };
 use kuorum_state::policy::plan::{FALLBACK_AFTER_HOURS, FALLBACK_QUOTA_PERCENT, falls_back};
 
@@ -175,4 +175,23 @@ impl Subject<'_> {
         let text = format!("{} has a likely mistake: {}", self.title(), first.warnings[0]);
         Some(problem(Note, "plugin", text, format!("{} shows all; load a fix", self.command(PluginAction::Inspect))))
     }
+}
+
+/// Only the leader's flags compact, so only it is held back.
+pub(crate) fn of_held_history(member: &MemberStatus, report: &MemberReport) -> Option<Problem> {
+    let MemberReport { history_held_for: name, auto_compaction: kept, .. } = report;
+    if name.is_empty() || kept.is_empty() || report.leader != member.id {
+        return None;
+    }
+    let text = format!(
+        "holds the history that the plugin {name} has kept: --auto-compaction-retention applies only while \
+         {FALLBACK_QUOTA_PERCENT}% of the quota is in use"
+    );
+    let accept = Command::Plugin { action: PluginAction::AcceptLoss, name };
+    Some(problem(
+        Note,
+        "history-held",
+        text,
+        format!("activate a compaction plugin, or run `{accept}` to keep only {kept}"),
+    ))
 }

@@ -260,6 +260,7 @@ fn for_corruption(status: &ClusterStatusResponse) -> String {
 fn of_report(remedies: &Remedies<'_>, member: &MemberStatus, report: &MemberReport) -> Vec<Problem> {
     let status = remedies.status;
     let mut all = of_disk(member, report);
+    all.extend(plugin_problems::of_held_history(member, report));
     let check_disk = Remedies::check_disk(member);
     let is_stuck = report.wal_wait_ms >= WAL_WAIT_MS_MAX || report.is_wal_blocked;
     // If no member serves, that is one problem of the cluster.
@@ -447,6 +448,11 @@ fn of_backups(remedies: &Remedies<'_>, member: &MemberStatus, report: &BackupRep
             format!("has found corrupt backups in its target, {} in all, such as {newest}", report.corrupt.len());
         let advice = "check the target's storage; a restore passes over them, and this note ends when they expire";
         all.push(problem(Note, "backup-corrupt", text, advice));
+    }
+    if !report.download_failure.is_empty() {
+        let text = format!("can't download its last backup to verify it: {}", report.download_failure);
+        let advice = "check the target; the member tries again, and begins a new chain after an hour";
+        all.push(problem(Note, "backup-unverified", text, advice));
     }
     if !report.delete_refusal.is_empty() {
         let text = format!("can't delete expired backups: {}", report.delete_refusal);

@@ -1,6 +1,6 @@
 //! The commands in advice, with this cluster's endpoints, IDs and revision. Whatever stands in backticks runs as it is.
 
-use kuorum_base::command::Command;
+use kuorum_base::command::{Command, PluginAction};
 use kuorum_proto::kuorum::v1::{ClusterStatusResponse, MemberReport, MemberStatus, PluginMode};
 
 /// The share of the quota from which a store counts as nearly full.
@@ -102,6 +102,10 @@ impl Remedies<'_> {
             (None, "", 0) => "nothing has ever compacted it: set --auto-compaction-retention".to_owned(),
             (None, "", revision) => {
                 format!("auto compaction is off; a client last compacted it to revision {revision}")
+            }
+            (None, ..) if !report.history_held_for.is_empty() => {
+                let accept = Command::Plugin { action: PluginAction::AcceptLoss, name: &report.history_held_for };
+                format!("it is held for a plugin that is no longer enforced, until `{accept}`")
             }
             (None, retention, _) => format!("auto compaction keeps {retention}"),
         };

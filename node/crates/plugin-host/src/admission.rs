@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kuorum_base::machine::memory_bytes;
 use kuorum_base::metrics;
+use kuorum_proto::kuorum::v1::LeaseTtl;
 use parking_lot::Mutex;
 use wasmtime::Store;
 
@@ -22,6 +23,7 @@ use super::instance::{self, CallCost, CallKind, CallResult, HostState, InstanceT
 use super::limits::SETUP;
 use super::manifest::InlineValue;
 use super::{PolicyKind, PreparedInner, PreparedPlugin, engine, ticker};
+use crate::host_calls::backup_status::BackupStatus;
 
 pub use super::bindings::exports::kuorum::policy::admission::{Code, Space};
 pub use super::bindings::kuorum::policy::types::Ctx;
@@ -50,6 +52,8 @@ pub struct AdmissionInput<'a> {
     /// The impact of the request's deletes that earlier calls have checked. A large lease takes several calls.
     pub deleted_before: Impact,
     pub last_verified_backup: Option<LastBackup>,
+    /// The leases of the puts.
+    pub lease_ttls: &'a [LeaseTtl],
 }
 
 /// An operation of a request.
@@ -86,6 +90,14 @@ impl<'a> Op<'a> {
                 range_end.is_none().then_some(key)
             }
             Self::LeaseGrant { .. } => None,
+        }
+    }
+
+    /// The id of a put's lease.
+    pub fn lease(&self) -> Option<i64> {
+        match *self {
+            Self::Put { lease, .. } => Some(lease).filter(|lease| *lease != 0),
+            Self::Delete { .. } | Self::PlainDelete { .. } | Self::LeaseGrant { .. } => None,
         }
     }
 
@@ -149,6 +161,8 @@ pub struct AdmissionResult {
     pub read_set: Vec<ReadKey>,
     /// Empty unless the plugin has counted deletes.
     pub delete_bounds: Vec<DeleteBound>,
+    /// The leases whose TTL the plugin has asked for.
+    pub read_leases: Vec<LeaseTtl>,
     pub spent: CallCost,
 }
 
@@ -354,7 +368,8 @@ impl PreparedPlugin {
         let inner = &*self.0;
         let template = &inner.template;
         let call = instance::begin(store, CallKind::Admission, Some(&input.ctx));
-        call.last_verified_backup = input.last_verified_backup.and_then(|backup| backup.at(input.ctx.now_ms));
+        call.backups = Some(BackupStatus::at(input.last_verified_backup, input.ctx.now_ms));
+        call.lease_ttls.extend_from_slice(input.lease_ttls);
         let mut ops = Vec::with_capacity(input.ops.len());
         for op in input.ops.iter().filter(|op| inner.rules.match_op(op)) {
             call.values.push(match op {
@@ -388,7 +403,8 @@ impl PreparedPlugin {
         outcome.map(|(verdict, spent)| {
             let read_set = std::mem::take(&mut store.data_mut().call.reads);
             let delete_bounds = store.data_mut().call.deletes.take_bounds();
-            AdmissionResult { verdict: Verdict::of_plugin(verdict), read_set, delete_bounds, spent }
+            let read_leases = std::mem::take(&mut store.data_mut().call.read_leases);
+            AdmissionResult { verdict: Verdict::of_plugin(verdict), read_set, delete_bounds, read_leases, spent }
         })
     }
 }

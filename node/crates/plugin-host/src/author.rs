@@ -21,6 +21,7 @@ use super::limits::SETUP;
 use super::manifest::{self, Manifest};
 use super::quota::{self, QuotaResult};
 use super::{PolicyKind, PreparedPlugin, backups, check_interfaces, componentize, inspect};
+use crate::LastBackup;
 
 /// The id of a custom section.
 const CUSTOM: u8 = 0;
@@ -113,7 +114,8 @@ impl TestInstance<'_> {
     ) -> CallResult<AdmissionResult> {
         let mut outcome = self.admission_once(input, impacts);
         if is_exhausted(self.is_used, &outcome) {
-            self.live = self.prepared.0.template.start(SETUP)?;
+            let is_trial = self.live.store.data().is_trial;
+            *self = if is_trial { self.prepared.trial_instance() } else { self.prepared.test_instance() }?;
             outcome = self.admission_once(input, impacts);
         }
         self.is_used = outcome.is_ok();
@@ -127,8 +129,8 @@ impl TestInstance<'_> {
     }
 
     /// Calls the plugin for a compaction plan. A node would use a new instance each time.
-    pub fn compaction(&mut self, input: &Input<'_>) -> CallResult<CompactionResult> {
-        self.prepared.plan_in(&mut self.live, input)
+    pub fn compaction(&mut self, input: &Input<'_>, verified: Option<LastBackup>) -> CallResult<CompactionResult> {
+        self.prepared.plan_in(&mut self.live, input, verified)
     }
 
     /// Calls the plugin for a backup plan.

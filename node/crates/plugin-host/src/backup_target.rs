@@ -6,8 +6,10 @@
 //!
 //! A call may block for minutes, so it must run on a background thread.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use sha2::{Digest, Sha256};
 use wasmtime::Store;
 use wasmtime::component::ResourceAny;
 
@@ -29,6 +31,21 @@ const CALL_BYTES_MAX: usize = 64 << 20;
 const PIECE_BYTES_MAX: usize = 1 << 20;
 /// Pauses before the retries of a call that failed transiently. A restore needs thousands of calls.
 const RETRY_PAUSES: [Duration; 3] = [Duration::from_millis(500), Duration::from_secs(3), Duration::from_secs(8)];
+
+/// The beginning of the id of each test backup. No member takes such an object for a backup.
+pub const TEST_ID_PREFIX: &str = "kuorum-plugin-test";
+const TRIAL_CONTENT: &[u8] = b"Kuorum has tried this backup target. This object is no backup, and may be deleted.";
+const CONFUSES_IDS: &str = "it hands out another object for an id that it does not have, so a removal could delete \
+    everything: build it with the current SDK, or mend the prefix of its listing";
+
+/// A target that has stored a test backup, listed it and handed it back.
+pub struct TriedTarget {
+    pub location: String,
+    /// The backups that it had before.
+    pub backups: usize,
+    /// Why the test backup is still there.
+    pub undeleted: Option<PluginFailure>,
+}
 
 /// A backup in a plugin's listing.
 pub type ListedBackup = Object;
@@ -73,26 +90,90 @@ impl PreparedPlugin {
     }
 
     pub fn remove_backup(&self, id: &str) -> CallResult<()> {
+        self.check_removals()?;
         self.target()?.invoke_with_retries(|store, guest| guest.call_remove(store, id))
     }
 
     pub fn begin_removals(&self) -> CallResult<PluginRemover> {
+        self.check_removals()?;
         let mut target = self.target()?;
         target.invoke_with_retries(|store, guest| guest.call_list_objects(store))?;
         Ok(PluginRemover(target))
     }
 
     pub fn begin_backup(&self, meta: BackupMeta<'_>) -> CallResult<PluginUpload> {
-        let mut target = self.target()?;
-        let id = meta.id.to_owned();
-        let upload = target.invoke(|store, guest| guest.call_begin(store, meta))?;
-        Ok(PluginUpload { target, id, upload, is_finished: false, bytes: 0 })
+        self.target()?.begin(meta)
     }
 
     pub fn open_backup(&self, id: &str) -> CallResult<PluginDownload> {
-        let mut target = self.target()?;
-        let download = target.invoke_with_retries(|store, guest| guest.call_open(store, id))?;
-        Ok(PluginDownload { target, download, bytes: 0 })
+        self.target()?.open(id)
+    }
+
+    /// Writes, lists, reads and deletes a small test backup. Its calls are not retried, and do not count towards the
+    /// plugin's health. The error is a sentence.
+    pub fn try_target(&self, random: u64) -> Result<TriedTarget, String> {
+        let id = &format!("{TEST_ID_PREFIX}-{random:016x}");
+        let (size_hint_bytes, format) = (TRIAL_CONTENT.len() as u64, "test");
+        let meta = BackupMeta { id, base: None, revision: 1, raft_index: 1, cluster: 1, size_hint_bytes, format };
+        let write = || {
+            let mut upload = self.trial_target()?.begin(meta)?;
+            upload.write(TRIAL_CONTENT)?;
+            upload.finish(&Sha256::digest(TRIAL_CONTENT).into())
+        };
+        let location = write().map_err(|failure| format!("it can't store a test backup: {}", failure.reason()))?;
+        let backups = self.find_test_backup(id);
+        let remove = || self.trial_target()?.invoke(|store, guest| guest.call_remove(store, id));
+        let undeleted = self.check_removals().and_then(|()| remove()).err();
+        match undeleted {
+            Some(PluginFailure::Permanent(text)) if text == CONFUSES_IDS => Err(text),
+            undeleted => Ok(TriedTarget { location, backups: backups?, undeleted }),
+        }
+    }
+
+    /// Lists and reads a test backup. Returns the number of real backups.
+    fn find_test_backup(&self, id: &str) -> Result<usize, String> {
+        let list = || self.trial_target()?.invoke(|store, guest| guest.call_list_objects(store));
+        let listed = list().map_err(|failure| format!("it can't list its backups: {}", failure.reason()))?;
+        if !listed.iter().any(|object| object.meta.id == id && object.complete) {
+            return Err("it takes a test backup, and does not list it".to_owned());
+        }
+        let read = || {
+            let (mut download, mut content) = (self.trial_target()?.open(id)?, Vec::new());
+            while content.len() <= TRIAL_CONTENT.len() {
+                match download.read(PIECE_BYTES_MAX)? {
+                    chunk if chunk.is_empty() => break,
+                    chunk => content.extend(chunk),
+                }
+            }
+            Ok(content)
+        };
+        match read().map_err(|failure: PluginFailure| format!("it can't read a test backup: {}", failure.reason()))? {
+            content if content == TRIAL_CONTENT => Ok(listed.iter().filter(|object| is_backup(object)).count()),
+            _ => Err("a test backup comes back as something else".to_owned()),
+        }
+    }
+
+    /// Refuses a plugin that takes other objects for the one with an id. Those of older SDKs do if their storage
+    /// ignores the prefix of a listing, and would then remove all that it holds. A revision is checked once.
+    pub fn check_removals(&self) -> CallResult<()> {
+        if self.0.removes_safely.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let read_absent = || self.trial_target()?.open(&format!("{TEST_ID_PREFIX}-absent"))?.read(1);
+        let mut answer = read_absent();
+        if let Err(PluginFailure::Transient { .. }) = answer {
+            // If the storage answers a listing, then this may be the plugin's way to say that there is no such id.
+            self.list_backups()?;
+            answer = read_absent();
+        }
+        match answer {
+            Ok(bytes) if !bytes.is_empty() => Err(PluginFailure::Permanent(CONFUSES_IDS.to_owned())),
+            Err(failure @ (PluginFailure::Quarantined | PluginFailure::OutOfMemory { .. })) => Err(failure),
+            Ok(_) | Err(_) => {
+                self.0.removes_safely.store(true, Ordering::Relaxed);
+                Ok(())
+            }
+        }
     }
 
     /// Whether the component imports `http-stream`.
@@ -100,6 +181,12 @@ impl PreparedPlugin {
         let instance_pre = &self.0.template.instance_pre;
         let (wanted, ty) = (super::interface("http-stream"), instance_pre.component().component_type());
         ty.imports(instance_pre.engine()).any(|(name, _)| name == wanted)
+    }
+
+    fn trial_target(&self) -> CallResult<TargetInstance> {
+        let mut target = self.target()?;
+        target.live.store.data_mut().is_trial = true;
+        Ok(target)
     }
 
     fn target(&self) -> CallResult<TargetInstance> {
@@ -118,6 +205,17 @@ impl PreparedPlugin {
 }
 
 impl TargetInstance {
+    fn begin(mut self, meta: BackupMeta<'_>) -> CallResult<PluginUpload> {
+        let id = meta.id.to_owned();
+        let upload = self.invoke(|store, guest| guest.call_begin(store, meta))?;
+        Ok(PluginUpload { target: self, id, upload, is_finished: false, bytes: 0 })
+    }
+
+    fn open(mut self, id: &str) -> CallResult<PluginDownload> {
+        let download = self.invoke_with_retries(|store, guest| guest.call_open(store, id))?;
+        Ok(PluginDownload { target: self, download, bytes: 0 })
+    }
+
     /// Makes an idempotent call, and retries after a transient failure. If the plugin has already retried, the host
     /// does not, so that retries do not multiply.
     fn invoke_with_retries<R>(
@@ -129,7 +227,7 @@ impl TargetInstance {
             let outcome = self.invoke(&call);
             match (&outcome, pauses.next()) {
                 (Err(PluginFailure::Transient { .. }), Some(pause))
-                    if !self.live.store.data().call.backoff.has_retried() =>
+                    if !self.live.store.data().call.backoff.has_retried() && !self.live.store.data().is_trial =>
                 {
                     std::thread::sleep(pause);
                 }
@@ -149,10 +247,17 @@ impl TargetInstance {
         let (outcome, _) = template.run(&mut live.store, template.plugin.limits.budget(), |store| call(store, guest));
         let http_failure = live.store.data().call.http_failure.as_ref();
         let outcome = outcome.and_then(|result| result.map_err(|failure| with_http_cause(failure, http_failure)));
-        prepared.record_outcome(PolicyKind::BackupTarget, outcome.as_ref().err());
-        template.plugin.counts.backup_calls.increment(1);
+        if !live.store.data().is_trial {
+            prepared.record_outcome(PolicyKind::BackupTarget, outcome.as_ref().err());
+            template.plugin.counts.backup_calls.increment(1);
+        }
         outcome
     }
+}
+
+/// Whether an object is a full backup or an increment, and neither a marker nor a piece of the tail.
+fn is_backup(object: &ListedBackup) -> bool {
+    object.complete && ["-full", "-increment"].iter().any(|kind| object.meta.id.ends_with(kind))
 }
 
 /// Adds the cause of the last failed HTTP request to a plugin's failure. The plugin itself learns only the error kind.
@@ -196,7 +301,9 @@ impl PluginUpload {
             return Ok(one_line(&location));
         }
         // No increment may build on it. If the removal fails, verification finds the backup unusable.
-        self.target.invoke(|store, guest| guest.call_remove(store, &self.id)).ok();
+        if self.target.prepared.check_removals().is_ok() {
+            self.target.invoke(|store, guest| guest.call_remove(store, &self.id)).ok();
+        }
         Err(PluginFailure::Permanent("it says that it keeps something else than it was handed".to_owned()))
     }
 }

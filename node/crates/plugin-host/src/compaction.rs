@@ -3,6 +3,7 @@
 use super::host_calls::diagnostics::Warning;
 use super::instance::{self, CallCost, CallKind, CallResult, LiveInstance, PluginFailure};
 use super::{PolicyKind, PreparedPlugin};
+use crate::host_calls::backup_status::{BackupStatus, LastBackup};
 
 pub use super::bindings::exports::kuorum::policy::compaction::{Input, LastRun, Mark, MemberSpace, Plan};
 
@@ -20,20 +21,26 @@ const FUTURE_REVISION: &str = "it asks to compact to a revision that does not ex
     last minute: if that number is a time, look up its revision in the timeline";
 
 impl PreparedPlugin {
-    pub fn compaction(&self, input: &Input<'_>) -> CallResult<CompactionResult> {
+    pub fn compaction(&self, input: &Input<'_>, verified: Option<LastBackup>) -> CallResult<CompactionResult> {
         let calls = &self.counts().compactions.count;
         self.call_fresh(PolicyKind::Compaction, calls, |live| {
-            self.plan_in(live, input)
+            self.plan_in(live, input, verified)
                 .inspect(|_| self.history().record_notices(PolicyKind::Compaction, live.notices(), 0))
         })
     }
 
     /// Calls this instance.
-    pub(super) fn plan_in(&self, live: &mut LiveInstance, input: &Input<'_>) -> CallResult<CompactionResult> {
+    pub(super) fn plan_in(
+        &self,
+        live: &mut LiveInstance,
+        input: &Input<'_>,
+        verified: Option<LastBackup>,
+    ) -> CallResult<CompactionResult> {
         let template = &self.0.template;
         let indices = template.compaction.as_ref().ok_or(PluginFailure::NotImplemented)?;
         let LiveInstance { store, instance, .. } = live;
-        instance::begin(store, CallKind::Periodic, Some(&input.ctx));
+        instance::begin(store, CallKind::Periodic, Some(&input.ctx)).backups =
+            Some(BackupStatus::at(verified, input.ctx.now_ms));
         let (mut input, revision) = (input.clone(), input.ctx.revision);
         input.ctx.deadline_ms = template.plugin.limits.deadline_ms;
         let seconds = &template.plugin.counts.compactions.seconds;

@@ -27,6 +27,7 @@ mod read_ahead;
 mod receiver;
 mod server;
 mod sigv4;
+mod test_storage;
 mod upload;
 mod webdav;
 
@@ -44,6 +45,8 @@ pub(super) use self::download::StreamedDownload;
 pub(super) use self::read_ahead::ReadAhead;
 pub use self::receiver::NoticeFormat;
 pub(super) use self::server::GrantedServer;
+pub use self::test_storage::Listings;
+pub(super) use self::test_storage::TestStorage;
 pub(super) use self::upload::{StreamedUpload, UploadError};
 
 pub use self::credentials::Provider;
@@ -65,18 +68,25 @@ pub struct ExternalConfig {
     directories: BTreeMap<String, PathBuf>,
     /// For the grants that name no entry. Only the plugin behind a URL of backups has them.
     of_environment: Option<Arc<Credential>>,
+    test_storage: Option<Arc<TestStorage>>,
 }
 
 impl ExternalConfig {
     /// Reads the credentials file, if there is one. The error names the file and what is wrong with it.
     pub fn open(credentials: Option<&Path>, directories: BTreeMap<String, PathBuf>) -> Result<Self, String> {
-        Ok(Self { credentials: credentials.map(CredentialsFile::open).transpose()?, directories, of_environment: None })
+        Ok(Self { credentials: credentials.map(CredentialsFile::open).transpose()?, directories, ..Self::default() })
     }
 
     /// The same credentials file, with other directories.
     #[must_use]
     pub fn with_directories(&self, directories: BTreeMap<String, PathBuf>) -> Self {
         Self { directories, ..self.clone() }
+    }
+
+    /// The same for `kuorum plugin test`: plugins can delete only what the test has written.
+    #[must_use]
+    pub fn for_test(self, listings: Listings) -> Self {
+        Self { test_storage: Some(Arc::new(TestStorage::new(listings))), ..self }
     }
 
     /// Adds the credentials that a provider's usual variables give, for one server. The error is a sentence.
@@ -102,6 +112,7 @@ impl ExternalConfig {
         Ok(ExternalAccess {
             servers: granted.http.iter().filter_map(server).collect::<Result<_, String>>()?,
             directories: granted.files.iter().map(directory).collect::<Result<_, String>>()?,
+            test_storage: self.test_storage.clone(),
         })
     }
 
@@ -137,6 +148,7 @@ impl ExternalConfig {
 pub(super) struct ExternalAccess {
     servers: BTreeMap<String, Arc<GrantedServer>>,
     directories: BTreeMap<String, GrantedDirectory>,
+    pub(super) test_storage: Option<Arc<TestStorage>>,
 }
 
 impl ExternalAccess {

@@ -16,6 +16,7 @@ mod log;
 mod metrics;
 pub(super) mod notices;
 mod outbound_http;
+mod request_leases;
 mod request_values;
 pub(super) mod wasi;
 

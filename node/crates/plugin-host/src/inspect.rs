@@ -65,6 +65,8 @@ pub(super) struct Inspected {
     pub(super) imports_wasi: bool,
     /// Whether it uses anything that members of feature level 4 lack.
     pub(super) uses_helpers: bool,
+    /// The same for feature level 6.
+    pub(super) uses_lease_helpers: bool,
 }
 
 /// Counts over the whole file.
@@ -83,6 +85,7 @@ struct FileTotals {
     counts_deletes: bool,
     imports_wasi: bool,
     uses_helpers: bool,
+    imports_leases: bool,
 }
 
 /// Inspects the file. The error is one sentence.
@@ -103,6 +106,7 @@ pub(super) fn inspect(bytes: &[u8]) -> Result<Inspected, String> {
             counts_deletes: script.counts_deletes(),
             imports_wasi: false,
             uses_helpers: script.uses_helpers(),
+            uses_lease_helpers: script.uses_lease_helpers(),
         });
     } else {
         return Err(format!(
@@ -124,6 +128,7 @@ pub(super) fn inspect(bytes: &[u8]) -> Result<Inspected, String> {
         counts_deletes: totals.counts_deletes,
         imports_wasi: totals.imports_wasi,
         uses_helpers: totals.uses_helpers,
+        uses_lease_helpers: totals.imports_leases,
     })
 }
 
@@ -215,6 +220,7 @@ impl FileTotals {
         let name = name.map_err(parse_error)?;
         self.imports_wasi |= name.starts_with("wasi");
         self.uses_helpers |= HELPERS.iter().any(|helper| name == super::interface(helper));
+        self.imports_leases |= name == super::interface("request-leases");
         self.counts_deletes |= name == super::interface("delete-impact");
         Ok(())
     }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use ::metrics::Histogram;
 use bytes::Bytes;
 use kuorum_base::metrics;
-use kuorum_proto::kuorum::v1::PluginNotice;
+use kuorum_proto::kuorum::v1::{LeaseTtl, PluginNotice};
 use rustix::time::{ClockId, clock_gettime};
 use wasmtime::component::{Instance, InstancePre, ResourceTable};
 use wasmtime::{Store, Trap, UpdateDeadline};
@@ -21,7 +21,6 @@ use super::advice::{self, Limit};
 use super::bindings::exports::kuorum::policy::{
     admission, backup_schedule, backup_target, compaction, lifecycle, quota,
 };
-use super::bindings::kuorum::policy::backup_status::VerifiedBackup;
 use super::bindings::kuorum::policy::types;
 use super::compile::one_line;
 use super::deadline::CallDeadline;
@@ -37,6 +36,7 @@ use super::limits::{CallBudget, NoMemoryLeft, PluginLimits, SETUP, SETUP_INLINE,
 use super::rules::Prefixes;
 use super::slowness::Slowness;
 use super::ticker::{EpochTicker, TICK, TickerHold};
+use crate::host_calls::backup_status::BackupStatus;
 
 /// Bytes that one host call may copy from the plugin.
 const HOST_CALL_BYTES_MAX: usize = 1 << 20;
@@ -99,7 +99,11 @@ pub(super) struct CallState {
     /// Values of the request's puts, by operation index. Empty for other operations.
     pub(super) values: Vec<Bytes>,
     pub(super) deletes: CountedDeletes,
-    pub(super) last_verified_backup: Option<VerifiedBackup>,
+    /// The leases of the request's puts, and those of them that the plugin has asked about.
+    pub(super) lease_ttls: Vec<LeaseTtl>,
+    pub(super) read_leases: Vec<LeaseTtl>,
+    /// `None` in a call that may not ask for it.
+    pub(super) backups: Option<BackupStatus>,
     pub(super) schedule_input: Option<ScheduleInput>,
     pub(super) notices: Vec<PluginNotice>,
     pub(super) host_calls: u32,
@@ -122,6 +126,9 @@ impl CallState {
         self.io_time = Duration::ZERO;
         (self.backoff, self.http_failure) = (RequestPacer::default(), None);
         self.schedule_input = None;
+        self.backups = None;
+        self.lease_ttls.clear();
+        self.read_leases.clear();
         self.notices.clear();
         self.reads.clear();
         self.written.clear();

@@ -78,7 +78,9 @@ use wasmtime::component::{Component, HasSelf, InstancePre, Linker};
 
 pub use self::admission::{AdmissionInput, AdmissionResult, Code, Ctx, Op, Space, Verdict};
 pub use self::author::{MemoryKv, TestInstance, describe_component, make_component};
-pub use self::backup_target::{BackupMeta, ListedBackup, PluginDownload, PluginListing, PluginRemover, PluginUpload};
+pub use self::backup_target::{
+    BackupMeta, ListedBackup, PluginDownload, PluginListing, PluginRemover, PluginUpload, TEST_ID_PREFIX, TriedTarget,
+};
 /// The input and result types of backup schedule plugins.
 pub mod backups {
     pub use super::backup_schedule::{Action, Backup, Input, Plan};
@@ -87,7 +89,7 @@ pub use self::breaker::BreakerState;
 pub use self::call_history::{CallHistory, DELIVERY, PREPARATION};
 pub use self::compaction::{CompactionResult, Input, LastRun, Mark, MemberSpace, Plan};
 pub use self::compile::{COMPILE_ARGUMENT, Compiler, Urgency, compile_child};
-pub use self::external::{ExternalConfig, NoticeFormat, Provider, env_var};
+pub use self::external::{ExternalConfig, Listings, NoticeFormat, Provider, env_var};
 pub use self::host_calls::PluginLogListener;
 pub use self::host_calls::backup_status::LastBackup;
 pub use self::host_calls::delete_impact::{AssumedImpacts, DeleteBound, DeletedKeys, Impact};
@@ -365,6 +367,8 @@ impl PluginHost {
             history: CallHistory::default(),
             pool,
             lacks_memory: AtomicBool::new(false),
+            is_script: is_script(&revision.component),
+            removes_safely: AtomicBool::new(false),
         });
         self.prepared.lock().push((digest, Arc::downgrade(&prepared)));
         Ok(PreparedPlugin(prepared))
@@ -618,6 +622,9 @@ struct PreparedInner {
     pool: InstancePool,
     /// Whether the last admission call failed for lack of memory. The next one then does not wait for memory.
     lacks_memory: AtomicBool,
+    is_script: bool,
+    /// Whether a backup target is known to tell backups apart by their ids.
+    removes_safely: AtomicBool,
 }
 
 impl PreparedPlugin {
@@ -638,6 +645,11 @@ impl PreparedPlugin {
     /// Whether it is a script, or imports WASI.
     pub fn has_runtime(&self) -> bool {
         self.0.template.plugin.has_runtime
+    }
+
+    /// Whether an instance may remember earlier calls. A script's never does.
+    pub fn may_keep_state(&self) -> bool {
+        !self.0.is_script
     }
 
     /// The grants that its notices are posted to.

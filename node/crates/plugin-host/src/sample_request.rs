@@ -1,14 +1,17 @@
 //! Requests that no client is waiting for: generated ones for a trial, and copies.
 
 use bytes::Bytes;
+use kuorum_proto::kuorum::v1::LeaseTtl;
 
 use super::admission::{AdmissionInput, Ctx, Op, Space};
 use super::{Impact, LastBackup, OpKind, PreparedPlugin};
+use crate::KvPair;
 
 /// The keys from a plugin's source and configuration that are tried under each rule.
 const MENTIONED_KEYS_MAX: usize = 8;
 /// JSON, and a Kubernetes object too.
 const VALUE: &str = r#"{"apiVersion":"v1","kind":"ConfigMap","metadata":{"name":"trial"},"spec":{}}"#;
+const LEASE: LeaseTtl = LeaseTtl { id: 1, ttl_s: 60 };
 
 #[derive(Default)]
 pub struct SampleRequest {
@@ -16,6 +19,7 @@ pub struct SampleRequest {
     roles: Vec<String>,
     cert_cn: Option<String>,
     ops: Vec<SampleOp>,
+    lease_ttls: Vec<LeaseTtl>,
 }
 
 enum SampleOp {
@@ -49,7 +53,14 @@ impl SampleRequest {
             roles,
             cert_cn: input.cert_cn.map(str::to_owned),
             ops: ops.collect(),
+            lease_ttls: input.lease_ttls.to_vec(),
         }
+    }
+
+    /// A put of an existing key, with its value and its lease.
+    pub fn rewrite_of(pair: &KvPair, lease: LeaseTtl) -> Self {
+        let put = SampleOp::Put { key: pair.key.to_vec(), value: pair.value.clone(), lease: pair.lease };
+        Self { ops: vec![put], lease_ttls: vec![lease], ..Self::default() }
     }
 
     /// Names the first operation.
@@ -77,12 +88,22 @@ impl SampleRequest {
             space: surroundings.space,
             ops: &Vec::from_iter(ops),
             deleted_before: Impact::default(),
+            lease_ttls: &self.lease_ttls,
             last_verified_backup: surroundings.last_verified_backup,
         })
     }
 }
 
 impl PreparedPlugin {
+    /// The prefixes under which it checks puts, in order. None begins with another.
+    pub fn put_prefixes(&self) -> Vec<&[u8]> {
+        let rules = self.manifest().rules().iter().filter(|rule| rule.selects(OpKind::Put));
+        let mut prefixes = Vec::from_iter(rules.map(|rule| rule.prefix.as_ref().map_or(&[][..], |prefix| &prefix.0)));
+        prefixes.sort_unstable();
+        prefixes.dedup_by(|later, earlier| later.starts_with(earlier));
+        prefixes
+    }
+
     /// Small requests for each rule of the manifest. The keys that the plugin mentions lead into more of its branches.
     pub fn generated_requests(&self) -> impl Iterator<Item = SampleRequest> {
         let ops = self.manifest().rules().iter().flat_map(|rule| {
@@ -102,7 +123,11 @@ impl PreparedPlugin {
             for start in std::iter::once(prefix).chain(mentioned.take(MENTIONED_KEYS_MAX)) {
                 let key = [start, b"trial"].concat();
                 if rule.selects(OpKind::Put) {
-                    ops.extend([0, 1].map(|lease| SampleOp::Put { key: key.clone(), value: VALUE.into(), lease }));
+                    ops.extend([0, LEASE.id].map(|lease| SampleOp::Put {
+                        key: key.clone(),
+                        value: VALUE.into(),
+                        lease,
+                    }));
                 }
                 if rule.selects(OpKind::Delete) {
                     ops.push(SampleOp::Delete { key, range_end: None });
@@ -114,6 +139,6 @@ impl PreparedPlugin {
             }
             ops
         });
-        ops.map(|op| SampleRequest { ops: vec![op], ..SampleRequest::default() })
+        ops.map(|op| SampleRequest { ops: vec![op], lease_ttls: vec![LEASE], ..SampleRequest::default() })
     }
 }

@@ -13,6 +13,7 @@ pub struct PluginScope {
     counts_deletes: bool,
     needs_runtime: bool,
     uses_helpers: bool,
+    uses_lease_helpers: bool,
 }
 
 impl PluginScope {
@@ -34,6 +35,7 @@ impl PluginScope {
             has_plain_deletes,
             needs_runtime,
             uses_helpers: inspected.uses_helpers,
+            uses_lease_helpers: inspected.uses_lease_helpers,
             counts_deletes: inspected.counts_deletes,
         })
     }
@@ -57,6 +59,11 @@ impl PluginScope {
     /// them.
     pub fn uses_helpers(&self) -> bool {
         self.uses_helpers
+    }
+
+    /// Whether the file asks for the TTL of a lease, or is a script with another helper of that feature level.
+    pub fn uses_lease_helpers(&self) -> bool {
+        self.uses_lease_helpers
     }
 
     /// Whether the file declares this kind.

@@ -64,6 +64,12 @@ fn manifest_start(file: &[u8]) -> Option<usize> {
     Some(file.len() - rest.len())
 }
 
+/// Whether a text is a window such as `Fri 16:00-Mon 06:00`. No other window has three words before its zone.
+fn spans_days(text: &str) -> bool {
+    let words = text.replace(", ", ",").split_whitespace().take_while(|word| *word != "in").count();
+    words == 3 && crate::calendar::calls::within(text, 0).is_ok()
+}
+
 /// Lets the rules of a manifest that name "delete" match every delete.
 fn widen_deletes(manifest: &mut Value) {
     let rules = manifest.pointer_mut("/admission/match").and_then(Value::as_array_mut).into_iter().flatten();
@@ -134,6 +140,17 @@ impl<'a> Script<'a> {
         let has_method = ["touches", "kubernetes"].iter().any(|name| self.tokens.has(&[".", name, "("]));
         let has_input = self.tokens.has(&["revisionAgo"]) && !self.tokens.declares("revisionAgo");
         self.is_strict || self.has_comment_above || has_call || has_method || has_input || self.raises_notices()
+    }
+
+    /// Whether it uses anything that members of feature level 6 lack. A name that is its own does not count.
+    pub(super) fn uses_lease_helpers(&self) -> bool {
+        let Self { tokens, kind, .. } = self;
+        let is_field = |at: &usize| tokens.near(*at, -1) == "." && tokens.near(*at, -2) != "config";
+        let has_ttl = tokens.places_of("leaseTtlS").iter().any(is_field) && !tokens.has(&["leaseTtlS", ":"]);
+        let has_backup = *kind == PolicyKind::Compaction && tokens.has(&["kuorum", ".", "lastVerifiedBackup"]);
+        let mut texts = (0..tokens.all.len()).filter_map(|at| tokens.string(at));
+        let has_long_window = tokens.has(&["within", "("]) && texts.any(spans_days);
+        has_ttl || has_backup || has_long_window || tokens.has(&["kuorum", ".", "quotaShare"])
     }
 
     /// Whether a result may have the field `notice`.

@@ -20,6 +20,7 @@ use super::compaction::{Input, Plan};
 use super::instance::{CallCost, CallResult, LiveInstance, PluginFailure};
 use super::limits::SETUP;
 use super::{PreparedPlugin, backups, engine, quota};
+use crate::LastBackup;
 
 /// The most calls of one instance. The first instances serve fewer, so that state shows early.
 const USES_MAX: u32 = 256;
@@ -99,9 +100,10 @@ impl<'a> SimulatedPlugin<'a> {
         Self { prepared, instance_use, breaker, origin, warm: None, uses: 0, start_fuel: 0, streak: None }
     }
 
-    pub fn compaction(&mut self, now_ms: u64, input: &Input<'_>) -> Simulated<Plan> {
+    pub fn compaction(&mut self, now_ms: u64, input: &Input<'_>, verified: Option<LastBackup>) -> Simulated<Plan> {
         let prepared = self.prepared;
-        let call = |live: &mut LiveInstance| prepared.plan_in(live, input).map(|result| (result.plan, result.spent));
+        let call =
+            |live: &mut LiveInstance| prepared.plan_in(live, input, verified).map(|result| (result.plan, result.spent));
         self.call(now_ms, input.timeline.len() as u64 * MARK_FUEL, call)
     }
 

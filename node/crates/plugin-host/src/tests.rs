@@ -69,6 +69,7 @@ pub(super) fn admission_input<'a>(ops: &'a [Op<'a>]) -> AdmissionInput<'a> {
         ops,
         last_verified_backup: None,
         deleted_before: Default::default(),
+        lease_ttls: &[],
     }
 }
 
@@ -109,7 +110,7 @@ fn a_plugin_is_prepared_and_called() {
     let checked = call(&prepared).unwrap();
     assert_eq!(checked.verdict, Verdict::Allow);
     assert!(checked.spent.fuel > 0 && checked.spent.fuel < 10_000, "{checked:?}");
-    assert_eq!(prepared.compaction(&input()).unwrap_err(), PluginFailure::NotImplemented);
+    assert_eq!(prepared.compaction(&input(), None).unwrap_err(), PluginFailure::NotImplemented);
     let key = Bytes::from_static(b"v");
     let other = Bytes::new();
     assert!(prepared.matches(&put("/a/key", &key)) && !prepared.matches(&put("/b/key", &other)));
@@ -138,7 +139,7 @@ fn a_plugin_plans_compactions() {
     let test = TestHost::new();
     let prepared = test.prepare(&TestPlugin::compaction("plans")).unwrap();
     assert_eq!(prepared.kinds(), [PolicyKind::Compaction]);
-    let planned = prepared.compaction(&input()).unwrap();
+    let planned = prepared.compaction(&input(), None).unwrap();
     assert_eq!(planned.plan.compact_to, None);
     assert_eq!(call(&prepared).unwrap_err(), PluginFailure::NotImplemented);
 }

@@ -12,6 +12,7 @@ use kuorum_client::units::{duration, positive};
 use kuorum_client::usage::{UsageError, prefix};
 use kuorum_plugin_host::PolicyKind;
 use kuorum_policy_file::content::{ComponentLocation, ConfigFlags, location};
+use kuorum_policy_file::preview::DryRunFlag;
 use kuorum_policy_file::registry::Reference;
 use kuorum_policy_file::rollout::wait;
 use kuorum_policy_file::trial::TrialFlags;
@@ -56,7 +57,7 @@ pub(super) enum PluginCommand {
         target: super::target_test::TargetTestFlags,
     },
     /// Copy the newest backup and its bases from a backup-target plugin into a directory.
-    #[command(mut_arg("questions", |flag| flag.hide(true)))]
+    #[command(hide = true, mut_arg("questions", |flag| flag.hide(true)))]
     Fetch {
         #[command(flatten)]
         from: TestArgs,
@@ -65,6 +66,7 @@ pub(super) enum PluginCommand {
         to: PathBuf,
     },
     /// Measure the time, fuel and memory of a call, in new instances and in a reused one.
+    #[command(hide = true)]
     Bench(BenchArgs),
     /// Run a compaction, quota or backup-schedule plugin on a virtual clock, within a member's safety limits.
     ///
@@ -91,7 +93,7 @@ pub(super) enum PluginCommand {
     Configure(OnCluster<ConfigureArgs>),
     /// List all plugins.
     List(ClusterFlags),
-    /// Show one plugin, its revisions, and which members have prepared them.
+    /// Show one plugin: its revisions, which members have prepared them, and its last decisions.
     Inspect(OnCluster<PluginName>),
     /// Copy a plugin's component from the cluster, or a built-in one from this binary, into a file.
     Export(OnCluster<super::export::ExportArgs>),
@@ -103,27 +105,18 @@ pub(super) enum PluginCommand {
     /// Enforce the candidate, or else the current revision.
     ///
     /// First calls the plugin without acting on its answer, and shows what it would do: up to which store revision it
-    /// would compact, or which backups it would delete.
+    /// would compact, which backups it would delete, or which of the existing keys it would refuse.
     Activate(OnCluster<ActivateArgs>),
     /// Stop calling a plugin.
-    Off {
-        /// The name of the plugin.
-        name: String,
-        /// The revision to switch off (default: all).
-        #[arg(long, value_name = "N", value_parser = positive)]
-        revision: Option<u64>,
-        /// Refuse the change unless this policy epoch is active.
-        #[arg(long, value_name = "N")]
-        expected_epoch: Option<u64>,
-        #[command(flatten)]
-        cluster: ClusterFlags,
-    },
+    ///
+    /// The history and the backups that it has kept are held, until you accept their loss.
+    Off(OnCluster<OffArgs>),
     /// Replace the current revision with the previous one.
     Rollback(OnCluster<ChangeArgs>),
     /// Remove a plugin that is off.
-    Remove(OnCluster<PluginName>),
+    Remove(OnCluster<RemoveArgs>),
     /// Follow a plugin's decisions and log lines.
-    Tail(OnCluster<PluginName>),
+    Tail(OnCluster<TailArgs>),
     /// Record requests for `replay`.
     ///
     /// Records the requests that admission plugins see or could see, and the inputs of other plugins, on all members
@@ -329,6 +322,42 @@ pub(super) struct LoadArgs {
     pub(super) wait: Duration,
     #[command(flatten)]
     pub(super) trial: TrialFlags,
+    #[command(flatten)]
+    pub(super) run: DryRunFlag,
+}
+
+#[derive(Args, Debug)]
+pub(super) struct RemoveArgs {
+    /// The name of the plugin.
+    pub(super) name: String,
+    #[command(flatten)]
+    pub(super) run: DryRunFlag,
+}
+
+#[derive(Args, Debug)]
+pub(super) struct OffArgs {
+    /// The name of the plugin.
+    pub(super) name: String,
+    /// The revision to switch off (default: all).
+    #[arg(long, value_name = "N", value_parser = positive)]
+    pub(super) revision: Option<u64>,
+    /// Refuse the change unless this policy epoch is active.
+    #[arg(long, value_name = "N")]
+    pub(super) expected_epoch: Option<u64>,
+    /// Let --auto-compaction-retention compact the history that this plugin has kept, even if it is off or removed.
+    #[arg(long)]
+    pub(super) accept_loss: bool,
+    #[command(flatten)]
+    pub(super) run: DryRunFlag,
+}
+
+#[derive(Args, Debug)]
+pub(super) struct TailArgs {
+    /// The name of the plugin.
+    pub(super) name: String,
+    /// First show the lines of all members from this long ago, such as 90s, 10m or 24h. Allowed writes are not kept.
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    pub(super) since: Option<Duration>,
 }
 
 #[derive(Args, Debug)]
@@ -352,9 +381,6 @@ pub(super) struct ActivateArgs {
     pub(super) set: SetModeArgs,
     #[command(flatten)]
     pub(super) trial: TrialFlags,
-    /// Only try the revision, and show what it would do first.
-    #[arg(long)]
-    pub(super) dry_run: bool,
 }
 
 #[derive(Args, Debug)]
@@ -367,6 +393,8 @@ pub(super) struct ChangeArgs {
     /// Proceed even if not every voter has prepared the revision, as long as one has.
     #[arg(long)]
     pub(super) allow_missing_members: bool,
+    #[command(flatten)]
+    pub(super) run: DryRunFlag,
 }
 
 #[derive(Args, Debug)]

@@ -77,7 +77,9 @@ impl BenchInput {
                 recorded::with_input(request, |input| instance.admission_assuming(input, &impacts))
                     .map(|checked| checked.spent)
             }
-            Self::Compaction(case) => case.with(|input| instance.compaction(input)).map(|planned| planned.spent),
+            Self::Compaction(case) => {
+                case.with(|input, verified| instance.compaction(input, verified)).map(|planned| planned.spent)
+            }
         }
     }
 }

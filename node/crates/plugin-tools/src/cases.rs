@@ -19,10 +19,11 @@ mod quota;
 use bytes::Bytes;
 use kuorum_client::output::key_text;
 use kuorum_plugin_host::{
-    AdmissionInput, AssumedImpacts, Ctx, Impact, Input, LastRun, Manifest, ManifestKey, Mark, MemberSpace, MemoryKv,
-    Op, OpKind, PolicyKind, Space, backups,
+    AdmissionInput, AssumedImpacts, Ctx, Impact, Input, LastBackup, LastRun, Manifest, ManifestKey, Mark, MemberSpace,
+    MemoryKv, Op, OpKind, PolicyKind, Space, backups,
 };
 use kuorum_policy::loaded_plugins::admission::mark_plain_deletes;
+use kuorum_proto::kuorum::v1::LeaseTtl;
 use kuorum_store::mvcc::key_range::prefix_end;
 use serde::Deserialize;
 
@@ -75,7 +76,7 @@ pub(super) struct AdmissionCase {
     #[serde(default)]
     user: Option<String>,
     #[serde(default)]
-    last_verified_backup: Option<kuorum_plugin_host::LastBackup>,
+    last_verified_backup: Option<LastBackup>,
     #[serde(default)]
     roles: Vec<String>,
     #[serde(default)]
@@ -117,6 +118,9 @@ struct PutCase {
     value_bytes: Option<usize>,
     #[serde(default)]
     lease: i64,
+    /// The TTL of its lease. With it, each TTL gets a lease of its own by default.
+    #[serde(default)]
+    lease_ttl_s: Option<i64>,
     #[serde(default)]
     prev_kv: bool,
 }
@@ -223,6 +227,7 @@ pub(super) struct CompactionCase {
     p99_write_us: u32,
     p99_fsync_us: u32,
     last: Option<LastCase>,
+    last_verified_backup: Option<LastBackup>,
 }
 
 impl Default for CompactionCase {
@@ -244,6 +249,7 @@ impl Default for CompactionCase {
             p99_write_us: 0,
             p99_fsync_us: 0,
             last: None,
+            last_verified_backup: None,
         }
     }
 }
@@ -345,6 +351,10 @@ impl AdmissionCase {
             _ => mark_plain_deletes(&mut ops),
         }
         let roles: Vec<&str> = self.roles.iter().map(String::as_str).collect();
+        let lease_ttls = Vec::from_iter(self.ops.iter().filter_map(|op| match op {
+            OpCase::Put(put) => Some(put.lease()),
+            OpCase::Delete(_) | OpCase::PlainDelete(_) | OpCase::LeaseGrant(_) => None,
+        }));
         let SpaceCase { db_bytes, in_use_bytes, quota_bytes } = self.space;
         call(&AdmissionInput {
             ctx: self.ctx.ctx(),
@@ -357,7 +367,15 @@ impl AdmissionCase {
             ops: &ops,
             last_verified_backup: self.last_verified_backup,
             deleted_before: Default::default(),
+            lease_ttls: &lease_ttls,
         })
+    }
+}
+
+impl PutCase {
+    fn lease(&self) -> LeaseTtl {
+        let ttl_s = self.lease_ttl_s.unwrap_or(0);
+        LeaseTtl { id: if self.lease == 0 { ttl_s } else { self.lease }, ttl_s }
     }
 }
 
@@ -387,7 +405,7 @@ impl OpCase {
 
     fn op<'a>(&'a self, value: &'a Bytes) -> Op<'a> {
         match self {
-            Self::Put(put) => Op::Put { key: &put.key.0, value, lease: put.lease, prev_kv: put.prev_kv },
+            Self::Put(put) => Op::Put { key: &put.key.0, value, lease: put.lease().id, prev_kv: put.prev_kv },
             Self::Delete(delete) | Self::PlainDelete(delete) => {
                 let range_end = delete.range_end.as_ref().map(|end| &end.0[..]).filter(|end| !end.is_empty());
                 Op::Delete { key: &delete.key.0, range_end }
@@ -417,7 +435,7 @@ impl CompactionCase {
     }
 
     /// Calls `call` with the plugin's input, which borrows from the case.
-    pub(super) fn with<R>(&self, call: impl FnOnce(&Input<'_>) -> R) -> R {
+    pub(super) fn with<R>(&self, call: impl FnOnce(&Input<'_>, Option<LastBackup>) -> R) -> R {
         let timeline = self.timeline.iter().map(|&MarkCase { revision, at_ms }| Mark { revision, at_ms });
         let timeline: Vec<Mark> = timeline.collect();
         let members = self.members.iter().map(|case| MemberSpace {
@@ -430,7 +448,7 @@ impl CompactionCase {
         });
         let members: Vec<MemberSpace> = members.collect();
         let last = self.last.as_ref();
-        call(&Input {
+        let input = Input {
             ctx: self.ctx.ctx(),
             timeline: &timeline,
             live_keys: self.live_keys,
@@ -445,7 +463,8 @@ impl CompactionCase {
             p99_write_us: self.p99_write_us,
             p99_fsync_us: self.p99_fsync_us,
             last: last.map(|&LastCase { to, at_ms, took_ms, freed_bytes }| LastRun { to, at_ms, took_ms, freed_bytes }),
-        })
+        };
+        call(&input, self.last_verified_backup)
     }
 }
 
@@ -530,7 +549,14 @@ fn suggested_ops(kind: OpKind, prefix: Option<&ManifestKey>) -> Vec<OpCase> {
     let key = || ManifestKey([prefix, b"example"].concat());
     let put = |bytes| {
         let value_bytes = Some(bytes);
-        OpCase::Put(PutCase { key: key(), value: String::new(), value_bytes, lease: 0, prev_kv: false })
+        OpCase::Put(PutCase {
+            key: key(),
+            value: String::new(),
+            value_bytes,
+            lease: 0,
+            lease_ttl_s: None,
+            prev_kv: false,
+        })
     };
     let range = |impact| {
         // Keys are never empty. The smallest is a zero byte.
@@ -611,7 +637,7 @@ mod tests {
         cases.admission[0].with(|input| {
             assert_eq!((input.user, input.ops.len(), input.ctx.member), (Some("alice"), 3, 1));
         });
-        cases.compaction[0].with(|input| assert_eq!((input.ctx.revision, input.timeline.len()), (500, 1)));
+        cases.compaction[0].with(|input, _| assert_eq!((input.ctx.revision, input.timeline.len()), (500, 1)));
         cases.quota[0].with(|input| assert_eq!((input.prefixes[0].bytes, input.members.len()), (900, 0)));
         let keys = cases.stored();
         assert_eq!(keys.get(b"/limits/a", 7).unwrap().unwrap().value, "12");
@@ -637,9 +663,9 @@ mod tests {
     fn a_recorded_input_round_trips() {
         let mut case = CompactionCase::suggested().into_iter().next().unwrap();
         case.last = Some(LastCase { to: 1, at_ms: 2, took_ms: 3, freed_bytes: 4 });
-        let recorded = case.with(|input| serde_json::to_string(input).unwrap());
+        let recorded = case.with(|input, _| serde_json::to_string(input).unwrap());
         let read: CompactionCase = serde_json::from_str(&recorded).unwrap();
-        assert_eq!(read.with(|input| serde_json::to_string(input).unwrap()), recorded);
+        assert_eq!(read.with(|input, _| serde_json::to_string(input).unwrap()), recorded);
         assert!(recorded.contains("\"last\":{\"to\":1"), "{recorded}");
 
         let toml = "name = \"a\"\nversion = \"1\"\n[quota]\nprefixes = [\"/a/\", \"hex:00ff\"]\n";

@@ -9,6 +9,7 @@ use kuorum_plugin_host::Manifest;
 use kuorum_policy_file::content::ConfigFlags;
 use kuorum_policy_file::plan::{self, Plan, Unnamed};
 use kuorum_policy_file::policies::{self, Policies, WantedPlugin};
+use kuorum_policy_file::preview::{DRY_RUN, DryRunFlag, Preview};
 use kuorum_policy_file::rollout::{self, Rollout, RolloutFlags};
 use kuorum_policy_file::{diff, unmatched};
 use kuorum_proto::kuorum::v1::{PluginLoad, PluginMode};
@@ -31,12 +32,14 @@ pub(super) struct ConfigureArgs {
     config_json: Option<String>,
     #[command(flatten)]
     rollout: RolloutFlags,
+    #[command(flatten)]
+    run: DryRunFlag,
 }
 
 pub(super) async fn configure(
     connection: &mut MemberConnection,
     format: OutputFormat,
-    ConfigureArgs { name, config, config_json, rollout: flags }: &ConfigureArgs,
+    ConfigureArgs { name, config, config_json, rollout: flags, run }: &ConfigureArgs,
 ) -> Result<()> {
     let config = policies::config_text(&ConfigFlags { config: config.clone(), config_json: config_json.clone() })?;
     let state = flags.read_state(connection).await?;
@@ -50,22 +53,17 @@ pub(super) async fn configure(
     let policies = Policies { plugins: vec![wanted], ..Policies::default() };
     let mut plan = Plan::of(&policies, &state, Unnamed::Keep);
     (plan.others, plan.warnings) = (Vec::new(), Vec::new());
-    let mut changes = json!([]);
-    let mut first_plans = Vec::new();
-    let mut warnings = plan.effects();
-    if is_changed {
-        let _token = connection.keep_token_alive();
-        let rollout = Rollout { flags: *flags, before_step: &|_| Ok(()) };
-        let done = rollout.run(connection, &policies, &plan).await?;
-        warnings.extend(done.warnings());
-        first_plans = done.plans_json();
-        done.trials.iter().for_each(|tried| tried.show_plans(format));
-        changes = diff::json(&plan)["plugins"][0]["changes"].take();
-        if format == OutputFormat::Table {
-            diff::lines(&plan).iter().for_each(|line| output::line(line));
-        }
+    let _token = connection.keep_token_alive();
+    let on_preview = &|preview: &Preview| preview.show(format);
+    let preview = if is_changed && !run.dry_run {
+        Rollout { flags: *flags, before_step: &|_| Ok(()), on_preview }.run(connection, &policies, &plan).await?.preview
+    } else {
+        Preview::of(connection, &plan.change(), plan.subjects(&[]), flags.trial).await.inspect(on_preview)?
+    };
+    let changes = if is_changed { diff::json(&plan)["plugins"][0]["changes"].take() } else { json!([]) };
+    if is_changed && format == OutputFormat::Table {
+        diff::lines(&plan).iter().for_each(|line| output::line(line));
     }
-    output::warn(&warnings);
     let state = rollout::read_plugins(connection).await?;
     let plugin = state.get(name).ok_or_else(missing)?;
     let now = plan::leading_revision(plugin).ok_or_else(missing)?;
@@ -74,11 +72,12 @@ pub(super) async fn configure(
     if let Ok(component) = export::component_of(connection, name, now).await
         && let Ok(manifest) = Manifest::of_file(&component)
     {
-        unmatched::warn(&component, &manifest, &now.config);
+        unmatched::warn(&component, &manifest, &policies.plugins[0].content.config);
     }
     let command = |action| Command::Plugin { action, name };
     let outcome = match (is_changed, now.mode()) {
         (false, _) => "has this configuration already".to_owned(),
+        (true, _) if run.dry_run => format!("stays; {DRY_RUN}"),
         (true, PluginMode::Enforce) => format!("is enforced; `{}` undoes that", command(PluginAction::Rollback)),
         (true, PluginMode::Shadow) => "is in shadow; to undo that, configure it again".to_owned(),
         (true, PluginMode::Off) => {
@@ -88,12 +87,11 @@ pub(super) async fn configure(
     let value = json!({
         "changed": is_changed,
         "changes": changes,
-        "warnings": warnings,
-        "first_plans": first_plans,
         "revision": now.number,
         "policy_epoch": epoch,
         "plugin": view::plugin(plugin, &state.standings),
     });
+    let value = preview.add_to(value, run.dry_run);
     output::json_or_line(format, &value, &format!("{name}: revision {} {outcome} (policy epoch {epoch})", now.number));
     Ok(())
 }

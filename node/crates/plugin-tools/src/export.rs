@@ -58,7 +58,8 @@ pub(super) fn export(cluster: &ClusterFlags, output: OutputFormat, export: &Expo
 
 async fn download(connection: &mut MemberConnection, export: &ExportArgs) -> Result<(PluginRevision, Bytes)> {
     let name = &export.name;
-    let request = |serializable| PluginInspectRequest { name: name.clone(), serializable };
+    let request =
+        |serializable| PluginInspectRequest { name: name.clone(), serializable, ..PluginInspectRequest::default() };
     let plugin =
         connection.read(async |client, serializable| client.inspect(request(serializable)).await).await?.plugin;
     let revision = choose(plugin.context("the answer holds no plugin")?, export.revision)?;

@@ -4,17 +4,17 @@ use clap::Command;
 
 const GROUPS: [(&str, &[&str]); 6] = [
     ("Write a policy", &["new", "build", "sdk", "builtins"]),
-    ("Try it without a cluster", &["test", "simulate", "replay", "bench"]),
+    ("Try it without a cluster", &["test", "simulate", "replay"]),
     ("Put it in force", &["load", "shadow", "activate", "configure", "apply"]),
     ("Watch it", &["list", "inspect", "tail", "record"]),
     ("Take it back", &["rollback", "off", "remove"]),
-    ("Copy components and backups", &["push", "export", "fetch"]),
+    ("Copy components", &["push", "export"]),
 ];
 
 /// The part of clap's template with the commands and the options.
 pub fn body(plugin: &Command) -> String {
     debug_assert_eq!(
-        plugin.get_subcommands().count(),
+        plugin.get_subcommands().filter(|command| !command.is_hide_set()).count(),
         GROUPS.iter().map(|(_, names)| names.len()).sum::<usize>(),
         "each command has a group"
     );

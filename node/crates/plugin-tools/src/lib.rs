@@ -34,17 +34,12 @@ mod view;
 
 use std::process::ExitCode;
 
-use kuorum_client::access::ClusterFlags;
 use kuorum_client::block_on;
 use kuorum_policy_file::builtin;
-use kuorum_proto::kuorum::v1::PluginMode;
 
-use self::arguments::{ChangeArgs, PluginArgs, PluginCommand, SetModeArgs};
+use self::arguments::{PluginArgs, PluginCommand};
 /// An error has not been printed yet. With an exit code, the command has printed all.
 pub fn execute(PluginArgs { output, command }: PluginArgs) -> anyhow::Result<ExitCode> {
-    let set_mode = |cluster: &ClusterFlags, mode: PluginMode, set: &SetModeArgs| {
-        cluster.run(async |member| mode::set(member, output, mode, set).await)
-    };
     let done = match command {
         PluginCommand::New(new) => new::create(output, &new),
         PluginCommand::Build(build) => build::build(output, &build),
@@ -73,15 +68,12 @@ pub fn execute(PluginArgs { output, command }: PluginArgs) -> anyhow::Result<Exi
         }
         PluginCommand::Inspect(on) => on.cluster.run(async |member| show::inspect(member, output, &on.args.name).await),
         PluginCommand::Export(on) => export::export(&on.cluster, output, &on.args),
-        PluginCommand::Shadow(on) => set_mode(&on.cluster, PluginMode::Shadow, &on.args),
+        PluginCommand::Shadow(on) => on.cluster.run(async |member| mode::shadow(member, output, &on.args).await),
         PluginCommand::Activate(on) => on.cluster.run(async |member| mode::activate(member, output, &on.args).await),
-        PluginCommand::Off { name, revision, expected_epoch, cluster } => {
-            let change = ChangeArgs { name, expected_epoch, allow_missing_members: false };
-            set_mode(&cluster, PluginMode::Off, &SetModeArgs { revision, change })
-        }
+        PluginCommand::Off(on) => on.cluster.run(async |member| mode::switch_off(member, output, &on.args).await),
         PluginCommand::Rollback(on) => on.cluster.run(async |member| mode::roll_back(member, output, &on.args).await),
-        PluginCommand::Remove(on) => on.cluster.run(async |member| mode::remove(member, output, &on.args.name).await),
-        PluginCommand::Tail(on) => on.cluster.run(async |member| tail::tail(member, output, &on.args.name).await),
+        PluginCommand::Remove(on) => on.cluster.run(async |member| mode::remove(member, output, &on.args).await),
+        PluginCommand::Tail(on) => on.cluster.run(async |member| tail::tail(member, output, &on.args).await),
         PluginCommand::Record(on) => block_on(record::record(&on.cluster.resolve()?, output, &on.args)),
     };
     done.map(|()| ExitCode::SUCCESS)

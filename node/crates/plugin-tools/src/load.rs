@@ -15,14 +15,15 @@ use kuorum_client::output::{self, OutputFormat};
 use kuorum_plugin_host::{Manifest, PluginScope, PolicyKind, RequestedLimits, describe_component, read_interfaces};
 use kuorum_policy_file::content::{ComponentLocation, ConfigFlags, fetch, read, read_signature};
 use kuorum_policy_file::diff::{self, FieldChange};
-use kuorum_policy_file::effects::{self, InForce};
+use kuorum_policy_file::effects::{Change, InForce, Scope};
 use kuorum_policy_file::loading::{self, is_ready, label, state, upload};
 use kuorum_policy_file::plan::{self, ClusterState};
+use kuorum_policy_file::preview::{DRY_RUN, Preview};
 use kuorum_policy_file::rollout::read_plugins;
-use kuorum_policy_file::trial::Tried;
+use kuorum_policy_file::trial::{Stakes, Subject, TriedRevision};
 use kuorum_policy_file::{builtin, policies, registry, unmatched, wildcard};
 use kuorum_proto::kuorum::v1::{
-    PluginHttpGrant, PluginLoad, PluginLoadProgress, PluginMode, PluginOutside, PluginPreparation,
+    PluginHttpGrant, PluginLoad, PluginLoadProgress, PluginMode, PluginOutside, PluginPreparation, PluginRevision,
 };
 use kuorum_state::cluster::Feature;
 use kuorum_state::policy::plugins::check_name;
@@ -60,7 +61,7 @@ pub(super) async fn load(
     }
     .await;
     let is_bare = state.get(&name).is_some_and(|plugin| plugin.candidate.is_none());
-    if outcome.is_err() && is_bare && state.level().require(Feature::WithdrawnLoads).is_ok() {
+    if outcome.is_err() && is_bare && !load.run.dry_run && state.level().require(Feature::WithdrawnLoads).is_ok() {
         // The note in the history keeps a following `shadow` from the enforced revision. The first error is the one to
         // report.
         loading::withdraw(connection, &state, &name, 0).await.ok();
@@ -103,36 +104,77 @@ impl Attempt<'_> {
                 output::say(&format!("{name} asks for servers or directories that it is not granted: {names}"));
             }
         }
+        if self.load.run.dry_run {
+            return self.dry_run(connection, &content).await.map(|()| ExitCode::SUCCESS);
+        }
         let uploaded = upload(connection, self.output, self.component.clone(), &content.sha256).await?;
         let last = loading::load(connection, self.output, content.clone(), self.load.wait).await;
         let last = last.map_err(|error| builtin::explain_unsigned(error, &content.source))?;
         // A revision that some member has prepared, or is still preparing, may yet be activated.
         let is_refused = !last.members.iter().any(is_ready) && last.members.iter().any(|member| member.acknowledged);
-        let mut tried = if last.members.iter().any(is_ready) {
-            self.try_loaded(connection, &last).await?
-        } else {
-            Tried::default()
-        };
-        output::warn(&tried.warnings);
-        if !is_refused {
-            tried.warnings.extend(self.warn(&content, &last));
-        }
-        tried.show_plans(self.output);
-        let ready = self.show(&content, &last, uploaded, &tried);
+        let preview =
+            if is_refused { Preview::default() } else { self.preview_loaded(connection, &content, &last).await? };
+        let ready = self.show(&content, &last, uploaded, &preview);
         if is_refused && !last.was_there {
             loading::withdraw(connection, self.state, &last.name, last.revision).await?;
         }
         Ok(exit_code(ready))
     }
 
-    /// Tries the revision, and withdraws a new one that fails its trial.
-    async fn try_loaded(&self, connection: &mut MemberConnection, last: &PluginLoadProgress) -> Result<Tried> {
-        let tried = self.load.trial.try_revision(connection, &last.name, last.revision).await;
-        if let Some(refusal) = tried.as_ref().err().filter(|_| !last.was_there) {
+    async fn dry_run(&self, connection: &mut MemberConnection, content: &PluginLoad) -> Result<()> {
+        let _token = connection.keep_token_alive();
+        let revision = TriedRevision::Unloaded(Box::new(content.clone()), Some(self.component.clone()));
+        let preview = self.preview(connection, content, Some(revision)).await;
+        let mut preview = preview.map_err(|error| builtin::explain_unsigned(error, &content.source))?;
+        let candidate = self.candidate(content).filter(|candidate| !plan::has_content(candidate, content));
+        preview
+            .warnings
+            .extend(candidate.map(|other| format!("it displaces the pending candidate, revision {}", other.number)));
+        preview.show(self.output);
+        let value = preview.add_to(self.show_changes(content), true);
+        output::json_or_line(self.output, &value, &format!("{}: {DRY_RUN}", content.name));
+        Ok(())
+    }
+
+    /// Shows the preview of a revision that is loaded, and withdraws a new one that fails its trial.
+    async fn preview_loaded(
+        &self,
+        connection: &mut MemberConnection,
+        content: &PluginLoad,
+        last: &PluginLoadProgress,
+    ) -> Result<Preview> {
+        let revision = last.members.iter().any(is_ready).then_some(TriedRevision::Loaded(last.revision));
+        let preview = self.preview(connection, content, revision).await;
+        if let Some(refusal) = preview.as_ref().err().filter(|_| !last.was_there) {
             let withdrawn = loading::withdraw(connection, self.state, &last.name, last.revision).await;
             withdrawn.map_err(|error| anyhow!("{refusal:#}; it could not be taken back: {error:#}"))?;
         }
-        tried
+        let mut preview = preview?;
+        if let Some(other) = self.candidate(content).filter(|other| other.number != last.revision) {
+            let stays = last.was_there && other.mode() == PluginMode::Shadow;
+            let fate = if stays { "stays, and `activate` would enforce that one" } else { "is dropped" };
+            preview.warnings.push(format!("the pending candidate, revision {}, {fate}", other.number));
+        }
+        preview.show(self.output);
+        Ok(preview)
+    }
+
+    async fn preview(
+        &self,
+        connection: &MemberConnection,
+        content: &PluginLoad,
+        revision: Option<TriedRevision>,
+    ) -> Result<Preview> {
+        unmatched::warn(&self.component, &self.manifest, &content.config);
+        let (mut after, started) = (InForce::of(self.state), (content.clone(), self.kinds.clone()));
+        after.0.insert(content.name.clone(), started.clone());
+        let change = Change { state: self.state, after, started: vec![started], scope: Scope::Load };
+        let subjects = Vec::from_iter(revision.map(|revision| Subject::new(&content.name, revision, Stakes::Load)));
+        Preview::of(connection, &change, subjects, self.load.trial).await
+    }
+
+    fn candidate(&self, content: &PluginLoad) -> Option<&PluginRevision> {
+        self.state.get(&content.name)?.candidate.as_ref()
     }
 
     /// Adds the files that the flags name, and what the plugin keeps. Checks the result against the manifest.
@@ -171,26 +213,8 @@ impl Attempt<'_> {
         (prefixes, self.manifest.external_not_granted(&content.outside.clone().unwrap_or_default()))
     }
 
-    /// Prints the warnings. Returns those that depend on the cluster.
-    fn warn(&self, content: &PluginLoad, last: &PluginLoadProgress) -> Vec<String> {
-        unmatched::warn(&self.component, &self.manifest, &content.config);
-        let mut after = InForce::of(self.state);
-        after.0.insert(content.name.clone(), (content.clone(), self.kinds.clone()));
-        let mut warnings = effects::of_revision(self.state, &after, content, &self.kinds);
-        warnings
-            .extend(effects::of_change(self.state, &after).iter().map(|effect| format!("once activated, {effect}")));
-        let candidate = self.state.get(&content.name).and_then(|plugin| plugin.candidate.as_ref());
-        if let Some(other) = candidate.filter(|other| other.number != last.revision) {
-            let stays = last.was_there && other.mode() == PluginMode::Shadow;
-            let fate = if stays { "stays, and `activate` would enforce that one" } else { "is dropped" };
-            warnings.push(format!("the pending candidate, revision {}, {fate}", other.number));
-        }
-        output::warn(&warnings);
-        warnings
-    }
-
-    /// Returns whether all members are ready.
-    fn show(&self, content: &PluginLoad, last: &PluginLoadProgress, uploaded: bool, tried: &Tried) -> bool {
+    /// Prints the diff. Returns the part of the JSON that a dry run has too.
+    fn show_changes(&self, content: &PluginLoad) -> serde_json::Value {
         let PluginLoad { name, sha256, source, .. } = content;
         let output = self.output;
         let (not_granted, external_not_granted) = self.not_granted(content);
@@ -202,25 +226,31 @@ impl Attempt<'_> {
             ));
             changes.iter().for_each(|change| output::say(&change.line()));
         }
-        let ready = last.members.iter().all(is_ready);
-        match output {
-            OutputFormat::Json => output::json(&json!({
-                "name": last.name,
-                "revision": last.revision,
-                "was_there": last.was_there,
-                "sha256": hex(sha256),
-                "source": source,
-                "identity": hex(&last.identity),
-                "uploaded": uploaded,
-                "kv_read_not_granted": output::keys(&not_granted),
-                "outside_not_granted": external_not_granted,
-                "policy_epoch": last.policy_epoch,
-                "ready": ready,
-                "changes": changes.into_iter().map(FieldChange::json).collect::<Vec<_>>(),
-                "warnings": tried.warnings,
-                "first_plans": tried.plans_json(),
-                "members": last.members.iter().map(member).collect::<Vec<_>>(),
-            })),
+        json!({
+            "name": name,
+            "sha256": hex(sha256),
+            "source": source,
+            "kv_read_not_granted": output::keys(&not_granted),
+            "outside_not_granted": external_not_granted,
+            "policy_epoch": self.state.epoch,
+            "changes": changes.into_iter().map(FieldChange::json).collect::<Vec<_>>(),
+        })
+    }
+
+    /// Returns whether all members are ready.
+    fn show(&self, content: &PluginLoad, last: &PluginLoadProgress, uploaded: bool, preview: &Preview) -> bool {
+        let (mut value, ready) = (preview.add_to(self.show_changes(content), false), last.members.iter().all(is_ready));
+        match self.output {
+            OutputFormat::Json => {
+                value["revision"] = last.revision.into();
+                value["was_there"] = last.was_there.into();
+                value["identity"] = hex(&last.identity).into();
+                value["uploaded"] = uploaded.into();
+                value["policy_epoch"] = last.policy_epoch.into();
+                value["ready"] = ready.into();
+                value["members"] = last.members.iter().map(member).collect();
+                output::json(&value);
+            }
             OutputFormat::Table if ready => {
                 output::line(&format!("{}: revision {} is ready on every member", last.name, last.revision));
             }

@@ -1,119 +1,122 @@
 //! `shadow`, `activate`, `off`, `rollback`, `remove`: change what a plugin may do.
+//!
+//! Each foresees its change by the cluster's own rules, shows the preview, and then makes the change.
 
 use anyhow::{Context as _, Result, bail};
 use kuorum_client::connection::MemberConnection;
 use kuorum_client::output::{self, OutputFormat, mode_text};
 use kuorum_plugin_host::PolicyKind;
-use kuorum_policy_file::effects::{self, InForce};
+use kuorum_policy_file::effects::{Change, InForce, Scope};
 use kuorum_policy_file::plan::{self, ClusterState};
+use kuorum_policy_file::preview::{DRY_RUN, DryRunFlag, Preview};
 use kuorum_policy_file::rollout::{await_limits, read_plugins};
-use kuorum_policy_file::trial::{TrialFlags, Tried};
+use kuorum_policy_file::trial::{Stakes, Subject, TrialFlags, TriedRevision};
 use kuorum_proto::kuorum::v1::{
-    Plugin, PluginChangeResponse, PluginMode, PluginRemoveRequest, PluginRevision, PluginRollbackRequest,
-    PluginSetModeRequest,
+    Plugin, PluginChangeResponse, PluginInspectRequest, PluginMember, PluginMode, PluginReleaseHistoryRequest,
+    PluginRemove, PluginRemoveRequest, PluginRevision, PluginRollback, PluginRollbackRequest, PluginSetMode,
+    PluginSetModeRequest, plugin_command,
 };
-use kuorum_state::policy::plugins::revision_to_shadow;
+use kuorum_state::cluster::Feature;
+use kuorum_state::cluster::{Member, MemberId};
+use kuorum_state::policy::plugins::{foresee, revision_to_shadow};
 use serde_json::json;
 
-use super::arguments::{ActivateArgs, ChangeArgs, SetModeArgs};
+use super::arguments::{ActivateArgs, ChangeArgs, OffArgs, RemoveArgs, SetModeArgs};
 use super::view;
+
+/// One command about one plugin.
+struct ModeChange<'a> {
+    output: OutputFormat,
+    name: &'a str,
+    before: ClusterState,
+    run: DryRunFlag,
+    trial: TrialFlags,
+    accepts_loss: bool,
+}
+
+#[derive(Clone)]
+enum Request {
+    SetMode(PluginSetModeRequest),
+    Rollback(PluginRollbackRequest),
+    Remove(PluginRemoveRequest),
+}
 
 pub(super) async fn activate(
     connection: &mut MemberConnection,
     output: OutputFormat,
     args: &ActivateArgs,
 ) -> Result<()> {
-    let SetModeArgs { revision, change } = &args.set;
-    let before = read_plugins(connection).await?;
-    let slots = before.get(&change.name).into_iter().flat_map(|plugin| [&plugin.candidate, &plugin.current]);
-    let chosen = slots.flatten().find(|found| revision.is_none_or(|number| number == found.number));
-    let tried = match chosen {
-        Some(chosen) => {
-            // A second run changes nothing, so it has nothing to refuse. It still waits for a quota plugin's limits.
-            let force = args.trial.force || (chosen.mode() == PluginMode::Enforce && !args.dry_run);
-            let tried = TrialFlags { force }.try_revision(connection, &change.name, chosen.number).await?;
-            Tried { is_forced: tried.is_forced && args.trial.force, ..tried }
-        }
-        None if args.dry_run => bail!("{} has no such revision to try: see `kuorum plugin list`", change.name),
-        // The member words the refusal.
-        None => Tried::default(),
-    };
-    tried.show_plans(output);
-    if args.dry_run {
-        if output == OutputFormat::Table {
-            output::say("dry run: nothing was changed");
-        }
-        return show_unchanged(output, &before, &change.name, &tried);
-    }
-    let request = PluginSetModeRequest {
-        name: change.name.clone(),
-        mode: PluginMode::Enforce.into(),
-        // A candidate that is loaded meanwhile has not been tried.
-        revision: chosen.map(|chosen| chosen.number).or(*revision).unwrap_or(0),
-        expected_policy_epoch: change.expected_epoch.or(Some(before.epoch)),
-        allow_missing_members: change.allow_missing_members,
-    };
-    let response = connection.call(async |client| client.set_mode(request).await).await?;
-    finish(connection, output, &before, response, tried).await
+    let SetModeArgs { revision, change: flags } = &args.set;
+    let change =
+        ModeChange { trial: args.trial, ..ModeChange::begin(connection, output, &flags.name, flags.run).await? };
+    let newest = change.plugin().and_then(|plugin| plugin.candidate.as_ref().or(plugin.current.as_ref()));
+    // A candidate that is loaded meanwhile has not been tried.
+    let revision = revision.or(newest.map(|newest| newest.number));
+    change.make(connection, change.set_mode(flags, PluginMode::Enforce, revision)).await
 }
 
-pub(super) async fn set(
-    connection: &mut MemberConnection,
-    output: OutputFormat,
-    mode: PluginMode,
-    set: &SetModeArgs,
-) -> Result<()> {
-    let ChangeArgs { name, expected_epoch, allow_missing_members } = &set.change;
-    let before = read_plugins(connection).await?;
-    // Concurrent changes must not keep an operator from switching a plugin off.
-    let expected_policy_epoch = expected_epoch.or((mode != PluginMode::Off).then_some(before.epoch));
-    let mut revision = set.revision;
-    if let (PluginMode::Shadow, None, Some(plugin)) = (mode, revision, before.get(name)) {
-        revision = revision_to_shadow(plugin, before.level());
+pub(super) async fn shadow(connection: &mut MemberConnection, output: OutputFormat, args: &SetModeArgs) -> Result<()> {
+    let (name, mut revision) = (&args.change.name, args.revision);
+    let change = ModeChange::begin(connection, output, name, args.change.run).await?;
+    if let (None, Some(plugin)) = (revision, change.plugin()) {
+        revision = revision_to_shadow(plugin, change.before.level());
         if let (None, Some(PluginRevision { number, .. })) = (revision, &plugin.current) {
-            let warning = format!(
+            let mut preview = Preview::default();
+            preview.warnings.push(format!(
                 "{name} has no candidate to put in shadow, and revision {number} stays enforced; to end that, add \
                  --revision {number}"
-            );
-            return show_unchanged(output, &before, name, &Tried { warnings: vec![warning], ..Tried::default() });
+            ));
+            preview.show(output);
+            change.show(&change.unchanged(), &preview);
+            return Ok(());
         }
+    }
+    change.make(connection, change.set_mode(&args.change, PluginMode::Shadow, revision)).await
+}
+
+pub(super) async fn switch_off(connection: &mut MemberConnection, output: OutputFormat, args: &OffArgs) -> Result<()> {
+    let OffArgs { name, revision, expected_epoch, accept_loss, run } = args;
+    let change = ModeChange { accepts_loss: *accept_loss, ..ModeChange::begin(connection, output, name, *run).await? };
+    let is_held = change.before.facts.as_ref().is_some_and(|facts| facts.history_held_for == *name);
+    if change.plugin().is_none() && is_held && *accept_loss {
+        let preview = change.preview(connection, None, Vec::new()).await?;
+        if !run.dry_run {
+            change.release_history(connection).await?;
+        }
+        change.show(&change.unchanged(), &preview);
+        return Ok(());
     }
     let request = PluginSetModeRequest {
         name: name.clone(),
-        mode: mode.into(),
+        mode: PluginMode::Off.into(),
         revision: revision.unwrap_or(0),
-        expected_policy_epoch,
-        allow_missing_members: *allow_missing_members,
+        // Concurrent changes must not keep an operator from switching a plugin off.
+        expected_policy_epoch: *expected_epoch,
+        allow_missing_members: false,
     };
-    let response = connection.call(async |client| client.set_mode(request).await).await?;
-    finish(connection, output, &before, response, Tried::default()).await
+    change.make(connection, Request::SetMode(request)).await
 }
 
 pub(super) async fn roll_back(
     connection: &mut MemberConnection,
     output: OutputFormat,
-    change: &ChangeArgs,
+    args: &ChangeArgs,
 ) -> Result<()> {
-    let before = read_plugins(connection).await?;
-    if let (None, Some(plugin)) = (change.expected_epoch, before.get(&change.name)) {
-        refuse_second_rollback(plugin, before.epoch)?;
+    let change = ModeChange::begin(connection, output, &args.name, args.run).await?;
+    if let (None, Some(plugin)) = (args.expected_epoch, change.plugin()) {
+        refuse_second_rollback(plugin, change.before.epoch)?;
     }
-    let epoch = change.expected_epoch.unwrap_or(before.epoch);
     let request = PluginRollbackRequest {
-        name: change.name.clone(),
-        expected_policy_epoch: Some(epoch),
-        allow_missing_members: change.allow_missing_members,
+        name: args.name.clone(),
+        expected_policy_epoch: args.expected_epoch.or(Some(change.before.epoch)),
+        allow_missing_members: args.allow_missing_members,
     };
-    let response = connection.call(async |client| client.rollback(request).await).await?;
-    finish(connection, output, &before, response, Tried::default()).await
+    change.make(connection, Request::Rollback(request)).await
 }
 
-pub(super) async fn remove(connection: &mut MemberConnection, output: OutputFormat, name: &str) -> Result<()> {
-    let request = PluginRemoveRequest { name: name.to_owned(), withdraw: None };
-    let response = connection.call(async |client| client.remove(request).await).await?;
-    let value = json!({ "name": name, "policy_epoch": response.policy_epoch });
-    output::json_or_line(output, &value, &format!("{name} is removed"));
-    Ok(())
+pub(super) async fn remove(connection: &mut MemberConnection, output: OutputFormat, args: &RemoveArgs) -> Result<()> {
+    let change = ModeChange::begin(connection, output, &args.name, args.run).await?;
+    change.make(connection, Request::Remove(PluginRemoveRequest { name: args.name.clone(), withdraw: None })).await
 }
 
 /// Refuses a second rollback. If two operators roll back at once, the second would reactivate what the first has
@@ -130,58 +133,187 @@ fn refuse_second_rollback(plugin: &Plugin, epoch: u64) -> Result<()> {
     }
 }
 
-/// Shows what a change has done, and returns when it is in force.
-async fn finish(
-    connection: &mut MemberConnection,
-    output: OutputFormat,
-    before: &ClusterState,
-    response: PluginChangeResponse,
-    mut tried: Tried,
-) -> Result<()> {
-    let Some(Plugin { name, current, candidate, .. }) = response.plugin.clone() else {
-        return show(output, response, &tried);
-    };
-    let mut after = InForce::of(before);
-    let mut warnings = Vec::new();
-    let ended = current.as_ref().filter(|current| after.0.contains_key(&name) && current.mode() != PluginMode::Enforce);
-    warnings.extend(ended.zip(candidate).map(|(ended, candidate)| {
-        format!(
-            "`activate` would enforce the candidate, revision {}: add --revision {} to go back",
-            candidate.number, ended.number
-        )
-    }));
-    let mut concerns_limits = after.0.remove(&name).is_some_and(|(_, kinds)| kinds.contains(&PolicyKind::Quota));
-    if let Some(current) = current.filter(|current| current.mode() == PluginMode::Enforce) {
-        let content = plan::content_of(&name, &current);
-        let kinds = before.kinds(&name, &current);
-        warnings = effects::of_revision(before, &after, &content, &kinds);
-        concerns_limits |= kinds.contains(&PolicyKind::Quota);
-        after.0.insert(name, (content, kinds));
+impl<'a> ModeChange<'a> {
+    async fn begin(
+        connection: &mut MemberConnection,
+        output: OutputFormat,
+        name: &'a str,
+        run: DryRunFlag,
+    ) -> Result<Self> {
+        let before = read_plugins(connection).await?;
+        Ok(Self { output, name, before, run, trial: TrialFlags::default(), accepts_loss: false })
     }
-    warnings.extend(effects::of_change(before, &after));
-    tried.warnings.extend(warnings);
-    if concerns_limits && !tried.is_forced {
-        await_limits(connection, connection.timeout, |_| true).await.inspect_err(|_| output::warn(&tried.warnings))?;
+
+    fn plugin(&self) -> Option<&Plugin> {
+        self.before.get(self.name)
     }
-    show(output, response, &tried)
+
+    fn set_mode(&self, flags: &ChangeArgs, mode: PluginMode, revision: Option<u64>) -> Request {
+        Request::SetMode(PluginSetModeRequest {
+            name: self.name.to_owned(),
+            mode: mode.into(),
+            revision: revision.unwrap_or(0),
+            expected_policy_epoch: flags.expected_epoch.or(Some(self.before.epoch)),
+            allow_missing_members: flags.allow_missing_members,
+        })
+    }
+
+    /// Previews the change, makes it, and returns when it is in force.
+    async fn make(&self, connection: &mut MemberConnection, request: Request) -> Result<()> {
+        // Switching off must not wait for members. Without them, the member that is asked checks who is ready.
+        let enforces = matches!(&request, Request::SetMode(set) if set.mode() == PluginMode::Enforce);
+        let members = if self.run.dry_run || enforces { self.members(connection).await? } else { Vec::new() };
+        let (preview, after) = match foresee(self.plugin(), request.clone().into(), self.before.epoch, &members) {
+            Ok(after) => {
+                let subjects = Vec::from_iter(self.subject(&request, after.as_ref()));
+                (self.preview(connection, after.as_ref(), subjects).await?, after)
+            }
+            Err(refusal) if self.run.dry_run || enforces => bail!(refusal),
+            Err(_) => (Preview::default(), None),
+        };
+        if self.run.dry_run {
+            self.show(&self.unchanged(), &preview);
+            return Ok(());
+        }
+        let response = request.send(connection).await?;
+        if self.accepts_loss {
+            self.release_history(connection).await?;
+        }
+        let mut enforced = [self.plugin(), after.as_ref()].into_iter().flatten().filter_map(enforced);
+        let has_limits = |revision| self.before.kinds(self.name, revision).contains(&PolicyKind::Quota);
+        if enforced.any(has_limits) && !preview.is_forced(self.name) {
+            await_limits(connection, connection.timeout, |_| true).await?;
+        }
+        self.show(&response, &preview);
+        Ok(())
+    }
+
+    async fn members(&self, connection: &mut MemberConnection) -> Result<Vec<Member>> {
+        let request = PluginInspectRequest { name: self.name.to_owned(), ..PluginInspectRequest::default() };
+        let inspected = connection.call(async |client| client.inspect(request).await).await?;
+        let member = |PluginMember { id, name, is_learner }| Member {
+            id: MemberId(id),
+            name,
+            is_learner,
+            peer_urls: Vec::new(),
+            client_urls: Vec::new(),
+            data_dir: 0,
+        };
+        Ok(inspected.members.into_iter().map(member).collect())
+    }
+
+    /// The revision that a request enforces.
+    fn subject(&self, request: &Request, after: Option<&Plugin>) -> Option<Subject> {
+        let number = after.and_then(enforced)?.number;
+        let is_new = self.plugin().and_then(enforced).is_none_or(|old| old.number != number);
+        let stakes = match request {
+            Request::SetMode(set) if set.mode() != PluginMode::Enforce => return None,
+            Request::SetMode(_) if is_new || self.run.dry_run || self.trial.force => Stakes::Enforcement,
+            // A second run changes nothing, so it has nothing to refuse. A rollback is the way out of an emergency.
+            Request::SetMode(_) | Request::Rollback(_) | Request::Remove(_) => Stakes::Nothing,
+        };
+        Some(Subject::new(self.name, TriedRevision::Loaded(number), stakes))
+    }
+
+    /// Makes and shows the preview of a change that leaves the plugin as `plugin`.
+    async fn preview(
+        &self,
+        connection: &MemberConnection,
+        plugin: Option<&Plugin>,
+        subjects: Vec<Subject>,
+    ) -> Result<Preview> {
+        let (name, state) = (self.name, &self.before);
+        let now =
+            plugin.and_then(enforced).map(|current| (plan::content_of(name, current), state.kinds(name, current)));
+        let mut after = InForce::of(state);
+        after.0.remove(name);
+        after.0.extend(now.clone().map(|now| (name.to_owned(), now)));
+        let scope = if self.accepts_loss { Scope::AcceptedLoss(name) } else { Scope::Mode(name) };
+        let change = Change { state, after, started: Vec::from_iter(now), scope };
+        let mut preview = Preview::of(connection, &change, subjects, self.trial).await?;
+        let ended = self.plugin().and_then(enforced).filter(|_| change.started.is_empty());
+        preview.warnings.extend(ended.zip(plugin.and_then(|plugin| plugin.candidate.as_ref())).map(
+            |(ended, candidate)| {
+                format!(
+                    "`activate` would enforce the candidate, revision {}: add --revision {} to go back",
+                    candidate.number, ended.number
+                )
+            },
+        ));
+        preview.show(self.output);
+        Ok(preview)
+    }
+
+    async fn release_history(&self, connection: &mut MemberConnection) -> Result<()> {
+        if self.before.level().require(Feature::HeldHistory).is_ok() {
+            let request = PluginReleaseHistoryRequest { name: self.name.to_owned() };
+            let released = connection.call(async |client| client.release_history(request).await).await;
+            released.context("the plugin is off, but its history may still be held: run this command again")?;
+        }
+        Ok(())
+    }
+
+    fn unchanged(&self) -> PluginChangeResponse {
+        PluginChangeResponse { policy_epoch: self.before.epoch, plugin: self.plugin().cloned() }
+    }
+
+    fn show(&self, PluginChangeResponse { policy_epoch, plugin }: &PluginChangeResponse, preview: &Preview) {
+        let name = self.name;
+        if self.run.dry_run && self.output == OutputFormat::Table {
+            output::say(DRY_RUN);
+        }
+        let shown = plugin.as_ref().map(|plugin| view::plugin(plugin, &[]));
+        let value =
+            preview.add_to(json!({ "name": name, "policy_epoch": policy_epoch, "plugin": shown }), self.run.dry_run);
+        let text = match plugin {
+            Some(plugin) => format!("{} (policy epoch {policy_epoch})", summary(plugin)),
+            None => format!("{name} is removed"),
+        };
+        output::json_or_line(self.output, &value, &text);
+    }
 }
 
-fn show_unchanged(output: OutputFormat, state: &ClusterState, name: &str, tried: &Tried) -> Result<()> {
-    show(output, PluginChangeResponse { policy_epoch: state.epoch, plugin: state.get(name).cloned() }, tried)
+impl Request {
+    async fn send(self, connection: &mut MemberConnection) -> Result<PluginChangeResponse> {
+        match self {
+            Self::SetMode(request) => connection.call(async |client| client.set_mode(request).await).await,
+            Self::Rollback(request) => connection.call(async |client| client.rollback(request).await).await,
+            Self::Remove(request) => {
+                let removed = connection.call(async |client| client.remove(request).await).await?;
+                Ok(PluginChangeResponse { policy_epoch: removed.policy_epoch, plugin: None })
+            }
+        }
+    }
 }
 
-fn show(output: OutputFormat, response: PluginChangeResponse, tried: &Tried) -> Result<()> {
-    output::warn(&tried.warnings);
-    let PluginChangeResponse { policy_epoch, plugin } = response;
-    let plugin = plugin.context("the plugin was removed meanwhile")?;
-    let value = json!({
-        "policy_epoch": policy_epoch,
-        "plugin": view::plugin(&plugin, &[]),
-        "warnings": tried.warnings,
-        "first_plans": tried.plans_json(),
-    });
-    output::json_or_line(output, &value, &format!("{} (policy epoch {policy_epoch})", summary(&plugin)));
-    Ok(())
+impl From<Request> for plugin_command::Change {
+    fn from(request: Request) -> Self {
+        let holds_history_to = 0;
+        match request {
+            Request::SetMode(PluginSetModeRequest {
+                name,
+                mode,
+                revision,
+                expected_policy_epoch,
+                allow_missing_members,
+            }) => Self::SetMode(PluginSetMode {
+                name,
+                mode,
+                revision,
+                expected_policy_epoch,
+                allow_missing_members,
+                holds_history_to,
+            }),
+            Request::Rollback(PluginRollbackRequest { name, expected_policy_epoch, allow_missing_members }) => {
+                Self::Rollback(PluginRollback { name, expected_policy_epoch, allow_missing_members, holds_history_to })
+            }
+            Request::Remove(PluginRemoveRequest { name, .. }) => Self::Remove(PluginRemove { name }),
+        }
+    }
+}
+
+fn enforced(plugin: &Plugin) -> Option<&PluginRevision> {
+    plugin.current.as_ref().filter(|current| current.mode() == PluginMode::Enforce)
 }
 
 fn summary(plugin: &Plugin) -> String {

@@ -345,7 +345,7 @@ fn call_fresh(prepared: &PreparedPlugin, input: &PluginRecordedQuestion) -> Resu
     let mut instance = start(prepared)?;
     let answer = match kind {
         PolicyKind::Compaction => {
-            let planned = read::<CompactionCase>(input)?.with(|input| instance.compaction(input));
+            let planned = read::<CompactionCase>(input)?.with(|input, verified| instance.compaction(input, verified));
             planned.map(|planned| json!(planned.plan))
         }
         PolicyKind::Quota => {

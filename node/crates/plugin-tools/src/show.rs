@@ -13,11 +13,13 @@ use kuorum_proto::kuorum::v1::{
 use kuorum_state::policy::plugins::revisions_of;
 use serde_json::json;
 
-use super::{grants, view};
+use super::{grants, tail, view};
 use crate::quota_decision::{decision_json, decision_text};
 
 /// Digits of a hash in a table.
 const HASH_SHOWN_DIGITS: usize = 12;
+/// The plans, the verdicts and the log lines of each member that `inspect` shows.
+const HISTORY_LINES_MAX: u32 = 3;
 
 pub(super) async fn list(connection: &mut MemberConnection, output: OutputFormat) -> Result<()> {
     let response =
@@ -109,9 +111,16 @@ fn backup_failure_text(failure: &PluginBackupFailure) -> String {
 }
 
 pub(super) async fn inspect(connection: &mut MemberConnection, output: OutputFormat, name: &str) -> Result<()> {
-    let request = |serializable| PluginInspectRequest { name: name.to_owned(), serializable };
+    let request = |serializable| PluginInspectRequest {
+        name: name.to_owned(),
+        serializable,
+        history_ms: u64::MAX,
+        history_lines_max: HISTORY_LINES_MAX,
+    };
     let response = connection.read(async |client, serializable| client.inspect(request(serializable)).await).await?;
-    let PluginInspectResponse { policy_epoch, plugin, members, standings: statuses, member_id, decision } = response;
+    let PluginInspectResponse { policy_epoch, plugin, members, standings: statuses, member_id, decision, history } =
+        response;
+    let history = tail::history_of(history);
     let plugin = plugin.context("the answer holds no plugin")?;
     if output == OutputFormat::Json {
         let member = |member: &PluginMember| {
@@ -126,6 +135,8 @@ pub(super) async fn inspect(connection: &mut MemberConnection, output: OutputFor
             "plugin": view::plugin(&plugin, &statuses),
             "members": members.iter().map(member).collect::<Vec<_>>(),
             "asked_member": format!("{member_id:x}"),
+            "history": history.lines.iter().map(tail::as_json).collect::<Vec<_>>(),
+            "history_gaps": history.gaps,
             "decision": decision.as_ref().map(decision_json),
         }));
         return Ok(());
@@ -141,6 +152,11 @@ pub(super) async fn inspect(connection: &mut MemberConnection, output: OutputFor
     if let Some(decision) = decision {
         output::line(&decision_text(&decision));
     }
+    if !history.lines.is_empty() {
+        output::line("recent decisions and log lines, the last first; `tail --since` has more");
+        history.lines.iter().rev().for_each(|line| output::line(&format!("  {}", tail::as_text(line))));
+    }
+    history.gaps.iter().for_each(|gap| output::line(&format!("note: {gap}")));
     if !plugin.changes.is_empty() {
         output::line("changes, the last first");
         output::table(plugin.changes.iter().rev().map(change_row).collect());
@@ -150,7 +166,7 @@ pub(super) async fn inspect(connection: &mut MemberConnection, output: OutputFor
 
 fn change_row(change: &PluginChange) -> Vec<String> {
     let revision = match change.revision {
-        0 if change.change.ends_with("load") => String::new(),
+        0 if change.change.ends_with("load") || change.change.ends_with("loss") => String::new(),
         0 => "all revisions".to_owned(),
         revision => format!("revision {revision}"),
     };

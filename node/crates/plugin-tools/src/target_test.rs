@@ -1,21 +1,21 @@
 //! The `test` of a backup-target plugin: it must store a backup, list it, return it and delete it. Then it must do so
 //! with a backup that is larger than its memory.
 
+pub(super) mod shared_storage;
+
 use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::Args;
 use kuorum_base::logging::{self, Level};
 use kuorum_base::size::whole_mebibytes;
-use kuorum_plugin_host::{BackupMeta, Manifest, PluginFailure, PreparedPlugin};
+use kuorum_plugin_host::{BackupMeta, Manifest, PluginFailure, PreparedPlugin, TEST_ID_PREFIX};
 use kuorum_proto::kuorum::v1::PluginFilesGrant;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::grants::LocalGrants;
 
-/// The prefix of the backup's id. The rest is random, because a target may retain the backup for a long time.
-const ID_PREFIX: &str = "kuorum-plugin-test";
 /// The size of the backup. It spans several chunks, and several parts of a multipart upload if parts are small.
 const BACKUP_BYTES: u64 = 6_000_000;
 const CHUNK_BYTES: usize = 1 << 20;
@@ -68,6 +68,7 @@ pub(super) fn check(
     let pattern = (0..CHUNK_BYTES).map(|at| (at % 251).to_le_bytes()[0]).collect();
     let first_bytes = flags.backup_bytes.map_or(BACKUP_BYTES, |bytes| bytes.min(BACKUP_BYTES));
     TestBackup::new(first_bytes, pattern).life_cycle(prepared)?;
+    shared_storage::check(prepared, &[])?;
     match flags.backup_bytes {
         Some(bytes) if bytes == first_bytes => {
             return Ok(LargeBackup { bytes, memory_bytes: prepared.limits().memory_bytes, problem: None });
@@ -137,16 +138,31 @@ struct TestBackup {
 
 impl TestBackup {
     fn new(bytes: u64, block: Vec<u8>) -> Self {
-        Self { id: format!("{ID_PREFIX}-{:016x}", rand::random::<u64>()), bytes, block, written: 0, has_run_out: false }
+        // The id is random, because a target may retain the backup for a long time.
+        Self {
+            id: format!("{TEST_ID_PREFIX}-{:016x}", rand::random::<u64>()),
+            bytes,
+            block,
+            written: 0,
+            has_run_out: false,
+        }
     }
 
     /// Takes the backup through the plugin's whole life cycle. The error is a sentence.
     fn life_cycle(&mut self, prepared: &PreparedPlugin) -> Result<()> {
+        self.store(prepared)?;
+        self.remove(prepared)
+    }
+
+    fn store(&mut self, prepared: &PreparedPlugin) -> Result<()> {
         let checked = self.store_and_read(prepared).map_err(|failure| {
             self.has_run_out = !matches!(failure, PluginFailure::Transient { .. } | PluginFailure::Permanent(_));
             anyhow!("it can't keep a backup: {failure}")
         })?;
-        checked.map_err(anyhow::Error::msg)?;
+        checked.map_err(anyhow::Error::msg)
+    }
+
+    fn remove(&self, prepared: &PreparedPlugin) -> Result<()> {
         let removed = prepared.remove_backup(&self.id);
         removed.map_err(|failure| anyhow!("it takes a backup and gives it back, and can't delete it: {failure}"))?;
         let is_listed = self.is_listed(prepared).map_err(|failure| anyhow!("it can't keep a backup: {failure}"))?;

@@ -19,8 +19,8 @@ use kuorum_client::output::{self, OutputFormat, key_text};
 use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_plugin_host::quota::{Alarm, Decision, PrefixLimit};
 use kuorum_plugin_host::{
-    CallCost, Compiler, FieldProblem, Manifest, Op, Plan, PluginFailure, PluginHost, PolicyKind, PrepareError,
-    PreparedPlugin, TestInstance, Verdict, backups, describe_component, notices_text,
+    CallCost, Compiler, FieldProblem, Listings, Manifest, Op, Plan, PluginFailure, PluginHost, PluginSource,
+    PolicyKind, PrepareError, PreparedPlugin, TestInstance, Verdict, backups, describe_component, notices_text,
 };
 use kuorum_policy_file::content::{read, source};
 use kuorum_policy_file::{unmatched, wildcard};
@@ -29,9 +29,10 @@ use serde_json::{Value, json};
 
 use super::arguments::TestArgs;
 use super::cases::{AdmissionCase, BackupCase, CompactionCase, QuotaCase, TestCases};
+use super::grants::LocalGrants;
 use super::local_host::init_logging;
 use super::local_target::LocalTarget;
-use super::target_test::{self, LargeBackup, TargetTestFlags};
+use super::target_test::{self, LargeBackup, TargetTestFlags, shared_storage};
 
 /// The most characters of a verdict in a table.
 const SHOWN_CHARS_MAX: usize = 72;
@@ -79,7 +80,7 @@ pub(super) fn test(output: OutputFormat, test: &TestArgs, target: &TargetTestFla
     let cache = CodeCacheDir::open()?;
     let host = PluginHost::start(cache.path(), Compiler::own_binary(), Arc::new(cases.stored()));
     let mut host = host.map_err(|problem| anyhow!(problem))?;
-    host.set_external(grants.open()?);
+    host.set_external(grants.open()?.for_test(Listings::ByPrefix));
     let limits: PluginLimits = setup.limits.into();
     let source = |limits| source(&manifest, component.clone(), config.clone(), grants.granted.clone(), limits);
     let prepared = match host.prepare(&source(limits)) {
@@ -89,10 +90,21 @@ pub(super) fn test(output: OutputFormat, test: &TestArgs, target: &TargetTestFla
     };
     unmatched::warn(&component, &manifest, &source(limits).config);
     let results = run_cases(&prepared, &cases).map_err(|failure| anyhow!("the plugin does not start: {failure}"))?;
-    let with_memory = |memory_bytes| host.prepare(&source(PluginLimits { memory_bytes, ..limits })).ok();
-    let target_result =
-        kinds.contains(&PolicyKind::BackupTarget).then(|| target_test::check(&prepared, target, with_memory));
-    Ok(exit_code(report(output, &prepared, &results, target_result)))
+    let mut warnings = Vec::new();
+    let target_result = kinds.contains(&PolicyKind::BackupTarget).then(|| {
+        let mut prepare = |grants: &LocalGrants, listings| {
+            host.set_external(grants.open()?.for_test(listings));
+            let source = PluginSource { external: grants.granted.clone(), ..source(limits) };
+            host.prepare(&source).map_err(|error| anyhow!("{shown}: {error}"))
+        };
+        warnings.extend(shared_storage::rehearse(&grants, &scratch.0, &mut prepare)?);
+        host.set_external(grants.open()?.for_test(Listings::ByPrefix));
+        target_test::check(&prepared, target, |memory_bytes| {
+            host.prepare(&source(PluginLimits { memory_bytes, ..limits })).ok()
+        })
+    });
+    warnings.splice(..0, prepared.warnings());
+    Ok(exit_code(report(output, &prepared, &results, target_result, warnings)))
 }
 
 /// Copies the newest backup that a plugin stores into a directory.
@@ -141,7 +153,7 @@ impl Case<'_> {
                 Ok((verdict_text(&checked.verdict), checked.spent))
             }),
             Case::Compaction(case) => {
-                let planned = case.with(|input| instance.compaction(input))?;
+                let planned = case.with(|input, verified| instance.compaction(input, verified))?;
                 Ok((plan_text(&planned.plan), planned.spent))
             }
             Case::BackupSchedule(case) => {
@@ -283,7 +295,7 @@ impl CaseResult {
         }
         match &self.expect {
             Some(expected) if first.text == NOT_PLAIN && expected == "allow" => None,
-            Some(expected) if !first.text.starts_with(expected) => {
+            Some(expected) if !meets(&first.text, expected) => {
                 Some(format!("\"{expected}\" was expected, and the answer is \"{}\"", first.text))
             }
             None if first.failed => Some(first.text.clone()),
@@ -316,6 +328,23 @@ impl CaseResult {
     }
 }
 
+/// Whether an answer begins with the expected text, and that text ends with a whole value: a number, a word, a prefix
+/// or a list. Within a message or a reason, only a number must be whole.
+fn meets(answer: &str, expected: &str) -> bool {
+    let Some(rest) = answer.strip_prefix(expected) else { return false };
+    let Some(next) = rest.chars().next().filter(|_| !expected.is_empty()) else { return true };
+    if expected.contains(": ") || expected.ends_with(':') {
+        return !(expected.ends_with(|last: char| last.is_ascii_digit()) && next.is_ascii_digit());
+    }
+    let last_part = expected.rsplit(", ").next().unwrap_or_default();
+    let is_in_list = ["delete ", "defragment "]
+        .iter()
+        .any(|list| last_part.strip_prefix(list).is_some_and(|items| !items.is_empty()));
+    matches!(next, ',' | ':' | ';')
+        || expected.ends_with(',')
+        || (!is_in_list && (next == ' ' || expected.ends_with(' ')))
+}
+
 pub(super) fn micros(elapsed: Duration) -> f64 {
     // Tenths are enough.
     (elapsed.as_secs_f64() * 1e7).round() / 10.0
@@ -327,6 +356,7 @@ fn report(
     prepared: &PreparedPlugin,
     results: &[CaseResult],
     target_result: Option<Result<LargeBackup>>,
+    mut warnings: Vec<String>,
 ) -> bool {
     let problems = results.iter().filter_map(|result| Some(format!("{}: {}", result.title, result.problem()?)));
     let problems: Vec<String> = problems
@@ -335,7 +365,7 @@ fn report(
     let large_backup = target_result.and_then(Result::ok);
     let manifest = prepared.manifest();
     let kinds = prepared.kinds();
-    let mut warnings = prepared.warnings();
+
     warnings.extend(large_backup.iter().filter_map(|large| large.problem.clone()));
     let passed = problems.is_empty();
     match output {
@@ -374,5 +404,25 @@ fn show(manifest: &Manifest, large_backup: Option<&LargeBackup>, results: &[Case
     output::headed_table(&["QUESTION", "ANSWER", "FRESH US", "WARM US", "FUEL"], results.iter().map(CaseResult::row));
     if passed {
         output::line("new instances and one that was asked before answer alike");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_expectation_ends_with_a_whole_value() {
+        let plan = "compact to 1000, defragment a b, again in 60000 ms: kept 500 revisions";
+        for expected in
+            ["", "compact", "compact to 1000", "compact to 1000, defragment", "compact to 1000, defragment a b,", plan]
+        {
+            assert!(meets(plan, expected), "{expected}");
+        }
+        for expected in ["compact to 100", "compact to 1000, defragment a", &plan[..45], &plan[..plan.len() - 11]] {
+            assert!(!meets(plan, expected), "{expected}");
+        }
+        assert!(meets("deny invalid-argument: too large", "deny invalid-argument: too l"));
+        assert!(!meets("no alarm, limit /a/b 5 keys, again", "no alarm, limit /a/"));
     }
 }

@@ -4,9 +4,11 @@
 
 use std::collections::BTreeMap;
 
+use kuorum_base::command::{Command, PluginAction};
 use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::{PluginLoad, PluginMode};
 use kuorum_state::cluster::Feature;
+use kuorum_state::policy::plan::FALLBACK_QUOTA_PERCENT;
 
 use super::plan::{self, ClusterState};
 use super::{diff, unmatched};
@@ -34,8 +36,85 @@ impl InForce {
     }
 }
 
+/// The effect of a command on the policies.
+pub struct Change<'a> {
+    pub state: &'a ClusterState,
+    pub after: InForce,
+    /// The revisions that it sets to work, in shadow too, each with its kinds.
+    pub started: Vec<(PluginLoad, Vec<PolicyKind>)>,
+    pub scope: Scope<'a>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Scope<'a> {
+    /// A load. `after` comes about only once it is activated.
+    Load,
+    /// A change of this plugin's mode, or its removal.
+    Mode(&'a str),
+    /// The same, and the operator accepts the loss of the history that it has kept.
+    AcceptedLoss(&'a str),
+    /// A change of any number of plugins.
+    Plan,
+}
+
+impl Change<'_> {
+    /// Says what the change weakens, what becomes of history and backups, and what can't take effect.
+    pub fn warnings(&self) -> Vec<String> {
+        let Self { state, after, .. } = self;
+        let idle = self.started.iter().flat_map(|(content, kinds)| of_revision(state, after, content, kinds));
+        let when = if self.scope == Scope::Load { "once activated, " } else { "" };
+        let effects = of_change(state, after).into_iter().chain(self.of_history());
+        effects.map(|effect| format!("{when}{effect}")).chain(idle).collect()
+    }
+
+    /// The plugin whose history no plugin keeps after the change.
+    fn last_keeper(&self) -> Option<String> {
+        if self.after.decider(PolicyKind::Compaction).is_some() {
+            return None;
+        }
+        let held_for = self.state.facts.as_ref().map(|facts| facts.history_held_for.as_str());
+        let held_for = held_for.filter(|name| match self.scope {
+            Scope::Mode(named) => named == *name,
+            Scope::AcceptedLoss(_) => !name.is_empty(),
+            Scope::Load | Scope::Plan => false,
+        });
+        let ended = InForce::of(self.state).decider(PolicyKind::Compaction).map(|decider| decider.name.clone());
+        ended.or(held_for.map(str::to_owned))
+    }
+
+    fn of_history(&self) -> Option<String> {
+        let name = &self.last_keeper()?;
+        let flag = match self.auto_compaction() {
+            Some(kept) => format!("--auto-compaction-retention, which keeps only {kept}"),
+            None => "--auto-compaction-retention, if the leader has it".to_owned(),
+        };
+        if self.scope == Scope::AcceptedLoss(name) || self.state.level().require(Feature::HeldHistory).is_err() {
+            return Some(format!("the history that {name} has kept is left to {flag}"));
+        }
+        let accept = Command::Plugin { action: PluginAction::AcceptLoss, name };
+        Some(format!(
+            "the history that {name} has kept is held until {FALLBACK_QUOTA_PERCENT}% of the quota is in use, or \
+             `{accept}` leaves it to {flag}"
+        ))
+    }
+
+    /// The reason to refuse the change: it costs history that the cluster can't hold, and nobody has accepted that.
+    pub(crate) fn unaccepted_loss(&self) -> Option<String> {
+        let (name, kept) = (&self.last_keeper()?, self.auto_compaction()?);
+        let too_low = self.state.level().require(Feature::HeldHistory).err()?;
+        let accept = Command::Plugin { action: PluginAction::AcceptLoss, name };
+        (self.scope != Scope::Load && self.scope != Scope::AcceptedLoss(name)).then(|| {
+            format!("without {name}, --auto-compaction-retention keeps only {kept}; {too_low}, or else run `{accept}`")
+        })
+    }
+
+    fn auto_compaction(&self) -> Option<&str> {
+        self.state.facts.as_ref().map(|facts| facts.auto_compaction.as_str()).filter(|kept| !kept.is_empty())
+    }
+}
+
 /// The warnings for a change from `state` to `after`.
-pub fn of_change(state: &ClusterState, after: &InForce) -> Vec<String> {
+fn of_change(state: &ClusterState, after: &InForce) -> Vec<String> {
     let before = InForce::of(state);
     let mut warnings = Vec::new();
     for (name, (_, kinds)) in before.0.iter().filter(|(name, _)| !after.0.contains_key(*name)) {
@@ -93,7 +172,7 @@ fn end_of(kind: PolicyKind) -> &'static str {
 
 fn of_schedule(state: &ClusterState, sides: [Option<&PluginLoad>; 2]) -> Option<String> {
     let [old, new] = sides.map(|side| side.map(|content| (&content.sha256, plan::config_value(&content.config))));
-    let count = state.facts.map_or(0, |facts| facts.backups);
+    let count = state.facts.as_ref().map_or(0, |facts| facts.backups);
     if old == new || (old.is_none() && count == 0) {
         return None;
     }
@@ -112,8 +191,8 @@ fn of_schedule(state: &ClusterState, sides: [Option<&PluginLoad>; 2]) -> Option<
 }
 
 /// The warnings for a revision that can't take effect in this cluster, beside the plugins of `after`.
-pub fn of_revision(state: &ClusterState, after: &InForce, content: &PluginLoad, kinds: &[PolicyKind]) -> Vec<String> {
-    let (Some(facts), name, mut warnings) = (state.facts, &content.name, Vec::new()) else { return Vec::new() };
+fn of_revision(state: &ClusterState, after: &InForce, content: &PluginLoad, kinds: &[PolicyKind]) -> Vec<String> {
+    let (Some(facts), name, mut warnings) = (&state.facts, &content.name, Vec::new()) else { return Vec::new() };
     if kinds.contains(&PolicyKind::Admission)
         && !facts.auth_enabled
         && unmatched::names_users(&plan::config_value(&content.config))

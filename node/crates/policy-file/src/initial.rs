@@ -56,8 +56,8 @@ impl InitialPolicies {
             let flags =
                 RolloutFlags { trial, expected_epoch: None, allow_missing_members: false, wait: PREPARE_TIMEOUT };
             let plan = Plan::of(&self.0, &state, Unnamed::Remove);
-            let warnings = Rollout { flags, before_step }.run(&mut connection, &self.0, &plan).await?.warnings();
-            for warning in plan.effects().into_iter().chain(warnings) {
+            let rollout = Rollout { flags, before_step, on_preview: &|_| () };
+            for warning in rollout.run(&mut connection, &self.0, &plan).await?.preview.warnings {
                 warn!("an initial policy may not do what it seems to", problem = warning);
             }
             Ok(())

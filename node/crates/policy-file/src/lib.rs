@@ -18,6 +18,7 @@ pub mod initial;
 pub mod loading;
 pub mod plan;
 pub mod policies;
+pub mod preview;
 pub mod registry;
 pub mod rollout;
 pub mod trial;

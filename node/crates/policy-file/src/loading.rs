@@ -29,20 +29,16 @@ pub async fn upload(
     component: Bytes,
     sha256: &Bytes,
 ) -> Result<bool> {
-    let part = |part| PluginUploadRequest { part: Some(part) };
-    let begin = PluginUploadBegin { sha256: sha256.clone(), component_bytes: component.len() as u64 };
     let total_bytes = component.len();
     let shows_progress = output == OutputFormat::Table && io::stderr().is_terminal();
-    let chunks = (0..total_bytes).step_by(MESSAGE_BYTES).map(move |from| {
-        let to = total_bytes.min(from + MESSAGE_BYTES);
+    let show_progress = move |sent_bytes: usize| {
         if shows_progress {
-            write!(io::stderr(), "\ruploading {} of {} KiB", to >> 10, total_bytes >> 10).ok();
+            write!(io::stderr(), "\ruploading {} of {} KiB", sent_bytes >> 10, total_bytes >> 10).ok();
         }
-        part(plugin_upload_request::Part::Chunk(component.slice(from..to)))
-    });
-    let begin = std::iter::once(part(plugin_upload_request::Part::Begin(begin)));
+    };
+    let begin = PluginUploadBegin { sha256: sha256.clone(), ..PluginUploadBegin::default() };
     // There is no client timeout here. The member reports when it gives up.
-    let response = connection.client.upload(tokio_stream::iter(begin.chain(chunks))).await;
+    let response = connection.client.upload(tokio_stream::iter(parts(begin, component, show_progress))).await;
     if shows_progress {
         output::say("");
     }
@@ -58,6 +54,29 @@ pub async fn upload(
     Ok(!response.was_there)
 }
 
+/// The messages of an upload. `on_sent` gets the bytes so far.
+pub(crate) fn parts(
+    begin: PluginUploadBegin,
+    component: Bytes,
+    on_sent: impl Fn(usize),
+) -> impl Iterator<Item = PluginUploadRequest> {
+    let begin = PluginUploadBegin { component_bytes: component.len() as u64, ..begin };
+    let chunks = (0..component.len()).step_by(MESSAGE_BYTES).map(move |from| {
+        let to = component.len().min(from + MESSAGE_BYTES);
+        on_sent(to);
+        plugin_upload_request::Part::Chunk(component.slice(from..to))
+    });
+    std::iter::once(plugin_upload_request::Part::Begin(begin))
+        .chain(chunks)
+        .map(|part| PluginUploadRequest { part: Some(part) })
+}
+
+pub(crate) fn request(content: PluginLoad, wait: Duration) -> PluginLoadRequest {
+    let PluginLoad { name, sha256, config, kv_read, limits, signature, source, outside } = content;
+    let wait_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
+    PluginLoadRequest { name, sha256, config, kv_read, limits, signature, wait_ms, source, outside }
+}
+
 /// Loads a revision, and follows the members until all have acknowledged or the wait is over. Returns their last state.
 pub async fn load(
     connection: &mut MemberConnection,
@@ -65,9 +84,7 @@ pub async fn load(
     content: PluginLoad,
     wait: Duration,
 ) -> Result<PluginLoadProgress> {
-    let PluginLoad { name, sha256, config, kv_read, limits, signature, source, outside } = content;
-    let wait_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
-    let request = PluginLoadRequest { name, sha256, config, kv_read, limits, signature, wait_ms, source, outside };
+    let request = request(content, wait);
     let mut progress = connection.call(async |client| client.load(request).await).await?;
     let mut last: Option<PluginLoadProgress> = None;
     while let Some(next) = progress.message().await.map_err(|status| connection.error_of(&status))? {

@@ -14,8 +14,9 @@ use kuorum_state::cluster::Level;
 use kuorum_state::policy::plugins::PLUGINS_MAX;
 use serde_json::Value;
 
-use super::effects::{self, InForce};
+use super::effects::{Change, InForce, Scope};
 use super::policies::{Policies, WantedPlugin};
+use crate::trial::{Stakes, Subject, TriedRevision};
 
 #[derive(Default)]
 pub struct ClusterState {
@@ -104,7 +105,7 @@ impl ClusterState {
 
     /// The feature level. 0 if the member does not tell it.
     pub fn level(&self) -> Level {
-        Level(self.facts.map_or(0, |facts| facts.feature_level))
+        Level(self.facts.as_ref().map_or(0, |facts| facts.feature_level))
     }
 }
 
@@ -129,8 +130,7 @@ impl<'a> Plan<'a> {
         Self { state, plugins, others, unnamed, quota, warnings }
     }
 
-    /// The warnings of what the plan weakens, and of what can't take effect.
-    pub fn effects(&self) -> Vec<String> {
+    pub fn change(&self) -> Change<'a> {
         let mut after = InForce::of(self.state);
         let wanted = || self.plugins.iter().map(|plan| plan.wanted);
         after.0.retain(|name, _| self.unnamed == Unnamed::Keep && wanted().all(|wanted| wanted.content.name != *name));
@@ -139,8 +139,24 @@ impl<'a> Plan<'a> {
             enforced.map(|wanted| (wanted.content.name.clone(), (wanted.content.clone(), wanted.kinds.clone()))),
         );
         let active = wanted().filter(|wanted| wanted.mode != PluginMode::Off);
-        let idle = active.flat_map(|wanted| effects::of_revision(self.state, &after, &wanted.content, &wanted.kinds));
-        effects::of_change(self.state, &after).into_iter().chain(idle).collect()
+        let started = active.map(|wanted| (wanted.content.clone(), wanted.kinds.clone())).collect();
+        Change { state: self.state, after, started, scope: Scope::Plan }
+    }
+
+    /// The revisions to try: the new ones, and those that begin to be enforced. `loaded` has those loaded by now.
+    pub fn subjects(&self, loaded: &[(String, u64)]) -> Vec<Subject> {
+        let subject = |plan: &PluginPlan<'_>| {
+            let WantedPlugin { content, component, mode, place, .. } = plan.wanted;
+            let stakes = if *mode == PluginMode::Enforce { Stakes::Enforcement } else { Stakes::Load };
+            let revision = match (loaded.iter().find(|(name, _)| name == plan.name()), plan.target) {
+                (Some((_, number)), _) => TriedRevision::Loaded(*number),
+                (None, Some(target)) if *mode != PluginMode::Enforce || target.mode() == *mode => return None,
+                (None, Some(target)) => TriedRevision::Loaded(target.number),
+                (None, None) => TriedRevision::Unloaded(Box::new(content.clone()), component.clone()),
+            };
+            Some(Subject { place: Some(place.clone()), ..Subject::new(plan.name(), revision, stakes) })
+        };
+        self.plugins.iter().filter_map(subject).collect()
     }
 
     pub fn is_empty(&self) -> bool {

@@ -213,28 +213,22 @@ impl TrialHost {
     }
 }
 
-/// Checks plugins on a [`TrialHost`]. Returns the likely mistakes that their files show.
-pub fn try_out<'a>(
-    plugins: impl Iterator<Item = &'a WantedPlugin>,
-    external: Option<&ExternalConfig>,
-) -> Result<Vec<String>> {
-    let mut warnings = Vec::new();
+/// Checks plugins on a [`TrialHost`].
+pub fn try_out<'a>(plugins: impl Iterator<Item = &'a WantedPlugin>, external: Option<&ExternalConfig>) -> Result<()> {
     let plugins: Vec<_> = plugins.filter(|wanted| wanted.component.is_some()).collect();
     if plugins.is_empty() {
-        return Ok(warnings);
+        return Ok(());
     }
     let host = TrialHost::start(external)?;
     for wanted in plugins {
         let place = &wanted.place;
         match host.prepare(wanted)? {
-            Ok(prepared) => {
-                warnings.extend(prepared.warnings().iter().map(|text| format!("{}: {text}", wanted.content.name)))
-            }
+            Ok(_) => {}
             Err(error) if error.is_transient() && !matches!(error, PrepareError::Grant(_)) => {
                 output::say(&format!("warning: {place}: only the members can check its configuration: {error}"));
             }
             Err(error) => bail!("{place}: {error}"),
         }
     }
-    Ok(warnings)
+    Ok(())
 }

@@ -20,8 +20,9 @@ use kuorum_state::policy::plugins::PluginChangeError;
 use super::effects::InForce;
 use super::plan::{self, ClusterState, Plan, PluginPlan, Step};
 use super::policies::Policies;
-use super::trial::{TrialFlags, Tried};
+use super::trial::TrialFlags;
 use super::{diff, loading};
+use crate::preview::Preview;
 
 const CHANGED_MEANWHILE: &str = "somebody changed the policies meanwhile; check them again";
 /// How often a command looks for the decision of a quota plugin. The leader calls one within a second.
@@ -71,22 +72,14 @@ pub struct Rollout<'a> {
     pub flags: RolloutFlags,
     /// Called with a description of each change before it is made. An error stops the rollout.
     pub before_step: &'a dyn Fn(&str) -> Result<()>,
+    /// Called before the first mode changes.
+    pub on_preview: &'a dyn Fn(&Preview),
 }
 
 pub struct RolloutOutcome {
     /// The policy epoch at which the cluster was seen to be as the policies say.
     pub epoch: u64,
-    pub trials: Vec<Tried>,
-}
-
-impl RolloutOutcome {
-    pub fn warnings(&self) -> Vec<String> {
-        self.trials.iter().flat_map(|tried| tried.warnings.clone()).collect()
-    }
-
-    pub fn plans_json(&self) -> Vec<serde_json::Value> {
-        self.trials.iter().flat_map(Tried::plans_json).collect()
-    }
+    pub preview: Preview,
 }
 
 pub async fn read_state(connection: &mut MemberConnection) -> Result<ClusterState> {
@@ -146,8 +139,8 @@ impl Rollout<'_> {
             self.set_quota(connection, plan.quota).await?;
         }
         let mut loaded = Vec::new();
-        let trials = match self.prepare_all(connection, plan, &mut loaded).await {
-            Ok(trials) => trials,
+        let preview = match self.prepare_all(connection, plan, &mut loaded).await {
+            Ok(preview) => preview,
             Err(error) => {
                 return Err(match self.undo(connection, plan, &loaded).await {
                     Ok(()) => error,
@@ -177,34 +170,23 @@ impl Rollout<'_> {
         if !Plan::of(policies, &state, plan.unnamed).is_empty() {
             bail!(CHANGED_MEANWHILE);
         }
-        let is_forced = |name: &str| trials.iter().any(|tried| tried.name == name && tried.is_forced);
-        await_limits(connection, self.flags.wait, |name| policies.get(name).is_some() && !is_forced(name)).await?;
-        Ok(RolloutOutcome { epoch: state.epoch, trials })
+        await_limits(connection, self.flags.wait, |name| policies.get(name).is_some() && !preview.is_forced(name))
+            .await?;
+        Ok(RolloutOutcome { epoch: state.epoch, preview })
     }
 
-    /// Prepares the revisions, and tries those that are new or are to be enforced.
+    /// Prepares the revisions, and previews the change.
     async fn prepare_all(
         &self,
         connection: &mut MemberConnection,
         plan: &Plan<'_>,
         loaded: &mut Vec<(String, u64)>,
-    ) -> Result<Vec<Tried>> {
-        let mut trials = Vec::new();
-        for plugin in &plan.plugins {
-            if plugin.needs_load() {
-                self.prepare(connection, plugin, loaded).await?;
-            }
-            let new = loaded.iter().find(|(name, _)| name == plugin.name()).map(|(_, revision)| *revision);
-            let begins = plugin
-                .target
-                .filter(|target| plugin.wanted.mode == PluginMode::Enforce && target.mode() != PluginMode::Enforce);
-            let Some(revision) = new.or(begins.map(|target| target.number)) else { continue };
-            let tried = self.flags.trial.try_revision(connection, plugin.name(), revision).await;
-            let tried = tried.map_err(|error| anyhow!("{}: {error:#}; no mode was changed", plugin.wanted.place))?;
-            tried.lines().try_for_each(|line| (self.before_step)(&line))?;
-            trials.push(tried);
+    ) -> Result<Preview> {
+        for plugin in plan.plugins.iter().filter(|plugin| plugin.needs_load()) {
+            self.prepare(connection, plugin, loaded).await?;
         }
-        Ok(trials)
+        let preview = Preview::of(connection, &plan.change(), plan.subjects(loaded), self.flags.trial).await;
+        preview.inspect(self.on_preview).map_err(|error| anyhow!("{error:#}; no mode was changed"))
     }
 
     /// Takes back the new revisions and a raised quota.

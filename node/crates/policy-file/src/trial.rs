@@ -3,100 +3,154 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use bytes::Bytes;
 use clap::Args;
 use kuorum_client::connection::MemberConnection;
-use kuorum_client::output::{self, OutputFormat};
-use kuorum_proto::kuorum::v1::{PluginNotice, PluginTrialPlan, PluginTrialRequest, PluginTrialResponse};
+use kuorum_client::output::{self, key_text};
+use kuorum_proto::kuorum::v1::{
+    PluginKeyExample, PluginKeysTrial, PluginLoad, PluginNotice, PluginTrialPlan, PluginTrialRequest,
+    PluginTrialResponse, PluginUploadBegin,
+};
 use serde_json::{Value, json};
 
-use super::plan::Plan;
+use crate::loading;
 
 /// A trial lists the backup target, and makes calls of up to ten seconds.
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// The same for a trial that can't stop its command, which may be urgent.
+const URGENT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time that a member may take to compile a component.
+const COMPILE_TIMEOUT: Duration = Duration::from_secs(600);
 
-#[derive(Args, Clone, Copy, Debug)]
+#[derive(Args, Clone, Copy, Debug, Default)]
 pub struct TrialFlags {
-    /// Proceed even if a compaction, quota or backup-schedule plugin fails on the cluster's input, or a plugin changes
-    /// its kind.
+    /// Proceed even if a plugin fails its trial, or changes its kind.
     #[arg(long)]
     pub force: bool,
 }
 
-/// The outcome of a trial that does not stop the command.
-#[derive(Default)]
-pub struct Tried {
-    pub name: String,
-    pub plans: Vec<PluginTrialPlan>,
-    pub warnings: Vec<String>,
-    /// Whether it goes on against an objection. A quota plugin may then never decide.
-    pub is_forced: bool,
+/// A revision to try.
+pub struct Subject {
+    pub(crate) name: String,
+    pub(crate) revision: TriedRevision,
+    pub(crate) stakes: Stakes,
+    /// Where the operator has named it, for messages.
+    pub(crate) place: Option<String>,
 }
 
-impl TrialFlags {
-    pub async fn try_revision(self, connection: &MemberConnection, name: &str, revision: u64) -> Result<Tried> {
-        let PluginTrialResponse { plans, warnings, objections } =
-            ask(connection, name, revision).await.unwrap_or_else(|error| PluginTrialResponse {
+pub enum TriedRevision {
+    Loaded(u64),
+    /// With its component, unless the cluster has that.
+    Unloaded(Box<PluginLoad>, Option<Bytes>),
+}
+
+/// The step that a failed trial stops.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Stakes {
+    Enforcement,
+    /// A load, if only another revision can mend the failure.
+    Load,
+    Nothing,
+}
+
+/// The outcome of a trial that does not stop the command.
+pub(crate) struct Tried {
+    pub(crate) name: String,
+    plans: Vec<PluginTrialPlan>,
+    existing_keys: Option<PluginKeysTrial>,
+    pub(crate) warnings: Vec<String>,
+    /// Whether it goes on against an objection. A quota plugin may then never decide.
+    pub(crate) is_forced: bool,
+}
+
+impl Subject {
+    pub fn new(name: &str, revision: TriedRevision, stakes: Stakes) -> Self {
+        Self { name: name.to_owned(), revision, stakes, place: None }
+    }
+
+    pub(crate) async fn try_on(self, connection: &MemberConnection, flags: TrialFlags) -> Result<Tried> {
+        let PluginTrialResponse { plans, warnings, objections, may_load, existing_keys } =
+            self.ask(connection).await.unwrap_or_else(|error| PluginTrialResponse {
                 objections: vec![format!("it could not be tried: {error:#}")],
                 ..PluginTrialResponse::default()
             });
+        let Self { name, revision, stakes, place } = self;
         let named = |text: &String| format!("{name}: {text}");
-        if !self.force && !objections.is_empty() {
+        let is_deferred = stakes == Stakes::Load && may_load;
+        let is_objected = !objections.is_empty() && stakes != Stakes::Nothing && !is_deferred;
+        if is_objected && !flags.force {
             output::warn(&Vec::from_iter(warnings.iter().map(named)));
-            bail!("revision {revision} of {name} is refused: {}; --force goes on all the same", objections.join("; "));
+            let which = match revision {
+                TriedRevision::Loaded(number) => format!("revision {number}"),
+                TriedRevision::Unloaded(..) => "the new revision".to_owned(),
+            };
+            let place = place.map(|place| format!("{place}: ")).unwrap_or_default();
+            bail!("{place}{which} of {name} is refused: {}; --force goes on all the same", objections.join("; "));
         }
-        Ok(Tried {
-            is_forced: !objections.is_empty(),
-            name: name.to_owned(),
-            plans,
-            warnings: objections.iter().chain(&warnings).map(named).collect(),
-        })
+        let later = if is_deferred { "; while that lasts, only --force enforces it" } else { "" };
+        let warnings = objections.iter().map(|text| named(text) + later).chain(warnings.iter().map(named)).collect();
+        Ok(Tried { is_forced: is_objected, name, plans, existing_keys, warnings })
     }
 
-    /// The part of the trials that a dry run can make, which loads nothing: it refuses a change of kind.
-    pub fn check_kinds(self, plan: &Plan<'_>) -> Result<()> {
-        for plugin in plan.plugins.iter().filter(|plugin| !self.force && plugin.needs_load()) {
-            let current = plugin.found.and_then(|found| found.current.as_ref());
-            let old = current.map(|current| plan.state.kinds(plugin.name(), current)).unwrap_or_default();
-            if !old.is_empty() && !plugin.wanted.kinds.is_empty() && old != plugin.wanted.kinds {
-                bail!("{}: its kind changes, which needs --force", plugin.wanted.place);
+    async fn ask(&self, connection: &MemberConnection) -> Result<PluginTrialResponse> {
+        let mut connection = connection.clone();
+        connection.timeout += if self.stakes == Stakes::Nothing { URGENT_TIMEOUT } else { TIMEOUT };
+        let response = match &self.revision {
+            TriedRevision::Loaded(revision) => {
+                let request = PluginTrialRequest { name: self.name.clone(), revision: *revision };
+                connection.call_if_known(async |client| client.trial(request).await).await?
             }
-        }
-        Ok(())
+            TriedRevision::Unloaded(content, component) => {
+                connection.timeout += COMPILE_TIMEOUT;
+                let (sha256, content) =
+                    (content.sha256.clone(), Some(loading::request(*content.clone(), Duration::ZERO)));
+                let begin = PluginUploadBegin { sha256, content, ..PluginUploadBegin::default() };
+                let parts = tokio_stream::iter(loading::parts(begin, component.clone().unwrap_or_default(), |_| ()));
+                connection.call_if_known(async |client| client.try_upload(parts).await).await?
+            }
+        };
+        let untried = || vec!["it could not be tried, since the member that was asked runs an older build".to_owned()];
+        Ok(response.unwrap_or_else(|| PluginTrialResponse { warnings: untried(), ..PluginTrialResponse::default() }))
     }
-}
-
-async fn ask(connection: &MemberConnection, name: &str, revision: u64) -> Result<PluginTrialResponse> {
-    let mut connection = connection.clone();
-    let request = PluginTrialRequest { name: name.to_owned(), revision };
-    connection.timeout += TIMEOUT;
-    let untried = || vec!["it could not be tried, since the member that was asked runs an older build".to_owned()];
-    let response = connection.call_if_known(async |client| client.trial(request).await).await?;
-    Ok(response.unwrap_or_else(|| PluginTrialResponse { warnings: untried(), ..PluginTrialResponse::default() }))
 }
 
 impl Tried {
     /// Says what the revision would do first, in a line for each kind.
-    pub fn lines(&self) -> impl Iterator<Item = String> {
-        self.plans.iter().map(|plan| format!("{} would first {}", self.name, plan.text))
+    pub(crate) fn lines(&self) -> impl Iterator<Item = String> {
+        let plans = self.plans.iter().map(|plan| format!("{} would first {}", self.name, plan.text));
+        plans.chain(
+            self.existing_keys
+                .iter()
+                .filter(|keys| keys.matched > 0)
+                .map(|keys| format!("{} would {}", self.name, keys.text)),
+        )
     }
 
-    pub fn show_plans(&self, format: OutputFormat) {
-        self.lines().filter(|_| format == OutputFormat::Table).for_each(|line| output::say(&line));
-    }
-
-    pub fn plans_json(&self) -> Vec<Value> {
-        let plan = |PluginTrialPlan { kind, text, compact_to, delete, notices }: &PluginTrialPlan| {
-            let notices = Vec::from_iter(notices.iter().map(notice_json));
+    pub(crate) fn plans_json(&self) -> impl Iterator<Item = Value> {
+        self.plans.iter().map(|PluginTrialPlan { kind, text, compact_to, delete, notices }| {
             json!({
                 "plugin": self.name,
                 "kind": kind,
                 "text": text,
                 "compact_to": compact_to,
                 "delete": delete,
-                "notices": notices
+                "notices": Vec::from_iter(notices.iter().map(notice_json))
             })
-        };
-        self.plans.iter().map(plan).collect()
+        })
+    }
+
+    pub(crate) fn keys_json(&self) -> Option<Value> {
+        let PluginKeysTrial { matched, checked, refused, failed, examples, text } = self.existing_keys.as_ref()?;
+        let example = |PluginKeyExample { key, text }: &PluginKeyExample| json!({ "key": key_text(key), "text": text });
+        Some(json!({
+            "plugin": self.name,
+            "text": text,
+            "matched": matched,
+            "checked": checked,
+            "refused": refused,
+            "failed": failed,
+            "examples": Vec::from_iter(examples.iter().map(example))
+        }))
     }
 }
 

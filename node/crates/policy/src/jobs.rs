@@ -6,6 +6,7 @@
 
 pub mod backup_plan;
 pub mod compaction_plan;
+mod keys_trial;
 pub mod notices;
 pub(crate) mod periodic_plugins;
 pub mod preparation;
@@ -15,6 +16,7 @@ pub mod trial;
 use std::time::Instant;
 
 use kuorum_base::clock::now_ms;
+use kuorum_base::size::size_text;
 use kuorum_raft::consensus::RaftHandle;
 use kuorum_state::admission::Admitter;
 use kuorum_state::alarm::Alarms;
@@ -42,6 +44,10 @@ pub struct JobContext {
 }
 
 impl JobContext {
+    fn quota_text(&self) -> String {
+        self.admitter.quota_bytes().map_or_else(|| "no quota".to_owned(), |bytes| format!("quota {}", size_text(bytes)))
+    }
+
     pub fn now_ms(&self) -> u64 {
         now_ms(self.started)
     }

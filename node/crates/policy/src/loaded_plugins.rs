@@ -12,6 +12,7 @@
 //! it.
 
 pub mod admission;
+pub mod history;
 pub mod own_target;
 pub mod reader;
 pub mod recorded;
@@ -19,6 +20,7 @@ pub mod recorder;
 pub mod refusals;
 mod status;
 pub mod tail;
+pub mod unloaded;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -42,6 +44,8 @@ use sha2::{Digest as _, Sha256};
 use own_target::OwnTarget;
 use recorder::Recorders;
 use tail::Broadcaster;
+
+use self::unloaded::UnloadedRevisions;
 
 /// The input that all kinds of plugins get: the time, the revision and the calling member. `seed` must be
 /// unpredictable. The host sets the deadline.
@@ -240,6 +244,7 @@ struct LoadedState {
     own_target: OnceLock<Arc<OwnTarget>>,
     broadcaster: Broadcaster,
     recorders: Recorders,
+    unloaded: UnloadedRevisions,
     /// The newest of any member. A lock, since each assessment of the cluster writes and every checked request reads.
     last_verified_backup: RwLock<Option<LastBackup>>,
     in_use: InUseBytes,
@@ -278,6 +283,10 @@ impl LoadedPlugins {
     /// The live feed of the plugins' decisions.
     pub fn broadcaster(&self) -> &Broadcaster {
         &self.0.broadcaster
+    }
+
+    pub fn unloaded(&self) -> &UnloadedRevisions {
+        &self.0.unloaded
     }
 
     pub fn recorders(&self) -> &Recorders {

@@ -208,7 +208,12 @@ fn plugin_change(peer: &TargetMember<'_>, epoch: u64, random: &mut Random) -> pl
     let allow_missing_members = random.permille(700);
     let expected_policy_epoch = random.permille(900).then_some(epoch);
     if random.permille(200) {
-        return plugin_command::Change::Rollback(PluginRollback { name, expected_policy_epoch, allow_missing_members });
+        return plugin_command::Change::Rollback(PluginRollback {
+            name,
+            expected_policy_epoch,
+            allow_missing_members,
+            holds_history_to: 0,
+        });
     }
     let enforce = PluginMode::Enforce;
     let shadow = PluginMode::Shadow;
@@ -216,6 +221,7 @@ fn plugin_change(peer: &TargetMember<'_>, epoch: u64, random: &mut Random) -> pl
     let mode = random.pick(&[enforce, enforce, enforce, shadow, off]).into();
     let revision = if random.permille(700) { 0 } else { random.pick(&kept).number };
     plugin_command::Change::SetMode(PluginSetMode {
+        holds_history_to: 0,
         name,
         mode,
         revision,
@@ -258,5 +264,6 @@ fn show(change: &plugin_command::Change) -> String {
         Change::Rollback(rollback) => format!("rollback after {:?}", rollback.expected_policy_epoch),
         Change::Remove(_) => "remove".to_owned(),
         Change::RevocableLoad(_) | Change::Withdraw(_) => unreachable!("the simulated operator withdraws no load"),
+        Change::ReleaseHistory(_) => unreachable!("the simulated plugins are guards, which keep no history"),
     }
 }

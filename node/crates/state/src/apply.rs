@@ -486,6 +486,9 @@ impl Applier {
         {
             return Err(Refusal::StaleReads);
         }
+        if !header.lease_ttls.iter().all(|seen| self.leases.still_has(seen)) {
+            return Err(Refusal::StaleReads);
+        }
         if header.read_set.is_empty() || is_enabled(Failpoint::ReadSetUnchecked) {
             return Ok(());
         }

@@ -19,7 +19,7 @@ use kuorum_proto::etcdserverpb::{
     TxnRequest, request_op,
 };
 use kuorum_proto::kuorum::v1::{
-    BackupCatalogCommand, DeleteBound, LevelCommand, NoticeOutbox, PluginCommand, QuotaCommand, TimelineMark,
+    BackupCatalogCommand, DeleteBound, LeaseTtl, LevelCommand, NoticeOutbox, PluginCommand, QuotaCommand, TimelineMark,
 };
 use kuorum_proto::membershippb::{ClusterMemberAttrSetRequest, ClusterVersionSetRequest, DowngradeInfoSetRequest};
 use kuorum_wal::EntryKind;
@@ -58,6 +58,8 @@ pub struct AdmissionStamp {
     /// For a client's lease revocation: the [digest](crate::lease::keys_digest) of the keys that plugins saw, or 0 for
     /// any keys.
     pub lease_keys: Option<u64>,
+    /// The leases that plugins asked about. Empty below feature level 7.
+    pub lease_ttls: Vec<LeaseTtl>,
     /// The requesting user.
     pub author: Author,
     /// The cluster's feature level at the proposer. It selects the encoding, and is not logged.
@@ -136,7 +138,8 @@ impl From<prost::DecodeError> for DecodeError {
 impl Command {
     /// Encodes the Raft entry. The proposer recognises it by `request_id`. 0 for none.
     pub fn encode(self, request_id: u64, stamp: AdmissionStamp) -> Bytes {
-        let AdmissionStamp { epoch: policy_epoch, read_set, delete_bounds, lease_keys, author, level } = stamp;
+        let AdmissionStamp { epoch: policy_epoch, read_set, delete_bounds, lease_keys, lease_ttls, author, level } =
+            stamp;
         let Author { user: username, revision: auth_revision } = author;
         let mut header = RequestHeader {
             username,
@@ -145,6 +148,7 @@ impl Command {
             read_set,
             delete_bounds,
             lease_keys,
+            lease_ttls,
             ..RequestHeader::default()
         };
         let mut request = InternalRaftRequest { id: request_id, ..InternalRaftRequest::default() };

@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kuorum_base::failpoint::{Failpoint, is_enabled};
+use kuorum_proto::kuorum::v1::LeaseTtl;
 use kuorum_store::mvcc::key_ranges::KeySet;
 use kuorum_wal::Term;
 use parking_lot::Mutex;
@@ -21,6 +22,8 @@ use sha2::{Digest as _, Sha256};
 
 use crate::refusal::Refusal;
 
+/// Each member raises a short TTL to a minimum of its own. This is that minimum at the longest election timeout.
+const TTL_SECONDS_MIN_MAX: i64 = 75;
 /// The largest TTL of a lease in seconds (etcd: lease.MaxLeaseTTL).
 pub const TTL_SECONDS_MAX: i64 = 9_000_000_000;
 /// The age from which a quorum's confirmation of leadership reduces the TTL that a renewal reports. An election takes
@@ -177,6 +180,17 @@ impl Leases {
 
     pub fn exists(&self, id: LeaseId) -> bool {
         self.0.lock().leases.contains_key(&id)
+    }
+
+    /// A lease's granted TTL, for plugins.
+    pub fn ttl_of(&self, id: LeaseId) -> LeaseTtl {
+        LeaseTtl { id: id.0, ttl_s: self.0.lock().leases.get(&id).map_or(0, |lease| lease.ttl_seconds) }
+    }
+
+    /// Whether a lease is as a plugin saw it. All members agree on that, whatever their minimum TTL.
+    pub(crate) fn still_has(&self, seen: &LeaseTtl) -> bool {
+        let comparable = |ttl_s: i64| (ttl_s > 0).then_some(ttl_s.max(TTL_SECONDS_MIN_MAX));
+        comparable(self.ttl_of(LeaseId(seen.id)).ttl_s) == comparable(seen.ttl_s)
     }
 
     pub(crate) fn has_keys(&self, id: LeaseId) -> bool {

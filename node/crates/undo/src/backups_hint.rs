@@ -53,7 +53,8 @@ impl BackupsHint {
     pub(super) fn of(cluster: &Cluster, moment: Moment) -> Self {
         let Ok(lists) = backups::list(cluster.endpoints()) else { return Self::Unknown };
         let inspect = |name: &str| {
-            let request = PluginInspectRequest { name: name.to_owned(), serializable: true };
+            let request =
+                PluginInspectRequest { name: name.to_owned(), serializable: true, ..PluginInspectRequest::default() };
             let inspected = cluster.call(async |service| PluginsClient::new(service).inspect(request.clone()).await);
             inspected.ok()?.plugin?.current
         };

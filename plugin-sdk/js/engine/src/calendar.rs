@@ -8,13 +8,11 @@ use crate::answers::Named;
 use crate::host::NOW_MS;
 use crate::inputs::Input as _;
 
-const UNITS: [(char, u64); 5] = [('s', 1_000), ('m', 60_000), ('h', 3_600_000), ('d', 86_400_000), ('w', 604_800_000)];
-
 /// Reads a duration such as `7d`.
 pub(crate) fn duration_ms(duration: Value<'_>) -> Result<u64> {
     let text = duration.as_string().and_then(|text| text.to_string().ok()).unwrap_or_default();
-    let ms = UNITS.iter().find_map(|(unit, ms)| text.strip_suffix(*unit)?.parse::<u64>().ok()?.checked_mul(*ms));
-    ms.ok_or_else(|| Named("a duration", duration).expected("a text such as '90s', '30m', '12h', '7d' or '4w'"))
+    let expected = |_| Named("a duration", duration).expected("a text such as '90s', '30m', '12h', '7d' or '4w'");
+    kuorum_plugin_sdk::ms(&text).map_err(expected)
 }
 
 pub(crate) fn local_time<'js>(js: Ctx<'js>, zone: Value<'js>, at: Opt<Value<'js>>) -> Result<Value<'js>> {

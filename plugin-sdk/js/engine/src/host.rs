@@ -4,13 +4,13 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use kuorum_plugin_sdk::Ctx as CallContext;
-use kuorum_plugin_sdk::admission::Op;
+use kuorum_plugin_sdk::admission::{Op, Space};
 use kuorum_plugin_sdk::backup_schedule::Backup;
 use kuorum_plugin_sdk::compaction::Mark;
 use kuorum_plugin_sdk::host::delete_impact::{self, Impact};
 use kuorum_plugin_sdk::host::kv_read::{self, Kv, ReadError, Scan};
 use kuorum_plugin_sdk::host::log::{self, Level};
-use kuorum_plugin_sdk::host::{backup_status, metrics, request_values};
+use kuorum_plugin_sdk::host::{backup_status, metrics, request_leases};
 use rquickjs::function::Func;
 use rquickjs::{Coerced, Ctx, Error, Exception, IntoJs as _, Object, Result, TypedArray, Value};
 
@@ -19,7 +19,6 @@ use crate::inputs::{Input as _, define};
 use crate::{calendar, kubernetes, request, slips};
 
 /// The most that the host returns at once.
-const READ_BYTES_MAX: u32 = 64 << 10;
 const ROWS_MAX: u32 = 1_000;
 
 thread_local! {
@@ -28,6 +27,14 @@ thread_local! {
     static EXISTING: RefCell<Vec<Backup>> = const { RefCell::new(Vec::new()) };
     static RANDOM: Cell<u64> = const { Cell::new(0) };
     static TIMELINE: RefCell<Vec<Mark>> = const { RefCell::new(Vec::new()) };
+    pub(crate) static PLANNING: Cell<Option<Planning>> = const { Cell::new(None) };
+}
+
+/// A call that is not an admission check, and has the quota in its input.
+#[derive(Clone, Copy)]
+pub(crate) enum Planning {
+    Compaction { quota_bytes: u64 },
+    Quota { quota_bytes: u64 },
 }
 
 pub(crate) fn begin(ctx: &CallContext) {
@@ -65,6 +72,32 @@ fn revision_at(js: Ctx<'_>, ms: i128) -> Result<Value<'_>> {
         .to_js(&js)
 }
 
+fn last_verified_backup(js: Ctx<'_>) -> Result<Value<'_>> {
+    if !matches!(PLANNING.get(), Some(Planning::Compaction { .. })) && !request::is_current() {
+        return Err(Exception::throw_type(&js, "only check and planCompaction can ask for the last verified backup"));
+    }
+    backup_status::last_verified().to_js(&js)
+}
+
+fn lease_ttl_s(js: Ctx<'_>, index: usize) -> Result<Value<'_>> {
+    request::read(&js, |request| match request.ops.get(index) {
+        Some(Op::Put(put)) => request_leases::ttl_s(put.lease).to_js(&js),
+        Some(Op::Delete(_) | Op::LeaseGrant(_)) | None => None::<i64>.to_js(&js),
+    })
+}
+
+fn quota_share<'js>(js: Ctx<'js>, fraction: Value<'js>) -> Result<Value<'js>> {
+    let Some(fraction) = fraction.as_number().filter(|fraction| (0.0..=1.0).contains(fraction)) else {
+        return Err(Named("a share of the quota", fraction).expected("a fraction from 0 to 1, such as 0.8"));
+    };
+    let quota_bytes = match PLANNING.get() {
+        Some(Planning::Compaction { quota_bytes } | Planning::Quota { quota_bytes }) => quota_bytes,
+        None if request::is_current() => request::read(&js, |request| Ok(request.space.quota_bytes))?,
+        None => return Err(Exception::throw_type(&js, "only check, planCompaction and evaluate know the quota")),
+    };
+    Space { db_bytes: 0, in_use_bytes: 0, quota_bytes }.quota_share(fraction).to_js(&js)
+}
+
 /// The clock behind `Date`.
 #[expect(unsafe_code, reason = "rquickjs's C code calls it by this name")]
 #[unsafe(no_mangle)]
@@ -96,10 +129,9 @@ pub(crate) fn natives<'js>(js: &Ctx<'js>, counts_deletes: bool) -> Result<Object
     natives.set("localTime", Func::new(calendar::local_time))?;
     natives.set("within", Func::new(calendar::within))?;
     natives.set("backups", Func::new(calendar::backups))?;
-    natives.set(
-        "lastVerifiedBackup",
-        Func::new(|js: Ctx<'js>| request::read(&js, |_| backup_status::last_verified().to_js(&js))),
-    )?;
+    natives.set("lastVerifiedBackup", Func::new(last_verified_backup))?;
+    natives.set("leaseTtlS", Func::new(lease_ttl_s))?;
+    natives.set("quotaShare", Func::new(quota_share))?;
     natives.set("touches", Func::new(touches))?;
     natives
         .set("kubernetes", Func::new(|js: Ctx<'js>, index: u32| kubernetes::object(&js, &read_value(&js, index)?)))?;
@@ -165,14 +197,7 @@ fn touches<'js>(js: Ctx<'js>, index: usize, prefix: Value<'js>) -> Result<bool> 
 
 fn read_value(js: &Ctx<'_>, index: u32) -> Result<Vec<u8>> {
     request::read(js, |request| {
-        let Some(Op::Put(put)) = request.ops.get(index as usize) else {
-            return Err(Exception::throw_type(js, "only a put has a value"));
-        };
-        let mut value = put.value.clone().unwrap_or_default();
-        for offset in (value.len() as u32..put.value_bytes).step_by(READ_BYTES_MAX as usize) {
-            value.extend(request_values::read(index, offset, READ_BYTES_MAX));
-        }
-        Ok(value)
+        request.value(index as usize).map_err(|_| Exception::throw_type(js, "only a put has a value"))
     })
 }
 

@@ -176,6 +176,7 @@ impl Admission for Engine {
 impl Compaction for Engine {
     fn plan_compaction(&mut self, input: &compaction::Input) -> std::result::Result<compaction::Plan, Failure> {
         host::set_timeline(&input.timeline);
+        host::PLANNING.set(Some(host::Planning::Compaction { quota_bytes: input.quota_bytes }));
         let plan = self.call(&input.ctx, |js| input.to_js(js), |answer| answers::compaction(answer, self.name()))?;
         let revision = input.ctx.revision;
         match plan.compact_to.filter(|to| *to > revision && slips::is_strict()) {
@@ -189,6 +190,7 @@ impl Compaction for Engine {
 
 impl Quota for Engine {
     fn evaluate(&mut self, input: &quota::Input) -> std::result::Result<quota::Decision, Failure> {
+        host::PLANNING.set(Some(host::Planning::Quota { quota_bytes: input.quota_bytes }));
         self.call(&input.ctx, |js| input.to_js(js), |answer| answers::quota(answer, self.name()))
     }
 }

@@ -64,6 +64,7 @@ export const op = {
   json() { return JSON.parse(host.value(this.index, true)); },
   get rawValue() { return host.value(this.index, false); },
   get rawKey() { return host.key(this.index); },
+  get leaseTtlS() { return host.leaseTtlS(this.index); },
 };
 for (const name of ['text', 'json', 'kubernetes']) Object.setPrototypeOf(Reflect.get(op, name), method);
 // Otherwise a rule on it would see undefined, and pass every write.
@@ -131,10 +132,10 @@ export function install(natives) {
   };
   Math.random = () => host.random();
   installZones();
-  const { ms, localTime, within, backups, lastVerifiedBackup } = /** @type {any} */ (host);
+  const { ms, localTime, within, backups, lastVerifiedBackup, quotaShare } = /** @type {any} */ (host);
   /** @type {typeof kuorum} */
   const calls = {
-    ms, localTime, within, backups, lastVerifiedBackup,
+    ms, localTime, within, backups, lastVerifiedBackup, quotaShare,
     get: (key) => host.get(key),
     scan: (prefix, options = {}) => host.scan(prefix, options),
     deleteImpact: (limit, of) => host.impact(limit, of?.index),

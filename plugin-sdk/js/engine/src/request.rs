@@ -28,6 +28,10 @@ pub(crate) fn with_current<T>(request: &Request, call: impl FnOnce() -> T) -> T 
     outcome
 }
 
+pub(crate) fn is_current() -> bool {
+    !CURRENT.get().is_null()
+}
+
 #[expect(unsafe_code, reason = "a copy of the request would allocate for each key and value")]
 pub(crate) fn read<T>(js: &Ctx<'_>, read: impl FnOnce(&Request) -> Result<T>) -> Result<T> {
     // SAFETY: `with_current` borrows the request as long as the pointer is set. A panic ends the instance.

@@ -1,4 +1,4 @@
-"""The cluster's backups, as this member knew them some seconds ago. For admission checks; other calls trap."""
+"""The cluster's backups, as this member knew them some seconds ago. For admission and compaction; other calls trap."""
 
 from dataclasses import dataclass
 

@@ -32,6 +32,7 @@ use super::request_body::CountedBody;
 use crate::service::caller::Caller;
 use crate::service::election::ElectionObserver;
 use crate::service::encoded::EncodedResponse;
+use crate::service::plugin::upload::{ComponentUpload, Destination};
 use crate::service::plugin::{ComponentExport, LoadProgress, PluginTail};
 use crate::service::snapshot::SnapshotStream;
 use crate::service::thread_pool::JobOwner;
@@ -111,7 +112,11 @@ fn dispatch(call: Call, messages: Messages) -> ResponseFuture {
         Method::MemberRemove => unary(call, messages, cluster::member_remove),
         Method::MemberUpdate => unary(call, messages, cluster::member_update),
         Method::MemberPromote => unary(call, messages, cluster::member_promote),
-        Method::PluginUpload => Box::pin(streams::upload(call, messages)),
+        Method::PluginUpload => Box::pin(streams::upload(call, messages, Destination::Cluster, ComponentUpload::end)),
+        Method::PluginTryUpload => {
+            Box::pin(streams::upload(call, messages, Destination::Trial, ComponentUpload::try_out))
+        }
+        Method::PluginReleaseHistory => unary(call, messages, plugin::release_history),
         Method::PluginLoad => Box::pin(streams::root_server_stream(call, messages, LoadProgress::begin)),
         Method::PluginList => unary(call, messages, plugin::list),
         Method::PluginInspect => unary(call, messages, plugin::inspect),

@@ -188,6 +188,7 @@ pub(super) async fn report(node: &Node, request: &ClusterStatusRequest) -> Resul
             tail_trouble: tail.trouble.unwrap_or_default(),
             corrupt: status.corrupt,
             delete_refusal: status.delete_refusal.unwrap_or_default(),
+            download_failure: status.download_failure.unwrap_or_default(),
             shared_as: status.shared_as,
             keys_trouble: status.keys_trouble.unwrap_or_default().to_owned(),
         })

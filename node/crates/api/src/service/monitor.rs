@@ -372,6 +372,7 @@ async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<Me
         history_bytes: Some(store.history_bytes()),
         compacted_revision: store.compacted().0.max(0),
         auto_compaction: node.monitor.auto_compaction.clone(),
+        history_held_for: super::plugin::history_held_for(node),
         watch_lag_ms: millis(node.watch.lag()),
         slowest_watcher: node.watch.lagging().into_iter().next(),
         is_stopping: node.own.lifecycle.condition.is_stopping(),

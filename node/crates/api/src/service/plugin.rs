@@ -1,40 +1,39 @@
 //! The service `kuorum.v1.Plugins`: uploads, loads, activates and inspects plugins.
 //!
-//! Every change is proposed, and apply decides it ([`kuorum_state::policy::plugins`]). This module guarantees that a
-//! component matches its SHA-256: the last chunk is proposed only after the hash is verified.
+//! Every change is proposed, and apply decides it ([`kuorum_state::policy::plugins`]).
 
+mod history;
 pub(crate) mod trial;
+pub(crate) mod upload;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use kuorum_base::clock::unix_ms;
-use kuorum_base::files::disk_reserve;
 use kuorum_base::info;
-use kuorum_plugin_host::{Manifest, PluginScope, PolicyKind, RequestedLimits};
+use kuorum_plugin_host::{Manifest, NoticeFormat, PluginScope, PolicyKind, RequestedLimits};
+use kuorum_policy::loaded_plugins::Enforcement;
 use kuorum_policy::loaded_plugins::recorder::Recording;
 use kuorum_policy::loaded_plugins::tail::TailListener;
 use kuorum_proto::kuorum::v1::plugin_command::Change;
-use kuorum_proto::kuorum::v1::plugin_upload_request::Part;
 use kuorum_proto::kuorum::v1::{
-    Plugin, PluginChange, PluginChangeResponse, PluginChunk, PluginDescribeRequest, PluginDescribeResponse,
-    PluginExportRequest, PluginExportResponse, PluginInspectRequest, PluginInspectResponse, PluginListRequest,
-    PluginListResponse, PluginLoad, PluginLoadProgress, PluginLoadRequest, PluginMember, PluginMode, PluginPreparation,
-    PluginRecordRequest, PluginRemove, PluginRemoveRequest, PluginRemoveResponse, PluginRevision, PluginRollback,
-    PluginRollbackRequest, PluginSetMode, PluginSetModeRequest, PluginTailLine, PluginTailRequest, PluginTailWhat,
-    PluginUploadBegin, PluginUploadRequest, PluginUploadResponse, PluginWithdraw, PolicyFacts,
+    Plugin, PluginChange, PluginChangeResponse, PluginDescribeRequest, PluginDescribeResponse, PluginExportRequest,
+    PluginExportResponse, PluginInspectRequest, PluginInspectResponse, PluginListRequest, PluginListResponse,
+    PluginLoad, PluginLoadProgress, PluginLoadRequest, PluginMember, PluginMode, PluginPreparation,
+    PluginRecordRequest, PluginReleaseHistoryRequest, PluginRemove, PluginRemoveRequest, PluginRemoveResponse,
+    PluginRevision, PluginRollback, PluginRollbackRequest, PluginSetMode, PluginSetModeRequest, PluginTailLine,
+    PluginTailRequest, PluginTailWhat, PluginWithdraw, PolicyFacts,
 };
 use kuorum_state::apply::{self, Reply};
 use kuorum_state::cluster::{Feature, Member};
-use kuorum_state::policy::plugins::{self, CHUNK_BYTES, COMPONENT_BYTES_MAX, ChangeOutcome, PluginChangeError};
+use kuorum_state::policy::plugins::{self, ChangeOutcome, PluginChangeError};
 use kuorum_state::refusal::Refusal;
-use sha2::{Digest as _, Sha256};
+use sha2::Digest as _;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::caller::Caller;
-use super::stream_slots::StreamSlot;
 use super::thread_pool::JobOwner;
 use super::{Node, Result, authorization, errors, full_disk, plugin_health, unexpected, upgrade};
 
@@ -61,8 +60,16 @@ pub(crate) async fn list(
         auth_enabled: node.users.auth.view().is_enabled(),
         has_backup_dir: !node.backups.target.directory.is_empty(),
         backups: node.backups.handle.count() as u64,
+        auto_compaction: node.monitor.auto_compaction.clone(),
+        history_held_for: history_held_for(&node),
     });
     Ok(PluginListResponse { policy_epoch: node.plugins.epoch().get(), plugins, standings, decision, facts })
+}
+
+/// The compaction plugin whose history is held. Empty if there is none.
+pub(super) fn history_held_for(node: &Node) -> String {
+    let has_plugin = node.loaded_plugins.table().decider(PolicyKind::Compaction).is_some();
+    node.plugins.history_held_for(node.store.get().compacted()).filter(|_| !has_plugin).unwrap_or_default()
 }
 
 pub(crate) async fn inspect(
@@ -76,8 +83,10 @@ pub(crate) async fn inspect(
     let member = |member: Member| PluginMember { id: member.id.0, name: member.name, is_learner: member.is_learner };
     let plugin = find_plugin(&node, &request.name)?;
     let standings = node.loaded_plugins.statuses([&plugin]);
-    let standings = plugin_health::add_failures(&node, standings).await;
+    let (standings, history) =
+        tokio::join!(plugin_health::add_failures(&node, standings), history::collect(&node, &request));
     Ok(PluginInspectResponse {
+        history,
         policy_epoch: node.plugins.epoch().get(),
         standings,
         plugin: Some(plugin),
@@ -106,7 +115,14 @@ pub(crate) async fn set_mode(
         let is_named = |found: &PluginRevision| revision == 0 || found.number == revision;
         check_level(&node, [candidate, current].into_iter().flatten().find(is_named)).await?;
     }
-    let set_mode = PluginSetMode { name: name.clone(), mode, revision, expected_policy_epoch, allow_missing_members };
+    let set_mode = PluginSetMode {
+        name: name.clone(),
+        mode,
+        revision,
+        expected_policy_epoch,
+        allow_missing_members,
+        holds_history_to: 0,
+    };
     let (_, policy_epoch) = propose_logged(&node, Change::SetMode(set_mode), &caller).await?;
     Ok(PluginChangeResponse { policy_epoch, plugin: node.plugins.get(&name) })
 }
@@ -118,7 +134,8 @@ pub(crate) async fn rollback(
 ) -> Result<PluginChangeResponse> {
     let PluginRollbackRequest { name, expected_policy_epoch, allow_missing_members } = request;
     check_level(&node, node.plugins.get(&name).and_then(|plugin| plugin.previous)).await?;
-    let rollback = PluginRollback { name: name.clone(), expected_policy_epoch, allow_missing_members };
+    let rollback =
+        PluginRollback { name: name.clone(), expected_policy_epoch, allow_missing_members, holds_history_to: 0 };
     let (_, policy_epoch) = propose_logged(&node, Change::Rollback(rollback), &caller).await?;
     Ok(PluginChangeResponse { policy_epoch, plugin: node.plugins.get(&name) })
 }
@@ -137,6 +154,30 @@ pub(crate) async fn remove(
     };
     let (_, policy_epoch) = propose_logged(&node, change, &caller).await?;
     Ok(PluginRemoveResponse { policy_epoch })
+}
+
+pub(crate) async fn release_history(
+    node: Arc<Node>,
+    caller: Arc<Caller>,
+    request: PluginReleaseHistoryRequest,
+) -> Result<PluginRemoveResponse> {
+    upgrade::require(&node, Feature::HeldHistory).await?;
+    let (_, policy_epoch) = propose_logged(&node, Change::ReleaseHistory(request), &caller).await?;
+    Ok(PluginRemoveResponse { policy_epoch })
+}
+
+/// Makes any change of an enforced compaction plugin hold the history, since it may end that enforcement.
+fn hold_history(node: &Node, name: &str, change: &mut Change) {
+    let (Change::SetMode(PluginSetMode { holds_history_to, .. })
+    | Change::Rollback(PluginRollback { holds_history_to, .. })) = change
+    else {
+        return;
+    };
+    let table = node.loaded_plugins.table();
+    let compacts = table.in_mode(PolicyKind::Compaction, Enforcement::Enforced).any(|plugin| plugin.name == name);
+    if compacts && node.members.level().require(Feature::HeldHistory).is_ok() {
+        *holds_history_to = node.store.get().revision().0;
+    }
 }
 
 /// Records the inputs that admission plugins get on this member, or would get if they were loaded.
@@ -159,10 +200,11 @@ async fn propose(node: &Arc<Node>, change: Change, history: Option<PluginChange>
 }
 
 /// Proposes an operator's change, and logs the user and the outcome.
-async fn propose_logged(node: &Arc<Node>, change: Change, caller: &Caller) -> Result<(ChangeOutcome, u64)> {
+async fn propose_logged(node: &Arc<Node>, mut change: Change, caller: &Caller) -> Result<(ChangeOutcome, u64)> {
     let (what, name, named_revision) = describe_change(&change);
     plugins::check_name(&name)?;
     let user = authorization::confirm_change(node, caller).await?.author.user;
+    hold_history(node, &name, &mut change);
     let peer = caller.peer.to_string();
     let history = PluginChange {
         change: what.to_owned(),
@@ -224,6 +266,7 @@ fn describe_change(change: &Change) -> (&'static str, String, u64) {
         }
         Change::Rollback(rollback) => ("rollback", rollback.name.clone(), 0),
         Change::Remove(remove) => ("remove", remove.name.clone(), 0),
+        Change::ReleaseHistory(release) => ("accepted loss", release.name.clone(), 0),
         Change::Chunk(_) => ("a piece of a component", String::new(), 0),
         Change::Acknowledge(acknowledge) => ("acknowledgement", acknowledge.name.clone(), acknowledge.revision),
     }
@@ -234,7 +277,7 @@ pub(crate) async fn describe(
     caller: Arc<Caller>,
     request: PluginDescribeRequest,
 ) -> Result<PluginDescribeResponse> {
-    let describe = |component: &[u8]| {
+    let describe = |component: &Bytes| {
         let manifest = Manifest::of_file(component).map_err(Refusal::InvalidPlugin)?;
         let scope = PluginScope::of(component).map_err(Refusal::InvalidPlugin)?;
         Ok(PluginDescribeResponse {
@@ -255,7 +298,7 @@ async fn with_component<T: Send + 'static>(
     node: &Node,
     caller: &Caller,
     sha256: Bytes,
-    work: impl FnOnce(&[u8]) -> Result<T> + Send + 'static,
+    work: impl FnOnce(&Bytes) -> Result<T> + Send + 'static,
 ) -> Result<T> {
     // The component may have been uploaded through another member.
     authorization::confirm_root(node, caller).await?;
@@ -268,11 +311,32 @@ async fn with_component<T: Send + 'static>(
     node.pools.long.run(JobOwner::of(node, caller), read).await?
 }
 
+/// Checks a load, and returns it with its component. That is the cluster's, unless one is given.
+async fn checked_load(
+    node: &Arc<Node>,
+    caller: &Caller,
+    request: PluginLoadRequest,
+    component: Option<Bytes>,
+) -> Result<(PluginLoad, Bytes)> {
+    let PluginLoadRequest { name, sha256, config, kv_read, limits, signature, wait_ms: _, source, outside } = request;
+    let config = if config.is_empty() { "{}".to_owned() } else { config };
+    let load = PluginLoad { name, sha256, config, kv_read, limits, signature, source, outside };
+    plugins::check_load(&load)?;
+    plugins::check_json(&load.config).map_err(Refusal::Invalid)?;
+    let component = match component {
+        Some(component) => component,
+        None => with_component(node, caller, load.sha256.clone(), |component| Ok(component.clone())).await?,
+    };
+    check_file(node, &load, caller, component.clone()).await?;
+    Ok((load, component))
+}
+
 /// Validates the component before the load is proposed. Every member repeats these checks when it prepares the plugin,
 /// with the same result.
-async fn check_file(node: &Arc<Node>, load: &PluginLoad, caller: &Caller) -> Result<()> {
-    let (sha256, trusted_keys, load) = (load.sha256.clone(), node.settings.trusted_keys.clone(), load.clone());
-    let check = move |component: &[u8]| {
+async fn check_file(node: &Arc<Node>, load: &PluginLoad, caller: &Caller, component: Bytes) -> Result<()> {
+    let (trusted_keys, load) = (node.settings.trusted_keys.clone(), load.clone());
+    let check = move || {
+        let component = &component[..];
         let limits = load.limits.unwrap_or_default();
         let limits = RequestedLimits::set(limits.fuel, limits.memory_bytes, limits.deadline_ms);
         let manifest = Manifest::of_file(component).map_err(Refusal::InvalidPlugin)?;
@@ -280,12 +344,17 @@ async fn check_file(node: &Arc<Node>, load: &PluginLoad, caller: &Caller) -> Res
         let outside = load.outside.unwrap_or_default();
         manifest.allow_external(&outside).map_err(Refusal::InvalidPlugin)?;
         trusted_keys.check(component, &load.signature).map_err(Refusal::NotTrusted)?;
-        let has_receiver = outside.http.iter().any(|grant| manifest.server_names().all(|name| name != grant.name));
-        let features =
-            [(manifest.name != load.name).then_some(Feature::PluginNames), has_receiver.then_some(Feature::Notices)];
-        Ok((PluginScope::of(component).map_err(Refusal::InvalidPlugin)?, features))
+        let receivers =
+            Vec::from_iter(outside.http.iter().filter(|grant| manifest.server_names().all(|name| name != grant.name)));
+        let has_replica = receivers.iter().any(|grant| NoticeFormat::is_further_alertmanager(&grant.name));
+        let features = [
+            (manifest.name != load.name).then_some(Feature::PluginNames),
+            (!receivers.is_empty()).then_some(Feature::Notices),
+            has_replica.then_some(Feature::SeveralAlertmanagers),
+        ];
+        Ok::<_, Refusal>((PluginScope::of(component).map_err(Refusal::InvalidPlugin)?, features))
     };
-    let (scope, features) = with_component(node, caller, sha256, check).await?;
+    let (scope, features) = node.pools.long.run(JobOwner::of(node, caller), check).await??;
     for feature in features.into_iter().flatten() {
         upgrade::require(node, feature).await?;
     }
@@ -293,6 +362,9 @@ async fn check_file(node: &Arc<Node>, load: &PluginLoad, caller: &Caller) -> Res
 }
 
 async fn require_features(node: &Node, scope: &PluginScope) -> Result<()> {
+    if scope.uses_lease_helpers() {
+        upgrade::require(node, Feature::LeaseTtls).await?;
+    }
     if scope.uses_helpers() {
         upgrade::require(node, Feature::PolicyHelpers).await?;
     }
@@ -314,137 +386,6 @@ async fn check_level(node: &Node, revision: Option<PluginRevision>) -> Result<()
     }
 }
 
-/// Copies of a component that may be on disk at once: in the WAL and in the store's files.
-const DISK_COPIES_MAX: u64 = 3;
-
-/// A component that is being proposed chunk by chunk.
-pub struct ComponentUpload {
-    node: Arc<Node>,
-    sha256: Bytes,
-    component_bytes: u64,
-    /// Distinguishes this attempt from others.
-    number: u64,
-    /// The cluster already has the component.
-    was_there: bool,
-    received_bytes: u64,
-    hasher: Sha256,
-    /// Bytes that do not fill a chunk yet.
-    rest: BytesMut,
-    chunks: u32,
-    slot: StreamSlot,
-}
-
-impl ComponentUpload {
-    pub(crate) async fn begin(node: Arc<Node>, caller: Arc<Caller>, request: PluginUploadRequest) -> Result<Self> {
-        let Some(Part::Begin(begin)) = request.part else {
-            return Err(Refusal::Invalid("an upload must begin with the component's hash and size".to_owned()));
-        };
-        let PluginUploadBegin { sha256, component_bytes } = begin;
-        if sha256.len() != Sha256::output_size() {
-            return Err(PluginChangeError::BadHash.into());
-        }
-        if component_bytes == 0 || component_bytes > COMPONENT_BYTES_MAX {
-            return Err(PluginChangeError::BadComponentSize(component_bytes).into());
-        }
-        let mut slot = node.transfers.upload_slots.take().await?;
-        slot.begin();
-        // The component may have been removed through another member.
-        authorization::confirm_root(&node, &caller).await?;
-        let was_there = node.plugins.has_component(&sha256);
-        let (db_bytes, quota_bytes) = node.admitter.space();
-        if !was_there && quota_bytes > 0 && db_bytes + component_bytes > quota_bytes {
-            // A partial upload would raise the NOSPACE alarm, which stops all writes.
-            return Err(Refusal::Invalid(format!(
-                "the component has {component_bytes} bytes, and {} are left below the quota",
-                quota_bytes.saturating_sub(db_bytes)
-            )));
-        }
-        let free_bytes = node.admitter.disk_free_bytes();
-        let needed_bytes = DISK_COPIES_MAX * component_bytes + disk_reserve::reserved_bytes();
-        if !was_there && free_bytes > 0 && free_bytes < needed_bytes {
-            return Err(Refusal::Invalid(format!(
-                "the component has {component_bytes} bytes, and the disk of this member is too full for it"
-            )));
-        }
-        Ok(Self {
-            node,
-            sha256,
-            component_bytes,
-            number: rand::random(),
-            was_there,
-            received_bytes: 0,
-            hasher: Sha256::new(),
-            rest: BytesMut::new(),
-            chunks: 0,
-            slot,
-        })
-    }
-
-    /// Whether the upload can be skipped.
-    pub(crate) fn is_redundant(&self) -> bool {
-        self.was_there
-    }
-
-    pub(crate) fn received_bytes(&self) -> u64 {
-        self.received_bytes
-    }
-
-    pub(crate) async fn evicted(&self) -> Refusal {
-        self.slot.evicted().await
-    }
-
-    /// Accepts the next bytes.
-    pub(crate) async fn take(&mut self, request: PluginUploadRequest) -> Result<()> {
-        let Some(Part::Chunk(bytes)) = request.part else {
-            return Err(Refusal::Invalid("after its first message, an upload must send only chunks".to_owned()));
-        };
-        self.slot.count_bytes(bytes.len());
-        self.received_bytes += bytes.len() as u64;
-        if self.received_bytes > self.component_bytes {
-            return Err(Refusal::Invalid(format!("more came than the {} bytes announced", self.component_bytes)));
-        }
-        self.hasher.update(&bytes);
-        self.rest.extend_from_slice(&bytes);
-        // The last chunk is held back until the hash is verified, even if it is full.
-        while self.rest.len() > CHUNK_BYTES {
-            let data = self.rest.split_to(CHUNK_BYTES).freeze();
-            self.propose(data).await?;
-        }
-        Ok(())
-    }
-
-    /// Verifies length and hash, and proposes the last chunk.
-    pub(crate) async fn end(mut self) -> Result<PluginUploadResponse> {
-        if self.was_there {
-            return Ok(PluginUploadResponse { sha256: self.sha256, was_there: true });
-        }
-        if self.received_bytes != self.component_bytes {
-            return Err(Refusal::Invalid(format!(
-                "{} bytes of the component came, and {} were announced",
-                self.received_bytes, self.component_bytes
-            )));
-        }
-        if std::mem::take(&mut self.hasher).finalize().as_slice() != self.sha256 {
-            return Err(Refusal::Invalid("the bytes that came have another SHA-256 than was announced".to_owned()));
-        }
-        let data = std::mem::take(&mut self.rest).freeze();
-        self.propose(data).await?;
-        Ok(PluginUploadResponse { sha256: self.sha256, was_there: false })
-    }
-
-    async fn propose(&mut self, data: Bytes) -> Result<()> {
-        let chunk = PluginChunk {
-            sha256: self.sha256.clone(),
-            upload: self.number,
-            component_bytes: self.component_bytes,
-            number: self.chunks,
-            data,
-        };
-        self.chunks += 1;
-        propose(&self.node, Change::Chunk(chunk), None).await.map(|_| ())
-    }
-}
-
 /// Reports progress while the members prepare a new plugin revision.
 pub struct LoadProgress {
     node: Arc<Node>,
@@ -458,12 +399,8 @@ pub struct LoadProgress {
 
 impl LoadProgress {
     pub(crate) async fn begin(node: Arc<Node>, caller: Arc<Caller>, request: PluginLoadRequest) -> Result<Self> {
-        let PluginLoadRequest { name, sha256, config, kv_read, limits, signature, wait_ms, source, outside } = request;
-        let config = if config.is_empty() { "{}".to_owned() } else { config };
-        let load = PluginLoad { name: name.clone(), sha256, config, kv_read, limits, signature, source, outside };
-        plugins::check_load(&load)?;
-        plugins::check_json(&load.config).map_err(Refusal::Invalid)?;
-        check_file(&node, &load, &caller).await?;
+        let (name, wait_ms) = (request.name.clone(), request.wait_ms);
+        let (load, _) = checked_load(&node, &caller, request, None).await?;
         // Subscribed before the proposal, so that no acknowledgement is missed.
         let changes = node.plugins_changed.clone();
         let wait_ms = if wait_ms == 0 { LOAD_WAIT_MS } else { wait_ms.min(LOAD_WAIT_MS_MAX) };

@@ -5,9 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use kuorum_base::clock::{date, now_ms, unix_ms};
 use kuorum_plugin_host::{PREPARATION, PolicyKind};
-use kuorum_proto::kuorum::v1::{BackupHealthRequest, BackupHealthResponse, PluginBackupFailure, PluginStanding};
+use kuorum_proto::kuorum::v1::{
+    BackupHealthRequest, BackupHealthResponse, PluginBackupFailure, PluginHistory, PluginStanding,
+};
 use kuorum_state::cluster::Feature;
+use kuorum_state::cluster::MemberId;
 use tokio::time::timeout;
 
 use super::peer_rpc::{PeerHandlers, PeerMethod, call_member};
@@ -74,14 +78,10 @@ fn merge(standing: &mut PluginStanding, answers: &[BackupHealthResponse]) {
 
 /// The answers are in the order of the members.
 pub(super) async fn ask_members(node: &Arc<Node>) -> Vec<BackupHealthResponse> {
-    let asks_others = node.members.level().require(Feature::BackupHealth).is_ok();
     let mut calls = Vec::new();
-    for member in
-        node.members.list().into_iter().filter(|member| asks_others || member.id == node.header_fields.member_id)
-    {
+    for member in node.members.list() {
         calls.push(async move {
-            let health = call_member(node, member.id, PeerMethod::BackupHealth, &BackupHealthRequest {}, health_local);
-            let mut health = timeout(HEALTH_TIMEOUT, health).await.ok()?.ok()?;
+            let mut health = ask_member(node, member.id, &BackupHealthRequest::default()).await?;
             for failure in health.standings.iter_mut().flat_map(|standing| &mut standing.call_failures) {
                 (failure.member_id, failure.member_name) = (member.id.0, member.name.clone());
             }
@@ -94,6 +94,18 @@ pub(super) async fn ask_members(node: &Arc<Node>) -> Vec<BackupHealthResponse> {
     join_all(calls).await.into_iter().flatten().collect()
 }
 
+/// `None` if the member does not answer, or the feature level is too low to ask it.
+pub(super) async fn ask_member(
+    node: &Arc<Node>,
+    member: MemberId,
+    request: &BackupHealthRequest,
+) -> Option<BackupHealthResponse> {
+    if member != node.header_fields.member_id {
+        node.members.level().require(Feature::BackupHealth).ok()?;
+    }
+    timeout(HEALTH_TIMEOUT, call_member(node, member, PeerMethod::BackupHealth, request, health_local)).await.ok()?.ok()
+}
+
 /// The failures that no member has followed with a backup, the earliest first.
 fn failures(answers: &[BackupHealthResponse], plugin: &str) -> Vec<PluginBackupFailure> {
     let succeeded_ms = answers.iter().map(|health| health.succeeded_ms).max().unwrap_or(0);
@@ -103,11 +115,25 @@ fn failures(answers: &[BackupHealthResponse], plugin: &str) -> Vec<PluginBackupF
     failures
 }
 
-async fn health_local(node: &Node, _: &BackupHealthRequest) -> Result<BackupHealthResponse> {
+async fn health_local(node: &Node, request: &BackupHealthRequest) -> Result<BackupHealthResponse> {
     let mut standings = node.loaded_plugins.statuses(&node.plugins.list());
     standings.retain(|standing| {
         !standing.call_failures.is_empty() || !standing.warnings.is_empty() || !standing.notices.is_empty()
     });
     let work = Some(node.backups.handle.work(node.header_fields.member_id.0));
-    Ok(BackupHealthResponse { standings, work, ..node.backups.handle.health() })
+    let history = (request.history_ms > 0).then(|| own_history(node, request));
+    Ok(BackupHealthResponse { standings, work, history, ..node.backups.handle.health() })
+}
+
+fn own_history(node: &Node, request: &BackupHealthRequest) -> PluginHistory {
+    let since_ms = unix_ms().saturating_sub(request.history_ms);
+    let lines_max = Some(request.history_lines_max as usize).filter(|lines| *lines > 0);
+    let mut history =
+        node.loaded_plugins.broadcaster().history().since(&request.history_of, since_ms.cast_signed(), lines_max);
+    let started_ms = unix_ms().saturating_sub(now_ms(node.started));
+    let first_change = node.plugins.get(&request.history_of).and_then(|plugin| Some(plugin.changes.first()?.at_ms));
+    if since_ms.max(first_change.unwrap_or(0)) < started_ms {
+        history.gaps.push(format!("has no lines from before its start at {}", date::text(started_ms)));
+    }
+    history
 }

@@ -8,6 +8,7 @@
 mod revocation;
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -158,6 +159,9 @@ async fn propose_once(
         // Below this level, apply would not validate the stamp. Such a plugin gets there with a restore, or through an
         // old member.
         node.members.level().require(Feature::CheckedDeletes)?;
+    }
+    if !stamp.lease_ttls.is_empty() {
+        node.members.level().require(Feature::LeaseTtls)?;
     }
     let admitted = full_disk::alarm_if_full(node, node.admitter.admit(checked, stamp)).await?;
     let write_permit = node.large_writes.acquire(caller, admitted.request_bytes(), retries.deadline).await?;
@@ -419,6 +423,8 @@ impl AdmissionCheck<'_> {
         let member = node.header_fields.member_id;
         let ctx = loaded_plugins::call_context(&store, &raft, member, &node.plugins, rand::random());
         let in_use_bytes = node.loaded_plugins.in_use_bytes(ctx.now_ms, || store.in_use_disk_bytes()).min(db_bytes);
+        let leases = BTreeSet::from_iter(ops.iter().filter_map(Op::lease));
+        let lease_ttls = Vec::from_iter(leases.into_iter().map(|id| node.leases.ttl_of(LeaseId(id))));
         let input = AdmissionInput {
             ctx,
             peer: caller.peer_text(),
@@ -430,6 +436,7 @@ impl AdmissionCheck<'_> {
             ops,
             deleted_before,
             last_verified_backup: node.loaded_plugins.last_verified_backup(),
+            lease_ttls: &lease_ttls,
         };
         let (broadcaster, timeout) = (node.loaded_plugins.broadcaster(), node.request_timeout);
         let invoker = AdmissionCaller { broadcaster, has_waited: self.has_waited, timeout, site };

@@ -55,7 +55,8 @@ fn successor<'a>(
             PluginAction::Activate(_) => plugin(PluginAction::Shadow(Some(2))),
             PluginAction::Shadow(_) => plugin(PluginAction::Rollback),
             PluginAction::Rollback => plugin(PluginAction::Off),
-            PluginAction::Off => Command::PluginExport { plugin: "guard", config_out: Some(PATH) },
+            PluginAction::Off => plugin(PluginAction::AcceptLoss),
+            PluginAction::AcceptLoss => Command::PluginExport { plugin: "guard", config_out: Some(PATH) },
         },
         Command::PluginExport { .. } => Command::Backup(BackupAction::Now),
         Command::Backup(action) => match action {

@@ -21,7 +21,7 @@ use kuorum_state::auth::token::SimpleTokens;
 use kuorum_state::cluster::{Members, VersionChange};
 use kuorum_state::lease::Leases;
 use kuorum_state::policy::compaction::CompactionSchedule;
-use kuorum_state::policy::plan::{ChangeRate, ScheduleFallback};
+use kuorum_state::policy::plan::{ChangeRate, HistoryKeeper, ScheduleFallback};
 use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_state::policy::timeline::{MarkScheduler, Observation, Replication, Timeline};
 use kuorum_store::mvcc::revision::Revision;
@@ -235,8 +235,8 @@ impl ClockThread {
             return;
         }
         let status = self.parts.consensus.status();
-        let has_plugin = || self.parts.loaded_plugins.table().decider(PolicyKind::Compaction).is_some();
-        if !status.is_leader || (has_plugin() && !self.parts.fallback.is_active(status.term)) {
+        let (db_bytes, quota_bytes) = self.parts.admitter.space();
+        if !status.is_settled || !self.history_keeper(status.term).lets_flags_compact(db_bytes, quota_bytes) {
             self.parts.schedule.postpone();
             return;
         }
@@ -246,6 +246,18 @@ impl ClockThread {
         if let Err(refusal) = compact.and_then(|command| self.parts.consensus.propose_in_term(command, status.term)) {
             self.parts.schedule.postpone();
             warn!("auto compaction is postponed", revision = revision.0, error = refusal.to_string());
+        }
+    }
+
+    fn history_keeper(&self, term: Term) -> HistoryKeeper {
+        // The table is read first. An entry that takes a plugin out of it holds the history before it lets readers in.
+        match self.parts.loaded_plugins.table().decider(PolicyKind::Compaction) {
+            Some(_) if self.parts.fallback.is_active(term) => HistoryKeeper::FailedPlugin,
+            Some(_) => HistoryKeeper::Plugin,
+            None => match self.parts.registry.history_held_for(self.parts.store.get().compacted()) {
+                Some(_) => HistoryKeeper::FormerPlugin,
+                None => HistoryKeeper::Nobody,
+            },
         }
     }
 

@@ -44,6 +44,7 @@ impl HostState {
 
 impl Host for HostState {
     fn create(&mut self, grant: String, path: String) -> FsResult<Resource<Writer>> {
+        self.plugin.access.test_storage.iter().for_each(|test| test.note_write(&path));
         match self.in_directory(&grant, &path, |directory| directory.create(&path))? {
             // The resource table is bounded. Exceeding it traps the plugin.
             Ok(writer) => Ok(Ok(self.writers.push(Writer(Some(writer)))?)),
@@ -58,12 +59,14 @@ impl Host for HostState {
     }
 
     fn list_entries(&mut self, grant: String, under: String) -> FsResult<Vec<Entry>> {
-        let entries = self.in_directory(&grant, &under, |directory| directory.list(&under))?;
+        let under = self.plugin.access.test_storage.as_ref().map_or(&*under, |test| test.listed_prefix(&under));
+        let entries = self.in_directory(&grant, under, |directory| directory.list(under))?;
         self.count_copied(entries.iter().flatten().map(|entry| entry.path.len() + ENTRY_BYTES).sum())?;
         Ok(entries)
     }
 
     fn remove(&mut self, grant: String, path: String) -> FsResult<()> {
+        self.plugin.access.test_storage.iter().try_for_each(|test| test.check_delete(&path))?;
         self.in_directory(&grant, &path, |directory| directory.remove(&path))
     }
 }

@@ -16,7 +16,7 @@ const LINES_PER_SECOND_MAX: u32 = 100;
 /// Fields that the member writes itself.
 const RESERVED: [&str; 6] = ["level", "ts", "caller", "msg", "plugin", "revision"];
 
-/// A subscriber to the log lines of plugins. It also gets those below the node's log level.
+/// A subscriber to the log lines of plugins. It gets all from the level info on, and while it listens the others too.
 pub trait PluginLogListener: Send + Sync {
     fn is_listening(&self) -> bool;
     fn on_line(&self, plugin: &str, revision: u64, level: &'static str, text: String);
@@ -78,8 +78,9 @@ impl HostState {
             Level::Error => (logging::Level::Error, "error"),
         };
         let plugin = &self.plugin;
-        let listener = plugin.listener.as_ref().filter(|listener| listener.is_listening());
-        let is_wanted = logging::is_enabled(level) || listener.is_some();
+        let listener = plugin.listener.as_ref();
+        let is_wanted = logging::is_enabled(level)
+            || listener.is_some_and(|listener| level != logging::Level::Debug || listener.is_listening());
         if self.is_trial || !is_wanted || !plugin.may_log() {
             return;
         }

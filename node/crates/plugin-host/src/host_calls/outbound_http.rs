@@ -23,6 +23,11 @@ impl HostState {
         request: &Request,
         work: impl FnOnce(&mut Self, &Arc<GrantedServer>) -> Result<T, HttpFailure>,
     ) -> wasmtime::Result<Result<T, HttpFailure>> {
+        match (&self.plugin.access.test_storage, request.method.as_str()) {
+            (Some(test), "DELETE") => test.check_delete(&request.path)?,
+            (Some(test), "PUT" | "POST") => test.note_write(&request.path),
+            _ => {}
+        }
         self.call.requests += 1;
         let pause = self.call.backoff.before(request);
         let texts = request.grant.len() + request.method.len() + request.path.len();

@@ -2,6 +2,7 @@
 //!
 //! It goes by names, and knows no types. So it only warns, and changes no decision.
 
+mod division;
 mod globals;
 mod guards;
 #[cfg(test)]
@@ -17,7 +18,7 @@ use crate::{Manifest, PolicyKind};
 /// A longer script is a bundle, and is left to its own tools. Some checks are quadratic for hostile text.
 const TOKENS_MAX: usize = 20_000;
 /// The fields of inputs whose names hardly occur in a script's own data.
-const BIGINTS: [&str; 27] = [
+const BIGINTS: [&str; 28] = [
     "ageMs",
     "atMs",
     "compactRevision",
@@ -28,6 +29,7 @@ const BIGINTS: [&str; 27] = [
     "growthBytesPerS",
     "inUseBytes",
     "lease",
+    "leaseTtlS",
     "liveKeys",
     "modRevision",
     "nowMs",
@@ -48,11 +50,12 @@ const BIGINTS: [&str; 27] = [
 ];
 const NUMBERS: [&str; 6] = ["deadlineMs", "p99FsyncUs", "p99WriteUs", "tookMs", "valueBytes", "writesPerS"];
 const OTHERS: [&str; 7] = ["certCn", "prevKv", "rangeEnd", "rawKey", "rawValue", "revisionAgo", "revisionAt"];
-const OP_FIELDS: [&str; 15] = [
+const OP_FIELDS: [&str; 16] = [
     "type",
     "key",
     "valueBytes",
     "lease",
+    "leaseTtlS",
     "prevKv",
     "rangeEnd",
     "id",
@@ -93,6 +96,7 @@ pub(super) fn warnings(tokens: &Tokens<'_>, kind: PolicyKind, manifest: &Manifes
     let lint = Lint::new(tokens, kind);
     let found = (0..tokens.all.len()).filter(|at| !lint.is_in_document(*at)).filter_map(|at| {
         let text = lint.misspelling(at).or_else(|| lint.mixed_numbers(at)).or_else(|| lint.misused_call(at));
+        let text = text.or_else(|| lint.rounded_division(at));
         Some((at, text.or_else(|| lint.is_guard.then(|| lint.idle_guard(at, manifest))?)?))
     });
     let all = found.chain(globals::slips(tokens)).chain(omissions(tokens, kind, manifest));

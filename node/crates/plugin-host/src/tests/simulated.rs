@@ -8,7 +8,7 @@ fn finds_state(guest: &TestPlugin, instance_use: InstanceUse) -> Option<u64> {
     let host = TestHost::new();
     let prepared = host.prepare(guest).unwrap();
     let mut plugin = SimulatedPlugin::new(&prepared, instance_use);
-    (0..100).find(|call| plugin.compaction(call * 1_000, &input()).map(|call| call.outcome.unwrap()).is_err())
+    (0..100).find(|call| plugin.compaction(call * 1_000, &input(), None).map(|call| call.outcome.unwrap()).is_err())
 }
 
 #[test]
@@ -32,7 +32,7 @@ fn a_quarantine_lasts_by_the_virtual_clock() {
     let host = TestHost::new();
     let prepared = host.prepare(&TestPlugin::compaction("traps").check("unreachable")).unwrap();
     let mut plugin = SimulatedPlugin::new(&prepared, InstanceUse::Reused);
-    let calls = [0, 1, 2, 3, 4, 8, 9].map(|second| plugin.compaction(second * 1_000, &input()).unwrap());
+    let calls = [0, 1, 2, 3, 4, 8, 9].map(|second| plugin.compaction(second * 1_000, &input(), None).unwrap());
     assert_eq!(calls.iter().position(|call| call.quarantine == Some(true)), Some(4));
     let is_quarantined = calls.map(|call| call.outcome.err() == Some(PluginFailure::Quarantined));
     assert_eq!(is_quarantined[4..], [false, true, false]);

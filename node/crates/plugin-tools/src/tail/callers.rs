@@ -19,7 +19,13 @@ pub(super) async fn explain(service: AuthChannel, name: &str, format: OutputForm
     let mut maintenance = MaintenanceClient::new(service);
     let mut said = Vec::new();
     loop {
-        let inspected = plugins.inspect(PluginInspectRequest { name: name.to_owned(), serializable: true }).await;
+        let inspected = plugins
+            .inspect(PluginInspectRequest {
+                name: name.to_owned(),
+                serializable: true,
+                ..PluginInspectRequest::default()
+            })
+            .await;
         let mut notes = Vec::new();
         // The stream of lines reports any error.
         if let Ok(inspected) = inspected.map(tonic::Response::into_inner) {

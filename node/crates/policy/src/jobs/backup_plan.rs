@@ -20,7 +20,9 @@ use kuorum_state::policy::held_back::HeldBack;
 use kuorum_state::policy::plan;
 use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_store::mvcc::CurrentStore;
+use kuorum_store::mvcc::revision::Revision;
 
+use crate::loaded_plugins::tail::PlanLine;
 use crate::loaded_plugins::{self, ActivePlugin, Enforcement, LoadedPlugins, Readiness, ScheduleKey, tail};
 
 /// How often the backup thread checks whether anything is due.
@@ -190,6 +192,13 @@ impl PlanInput<'_> {
         BackupPlan { action, delete: plan.delete, next_call_in_ms: plan.next_call_in_ms, reason: plan.reason }
     }
 
+    /// The main inputs, for the plugin's history.
+    fn text(self, revision: Revision) -> String {
+        let newest = tip(self.backups).map(|newest| format!(", the newest {}", newest.id)).unwrap_or_default();
+        let verified = self.backups.iter().filter(|backup| backup.is_verified).count();
+        format!("revision {}, {} backups, {verified} verified{newest}", revision.0, self.backups.len())
+    }
+
     /// Makes a plugin's input, and passes it to `call`.
     pub(crate) fn with_input<R>(self, ctx: Ctx, db_bytes: u64, call: impl FnOnce(&backups::Input<'_>) -> R) -> R {
         let newest = tip(self.backups).map_or(0, |newest| newest.revision);
@@ -244,6 +253,13 @@ impl BackupPlanner {
         }
     }
 
+    /// Adds to the history of the enforced plugin what has become of its plan.
+    pub fn remark(&self, text: String) {
+        if let Some(decider) = self.plugins.table().decider(PolicyKind::BackupSchedule) {
+            self.plugins.broadcaster().remark(decider, PolicyKind::BackupSchedule, text);
+        }
+    }
+
     /// Expires the plans that call for a backup, since the set of backups has changed.
     pub fn expire_plans(&mut self) {
         for cached in self.plans.values_mut() {
@@ -258,7 +274,7 @@ impl BackupPlanner {
             return;
         }
         let (outcome, cpu_ms) = with_cpu_ms(|| self.call(active, state));
-        self.broadcast(active, &outcome, state, cpu_ms);
+        let told = outcome.clone().map(|(plan, spent)| (plan_text(active, &plan, state, cpu_ms), spent));
         let is_first = !self.plans.contains_key(&key);
         let plugin = active.name.as_str();
         let cached = self.plans.entry(key).or_default();
@@ -267,27 +283,18 @@ impl BackupPlanner {
             warn!("a plugin returned no backup plan", plugin = plugin, reason = reason.as_str());
         }
         cached.update(outcome.ok().map(|(plan, _)| plan), state, cpu_ms);
+        let (inputs, pause_ms) =
+            (state.text(self.store.get().revision()), cached.until_ms.saturating_sub(state.now_ms));
+        self.plugins.broadcaster().send_plan(
+            PolicyKind::BackupSchedule,
+            active,
+            PlanLine { inputs, outcome: told, pause_ms },
+        );
         if let Some(plan) = cached.plan.as_ref().filter(|plan| before.is_none_or(|before| before.action != plan.action))
         {
             let message =
                 if active.is_enforced() { "a plugin plans backups" } else { "a plugin in shadow would plan backups" };
             info!(message, plugin = plugin, action = plan.action.as_str(), reason = plan.reason.as_str());
-        }
-    }
-
-    /// Tells `plugin tail` the answer, and what is held back of it.
-    fn broadcast(&self, active: &ActivePlugin, outcome: &Answer, state: PlanInput<'_>, cpu_ms: u64) {
-        let broadcaster = self.plugins.broadcaster();
-        if !broadcaster.has_listeners() {
-            return;
-        }
-        match outcome {
-            Ok((plan, spent)) => {
-                let text = tail::with_held_back(&describe(plan, state.backups), state.held_back(plan, cpu_ms))
-                    + &notices_text(&active.notices(PolicyKind::BackupSchedule));
-                broadcaster.send_plan(PolicyKind::BackupSchedule, active, Ok((&text, *spent)));
-            }
-            Err(reason) => broadcaster.send_plan(PolicyKind::BackupSchedule, active, Err(reason)),
         }
     }
 
@@ -320,6 +327,12 @@ impl FailureStreak {
         self.0 = self.0.saturating_add(1);
         delay_ms.max(hint_ms.into()).min(BACKOFF_MS_MAX)
     }
+}
+
+/// A plan, what is held back of it, and the plugin's notices.
+fn plan_text(active: &ActivePlugin, plan: &BackupPlan, state: PlanInput<'_>, cpu_ms: u64) -> String {
+    tail::with_held_back(&describe(plan, state.backups), state.held_back(plan, cpu_ms))
+        + &notices_text(&active.notices(PolicyKind::BackupSchedule))
 }
 
 /// A plan as `plugin tail` shows it, with the backups that it deletes.

@@ -7,11 +7,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use kuorum_base::clock::unix_ms;
+use kuorum_base::clock::{date, unix_ms};
+use kuorum_base::size::size_text;
 use kuorum_base::{info, metrics, warn};
 use kuorum_plugin_host::{
-    CompactionResult, Ctx, Input, LastRun, Mark, MemberSpace, Plan, PluginFailure, PolicyKind, PreparedPlugin,
-    notices_text,
+    CompactionResult, Ctx, Input, LastBackup, LastRun, Mark, MemberSpace, Plan, PluginFailure, PolicyKind,
+    PreparedPlugin, notices_text,
 };
 use kuorum_proto::etcdserverpb::CompactionRequest;
 use kuorum_proto::kuorum::v1::{PluginStanding, SpaceResponse, TimelineMark};
@@ -78,6 +79,15 @@ pub(super) struct PlanningStats {
     slowest_watcher: Option<i64>,
     p99_write_us: u32,
     last: Option<LastRun>,
+    pub(super) verified: Option<LastBackup>,
+}
+
+#[derive(serde::Serialize)]
+struct RecordedInput<'a> {
+    #[serde(flatten)]
+    input: &'a Input<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    last_verified_backup: Option<LastBackup>,
 }
 
 impl PlanningStats {
@@ -90,7 +100,16 @@ impl PlanningStats {
         let slowest_watcher = spaces.values().map(|space| space.slowest_watcher).filter(|needed| *needed > 0).min();
         let p99_write_us = spaces.values().map(|space| space.p99_write_us).max().unwrap_or(0);
         let members = members.into_iter().map(|member| space_of(member, leader, spaces.get(&member))).collect();
-        Self { leader, marks, timeline, members, slowest_watcher, p99_write_us, last: None }
+        Self {
+            leader,
+            marks,
+            timeline,
+            members,
+            slowest_watcher,
+            p99_write_us,
+            last: None,
+            verified: context.loaded_plugins.last_verified_backup(),
+        }
     }
 
     pub(super) fn input(&self, context: &JobContext, ctx: Ctx) -> Input<'_> {
@@ -151,9 +170,10 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
     fn call(context: &JobContext, call: &PeriodicCall<PlanningStats>) -> Result<CompactionResult, PluginFailure> {
         let PeriodicCall { active, prepared, ctx, stats } = call;
         let input = stats.input(context, *ctx);
-        let outcome = prepared.compaction(&input);
+        let outcome = prepared.compaction(&input, stats.verified);
         let answer = outcome.as_ref().map(|planned| &planned.plan);
-        context.loaded_plugins.recorders().record_call(PolicyKind::Compaction, active, &input, answer);
+        let recorded = RecordedInput { input: &input, last_verified_backup: stats.verified };
+        context.loaded_plugins.recorders().record_call(PolicyKind::Compaction, active, &recorded, answer);
         outcome
     }
 
@@ -176,20 +196,33 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
             (None, Some(_)) => outcomes.compacted.increment(1),
             (None, None) => outcomes.nothing.increment(1),
         }
-        let broadcaster = self.context.loaded_plugins.broadcaster();
-        if broadcaster.has_listeners() {
-            let text = tail::with_held_back(&plan_text(plan, clamped.to, clamped.clamped_by), held_back)
-                + &notices_text(&active.notices(Self::KIND));
-            broadcaster.send_plan(PolicyKind::Compaction, active, Ok((&text, *spent)));
-        }
+        let text = tail::with_held_back(&plan_text(plan, clamped.to, clamped.clamped_by), held_back)
+            + &notices_text(&active.notices(Self::KIND));
+        call.broadcast::<Self>(&self.context, Ok((text, *spent)), pause_ms);
         self.log_plan(active, prepared, plan, clamped);
         if is_enforced {
             if let Some(to) = clamped.to {
-                self.compact(&store, to, Term::new(ctx.raft_term));
+                self.compact(active, &store, to, Term::new(ctx.raft_term));
             }
             self.defragment(active, round, &stats.members, Term::new(ctx.raft_term)).await;
         }
         pause_ms
+    }
+
+    fn inputs_text(context: &JobContext, call: &PeriodicCall<PlanningStats>) -> String {
+        let Input { ctx, in_use_bytes, writes_per_s, slowest_watcher, timeline, .. } =
+            call.stats.input(context, call.ctx);
+        let mut parts = vec![
+            format!("revision {}, compacted to {}", ctx.revision, ctx.compact_revision.max(0)),
+            format!("{} in use, {}, {writes_per_s} writes/s", size_text(in_use_bytes), context.quota_text()),
+        ];
+        parts.extend(timeline.first().map(|mark| format!("timeline from {}", date::text(mark.at_ms))));
+        parts.extend(slowest_watcher.map(|revision| format!("slowest watcher at {revision}")));
+        parts.push(match call.stats.verified {
+            Some(backup) => format!("verified backup at {}", backup.revision),
+            None => "no verified backup".to_owned(),
+        });
+        parts.join(", ")
     }
 
     fn count_failed(active: &ActivePlugin) {
@@ -241,11 +274,13 @@ impl<R: MemberRpcs> CompactionJob<R> {
         self.context.registry.enforced_revision(&active.name) == Some(active.revision)
     }
 
-    fn compact(&mut self, store: &Store, to: Revision, term: Term) {
+    fn compact(&mut self, active: &ActivePlugin, store: &Store, to: Revision, term: Term) {
         let request = CompactionRequest { revision: to.0, physical: false };
         let command = self.context.admitter.compact(request);
         if let Err(refusal) = command.and_then(|command| self.context.consensus.propose_in_term(command, term)) {
             warn!("a planned compaction is postponed", revision = to.0, error = refusal.to_string());
+            let remark = format!("the compaction to {} is postponed: {refusal}", to.0);
+            self.context.loaded_plugins.broadcaster().remark(active, PolicyKind::Compaction, remark);
             return;
         }
         let run = LastRun { to: to.0, at_ms: unix_ms(), took_ms: 0, freed_bytes: 0 };
@@ -284,6 +319,8 @@ impl<R: MemberRpcs> CompactionJob<R> {
             let plans = metrics::get().plans(&active.name);
             plans.defragmented.increment(done);
             plans.not_defragmented.increment(failed);
+            let remark = format!("{done} members were defragmented, and {failed} could not be");
+            self.context.loaded_plugins.broadcaster().remark(active, PolicyKind::Compaction, remark);
             let now_ms = self.context.now_ms();
             self.defragments_from_ms = now_ms + plan::throttle_ms(now_ms - started_ms);
         }

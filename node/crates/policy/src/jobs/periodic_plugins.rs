@@ -18,12 +18,13 @@ use std::time::Duration;
 
 use kuorum_base::clock::unix_ms;
 use kuorum_base::warn;
-use kuorum_plugin_host::{Ctx, PluginFailure, PolicyKind, PreparedPlugin, with_cpu_ms};
+use kuorum_plugin_host::{CallCost, Ctx, PluginFailure, PolicyKind, PreparedPlugin, with_cpu_ms};
 use kuorum_raft::consensus::handle::RaftStatus;
 use kuorum_state::policy::plan::{self, ScheduleFallback};
 use kuorum_wal::Term;
 
 use super::{JobContext, blocking};
+use crate::loaded_plugins::tail::PlanLine;
 use crate::loaded_plugins::{ActivePlugin, Enforcement, Readiness, ScheduleKey, call_context};
 
 /// How often a job checks which plugins are due. It equals the shortest interval that a plugin may choose.
@@ -51,6 +52,9 @@ pub(super) trait PeriodicPolicy: 'static {
     /// the pause before the next call, in milliseconds.
     async fn execute(&mut self, call: &PeriodicCall<Self::Stats>, answer: Self::Answer, cpu_ms: u64) -> u64;
 
+    /// The main inputs of a call, for the plugin's history.
+    fn inputs_text(context: &JobContext, call: &PeriodicCall<Self::Stats>) -> String;
+
     /// Counts a call that gave no answer.
     fn count_failed(active: &ActivePlugin);
 }
@@ -60,6 +64,19 @@ pub(super) struct PeriodicCall<S> {
     pub(super) prepared: PreparedPlugin,
     pub(super) ctx: Ctx,
     pub(super) stats: Arc<S>,
+}
+
+impl<S> PeriodicCall<S> {
+    /// Tells `plugin tail` and the plugin's history of this call.
+    pub(super) fn broadcast<P: PeriodicPolicy<Stats = S>>(
+        &self,
+        context: &JobContext,
+        outcome: Result<(String, CallCost), String>,
+        pause_ms: u64,
+    ) {
+        let (inputs, pause_ms) = (P::inputs_text(context, self), plan::on_grid_ms(pause_ms, unix_ms()));
+        context.loaded_plugins.broadcaster().send_plan(P::KIND, &self.active, PlanLine { inputs, outcome, pause_ms });
+    }
 }
 
 /// Polls the plugins of one kind until the future is dropped. Records in `fallback` whether the native default applies.
@@ -167,10 +184,11 @@ impl<S: PeriodicPolicy> PluginPoller<S> {
             }
             Err(failure) => {
                 let reason = failure.to_string();
-                self.context.loaded_plugins.broadcaster().send_plan(S::KIND, active, Err(&reason));
                 self.record_failure(active, &reason);
                 S::count_failed(active);
-                retry_ms(&failure, cpu_ms)
+                let pause_ms = retry_ms(&failure, cpu_ms);
+                call.broadcast::<S>(&self.context, Err(reason), pause_ms);
+                pause_ms
             }
         };
         self.due_ms.insert(key, self.context.now_ms() + plan::on_grid_ms(next_ms, unix_ms()));

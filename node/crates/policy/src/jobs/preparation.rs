@@ -31,6 +31,7 @@ use kuorum_store::storage::StorageError;
 use sha2::{Digest as _, Sha256};
 
 use crate::loaded_plugins::LoadedPlugins;
+use crate::loaded_plugins::unloaded::UnloadedRevision;
 
 /// How long an acknowledgement may take to be committed.
 const ACK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -115,6 +116,7 @@ impl Preparer {
         // The revisions to retry.
         let mut retrying = BTreeSet::new();
         let mut own_retry = after(Duration::ZERO);
+        let unloaded = self.parts.loaded_plugins.unloaded().queued.clone();
         loop {
             let is_acknowledged = self.prepare_all().unwrap_or_else(|error| {
                 warn!("plugins can't be read; retrying", error = error.to_string());
@@ -136,6 +138,7 @@ impl Preparer {
                 recv(self.parts.stop) -> _ => return,
                 recv(self.parts.changed) -> _ => {}
                 recv(ack_retry) -> _ => {}
+                recv(unloaded) -> revision => revision.into_iter().for_each(|revision| self.prepare_unloaded(revision)),
                 recv(own_retry) -> _ => {
                     own_retry = if self.prepare_own_target() { never() } else { after(OWN_RETRY_DELAY) };
                 }
@@ -277,6 +280,13 @@ impl Preparer {
             urgency,
         };
         self.prepare_source(&source, self.parts.external.clone())
+    }
+
+    fn prepare_unloaded(&mut self, UnloadedRevision { name, revision, component, done }: UnloadedRevision) {
+        if !done.is_closed() {
+            // The caller may have given up meanwhile.
+            done.send(self.try_prepare(&name, &revision, component).map_err(|failure| failure.text)).ok();
+        }
     }
 
     /// Returns false if another attempt may succeed.

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 
 use kuorum_base::clock::unix_ms;
+use kuorum_base::size::size_text;
 use kuorum_base::{info, metrics, warn};
 use kuorum_plugin_host::quota::{Alarm, Decision, Input, MemberUsage, PrefixUsage, QuotaResult};
 use kuorum_plugin_host::{Ctx, PluginFailure, PolicyKind, PreparedPlugin, notices_text};
@@ -82,7 +83,7 @@ impl<R: MemberRpcs> PeriodicPolicy for QuotaJob<R> {
             QuotaStep::without_effect(decision, cpu_ms)
         };
         let line = tail::with_held_back(&text, held_back) + &notices_text(&active.notices(Self::KIND));
-        self.context.loaded_plugins.broadcaster().send_plan(PolicyKind::Quota, active, Ok((&line, *spent)));
+        call.broadcast::<Self>(&self.context, Ok((line, *spent)), pause_ms);
         if active.is_enforced() {
             if let Some(change) = change {
                 info!("a plugin decides", plugin = active.name.as_str(), revision = active.revision, decision = text);
@@ -96,6 +97,13 @@ impl<R: MemberRpcs> PeriodicPolicy for QuotaJob<R> {
             info!("a plugin in shadow would decide", plugin = plugin, revision = revision, decision = text);
         }
         pause_ms
+    }
+
+    fn inputs_text(context: &JobContext, call: &PeriodicCall<Self::Stats>) -> String {
+        let in_use = size_text(call.stats.iter().map(|usage| usage.in_use_bytes).max().unwrap_or(0));
+        let free = size_text(call.stats.iter().map(|usage| usage.disk_free_bytes).min().unwrap_or(0));
+        let (quota, members) = (context.quota_text(), call.stats.len());
+        format!("on {members} members, up to {in_use} in use and at least {free} of free disk; {quota}")
     }
 
     fn count_failed(active: &ActivePlugin) {

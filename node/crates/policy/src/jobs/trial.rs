@@ -1,6 +1,7 @@
 //! Tries a revision before it is enforced: on the cluster's present input, and on generated input. Nothing is executed.
 //!
-//! A failure on the real input is an objection. Generated input may never occur, so a failure on it is a warning.
+//! A failure on the real input is an objection. Generated input may never occur, so a failure on it is a warning,
+//! unless a guard answers no request at all.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,11 +12,13 @@ use kuorum_plugin_host::{
     Ctx, PluginFailure, PolicyKind, PreparedPlugin, Space, Surroundings, TestInstance, notices_text,
 };
 use kuorum_proto::kuorum::v1::{PluginTrialPlan, PluginTrialResponse};
+use kuorum_state::lease::Leases;
 use kuorum_state::policy::backup::{BackupAction, ExistingBackup, deletable};
 use kuorum_store::mvcc::revision::Revision;
 
 use super::backup_plan::{ScheduleClocks, ids_text};
 use super::compaction_plan::{MemberRpcs, PlanningStats};
+use super::keys_trial::KeysTrial;
 use super::{JobContext, quota};
 use crate::backup_id::{BackupId, BackupKind};
 use crate::loaded_plugins::call_context;
@@ -52,7 +55,7 @@ impl Trial {
     }
 
     /// Makes the calls. It may block for seconds.
-    pub fn run(&self) -> PluginTrialResponse {
+    pub fn run(&self, leases: &Leases) -> PluginTrialResponse {
         let JobContext { store, consensus, member, registry, .. } = &self.context;
         let (raft, mut response) = (consensus.status(), PluginTrialResponse::default());
         let own = call_context(&store.get(), &raft, *member, registry, rand::random());
@@ -73,7 +76,8 @@ impl Trial {
             }
         }
         response.objections.extend(self.plugin.receiver_problems());
-        response.warnings.extend(self.failure_of_a_request(own));
+        response.may_load = response.objections.is_empty();
+        self.try_guard(own, leases, &mut response);
         response.warnings.extend(self.idle_notices().map(str::to_owned));
         response.warnings.extend(self.plugin.warnings());
         response
@@ -91,16 +95,34 @@ impl Trial {
         })
     }
 
-    fn failure_of_a_request(&self, ctx: Ctx) -> Option<String> {
+    fn try_guard(&self, ctx: Ctx, leases: &Leases, response: &mut PluginTrialResponse) {
         let (began, (db_bytes, quota_bytes)) = (Stopwatch::start(), self.context.admitter.space());
         let space =
             Space { db_bytes, in_use_bytes: self.context.store.get().in_use_disk_bytes().min(db_bytes), quota_bytes };
         let surroundings =
             Surroundings { ctx, space, last_verified_backup: self.context.loaded_plugins.last_verified_backup() };
-        self.plugin.generated_requests().take_while(|_| began.elapsed() < GENERATED_TIME_MAX).find_map(|request| {
-            let failure = request.with(surroundings, |input| self.plugin.trial_instance()?.admission(input)).err()?;
-            Some(format!("it fails on a generated {}: {}", request.title(), failure.reason()))
-        })
+        let (mut first_failure, mut has_answered) = (None, false);
+        for request in self.plugin.generated_requests().take_while(|_| began.elapsed() < GENERATED_TIME_MAX) {
+            match request.with(surroundings, |input| self.plugin.trial_instance()?.admission(input)) {
+                Ok(_) => has_answered = true,
+                Err(failure) => {
+                    first_failure
+                        .get_or_insert_with(|| format!("a generated {}: {}", request.title(), failure.reason()));
+                }
+            }
+        }
+        match (KeysTrial { plugin: &self.plugin, store: &self.context.store, leases, surroundings }).run() {
+            Ok(keys) => response.existing_keys = keys,
+            Err(problem) => response.warnings.push(problem),
+        }
+        has_answered |= response.existing_keys.as_ref().is_some_and(|keys| keys.failed < keys.checked);
+        match first_failure {
+            Some(failure) if has_answered => response.warnings.push(format!("it fails on {failure}")),
+            Some(failure) => {
+                response.objections.push(format!("it answers no request of its trial; it fails on {failure}"))
+            }
+            None => {}
+        }
     }
 
     fn idle_notices(&self) -> Option<&'static str> {
@@ -122,7 +144,7 @@ impl Trial {
 
     fn plan_compaction(&self, instance: &mut TestInstance<'_>, ctx: Ctx) -> Planned {
         let stats = self.stats.as_ref().expect("a compaction plugin's are collected");
-        let plan = instance.compaction(&stats.input(&self.context, ctx))?.plan;
+        let plan = instance.compaction(&stats.input(&self.context, ctx), stats.verified)?.plan;
         let step = stats.rails(&self.context.store.get(), &ctx).step(&plan, 0);
         let mut text = match plan.compact_to.filter(|to| *to > ctx.compact_revision.max(0)) {
             Some(to) => format!("compact to revision {to} of {}", ctx.revision),

@@ -14,7 +14,7 @@ use kuorum_plugin_host::{
     AdmissionInput, AdmissionResult, Code, Impact, Op, PluginFailure, PolicyKind, PreparedPlugin, Verdict,
 };
 use kuorum_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, ReadSetEntry, TxnRequest, request_op};
-use kuorum_proto::kuorum::v1::DeleteBound;
+use kuorum_proto::kuorum::v1::{DeleteBound, LeaseTtl};
 use kuorum_proto::mvccpb::KeyValue;
 use kuorum_state::admission::{ReadSet, visit_operations};
 use kuorum_state::command::AdmissionStamp;
@@ -64,11 +64,12 @@ pub struct Preconditions {
     pub delete_bounds: Vec<DeleteBound>,
     /// The digest of a revoked lease's keys.
     pub lease_keys: Option<u64>,
+    pub lease_ttls: Vec<LeaseTtl>,
 }
 
 impl Preconditions {
     pub fn is_empty(&self) -> bool {
-        self.read_set.is_empty() && self.delete_bounds.is_empty()
+        self.read_set.is_empty() && self.delete_bounds.is_empty() && self.lease_ttls.is_empty()
     }
 
     pub fn add_to(self, stamp: AdmissionStamp) -> AdmissionStamp {
@@ -76,6 +77,7 @@ impl Preconditions {
             read_set: self.read_set,
             delete_bounds: self.delete_bounds,
             lease_keys: self.lease_keys,
+            lease_ttls: self.lease_ttls,
             ..stamp
         }
     }
@@ -84,6 +86,11 @@ impl Preconditions {
         for read in result.read_set.drain(..) {
             if !self.read_set.iter().any(|known| known.key[..] == read.key[..]) {
                 self.read_set.push(ReadSetEntry { key: read.key.into(), mod_revision: read.mod_revision });
+            }
+        }
+        for lease in result.read_leases.drain(..) {
+            if !self.lease_ttls.contains(&lease) {
+                self.lease_ttls.push(lease);
             }
         }
         for bound in result.delete_bounds.drain(..) {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use kuorum_plugin_host::{AdmissionInput, AssumedImpacts, Code, Ctx, DeletedKeys, Impact, LastBackup, Op, Space};
 use kuorum_proto::kuorum::v1::plugin_recorded_op::Op as Recorded;
 use kuorum_proto::kuorum::v1::{
-    PluginRecordedBackup, PluginRecordedDelete, PluginRecordedImpact, PluginRecordedLeaseGrant,
+    LeaseTtl, PluginRecordedBackup, PluginRecordedDelete, PluginRecordedImpact, PluginRecordedLeaseGrant,
     PluginRecordedMoment as RecordedCtx, PluginRecordedOp, PluginRecordedOutcome, PluginRecordedPut,
     PluginRecordedRequest, PluginRecordedVerdict,
 };
@@ -31,7 +31,7 @@ pub(super) fn record(input: &AdmissionInput<'_>, refusal: Option<&Refusal>) -> P
         db_bytes,
         in_use_bytes,
         quota_bytes,
-        ops: input.ops.iter().map(|op| PluginRecordedOp { op: Some(recorded(op)) }).collect(),
+        ops: input.ops.iter().map(|op| PluginRecordedOp { op: Some(recorded(op, input.lease_ttls)) }).collect(),
         outcome: Some(outcome(refusal)),
         last_verified_backup: input
             .last_verified_backup
@@ -75,7 +75,7 @@ fn recorded_ctx(ctx: Ctx) -> RecordedCtx {
     RecordedCtx { now_ms, seed, revision, compact_revision, raft_term, raft_index, member, leader, policy_epoch }
 }
 
-fn recorded(op: &Op<'_>) -> Recorded {
+fn recorded(op: &Op<'_>, lease_ttls: &[LeaseTtl]) -> Recorded {
     let delete = |key: &[u8], range_end: Option<&[u8]>| PluginRecordedDelete {
         key: Bytes::copy_from_slice(key),
         range_end: range_end.map(Bytes::copy_from_slice),
@@ -88,6 +88,7 @@ fn recorded(op: &Op<'_>) -> Recorded {
             value_bytes: value.len() as u64,
             lease,
             prev_kv,
+            lease_ttl_s: lease_ttls.iter().find(|known| known.id == lease).map_or(0, |known| known.ttl_s),
         }),
         Op::Delete { key, range_end } => Recorded::Delete(delete(key, range_end)),
         Op::PlainDelete { key, range_end } => Recorded::PlainDelete(delete(key, range_end)),
@@ -174,6 +175,10 @@ pub fn with_input<R>(request: &PluginRecordedRequest, call: impl FnOnce(&Admissi
     let PluginRecordedRequest { db_bytes, in_use_bytes, quota_bytes, .. } = *request;
     let roles: Vec<&str> = request.roles.iter().map(String::as_str).collect();
     let ops: Vec<Op<'_>> = ops(request).collect();
+    let lease_ttls = Vec::from_iter(request.ops.iter().filter_map(|op| match &op.op {
+        Some(Recorded::Put(put)) => Some(LeaseTtl { id: put.lease, ttl_s: put.lease_ttl_s }),
+        _ => None,
+    }));
     call(&AdmissionInput {
         ctx: Ctx {
             now_ms: recorded_ctx.now_ms,
@@ -195,6 +200,7 @@ pub fn with_input<R>(request: &PluginRecordedRequest, call: impl FnOnce(&Admissi
         space: Space { db_bytes, in_use_bytes, quota_bytes },
         ops: &ops,
         deleted_before: Default::default(),
+        lease_ttls: &lease_ttls,
         last_verified_backup: request
             .last_verified_backup
             .map(|PluginRecordedBackup { revision, taken_ms }| LastBackup { revision, taken_ms }),

@@ -266,6 +266,7 @@ mod tests {
             ops,
             last_verified_backup: None,
             deleted_before: Default::default(),
+            lease_ttls: &[],
         })
     }
 

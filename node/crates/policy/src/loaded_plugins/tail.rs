@@ -1,7 +1,7 @@
 //! The live feed of what plugins decide and log on this member, for `kuorum plugin tail`.
 //!
-//! No plugin waits for a listener. A slow listener loses the oldest lines and is told how many. Without listeners, a
-//! line costs one atomic load.
+//! No plugin waits for a listener. A slow listener loses the oldest lines and is told how many. Without listeners, an
+//! allowed write costs one atomic load. All other lines also go into the [`History`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
 
+use super::history::History;
 use super::refusals::{self, RefusalLog};
 use super::{ActivePlugin, Enforcement};
 
@@ -35,6 +36,17 @@ struct BroadcastState {
     // A lock, since every I/O worker sends lines. It is taken only while there are listeners, to update a small map.
     allowed: Mutex<AllowRateLimit>,
     shadow_denials: RefusalLog,
+    history: History,
+}
+
+/// One call of a periodic plugin.
+pub(crate) struct PlanLine {
+    /// The main inputs, for people.
+    pub(crate) inputs: String,
+    /// The plan with what was held back of it, or why there is none.
+    pub(crate) outcome: Result<(String, CallCost), String>,
+    /// The time until the next call.
+    pub(crate) pause_ms: u64,
 }
 
 /// The rate limiter for lines with the verdict "allow".
@@ -51,14 +63,14 @@ struct AllowRateLimit {
 impl Default for Broadcaster {
     fn default() -> Self {
         let (lines, _) = broadcast::channel(LINES_MAX);
-        let (allowed, shadow_denials) = Default::default();
-        Self(Arc::new(BroadcastState { listeners: AtomicUsize::new(0), lines, allowed, shadow_denials }))
+        let (allowed, shadow_denials, history) = Default::default();
+        Self(Arc::new(BroadcastState { listeners: AtomicUsize::new(0), lines, allowed, shadow_denials, history }))
     }
 }
 
 impl Broadcaster {
     #[inline]
-    pub(crate) fn has_listeners(&self) -> bool {
+    fn has_listeners(&self) -> bool {
         self.0.listeners.load(Ordering::Relaxed) > 0
     }
 
@@ -74,6 +86,10 @@ impl Broadcaster {
         &self.0.shadow_denials
     }
 
+    pub fn history(&self) -> &History {
+        &self.0.history
+    }
+
     pub(crate) fn add_shadow_denial(&self, plugin: &ActivePlugin, input: &AdmissionInput<'_>, message: String) {
         let PluginTailLine { operation, key, plugin, revision, .. } = line_about(plugin, input);
         let caller = input.peer.parse().ok().map(|peer| refusals::caller_name(input.user, input.cert_cn, peer));
@@ -83,7 +99,7 @@ impl Broadcaster {
 
     /// Sends the verdict of an admission plugin.
     pub(crate) fn send_verdict(&self, plugin: &ActivePlugin, input: &AdmissionInput<'_>, result: &AdmissionResult) {
-        if !self.has_listeners() {
+        if result.verdict == Verdict::Allow && !self.has_listeners() {
             return;
         }
         let mut line = line_about(plugin, input);
@@ -103,9 +119,6 @@ impl Broadcaster {
 
     /// Reports that an admission plugin could not be called, or gave no verdict.
     pub(crate) fn send_failure(&self, plugin: &ActivePlugin, input: &AdmissionInput<'_>, passes: bool, failure: &str) {
-        if !self.has_listeners() {
-            return;
-        }
         let mut line = line_about(plugin, input);
         line.what = PluginTailWhat::Failure.into();
         set_verdict(&mut line, if passes { "allow" } else { "refuse" }, failure);
@@ -113,27 +126,35 @@ impl Broadcaster {
     }
 
     /// Sends the answer of a periodic plugin, or the reason why it gave none.
-    pub(crate) fn send_plan(&self, kind: PolicyKind, plugin: &ActivePlugin, outcome: Result<(&str, CallCost), &str>) {
-        if !self.has_listeners() {
-            return;
-        }
+    pub(crate) fn send_plan(&self, kind: PolicyKind, plugin: &ActivePlugin, call: PlanLine) {
         let mut line = new_line(plugin, kind, clock::unix_ms());
-        let (what, text) = match outcome {
+        (line.inputs, line.next_call_ms) = (call.inputs, line.unix_ms.saturating_add_unsigned(call.pause_ms));
+        line.set_what(if call.outcome.is_ok() { PluginTailWhat::Plan } else { PluginTailWhat::Failure });
+        line.text = match call.outcome {
             Ok((text, cost)) => {
                 set_cost(&mut line, cost);
-                (PluginTailWhat::Plan, text)
+                text
             }
-            Err(failure) => (PluginTailWhat::Failure, failure),
+            Err(failure) => failure,
         };
-        line.what = what.into();
-        text.clone_into(&mut line.text);
         self.send(line);
     }
 
+    /// Adds to the history what the host has done with a plan later on. The live feed has only the plugin's own lines.
+    pub(crate) fn remark(&self, plugin: &ActivePlugin, kind: PolicyKind, text: String) {
+        let (what, level) = (PluginTailWhat::Log.into(), "host".to_owned());
+        self.0.history.add(PluginTailLine { what, level, text, ..new_line(plugin, kind, clock::unix_ms()) });
+    }
+
     fn send(&self, mut line: PluginTailLine) {
-        line.left_out = self.0.allowed.lock().left_out.remove(&line.plugin).unwrap_or(0);
-        // The last listener may have just left.
-        self.0.lines.send(Arc::new(line)).ok();
+        if line.what() != PluginTailWhat::Verdict || line.verdict != "allow" {
+            self.0.history.add(line.clone());
+        }
+        if self.has_listeners() {
+            line.left_out = self.0.allowed.lock().left_out.remove(&line.plugin).unwrap_or(0);
+            // The last listener may have just left.
+            self.0.lines.send(Arc::new(line)).ok();
+        }
     }
 
     fn may_send_allowed(&self, plugin: &str, second: u64) -> bool {
@@ -158,6 +179,10 @@ impl PluginLogListener for Broadcaster {
     }
 
     fn on_line(&self, plugin: &str, revision: u64, level: &'static str, text: String) {
+        // A revision that is only tried has no number.
+        if revision == 0 {
+            return;
+        }
         self.send(PluginTailLine {
             what: PluginTailWhat::Log.into(),
             unix_ms: i64::try_from(clock::unix_ms()).unwrap_or(i64::MAX),

@@ -1,12 +1,12 @@
 //! The compaction job on the virtual clock. [`crate::jobs::compaction_plan`] is the real one.
 
 use kuorum_plugin_host::simulated::{KeepsState, SimulatedPlugin};
-use kuorum_plugin_host::{Input, LastRun, Mark, MemberSpace, Plan, PolicyKind};
+use kuorum_plugin_host::{Input, LastBackup, LastRun, Mark, MemberSpace, Plan, PolicyKind};
 use kuorum_proto::kuorum::v1::TimelineMark;
 use kuorum_state::cluster::MemberId;
 use kuorum_state::policy::clock_jump::ClockJump;
 use kuorum_state::policy::plan::{self, CompactionBounds};
-use kuorum_state::policy::timeline::{MarkScheduler, Timeline};
+use kuorum_state::policy::timeline::{MarkScheduler, Timeline, revision_at};
 
 use super::store::DISK_FREE_BYTES;
 use super::{Cluster, Event, EventKind, LEADER};
@@ -17,6 +17,8 @@ use crate::jobs::periodic_plugins::{POLL_INTERVAL, retry_ms};
 const DISK_BYTES_PER_MS: u64 = 100_000;
 /// The cost of adding a mark to a full timeline, in fuel that takes as long.
 const MARK_FUEL: u64 = 2_000;
+/// A plugin that asks is told of a verified backup from the last full hour.
+const VERIFIED_EVERY_MS: u64 = 3_600_000;
 
 pub(super) struct CompactionJob<'a> {
     plugin: SimulatedPlugin<'a>,
@@ -100,7 +102,9 @@ impl<'a> CompactionJob<'a> {
             p99_fsync_us: p99_write_us / 2,
             last: self.last,
         };
-        let call = self.plugin.compaction(cluster.now_ms, &input)?;
+        let taken_ms = ctx.now_ms - ctx.now_ms % VERIFIED_EVERY_MS;
+        let verified = revision_at(&marks, taken_ms).map(|revision| LastBackup { revision: revision.0, taken_ms });
+        let call = self.plugin.compaction(cluster.now_ms, &input, verified)?;
         let (outcome, cpu_ms) = cluster.finish_call(PolicyKind::Compaction, call);
         self.failing_since_ms = outcome.is_err().then(|| self.failing_since_ms.unwrap_or(cluster.now_ms));
         Ok(match outcome {

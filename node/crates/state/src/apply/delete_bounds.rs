@@ -125,4 +125,20 @@ mod tests {
         assert_eq!(check(0, Some(keys_digest(&["a".into(), "b".into()]))), None);
         assert_eq!([check(7, Some(0)), check(0, Some(0)), check(7, None)], [Some(Refusal::StalePolicy), None, None]);
     }
+
+    #[test]
+    fn a_put_holds_only_for_the_lease_that_its_guard_saw() {
+        let check = |ttl_s| {
+            let dir = tempfile::tempdir().unwrap();
+            let (_store, mut applier) = applier_at(Revision(1), &dir);
+            let grant = Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 600 });
+            apply(&mut applier, grant.encode(0, AdmissionStamp::default())).unwrap().unwrap();
+            let lease_ttls = vec![kuorum_proto::kuorum::v1::LeaseTtl { id: 7, ttl_s }];
+            let put = Command::Put(PutRequest { key: "a".into(), lease: 7, ..PutRequest::default() });
+            apply(&mut applier, put.encode(0, AdmissionStamp { lease_ttls, ..AdmissionStamp::default() }))
+                .unwrap()
+                .err()
+        };
+        assert_eq!([0, 30, 600].map(check), [Some(Refusal::StaleReads), Some(Refusal::StaleReads), None]);
+    }
 }

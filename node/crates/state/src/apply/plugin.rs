@@ -16,7 +16,12 @@ pub(super) fn needs_space(command: &PluginCommand) -> bool {
     match command.change {
         Some(Change::Chunk(_) | Change::Load(_) | Change::RevocableLoad(_)) => true,
         Some(
-            Change::Acknowledge(_) | Change::SetMode(_) | Change::Rollback(_) | Change::Remove(_) | Change::Withdraw(_),
+            Change::Acknowledge(_)
+            | Change::SetMode(_)
+            | Change::Rollback(_)
+            | Change::Remove(_)
+            | Change::Withdraw(_)
+            | Change::ReleaseHistory(_),
         )
         | None => false,
     }

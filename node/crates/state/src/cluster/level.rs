@@ -52,6 +52,12 @@ pub enum Feature {
     PackedValues,
     /// All members tell the progress of their backups, so none needs a fixed time for one.
     BackupProgress,
+    /// The history that a compaction plugin has kept is held when the plugin goes.
+    HeldHistory,
+    /// Guards see the TTL of a put's lease, and apply validates it. Scripts have the helpers that came with that.
+    LeaseTtls,
+    /// A plugin may have several Alertmanagers.
+    SeveralAlertmanagers,
 }
 
 impl Feature {
@@ -78,6 +84,12 @@ impl Feature {
             Self::SkippedHashes => (Level(5), "a compaction without a hash"),
             Self::PackedValues => (Level(6), "a Raft snapshot with values in file order"),
             Self::BackupProgress => (Level(6), "the progress of other members' backups"),
+            Self::HeldHistory => (Level(7), "holding the history of a compaction plugin"),
+            Self::LeaseTtls => (
+                Level(7),
+                "a plugin that uses a lease's TTL, quotaShare, a window over several days, or backups for compaction",
+            ),
+            Self::SeveralAlertmanagers => (Level(7), "more than one Alertmanager"),
         }
     }
 }
@@ -94,7 +106,7 @@ pub enum LevelError {
 
 impl Level {
     /// The highest level that this build knows.
-    pub const MAX: Self = Self(6);
+    pub const MAX: Self = Self(7);
 
     /// The gate of every feature. Call it on the cluster's level before anything of the feature is written or sent.
     ///

@@ -62,6 +62,29 @@ pub fn falls_back(failing_ms: u64, db_bytes: u64, quota_bytes: u64) -> bool {
     is_near_quota(db_bytes, quota_bytes) || failing_ms >= FALLBACK_AFTER_HOURS * 60 * MINUTE_MS
 }
 
+/// The party that has the say over the history, besides `--auto-compaction-retention`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum HistoryKeeper {
+    Nobody,
+    /// An enforced plugin.
+    Plugin,
+    /// An enforced plugin that has failed for so long that it [`falls_back`].
+    FailedPlugin,
+    /// A plugin that is no longer enforced. No operator has accepted the loss of what it has kept.
+    FormerPlugin,
+}
+
+impl HistoryKeeper {
+    /// Whether `--auto-compaction-retention` applies. A quota of 0 is none.
+    pub fn lets_flags_compact(self, db_bytes: u64, quota_bytes: u64) -> bool {
+        match self {
+            Self::Nobody | Self::FailedPlugin => true,
+            Self::Plugin => false,
+            Self::FormerPlugin => is_near_quota(db_bytes, quota_bytes),
+        }
+    }
+}
+
 /// Whether keeping history in doubt could fill the store.
 pub fn is_near_quota(db_bytes: u64, quota_bytes: u64) -> bool {
     quota_bytes > 0 && db_bytes >= quota_bytes / 100 * FALLBACK_QUOTA_PERCENT
@@ -295,5 +318,11 @@ mod tests {
         let days_ms = 3 * 86_400_000;
         assert!(!falls_back(days_ms - 1, 799, 1_000) && !falls_back(0, u64::MAX, 0));
         assert!(falls_back(0, 800, 1_000) && falls_back(days_ms, 0, 0));
+    }
+
+    #[test]
+    fn the_history_of_a_former_plugin_is_held_until_the_quota_is_near() {
+        let compacts = |db_bytes, quota_bytes| HistoryKeeper::FormerPlugin.lets_flags_compact(db_bytes, quota_bytes);
+        assert_eq!([compacts(799, 1_000), compacts(800, 1_000), compacts(u64::MAX, 0)], [false, true, false]);
     }
 }

@@ -27,7 +27,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use kuorum_proto::kuorum::v1::{Plugin, PluginCommand, PluginComponent, PluginComponents, PluginMode, PluginRevision};
+use kuorum_proto::kuorum::v1::{
+    HeldHistory, Plugin, PluginCommand, PluginComponent, PluginComponents, PluginMode, PluginRevision,
+};
+use kuorum_store::mvcc::revision::Revision;
 use parking_lot::RwLock;
 use prost::Message as _;
 
@@ -38,7 +41,7 @@ use crate::policy::outbox::Outbox;
 use crate::policy::quota::Quota;
 use crate::policy::timeline::Timeline;
 
-pub use change::{AppliedChange, ChangeOutcome, check_json, check_load, check_name, revision_to_shadow};
+pub use change::{AppliedChange, ChangeOutcome, check_json, check_load, check_name, foresee, revision_to_shadow};
 pub use error::{PluginChangeError, UnreadyVoter};
 pub use saved::SavedPolicy;
 pub use signature::{NOT_SIGNED, PublicKeyError, TrustedKeys, parse_public_keys};
@@ -105,6 +108,7 @@ pub struct RegistryState {
     plugins: BTreeMap<String, Plugin>,
     /// Oldest first, including unfinished uploads.
     components: Vec<PluginComponent>,
+    held_history: Option<HeldHistory>,
 }
 
 impl RegistryState {
@@ -113,12 +117,19 @@ impl RegistryState {
         components: Option<&[u8]>,
         plugins: impl IntoIterator<Item = (Bytes, Bytes)>,
     ) -> Option<Self> {
-        let components = PluginComponents::decode(components.unwrap_or_default()).ok()?.components;
+        let PluginComponents { components, held_history } =
+            PluginComponents::decode(components.unwrap_or_default()).ok()?;
         let plugin = |(_, record): (Bytes, Bytes)| {
             let plugin = Plugin::decode(record).ok()?;
             Some((plugin.name.clone(), plugin))
         };
-        Some(Self { components, plugins: plugins.into_iter().map(plugin).collect::<Option<_>>()? })
+        Some(Self { components, held_history, plugins: plugins.into_iter().map(plugin).collect::<Option<_>>()? })
+    }
+
+    /// The record of [`COMPONENTS_KEY`].
+    fn components_record(&self) -> Vec<u8> {
+        PluginComponents { components: self.components.clone(), held_history: self.held_history.clone() }
+            .encode_to_vec()
     }
 
     /// Every stored revision, with its plugin's name.
@@ -219,6 +230,12 @@ impl PluginRegistry {
 
     pub fn get(&self, name: &str) -> Option<Plugin> {
         self.state.read().plugins.get(name).cloned()
+    }
+
+    /// The compaction plugin whose history is held, unless the store is compacted past it.
+    pub fn history_held_for(&self, compacted: Revision) -> Option<String> {
+        let state = self.state.read();
+        state.held_history.as_ref().filter(|held| held.revision > compacted.0).map(|held| held.plugin.clone())
     }
 
     /// The revision of a plugin that is enforced, if one is.

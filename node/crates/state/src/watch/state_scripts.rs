@@ -219,11 +219,19 @@ impl ScriptRunner {
                     _ => PluginMode::Off,
                 };
                 let (name, mode) = (plugin, mode.into());
-                let set_mode = PluginSetMode { name, mode, revision, expected_policy_epoch, allow_missing_members };
+                let set_mode = PluginSetMode {
+                    name,
+                    mode,
+                    revision,
+                    expected_policy_epoch,
+                    allow_missing_members,
+                    holds_history_to: 0,
+                };
                 plugin_command::Change::SetMode(set_mode)
             }
             "rollback" => {
-                let rollback = PluginRollback { name: plugin, expected_policy_epoch, allow_missing_members };
+                let rollback =
+                    PluginRollback { name: plugin, expected_policy_epoch, allow_missing_members, holds_history_to: 0 };
                 plugin_command::Change::Rollback(rollback)
             }
             _ => plugin_command::Change::Remove(PluginRemove { name: plugin }),

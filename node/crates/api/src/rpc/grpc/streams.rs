@@ -11,7 +11,7 @@ use kuorum_base::metrics;
 use kuorum_policy::loaded_plugins::recorder::Recording;
 use kuorum_proto::etcdserverpb::watch_request::RequestUnion;
 use kuorum_proto::etcdserverpb::{RangeRequest, WatchRequest};
-use kuorum_proto::kuorum::v1::{PluginUploadRequest, PluginUploadResponse};
+use kuorum_proto::kuorum::v1::PluginUploadRequest;
 use kuorum_state::refusal::Refusal;
 use kuorum_state::watch::{ResponseRun, WatchRequests, WatchResponses};
 use prost::{Message, Name};
@@ -27,7 +27,8 @@ use crate::rpc::reply::{self, BodyChunk, ReplyBody, StreamAccount, UnaryResponse
 use crate::service::caller::Caller;
 use crate::service::election::ElectionObserver;
 use crate::service::health::HealthWatch;
-use crate::service::plugin::{ComponentExport, ComponentUpload, LoadProgress, PluginTail};
+use crate::service::plugin::upload::{ComponentUpload, Destination};
+use crate::service::plugin::{ComponentExport, LoadProgress, PluginTail};
 use crate::service::range_stream::RangeStream;
 use crate::service::snapshot::SnapshotStream;
 use crate::service::stream_rights::StreamRights;
@@ -340,15 +341,21 @@ impl ResponseSteps for WatchSteps {
     }
 }
 
-/// Serves the client-streaming plugin upload.
-pub(super) async fn upload(call: Call, mut messages: Messages) -> Response<ReplyBody> {
+/// Serves a client-streaming plugin upload. `end` makes the response.
+pub(super) async fn upload<R: reply::UnaryResponse, F: Future<Output = Result<R, Refusal>>>(
+    call: Call,
+    mut messages: Messages,
+    destination: Destination,
+    end: impl FnOnce(ComponentUpload) -> F,
+) -> Response<ReplyBody> {
     let mut recorder = CallRecorder::start(&call);
     let received = async {
         call.check().await?;
         call.authorize().await?;
+        let uploaded = async { Ok(end(receive(&call, &mut messages, &recorder, destination).await?).await?) };
         tokio::select! {
             error = call.aborted() => Err(error),
-            uploaded = receive(&call, &mut messages, &recorder) => uploaded,
+            uploaded = uploaded => uploaded,
         }
     };
     match received.await {
@@ -371,7 +378,8 @@ async fn receive(
     call: &Call,
     messages: &mut Messages,
     recorder: &CallRecorder,
-) -> Result<PluginUploadResponse, RpcError> {
+    destination: Destination,
+) -> Result<ComponentUpload, RpcError> {
     let node = Arc::clone(&call.api.node);
     let mut rights = StreamRights::begin(Arc::clone(&node), Arc::clone(&call.caller))?;
     let begin = tokio::select! {
@@ -379,7 +387,7 @@ async fn receive(
         refusal = rights.revoked() => return Err(refusal.into()),
     };
     rights.check()?;
-    let mut upload = ComponentUpload::begin(node, Arc::clone(&call.caller), begin).await?;
+    let mut upload = ComponentUpload::begin(node, Arc::clone(&call.caller), begin, destination).await?;
     let mut waited = Duration::ZERO;
     while !upload.is_redundant() {
         let begun = Instant::now();
@@ -396,7 +404,7 @@ async fn receive(
         waited += begun.elapsed();
         upload.take(request).await?;
     }
-    Ok(upload.end().await?)
+    Ok(upload)
 }
 
 /// The timeout for the next chunk of an upload, given the bytes received and the time waited so far.

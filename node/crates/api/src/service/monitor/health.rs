@@ -17,7 +17,7 @@ use super::events::EventLog;
 pub struct Monitor {
     pub events: EventLog,
     /// See the fields of `MemberReport`.
-    pub(super) auto_compaction: String,
+    pub(crate) auto_compaction: String,
     pub(super) rebuild_flags: Vec<String>,
     pub(super) skips_fsync: bool,
     // A lock, since any I/O worker may assess.

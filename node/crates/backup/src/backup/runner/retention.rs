@@ -68,6 +68,7 @@ impl BackupRunner {
             let message = "backups that an earlier schedule has kept are not deleted until `kuorum backup now \
                 --accept-retention`";
             warn!(message, count = u64::from(held));
+            self.schedule.remark(&format!("{held} {message}"));
         }
         ids
     }

@@ -47,6 +47,10 @@ impl Schedule {
         self.planner.iter_mut().for_each(BackupPlanner::expire_plans);
     }
 
+    pub(super) fn remark(&self, text: &str) {
+        self.planner.iter().for_each(|planner| planner.remark(text.to_owned()));
+    }
+
     pub(super) fn record_no_input(&self) {
         self.planner.iter().for_each(BackupPlanner::record_no_input);
     }

@@ -94,3 +94,28 @@ fn a_warning_about_broken_text_has_a_line_of_that_text() {
         }
     }
 }
+
+#[test]
+fn a_division_of_bigints_that_is_meant_as_a_fraction_is_reported() {
+    let is_reported = |source: &str| lint(source).iter().any(|warning| warning.contains("rounds down"));
+    for source in [
+        "({ quotaBytes }) => it.inUseBytes / quotaBytes > 0.8",
+        "0.8 <= input.liveKeys / input.versions",
+        "Number(it.diskFreeBytes / total) < .1",
+        "const share = it.inUseBytes / limit; if (share >= 0.8) f()",
+        "export const defaults = { most: 0.8 }; f(input.liveKeys / 1000n > config.most)",
+        "(it.dbBytes - it.inUseBytes) / it.dbBytes * 100n > 40n",
+    ] {
+        assert!(is_reported(source), "{source}");
+    }
+    for source in [
+        "Number(it.inUseBytes) / Number(input.quotaBytes) > 0.8",
+        "it.inUseBytes * 100n / input.quotaBytes > 80n",
+        "(100n * it.inUseBytes) / input.quotaBytes > 80n",
+        "100n * it.inUseBytes / input.quotaBytes > 80n",
+        "it.inUseBytes > input.quotaBytes / 2n",
+        "op.valueBytes / 1024 > 0.5",
+    ] {
+        assert!(!is_reported(source), "{source}");
+    }
+}

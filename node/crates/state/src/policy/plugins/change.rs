@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kuorum_base::bounds::EXTERNAL_GRANTS_MAX;
 use kuorum_proto::kuorum::v1::{
-    Plugin, PluginAck, PluginAcknowledge, PluginChange, PluginChunk, PluginCommand, PluginComponent, PluginComponents,
+    HeldHistory, Plugin, PluginAck, PluginAcknowledge, PluginChange, PluginChunk, PluginCommand, PluginComponent,
     PluginLoad, PluginMode, PluginRemove, PluginRevision, PluginRollback, PluginSetMode, PluginWithdraw,
     plugin_command,
 };
@@ -123,8 +123,15 @@ impl RegistryState {
             Change::RevocableLoad(load) => self.load(load, Displaced::Kept, members, &mut changed)?,
             Change::Withdraw(withdraw) => self.withdraw(withdraw, &mut changed)?,
             Change::Acknowledge(acknowledge) => self.acknowledge(acknowledge, members, &mut changed)?,
-            Change::SetMode(set_mode) => self.set_mode(set_mode, members, &mut changed)?,
-            Change::Rollback(rollback) => self.roll_back(rollback, members, &mut changed)?,
+            Change::SetMode(set_mode) => {
+                self.set_mode(set_mode, members, &mut changed)?;
+                self.hold_history(&set_mode.name, set_mode.holds_history_to, &mut changed);
+            }
+            Change::Rollback(rollback) => {
+                self.roll_back(rollback, members, &mut changed)?;
+                self.hold_history(&rollback.name, rollback.holds_history_to, &mut changed);
+            }
+            Change::ReleaseHistory(release) => self.release_history(&release.name, &mut changed)?,
             Change::Remove(remove) => self.remove(remove, &mut changed)?,
         }
         changed.concerns_revisions = true;
@@ -191,8 +198,7 @@ impl RegistryState {
     }
 
     fn save_components(&self, changed: &mut AppliedChange) {
-        let record = PluginComponents { components: self.components.clone() }.encode_to_vec();
-        changed.records.push((COMPONENTS_KEY.to_vec(), Some(record)));
+        changed.records.push((COMPONENTS_KEY.to_vec(), Some(self.components_record())));
     }
 
     fn is_used(&self, sha256: &Bytes) -> bool {
@@ -353,6 +359,26 @@ impl RegistryState {
         Ok(())
     }
 
+    fn hold_history(&mut self, name: &str, revision: i64, changed: &mut AppliedChange) {
+        if revision > 0 {
+            self.held_history = Some(HeldHistory { plugin: name.to_owned(), revision });
+            self.save_components(changed);
+        }
+    }
+
+    /// It is no error if the plugin exists, and no history is held for it.
+    fn release_history(&mut self, name: &str, changed: &mut AppliedChange) -> Result<()> {
+        let plugin = self.plugin(name);
+        if self.held_history.take_if(|held| held.plugin == name).is_none() {
+            return plugin.map(drop);
+        }
+        self.save_components(changed);
+        if let Ok(plugin) = plugin {
+            self.put(plugin, changed);
+        }
+        Ok(())
+    }
+
     /// Returns a copy of a plugin to change, so that a refusal half way leaves nothing behind.
     fn plugin(&self, name: &str) -> Result<Plugin> {
         check_name(name)?;
@@ -390,6 +416,19 @@ impl RegistryState {
             self.save_components(changed);
         }
     }
+}
+
+/// Returns a plugin as a change of its mode, a rollback or a removal would leave it. Without `members`, all are ready.
+pub fn foresee(
+    plugin: Option<&Plugin>,
+    change: plugin_command::Change,
+    epoch: u64,
+    members: &[Member],
+) -> Result<Option<Plugin>> {
+    let plugins = plugin.into_iter().map(|plugin| (plugin.name.clone(), plugin.clone())).collect();
+    let mut state = RegistryState { plugins, ..RegistryState::default() };
+    state.change(&PluginCommand { change: Some(change), note: None }, epoch, members)?;
+    Ok(state.plugins.into_values().next())
 }
 
 /// Makes way for a new candidate.

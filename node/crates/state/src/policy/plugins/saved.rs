@@ -9,8 +9,8 @@
 
 use bytes::Bytes;
 use kuorum_proto::kuorum::v1::{
-    Plugin, PluginAcknowledge, PluginCommand, PluginComponent, PluginComponents, PluginLoad, PluginMode,
-    PluginRevision, QuotaAlarm, QuotaCommand, QuotaDecision, QuotaState, plugin_command, quota_command,
+    Plugin, PluginAcknowledge, PluginCommand, PluginComponent, PluginLoad, PluginMode, PluginRevision, QuotaAlarm,
+    QuotaCommand, QuotaDecision, QuotaState, plugin_command, quota_command,
 };
 use kuorum_store::mvcc::StoreExport;
 use kuorum_store::storage::{Record, StorageError};
@@ -55,7 +55,7 @@ impl SavedPolicy {
         let broken = state.revisions().filter(|(_, revision)| state.component_bytes(&revision.sha256).is_none());
         let mut names: Vec<String> = broken.map(|(name, _)| name.to_owned()).collect();
         names.dedup();
-        let components = PluginComponents { components: state.components }.encode_to_vec();
+        let components = state.components_record();
         let removals = names.iter().map(|name| (plugin_key(name), None));
         Ok((removals.chain([(COMPONENTS_KEY.to_vec(), Some(components))]).collect(), names))
     }
@@ -89,7 +89,7 @@ impl SavedPolicy {
 
     /// All records but the chunks. An empty policy has none.
     pub fn to_records(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let components = PluginComponents { components: self.registry.components.clone() }.encode_to_vec();
+        let components = self.registry.components_record();
         let others = [(COMPONENTS_KEY.to_vec(), components), (quota::RECORD_KEY.to_vec(), self.quota.encode_to_vec())];
         let plugins = self.plugins().map(|plugin| (plugin_key(&plugin.name), plugin.encode_to_vec()));
         plugins.chain(others).filter(|(_, record)| !record.is_empty()).collect()
@@ -131,7 +131,12 @@ impl SavedPolicy {
             Some(Change::SetMode(set_mode)) => set_mode.expected_policy_epoch = None,
             Some(Change::Rollback(rollback)) => rollback.expected_policy_epoch = None,
             Some(
-                Change::Chunk(_) | Change::Load(_) | Change::RevocableLoad(_) | Change::Withdraw(_) | Change::Remove(_),
+                Change::Chunk(_)
+                | Change::Load(_)
+                | Change::RevocableLoad(_)
+                | Change::Withdraw(_)
+                | Change::Remove(_)
+                | Change::ReleaseHistory(_),
             )
             | None => {}
         }

@@ -1,0 +1,98 @@
+//! Says what will happen after a change of the policies: the history that is compacted, the backups that are deleted,
+//! and the writes that are refused.
+//!
+//! Every command that changes a plugin makes a [`Preview`] before it changes a mode. A dry run stops there.
+
+use anyhow::{Result, bail};
+use clap::Args;
+use kuorum_client::connection::MemberConnection;
+use kuorum_client::output::{self, OutputFormat};
+use kuorum_plugin_host::PolicyKind;
+use serde_json::Value;
+
+use crate::effects::{Change, InForce, Scope};
+use crate::trial::{Stakes, Subject, TrialFlags, Tried, TriedRevision};
+
+/// The last words of a dry run.
+pub const DRY_RUN: &str = "dry run: nothing was changed";
+
+#[derive(Args, Clone, Copy, Debug)]
+pub struct DryRunFlag {
+    /// Only show what would happen: the history that is compacted, the backups that are deleted, the writes that are
+    /// refused.
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
+#[derive(Default)]
+pub struct Preview {
+    trials: Vec<Tried>,
+    pub warnings: Vec<String>,
+}
+
+impl Preview {
+    /// Tries the revisions that a command names, and those that its change lets decide.
+    ///
+    /// # Errors
+    /// If the change must not be made.
+    pub async fn of(
+        connection: &MemberConnection,
+        change: &Change<'_>,
+        mut subjects: Vec<Subject>,
+        flags: TrialFlags,
+    ) -> Result<Self> {
+        if let Some(loss) = change.unaccepted_loss().filter(|_| !flags.force) {
+            bail!(loss);
+        }
+        for successor in successors(change) {
+            if subjects.iter().all(|subject| subject.name != successor.name) {
+                subjects.push(successor);
+            }
+        }
+        let mut preview = Self::default();
+        for subject in subjects {
+            let mut tried = subject.try_on(connection, flags).await?;
+            preview.warnings.append(&mut tried.warnings);
+            preview.trials.push(tried);
+        }
+        preview.warnings.extend(change.warnings());
+        Ok(preview)
+    }
+
+    /// Whether a plugin is enforced against an objection.
+    pub fn is_forced(&self, name: &str) -> bool {
+        self.trials.iter().any(|tried| tried.name == name && tried.is_forced)
+    }
+
+    pub fn show(&self, format: OutputFormat) {
+        self.show_except(format, &[]);
+    }
+
+    /// Leaves out the warnings that are shown already.
+    pub fn show_except(&self, format: OutputFormat, shown: &[String]) {
+        let lines = self.trials.iter().flat_map(Tried::lines);
+        lines.filter(|_| format == OutputFormat::Table).for_each(|line| output::say(&line));
+        output::warn(&Vec::from_iter(self.warnings.iter().filter(|warning| !shown.contains(warning)).cloned()));
+    }
+
+    /// Adds its fields to a command's JSON.
+    pub fn add_to(&self, mut value: Value, is_dry_run: bool) -> Value {
+        value["warnings"] = self.warnings.clone().into();
+        value["first_plans"] = self.trials.iter().flat_map(Tried::plans_json).collect();
+        value["existing_keys"] = self.trials.iter().filter_map(Tried::keys_json).collect();
+        value["dry_run"] = is_dry_run.into();
+        value
+    }
+}
+
+/// The enforced plugins that have had no effect, and decide once another has gone.
+fn successors(Change { state, after, scope, .. }: &Change<'_>) -> Vec<Subject> {
+    let before = InForce::of(state);
+    let successor = |kind: PolicyKind| {
+        let name = &after.decider(kind)?.name;
+        let is_new = before.0.contains_key(name) && before.decider(kind).is_none_or(|old| old.name != *name);
+        let current = state.get(name)?.current.as_ref().filter(|_| is_new && *scope != Scope::Load)?;
+        Some(Subject::new(name, TriedRevision::Loaded(current.number), Stakes::Nothing))
+    };
+    PolicyKind::ALL.into_iter().filter(|kind| *kind != PolicyKind::Admission).filter_map(successor).collect()
+}

@@ -89,10 +89,11 @@ export interface Standing {
   backup_loss?: string;
   backup_failures?: { member_name: string; cause: string }[];
 }
-export interface Trial { plans?: { text: string }[]; warnings?: string[]; objections?: string[] }
+export interface Trial { plans?: { text: string }[]; warnings?: string[]; objections?: string[]; existing_keys?: { text: string } }
 export interface Plugins { plugins?: Plugin[]; standings?: Standing[] }
 export interface Inspected {
   policy_epoch?: Int64; plugin: Plugin; standings?: Standing[]; members: { ID: Int64; name?: string }[];
+  history?: { lines?: TailLine[]; gaps?: string[] };
 }
 export interface Manifest {
   name: string; version?: string; description?: string; kv_read_asked?: Base64[]; http_asked?: string[]; has_notices?: boolean; files_asked?: string[];
@@ -103,6 +104,7 @@ export interface LoadProgress {
 export interface TailLine {
   text?: string; unix_ms?: Int64; revision?: Int64; mode?: string; what?: string; operation?: string; key?: Base64;
   verdict?: string; level?: string; left_out?: Int64;
+  inputs?: string; next_call_ms?: Int64; member_name?: string; repeats?: Int64; first_ms?: Int64;
 }
 
 export interface Backup { id: string; base?: string; revision?: Int64; taken_ms?: Int64; bytes?: Int64; verified?: boolean }

@@ -16,6 +16,9 @@ import { Missing, RefusalTable } from './activity.js';
 /** @typedef {{ verb: keyof typeof CHANGES, revision: Revision, seen: Inspected }} Question */
 
 const POLL_MS = 2_000;
+/** The history reaches back a month, with this many plans, verdicts and log lines of each member. */
+const HISTORY_MS = 30 * 86_400_000;
+const HISTORY_LINES_MAX = 10;
 /** Each change with the mode that it sets, and its effect. */
 const CHANGES = {
   Activate: ['PLUGIN_MODE_ENFORCE', 'All members will enforce it, from the next write on.'],
@@ -68,7 +71,7 @@ export function Policies() {
 
 /** @param {import('../ui.js').ViewProps} props */
 export function Policy({ params: { name = '' }, identity }) {
-  const inspected = useCall('Plugins/Inspect', { name }, POLL_MS);
+  const inspected = useCall('Plugins/Inspect', { name, history_ms: HISTORY_MS, history_lines_max: HISTORY_LINES_MAX }, POLL_MS);
   const status = useCall('Monitor/Status', {}, 2 * POLL_MS);
   const [question, setQuestion] = useState(/** @type {Question | undefined} */ (undefined));
   const draw = (/** @type {Inspected} */ seen) => {
@@ -84,6 +87,7 @@ export function Policy({ params: { name = '' }, identity }) {
       <div class="columns">${slots.map(([slot, revision]) => revision &&
         html`<${RevisionCard} key=${revision.number} slot=${slot} revision=${revision} seen=${seen} members=${status.data?.members} ask=${ask} />`)}</div>
       ${shadowed.length > 0 && standing?.kinds?.includes('admission') && html`<${WouldRefuse} name=${name} revisions=${shadowed} />`}
+      <${History} history=${seen.history} />
       <${Verdicts} name=${name} member=${identity.member} />
       <${Card} title="Changes"><${Table} label="Changes" columns=${['Time', 'Change', '>Revision?', '*By?']} rows=${changes.map(change).reverse()} /><//>`;
   };
@@ -153,6 +157,7 @@ function ActivateDialog(props) {
   return html`<${ChangeDialog} ...${props} isDisabled=${needsForce ? !isForced : !data}>
     <${Failure} error=${error} />
     ${data?.plans?.map((plan) => html`<p>It would first ${visible(plan.text)}.</p>`)}
+    ${data?.existing_keys && html`<p>It would ${visible(data.existing_keys.text)}.</p>`}
     ${data?.objections?.map((text) => html`<${Notice} tone="critical" title="Its trial has failed:">${visible(text)}<//>`)}
     ${data?.warnings?.map((text) => html`<${Notice} tone="warning" title="Warning:">${visible(text)}<//>`)}
     ${needsForce && html`<label class="check"><input type="checkbox" checked=${isForced} onChange=${() => setForced(!isForced)} /> Enforce it all the same</label>`}
@@ -177,6 +182,8 @@ function ChangeDialog({ question: { verb, revision, seen }, onChange, onClose, i
   return html`<${Confirm} title="${verb} ${verb === 'Roll back' ? 'to ' : ''}revision ${revision.number} of ${name}?" verb=${verb} isDangerous=${endsEnforcement}
     isDisabled=${isDisabled} action=${action} onConfirm=${() => action.run(confirm)} onClose=${onClose}>
     <p>${effect} ${endsEnforcement && html`<b>Its policy will no longer be enforced.</b>`}</p>
+    ${endsEnforcement && standingOf(seen.standings, name, revision)?.kinds?.includes('compaction') &&
+      html`<p>From feature level 7 on, the history that it has kept is held until another compaction plugin decides, the quota is near, or you run <code>kuorum plugin off ${name} --accept-loss</code>. Below that level, <code>--auto-compaction-retention</code> applies at once.</p>`}
     ${replaces && html`<p>It replaces revision ${current.number}, with ${current.sha256 === revision.sha256 ? 'the same' : 'another'} component${before === after && ' and the same configuration'}.</p>`}
     ${replaces && before !== after && !isSecret('', before + after) && html`<${ValueDiff} before=${before} after=${after} />`}
     ${children}
@@ -192,6 +199,31 @@ function WouldRefuse({ name, revisions }) {
   return html`<${Card} title="What it would refuse" aside="in shadow, on all members">${whenLoaded(useCall('Monitor/Refusals', {}, POLL_MS), draw)}<//>`;
 }
 
+/** The recent decisions and log lines of all members. @param {{ history?: Inspected['history'] }} props */
+function History({ history: { lines = [], gaps = [] } = {} }) {
+  const row = (/** @type {TailLine} */ line) => [
+    time(line.unix_ms),
+    visible(line.member_name),
+    html`<${Outcome} line=${line} />`,
+    line.revision,
+    html`${line.operation} ${line.key && show(fromWire(line.key))}<span class="block">${visible(line.text)}</span>
+      ${line.inputs && html`<small class="muted block">Given ${visible(line.inputs)}. Next call: ${time(line.next_call_ms)}.</small>`}
+      ${line.repeats && html`<small class="muted block">${number(line.repeats) + 1} times since ${time(line.first_ms)}</small>`}`,
+  ];
+  return html`<${Card} title="Recent decisions" aside="on all members">
+    ${gaps.map((gap) => html`<${Notice} tone="warning" title="Incomplete:">${visible(gap)}<//>`)}
+    ${lines.length > 0 ? html`<div class="feed"><${Table} label="Recent decisions" columns=${['Time', 'Member?', 'What', 'Revision?', '*Details']} rows=${lines.map(row).reverse()} /></div>`
+      : html`<${Empty}>None yet. Allowed writes are not kept.<//>`}
+  <//>`;
+}
+
+/** @param {{ line: TailLine }} props */
+function Outcome({ line }) {
+  const what = line.what ? enumName(line.what, '') : (line.verdict ?? '');
+  const text = line.mode === 'PLUGIN_MODE_SHADOW' && ['deny', 'plan'].includes(what) ? `would ${what}` : (line.level ?? what);
+  return html`<${Badge} tone=${{ allow: 'ok', warn: 'warning', deny: 'critical', failure: 'critical' }[what]}>${text}<//>`;
+}
+
 /** @param {{ name: string, member?: string }} props */
 function Verdicts({ name, member }) {
   const [lines, add] = /** @type {ReturnType<typeof useFeed<TailLine>>} */ (useFeed());
@@ -200,11 +232,10 @@ function Verdicts({ name, member }) {
   const receive = (/** @type {TailLine} */ line) => void ((hidesAllowed && line.verdict === 'allow' && !line.what) || add(line));
   const error = useStream('Plugins/Tail', () => [{ name }], receive, isOn);
   const row = (/** @type {TailLine} */ line) => {
-    const what = line.what ? enumName(line.what, '') : (line.verdict ?? '');
     const isShadow = line.mode === 'PLUGIN_MODE_SHADOW';
     return [
       timeOfDay(line.unix_ms),
-      html`<${Badge} tone=${{ allow: 'ok', warn: 'warning', deny: 'critical', failure: 'critical' }[what]}>${isShadow && what === 'deny' ? 'would deny' : (line.level ?? what)}<//>`,
+      html`<${Outcome} line=${line} />`,
       `${line.revision}${isShadow ? ' (shadow)' : ''}`,
       html`${line.operation} ${line.key && html`<${KeyLink} name=${fromWire(line.key)} isPrefix=${line.operation === 'delete-range'} />`}
         <span class="block">${visible(line.text)}</span>

@@ -26,7 +26,7 @@ type FakeHost struct {
 	LastVerifiedBackup *VerifiedBackup
 	// LeaseTTLs has the leases that exist, by id.
 	LeaseTTLs map[int64]time.Duration
-	Notices            []Notice // of all calls, in order
+	Notices   []Notice // of all calls, in order
 
 	Files map[string][]byte // by "grant/path". Every grant exists.
 

@@ -313,10 +313,8 @@ impl PluginHost {
         check_kinds(&kinds, &manifest).map_err(PrepareError::Manifest)?;
         let template = self.template(revision, config, access, limits, &component, &kinds)?;
         for (name, text) in manifest.unusable(&revision.external, &kinds) {
-            template
-                .plugin
-                .warnings
-                .add(Warning { line: script.as_ref().map_or(0, |script| script.line_of(name)), text });
+            let line = script.as_ref().map_or(0, |script| script.line_of(name));
+            template.plugin.warnings.add(Warning { line, text });
         }
         for warning in script.iter().flat_map(|script| script.lint(&manifest)) {
             template.plugin.warnings.add(warning);
@@ -342,14 +340,9 @@ impl PluginHost {
             manifest.admission.as_ref().map_or_else(MatchRules::default, |admission| MatchRules::of(&admission.rules));
         let inline_value = manifest.admission.as_ref().map_or(InlineValue::None, |admission| admission.value);
         let reads_values = self.imports(&component, "request-values");
+        let receivers = revision.external.http.iter().filter(|grant| manifest.is_receiver(grant, &kinds));
         let prepared = Arc::new(PreparedInner {
-            receivers: revision
-                .external
-                .http
-                .iter()
-                .filter(|grant| manifest.is_receiver(grant, &kinds))
-                .cloned()
-                .collect(),
+            receivers: receivers.cloned().collect(),
             external: self.external.clone(),
             raises_notices: script
                 .map_or_else(|| self.imports(&component, "notices"), |script| script.raises_notices()),

@@ -251,7 +251,8 @@ impl Credential {
         check_value("bearer", &self.bearer)?;
         if let Some(secret) = &self.secret_path {
             let is_valid = |path: &str| BaseUrl::parse("https://host").is_ok_and(|any| any.target(path).is_some());
-            if !is_valid(secret) && !(secret.starts_with('?') && is_valid(&format!("/{secret}"))) {
+            let is_query = secret.starts_with('?') && is_valid(&format!("/{secret}"));
+            if !is_valid(secret) && !is_query {
                 return Err("secret_path must be the end of a URL, from a / or a ? on, without spaces or #".to_owned());
             }
         }

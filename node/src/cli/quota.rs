@@ -11,6 +11,8 @@ use kuorum_client::output::{self, OutputFormat, key_text, member_label};
 use kuorum_client::units::{size, size_text, time_text};
 use kuorum_client::usage;
 use kuorum_plugin_tools::quota_decision::{decision_json, decision_text};
+use kuorum_policy_file::effects::{self, InForce};
+use kuorum_policy_file::rollout;
 use kuorum_proto::kuorum::v1::{
     PrefixLimit, PrefixUsage, QuotaMember, QuotaSetRequest, QuotaShowRequest, QuotaShowResponse,
 };
@@ -72,7 +74,16 @@ pub(super) fn execute(QuotaArgs { output, command }: QuotaArgs) -> anyhow::Resul
 /// Without `bytes`, each member uses its own flag again.
 fn set(cluster: &ClusterFlags, output: OutputFormat, bytes: Option<u64>) -> anyhow::Result<()> {
     let request = QuotaSetRequest { quota_bytes: bytes };
-    let response = cluster.run(async |member| member.call(async |client| client.set_quota(request).await).await)?;
+    let response = cluster.run(async |member| {
+        let state = rollout::read_plugins(member).await?;
+        if let Some(bytes) =
+            bytes.filter(|_| state.facts.as_ref().is_some_and(|facts| !facts.history_held_for.is_empty()))
+        {
+            let state = rollout::read_state(member).await?;
+            output::warn(effects::of_quota(&state, &InForce::of(&state), bytes).as_slice());
+        }
+        member.call(async |client| client.set_quota(request).await).await
+    })?;
     let value = json!({ "quota_bytes": response.quota_bytes, "is_set": bytes.is_some() });
     output::json_or_line(output, &value, &quota_text(response.quota_bytes, bytes.is_some()));
     Ok(())

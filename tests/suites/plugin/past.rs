@@ -43,7 +43,7 @@ async fn any_member_shows_the_past_of_all_and_says_what_is_missing() {
     let mut lines = BufReader::new(tail.0.stdout.take().unwrap()).lines().map(Result::unwrap);
     let past = Vec::from_iter(lines.by_ref().take(2)).join("\n");
     assert!(
-        past.contains("info asked [") && past.contains("put /prod/a deny") && past.contains(" times since "),
+        past.contains("enforce info asked [") && past.contains("put /prod/a deny") && past.contains(" times since "),
         "{past}"
     );
     put(&cluster, one, "/prod/b", "v").await.unwrap_err();

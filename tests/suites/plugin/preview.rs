@@ -6,7 +6,7 @@ use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::http_mock::{Mock, Reply};
 use kuorum_tests::member::Member;
-use kuorum_tests::plugin_command::{ask, backup, kuorum};
+use kuorum_tests::plugin_command::{ask, backup, kuorum, quota};
 use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, kv};
 use serde_json::{Value, json};
@@ -80,10 +80,15 @@ async fn held_history_gives_way_to_the_quota() {
     ask(&cluster.members[0], &["shadow", KEEPER]).json();
     assert_kept(&cluster, old).await;
     let mut random = kuorum_tests::random::Random::new(1);
-    for _ in 0..17 {
+    for _ in 0..5 {
         put(&cluster, 0, "k", random.bytes(1_000_000)).await.unwrap();
     }
+    let db_bytes = async || cluster.client(0).status().await.db_size;
+    eventually!(db_bytes().await > 5_000_000, "the size is not measured");
+    let lowered = quota(&cluster.members[0], &["set", &(db_bytes().await * 11 / 10).to_string()]);
+    assert!(lowered.err.contains("is left to --auto-compaction-retention"), "{lowered:?}");
     eventually!(is_compacted(&cluster, old).await, "the store is left to fill up");
+    cluster.members[0].wait_for_log("the history that a plugin has kept is compacted");
 }
 
 #[tokio::test]

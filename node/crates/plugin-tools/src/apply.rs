@@ -62,7 +62,7 @@ pub(super) async fn apply(
     let (flags, is_dry_run) = (arguments.rollout, arguments.run.dry_run);
     let on_preview = &|preview: &Preview| preview.show_except(format, &plan.warnings);
     let RolloutOutcome { epoch, mut preview } = if is_dry_run || plan.is_empty() {
-        let preview = Preview::of(connection, &plan.change(), plan.subjects(&[]), flags.trial).await?;
+        let preview = flags.dry_run(connection, &plan).await?;
         on_preview(&preview);
         if !is_dry_run {
             // The last run may have been interrupted just before this.

@@ -58,7 +58,7 @@ pub(super) async fn configure(
     let preview = if is_changed && !run.dry_run {
         Rollout { flags: *flags, before_step: &|_| Ok(()), on_preview }.run(connection, &policies, &plan).await?.preview
     } else {
-        Preview::of(connection, &plan.change(), plan.subjects(&[]), flags.trial).await.inspect(on_preview)?
+        flags.dry_run(connection, &plan).await.inspect(on_preview)?
     };
     let changes = if is_changed { diff::json(&plan)["plugins"][0]["changes"].take() } else { json!([]) };
     if is_changed && format == OutputFormat::Table {

@@ -9,7 +9,7 @@ use kuorum_plugin_host::PolicyKind;
 use kuorum_policy_file::effects::{Change, InForce, Scope};
 use kuorum_policy_file::plan::{self, ClusterState};
 use kuorum_policy_file::preview::{DRY_RUN, DryRunFlag, Preview};
-use kuorum_policy_file::rollout::{await_limits, read_plugins};
+use kuorum_policy_file::rollout::{await_limits, read_plugins, read_state};
 use kuorum_policy_file::trial::{Stakes, Subject, TrialFlags, TriedRevision};
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginChangeResponse, PluginInspectRequest, PluginMember, PluginMode, PluginReleaseHistoryRequest,
@@ -140,7 +140,11 @@ impl<'a> ModeChange<'a> {
         name: &'a str,
         run: DryRunFlag,
     ) -> Result<Self> {
-        let before = read_plugins(connection).await?;
+        let mut before = read_plugins(connection).await?;
+        if InForce::of(&before).0.get(name).is_some_and(|(_, kinds)| kinds.contains(&PolicyKind::Compaction)) {
+            // The fate of its history depends on how full the store is.
+            before = read_state(connection).await?;
+        }
         Ok(Self { output, name, before, run, trial: TrialFlags::default(), accepts_loss: false })
     }
 
@@ -267,6 +271,8 @@ impl<'a> ModeChange<'a> {
             preview.add_to(json!({ "name": name, "policy_epoch": policy_epoch, "plugin": shown }), self.run.dry_run);
         let text = match plugin {
             Some(plugin) => format!("{} (policy epoch {policy_epoch})", summary(plugin)),
+            None if self.accepts_loss && self.run.dry_run => format!("the history that {name} has kept is still held"),
+            None if self.accepts_loss => format!("the history that {name} has kept is no longer held"),
             None => format!("{name} is removed"),
         };
         output::json_or_line(self.output, &value, &text);

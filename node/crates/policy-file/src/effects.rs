@@ -8,7 +8,7 @@ use kuorum_base::command::{Command, PluginAction};
 use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::{PluginLoad, PluginMode};
 use kuorum_state::cluster::Feature;
-use kuorum_state::policy::plan::FALLBACK_QUOTA_PERCENT;
+use kuorum_state::policy::plan::{FALLBACK_QUOTA_PERCENT, is_near_quota};
 
 use super::plan::{self, ClusterState};
 use super::{diff, unmatched};
@@ -64,7 +64,7 @@ impl Change<'_> {
         let idle = self.started.iter().flat_map(|(content, kinds)| of_revision(state, after, content, kinds));
         let when = if self.scope == Scope::Load { "once activated, " } else { "" };
         let effects = of_change(state, after).into_iter().chain(self.of_history());
-        effects.map(|effect| format!("{when}{effect}")).chain(idle).collect()
+        effects.map(|effect| format!("{when}{effect}")).chain(idle).chain(self.idle_consent()).collect()
     }
 
     /// The plugin whose history no plugin keeps after the change.
@@ -91,11 +91,21 @@ impl Change<'_> {
         if self.scope == Scope::AcceptedLoss(name) || self.state.level().require(Feature::HeldHistory).is_err() {
             return Some(format!("the history that {name} has kept is left to {flag}"));
         }
+        if is_near_quota(self.state.db_bytes, self.state.quota_bytes) {
+            return Some(format!("the history that {name} has kept is left to {flag}, since the quota is near"));
+        }
         let accept = Command::Plugin { action: PluginAction::AcceptLoss, name };
         Some(format!(
             "the history that {name} has kept is held until {FALLBACK_QUOTA_PERCENT}% of the quota is in use, or \
              `{accept}` leaves it to {flag}"
         ))
+    }
+
+    fn idle_consent(&self) -> Option<String> {
+        let Scope::AcceptedLoss(name) = self.scope else { return None };
+        self.last_keeper()
+            .is_none_or(|keeper| keeper != name)
+            .then(|| format!("no history is held for {name}, so --accept-loss has no effect"))
     }
 
     /// The reason to refuse the change: it costs history that the cluster can't hold, and nobody has accepted that.
@@ -111,6 +121,18 @@ impl Change<'_> {
     fn auto_compaction(&self) -> Option<&str> {
         self.state.facts.as_ref().map(|facts| facts.auto_compaction.as_str()).filter(|kept| !kept.is_empty())
     }
+}
+
+/// The warning for a quota under which the history of a compaction plugin is no longer held.
+pub fn of_quota(state: &ClusterState, after: &InForce, quota_bytes: u64) -> Option<String> {
+    let held_for = state.facts.as_ref().map(|facts| facts.history_held_for.clone()).filter(|name| !name.is_empty());
+    let name = InForce::of(state).decider(PolicyKind::Compaction).map(|decider| decider.name.clone()).or(held_for)?;
+    (after.decider(PolicyKind::Compaction).is_none() && is_near_quota(state.db_bytes, quota_bytes)).then(|| {
+        format!(
+            "the database has {FALLBACK_QUOTA_PERCENT}% of this quota, so the history that {name} has kept is left to \
+             --auto-compaction-retention"
+        )
+    })
 }
 
 /// The warnings for a change from `state` to `after`.
@@ -166,7 +188,10 @@ fn end_of(kind: PolicyKind) -> &'static str {
         PolicyKind::Compaction => "only --auto-compaction-retention compacts",
         PolicyKind::Quota => "its prefix limits and its alarm end",
         PolicyKind::BackupSchedule => "members delete new backups when those are older than their --backup-keep",
-        PolicyKind::BackupTarget => "only members with --backup-to or --backup-dir take backups",
+        PolicyKind::BackupTarget => {
+            "only members with --backup-to or --backup-dir take backups, and the retention in force applies to \
+             those that are there; that target is not tried, so run `kuorum backup now`"
+        }
     }
 }
 
@@ -176,7 +201,7 @@ fn of_schedule(state: &ClusterState, sides: [Option<&PluginLoad>; 2]) -> Option<
     if old == new || (old.is_none() && count == 0) {
         return None;
     }
-    let backups = if count > 0 { format!("{count} backups") } else { "backups".to_owned() };
+    let backups = if count > 1 { format!("{count} backups") } else { "backups".to_owned() };
     let kept = sides[0].map_or_else(
         || "so far stay for their --backup-keep, or".to_owned(),
         |old| format!("that {} has kept stay", old.name),

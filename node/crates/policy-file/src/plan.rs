@@ -14,7 +14,7 @@ use kuorum_state::cluster::Level;
 use kuorum_state::policy::plugins::PLUGINS_MAX;
 use serde_json::Value;
 
-use super::effects::{Change, InForce, Scope};
+use super::effects::{self, Change, InForce, Scope};
 use super::policies::{Policies, WantedPlugin};
 use crate::trial::{Stakes, Subject, TriedRevision};
 
@@ -24,6 +24,8 @@ pub struct ClusterState {
     pub plugins: Vec<Plugin>,
     pub standings: Vec<PluginStanding>,
     pub member_ids: Vec<u64>,
+    /// The names of the members that have not answered.
+    pub silent_members: Vec<String>,
     /// The quota that is set for all members.
     pub quota: QuotaSize,
     /// The quota in effect, which may come from a flag. 0 if there is none.
@@ -127,7 +129,10 @@ impl<'a> Plan<'a> {
         if let (None, Some(bytes)) = (policies.quota, state.quota.bytes) {
             warnings.push(format!("the file names no quota; it stays at {}", units::size_text(bytes)));
         }
-        Self { state, plugins, others, unnamed, quota, warnings }
+        let mut plan = Self { state, plugins, others, unnamed, quota, warnings };
+        let ends_hold = quota.and_then(|size| effects::of_quota(state, &plan.change().after, size.bytes?));
+        plan.warnings.extend(ends_hold);
+        plan
     }
 
     pub fn change(&self) -> Change<'a> {

@@ -50,6 +50,18 @@ pub struct RolloutFlags {
 }
 
 impl RolloutFlags {
+    /// Previews a plan without loading anything.
+    pub async fn dry_run(&self, connection: &MemberConnection, plan: &Plan<'_>) -> Result<Preview> {
+        let mut preview = Preview::of(connection, &plan.change(), plan.subjects(&[]), self.trial).await?;
+        if !self.allow_missing_members && plan.plugins.iter().any(PluginPlan::needs_load) {
+            let waits = |name| {
+                format!("member {name} does not answer; without a voter, the change needs --allow-missing-members")
+            };
+            preview.warnings.extend(plan.state.silent_members.iter().map(waits));
+        }
+        Ok(preview)
+    }
+
     /// Reads the state that a command starts from.
     pub async fn read_state(&self, connection: &mut MemberConnection) -> Result<ClusterState> {
         let state = read_state(connection).await?;
@@ -86,6 +98,12 @@ pub async fn read_state(connection: &mut MemberConnection) -> Result<ClusterStat
     let quota = connection.call(async |client| client.show_quota(QuotaShowRequest::default()).await).await?;
     Ok(ClusterState {
         member_ids: quota.members.iter().map(|member| member.id).collect(),
+        silent_members: quota
+            .members
+            .iter()
+            .filter(|member| !member.has_answered)
+            .map(|member| member.name.clone())
+            .collect(),
         quota: QuotaSize { bytes: quota.is_set.then_some(quota.quota_bytes) },
         quota_bytes: quota.quota_bytes,
         db_bytes: quota.members.iter().map(|member| member.db_bytes).max().unwrap_or(0),

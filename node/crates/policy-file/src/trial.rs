@@ -117,7 +117,11 @@ impl Subject {
 impl Tried {
     /// Says what the revision would do first, in a line for each kind.
     pub(crate) fn lines(&self) -> impl Iterator<Item = String> {
-        let plans = self.plans.iter().map(|plan| format!("{} would first {}", self.name, plan.text));
+        let plans = self.plans.iter().map(|plan| {
+            let held =
+                if plan.delete.is_empty() { "" } else { "; any that an earlier rule has kept wait for your consent" };
+            format!("{} would first {}{held}", self.name, plan.text)
+        });
         plans.chain(
             self.existing_keys
                 .iter()

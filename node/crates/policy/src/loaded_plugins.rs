@@ -370,6 +370,7 @@ impl LoadedPlugins {
     }
 
     fn rebuild_table(&self, active: &[ActiveRevision]) {
+        self.0.broadcaster.follow_modes(active);
         let state = self.0.state.lock();
         let plugin = |ActiveRevision { name, revision }: &ActiveRevision| {
             let enforcement = match revision.mode() {

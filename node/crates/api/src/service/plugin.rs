@@ -23,7 +23,7 @@ use kuorum_proto::kuorum::v1::{
     PluginLoad, PluginLoadProgress, PluginLoadRequest, PluginMember, PluginMode, PluginPreparation,
     PluginRecordRequest, PluginReleaseHistoryRequest, PluginRemove, PluginRemoveRequest, PluginRemoveResponse,
     PluginRevision, PluginRollback, PluginRollbackRequest, PluginSetMode, PluginSetModeRequest, PluginTailLine,
-    PluginTailRequest, PluginTailWhat, PluginWithdraw, PolicyFacts,
+    PluginTailRequest, PluginWithdraw, PolicyFacts,
 };
 use kuorum_state::apply::{self, Reply};
 use kuorum_state::cluster::{Feature, Member};
@@ -505,7 +505,6 @@ impl ComponentExport {
 
 /// Streams a plugin's decisions and log lines on this member.
 pub struct PluginTail {
-    node: Arc<Node>,
     listener: TailListener,
 }
 
@@ -513,22 +512,11 @@ impl PluginTail {
     pub(crate) async fn begin(node: Arc<Node>, _: Arc<Caller>, request: PluginTailRequest) -> Result<Self> {
         find_plugin(&node, &request.name)?;
         let listener = node.loaded_plugins.broadcaster().listen(request.name);
-        Ok(Self { node, listener })
+        Ok(Self { listener })
     }
 
     /// The next line. `None` at the end.
     pub(crate) async fn next(&mut self) -> Option<PluginTailLine> {
-        let mut line = self.listener.next().await?;
-        if line.what() == PluginTailWhat::Log {
-            // The plugin host, which wrote the line, does not know modes.
-            line.set_mode(self.mode(&line).unwrap_or_default());
-        }
-        Some(line)
-    }
-
-    fn mode(&self, line: &PluginTailLine) -> Option<PluginMode> {
-        let Plugin { current, candidate, .. } = self.node.plugins.get(&line.plugin)?;
-        let revision = [current, candidate].into_iter().flatten().find(|found| found.number == line.revision)?;
-        Some(revision.mode())
+        self.listener.next().await
     }
 }

@@ -236,9 +236,13 @@ impl ClockThread {
         }
         let status = self.parts.consensus.status();
         let (db_bytes, quota_bytes) = self.parts.admitter.space();
-        if !status.is_settled || !self.history_keeper(status.term).lets_flags_compact(db_bytes, quota_bytes) {
+        let keeper = self.history_keeper(status.term);
+        if !status.is_settled || !keeper.lets_flags_compact(db_bytes, quota_bytes) {
             self.parts.schedule.postpone();
             return;
+        }
+        if keeper == HistoryKeeper::FormerPlugin {
+            warn!("the quota is near, so the history that a plugin has kept is compacted", "db-bytes" = db_bytes);
         }
         info!("starting auto compaction", revision = revision.0);
         let compact = self.parts.admitter.compact(CompactionRequest { revision: revision.0, physical: false });

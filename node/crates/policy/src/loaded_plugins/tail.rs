@@ -11,6 +11,7 @@ use kuorum_base::clock;
 use kuorum_plugin_host::{AdmissionInput, AdmissionResult, CallCost, Op, PluginLogListener, PolicyKind, Verdict};
 use kuorum_proto::kuorum::v1::{PluginMode, PluginTailLine, PluginTailWhat, RefusedWrite};
 use kuorum_state::policy::held_back::HeldBack;
+use kuorum_state::policy::plugins::ActiveRevision;
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
@@ -37,6 +38,14 @@ struct BroadcastState {
     allowed: Mutex<AllowRateLimit>,
     shadow_denials: RefusalLog,
     history: History,
+    /// The plugin host, which writes log lines, does not know modes. A lock, since apply replaces the list.
+    active: Mutex<Vec<ActiveMode>>,
+}
+
+struct ActiveMode {
+    name: String,
+    revision: u64,
+    mode: PluginMode,
 }
 
 /// One call of a periodic plugin.
@@ -63,8 +72,15 @@ struct AllowRateLimit {
 impl Default for Broadcaster {
     fn default() -> Self {
         let (lines, _) = broadcast::channel(LINES_MAX);
-        let (allowed, shadow_denials, history) = Default::default();
-        Self(Arc::new(BroadcastState { listeners: AtomicUsize::new(0), lines, allowed, shadow_denials, history }))
+        let (allowed, shadow_denials, history, active) = Default::default();
+        Self(Arc::new(BroadcastState {
+            listeners: AtomicUsize::new(0),
+            lines,
+            allowed,
+            shadow_denials,
+            history,
+            active,
+        }))
     }
 }
 
@@ -84,6 +100,15 @@ impl Broadcaster {
     /// The last writes that plugins in shadow would have refused. They are kept whether or not anybody listens.
     pub fn shadow_denials(&self) -> &RefusalLog {
         &self.0.shadow_denials
+    }
+
+    pub(super) fn follow_modes(&self, active: &[ActiveRevision]) {
+        let mode = |ActiveRevision { name, revision }: &ActiveRevision| ActiveMode {
+            name: name.clone(),
+            revision: revision.number,
+            mode: revision.mode(),
+        };
+        *self.0.active.lock() = active.iter().map(mode).collect();
     }
 
     pub fn history(&self) -> &History {
@@ -183,7 +208,10 @@ impl PluginLogListener for Broadcaster {
         if revision == 0 {
             return;
         }
+        let is_writer = |active: &&ActiveMode| active.name == plugin && active.revision == revision;
+        let mode = self.0.active.lock().iter().find(is_writer).map_or(PluginMode::Off, |active| active.mode);
         self.send(PluginTailLine {
+            mode: mode.into(),
             what: PluginTailWhat::Log.into(),
             unix_ms: i64::try_from(clock::unix_ms()).unwrap_or(i64::MAX),
             plugin: plugin.to_owned(),

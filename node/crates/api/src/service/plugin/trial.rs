@@ -97,7 +97,7 @@ async fn try_target(
         Ok(TriedTarget { location, backups, undeleted }) => {
             let mut text = "take over the backups: it has stored, listed and read a test backup".to_owned();
             if backups > 0 {
-                text += &format!("; the retention in force would apply to the {backups} backups that it has");
+                text += &format!("; the retention in force would apply to the backups that it has, {backups} in all");
             }
             let kind = PolicyKind::BackupTarget.as_str().to_owned();
             response.plans.push(PluginTrialPlan { kind, text, ..PluginTrialPlan::default() });

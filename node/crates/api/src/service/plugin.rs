@@ -29,7 +29,6 @@ use kuorum_state::apply::{self, Reply};
 use kuorum_state::cluster::{Feature, Member};
 use kuorum_state::policy::plugins::{self, ChangeOutcome, PluginChangeError};
 use kuorum_state::refusal::Refusal;
-use sha2::Digest as _;
 use tokio::sync::watch;
 use tokio::time::Instant;
 

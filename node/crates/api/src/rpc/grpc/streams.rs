@@ -23,7 +23,7 @@ use crate::rpc::call::{AbortFuture, Call, CallRecorder};
 use crate::rpc::client::ClientState;
 use crate::rpc::error::RpcError;
 use crate::rpc::event_batch::{self, EventBatch};
-use crate::rpc::reply::{self, BodyChunk, ReplyBody, StreamAccount, UnaryResponse as _};
+use crate::rpc::reply::{self, BodyChunk, ReplyBody, StreamAccount};
 use crate::service::caller::Caller;
 use crate::service::election::ElectionObserver;
 use crate::service::health::HealthWatch;

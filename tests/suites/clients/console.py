@@ -525,7 +525,7 @@ class Policies(ConsoleTest):
         self.change("Candidate", "Activate")
         self.assertIn("10 are allowed", self.refusal("/big", "x" * 11, member=0))
         expect(self.page.get_by_role("table", name="Verdicts")).to_contain_text(re.compile("deny.*/big.*has 11 bytes"))
-        expect(self.card("Recent decisions")).to_contain_text(re.compile("n3.*would deny.*<img src=x"))
+        expect(self.card("Recent decisions")).to_contain_text(re.compile("n2.*would deny.*<img src=x"))
 
         self.click("link", "Change configuration")
         self.load("many")

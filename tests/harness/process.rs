@@ -66,6 +66,28 @@ pub fn signal(id: u32, name: &str) {
     };
     let process = Pid::from_raw(id.cast_signed()).expect("a process id is positive");
     kill_process(process, signal).unwrap_or_else(|error| panic!("signal {name} to {id}: {error}"));
+    if signal == Signal::STOP {
+        wait_until_stopped(id);
+    }
+}
+
+/// SIGSTOP takes effect only once the thread that receives it gets the CPU. Until then, the other threads serve.
+fn wait_until_stopped(id: u32) {
+    let deadline = HangDeadline::after(HANG_TIMEOUT);
+    let state = |thread: fs::DirEntry| {
+        let stat = fs::read_to_string(thread.path().join("stat")).ok()?;
+        stat.rsplit_once(") ")?.1.chars().next()
+    };
+    loop {
+        let threads = fs::read_dir(format!("/proc/{id}/task")).into_iter().flatten().flatten();
+        let states = String::from_iter(threads.filter_map(state));
+        // A thread that waits for the disk stops on its return, if another one has begun the stop.
+        if !states.contains(['R', 'S']) && (states.contains(['T', 't']) || !states.contains('D')) {
+            return;
+        }
+        assert!(!deadline.has_passed(), "process {id} does not stop: its threads are in the states {states}");
+        std::thread::sleep(Duration::from_millis(1));
+    }
 }
 
 /// Raises this process's limit of open files. Tests of many connections exceed the usual soft limit of 1,024.

@@ -167,14 +167,10 @@ impl<'a> ModeChange<'a> {
         // Switching off must not wait for members. Without them, the member that is asked checks who is ready.
         let enforces = matches!(&request, Request::SetMode(set) if set.mode() == PluginMode::Enforce);
         let members = if self.run.dry_run || enforces { self.members(connection).await? } else { Vec::new() };
-        let (preview, after) = match foresee(self.plugin(), request.clone().into(), self.before.epoch, &members) {
-            Ok(after) => {
-                let subjects = Vec::from_iter(self.subject(&request, after.as_ref()));
-                (self.preview(connection, after.as_ref(), subjects).await?, after)
-            }
-            Err(refusal) if self.run.dry_run || enforces => bail!(refusal),
-            Err(_) => (Preview::default(), None),
-        };
+        let after =
+            foresee(self.plugin(), request.clone().into(), self.before.epoch, &members).map_err(anyhow::Error::msg)?;
+        let subjects = Vec::from_iter(self.subject(&request, after.as_ref()));
+        let preview = self.preview(connection, after.as_ref(), subjects).await?;
         if self.run.dry_run {
             self.show(&self.unchanged(), &preview);
             return Ok(());

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kuorum_plugin_host::{PluginFailure, PluginScope, PolicyKind, PreparedPlugin, TriedTarget};
+use kuorum_plugin_host::{PluginFailure, PluginScope, PolicyKind, PreparedPlugin, TEST_ID_PREFIX, TriedTarget};
 use kuorum_policy::jobs::trial::Trial;
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginLoad, PluginLoadRequest, PluginRevision, PluginTrialPlan, PluginTrialRequest, PluginTrialResponse,
@@ -92,7 +92,12 @@ async fn try_target(
     response: &mut PluginTrialResponse,
 ) -> Result<()> {
     let tried = node.pools.long.run(JobOwner::of(node, caller), move || target.try_target(rand::random()));
-    let late = || Ok(Err(format!("it has not stored a test backup within {} s", TARGET_TIMEOUT.as_secs())));
+    let late = || {
+        let seconds = TARGET_TIMEOUT.as_secs();
+        Ok(Err(format!(
+            "it has not stored a test backup within {seconds} s; one named {TEST_ID_PREFIX}-* may stay there"
+        )))
+    };
     match timeout(TARGET_TIMEOUT, tried).await.unwrap_or_else(|_| late())? {
         Ok(TriedTarget { location, backups, undeleted }) => {
             let mut text = "take over the backups: it has stored, listed and read a test backup".to_owned();

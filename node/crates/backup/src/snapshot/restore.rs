@@ -13,9 +13,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use kuorum_base::clock::date;
-use kuorum_base::files;
-use kuorum_base::parallel::Threads;
-use kuorum_base::progress::Progress;
+use kuorum_base::{files, warn};
+use kuorum_base::{files, warn};
+use kuorum_base::{files, warn};
 use kuorum_proto::leasepb::Lease;
 use kuorum_state::alarm;
 use kuorum_state::apply;
@@ -179,8 +179,13 @@ impl RestoreSource {
             Plaintext::Unencrypted(file) => BoltReader::open(file)?,
             content @ (Plaintext::Decrypted { .. } | Plaintext::Compressed(_)) => BoltReader::of(content)?,
         };
-        if check != HashCheck::Skipped && !reader.check_hash()? {
-            return Err(RestoreError::NoHash);
+        match (reader.check_hash(), check) {
+            (Ok(true), _) | (Ok(false), HashCheck::Skipped) => {}
+            (Err(error), HashCheck::Skipped) => {
+                warn!("the snapshot fails its hash check, and may be damaged", error = error.to_string());
+            }
+            (Ok(false), _) => return Err(RestoreError::NoHash),
+            (Err(error), _) => return Err(error.into()),
         }
         Self::new(reader)
     }

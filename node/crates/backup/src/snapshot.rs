@@ -38,7 +38,7 @@ pub use error::RestoreError;
 pub use etcd_dir::{DATABASE_FILE, EtcdDataDir, is_unsupported};
 pub use live::{LiveDatabase, LiveState};
 pub use policy::{PolicyReport, PolicyState, RevisionReport};
-pub use replay::Replay;
+pub use replay::{DatedRevisions, HistoryReader, Replay};
 pub use restore::{RestoreSource, RestoreSummary, RestoreTarget};
 pub use save::{PreparedSnapshot, SnapshotError};
 pub use size::etcd_bytes;

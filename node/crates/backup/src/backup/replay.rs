@@ -267,7 +267,8 @@ impl ChainReplay {
         for (index, data) in entries.into_iter().filter(|(index, _)| *index > self.reached) {
             // The last entry may be known from a piece, and lie within a block of a member that has caught up.
             let is_late = self.last.is_some_and(|last| index > last);
-            if is_late || self.point == RestorePoint::Revision(replay.revision()) && replay.would_write(&data)? {
+            let before = replay.revision();
+            if is_late || self.point.last_revision().is_some_and(|last| last <= before) && replay.would_write(&data)? {
                 return Ok(false);
             }
             self.last_change = Some((index, data.clone()));
@@ -275,7 +276,7 @@ impl ChainReplay {
                 let text = format!("entry {index} was applied by the member, but is refused on replay");
                 return Err(ReplayError::Mismatch(text));
             }
-            replay.at_ms = Some(at_ms);
+            replay.set_time(before, at_ms)?;
             Self::compare_hash(member_hash, replay)?;
         }
         if through >= self.reached && revision != UNKNOWN_REVISION && revision != replay.revision() {

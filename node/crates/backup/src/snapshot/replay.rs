@@ -5,6 +5,7 @@
 //!
 //! The entries may write many times what the store ever held. So compacted history is removed from the disk on the way.
 
+use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -29,6 +30,20 @@ use super::policy::CarriedPolicy;
 /// Compacted history is removed once the store has grown by its size divided by this, and by [`GROWTH_BYTES_MIN`].
 const GROWTH_DIVISOR: u64 = 4;
 const GROWTH_BYTES_MIN: u64 = 4 << 20;
+
+/// A reader of the history is called after this many different times at the latest.
+const TIMES_MAX: usize = 65_536;
+
+/// Reads the history of a store during a replay, before a compaction takes it. It gets the store, and the times of the
+/// revisions since its last call, ascending.
+pub type HistoryReader = Box<dyn FnMut(&Store, &[DatedRevisions]) -> io::Result<()>>;
+
+/// The revisions from `first` on were written at a Unix time, up to those of the next such record.
+#[derive(Clone, Copy, Debug)]
+pub struct DatedRevisions {
+    pub first: Revision,
+    pub at_ms: u64,
+}
 
 pub struct Replay {
     store: Store,
@@ -56,6 +71,9 @@ pub struct Replay {
     /// The last entry that changed users, leases or alarms since the last new revision.
     pub(super) last_non_kv_change: Option<Index>,
     pub(super) last_hash: Option<KvHash>,
+    pub(super) history_reader: Option<HistoryReader>,
+    /// The times that `history_reader` has not got yet.
+    times: Vec<DatedRevisions>,
 }
 
 impl Replay {
@@ -89,6 +107,8 @@ impl Replay {
             passed_over: Vec::new(),
             last_non_kv_change: None,
             last_hash: None,
+            history_reader: None,
+            times: Vec::new(),
         })
     }
 
@@ -120,6 +140,9 @@ impl Replay {
             if let Command::Level(change) = &command {
                 return Level(change.level).check_known(format_args!("Raft entry {index}")).map(|_| true);
             }
+            if matches!(command, Command::Compact(_)) {
+                self.read_history()?;
+            }
             // The entry passed admission under the policies of its time.
             self.epoch.set(header.policy_epoch);
             let is_non_kv = match &command {
@@ -143,6 +166,25 @@ impl Replay {
             self.reclaim()?;
         }
         Ok(outcome.is_ok())
+    }
+
+    /// Notes the time of the entry that was applied last. The store was at the revision `before` until then.
+    pub(crate) fn set_time(&mut self, before: Revision, at_ms: u64) -> Result<(), StorageError> {
+        self.at_ms = Some(at_ms);
+        let is_new = self.revision() > before && self.times.last().is_none_or(|last| last.at_ms != at_ms);
+        if self.history_reader.is_some() && is_new {
+            self.times.push(DatedRevisions { first: before.next(), at_ms });
+        }
+        if self.times.len() < TIMES_MAX { Ok(()) } else { self.read_history() }
+    }
+
+    /// Shows the history so far to its reader, if there is one.
+    pub(super) fn read_history(&mut self) -> Result<(), StorageError> {
+        let Some(mut reader) = self.history_reader.take() else { return Ok(()) };
+        self.commit()?;
+        let read = reader(&self.store, &std::mem::take(&mut self.times));
+        self.history_reader = Some(reader);
+        read.map_err(|source| StorageError::Io { path: self.dir.clone(), source })
     }
 
     fn change_policy(&mut self, command: Command) -> Result<(), StorageError> {

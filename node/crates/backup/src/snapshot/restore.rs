@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use kuorum_base::clock::date;
-use kuorum_base::{files, warn};
-use kuorum_base::{files, warn};
+use kuorum_base::parallel::Threads;
+use kuorum_base::progress::Progress;
 use kuorum_base::{files, warn};
 use kuorum_proto::leasepb::Lease;
 use kuorum_state::alarm;
@@ -34,7 +34,7 @@ use super::etcd;
 use super::etcd_dir::EtcdDataDir;
 use super::history::{HistorySorter, HistoryTotals, StorePlan, VerifiedStore};
 use super::policy::{CarriedPolicy, PolicyReport, PolicyState};
-use super::replay::{Replay, current_hash};
+use super::replay::{HistoryReader, Replay, current_hash};
 use crate::encryption::{DecryptionKeys, Plaintext};
 
 /// Where an etcd data directory has its database and its WAL.
@@ -52,6 +52,7 @@ pub struct RestoreSource {
     /// The history, if it has been read already. `buckets` has it otherwise.
     history: Option<HistorySorter>,
     replay_fn: Option<ReplayFn>,
+    history_reader: Option<HistoryReader>,
     skips_policy: bool,
     /// True if the restore has yet to verify the file's SHA-256.
     is_hash_pending: bool,
@@ -206,6 +207,7 @@ impl RestoreSource {
             buckets,
             history,
             replay_fn: None,
+            history_reader: None,
             skips_policy: false,
             is_hash_pending: false,
             is_policy_stale: false,
@@ -233,6 +235,13 @@ impl RestoreSource {
     #[must_use]
     pub fn without_policy(self) -> Self {
         Self { skips_policy: true, ..self }
+    }
+
+    /// Shows all of the history of backups to a reader, also what their replay compacts. Such a store serves no member,
+    /// so the restore saves the scan for its HashKV, and reports that of the full backup.
+    #[must_use]
+    pub fn read_by(self, reader: HistoryReader) -> Self {
+        Self { history_reader: Some(reader), ..self }
     }
 
     /// The last Raft index in the snapshot. 0 if it is not recorded.
@@ -330,14 +339,17 @@ impl RestoreSource {
         writer.commit(target.applied)?;
         let (mut verified_revision, mut source_revision, mut at_ms, mut is_partial) = (Revision(0), last, None, false);
         let mut passed_over = Vec::new();
+        let needs_hash = self.history_reader.is_none();
         if let Some(replay_fn) = self.replay_fn {
             let mut replay = Replay::new(store, writer, dir, policy, target.applied, target.ttl_seconds_min)?;
             replay.last_hash = Some(hash);
+            replay.history_reader = self.history_reader;
             replay_fn(&mut replay)?;
+            replay.read_history()?;
             (verified_revision, source_revision) = (replay.verified_revision, replay.revision());
             (at_ms, is_partial) = (replay.at_ms, replay.is_partial);
             passed_over = std::mem::take(&mut replay.passed_over);
-            if target.is_new_cluster {
+            if target.is_new_cluster && needs_hash {
                 // Members restored to different points must get different cluster ids, though they began with the same
                 // file.
                 hash = replay.hash().map_err(hash_error)?;
@@ -366,7 +378,7 @@ impl RestoreSource {
             revision: store.revision(),
             compacted: store.compacted(),
             keys: store.key_count(),
-            hash: current_hash(store, Some(hash)).map_err(hash_error)?.hash,
+            hash: if needs_hash { current_hash(store, Some(hash)).map_err(hash_error)?.hash } else { hash.hash },
             cluster_id,
             verified_revision,
             source_revision,

@@ -177,7 +177,7 @@ impl State {
             RestorePoint::Newest if attempt.branch.is_none() && self.wrong_clock_ms == 0 => {
                 self.check_unasked(attempt, number)
             }
-            RestorePoint::Newest | RestorePoint::Revision(_) | RestorePoint::Time(_) => {}
+            RestorePoint::Newest | RestorePoint::Revision(_) | RestorePoint::Time(_) | RestorePoint::Span { .. } => {}
         }
     }
 

@@ -31,6 +31,22 @@ pub enum RestorePoint {
     Revision(Revision),
     /// Unix time in milliseconds.
     Time(u64),
+    /// For a reader of the history: the earliest revisions of this span that one route has. It may begin later and end
+    /// earlier. The request must name a branch.
+    Span {
+        after: Revision,
+        through: Revision,
+    },
+}
+
+impl RestorePoint {
+    /// The revision past which a replay does not go.
+    pub(in crate::backup) fn last_revision(self) -> Option<Revision> {
+        match self {
+            Self::Revision(last) | Self::Span { through: last, .. } => Some(last),
+            Self::Newest | Self::Time(_) => None,
+        }
+    }
 }
 
 /// A restore point, and the cluster that it belongs to.
@@ -128,6 +144,7 @@ impl Reading<'_> {
             RestorePoint::Newest => self.to_newest(),
             RestorePoint::Revision(revision) => self.to_revision(revision.0),
             RestorePoint::Time(at_ms) => self.to_time(at_ms),
+            RestorePoint::Span { after, through } => self.through_span(after.0, through.0),
         }
     }
 
@@ -180,6 +197,24 @@ impl Reading<'_> {
         let mut route = self.furthest(branch, |full| anchor.includes(full) && full.taken_ms <= at_ms);
         let time_cut = anchor.cut(&mut route).ok_or_else(refusal)?;
         Ok(Route { time_cut: Some(time_cut), ..self.finish(&route) })
+    }
+
+    /// Begins with the latest full backup up to `after`. If that leads no further, it begins with the next one, whose
+    /// MVCC history may reach back. The route is empty if there is neither.
+    fn through_span(&self, after: i64, through: i64) -> Result<Route, NoRoute> {
+        let branch = self.request.cluster.ok_or_else(|| "a span of revisions needs a cluster".to_owned())?;
+        let mut route = self.furthest(branch, |full| full.revision <= after);
+        if route.last().is_none_or(|last| last.backup.revision <= after) {
+            let fulls =
+                self.inventory.links_of(branch).filter(|link| link.start == Start::Full && self.is_readable(link));
+            let Some(next) = fulls.map(|full| full.backup.revision).filter(|revision| *revision > after).min() else {
+                let passed_over = self.unreadable.iter().map(Unreadable::text).collect();
+                return Ok(Route { passed_over, ..Route::whole([]) });
+            };
+            route = self.furthest(branch, |full| full.revision <= next);
+        }
+        route.truncate(route.partition_point(|link| link.backup.revision < through) + 1);
+        Ok(self.finish(&route))
     }
 
     fn is_readable(&self, link: &Link) -> bool {

@@ -100,6 +100,7 @@ pub use member::BackupParts;
 pub use own_directory::BackupDir;
 pub use plugin_target::PluginTarget;
 pub use reader::{BackupPlace, BackupReader, route_in};
+pub use replay::HashTiming;
 pub use restore::{BackupFault, check, inventory, inventory_of, open_one};
 pub use selection::BackupTargets;
 pub use status::{BackupHandle, BackupRequest, Consent, ListedReach, TakenBackup};

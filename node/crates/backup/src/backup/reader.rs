@@ -15,7 +15,7 @@ use super::decision::reading::{NoRoute, Reading, RestorePoint, RestoreRequest, R
 use super::directory::DirectoryTarget;
 use super::fetch::{self, CopyForm};
 use super::inventory::Inventory;
-use super::replay::BackupFiles;
+use super::replay::{BackupFiles, HashTiming};
 use super::restore;
 use super::target::{ListedObject, Target};
 use crate::encryption::{self, DecryptionKeys};
@@ -107,6 +107,12 @@ impl<'a> BackupReader<'a> {
     pub fn new(place: BackupPlace<'a>, keys: DecryptionKeys) -> Self {
         let files = BackupFiles::new(DirectoryTarget::new(place.dir()), keys);
         Self { place, objects: Vec::new(), downloaded: BTreeSet::new(), files, sound: BTreeSet::new(), full: None }
+    }
+
+    #[must_use]
+    pub fn with_hash_timing(mut self, timing: HashTiming) -> Self {
+        self.files.hash_timing = timing;
+        self
     }
 
     /// Opens the backups for a restore. The error says which backup is unusable, or which restore points exist.

@@ -26,17 +26,27 @@ use crate::snapshot::{Replay, RestoreError, RestoreSource};
 const HELD_FILES_MAX: u64 = 2_048;
 const HELD_FILES_DIVISOR: u64 = 2;
 
+/// The moment at which the SHA-256 of a full backup is verified.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum HashTiming {
+    /// A route can then avoid a corrupt backup.
+    First,
+    /// This takes less time, but a corrupt backup fails the restore.
+    BesideImport,
+}
+
 /// The backups in a directory, with the keys that open them.
 pub(super) struct BackupFiles {
     pub(super) directory: DirectoryTarget,
     pub(super) keys: DecryptionKeys,
+    pub(super) hash_timing: HashTiming,
     /// These stay readable if a running member or a copy removes them.
     held: BTreeMap<String, File>,
 }
 
 impl BackupFiles {
     pub(super) fn new(directory: DirectoryTarget, keys: DecryptionKeys) -> Self {
-        Self { directory, keys, held: BTreeMap::new() }
+        Self { directory, keys, hash_timing: HashTiming::First, held: BTreeMap::new() }
     }
 
     /// Opens the last objects of a route now, since pieces are the first to be removed. The check reports an error.
@@ -55,10 +65,13 @@ impl BackupFiles {
         self.directory.was_completed(id) || self.directory.file(id).is_ok_and(|file| file.exists())
     }
 
-    /// Opens a full backup, and verifies its SHA-256.
+    /// Opens a full backup, whose SHA-256 is verified before anything is replayed onto it.
     pub(super) fn open_full(&self, id: &str) -> Result<RestoreSource, RestoreError> {
         let file = self.directory.file(id).map_err(|error| RestoreError::Backups(error.to_string()))?;
-        RestoreSource::open(&file, false, &self.keys)
+        match self.hash_timing {
+            HashTiming::First => RestoreSource::open(&file, false, &self.keys),
+            HashTiming::BesideImport => RestoreSource::open_for_restore(&file, &self.keys),
+        }
     }
 
     /// Reads an increment or a piece, and verifies its checksums.

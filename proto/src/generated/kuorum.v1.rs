@@ -5289,6 +5289,9 @@ pub struct MomentResponse {
     /// The member's clock.
     #[prost(uint64, tag = "7")]
     pub now_ms: u64,
+    /// True if nothing has compacted the history so far, and this member knows of no flag or plugin that would.
+    #[prost(bool, tag = "8")]
+    pub keeps_history: bool,
 }
 impl ::prost::Name for MomentResponse {
     const NAME: &'static str = "MomentResponse";
@@ -5313,7 +5316,7 @@ pub struct LogRequest {
     /// The most entries to return. 0 stands for 100, and more than 1,000 for 1,000.
     #[prost(uint32, tag = "4")]
     pub limit: u32,
-    /// Report only revisions that deleted a key.
+    /// Report only deletes.
     #[prost(bool, tag = "5")]
     pub deletes_only: bool,
 }
@@ -5349,8 +5352,8 @@ impl ::prost::Name for LogResponse {
         "/kuorum.v1.LogResponse".into()
     }
 }
-/// A burst of writes. Either each of its revisions deleted a key, or none did. The revision before `first_revision` undoes it.
-/// Bursts of the two kinds may overlap, and a burst may continue on the next page.
+/// A burst of writes: all writes below `common_prefix` from `first_revision` to `last_revision`. If it counts only deletes or
+/// only puts, it has only those. Bursts of other keys or kinds may overlap it in time, and it may continue on the next page.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LogEntry {
     #[prost(int64, tag = "1")]
@@ -5372,6 +5375,9 @@ pub struct LogEntry {
     /// The longest prefix that all of its keys have. For one key, that key.
     #[prost(bytes = "bytes", tag = "8")]
     pub common_prefix: ::prost::bytes::Bytes,
+    /// It only deleted keys that had a lease, as an expiry does. Such deletes are in no other burst.
+    #[prost(bool, tag = "9")]
+    pub is_leased: bool,
 }
 impl ::prost::Name for LogEntry {
     const NAME: &'static str = "LogEntry";

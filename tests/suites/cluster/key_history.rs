@@ -130,7 +130,10 @@ async fn the_log_shows_a_loop_of_deletes_amid_puts_and_the_command_that_undoes_i
         client.put("/b", "v").await.unwrap();
     }
     let since = format!("--since={}", humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(since_ms)));
-    assert_eq!(logged(&member, None, &["--prefix=/a/", &since]), ["4-31 +0 ~0 -10 /a/k", "3-30 +1 ~9 -0 /a/x"]);
+    assert_eq!(
+        logged(&member, None, &["--prefix=/a/", &since]),
+        ["4-31 +0 ~0 -10 /a/k", "6-30 +0 ~9 -0 /a/x", "3-3 +1 ~0 -0 /a/x"]
+    );
     assert_eq!(logged(&member, None, &["--all", "--deletes"]), ["4-31 +0 ~0 -10 /a/k"]);
     assert_eq!(logged(&member, None, &["/a/k1"]), ["7-7 +0 ~0 -1 /a/k1", "2-2 +1 ~0 -0 /a/k1"]);
     assert_eq!(keys_log(&member, None, &["--all", "--limit=1", "-o", "json"]).json()["more"], json!(true));
@@ -150,36 +153,42 @@ async fn the_log_shows_a_loop_of_deletes_amid_puts_and_the_command_that_undoes_i
     compact(&client, 3).await;
     let table = keys_log(&member, None, &["--prefix=/a/"]).out;
     assert!(table.contains("6-30") && table.contains("after revision 3") && table.contains("backups"), "{table}");
-    let undo = Vec::from_iter(table.lines().last().unwrap().split_whitespace().skip(1).chain(["--yes"]));
+    let command = table.lines().find(|line| line.contains("--deletes --revision 3 --through 31")).unwrap();
+    let undo = Vec::from_iter(command.split_whitespace().skip(1).chain(["--yes"]));
     kuorum(&undo);
     assert_eq!(client.count(kv::range("/a/k", "/a/l")).await, 10);
-    for (flag, advice) in [("--from=/backups", "live history"), ("--since=2200-01-01T00:00:00Z", "future")] {
+    for (flag, advice) in [("--from=/none", "name a directory of backups"), ("--since=2200-01-01T00:00:00Z", "future")]
+    {
         let refused = keys_log(&member, None, &["--all", flag]);
         assert!(refused.code != 0 && refused.err.lines().count() == 1 && refused.err.contains(advice), "{refused:?}");
     }
 }
 
 #[tokio::test]
-async fn the_command_undoes_a_bulk_delete_amid_small_ones_and_warns_of_puts_within_a_burst() {
+async fn the_json_names_the_largest_delete_and_marks_expiries() {
     let member = Member::started(&Subject::kuorum(), &[]).await;
     let client = member.client();
-    // Revisions 2 to 5.
-    for key in ["/y/a", "/y/b"] {
-        client.put(key, "v").await.unwrap();
-        delete(&client, key, "").await;
+    client.lease.clone().lease_grant(pb::LeaseGrantRequest { ttl: 600, id: 7 }).await.unwrap();
+    // Revisions 2 to 7.
+    for (name, count, lease) in [("k", 20, 0), ("lock", 100, 7)] {
+        let put = |number| RequestPut(pb::PutRequest { lease, ..kv::put(format!("/y/{name}{number}"), "v") });
+        client.commit((0..count).map(put)).await;
     }
-    let log = || keys_log(&member, None, &["--prefix=/y/", "--deletes", "-o", "json"]).json();
-    let joined = log();
-    assert!(joined["command"].as_str().unwrap().ends_with("--revision 2"), "{joined}");
-    assert!(joined["warnings"][0].as_str().unwrap().contains("--revision 4"), "{joined}");
-
-    client.commit((0..100).map(|number| RequestPut(kv::put(format!("/y/k{number}"), "v")))).await;
-    let before = delete(&client, "/y/", "/z").await - 1;
+    delete(&client, "/y/k", "/y/l").await;
     client.put("/y/a", "v").await.unwrap();
     delete(&client, "/y/a", "").await;
-    let apart = log();
-    assert!(apart["command"].as_str().unwrap().ends_with(&format!("--revision {before}")), "{apart}");
-    assert_eq!(apart["warnings"], json!([]));
+    client.lease.clone().lease_revoke(pb::LeaseRevokeRequest { id: 7 }).await.unwrap();
+    let log = keys_log(&member, None, &["--prefix=/y/", "--deletes", "-o", "json"]).json();
+    assert!(log["command"].as_str().unwrap().contains("--prefix /y/k --deletes --revision 3 --through 4"), "{log}");
+    assert_eq!(log["warnings"], json!([]));
+    for log in [log, keys_log(&member, None, &["/y/lock1", "-o", "json"]).json()] {
+        assert_eq!(
+            (&log["entries"][0]["leased"], &log["entries"][0]["command"]),
+            (&json!(true), &Value::Null),
+            "{log}"
+        );
+        assert_eq!(log["entries"][1]["leased"], json!(false), "{log}");
+    }
 }
 
 #[tokio::test]
@@ -190,7 +199,7 @@ async fn a_restored_history_and_a_large_revision_are_counted_whole() {
         client.commit((0..count).map(|number| RequestPut(kv::put(format!("k{number}"), "")))).await;
     }
     delete(&client, "k", "l").await;
-    let expected = ["4-4 +0 ~0 -9000 k", "2-3 +9000 ~3000 -0 k"];
+    let expected = ["4-4 +0 ~0 -9000 k", "3-3 +6000 ~3000 -0 k", "2-2 +3000 ~0 -0 k"];
     assert_eq!(logged(&member, None, &["--all"]), expected);
     client.put("z", "").await.unwrap();
     let file = member.home().join("snapshot.db").display().to_string();
@@ -238,10 +247,8 @@ async fn the_log_and_a_diff_show_nothing_of_keys_that_the_user_may_not_read() {
     make_all(&client.channel, &setup, None).await;
     assert_eq!(logged(&member, Some("ann:hers"), &["--all"]), ["5-5 +0 ~0 -1 k3", "3-4 +1 ~2 -0 k"]);
     assert_eq!(logged(&member, Some("root:secret"), &["--all"]), ["3-7 +2 ~3 -0 ", "5-6 +0 ~0 -3 "]);
-    for (user, keys) in [("ann:hers", "--prefix k3"), ("root:secret", "--all")] {
-        let table = keys_log(&member, Some(user), &["--all"]).out;
-        assert!(table.lines().last().unwrap().contains(keys), "{table}");
-    }
+    let hers = keys_log(&member, Some("ann:hers"), &["--all"]);
+    assert!(hers.out.contains("restore k3 --deletes") && hers.err.contains("only a part of these keys"), "{hers:?}");
     for keys in ["--prefix=k5", "k5"] {
         assert!(keys_log(&member, Some("ann:hers"), &[keys]).refusal().contains("permission"), "{keys}");
     }

@@ -2,6 +2,7 @@
 //!
 //! `reading` has `list`, `get` and `diff`, `restoring` the plans and modes of `restore`, and `refusals` bad flags and missing
 //! permissions. `random` restores among racing writers and faults. It holds the command at a `gate`, and checks the `ledger`.
+//! `rows` undoes the rows of `log`, also from backups.
 
 mod gate;
 mod ledger;
@@ -9,6 +10,7 @@ mod random;
 mod reading;
 mod refusals;
 mod restoring;
+mod rows;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -62,9 +64,12 @@ impl Shell {
         format!("kuorum keys {words} --endpoints {}", self.endpoints)
     }
 
-    /// Runs a command line, which must leave no scratch data.
+    /// Runs a command line, which must leave no scratch data unless it is a plan that says so.
     async fn run(&self, line: &str) -> Printed {
         let printed = self.wait(self.start(line)).await;
+        if printed.out.contains("so a copy stays in") {
+            self.scratch().into_iter().for_each(|dir| fs::remove_dir_all(dir).unwrap());
+        }
         self.assert_no_scratch();
         printed
     }

@@ -1,4 +1,4 @@
-//! `kuorum keys restore --namespace`, on objects as an API server stores them in JSON. `make kubernetes-undo` has a real one.
+//! `kuorum keys restore --namespace` and `--crd`, on objects as an API server stores them in JSON. `make kubernetes-undo` has a real one.
 
 use std::collections::BTreeMap;
 
@@ -189,6 +189,11 @@ async fn a_moment_after_the_deletion_began_is_answered_with_a_command_that_works
     assert_eq!(stored(&member).await.len(), 1);
 }
 
+/// Progress and warnings may come before a refusal.
+fn last_line(printed: Printed) -> Printed {
+    Printed { out: String::new(), err: printed.err.lines().last().unwrap().to_owned(), ..printed }
+}
+
 async fn compact(member: &Member, revision: i64) {
     member.client().kv.compact(CompactionRequest { revision, physical: true }).await.unwrap();
 }
@@ -248,11 +253,17 @@ async fn a_compacted_deletion_leads_to_the_backups() {
     compact(&member, put(&member, &[Object::namespace("default")]).await).await;
     now(&member, &[]);
     for words in [String::new(), format!("--from {}", target.dir.display())] {
-        let mut refused = restore(&member, &format!("--namespace shop {words}"));
-        refused.err = refused.err.lines().last().unwrap().replace("--time TIME", &format!("--revision {whole}"));
-        assert_eq!(run_printed_keys_command(&refused).json()["revision"], whole);
-        refused.err = format!(": {}", refused.err.split('`').nth(1).unwrap());
-        assert_eq!(run_printed_keys_command(&refused).json()["keys"][1]["key"], "/registry/namespaces/shop");
+        let log = run_printed_keys_command(&last_line(restore(&member, &format!("--namespace shop {words}")))).json();
+        let mut printed = Printed {
+            code: 1,
+            out: String::new(),
+            err: format!(": {} -o json --yes", log["command"].as_str().unwrap()),
+        };
+        // Each refusal names an earlier moment.
+        while printed.code != 0 {
+            printed = run_printed_keys_command(&last_line(printed));
+        }
+        assert_eq!(printed.json()["revision"], whole);
     }
 }
 
@@ -394,4 +405,112 @@ async fn an_object_that_was_restored_and_deleted_again_is_named() {
     delete(&member, &["secrets/"]).await;
     let printed = restore(&member, &format!("--namespace shop --revision {revision} --planned-at {planned_at} --yes"));
     assert!(printed.code == 1 && printed.err.contains("missing again after the restore: Secret key."), "{printed:?}");
+}
+
+#[tokio::test]
+async fn a_deleted_definition_returns_with_its_objects_and_never_as_terminating() {
+    let member = Member::started(&Subject::kuorum(), &[]).await;
+    let definition = Object::definition("widgets", "v1");
+    let widget = |place| Object::new("Widget", "example.com/widgets", place);
+    let kept = [Object::namespace("a"), Object::namespace("b"), Object::new("Deployment", "deployments", "b/web")];
+    put(&member, &kept).await;
+    let widgets = [widget("a/w"), widget("b/v").owned_by("Deployment web"), widget("gone/u")];
+    let others = [definition.clone(), Object::new("Gadget", "example.com/gadgets", "a/g")];
+    let whole = put(&member, &[&widgets[..], &others].concat()).await;
+    for _ in 0..2 {
+        put(&member, &[definition.clone().terminating()]).await;
+    }
+    let waiting = restore(&member, &format!("--crd widgets.example.com --revision {whole} --yes"));
+    assert!(waiting.refusal().contains("kubectl describe crd widgets.example.com"), "{waiting:?}");
+    let emptied = delete(&member, &["example.com/"]).await;
+    let doomed = restore(&member, &format!("--prefix /registry/example.com/widgets/ --revision {whole} --yes"));
+    assert!(doomed.code == 1 && doomed.err.contains("Wait until the CRD widgets.example.com is gone"), "{doomed:?}");
+    let gone = delete(&member, &[DEFINITIONS]).await;
+
+    let objects = restore(&member, &format!("--prefix /registry/example.com/widgets/a --revision {whole}")).json();
+    assert_warned(&objects, "is missing", "--crd widgets.example.com");
+    let row = restore(&member, &format!("--all --deletes --revision {emptied} --through {gone} --yes"));
+    assert!(row.code == 1 && stored(&member).await.len() == kept.len(), "{row:?}");
+    for refused in [last_line(row), restore(&member, "--crd widgets.example.com")] {
+        assert_eq!(run_printed_keys_command(&refused).json()["revision"], whole);
+    }
+    let done = restore(&member, &format!("--crd widgets.example.com --revision {whole} --yes")).json();
+    assert_eq!(planned_paths(&done), [&definition.path, &widgets[0].path, &widgets[1].path]);
+    assert_warned(&done, "their namespace is gone", "Widget gone/u");
+    assert_eq!(done["reverse"], "kubectl delete crd widgets.example.com");
+    let stored = stored(&member).await;
+    assert!(stored[&definition.path].value == definition.request().value);
+    assert!(stored[&definition.path].mod_revision < stored[&widgets[0].path].mod_revision);
+}
+
+#[tokio::test]
+async fn a_restore_by_prefix_fails_for_terminating_objects_and_names_their_moment() {
+    let member = Member::started(&Subject::kuorum(), &[]).await;
+    let claim =
+        |place| Object::new("PersistentVolumeClaim", "persistentvolumeclaims", place).owned_by("StatefulSet db");
+    let whole =
+        put(&member, &[Object::namespace("shop"), claim("shop/a"), claim("shop/b"), claim("shop/leaked")]).await;
+    put(&member, &[claim("shop/a").terminating()]).await;
+    delete(&member, &["persistentvolumeclaims/shop/leaked"]).await;
+    let later = put(&member, &[claim("shop/new")]).await;
+    let marked = put(&member, &[claim("shop/new").terminating()]).await;
+    let through = delete(&member, &["persistent"]).await;
+    let failed = restore(&member, &format!("--all --deletes --revision {marked} --through {through} --yes"));
+    assert!(
+        failed.code == 1 && failed.err.contains("were being deleted") && failed.err.contains("have owners"),
+        "{failed:?}"
+    );
+    assert_eq!(stored(&member).await.len(), 2);
+    let commands =
+        Vec::from_iter(failed.err.lines().filter(|line| line.starts_with("kuorum keys restore: restore one")));
+    assert_eq!(commands.len(), 2, "{failed:?}");
+    for (line, (revision, name)) in commands.into_iter().zip([(whole, "a"), (later, "new")]) {
+        let plan = run_printed_keys_command(&Printed { code: 1, out: String::new(), err: line.to_owned() }).json();
+        assert_eq!(plan["revision"], revision);
+        assert_eq!(planned_paths(&plan), [format!("persistentvolumeclaims/shop/{name}")]);
+    }
+}
+
+#[tokio::test]
+async fn an_encrypted_namespace_without_objects_is_not_restored_as_a_success() {
+    let member = Member::started(&Subject::kuorum(), &[]).await;
+    let encrypted = || Request::RequestPut(kv::put("/registry/namespaces/shop", "k8s:enc:aescbc:v1:key1:x"));
+    member.client().commit([encrypted()]).await;
+    let whole = put(&member, &[Object::new("Secret", "secrets", "shop/key")]).await;
+    member.client().commit([encrypted()]).await;
+    let emptied = delete(&member, &["secrets/"]).await;
+    delete(&member, &["namespaces/"]).await;
+    let refused = restore(&member, &format!("--namespace shop --revision {emptied} --yes"));
+    assert_eq!(run_printed_keys_command(&refused).json()["revision"], whole);
+}
+
+#[tokio::test]
+async fn pods_that_can_not_simply_return_are_named_or_left_to_their_controllers() {
+    let member = Member::started(&Subject::kuorum(), &[]).await;
+    let pod = |name| Object::new("Pod", "pods", &format!("shop/{name}"));
+    let objects = [
+        Object::namespace("shop"),
+        Object::new("Job", "jobs", "shop/once"),
+        pod("bare"),
+        pod("claim").owned_by("ReplicaSet web").spec(json!({ "resourceClaims": [{ "name": "gpu" }] })),
+        pod("gpu")
+            .owned_by("ReplicaSet web")
+            .spec(json!({ "containers": [{ "resources": { "limits": { "example.com/gpu": "1" } } }] })),
+        pod("once").owned_by("Job once").spec(json!({ "containers": [{ "resources": { "limits": { "cpu": "1" } } }] })),
+        Object::new("ReplicaSet", "replicasets", "shop/web"),
+        Object::new("ResourceClaim", "resourceclaims", "shop/gpu").owned_by("Pod claim"),
+    ];
+    let whole = put(&member, &objects).await;
+    delete(&member, &[""]).await;
+    for keys in ["--namespace shop", "--prefix /registry/"] {
+        let plan = restore(&member, &format!("{keys} --revision {whole}")).json();
+        ["claim", "gpu"].iter().for_each(|name| assert_warned(&plan, "have a device", name));
+        assert_warned(&plan, "belong to a Job", "once. --without-pods");
+        let plan = restore(&member, &format!("{keys} --revision {whole} --without-pods")).json();
+        let pods = planned_paths(&plan).into_iter().filter(|path| path.starts_with("pods/"));
+        assert_eq!(Vec::from_iter(pods), ["pods/shop/bare"]);
+        assert!(!plan["warnings"].to_string().contains("device"), "{plan}");
+    }
+    let plan = restore(&member, &format!("--namespace shop --revision {whole} --without-pods")).json();
+    assert_warned(&plan, "their owners are gone", "ResourceClaim gpu");
 }

@@ -93,6 +93,12 @@ pub enum Command<'a> {
     DeleteNamespace {
         name: &'a str,
     },
+    DeleteDefinition {
+        name: &'a str,
+    },
+    DescribeDefinition {
+        name: &'a str,
+    },
     DescribeNamespace {
         name: &'a str,
     },
@@ -184,6 +190,8 @@ impl Command<'_> {
                 Line::of("mkdir").path(to).then("mv").path(from.trim_end_matches('/')).raw("/*").path(to)
             }
             Self::DeleteNamespace { name } => Line::of("kubectl delete namespace").word(name),
+            Self::DeleteDefinition { name } => Line::of("kubectl delete crd").word(name),
+            Self::DescribeDefinition { name } => Line::of("kubectl describe crd").word(name),
             Self::DescribeNamespace { name } => Line::of("kubectl describe namespace").word(name),
             Self::AddRustTarget { target } => Line::of("rustup target add").word(target),
             Self::CargoFeatures { package } => Line::of("cargo tree -e features -i").word(package),

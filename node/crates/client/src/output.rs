@@ -79,13 +79,19 @@ pub fn headed_table(headings: &[&str], rows: impl Iterator<Item = Vec<String>>) 
 
 /// Writes rows of equal length as a table.
 pub fn table(rows: Vec<Vec<String>>) {
+    table_lines(rows).iter().for_each(|text| line(text));
+}
+
+/// The lines of [`table`], one for each row.
+pub fn table_lines(rows: Vec<Vec<String>>) -> Vec<String> {
     let rows: Vec<Vec<String>> = rows.into_iter().map(|row| row.iter().map(|cell| sanitize(cell)).collect()).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let widths: Vec<usize> = (0..rows.first().map_or(0, Vec::len)).map(width).collect();
-    for row in &rows {
+    let text = |row: &Vec<String>| {
         let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}", width = width + GAP));
-        line(cells.collect::<String>().trim_end());
-    }
+        cells.collect::<String>().trim_end().to_owned()
+    };
+    rows.iter().map(text).collect()
 }
 
 /// Microseconds as milliseconds, with two decimals.

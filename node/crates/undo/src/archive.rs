@@ -4,6 +4,7 @@
 //! replay tells their results.
 
 mod backups;
+mod history;
 mod scratch_store;
 mod snapshot;
 
@@ -25,6 +26,7 @@ use kuorum_store::mvcc::Store;
 use kuorum_store::storage::StorageError;
 use rustix::io::Errno;
 
+pub(super) use self::history::{History, HistoryPart, HistorySink, Section};
 use self::scratch_store::{ScratchStore, Workspace};
 use super::arguments::Moment;
 use super::cluster::Cluster;
@@ -76,7 +78,18 @@ pub(super) struct Archive {
     _dir: ScratchDir,
 }
 
-/// The arguments of [`Archive::open`].
+/// The source that a command names, and the moment that it is about.
+#[derive(Clone, Copy)]
+pub(super) struct ArchiveSource<'a> {
+    pub(super) flags: &'a ArchiveFlags,
+    pub(super) moment: Moment,
+    pub(super) work_dir: Option<&'a Path>,
+    /// Its backups are preferred if several clusters share the target.
+    pub(super) live_cluster: Option<&'a Cluster>,
+    pub(super) warnings: &'a Warnings,
+}
+
+/// An [`ArchiveSource`] that is checked.
 #[derive(Clone, Copy)]
 struct ArchiveRequest<'a> {
     from: &'a Path,
@@ -87,19 +100,28 @@ struct ArchiveRequest<'a> {
     warnings: &'a Warnings,
 }
 
-impl Archive {
-    /// `None` without `--from`. Of backups that several clusters share, those of `live_cluster` are preferred.
-    pub(super) fn open(
-        flags: &ArchiveFlags,
-        moment: Moment,
-        work_dir: Option<&Path>,
-        live_cluster: Option<&Cluster>,
-        warnings: &Warnings,
-    ) -> Result<Option<Self>> {
+impl ArchiveRequest<'_> {
+    fn has_backups(&self) -> bool {
+        is_plugin(self.from) || is_backups(self.from)
+    }
+}
+
+impl ArchiveSource<'_> {
+    /// `None` without `--from`.
+    pub(super) fn open(self) -> Result<Option<Archive>> {
+        self.with(|request| if request.has_backups() { backups::open(request) } else { snapshot::open(request) })
+    }
+
+    /// Lets `read` go through the source's history. `None` without `--from`.
+    pub(super) fn with_history<T>(self, read: impl FnOnce(History<'_>) -> Result<T>) -> Result<Option<T>> {
+        self.with(|request| read(History::open(request)?))
+    }
+
+    fn with<T>(self, open: impl FnOnce(ArchiveRequest<'_>) -> Result<T>) -> Result<Option<T>> {
+        let Self { flags, moment, work_dir, live_cluster, warnings } = self;
         let Some(from) = &flags.from else { return flags.refuse_without_source().map(|()| None) };
         let from = &local_target::checked_place(from)?;
-        let is_plugin = is_plugin(from);
-        if !is_plugin {
+        if !is_plugin(from) {
             if let Err(error) = fs::metadata(from) {
                 bail!(
                     "--from {}{}: {error}; name a directory of backups, a backup-target plugin or a snapshot",
@@ -112,8 +134,7 @@ impl Archive {
         logging::use_plain_lines();
         let workspace = Workspace::new(work_dir, warnings.clone());
         let request = ArchiveRequest { from, flags, moment, workspace: &workspace, live_cluster, warnings };
-        let opened = if is_plugin || is_backups(from) { backups::open(request) } else { snapshot::open(request) };
-        opened.map(Some).map_err(|error| match is_disk_full(&error) {
+        open(request).map(Some).map_err(|error| match is_disk_full(&error) {
             true => anyhow!(
                 "{} has no space to restore {}: name a directory on a larger disk by --work-dir",
                 workspace.parent().display(),
@@ -122,7 +143,9 @@ impl Archive {
             false => error,
         })
     }
+}
 
+impl Archive {
     fn new(ScratchStore { store, dir, .. }: ScratchStore, revision: i64, at_ms: Option<u64>, origin: Origin) -> Self {
         Self { store, revision, at_ms, origin, _dir: dir }
     }

@@ -1,6 +1,6 @@
 //! The flags that the `keys` commands share: which keys, from which moment, and from where.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use clap::Args;
@@ -11,7 +11,9 @@ use kuorum_client::usage::{self, UsageError};
 use kuorum_plugin_host::ManifestKey;
 use kuorum_store::mvcc::key_range::{KeyRange, prefix_end};
 
-use super::archive::ArchiveFlags;
+use super::archive::{ArchiveFlags, ArchiveSource};
+use super::cluster::Cluster;
+use super::source::Warnings;
 
 #[derive(Args, Debug)]
 pub(super) struct KeyFlags {
@@ -65,6 +67,13 @@ impl Selection {
         }
     }
 
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
+        match self {
+            Self::Key(own) => own == key,
+            Self::Prefix { prefix, .. } => key.starts_with(prefix),
+        }
+    }
+
     /// Says that none of the keys exists at a revision.
     pub(super) fn none_at(&self, revision: i64) -> String {
         match self {
@@ -106,15 +115,22 @@ pub(super) struct PastFlags {
 
 impl PastFlags {
     pub(super) fn moment(&self) -> Result<Moment, UsageError> {
-        if self.work_dir.as_ref().is_some_and(|dir| dir.as_os_str().is_empty()) {
-            return Err(UsageError("--work-dir is empty: name a directory".to_owned()));
-        }
+        check_work_dir(self.work_dir.as_deref())?;
         match (self.time, self.revision) {
             (None, None) => Ok(Moment::Newest),
             (Some(at_ms), None) => Ok(Moment::Time(at_ms)),
             (None, Some(revision)) => Ok(Moment::Revision(revision)),
             (Some(_), Some(_)) => Err(UsageError("--time and --revision name one moment: leave one out".to_owned())),
         }
+    }
+
+    pub(super) fn archive_source<'a>(
+        &'a self,
+        moment: Moment,
+        live_cluster: Option<&'a Cluster>,
+        warnings: &'a Warnings,
+    ) -> ArchiveSource<'a> {
+        ArchiveSource { flags: &self.archive, moment, work_dir: self.work_dir.as_deref(), live_cluster, warnings }
     }
 
     /// Like [`Self::moment`], for a command that compares with the present.
@@ -125,6 +141,13 @@ impl PastFlags {
             )),
             moment => Ok(moment),
         }
+    }
+}
+
+pub(super) fn check_work_dir(dir: Option<&Path>) -> Result<(), UsageError> {
+    match dir.is_some_and(|dir| dir.as_os_str().is_empty()) {
+        true => Err(UsageError("--work-dir is empty: name a directory".to_owned())),
+        false => Ok(()),
     }
 }
 

@@ -175,7 +175,7 @@ pub(super) fn kv(service: AuthChannel) -> KvClient<AuthChannel> {
 }
 
 /// An empty transaction is a linearizable read that needs no permission.
-async fn header(service: AuthChannel) -> Result<Response<ResponseHeader>, Status> {
+pub(super) async fn header(service: AuthChannel) -> Result<Response<ResponseHeader>, Status> {
     Ok(kv(service).txn(TxnRequest::default()).await?.map(|response| response.header.unwrap_or_default()))
 }
 

@@ -7,6 +7,9 @@ use std::fmt;
 use kuorum_base::command::Command;
 use kuorum_base::hex;
 use kuorum_base::logging::escaped;
+use kuorum_client::output::key_text;
+
+use super::arguments::Selection;
 
 /// The flags whose value is a key.
 const KEY_FLAGS: [&str; 3] = ["--prefix", "--to-prefix", "--kubernetes-prefix"];
@@ -33,18 +36,13 @@ impl CommandLine {
         Self { subcommand, flags, key: words.next().as_deref().map(printable_key) }
     }
 
-    /// The same flags for another subcommand.
-    pub(super) fn renamed(&self, subcommand: &str) -> Self {
-        Self { subcommand: subcommand.to_owned(), ..self.clone() }
-    }
-
     pub(super) fn without(&self, names: &[&str]) -> Self {
         let flags = self.flags.iter().filter(|flag| !names.contains(&name_of(flag))).cloned().collect();
         Self { flags, ..self.clone() }
     }
 
     /// Keeps only the keys, and the flags that reach the cluster.
-    pub(super) fn keys_and_connection(&self) -> Self {
+    fn keys_and_connection(&self) -> Self {
         const KEPT: [&str; 9] = [
             "--prefix",
             "--all",
@@ -60,18 +58,62 @@ impl CommandLine {
         Self { flags, ..self.clone() }
     }
 
-    /// A restore of a namespace from the live history, in place of `--from` and the flags that go with it.
+    /// A restore of a namespace or a CRD from the live history, in place of `--from` and the flags that go with it.
     pub(super) fn without_source(&self) -> Self {
-        const KEPT: [&str; 5] = ["--namespace", "--kubernetes-prefix", "--revision", "--output", "--limit"];
+        const KEPT: [&str; 7] =
+            ["--namespace", "--crd", "--without-pods", "--kubernetes-prefix", "--revision", "--output", "--limit"];
         let own = self.flags.iter().filter(|flag| KEPT.contains(&name_of(flag))).cloned();
         Self { flags: own.chain(self.keys_and_connection().flags).collect(), ..self.clone() }
     }
 
-    /// Drops the flags of a namespace's restore that the commands that only read do not take.
-    pub(super) fn without_restore_flags(&self) -> Self {
-        const DROPPED: [&str; 6] =
-            ["--namespace", "--kubernetes-prefix", "--reverse", "--other-cluster", "--overwrite", "--limit"];
-        self.without(&DROPPED)
+    /// Keeps only the flags that reach the cluster and the source, and the output format.
+    fn source_and_connection(&self) -> Self {
+        const DROPPED: [&str; 20] = [
+            "--prefix",
+            "--all",
+            "--namespace",
+            "--crd",
+            "--kubernetes-prefix",
+            "--without-pods",
+            "--time",
+            "--since",
+            "--revision",
+            "--through",
+            "--deletes",
+            "--puts",
+            "--overwrite",
+            "--delete-new",
+            "--to-prefix",
+            "--planned-at",
+            "--reverse",
+            "--other-cluster",
+            "--over-quota",
+            "--yes",
+        ];
+        Self { key: None, ..self.without(&DROPPED).without(&["--limit"]) }
+    }
+
+    /// Names keys, in a line that names none.
+    pub(super) fn about(&self, keys: &Selection) -> Self {
+        let text = |key: &[u8]| printable_key(&key_text(key));
+        match keys {
+            Selection::Key(key) => Self { key: Some(text(key)), ..self.clone() },
+            Selection::Prefix { prefix, .. } if prefix.is_empty() => self.with_switch("--all"),
+            Selection::Prefix { prefix, .. } => self.with("--prefix", text(prefix)),
+        }
+    }
+
+    /// Another subcommand for the same cluster and source. `own` adds its flags, which come first.
+    pub(super) fn derived(&self, subcommand: &str, own: impl FnOnce(Self) -> Self) -> Self {
+        let mut line = own(Self { subcommand: subcommand.to_owned(), flags: Vec::new(), key: None });
+        line.flags.extend(self.source_and_connection().flags);
+        line
+    }
+
+    /// The command that lists the changes of some keys in the same source.
+    pub(super) fn log_of(&self, keys: &Selection) -> Self {
+        let has_source = self.flags.iter().any(|flag| name_of(flag) == "--from");
+        self.without(if has_source { &[] } else { &["--work-dir"] }).derived("log", |line| line.about(keys))
     }
 
     /// The command that has the same member take a backup.
@@ -86,6 +128,11 @@ impl CommandLine {
         let mut line = self.without(&[name]);
         line.flags.push(format!("{name}={value}"));
         line
+    }
+
+    /// Like [`Self::with`], but a flag that has this value keeps its place.
+    pub(super) fn with_value(&self, name: &str, value: impl fmt::Display) -> Self {
+        if self.flags.contains(&format!("{name}={value}")) { self.clone() } else { self.with(name, value) }
     }
 
     pub(super) fn with_switch(&self, name: &str) -> Self {

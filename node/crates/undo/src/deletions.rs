@@ -5,27 +5,21 @@
 //! done. The deletes are recorded too, since they may be compacted before a rerun.
 
 use std::collections::HashSet;
-use std::time::Duration;
 
 use anyhow::Result;
 use futures::FutureExt as _;
 use kuorum_client::output;
-use kuorum_proto::etcdserverpb::watch_client::WatchClient;
 use kuorum_proto::etcdserverpb::watch_create_request::FilterType;
-use kuorum_proto::etcdserverpb::watch_request::RequestUnion;
-use kuorum_proto::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse};
+use kuorum_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use kuorum_store::mvcc::key_range::KeyRange;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
-use super::cluster::{self, Cluster, Link, Retry};
+use super::cluster::{Cluster, Retry};
 use super::resume::{self, DeletionLog, Run, key_hash};
+use super::watch::{self, Watcher};
 
 /// The most deleted keys that are remembered. Their hashes then take 18 MiB.
 const KEYS_MAX: usize = 1_000_000;
-/// A member may ignore a progress request while the watcher catches up, so it is repeated.
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) struct Deletions<'a> {
     cluster: &'a Cluster,
@@ -36,6 +30,8 @@ pub(super) struct Deletions<'a> {
     keys: HashSet<u64>,
     log: Option<DeletionLog>,
     watcher: Option<Watcher>,
+    /// The watcher has delivered all deletes up to this revision.
+    delivered: i64,
     /// The newest revision that the cluster is known to have.
     revision: i64,
     /// Says why some deletes may be unknown.
@@ -43,28 +39,12 @@ pub(super) struct Deletions<'a> {
     is_writing: bool,
 }
 
-struct Watcher {
-    link: Link,
-    requests: mpsc::Sender<WatchRequest>,
-    responses: Streaming<WatchResponse>,
-    /// All deletes up to this revision have arrived.
-    revision: i64,
-}
-
 impl<'a> Deletions<'a> {
     /// Reads the deletes in a range from a run's plan until now.
     pub(super) fn since(cluster: &'a Cluster, range: KeyRange<'_>, run: Run) -> Result<Self> {
-        let wire = cluster::range_request(range);
-        let planned_at = run.planned_at;
-        let request = WatchCreateRequest {
-            key: wire.key,
-            range_end: wire.range_end,
-            // A watcher of a future revision gets no progress notification.
-            start_revision: planned_at,
-            filters: vec![FilterType::Noput.into()],
-            fragment: true,
-            ..WatchCreateRequest::default()
-        };
+        // A watcher of a future revision gets no progress notification.
+        let request = watch::request_for(range, run.planned_at);
+        let request = WatchCreateRequest { filters: vec![FilterType::Noput.into()], ..request };
         let keys = resume::deleted_keys(run).into_iter().take(KEYS_MAX).collect();
         let mut deletions = Self {
             cluster,
@@ -73,6 +53,7 @@ impl<'a> Deletions<'a> {
             keys,
             log: None,
             watcher: None,
+            delivered: 0,
             revision: 0,
             warning: None,
             is_writing: false,
@@ -104,8 +85,8 @@ impl<'a> Deletions<'a> {
             let watcher = match self.watcher.take().filter(|watcher| watcher.link.generation == link.generation) {
                 Some(watcher) => Ok(watcher),
                 None => {
-                    self.revision = self.cluster.revision()?;
-                    self.start_watcher(link.clone())
+                    (self.revision, self.delivered) = (self.cluster.revision()?, 0);
+                    Watcher::start(self.cluster, link.clone(), &self.request)
                 }
             };
             match watcher.and_then(|watcher| self.catch_up(watcher)) {
@@ -119,46 +100,30 @@ impl<'a> Deletions<'a> {
         }
     }
 
-    fn start_watcher(&self, link: Link) -> Result<Watcher, Status> {
-        let (requests, queue) = mpsc::channel(1);
-        requests.try_send(request(RequestUnion::CreateRequest(self.request.clone()))).expect("the queue is empty");
-        let mut client = WatchClient::new(link.service()).max_decoding_message_size(usize::MAX);
-        let responses = self.cluster.wait(client.watch(ReceiverStream::new(queue)))?.into_inner();
-        Ok(Watcher { link, requests, responses, revision: 0 })
-    }
-
     /// Reads up to the known revision, and whatever else has arrived. Returns `None` if the watcher must be replaced.
     fn catch_up(&mut self, mut watcher: Watcher) -> Result<Option<Watcher>, Status> {
         loop {
             let response = match watcher.responses.message().now_or_never() {
                 Some(response) => response?,
-                None if watcher.revision >= self.revision => return Ok(Some(watcher)),
+                None if self.delivered >= self.revision => return Ok(Some(watcher)),
                 None => self.cluster.wait(watcher.next_or_progress())?,
             };
-            let response = response.ok_or_else(|| Status::unavailable("the watch has ended"))?;
-            if !self.take(&response)? {
+            let response = watch::checked(response)?;
+            if !self.take(&response) {
                 return Ok(None);
             }
-            if let Some(header) = response.header.filter(|_| !response.created && response.events.is_empty()) {
-                watcher.revision = header.revision;
-            }
+            self.delivered = watch::progress_of(&response).unwrap_or(self.delivered);
         }
     }
 
     /// Returns false if a compaction has ended the watcher.
-    fn take(&mut self, response: &WatchResponse) -> Result<bool, Status> {
+    fn take(&mut self, response: &WatchResponse) -> bool {
         if response.compact_revision > 0 {
             if response.compact_revision > self.run.planned_at + 1 {
                 self.warn("some of the history since the plan is compacted");
             }
             self.request.start_revision = response.compact_revision;
-            return Ok(false);
-        }
-        if response.canceled {
-            return Err(match response.cancel_reason.contains("permission denied") {
-                true => Status::permission_denied("etcdserver: permission denied"),
-                false => Status::unavailable(format!("the watch has ended: {}", response.cancel_reason)),
-            });
+            return false;
         }
         let mut added = Vec::new();
         for kv in response.events.iter().filter_map(|event| event.kv.as_ref()) {
@@ -171,7 +136,7 @@ impl<'a> Deletions<'a> {
             }
         }
         self.log.take_if(|log| !log.append(added));
-        Ok(true)
+        true
     }
 
     /// The plan shows the warning. One that comes later is printed at once.
@@ -183,21 +148,4 @@ impl<'a> Deletions<'a> {
             }
         }
     }
-}
-
-impl Watcher {
-    /// Asks for a progress notification until any response comes.
-    async fn next_or_progress(&mut self) -> Result<Option<WatchResponse>, Status> {
-        loop {
-            // If the queue is full, a request is on its way. If it is closed, the stream says why.
-            self.requests.try_send(request(RequestUnion::ProgressRequest(WatchProgressRequest {}))).ok();
-            if let Ok(response) = tokio::time::timeout(PROGRESS_INTERVAL, self.responses.message()).await {
-                return response;
-            }
-        }
-    }
-}
-
-fn request(request: RequestUnion) -> WatchRequest {
-    WatchRequest { request_union: Some(request) }
 }

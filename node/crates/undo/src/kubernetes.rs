@@ -1,12 +1,13 @@
-//! `kuorum keys restore --namespace`: which keys make up a Kubernetes namespace, and how they return while controllers
-//! run.
+//! `kuorum keys restore --namespace` and `--crd`: which keys make up a Kubernetes namespace, or a CRD with its objects,
+//! and how they return while controllers run.
 //!
 //! ```text
-//! moment   refuses a moment at which the namespace's deletion had begun
-//! copy     finds the namespace's keys in the source
+//! moment   refuses a moment at which the deletion had begun
+//! copy     finds the keys in the source
 //! survey   compares them with the live cluster
 //! graph    decides which objects are left out
 //! order    decides the order of the writes
+//! review   checks the objects that a restore by prefix would write
 //! ```
 //!
 //! Values are written back byte for byte, so objects keep their UIDs and their owners. They are decoded only to decide.
@@ -15,26 +16,33 @@ mod graph;
 mod moment;
 mod object;
 mod order;
+mod pods;
+mod review;
 mod survey;
 #[cfg(test)]
 mod tests;
 mod warnings;
 
+use std::fmt;
+
 use anyhow::Result;
 use bytes::Bytes;
+use kuorum_base::command::Command;
 use kuorum_base::progress::Progress;
-use kuorum_client::output::key_text;
+
 use kuorum_store::mvcc::key_range::KeyRange;
 use kuorum_store::mvcc::key_ranges::KeyRanges;
 
 pub(super) use self::moment::check_moment;
 use self::object::Object;
 pub(super) use self::order::Order;
+pub(super) use self::pods::PodChoice;
+pub(super) use self::review::{Review, Verdict};
 pub(super) use self::survey::Survey;
 use super::arguments::Selection;
 use super::cluster::Fields;
 use super::source::Source;
-use super::spool::{Spool, SpoolWriter};
+use super::spool::SpoolWriter;
 
 /// The default of the API server's `--etcd-prefix`.
 pub(super) const DEFAULT_ROOT: &str = "/registry/";
@@ -42,11 +50,55 @@ const NAMESPACES: &str = "namespaces";
 const DEFINITIONS: &str = "apiextensions.k8s.io/customresourcedefinitions";
 const SERVICES: &str = "services/specs";
 
-#[derive(Debug)]
-pub(super) struct Namespace {
+/// A namespace or a CRD, with all its objects.
+#[derive(Clone)]
+pub(super) struct Scope {
+    pub(super) kind: ScopeKind,
     pub(super) name: String,
     /// The API server's `--etcd-prefix`, with a final slash.
     pub(super) root: Bytes,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum ScopeKind {
+    Namespace,
+    Definition,
+}
+
+impl ScopeKind {
+    fn resource(self) -> &'static str {
+        match self {
+            Self::Namespace => NAMESPACES,
+            Self::Definition => DEFINITIONS,
+        }
+    }
+
+    fn noun(self) -> &'static str {
+        match self {
+            Self::Namespace => "namespace",
+            Self::Definition => "CRD",
+        }
+    }
+
+    pub(super) fn flag(self) -> &'static str {
+        match self {
+            Self::Namespace => "--namespace",
+            Self::Definition => "--crd",
+        }
+    }
+}
+
+impl fmt::Display for Scope {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.kind.noun(), self.name)
+    }
+}
+
+/// Journals and kept copies are found by this text, also those of earlier releases.
+impl fmt::Debug for Scope {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} {{ name: {:?}, root: {:?} }}", self.kind, self.name, self.root)
+    }
 }
 
 /// The parts of an object's key.
@@ -59,15 +111,43 @@ struct Path<'a> {
     name: &'a str,
 }
 
-impl Namespace {
+impl Scope {
     /// The key of a cluster-scoped object.
     fn key_of(&self, resource: &str, name: &str) -> Bytes {
         [&self.root[..], resource.as_bytes(), b"/", name.as_bytes()].concat().into()
     }
 
-    /// The key of the Namespace object.
+    /// The key of the Namespace or the CustomResourceDefinition.
     fn key(&self) -> Bytes {
-        self.key_of(NAMESPACES, &self.name)
+        self.key_of(self.kind.resource(), &self.name)
+    }
+
+    /// The command that deletes it, with all its objects.
+    pub(super) fn delete_command(&self) -> Command<'_> {
+        match self.kind {
+            ScopeKind::Namespace => Command::DeleteNamespace { name: &self.name },
+            ScopeKind::Definition => Command::DeleteDefinition { name: &self.name },
+        }
+    }
+
+    fn describe_command(&self) -> Command<'_> {
+        match self.kind {
+            ScopeKind::Namespace => Command::DescribeNamespace { name: &self.name },
+            ScopeKind::Definition => Command::DescribeDefinition { name: &self.name },
+        }
+    }
+
+    /// The keys that may be of its objects.
+    fn searched_keys(&self) -> Selection {
+        match (self.kind, self.name.split_once('.')) {
+            (ScopeKind::Definition, Some((plural, group))) => self.all_of(&format!("{group}/{plural}")),
+            (_, _) => self.all_keys(),
+        }
+    }
+
+    /// Whether a key of [`Self::searched_keys`] is of one of its objects.
+    fn has(&self, path: &Path<'_>) -> bool {
+        self.kind == ScopeKind::Definition || path.namespace == Some(&self.name)
     }
 
     /// All keys of the API server.
@@ -80,9 +160,12 @@ impl Namespace {
         Selection::prefix(self.key_of(resource, ""))
     }
 
-    /// The keys of a resource in this namespace.
+    /// The keys of its objects of one resource.
     fn own(&self, resource: &str) -> Selection {
-        Selection::prefix(self.key_of(resource, &format!("{}/", self.name)))
+        match self.kind {
+            ScopeKind::Namespace => Selection::prefix(self.key_of(resource, &format!("{}/", self.name))),
+            ScopeKind::Definition => self.all_of(resource),
+        }
     }
 
     /// Splits a key. Returns `None` if it is not an object's.
@@ -105,18 +188,18 @@ impl Namespace {
     }
 }
 
-/// Copies the Namespace, its objects and the definitions of its custom resources, in key order.
-pub(super) fn copy(source: &Source<'_>, namespace: &Namespace, to: &mut SpoolWriter) -> Result<()> {
+/// Copies the Namespace or the CRD, its objects and the definitions of their resources, in key order.
+pub(super) fn copy(source: &Source<'_>, scope: &Scope, to: &mut SpoolWriter) -> Result<()> {
     let mut progress = Progress::new("reading the past keys", 0);
     let mut ranges = KeyRanges::default();
-    let name = Some(namespace.name.as_str());
-    ranges.insert(KeyRange::One(&namespace.key()));
-    for kv in source.scan(namespace.all_keys().range(), Fields::KeysOnly) {
+
+    ranges.insert(KeyRange::One(&scope.key()));
+    for kv in source.scan(scope.searched_keys().range(), Fields::KeysOnly) {
         let key = kv?.key;
         progress.add(key.len() as u64);
-        if let Some(path) = namespace.path(&key).filter(|path| path.namespace == name && !ranges.contains(&key)) {
-            ranges.insert(namespace.own(path.resource).range());
-            if let Some(definition) = namespace.definition_key(path.resource) {
+        if let Some(path) = scope.path(&key).filter(|path| scope.has(path) && !ranges.contains(&key)) {
+            ranges.insert(scope.own(path.resource).range());
+            if let Some(definition) = scope.definition_key(path.resource) {
                 ranges.insert(KeyRange::One(&definition));
             }
         }
@@ -128,39 +211,9 @@ pub(super) fn copy(source: &Source<'_>, namespace: &Namespace, to: &mut SpoolWri
         let is_foreign = |path: &Path<'_>| {
             Object::decode(&kv.value).is_some_and(|object| object.namespace != path.namespace.unwrap_or_default())
         };
-        if namespace.path(&kv.key).is_some_and(|path| !is_foreign(&path)) {
+        if scope.path(&kv.key).is_some_and(|path| !is_foreign(&path)) {
             to.push(&kv)?;
         }
     }
     Ok(())
-}
-
-/// Warnings for a restore by prefix, which writes Kubernetes' objects like any other keys.
-pub(super) fn prefix_warnings(keys: &Selection, copy: &Spool) -> Result<Vec<String>> {
-    let start = keys.range().start();
-    let root = DEFAULT_ROOT.as_bytes();
-    if !start.starts_with(root) && !root.starts_with(start) {
-        return Ok(Vec::new());
-    }
-    let mut terminating = None;
-    let mut owned = None;
-    for kv in copy.iter() {
-        let kv = kv?;
-        if let Some(object) = kv.key.starts_with(root).then(|| Object::decode(&kv.value)).flatten() {
-            terminating = terminating.or_else(|| object.deletion_ms.map(|_| key_text(&kv.key)));
-            owned = owned.or_else(|| object.owners.first().map(|_| key_text(&kv.key)));
-        }
-    }
-    let terminating = terminating.map(|key| {
-        format!(
-            "objects such as {key} were being deleted then, and Kubernetes deletes them again: name an earlier moment"
-        )
-    });
-    let owned = owned.map(|key| {
-        format!(
-            "objects such as {key} have owners, and Kubernetes deletes them if those are missing: --namespace restores \
-             owners first"
-        )
-    });
-    Ok(terminating.into_iter().chain(owned).collect())
 }

@@ -10,6 +10,7 @@
 mod archive;
 mod arguments;
 mod backups_hint;
+mod changes;
 mod cluster;
 mod command;
 mod cursor;
@@ -27,6 +28,8 @@ mod resume;
 mod show;
 mod source;
 mod spool;
+mod summary;
+mod watch;
 mod write;
 
 use std::ffi::OsString;
@@ -56,13 +59,13 @@ enum KeysCommand {
     Get(show::GetArgs),
     /// List the keys that were deleted, changed or created since a moment.
     Diff(show::DiffArgs),
-    /// Show when the keys of a prefix were written or deleted.
+    /// List the changes of keys by time and prefix, each with the command that undoes it.
     Log(log::LogArgs),
     /// Write keys back as they were. Prints the plan, and writes only with --yes.
     ///
-    /// By default it creates only the keys that are missing. It skips keys with a lease, and never overwrites a write
-    /// that came after its plan. The restore as a whole is not atomic: run it again to continue. The exit code is 1 if
-    /// a key had a conflict or was refused.
+    /// With --through it undoes a row of `kuorum keys log`. Otherwise it creates the keys that are missing. It skips
+    /// keys with a lease, and never overwrites a write that came after its plan. The restore as a whole is not atomic:
+    /// run it again to continue. The exit code is 1 if a key had a conflict or was refused.
     Restore(restore::RestoreArgs),
 }
 

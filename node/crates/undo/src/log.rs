@@ -1,33 +1,30 @@
-//! `kuorum keys log`: when keys were written, from the live history. It ends with the command that undoes the likely
-//! mistake.
+//! `kuorum keys log`: the changes of keys by time and prefix, each with the command that undoes exactly it. Which of
+//! them was a mistake is for the user to say.
 
-mod undo;
+mod archived;
+mod live;
 
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, HashSet};
 use std::path::PathBuf;
 
 use anyhow::{Result, anyhow, bail};
-use bytes::Bytes;
 use clap::Args;
-use kuorum_api::service::keys::bursts;
+use kuorum_api::service::keys::bursts::Kind;
 use kuorum_base::clock::date;
-use kuorum_base::progress::Progress;
 use kuorum_client::access::ClusterFlags;
 use kuorum_client::output::{self, OutputFormat, key_text};
 use kuorum_client::units::positive;
 use kuorum_client::usage::UsageError;
-use kuorum_proto::kuorum::v1::keys_client::KeysClient;
-use kuorum_proto::kuorum::v1::{HistoryRequest, LogEntry, LogRequest, MomentRequest, MomentResponse};
-use kuorum_proto::mvccpb::event::EventType;
+use kuorum_proto::kuorum::v1::LogEntry;
 use serde_json::{Value, json};
 
-use self::undo::Undo;
 use super::Invocation;
-use super::arguments::{self, KeyFlags, Selection};
-use super::cluster::{self, Cluster};
-use super::source::{is_unimplemented, moment};
-
-/// The most entries that a member returns in one page.
-const PAGE_ENTRIES_MAX: u32 = 1_000;
+use super::archive::{ArchiveFlags, ArchiveSource};
+use super::arguments::{self, KeyFlags, Moment, Selection};
+use super::cluster::Cluster;
+use super::command::CommandLine;
+use super::source::{Warnings, is_unimplemented};
 
 #[derive(Args, Debug)]
 pub(crate) struct LogArgs {
@@ -36,43 +33,31 @@ pub(crate) struct LogArgs {
     /// Show only writes after a time, such as 2026-12-19T18:20:00Z or '10m ago'.
     #[arg(long, value_name = "TIME", value_parser = arguments::time)]
     since: Option<u64>,
-    /// Show only requests that deleted a key.
+    /// Show only deletes.
     #[arg(long)]
     deletes: bool,
-    /// Show this many rows, the newest first.
+    /// Show this many of the newest rows.
     #[arg(long, value_name = "N", default_value = "20", value_parser = positive)]
     limit: u64,
-    /// Declared only to be refused with advice.
-    #[arg(long, hide = true)]
-    from: Option<PathBuf>,
+    /// The directory for the scratch data of --from (default: the system's temporary directory).
+    #[arg(long, value_name = "DIR")]
+    work_dir: Option<PathBuf>,
     /// The output format.
     #[arg(short, long, value_name = "FORMAT", default_value = "table")]
     output: OutputFormat,
     #[command(flatten)]
+    archive: ArchiveFlags,
+    #[command(flatten)]
     connection: ClusterFlags,
 }
 
-pub(super) fn execute(arguments: &LogArgs, invocation: &Invocation) -> Result<()> {
-    let selection = arguments.keys.resolve()?;
-    if arguments.from.is_some() {
-        let text =
-            "log reads only the live history: leave out --from, or compare a backup with `kuorum keys diff --from`";
-        bail!(UsageError(text.to_owned()));
-    }
-    let cluster = Cluster::open(&arguments.connection, invocation)?;
-    let log = read(&cluster, &selection, arguments).map_err(|error| match is_unimplemented(&error) {
-        true => {
-            anyhow!("the member is an etcd or an older Kuorum, and lacks the calls for log: name an upgraded member")
-        }
-        false => error,
-    })?;
-    let restore = invocation.line.keys_and_connection().renamed("restore");
-    let undos = undo::of(&cluster, &selection, &log.entries, &restore)?;
-    match arguments.output {
-        OutputFormat::Table => log.print(arguments, &undos),
-        OutputFormat::Json => output::json(&log.json(undos.last())),
-    }
-    Ok(())
+/// The rows that the user asks for.
+#[derive(Clone)]
+struct Query {
+    keys: Selection,
+    since: Option<u64>,
+    is_deletes_only: bool,
+    limit: usize,
 }
 
 struct Log {
@@ -80,157 +65,128 @@ struct Log {
     entries: Vec<LogEntry>,
     /// Whether `--limit` has left out entries.
     has_more: bool,
-    /// The revision of `--since`, or 0.
-    after: i64,
-    /// The state of the history after the read.
-    history: MomentResponse,
+    end: End,
+    warnings: Vec<String>,
+    /// The command that reads the same source.
+    line: CommandLine,
 }
 
-fn read(cluster: &Cluster, selection: &Selection, arguments: &LogArgs) -> Result<Log> {
-    let start = moment(cluster, MomentRequest { at_ms: arguments.since.map_or(0, |since| since.max(1)), revision: 0 })?;
-    if let Some(since) = arguments.since.filter(|since| *since > start.now_ms) {
-        bail!(
-            "--since {} is in the future: the member's clock is at {}",
-            date::exact(since),
-            date::exact(start.now_ms)
-        );
+/// The oldest part of the history that was read.
+struct End {
+    /// Writes up to this revision are not listed. 0 if the history is whole.
+    compact_revision: i64,
+    oldest_ms: u64,
+    /// For people. It ends with `next`.
+    text: String,
+    /// The command that reads earlier writes from backups.
+    next: Option<CommandLine>,
+}
+
+pub(super) fn execute(arguments: &LogArgs, invocation: &Invocation) -> Result<()> {
+    let LogArgs { since, deletes, limit, work_dir, archive, .. } = arguments;
+    let limit = usize::try_from(*limit).unwrap_or(usize::MAX);
+    let query = Query { keys: arguments.keys.resolve()?, since: *since, is_deletes_only: *deletes, limit };
+    arguments::check_work_dir(work_dir.as_deref())?;
+    if work_dir.is_some() && archive.from.is_none() {
+        bail!(UsageError("--work-dir needs --from here: this reads the live history directly".to_owned()));
     }
-    let reader = LogReader {
-        cluster,
-        after: arguments.since.map_or(0, |_| start.revision),
-        start,
-        is_deletes_only: arguments.deletes,
-        limit: usize::try_from(arguments.limit).unwrap_or(usize::MAX),
+    let (line, warnings) = (&invocation.line, &Warnings::default());
+    let source = ArchiveSource {
+        flags: archive,
+        moment: Moment::Newest,
+        work_dir: work_dir.as_deref(),
+        live_cluster: None,
+        warnings,
     };
-    let mut entries = match selection {
-        Selection::Key(key) => reader.versions(key)?,
-        Selection::Prefix { prefix, .. } => reader.bursts(prefix)?,
+    let log = match source.with_history(|history| archived::read(history, &query, line, warnings))? {
+        Some(log) => log,
+        None => live::read(&Cluster::open(&arguments.connection, invocation)?, &query, line).map_err(explain_lack)?,
     };
-    let has_more = entries.len() > reader.limit;
-    entries.truncate(reader.limit);
-    Ok(Log { entries, has_more, after: reader.after, history: moment(cluster, MomentRequest::default())? })
+    match arguments.output {
+        OutputFormat::Table => log.print(&query),
+        OutputFormat::Json => output::json(&log.json(&query.keys, warnings)),
+    }
+    Ok(())
 }
 
-/// Reads until it has more than `limit` entries, or the history ends.
-struct LogReader<'a> {
-    cluster: &'a Cluster,
-    start: MomentResponse,
-    after: i64,
-    is_deletes_only: bool,
-    limit: usize,
+fn explain_lack(error: anyhow::Error) -> anyhow::Error {
+    match is_unimplemented(&error) {
+        true => {
+            anyhow!("the member is an etcd or an older Kuorum, and lacks the calls for log: name an upgraded member")
+        }
+        false => error,
+    }
 }
 
-impl LogReader<'_> {
-    fn bursts(&self, prefix: &Bytes) -> Result<Vec<LogEntry>> {
-        let newest = self.start.current_revision;
-        let total = (newest - self.after.max(self.start.compact_revision)).unsigned_abs();
-        let mut progress = Progress::of_items("reading revisions", total);
-        let mut entries = Vec::new();
-        let mut request = LogRequest {
-            prefix: prefix.clone(),
-            revision: newest,
-            after_revision: self.after,
-            limit: PAGE_ENTRIES_MAX,
-            deletes_only: self.is_deletes_only,
-        };
-        loop {
-            let page = self.cluster.call(async |service| KeysClient::new(service).log(request.clone()).await)?;
-            bursts::append_page(&mut entries, page.entries);
-            request.revision = page.next_revision;
-            if request.revision == 0
-                || (entries.len() > self.limit && !self.has_open_deletes(&entries, request.revision)?)
-            {
-                return Ok(entries);
-            }
-            progress.set((newest - request.revision).unsigned_abs());
-        }
-    }
-
-    /// Whether a shown burst of deletes may continue at the next revision. Its first revision would then undo only a
-    /// part.
-    fn has_open_deletes(&self, entries: &[LogEntry], next: i64) -> Result<bool> {
-        match entries.iter().rposition(|entry| entry.deleted > 0) {
-            Some(oldest) if oldest < self.limit => Ok(bursts::may_reach(&entries[oldest], next, self.time_of(next)?)),
-            Some(_) | None => Ok(false),
-        }
-    }
-
-    /// An entry for each write of one key.
-    fn versions(&self, key: &Bytes) -> Result<Vec<LogEntry>> {
-        let newest = self.start.current_revision;
-        let mut progress = Progress::of_items("reading versions", 0);
-        let mut entries = Vec::new();
-        let mut request = HistoryRequest { key: key.clone(), revision: newest, limit: PAGE_ENTRIES_MAX };
-        let client = |service| KeysClient::new(service).max_decoding_message_size(usize::MAX);
-        while request.revision > self.after && entries.len() <= self.limit {
-            let page = match self.cluster.call(async |service| client(service).history(request.clone()).await) {
-                Err(error) if cluster::refusal(&error).is_some_and(cluster::is_compacted) => break,
-                page => page?,
-            };
-            for event in page.events {
-                let is_delete = event.r#type() == EventType::Delete;
-                let kv = event.kv.unwrap_or_default();
-                let is_wanted =
-                    kv.mod_revision > self.after.max(page.compact_revision) && (is_delete || !self.is_deletes_only);
-                progress.add(1);
-                if !is_wanted || entries.len() > self.limit {
-                    continue;
-                }
-                let at_ms = self.time_of(kv.mod_revision)?;
-                entries.push(LogEntry {
-                    first_revision: kv.mod_revision,
-                    last_revision: kv.mod_revision,
-                    first_ms: at_ms,
-                    last_ms: at_ms,
-                    created: u64::from(kv.version == 1),
-                    changed: u64::from(kv.version > 1),
-                    deleted: u64::from(is_delete),
-                    common_prefix: key.clone(),
-                });
-            }
-            request.revision = page.next_revision;
-        }
-        Ok(entries)
-    }
-
-    /// 0 if it is unknown.
-    fn time_of(&self, revision: i64) -> Result<u64> {
-        Ok(moment(self.cluster, MomentRequest { at_ms: 0, revision })?.at_ms)
-    }
+/// Takes turns between the entries that have ended last and those that have begun last. By their ends alone, steady
+/// traffic would crowd out all else. Returns whether any entry went.
+fn keep_newest(entries: &mut Vec<LogEntry>, limit: usize) -> bool {
+    let has_more = entries.len() > limit;
+    entries.sort_by_key(|entry| Reverse(entry.last_revision));
+    let mut by_start = Vec::from_iter(0..entries.len());
+    by_start.sort_by_key(|at| Reverse(entries[*at].first_revision));
+    let mut seen = HashSet::new();
+    let turns = by_start.into_iter().enumerate().flat_map(|(by_end, by_start)| [by_end, by_start]);
+    let kept = BTreeSet::from_iter(turns.filter(|at| seen.insert(*at)).take(limit));
+    *entries = kept.into_iter().map(|at| entries[at].clone()).collect();
+    has_more
 }
 
 impl Log {
-    fn print(&self, arguments: &LogArgs, undos: &[Undo]) {
-        if self.entries.is_empty() {
-            let since = arguments.since.map_or_else(String::new, |since| format!(" since {}", date::exact(since)));
-            let kind = if arguments.deletes { "delete" } else { "write" };
-            output::line(&format!("The live history has no {kind} of these keys{since}."));
-        } else {
-            let headings = ["TIME", "UNTIL", "REVISIONS", "CREATED", "CHANGED", "DELETED", "KEYS"];
-            output::headed_table(&headings, self.entries.iter().map(row));
-        }
+    /// `None` for keys with a lease, which no restore writes.
+    fn command(&self, keys: &Selection, entry: &LogEntry) -> Option<String> {
+        let kind = match Kind::of(entry) {
+            Kind::Leased => return None,
+            Kind::Deletes => Some("--deletes"),
+            Kind::Puts => Some("--puts"),
+            Kind::Both => None,
+        };
+        let keys = match keys {
+            Selection::Prefix { .. } if entry.created + entry.changed + entry.deleted > 1 => {
+                Selection::prefix(entry.common_prefix.clone())
+            }
+            Selection::Key(_) | Selection::Prefix { .. } => Selection::Key(entry.common_prefix.clone()),
+        };
+        let restore = self.line.without(&["--output"]).derived("restore", |line| {
+            let line = kind.into_iter().fold(line.about(&keys), |line, kind| line.with_switch(kind));
+            line.with("--revision", entry.first_revision - 1).with("--through", entry.last_revision)
+        });
+        Some(restore.to_string())
+    }
+
+    fn print(&self, query: &Query) {
         if self.has_more {
-            let advice = if arguments.deletes { "" } else { ", or pass --deletes" };
-            output::line(&format!("There are earlier writes: raise --limit{advice}."));
+            let advice = if query.is_deletes_only { "" } else { ", or pass --deletes" };
+            output::line(&format!("There are more rows: raise --limit, or name a longer --prefix{advice}."));
         }
-        output::line(&self.history_text());
-        undos.iter().for_each(Undo::print);
+        let mut entries = Vec::from_iter(&self.entries);
+        entries.sort_by_key(|entry| entry.first_revision);
+        if entries.is_empty() {
+            let since = query.since.map_or_else(String::new, |since| format!(" since {}", date::exact(since)));
+            let kind = if query.is_deletes_only { "delete" } else { "write" };
+            output::line(&format!("The log has no {kind} of these keys{since}."));
+        } else {
+            let headings = ["TIME", "UNTIL", "REVISIONS", "CREATED", "CHANGED", "DELETED", "KEYS"].map(str::to_owned);
+            let rows = std::iter::once(headings.to_vec()).chain(entries.iter().copied().map(row));
+            let lines = output::table_lines(rows.collect());
+            output::line(&lines[0]);
+            for (entry, line) in entries.iter().zip(&lines[1..]) {
+                output::line(line);
+                let leased = || "(these had a lease, as in an expiry, and can't return)".to_owned();
+                output::line(&format!("  {}", self.command(&query.keys, entry).unwrap_or_else(leased)));
+            }
+            output::line("Each command prints the plan that undoes its row.");
+        }
+        if entries.len() > 1 {
+            output::line(
+                "For several rows, give their lowest --revision, their highest --through, and a --prefix that has all.",
+            );
+        }
+        output::line(&self.end.text);
+        output::warn(&self.warnings);
     }
 
-    /// Says where the history ends.
-    fn history_text(&self) -> String {
-        let MomentResponse { compact_revision, oldest_ms, .. } = self.history;
-        if compact_revision == 0 {
-            return "The live history is complete: nothing is compacted.".to_owned();
-        }
-        let begins = format!("The live history begins after revision {compact_revision} ({})", date::text(oldest_ms));
-        match self.after >= compact_revision {
-            true => format!("{begins}."),
-            false => format!("{begins}. Earlier writes are only in backups: see `kuorum keys diff --from`."),
-        }
-    }
-
-    fn json(&self, undo: Option<&Undo>) -> Value {
+    fn json(&self, keys: &Selection, source_warnings: &Warnings) -> Value {
         let time = |at_ms: u64| (at_ms > 0).then(|| date::exact(at_ms));
         let entry = |entry: &LogEntry| {
             json!({
@@ -242,15 +198,20 @@ impl Log {
                 "changed": entry.changed,
                 "deleted": entry.deleted,
                 "common_prefix": key_text(&entry.common_prefix),
+                "leased": entry.is_leased,
+                "command": self.command(keys, entry),
             })
         };
+        let deletes = self.entries.iter().filter(|entry| entry.deleted > 0 && !entry.is_leased);
+        let largest_delete = deletes.rev().max_by_key(|entry| entry.deleted);
         json!({
             "entries": Vec::from_iter(self.entries.iter().map(entry)),
             "more": self.has_more,
-            "compact_revision": self.history.compact_revision,
-            "oldest_time": time(self.history.oldest_ms),
-            "command": undo.map(|undo| undo.command.to_string()),
-            "warnings": undo.map_or(&[][..], |undo| &undo.warnings),
+            "compact_revision": self.end.compact_revision,
+            "oldest_time": time(self.end.oldest_ms),
+            "command": largest_delete.and_then(|entry| self.command(keys, entry)),
+            "earlier_command": self.end.next.as_ref().map(ToString::to_string),
+            "warnings": ([source_warnings.to_vec(), self.warnings.clone()].concat()),
         })
     }
 }
@@ -275,5 +236,18 @@ fn revisions_text(&LogEntry { first_revision, last_revision, .. }: &LogEntry) ->
         first_revision.to_string()
     } else {
         format!("{first_revision}-{last_revision}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn steady_rows_are_neither_hidden_nor_all_that_is_shown() {
+        let row = |(first_revision, last_revision)| LogEntry { first_revision, last_revision, ..LogEntry::default() };
+        let mut entries = [(2, 99), (3, 98), (4, 97), (50, 50), (40, 41), (30, 30)].map(row).to_vec();
+        assert!(keep_newest(&mut entries, 4));
+        assert_eq!(entries, [(2, 99), (3, 98), (50, 50), (40, 41)].map(row));
     }
 }

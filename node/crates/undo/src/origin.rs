@@ -65,7 +65,7 @@ pub(super) fn other_cluster(
 
 /// A cluster that is founded or restored with the same flags has the same ids, and uses the revisions for other writes.
 fn other_history(source: &Source<'_>, cluster: &Cluster, keys: KeyRange<'_>) -> Result<Option<OtherCluster>> {
-    let revision = source.revision();
+    let revision = source.scanned_revision();
     let current = cluster.revision()?;
     let sign = if revision > current {
         format!("it has revision {revision}, and the cluster is only at revision {current}")
@@ -82,7 +82,7 @@ fn other_history(source: &Source<'_>, cluster: &Cluster, keys: KeyRange<'_>) -> 
 
 /// Whether the first keys of a range show that the cluster was in another state at the source's revision.
 fn differs(source: &Source<'_>, cluster: &Cluster, keys: KeyRange<'_>) -> Result<bool> {
-    let revision = source.revision();
+    let revision = source.scanned_revision();
     let sample = |at| cluster.scan(keys, at, Fields::All).take(SAMPLE_KEYS_MAX).collect::<Result<Vec<_>>>();
     let compared = match sample(ReadAt::Revision(revision)) {
         Ok(live) => {

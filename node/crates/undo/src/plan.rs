@@ -9,6 +9,7 @@ use kuorum_base::progress::Progress;
 use kuorum_proto::mvccpb::KeyValue;
 use serde::Serialize;
 
+use super::changes::Change;
 use super::cursor::{Cursor, Keyed, first_key};
 use super::show::pair_bytes;
 use super::spool::{Placed, Spool, SpoolWriter};
@@ -24,6 +25,8 @@ pub(super) struct Mode {
 }
 
 impl Mode {
+    pub(super) const ALL: Self = Self { overwrites: true, deletes_new: true };
+
     pub(super) fn only_creates(self) -> bool {
         !self.overwrites && !self.deletes_new
     }
@@ -42,7 +45,7 @@ pub(super) enum KeyAction {
     Create = 0,
     Overwrite = 1,
     Delete = 2,
-    /// The key was written after the plan.
+    /// The key was written after the plan, or after the span that is undone.
     Conflict = 3,
     Unchanged = 4,
     /// The key has another value, and stays.
@@ -81,6 +84,22 @@ pub(super) fn decide(mode: Mode, key: Versions<'_>, planned_at: i64, is_deleted:
         (Some(_), None) if is_deleted => KeyAction::Conflict,
         (Some(_), None) => KeyAction::Create,
         (None, None) => KeyAction::Unchanged,
+    }
+}
+
+/// Like [`decide`], for a key that a span of revisions has left at `mod_revision`, or missing if that is 0. `past` is its
+/// version from before. A later change is a conflict, unless the mode overwrites.
+pub(super) fn decide_change(
+    mode: Mode,
+    mod_revision: i64,
+    key: Versions<'_>,
+    planned_at: i64,
+    is_deleted: bool,
+) -> KeyAction {
+    let has_changed_again = key.live.map_or(0, |live| live.mod_revision) != mod_revision;
+    match decide(Mode::ALL, key, planned_at, is_deleted) {
+        action if action.is_write() && has_changed_again && !mode.overwrites => KeyAction::Conflict,
+        action => action,
     }
 }
 
@@ -178,6 +197,15 @@ impl Keyed for Placed {
     }
 }
 
+/// All that the streams have of a key.
+#[derive(Clone, Copy)]
+pub(super) struct Compared<'a> {
+    pub(super) key: &'a Bytes,
+    pub(super) versions: Versions<'a>,
+    pub(super) before: Option<&'a KeyValue>,
+    pub(super) change: Option<&'a Change>,
+}
+
 /// The action for a key, and the stage in which it is written.
 pub(super) struct Decision {
     pub(super) action: KeyAction,
@@ -190,16 +218,28 @@ pub(super) struct Streams<'a> {
     pub(super) live: Cursor<'a, KeyValue>,
     /// For `--reverse`: the keys before the restore. The plan then writes their values.
     pub(super) before: Option<Cursor<'a, KeyValue>>,
+    /// For `--through`: the keys of the plan. All others are passed over.
+    pub(super) changes: Option<Cursor<'a, Change>>,
+}
+
+impl Streams<'_> {
+    fn first_key(&self) -> Option<Bytes> {
+        let changed = self.changes.as_ref().map(Cursor::key);
+        // No key after the last change is of use.
+        if changed == Some(None) {
+            return None;
+        }
+        first_key([self.past.key(), self.live.key(), self.before.as_ref().and_then(Cursor::key), changed.flatten()])
+    }
 }
 
 impl Plan {
-    /// Makes a plan in a scratch directory. `copy` is the file that `streams.past` reads. `decide` gets a key's version
-    /// from `streams.before` too.
+    /// Makes a plan in a scratch directory. `copy` is the file that `streams.past` reads.
     pub(super) fn make(
         mut streams: Streams<'_>,
         copy: &Spool,
         dir: &Path,
-        mut decide: impl FnMut(&Bytes, Versions<'_>, Option<&KeyValue>) -> Result<Decision>,
+        mut decide: impl FnMut(Compared<'_>) -> Result<Decision>,
     ) -> Result<Self> {
         let mut steps = SpoolWriter::create(dir.join("plan"))?;
         let mut earlier_values =
@@ -207,15 +247,18 @@ impl Plan {
         let mut stages = BTreeSet::new();
         let mut counts = PlanCounts::default();
         let mut progress = Progress::new("comparing with the live keys", copy.bytes());
-        while let Some(key) =
-            first_key([streams.past.key(), streams.live.key(), streams.before.as_ref().and_then(Cursor::key)])
-        {
+        while let Some(key) = streams.first_key() {
             let past = streams.past.take(&key)?;
             let live = streams.live.take(&key)?;
             let before = streams.before.as_mut().map(|before| before.take(&key)).transpose()?.flatten();
+            let change = match streams.changes.as_mut().map(|changes| changes.take(&key)).transpose()? {
+                Some(None) => continue,
+                change => change.flatten(),
+            };
             past.iter().for_each(|past| progress.set(past.offset));
             let versions = Versions { past: past.as_ref().map(|past| &past.record), live: live.as_ref() };
-            let Decision { action, stage } = decide(&key, versions, before.as_ref())?;
+            let Decision { action, stage } =
+                decide(Compared { key: &key, versions, before: before.as_ref(), change: change.as_ref() })?;
             counts.add(action);
             let mut value_offset = 0;
             match (action, earlier_values.as_mut().zip(before), past) {

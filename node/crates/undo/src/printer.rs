@@ -10,6 +10,9 @@ use kuorum_base::logging::{escaped, escaped_lines};
 use kuorum_client::UNWRITABLE;
 use serde_json::{Value, json};
 
+/// The most keys or objects that one line names.
+const NAMES_MAX: usize = 10;
+
 pub(super) struct Printer {
     out: BufWriter<Stdout>,
     /// The first error. Nothing is written after it.
@@ -98,4 +101,26 @@ pub(super) fn value_json(value: &[u8]) -> Value {
 /// A count with its noun, such as `1 key` or `2 keys`.
 pub(super) fn keys_text(count: u64) -> String {
     format!("{count} {}", if count == 1 { "key" } else { "keys" })
+}
+
+/// Keeps the first names, and counts the others.
+#[derive(Default)]
+pub(super) struct Names {
+    first: Vec<String>,
+    more: u64,
+}
+
+impl Names {
+    pub(super) fn add(&mut self, name: &str) {
+        match self.first.len() < NAMES_MAX {
+            true => self.first.push(name.to_owned()),
+            false => self.more += 1,
+        }
+    }
+
+    /// `None` without a name.
+    pub(super) fn text(&self) -> Option<String> {
+        let more = if self.more == 0 { String::new() } else { format!(" and {} more", self.more) };
+        (!self.first.is_empty()).then(|| format!("{}{more}", self.first.join(", ")))
+    }
 }

@@ -3,11 +3,13 @@
 use anyhow::Result;
 use kuorum_client::output::{self, OutputFormat, key_text};
 use kuorum_client::units::size_text;
-use serde_json::json;
+use serde_json::{Value, json};
 
+use super::changes::Span;
 use super::plan::{KeyAction, Plan, PlanCounts};
 use super::printer::{Printer, keys_text};
 use super::source::Source;
+use super::summary::{self, Group};
 use super::write::{Outcome, Problem, Written};
 
 pub(super) struct Report<'a> {
@@ -15,9 +17,11 @@ pub(super) struct Report<'a> {
     /// The most keys of the plan that are shown.
     pub(super) keys_max: usize,
     pub(super) source: &'a Source<'a>,
+    pub(super) span: Option<Span>,
     pub(super) plan: &'a Plan,
     pub(super) planned_at: i64,
     pub(super) is_reverse: bool,
+    pub(super) is_over_quota: bool,
     pub(super) takes_overwrite: bool,
     pub(super) summary: Vec<String>,
     pub(super) warnings: Vec<String>,
@@ -91,10 +95,13 @@ impl Report<'_> {
     fn plan_lines(&self) -> Result<Printer> {
         let mut printer = Printer::new();
         let counts = self.plan.counts;
-        printer.line(&match self.is_reverse {
-            true => format!("Reversing the restore of {}, planned at revision {}:", self.source, self.planned_at),
-            false => format!("Restoring {}, planned at revision {}:", self.source, self.planned_at),
-        });
+        let subject = match (self.span, self.is_reverse) {
+            (None, true) => format!("Reversing the restore of {}", self.source),
+            (None, false) => format!("Restoring {}", self.source),
+            (Some(span), true) => format!("Reversing the undo of {}", span.text()),
+            (Some(span), false) => format!("Undoing {}, from {}", span.text(), self.source.name()),
+        };
+        printer.line(&format!("{subject}, planned at revision {}:", self.planned_at));
         for step in self.plan.steps.iter().take(self.keys_max) {
             let step = step?;
             printer.line(&format!("  {:9}  {}", action_name(step.action()), key_text(&step.key)));
@@ -102,14 +109,20 @@ impl Report<'_> {
         let hidden = (counts.writes() + counts.conflicts).saturating_sub(self.keys_max as u64);
         if hidden > 0 {
             printer.line(&format!("  ... and {hidden} more; --limit 0 lists all"));
+            printer.line("By prefix:");
+            self.groups()?.iter().for_each(|group| printer.line(&group_line(group)));
         }
-        self.summary
+        count_lines(counts, self.takes_overwrite.then_some("--overwrite"), self.span.is_some() && !self.is_reverse)
             .iter()
-            .chain(&count_lines(counts, self.takes_overwrite.then_some("--overwrite")))
+            .chain(&self.summary)
             .for_each(|line| printer.line(line));
         printer.flush()?;
         output::warn(&self.warnings);
         Ok(printer)
+    }
+
+    fn groups(&self) -> Result<Vec<Group>> {
+        summary::by_prefix(|| self.plan.steps.iter())
     }
 
     fn print_json(&self, outcome: Option<&Outcome>) -> Result<()> {
@@ -118,6 +131,9 @@ impl Report<'_> {
         printer.fields(&json!({
             "planned_at": self.planned_at,
             "plan": self.plan.counts,
+            "through": self.span.map(|span| span.through),
+            "prefixes": Vec::from_iter(self.groups()?.iter().map(group_json)),
+            "over_quota": self.is_over_quota,
             "summary": self.summary,
             "warnings": ([self.source.warnings.to_vec(), self.warnings.clone()].concat()),
             "command": self.command,
@@ -149,6 +165,17 @@ impl Report<'_> {
     }
 }
 
+fn group_line(group: &Group) -> String {
+    let Group { prefix, create, overwrite, delete, conflicts } = group;
+    let counts = [("create", create), ("overwrite", overwrite), ("delete", delete), ("conflict", conflicts)];
+    let counts = counts.into_iter().filter(|(_, count)| **count > 0).map(|(name, count)| format!("{name} {count}"));
+    format!("  {}{}: {}", key_text(prefix), if group.keys() > 1 { "*" } else { "" }, Vec::from_iter(counts).join(", "))
+}
+
+fn group_json(Group { prefix, create, overwrite, delete, conflicts }: &Group) -> Value {
+    json!({ "prefix": key_text(prefix), "create": create, "overwrite": overwrite, "delete": delete, "conflicts": conflicts })
+}
+
 fn action_name(action: KeyAction) -> &'static str {
     match action {
         KeyAction::Create => "create",
@@ -160,7 +187,7 @@ fn action_name(action: KeyAction) -> &'static str {
 }
 
 /// `overwrite_flag` is `None` if the command has none.
-fn count_lines(counts: PlanCounts, overwrite_flag: Option<&str>) -> Vec<String> {
+fn count_lines(counts: PlanCounts, overwrite_flag: Option<&str>, undoes_span: bool) -> Vec<String> {
     let remedy = overwrite_flag.map(|flag| format!(", which {flag} would replace")).unwrap_or_default();
     let PlanCounts {
         create,
@@ -175,14 +202,18 @@ fn count_lines(counts: PlanCounts, overwrite_flag: Option<&str>) -> Vec<String> 
         foreign,
         bytes,
     } = counts;
+    let conflict = match undoes_span {
+        true => format!("changed again since: a conflict{remedy}"),
+        false => "written after the plan: a conflict".to_owned(),
+    };
     let untouched = [
-        (conflicts, "written after the plan: a conflict"),
+        (conflicts, conflict.as_str()),
         (unchanged, "with no need for a write"),
         (differing, &format!("with another value now{remedy}")),
         (newer, "created since"),
         (leased, "with a lease"),
         (foreign, "that others have written since the plan"),
-        (left_out, "of objects that must not return"),
+        (left_out, "of Kubernetes, left out as the warnings say"),
     ];
     let line = |(count, why): (u64, &str)| (count > 0).then(|| format!("Skipped: {} {why}.", keys_text(count)));
     let plan = format!("Plan: create {create}, overwrite {overwrite}, delete {delete} ({}).", size_text(bytes));

@@ -3,11 +3,13 @@
 mod copy;
 mod flags;
 mod planner;
+mod quota;
 
 use std::process::ExitCode;
 
 use anyhow::{Result, bail};
-use kuorum_base::command::Command;
+use kuorum_proto::kuorum::v1::MomentRequest;
+
 use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_client::{exit_code, output};
 use kuorum_store::mvcc::key_range::KeyRange;
@@ -17,18 +19,20 @@ use self::copy::{Ending, PastCopy};
 pub(super) use self::flags::RestoreArgs;
 use self::flags::Subject;
 use self::planner::Planner;
+use self::quota::Fit;
 use super::arguments::{Moment, Selection};
+use super::changes::ChangeSorter;
 use super::cluster::{self, Cluster};
 use super::command::CommandLine;
 use super::deletions::Deletions;
 use super::journal::{Journal, JournalWriter};
-use super::kubernetes::{self, Namespace, Survey};
+use super::kubernetes::{Review, Survey, Verdict};
 use super::plan::Plan;
-use super::printer::keys_text;
+use super::printer::{Names, keys_text};
 use super::report::Report;
 use super::resume::{self, Run};
 use super::source::{self, Source};
-use super::write::{self, Outcome, Written};
+use super::write::{self, Outcome, WriterParts, Written};
 use super::{Invocation, origin};
 
 const NO_JOURNAL: &str = "this user has no journal of that restore on this machine, \
@@ -40,8 +44,10 @@ struct Restore<'a> {
     subject: Subject,
     cluster: &'a Cluster,
     invocation: &'a Invocation,
-    /// The revision of an earlier plan, from `--planned-at` or from an unfinished run.
-    planned_at: Option<i64>,
+    /// Later writes are conflicts.
+    planned_at: i64,
+    /// Whether `planned_at` is that of an earlier plan, from `--planned-at` or from an unfinished run.
+    is_planned: bool,
     /// For `--reverse`: the writes of the restore, if this user has made them on this machine.
     journal: Option<Journal>,
 }
@@ -53,6 +59,8 @@ struct Prepared<'a> {
     copy: PastCopy,
     deletions: Deletions<'a>,
     survey: Option<Survey>,
+    verdict: Verdict,
+    fit: Fit,
     work: ScratchDir,
 }
 
@@ -61,7 +69,7 @@ pub(super) fn execute(arguments: &RestoreArgs, invocation: &Invocation) -> Resul
     let subject = arguments.subject()?;
     let asked = match subject {
         // The refusal then names the moment before the deletion.
-        Subject::Namespace(_) => arguments.past.moment()?,
+        Subject::Objects(_) => arguments.past.moment()?,
         Subject::Keys { .. } => arguments.past.earlier_moment()?,
     };
     let cluster = Cluster::open(&arguments.past.connection, invocation)?;
@@ -78,110 +86,204 @@ pub(super) fn execute(arguments: &RestoreArgs, invocation: &Invocation) -> Resul
     }
     let planned_at = unfinished.map(|run| run.planned_at).or(arguments.planned_at);
     let journal = match (moment, planned_at) {
-        (Moment::Revision(revision), Some(planned_at)) if arguments.reverse => {
-            Journal::read(Run { cluster_id: cluster.id(), revision, planned_at }, &subject.identity(arguments.mode()))
-        }
+        (Moment::Revision(revision), Some(planned_at)) if arguments.reverse => Journal::read(
+            Run { cluster_id: cluster.id(), revision, planned_at },
+            &arguments.identity(&subject, arguments.mode()),
+        ),
         _ => None,
     };
-    let restore = Restore { arguments, subject, cluster: &cluster, invocation, planned_at, journal };
+    let current = cluster.revision()?;
+    let (is_planned, planned_at) = (planned_at.is_some(), planned_at.unwrap_or(current));
+    if planned_at > current {
+        bail!("--planned-at {planned_at} is in the future: the cluster is at revision {current}");
+    }
+    let restore = Restore { arguments, subject, cluster: &cluster, invocation, planned_at, is_planned, journal };
     restore.run(moment).map_err(|error| source::point_to_backups(error, &cluster, moment, &line))
 }
 
 impl<'a> Restore<'a> {
     fn run(&self, moment: Moment) -> Result<ExitCode> {
         let arguments = self.arguments;
-        let cluster = self.cluster;
-        let source = match (moment, &self.journal) {
-            (Moment::Revision(revision), Some(_)) => Source::unread(cluster, revision, &arguments.past),
-            (_, _) => Source::open(&arguments.past, moment, Some(cluster))?,
-        };
+        let work = ScratchDir::within(&arguments.work_dir())?;
+        let (source, sorter) = self.open(moment, &work)?;
         let (line, mut warnings) = self.check_origin(&source)?;
-        let Prepared { run, plan, mut copy, mut deletions, survey, work } = self.prepare(&source, &mut warnings)?;
-        let line = line.without(&["--time"]).with("--revision", run.revision).with("--planned-at", run.planned_at);
+        let mut prepared = self.prepare(&source, sorter, work, &mut warnings)?;
+        let Prepared { run, survey, verdict, fit, .. } = &prepared;
+        let line =
+            line.without(&["--time"]).with_value("--revision", run.revision).with("--planned-at", run.planned_at);
         let forward = survey.as_ref().filter(|_| !arguments.reverse);
-        warnings.extend(forward.iter().flat_map(|survey| &survey.warnings).chain(&deletions.warning).cloned());
+        let is_over_quota = matches!(fit, Fit::Exceeds(_));
+        match fit {
+            Fit::Exceeds(text) if arguments.yes && !arguments.over_quota => {
+                let text = text.clone();
+                prepared.copy.keep_for_plan(true)?.iter().for_each(|note| output::say(note));
+                bail!("nothing was written: {text}");
+            }
+            Fit::Exceeds(text) | Fit::Unknown(text) => warnings.push(text.clone()),
+            Fit::Fits => {}
+        }
+        warnings.extend(forward.iter().flat_map(|survey| &survey.warnings).chain(&prepared.deletions.warning).cloned());
+        warnings.extend(verdict.warnings.iter().chain(&verdict.complaints).cloned());
+        let mut summary = forward.map(|survey| survey.summary.clone()).unwrap_or_default();
+        let (reverse, takes_overwrite) = (self.reverse_command(&line, forward), survey.is_none());
+        if !arguments.yes && prepared.plan.counts.writes() > 0 {
+            // The remedy for the quota is a compaction.
+            summary.extend(prepared.copy.keep_for_plan(is_over_quota || self.may_be_compacted()?)?);
+        }
+        let Prepared { run, plan, mut copy, deletions, survey, verdict, work, .. } = prepared;
         let report = Report {
             format: arguments.past.output,
             keys_max: if arguments.limit == 0 { usize::MAX } else { arguments.limit },
             source: &source,
+            span: arguments.span(),
             plan: &plan,
             planned_at: run.planned_at,
             is_reverse: arguments.reverse,
-            summary: forward.map(|survey| survey.summary.clone()).unwrap_or_default(),
-            takes_overwrite: survey.is_none(),
+            is_over_quota,
+            summary,
+            takes_overwrite,
             warnings,
             command: line.with_switch("--yes").to_string(),
-            reverse: self.reverse_command(&line, forward),
+            reverse,
         };
         if !arguments.yes {
             return report.print_plan().map(|()| ExitCode::SUCCESS);
         }
         report.print_start()?;
-        self.invocation.interrupt.defer();
-        if plan.counts.writes() > 0 && arguments.planned_at.is_none() {
-            resume::save(run, &self.invocation.line);
-        } else if !arguments.reverse {
-            resume::replace(run, &self.invocation.line.without(&["--planned-at"]));
-        }
-        deletions.record();
-        let open_journal = || JournalWriter::open(run, &self.subject.identity(arguments.mode()), arguments.reverse);
-        let journal = (!arguments.reverse || self.journal.is_some()).then(open_journal).flatten();
+        let parts = self.begin_writes(run, &plan, deletions);
         copy.keep()?;
-        let parts = write::WriterParts { cluster, interrupt: &self.invocation.interrupt, deletions, journal };
+        let forward = survey.as_ref().filter(|_| !arguments.reverse);
         let outcome = write::carry_out(&plan, forward.map(|survey| &survey.order), parts, &work.0)?;
         let ending = ending(&outcome);
         // Nothing is half done if the first run was refused altogether.
-        if outcome.failure.is_none() || (ending == Ending::Refused && self.planned_at.is_none()) {
+        if outcome.failure.is_none() || (ending == Ending::Refused && !self.is_planned) {
             resume::finish(run);
         }
         let printed = report.print_outcome(&outcome);
         copy.release(ending, || self.is_readable(run.revision));
         let code = self.conclude(outcome, &line)?;
-        let complaint = forward.map(|survey| survey.check_outcome(cluster)).transpose()?.flatten();
-        complaint.iter().for_each(|complaint| output::say(&format!("kuorum keys restore: {complaint}")));
-        printed.map(|()| if complaint.is_none() { code } else { ExitCode::FAILURE })
+        let mut complaints = verdict.complaints;
+        complaints.extend(forward.map(|survey| survey.check_outcome(self.cluster)).transpose()?.flatten());
+        complaints.iter().for_each(|complaint| output::say(&format!("kuorum keys restore: {complaint}")));
+        printed.map(|()| if complaints.is_empty() { code } else { ExitCode::FAILURE })
+    }
+
+    /// Also returns the sorter for the changes of a span, unless the journal stands in for them.
+    fn open(&self, moment: Moment, work: &ScratchDir) -> Result<(Source<'a>, Option<ChangeSorter>)> {
+        let past = &self.arguments.past;
+        match (moment, &self.subject, self.arguments.span()) {
+            (Moment::Revision(revision), ..) if self.journal.is_some() => {
+                Ok((Source::unread(self.cluster, revision, past), None))
+            }
+            (_, Subject::Keys { from, .. }, Some(span)) => {
+                let sorter = ChangeSorter::new(from.clone(), span, &work.0);
+                Source::of_span(past, span, self.cluster, sorter).map(|(source, sorter)| (source, Some(sorter)))
+            }
+            (_, _, _) => Ok((Source::open(past, moment, Some(self.cluster))?, None)),
+        }
     }
 
     /// Copies the past keys, and compares them with the live ones.
-    fn prepare(&self, source: &Source<'_>, warnings: &mut Vec<String>) -> Result<Prepared<'a>> {
-        let arguments = self.arguments;
-        let cluster = self.cluster;
-        let copy = PastCopy::make(self, source)?;
+    fn prepare(
+        &self,
+        source: &Source<'_>,
+        sorter: Option<ChangeSorter>,
+        work: ScratchDir,
+        warnings: &mut Vec<String>,
+    ) -> Result<Prepared<'a>> {
+        let Self { arguments, cluster, .. } = *self;
+        let mut copy = PastCopy::make(self, source, sorter)?;
+        warnings.append(&mut copy.warnings);
         if arguments.reverse && self.journal.is_none() {
             warnings.push(NO_JOURNAL.to_owned());
         }
         let survey = match &self.subject {
             _ if self.journal.is_some() => None,
-            Subject::Namespace(namespace) => Some(Survey::of(namespace, &copy.keys, cluster)?),
+            Subject::Objects(scope) => Some(Survey::of(scope, &copy.keys, cluster, arguments.pods())?),
             Subject::Keys { from, .. } => {
-                warnings.extend(kubernetes::prefix_warnings(from, &copy.keys)?);
-                if copy.keys.is_empty() && !arguments.reverse {
+                if copy.keys.is_empty() && arguments.delete_new && !arguments.reverse {
                     warnings.push(format!("{}, so --delete-new deletes all", from.none_at(source.revision())));
                 }
                 None
             }
         };
         let current = cluster.revision()?;
-        let planned_at = self.planned_at.unwrap_or(current);
-        if planned_at > current {
-            bail!("--planned-at {planned_at} is in the future: the cluster is at revision {current}");
-        }
+        // The deletes after a span are read only up to the start of the command.
+        let planned_at = if self.is_planned || copy.changes.is_some() { self.planned_at } else { current };
         let ranges = self.live_ranges(survey.as_ref());
-        let work = ScratchDir::within(&arguments.work_dir())?;
         let run = Run { cluster_id: cluster.id(), revision: source.revision(), planned_at };
-        // The deletes of the restore itself are no conflicts for its reverse.
-        let watched = if arguments.reverse { Run { planned_at: current, ..run } } else { run };
+        let watched = match &copy.changes {
+            // The deletes of the restore itself are no conflicts for its reverse.
+            _ if arguments.reverse => Run { planned_at: current, ..run },
+            Some(_) if !arguments.mode().overwrites => Run { planned_at: planned_at.min(copy.planned_at), ..run },
+            Some(_) | None => run,
+        };
         let deletions = Deletions::since(cluster, hull(&ranges), watched)?;
-        let planner = Planner { restore: self, survey: survey.as_ref(), deletions: &deletions, planned_at };
-        let plan = planner.plan(&copy.keys, &ranges, current, &work)?;
-        if let Some(journal) = self.journal.as_ref().filter(|_| plan.counts.foreign > 0) {
-            warnings.push(format!(
-                "writes since the plan that are not in the journal stay. If the restore ran elsewhere too, reverse it \
-                 there too, or delete {} to go by the values",
-                journal.path.display()
-            ));
+        let is_reviewed = survey.is_none() && !arguments.reverse && arguments.to_prefix.is_none();
+        let review = is_reviewed.then(|| Review::new(cluster, arguments.kubernetes_root(), arguments.pods()));
+        let mut planner = Planner {
+            restore: self,
+            survey: survey.as_ref(),
+            deletions: &deletions,
+            planned_at,
+            review,
+            leased_since: Names::default(),
+        };
+        let plan = planner.plan(&copy, &ranges, current, &work)?;
+        let verdict = planner.review.map(|review| review.finish(source, &self.invocation.line));
+        let verdict = verdict.transpose()?.unwrap_or_default();
+        warnings.extend(self.plan_warnings(&plan, run, &planner.leased_since));
+        let fit = quota::check(cluster, &plan.counts)?;
+        Ok(Prepared { run, plan, copy, deletions, survey, verdict, fit, work })
+    }
+
+    fn plan_warnings(&self, plan: &Plan, run: Run, leased_since: &Names) -> impl Iterator<Item = String> {
+        let replaces = plan.counts.overwrite + plan.counts.delete > 0 && !self.arguments.reverse;
+        let warnings = [
+            self.journal.as_ref().filter(|_| plan.counts.foreign > 0).map(|journal| {
+                format!(
+                    "writes since the plan that are not in the journal stay. If the restore ran elsewhere too, reverse \
+                     it there too, or delete {} to go by the values",
+                    journal.path.display()
+                )
+            }),
+            (replaces && self.is_planned && !self.is_readable(run.planned_at)).then(|| {
+                format!(
+                    "revision {} of the plan is compacted, so only backups can reverse the overwrites and deletes. A \
+                     new plan, without --planned-at, can be reversed until the next compaction",
+                    run.planned_at
+                )
+            }),
+            leased_since.text().map(|names| {
+                format!(
+                    "these have got a lease since, and stay: {names}. Once it has ended, a restore of the KEY at \
+                     --revision {} brings the old value back",
+                    run.revision
+                )
+            }),
+        ];
+        warnings.into_iter().flatten()
+    }
+
+    /// Records the run, for a rerun and for its reverse.
+    fn begin_writes(&self, run: Run, plan: &Plan, mut deletions: Deletions<'a>) -> WriterParts<'a> {
+        let Self { arguments, cluster, invocation, .. } = *self;
+        invocation.interrupt.defer();
+        if plan.counts.writes() > 0 && arguments.planned_at.is_none() {
+            resume::save(run, &invocation.line);
+        } else if !arguments.reverse {
+            resume::replace(run, &invocation.line.without(&["--planned-at"]));
         }
-        Ok(Prepared { run, plan, copy, deletions, survey, work })
+        deletions.record();
+        let identity = arguments.identity(&self.subject, arguments.mode());
+        let has_journal = !arguments.reverse || self.journal.is_some();
+        let journal = has_journal.then(|| JournalWriter::open(run, &identity, arguments.reverse)).flatten();
+        WriterParts { cluster, interrupt: &invocation.interrupt, deletions, journal }
+    }
+
+    /// An etcd or an older release does not say.
+    fn may_be_compacted(&self) -> Result<bool> {
+        Ok(!source::find_moment(self.cluster, MomentRequest::default())?.is_some_and(|found| found.keeps_history))
     }
 
     /// Refuses to write from another cluster without a confirmation. Returns the command line that has it, and the
@@ -191,12 +293,12 @@ impl<'a> Restore<'a> {
         let line = &self.invocation.line;
         let keys = match &self.subject {
             Subject::Keys { from, .. } => from.clone(),
-            Subject::Namespace(namespace) => namespace.all_keys(),
+            Subject::Objects(scope) => scope.all_keys(),
         };
         let Some(other) = origin::check(source, self.cluster, keys.range())? else {
             return Ok((line.clone(), Vec::new()));
         };
-        if !other.is_certain && arguments.mode().only_creates() {
+        if !other.is_certain && arguments.writes().only_creates() {
             return Ok((line.clone(), vec![other.warning]));
         }
         if arguments.yes && !arguments.other_cluster {
@@ -210,8 +312,8 @@ impl<'a> Restore<'a> {
         let mut ranges = KeyRanges::default();
         match (&self.subject, survey) {
             (Subject::Keys { to, .. }, _) => ranges.insert(to.range()),
-            (Subject::Namespace(_), Some(survey)) => return survey.ranges(),
-            (Subject::Namespace(namespace), None) => ranges.insert(Selection::prefix(namespace.root.clone()).range()),
+            (Subject::Objects(_), Some(survey)) => return survey.ranges(),
+            (Subject::Objects(scope), None) => ranges.insert(Selection::prefix(scope.root.clone()).range()),
         }
         ranges
     }
@@ -220,10 +322,10 @@ impl<'a> Restore<'a> {
         match &self.subject {
             _ if self.arguments.reverse => None,
             // Controllers rewrite the objects at once, and must clean up after them.
-            Subject::Namespace(Namespace { name, .. }) if survey.is_some_and(|survey| survey.is_namespace_missing) => {
-                Some(Command::DeleteNamespace { name }.to_string())
+            Subject::Objects(scope) if survey.is_some_and(|survey| survey.is_scope_missing) => {
+                Some(scope.delete_command().to_string())
             }
-            Subject::Namespace(_) | Subject::Keys { .. } => {
+            Subject::Objects(_) | Subject::Keys { .. } => {
                 Some(line.with_switch("--reverse").with_switch("--yes").to_string())
             }
         }
@@ -236,8 +338,8 @@ impl<'a> Restore<'a> {
             let remedy = if is_full { "; see kuorum status" } else { "" };
             let reverse = match self.subject {
                 // There is no Namespace yet that kubectl could delete.
-                Subject::Namespace(_) if !self.arguments.reverse => "To take the writes back, add --reverse. ",
-                Subject::Namespace(_) | Subject::Keys { .. } => "",
+                Subject::Objects(_) if !self.arguments.reverse => "To take the writes back, add --reverse. ",
+                Subject::Objects(_) | Subject::Keys { .. } => "",
             };
             bail!("{error:#}{remedy}. {reverse}Continue with: {}", line.with_switch("--yes"));
         }
@@ -247,10 +349,11 @@ impl<'a> Restore<'a> {
                     let new_plan = line.without(&["--planned-at", "--yes"]).with_switch("--overwrite");
                     format!(". To replace those writes too, see the plan of: {new_plan}")
                 }
-                Subject::Keys { .. } | Subject::Namespace(_) => String::new(),
+                Subject::Keys { .. } | Subject::Objects(_) => String::new(),
             };
             let keys = keys_text(outcome.conflicts);
-            output::say(&format!("kuorum keys restore: {keys} not written, because of writes after the plan{advice}"));
+            let writes = if self.arguments.span().is_some() { "later writes" } else { "writes after the plan" };
+            output::say(&format!("kuorum keys restore: {keys} not written, because of {writes}{advice}"));
         }
         Ok(exit_code(outcome.conflicts == 0))
     }
@@ -259,7 +362,7 @@ impl<'a> Restore<'a> {
     fn is_readable(&self, revision: i64) -> bool {
         let key = match &self.subject {
             Subject::Keys { from, .. } => from.range().start(),
-            Subject::Namespace(namespace) => &namespace.root,
+            Subject::Objects(scope) => &scope.root,
         };
         let mut request = cluster::range_request(KeyRange::One(key));
         (request.revision, request.count_only) = (revision, true);

@@ -24,8 +24,8 @@ use super::command::CommandLine;
 /// After this time, the same command is more likely about a new mistake.
 const AGE_MS_MAX: u64 = 3_600_000;
 /// The flags that do not change what a restore writes.
-const NEUTRAL_FLAGS: [&str; 7] =
-    ["--yes", "--output", "--limit", "--timeout", "--endpoints", "--work-dir", "--other-cluster"];
+const NEUTRAL_FLAGS: [&str; 8] =
+    ["--yes", "--output", "--limit", "--timeout", "--endpoints", "--work-dir", "--other-cluster", "--over-quota"];
 
 /// The identity of a restore.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -24,6 +24,7 @@ use tonic::Code;
 use super::archive::{Archive, Origin};
 use super::arguments::{Moment, PastFlags};
 use super::backups_hint::BackupsHint;
+use super::changes::{ChangeSorter, Span};
 use super::cluster::{self, Cluster, Fields, ReadAt};
 use super::command::CommandLine;
 
@@ -51,8 +52,11 @@ pub(super) struct Warnings(Arc<Mutex<Vec<String>>>);
 
 impl Warnings {
     pub(super) fn add(&self, warning: String) {
-        output::warn(std::slice::from_ref(&warning));
-        self.0.lock().push(warning);
+        let mut all = self.0.lock();
+        if !all.contains(&warning) {
+            output::warn(std::slice::from_ref(&warning));
+            all.push(warning);
+        }
     }
 
     pub(super) fn to_vec(&self) -> Vec<String> {
@@ -65,9 +69,9 @@ enum Keys<'a> {
     Archive(Box<Archive>),
 }
 
-/// The error for a time before the first one that the history knows.
+/// The error for a moment before the first one that the history knows.
 #[derive(Debug)]
-struct BeforeHistory;
+pub(super) struct BeforeHistory;
 
 impl fmt::Display for BeforeHistory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -81,7 +85,7 @@ impl<'a> Source<'a> {
     /// Opens what the flags name. Only `--from` does without a cluster.
     pub(super) fn open(flags: &PastFlags, moment: Moment, cluster: Option<&'a Cluster>) -> Result<Self> {
         let warnings = Warnings::default();
-        let archive = Archive::open(&flags.archive, moment, flags.work_dir.as_deref(), cluster, &warnings)?;
+        let archive = flags.archive_source(moment, cluster, &warnings).open()?;
         let Some((archive, from)) = archive.zip(flags.archive.from.as_ref()) else {
             return Self::history(cluster.expect("a command without --from has connected"), moment, warnings);
         };
@@ -90,6 +94,29 @@ impl<'a> Source<'a> {
         let name = from.display().to_string();
         let is_moment_named = moment != Moment::Newest;
         Ok(Self { keys: Keys::Archive(Box::new(archive)), revision, at_ms, name, is_moment_named, warnings })
+    }
+
+    /// Opens what the flags name for the undo of a span. Backups or a snapshot are read by `sorter` at once, up to
+    /// where the live history begins.
+    pub(super) fn of_span(
+        flags: &PastFlags,
+        span: Span,
+        cluster: &'a Cluster,
+        sorter: ChangeSorter,
+    ) -> Result<(Self, ChangeSorter)> {
+        let Some(from) = &flags.archive.from else {
+            return Ok((Self::open(flags, Moment::Revision(span.after), Some(cluster))?, sorter));
+        };
+        let compacted = find_moment(cluster, MomentRequest::default())?.map_or(0, |found| found.compact_revision);
+        let through = if span.needs_later_deletes() { span.through.max(compacted) } else { span.through };
+        let warnings = Warnings::default();
+        let source = flags.archive_source(Moment::Revision(span.through), Some(cluster), &warnings);
+        let read = source.with_history(|mut history| history.read(span.after, through, sorter))?;
+        let (sorter, archive) = read.expect("there is a --from");
+        sorter.check_whole()?;
+        let keys = Keys::Archive(Box::new(archive.expect("a store had the span")));
+        let name = from.display().to_string();
+        Ok((Self { keys, revision: span.after, at_ms: None, name, is_moment_named: true, warnings }, sorter))
     }
 
     fn history(cluster: &'a Cluster, moment: Moment, warnings: Warnings) -> Result<Self> {
@@ -146,6 +173,18 @@ impl<'a> Source<'a> {
         self.revision
     }
 
+    /// The revision that [`Self::scan`] reads. It is a later one if backups were read for a span.
+    pub(super) fn scanned_revision(&self) -> i64 {
+        match &self.keys {
+            Keys::History(_) => self.revision,
+            Keys::Archive(archive) => archive.revision,
+        }
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.name
+    }
+
     /// The cluster that backups or a snapshot are of. `None` for the live history.
     pub(super) fn origin(&self) -> Option<&Origin> {
         match &self.keys {
@@ -157,16 +196,22 @@ impl<'a> Source<'a> {
     pub(super) fn scan(&self, range: KeyRange<'_>, fields: Fields) -> Box<dyn Iterator<Item = Result<KeyValue>> + '_> {
         match &self.keys {
             Keys::History(cluster) => Box::new(cluster.scan(range, ReadAt::Revision(self.revision), fields)),
-            Keys::Archive(archive) => Box::new(scan_store(&archive.store, range, self.revision, fields)),
+            Keys::Archive(archive) => Box::new(scan_store(&archive.store, range, archive.revision, fields)),
         }
     }
 
     /// The puts and deletes of a key up to the source's revision, the newest first. Early ones may be missing.
     pub(super) fn versions(&self, key: &[u8]) -> Result<Vec<Event>> {
+        self.versions_through(key, self.revision)
+    }
+
+    /// Like [`Self::versions`], up to a later revision.
+    pub(super) fn versions_through(&self, key: &[u8], revision: i64) -> Result<Vec<Event>> {
         match &self.keys {
-            Keys::History(cluster) => live_versions(cluster, key, self.revision),
+            Keys::History(cluster) => live_versions(cluster, key, revision),
+            Keys::Archive(archive) if revision < archive.store.compacted().0 => Err(BeforeHistory.into()),
             Keys::Archive(archive) => {
-                let versions = archive.store.versions(key, Some(Revision(self.revision)), VERSIONS_MAX as usize);
+                let versions = archive.store.versions(key, Some(Revision(revision)), VERSIONS_MAX as usize);
                 Ok(versions.map_err(|error| anyhow!("{error}"))?.events)
             }
         }
@@ -203,7 +248,7 @@ pub(super) fn moment(cluster: &Cluster, request: MomentRequest) -> Result<Moment
 }
 
 /// Like [`moment`], but returns `None` if the server lacks the call.
-fn find_moment(cluster: &Cluster, request: MomentRequest) -> Result<Option<MomentResponse>> {
+pub(super) fn find_moment(cluster: &Cluster, request: MomentRequest) -> Result<Option<MomentResponse>> {
     match moment(cluster, request) {
         Err(error) if is_unimplemented(&error) => Ok(None),
         found => found.map(Some),

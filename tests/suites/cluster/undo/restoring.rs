@@ -270,17 +270,6 @@ async fn a_rerun_respects_a_delete_that_the_killed_run_has_seen_although_it_is_c
 }
 
 #[tokio::test]
-async fn a_restore_by_prefix_warns_of_objects_that_kubernetes_would_delete_again() {
-    let (_member, client, shell) = start(&[]).await;
-    let owners = json!([{"kind": "ReplicaSet", "name": "web", "uid": "2"}]);
-    let metadata = json!({"uid": "1", "deletionTimestamp": "2026-12-19T18:20:00Z", "ownerReferences": owners});
-    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata});
-    let then = client.commit([put("/registry/pods/shop/web", pod.to_string())]).await;
-    let printed = shell.keys(&format!("restore --prefix /registry/pods/ --revision {then}")).await;
-    assert!(printed.err.contains("were being deleted") && printed.err.contains("have owners"), "{printed:?}");
-}
-
-#[tokio::test]
 #[ignore = "slow"]
 async fn a_restore_waits_for_a_rate_limit() {
     let (member, client, shell) = start(&[]).await;

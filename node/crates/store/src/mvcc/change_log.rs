@@ -1,8 +1,8 @@
-//! Reads which keys were written, the newest change first. It reads only the keyspace `rev`, and so no values.
+//! Reads which keys were written, the newest change first. It reads no value files.
 
 use std::ops::Bound;
 
-use crate::mvcc::record::{self, BAD_CHANGE, ChangeRecord};
+use crate::mvcc::record::{self, BAD_CHANGE, BAD_VERSION, ChangeRecord};
 use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::store::Store;
 use crate::storage::{Keyspace, StorageError};
@@ -64,6 +64,20 @@ impl Store {
             visit(id.main, &change.key, kind);
         }
         Ok(ChangeLogPosition { next: None, compacted })
+    }
+
+    /// Whether a key had a lease before a revision changed it. False if that version is compacted.
+    pub fn had_lease(&self, key: &[u8], changed: Revision) -> Result<bool, StorageError> {
+        let from = record::kv_key(key, ChangeId::end_of(Revision(changed.0 - 1)));
+        let to = record::after_versions(record::kv_prefix(key));
+        let view = self.0.storage.view();
+        let version = view.scan(Keyspace::Kv, (Bound::Included(&from), Bound::Excluded(&to))).next().transpose()?;
+        match version {
+            Some((_, version)) if !record::is_tombstone(&version) => {
+                Ok(record::stored_version(&version).ok_or(BAD_VERSION)?.0.lease != 0)
+            }
+            Some(_) | None => Ok(false),
+        }
     }
 }
 

@@ -7,9 +7,10 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use kuorum_backup::backup::{
-    self, BackupPlace, BackupReader, Inventory, RestorePoint, RestoreRequest, Route, Spelling,
+    self, BackupPlace, BackupReader, HashTiming, Inventory, RestorePoint, RestoreRequest, Route, Spelling,
 };
 use kuorum_backup::encryption::DecryptionKeys;
+use kuorum_backup::snapshot::{HistoryReader, RestoreSource};
 use kuorum_client::usage::UsageError;
 use kuorum_config::place::Place;
 use kuorum_lifecycle::restore::{RestoreInput, is_plugin};
@@ -24,16 +25,8 @@ use crate::backups_hint;
 use crate::cluster::Cluster;
 
 pub(super) fn open(request: ArchiveRequest<'_>) -> Result<Archive> {
-    let ArchiveRequest { from, flags, moment, .. } = request;
-    if flags.skip_hash_check {
-        bail!(UsageError(format!("--skip-hash-check is for a snapshot, and {} has backups", from.display())));
-    }
-    let plugin = is_plugin(from).then(|| LocalTarget::open(from, &flags.plugin)).transpose()?;
-    let mut reader = ArchiveReader { request, plugin };
-    let listing = reader.list()?;
-    if listing.clusters.is_empty() && listing.inventory.items.is_empty() {
-        bail!("{}{}", from.display(), explain_no_backups(from));
-    }
+    let moment = request.moment;
+    let (mut reader, listing) = ArchiveReader::open(request)?;
     let failure = match reader.read_moment(&listing) {
         Ok(archive) => return Ok(archive),
         Err(failure) => failure,
@@ -95,13 +88,60 @@ enum Wanted<'a> {
     },
 }
 
-struct ArchiveReader<'a> {
+pub(super) struct ArchiveReader<'a> {
     request: ArchiveRequest<'a>,
     /// `None` for a directory.
     plugin: Option<LocalTarget>,
 }
 
-impl ArchiveReader<'_> {
+impl<'a> ArchiveReader<'a> {
+    pub(super) fn open(request: ArchiveRequest<'a>) -> Result<(Self, Listing)> {
+        let ArchiveRequest { from, flags, .. } = request;
+        if flags.skip_hash_check {
+            bail!(UsageError(format!("--skip-hash-check is for a snapshot, and {} has backups", from.display())));
+        }
+        let plugin = is_plugin(from).then(|| LocalTarget::open(from, &flags.plugin)).transpose()?;
+        let mut reader = Self { request, plugin };
+        let listing = reader.list()?;
+        if listing.clusters.is_empty() && listing.inventory.items.is_empty() {
+            bail!("{}{}", from.display(), explain_no_backups(from));
+        }
+        Ok((reader, listing))
+    }
+
+    /// The newest full backup of the branch that has the moment.
+    pub(super) fn find_branch(&self, listing: &Listing) -> Result<ExistingBackup> {
+        let ArchiveRequest { from, moment, flags, warnings, .. } = self.request;
+        let full = match (listing.route_to(moment), moment) {
+            (Ok(mut route), _) => route.chain.remove(0),
+            (Err(refusal), _) => {
+                let fallback = match moment {
+                    Moment::Revision(revision) => listing.inventory.full_after(revision),
+                    // The log names the revisions that it lacks.
+                    Moment::Newest | Moment::Time(_) => {
+                        let items = listing.inventory.items.iter().filter(|item| item.fault.is_none());
+                        let full = items.map(|item| &item.backup).rfind(|backup| backup.base.is_none());
+                        full.filter(|_| listing.inventory.cluster_names().len() == 1)
+                    }
+                };
+                let refused = || anyhow!("{}: {refusal}{}", from.display(), self.live_branch_text(listing));
+                fallback.ok_or_else(refused)?.clone()
+            }
+        };
+        listing.warnings(&full, flags.cluster).into_iter().for_each(|warning| warnings.add(warning));
+        Ok(full)
+    }
+
+    /// Replays the route that has the earliest part of a span. `None` if no backup has any.
+    pub(super) fn replay(
+        &mut self,
+        branch: u64,
+        point: RestorePoint,
+        reader: HistoryReader,
+        timing: HashTiming,
+    ) -> Result<Option<ScratchStore>> {
+        self.build_for(Wanted::Point { point, branch }, Some(reader), timing)
+    }
     fn list(&mut self) -> Result<Listing> {
         let ArchiveRequest { from, flags, live_cluster, .. } = self.request;
         let objects = self.plugin.as_mut().map(|plugin| plugin.target().list()).transpose();
@@ -194,8 +234,17 @@ impl ArchiveReader<'_> {
         Label::new("backups", &(id, branch, index, bytes, revision, &self.request.flags.identity))
     }
 
-    /// The downloads are removed on return.
     fn build(&mut self, wanted: Wanted<'_>) -> Result<ScratchStore> {
+        Ok(self.build_for(wanted, None, HashTiming::First)?.expect("only the route of a span may be empty"))
+    }
+
+    /// The downloads are removed on return.
+    fn build_for(
+        &mut self,
+        wanted: Wanted<'_>,
+        history: Option<HistoryReader>,
+        timing: HashTiming,
+    ) -> Result<Option<ScratchStore>> {
         let ArchiveRequest { from, flags, workspace, warnings, .. } = self.request;
         let name = || from.display().to_string();
         let keys = DecryptionKeys::read(flags.identity.as_deref()).map_err(anyhow::Error::msg)?;
@@ -204,7 +253,7 @@ impl ArchiveReader<'_> {
             Some((plugin, downloads)) => BackupPlace::Plugin { target: plugin.target(), downloads: &downloads.0 },
             None => BackupPlace::Directory(from),
         };
-        let mut reader = BackupReader::new(place, keys);
+        let mut reader = BackupReader::new(place, keys).with_hash_timing(timing);
         let (route, point) = match wanted {
             Wanted::Point { point, branch } => {
                 let request = RestoreRequest { point, cluster: Some(branch), spelling: Spelling::Short };
@@ -213,12 +262,17 @@ impl ArchiveReader<'_> {
             Wanted::History { full, .. } => (reader.find_full(full), RestorePoint::Newest),
         };
         let route = route.map_err(anyhow::Error::msg).with_context(name)?;
+        if route.chain.is_empty() {
+            route.passed_over.into_iter().for_each(|fault| warnings.add(fault));
+            return Ok(None);
+        }
         route.passed_over.iter().for_each(|fault| warnings.add(format!("{fault}; other backups are read instead")));
         let source = reader.open(route, point).with_context(name)?;
+        let source = history.into_iter().fold(source, RestoreSource::read_by);
         if let Wanted::History { revision, .. } = wanted {
             check_not_compacted(source.compacted().with_context(name)?, revision)?;
         }
-        workspace.build(RestoreInput { incoming: source.without_policy(), name: from, bump_revision: 0 })
+        workspace.build(RestoreInput { incoming: source.without_policy(), name: from, bump_revision: 0 }).map(Some)
     }
 }
 
@@ -234,9 +288,9 @@ struct ClusterName {
 }
 
 /// The backups in the target at one moment.
-struct Listing {
+pub(super) struct Listing {
     /// Only those of `cluster`, if that is set.
-    inventory: Inventory,
+    pub(super) inventory: Inventory,
     cluster: Option<u64>,
     /// All branches, those of other clusters too.
     clusters: Vec<ClusterName>,
@@ -268,7 +322,7 @@ impl Listing {
         bail!(refusal)
     }
 
-    fn backups_and_pieces(&self) -> impl Iterator<Item = &ExistingBackup> {
+    pub(super) fn backups_and_pieces(&self) -> impl Iterator<Item = &ExistingBackup> {
         let Inventory { items, tails, .. } = &self.inventory;
         items.iter().map(|item| &item.backup).chain(tails.iter().flat_map(|tail| &tail.pieces))
     }
@@ -284,7 +338,7 @@ impl Listing {
             && self.backups_and_pieces().all(is_earlier)
     }
 
-    fn origin_of(&self, full: &ExistingBackup) -> Origin {
+    pub(super) fn origin_of(&self, full: &ExistingBackup) -> Origin {
         let item = self.inventory.items.iter().find(|item| item.backup.id == full.id);
         item.and_then(|item| item.cluster).map_or(Origin::Unknown, Origin::Cluster)
     }

@@ -1,4 +1,4 @@
-//! The objects of a namespace with their owners, and the pure decision which of them are left out.
+//! The objects of a namespace or a CRD with their owners, and the pure decision which of them are left out.
 //!
 //! An object that Kubernetes would delete again at once does not return: its finalizers would run a second time.
 
@@ -16,6 +16,8 @@ pub(super) struct Entry {
     pub(super) key: Bytes,
     pub(super) resource: String,
     pub(super) name: String,
+    /// Set if the copy has objects of several namespaces.
+    pub(super) namespace: Option<String>,
     /// `None` if the value is encrypted, or in an unknown encoding.
     pub(super) object: Option<Object>,
     pub(super) create_revision: i64,
@@ -40,7 +42,7 @@ pub(super) struct Live {
 pub(super) enum Owner {
     /// The index of an entry.
     Inside(usize),
-    /// A cluster-scoped object that exists now.
+    /// An object that is not in the copy, and exists now.
     Outside(Live),
     Missing,
 }
@@ -61,6 +63,8 @@ pub(super) enum Standing {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Omission {
     Terminating,
+    NamespaceGone,
+    LeftToController,
     AddressTaken,
     Undefined,
     Ownerless,

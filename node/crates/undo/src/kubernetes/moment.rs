@@ -1,4 +1,4 @@
-//! Refuses a moment at which the namespace was being deleted or was gone, and finds an earlier one.
+//! Refuses a moment at which the namespace or the CRD was being deleted or was gone, and finds an earlier one.
 //!
 //! Kubernetes would delete a namespace again that returns with a deletionTimestamp. Some of its objects are gone by
 //! then, too.
@@ -13,9 +13,9 @@ use tonic::Code;
 
 use super::object::Object;
 use super::warnings::list;
-use super::{NAMESPACES, Namespace};
+use super::{NAMESPACES, Scope};
 use crate::archive::Origin;
-use crate::arguments::Moment;
+use crate::arguments::{Moment, Selection};
 use crate::backups_hint::BackupsHint;
 use crate::cluster::{self, Cluster, Fields, ReadAt};
 use crate::command::CommandLine;
@@ -34,26 +34,30 @@ pub(super) struct Earlier {
 
 struct Check<'a> {
     source: &'a Source<'a>,
-    namespace: &'a Namespace,
+    scope: &'a Scope,
     cluster: &'a Cluster,
     /// The present command without its moment and `--yes`, since the user has not seen a plan for another moment.
     line: CommandLine,
 }
 
 /// Fails unless the source has the namespace, and its deletion had not begun. `line` is the present command.
-pub(crate) fn check_moment(
-    source: &Source<'_>,
-    namespace: &Namespace,
-    cluster: &Cluster,
-    line: &CommandLine,
-) -> Result<()> {
-    check_permission(namespace, cluster)?;
+pub(crate) fn check_moment(source: &Source<'_>, scope: &Scope, cluster: &Cluster, line: &CommandLine) -> Result<()> {
+    check_permission(scope, cluster)?;
     let line = line.without(&["--time", "--revision", "--planned-at", "--yes"]);
-    let check = Check { source, namespace, cluster, line };
-    let key = namespace.key();
-    let name = &namespace.name;
+    let check = Check { source, scope, cluster, line };
+    let key = scope.key();
     let revision = source.revision();
     let found = source.scan(KeyRange::One(&key), Fields::All).next().transpose()?;
+    if let Some(kv) = found.as_ref().filter(|kv| kv.version > 1 && Object::decode(&kv.value).is_none())
+        && source.is_moment_named()
+        && !has_objects(source, scope)?
+    {
+        bail!(
+            "the {scope} had no objects at revision {revision}, and its value is encrypted, so it may have been \
+             terminating. Restore it from before its last write: {}",
+            check.line.with("--revision", kv.mod_revision - 1)
+        );
+    }
     let state = match found.as_ref().map(|kv| Object::decode(&kv.value).and_then(|object| object.deletion_ms)) {
         Some(None) if source.is_moment_named() => return Ok(()),
         Some(None) if source.origin().is_some() => return check.warn_of_better_moments(),
@@ -61,7 +65,7 @@ pub(crate) fn check_moment(
         Some(Some(_)) => "was being deleted",
         None => "was gone",
     };
-    let problem = format!("the namespace {name} {state} at revision {revision}");
+    let problem = format!("the {scope} {state} at revision {revision}");
     let versions = match source.versions(&key) {
         Err(error) if source::is_unimplemented(&error) => bail!(
             "{problem}. Name a --revision before its deletion began. The server is an etcd or an older release of \
@@ -70,7 +74,7 @@ pub(crate) fn check_moment(
         versions => versions?,
     };
     if versions.is_empty() && found.is_none() {
-        bail!("{}. {}", describe_missing(source, namespace)?, check.advice_for_missing()?);
+        bail!("{}. {}", describe_missing(source, scope)?, check.advice_for_missing()?);
     }
     bail!("{problem}. {}", check.advice(&versions))
 }
@@ -79,42 +83,41 @@ impl Check<'_> {
     /// The refusal of the live cluster's present state, from which nothing is missing.
     fn ask_for_moment(&self) -> Result<anyhow::Error> {
         let versions = self.live_versions()?;
-        let name = &self.namespace.name;
+        let scope = self.scope;
         Ok(match last_deletion(&versions) {
             [] => anyhow!(
-                "the namespace {name} exists: name a moment with --time or --revision. To see when keys were deleted: \
+                "the {scope} exists: name a moment with --time or --revision. To see when keys were deleted: \
                  {}",
-                self.log(&self.namespace.root).with_switch("--deletes")
+                self.log(&self.scope.all_keys()).with_switch("--deletes")
             ),
-            deletion => anyhow!("the namespace {name} was deleted and created again. {}", self.advice(deletion)),
+            deletion => anyhow!("the {scope} was deleted and created again. {}", self.advice(deletion)),
         })
     }
 
     /// The end of backups or a snapshot may be long before the deletion, or after the namespace was created again.
     fn warn_of_better_moments(&self) -> Result<()> {
-        let Self { source, namespace, cluster, line } = self;
-        let is_same = origin::other_cluster(source, cluster, namespace.all_keys().range())?.is_none();
+        let Self { source, scope, cluster, line } = self;
+        let is_same = origin::other_cluster(source, cluster, scope.all_keys().range())?.is_none();
         let live = if is_same { self.live_versions()? } else { Vec::new() };
         let later = before_deletion(last_deletion(&live)).filter(|earlier| earlier.revision > source.revision());
-        let name = &namespace.name;
-        let versions = source.versions(&namespace.key())?;
+        let versions = source.versions(&scope.key())?;
         if let Some(Earlier { revision, is_known, .. }) = later {
             let line = line.with("--revision", revision);
             let advice = match is_known {
                 true => format!("The live history has it as it was then: {}", line.without_source()),
                 false => format!("Run `{}`, and then read the backups: {line}", line.backup_now()),
             };
-            source.warnings.add(format!("the namespace {name} was deleted only after revision {revision}. {advice}"));
+            source.warnings.add(format!("the {scope} was deleted only after revision {revision}. {advice}"));
         } else if let deletion @ [_, ..] = last_deletion(&versions) {
             let advice = self.advice(deletion);
-            source.warnings.add(format!("the namespace {name} had been deleted and created again by then. {advice}"));
+            source.warnings.add(format!("the {scope} had been deleted and created again by then. {advice}"));
         }
         Ok(())
     }
 
     /// Empty if the server can't list them.
     fn live_versions(&self) -> Result<Vec<Event>> {
-        match source::live_versions(self.cluster, &self.namespace.key(), 0) {
+        match source::live_versions(self.cluster, &self.scope.key(), 0) {
             Err(error) if source::is_unimplemented(&error) => Ok(Vec::new()),
             versions => versions,
         }
@@ -123,7 +126,7 @@ impl Check<'_> {
     /// Says how to reach the state before the deletion with which `versions` begins.
     fn advice(&self, versions: &[Event]) -> String {
         let Some(Earlier { revision, is_known, begun_ms }) = before_deletion(versions) else {
-            let log = self.log(&self.namespace.key_of(NAMESPACES, ""));
+            let log = self.log(&Selection::Key(self.scope.key()));
             return format!("Name a --time before its deletion began. To see when it was written: {log}");
         };
         // If the deletion had begun by that revision, the command is refused in turn, and names an earlier one.
@@ -149,40 +152,45 @@ impl Check<'_> {
     /// Says how to find a namespace of which the source has no trace.
     fn advice_for_missing(&self) -> Result<String> {
         let compacted = self.source.compacted()?;
-        let namespaces = self.namespace.key_of(NAMESPACES, "");
+        let kind = self.scope.kind;
         if compacted < 1 {
-            return Ok(format!("To see when namespaces were written: {}", self.log(&namespaces)));
+            let log = self.log(&self.scope.all_of(kind.resource()));
+            return Ok(format!("To see when {}s were written: {log}", kind.noun()));
         }
-        let line = self.line.with("--time", "TIME");
-        let list = line.without_restore_flags().renamed("list").with("--prefix", key_text(&namespaces));
-        let (list, restore) = match self.source.origin() {
-            None => {
-                let hint = BackupsHint::of(self.cluster, Moment::Newest);
-                (hint.applied_to(&list), hint.advice(&line))
-            }
-            Some(Origin::Cluster(_)) => (list, format!("Then restore it: {line}")),
+        let log = self.log(&Selection::Key(self.scope.key())).with_switch("--deletes");
+        let advice = match self.source.origin() {
+            None => BackupsHint::of(self.cluster, Moment::Revision(compacted)).advice(&log),
+            Some(Origin::Cluster(_)) => format!("Find it in their log: {log}"),
             Some(Origin::Members(_) | Origin::Unknown) => {
                 return Ok("If it was deleted earlier, name an earlier snapshot or backups with --from".to_owned());
             }
         };
-        Ok(format!(
-            "A deletion up to revision {compacted} is compacted, and only backups have it. Find the latest TIME at \
-             which `{list}` shows the namespace; `kuorum backup list` has the times of the backups. {restore}"
-        ))
+        Ok(format!("A deletion up to revision {compacted} is compacted, and only backups have it. {advice}"))
     }
 
-    fn log(&self, prefix: &[u8]) -> CommandLine {
-        self.line.keys_and_connection().renamed("log").with("--prefix", key_text(prefix))
+    fn log(&self, keys: &Selection) -> CommandLine {
+        self.line.log_of(keys)
     }
 }
 
+/// Events outlast the deletion of the other objects.
+fn has_objects(source: &Source<'_>, scope: &Scope) -> Result<bool> {
+    for kv in source.scan(scope.searched_keys().range(), Fields::KeysOnly) {
+        if scope.path(&kv?.key).is_some_and(|path| scope.has(&path) && path.resource != "events") {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// The objects of a namespace are spread over all resources, and are compared with those of other namespaces.
-fn check_permission(namespace: &Namespace, cluster: &Cluster) -> Result<()> {
-    match cluster.scan(namespace.all_keys().range(), ReadAt::Now, Fields::KeysOnly).next().transpose() {
+fn check_permission(scope: &Scope, cluster: &Cluster) -> Result<()> {
+    match cluster.scan(scope.all_keys().range(), ReadAt::Now, Fields::KeysOnly).next().transpose() {
         Err(error) if cluster::refusal(&error).is_some_and(|status| status.code() == Code::PermissionDenied) => {
             bail!(
-                "permission denied: --namespace needs read permission for the whole prefix {}",
-                key_text(&namespace.root)
+                "permission denied: {} needs read permission for the whole prefix {}",
+                scope.kind.flag(),
+                key_text(&scope.root)
             )
         }
         read => read.map(drop),
@@ -216,18 +224,24 @@ pub(super) fn before_deletion(versions: &[Event]) -> Option<Earlier> {
 }
 
 /// Says which namespaces there were, those with the most similar names first.
-fn describe_missing(source: &Source<'_>, namespace: &Namespace) -> Result<String> {
-    let all = namespace.all_of(NAMESPACES);
+fn describe_missing(source: &Source<'_>, scope: &Scope) -> Result<String> {
+    let all = scope.all_of(scope.kind.resource());
+    let name = &scope.name;
     let revision = source.revision();
-    let name = &namespace.name;
     let mut names: Vec<String> = Vec::new();
     for kv in source.scan(all.range(), Fields::KeysOnly) {
-        names.extend(namespace.path(&kv?.key).map(|path| path.name.to_owned()));
+        names.extend(scope.path(&kv?.key).map(|path| path.name.to_owned()));
     }
+    let problem = format!("there is no {} {name:?} at revision {revision}", scope.kind.noun());
     if names.is_empty() {
-        bail!("{}: set --kubernetes-prefix to the API server's --etcd-prefix", all.none_at(revision));
+        // A cluster may have no CRD, but it always has namespaces.
+        let namespaces = scope.all_of(NAMESPACES);
+        if source.scan(namespaces.range(), Fields::KeysOnly).next().transpose()?.is_none() {
+            bail!("{}: set --kubernetes-prefix to the API server's --etcd-prefix", namespaces.none_at(revision));
+        }
+        return Ok(problem);
     }
     let common_bytes = |other: &String| name.bytes().zip(other.bytes()).take_while(|(a, b)| a == b).count();
     names.sort_by_key(|other| std::cmp::Reverse(common_bytes(other)));
-    Ok(format!("there is no namespace {name:?} at revision {revision}, only {}", list(names.into_iter())))
+    Ok(format!("{problem}, only {}", list(names.into_iter())))
 }

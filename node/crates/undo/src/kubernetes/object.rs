@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use kuorum_base::clock::date;
 use prost::Message;
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 
 /// The beginning of a value that the API server stores as protobuf.
 const MAGIC: &[u8] = b"k8s\0";
@@ -94,6 +94,29 @@ impl Volume {
         let is_kept = is_bound || spec.persistent_volume_reclaim_policy == "Retain";
         let is_reclaimed = !is_kept || metadata?.deletion_timestamp.is_some();
         Some(Self { claim_uid: spec.claim_ref.map(|claim| claim.uid).unwrap_or_default(), is_reclaimed })
+    }
+}
+
+/// The traits of a Pod that keep it from simply starting again.
+pub(super) struct Pod {
+    /// It has a ResourceClaim, or an extended resource such as `example.com/gpu`.
+    pub(super) has_device: bool,
+    /// The kubelet does not restart its containers.
+    pub(super) runs_once: bool,
+    pub(super) has_ended: bool,
+}
+
+impl Pod {
+    pub(super) fn decode(value: &[u8]) -> Option<Self> {
+        let WithPodSpec { spec, status } = decode(value)?;
+        let PodSpec { containers, init_containers, restart_policy, resource_claims } = spec?;
+        let resources = containers.into_iter().chain(init_containers).filter_map(|container| container.resources);
+        let has_extended = resources.flat_map(|resources| resources.limits.into_keys()).any(|name| name.contains('/'));
+        Some(Self {
+            has_device: has_extended || !resource_claims.is_empty(),
+            runs_once: restart_policy == "Never",
+            has_ended: status.is_some_and(|status| ["Succeeded", "Failed"].contains(&status.phase.as_str())),
+        })
     }
 }
 
@@ -226,7 +249,7 @@ struct WithVolumeSpec {
     #[prost(message, optional, tag = "2")]
     spec: Option<VolumeSpec>,
     #[prost(message, optional, tag = "3")]
-    status: Option<VolumeStatus>,
+    status: Option<PhaseStatus>,
 }
 
 #[derive(Message, Deserialize)]
@@ -247,7 +270,7 @@ struct ClaimReference {
 
 #[derive(Message, Deserialize)]
 #[serde(default)]
-struct VolumeStatus {
+struct PhaseStatus {
     #[prost(string, tag = "1")]
     phase: String,
 }
@@ -269,4 +292,49 @@ struct DefinitionSpec {
 struct DefinitionVersion {
     #[prost(string, tag = "1")]
     name: String,
+}
+
+#[derive(Message, Deserialize)]
+struct WithPodSpec {
+    #[prost(message, optional, tag = "2")]
+    spec: Option<PodSpec>,
+    #[prost(message, optional, tag = "3")]
+    status: Option<PhaseStatus>,
+}
+
+#[derive(Message, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct PodSpec {
+    #[prost(message, repeated, tag = "2")]
+    containers: Vec<Container>,
+    #[prost(string, tag = "3")]
+    restart_policy: String,
+    #[prost(message, repeated, tag = "20")]
+    init_containers: Vec<Container>,
+    #[prost(message, repeated, tag = "39")]
+    resource_claims: Vec<Unread>,
+}
+
+#[derive(Message, Deserialize)]
+struct Container {
+    #[prost(message, optional, tag = "8")]
+    resources: Option<Resources>,
+}
+
+#[derive(Message, Deserialize)]
+#[serde(default)]
+struct Resources {
+    #[prost(btree_map = "string, message", tag = "1")]
+    limits: BTreeMap<String, Unread>,
+}
+
+/// Any message, or any JSON value.
+#[derive(PartialEq, Message, Deserialize)]
+#[serde(from = "IgnoredAny")]
+struct Unread {}
+
+impl From<IgnoredAny> for Unread {
+    fn from(_: IgnoredAny) -> Self {
+        Self {}
+    }
 }

@@ -21,7 +21,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::graph::{self, Entry, Standing};
-use super::{DEFINITIONS, NAMESPACES, Namespace, SERVICES};
+use super::{DEFINITIONS, NAMESPACES, SERVICES, Scope};
 
 /// The time for controllers to see the writes before. Their watches usually lag by milliseconds.
 pub(super) const PAUSE: Duration = Duration::from_secs(2);
@@ -61,7 +61,7 @@ pub(crate) struct Order {
 impl Order {
     /// Orders the entries that are not left out. Those that exist get a place too, since they may go before the plan is
     /// made.
-    pub(super) fn of(namespace: &Namespace, entries: &[Entry]) -> Self {
+    pub(super) fn of(scope: &Scope, entries: &[Entry]) -> Self {
         let dependents = graph::dependents(entries);
         let Levels { levels, sequence } = Levels::of(entries, &dependents);
         let groups = groups(&levels, &dependents, &sequence);
@@ -74,7 +74,7 @@ impl Order {
         });
         let mut pauses: Vec<Duration> = stages.keys().map(|level| level.pause()).collect();
         let is_defined_anew = |entry: &Entry| {
-            let key = namespace.definition_key(&entry.resource);
+            let key = scope.definition_key(&entry.resource);
             key.and_then(|key| entries.binary_search_by(|other| other.key.cmp(&key)).ok())
                 .is_some_and(|definition| entries[definition].returns())
         };

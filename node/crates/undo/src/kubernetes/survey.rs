@@ -1,21 +1,21 @@
-//! Reads the copy of a namespace, and compares it with the live cluster. It keeps the metadata, and no value.
+//! Reads the copy of a namespace or a CRD, and compares it with the live cluster. It keeps the metadata, and no value.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::thread;
 
 use anyhow::{Result, bail};
 use bytes::Bytes;
-use kuorum_base::command::Command;
 use kuorum_client::output::key_text;
 use kuorum_proto::mvccpb::KeyValue;
 use kuorum_store::mvcc::key_range::KeyRange;
 use kuorum_store::mvcc::key_ranges::KeyRanges;
 
 use super::graph::{self, Entry, Live, Omission, Owner};
-use super::object::{self, Object, Service, Volume};
+use super::object::{self, Object, Pod, Service, Volume};
 use super::order::{Order, PAUSE};
-use super::warnings::{Findings, VolumeFate, labels};
-use super::{DEFINITIONS, NAMESPACES, Namespace, SERVICES};
+use super::pods::{PODS, PodChoice, ReturningPods};
+use super::warnings::{Findings, VolumeFate, label, labels};
+use super::{DEFINITIONS, NAMESPACES, SERVICES, Scope, ScopeKind};
 use crate::arguments::Selection;
 use crate::cluster::{Cluster, Fields, ReadAt};
 use crate::spool::Spool;
@@ -29,30 +29,36 @@ pub(crate) struct Survey {
     pub(crate) warnings: Vec<String>,
     /// Lines for the plan.
     pub(crate) summary: Vec<String>,
-    pub(crate) is_namespace_missing: bool,
+    /// Whether the Namespace or the CRD itself returns.
+    pub(crate) is_scope_missing: bool,
 }
 
 impl Survey {
-    /// Fails if Kubernetes would delete the namespace again.
-    pub(crate) fn of(namespace: &Namespace, copy: &Spool, cluster: &Cluster) -> Result<Self> {
-        let mut surveyor = Surveyor::read(namespace, copy, cluster)?;
+    /// Fails if Kubernetes would delete the namespace or the CRD again.
+    pub(crate) fn of(scope: &Scope, copy: &Spool, cluster: &Cluster, choice: PodChoice) -> Result<Self> {
+        let mut surveyor = Surveyor::read(scope, copy, cluster)?;
         surveyor.read_live()?;
         graph::link(&mut surveyor.entries);
         surveyor.find_outside_owners()?;
         surveyor.omit_taken_addresses()?;
+        surveyor.omit_without_namespace()?;
+        let is_left = |entry: &&mut Entry| entry.resource == PODS && choice.leaves_out(entry.object.as_ref());
+        surveyor.entries.iter_mut().filter(is_left).for_each(|entry| entry.omit(Omission::LeftToController));
         graph::omit_disposed(&mut surveyor.entries);
         graph::omit_ownerless(&mut surveyor.entries);
         // This needs the fate of the definitions, and may leave further objects without an owner.
         surveyor.omit_undefined();
         graph::omit_ownerless(&mut surveyor.entries);
-        let is_namespace_missing = surveyor.check_namespace()?.returns();
+        let is_scope_missing = surveyor.check_scope()?.returns();
         let volumes = surveyor.volume_fates()?;
+        let pods = surveyor.returning_pods();
         let Surveyor { entries, ranges, services, encryption_keys, .. } = surveyor;
-        let findings = Findings { entries: &entries, services, volumes, encryption_keys };
+        let findings =
+            Findings { entries: &entries, services, volumes, encryption_keys, pods, choice, kind: scope.kind };
         let warnings = findings.warnings();
         let summary = findings.summary();
-        let order = Order::of(namespace, &entries);
-        Ok(Self { entries, ranges, order, warnings, summary, is_namespace_missing })
+        let order = Order::of(scope, &entries);
+        Ok(Self { entries, ranges, order, warnings, summary, is_scope_missing })
     }
 
     /// The ranges that cover the keys of the copy.
@@ -89,11 +95,12 @@ impl Survey {
 }
 
 struct Surveyor<'a> {
-    namespace: &'a Namespace,
+    scope: &'a Scope,
     cluster: &'a Cluster,
     entries: Vec<Entry>,
     ranges: KeyRanges,
-    // These three are by the index of the entry.
+    // These four are by the index of the entry.
+    pods: HashMap<usize, Pod>,
     services: BTreeMap<usize, Service>,
     claimed_volumes: BTreeMap<usize, String>,
     /// The versions that a definition has now.
@@ -102,22 +109,24 @@ struct Surveyor<'a> {
 }
 
 impl<'a> Surveyor<'a> {
-    fn read(namespace: &'a Namespace, copy: &Spool, cluster: &'a Cluster) -> Result<Self> {
+    fn read(scope: &'a Scope, copy: &Spool, cluster: &'a Cluster) -> Result<Self> {
         let mut entries = Vec::new();
         let mut ranges = KeyRanges::default();
         let mut services = BTreeMap::new();
+        let mut pods = HashMap::new();
         let mut claimed_volumes = BTreeMap::new();
         let mut encryption_keys = BTreeSet::new();
         for (index, kv) in copy.iter().enumerate() {
             let kv = kv?;
-            let entry = Entry::of(namespace, &kv);
+            let entry = Entry::of(scope, &kv);
             match entry.resource.as_str() {
                 NAMESPACES | DEFINITIONS => ranges.insert(KeyRange::One(&kv.key)),
-                resource if !ranges.contains(&kv.key) => ranges.insert(namespace.own(resource).range()),
+                resource if !ranges.contains(&kv.key) => ranges.insert(scope.own(resource).range()),
                 _ => {}
             }
             match entry.resource.as_str() {
                 SERVICES => services.extend(Service::decode(&kv.value).map(|service| (index, service))),
+                PODS => pods.extend(Pod::decode(&kv.value).map(|pod| (index, pod))),
                 "persistentvolumeclaims" => {
                     claimed_volumes.extend(object::claimed_volume(&kv.value).map(|name| (index, name)))
                 }
@@ -127,7 +136,7 @@ impl<'a> Surveyor<'a> {
             entries.push(entry);
         }
         let defined_versions = HashMap::new();
-        Ok(Self { namespace, cluster, entries, ranges, services, claimed_volumes, defined_versions, encryption_keys })
+        Ok(Self { scope, cluster, entries, ranges, pods, services, claimed_volumes, defined_versions, encryption_keys })
     }
 
     fn index_of(&self, key: &Bytes) -> Option<usize> {
@@ -147,8 +156,7 @@ impl<'a> Surveyor<'a> {
         Ok(())
     }
 
-    /// Looks for the missing owners among the cluster-scoped objects. A reference has no resource, so all keys are
-    /// searched.
+    /// Looks for the missing owners outside the copy. A reference has no resource, so all keys are searched.
     fn find_outside_owners(&mut self) -> Result<()> {
         let returning = self.entries.iter().filter(|entry| entry.returns());
         let owners = returning.flat_map(|entry| entry.references().iter().zip(&entry.owners));
@@ -158,15 +166,18 @@ impl<'a> Surveyor<'a> {
         if namesakes.is_empty() {
             return Ok(());
         }
-        let all = Selection::prefix(self.namespace.root.clone());
+        let all = Selection::prefix(self.scope.root.clone());
         let mut keys: Vec<Vec<u8>> = Vec::new();
         for kv in self.cluster.scan(all.range(), ReadAt::Now, Fields::KeysOnly) {
             let key = kv?.key;
-            let path = self.namespace.path(&key).filter(|path| path.namespace.is_none());
+            let path = self
+                .scope
+                .path(&key)
+                .filter(|path| path.namespace.is_none() || self.scope.kind == ScopeKind::Definition);
             keys.extend(path.filter(|path| namesakes.contains_key(path.name)).map(|_| key.to_vec()));
         }
         for key in keys {
-            if let Some((kv, path)) = self.cluster.get(&key)?.zip(self.namespace.path(&key)) {
+            if let Some((kv, path)) = self.cluster.get(&key)?.zip(self.scope.path(&key)) {
                 let namesake = Namesake { resource: path.resource.to_owned(), live: Live::of(&kv) };
                 namesakes.entry(path.name.to_owned()).or_default().push(namesake);
             }
@@ -194,7 +205,7 @@ impl<'a> Surveyor<'a> {
         }
         let mut ips = HashSet::new();
         let mut ports = HashSet::new();
-        for kv in self.cluster.scan(self.namespace.all_of(SERVICES).range(), ReadAt::Now, Fields::All) {
+        for kv in self.cluster.scan(self.scope.all_of(SERVICES).range(), ReadAt::Now, Fields::All) {
             let live = Service::decode(&kv?.value).unwrap_or_default();
             ips.extend(live.cluster_ips);
             ports.extend(live.node_ports);
@@ -207,11 +218,37 @@ impl<'a> Surveyor<'a> {
         Ok(())
     }
 
+    /// Leaves out the objects of a CRD whose namespace is gone. Nothing would ever delete them.
+    fn omit_without_namespace(&mut self) -> Result<()> {
+        let mut has_namespace = HashMap::new();
+        for entry in self.entries.iter_mut().filter(|entry| entry.returns()) {
+            let Some(name) = &entry.namespace else { continue };
+            if !has_namespace.contains_key(name) {
+                let live = self.cluster.get(&self.scope.key_of(NAMESPACES, name))?;
+                has_namespace.insert(name.clone(), live.is_some_and(|kv| !Live::of(&kv).is_terminating));
+            }
+            if !has_namespace[name] {
+                entry.omit(Omission::NamespaceGone);
+            }
+        }
+        Ok(())
+    }
+
+    fn returning_pods(&self) -> ReturningPods {
+        let mut pods = ReturningPods::default();
+        for (index, entry) in
+            self.entries.iter().enumerate().filter(|(_, entry)| entry.resource == PODS && entry.returns())
+        {
+            pods.add(&label(entry), entry.object.as_ref(), self.pods.get(&index));
+        }
+        pods
+    }
+
     /// Leaves out the custom resources that the API server could not serve. One of an unknown version fails every list.
     fn omit_undefined(&mut self) {
         for index in 0..self.entries.len() {
             let entry = &self.entries[index];
-            let key = self.namespace.definition_key(&entry.resource);
+            let key = self.scope.definition_key(&entry.resource);
             let Some(defined_at) = key.and_then(|key| self.index_of(&key)) else { continue };
             let definition = &self.entries[defined_at];
             let version = entry.object.as_ref().and_then(|object| object.api_version.rsplit('/').next());
@@ -226,23 +263,23 @@ impl<'a> Surveyor<'a> {
         }
     }
 
-    fn check_namespace(&self) -> Result<&Entry> {
-        let name = &self.namespace.name;
-        let key = self.namespace.key();
+    fn check_scope(&self) -> Result<&Entry> {
+        let scope = self.scope;
+        let key = self.scope.key();
         let Some(entry) = self.index_of(&key).map(|index| &self.entries[index]) else {
-            bail!("{} holds no Namespace: check --kubernetes-prefix", key_text(&key));
+            bail!("{} holds no {scope}: check --kubernetes-prefix", key_text(&key));
         };
         if entry.live.as_ref().is_some_and(|live| live.is_terminating) {
             bail!(
-                "the namespace {name} is still being deleted, and Kubernetes would delete what returns: wait until it \
+                "the {scope} is still being deleted, and Kubernetes would delete what returns: wait until it \
                  is gone. `{}` shows what it waits for",
-                Command::DescribeNamespace { name }
+                scope.describe_command()
             );
         }
         match (entry.omission, entry.references().first()) {
             (None, _) => Ok(entry),
             (Some(Omission::Ownerless), Some(owner)) => bail!(
-                "the owner of the namespace {name}, {} {}, is gone, and Kubernetes would delete the namespace again: \
+                "the owner of the {scope}, {} {}, is gone, and Kubernetes would delete it again: \
                  first restore the owner's key, with `kuorum keys restore KEY`",
                 owner.kind,
                 owner.name
@@ -258,7 +295,7 @@ impl<'a> Surveyor<'a> {
         let mut fates = BTreeMap::new();
         for (index, name) in self.claimed_volumes.iter().filter(|(index, _)| self.entries[**index].returns()) {
             let claim_uid = self.entries[*index].object.as_ref().map_or("", |claim| &claim.uid);
-            let live = self.cluster.get(&self.namespace.key_of("persistentvolumes", name))?;
+            let live = self.cluster.get(&self.scope.key_of("persistentvolumes", name))?;
             let fate = match live.map(|kv| Volume::decode(&kv.value)) {
                 None => VolumeFate::Deleted,
                 Some(None) => VolumeFate::Unknown,
@@ -272,7 +309,7 @@ impl<'a> Surveyor<'a> {
     }
 }
 
-/// A cluster-scoped object that has the name of an owner.
+/// An object outside the copy that has the name of an owner.
 struct Namesake {
     resource: String,
     live: Live,
@@ -280,8 +317,8 @@ struct Namesake {
 
 impl Entry {
     /// Reads a key of the copy, as if it were missing now.
-    pub(super) fn of(namespace: &Namespace, kv: &KeyValue) -> Self {
-        let path = namespace.path(&kv.key).expect("only the keys of objects are copied");
+    pub(super) fn of(scope: &Scope, kv: &KeyValue) -> Self {
+        let path = scope.path(&kv.key).expect("only the keys of objects are copied");
         let object = Object::decode(&kv.value);
         let is_terminating = object.as_ref().is_some_and(|object| object.deletion_ms.is_some());
         Self {
@@ -289,6 +326,7 @@ impl Entry {
             key: Bytes::copy_from_slice(&kv.key),
             resource: path.resource.to_owned(),
             name: path.name.to_owned(),
+            namespace: path.namespace.filter(|_| scope.kind == ScopeKind::Definition).map(str::to_owned),
             object,
             create_revision: kv.create_revision,
             mod_revision: kv.mod_revision,

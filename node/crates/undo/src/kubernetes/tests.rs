@@ -11,8 +11,8 @@ use super::*;
 
 const ENCRYPTED: &str = "k8s:enc:aescbc:v1:key1:secret:text";
 
-fn shop() -> Namespace {
-    Namespace { name: "shop".to_owned(), root: "/registry/".into() }
+fn shop() -> Scope {
+    Scope { kind: ScopeKind::Namespace, name: "shop".to_owned(), root: "/registry/".into() }
 }
 
 /// A protobuf field with a length.
@@ -313,4 +313,20 @@ fn exactly_the_objects_with_an_owner_return_and_none_before_it() {
         }
     }
     assert!(paused > 200, "{paused}");
+}
+
+#[test]
+fn the_traits_of_a_pod_are_read_from_protobuf() {
+    let limit = |name: &str| field(2, field(8, field(1, [field(1, name), field(2, field(1, "1"))].concat())));
+    let traits = |spec: Vec<u8>| {
+        let pod = object::Pod::decode(&protobuf("Pod", &[field(2, spec)])).unwrap();
+        (pod.has_device, pod.runs_once)
+    };
+    assert_eq!(traits([limit("cpu"), field(3, "Never")].concat()), (false, true));
+    assert_eq!([limit("example.com/gpu"), field(39, field(1, "gpu"))].map(traits), [(true, false); 2]);
+}
+
+#[test]
+fn the_journals_of_earlier_releases_have_this_name_for_a_namespace() {
+    assert_eq!(format!("{:?}", shop()), r#"Namespace { name: "shop", root: b"/registry/" }"#);
 }

@@ -1,13 +1,12 @@
-//! The words of a namespace's plan: what returns, what is left out, and what no restore can bring back.
+//! The words of the plan for a namespace or a CRD: what returns, what is left out, and what no restore can bring back.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::NAMESPACES;
 use super::graph::{Entry, Omission};
 use super::object::Service;
-
-/// The most objects that one line names.
-const NAMES_MAX: usize = 10;
+use super::pods::{PodChoice, ReturningPods};
+use super::{NAMESPACES, ScopeKind};
+use crate::printer::Names;
 
 /// The state of the PersistentVolume of a claim that returns.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -27,6 +26,9 @@ pub(super) struct Findings<'a> {
     pub(super) services: BTreeMap<usize, Service>,
     pub(super) volumes: BTreeMap<usize, VolumeFate>,
     pub(super) encryption_keys: BTreeSet<String>,
+    pub(super) pods: ReturningPods,
+    pub(super) choice: PodChoice,
+    pub(super) kind: ScopeKind,
 }
 
 impl Findings<'_> {
@@ -39,6 +41,9 @@ impl Findings<'_> {
             (!counts.is_empty()).then(|| format!("Objects that return with their UIDs: {}.", counts.join(", "))),
             is_missing
                 .then(|| "The Namespace is written last. Until then, controllers can create nothing in it.".to_owned()),
+            (self.kind == ScopeKind::Definition && !counts.is_empty()).then(|| {
+                "Objects of other kinds that these had owned do not return, except by --namespace.".to_owned()
+            }),
             about(self.claims(VolumeFate::Retained), |names| format!("These get their volumes back: {names}.")),
         ];
         lines.into_iter().flatten().collect()
@@ -48,7 +53,7 @@ impl Findings<'_> {
         let omissions: BTreeSet<Omission> = self.entries.iter().filter_map(|entry| entry.omission).collect();
         let omitted = omissions.into_iter().map(|omission| self.omitted(omission));
         let others = [self.of_live_objects(), self.of_undecoded_objects(), self.of_volumes(), self.of_workloads()];
-        omitted.chain(others.into_iter().flatten().flatten()).collect()
+        omitted.chain(others.into_iter().flatten().flatten()).chain(self.pods.warnings(self.choice)).collect()
     }
 
     fn omitted(&self, omission: Omission) -> String {
@@ -56,8 +61,13 @@ impl Findings<'_> {
         let names = labels(entries());
         match omission {
             Omission::Terminating => {
-                format!("left out, because they were being deleted at that moment: {names}. An earlier moment has them")
+                let before = entries().map(|entry| entry.mod_revision - 1).min().unwrap_or_default();
+                format!("left out, because they were being deleted then: {names}. For them, try --revision {before}")
             }
+            Omission::NamespaceGone => format!(
+                "left out, because their namespace is gone or is being deleted: {names}. --namespace restores them"
+            ),
+            Omission::LeftToController => format!("left to their controllers: {names}"),
             Omission::AddressTaken => format!(
                 "left out, because another Service has their cluster IP or node port now: {names}. Apply their \
                  manifests again"
@@ -145,18 +155,12 @@ impl Findings<'_> {
             let meant = self.services.iter().filter(move |(_, service)| is_meant(service));
             meant.map(|(index, _)| &self.entries[*index]).filter(|entry| entry.returns())
         };
-        let has_pods = self.returning().any(|entry| entry.resource == "pods");
         vec![
             about(services(|service| !service.node_ports.is_empty()), |names| {
                 format!("the API server takes up to three minutes to reserve the node ports of these again: {names}")
             }),
             about(services(|service| service.is_load_balancer), |names| {
                 format!("these get new load balancers, perhaps with other addresses: {names}")
-            }),
-            has_pods.then(|| {
-                "running processes do not return: Pods start anew, with empty local volumes, and unfinished Jobs run \
-                 again"
-                    .to_owned()
             }),
         ]
     }
@@ -179,15 +183,15 @@ pub(super) fn labels<'a>(entries: impl Iterator<Item = &'a Entry>) -> String {
     list(entries.map(label))
 }
 
-fn label(entry: &Entry) -> String {
-    format!("{} {}", entry.kind(), entry.name)
+pub(super) fn label(entry: &Entry) -> String {
+    match &entry.namespace {
+        Some(namespace) => format!("{} {namespace}/{}", entry.kind(), entry.name),
+        None => format!("{} {}", entry.kind(), entry.name),
+    }
 }
 
-/// Joins the first names, and counts the others.
-pub(super) fn list(mut names: impl Iterator<Item = String>) -> String {
-    let first = names.by_ref().take(NAMES_MAX).collect::<Vec<_>>().join(", ");
-    match names.count() {
-        0 => first,
-        more => format!("{first} and {more} more"),
-    }
+pub(super) fn list(names: impl Iterator<Item = String>) -> String {
+    let mut all = Names::default();
+    names.for_each(|name| all.add(&name));
+    all.text().unwrap_or_default()
 }

@@ -1,7 +1,7 @@
 //! The copy of the past keys in a scratch directory, where no compaction reaches them.
 //!
-//! A copy of the live history may become the only one at any time. So it outlasts a restore that is left half done. A
-//! later run reads it only if the history is compacted.
+//! A copy of the live history may become the only one at any time. So it outlasts a plan, and a restore that is
+//! left half done. A later run reads it only if the history is compacted.
 
 use std::fs;
 
@@ -9,9 +9,11 @@ use anyhow::{Result, bail};
 use kuorum_base::progress::Progress;
 use kuorum_client::output;
 use kuorum_client::scratch_dir::{KEPT_DAYS_MAX, ScratchDir};
+use kuorum_client::units::time_text;
 
 use super::Restore;
 use super::flags::Subject;
+use crate::changes::{Change, ChangeSorter};
 use crate::cluster::Fields;
 use crate::kubernetes;
 use crate::show::pair_bytes;
@@ -19,11 +21,19 @@ use crate::source::{self, Source};
 use crate::spool::{Spool, SpoolWriter};
 
 const FILE: &str = "keys";
+const CHANGES: &str = "changes";
+/// The file with [`PastCopy::planned_at`]. Earlier releases did not write it.
+const PLANNED_AT: &str = "planned-at";
 /// The file that says which restore has kept the copy. A restore of the same keys to another prefix may read it too.
 const OWNER: &str = "restore";
 
 pub(super) struct PastCopy {
     pub(super) keys: Spool,
+    /// For `--through`: the keys that the span has changed.
+    pub(super) changes: Option<Spool<Change>>,
+    pub(super) warnings: Vec<String>,
+    /// The revision of the plan for which the copy was made. Later deletes are not in `changes`.
+    pub(super) planned_at: i64,
     dir: ScratchDir,
     /// Names the cluster, the revision and the keys. `None` for a copy that is not of the history, and is never kept.
     label: Option<String>,
@@ -57,11 +67,14 @@ fn is_needed(ending: Ending, is_continued: bool, is_readable: impl FnOnce() -> b
 }
 
 impl PastCopy {
-    pub(super) fn make(restore: &Restore<'_>, source: &Source<'_>) -> Result<Self> {
+    /// `sorter` is there for a span, and may have read backups.
+    pub(super) fn make(restore: &Restore<'_>, source: &Source<'_>, sorter: Option<ChangeSorter>) -> Result<Self> {
         let keys = match &restore.subject {
             Subject::Keys { from, .. } => format!("{from:?}"),
-            Subject::Namespace(namespace) => format!("{namespace:?}"),
+            Subject::Objects(scope) => format!("{scope:?}"),
         };
+        let span = restore.arguments.span().filter(|_| sorter.is_some());
+        let keys = span.map_or_else(|| keys.clone(), |span| format!("{keys}, {span:?}"));
         // The number is that of the file format.
         let label = format!("keys 1, cluster {:x}, revision {}, {keys}", restore.cluster.id(), source.revision());
         let parent = restore.arguments.work_dir();
@@ -69,18 +82,29 @@ impl PastCopy {
         let earlier = ScratchDir::kept(&parent, &label);
         let dir = ScratchDir::within(&parent)?;
         let label = (source.origin().is_none() && restore.journal.is_none()).then_some(label);
-        let subject = &restore.subject;
+        let identity = |mode| restore.arguments.identity(&restore.subject, mode);
         let mode = restore.arguments.mode();
         let is_covered = |dir: &ScratchDir| {
             let owner = fs::read_to_string(dir.0.join(OWNER)).unwrap_or_default();
-            mode.with_lesser().any(|mode| subject.identity(mode) == owner)
+            mode.with_lesser().any(|mode| identity(mode) == owner)
         };
         let is_continued = earlier.as_ref().is_some_and(is_covered);
-        match (read(restore, source, SpoolWriter::create(dir.0.join(FILE))?), earlier) {
-            (Ok(keys), earlier) => {
-                fs::write(dir.0.join(OWNER), subject.identity(mode))?;
+        let open = |dir: &ScratchDir| -> Result<_> {
+            Ok((Spool::open(dir.0.join(FILE))?, span.map(|_| Spool::open(dir.0.join(CHANGES))).transpose()?))
+        };
+        let read = match sorter {
+            Some(sorter) => read_changes(restore, sorter, &dir),
+            None => read(restore, source, SpoolWriter::create(dir.0.join(FILE))?).map(|_| Vec::new()),
+        };
+        match (read, earlier) {
+            (Ok(warnings), earlier) => {
+                let planned_at = restore.planned_at;
+                fs::write(dir.0.join(PLANNED_AT), planned_at.to_string())?;
+                let (keys, changes) = open(&dir)?;
+                fs::write(dir.0.join(OWNER), identity(mode))?;
                 let earlier = earlier.filter(|_| is_continued || is_always_kept);
-                let mut copy = Self { keys, dir, label, earlier, is_continued, is_always_kept };
+                let mut copy =
+                    Self { keys, changes, warnings, planned_at, dir, label, earlier, is_continued, is_always_kept };
                 if is_always_kept {
                     copy.keep()?;
                     copy.say_kept();
@@ -88,10 +112,31 @@ impl PastCopy {
                 Ok(copy)
             }
             (Err(error), Some(dir)) if source::is_too_old(&error) => {
-                output::say(&format!("The history is compacted. Reading the copy in {}.", dir.0.display()));
-                let keys = Spool::open(dir.0.join(FILE))?;
+                let planned_at = fs::read_to_string(dir.0.join(PLANNED_AT)).ok().and_then(|text| text.parse().ok());
+                let planned_at = planned_at.unwrap_or(source.revision());
+                // A cluster that was founded again has the same id.
+                if planned_at > restore.cluster.revision()? {
+                    return Err(error);
+                }
+                let age = fs::metadata(dir.0.join(FILE))?.modified()?.elapsed().unwrap_or_default();
+                output::say(&format!(
+                    "The history is compacted. Reading the copy in {}, which was made {} ago.",
+                    dir.0.display(),
+                    time_text(age.as_secs().max(1))
+                ));
+                let (keys, changes) = open(&dir)?;
                 let is_always_kept = is_always_kept || !is_continued;
-                Ok(Self { keys, dir, label, earlier: None, is_continued, is_always_kept })
+                Ok(Self {
+                    keys,
+                    changes,
+                    warnings: Vec::new(),
+                    planned_at,
+                    dir,
+                    label,
+                    earlier: None,
+                    is_continued,
+                    is_always_kept,
+                })
             }
             (Err(error), _) => Err(error),
         }
@@ -103,6 +148,22 @@ impl PastCopy {
         self.dir.keep(label)?;
         self.earlier.take().into_iter().for_each(|mut earlier| earlier.discard());
         Ok(())
+    }
+
+    /// Ends a command that has only made a plan. Returns what the user should know of the copy.
+    pub(super) fn keep_for_plan(&mut self, may_be_compacted: bool) -> Result<Option<String>> {
+        if self.label.is_none() || self.is_always_kept {
+            return Ok(None);
+        }
+        if !may_be_compacted {
+            let text = "Nothing compacts this history so far. If that may change before --yes, add --work-dir, which keeps a copy.";
+            return Ok(Some(text.to_owned()));
+        }
+        self.keep()?;
+        Ok(Some(format!(
+            "A compaction may take these keys, so a copy stays in {} until they are restored, for up to {KEPT_DAYS_MAX} days.",
+            self.dir.root().display()
+        )))
     }
 
     /// Removes the copy, unless a later run may need it.
@@ -130,13 +191,28 @@ impl PastCopy {
     }
 }
 
+/// Returns the warnings.
+fn read_changes(restore: &Restore<'_>, mut sorter: ChangeSorter, dir: &ScratchDir) -> Result<Vec<String>> {
+    sorter.read_live(restore.cluster, restore.planned_at)?;
+    let (mut keys, mut changes) = (SpoolWriter::create(dir.0.join(FILE))?, SpoolWriter::create(dir.0.join(CHANGES))?);
+    let warnings = sorter.finish(&mut keys, &mut changes)?;
+    keys.finish()?;
+    match (changes.finish()?.is_empty(), &restore.subject, restore.arguments.span()) {
+        (true, Subject::Keys { from, .. }, Some(span)) => {
+            let log = restore.invocation.line.log_of(from);
+            bail!("none of these keys is among {}. To see their changes: {log}", span.text())
+        }
+        (_, _, _) => Ok(warnings),
+    }
+}
+
 fn read(restore: &Restore<'_>, source: &Source<'_>, mut copy: SpoolWriter) -> Result<Spool> {
     let from = match &restore.subject {
         _ if restore.journal.is_some() => return copy.finish(),
         Subject::Keys { from, .. } => from,
-        Subject::Namespace(namespace) => {
-            kubernetes::check_moment(source, namespace, restore.cluster, &restore.invocation.line)?;
-            kubernetes::copy(source, namespace, &mut copy)?;
+        Subject::Objects(scope) => {
+            kubernetes::check_moment(source, scope, restore.cluster, &restore.invocation.line)?;
+            kubernetes::copy(source, scope, &mut copy)?;
             return copy.finish();
         }
     };
@@ -148,7 +224,7 @@ fn read(restore: &Restore<'_>, source: &Source<'_>, mut copy: SpoolWriter) -> Re
     }
     let copy = copy.finish()?;
     if copy.is_empty() && !restore.arguments.delete_new {
-        let log = restore.invocation.line.keys_and_connection().renamed("log");
+        let log = restore.invocation.line.log_of(from);
         bail!("{}. To see when keys were deleted: {log}", from.none_at(source.revision()));
     }
     Ok(copy)

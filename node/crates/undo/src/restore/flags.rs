@@ -8,7 +8,8 @@ use kuorum_client::output;
 use kuorum_client::usage::{self, UsageError};
 
 use crate::arguments::{self, KeyFlags, Moment, PastFlags, Selection};
-use crate::kubernetes::{self, Namespace};
+use crate::changes::{Kinds, Span};
+use crate::kubernetes::{self, PodChoice, Scope, ScopeKind};
 use crate::plan::Mode;
 
 #[derive(Args, Debug)]
@@ -18,10 +19,26 @@ pub(crate) struct RestoreArgs {
     /// A Kubernetes namespace, with its objects and the definitions of its custom resources.
     #[arg(long, value_name = "NAME")]
     namespace: Option<String>,
+    /// A Kubernetes CustomResourceDefinition, such as widgets.example.com, with its objects in all namespaces.
+    #[arg(long, value_name = "NAME")]
+    crd: Option<String>,
+    /// Leave out the Pods that have a controller, which then makes new ones.
+    #[arg(long)]
+    without_pods: bool,
     /// The API server's --etcd-prefix (default: /registry).
     #[arg(long, value_name = "PREFIX", value_parser = |text: &str| usage::prefix("--kubernetes-prefix", text))]
     kubernetes_prefix: Option<Bytes>,
-    /// Also overwrite the keys that have another value now.
+    /// Undo only the writes after --revision, up to this revision, as in a row of `kuorum keys log`. The keys get their
+    /// values from just before, and those that were created are deleted. A key that has changed again is a conflict.
+    #[arg(long, value_name = "N", value_parser = arguments::revision)]
+    through: Option<i64>,
+    /// With --through: undo only the deletes.
+    #[arg(long)]
+    deletes: bool,
+    /// With --through: undo only the puts.
+    #[arg(long)]
+    puts: bool,
+    /// Also overwrite the keys that have another value now. With --through: those that have changed again.
     #[arg(long)]
     overwrite: bool,
     /// Also delete the keys that did not exist then.
@@ -40,6 +57,9 @@ pub(crate) struct RestoreArgs {
     /// Confirm that the backups or the snapshot in --from come from another cluster.
     #[arg(long)]
     pub(super) other_cluster: bool,
+    /// Write although the keys may not fit into the quota. A full quota stops the writes of all clients.
+    #[arg(long)]
+    pub(super) over_quota: bool,
     /// The most keys of the plan to list. 0 lists all.
     #[arg(long, value_name = "N", default_value = "20")]
     pub(super) limit: usize,
@@ -54,19 +74,48 @@ pub(crate) struct RestoreArgs {
 #[derive(Debug)]
 pub(super) enum Subject {
     Keys { from: Selection, to: Selection },
-    Namespace(Namespace),
-}
-
-impl Subject {
-    /// A text that tells a restore of these keys from other restores of the same revision.
-    pub(super) fn identity(&self, mode: Mode) -> String {
-        format!("{self:?}, {mode:?}")
-    }
+    Objects(Scope),
 }
 
 impl RestoreArgs {
+    /// The flags as they are given.
     pub(super) fn mode(&self) -> Mode {
         Mode { overwrites: self.overwrite, deletes_new: self.delete_new }
+    }
+
+    /// The writes that the restore may make.
+    pub(super) fn writes(&self) -> Mode {
+        if self.through.is_some() && !self.deletes { Mode::ALL } else { self.mode() }
+    }
+
+    /// A text that tells a restore of these keys from other restores of the same revision.
+    pub(super) fn identity(&self, subject: &Subject, mode: Mode) -> String {
+        let span = self.span().map(|span| format!(", {span:?}")).unwrap_or_default();
+        match subject {
+            Subject::Keys { .. } => format!("{subject:?}, {mode:?}{span}"),
+            Subject::Objects(scope) => format!("{:?}({scope:?}), {mode:?}", scope.kind),
+        }
+    }
+
+    /// Call it after [`Self::subject`], which checks the flags.
+    pub(super) fn span(&self) -> Option<Span> {
+        let Ok(Moment::Revision(after)) = self.past.moment() else { return None };
+        let kinds = match (self.deletes, self.puts) {
+            (true, false) => Kinds::Deletes,
+            (false, true) => Kinds::Puts,
+            (true, true) | (false, false) => Kinds::Both,
+        };
+        self.through.map(|through| Span { after, through, kinds })
+    }
+
+    pub(super) fn pods(&self) -> PodChoice {
+        if self.without_pods { PodChoice::LeftToControllers } else { PodChoice::Restored }
+    }
+
+    /// The API server's `--etcd-prefix`, with a final slash.
+    pub(super) fn kubernetes_root(&self) -> Bytes {
+        let prefix = self.kubernetes_prefix.clone().unwrap_or_else(|| kubernetes::DEFAULT_ROOT.into());
+        [prefix.strip_suffix(b"/").unwrap_or(&prefix), b"/"].concat().into()
     }
 
     /// The directory for scratch directories.
@@ -84,22 +133,50 @@ impl RestoreArgs {
         if self.other_cluster && self.past.archive.from.is_none() {
             return refused("--other-cluster needs --from");
         }
-        let Some(name) = self.namespace.clone() else { return self.keys_subject() };
-        if !self.keys.is_empty() || self.overwrite || self.delete_new || self.to_prefix.is_some() {
-            return refused(
-                "--namespace creates the missing objects of a namespace: \
-                 it takes no KEY, --prefix, --all, --overwrite, --delete-new or --to-prefix",
-            );
+        self.check_span()?;
+        let (kind, name) = match (self.namespace.clone(), self.crd.clone()) {
+            (None, None) => return self.keys_subject(),
+            (Some(name), None) => (ScopeKind::Namespace, name),
+            (None, Some(name)) if name.contains('.') && !name.contains('/') => (ScopeKind::Definition, name),
+            (None, Some(_)) => return refused("--crd takes the full name, such as widgets.example.com"),
+            (Some(_), Some(_)) => return refused("--namespace and --crd each name all their objects: leave one out"),
+        };
+        if !self.keys.is_empty()
+            || self.overwrite
+            || self.delete_new
+            || self.to_prefix.is_some()
+            || self.through.is_some()
+        {
+            return refused(&format!(
+                "{} creates the missing objects: it takes no KEY, --prefix, --all, --through, --overwrite, --delete-new \
+                 or --to-prefix",
+                kind.flag()
+            ));
         }
-        let prefix = self.kubernetes_prefix.clone().unwrap_or_else(|| kubernetes::DEFAULT_ROOT.into());
-        let root = [prefix.strip_suffix(b"/").unwrap_or(&prefix), b"/"].concat().into();
-        Ok(Subject::Namespace(Namespace { name, root }))
+        Ok(Subject::Objects(Scope { kind, name, root: self.kubernetes_root() }))
+    }
+
+    fn check_span(&self) -> Result<(), UsageError> {
+        let problem = match (self.through, self.past.moment()?) {
+            (None, _) if self.deletes || self.puts => "--deletes and --puts need --through",
+            (None, _) => return Ok(()),
+            (Some(_), Moment::Newest | Moment::Time(_)) => "--through needs --revision: `kuorum keys log` prints both",
+            (Some(through), Moment::Revision(after)) if through <= after => {
+                "--through must be later than --revision, which is the last revision to keep"
+            }
+            (_, _) if self.delete_new || self.to_prefix.is_some() => {
+                "--through undoes writes in their place: it takes no --delete-new or --to-prefix"
+            }
+            (_, _) if self.deletes && self.puts => "for both --deletes and --puts, leave both out",
+            (_, _) => return Ok(()),
+        };
+        Err(UsageError(problem.to_owned()))
     }
 
     fn keys_subject(&self) -> Result<Subject, UsageError> {
         let refused = |text: &str| Err(UsageError(text.to_owned()));
-        if self.kubernetes_prefix.is_some() {
-            return refused("--kubernetes-prefix needs --namespace");
+        if self.to_prefix.is_some() && (self.without_pods || self.kubernetes_prefix.is_some()) {
+            return refused("--to-prefix copies keys as they are: it takes no --without-pods or --kubernetes-prefix");
         }
         let from = self.keys.resolve()?;
         let to = match (&from, &self.to_prefix) {

@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use kuorum_proto::kuorum::v1::{LogEntry, LogRequest, LogResponse};
 use kuorum_state::policy::timeline::{Present, Timeline};
 use kuorum_store::mvcc::Store;
@@ -13,8 +12,9 @@ use kuorum_store::mvcc::change_log::{ChangeLogPosition, KeyChange};
 use kuorum_store::mvcc::key_ranges::KeyRanges;
 use kuorum_store::mvcc::query::BadRevision;
 use kuorum_store::mvcc::revision::{ChangeId, Revision};
+use kuorum_store::storage::StorageError;
 
-use super::bursts::{LogPage, shorten_prefix};
+use super::bursts::{LogPage, Write};
 use super::moment::present;
 use super::steps::{self, ScanProgress, SteppedScan};
 use super::{limit_of, visible_below};
@@ -30,8 +30,9 @@ pub(crate) async fn log(node: Arc<Node>, caller: Arc<Caller>, request: LogReques
         return Err(BadRevision::Future { current: present.revision }.into());
     }
     let newest = if request.revision > 0 { Revision(request.revision) } else { present.revision };
+    let limit = limit_of(request.limit);
     let scan = LogScan {
-        page: LogPage::new(limit_of(request.limit), request.deletes_only),
+        page: LogPage::default(),
         request,
         visible,
         timeline: node.plugins.timeline().clone(),
@@ -41,7 +42,7 @@ pub(crate) async fn log(node: Arc<Node>, caller: Arc<Caller>, request: LogReques
         revision: None,
     };
     let LogScan { page, position, .. } = steps::run(&node, &caller, scan).await?;
-    let (entries, cut) = node.pools.medium.run(JobOwner::of(&node, &caller), || page.finish()).await?;
+    let (entries, cut) = node.pools.medium.run(JobOwner::of(&node, &caller), move || page.finish(limit)).await?;
     let next_revision = cut.or(position.next.map(|next| next.main.0)).unwrap_or(0);
     permit.confirm(&node).map(|()| LogResponse {
         entries,
@@ -67,16 +68,20 @@ impl SteppedScan for LogScan {
     fn step(&mut self, store: &Store) -> Result<ScanProgress> {
         let Some(from) = self.position.next else { return Ok(ScanProgress::Done) };
         let after = Revision(self.request.after_revision);
-        let position =
-            store.visit_changes_back(from, after, &mut |revision, key, change| self.add(revision, key, change));
-        self.position = position.map_err(|error| refusal_of(error.into()))?;
+        let mut added = Ok(());
+        let position = store.visit_changes_back(from, after, &mut |revision, key, change| {
+            if added.is_ok() {
+                added = self.add(Write { revision, key, change }, store);
+            }
+        });
+        self.position = added.and(position).map_err(|error| refusal_of(error.into()))?;
         // A compaction between two steps may have taken the rest of the revision.
         self.revision.take_if(|entry| entry.last_revision <= self.position.compacted.0);
         let next = self.position.next.map(|next| next.main);
         self.finish_revision_unless(next);
         Ok(match next {
-            Some(_) if self.page.is_full() => ScanProgress::Done,
             Some(next) if next == self.newest => ScanProgress::Unresumable,
+            Some(_) if self.page.is_full() => ScanProgress::Done,
             Some(_) => ScanProgress::Resumable,
             None => ScanProgress::Done,
         })
@@ -84,32 +89,18 @@ impl SteppedScan for LogScan {
 }
 
 impl LogScan {
-    fn add(&mut self, revision: Revision, key: &[u8], change: KeyChange) {
-        if !key.starts_with(&self.request.prefix) || !self.visible.contains(key) {
-            return;
+    fn add(&mut self, write: Write<'_>, store: &Store) -> Result<(), StorageError> {
+        let is_wanted = write.change == KeyChange::Deleted || !self.request.deletes_only;
+        if !is_wanted || !write.key.starts_with(&self.request.prefix) || !self.visible.contains(write.key) {
+            return Ok(());
         }
-        self.finish_revision_unless(Some(revision));
-        let entry = self.revision.get_or_insert_with(|| LogEntry {
-            first_revision: revision.0,
-            last_revision: revision.0,
-            common_prefix: Bytes::copy_from_slice(key),
-            ..LogEntry::default()
-        });
-        shorten_prefix(entry, key);
-        match change {
-            KeyChange::Created => entry.created += 1,
-            KeyChange::Changed => entry.changed += 1,
-            KeyChange::Deleted => entry.deleted += 1,
-        }
+        self.finish_revision_unless(Some(write.revision));
+        write.count(&mut self.revision, store)
     }
 
     /// Adds the revision that is being read to the page, unless the next change belongs to it.
     fn finish_revision_unless(&mut self, next: Option<Revision>) {
         let Some(entry) = self.revision.take_if(|entry| Some(Revision(entry.last_revision)) != next) else { return };
-        if self.request.deletes_only && entry.deleted == 0 {
-            // The page only counts it, so it needs no time.
-            return self.page.push(entry);
-        }
         let at_ms = self.timeline.with_times(self.present, |times| times.time_of(Revision(entry.last_revision)));
         self.page.push(LogEntry { first_ms: at_ms.unwrap_or(0), last_ms: at_ms.unwrap_or(0), ..entry });
     }

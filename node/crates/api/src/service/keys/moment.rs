@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use kuorum_base::clock::unix_ms;
+use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::{MomentRequest, MomentResponse};
 use kuorum_state::policy::timeline::{Present, ResolvedTime};
 use kuorum_state::refusal::Refusal;
@@ -22,6 +23,8 @@ pub(crate) async fn moment(node: Arc<Node>, _: Arc<Caller>, request: MomentReque
     if request.revision > present.revision.0 {
         return Err(BadRevision::Future { current: present.revision }.into());
     }
+    let compacts_by_itself = !node.monitor.auto_compaction.is_empty()
+        || node.loaded_plugins.table().decider(PolicyKind::Compaction).is_some();
     Ok(node.plugins.timeline().with_times(present, |times| {
         let ResolvedTime { revision, uncertain } = match request {
             MomentRequest { revision: 0, at_ms: 0 } => times.resolve(present.unix_ms),
@@ -36,6 +39,7 @@ pub(crate) async fn moment(node: Arc<Node>, _: Arc<Caller>, request: MomentReque
             oldest_ms: times.first_time_from(compacted),
             current_revision: present.revision.0,
             now_ms: present.unix_ms,
+            keeps_history: compacted.0 <= 0 && !compacts_by_itself,
         }
     }))
 }

@@ -1,0 +1,171 @@
+//! Reads the rows of the log from a member.
+
+use anyhow::{Result, bail};
+use bytes::Bytes;
+use kuorum_api::service::keys::bursts;
+use kuorum_base::clock::date;
+use kuorum_base::progress::Progress;
+use kuorum_proto::etcdserverpb::RangeRequest;
+use kuorum_proto::kuorum::v1::keys_client::KeysClient;
+use kuorum_proto::kuorum::v1::{HistoryRequest, LogEntry, LogRequest, MomentRequest, MomentResponse};
+use kuorum_proto::mvccpb::event::EventType;
+use tonic::Code;
+
+use super::{End, Log, Query, keep_newest};
+use crate::arguments::{Moment, Selection};
+use crate::backups_hint::BackupsHint;
+use crate::cluster::{self, Cluster};
+use crate::command::CommandLine;
+use crate::source::moment;
+
+/// The most entries that a member returns in one page.
+const PAGE_ENTRIES_MAX: u32 = 1_000;
+
+pub(super) fn read(cluster: &Cluster, query: &Query, line: &CommandLine) -> Result<Log> {
+    let start = moment(cluster, MomentRequest { at_ms: query.since.map_or(0, |since| since.max(1)), revision: 0 })?;
+    if let Some(since) = query.since.filter(|since| *since > start.now_ms) {
+        bail!(
+            "--since {} is in the future: the member's clock is at {}",
+            date::exact(since),
+            date::exact(start.now_ms)
+        );
+    }
+    let after = query.since.map_or(0, |_| start.revision);
+    let reader = LogReader { cluster, after, start, is_deletes_only: query.is_deletes_only, limit: query.limit };
+    let mut entries = match &query.keys {
+        Selection::Key(key) => reader.versions(key)?,
+        Selection::Prefix { prefix, .. } => reader.bursts(prefix)?,
+    };
+    let has_more = keep_newest(&mut entries, query.limit);
+    let MomentResponse { compact_revision, oldest_ms, .. } = moment(cluster, MomentRequest::default())?;
+    let mut end = End { compact_revision, oldest_ms, text: String::new(), next: None };
+    end.text = match compact_revision {
+        0 => "The live history is complete: nothing is compacted.".to_owned(),
+        _ => format!("The live history begins after revision {compact_revision} ({}).", date::text(oldest_ms)),
+    };
+    if after < compact_revision {
+        let hint = BackupsHint::of(cluster, Moment::Revision(compact_revision));
+        let may_be_cut = entries.iter().any(|entry| bursts::may_reach(entry, compact_revision, oldest_ms));
+        let cut = if may_be_cut { " The oldest rows may have begun before that." } else { "" };
+        end.text = format!("{}{cut} Earlier writes are only in backups. {}", end.text, hint.advice(line));
+        end.next = Some(hint.applied_to(line));
+    }
+    let warnings = Vec::from_iter(permission_warning(cluster, &query.keys, &entries)?);
+    Ok(Log { entries, has_more, end, warnings, line: line.clone() })
+}
+
+/// The log shows the keys that the user may read. A restore must read its whole prefix.
+fn permission_warning(cluster: &Cluster, keys: &Selection, entries: &[LogEntry]) -> Result<Option<String>> {
+    if may_read(cluster, keys)? {
+        return Ok(None);
+    }
+    for entry in entries {
+        if !may_read(cluster, &Selection::prefix(entry.common_prefix.clone()))? {
+            let text = "you may read only a part of these keys, so the commands of some rows will be refused. Run \
+                        them with a KEY or --prefix that you may read";
+            return Ok(Some(text.to_owned()));
+        }
+    }
+    Ok(None)
+}
+
+fn may_read(cluster: &Cluster, keys: &Selection) -> Result<bool> {
+    let request = RangeRequest { count_only: true, ..cluster::range_request(keys.range()) };
+    match cluster.call(async |service| cluster::kv(service).range(request.clone()).await) {
+        Err(error) if cluster::refusal(&error).is_some_and(|status| status.code() == Code::PermissionDenied) => {
+            Ok(false)
+        }
+        answer => answer.map(|_| true),
+    }
+}
+
+/// Reads until it has more than `limit` entries, or the history ends.
+struct LogReader<'a> {
+    cluster: &'a Cluster,
+    start: MomentResponse,
+    after: i64,
+    is_deletes_only: bool,
+    limit: usize,
+}
+
+impl LogReader<'_> {
+    fn bursts(&self, prefix: &Bytes) -> Result<Vec<LogEntry>> {
+        let newest = self.start.current_revision;
+        let total = (newest - self.after.max(self.start.compact_revision)).unsigned_abs();
+        let mut progress = Progress::of_items("reading revisions", total);
+        let mut entries = Vec::new();
+        let mut request = LogRequest {
+            prefix: prefix.clone(),
+            revision: newest,
+            after_revision: self.after,
+            limit: PAGE_ENTRIES_MAX,
+            deletes_only: self.is_deletes_only,
+        };
+        loop {
+            let page = self.cluster.call(async |service| KeysClient::new(service).log(request.clone()).await)?;
+            bursts::append_page(&mut entries, page.entries);
+            request.revision = page.next_revision;
+            if request.revision == 0 || self.has_enough(&entries, request.revision)? {
+                return Ok(entries);
+            }
+            progress.set((newest - request.revision).unsigned_abs());
+        }
+    }
+
+    /// Whether more bursts than are shown have begun. The others may continue at the next revision.
+    fn has_enough(&self, entries: &[LogEntry], next: i64) -> Result<bool> {
+        if entries.len() <= self.limit {
+            return Ok(false);
+        }
+        let at_ms = self.time_of(next)?;
+        Ok(entries.iter().filter(|entry| !bursts::may_reach(entry, next, at_ms)).count() > self.limit)
+    }
+
+    /// An entry for each write of one key.
+    fn versions(&self, key: &Bytes) -> Result<Vec<LogEntry>> {
+        let newest = self.start.current_revision;
+        let mut progress = Progress::of_items("reading versions", 0);
+        let (mut entries, mut is_after_delete) = (Vec::<LogEntry>::new(), false);
+        let mut request = HistoryRequest { key: key.clone(), revision: newest, limit: PAGE_ENTRIES_MAX };
+        let client = |service| KeysClient::new(service).max_decoding_message_size(usize::MAX);
+        while request.revision > self.after && entries.len() <= self.limit {
+            let page = match self.cluster.call(async |service| client(service).history(request.clone()).await) {
+                Err(error) if cluster::refusal(&error).is_some_and(cluster::is_compacted) => break,
+                page => page?,
+            };
+            for event in page.events {
+                let is_delete = event.r#type() == EventType::Delete;
+                let kv = event.kv.unwrap_or_default();
+                let is_wanted =
+                    kv.mod_revision > self.after.max(page.compact_revision) && (is_delete || !self.is_deletes_only);
+                progress.add(1);
+                if let Some(delete) = entries.last_mut().filter(|_| std::mem::take(&mut is_after_delete)) {
+                    delete.is_leased = kv.lease != 0;
+                }
+                if !is_wanted || entries.len() > self.limit {
+                    continue;
+                }
+                is_after_delete = is_delete;
+                let at_ms = self.time_of(kv.mod_revision)?;
+                entries.push(LogEntry {
+                    first_revision: kv.mod_revision,
+                    last_revision: kv.mod_revision,
+                    first_ms: at_ms,
+                    last_ms: at_ms,
+                    created: u64::from(kv.version == 1),
+                    changed: u64::from(kv.version > 1),
+                    deleted: u64::from(is_delete),
+                    common_prefix: key.clone(),
+                    is_leased: false,
+                });
+            }
+            request.revision = page.next_revision;
+        }
+        Ok(entries)
+    }
+
+    /// 0 if it is unknown.
+    fn time_of(&self, revision: i64) -> Result<u64> {
+        Ok(moment(self.cluster, MomentRequest { at_ms: 0, revision })?.at_ms)
+    }
+}

@@ -27,7 +27,7 @@ export interface Moment {
 }
 export interface LogEntry {
   first_revision: Int64; last_revision: Int64; first_ms?: Int64; last_ms?: Int64; created?: Int64; changed?: Int64; deleted?: Int64;
-  common_prefix?: Base64;
+  common_prefix?: Base64; is_leased?: boolean;
 }
 export interface Log { entries?: LogEntry[]; next_revision?: Int64; compact_revision?: Int64 }
 export interface KeyDifference { key: Base64; kind?: 'CREATED' | 'CHANGED' | 'DELETED'; is_leased?: boolean }

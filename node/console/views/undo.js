@@ -1,4 +1,4 @@
-// The keys below a prefix that differ from an earlier moment, and the command that restores them. The console itself restores nothing.
+// The changes below a prefix, and the command that undoes the chosen ones or restores a moment. The console itself restores nothing.
 
 import { asCallError, call, isProxied, useCall, useLoad } from '../api.js';
 import { fromWire, parse, show } from '../bytes.js';
@@ -23,8 +23,8 @@ const KEYS_MAX = 200;
 const BURSTS_MAX = 50;
 /** Calls for one page of the log. Each reads for a quarter of a second. */
 const LOG_CALLS_MAX = 20;
-/** The member's rules for bursts, from service/keys/bursts.rs. */
-const BURST = { pauseSecondsMax: 15, steadySeconds: 30, spikeFactor: 4, bulkKeys: 4, undatedRevisionsPerSecond: 10 };
+/** The parameters that name the chosen rows, beside the revision before them. */
+const NO_SPAN = { through: '', keys: '', kinds: '' };
 const KINDS = /** @type {const} */ (['deleted', 'changed', 'created']);
 const TONES = { deleted: 'critical', changed: 'warning', created: 'ok' };
 /** The storage prefixes of Kubernetes and of OpenShift, and the name in a namespace's key. */
@@ -37,10 +37,10 @@ export function Undo({ params, identity }) {
   // The presets count from the member's clock, since the browser's may be wrong.
   const clock = useLoad(async (signal) => number((await call('Keys/Moment', {}, { signal })).now_ms) - Date.now(), [round]);
   const choice = choiceOf(params);
-  const hint = params.time || params.revision ? 'This URL has no valid time or revision. Choose one.' : 'Choose a time, or the writes to undo.';
+  const hint = params.time || params.revision ? 'This URL has no valid time or revision. Choose one.' : 'Choose the writes to undo, or a time.';
   const draw = (/** @type {number} */ skewMs) => html`<${Chooser} params=${params} atMs=${choice?.at_ms} skewMs=${skewMs} />
     <div class="split undo">
-      <${Log} params=${params} />
+      <${Log} key=${round} params=${params} identity=${identity} />
       ${choice ? html`<div class="page"><${Chosen} choice=${choice} params=${params} identity=${identity} /></div>`
         : html`<section class="card"><${Empty}>${hint}<//></section>`}
     </div>`;
@@ -50,8 +50,10 @@ export function Undo({ params, identity }) {
 }
 
 /** The request for the moment in the URL, if that is valid. @param {Params} params @returns {Choice | undefined} */
-function choiceOf({ revision, time: text = '' }) {
-  if (revision) return /^[1-9]\d{0,17}$/.test(revision) ? { revision } : undefined;
+function choiceOf({ revision = '', through, kinds = '', time: text = '' }) {
+  const isRevision = (/** @type {string} */ it) => /^[1-9]\d{0,17}$/.test(it);
+  if (through && !(isRevision(through) && isRevision(revision) && BigInt(through) > BigInt(revision) && /^(deletes|puts|)$/.test(kinds))) return undefined;
+  if (revision) return isRevision(revision) ? { revision } : undefined;
   // Without a zone, the same URL would name another time in each country.
   return text.endsWith('Z') && Date.parse(text) > 0 ? { at_ms: Date.parse(text) } : undefined;
 }
@@ -65,7 +67,7 @@ function Chooser({ params, atMs, skewMs }) {
   const [prefix, setPrefix] = useState(show(params.prefix ?? ''));
   const [typed, setTyped] = useState(shown);
   useLayoutEffect(() => setTyped(shown), [shown]);
-  const choose = (/** @type {number} */ ms) => go('undo', { ...params, prefix: parse(prefix), ...(ms > 0 && { time: isoTime(ms), revision: '' }) });
+  const choose = (/** @type {number} */ ms) => go('undo', { ...params, prefix: parse(prefix), ...(ms > 0 && { ...NO_SPAN, time: isoTime(ms), revision: '' }) });
   const ago = (/** @type {number} */ ms) => choose(Math.floor((Date.now() + skewMs - ms) / 1000) * 1000);
   return html`<form class="card chooser" onSubmit=${submit(() => choose(typed === shown ? NaN : Date.parse(`${typed}Z`)))}>
     <label class="prefix">Prefix <input class="key" placeholder="All keys" ...${bind(prefix, setPrefix)} /></label>
@@ -82,7 +84,7 @@ async function loadLog(request, from, signal) {
   const page = { entries: /** @type {LogEntry[]} */ ([]), next: from, compacted: /** @type {string | undefined} */ (undefined) };
   for (let calls = 0; calls < LOG_CALLS_MAX && page.entries.length < BURSTS_MAX; calls++) {
     const part = await call('Keys/Log', { ...request, revision: page.next, limit: BURSTS_MAX - page.entries.length }, { signal });
-    appendBursts(page.entries, part.entries ?? []);
+    page.entries.push(...(part.entries ?? []));
     [page.next, page.compacted] = [part.next_revision, part.compact_revision];
     if (!page.next) break;
   }
@@ -91,41 +93,8 @@ async function loadLog(request, from, signal) {
   return page;
 }
 
-/**
- * Joins the bursts that the end of a call has cut. The revision before the newer half would restore only half of the keys.
- * @param {LogEntry[]} entries @param {LogEntry[]} further
- */
-function appendBursts(entries, further) {
-  for (const hasDeletes of [true, false]) {
-    const isOfKind = (/** @type {LogEntry} */ entry) => Boolean(entry.deleted) === hasDeletes;
-    const [newer, older] = [entries.findLast(isOfKind), further.find(isOfKind)];
-    if (!newer || !older || !isOneBurst(newer, older)) continue;
-    const [one, other] = [newer.common_prefix, older.common_prefix].map(fromWire);
-    const differsAt = [...one].findIndex((byte, at) => byte !== other[at]);
-    newer.common_prefix = btoa(differsAt < 0 ? one : one.slice(0, differsAt));
-    [newer.first_revision, newer.first_ms] = [older.first_revision, older.first_ms];
-    for (const kind of KINDS.filter((it) => older[it])) newer[kind] = String(number(newer[kind]) + number(older[kind]));
-    further.splice(further.indexOf(older), 1);
-  }
-  entries.push(...further);
-}
-
-/** Whether two entries are near each other, and neither is a spike or a bulk delete beside the other. @param {LogEntry} newer @param {LogEntry} older */
-function isOneBurst(newer, older) {
-  /** The seconds from the first write of one entry to the last of another. @param {LogEntry} from @param {LogEntry} to */
-  const between = (from, to) => Math.abs(from.first_ms && to.last_ms ? (number(from.first_ms) - number(to.last_ms)) / 1000
-    : (number(from.first_revision) - number(to.last_revision)) / BURST.undatedRevisionsPerSecond);
-  const rate = (/** @type {LogEntry} */ entry) => KINDS.reduce((sum, kind) => sum + number(entry[kind]), 0) / (between(entry, entry) + 1);
-  /** @param {LogEntry} spike @param {LogEntry} steady */
-  const isSpikeIn = (spike, steady) => between(steady, steady) >= BURST.steadySeconds && rate(spike) >= BURST.spikeFactor * (rate(steady) + 1);
-  /** @param {LogEntry} bulk @param {LogEntry} other */
-  const dwarfs = (bulk, other) => bulk.first_revision === bulk.last_revision
-    && number(bulk.deleted) >= Math.max(BURST.bulkKeys, BURST.spikeFactor * number(other.deleted));
-  return between(newer, older) <= BURST.pauseSecondsMax && [isSpikeIn, dwarfs].every((standsOut) => !standsOut(newer, older) && !standsOut(older, newer));
-}
-
-/** @param {{ params: Params }} props */
-function Log({ params }) {
+/** @param {ViewProps} props */
+function Log({ params, identity }) {
   const { prefix = '', only, from } = params;
   const request = { prefix: btoa(prefix), deletes_only: Boolean(only) };
   const log = useLoad((signal) => loadLog(request, from, signal), [request, from]);
@@ -134,8 +103,9 @@ function Log({ params }) {
     ${whenLoaded(log, ({ entries, next, compacted }) => html`
       ${entries.length > 0 ? html`<ul class="bursts">${entries.map((entry) => html`<${Burst} entry=${entry} params=${params} />`)}</ul>`
         : html`<${Empty}>No ${only ? 'delete' : 'write'} was found${next && ` after revision ${count(next)}`}.<//>`}
-      ${!next && compacted && html`<p class="muted">Older writes, if any, went with the compaction at revision ${count(compacted)}.</p>`}
-      ${next && entries.length > 0 && html`<p class="muted">The log continues, so the oldest bursts may have begun earlier.</p>`}
+      ${!next && compacted && html`<p class="muted">Writes up to revision ${count(compacted)} are compacted. The log goes on in the backups:</p>
+        <${OlderLog} params=${params} identity=${identity} />`}
+      ${next && entries.length > 0 && html`<p class="muted">The log continues, so the oldest rows may have begun earlier.</p>`}
       ${next && html`<a class="button" href=${href('undo', { ...params, from: next })}>Older writes</a>`}`)}
     ${from && html`<a class="button" href=${href('undo', { ...params, from: '' })}>Newest writes</a>`}
   <//>`;
@@ -144,41 +114,63 @@ function Log({ params }) {
 /** @param {{ counts: Partial<Record<typeof KINDS[number], string | number>> }} props */
 const Counts = ({ counts }) => KINDS.map((kind) => number(counts[kind]) > 0 && html`<${Badge} tone=${TONES[kind]}>${count(counts[kind])} ${kind}<//> `);
 
-/** Links to the revision before a burst: for the whole prefix, and for the part that the burst wrote. @param {{ entry: LogEntry, params: Params }} props */
+/** The backups of the cluster, as far as the user may see them. @param {ViewProps['identity']} identity */
+function useBackups(identity) {
+  const source = useLoad(async (signal) => {
+    const listing = identity.is_root ? await call('Backups/List', {}, { signal }) : undefined;
+    return { listing, flags: await sourceFlags(listing?.target ?? {}, signal) };
+  }, []);
+  // A command is of use even if the member can't list its backups.
+  return source.data ?? { listing: undefined, flags: source.error && ['--from', 'BACKUP_DIR'] };
+}
+
+/** @param {ViewProps} props */
+function OlderLog({ params: { prefix = '', only }, identity }) {
+  const { flags } = useBackups(identity);
+  const endpoint = useLoad((signal) => endpointFlags(identity, signal), []);
+  const words = ['kuorum', 'keys', 'log', ...prefixFlags(prefix), ...(only ? ['--deletes'] : []), ...(flags ?? []), ...(endpoint.data ?? [])];
+  return flags && html`<${Command} label="Log command" words=${words} />`;
+}
+
+/** The parameters that choose exactly one row. @param {LogEntry} entry */
+function spanOf({ first_revision: first, last_revision: through, created, changed, deleted, common_prefix: keys }) {
+  const hasPuts = Boolean(created || changed);
+  const kinds = hasPuts && deleted ? '' : hasPuts ? 'puts' : 'deletes';
+  return { revision: String(BigInt(first) - 1n), through: String(through), keys: fromWire(keys), kinds };
+}
+
+/** The smallest span that has both. @param {Params} one @param {ReturnType<typeof spanOf>} other */
+function joined({ revision = '', through = '', keys = '', kinds = '' }, other) {
+  const differsAt = [...keys].findIndex((byte, at) => byte !== other.keys[at]);
+  return {
+    revision: BigInt(revision) < BigInt(other.revision) ? revision : other.revision,
+    through: BigInt(through) > BigInt(other.through) ? through : other.through,
+    keys: differsAt < 0 ? keys : keys.slice(0, differsAt),
+    kinds: kinds === other.kinds ? kinds : '',
+  };
+}
+
+/** Whether the chosen span may have writes of a row. @param {Params} chosen @param {ReturnType<typeof spanOf>} row */
+function reaches({ revision = '', through = '', keys = '', kinds }, row) {
+  return BigInt(row.revision) < BigInt(through) && BigInt(revision) < BigInt(row.through)
+    && (row.keys.startsWith(keys) || keys.startsWith(row.keys)) && (!kinds || !row.kinds || kinds === row.kinds);
+}
+
+/** A row of the log. All rows that the chosen span reaches are marked. @param {{ entry: LogEntry, params: Params }} props */
 function Burst({ entry, params }) {
-  const { first_revision: first, last_revision: last, first_ms: firstMs, last_ms: lastMs } = entry;
+  const { first_revision: first, last_revision: last, first_ms: firstMs, last_ms: lastMs, is_leased: isLeased } = entry;
   const spanMs = firstMs ? number(lastMs) - number(firstMs) : 0;
-  const before = { ...params, time: '', revision: String(BigInt(first) - 1n) };
-  const common = fromWire(entry.common_prefix);
-  return html`<li aria-current=${before.revision === params.revision}>
-    <a class="burst" href=${href('undo', before)}>
-      <span>${firstMs ? time(firstMs) : 'Time unknown'}</span> <span><${Counts} counts=${entry} /></span>
-      <small class="muted">${first === last ? ` revision ${count(first)}` : ` revisions ${count(first)} to ${count(last)}`}${spanMs >= 1000 && `, over ${duration(spanMs)}`}</small>
-    </a>
-    ${common !== (params.prefix ?? '') && html`<small class="muted">in <${KeyLink} name=${common} url=${href('undo', { ...before, prefix: common })} /></small>`}
-    ${before.revision === params.revision && entry.deleted && first !== last && html`<${PutsInside} entry=${entry} params=${before} />`}
+  const span = spanOf(entry);
+  const hasSpan = Boolean(params.through && choiceOf(params));
+  const isChosen = hasSpan && !isLeased && reaches(params, span);
+  const summary = html`<span>${firstMs ? time(firstMs) : 'Time unknown'}</span>
+    <span><${Counts} counts=${entry} />${isLeased && html`<${Badge}>lease: not restored<//>`}</span>
+    <small class="muted">${first === last ? ` revision ${count(first)}` : ` revisions ${count(first)} to ${count(last)}`}${spanMs >= 1000 && `, over ${duration(spanMs)}`}</small>`;
+  return html`<li aria-current=${isChosen}>
+    ${isLeased ? html`<div class="burst">${summary}</div>` : html`<a class="burst" href=${href('undo', { ...params, time: '', ...span })}>${summary}</a>`}
+    ${span.keys !== (params.prefix ?? '') && html`<small class="muted">in <${KeyLink} name=${span.keys} url=${href('undo', { ...params, prefix: span.keys, from: '' })} /></small>`}
+    ${hasSpan && !isChosen && !isLeased && html` <small><a href=${href('undo', { ...params, ...joined(params, span) })}>Add to the undo</a></small>`}
   </li>`;
-}
-
-/** The last revision with a put amid a burst's deletes. @param {LogEntry} burst @param {AbortSignal} signal */
-async function lastPut(burst, signal) {
-  const request = { prefix: burst.common_prefix, after_revision: String(BigInt(burst.first_revision) - 1n) };
-  for (let revision = /** @type {string | undefined} */ (String(BigInt(burst.last_revision) - 1n)); revision;) {
-    const part = await call('Keys/Log', { ...request, revision }, { signal });
-    const put = part.entries?.find((entry) => entry.created || entry.changed);
-    if (put) return { revision: put.last_revision };
-    revision = part.next_revision;
-  }
-  return {};
-}
-
-/** Warns that the revision before a burst of deletes lacks the puts within it. @param {{ entry: LogEntry, params: Params }} props */
-function PutsInside({ entry, params }) {
-  return whenLoaded(useLoad((signal) => lastPut(entry, signal), [entry]), ({ revision }) => revision && html`
-    <${Notice} tone="warning" title="Keys were put amid these deletes.">
-      If the burst deleted them too, the revision before it lacks them or has older values.
-      Restore <a href=${href('undo', { ...params, revision })}>revision ${count(revision)}</a> first, and then this one without overwriting.
-      A key's history has its last value.<//>`);
 }
 
 /** @param {ViewProps & { choice: Choice }} props */
@@ -187,6 +179,7 @@ function Chosen({ choice, params, identity }) {
     const props = { choice, moment, params, identity };
     if (number(choice.at_ms) > number(moment.now_ms)) return html`<${Notice} tone="warning" title="This time lies in the future.">It is now ${time(moment.now_ms)}.<//>`;
     if (number(moment.revision) < number(moment.compact_revision)) return html`<${Compacted} ...${props} />`;
+    if (params.through) return html`<${Restore} flags=${['--revision', moment.revision]} keys=${[]} params=${params} identity=${identity} />`;
     if (moment.revision) return html`<${Differences} key=${moment.revision} ...${props} />`;
     return html`<${Notice} tone="warning" title="No revision is known for this time."><${Oldest} moment=${moment} params=${params} /> You can also choose a write in the log.<//>`;
   });
@@ -194,7 +187,7 @@ function Chosen({ choice, params, identity }) {
 
 /** @param {{ moment: Moment, params: Params }} props */
 const Oldest = ({ moment: { oldest_ms: ms }, params }) =>
-  ms && html`The earliest time in the history is <a href=${href('undo', { ...params, revision: '', time: isoTime(number(ms)) })}>${time(ms)}</a>.`;
+  ms && html`The earliest time in the history is <a href=${href('undo', { ...params, ...NO_SPAN, revision: '', time: isoTime(number(ms)) })}>${time(ms)}</a>.`;
 
 /** @param {object} request @param {(sofar: Comparison) => void} report @param {AbortSignal} signal @returns {Promise<Comparison>} */
 async function compare(request, report, signal) {
@@ -236,26 +229,21 @@ function Differences({ choice, moment, params, identity }) {
   const draw = () => (total === 0 ? html`<${Empty}>No key differs from this revision.<//>` : html`
     <div class="feed"><${Table} label="Differences" columns=${['Change', '*Key', '>The command?']} rows=${found.keys.map(row)} /></div>
     ${total > found.keys.length && html`<p class="muted">These are the first ${count(found.keys.length)} of ${plural(total, 'key')}. Choose a longer prefix to see others.</p>`}`);
-  return html`<${Card} title="Since revision ${count(revision)}" aside=${html`<span role="status">${!loaded.data && !loaded.error && 'Comparing… '}
+  return html`${total > 0 && !loaded.error && html`<${Restore} flags=${['--revision', revision]} keys=${found.keys} params=${params} identity=${identity} />`}
+    <${Card} title="Since revision ${count(revision)}" aside=${html`<span role="status">${!loaded.data && !loaded.error && 'Comparing… '}
       ${!loaded.error && html`<${Counts} counts=${found} />`}</span>`}>
       <p class="muted">${atMs ? `This revision was first seen at ${time(atMs)}.` : 'The time of this revision is not known.'}
         ${found.leased > 0 && ` ${plural(found.leased, 'key')} with a lease will not be restored.`}</p>
       ${uncertain && html`<${Notice} tone="warning" title="The time is not exact.">
         Revisions up to ${count(uncertain)} may have existed then too, and they count as changes here. Choose a write in the log to be exact.<//>`}
       ${whenLoaded({ ...loaded, data: loaded.data ?? (total > 0 && !loaded.error ? sofar : undefined) }, draw)}
-    <//>
-    ${total > 0 && !loaded.error && html`<${Restore} flags=${['--revision', revision]} keys=${found.keys} params=${params} identity=${identity} />`}`;
+    <//>`;
 }
 
 /** @param {ViewProps & { choice: Choice, moment: Moment }} props */
 function Compacted({ choice: { revision, at_ms: atMs = 0 }, moment, params, identity }) {
-  const source = useLoad(async (signal) => {
-    const listing = identity.is_root ? await call('Backups/List', {}, { signal }) : undefined;
-    return { listing, flags: await sourceFlags(listing?.target ?? {}, signal) };
-  }, []);
+  const { listing, flags } = useBackups(identity);
   const isOldEnough = (/** @type {import('../messages.js').Backup} */ it) => (revision ? number(it.revision) <= number(revision) : number(it.taken_ms) <= atMs);
-  // The command is of use even if the member can't list its backups.
-  const { listing, flags } = source.data ?? { flags: source.error && ['--from', 'BACKUP_DIR'] };
   const { directory, is_encrypted: isEncrypted } = listing?.target ?? {};
   return html`<${Notice} tone="warning" title="The history of this ${revision ? 'revision' : 'time'} is compacted.">
       This page can't compare it, but the command can read it from the backups. <${Oldest} moment=${moment} params=${params} />
@@ -269,16 +257,22 @@ function Compacted({ choice: { revision, at_ms: atMs = 0 }, moment, params, iden
 
 /** @param {ViewProps & { flags: string[], keys: KeyDifference[], children?: import('../ui.js').View }} props the children are further advice */
 function Restore({ flags, keys, params, identity, children }) {
-  const { prefix = '', overwrite, delete: deletesNew } = params;
+  const { revision = '', through, kinds, overwrite } = params;
+  const [prefix = '', deletesNew] = through ? [params.keys, ''] : [params.prefix, params.delete];
   const endpoint = useLoad((signal) => endpointFlags(identity, signal), []);
   const choice = (/** @type {string} */ name, /** @type {string} */ label) => html`<label class="check">
     <input type="checkbox" checked=${Boolean(params[name])} onChange=${() => replace('undo', { ...params, [name]: params[name] ? '' : 'yes' })} /> ${label}</label>`;
-  const words = ['kuorum', 'keys', 'restore', ...prefixFlags(prefix), ...flags, ...(overwrite ? ['--overwrite'] : []), ...(deletesNew ? ['--delete-new'] : [])];
+  const switches = [through && kinds, overwrite && 'overwrite', deletesNew && 'delete-new'].flatMap((name) => (name ? [`--${name}`] : []));
+  const words = ['kuorum', 'keys', 'restore', ...prefixFlags(prefix), ...flags, ...(through ? ['--through', through] : []), ...switches];
   const isSecured = identity.auth_enabled || location.protocol === 'https:';
   return html`<${Card} title="Undo">
-    <div class="search">${choice('overwrite', 'Also overwrite changed keys')}${choice('delete', 'Also delete created keys')}</div>
+    ${through && html`<p>The ${kinds || 'writes'} of the marked rows, after revision ${count(revision)} and up to ${count(through)}.
+      <a href=${href('undo', { ...params, ...NO_SPAN, prefix })}>Compare revision ${count(revision)} with now</a></p>`}
+    <div class="search">${through ? choice('overwrite', 'Also overwrite keys that have changed again')
+      : [choice('overwrite', 'Also overwrite changed keys'), choice('delete', 'Also delete created keys')]}</div>
     ${whenLoaded(endpoint, (more) => html`<${Command} label="Undo command" words=${[...words, ...more]} />`)}
-    <p class="muted">It prints a plan, and writes only when you add <code>--yes</code>. By default it only creates the deleted keys. ${children}
+    <p class="muted">It prints a plan, and writes only when you add <code>--yes</code>.
+      ${through ? 'Keys get their values from just before, and those that were created are deleted. ' : 'By default it only creates the deleted keys. '}${children}
       ${isProxied() ? html`Connect as you did for <code>kuorum console</code>.` : isSecured && 'Add your usual flags or variables for TLS and login.'}</p>
     ${!mayWrite(identity, prefix, true) && html`<${Notice} tone="warning" title="You may not write these keys.">Pass the command to somebody who may.<//>`}
     <${NamespaceHint} prefix=${prefix} keys=${keys} />
@@ -292,6 +286,6 @@ function NamespaceHint({ prefix, keys }) {
   const [, root, name = 'NAME'] = matches.find((match) => match?.[2]) ?? matches.find(Boolean) ?? [];
   return root && html`<${Notice} title="Kubernetes.">
     To restore a namespace with all its objects, owners first, use <code>--namespace ${name}${root !== '/registry' && ` --kubernetes-prefix ${root}`}</code> in place
-    of <code>${prefix ? '--prefix' : '--all'}</code>. Choose a moment before its deletion began.
+    of <code>${prefix ? '--prefix' : '--all'}</code>, with a moment before its deletion began. <code>--crd NAME</code> does the same for a CRD.
   <//>`;
 }

@@ -272,6 +272,10 @@ class Keys(ConsoleTest):
         expect(self.card("Writes").get_by_role("listitem")).to_have_text([re.compile("2 deleted.*in /undo/gone/")])
         self.page.get_by_role("link", name="2 deleted").click()
         self.page.reload()
+        row = f"kuorum keys restore --prefix /undo/gone/ --revision {before} --through {int(before) + 1} --deletes --endpoints={self.origin}"
+        expect(self.page.get_by_label("Undo command")).to_have_text(row)
+        expect(self.page.get_by_label("Undo command")).to_be_in_viewport()
+        self.open("undo", prefix="/undo/", revision=before)
         expect(self.card(f"Since revision {before}").get_by_role("status").first).to_have_text("2 deleted 1 changed 1 created")
         rows = ["changed/undo/edited leaves it", "deleted/undo/gone/a creates it", "deleted/undo/gone/lock lease: not restoredleaves it"]
         expect(self.main.locator("tbody tr")).to_have_text([*rows, "created/undo/new leaves it"])
@@ -295,19 +299,29 @@ class Keys(ConsoleTest):
         self.click("link", "/undo/gone/lock")
         expect(self.card("Versions").get_by_role("listitem")).to_have_count(2)
 
-    def test_undo_sets_a_bulk_delete_apart_and_warns_of_puts_amid_deletes(self):
-        for key in ("/amid/a", "/amid/b"):
-            self.put(key, "v")
-            last_put = self.delete(key.encode())
-        self.cluster.ask(0, "kv/txn", success=[{"request_put": {"key": wire(f"/amid/{n}")}} for n in range(20)])
-        before = self.delete(b"/amid/")
-        self.open("undo", prefix="/amid/", only="deletes")
-        self.card("Writes").get_by_role("link", name="20 deleted").click()
-        expect(self.page.get_by_label("Undo command")).to_contain_text(f"--revision {before} ")
-        self.card("Writes").get_by_role("link", name=re.compile(r"\b2 deleted")).click()
-        expect(self.card("Writes")).to_contain_text("Keys were put amid these deletes.")
-        self.card("Writes").get_by_role("link", name=re.compile("^revision")).click()
-        expect(self.page.get_by_label("Undo command")).to_contain_text(f"--revision {last_put} ")
+    def test_undo_takes_back_the_chosen_rows_and_no_other(self):
+        keys = ("/rows/a/k", "/rows/b/k", "/rows/c/k", "/rows/token/k")
+        for key in keys:
+            self.put(key, "old")
+        lease = self.cluster.ask(0, "lease/grant", TTL=600)["ID"]
+        self.put("/rows/lock/k", "v", lease=lease)
+        self.delete(b"/rows/a/")
+        self.put("/rows/c/k", "new")
+        self.cluster.ask(0, "lease/revoke", ID=lease)
+        self.delete(b"/rows/b/")
+        self.delete(b"/rows/token/")
+        self.open("undo", prefix="/rows/", only="deletes")
+        rows = self.card("Writes").get_by_role("listitem")
+        expect(rows.filter(has_text="/rows/lock/k")).to_contain_text("lease: not restored")
+        rows.filter(has_text="/rows/a/k").get_by_role("link", name="1 deleted").click()
+        rows.filter(has_text="/rows/b/k").get_by_role("link", name="Add to the undo").click()
+        expect(self.card("Writes").locator("[aria-current=true]")).to_have_text([re.compile("/rows/b/k"), re.compile("/rows/a/k")])
+        self.run_undo("--yes")
+        self.assertEqual([self.get(key) for key in keys], [b"old", b"old", b"new", None])
+        self.open("undo", prefix="/rows/c/")
+        self.card("Writes").get_by_role("link", name="1 changed").click()
+        self.run_undo("--yes")
+        self.assertEqual(self.get("/rows/c/k"), b"old")
 
     def test_undo_names_any_prefix_to_a_shell(self):
         texts = [f"/it's $HOME `id` \\x41 ü {MARKUP}", "--yes", "hex:61", "/line\n", "/\u202e", "/no\u00a0break"]
@@ -337,6 +351,7 @@ class Keys(ConsoleTest):
         self.cluster.ask(0, "kv/compaction", revision=self.put("/other", "v")["header"]["revision"])
         back_up()
         self.open("undo", prefix="/lost/")
+        expect(self.page.get_by_label("Log command")).to_contain_text(f"kuorum keys log --prefix /lost/ --from {self.home}/backups ")
         moment = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(second))
         # A browser leaves out seconds that are zero.
         self.page.get_by_label("Since, in UTC").fill(moment.removesuffix(":00"))
@@ -369,22 +384,6 @@ class Keys(ConsoleTest):
         self.page.route("**/Keys/Moment", lambda route: route.fulfill(status=501, json={"code": 12, "message": "unknown method"}))
         self.click("button", "Refresh")
         expect(self.main).to_contain_text("This member runs an older build.")
-
-    def test_undo_joins_a_burst_that_spans_two_calls(self):
-        def burst(first, last, seconds, key):
-            times = {"first_ms": 1000 * seconds[0], "last_ms": 1000 * seconds[1]}
-            return {"first_revision": first, "last_revision": last, **times, "deleted": last - first + 1, "common_prefix": wire(key)}
-
-        # The last entry is steady traffic, in which the burst is a spike.
-        parts = {
-            None: {"entries": [burst(301, 400, (1001, 1002), "/cut/b")], "next_revision": 300},
-            300: {"entries": [burst(101, 300, (1000, 1001), "/cut/a")], "next_revision": 100},
-            100: {"entries": [burst(2, 100, (1, 999), "/queue/")]},
-        }
-        self.page.route("**/Keys/Log", lambda route: route.fulfill(json=parts[route.request.post_data_json.get("revision")]))
-        self.open("undo")
-        expect(self.card("Writes").get_by_role("listitem")).to_have_text([re.compile("300 deleted.*in /cut/$"), re.compile("99 deleted")])
-        expect(self.page.get_by_role("link", name="300 deleted")).to_have_attribute("href", "#/undo?revision=100")
 
     def test_a_secret_of_kubernetes_shows_its_name_and_hides_its_data(self):
         metadata = field(1, b"db") + field(3, b"shop") + field(11, field(1, b"app") + field(2, b"web"))

@@ -166,8 +166,8 @@ kubernetes: suite-binary $(KUBERNETES)/etcd.json ## Kubernetes on Kuorum
 kubernetes-rules: suite-binary ## the manual's CEL rules under a kube-apiserver
 	KUORUM_BIN=$(KUORUM_BIN) tests/suites/clients/kubernetes_rules.py
 
-# A deleted namespace returns from the backups, and must outlast five minutes of controllers: seven minutes. Says what it needs.
-kubernetes-undo: suite-binary ## restore a deleted namespace under a kube-apiserver and its controllers
+# A deleted namespace and a CRD return from the backups, and must outlast five minutes of controllers: seven minutes. Says what it needs.
+kubernetes-undo: suite-binary ## restore a deleted namespace and a CRD under a kube-apiserver and its controllers
 	KUORUM_BIN=$(KUORUM_BIN) tests/suites/clients/kubernetes_undo.py
 
 # Kubernetes starts on three etcd members, which Kuorum follows and takes over.

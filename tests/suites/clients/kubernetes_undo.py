@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Deletes a namespace under a kube-apiserver and a controller manager, and restores it from the backups of KUORUM_BIN.
+"""Deletes a namespace and a CRD under a kube-apiserver and a controller manager, and restores them from the backups of KUORUM_BIN.
 
 Another namespace takes writes all the time. At the end the objects must have their old UIDs, and no write may be lost.
 No scheduler and no kubelet run, so no container starts.
@@ -28,6 +28,8 @@ Object = dict[str, Any]
 WAIT_SECONDS_MAX = 180
 DEPLOYMENTS = 8
 REPLICAS = 3
+# The commands from the live log to the restore of a CRD.
+STEPS_MAX = 7
 
 
 class Kubernetes:
@@ -121,12 +123,12 @@ class Kubernetes:
     def revision(self) -> int:
         return int(self.cluster.ask(0, "maintenance/status")["header"]["revision"])
 
-    def kuorum(self, line: str, status: int = 0) -> str:
+    def kuorum(self, line: str, status: int | None = 0) -> str:
         command = [os.environ["KUORUM_BIN"], *line.split(), f"--endpoints=127.0.0.1:{self.cluster.ports[0]}"]
         environment = os.environ | {"XDG_CACHE_HOME": str(self.directory / "cache")}
         done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, env=environment, check=False)
         print(f"$ kuorum {line}\n{done.stdout}", flush=True)
-        assert done.returncode == status
+        assert status in (None, done.returncode)
         return done.stdout
 
 
@@ -228,21 +230,54 @@ def delete(kubernetes: Kubernetes) -> None:
     kubernetes.kuorum(f"keys restore --namespace shop --revision {earlier}")
 
 
+def fill_definition(kubernetes: Kubernetes) -> None:
+    """Creates the Parts, whose CRD will be deleted, in two namespaces that stay."""
+    for name in ["east", "west"]:
+        kubernetes.create("v1", "Namespace", name)
+        settings = kubernetes.create("v1", "ConfigMap", f"{name}/settings")
+        engine = kubernetes.create("example.com/v1", "Part", f"{name}/engine", settings)
+        piston = kubernetes.create("example.com/v1", "Part", f"{name}/piston", engine)
+        kubernetes.create("example.com/v1", "Part", f"{name}/bolt", piston)
+
+
+def parts(kubernetes: Kubernetes) -> dict[str, str]:
+    definition = json.loads(kubernetes.kubectl("get customresourcedefinition parts.example.com --output=json"))
+    assert "deletionTimestamp" not in definition["metadata"]
+    uids = {f"{namespace} {name}": uid for namespace in ["east", "west"] for name, uid in kubernetes.uids(namespace, "parts").items()}
+    return uids | {"CRD": definition["metadata"]["uid"]}
+
+
+def restore_definition(kubernetes: Kubernetes) -> None:
+    """Runs the last command of each output, from the live log on. Nobody knows the moment."""
+    line = "keys log /registry/apiextensions.k8s.io/customresourcedefinitions/parts.example.com --deletes"
+    for _ in range(STEPS_MAX):
+        printed = kubernetes.kuorum(line, None)
+        if "--yes" in line:
+            assert "--crd parts.example.com" in line and "--from" in line and "Done: 7 created" in printed
+            return
+        line = re.findall(r"kuorum (keys .*)$", printed, re.MULTILINE)[-1]
+        line = re.sub(r" --endpoints \S+", "", line)
+    raise AssertionError("the printed commands lead to no restore")
+
+
 def check(kubernetes: Kubernetes, watch_seconds: float) -> None:
-    for kind, scope in [("Widget", "Namespaced"), ("Gadget", "Namespaced"), ("Tenant", "Cluster")]:
+    for kind, scope in [("Widget", "Namespaced"), ("Gadget", "Namespaced"), ("Part", "Namespaced"), ("Tenant", "Cluster")]:
         define(kubernetes, kind, scope)
     kubernetes.start_controllers()
     kubernetes.kuorum("backup now")
     fill(kubernetes)
+    fill_definition(kubernetes)
     writer = Writer(kubernetes)
     writer.start()
     time.sleep(1)
     shop, blog = kubernetes.uids("shop"), kubernetes.uids("blog", "deployments,replicasets")
+    old_parts = parts(kubernetes)
     address = kubernetes.kubectl("--namespace=shop get service web --output=jsonpath={.spec.clusterIP}")
     moment = datetime.datetime.now(datetime.timezone.utc).strftime("%Y-%m-%dT%H:%M:%SZ")
     time.sleep(1)
 
     delete(kubernetes)
+    kubernetes.kubectl("delete customresourcedefinition parts.example.com")
     kubernetes.kubectl("--namespace=blog delete deployment web")
     wait_for("the Pods are gone", lambda: kubernetes.count("get pods --all-namespaces") == 0, WAIT_SECONDS_MAX)
     kubernetes.kuorum("backup now")
@@ -250,8 +285,11 @@ def check(kubernetes: Kubernetes, watch_seconds: float) -> None:
     assert "--from" in kubernetes.kuorum(f"keys restore --namespace shop --time {moment} --yes", 1)
     for namespace in ["shop", "blog"]:
         kubernetes.kuorum(f"keys restore --namespace {namespace} --time {moment} --from {kubernetes.backups} --yes")
+    restore_definition(kubernetes)
 
     time.sleep(watch_seconds)
+    assert parts(kubernetes) == old_parts
+    print(f"after {watch_seconds} s, the CRD and its Parts have the same UIDs")
     for before, now in [(shop, kubernetes.uids("shop")), (blog, kubernetes.uids("blog", "deployments,replicasets"))]:
         assert now == before, f"lost: {before.items() - now.items()}, new: {now.items() - before.items()}"
     print(f"after {watch_seconds} s, the namespace shop has the same {len(shop)} objects, with the same UIDs")

@@ -1,6 +1,9 @@
 //! The benchmark rows of `kuorum keys restore`: deleted keys return from the live history.
 //!
 //! The time is compared with that of loading the same keys into an empty member, in two ways. etcd has no such command.
+//! [`from_backups`] has the same for a delete that is compacted.
+
+mod from_backups;
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -22,6 +25,7 @@ use super::workloads::{BulkFill, Fill, Keys, Source};
 const VALUE_BYTES: usize = 1_024;
 /// The keys of one delete, and of one read that verifies the restore.
 const PAGE_KEYS: u16 = 10_000;
+const OUTPUT: &str = "output";
 
 /// The cost of the command.
 struct Restore {
@@ -46,7 +50,7 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
         }
         report.print_row(&row);
     }
-    Ok(())
+    from_backups::run(plan, report)
 }
 
 fn measure(row: &str, keys: Keys, seed: u64, report: &mut Report) -> Result<(), String> {
@@ -101,12 +105,18 @@ async fn delete(member: &Member, keys: Keys) -> Result<i64, String> {
 }
 
 fn restore(member: &Member, keys: Keys, revision: i64) -> Result<Restore, String> {
-    let failed = |error: std::io::Error| format!("kuorum keys restore: {error}");
+    let words = ["keys", "restore", "--prefix", keys.prefix, "--revision", &revision.to_string(), "--yes"];
+    run_command(member, &[&words[..], &["--endpoints", &member.endpoint()]].concat())
+}
+
+/// Runs `kuorum`, with its output in the member's [`OUTPUT`].
+fn run_command(member: &Member, words: &[&str]) -> Result<Restore, String> {
+    let failed = |error: std::io::Error| format!("kuorum {}: {error}", words.join(" "));
     let errors = member.home().join("restore.log");
     let mut command = isolated(&member.subject.binary);
-    command.args(["keys", "restore", "--prefix", keys.prefix, "--revision", &revision.to_string(), "--yes"]);
-    command.args(["--endpoints", &member.endpoint()]).env("TMPDIR", member.home()).env("XDG_CACHE_HOME", member.home());
-    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(std::fs::File::create(&errors).map_err(failed)?);
+    command.args(words).env("TMPDIR", member.home()).env("XDG_CACHE_HOME", member.home());
+    command.stdin(Stdio::null()).stdout(std::fs::File::create(member.home().join(OUTPUT)).map_err(failed)?);
+    command.stderr(std::fs::File::create(&errors).map_err(failed)?);
 
     let processes = [process(member)];
     let mark = Mark::new(&processes);
@@ -122,7 +132,11 @@ fn restore(member: &Member, keys: Keys, revision: i64) -> Result<Restore, String
         }
     };
     if !status.success() {
-        return Err(format!("kuorum keys restore: {status}: {}", std::fs::read_to_string(errors).map_err(failed)?));
+        return Err(format!(
+            "kuorum {}: {status}: {}",
+            words.join(" "),
+            std::fs::read_to_string(errors).map_err(failed)?
+        ));
     }
     Ok(Restore { taken: mark.taken(&processes), command_cpu: ended_children_cpu() - cpu_before, command_peak_bytes })
 }

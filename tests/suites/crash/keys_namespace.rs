@@ -430,7 +430,8 @@ async fn a_deleted_definition_returns_with_its_objects_and_never_as_terminating(
     let objects = restore(&member, &format!("--prefix /registry/example.com/widgets/a --revision {whole}")).json();
     assert_warned(&objects, "is missing", "--crd widgets.example.com");
     let row = restore(&member, &format!("--all --deletes --revision {emptied} --through {gone} --yes"));
-    assert!(row.code == 1 && stored(&member).await.len() == kept.len(), "{row:?}");
+    assert!(row.code == 1 && row.out.contains(r#""finished":false"#), "{row:?}");
+    assert_eq!(stored(&member).await.len(), kept.len());
     for refused in [last_line(row), restore(&member, "--crd widgets.example.com")] {
         assert_eq!(run_printed_keys_command(&refused).json()["revision"], whole);
     }

@@ -29,7 +29,6 @@ use anyhow::Result;
 use bytes::Bytes;
 use kuorum_base::command::Command;
 use kuorum_base::progress::Progress;
-
 use kuorum_store::mvcc::key_range::KeyRange;
 use kuorum_store::mvcc::key_ranges::KeyRanges;
 

@@ -22,6 +22,8 @@ pub(super) struct Report<'a> {
     pub(super) planned_at: i64,
     pub(super) is_reverse: bool,
     pub(super) is_over_quota: bool,
+    /// Says which objects can't return from this moment, if there are any.
+    pub(super) complaint: Option<String>,
     pub(super) takes_overwrite: bool,
     pub(super) summary: Vec<String>,
     pub(super) warnings: Vec<String>,
@@ -84,7 +86,7 @@ impl Report<'_> {
             printer.line(&format!("... and {} more refused", refused - self.keys_max));
         }
         let Written { created, overwritten, deleted } = outcome.written;
-        let state = if outcome.failure.is_some() { "Not finished" } else { "Done" };
+        let state = if outcome.failure.is_some() || self.complaint.is_some() { "Not finished" } else { "Done" };
         printer.line(&format!(
             "{state}: {created} created, {overwritten} overwritten, {deleted} deleted, {} with a conflict, {} refused.",
             outcome.conflicts, outcome.refused
@@ -157,7 +159,7 @@ impl Report<'_> {
                 }
                 printer.close_array();
             }
-            let error = outcome.failure.as_ref().map(|error| format!("{error:#}"));
+            let error = outcome.failure.as_ref().map(|error| format!("{error:#}")).or_else(|| self.complaint.clone());
             printer.fields(&json!({ "written": outcome.written, "finished": error.is_none(), "error": error }));
         }
         printer.close_object();

@@ -8,10 +8,9 @@ mod quota;
 use std::process::ExitCode;
 
 use anyhow::{Result, bail};
-use kuorum_proto::kuorum::v1::MomentRequest;
-
 use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_client::{exit_code, output};
+use kuorum_proto::kuorum::v1::MomentRequest;
 use kuorum_store::mvcc::key_range::KeyRange;
 use kuorum_store::mvcc::key_ranges::KeyRanges;
 
@@ -140,6 +139,7 @@ impl<'a> Restore<'a> {
             planned_at: run.planned_at,
             is_reverse: arguments.reverse,
             is_over_quota,
+            complaint: verdict.complaints.first().cloned(),
             summary,
             takes_overwrite,
             warnings,

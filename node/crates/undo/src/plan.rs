@@ -87,8 +87,8 @@ pub(super) fn decide(mode: Mode, key: Versions<'_>, planned_at: i64, is_deleted:
     }
 }
 
-/// Like [`decide`], for a key that a span of revisions has left at `mod_revision`, or missing if that is 0. `past` is its
-/// version from before. A later change is a conflict, unless the mode overwrites.
+/// Like [`decide`], for a key that a span of revisions has left at `mod_revision`, or missing if that is 0. `past` is
+/// its version from before. A later change is a conflict, unless the mode overwrites.
 pub(super) fn decide_change(
     mode: Mode,
     mod_revision: i64,

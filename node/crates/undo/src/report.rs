@@ -175,7 +175,8 @@ fn group_line(group: &Group) -> String {
 }
 
 fn group_json(Group { prefix, create, overwrite, delete, conflicts }: &Group) -> Value {
-    json!({ "prefix": key_text(prefix), "create": create, "overwrite": overwrite, "delete": delete, "conflicts": conflicts })
+    let prefix = key_text(prefix);
+    json!({ "prefix": prefix, "create": create, "overwrite": overwrite, "delete": delete, "conflicts": conflicts })
 }
 
 fn action_name(action: KeyAction) -> &'static str {

@@ -156,12 +156,14 @@ impl PastCopy {
             return Ok(None);
         }
         if !may_be_compacted {
-            let text = "Nothing compacts this history so far. If that may change before --yes, add --work-dir, which keeps a copy.";
+            let text = "Nothing compacts this history so far. If that may change before --yes, add --work-dir, which \
+                        keeps a copy.";
             return Ok(Some(text.to_owned()));
         }
         self.keep()?;
         Ok(Some(format!(
-            "A compaction may take these keys, so a copy stays in {} until they are restored, for up to {KEPT_DAYS_MAX} days.",
+            "A compaction may take these keys, so a copy stays in {} until they are restored, for up to \
+             {KEPT_DAYS_MAX} days.",
             self.dir.root().display()
         )))
     }

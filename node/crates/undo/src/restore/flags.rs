@@ -148,8 +148,8 @@ impl RestoreArgs {
             || self.through.is_some()
         {
             return refused(&format!(
-                "{} creates the missing objects: it takes no KEY, --prefix, --all, --through, --overwrite, --delete-new \
-                 or --to-prefix",
+                "{} creates the missing objects: it takes no KEY, --prefix, --all, --through, --overwrite, \
+                 --delete-new or --to-prefix",
                 kind.flag()
             ));
         }

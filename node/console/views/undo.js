@@ -169,7 +169,7 @@ function Burst({ entry, params }) {
   return html`<li aria-current=${isChosen}>
     ${isLeased ? html`<div class="burst">${summary}</div>` : html`<a class="burst" href=${href('undo', { ...params, time: '', ...span })}>${summary}</a>`}
     ${span.keys !== (params.prefix ?? '') && html`<small class="muted">in <${KeyLink} name=${span.keys} url=${href('undo', { ...params, prefix: span.keys, from: '' })} /></small>`}
-    ${hasSpan && !isChosen && !isLeased && html` <small><a href=${href('undo', { ...params, ...joined(params, span) })}>Add to the undo</a></small>`}
+    ${hasSpan && !isChosen && !isLeased && html`<small class="add"><a href=${href('undo', { ...params, ...joined(params, span) })}>Add to the undo</a></small>`}
   </li>`;
 }
 
@@ -266,13 +266,13 @@ function Restore({ flags, keys, params, identity, children }) {
   const words = ['kuorum', 'keys', 'restore', ...prefixFlags(prefix), ...flags, ...(through ? ['--through', through] : []), ...switches];
   const isSecured = identity.auth_enabled || location.protocol === 'https:';
   return html`<${Card} title="Undo">
-    ${through && html`<p>The ${kinds || 'writes'} of the marked rows, after revision ${count(revision)} and up to ${count(through)}.
+    ${through && html`<p>The ${kinds || 'writes'} of the marked rows, after revision ${count(revision)} and up to ${count(through)}.${' '}
       <a href=${href('undo', { ...params, ...NO_SPAN, prefix })}>Compare revision ${count(revision)} with now</a></p>`}
     <div class="search">${through ? choice('overwrite', 'Also overwrite keys that have changed again')
       : [choice('overwrite', 'Also overwrite changed keys'), choice('delete', 'Also delete created keys')]}</div>
     ${whenLoaded(endpoint, (more) => html`<${Command} label="Undo command" words=${[...words, ...more]} />`)}
     <p class="muted">It prints a plan, and writes only when you add <code>--yes</code>.
-      ${through ? 'Keys get their values from just before, and those that were created are deleted. ' : 'By default it only creates the deleted keys. '}${children}
+      ${through ? ' Keys get their values from just before, and those that were created are deleted. ' : ' By default it only creates the deleted keys. '}${children}
       ${isProxied() ? html`Connect as you did for <code>kuorum console</code>.` : isSecured && 'Add your usual flags or variables for TLS and login.'}</p>
     ${!mayWrite(identity, prefix, true) && html`<${Notice} tone="warning" title="You may not write these keys.">Pass the command to somebody who may.<//>`}
     <${NamespaceHint} prefix=${prefix} keys=${keys} />

@@ -282,7 +282,7 @@ class Keys(ConsoleTest):
         command = self.page.get_by_label("Undo command")
         expect(command).to_have_text(f"kuorum keys restore --prefix /undo/ --revision {before} --endpoints={self.origin}")
         self.page.context.grant_permissions(["clipboard-read", "clipboard-write"])
-        self.click("button", "Copy")
+        self.click("button", "Copy", self.card("Undo"))
         expect(self.page.get_by_role("button", name="Copied")).to_be_visible()
         self.assertEqual(self.page.evaluate("navigator.clipboard.readText()"), command.inner_text())
 

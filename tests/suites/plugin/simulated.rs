@@ -169,6 +169,13 @@ fn without_times(ids: impl Iterator<Item = String>) -> Vec<String> {
     ids.iter().map(|id| id.split_once('-').unwrap().1.to_owned()).collect()
 }
 
+/// Whether the real backups are the simulated ones, but for further increments. Members take those unasked when they
+/// hand over a chain, which depends on their timing and is not simulated.
+fn adds_only_increments(real: &[String], simulated: &[String]) -> bool {
+    let mut expected = simulated.iter().peekable();
+    real.iter().all(|id| expected.next_if_eq(&id).is_some() || id.ends_with("-increment")) && expected.peek().is_none()
+}
+
 /// Waits for a plan of about this time or later that contains a text.
 #[track_caller]
 fn await_plan(tail: &Tail, seconds: u64, text: &str) {
@@ -282,7 +289,9 @@ async fn three_members_follow_a_schedule_as_simulated_across_a_failover() {
         clocks.iter().filter(|_| seconds > 0).for_each(|clock| clock.jump_to(seconds));
         let simulated = Decided::simulated(&report, seconds).backups;
         let real = || Decided::real(&cluster.members[0], backups.path()).backups;
-        eventually!(real() == simulated, "after {seconds} s: {:?}, and not {simulated:?}", real());
+        let has_failed_over = seconds > 2 * DAY_S + 1_800;
+        let agrees = || if has_failed_over { adds_only_increments(&real(), &simulated) } else { real() == simulated };
+        eventually!(agrees(), "after {seconds} s: {:?}, and not {simulated:?}", real());
         // A verification that the next jump interrupts seems to take a day, and so postpones the next one.
         let newest = simulated.iter().rfind(|id| id.ends_with("-full")).unwrap();
         let says_verified = |line: &str| line.contains("\"verified backup\"") && line.contains(newest);
@@ -301,7 +310,8 @@ async fn three_members_follow_a_schedule_as_simulated_across_a_failover() {
         }
         agree(&cluster, day * DAY_S + 3_630).await;
     }
-    assert_eq!(Decided::real(&cluster.members[0], backups.path()).backups, ["r5-full", "r6-full", "r6-increment"]);
+    let kept = Decided::real(&cluster.members[0], backups.path()).backups;
+    assert!(adds_only_increments(&kept, &["r5-full", "r6-full", "r6-increment"].map(String::from)), "{kept:?}");
 }
 
 #[test]

@@ -151,6 +151,14 @@ pub(super) fn check_work_dir(dir: Option<&Path>) -> Result<(), UsageError> {
     }
 }
 
+/// For the commands that only read. They have no scratch data without `--from`.
+pub(super) fn refuse_idle_work_dir(dir: Option<&Path>, archive: &ArchiveFlags) -> Result<(), UsageError> {
+    match dir.is_some() && archive.from.is_none() {
+        true => Err(UsageError("--work-dir needs --from here: this reads the live history directly".to_owned())),
+        false => Ok(()),
+    }
+}
+
 pub(super) fn time(text: &str) -> Result<u64, String> {
     date::parse(text, unix_ms()).map_err(|why| format!("it {why}"))
 }

@@ -204,6 +204,10 @@ pub(super) fn is_compacted(status: &Status) -> bool {
     status.code() == Code::OutOfRange && status.message().ends_with("has been compacted")
 }
 
+pub(super) fn is_denied(error: &anyhow::Error) -> bool {
+    refusal(error).is_some_and(|status| status.code() == Code::PermissionDenied)
+}
+
 /// The member's answer, if the error is a refusal.
 pub(super) fn refusal(error: &anyhow::Error) -> Option<&Status> {
     error.downcast_ref::<Refused>().map(|refused| &refused.0)

@@ -8,14 +8,13 @@ use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashSet};
 use std::path::PathBuf;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, anyhow};
 use clap::Args;
 use kuorum_api::service::keys::bursts::Kind;
 use kuorum_base::clock::date;
 use kuorum_client::access::ClusterFlags;
 use kuorum_client::output::{self, OutputFormat, key_text};
 use kuorum_client::units::positive;
-use kuorum_client::usage::UsageError;
 use kuorum_proto::kuorum::v1::LogEntry;
 use serde_json::{Value, json};
 
@@ -87,9 +86,7 @@ pub(super) fn execute(arguments: &LogArgs, invocation: &Invocation) -> Result<()
     let limit = usize::try_from(*limit).unwrap_or(usize::MAX);
     let query = Query { keys: arguments.keys.resolve()?, since: *since, is_deletes_only: *deletes, limit };
     arguments::check_work_dir(work_dir.as_deref())?;
-    if work_dir.is_some() && archive.from.is_none() {
-        bail!(UsageError("--work-dir needs --from here: this reads the live history directly".to_owned()));
-    }
+    arguments::refuse_idle_work_dir(work_dir.as_deref(), archive)?;
     let (line, warnings) = (&invocation.line, &Warnings::default());
     let source = ArchiveSource {
         flags: archive,

@@ -5,7 +5,6 @@ use kuorum_proto::etcdserverpb::MemberListRequest;
 use kuorum_proto::etcdserverpb::cluster_client::ClusterClient;
 use kuorum_proto::mvccpb::KeyValue;
 use kuorum_store::mvcc::key_range::KeyRange;
-use tonic::Code;
 
 use super::archive::Origin;
 use super::cluster::{self, Cluster, Fields, ReadAt};
@@ -101,9 +100,7 @@ fn differs(source: &Source<'_>, cluster: &Cluster, keys: KeyRange<'_>) -> Result
         Err(error) => Err(error),
     };
     match compared {
-        Err(error) if cluster::refusal(&error).is_some_and(|status| status.code() == Code::PermissionDenied) => {
-            Ok(false)
-        }
+        Err(error) if cluster::is_denied(&error) => Ok(false),
         compared => compared,
     }
 }

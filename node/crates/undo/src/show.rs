@@ -12,7 +12,7 @@ use kuorum_proto::mvccpb::KeyValue;
 use serde_json::{Value, json};
 
 use super::Invocation;
-use super::arguments::{KeyFlags, Moment, PastFlags, Selection};
+use super::arguments::{KeyFlags, Moment, PastFlags, Selection, refuse_idle_work_dir};
 use super::cluster::{Cluster, Fields, ReadAt};
 use super::cursor::{Cursor, first_key};
 use super::origin;
@@ -129,7 +129,7 @@ pub(super) fn diff(arguments: &DiffArgs, invocation: &Invocation) -> Result<()> 
     let past = &arguments.past;
     let selection = arguments.keys.resolve()?;
     let moment = arguments.past.earlier_moment()?;
-    refuse_work_dir(past)?;
+    refuse_idle_work_dir(past.work_dir.as_deref(), &past.archive)?;
     let cluster = Cluster::open(&past.connection, invocation)?;
     let compare = || compare(&Source::open(past, moment, Some(&cluster))?, &cluster, &selection, arguments);
     compare().map_err(|error| source::point_to_backups(error, &cluster, moment, &invocation.line))
@@ -192,20 +192,13 @@ fn compare(source: &Source<'_>, cluster: &Cluster, selection: &Selection, argume
 /// Runs a command that needs the cluster only for its history.
 fn read(past: &PastFlags, invocation: &Invocation, show: impl FnOnce(&Source<'_>) -> Result<()>) -> Result<()> {
     let moment: Moment = past.moment()?;
-    refuse_work_dir(past)?;
+    refuse_idle_work_dir(past.work_dir.as_deref(), &past.archive)?;
     if past.archive.from.is_some() {
         return show(&Source::open(past, moment, None)?);
     }
     let cluster = Cluster::open(&past.connection, invocation)?;
     let shown = Source::open(past, moment, Some(&cluster)).and_then(|source| show(&source));
     shown.map_err(|error| source::point_to_backups(error, &cluster, moment, &invocation.line))
-}
-
-fn refuse_work_dir(past: &PastFlags) -> Result<(), UsageError> {
-    match past.work_dir.is_some() && past.archive.from.is_none() {
-        true => Err(UsageError("--work-dir needs --from here: this reads the live history directly".to_owned())),
-        false => Ok(()),
-    }
 }
 
 /// Says which moment was chosen. That goes to standard error, so that standard output has only keys.

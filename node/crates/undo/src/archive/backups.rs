@@ -109,7 +109,7 @@ impl<'a> ArchiveReader<'a> {
         Ok((reader, listing))
     }
 
-    /// The newest full backup of the branch that has the moment.
+    /// Finds a full backup of the branch that has the moment.
     pub(super) fn find_branch(&self, listing: &Listing) -> Result<ExistingBackup> {
         let ArchiveRequest { from, moment, flags, warnings, .. } = self.request;
         let full = match (listing.route_to(moment), moment) {

@@ -4,12 +4,12 @@
 //! then, too.
 
 use anyhow::{Result, anyhow, bail};
+use kuorum_api::service::keys::bursts::shared_bytes;
 use kuorum_base::clock::date;
 use kuorum_client::output::key_text;
 use kuorum_proto::mvccpb::Event;
 use kuorum_proto::mvccpb::event::EventType;
 use kuorum_store::mvcc::key_range::KeyRange;
-use tonic::Code;
 
 use super::object::Object;
 use super::warnings::list;
@@ -88,7 +88,7 @@ impl Check<'_> {
             [] => anyhow!(
                 "the {scope} exists: name a moment with --time or --revision. To see when keys were deleted: \
                  {}",
-                self.log(&self.scope.all_keys()).with_switch("--deletes")
+                self.line.log_of(&self.scope.all_keys()).with_switch("--deletes")
             ),
             deletion => anyhow!("the {scope} was deleted and created again. {}", self.advice(deletion)),
         })
@@ -126,7 +126,7 @@ impl Check<'_> {
     /// Says how to reach the state before the deletion with which `versions` begins.
     fn advice(&self, versions: &[Event]) -> String {
         let Some(Earlier { revision, is_known, begun_ms }) = before_deletion(versions) else {
-            let log = self.log(&Selection::Key(self.scope.key()));
+            let log = self.line.log_of(&Selection::Key(self.scope.key()));
             return format!("Name a --time before its deletion began. To see when it was written: {log}");
         };
         // If the deletion had begun by that revision, the command is refused in turn, and names an earlier one.
@@ -154,10 +154,10 @@ impl Check<'_> {
         let compacted = self.source.compacted()?;
         let kind = self.scope.kind;
         if compacted < 1 {
-            let log = self.log(&self.scope.all_of(kind.resource()));
+            let log = self.line.log_of(&self.scope.all_of(kind.resource()));
             return Ok(format!("To see when {}s were written: {log}", kind.noun()));
         }
-        let log = self.log(&Selection::Key(self.scope.key())).with_switch("--deletes");
+        let log = self.line.log_of(&Selection::Key(self.scope.key())).with_switch("--deletes");
         let advice = match self.source.origin() {
             None => BackupsHint::of(self.cluster, Moment::Revision(compacted)).advice(&log),
             Some(Origin::Cluster(_)) => format!("Find it in their log: {log}"),
@@ -166,10 +166,6 @@ impl Check<'_> {
             }
         };
         Ok(format!("A deletion up to revision {compacted} is compacted, and only backups have it. {advice}"))
-    }
-
-    fn log(&self, keys: &Selection) -> CommandLine {
-        self.line.log_of(keys)
     }
 }
 
@@ -186,7 +182,7 @@ fn has_objects(source: &Source<'_>, scope: &Scope) -> Result<bool> {
 /// The objects of a namespace are spread over all resources, and are compared with those of other namespaces.
 fn check_permission(scope: &Scope, cluster: &Cluster) -> Result<()> {
     match cluster.scan(scope.all_keys().range(), ReadAt::Now, Fields::KeysOnly).next().transpose() {
-        Err(error) if cluster::refusal(&error).is_some_and(|status| status.code() == Code::PermissionDenied) => {
+        Err(error) if cluster::is_denied(&error) => {
             bail!(
                 "permission denied: {} needs read permission for the whole prefix {}",
                 scope.kind.flag(),
@@ -241,7 +237,6 @@ fn describe_missing(source: &Source<'_>, scope: &Scope) -> Result<String> {
         }
         return Ok(problem);
     }
-    let common_bytes = |other: &String| name.bytes().zip(other.bytes()).take_while(|(a, b)| a == b).count();
-    names.sort_by_key(|other| std::cmp::Reverse(common_bytes(other)));
+    names.sort_by_key(|other| std::cmp::Reverse(shared_bytes(name.as_bytes(), other.as_bytes())));
     Ok(format!("{problem}, only {}", list(names.into_iter())))
 }

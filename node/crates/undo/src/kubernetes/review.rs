@@ -10,7 +10,6 @@ use bytes::Bytes;
 use kuorum_api::service::keys::bursts::shared_bytes;
 use kuorum_client::output::key_text;
 use kuorum_proto::mvccpb::KeyValue;
-use tonic::Code;
 
 use super::moment::before_deletion;
 use super::object::{self, Object, Pod};
@@ -240,9 +239,7 @@ impl<'a> Review<'a> {
                 ScopeState::Terminating
             }
             Ok(Some(_)) => ScopeState::Present,
-            Err(error) if cluster::refusal(&error).is_some_and(|status| status.code() == Code::PermissionDenied) => {
-                ScopeState::Present
-            }
+            Err(error) if cluster::is_denied(&error) => ScopeState::Present,
             Err(error) => return Err(error),
         };
         self.remember(key.clone(), state);

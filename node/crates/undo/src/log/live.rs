@@ -9,7 +9,6 @@ use kuorum_proto::etcdserverpb::RangeRequest;
 use kuorum_proto::kuorum::v1::keys_client::KeysClient;
 use kuorum_proto::kuorum::v1::{HistoryRequest, LogEntry, LogRequest, MomentRequest, MomentResponse};
 use kuorum_proto::mvccpb::event::EventType;
-use tonic::Code;
 
 use super::{End, Log, Query, keep_newest};
 use crate::arguments::{Moment, Selection};
@@ -72,9 +71,7 @@ fn permission_warning(cluster: &Cluster, keys: &Selection, entries: &[LogEntry])
 fn may_read(cluster: &Cluster, keys: &Selection) -> Result<bool> {
     let request = RangeRequest { count_only: true, ..cluster::range_request(keys.range()) };
     match cluster.call(async |service| cluster::kv(service).range(request.clone()).await) {
-        Err(error) if cluster::refusal(&error).is_some_and(|status| status.code() == Code::PermissionDenied) => {
-            Ok(false)
-        }
+        Err(error) if cluster::is_denied(&error) => Ok(false),
         answer => answer.map(|_| true),
     }
 }

@@ -154,7 +154,7 @@ impl<'a> Restore<'a> {
         copy.keep()?;
         let forward = survey.as_ref().filter(|_| !arguments.reverse);
         let outcome = write::carry_out(&plan, forward.map(|survey| &survey.order), parts, &work.0)?;
-        let ending = ending(&outcome);
+        let ending = ending(&outcome, &verdict);
         // Nothing is half done if the first run was refused altogether.
         if outcome.failure.is_none() || (ending == Ending::Refused && !self.is_planned) {
             resume::finish(run);
@@ -370,10 +370,10 @@ impl<'a> Restore<'a> {
     }
 }
 
-fn ending(outcome: &Outcome) -> Ending {
+fn ending(outcome: &Outcome, verdict: &Verdict) -> Ending {
     let Written { created, overwritten, deleted } = outcome.written;
     match outcome.failure {
-        None if outcome.conflicts == 0 => Ending::Finished,
+        None if outcome.conflicts == 0 && verdict.complaints.is_empty() => Ending::Finished,
         None => Ending::Conflicts,
         Some(_) if outcome.refused > 0 && created + overwritten + deleted == 0 => Ending::Refused,
         Some(_) => Ending::Stopped,

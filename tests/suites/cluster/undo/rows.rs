@@ -305,6 +305,21 @@ async fn a_plan_from_the_kept_copy_says_what_the_compaction_has_taken() {
 }
 
 #[tokio::test]
+async fn the_last_copy_of_an_object_that_was_left_out_stays() {
+    let (_member, client, shell) = start(&["--auto-compaction-retention=24h"]).await;
+    let object = |metadata| json!({ "apiVersion": "v1", "kind": "Secret", "metadata": metadata }).to_string();
+    let marked = object(json!({ "uid": "2", "deletionTimestamp": "2026-12-19T18:20:00Z" }));
+    let puts = [put("/registry/secrets/a/1", object(json!({ "uid": "1" }))), put("/registry/secrets/a/2", marked)];
+    let before = client.commit(puts).await;
+    client.commit([delete("/registry/", "/registry0")]).await;
+    let plan = shell.wait(shell.start(&shell.line(&format!("restore --all --revision {before} -o json")))).await.json();
+    compact(&client).await;
+    let failed = shell.wait(shell.start(plan["command"].as_str().unwrap())).await;
+    assert!(failed.code == 1 && failed.err.contains("A copy of the past keys stays"), "{failed:?}");
+    shell.assert_private_scratch();
+}
+
+#[tokio::test]
 async fn a_key_that_a_row_has_given_a_lease_is_named() {
     let (_member, client, shell) = start(&[]).await;
     let before = replace_all(&client, &pairs("/a/", "1=good")).await;
@@ -328,6 +343,7 @@ async fn a_restore_that_may_not_fit_the_quota_needs_a_flag() {
     let command = plan["command"].as_str().unwrap();
     let refused = shell.wait(shell.start(command)).await;
     assert!(refused.code == 1 && refused.err.contains("nothing was written"), "{refused:?}");
+    assert!(refused.err.contains("takes the history that other restores and a reverse need"), "{refused:?}");
     assert_eq!(content(&client).await, Pairs::new());
 
     // The remedy takes the history, and the plan's copy stands in for it.

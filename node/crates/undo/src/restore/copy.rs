@@ -49,7 +49,7 @@ pub(super) struct PastCopy {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Ending {
     Finished,
-    /// The restore is finished, but some keys have other values.
+    /// The restore is finished, but some keys have other values, or were left out as terminating.
     Conflicts,
     /// Every write was refused.
     Refused,

@@ -42,8 +42,8 @@ fn decide(counts: &PlanCounts, store_bytes: u64, quota_bytes: i64) -> Fit {
     }
     Fit::Exceeds(format!(
         "the restore needs up to {}, but only {} of the quota is free, and NOSPACE would stop the writes of all \
-         clients. Raise the quota with `kuorum quota set`, or compact and defragment. To write anyway, add \
-         --over-quota",
+         clients. Raise the quota with `kuorum quota set`. A compaction makes room too, but takes the history that \
+         other restores and a reverse need. To write anyway, add --over-quota",
         size_text(needed_bytes),
         size_text(free_bytes)
     ))

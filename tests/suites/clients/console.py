@@ -443,6 +443,8 @@ class Keys(ConsoleTest):
             revisions.append(self.put("/saved", value)["header"]["revision"])
             self.click("button", "Back up now")
             expect(self.main).to_contain_text(f"Backed up to revision {revisions[-1]}.")
+        # The list reloads after the notice. Until then the first row, which a click may be aimed at, is that of the older backup.
+        expect(self.main.get_by_role("cell", name=revisions[1], exact=True).first).to_be_visible()
         row = self.main.get_by_role("row").filter(has=self.page.get_by_role("cell", name=revisions[0], exact=True))
         row.get_by_role("link").first.click()
         command = self.page.get_by_label("Restore command")

@@ -358,9 +358,7 @@ impl RaftDriver {
                 RaftEvent::Forwarded { from, entries } => {
                     submissions.extend(entries.into_iter().map(|payload| Submission::Forwarded { from, payload }));
                 }
-                RaftEvent::Placed(placement) => {
-                    self.proposals.handle_placement(&placement, self.dispatched, &mut self.effects);
-                }
+                RaftEvent::Placed(placement) => self.placed(&placement),
                 RaftEvent::ReadIndex { waiter } => self.reads.add(waiter, self.now_ticks + self.request_ticks()),
                 RaftEvent::Persisted { number } => self.persisted(number),
                 RaftEvent::StoreDurable { index } => self.compact_log(index),

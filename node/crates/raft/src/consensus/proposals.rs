@@ -211,6 +211,12 @@ impl Proposals {
         }
     }
 
+    /// The member that has declined these proposals since it does not lead, if it has.
+    pub(super) fn former_leader(&self, placement: &Placement) -> Option<MemberId> {
+        let first = placement.request_ids.iter().find_map(|request_id| self.sent.get(request_id))?;
+        (placement.outcome == Err(Declined::NotLeader)).then_some(first.leader)
+    }
+
     /// Handles a leader's response to forwarded proposals. `dispatched` is the last index passed to
     /// [`Proposals::waiter_of`].
     pub(super) fn handle_placement(&mut self, placement: &Placement, dispatched: Index, effects: &mut Effects) {

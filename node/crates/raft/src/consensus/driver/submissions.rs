@@ -9,7 +9,7 @@ use raft::eraftpb::{Entry, Message, MessageType};
 
 use super::{RaftDriver, UNAPPLIED_BYTES_MAX};
 use crate::consensus::convert;
-use crate::consensus::proposals::{Declined, EntryPosition, Proposal, ProposalPayload};
+use crate::consensus::proposals::{Declined, EntryPosition, Placement, Proposal, ProposalPayload};
 
 /// Committed but unapplied entries past which proposals are refused (etcd: maxGapBetweenApplyAndCommitIndex).
 pub(super) const BACKLOG_ENTRIES_MAX: u64 = 5_000;
@@ -134,6 +134,16 @@ impl RaftDriver {
             }
         }
         self.proposals.send(leader, to_forward, &mut self.effects);
+    }
+
+    /// Handles a leader's response to forwarded proposals. After a leadership transfer, its refusal may come later than
+    /// the news of the next leader. The proposals then need not wait for a tick.
+    pub(super) fn placed(&mut self, placement: &Placement) {
+        let former = self.proposals.former_leader(placement);
+        self.proposals.handle_placement(placement, self.dispatched, &mut self.effects);
+        if former.is_some_and(|former| self.leader() != Some(former)) {
+            self.submit_held();
+        }
     }
 
     /// Submits the proposals that waited for a leader, once there is one.

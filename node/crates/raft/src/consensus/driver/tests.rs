@@ -462,6 +462,16 @@ fn a_declined_proposal_goes_to_the_next_leader() {
 }
 
 #[test]
+fn a_proposal_that_a_former_leader_declines_waits_for_no_tick() {
+    let mut harness = following();
+    let _answer = harness.propose();
+    harness.step(MessageType::MsgHeartbeat, 3, |message| message.term = 8);
+    harness.forwards.clear();
+    harness.handle(RaftEvent::Placed(Placement { request_ids: vec![1], outcome: Err(Declined::NotLeader) }));
+    assert_eq!(harness.forwards.pop().unwrap().to, MemberId(3));
+}
+
+#[test]
 fn a_leader_responds_to_forwarded_proposals() {
     let mut harness = DriverHarness::new(tail(0, 0, 0, &[1, 2, 3]), 0);
     let forwarded = |numbers: &[u64]| RaftEvent::Forwarded {

@@ -14,6 +14,7 @@
 //! - [`member_state`] is what a member says of itself. [`advice`] makes of that what to do without a quorum.
 //! - [`repair`], [`give_up`], [`divergence`], [`exit`] and [`replacement`] decide how a running member heals and
 //!   leaves. [`running`] executes that.
+//! - [`leadership`] decides when `--leader-priority` moves the leader.
 
 pub mod advice;
 pub mod called;
@@ -31,6 +32,7 @@ pub mod force;
 pub mod give_up;
 pub mod hashes;
 pub mod history;
+pub mod leadership;
 pub mod member_state;
 pub mod open;
 pub mod peers;

@@ -13,7 +13,7 @@
 //! - `world::recovery` has the seeds from 1,000,000. Volumes are lost, unmounted, rolled back and corrupted there, and
 //!   the decisions of the crate `lifecycle` start, heal and replace the members. `unreadable` stops apply at an entry
 //!   that needs a corrupt value.
-//! - `backups` has the seeds from 3,000,000, and a world of its own.
+//! - `backups` has the seeds from 3,000,000, and a world of its own. So has `leadership`, from 4,000,000.
 //! - `checker` and `replies` verify the invariants, with `history` and `policies` as the reference model.
 //! - `self_check` injects bugs, which they must find.
 //!
@@ -27,6 +27,7 @@ mod environment;
 mod faults;
 mod firewall;
 mod history;
+mod leadership;
 mod member;
 mod network;
 mod operator;
@@ -60,6 +61,10 @@ pub struct Outcome {
 
 /// Runs one seed.
 pub fn run(seed: u64, traces: bool) -> Outcome {
+    if leadership::SEEDS.contains(&seed) {
+        let (trace, outcome) = leadership::run(seed);
+        return Outcome { violation: outcome.err(), trace: if traces { trace } else { String::new() } };
+    }
     if !backups::SEEDS.contains(&seed) {
         return run_world(&mut World::new(seed, traces));
     }

@@ -49,7 +49,7 @@ export interface Report {
 export interface Member {
   id: Int64; name: string; is_learner?: boolean; is_leader?: boolean; is_reachable?: boolean; client_urls?: string[];
   version?: string; commit?: string; lag?: Int64; report?: Report; peer_urls?: string[]; seen_ms?: Int64; last_load?: LoadPoint[];
-  state_json?: string;
+  state_json?: string; is_standby?: boolean; standby_lag_ms?: Int64;
 }
 export interface Status {
   health?: string; problems?: Problem[]; cluster_id: Int64; member_id: Int64; members: Member[]; now_ms: Int64;

@@ -39,6 +39,7 @@ use crossbeam_channel::Sender;
 use kuorum_api::audit::AuditLog;
 use kuorum_api::rpc;
 use kuorum_api::service::Node;
+use kuorum_api::service::monitor::leadership::LeaderPriority;
 use kuorum_base::clock::throttle;
 use kuorum_base::files::ballast;
 use kuorum_base::machine::{self, Machine};
@@ -52,7 +53,7 @@ use kuorum_lifecycle::member_state::SharedMemberState;
 use kuorum_lifecycle::open::DataDir;
 use kuorum_lifecycle::peers::http::new_runtime;
 use kuorum_lifecycle::review::Review;
-use kuorum_lifecycle::running::{departure, reconcile};
+use kuorum_lifecycle::running::{departure, reconcile, standby};
 use kuorum_lifecycle::standing::REMOVAL_TEXT;
 use kuorum_lifecycle::start::{self, Opened, StartParts};
 use kuorum_net::tls::MemberTls;
@@ -92,7 +93,7 @@ fn serve(config: &Config, options: &Options) -> Result<()> {
     let plugins = plugins::PluginSettings::read(&config.plugins, options)?;
     let logins = logins::from_config(&config.auth.tokens)?;
     let security = MemberTls::load(&config.tls)?;
-    let member_state = SharedMemberState::new(config);
+    let member_state = SharedMemberState::new(config, options);
     // A running etcd has the ports.
     let listeners = (!follow::is_needed(config)?).then(|| rpc::bind(&config.listen, &security)).transpose()?;
     let listeners = listeners.map(|bound| bound.telling(&member_state)).transpose()?;
@@ -205,6 +206,9 @@ fn start_healing(config: &Config, options: &Options, handles: &SharedHandles) ->
         state: handles.member_state.clone(),
     };
     review.start()?;
+    if options.is_standby {
+        standby::start(config, &handles.local, handles.member_state.clone())?;
+    }
     if options.auto_join {
         reconcile::start(options, &handles.local)?;
     }
@@ -328,7 +332,7 @@ impl RunningMember {
             options,
             handles,
             &store,
-            monitor,
+            monitor.with_leader_priority(LeaderPriority::new(options.leader_priority, options.prioritized.clone())),
             plugin_settings.trusted_keys.clone(),
             plugin_changes.listen(),
         )?);

@@ -137,12 +137,12 @@ const endText = (endMs, nowMs) => (endMs - nowMs < NEAR_END_MS ? time(endMs) : t
 function Members({ status }) {
   const row = (/** @type {import('../messages.js').Member} */ member) => {
     const { report } = member;
-    const role = member.is_leader ? 'leader' : member.is_learner ? 'learner' : 'follower';
+    const role = member.is_leader ? 'leader' : member.is_standby ? 'standby' : member.is_learner ? 'learner' : 'follower';
     const silence = member.state_json && JSON.parse(member.state_json).phase !== 'running' ? 'waiting' : 'unreachable';
     const ends = report?.certificates?.map((certificate) => number(certificate.not_after_s) * 1000) ?? [];
     const seen = member.seen_ms ? `last seen ${duration(number(status.now_ms) - number(member.seen_ms))} ago` : 'not seen since this member started';
     const figures = report && [
-      count(member.lag),
+      member.is_standby && member.standby_lag_ms ? `${(number(member.standby_lag_ms) / 1000).toFixed(1)} s` : count(member.lag),
       html`${size(report.db_bytes)}${report.quota_bytes && html`<span class=${sizeTone(status)}><${Bar} part=${report.db_bytes} whole=${report.quota_bytes} /></span>`}`,
       size(report.disk_free_bytes),
       ends.length > 0 ? endText(Math.min(...ends), number(status.now_ms)) : 'no TLS',

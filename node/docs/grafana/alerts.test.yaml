@@ -196,6 +196,20 @@ tests:
             exp_annotations:
               summary: "The backups are behind: none has the writes of the last 3m 0s"
               runbook_url: node/docs/troubleshooting.md#backup-behind
+  - name: a standby that lags, as a voter sees it
+    interval: 1m
+    input_series:
+      - {series: 'kuorum_standby_lag_seconds{cluster="a", instance="m0"}', values: 0+60x10}
+      - {series: 'kuorum_problem{cluster="a", instance="m0", code="standby-lag"}', values: 2x10}
+      - {series: 'kuorum_standby_lag_seconds{cluster="b", instance="m0"}', values: 0.3x10}
+    alert_rule_test:
+      - alertname: KuorumStandbyLags
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {cluster: a, severity: warning}
+            exp_annotations:
+              summary: "The standby lags: a failover may lose the writes of the last 3m 0s"
+              runbook_url: node/docs/troubleshooting.md#standby-lag
   - name: a member that lacks a key for backups
     interval: 1m
     input_series:

@@ -316,6 +316,30 @@ groups:
         annotations:
           summary: "The cluster has two voters, and stops if either fails"
           runbook_url: node/docs/troubleshooting.md#two-voters
+      - alert: KuorumEvenVoters
+        expr: max without (instance, pod) (kuorum_problem{code="even-voters"}) > 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The cluster has an even number of voters"
+          runbook_url: node/docs/troubleshooting.md#even-voters
+      - alert: KuorumStandbyVotes
+        expr: max without (instance, pod) (kuorum_problem{code="standby-votes"}) > 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A member with --standby is a voter"
+          runbook_url: node/docs/troubleshooting.md#standby-votes
+      - alert: KuorumStandbyLags
+        expr: max without (instance, pod) (kuorum_standby_lag_seconds >= 10) or 0 * (max without (instance, pod, code) (kuorum_problem{code="standby-lag"}) > 1)
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The standby lags{{ if gt $value 0.0 }}: a failover may lose the writes of the last {{ $value | humanizeDuration }}{{ end }}"
+          runbook_url: node/docs/troubleshooting.md#standby-lag
       - alert: KuorumMemberStalled
         expr: max without (instance, pod) (kuorum_problem{code="member-stalled"}) > 1
         for: 2m

@@ -95,6 +95,7 @@ fn role(member: &MemberStatus) -> &'static str {
     match member {
         MemberStatus { is_reachable: false, .. } => "unreachable",
         MemberStatus { is_leader: true, .. } => "leader",
+        MemberStatus { is_standby: true, .. } => "standby",
         MemberStatus { is_learner: true, .. } => "learner",
         _ => "follower",
     }
@@ -156,12 +157,28 @@ fn show(status: &ClusterStatusResponse) {
         ("certificates:", list(Vec::from_iter(first_end))),
     ];
     let copies = copies_text(status).into_iter().map(|text| ("under way:", text));
-    output::table(facts.into_iter().chain(copies).map(|(name, text)| vec![name.to_owned(), text]).collect());
+    let facts = facts.into_iter().chain(sites_text(status));
+    output::table(facts.chain(copies).map(|(name, text)| vec![name.to_owned(), text]).collect());
     if !status.events.is_empty() {
         output::line("");
         let row = |event: &ClusterEvent| vec![date::text(event.at_ms), event.kind.clone(), sentence_of(event)];
         output::headed_table(&["WHEN", "KIND", "EVENT"], status.events.iter().map(row));
     }
+}
+
+/// The lines about standbys and priorities. A cluster without them has none.
+fn sites_text(status: &ClusterStatusResponse) -> Vec<(&'static str, String)> {
+    let lag = |member: &MemberStatus| match member.standby_lag_ms {
+        Some(lag_ms) => {
+            format!("{} lags by {}.{} s", member.name, lag_ms.div_ceil(100) / 10, lag_ms.div_ceil(100) % 10)
+        }
+        None => format!("{} lags by an unknown time", member.name),
+    };
+    let lags = Vec::from_iter(status.members.iter().filter(|member| member.is_standby).map(lag));
+    let preferred = status.members.iter().filter(|member| member.leader_priority > 0);
+    let priorities = Vec::from_iter(preferred.map(|member| format!("{} has {}", member.name, member.leader_priority)));
+    let lines = [("standby:", lags), ("leader priority:", priorities)];
+    lines.into_iter().filter(|(_, items)| !items.is_empty()).map(|(name, items)| (name, items.join(", "))).collect()
 }
 
 fn unsaved_text(age_ms: Option<u64>) -> String {
@@ -363,6 +380,9 @@ fn member_json(member: &MemberStatus) -> Value {
         "name": member.name,
         "role": role(member),
         "is_learner": member.is_learner,
+        "is_standby": member.is_standby,
+        "standby_lag_ms": member.standby_lag_ms,
+        "leader_priority": state.as_ref().map(|_| member.leader_priority),
         "is_reachable": member.is_reachable,
         "client_urls": member.client_urls,
         "peer_urls": member.peer_urls,

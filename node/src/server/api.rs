@@ -18,6 +18,7 @@ use kuorum_lifecycle::running::comparison;
 use kuorum_proto::membershippb::{Attributes, ClusterMemberAttrSetRequest};
 use kuorum_state::admission::Admitter;
 use kuorum_state::auth::change::InvalidatedTokens;
+use kuorum_state::cluster::Feature;
 use kuorum_state::policy::plugins::TrustedKeys;
 use kuorum_state::refusal::Refusal;
 use tokio::sync::watch;
@@ -143,9 +144,15 @@ fn publish_attributes(
     quota: Option<InheritedQuota>,
 ) {
     let client_urls = url_texts(&config.cluster.advertise_client_urls);
+    let is_standby = node.own.state.get().standby.is_some();
     let request = ClusterMemberAttrSetRequest {
         member_id: node.header_fields.member_id.0,
-        member_attributes: Some(Attributes { name: config.member.name.clone(), client_urls, data_dir: data_dir_id }),
+        member_attributes: Some(Attributes {
+            name: config.member.name.clone(),
+            client_urls,
+            data_dir: data_dir_id,
+            is_standby: Some(is_standby),
+        }),
     };
     let alone = matches!(&node.members.list()[..], [only] if only.id == node.header_fields.member_id);
     let checks = config.gates.initial_corrupt_check && !alone;
@@ -162,6 +169,13 @@ fn publish_attributes(
             }
             let publish = || {
                 node.consensus.propose_and_wait(Admitter::member_attributes(request.clone()), START_LOG_INTERVAL)?;
+                // After a crash, the level may have been unknown until now. The first entry then lacked the flag.
+                if node.members.get(node.header_fields.member_id).is_some_and(|own| own.has_standby_flag != is_standby)
+                    && node.members.level().require(Feature::Standbys).is_ok()
+                {
+                    node.consensus
+                        .propose_and_wait(Admitter::member_attributes(request.clone()), START_LOG_INTERVAL)?;
+                }
                 quota.as_ref().map_or(Ok(()), |quota| quota.set(&node, START_LOG_INTERVAL))
             };
             while let Err(refusal) = publish() {

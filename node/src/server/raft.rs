@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 use crossbeam_channel::Sender;
 use kuorum_api::service::Node;
+
 use kuorum_api::service::peer_rpc::PeerRpcs;
 use kuorum_base::clock::unix_ms;
 use kuorum_base::inbox::Inbox;
@@ -214,7 +215,9 @@ pub(super) fn transfer_leadership(node: &Node) {
     if !others || !node.consensus.status().is_leader {
         return;
     }
-    match node.consensus.transfer_and_wait(None, TRANSFER_TIMEOUT) {
+    let successor =
+        node.monitor.leader_priority.successor().filter(|id| node.peers.transport.connected_for(*id).is_some());
+    match node.consensus.transfer_and_wait(successor, TRANSFER_TIMEOUT) {
         Ok(_) => info!("leadership transfer succeeded"),
         Err(refusal) => warn!("leadership transfer failed", error = refusal.to_string()),
     }

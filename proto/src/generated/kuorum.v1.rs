@@ -904,6 +904,8 @@ pub struct QuotaMember {
     pub in_use_bytes: u64,
     #[prost(uint64, tag = "6")]
     pub disk_free_bytes: u64,
+    #[prost(bool, tag = "7")]
+    pub is_standby: bool,
 }
 impl ::prost::Name for QuotaMember {
     const NAME: &'static str = "QuotaMember";
@@ -6584,6 +6586,15 @@ pub struct MemberStatus {
     /// What it says of itself, as JSON. A member that waits says that too. Empty if it does not answer, or runs an older build.
     #[prost(string, tag = "18")]
     pub state_json: ::prost::alloc::string::String,
+    /// Whether it is a learner that runs with --standby, or last ran so.
+    #[prost(bool, tag = "19")]
+    pub is_standby: bool,
+    /// A standby has every write that was acknowledged this long ago. Absent if that is unknown.
+    #[prost(uint64, optional, tag = "20")]
+    pub standby_lag_ms: ::core::option::Option<u64>,
+    /// Its --leader-priority. 0 if it has not told any.
+    #[prost(uint32, tag = "21")]
+    pub leader_priority: u32,
 }
 impl ::prost::Name for MemberStatus {
     const NAME: &'static str = "MemberStatus";
@@ -6716,6 +6727,9 @@ pub struct MemberReport {
     /// As in PolicyFacts.
     #[prost(string, tag = "45")]
     pub history_held_for: ::prost::alloc::string::String,
+    /// Its applied index when the request came. `applied` is from after the read of `serves_reads`. 0 from older builds.
+    #[prost(uint64, tag = "46")]
+    pub applied_when_asked: u64,
 }
 impl ::prost::Name for MemberReport {
     const NAME: &'static str = "MemberReport";
@@ -7318,6 +7332,9 @@ pub struct ReportRequest {
     pub user: ::core::option::Option<::prost::alloc::string::String>,
     #[prost(uint64, tag = "5")]
     pub auth_revision: u64,
+    /// From the leader of this term, just before an operator's MoveLeader makes the receiver the leader. Otherwise 0.
+    #[prost(uint64, tag = "6")]
+    pub chosen_in_term: u64,
 }
 impl ::prost::Name for ReportRequest {
     const NAME: &'static str = "ReportRequest";

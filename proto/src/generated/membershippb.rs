@@ -27,6 +27,9 @@ pub struct Attributes {
     /// Kuorum: the number of the data directory the member runs on; 0 in an entry of etcd's.
     #[prost(uint64, tag = "2000")]
     pub data_dir: u64,
+    /// Kuorum, from feature level 8 on: whether the member runs with --standby. Absent changes nothing.
+    #[prost(bool, optional, tag = "2001")]
+    pub is_standby: ::core::option::Option<bool>,
 }
 impl ::prost::Name for Attributes {
     const NAME: &'static str = "Attributes";

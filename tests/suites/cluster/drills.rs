@@ -40,6 +40,7 @@ fn each_problem_is_named_reaches_the_pager_and_ends_with_its_remedy() {
         ("closed-port", closed_port().boxed_local()),
         ("waiting", waiting_member().boxed_local()),
         ("two-voters", two_voters().boxed_local()),
+        ("standby", standby().boxed_local()),
         ("stranger", stranger().boxed_local()),
         ("revisions", revisions().boxed_local()),
         ("set-aside", set_aside().boxed_local()),
@@ -153,6 +154,24 @@ async fn two_voters() {
     says(&site.sees(&["two-voters"]).await, "--auto-join");
     let third = site.cluster.joining(&Subject::kuorum(), &["--auto-join"]);
     site.cluster.members[third].start();
+    site.recovers().await;
+}
+
+async fn standby() {
+    let mut site = Site::started(4, &["--auto-join"]).await;
+    says(&site.sees(&["even-voters"]).await, "--standby");
+    site.cluster.members[3].kill();
+    site.cluster.members[3].flags.push("--standby".to_owned());
+    site.cluster.members[3].start_ready().await;
+    says(&site.sees(&["standby-votes", "even-voters"]).await, "kuorum member rebuild");
+    site.cluster.members[3].kill();
+    let flags = site.cluster.members[3].arguments();
+    site.run(&format!("kuorum member rebuild {}", flags.join(std::ffi::OsStr::new(" ")).display()));
+    site.cluster.members[3].start_ready().await;
+    site.recovers().await;
+    site.cluster.members[3].kill();
+    site.sees(&["standby-lag", "member-unreachable"]).await;
+    site.cluster.members[3].start();
     site.recovers().await;
 }
 

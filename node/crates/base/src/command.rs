@@ -73,6 +73,9 @@ pub enum Command<'a> {
     MemberPromote {
         id: u64,
     },
+    MoveLeader {
+        id: u64,
+    },
     Compact {
         revision: i64,
     },
@@ -178,6 +181,7 @@ impl Command<'_> {
             }
             Self::MemberRemove { id } => Line::of("etcdctl member remove").word(&hex(id)),
             Self::MemberPromote { id } => Line::of("etcdctl member promote").word(&hex(id)),
+            Self::MoveLeader { id } => Line::of("etcdctl move-leader").word(&hex(id)),
             Self::Compact { revision } => Line::of("etcdctl compact")
                 .words(&[&revision.to_string(), "--physical"])
                 .flag("command-timeout", PATIENCE),

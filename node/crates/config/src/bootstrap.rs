@@ -59,11 +59,15 @@ pub(super) fn options(settings: &Settings, config: &Config) -> Result<Options> {
     if auto_join && config.member.follow_etcd.is_some() {
         return Err(refused("--auto-join does not work with --follow-etcd: set it in its place after the takeover"));
     }
+    let (leader_priority, prioritized) = priorities(settings.text("leader-priority"), &config.member.name)?;
     // With --restore-from, the restore raises the revision.
     let force_bump_revision = if config.restore.is_none() { validate::bump_revision(settings)? } else { 0 };
     Ok(Options {
         auto_join,
         desired_members,
+        is_standby: settings.bool("standby"),
+        leader_priority,
+        prioritized,
         force_bump_revision,
         backup_to: Some(settings.text("backup-to").to_owned()).filter(|text| !text.is_empty()),
         backup_tail_interval: tail_interval(settings)?,
@@ -71,6 +75,29 @@ pub(super) fn options(settings: &Settings, config: &Config) -> Result<Options> {
         test_small_limits: settings.bool("test-small-limits"),
         test_normal_priority: settings.bool("test-normal-priority"),
     })
+}
+
+/// Reads a number, or a list of NAME=NUMBER. Returns the priority of this member, and the names in the list.
+fn priorities(text: &str, name: &str) -> Result<(u32, Vec<String>)> {
+    let malformed = || {
+        let expected = "a whole number from 0 on, or NAME=NUMBER,... with each name once";
+        refused(format!("--leader-priority {text:?}: expected {expected}, such as 10"))
+    };
+    if text.is_empty() {
+        return Ok((0, Vec::new()));
+    }
+    if !text.contains('=') {
+        return Ok((text.trim().parse().map_err(|_| malformed())?, Vec::new()));
+    }
+    let mut priorities = BTreeMap::new();
+    for entry in text.split(',') {
+        let (member, number) = entry.split_once('=').ok_or_else(malformed)?;
+        let priority: u32 = number.trim().parse().map_err(|_| malformed())?;
+        if member.trim().is_empty() || priorities.insert(member.trim(), priority).is_some() {
+            return Err(malformed());
+        }
+    }
+    Ok((priorities.get(name).copied().unwrap_or(0), priorities.into_keys().map(str::to_owned).collect()))
 }
 
 fn tail_interval(settings: &Settings) -> Result<Option<Duration>> {

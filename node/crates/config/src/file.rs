@@ -235,7 +235,9 @@ impl ConfigFileReader<'_> {
 
     /// Reads a string value. An empty one keeps the default, except for free-form text.
     fn put_text(&mut self, flag: &'static Flag, key: &str, value: &YamlNode) -> Result<()> {
-        let text = value.text().ok_or_else(|| self.type_error(key, value, "a string; put it in quotes"))?;
+        let number = value.integer().filter(|_| flag.name == "leader-priority").map(|number| number.to_string());
+        let text = number.as_deref().or(value.text());
+        let text = text.ok_or_else(|| self.type_error(key, value, "a string; put it in quotes"))?;
         let refuse = |cause: String| self.refuse(value.line, &cause);
         let parsed = match flag.kind {
             FlagKind::Text => FlagValue::Text(text.to_owned()),

@@ -354,6 +354,15 @@ const AUTO_JOIN: &[Flag] = &[
         list, once that member is down or has been told to stop."),
 ];
 
+/// A cluster in more than one place.
+#[rustfmt::skip]
+const SITES: &[Flag] = &[
+    works("standby", Bool, "false", "Keep this member a learner, as a copy in a second site. It joins a running \
+        cluster, and founds none. If the voters are lost, `kuorum status` on it prints the steps to fail over."),
+    works("leader-priority", Text, "0", "Leadership moves to the healthy voter with the highest number. To give all \
+        members the same flags, write NAME=NUMBER,... A member that is not named has 0."),
+];
+
 /// Upgrades between builds of Kuorum.
 #[rustfmt::skip]
 const UPGRADE: &[Flag] = &[
@@ -437,7 +446,7 @@ const PLUGINS: &[Flag] = &[
 ];
 
 /// etcd's groups in the order of its usage text, then Kuorum's own.
-pub(super) const GROUPS: [FlagGroup; 19] = [
+pub(super) const GROUPS: [FlagGroup; 20] = [
     FlagGroup { title: "General", flags: GENERAL },
     FlagGroup { title: "Member", flags: MEMBER },
     FlagGroup { title: "Clustering", flags: CLUSTERING },
@@ -451,6 +460,7 @@ pub(super) const GROUPS: [FlagGroup; 19] = [
     FlagGroup { title: "Memory", flags: MEMORY },
     FlagGroup { title: "Corruption", flags: CORRUPTION },
     FlagGroup { title: "Automatic membership", flags: AUTO_JOIN },
+    FlagGroup { title: "Sites", flags: SITES },
     FlagGroup { title: "Upgrade", flags: UPGRADE },
     FlagGroup { title: "Takeover", flags: TAKEOVER },
     FlagGroup { title: "Backup", flags: BACKUP },

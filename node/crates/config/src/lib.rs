@@ -121,6 +121,12 @@ pub struct Options {
     pub auto_join: bool,
     /// A file that lists the members which the cluster should keep. It needs `auto_join`.
     pub desired_members: Option<PathBuf>,
+    /// Whether the member stays a learner.
+    pub is_standby: bool,
+    /// Leadership moves to the healthy voter with the highest priority.
+    pub leader_priority: u32,
+    /// The members that `--leader-priority` names, if it is a list.
+    pub prioritized: Vec<String>,
     /// How much `--force-new-cluster` raises the revision. Above 0, all earlier revisions count as compacted.
     pub force_bump_revision: u64,
     /// The value of `--backup-to`. A directory is in [`BackupConfig::dir`] too.
@@ -396,6 +402,10 @@ pub fn parse(
         }
         (_, options) if options.force_bump_revision > 0 => {
             Err(error::refused("--bump-revision with --force-new-cluster is not supported here: leave it out"))
+        }
+        (_, options) if options.is_standby => Err(error::refused("--standby is not supported here: leave it out")),
+        (_, options) if options.leader_priority > 0 || !options.prioritized.is_empty() => {
+            Err(error::refused("--leader-priority is not supported here: leave it out"))
         }
         _ => Err(error::refused("--auto-join is not supported here: leave it out")),
     }

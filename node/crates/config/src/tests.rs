@@ -568,6 +568,21 @@ fn a_snapshot_is_restored_with_or_without_a_bump() {
 }
 
 #[test]
+fn a_priority_is_a_number_or_an_entry_of_a_list() {
+    let priority = |text: &str| {
+        let flags = ["--name=b".into(), format!("--leader-priority={text}").into()];
+        crate::parse_with_options(flags.into_iter(), std::iter::empty())
+            .map(|(_, options)| options.leader_priority)
+            .ok()
+    };
+    assert_eq!(["7", "a=1, b=2", "a=1", ""].map(priority), [7, 2, 0, 0].map(Some));
+    assert!(
+        in_file("leader-priority: 10").unwrap_err().to_string().contains("--leader-priority is not supported here")
+    );
+    assert_eq!(["-1", "high", "1.5", "a=x,b=1", "b=1,b=2", "=1", "a=1,2", "4294967296"].map(priority), [None; 8]);
+}
+
+#[test]
 fn a_restore_point_is_a_revision_or_a_time() {
     let moment = |flags: &[&str]| config(&[&["--restore-from=dir"], flags].concat()).restore.unwrap().moment;
     assert_eq!(moment(&[]), RestoreMoment::Newest);
@@ -591,11 +606,11 @@ fn every_flag_is_once_in_the_table_and_in_the_usage() {
     // etcd 3.7.3's usage lists 113; two of them its parser does not know. --config-file and --version come on top.
     // Of our own there are --client-cert-allowed-cn, --max-client-buffer-bytes, three --plugin-..., the two of the
     // audit log, --rebuild-if-damaged, --restore-from and the ten that go with it, --max-feature-level,
-    // --initial-policies, --enable-console, the two --follow-..., --auto-join, --desired-members, and seven for
-    // backups.
-    assert_eq!(flags::all().count(), 146);
+    // --initial-policies, --enable-console, the two --follow-..., --auto-join, --desired-members, --standby,
+    // --leader-priority, and seven for backups.
+    assert_eq!(flags::all().count(), 148);
     let names: BTreeSet<&str> = flags::all().map(|flag| flag.name).collect();
-    assert_eq!(names.len(), 146);
+    assert_eq!(names.len(), 148);
     let usage = usage::full();
     for flag in flags::all() {
         assert!(usage.contains(&format!("\n  --{} '{}'\n    ", flag.name, flag.default)), "--{}", flag.name);

@@ -265,7 +265,9 @@ fn cluster(settings: &mut Settings) -> Result<ClusterConfig> {
         token,
         advertise_peer_urls,
         advertise_client_urls,
-        joins_existing: settings.text("initial-cluster-state") == "existing",
+        // A standby founds a cluster only from backups, in a failover.
+        joins_existing: settings.text("initial-cluster-state") == "existing"
+            || (settings.bool("standby") && settings.text("restore-from").is_empty()),
         force_new: settings.bool("force-new-cluster"),
         strict_reconfig_check: settings.bool("strict-reconfig-check"),
         learners_max: usize::try_from(settings.signed("max-learners")).unwrap_or(0),

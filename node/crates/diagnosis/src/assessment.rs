@@ -43,6 +43,7 @@ pub fn assess(mut observation: Observation) -> ClusterStatusResponse {
     let committed = commit_index_of(&observation);
     let mut members = observation.members;
     for member in &mut members {
+        states::read_settings(member);
         member.is_leader = member.id == leader;
         member.lag = member.report.as_ref().map_or(0, |report| committed.saturating_sub(report.applied));
     }
@@ -91,6 +92,8 @@ pub fn assess_states(told: &[MemberState], now_ms: u64) -> ClusterStatusResponse
 pub fn reassess(status: &mut ClusterStatusResponse, endpoint: &str, told: &[MemberState]) {
     let before = status.members.clone();
     let outsiders = states::merge(status, told);
+    // An older build passes the states on without reading all of them.
+    status.members.iter_mut().for_each(states::read_settings);
     if outsiders.is_empty() && status.members == before {
         return;
     }
@@ -108,6 +111,7 @@ pub fn unreached_member(member: &Member) -> MemberStatus {
         id: member.id.0,
         name: label(member),
         is_learner: member.is_learner,
+        is_standby: member.is_standby(),
         client_urls: member.client_urls.clone(),
         peer_urls: member.peer_urls.clone(),
         ..MemberStatus::default()

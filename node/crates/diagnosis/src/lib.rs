@@ -16,6 +16,7 @@ mod assessment;
 mod backup_lag;
 mod certificate_problems;
 mod codes;
+mod leader_priority;
 mod plugin_problems;
 mod problems;
 mod quorum;
@@ -23,6 +24,7 @@ mod quorum_loss;
 mod remedies;
 mod reporting;
 mod sentences;
+mod standby;
 mod states;
 mod timeline;
 

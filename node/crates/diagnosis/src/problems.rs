@@ -18,7 +18,7 @@ use kuorum_state::alarm::LOW_DISKS;
 use crate::codes::{CODES, problem};
 use crate::quorum::{has_quorum, serves_reads, voters};
 use crate::remedies::{QUOTA_PERCENT_MAX, Remedies, mebibytes, quota_percent};
-use crate::{backup_lag, certificate_problems, plugin_problems, quorum_loss, states};
+use crate::{backup_lag, certificate_problems, leader_priority, plugin_problems, quorum_loss, standby, states};
 
 /// etcd refuses proposals on a member that is further behind (maxGapBetweenApplyAndCommitIndex).
 const LAG_MAX: u64 = 5_000;
@@ -53,6 +53,7 @@ pub(crate) fn find(status: &ClusterStatusResponse, endpoint: &str, outsiders: &[
             None => Vec::from_iter(of_silent(remedies, member, state.as_ref())),
         };
         problems.extend(state.iter().flat_map(states::of_state));
+        problems.extend(standby::problems(remedies, member, state.as_ref()));
         all.extend(problems.into_iter().map(|problem| Problem { member: member.name.clone(), ..problem }));
         told.extend(state);
     }
@@ -65,6 +66,9 @@ pub(crate) fn find(status: &ClusterStatusResponse, endpoint: &str, outsiders: &[
         all.extend(states::of_revisions(remedies));
     }
     all.extend(of_voters(remedies));
+    all.extend(leader_priority::find(remedies));
+    all.extend(leader_priority::of_unknown_names(status));
+    all.extend(standby::of_founders(remedies));
     all.extend(of_earlier_history(remedies).or_else(|| of_backup_age(remedies)));
     all.extend(of_shared_target(remedies.status));
     all.extend(backup_lag::problems(remedies));
@@ -114,10 +118,23 @@ fn of_quorum(remedies: &Remedies<'_>) -> Option<Problem> {
 }
 
 fn of_voters(remedies: &Remedies<'_>) -> Option<Problem> {
-    if voters(remedies.status).count() != 2 || !remedies.commits {
+    let count = voters(remedies.status).count();
+    if count == 0 || count % 2 == 1 || !remedies.commits {
         return None;
     }
-    let advice = match remedies.status.members.iter().find(|member| member.is_learner && member.is_reachable) {
+    if count > 2 {
+        // The steps back to the first site lead through this.
+        let states = Vec::from_iter(remedies.status.members.iter().filter_map(states::state_of));
+        if states.iter().any(|state| !state.failed_over_from.is_empty()) {
+            return None;
+        }
+        let text = format!("the cluster has {count} voters, and tolerates no more failures than with {}", count - 1);
+        let advice = "unless a member is being replaced, add or remove a voter; a member in a second site needs \
+            --standby, or --auto-join makes it a voter: see \"Add a standby\" in the manual";
+        return Some(problem(Warning, "even-voters", text, advice));
+    }
+    let is_next = |member: &&MemberStatus| member.is_learner && !member.is_standby && member.is_reachable;
+    let advice = match remedies.status.members.iter().find(is_next) {
         Some(learner) => format!(
             "once {} has caught up, run {}, unless --auto-join promotes it",
             learner.name,
@@ -224,6 +241,9 @@ fn for_unreachable(remedies: &Remedies<'_>, member: &MemberStatus) -> String {
     if member.seen_ms > 0 {
         advice += &format!(", where it last answered at {}", date::text(member.seen_ms));
     }
+    if member.is_standby {
+        advice += "; if the cluster has failed over to it, stop these members, whose writes it will never have";
+    }
     let reaches =
         |other: &&MemberStatus| other.report.as_ref().is_some_and(|report| report.connected.contains(&member.id));
     if let Some(other) =
@@ -285,7 +305,7 @@ fn of_report(remedies: &Remedies<'_>, member: &MemberStatus, report: &MemberRepo
         all.push(problem(Warning, "member-unreachable", format!("does not reach {}, which runs", other.name), advice));
     }
     all.extend(of_blocked_port(status, member));
-    if member.lag > LAG_MAX {
+    if member.lag > LAG_MAX && !member.is_standby {
         let advice = format!("it may be catching up after a start; if this lasts, check its network, and {check_disk}");
         all.push(problem(Warning, "lag", format!("is {} entries behind", member.lag), advice));
     }

@@ -1,8 +1,9 @@
 //! Words the problem `no-quorum`. [`advise`] decides what is to be done, and [`advice::steps`] in which order.
 
+use kuorum_base::clock::date;
 use kuorum_base::command::{self, Command};
 use kuorum_lifecycle::advice::{self, Addition, Advice, Comparison, Step, Survivor, advise};
-use kuorum_lifecycle::member_state::{BackupEnd, BackupSource, Phase};
+use kuorum_lifecycle::member_state::{BackupEnd, BackupSource, MemberState, Phase, Standby};
 use kuorum_proto::kuorum::v1::Severity::Critical;
 use kuorum_proto::kuorum::v1::{MemberStatus, Problem};
 
@@ -17,7 +18,7 @@ const NOTIFY_FLAG: &str = "--notify-clients";
 const BUMP_FLAGS: &str = "--bump-revision=1000000000 --mark-compacted";
 const MOVED_SUFFIX: &str = ".before-restore";
 /// A member with that flag ignores all others.
-const IN_FILE: &str = " (with --config-file, put them into that file)";
+pub(crate) const IN_FILE: &str = " (with --config-file, put them into that file)";
 const MOUNT: &str =
     "if a volume is only unmounted, stop its member, mount it, and start the member, which loses nothing";
 
@@ -38,6 +39,17 @@ pub(crate) fn describe(remedies: &Remedies<'_>) -> Problem {
         _ => text += &format!("; {} run without data, so starting them does not help", empty.join(", ")),
     }
     let advice = advise(&states);
+    if let Advice::Force(survivor) | Advice::BringBack { otherwise: survivor, .. } = &advice
+        && has_missed_force(&states)
+    {
+        let advice = format!(
+            "force none of these members: another one was forced, as in a failover, and may have later writes than {}; \
+             run `kuorum status` with its endpoint; only if its data is lost too, follow \"Recover from quorum loss\" \
+             in the manual",
+            survivor.name
+        );
+        return problem(Critical, "no-quorum", text, advice);
+    }
     let steps = match &advice {
         Advice::Force(survivor) | Advice::BringBack { otherwise: survivor, .. } => {
             advice::steps(survivor, &states).iter().map(|step| step_text(remedies, survivor, step)).collect()
@@ -46,7 +58,58 @@ pub(crate) fn describe(remedies: &Remedies<'_>) -> Problem {
             Vec::new()
         }
     };
-    Problem { steps, ..problem(Critical, "no-quorum", text, advice_text(remedies, &advice)) }
+    let advice = failover_text(remedies, &advice).unwrap_or_else(|| advice_text(remedies, &advice));
+    Problem { steps, ..problem(Critical, "no-quorum", text, advice) }
+}
+
+/// Whether a member knows that `--force-new-cluster` has dropped it, and no member of the forced cluster has answered.
+fn has_missed_force(states: &[MemberState]) -> bool {
+    let dropped = states.iter().filter(|state| state.obstacle.as_ref().is_some_and(|obstacle| obstacle.is_dropped));
+    let told = || states.iter().filter_map(|state| state.data.as_ref());
+    let mut ids = dropped.filter_map(|state| Some(state.data.as_ref()?.member));
+    ids.any(|id| told().all(|data| !data.history.removed.contains(&id)))
+}
+
+/// The state of the survivor, if that is a standby.
+fn standby_of(remedies: &Remedies<'_>, survivor: &Survivor) -> Option<Standby> {
+    let own = remedies.status.members.iter().find(|member| member.id == survivor.member.0)?;
+    state_of(own).filter(advice::is_standby)?.standby
+}
+
+/// `None` unless the best survivor is a standby.
+fn failover_text(remedies: &Remedies<'_>, advice: &Advice) -> Option<String> {
+    let (first, survivor) = match advice {
+        Advice::Force(survivor) => (MOUNT.to_owned(), survivor),
+        Advice::BringBack { absent, otherwise } => {
+            let names = absent.join(", ");
+            let first = "which loses nothing; they may still serve behind a partition";
+            (format!("if you can, start {names} or restore the network, {first}"), otherwise)
+        }
+        _ => return None,
+    };
+    let (name, revision) = (&survivor.name, survivor.revision);
+    let known = standby_of(remedies, survivor)?;
+    let loss = match known.current_at_ms.zip(known.lag_ms) {
+        Some((at_ms, lag_ms)) => format!(
+            "it has revision {revision}, and every write that was acknowledged before {}, by its clock {} s ago; \
+             later writes may be lost",
+            date::exact(at_ms),
+            lag_ms.div_ceil(1_000)
+        ),
+        None => format!("it has never caught up, so all writes after revision {revision} may be lost"),
+    };
+    let remark = match survivor.backups {
+        Comparison::Ahead(_) => {
+            return Some(format!("{first}; {name} is a standby: {loss}; to fail over, {}", continue_with(survivor)));
+        }
+        Comparison::NoBackups => "",
+        Comparison::NotAhead => " (the backups have none of those)",
+        Comparison::Unknown => " (the backups may have some, and are not listed yet)",
+    };
+    Some(format!(
+        "{first}; otherwise fail over to the standby {name}: {loss}{remark}; take these steps of \"Fail over\" in the \
+         manual"
+    ))
 }
 
 fn advice_text(remedies: &Remedies<'_>, advice: &Advice) -> String {
@@ -138,19 +201,29 @@ fn step_text(remedies: &Remedies<'_>, survivor: &Survivor, step: &Step) -> Strin
     let own = remedies.status.members.iter().filter(|member| member.id == survivor.member.0);
     let is_recent = own.clone().filter_map(state_of).any(|state| state.takes_notify_clients);
     let notify = if is_recent { NOTIFY_FLAG } else { BUMP_FLAGS };
-    let for_each = |paths: &[String], command: fn(&str, &str) -> String| {
+    let for_each = |paths: &[String], command: &dyn Fn(&str, &str) -> String| {
         Vec::from_iter(paths.iter().map(|path| command(path, path.trim_end_matches('/')))).join(" && ")
     };
     match step {
+        Step::Fence(names) => fence_text(survivor, &names.join(", ")),
+        Step::StandbyAgain => {
+            format!("to make {name} a standby again, take steps 3 and 4 of \"Come back\" in the manual")
+        }
+        Step::MoveClients => format!(
+            "give the clients the endpoint {}; their watches end with \"compacted\", and they list again",
+            Vec::from_iter(own.flat_map(|member| member.client_urls.clone())).join(",")
+        ),
         Step::Stop(names) => format!("stop {}, and delete no member's data", names.join(", ")),
         Step::KeepCopy(paths) => {
-            let copy = for_each(paths, |from, stem| {
-                Command::CopyDir { from, to: &format!("{stem}.before-force") }.to_string()
+            // A standby may fail over again, and `cp` would put the second copy into the first.
+            let suffix = standby_of(remedies, survivor).map_or(String::new(), |_| format!("-{}", survivor.revision));
+            let copy = for_each(paths, &|from, stem| {
+                Command::CopyDir { from, to: &format!("{stem}.before-force{suffix}") }.to_string()
             });
             format!("keep a copy of the data of {name}; on its machine: `{copy}`")
         }
         Step::MoveAside(paths) => {
-            let moved = for_each(paths, |from, stem| {
+            let moved = for_each(paths, &|from, stem| {
                 Command::MoveContent { from, to: &format!("{stem}{MOVED_SUFFIX}") }.to_string()
             });
             format!("move the data of {name} aside; on its machine: `{moved}`")
@@ -168,10 +241,12 @@ fn step_text(remedies: &Remedies<'_>, survivor: &Survivor, step: &Step) -> Strin
         }
         Step::RemoveFlags => {
             let status = remedies.at(own, Command::Status);
-            match survivor.backups {
-                Comparison::Ahead(_) => format!("when {status} shows it as the leader, go back to its usual flags"),
-                _ => format!("when {status} shows it as the leader, remove these flags again"),
-            }
+            let flags = match (&survivor.backups, standby_of(remedies, survivor)) {
+                (Comparison::Ahead(_), None) => "go back to its usual flags",
+                (Comparison::Ahead(_), Some(_)) => "go back to its usual flags, without --standby, and restart it",
+                _ => "remove these flags again",
+            };
+            format!("when {status} shows it as the leader, {flags}")
         }
         Step::Add(Addition { name, peer_urls, is_learner, may_have_data }) => {
             let first =
@@ -189,6 +264,19 @@ fn step_text(remedies: &Remedies<'_>, survivor: &Survivor, step: &Step) -> Strin
             peer_urls.join(",")
         ),
     }
+}
+
+fn fence_text(Survivor { name, backups, .. }: &Survivor, voters: &str) -> String {
+    let later = match backups {
+        Comparison::Ahead(_) => "keep them stopped, since they would serve beside a restored cluster".to_owned(),
+        _ => format!(
+            "with their data, they take no writes once they reach {name} again; without it, start them only with \
+             --initial-cluster-state=existing"
+        ),
+    };
+    format!(
+        "make sure that no client writes to {voters} any more: stop them if you can, or else their clients; {later}"
+    )
 }
 
 fn verify_text(name: &str, backups: &BackupEnd) -> String {

@@ -19,6 +19,15 @@ pub fn state_of(member: &MemberStatus) -> Option<MemberState> {
     serde_json::from_str(&member.state_json).ok()
 }
 
+/// Sets the fields that follow from the member's state, if it has told one.
+pub(crate) fn read_settings(member: &mut MemberStatus) {
+    let Some(state) = state_of(member) else { return };
+    member.leader_priority = state.leadership.map_or(0, |leadership| leadership.priority);
+    if let Some(standby) = state.standby.filter(|_| member.is_learner) {
+        (member.is_standby, member.standby_lag_ms) = (true, standby.lag_ms);
+    }
+}
+
 /// Adds the states that a client has got from the members. Returns those that belong to no listed member.
 pub(crate) fn merge(status: &mut ClusterStatusResponse, told: &[MemberState]) -> Vec<MemberState> {
     let mut outsiders = Vec::new();
@@ -59,7 +68,13 @@ fn of_wait(state: &MemberState) -> Option<Problem> {
         Phase::NoLeader | Phase::Running => return None,
     };
     Some(match &state.obstacle {
-        Some(Obstacle { reason, remedy, is_split_brain: true }) => problem(Critical, "split-brain", reason, remedy),
+        Some(Obstacle { reason, remedy, is_split_brain: true, .. }) => problem(Critical, "split-brain", reason, remedy),
+        // Clients that still have the old endpoints write to that cluster.
+        Some(Obstacle { reason, remedy, .. })
+            if state.phase == Phase::Running && !state.failed_over_from.is_empty() =>
+        {
+            problem(Critical, "split-brain", reason, remedy)
+        }
         Some(Obstacle { reason, remedy, .. }) => {
             problem(Warning, "member-waiting", format!("{text}: {reason}"), remedy)
         }

@@ -7,7 +7,7 @@ mod steps;
 
 use kuorum_state::cluster::{BOOTSTRAP_TERM, Member, MemberId};
 
-pub use self::steps::{Addition, Step, steps};
+pub use self::steps::{Addition, Step, is_standby, steps};
 use crate::history::Relation;
 use crate::member_state::{BackupEnd, BackupReach, DataSummary, MemberState, Phase};
 

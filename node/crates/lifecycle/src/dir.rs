@@ -99,6 +99,10 @@ pub enum Marker {
     ForcedOut,
     /// `--force-new-cluster` on another member has dropped this one. Holds whether it stays in Raft.
     Dropped,
+    /// Holds a Unix time in milliseconds. This standby has every write that was acknowledged before it.
+    Standby,
+    /// `--force-new-cluster` has made this standby the cluster. Holds the members that it has dropped.
+    FailedOver,
     /// Holds the identity of the data's history.
     History,
     /// Holds the absolute path of the last start's `--wal-dir`.
@@ -124,7 +128,7 @@ pub enum Marker {
 
 /// The first two are named like index checkpoints of no store, because builds before feature levels remove those at a
 /// start.
-const MARKER_NAMES: [(Marker, &str); 24] = [
+const MARKER_NAMES: [(Marker, &str); 26] = [
     (Marker::NeverStarted, "index-0"),
     (Marker::Founder, "index-00"),
     (Marker::Agreement, "founding"),
@@ -138,6 +142,8 @@ const MARKER_NAMES: [(Marker, &str); 24] = [
     (Marker::Forcing, "forcing"),
     (Marker::ForcedOut, "forced-out"),
     (Marker::Dropped, "dropped"),
+    (Marker::Standby, "standby"),
+    (Marker::FailedOver, "failed-over"),
     (Marker::History, "history"),
     (Marker::WalDir, "last-wal-dir"),
     (Marker::Current, "current"),

@@ -2,6 +2,7 @@
 //!
 //! The operator has taken it for lost, and clients write to the forced cluster. If the dropped members return one by
 //! one, they must not elect a leader. But a majority that was serving all along may be the right side, and serves on.
+//! That does not hold after a failover to a standby: a site that was only cut off has a majority too.
 //! The decision is made once, and recorded: the forced member may be down at the next start.
 
 use kuorum_base::failpoint::{Failpoint, is_enabled};
@@ -27,12 +28,18 @@ pub struct Side {
     pub connected_voters: usize,
     /// The time since it last had a leader. `None` if this process never had one.
     pub leaderless_ms: Option<u64>,
+    /// Whether the forced member is a standby in its member list.
+    pub is_failover: bool,
 }
 
 pub fn decide(side: Side) -> Dropped {
     let has_quorum = side.connected_voters >= quorum(side.voters)
         && side.leaderless_ms.is_some_and(|leaderless_ms| leaderless_ms <= ELECTION_MS_MAX);
-    if has_quorum || is_enabled(Failpoint::DroppedMemberVotes) { Dropped::Serving } else { Dropped::Excluded }
+    if (has_quorum && !side.is_failover) || is_enabled(Failpoint::DroppedMemberVotes) {
+        Dropped::Serving
+    } else {
+        Dropped::Excluded
+    }
 }
 
 impl Dropped {
@@ -55,12 +62,14 @@ mod tests {
 
     #[test]
     fn only_a_majority_that_was_serving_stays_in_raft() {
-        let electing = Side { voters: 3, connected_voters: 2, leaderless_ms: Some(ELECTION_MS_MAX) };
+        let electing =
+            Side { voters: 3, connected_voters: 2, leaderless_ms: Some(ELECTION_MS_MAX), is_failover: false };
         assert_eq!(decide(electing), Dropped::Serving);
         for side in [
             Side { connected_voters: 1, leaderless_ms: Some(0), ..electing },
             Side { leaderless_ms: Some(ELECTION_MS_MAX + 1), ..electing },
             Side { leaderless_ms: None, ..electing },
+            Side { connected_voters: 3, leaderless_ms: Some(0), is_failover: true, ..electing },
         ] {
             assert_eq!(decide(side), Dropped::Excluded, "{side:?}");
         }

@@ -9,22 +9,22 @@ use std::thread;
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
 use kuorum_base::warn;
-use kuorum_config::Config;
+use kuorum_config::{Config, Options};
 use kuorum_state::apply::EntryOrigin;
-use kuorum_state::cluster::{MemberChange, MemberId, Members};
+use kuorum_state::cluster::{Member, MemberChange, MemberId, Members};
 use kuorum_state::command::TXN_STACK_BYTES;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{LastApplied, StoreWriter};
 use kuorum_wal::{EntryKind, Log, LogEntry, Recovered, SnapshotMark};
 
-use crate::dir::{Marker, known_peers};
+use crate::dir::{Marker, MemberDir, known_peers};
 use crate::flags::ttl_seconds_min;
 use crate::open::DataDir;
 use crate::{recovery, second_cluster};
 
 /// Drops the other members. A bump above 0 raises the revision by that much, and marks all earlier ones as compacted.
-pub(crate) fn run(config: &Config, mut data: DataDir, bump_revision: u64) -> Result<DataDir> {
-    let member_id = data.identity.member_id;
+pub(crate) fn run(config: &Config, mut data: DataDir, options: &Options) -> Result<DataDir> {
+    let (member_id, bump_revision) = (data.identity.member_id, options.force_bump_revision);
     // Before anything changes. The WAL adds at most one revision for each entry.
     bumped(
         Revision(data.store.revision().0.saturating_add_unsigned(data.recovered.entries.len() as u64)),
@@ -34,6 +34,11 @@ pub(crate) fn run(config: &Config, mut data: DataDir, bump_revision: u64) -> Res
     check_is_member(member_id, &data.members)?;
     data.dir.write(Marker::Forcing, "")?;
     known_peers::record_forced_out(&data.dir, &data.members, member_id)?;
+    let was_standby = data.members.is_standby(member_id) || (options.is_standby && data.dir.has(Marker::Standby));
+    if was_standby && !data.dir.has(Marker::FailedOver) {
+        let others = Vec::from_iter(data.members.list().into_iter().filter(|member| member.id != member_id));
+        data.dir.write(Marker::FailedOver, serde_json::to_vec(&others).expect("ids and texts are always JSON"))?;
+    }
     keep_only(member_id, &data.members, &mut data.writer, data.applied)?;
     data.store.persist()?;
     blank_conf_changes(&mut data.log, &mut data.recovered, data.applied)?;
@@ -49,9 +54,23 @@ pub(crate) fn run(config: &Config, mut data: DataDir, bump_revision: u64) -> Res
     // The other members may never return, so later starts must not depend on them.
     data.dir.remove(Marker::Damaged)?;
     data.dir.remove(Marker::Rebuilding)?;
+    data.dir.remove(Marker::Standby)?;
     data.dir.remove(Marker::Dropped)?;
     data.dir.remove(Marker::Forcing)?;
     Ok(data)
+}
+
+/// The members that this one has dropped when it was a standby. They serve only advice, so damage stops no start.
+pub(crate) fn failed_over_from(dir: &MemberDir) -> Vec<Member> {
+    let read = || anyhow::Ok(dir.read(Marker::FailedOver)?.map_or(Ok(Vec::new()), |json| serde_json::from_str(&json))?);
+    read().unwrap_or_else(|error| {
+        warn!(
+            "`kuorum status` can't print the steps back to the first site; see \"Come back\" in the manual",
+            file = dir.marker_path(Marker::FailedOver),
+            error = error.to_string()
+        );
+        Vec::new()
+    })
 }
 
 /// Applies the membership changes that only the WAL has, as after a crash. A member that they add must count as

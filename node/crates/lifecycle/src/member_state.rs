@@ -4,12 +4,14 @@ use std::fmt;
 use std::path::{self, Path};
 use std::sync::Arc;
 
-use kuorum_config::Config;
+use kuorum_base::clock::unix_ms;
+use kuorum_config::{Config, Options};
 use kuorum_state::cluster::{Member, MemberId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::history::History;
+use crate::leadership::{Delay, Transfer};
 
 /// The route on the peer URLs that answers with a [`MemberState`] as JSON. Later builds may add fields.
 pub const ROUTE: &str = "/kuorum/member-state";
@@ -37,6 +39,37 @@ pub struct MemberState {
     /// Whether its build knows `--notify-clients`.
     #[serde(default)]
     pub takes_notify_clients: bool,
+    /// Whether its flags let it found a cluster if it loses its data.
+    #[serde(default)]
+    pub may_found: bool,
+    /// `None` without `--standby`.
+    #[serde(default)]
+    pub standby: Option<Standby>,
+    /// The members that it has dropped when it was a standby. Empty once it is a standby again.
+    #[serde(default)]
+    pub failed_over_from: Vec<Member>,
+    /// `None` if its build does not know `--leader-priority`, or it does not take part in Raft.
+    #[serde(default)]
+    pub leadership: Option<Leadership>,
+}
+
+/// How current the data of a standby is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Standby {
+    /// It has every write that was acknowledged before this Unix time on its clock. `None` if it has never caught up.
+    pub current_at_ms: Option<u64>,
+    /// The age of that time when the state was told.
+    pub lag_ms: Option<u64>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Leadership {
+    pub priority: u32,
+    /// The names in its `--leader-priority`, if that is a list.
+    pub named: Vec<String>,
+    pub transfers: Vec<Transfer>,
+    /// Set if it leads although a voter has a higher priority.
+    pub delay: Option<Delay>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -137,6 +170,9 @@ pub struct Obstacle {
     pub remedy: String,
     /// Whether it has found peers that have committed other entries.
     pub is_split_brain: bool,
+    /// Whether `--force-new-cluster` on another member has put it out of Raft.
+    #[serde(default)]
+    pub is_dropped: bool,
 }
 
 /// Former data of this member, which a rebuild has kept.
@@ -193,7 +229,7 @@ pub enum Coverage {
 pub struct SharedMemberState(Arc<Mutex<MemberState>>);
 
 impl SharedMemberState {
-    pub fn new(config: &Config) -> Self {
+    pub fn new(config: &Config, options: &Options) -> Self {
         let (data_dir, wal_dir) = (config.member.data_dir.as_path(), config.member.wal_dir());
         let text = |dir: &Path| path::absolute(dir).unwrap_or_else(|_| dir.to_owned()).display().to_string();
         let outside = Some(wal_dir.as_path()).filter(|dir| !dir.starts_with(data_dir));
@@ -204,12 +240,18 @@ impl SharedMemberState {
             paths,
             peer_urls,
             takes_notify_clients: true,
+            may_found: !config.cluster.joins_existing,
+            standby: options.is_standby.then(Standby::default),
             ..MemberState::default()
         })))
     }
 
     pub fn get(&self) -> MemberState {
-        self.0.lock().clone()
+        let mut state = self.0.lock().clone();
+        if let Some(standby) = &mut state.standby {
+            standby.lag_ms = standby.current_at_ms.map(|at_ms| unix_ms().saturating_sub(at_ms));
+        }
+        state
     }
 
     pub fn update(&self, change: impl FnOnce(&mut MemberState)) {
@@ -227,7 +269,12 @@ mod tests {
         let coverage = Coverage::Unproved(finding());
         let state = MemberState {
             phase: Phase::Corrupt,
-            obstacle: Some(Obstacle { reason: finding(), remedy: "salvage it".into(), is_split_brain: false }),
+            obstacle: Some(Obstacle {
+                reason: finding(),
+                remedy: "salvage it".into(),
+                is_split_brain: false,
+                is_dropped: false,
+            }),
             set_aside: vec![SetAsideCopy {
                 path: "/copy".into(),
                 reason: finding(),

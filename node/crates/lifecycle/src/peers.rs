@@ -19,6 +19,8 @@ pub const HASH_KV: &str = "/members/hashkv";
 pub const REPLACE: &str = "/members/replace";
 /// Returns two lists of ids: the removed members, and those of them that --force-new-cluster has dropped on this one.
 pub const REMOVED: &str = "/members/removed";
+/// A standby calls this on its absent voters, also after a failover, so that they found no cluster without their data.
+pub const STANDBY_CALL: &str = "/kuorum/standby-call";
 
 /// How long one member may take to answer (etcd: 10 s for a member that joins).
 pub(crate) const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,4 +41,7 @@ pub struct ReplaceRequest {
     /// Whether the member promotes itself, and may be new to the cluster. Older builds ignore this, and add a voter.
     #[serde(default, rename = "learner")]
     pub as_learner: bool,
+    /// Whether the learner runs with `--standby`. Older builds ignore this.
+    #[serde(default, rename = "standby")]
+    pub is_standby: bool,
 }

@@ -7,6 +7,7 @@
 //! | empty | found, restore or join; wait beside a member that lists this one, or beside later backups |
 //! | a restore was cut short, and the flags name no source | with `--auto-join`, join a cluster that runs; else refuse |
 //! | dropped by `--force-new-cluster` elsewhere, without a quorum | wait; with `--force-new-cluster`, force |
+//! | intact, and its standby has become the cluster | record that it was dropped |
 //! | removed from its cluster | leave; with `--auto-join`, rebuild if an operator has asked for it again |
 //! | corrupt | rebuild, if the flags allow it and a cluster of the same history answers |
 //! | in conflict with a leader | rebuild, if the flags allow it and a quorum serves; wait while the other side runs; else serve |
@@ -45,6 +46,8 @@ pub enum Plan {
     Serve,
     /// Drop all other members, and serve.
     Force,
+    /// Record durably that this member was dropped, before it can elect a leader with the others that were.
+    RecordDrop,
     /// Record durably that no founder has data, and tell it to those who ask.
     Agree,
     /// Take a founder's id, with an empty store.
@@ -224,6 +227,7 @@ fn with_data(situation: &Situation<'_>, own: &OwnData) -> Plan {
     }
     match standing(own, situation.peers) {
         Standing::Removed | Standing::Replaced if situation.flags.auto_join => after_removal(situation, own),
+        Standing::Disputed(Blocker::ForcedOut { .. }) if situation.flags.asks_standby => Plan::RecordDrop,
         Standing::Member | Standing::Removed | Standing::Replaced | Standing::Disputed(_) => Plan::Serve,
     }
 }
@@ -288,6 +292,11 @@ fn rebuild(situation: &Situation<'_>, history: Option<&History>, reason: String)
         return Plan::Rebuild(Rebuild { reason: Some(reason), request: RebuildRequest::InPlace });
     }
     ask_for_place(peers, &related, Some(reason))
+}
+
+/// The plan of an operator's rebuild that brings the member back as a learner.
+pub(crate) fn join_as_learner(peers: &[Peer]) -> Plan {
+    ask_for_place(peers, &members(peers), None)
 }
 
 fn ask_for_place(peers: &[Peer], running: &[Running<'_>], reason: Option<String>) -> Plan {

@@ -15,7 +15,7 @@ use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 
 use crate::dir::{Marker, MemberDir, RebuildProgress, known_peers};
 use crate::peers::{QUICK_TIMEOUT, joining, poll};
-use crate::plan::{Blocker, Peer, Rebuild, RebuildRequest};
+use crate::plan::{self, Blocker, Peer, Plan, Rebuild, RebuildRequest};
 use crate::{discovery, flags, takeover};
 
 pub(crate) enum Outcome {
@@ -49,25 +49,40 @@ pub fn on_command(config: &Config, options: &Options) -> Result<MemberId> {
     // dropped members still list it.
     let is_dropped = clusters.iter().any(|cluster| !cluster.history.forced_out.is_empty());
     clusters.retain(|cluster| !is_dropped || !cluster.history.forced_out.is_empty());
-    if (is_dropped || options.auto_join)
-        && !clusters.is_empty()
-        && clusters.iter().all(|cluster| !cluster.lists_own_url)
-    {
-        locked.dir.record_rebuild(RebuildProgress::Requested)?;
-    }
-    let identity = joining::request_in_place(&locked.config, &locked.dir)?;
+    let is_unlisted = !clusters.is_empty() && clusters.iter().all(|cluster| !cluster.lists_own_url);
+    // A voter that was added to a forced cluster of one would stop its writes until it has the store.
+    let identity = if options.is_standby || (options.auto_join && is_dropped && is_unlisted) {
+        let is_asked = |peer: &&Peer| peer.member().is_none_or(|cluster| clusters.contains(&cluster));
+        match plan::join_as_learner(&Vec::from_iter(peers.iter().filter(is_asked).cloned())) {
+            Plan::Rebuild(Rebuild { request: RebuildRequest::AsLearner { cluster, urls }, .. }) => {
+                insist_as_learner(&locked.config, options, cluster, &urls)?
+            }
+            Plan::Wait(blocker) => bail!(refusal(blocker)),
+            other => unreachable!("{other:?} is no plan of a learner"),
+        }
+    } else {
+        if (is_dropped || options.auto_join) && is_unlisted {
+            locked.dir.record_rebuild(RebuildProgress::Requested)?;
+        }
+        joining::request_in_place(&locked.config, &locked.dir)?
+    };
     let reason = locked.dir.read(Marker::Damaged)?.unwrap_or(reason);
     locked.dir.record_new_id(identity, Some(reason))?;
     locked.finish(identity, &peers)
 }
 
 /// Executes the plan of a start. `peers` are the answers that it was made from.
-pub(crate) fn execute(config: &Config, Rebuild { reason, request }: Rebuild, peers: &[Peer]) -> Result<Outcome> {
+pub(crate) fn execute(
+    config: &Config,
+    options: &Options,
+    Rebuild { reason, request }: Rebuild,
+    peers: &[Peer],
+) -> Result<Outcome> {
     flags::check_can_bootstrap(config)?;
     let locked = Locked::take(config)?;
     let identity = match request {
         RebuildRequest::InPlace => joining::request_in_place(&locked.config, &locked.dir)?,
-        RebuildRequest::AsLearner { cluster, urls } => match ask_each(&locked.config, cluster, &urls) {
+        RebuildRequest::AsLearner { cluster, urls } => match ask_each(&locked.config, options, cluster, &urls) {
             Ok(identity) => identity,
             Err(answers) => return Ok(Outcome::NotAdded(answers.join("; "))),
         },
@@ -81,10 +96,33 @@ pub(crate) fn finish(config: &Config, identity: MemberIdentity) -> Result<()> {
     Locked::take(config)?.finish(identity, &[]).map(drop)
 }
 
-fn ask_each(config: &Config, cluster: ClusterId, urls: &[String]) -> Result<MemberIdentity, Vec<String>> {
+/// The others may need a while to notice that this member is down.
+fn insist_as_learner(
+    config: &Config,
+    options: &Options,
+    cluster: ClusterId,
+    urls: &[String],
+) -> Result<MemberIdentity> {
+    let mut answers = Vec::new();
+    for _ in 0..joining::REPLACE_ATTEMPTS_MAX {
+        match ask_each(config, options, cluster, urls) {
+            Ok(identity) => return Ok(identity),
+            Err(refusals) => answers = refusals,
+        }
+        std::thread::sleep(joining::REPLACE_RETRY_DELAY);
+    }
+    bail!("no leader agrees to add this member, and its data is unchanged: {}", answers.join("; "))
+}
+
+fn ask_each(
+    config: &Config,
+    options: &Options,
+    cluster: ClusterId,
+    urls: &[String],
+) -> Result<MemberIdentity, Vec<String>> {
     let mut answers = Vec::new();
     for url in urls.iter().filter_map(|url| Url::parse(url).ok()) {
-        match joining::request_as_learner(config, &url, cluster) {
+        match joining::request_as_learner(config, options, &url, cluster) {
             Ok(identity) => return Ok(identity),
             Err(error) => answers.push(format!("{url}: {error:#}")),
         }

@@ -20,7 +20,7 @@ use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_state::cluster::{Member, MemberChange, MemberId};
 
 /// The learner limit in the entry of a replacement. It fits the `usize` of every platform.
-const NO_LEARNER_LIMIT: usize = u32::MAX as usize;
+pub(crate) const NO_LEARNER_LIMIT: usize = u32::MAX as usize;
 
 /// The members, as the planning side sees them.
 #[derive(Clone, Debug, Default)]
@@ -209,7 +209,7 @@ impl Replacement {
         let old = old.ok_or(Obstacle::TooFewVoters)?.member.id;
         if self.procedure == Procedure::Handover
             && self.new.is_none()
-            && roster.members().any(|member| member.is_learner)
+            && roster.members().any(|member| member.is_learner && !member.is_standby())
         {
             return Err(Obstacle::OtherLearners(old));
         }

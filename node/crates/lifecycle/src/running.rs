@@ -8,6 +8,7 @@
 //! | [`departure`] | [`crate::exit`] | scrub, apply, auto-join, main |
 //! | [`replace`] | [`crate::replacement`] | the I/O worker that got the request |
 //! | [`reconcile`] | promotion and removals of `--auto-join` | auto-join |
+//! | [`standby`] | the record and the lag of `--standby` | standby |
 //! | [`comparison`] | [`crate::divergence`] | scheduler |
 //!
 //! They share a [`LocalNode`], and reach the other members through [`PeerCalls`], which the API layer implements.
@@ -20,6 +21,7 @@ pub mod fetch;
 mod local_node;
 pub mod reconcile;
 pub mod replace;
+pub mod standby;
 
 pub use self::condition::Condition;
 pub use self::local_node::{CONNECTED_MIN, Handles, LocalNode, MemberAnswer, PeerCalls, RepairRequest};

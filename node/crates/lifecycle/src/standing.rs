@@ -14,7 +14,7 @@ use kuorum_config::{Config, Options, Url};
 use kuorum_raft::consensus::RaftHandle;
 use kuorum_raft::transport::Peers;
 use kuorum_raft::transport::handshake::RefusalReason;
-use kuorum_state::cluster::{MemberId, MemberIdentity, Members};
+use kuorum_state::cluster::{Member, MemberId, MemberIdentity, Members};
 use parking_lot::Mutex;
 
 use crate::dir::{Marker, MemberDir, known_peers};
@@ -162,7 +162,7 @@ impl StandingWatch {
             }
             RefusalReason::ForcedOut => {
                 is_disputed.store(true, Ordering::Relaxed);
-                self.note_drop();
+                self.note_drop(|member| member.id == by);
             }
             _ => {}
         }
@@ -189,7 +189,7 @@ impl StandingWatch {
     }
 
     /// Decides once whether this member stays in Raft, now that another has been forced away from it.
-    fn note_drop(&self) {
+    fn note_drop(&self, has_told: impl Fn(&Member) -> bool) {
         let mut dropped = self.0.dropped.lock();
         if dropped.is_some() {
             return;
@@ -199,7 +199,9 @@ impl StandingWatch {
         self.look_for_leader();
         let since_leader = self.0.last_leader.lock().map(|seen| seen.elapsed());
         let leaderless_ms = since_leader.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
-        let decision = *dropped.insert(dropped::decide(Side { voters: voters.len(), connected_voters, leaderless_ms }));
+        let is_failover = self.0.members.list().iter().any(|member| member.is_standby() && has_told(member));
+        let side = Side { voters: voters.len(), connected_voters, leaderless_ms, is_failover };
+        let decision = *dropped.insert(dropped::decide(side));
         if decision == Dropped::Excluded {
             self.peers().isolate();
         }
@@ -213,6 +215,13 @@ impl StandingWatch {
         let mut dropped = self.0.dropped.lock();
         if *dropped == Some(Dropped::Serving) && self.0.dir.remove(Marker::Dropped).is_ok() {
             *dropped = None;
+        }
+    }
+
+    /// Ends the report of a failover once an operator has deleted its record.
+    fn forget_failover(&self) {
+        if !self.0.state.get().failed_over_from.is_empty() && !self.0.dir.has(Marker::FailedOver) {
+            self.0.state.update(|state| state.failed_over_from.clear());
         }
     }
 
@@ -238,14 +247,15 @@ impl StandingWatch {
             let (mut log, mut polled) = (WaitLog::default(), Stopwatch::start());
             while !self.0.members.was_removed(self.0.own.member) {
                 std::thread::sleep(TICK);
+                self.forget_failover();
                 if *self.0.dropped.lock() == Some(Dropped::Excluded) {
                     self.0.state.update(|state| state.phase = Phase::Excluded);
                     self.publish(&Standing::Disputed(Blocker::Dropped), &mut log);
                     continue;
                 }
                 let Some(standing) = self.find_standing(&config, &mut polled) else { continue };
-                if matches!(standing, Standing::Disputed(Blocker::ForcedOut { .. })) {
-                    self.note_drop();
+                if let Standing::Disputed(Blocker::ForcedOut { url }) = &standing {
+                    self.note_drop(|member| member.peer_urls.contains(url));
                 }
                 self.publish(&standing, &mut log);
                 if auto_join && !self.0.has_leader.load(Ordering::Relaxed) {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::{info, warn};
-use kuorum_config::{Config, Options, RestoreConfig};
+use kuorum_config::{Config, Options, RestoreConfig, Url};
 use kuorum_state::cluster::{ClusterId, MemberIdentity};
 use kuorum_store::mvcc::MvccLimits;
 
@@ -19,17 +19,20 @@ use self::inspection::Inspection;
 pub use self::inspection::{Opened, exit_if_opening, mark_if_corrupt};
 pub use self::signpost::Signpost;
 use crate::dir::{self, FirstStart, LOCK_TIMEOUT, Marker, MemberDir, known_peers};
+use crate::dropped::Dropped;
 use crate::error::Removed;
 use crate::member_state::{Phase, SharedMemberState};
 use crate::peers::{QUICK_TIMEOUT, joining, poll};
-use crate::plan::{self, Backups, Blocker, Directory, Flags, Peer, Plan, Situation};
+use crate::plan::{self, Backups, Blocker, Directory, Flags, Peer, PeerAnswer, Plan, Situation};
 use crate::restore::{FirstRestore, Restored};
-use crate::running::reconcile;
+use crate::running::{reconcile, standby};
 use crate::wait_log::{WaitLog, log_cluster_mismatch};
 use crate::{flags, force, open, rebuild, restore, review};
 
 /// How long a member that waits anyway gives its peers to answer.
 const POLL_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a start waits for the standby in another site. One that is down must not keep the voters from serving.
+const STANDBY_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause before unreadable data is read again.
 const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -171,16 +174,20 @@ impl Start<'_> {
     fn step(&mut self) -> Result<Step> {
         let mut inspection = self.inspect()?;
         let (config, directory) = (&inspection.config, &inspection.directory);
-        let flags = flags_of(config, self.parts.options);
+        let standbys = inspection.standby_urls();
+        let flags = Flags { asks_standby: !standbys.is_empty(), ..flags_of(config, self.parts.options) };
         // Only the lookup of host names is too slow to repeat.
         if matches!(directory, Directory::Empty { .. }) && (!inspection.is_checked || config.cluster.unfit.is_some()) {
             flags::check_can_bootstrap(config)?;
         }
         let is_waiting = flags.joins_by_itself() && inspection.opened.is_none();
-        let peers = match plan::needs_peers(directory, &flags) {
+        let mut peers = match plan::needs_peers(directory, &flags) {
             true => poll::poll(config, if is_waiting { POLL_TIMEOUT } else { QUICK_TIMEOUT })?,
             false => Vec::new(),
         };
+        if !flags.force_new {
+            ask_standbys(config, standbys, &mut peers)?;
+        }
         let is_surveyed =
             plan::needs_backups(directory, &flags, &peers) && flags.restores == self.stale_restore.is_some();
         let backups = if is_surveyed { self.backups() } else { Backups::None };
@@ -224,6 +231,10 @@ impl Start<'_> {
             Plan::Leave(member) => Err(Removed(Blocker::Removed(member).text(&MemberDir::of(config).names())).into()),
             Plan::Refuse(blocker) => bail!(blocker.text(&MemberDir::of(self.parts.config).names())),
             Plan::Wait(blocker) => Ok(self.pause(&blocker, inspection)),
+            Plan::RecordDrop => {
+                MemberDir::of(config).write(Marker::Dropped, Dropped::Excluded.to_record())?;
+                Ok(Step::Acted)
+            }
             Plan::Agree => {
                 MemberDir::of(config).write(Marker::Agreement, "")?;
                 info!("auto-join: no founder has data; waiting until all have seen that");
@@ -233,7 +244,7 @@ impl Start<'_> {
             Plan::Rebuild(planned) => {
                 inspection.close();
                 let reason = planned.reason.clone();
-                match rebuild::execute(self.parts.config, planned, peers)? {
+                match rebuild::execute(self.parts.config, self.parts.options, planned, peers)? {
                     rebuild::Outcome::NotAdded(answers) => Ok(self.pause(&Blocker::NoLeader { answers }, inspection)),
                     rebuild::Outcome::Rebuilt(member) => {
                         if let Some(reason) = reason {
@@ -257,7 +268,7 @@ impl Start<'_> {
     fn serve(&mut self, Opened { location, mut data }: Opened, is_forced: bool) -> Result<Step> {
         let config = &location.config;
         if is_forced {
-            data = force::run(config, data, self.parts.options.force_bump_revision)?;
+            data = force::run(config, data, self.parts.options)?;
         }
         open::check_own_urls(config, data.identity, &data.members)?;
         data.dir.retire_other_stores(&data.store_name)?;
@@ -276,6 +287,8 @@ impl Start<'_> {
         }
         self.parts.state.update(|state| {
             (state.phase, state.obstacle, state.data) = (Phase::Starting, None, Some(data.summary()));
+            state.standby = self.parts.options.is_standby.then(|| standby::saved(&data.dir));
+            state.failed_over_from = force::failed_over_from(&data.dir);
         });
         Ok(Step::Done(Box::new(Opened { location, data })))
     }
@@ -369,6 +382,25 @@ impl Start<'_> {
     }
 }
 
+/// Adds the answers of the standbys, unless `peers` has them.
+fn ask_standbys(config: &Config, mut urls: Vec<Url>, peers: &mut Vec<Peer>) -> Result<()> {
+    urls.retain(|url| !peers.iter().any(|peer| peer.url == url.text() && peer.member().is_some()));
+    if urls.is_empty() {
+        return Ok(());
+    }
+    for peer in poll::ask_only(config, &urls, STANDBY_TIMEOUT)? {
+        if let PeerAnswer::Silent(reason) = &peer.answer {
+            warn!(
+                "the standby does not answer, so this member can't tell whether the cluster has failed over to it; if \
+                 it has, stop this member",
+                reason = format!("{}: {reason}", peer.url)
+            );
+        }
+        peers.push(peer);
+    }
+    Ok(())
+}
+
 fn waiting_phase(directory: &Directory) -> Phase {
     match directory {
         Directory::Corrupt { .. } | Directory::Unreadable { .. } => Phase::Corrupt,
@@ -398,5 +430,6 @@ fn flags_of(config: &Config, options: &Options) -> Flags {
         founder_count: config.cluster.initial.len(),
         has_others: known_peers::has_others(config),
         is_desired: reconcile::is_desired(config, options),
+        asks_standby: false,
     }
 }

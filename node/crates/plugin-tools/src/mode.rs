@@ -198,6 +198,7 @@ impl<'a> ModeChange<'a> {
             peer_urls: Vec::new(),
             client_urls: Vec::new(),
             data_dir: 0,
+            has_standby_flag: false,
         };
         Ok(inspected.members.into_iter().map(member).collect())
     }

@@ -641,6 +641,9 @@ impl Applier {
         let attributes = request.member_attributes.unwrap_or_default();
         member.name = attributes.name;
         member.client_urls = attributes.client_urls;
+        if let Some(is_standby) = attributes.is_standby.filter(|_| self.level().require(Feature::Standbys).is_ok()) {
+            member.has_standby_flag = is_standby;
+        }
         if member.data_dir == 0 {
             member.data_dir = attributes.data_dir;
         }

@@ -119,6 +119,9 @@ pub struct Member {
     /// The id of the data directory that the member started with. 0 before its first start.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub data_dir: u64,
+    /// Whether it last ran with `--standby`. After a failover, a voter has it. Never below feature level 8.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_standby_flag: bool,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde hands over a reference")]
@@ -129,7 +132,19 @@ fn is_zero(number: &u64) -> bool {
 impl Member {
     /// Makes a member that has not published its name and client URLs yet.
     pub fn unstarted(id: MemberId, peer_urls: Vec<String>, is_learner: bool) -> Self {
-        Self { id, name: String::new(), peer_urls, client_urls: Vec::new(), is_learner, data_dir: 0 }
+        Self {
+            id,
+            name: String::new(),
+            peer_urls,
+            client_urls: Vec::new(),
+            is_learner,
+            data_dir: 0,
+            has_standby_flag: false,
+        }
+    }
+
+    pub fn is_standby(&self) -> bool {
+        self.is_learner && self.has_standby_flag
     }
 
     /// Whether the member has published its name, as every member does at startup.
@@ -254,6 +269,15 @@ impl Members {
 
     pub fn is_learner(&self, id: MemberId) -> bool {
         self.0.read().members.iter().any(|member| member.id == id && member.is_learner)
+    }
+
+    pub fn is_standby(&self, id: MemberId) -> bool {
+        self.0.read().members.iter().any(|member| member.id == id && member.is_standby())
+    }
+
+    /// The members whose disks and health may hold up the cluster: all but the standbys.
+    pub fn without_standbys(&self) -> Vec<MemberId> {
+        self.0.read().members.iter().filter(|member| !member.is_standby()).map(|member| member.id).collect()
     }
 
     pub fn was_removed(&self, id: MemberId) -> bool {

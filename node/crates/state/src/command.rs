@@ -170,7 +170,7 @@ impl Command {
             Self::LeaseRevoke(revoke) => request.lease_revoke = Some(revoke),
             Self::LeaseCheckpoint(checkpoint) => request.lease_checkpoint = Some(checkpoint),
             Self::Alarm(alarm) => request.alarm = Some(alarm),
-            Self::MemberAttributes(attributes) => request.cluster_member_attr_set = Some(attributes),
+            Self::MemberAttributes(set) => request.cluster_member_attr_set = Some(attributes_at(level, set)),
             Self::Version(VersionChange::Cluster(version)) => {
                 request.cluster_version_set = Some(Box::new(ClusterVersionSetRequest { ver: version.to_string() }));
             }
@@ -440,6 +440,14 @@ fn take_delimited(bytes: &mut Bytes) -> Result<Bytes, DecodeError> {
         Ok(length) if length <= bytes.len() => Ok(bytes.split_to(length)),
         _ => Err(DecodeError::Malformed(format!("a field of {length} bytes in the {} that are left", bytes.len()))),
     }
+}
+
+/// Leaves out the attribute that older builds would not store.
+fn attributes_at(level: Level, mut set: ClusterMemberAttrSetRequest) -> ClusterMemberAttrSetRequest {
+    if let (Some(attributes), Err(_)) = (&mut set.member_attributes, level.require(Feature::Standbys)) {
+        attributes.is_standby = None;
+    }
+    set
 }
 
 #[cfg(test)]

@@ -62,6 +62,8 @@ pub enum Refusal {
     MemberNotFound,
     MemberExists,
     MemberNotLearner,
+    /// The learner to be promoted is a standby.
+    MemberIsStandby,
     PeerUrlExists,
     TooManyLearners,
     LearnerNotReady,
@@ -200,6 +202,7 @@ impl From<cluster::MembershipError> for Refusal {
             cluster::MembershipError::MemberNotFound => Self::MemberNotFound,
             cluster::MembershipError::MemberExists => Self::MemberExists,
             cluster::MembershipError::MemberNotLearner => Self::MemberNotLearner,
+            cluster::MembershipError::MemberIsStandby => Self::MemberIsStandby,
             cluster::MembershipError::PeerUrlExists => Self::PeerUrlExists,
             cluster::MembershipError::TooManyLearners => Self::TooManyLearners,
             cluster::MembershipError::LastVoter => Self::NotEnoughStarted,

@@ -209,13 +209,14 @@ impl Voter {
         // This call waits for a read index, so the calls after it are up to date too.
         let quota =
             self.call(async |service| PluginsClient::new(service).show_quota(QuotaShowRequest::default()).await);
-        let responding = quota.await?.members.into_iter().filter(|member| member.has_answered);
+        let shown = quota.await?.members;
         let request = MemberListRequest { linearizable: false };
         let listed = self.call(async |service| ClusterClient::new(service).member_list(request).await).await?;
         let status = self.call(async |service| MaintenanceClient::new(service).status(StatusRequest {}).await).await?;
         Ok(View {
             members: listed.members,
-            responding: responding.map(|member| member.id).collect(),
+            responding: shown.iter().filter(|member| member.has_answered).map(|member| member.id).collect(),
+            standbys: shown.iter().filter(|member| member.is_standby).map(|member| member.id).collect(),
             leader: status.leader,
             commit_index: status.raft_index,
         })

@@ -20,6 +20,7 @@ pub(super) struct View {
     pub(super) members: Vec<Member>,
     /// The members that respond over their peer URLs.
     pub(super) responding: BTreeSet<u64>,
+    pub(super) standbys: BTreeSet<u64>,
     pub(super) leader: u64,
     pub(super) commit_index: u64,
 }
@@ -41,8 +42,9 @@ impl View {
         self.voters().filter(|voter| !self.responds(voter))
     }
 
+    /// The learners that count against `--max-learners`.
     pub(super) fn learners(&self) -> impl Iterator<Item = &Member> {
-        self.members.iter().filter(|member| member.is_learner)
+        self.members.iter().filter(|member| member.is_learner && !self.standbys.contains(&member.id))
     }
 
     pub(super) fn has_even_voters(&self) -> bool {
@@ -53,7 +55,8 @@ impl View {
         let seat = |listed: &Member| {
             let member = cluster::Member::unstarted(MemberId(listed.id), listed.peer_ur_ls.clone(), listed.is_learner);
             let presence = if self.responds(listed) { Presence::Up } else { Presence::Down };
-            Seat { member: cluster::Member { name: listed.name.clone(), ..member }, presence }
+            let has_standby_flag = self.standbys.contains(&listed.id);
+            Seat { member: cluster::Member { name: listed.name.clone(), has_standby_flag, ..member }, presence }
         };
         Roster { seats: self.members.iter().map(seat).collect(), ..Roster::default() }
     }

@@ -121,7 +121,8 @@ async fn replace(State(node): State<Arc<Node>>, headers: HeaderMap, body: Body) 
         return cluster_id_mismatch();
     }
     let bytes = to_bytes(body, REQUEST_BYTES_MAX).await.unwrap_or_default();
-    let Ok(ReplaceRequest { name, peer_urls, is_again, as_learner }) = serde_json::from_slice(&bytes) else {
+    let Ok(ReplaceRequest { name, peer_urls, is_again, as_learner, is_standby }) = serde_json::from_slice(&bytes)
+    else {
         return error(StatusCode::BAD_REQUEST, "the request names no peer URLs");
     };
     // Spawned, so that it completes if the requester disconnects. Stopping halfway would leave one member fewer.
@@ -134,7 +135,10 @@ async fn replace(State(node): State<Arc<Node>>, headers: HeaderMap, body: Body) 
             (false, false) => RequestKind::Rebuild,
         };
         let request = replacement::Request { name: &name, peer_urls: &peer_urls, kind };
-        replace::replace(&node.own.lifecycle, request, node.settings.membership.learners_max).await
+        match is_standby {
+            true => replace::add_standby(&node.own.lifecycle, request).await,
+            false => replace::replace(&node.own.lifecycle, request, node.settings.membership.learners_max).await,
+        }
     });
     match replaced.await.unwrap_or(Err(ReplaceError::MaybeRemoved(Refusal::Stopped))) {
         Ok(id) => plain_text(id.0.to_string()),

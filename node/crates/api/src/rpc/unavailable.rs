@@ -13,6 +13,7 @@ use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use kuorum_base::budget::Budget;
 use kuorum_lifecycle::member_state::{self, SharedMemberState};
+use kuorum_lifecycle::peers::STANDBY_CALL;
 use kuorum_lifecycle::start::Signpost;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -79,6 +80,9 @@ async fn answer(
         return None;
     };
     let respond = service_fn(|request: Request<Incoming>| {
+        if request.uri().path() == STANDBY_CALL {
+            signpost.record_standby(address.ip());
+        }
         let response = match request.uri().path() {
             member_state::ROUTE => state_request::response(&state.get()),
             _ => unavailable_response(signpost.answer()),

@@ -122,6 +122,7 @@ pub(super) async fn promote_on_leader(node: &Node, request: &MemberPromoteReques
         Err(
             refusal @ (Refusal::LearnerNotReady
             | Refusal::LearnerNotPrepared
+            | Refusal::MemberIsStandby
             | Refusal::MemberNotLearner
             | Refusal::MemberNotFound
             | Refusal::NotEnoughStarted),

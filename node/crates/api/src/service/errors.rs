@@ -70,6 +70,7 @@ const NO_SLOT: &str = "kuorum: too many snapshots or uploads are under way; try 
 const SLOT_LOST: &str = "kuorum: the client was too slow, and others waited for its slot; try again later";
 const LEARNER_NOT_PREPARED: &str =
     "kuorum: the learner has not prepared every enforced plugin; `kuorum plugin inspect` tells why";
+const MEMBER_IS_STANDBY: &str = "kuorum: the member is a standby; to make it a voter, restart it without --standby";
 const LEARNER_NOT_READY: &str = "etcdserver: can only promote a learner member which is in sync with leader";
 const STALE_POLICY: &str = "kuorum: the policies changed during the admission check; send the request again";
 const SLOW_POLICY: &str = "kuorum: slow policies were not called; send the request again";
@@ -137,6 +138,7 @@ fn fixed(refusal: &Refusal) -> Option<(Code, &'static str)> {
         Refusal::NoStreamSlot => (Code::ResourceExhausted, NO_SLOT),
         Refusal::StreamSlotLost => (Code::ResourceExhausted, SLOT_LOST),
         Refusal::ResponseTooLarge => (Code::ResourceExhausted, RESPONSE_TOO_LARGE),
+        Refusal::MemberIsStandby => (Code::FailedPrecondition, MEMBER_IS_STANDBY),
         Refusal::LearnerNotPrepared => (Code::FailedPrecondition, LEARNER_NOT_PREPARED),
         Refusal::StalePolicy => (Code::Unavailable, STALE_POLICY),
         Refusal::SlowPolicy => (Code::Unavailable, SLOW_POLICY),

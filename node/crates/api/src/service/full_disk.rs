@@ -128,8 +128,11 @@ pub(crate) async fn monitor(node: Arc<Node>) {
 
 /// Transfers leadership to the first member that can take it. Some may lag too far behind.
 async fn transfer_leadership(node: &Node, others: &[MemberId]) -> bool {
+    let mut others = others.to_vec();
+    let preferred = node.monitor.leader_priority.successor();
+    others.sort_by_key(|other| Some(*other) != preferred);
     for other in others {
-        if node.consensus.transfer(*other).await.is_ok() {
+        if node.consensus.transfer(other).await.is_ok() {
             return true;
         }
     }
@@ -137,7 +140,9 @@ async fn transfer_leadership(node: &Node, others: &[MemberId]) -> bool {
 }
 
 async fn raise_quota_alarm(node: &Node) -> Result<()> {
-    if node.alarms.has_lasting_no_space() || !node.admitter.can_raise_alarms() {
+    // `status` warns of a standby that is over its quota. It must not stop the writes of the voters.
+    let is_standby = node.is_learner() && node.own.state.get().standby.is_some();
+    if node.alarms.has_lasting_no_space() || !node.admitter.can_raise_alarms() || is_standby {
         return Ok(());
     }
     propose_alarm(node, AlarmAction::Activate, node.header_fields.member_id.0).await

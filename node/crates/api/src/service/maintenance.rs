@@ -136,6 +136,9 @@ pub(crate) async fn move_leader(
     match node.members.get(target) {
         None => Err(Refusal::BadLeaderTransferee),
         Some(member) if member.is_learner => Err(Refusal::BadLeaderTransferee),
-        Some(_) => node.consensus.transfer(target).await.map(|()| MoveLeaderResponse::default()),
+        Some(_) => {
+            super::monitor::leadership::announce_choice(&node, target).await;
+            node.consensus.transfer(target).await.map(|()| MoveLeaderResponse::default())
+        }
     }
 }

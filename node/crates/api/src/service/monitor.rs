@@ -8,6 +8,7 @@
 
 pub mod events;
 mod health;
+pub mod leadership;
 pub(crate) mod own_state;
 
 use std::cmp::Reverse;
@@ -75,7 +76,10 @@ pub(crate) async fn run(node: Arc<Node>, opened: impl Future<Output = ()>) {
         timeout(HEALTHY_INTERVAL, opened.clone()).await.ok();
         let request = ClusterStatusRequest { with_load: true, skips_listing: true, ..Default::default() };
         loop {
-            let is_healthy = assess(&node, request.clone()).await.health() == Severity::Ok;
+            let asked = leadership::Asked::now(&node);
+            let status = assess(&node, request.clone()).await;
+            let is_healthy = status.health() == Severity::Ok;
+            leadership::follow(&node, asked, &status).await;
             if node.activity.leases.has_fresh() {
                 let owners = Arc::clone(&node.activity.leases);
                 let leases = node.leases.clone();
@@ -131,6 +135,10 @@ fn publish(node: &Node, status: &ClusterStatusResponse) {
         verified.map(|backup| LastBackup { revision: backup.revision, taken_ms: backup.taken_ms }),
     );
     node.monitor.publish(status);
+    // Without news of a standby, its lag is at least the time for which this member has waited for some.
+    let standbys = status.members.iter().filter(|member| member.is_standby);
+    let lag_ms = standbys.map(|member| member.standby_lag_ms.unwrap_or_else(|| node.monitor.known_for_ms(member.id)));
+    metrics::get().server.standby_lag_seconds.set(Duration::from_millis(lag_ms.max().unwrap_or(0)).as_secs_f64());
     let visibility = if node.users.auth.is_enabled() { KeyVisibility::ByPermission } else { KeyVisibility::Public };
     metrics::get().set_failing_plugins(kuorum_diagnosis::failing_plugins(status, visibility));
 }
@@ -264,15 +272,16 @@ async fn reports_for(
 }
 
 pub(super) async fn ask_all(node: &Node, request: &ReportRequest) -> Vec<MemberAnswer> {
-    join_all(node.members.list().into_iter().map(|member| async move {
-        let Ok(Ok(build)) = timeout(ANSWER_TIMEOUT, upgrade::ask(node, member.id, Level(0))).await else {
-            return MemberAnswer { member, is_reachable: false, build: None, report: None };
-        };
-        let has_reports = build.as_ref().is_some_and(|build| build.has_reports);
-        let report = if has_reports { report_of(node, member.id, request).await } else { None };
-        MemberAnswer { member, is_reachable: true, build, report }
-    }))
-    .await
+    join_all(node.members.list().into_iter().map(|member| ask(node, member, request))).await
+}
+
+async fn ask(node: &Node, member: Member, request: &ReportRequest) -> MemberAnswer {
+    let Ok(Ok(build)) = timeout(ANSWER_TIMEOUT, upgrade::ask(node, member.id, Level(0))).await else {
+        return MemberAnswer { member, is_reachable: false, build: None, report: None };
+    };
+    let has_reports = build.as_ref().is_some_and(|build| build.has_reports);
+    let report = if has_reports { report_of(node, member.id, request).await } else { None };
+    MemberAnswer { member, is_reachable: true, build, report }
 }
 
 async fn report_of(node: &Node, member: MemberId, request: &ReportRequest) -> Option<ReportResponse> {
@@ -285,6 +294,9 @@ async fn report_local(node: &Node, request: &ReportRequest) -> Result<ReportResp
     let user = request.user.as_deref().map(|user| caller_name(Some(user), None, ([0; 4], 0).into()).user);
     if let Some(status) = &request.status {
         response.status = Some(member_report(node, status).await?);
+    }
+    if request.chosen_in_term > 0 {
+        leadership::record_choice(node, request.chosen_in_term);
     }
     if request.refusals.is_some() {
         let mut refused = node.activity.refusals.list();
@@ -327,6 +339,7 @@ fn blocked_peers(node: &Node) -> Vec<BlockedPeer> {
 }
 
 async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<MemberReport> {
+    let applied_when_asked = node.consensus.status().applied.get();
     let (serves_reads, backups) = tokio::join!(serves_reads(node), backup::report(node, request));
     let raft = node.consensus.status();
     let sizes = node.sizes();
@@ -345,6 +358,7 @@ async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<Me
         term: raft.term.get(),
         committed: raft.committed.get(),
         applied: raft.applied.get(),
+        applied_when_asked,
         revision: store.revision().0,
         keys: store.key_count(),
         db_bytes: sizes.allocated_bytes,

@@ -247,7 +247,7 @@ async fn deliver(peers: &Peers, to: MemberId, write: impl Fn(&mut Vec<u8>)) {
 }
 
 /// The refusals that the requester can act on, with their wire codes. Any other is sent as a timeout.
-const CODES: [(Refusal, u8); 11] = [
+const CODES: [(Refusal, u8); 12] = [
     (Refusal::NotLeader, 1),
     (Refusal::NoLeader, 2),
     (Refusal::TooManyRequests, 3),
@@ -259,6 +259,7 @@ const CODES: [(Refusal, u8); 11] = [
     (Refusal::ReconfigurationPending, 10),
     (Refusal::Unhealthy, 11),
     (Refusal::LearnerNotPrepared, 12),
+    (Refusal::MemberIsStandby, 14),
 ];
 const TIMED_OUT: u8 = 5;
 /// An internal error. The serving member logs the reason.
@@ -408,6 +409,7 @@ mod tests {
             client_urls: Vec::new(),
             is_learner: false,
             data_dir: 0,
+            has_standby_flag: false,
         };
         let members = Members::new(vec![at(1, &listeners[0]), at(2, &listeners[1])]);
         let (rpcs, peers) = member(1, &listeners[0], &members);

@@ -26,7 +26,7 @@ use kuorum_proto::kuorum::v1::{
     PluginTailRequest, PluginWithdraw, PolicyFacts,
 };
 use kuorum_state::apply::{self, Reply};
-use kuorum_state::cluster::{Feature, Member};
+use kuorum_state::cluster::{Feature, Member, MemberId};
 use kuorum_state::policy::plugins::{self, ChangeOutcome, PluginChangeError};
 use kuorum_state::refusal::Refusal;
 use tokio::sync::watch;
@@ -440,7 +440,9 @@ impl LoadProgress {
         let found = [candidate, current].into_iter().flatten().find(|found| found.number == self.revision);
         let revision =
             found.ok_or_else(|| PluginChangeError::NoRevision { name: self.name.clone(), revision: self.revision })?;
-        let members: Vec<PluginPreparation> = preparations(&self.node, &revision);
+        let mut members: Vec<PluginPreparation> = preparations(&self.node, &revision);
+        // A standby prepares the revision when it gets the entry. No load waits for that.
+        members.retain(|member| member.acknowledged || !self.node.members.is_standby(MemberId(member.member_id)));
         Ok(PluginLoadProgress {
             name: self.name.clone(),
             revision: self.revision,

@@ -92,6 +92,7 @@ fn quota_member(space: Option<&SpaceResponse>, member: Member) -> QuotaMember {
     let SpaceResponse { db_bytes, in_use_bytes, disk_free_bytes, .. } = space.copied().unwrap_or_default();
     QuotaMember {
         id: member.id.0,
+        is_standby: member.is_standby(),
         name: member.name,
         has_answered: space.is_some(),
         db_bytes,

@@ -4,10 +4,12 @@
 use kuorum_state::cluster::Member;
 
 use super::{Comparison, Survivor, label};
-use crate::member_state::{BackupEnd, MemberState, Phase};
+use crate::member_state::{BackupEnd, DataSummary, MemberState, Phase};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
+    /// Make sure that these voters, which a standby is about to drop, take no more writes.
+    Fence(Vec<String>),
     /// Stop these members, which have data.
     Stop(Vec<String>),
     /// Copy these directories of the survivor.
@@ -24,6 +26,10 @@ pub enum Step {
     Restore { backups: BackupEnd, peer_urls: Vec<String> },
     /// Take the flags of that start out again, once the survivor leads.
     RemoveFlags,
+    /// Give the clients the endpoint of the former standby.
+    MoveClients,
+    /// Hand over to the first site, after a failover by a restore.
+    StandbyAgain,
     /// Add a member, and start it without its former data.
     Add(Addition),
     /// The member at these peer URLs has never started. It may be a typo, and may be what has cost the quorum.
@@ -65,10 +71,28 @@ pub fn steps(survivor: &Survivor, states: &[MemberState]) -> Vec<Step> {
     steps.extend(survivor.corrupt.iter().cloned().map(Step::Salvage));
     steps.extend([start, Step::RemoveFlags]);
     let mut others = Vec::from_iter(data.members.iter().filter(|member| member.id != survivor.member));
+    if is_standby(state) {
+        let voters = others.iter().filter(|member| !member.is_learner);
+        let mut names = Vec::from_iter(voters.map(|voter| label(voter)));
+        names.sort();
+        steps.insert(0, Step::Fence(names));
+        steps.push(Step::MoveClients);
+        // The forced member prints the way back itself.
+        if steps.contains(&Step::Force) {
+            return steps;
+        }
+    }
     // The voters come first, since the cluster tolerates no failure until it has them.
     others.sort_by_key(|member| (!member.has_started(), member.is_learner, label(member)));
     steps.extend(others.into_iter().map(|member| bring_in(member, states)));
+    steps.extend(is_standby(state).then_some(Step::StandbyAgain));
     steps
+}
+
+/// Whether a member is a learner that runs with `--standby`.
+pub fn is_standby(state: &MemberState) -> bool {
+    let is_learner = |data: &DataSummary| data.members.iter().any(|own| own.id == data.member && own.is_learner);
+    state.standby.is_some() && state.data.as_ref().is_some_and(is_learner)
 }
 
 fn bring_in(member: &Member, states: &[MemberState]) -> Step {

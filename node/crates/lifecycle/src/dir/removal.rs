@@ -222,6 +222,8 @@ impl MemberDir {
                 Marker::Forcing,
                 Marker::Conflict,
                 Marker::Dropped,
+                Marker::Standby,
+                Marker::FailedOver,
             ]
             .map(Marker::name);
             current::is_known(name)

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use axum::http::{Request, Response, StatusCode};
 use bytes::Bytes;
 use kuorum_base::info;
-use kuorum_config::{Config, Url};
+use kuorum_config::{Config, Options, Url};
 use kuorum_net::tls::TlsCredentials;
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 
@@ -20,8 +20,8 @@ use crate::plan::Blocker;
 
 /// The attempts to have this member re-added, and the delay between them. The others may need a while to notice that it
 /// is down, or that they are healthy.
-const REPLACE_ATTEMPTS_MAX: usize = 10;
-const REPLACE_RETRY_DELAY: Duration = Duration::from_secs(1);
+pub(crate) const REPLACE_ATTEMPTS_MAX: usize = 10;
+pub(crate) const REPLACE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Fetches the ids of this member and of the running cluster that it joins.
 ///
@@ -77,13 +77,19 @@ fn identity_among(config: &Config, others: &RemoteCluster) -> Result<MemberIdent
 }
 
 /// Asks the member at `url` to add this one as a learner, in the place of its former self. Only a leader agrees.
-pub(crate) fn request_as_learner(config: &Config, url: &Url, cluster_id: ClusterId) -> Result<MemberIdentity> {
+pub(crate) fn request_as_learner(
+    config: &Config,
+    options: &Options,
+    url: &Url,
+    cluster_id: ClusterId,
+) -> Result<MemberIdentity> {
     let member_id: MemberId = http::run(config, async |credentials| {
         let request = async {
             let cluster = fetch_members(url, credentials).await?;
             // An older build adds a member that it does not list only on a retry.
             let is_again = !config.cluster.initial[&config.member.name].iter().any(|own| cluster.has_url(own));
-            let request = ReplaceRequest { is_again, as_learner: true, ..own_request(config) };
+            let request =
+                ReplaceRequest { is_again, as_learner: true, is_standby: options.is_standby, ..own_request(config) };
             let response = post(url, credentials, cluster_id, &request).await?;
             ensure!(response.status() == StatusCode::OK, refusal(&response));
             Ok(serde_json::from_slice(response.body())?)
@@ -160,7 +166,13 @@ async fn replace(
 
 fn own_request(config: &Config) -> ReplaceRequest {
     let name = config.member.name.clone();
-    ReplaceRequest { peer_urls: url_texts(&config.cluster.initial[&name]), name, is_again: false, as_learner: false }
+    ReplaceRequest {
+        peer_urls: url_texts(&config.cluster.initial[&name]),
+        name,
+        is_again: false,
+        as_learner: false,
+        is_standby: false,
+    }
 }
 
 async fn post(

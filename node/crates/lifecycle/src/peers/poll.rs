@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::http::{self, refusal, send_request, within};
 use super::members::RemoteCluster;
-use super::{CLUSTER_ID, REMOVED};
+use super::{CLUSTER_ID, QUICK_TIMEOUT, REMOVED, STANDBY_CALL};
 use crate::dir::known_peers;
 use crate::flags::identity_from_flags;
 use crate::history::History;
@@ -46,6 +46,22 @@ impl WaitingFounder {
 /// Asks the known peers, and then the further members that they list: the leader may be one of those.
 pub(crate) fn poll(config: &Config, timeout: Duration) -> Result<Vec<Peer>> {
     poll_at(config, &known_peers::urls(config), timeout)
+}
+
+/// Tells the members at these URLs that their cluster has a standby. The answers do not matter.
+pub(crate) fn call_as_standby(config: &Config, urls: &[Url]) -> Result<()> {
+    http::run(config, async |credentials| {
+        let asker = Asker { config, credentials, timeout: QUICK_TIMEOUT };
+        join_all(urls.iter().map(|url| asker.send(url, Request::get(STANDBY_CALL)))).await;
+    })
+}
+
+/// Asks only these URLs.
+pub(crate) fn ask_only(config: &Config, urls: &[Url], timeout: Duration) -> Result<Vec<Peer>> {
+    http::run(config, async |credentials| {
+        let asker = Asker { config, credentials, timeout };
+        join_all(urls.iter().map(|url| asker.ask(url))).await
+    })
 }
 
 /// Like [`poll`], beginning with these URLs.

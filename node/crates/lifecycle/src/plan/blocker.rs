@@ -136,6 +136,7 @@ impl Blocker {
             reason: pinned::with_names(&self.reason(names)).into_owned(),
             remedy: self.remedy(names),
             is_split_brain,
+            is_dropped: *self == Self::Dropped,
         }
     }
 
@@ -187,8 +188,8 @@ impl Blocker {
             ),
             Self::Dropped => format!(
                 "this member has been permanently removed from its cluster by --force-new-cluster on another member, \
-                 and had no quorum when it learned that, so it stays out of Raft; {dir} may have writes which that \
-                 cluster lacks"
+                 which was its standby or left it without a quorum, so it stays out of Raft; {dir} may have writes \
+                 which that cluster lacks"
             ),
             Self::Fork { url } => format!(
                 "{dir} has other committed Raft entries than the member at {url}, as after a rollback of machines: \
@@ -227,7 +228,9 @@ impl Blocker {
                 "the other members of --initial-cluster began with other data, as cluster {others}, and this one would \
                  be of cluster {local}"
             ),
-            Self::NothingToJoin => "this member has no data, and --initial-cluster-state is \"existing\"".to_owned(),
+            Self::NothingToJoin => {
+                "this member has no data, and --initial-cluster-state is \"existing\", or it has --standby".to_owned()
+            }
             Self::NothingToForce => format!("--force-new-cluster: {dir} has no data to go on with"),
             Self::QuorumServes { url } => format!(
                 "--force-new-cluster: the cluster has a quorum, says its member at {url}, and may have writes that \
@@ -242,7 +245,9 @@ impl Blocker {
         let salvage = Command::Salvage { file: "./salvaged.db", data_dir: dir, wal_dir: names.wal_dir.as_deref() };
         let salvage = format!("`{salvage}`");
         match self {
-            Self::Founders { caller: Some(_), .. } => "name it in --initial-cluster, or stop it".into(),
+            Self::Founders { caller: Some(_), .. } => "name it in --initial-cluster, or stop it. If it is a standby, \
+                `kuorum status` on it has the steps; once it is stopped, restart this member"
+                .into(),
             Self::Founders { .. } => "start the other members, and check that every volume is mounted".into(),
             Self::NoLeader { .. } => {
                 "start the members that have data; `kuorum status` guides through a lost quorum".into()
@@ -283,7 +288,8 @@ impl Blocker {
             ),
             Self::Dropped => format!(
                 "to join the forced cluster, stop this member, run {REBUILD}, which sets its data aside, and start it. \
-                 If this side is the right one, follow \"Recover from two histories\" in the manual"
+                 After a failover, `kuorum status` on the former standby has the exact steps. If this side is the \
+                 right one, follow \"Recover from two histories\" in the manual"
             ),
             Self::DroppedQuorum { .. } | Self::RivalQuorum { .. } => {
                 "keep the data of both sides, stop the clients, and follow \"Recover from \

@@ -16,6 +16,7 @@ const FLAGS: Flags = Flags {
     founder_count: 3,
     has_others: true,
     is_desired: false,
+    asks_standby: false,
 };
 
 #[derive(Default)]

@@ -9,7 +9,7 @@ use crate::history::{History, Relation};
 pub struct Situation<'a> {
     pub directory: &'a Directory,
     pub flags: &'a Flags,
-    /// The answers at the peer URLs of all known members. Empty unless [`super::needs_peers`].
+    /// The answers at the peer URLs of all known members. Only those of standbys unless [`super::needs_peers`].
     pub peers: &'a [Peer],
     /// The poll that ended before `peers` began.
     pub earlier_peers: Option<&'a [Peer]>,
@@ -84,6 +84,8 @@ pub struct Flags {
     pub has_others: bool,
     /// Whether `--desired-members` lists this member.
     pub is_desired: bool,
+    /// Whether the data lists a standby, and records no drop yet. The cluster may have failed over meanwhile.
+    pub asks_standby: bool,
 }
 
 impl Flags {

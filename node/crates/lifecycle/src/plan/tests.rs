@@ -16,6 +16,7 @@ const PLAIN: Flags = Flags {
     founder_count: 3,
     has_others: true,
     is_desired: false,
+    asks_standby: false,
 };
 const AUTO: Flags = Flags { auto_join: true, ..PLAIN };
 const EMPTY: Directory = Directory::Empty { has_agreed: false };
@@ -306,10 +307,20 @@ fn in_every_combination_data_is_never_founded_over_and_no_plan_needs_an_answer_t
                         assert!(auto_join && !force_new && has_member, "{case}");
                     }
                     Plan::Rebuild(_) => assert!(!force_new && (is_empty || has_related || !has_member), "{case}"),
+                    Plan::RecordDrop => panic!("there is no standby: {case}"),
                     Plan::FinishRebuild(_) | Plan::Leave(_) | Plan::Wait(_) | Plan::Refuse(_) => {}
                 }
                 assert!(needs_peers(directory, &flags) || planned == check(directory, &flags, &[]), "{case}");
             }
         }
+    }
+}
+
+#[test]
+fn a_voter_stays_out_only_if_its_standby_says_that_it_has_taken_over() {
+    let (directory, flags) = (Directory::Intact(own()), Flags { asks_standby: true, ..PLAIN });
+    assert_eq!(check(&directory, &flags, &[forced()]), Plan::RecordDrop);
+    for answer in [silent(), member(history(1)), member(history(2))] {
+        assert_eq!(check(&directory, &flags, &[answer]), Plan::Serve);
     }
 }

@@ -73,12 +73,12 @@ impl std::error::Error for DesiredError {}
 
 /// Starts the thread, which runs until the process ends.
 pub fn start(options: &Options, node: &Arc<LocalNode>) -> std::io::Result<()> {
-    let (desired, node) = (options.desired_members.clone(), Arc::clone(node));
+    let (options, node) = (options.clone(), Arc::clone(node));
     let run = move || {
         let (mut log, mut learners) = (WaitLog::default(), UnlistedLearners::default());
         while !node.handles.members.was_removed(node.id()) {
             follow_alarm(&node);
-            reconcile(&node, desired.as_deref(), &mut learners, &mut log);
+            reconcile(&node, &options, &mut learners, &mut log);
             std::thread::sleep(TICK);
         }
     };
@@ -96,14 +96,15 @@ fn follow_alarm(node: &Arc<LocalNode>) {
     }
 }
 
-fn reconcile(node: &Arc<LocalNode>, desired: Option<&Path>, learners: &mut UnlistedLearners, log: &mut WaitLog) {
+fn reconcile(node: &Arc<LocalNode>, options: &Options, learners: &mut UnlistedLearners, log: &mut WaitLog) {
     let (members, raft) = (&node.handles.members, node.handles.consensus.status());
-    if raft.leader.is_some() && members.get(node.id()).is_some_and(|own| own.is_learner && own.has_started()) {
+    let wants_vote = |own: Member| own.is_learner && own.has_started() && !options.is_standby;
+    if raft.leader.is_some() && members.get(node.id()).is_some_and(wants_vote) {
         match node.run(promote_self).unwrap_or(Err(Refusal::Stopped)) {
             Ok(()) => info!("auto-join: this member has caught up, and is a voter now"),
             Err(refusal) => log.say("auto-join: this member is not promoted yet", refusal.to_string()),
         }
-    } else if let Some(path) = desired.filter(|_| raft.is_leader)
+    } else if let Some(path) = options.desired_members.as_deref().filter(|_| raft.is_leader)
         && let Err(error) = remove_surplus(node, path, learners)
     {
         log.say("auto-join: the members are not the desired ones", error.to_string());
@@ -139,7 +140,7 @@ fn remove_surplus(node: &Arc<LocalNode>, path: &Path, learners: &mut UnlistedLea
     let desired = read_desired(path)?;
     let is_desired = |member: &Member| {
         let is_at = |url: &Url| member.peer_urls.iter().any(|own| own == url.text());
-        desired.iter().any(|(name, urls)| *name == member.name || urls.iter().any(is_at))
+        member.has_standby_flag || desired.iter().any(|(name, urls)| *name == member.name || urls.iter().any(is_at))
     };
     let surplus = Vec::from_iter(node.handles.members.list().into_iter().filter(|member| !is_desired(member)));
     learners.observe(&surplus, node.handles.consensus.status().term, node.now_ms());

@@ -11,7 +11,8 @@ use kuorum_state::cluster::{Member, MemberChange, MemberId};
 use kuorum_state::refusal::Refusal;
 
 use super::local_node::{CONNECTED_MIN, LocalNode};
-use crate::replacement::{Obstacle, Presence, Replacement, Request, RequestKind, Roster, Seat, Step};
+use super::standby;
+use crate::replacement::{NO_LEARNER_LIMIT, Obstacle, Presence, Replacement, Request, RequestKind, Roster, Seat, Step};
 
 /// The most steps of one request, and the pause while another change is pending. A new leader treats all its unapplied
 /// entries as pending.
@@ -41,6 +42,17 @@ pub async fn replace(node: &LocalNode, request: Request<'_>, learners_max: usize
         }
     }
     Err(ReplaceError::MaybeRemoved(Refusal::ReconfigurationPending))
+}
+
+/// Like [`replace`], for a standby. No learner limit applies to it, and it does not count against one while it receives
+/// the store.
+pub async fn add_standby(node: &LocalNode, request: Request<'_>) -> Result<MemberId, ReplaceError> {
+    let id = replace(node, request, NO_LEARNER_LIMIT).await?;
+    if let Some(added) = node.handles.members.get(id).filter(|added| !added.has_started()) {
+        // Otherwise the standby proposes this itself, once it has caught up.
+        node.handles.consensus.propose(standby::record(added)).await.ok();
+    }
+    Ok(id)
 }
 
 struct Run<'a> {

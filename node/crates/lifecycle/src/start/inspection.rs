@@ -4,7 +4,9 @@ use std::io::{self, Write as _};
 
 use anyhow::Result;
 use kuorum_base::warn;
-use kuorum_config::Config;
+use kuorum_config::{Config, Url};
+use kuorum_state::cluster::{Member, Members};
+use kuorum_state::command::Command;
 use kuorum_store::mvcc::MvccLimits;
 use parking_lot::Mutex;
 
@@ -16,7 +18,7 @@ use crate::member_state::DataSummary;
 use crate::open::{self, DataDir};
 use crate::plan::{Blocker, Directory, OwnData};
 use crate::takeover::{self, DataLocation};
-use crate::{discovery, flags, hashes, restore, second_cluster};
+use crate::{discovery, flags, force, hashes, restore, second_cluster};
 
 /// Set while the data directory is being opened. Some corruption makes the engine panic, which then becomes an error
 /// message.
@@ -82,6 +84,15 @@ impl Inspection {
         if self.opened.take().is_some() || self.listing.is_none() {
             self.listing = Some(MemberDir::of(&self.config).listing());
         }
+    }
+
+    /// The peer URLs of the standbys that may have become the cluster. Empty once a drop is recorded.
+    pub(super) fn standby_urls(&self) -> Vec<Url> {
+        let Some(Opened { data, .. }) = self.opened.as_ref().filter(|open| !open.data.dir.has(Marker::Dropped)) else {
+            return Vec::new();
+        };
+        let texts = standbys(data).into_iter().flat_map(|member| member.peer_urls);
+        texts.filter_map(|text| Url::parse(&text).ok()).collect()
     }
 
     pub(super) fn has_same_files(&self) -> bool {
@@ -165,6 +176,28 @@ impl Inspection {
             None => Directory::Intact(own),
         })
     }
+}
+
+/// The other members that are standbys. After a crash, only the WAL may say so.
+fn standbys(data: &DataDir) -> Vec<Member> {
+    let members = Members::with_removed(data.members.list(), data.members.removed());
+    force::add_logged_members(data.identity.member_id, &members, &data.recovered, data.applied);
+    let mut learners = members.list();
+    // The WAL may have a promotion that apply has refused, so only the store says who votes.
+    let may_learn = |id| data.members.get(id).is_none_or(|stored| stored.is_learner);
+    learners.retain(|member| member.id != data.identity.member_id && may_learn(member.id));
+    let is_logged = |learner: &Member| {
+        let mut id = Vec::new();
+        prost::encoding::encode_varint(learner.id.0, &mut id);
+        let unapplied = data.recovered.entries.iter().filter(|entry| entry.index > data.applied.index);
+        // Only an entry with these bytes is worth decoding.
+        unapplied.filter(|entry| entry.data.windows(id.len()).any(|bytes| bytes == id)).any(|entry| {
+            matches!(Command::decode(entry.kind, entry.data.clone()), Ok((_, Command::MemberAttributes(request)))
+                    if request.member_attributes.as_ref().is_some_and(|attributes| attributes.is_standby()))
+        })
+    };
+    learners.retain(|learner| learner.has_standby_flag || is_logged(learner));
+    learners
 }
 
 /// The state that an earlier process has recorded.

@@ -1,6 +1,7 @@
 //! What a member that does not serve yet answers on its peer URLs, and who has dialled it.
 
 use std::net::IpAddr;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use kuorum_base::clock::Stopwatch;
@@ -19,6 +20,8 @@ pub struct Signpost {
     nonce: u64,
     answer: Mutex<String>,
     last_call: Mutex<LastCall>,
+    /// A standby that has called. It is not forgotten, since a failover stops the standby for a while.
+    standby: OnceLock<IpAddr>,
 }
 
 /// The last call of a Raft peer, or the start of this process.
@@ -32,7 +35,13 @@ struct LastCall {
 impl Signpost {
     pub(super) fn new(config: &Config) -> Self {
         let last_call = Mutex::new(LastCall { from: None, since: Stopwatch::start() });
-        Self { config: config.clone(), nonce: rand::random(), answer: Mutex::default(), last_call }
+        Self {
+            config: config.clone(),
+            nonce: rand::random(),
+            answer: Mutex::default(),
+            last_call,
+            standby: OnceLock::new(),
+        }
     }
 
     /// The body of each response.
@@ -44,9 +53,14 @@ impl Signpost {
         *self.last_call.lock() = LastCall { from: Some(from), since: Stopwatch::start() };
     }
 
+    pub fn record_standby(&self, from: IpAddr) {
+        self.standby.get_or_init(|| from);
+    }
+
     pub(super) fn recent_caller(&self) -> Option<String> {
         let LastCall { from, since } = *self.last_call.lock();
-        from.filter(|_| since.elapsed() < QUIET_MIN).map(|from| from.to_string())
+        let standby = self.standby.get().map(|from| format!("{from}, as a standby"));
+        standby.or_else(|| from.filter(|_| since.elapsed() < QUIET_MIN).map(|from| from.to_string()))
     }
 
     /// Whether a running member would have called by now.
@@ -58,7 +72,9 @@ impl Signpost {
     pub(super) fn describe(&self, directory: &Directory) {
         *self.answer.lock() = match directory {
             Directory::Empty { .. } if self.config.cluster.joins_existing => {
-                "it has no data either, and --initial-cluster-state=existing forbids a new cluster".to_owned()
+                "it has no data either, and --initial-cluster-state=existing forbids a new cluster; so does --standby, \
+                 so leave a standby out of the founders' --initial-cluster"
+                    .to_owned()
             }
             Directory::Empty { has_agreed } => {
                 let mut founder = WaitingFounder::new(&self.config, self.nonce);

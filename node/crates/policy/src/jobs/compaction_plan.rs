@@ -93,7 +93,7 @@ struct RecordedInput<'a> {
 impl PlanningStats {
     pub(super) async fn collect(context: &JobContext, rpcs: &Arc<impl MemberRpcs>) -> Self {
         let leader = context.consensus.status().leader.unwrap_or(context.member);
-        let members: Vec<MemberId> = context.members.list().into_iter().map(|member| member.id).collect();
+        let members = context.members.without_standbys();
         let spaces: BTreeMap<MemberId, SpaceResponse> = rpcs.spaces(members.clone()).await.into_iter().collect();
         let marks = context.registry.timeline().marks();
         let timeline = marks.iter().map(|mark| Mark { revision: mark.revision, at_ms: mark.at_ms }).collect();

@@ -121,7 +121,7 @@ impl<R> QuotaJob<R> {
 }
 
 pub(super) async fn usage(context: &JobContext, rpcs: &Arc<impl MemberRpcs>) -> Vec<MemberUsage> {
-    let members = context.members.list().into_iter().map(|member| member.id).collect();
+    let members = context.members.without_standbys();
     let usage = rpcs.spaces(members).await.into_iter().map(|(member, space)| MemberUsage {
         member: member.0,
         db_bytes: space.db_bytes,

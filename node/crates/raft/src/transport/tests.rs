@@ -84,6 +84,7 @@ fn member(id: u64, url: &str, data_dir: u64) -> Member {
         client_urls: Vec::new(),
         is_learner: false,
         data_dir,
+        has_standby_flag: false,
     }
 }
 

@@ -18,6 +18,7 @@ use super::{Member, MemberId, MemberList};
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MemberChange {
     /// Adds a member that has not started yet. A learner is added only while there are fewer than `learners_max`.
+    /// Standbys do not count.
     Add {
         id: MemberId,
         peer_urls: Vec<String>,
@@ -39,6 +40,7 @@ pub enum MembershipError {
     MemberNotFound,
     MemberExists,
     MemberNotLearner,
+    MemberIsStandby,
     PeerUrlExists,
     TooManyLearners,
     /// The last voter can't be removed. Without it no entry could commit, not even one that adds a member.
@@ -199,7 +201,7 @@ impl MemberList {
                     return Err(MembershipError::MemberExists);
                 }
                 self.check_peer_urls(id, peer_urls)?;
-                let learners = self.members.iter().filter(|member| member.is_learner).count();
+                let learners = self.members.iter().filter(|member| member.is_learner && !member.is_standby()).count();
                 if *is_learner && learners >= *learners_max {
                     return Err(MembershipError::TooManyLearners);
                 }
@@ -210,6 +212,9 @@ impl MemberList {
                 let member = &mut self.members[known.ok_or(MembershipError::MemberNotFound)?];
                 if !member.is_learner {
                     return Err(MembershipError::MemberNotLearner);
+                }
+                if member.is_standby() {
+                    return Err(MembershipError::MemberIsStandby);
                 }
                 member.is_learner = false;
                 Ok(Reconfiguration::Voter(id))
@@ -335,5 +340,22 @@ mod tests {
         list.change(&add(3, "c", true)).unwrap();
         assert_eq!(list.change(&MemberChange::Remove(MemberId(1))), Err(MembershipError::LastVoter));
         assert_eq!(list.change(&MemberChange::Remove(MemberId(3))), Ok(Reconfiguration::Removed(MemberId(3))));
+    }
+
+    #[test]
+    fn a_standby_is_not_promoted_and_leaves_room_for_a_learner() {
+        let member = |id: u64, is_learner| Member::unstarted(MemberId(id), vec![format!("http://m{id}:1")], is_learner);
+        let mut list = MemberList::default();
+        list.put(member(1, false));
+        list.put(Member { has_standby_flag: true, ..member(2, true) });
+        assert_eq!(list.change(&MemberChange::Promote(MemberId(2))), Err(MembershipError::MemberIsStandby));
+        let add = |id| MemberChange::Add {
+            id: MemberId(id),
+            peer_urls: member(id, true).peer_urls,
+            is_learner: true,
+            learners_max: 1,
+        };
+        assert_eq!(list.change(&add(3)), Ok(Reconfiguration::Learner(MemberId(3))));
+        assert_eq!(list.change(&add(4)), Err(MembershipError::TooManyLearners));
     }
 }

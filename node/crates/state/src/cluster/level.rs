@@ -58,6 +58,8 @@ pub enum Feature {
     LeaseTtls,
     /// A plugin may have several Alertmanagers.
     SeveralAlertmanagers,
+    /// The member list says which learners are standbys.
+    Standbys,
 }
 
 impl Feature {
@@ -90,6 +92,7 @@ impl Feature {
                 "a plugin that uses a lease's TTL, quotaShare, a window over several days, or backups for compaction",
             ),
             Self::SeveralAlertmanagers => (Level(7), "more than one Alertmanager"),
+            Self::Standbys => (Level(8), "recording a standby"),
         }
     }
 }
@@ -106,7 +109,7 @@ pub enum LevelError {
 
 impl Level {
     /// The highest level that this build knows.
-    pub const MAX: Self = Self(7);
+    pub const MAX: Self = Self(8);
 
     /// The gate of every feature. Call it on the cluster's level before anything of the feature is written or sent.
     ///

@@ -13,7 +13,7 @@ use kuorum_base::metrics;
 use kuorum_diagnosis::{OpenProblem, ProblemChange};
 use kuorum_proto::etcdserverpb::AlarmType;
 use kuorum_proto::kuorum::v1::{ClusterEvent, Plugin, PluginChange};
-use kuorum_state::cluster::MemberId;
+use kuorum_state::cluster::{Member, MemberId};
 use parking_lot::Mutex;
 
 use super::{cluster_alarm, label};
@@ -133,7 +133,11 @@ fn facts(node: &Node) -> Facts {
         add("alarm", &format!("{} {}", alarm.alarm, alarm.member_id), raised, Some(cleared));
     }
     for member in node.members.list() {
-        let role = if member.is_learner { "learner" } else { "voter" };
+        let role = match member {
+            Member { is_learner: true, has_standby_flag: true, .. } => "standby",
+            Member { is_learner: true, .. } => "learner",
+            _ => "voter",
+        };
         let urls = member.peer_urls.join(",");
         let removed = format!("the member {} at {urls} was removed", member.id);
         add("member", &member.id, format!("the member {} is now a {role} at {urls}", member.id), Some(removed));

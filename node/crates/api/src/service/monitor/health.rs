@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use kuorum_base::clock::unix_ms;
 use kuorum_base::metrics;
-use kuorum_diagnosis::{CODES, OpenProblem, ProblemChange, open_problems, reported_problems};
+use kuorum_diagnosis::{CODES, OpenProblem, ProblemChange, open_problems, reported_problems, state_of};
 use kuorum_lifecycle::member_state::MemberState;
 use kuorum_proto::kuorum::v1::{
     ClusterStatusRequest, ClusterStatusResponse, LoadPoint, MemberStatus, Problem, Severity,
@@ -13,6 +13,7 @@ use kuorum_state::cluster::MemberId;
 use parking_lot::Mutex;
 
 use super::events::EventLog;
+use super::leadership::LeaderPriority;
 
 pub struct Monitor {
     pub events: EventLog,
@@ -20,6 +21,7 @@ pub struct Monitor {
     pub(crate) auto_compaction: String,
     pub(super) rebuild_flags: Vec<String>,
     pub(super) skips_fsync: bool,
+    pub leader_priority: LeaderPriority,
     // A lock, since any I/O worker may assess.
     memory: Mutex<Memory>,
 }
@@ -41,7 +43,10 @@ pub(super) struct Health {
 
 #[derive(Default)]
 struct LastSeen {
+    listed_ms: Option<u64>,
     seen_ms: u64,
+    /// The time on this member's clock at which that one, a standby, was last known to be current.
+    current_at_ms: Option<u64>,
     load: Vec<LoadPoint>,
     load_reported_ms: u64,
     sighting: Sighting,
@@ -60,12 +65,29 @@ impl Monitor {
     pub fn new(events: EventLog, auto_compaction: String, rebuild_flags: Vec<String>) -> Self {
         // A problem that outlasts a restart does not begin again.
         let memory = Mutex::new(Memory { problems: events.open_problems(), ..Memory::default() });
-        Self { events, auto_compaction, rebuild_flags, skips_fsync: false, memory }
+        Self {
+            events,
+            auto_compaction,
+            rebuild_flags,
+            skips_fsync: false,
+            leader_priority: LeaderPriority::default(),
+            memory,
+        }
     }
 
     /// For a member that runs with `--unsafe-no-fsync`.
     pub fn without_fsync(self) -> Self {
         Self { skips_fsync: true, ..self }
+    }
+
+    pub fn with_leader_priority(self, leader_priority: LeaderPriority) -> Self {
+        Self { leader_priority, ..self }
+    }
+
+    /// The time since this member first assessed the other one.
+    pub(super) fn known_for_ms(&self, member: u64) -> u64 {
+        let listed_ms = self.memory.lock().members.get(&member).and_then(|last| last.listed_ms);
+        listed_ms.map_or(0, |listed_ms| unix_ms().saturating_sub(listed_ms))
     }
 
     /// Returns what was noted before.
@@ -91,6 +113,14 @@ impl Monitor {
                 Sighting::Etcd if !member.is_reachable => member.runs_etcd = true,
                 Sighting::Member(state) if !member.is_reachable => member.state_json = state.to_json(),
                 Sighting::Nothing | Sighting::Etcd | Sighting::Member(_) => {}
+            }
+            last.listed_ms.get_or_insert(now_ms);
+            match state_of(member).and_then(|state| state.standby).filter(|_| member.is_learner) {
+                Some(standby) => last.current_at_ms = standby.lag_ms.map(|lag_ms| now_ms.saturating_sub(lag_ms)),
+                None if member.is_standby => {
+                    member.standby_lag_ms = last.current_at_ms.map(|at_ms| now_ms.saturating_sub(at_ms));
+                }
+                None => {}
             }
             let aged = |point: &LoadPoint| LoadPoint {
                 age_ms: point.age_ms + now_ms.saturating_sub(last.load_reported_ms),

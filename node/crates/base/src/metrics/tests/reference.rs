@@ -25,7 +25,7 @@ Plugins can also define counters, gauges and histograms of their own, which are 
 
 /// The sections of the page. A metric belongs to the first one that has a prefix of its name.
 const SECTIONS: [(&str, &[&str]); 11] = [
-    ("Health", &["kuorum_problem", "kuorum_certificate_"]),
+    ("Health", &["kuorum_problem", "kuorum_certificate_", "kuorum_standby_", "kuorum_leader_"]),
     ("Server and Raft", &["etcd_server_", "etcd_cluster_", "etcd_debugging_server_", "etcd_debugging_auth_"]),
     ("Store, watches and leases", &["etcd_mvcc_", "etcd_debugging_mvcc_", "etcd_debugging_lease_", "kuorum_etcd_"]),
     ("Disk and WAL", &["etcd_disk_", "kuorum_disk_"]),

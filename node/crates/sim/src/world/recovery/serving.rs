@@ -105,8 +105,12 @@ impl World {
         if serving.is_published || serving.publication.is_some() || !self.has_leader(number) {
             return;
         }
-        let attributes =
-            Attributes { name: name(number), client_urls: urls(number), data_dir: self.serving_data(number).id };
+        let attributes = Attributes {
+            name: name(number),
+            client_urls: urls(number),
+            data_dir: self.serving_data(number).id,
+            is_standby: None,
+        };
         let request =
             ClusterMemberAttrSetRequest { member_id: self.id_at(number).0, member_attributes: Some(attributes) };
         self.machine(number).serving.publication = Some(self.propose_at(number, Admitter::member_attributes(request)));

@@ -189,6 +189,7 @@ impl World {
             founder_count: if is_alone { 1 } else { count },
             has_others: count > 1 && !self.knows_no_peer(number),
             is_desired: self.is_desired(number),
+            asks_standby: false,
         }
     }
 
@@ -239,6 +240,7 @@ impl World {
                 self.request_place(number, &request);
                 return Ok(());
             }
+            Plan::RecordDrop => return Err("a member without a standby records a failover".to_owned()),
             Plan::Agree => {
                 self.count_at(number, "plan: agree");
                 self.machine(number).volume.has_agreed = true;

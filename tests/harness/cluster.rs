@@ -10,6 +10,7 @@ use crate::clock::POLL;
 use crate::hang::HangDeadline;
 use crate::member::Member;
 use crate::network::Network;
+use crate::relay::Relay;
 use crate::subject::Subject;
 
 /// A cluster that has no leader within this time counts as hanging. An election takes a second or two.
@@ -115,6 +116,18 @@ impl Cluster {
         member.flags.push("--initial-cluster-state=existing".to_owned());
         self.members.push(member);
         self.members.len() - 1
+    }
+
+    /// Adds a member with `--standby` and `--auto-join`, behind a relay with this round trip. It is not started.
+    pub fn standby(&mut self, flags: &[&str], round_trip: Duration) -> Relay {
+        let mut member = Member::new(&self.members[0].subject, &[&["--standby", "--auto-join"], flags].concat());
+        member.name = "standby".to_owned();
+        let relay = Relay::before(&mut member, round_trip);
+        let all = self.members.iter().chain([&member]);
+        let list = Vec::from_iter(all.map(|member| format!("{}={}", member.name, member.advertised_peer_url())));
+        member.flags.push(format!("--initial-cluster={}", list.join(",")));
+        self.members.push(member);
+        relay
     }
 
     pub fn client(&self, number: usize) -> Client {

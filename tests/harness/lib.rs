@@ -17,7 +17,7 @@
 //! - [`generate`] makes random scripts from a seed. [`shrink`] finds the smallest script that still shows a
 //!   difference.
 //! - [`cluster`] has several members, [`network`] the links between them, and [`small_disk`] disks that can be
-//!   filled.
+//!   filled. [`relay`] puts a member in another site.
 //! - [`recorder`] runs clients and watchers and writes their [`history`]. [`linearizability`] and [`watches`] check it.
 //! - [`http2`] is a client that speaks HTTP/2 by hand, and [`process`] measures the cost of a server process.
 //! - [`http_mock`] stands in for the servers that Kuorum calls.
@@ -55,6 +55,7 @@ pub mod process;
 pub mod random;
 pub mod raw;
 pub mod recorder;
+pub mod relay;
 pub mod render;
 pub mod request;
 mod revisions;

@@ -17,6 +17,7 @@
 //! `drills` provokes each problem of `status`, and follows its remedy.
 //! `copies` has large values on their way to a new member or a client, and backups that take long.
 //! `locks` has clients that give up on a lock, and try again.
+//! `sites` has a standby, the way to it and back, and `--leader-priority`.
 //! `undo` has `kuorum keys` on the live history.
 
 mod agreement;
@@ -44,6 +45,7 @@ mod replacement;
 mod run_books;
 mod second_cluster;
 mod secured;
+mod sites;
 mod start_scripts;
 mod takeover;
 mod undo;

@@ -11,6 +11,7 @@
 //!   [`undo`] has the time in which deleted keys return from the history.
 //!   [`large_store`] has a store of 20 GB beside one of 2 GB.
 //!   [`copies`] has the time of a snapshot, a new member, a restore and a backup.
+//!   [`sites`] has the lag and the cost of a standby, and the pause of a leadership transfer.
 //!   [`cold_reads`] has gets and paged lists on a store far beyond the caches.
 //! - [`workloads`], [`watchers`] and [`traffic`] make the requests of the clients, and [`events`] reads their events.
 //! - [`servers`] starts the servers, and [`load`] is the light client.
@@ -31,6 +32,7 @@ mod profile;
 mod report;
 mod restore;
 mod servers;
+mod sites;
 mod stages;
 mod tail;
 mod traffic;

@@ -128,6 +128,7 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
     }
     clusters::run(plan, report)?;
     super::tail::run(plan, report)?;
+    super::sites::run(plan, report)?;
     large_values::run(plan, report)?;
     super::lag::run(plan, report)?;
     plugins::run(plan, report)?;

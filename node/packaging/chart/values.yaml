@@ -14,6 +14,13 @@ upgradeUnready: false
 # deadline. At least 180, since surplus members wait up to two minutes for their removal.
 terminationGracePeriodSeconds: 600
 
+# Leadership moves to the healthy member with the highest number: "kuorum-1=10,kuorum-2=5" by pod, or one number for all pods.
+leaderPriority: ""
+# Makes this release the standby of the cluster in `peers`. It needs replicas: 1.
+standby: false
+# The members in other releases or on machines, as NAME=PEER_URL,... On the voters' release, set it only once the cluster serves.
+peers: ""
+
 image:
   # Where you pushed the image. The default is its name on a node that has imported it.
   repository: localhost/kuorum/etcd

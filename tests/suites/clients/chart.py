@@ -121,6 +121,29 @@ class ChartTest(unittest.TestCase):
             finally:
                 server.shutdown()
 
+    def test_a_standby_joins_its_peers_is_ready_as_a_learner_and_has_no_jobs(self) -> None:
+        peers = "a=http://a.example:2380,b=http://b.example:2380"
+        standby = {"standby": True, "replicas": 1, "peers": peers, "backup": {"to": "s3://b/p"}}
+        objects = self.render(standby)
+        (container,) = self.pod(standby)["spec"]["containers"]
+        self.assertIn("--standby", container["args"])
+        self.assertIn("exclude=non_learner", container["readinessProbe"]["httpGet"]["path"])
+        (members,) = [found["data"]["ETCD_INITIAL_CLUSTER"] for found in objects if found["kind"] == "ConfigMap"]
+        self.assertTrue(members.endswith(f":2380,{peers}"), members)
+        self.assertNotIn("Job", [found["kind"] for found in objects])
+        self.pod(standby | {"extraArgs": ["--force-new-cluster", "--notify-clients"]})
+        for change, words in (({"peers": ""}, "name the voters"), ({"replicas": 3}, "replicas=1"), ({"peers": "a"}, "peers")):
+            with self.assertRaisesRegex(Refused, words):
+                self.render(standby | change)
+
+    def test_a_priority_is_for_all_pods_or_for_those_that_it_names(self) -> None:
+        for priority in (1_000_000, "shop-kuorum-1=10,shop-kuorum-2=5"):
+            (container,) = self.pod({"leaderPriority": priority})["spec"]["containers"]
+            self.assertIn(f"--leader-priority={priority}", container["args"])
+        for values, words in (({"leaderPriority": "kuorum-1=10"}, "kuorum-1 is no member"), ({"leaderPriority": -1}, "leaderPriority")):
+            with self.assertRaisesRegex(Refused, words):
+                self.render(values)
+
     def test_no_value_for_pods_changes_what_kubernetes_keeps_immutable(self) -> None:
         peer = "shop-kuorum-{0}=http://shop-kuorum-{0}.shop-kuorum-members.default.svc.cluster.local:2380"
         claim = {

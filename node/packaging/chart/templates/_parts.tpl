@@ -57,7 +57,7 @@ app.kubernetes.io/component: member
 
 {{/* Changes whenever an upgrade may restart the pods. */}}
 {{- define "kuorum.podChecksum" -}}
-{{ list .Chart.Version (omit .Values "replicas" "legacyReplicas" "upgradeUnready" "auth" "enabled" "global") | toJson | sha256sum }}
+{{ list .Chart.Version (omit .Values "peers" "replicas" "legacyReplicas" "upgradeUnready" "auth" "enabled" "global") | toJson | sha256sum }}
 {{- end }}
 
 {{/* The fields that the pods of members and of jobs share. */}}
@@ -105,6 +105,12 @@ securityContext:
 - --desired-members=/etc/kuorum/members/ETCD_INITIAL_CLUSTER
 # A learner that is down must keep no other pod from joining.
 - --max-learners=6
+{{- if .Values.standby }}
+- --standby
+{{- end }}
+{{- with .Values.leaderPriority }}
+- {{ printf "--leader-priority=%s" (ternary . (int64 .) (kindIs "string" .) | toString) | quote }}
+{{- end }}
 - --initial-advertise-peer-urls={{ $scheme }}://$(POD_NAME).{{ $domain }}:2380
 - --advertise-client-urls={{ $scheme }}://$(POD_NAME).{{ $domain }}:2379
 - --listen-peer-urls={{ $scheme }}://0.0.0.0:2380

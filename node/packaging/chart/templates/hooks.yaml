@@ -4,6 +4,8 @@ a ConfigMap forbids founding. As a hook it outlives the release, like the volume
 
 `helm template` renders neither: kubectl would create the ConfigMap at once, and no cluster would ever form.
 */}}
+{{- /* A standby founds nothing, and refuses the commands of these jobs. */}}
+{{- if not .Values.standby }}
 {{- $formed := printf "%s-formed" (include "kuorum.name" .) }}
 {{- $isConnected := lookup "apps/v1" "StatefulSet" .Release.Namespace "" }}
 {{- if and $isConnected (not (lookup "v1" "ConfigMap" .Release.Namespace $formed)) }}
@@ -41,4 +43,5 @@ data:
 {{- $hooks := ternary "test" "post-install,post-upgrade,test" (empty $hasTarget) }}
 ---
 {{ include "kuorum.job" (dict "root" . "name" "backup" "hooks" $hooks "weight" 2 "args" (list "backup" "now")) }}
+{{- end }}
 {{- end }}

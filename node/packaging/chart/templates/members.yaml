@@ -6,4 +6,4 @@ metadata:
   namespace: {{ quote .Release.Namespace }}
   labels: {{- include "kuorum.labels" . | nindent 4 }}
 data:
-  ETCD_INITIAL_CLUSTER: {{ include "kuorum.members" (list . .Values.replicas) }}
+  ETCD_INITIAL_CLUSTER: {{ include "kuorum.members" (list . .Values.replicas) }}{{ with .Values.peers }},{{ . }}{{ end }}

@@ -47,6 +47,9 @@
 {{- if regexMatch "^--(name|auto-join|desired-members|data-dir|wal-dir|config-file|backup-dir|initial-cluster(-state)?|initial-advertise-peer-urls|listen-(peer|client|metrics)-urls)(=|$)" .flag }}
 {{- fail (printf "%s: %s would override the chart's own settings: remove it" .value .text) }}
 {{- end }}
+{{- if regexMatch "^--(standby|leader-priority)(=|$)" .flag }}
+{{- fail (printf "%s: with %s the chart could not check the setting: use the value standby or leaderPriority" .value .text) }}
+{{- end }}
 {{- if regexMatch "^--backup-to(=|$)" .flag }}
 {{- fail (printf "%s: with %s no job would check the backups: use the value backup.to" .value .text) }}
 {{- end }}
@@ -64,6 +67,24 @@
 {{- fail (printf "%s: %s would override policiesConfigMap: remove one of them" .value .text) }}
 {{- end }}
 {{- $hasPolicies = true }}
+{{- end }}
+{{- end }}
+
+{{- if .Values.standby }}
+{{- if not .Values.peers }}
+{{- fail "standby: name the voters in peers, as NAME=PEER_URL,..." }}
+{{- end }}
+{{- if ne (int .Values.replicas) 1 }}
+{{- fail "standby: set replicas=1, since a failover makes one member the cluster" }}
+{{- end }}
+{{- if .Values.restore }}
+{{- fail "restore: a standby gets its data from the voters: remove one of the two values" }}
+{{- end }}
+{{- end }}
+{{- $members := printf ",%s,%s" (include "kuorum.members" (list . .Values.replicas)) (default "" .Values.peers) }}
+{{- range regexFindAll "[^=,]+=" (toString .Values.leaderPriority) -1 }}
+{{- if not (contains (printf ",%s" .) $members) }}
+{{- fail (printf "leaderPriority: %s is no member: name a pod, such as %s-0" (trimSuffix "=" .) $name) }}
 {{- end }}
 {{- end }}
 

@@ -94,7 +94,8 @@ spec:
             failureThreshold: 6
             terminationGracePeriodSeconds: 30
           readinessProbe:
-            httpGet: {path: /readyz, port: metrics}
+            {{- /* A standby must also be ready while the voters are lost, or the failover could not replace its pod. */}}
+            httpGet: {path: {{ ternary "/readyz" "/readyz?exclude=non_learner&exclude=linearizable_read" (not .Values.standby) | quote }}, port: metrics}
             periodSeconds: 2
             timeoutSeconds: 5
           volumeMounts:

@@ -241,6 +241,16 @@ impl Metrics {
         self.registrar.labelled_gauge("kuorum_problem", help, [("code", code)]).set(severity);
     }
 
+    pub fn set_standby_lag(&self, seconds: f64) {
+        let help = "The lag of the standby that is furthest behind, as far as this member knows. 0 without a standby.";
+        self.registrar.labelled_gauge("kuorum_standby_lag_seconds", help, []).set(seconds);
+    }
+
+    pub fn count_priority_transfer(&self) {
+        let help = "Leadership transfers that this member began because of --leader-priority.";
+        self.registrar.labelled_counter(("kuorum_leader_priority_transfers_total", help), []).increment(1);
+    }
+
     pub fn set_disk(&self, free_bytes: f64, wal_wait_seconds: f64) {
         self.registrar
             .labelled_gauge("kuorum_disk_free_bytes", "Free space on the disk of the store.", [])

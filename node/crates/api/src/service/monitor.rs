@@ -138,7 +138,7 @@ fn publish(node: &Node, status: &ClusterStatusResponse) {
     // Without news of a standby, its lag is at least the time for which this member has waited for some.
     let standbys = status.members.iter().filter(|member| member.is_standby);
     let lag_ms = standbys.map(|member| member.standby_lag_ms.unwrap_or_else(|| node.monitor.known_for_ms(member.id)));
-    metrics::get().server.standby_lag_seconds.set(Duration::from_millis(lag_ms.max().unwrap_or(0)).as_secs_f64());
+    metrics::get().set_standby_lag(Duration::from_millis(lag_ms.max().unwrap_or(0)).as_secs_f64());
     let visibility = if node.users.auth.is_enabled() { KeyVisibility::ByPermission } else { KeyVisibility::Public };
     metrics::get().set_failing_plugins(kuorum_diagnosis::failing_plugins(status, visibility));
 }

@@ -30,10 +30,6 @@ groups! {
         is_leader: Gauge = gauge("etcd_server_is_leader", "1 if this member is the leader, else 0."),
         /// Set by the scrape.
         is_learner: Gauge = gauge("etcd_server_is_learner", "1 if this member is a learner, else 0."),
-        standby_lag_seconds: Gauge = gauge("kuorum_standby_lag_seconds",
-            "The lag of the standby that is furthest behind, as far as this member knows. 0 without a standby."),
-        priority_transfers: Counter = counter("kuorum_leader_priority_transfers_total",
-            "Leadership transfers that this member began because of --leader-priority."),
         auth_revision: Gauge = gauge("etcd_debugging_auth_revision", "The revision of the users and roles."),
         leader_changes_seen: Counter = counter("etcd_server_leader_changes_seen_total",
             "How often this member saw the leader change."),

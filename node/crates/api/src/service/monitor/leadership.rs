@@ -86,7 +86,7 @@ pub(super) fn record_choice(node: &Node, term: u64) {
 pub(super) async fn follow(node: &Node, asked: Asked, status: &ClusterStatusResponse) {
     let Decision::Transfer(to) = decide(node, &asked, status) else { return };
     let name = status.members.iter().find(|member| member.id == to.0).map_or("", |member| &member.name);
-    metrics::get().server.priority_transfers.increment(1);
+    metrics::get().count_priority_transfer();
     match node.consensus.transfer(to).await {
         Ok(()) => {
             info!("transferred leadership to a member with a higher priority", name = name);

@@ -58,6 +58,8 @@ fn full_scrape() -> String {
         (metrics.policies(), metrics.plugin("a"), metrics.plans("a"), metrics.repairs()),
     );
     metrics.count_learner_refused("a");
+    metrics.set_standby_lag(0.0);
+    metrics.count_priority_transfer();
     metrics.set_problem("a", 0);
     metrics.set_failing_plugins(
         [crate::metrics::FailingPlugin { plugin: "a".into(), kind: "a".into(), error: "a".into() }].into(),

@@ -25,7 +25,7 @@ const NOT_CARRIED: [&str; 4] =
     ["leasepb.LeaseInternalRequest", "leasepb.LeaseInternalResponse", "raftpb.Message", "raftpb.MessageType"];
 
 /// Messages that etcd does not have.
-const ADDED: [&str; 14] = [
+const ADDED: [&str; 15] = [
     "field etcdserverpb.ReadSetEntry 1 key bytes optional",
     "field etcdserverpb.ReadSetEntry 2 mod_revision int64 optional",
     "field etcdserverpb.RequestHeader 2000 policy_epoch uint64 optional",
@@ -40,6 +40,7 @@ const ADDED: [&str; 14] = [
     "field etcdserverpb.RequestHeader 2010 outbox kuorum.v1.NoticeOutbox optional",
     "field etcdserverpb.RequestHeader 2011 lease_ttls kuorum.v1.LeaseTtl repeated",
     "field membershippb.Attributes 2000 data_dir uint64 optional",
+    "field membershippb.Attributes 2001 is_standby bool oneof:_is_standby",
 ];
 
 /// Takes bytes that etcd wrote through one generated type; the outcome is what got lost.

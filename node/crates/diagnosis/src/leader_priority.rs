@@ -19,7 +19,10 @@ pub(crate) fn find(remedies: &Remedies<'_>) -> Option<Problem> {
     let delay = state_of(leader).and_then(|state| state.leadership?.delay);
     let Some(delay) = delay else {
         let names = Vec::from_iter(old.iter().map(|voter| voter.name.as_str())).join(", ");
-        let text = format!("--leader-priority is not in force while a member of an older build leads: {names}");
+        let text = format!(
+            "--leader-priority is not fully in force, because of the older build on {names}: such a leader follows no \
+             priorities, and they may undo a move-leader from it"
+        );
         let advice = format!("{} shows the next step", remedies.command(Command::UpgradeStatus));
         return (!old.is_empty()).then(|| problem(Note, "leader-priority", text, advice));
     };

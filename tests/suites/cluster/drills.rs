@@ -169,6 +169,8 @@ async fn standby() {
     site.run(&format!("kuorum member rebuild {}", flags.join(std::ffi::OsStr::new(" ")).display()));
     site.cluster.members[3].start_ready().await;
     site.recovers().await;
+    // A standby that has never told its lag is only unreachable.
+    kuorum_tests::eventually!(site.status()["members"][3]["standby_lag_ms"].is_u64(), "{}", site.status());
     site.cluster.members[3].kill();
     site.sees(&["standby-lag", "member-unreachable"]).await;
     site.cluster.members[3].start();

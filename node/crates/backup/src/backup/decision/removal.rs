@@ -59,19 +59,28 @@ pub(in crate::backup) struct Situation<'a> {
 pub(in crate::backup) struct Removals {
     /// The backups to read back. More may be removed afterwards.
     pub(in crate::backup) to_read: BTreeSet<String>,
+    /// The one that expired backups wait for. It is read first: the others may arrive faster than they are read.
+    pub(in crate::backup) awaited: Option<String>,
     /// Each before its base.
     pub(in crate::backup) backups: Vec<String>,
     pub(in crate::backup) pieces: Vec<String>,
+}
+
+impl Removals {
+    pub(in crate::backup) fn next_read(&self) -> Option<&String> {
+        self.awaited.as_ref().or(self.to_read.first())
+    }
 }
 
 impl Situation<'_> {
     pub(in crate::backup) fn decide(&self) -> Removals {
         let is_own_unread = |backup: &&ExistingBackup| self.is_settled(backup) && self.of(backup) == Evidence::Written;
         let unread = self.backups.iter().filter(is_own_unread).chain(self.inherited());
-        let mut to_read = unread.map(|backup| backup.id.clone()).collect();
-        let backups = self.replaced_backups(&mut to_read);
+        let mut awaited = None;
+        let backups = self.replaced_backups(&mut awaited);
+        let mut to_read = unread.map(|backup| backup.id.clone()).chain(awaited.clone()).collect();
         let pieces = if self.is_in_doubt { Vec::new() } else { self.replaced_pieces(&mut to_read) };
-        Removals { to_read, backups, pieces }
+        Removals { to_read, awaited, backups, pieces }
     }
 
     /// The backups of the newest chain that their writer may never read: it is gone, or has missed the target's answer.
@@ -96,7 +105,7 @@ impl Situation<'_> {
     }
 
     /// The expired backups that a sound chain, which stays, has all entries of.
-    fn replaced_backups(&self, to_read: &mut BTreeSet<String>) -> Vec<String> {
+    fn replaced_backups(&self, awaited: &mut Option<String>) -> Vec<String> {
         let expired: BTreeSet<&String> = self.expired.iter().collect();
         let due = || self.backups.iter().filter(|backup| expired.contains(&backup.id));
         let Some(wanted) = due().map(|backup| backup.index).max() else { return Vec::new() };
@@ -111,7 +120,7 @@ impl Situation<'_> {
         let mut reached = None;
         for backup in chain_from(self.backups, full).into_iter().take_while(|backup| !expired.contains(&backup.id)) {
             if self.of(backup) != Evidence::Sound {
-                to_read.extend(self.can_read(backup).then(|| backup.id.clone()));
+                *awaited = self.can_read(backup).then(|| backup.id.clone());
                 break;
             }
             reached = Some(backup.index);
@@ -244,8 +253,8 @@ mod tests {
     use crate::backup::tail::pieces::tests::piece;
 
     /// Each backup is its last index, its kind, and the first letter of its evidence: `5iS` is a sound increment.
-    /// Pieces end at 3, 5 and 7, and the retention begins at 7. Returns the indexes of the backups to read and to
-    /// delete, and the pieces that go.
+    /// Pieces end at 3, 5 and 7, and the retention begins at 7. Returns the indexes of the backups to read, in their
+    /// order, those to delete, and the pieces that go.
     fn check(text: &str, expired: usize, settled_ms: u64) -> (Vec<u64>, Vec<u64>, usize) {
         let id_of = |number: usize| format!("{number:03}");
         let words: Vec<&[u8]> = text.split(' ').map(str::as_bytes).collect();
@@ -278,8 +287,10 @@ mod tests {
         }
         .decide();
         let index = |id: &String| backups[number(id)].index;
+        let first = removals.next_read();
+        let later = removals.to_read.iter().filter(|id| Some(*id) != first);
         (
-            removals.to_read.iter().map(index).collect(),
+            first.into_iter().chain(later).map(index).collect(),
             removals.backups.iter().map(index).collect(),
             removals.pieces.len(),
         )
@@ -321,5 +332,10 @@ mod tests {
         let deleted = |text| check(text, 1, 9).1;
         assert_eq!(["1fS 6fS", "1fS 7fS"].map(deleted), [vec![1], vec![]], "pieces fill the gap");
         assert_eq!(["1fS 1fS 7fS", "1fS 1fX 7fS"].map(deleted), [vec![1], vec![]], "it replaces a corrupt one");
+    }
+
+    #[test]
+    fn the_backup_that_expired_ones_wait_for_is_read_first() {
+        assert_eq!(check("1fW 2iW 3iW 4fW 5iW", 3, 9).0, [4, 1, 2, 3, 5]);
     }
 }

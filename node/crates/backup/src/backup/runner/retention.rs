@@ -37,8 +37,6 @@ const READ_BYTES: usize = 256 << 10;
 pub(super) struct Retention {
     /// True if the last listing may have something to remove, besides expired backups.
     may_have_old: bool,
-    /// True if an increment during a read-back has outdated the last plan, so that nothing was removed.
-    was_interrupted: bool,
     /// The earliest times to delete old backups, to remove pieces, and to read back.
     delete_at_ms: u64,
     remove_at_ms: u64,
@@ -79,31 +77,7 @@ impl BackupRunner {
         if !std::mem::take(&mut self.retention.may_have_old) && expired.is_empty() {
             return;
         }
-        let (mut removals, attempts) = (self.removals(chosen, expired), self.interim.attempts);
-        // Under steady writes, each read-back may be interrupted. So the next step first removes what it can.
-        let reads_max = if std::mem::take(&mut self.retention.was_interrupted) { 0 } else { READS_MAX };
-        self.retention.may_have_old = reads_max == 0 && !removals.to_read.is_empty();
-        for _ in 0..reads_max {
-            let next = removals.to_read.first().filter(|_| self.now_ms() >= self.retention.read_at_ms);
-            let Some(id) = next else { break };
-            if let Err(failure) = self.read_back(&mut *chosen.target, id) {
-                let reason = format!("backup {id} can't be read back: {failure}");
-                warn!("nothing that a backup replaces is removed yet", reason = reason.as_str());
-                self.retention.read_at_ms = self.now_ms() + READ_RETRY_MS;
-                self.retention.refusal = Some(reason).filter(|_| failure.is_permanent);
-                break;
-            }
-            if self.interim.attempts != attempts {
-                break;
-            }
-            removals = self.removals(chosen, expired);
-            self.retention.may_have_old = !removals.to_read.is_empty();
-        }
-        if self.interim.attempts != attempts {
-            // The plan is older than the listing now. The next step makes a new one.
-            (self.retention.was_interrupted, self.retention.may_have_old) = (true, true);
-            return;
-        }
+        let mut removals = self.read_replacements(chosen, expired.to_vec());
         let target = &mut *chosen.target;
         let since_ms = self.own_founding.own_since_ms;
         let remains = self.owns_newest().then_some(Remains { since_ms, now_ms: self.clocks.retention.time_ms });
@@ -118,6 +92,37 @@ impl BackupRunner {
             self.retention.refusal = None;
         }
         self.publish_tail();
+    }
+
+    /// Reads some backups back, and returns what may be removed then.
+    fn read_replacements(&mut self, chosen: &mut ChosenTarget, mut expired: Vec<String>) -> Removals {
+        let mut removals = self.removals(chosen, &expired);
+        for _ in 0..READS_MAX {
+            let next = removals.next_read().filter(|_| self.now_ms() >= self.retention.read_at_ms);
+            let Some(id) = next.cloned() else { break };
+            let attempts = self.interim.attempts;
+            let outcome = self.read_back(&mut *chosen.target, &id);
+            let was_interrupted = self.interim.attempts != attempts;
+            if was_interrupted {
+                // An increment has changed the listing, so the schedule must confirm the deletions.
+                let confirmed = self.plan().delete;
+                expired.retain(|id| confirmed.contains(id));
+            }
+            removals = self.removals(chosen, &expired);
+            if let Err(failure) = outcome {
+                let reason = format!("backup {id} can't be read back: {failure}");
+                warn!("nothing that a backup replaces is removed yet", reason = reason.as_str());
+                self.retention.read_at_ms = self.now_ms() + READ_RETRY_MS;
+                self.retention.refusal = Some(reason).filter(|_| failure.is_permanent);
+                break;
+            }
+            self.retention.may_have_old = !removals.to_read.is_empty();
+            if was_interrupted && removals.awaited.is_none() {
+                // Reading is slow, and a full backup may be due. The next step reads on.
+                break;
+            }
+        }
+        removals
     }
 
     fn removals(&self, chosen: &ChosenTarget, expired: &[String]) -> Removals {

@@ -16,17 +16,10 @@ pub(super) fn completions(shell: Shell) -> String {
     String::from_utf8_lossy(&script).into_owned()
 }
 
-/// Adds the list of commands to the server's help, before its first group of flags.
+/// Adds the list of commands to the server's help, after its first paragraph.
 pub fn with_commands(help: &str) -> String {
-    let first_group = help.find(":\n  --").and_then(|title_end| help[..title_end].rfind("\n\n"));
-    let (usage, flags) = help.split_at(first_group.unwrap_or(help.len()));
-    let mut text = usage.to_owned();
-    for command in syntax::tree().get_subcommands().filter(|command| command.get_name() != "help") {
-        let more = if command.has_subcommands() { " ..." } else { "" };
-        let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-        text += &format!("\n\n  kuorum {}{more}\n    {}.", command.get_name(), about.trim_end_matches('.'));
-    }
-    text + flags
+    let (usage, flags) = help.split_once("\n\n").unwrap_or((help, ""));
+    format!("{usage}\n\n{}\n{flags}", kuorum_client::help::commands(&syntax::tree(), syntax::COMMANDS))
 }
 
 pub(super) fn write_pages(dir: &Path) -> Result<()> {

@@ -23,11 +23,13 @@ fn the_help_of_the_server_lists_every_command_before_the_flags() {
     let parsed = kuorum_config::parse(std::iter::once("--help".into()), std::iter::empty());
     let Ok(kuorum_config::Command::PrintHelp(help)) = parsed else { panic!("{parsed:?}") };
     let help = manual::with_commands(&help);
-    let (usage, _) = help.split_once("\n  --name ").unwrap();
+    let (opening, _) = help.split_once("\nGeneral:").unwrap();
+    let (commands, flags) = opening.split_once("Flags to start with").unwrap();
     for command in syntax::tree().get_subcommands() {
-        assert_eq!(usage.matches(&format!("\n  kuorum {}", command.get_name())).count(), 1, "{usage}");
+        assert_eq!(commands.matches(&format!("\n  {} ", command.get_name())).count(), 1, "{opening}");
     }
-    assert!(usage.contains("kuorum keys ...\n    Read keys as they were"), "{usage}");
+    assert!(commands.find("\n  keys ") < commands.find("\n  snapshot "), "{opening}");
+    assert!(flags.contains("--backup-to") && opening.lines().count() <= 36, "{opening}");
 }
 
 #[test]

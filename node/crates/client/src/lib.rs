@@ -7,6 +7,7 @@ pub mod backups;
 pub mod code_cache;
 pub mod connection;
 pub mod flag_values;
+pub mod help;
 pub mod login;
 pub mod output;
 pub mod probe;

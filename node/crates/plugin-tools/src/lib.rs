@@ -12,7 +12,6 @@ mod cases;
 mod configure;
 mod export;
 mod grants;
-pub mod help;
 mod language;
 mod load;
 mod local_host;

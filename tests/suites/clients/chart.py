@@ -112,12 +112,12 @@ class ChartTest(unittest.TestCase):
             found["metadata"]["annotations"] |= {"meta.helm.sh/release-name": "shop", "meta.helm.sh/release-namespace": "default"}
         return sets
 
-    def upgrade(self, existing: list[Object], values: Object, chart: Path = CHART) -> None:
+    def upgrade(self, existing: list[Object], values: Object, chart: Path = CHART) -> list[Object]:
         with ThreadingHTTPServer(("127.0.0.1", 0), type("Handler", (ApiServer,), {"objects": existing})) as server:
             threading.Thread(target=server.serve_forever, args=[0.01]).start()
             flags = ["--is-upgrade", "--dry-run=server", "--disable-openapi-validation"]
             try:
-                self.render(values, *flags, f"--kube-apiserver=http://127.0.0.1:{server.server_port}", chart=chart)
+                return self.render(values, *flags, f"--kube-apiserver=http://127.0.0.1:{server.server_port}", chart=chart)
             finally:
                 server.shutdown()
 
@@ -229,6 +229,29 @@ class ChartTest(unittest.TestCase):
         self.upgrade(one, restart | {"replicas": 1})
         self.upgrade(one, {"global": {"region": "eu"}})
         self.upgrade(three, restart | {"replicas": 5})
+
+    def test_neither_a_bad_image_nor_a_short_loss_of_the_quorum_reaches_all_pods(self) -> None:
+        values = {"image": {"tag": "new"}}
+        (member,) = self.pod(values)["spec"]["containers"]
+        probe = member["readinessProbe"]
+        self.assertGreaterEqual(probe["periodSeconds"] * probe["failureThreshold"], 60)
+
+        def checks(existing: list[Object]) -> list[Object]:
+            objects = self.upgrade(existing, values | {"auth": {"rootSecret": "root"}})
+            jobs = [found for found in objects if found["metadata"].get("annotations", {}).get("helm.sh/hook") == "pre-upgrade"]
+            return [job["spec"]["template"]["spec"]["containers"][0] for job in jobs]
+
+        (check,) = checks(self.install({}))
+        self.assertEqual((check["image"], check["args"], check.get("env")), (member["image"], ["version"], None))
+        self.assertEqual(checks(self.install(values)) + checks([]), [])
+
+    def test_a_job_waits_for_a_restore_as_long_as_the_pods_may_take(self) -> None:
+        values = {"restore": {"from": "builtin:backup-s3", "activate": ["backup-s3"]}, "policiesConfigMap": "policies"}
+        probe = self.pod(values)["spec"]["containers"][0]["startupProbe"]
+        (job,) = [found for found in self.render(values) if found["metadata"]["name"] == "shop-kuorum-resume0"]
+        # Kubernetes doubles the pause between attempts from ten seconds to six minutes.
+        seconds = sum(min(10 << attempt, 360) for attempt in range(job["spec"]["backoffLimit"]))
+        self.assertGreater(seconds, probe["periodSeconds"] * probe["failureThreshold"])
 
     def test_a_restore_from_a_plugin_has_its_settings_and_says_whether_backups_go_on(self) -> None:
         source = {"from": "builtin:backup-azure", "settings": "/etc/kuorum/policies/second.toml"}

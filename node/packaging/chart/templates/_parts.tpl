@@ -179,8 +179,13 @@ metadata:
     helm.sh/hook-weight: {{ quote $job.weight }}
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
+  {{- if and .Values.restore (eq $job.weight 0) }}
+  # A restore may take an hour. These attempts last about 80 minutes.
+  backoffLimit: 18
+  {{- else }}
   # About ten minutes of attempts.
   backoffLimit: 6
+  {{- end }}
   template:
     metadata:
       labels: {{- include "kuorum.labels" . | nindent 8 }}
@@ -190,6 +195,8 @@ spec:
       containers:
         - {{- include "kuorum.container" . | nindent 10 }}
           args: {{ toJson $job.args }}
+      {{- /* Before an upgrade, the Secrets of the new values may not exist yet. */}}
+      {{- if not $job.isOffline }}
           env:
             - {name: KUORUM_ENDPOINTS, value: {{ include "kuorum.url" . | quote }}}
             {{- with .Values.auth.rootSecret }}
@@ -200,6 +207,7 @@ spec:
           volumeMounts:
             - {name: tls, mountPath: /etc/kuorum/tls, readOnly: true}
       volumes: {{- include "kuorum.tlsVolume" . | nindent 8 }}
+      {{- end }}
       {{- end }}
 {{- end }}
 {{- end }}

@@ -1,3 +1,10 @@
+{{- /* An image that does not start would stall the rollout with one member down. This job fails the upgrade before that. */}}
+{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "kuorum.name" .) | dig "spec" "template" "spec" "containers" list }}
+{{- if and $running (ne (first $running).image (include "kuorum.container" . | fromYaml).image) }}
+---
+{{ include "kuorum.job" (dict "root" . "name" "image" "hooks" "pre-upgrade" "weight" -1 "args" (list "version") "isOffline" true) }}
+{{- end }}
+
 {{- /*
 If every volume is lost, nothing tells the members that they had a cluster. So a job waits until the cluster serves, and then
 a ConfigMap forbids founding. As a hook it outlives the release, like the volumes.

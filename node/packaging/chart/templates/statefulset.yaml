@@ -14,7 +14,7 @@ metadata:
 spec:
   serviceName: {{ $name }}-members
   replicas: {{ .Values.replicas }}
-  # No member is ready without a quorum. Updates still replace one pod at a time.
+  # No member is ready without a quorum. Updates still replace the ready pods one at a time.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {{- include "kuorum.memberLabels" . | nindent 6 }}
@@ -98,6 +98,8 @@ spec:
             httpGet: {path: {{ ternary "/readyz" "/readyz?exclude=non_learner&exclude=linearizable_read" (not .Values.standby) | quote }}, port: metrics}
             periodSeconds: 2
             timeoutSeconds: 5
+            # Kubernetes 1.37 replaces all unready pods of a rollout at once. A short loss of the quorum must not cause that.
+            failureThreshold: 30
           volumeMounts:
             - {name: data, mountPath: /var/lib/kuorum}
             - {name: tmp, mountPath: /tmp}

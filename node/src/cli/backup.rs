@@ -43,7 +43,7 @@ pub(super) enum BackupCommand {
         /// Take a full backup, even if an incremental one would do.
         #[arg(long)]
         full: bool,
-        /// Have the member stop reporting that its target has lost backups.
+        /// Have the member stop reporting that its target has lost backups, or has writes that the member lacks.
         #[arg(long)]
         accept_loss: bool,
         /// Let the current backup schedule delete the backups that were kept under an earlier schedule. `backup list`

@@ -4,7 +4,7 @@
 mod copies;
 mod survey;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
 use anyhow::Result;
@@ -212,12 +212,19 @@ fn show_problems(problems: &[Problem], unknown: &[String]) {
         let (first, _) = same[0];
         output::line(&format!("  to do: {}", first.advice));
         (1..).zip(&first.steps).for_each(|(number, step): (u32, _)| output::line(&format!("    {number}. {step}")));
+        let entries = BTreeSet::from_iter(same.iter().map(|(problem, _)| runbook_of(problem)));
+        entries.iter().for_each(|entry| output::line(&format!("  see: {entry}")));
     }
     if !unknown.is_empty() {
         output::line("");
         output::line("unknown: whether these endpoints see it otherwise");
         unknown.iter().for_each(|failure| output::line(&format!("  {failure}")));
     }
+}
+
+/// The problem's entry in the manual. Its alert has the same path as `runbook_url`.
+fn runbook_of(problem: &Problem) -> String {
+    format!("node/docs/troubleshooting.md#{}", problem.code)
 }
 
 /// A line for each problem. A certificate that several members share gets one line.
@@ -314,6 +321,7 @@ fn as_json(status: &ClusterStatusResponse, unknown: &[String]) -> Value {
             "member": member,
             "text": problem.text,
             "advice": problem.advice,
+        "runbook": runbook_of(problem),
             "steps": problem.steps
         })
     };

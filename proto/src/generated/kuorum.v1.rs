@@ -6860,6 +6860,9 @@ pub struct BackupReport {
     /// Why the download for a verification has failed, while it is repeated. Else empty.
     #[prost(string, tag = "19")]
     pub download_failure: ::prost::alloc::string::String,
+    /// Present if this member was forced or rolled back while its backups had later writes, until an operator accepts that.
+    #[prost(message, optional, tag = "20")]
+    pub later_writes: ::core::option::Option<LaterWrites>,
 }
 impl ::prost::Name for BackupReport {
     const NAME: &'static str = "BackupReport";
@@ -6869,6 +6872,25 @@ impl ::prost::Name for BackupReport {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/kuorum.v1.BackupReport".into()
+    }
+}
+/// The end of a branch of backups that reaches further than the member that has left it.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LaterWrites {
+    #[prost(int64, tag = "1")]
+    pub revision: i64,
+    /// The value of --restore-cluster that selects the branch.
+    #[prost(fixed64, tag = "2")]
+    pub branch: u64,
+}
+impl ::prost::Name for LaterWrites {
+    const NAME: &'static str = "LaterWrites";
+    const PACKAGE: &'static str = "kuorum.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "kuorum.v1.LaterWrites".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/kuorum.v1.LaterWrites".into()
     }
 }
 /// The end of a history of backups that the cluster does not continue.

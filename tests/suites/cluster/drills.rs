@@ -25,7 +25,7 @@ use crate::cluster::closed_port::{close_port, open_port};
 use crate::cluster::{Watching, corruption, repair, waiting};
 
 /// The drills of `make test-all`. The variable KUORUM_DRILLS names others, or `all`.
-const QUICK: &str = "quorum,hung-disks,history,watcher,backups,closed-port";
+const QUICK: &str = "quorum,hung-disks,history,watcher,backups,backup-ahead,closed-port";
 
 #[test]
 #[ignore = "needs etcd"]
@@ -36,6 +36,7 @@ fn each_problem_is_named_reaches_the_pager_and_ends_with_its_remedy() {
         ("history", history().boxed_local()),
         ("watcher", watcher().boxed_local()),
         ("backups", backups().boxed_local()),
+        ("backup-ahead", backup_ahead().boxed_local()),
         ("lost-member", lost_member().boxed_local()),
         ("closed-port", closed_port().boxed_local()),
         ("waiting", waiting_member().boxed_local()),
@@ -470,6 +471,35 @@ async fn backups() {
     fs::remove_dir_all(site.cluster.members[0].data_dir()).unwrap();
     let mut site = site.start().await;
     let problem = site.sees(&["earlier-history"]).await;
+    site.follows(&problem);
+    site.recovers().await;
+}
+
+/// The only member is rolled back to a copy of its directory, which lacks a write that a backup has.
+async fn backup_ahead() {
+    let target = tempfile::tempdir().unwrap();
+    let [dir, copy] = ["backups", "copy"].map(|name| target.path().join(name));
+    fs::create_dir(&dir).unwrap();
+    let mut site = Site::started(1, &[&format!("--backup-dir={}", dir.display())]).await;
+    site.run("kuorum backup now");
+    site.cluster.kill();
+    let data_dir = site.cluster.members[0].data_dir().to_owned();
+    site.run(&format!("cp -a {} {}", data_dir.display(), copy.display()));
+    let mut site = site.start().await;
+    site.run("etcdctl put later write && etcdctl put last write && kuorum backup now");
+    site.cluster.kill();
+    fs::remove_dir_all(&data_dir).and_then(|()| fs::rename(&copy, &data_dir)).unwrap();
+    site.cluster.members[0].flags.push("--force-new-cluster".to_owned());
+    let mut site = site.start().await;
+    site.sees(&["backup-ahead"]).await;
+    site.cluster.kill();
+    site.cluster.members[0].flags.pop();
+    let mut site = site.start().await;
+    let problem = site.sees(&["backup-ahead"]).await;
+    assert!(site.run("kuorum status").contains(&format!("see: {}\n", problem["runbook"].as_str().unwrap())));
+    let (_, rest) = problem["advice"].as_str().unwrap().split_once("--restore-cluster=").unwrap();
+    let branch = rest.split(',').next().unwrap();
+    assert!(site.run(&format!("kuorum keys get later --from {} --cluster {branch}", dir.display())).contains("write"));
     site.follows(&problem);
     site.recovers().await;
 }

@@ -103,6 +103,7 @@ pub use reader::{BackupPlace, BackupReader, route_in};
 pub use replay::HashTiming;
 pub use restore::{BackupFault, check, inventory, inventory_of, open_one};
 pub use selection::BackupTargets;
+pub use state::LaterWrites;
 pub use status::{BackupHandle, BackupRequest, Consent, ListedReach, TakenBackup};
 pub use survey::{BackupSurvey, Founders, OwnBackups, Wanted, survey, survey_dir};
 pub use tail::{RestorableTail, TailHandle, TailStatus};

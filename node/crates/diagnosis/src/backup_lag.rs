@@ -40,6 +40,7 @@ pub(crate) fn problems(remedies: &Remedies<'_>) -> Vec<Problem> {
             "start the member with --backup-to, or activate a backup-target plugin, which a restore leaves off";
         Problem { member: member.name.clone(), ..problem(Warning, "backup-tail", text, advice) }
     }));
+    all.extend(of_partial_target(status));
     let has_tail = |member: &MemberStatus| member.report.as_ref().is_some_and(|report| report.has_backup_tail);
     if status.members.iter().any(has_tail) {
         all.extend(reports(status).filter(|(member, _)| !has_tail(member)).map(|(member, _)| {
@@ -54,6 +55,22 @@ pub(crate) fn problems(remedies: &Remedies<'_>) -> Vec<Problem> {
         all.push(problem(Warning, "backup-behind", text, format!("check the backup target, then run {now}")));
     }
     all
+}
+
+/// Names the members without a target, while others have one. Backups would end once only such members are left.
+fn of_partial_target(status: &ClusterStatusResponse) -> Vec<Problem> {
+    let lacks_target = |member: &&MemberStatus| {
+        member.report.as_ref().is_some_and(|report| report.backups.is_none() && !report.has_backup_tail)
+    };
+    let note = |member: &MemberStatus| {
+        let advice = "start it with the other members' flags and credentials for backups";
+        let note = problem(Note, "backup-partial", "has no backup target, so it can't take over the backups", advice);
+        Problem { member: member.name.clone(), ..note }
+    };
+    if reports(status).next().is_none() {
+        return Vec::new();
+    }
+    status.members.iter().filter(lacks_target).map(note).collect()
 }
 
 /// Adds to the note `no-backups` that a target is loaded. `off` are the plugins that are off, as a restore leaves a
@@ -111,5 +128,21 @@ mod tests {
         };
         let members = [(3, 900), (7, 1), (7, 40), (0, 2)].map(member).into();
         assert_eq!(unsaved_age_ms(&ClusterStatusResponse { members, ..Default::default() }), Some(40));
+    }
+
+    #[test]
+    fn a_member_without_a_target_is_named_if_another_has_one() {
+        let member = |name: &str, backups| MemberStatus {
+            name: name.into(),
+            report: Some(MemberReport { backups, ..Default::default() }),
+            ..Default::default()
+        };
+        let named = |members: Vec<MemberStatus>| {
+            let problems = of_partial_target(&ClusterStatusResponse { members, ..Default::default() });
+            Vec::from_iter(problems.into_iter().map(|problem| problem.member))
+        };
+        let unreachable = MemberStatus::default();
+        assert_eq!(named(vec![member("a", Some(BackupReport::default())), member("b", None), unreachable]), ["b"]);
+        assert!(named(vec![member("a", None), member("b", None)]).is_empty());
     }
 }

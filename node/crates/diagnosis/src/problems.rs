@@ -11,7 +11,7 @@ use kuorum_lifecycle::member_state::{MemberState, Phase};
 use kuorum_policy::jobs::backup_plan::NO_PLAN;
 use kuorum_proto::kuorum::v1::Severity::{Critical, Note, Warning};
 use kuorum_proto::kuorum::v1::{
-    BackupReport, ClusterAlarm, ClusterStatusResponse, MemberReport, MemberStatus, Problem,
+    BackupReport, ClusterAlarm, ClusterStatusResponse, LaterWrites, MemberReport, MemberStatus, Problem,
 };
 use kuorum_state::alarm::LOW_DISKS;
 
@@ -140,9 +140,7 @@ fn of_voters(remedies: &Remedies<'_>) -> Option<Problem> {
             learner.name,
             remedies.command(Command::MemberPromote { id: learner.id })
         ),
-        None => {
-            "add a third: start it with --auto-join, or follow \"Add and promote a learner\" in the manual".to_owned()
-        }
+        None => "add a third: start it with --auto-join, or follow \"Add a member\" in the manual".to_owned(),
     };
     Some(problem(Warning, "two-voters", "the cluster has two voters, so it stops if either fails", advice))
 }
@@ -455,6 +453,7 @@ fn of_backups(remedies: &Remedies<'_>, member: &MemberStatus, report: &BackupRep
         }
         all.push(problem(Warning, "backup-lost", format!("has lost backups: {loss}"), advice));
     }
+    all.extend(report.later_writes.map(|later| of_later_writes(remedies, member, later)));
     if *gaps > 0 {
         let text = "lists backups with a gap: some past revisions can't be restored";
         all.push(problem(Note, "backup-gap", text, format!("{} shows which", backup(BackupAction::List))));
@@ -489,6 +488,18 @@ fn of_backups(remedies: &Remedies<'_>, member: &MemberStatus, report: &BackupRep
         ));
     }
     all
+}
+
+fn of_later_writes(remedies: &Remedies<'_>, member: &MemberStatus, later: LaterWrites) -> Problem {
+    let LaterWrites { revision, branch } = later;
+    let text =
+        format!("was forced or rolled back, and lacks writes that the backups had then, up to revision {revision}");
+    let advice = format!(
+        "to get those writes, follow \"Rehearse a restore\" in the manual with --restore-cluster={branch:x}, before \
+         those backups expire; once nothing of them is needed, run {}",
+        remedies.at([member], Command::Backup(BackupAction::AcceptLoss))
+    );
+    problem(Warning, "backup-ahead", text, advice)
 }
 
 /// Members that share a target all see the same earlier history, so it is reported once.

@@ -260,7 +260,7 @@ fn step_text(remedies: &Remedies<'_>, survivor: &Survivor, step: &Step) -> Strin
         }
         Step::LeaveOut(peer_urls) => format!(
             "do not add the member at {} again as it was, since it has never started; if it is wanted, check its URL, \
-             and follow \"Add and promote a learner\" in the manual",
+             and follow \"Add a member\" in the manual",
             peer_urls.join(",")
         ),
     }

@@ -41,6 +41,7 @@ const PROBLEMS: &[(&str, &str, &str)] = &[
     ("certificate-ending", "has a certificate that expires soon", "no longer reports a certificate that expires soon"),
     ("backup-failed", "fails to take its backups", "no longer reports failed backups"),
     ("backup-lost", "has lost backups", "no longer reports lost backups"),
+    ("backup-ahead", "lacks writes that the backups have", "no longer reports writes that only the backups have"),
     ("backup-behind", "sees that the backups are behind", "no longer warns that the backups are behind"),
     ("backup-tail", "has trouble with the tail of the backups", "no longer reports trouble with the backup tail"),
     ("backup-old", "sees that the last backup is over two days old", "no longer warns of an old backup"),

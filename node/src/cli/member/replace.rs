@@ -258,7 +258,7 @@ impl Replacement {
         let name = self.plan.new.name.clone();
         self.say(&format!(
             "start {name} with an empty data directory. Check the client URLs, and add the other members' flags for \
-             TLS, tokens and plugins:"
+             TLS, tokens, plugins and backups:"
         ));
         let id = format!("{:x}", learner.id);
         output::json_or_line(

@@ -11,7 +11,7 @@ use kuorum_config::BackupConfig;
 use kuorum_config::Options;
 use kuorum_proto::kuorum::v1::{
     Backup, BackupGap, BackupListRequest, BackupListResponse, BackupReport, BackupTakeRequest, BackupTakeResponse,
-    BackupTarget, ClusterStatusRequest, CopyProgress, EarlierHistory,
+    BackupTarget, ClusterStatusRequest, CopyProgress, EarlierHistory, LaterWrites,
 };
 use kuorum_state::cluster::Feature;
 use kuorum_state::policy::backup::ExistingBackup;
@@ -189,6 +189,9 @@ pub(super) async fn report(node: &Node, request: &ClusterStatusRequest) -> Resul
             corrupt: status.corrupt,
             delete_refusal: status.delete_refusal.unwrap_or_default(),
             download_failure: status.download_failure.unwrap_or_default(),
+            later_writes: status
+                .later_writes
+                .map(|later| LaterWrites { revision: later.revision, branch: later.branch }),
             shared_as: status.shared_as,
             keys_trouble: status.keys_trouble.unwrap_or_default().to_owned(),
         })

@@ -44,6 +44,13 @@ impl fmt::Display for LostBackups {
     }
 }
 
+/// The end of a branch that reaches further than this member did when it was forced or rolled back.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct LaterWrites {
+    pub branch: u64,
+    pub revision: i64,
+}
+
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 struct StateFile {
     /// The newest backup that this member took.
@@ -77,6 +84,9 @@ struct StateFile {
     /// The branches that it has left then, the newest first.
     #[serde(default, rename = "left_histories")]
     left_branches: Vec<u64>,
+    /// The writes that it has left behind then, until an operator accepts their loss.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    later_writes: Option<LaterWrites>,
     /// The revision of the last full backup up to which this member checked for gaps.
     gaps_noticed: Option<i64>,
     /// The target of the last listing.
@@ -174,6 +184,14 @@ impl BackupState {
             content.left_branches = left.take(LEFT_BRANCHES_MAX).collect();
             (content.must_fork, content.gaps_noticed) = (false, None);
         })
+    }
+
+    pub(super) fn later_writes(&self) -> Option<LaterWrites> {
+        self.content.later_writes
+    }
+
+    pub(super) fn set_later_writes(&mut self, later_writes: Option<LaterWrites>) -> io::Result<()> {
+        self.update(|content| content.later_writes = later_writes)
     }
 
     pub(super) fn has_left(&self, branch: u64) -> bool {

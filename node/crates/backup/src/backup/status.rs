@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 
 use super::environment::{Clock, SystemClock};
 use super::health::BackupHealth;
+use super::state::LaterWrites;
 use super::survey::OwnBackups;
 use super::tail::TailHandle;
 use super::work::Work;
@@ -123,6 +124,8 @@ pub struct BackupStatus {
     pub delete_refusal: Option<String>,
     /// Why the download for a verification has failed, while it is repeated.
     pub download_failure: Option<String>,
+    /// The writes that only the backups have, since this member was forced or rolled back.
+    pub later_writes: Option<LaterWrites>,
     /// The value of `--restore-cluster` for this cluster, if another has written to the target at the same time.
     pub shared_as: Option<u64>,
     /// Whether the last step has failed.

@@ -8,17 +8,19 @@ use super::BackupRunner;
 use crate::backup::context::Context;
 use crate::backup::history::continuation::{Barrier, Continuation, Evidence, Relation};
 use crate::backup::history::origin::BackupOrigin;
+use crate::backup::state::LaterWrites;
 use crate::backup::tail::pieces::LogPoint;
 use crate::backup::writer::BackupError;
 
 impl BackupRunner {
     /// `all` has the backups of every branch with this cluster's id.
     pub(super) fn choose_branch(&mut self, all: &[ExistingBackup]) -> Result<u64, BackupError> {
-        let deps = &self.deps;
         if self.state.must_fork() {
-            self.warn_of_later_writes(all);
-            self.state.fork(deps.env.random(), all)?;
+            self.record_later_writes(all)?;
+            self.state.fork(self.deps.env.random(), all)?;
         }
+        let deps = &self.deps;
+        deps.handle.update(|status| status.later_writes = self.state.later_writes());
         let evidence = Evidence {
             member: deps.settings.member_id,
             members: &deps.env.members(),
@@ -47,9 +49,9 @@ impl BackupRunner {
         Ok(branch)
     }
 
-    /// Names the writes that a forced or rolled back member leaves behind in its former branch.
-    fn warn_of_later_writes(&self, all: &[ExistingBackup]) {
-        let Some(branch) = self.state.branch() else { return };
+    /// Records the writes that a forced or rolled back member leaves behind in its former branch.
+    fn record_later_writes(&mut self, all: &[ExistingBackup]) -> std::io::Result<()> {
+        let Some(branch) = self.state.branch() else { return Ok(()) };
         let of_backups =
             all.iter().filter(|backup| backup.branch == branch).map(|backup| (backup.index, backup.revision));
         let of_tail = self.listing.pieces.last(branch).map(|last| (last.end.index, last.revision));
@@ -62,7 +64,9 @@ impl BackupRunner {
                 "backup-revision" = revision,
                 cluster = format!("{branch:x}")
             );
+            self.state.set_later_writes(Some(LaterWrites { branch, revision }))?;
         }
+        Ok(())
     }
 }
 

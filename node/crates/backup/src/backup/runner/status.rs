@@ -58,6 +58,10 @@ impl BackupRunner {
         }
         for _ in 0..CONSENT_ATTEMPTS_MAX {
             self.list(chosen)?;
+            if consent.loss {
+                self.state.set_later_writes(None)?;
+                self.deps.handle.update(|status| status.later_writes = None);
+            }
             if !consent.loss && !consent.retention {
                 return Ok(0);
             }

@@ -34,6 +34,8 @@ const ANSWERED_WITHIN: Duration = Duration::from_secs(900);
 const END: &str = "== that was it:";
 /// The line that machines print once if they build the library themselves.
 const ONCE: &str = "building Rust's standard library";
+/// The line with which bash reports a job that a page has killed. It may come during any later command.
+const KILLED_JOB: &str = "bash: line ... Killed ...";
 const LINES_MAX: usize = 10_000;
 /// Stands for text that a page leaves out.
 const ANYTHING: &str = "...";
@@ -59,6 +61,14 @@ pub struct Step {
     printed: Vec<String>,
 }
 
+impl Step {
+    fn is_report(&self) -> bool {
+        ["kuorum status", "kuorum backup list", "kuorum plugin inspect"]
+            .iter()
+            .any(|report| self.command.starts_with(report))
+    }
+}
+
 /// Reads the commands in blocks marked `console`.
 ///
 /// # Panics
@@ -79,6 +89,34 @@ pub fn sessions(page: &str) -> Vec<Step> {
             }
         }
     }
+    steps
+}
+
+/// Reads all blocks of a tutorial, in their order. One marked `sh` is a step that prints nothing. One marked `js` is a
+/// file, whose name is the last code in the text before it.
+///
+/// # Panics
+/// Panics at any other block but those marked `console`, since nothing would check it.
+pub fn tutorial(page: &str) -> Vec<Step> {
+    let mut steps = sessions(page);
+    let parts = Vec::from_iter(page.split("```"));
+    let mut line = 1;
+    for pair in parts.chunks_exact(2) {
+        let (prose, block) = (pair[0], pair[1]);
+        line += prose.matches('\n').count();
+        let command = match block.split_once('\n').expect("a block has lines") {
+            ("console", _) => None,
+            ("sh", script) => Some(script.trim_end().to_owned()),
+            ("js", text) => {
+                let name = prose.rsplit('`').nth(1).expect("the text names the file");
+                Some(format!("cat >{name} <<'END'\n{text}END"))
+            }
+            (mark, _) => panic!("line {line}: no test runs a block marked {mark:?}"),
+        };
+        steps.extend(command.map(|command| Step { line, command, printed: Vec::new() }));
+        line += block.matches('\n').count();
+    }
+    steps.sort_by_key(|step| step.line);
     steps
 }
 
@@ -264,26 +302,32 @@ impl Shell {
         }
     }
 
-    /// Runs the commands of a page.
+    /// Runs the commands of a page. One that only reports a state is repeated until the cluster has reached that state.
     ///
     /// # Panics
     /// Panics when a command fails, or when its output differs from the page.
     pub fn follow(&mut self, page: &str, steps: &[Step]) {
-        for Step { line, command, printed: said } in steps {
-            let (printed, status) = self.run(command);
-            let said: Vec<&str> = said.iter().map(String::as_str).filter(|line| !line.is_empty()).collect();
-            let counts = |line: &&str| !line.is_empty() && !line.starts_with(ONCE);
-            let printed: Vec<&str> = printed.iter().map(String::as_str).filter(counts).collect();
-            let both = format!(
-                "{page}:{line}: {command}\n--- said\n{}\n--- printed\n{}\n---",
-                said.join("\n"),
-                printed.join("\n")
-            );
-            assert!(matches(&said, &printed), "{both}");
-            let last = said.last().copied().unwrap_or_default();
-            let may_fail = last.starts_with("Error: ") || last.starts_with("kuorum plugin ");
-            assert!(status == 0 || may_fail, "ended with {status}: {both}");
+        for step in steps {
+            let deadline = HangDeadline::after(HANG_TIMEOUT);
+            while let Err(difference) = self.take(step) {
+                assert!(step.is_report() && !deadline.has_passed(), "{page}:{}: {difference}", step.line);
+                std::thread::sleep(CHECK_INTERVAL);
+            }
         }
+    }
+
+    fn take(&mut self, step: &Step) -> Result<(), String> {
+        let (printed, status) = self.run(&step.command);
+        let said: Vec<&str> = step.printed.iter().map(String::as_str).filter(|line| !line.is_empty()).collect();
+        let counts = |line: &&str| !line.is_empty() && !line.starts_with(ONCE) && !line_matches(KILLED_JOB, line);
+        let printed: Vec<&str> = printed.iter().map(String::as_str).filter(counts).collect();
+        let last = said.last().copied().unwrap_or_default();
+        let may_fail = step.is_report() || last.starts_with("Error: ") || last.starts_with("kuorum plugin ");
+        if matches(&said, &printed) && (status == 0 || may_fail) {
+            return Ok(());
+        }
+        let (said, printed) = (said.join("\n"), printed.join("\n"));
+        Err(format!("{}\n--- said\n{said}\n--- printed, with exit code {status}\n{printed}\n---", step.command))
     }
 }
 
@@ -326,5 +370,12 @@ mod tests {
             printed: printed.iter().map(|line| (*line).to_owned()).collect(),
         };
         assert_eq!(blocks(page), [step(3, "b", &["..."]), step(4, "c \\\n  d", &["...", "f"])]);
+    }
+
+    #[test]
+    fn each_block_of_a_tutorial_is_a_step() {
+        let page = "```sh\na\nb\n```\nSave `c.js`:\n```js\nd\n```\n```console\n$ e\nf\n```\n```sh\ng\n```\n";
+        let commands = Vec::from_iter(tutorial(page).into_iter().map(|step| step.command));
+        assert_eq!(commands, ["a\nb", "cat >c.js <<'END'\nd\nEND", "e", "g"]);
     }
 }

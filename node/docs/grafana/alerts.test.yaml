@@ -222,7 +222,7 @@ tests:
           - exp_labels: {instance: m0, code: backup-recipients, severity: warning}
             exp_annotations:
               summary: "A member writes backups in plaintext, or for other keys"
-              runbook_url: node/docs/backup-and-restore.md#encrypt-backups
+              runbook_url: node/docs/troubleshooting.md#backup-recipients
   - name: a target that has lost its backups
     interval: 1m
     input_series:
@@ -324,7 +324,7 @@ tests:
           - exp_labels: {job: kuorum, cluster: b, instance: m0, severity: warning}
             exp_annotations:
               summary: "m0 has repaired damaged values: check its disk"
-              runbook_url: node/docs/disaster-recovery.md#repair-of-damaged-values
+              runbook_url: node/docs/reference/recovery.md#repair-of-damaged-values
   - name: a member that is cut off is no lost quorum
     interval: 1m
     input_series:

@@ -101,7 +101,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} has repaired damaged values: check its disk"
-          runbook_url: node/docs/disaster-recovery.md#repair-of-damaged-values
+          runbook_url: node/docs/reference/recovery.md#repair-of-damaged-values
       - alert: KuorumBackupsFail
         expr: increase(kuorum_backup_failures_total[1h]) > 3
         labels:
@@ -142,7 +142,7 @@ groups:
           severity: warning
         annotations:
           summary: "A member writes backups in plaintext, or for other keys"
-          runbook_url: node/docs/backup-and-restore.md#encrypt-backups
+          runbook_url: node/docs/troubleshooting.md#backup-recipients
       - alert: KuorumBackupsUnverified
         expr: max without (instance, pod, state) (kuorum_backup_timestamp_seconds{state="whole"}) - max without (instance, pod, state) (kuorum_backup_timestamp_seconds{state="verified"}) > 172800
         for: 6h
@@ -165,6 +165,13 @@ groups:
         annotations:
           summary: "The backup target of {{ $labels.instance }} has lost its backups: see that it is mounted, and run kuorum backup list"
           runbook_url: node/docs/troubleshooting.md#backup-lost
+      - alert: KuorumBackupAhead
+        expr: kuorum_problem{code="backup-ahead"} > 1
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} was forced or rolled back, and lacks writes that the backups have: see kuorum status"
+          runbook_url: node/docs/troubleshooting.md#backup-ahead
       - alert: KuorumEarlierHistory
         expr: max without (instance, pod) (kuorum_problem{code="earlier-history"}) > 1
         labels:

@@ -1,6 +1,6 @@
-//! Runs the commands of the plugin tutorial, the front page, and the pages on undo and disasters, as a reader would copy them.
+//! Runs the commands of the tutorials, the front page, and the pages on undo and disasters, as a reader would copy them.
 
-use kuorum_tests::guide::{Shell, blocks, pin_dependencies, section, sessions};
+use kuorum_tests::guide::{Shell, blocks, pin_dependencies, section, sessions, tutorial};
 use kuorum_tests::ports::free_ports;
 use kuorum_tests::subject::workspace;
 
@@ -14,6 +14,53 @@ fn ports() -> Vec<(String, String)> {
         [((*client).to_owned(), free_client.to_string()), ((*peer).to_owned(), free_peer.to_string())]
     });
     pairs.collect()
+}
+
+/// Moves the default ports to free ones, for a page that names none. Returns the client's address.
+fn move_default_ports(shell: &mut Shell) -> String {
+    let (client, peer) = free_ports();
+    let client = format!("127.0.0.1:{client}");
+    let peer = format!("http://127.0.0.1:{peer}");
+    shell.run(&format!("export ETCD_LISTEN_CLIENT_URLS=http://{client} ETCD_ADVERTISE_CLIENT_URLS=http://{client}"));
+    shell.run(&format!("export ETCD_LISTEN_PEER_URLS={peer} ETCD_INITIAL_ADVERTISE_PEER_URLS={peer}"));
+    shell.run(&format!("export ETCD_INITIAL_CLUSTER=default={peer}"));
+    shell.run(&format!("export ETCDCTL_ENDPOINTS={client} KUORUM_ENDPOINTS={client}"));
+    client
+}
+
+fn follow_tutorial(name: &str) {
+    let page = format!("node/docs/tutorials/{name}.md");
+    let text = std::fs::read_to_string(workspace().join(&page)).expect("there is such a tutorial");
+    let steps = tutorial(&text);
+    assert!(steps.len() > 7, "{page} has {} commands", steps.len());
+    let home = tempfile::tempdir().unwrap();
+    let mut shell = Shell::start(home.path(), ports());
+    if !text.contains("--listen-client-urls") {
+        move_default_ports(&mut shell);
+    }
+    // On a busy machine, an election that the page does not cause would fail a put.
+    shell.run("export ETCD_ELECTION_TIMEOUT=5000");
+    shell.run("export PATH=$PWD/target/release:$PATH XDG_CACHE_HOME=$PWD/cache");
+    shell.follow(&page, &steps);
+    assert_eq!(shell.run("jobs -r").0.concat(), "", "{page} leaves a member running");
+}
+
+#[test]
+#[ignore = "needs etcd"]
+fn the_tutorial_on_three_members_tells_the_truth() {
+    follow_tutorial("cluster");
+}
+
+#[test]
+#[ignore = "needs etcd"]
+fn the_tutorial_on_backups_tells_the_truth() {
+    follow_tutorial("backups");
+}
+
+#[test]
+#[ignore = "needs etcd"]
+fn the_tutorial_on_a_policy_tells_the_truth() {
+    follow_tutorial("policy");
 }
 
 #[test]
@@ -53,14 +100,7 @@ fn the_front_page_tells_the_truth() {
     );
     let home = tempfile::tempdir().unwrap();
     let mut shell = Shell::start(home.path(), Vec::new());
-    // The page names no ports. Its commands listen where the environment says.
-    let (client, peer) = free_ports();
-    let client = format!("127.0.0.1:{client}");
-    let peer = format!("http://127.0.0.1:{peer}");
-    shell.run(&format!("export ETCD_LISTEN_CLIENT_URLS=http://{client} ETCD_ADVERTISE_CLIENT_URLS=http://{client}"));
-    shell.run(&format!("export ETCD_LISTEN_PEER_URLS={peer} ETCD_INITIAL_ADVERTISE_PEER_URLS={peer}"));
-    shell.run(&format!("export ETCD_INITIAL_CLUSTER=default={peer}"));
-    shell.run(&format!("export ETCDCTL_ENDPOINTS={client} KUORUM_ENDPOINTS={client}"));
+    let client = move_default_ports(&mut shell);
     // A reader leaves this command running and goes on in a second terminal. The binary is built already.
     let (first, others) = steps.split_first().expect("there are commands");
     assert_eq!(first.command, "make run");
@@ -87,13 +127,9 @@ fn deleted_keys_come_back_as_the_page_says() {
     assert!(steps.len() > 7, "the page has {} commands", steps.len());
     let home = tempfile::tempdir().unwrap();
     let mut shell = Shell::start(home.path(), Vec::new());
-    let (client, peer) = free_ports();
-    let client = format!("http://127.0.0.1:{client}");
-    let peer = format!("http://127.0.0.1:{peer}");
-    shell.run(&format!("export PATH=$PWD/target/release:$PATH ETCDCTL_ENDPOINTS={client} KUORUM_ENDPOINTS={client}"));
-    shell.run("export XDG_CACHE_HOME=$PWD/cache");
-    let urls = format!("--listen-client-urls {client} --advertise-client-urls {client} --listen-peer-urls {peer}");
-    shell.run(&format!("kuorum {urls} >log 2>&1 &"));
+    move_default_ports(&mut shell);
+    shell.run("export PATH=$PWD/target/release:$PATH XDG_CACHE_HOME=$PWD/cache");
+    shell.run("kuorum >log 2>&1 &");
     shell.wait_until_healthy("log");
     shell.follow(page, &steps);
 }
@@ -107,9 +143,10 @@ fn a_cluster_that_was_lost_comes_back_as_the_page_says() {
     let starts: Vec<String> = sections.into_iter().flat_map(blocks).map(|step| step.command).collect();
     let (of_etcdctl, mut starts): (Vec<&String>, Vec<&String>) =
         starts.iter().partition(|command| command.starts_with("etcdctl"));
-    let fourth = [of_etcdctl[1], starts.pop().expect("there are starts")];
-    let disasters = std::fs::read_to_string(workspace().join("node/docs/disaster-recovery.md")).expect("it is there");
-    let recovery = section(&disasters, "## Restore a cluster from a snapshot");
+    let [_, add, promote] = of_etcdctl[..] else { panic!("{of_etcdctl:?}") };
+    let start_fourth = starts.pop().expect("there are starts");
+    let snapshots = std::fs::read_to_string(workspace().join("node/docs/snapshots.md")).expect("it is there");
+    let recovery = section(&snapshots, "## Restore a cluster from a snapshot");
     let before = blocks(recovery);
     let restore = recovery.split('`').find(|span| span.starts_with("--restore-from")).expect("it has the flags");
     let restore = restore.replace("=ALL", "=$C");
@@ -149,9 +186,11 @@ fn a_cluster_that_was_lost_comes_back_as_the_page_says() {
     assert!(run("$all put later 1 -w json").contains("\"revision\":1000000"));
 
     // Members have to know each other for some seconds.
-    run(&format!("until {} >added 2>>log; do sleep 0.1; done", fourth[0]));
+    run(&format!("until {add} >added 2>>log; do sleep 0.1; done"));
     run("export $(grep -o 'ETCD_.*' added | tr -d '\"')");
-    run(&format!("{} >>log 2>&1 &", fourth[1]));
+    run(&format!("{start_fourth} >>log 2>&1 &"));
+    let promote = promote.replace("ID", "$(awk '/^Member/ { print $2 }' added)");
+    run(&format!("until {promote} >>log 2>&1; do sleep 0.1; done"));
     let read = run("until etcdctl --endpoints 127.0.0.1:42379 get later --print-value-only 2>>log; do sleep 0.1; done");
     assert_eq!(read.trim(), "1");
 }

@@ -1,4 +1,4 @@
-//! Rules about the documentation. Links must lead somewhere.
+//! Rules about the documentation. Links must lead somewhere, also those that a release has published.
 
 use std::path::{Path, PathBuf};
 
@@ -59,7 +59,9 @@ pub(crate) fn problem_of(from: &Path, link: &str) -> Option<String> {
     let anchor = anchor?;
     let page = std::fs::read_to_string(&path).unwrap_or_default();
     let mut headings = text_of(&page).filter(|(_, line)| line.starts_with('#'));
-    let is_there = headings.any(|(_, line)| anchor_of(line.trim_start_matches('#')) == anchor);
+    let is_there = headings.any(|(_, line)| anchor_of(line.trim_start_matches('#')) == anchor)
+        // A section that has moved leaves such a mark, beside a link to its new place.
+        || page.contains(&format!("<a id=\"{anchor}\"></a>"));
     (!is_there).then(|| format!("{} has no heading #{anchor}", path.display()))
 }
 
@@ -77,6 +79,29 @@ fn every_link_leads_somewhere() {
         }
     }
     assert!(problems.is_empty(), "{}", problems.join("\n"));
+}
+
+#[test]
+fn the_links_of_earlier_releases_lead_somewhere() {
+    let list = std::fs::read_to_string(workspace().join("tests/data/golden/links.txt")).unwrap();
+    let front = workspace().join("README.md");
+    let mut problems = Vec::new();
+    for (page, anchors) in list.lines().map(|line| line.split_once(' ').unwrap()) {
+        problems.extend(anchors.split(' ').filter_map(|anchor| problem_of(&front, &format!("{page}#{anchor}"))));
+    }
+    assert!(list.lines().count() > 30 && problems.is_empty(), "{}", problems.join("\n"));
+}
+
+#[test]
+fn the_index_has_every_page_of_the_manual() {
+    let manual = workspace().join("node/docs");
+    let index = std::fs::read_to_string(manual.join("README.md")).unwrap();
+    let mut pages = Vec::new();
+    pages_below(&manual, &mut pages);
+    for page in pages.iter().map(|page| page.strip_prefix(&manual).unwrap().display().to_string()) {
+        // The tour has an index of its own.
+        assert!(page == "README.md" || page.starts_with("tour/") || index.contains(&format!("]({page})")), "{page}");
+    }
 }
 
 #[test]

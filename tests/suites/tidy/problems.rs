@@ -1,4 +1,4 @@
-//! No problem of `kuorum status` goes without a drill, an alert rule and a section of the manual. Notes need only be explained.
+//! No problem of `kuorum status` goes without a drill, an alert rule and a section of the manual. Notes need only the section.
 //! No alert goes without a severity and a page of the manual.
 
 use crate::documents::problem_of;
@@ -28,10 +28,14 @@ fn each_problem_has_a_drill_a_rule_and_a_section() {
     let seen: String = drills.split(".sees(&[").skip(1).filter_map(|rest| rest.split(']').next()).collect();
     assert!(codes.len() > 20, "{codes:?}");
     for (code, is_note) in codes {
-        assert!(
-            manual.contains(&if is_note { format!("`{code}`") } else { format!("### {code}\n") }),
-            "{code} has no section"
-        );
+        let (_, rest) = manual.split_once(&format!("### {code}\n")).unwrap_or_else(|| panic!("{code} has no section"));
+        let section = rest.split("\n#").next().unwrap();
+        // `status` prints this path, so the problem and its alerts lead to one entry.
+        let url = format!("runbook_url: node/docs/troubleshooting.md#{code}\n");
+        for alert in rules.split("- alert: ").filter(|alert| alert.contains(&format!(r#"code="{code}""#))) {
+            let name = alert.lines().next().unwrap();
+            assert!(alert.contains(&url) && section.contains(name), "{name} and the section {code} do not match");
+        }
         assert!(is_note || rules.contains(&format!(r#"kuorum_problem{{code="{code}"}}"#)), "{code} has no alert rule");
         assert!(is_note || seen.contains(&format!("{code:?}")), "{code} has no drill");
     }

@@ -33,8 +33,10 @@ pub(super) struct Site {
     root: TempDir,
 }
 
+/// The pages with the procedures.
 pub(super) fn manual() -> String {
-    fs::read_to_string(workspace().join("node/docs/disaster-recovery.md")).unwrap()
+    let pages = ["disaster-recovery.md", "corruption.md", "snapshots.md", "reference/recovery.md"];
+    pages.map(|page| fs::read_to_string(workspace().join("node/docs").join(page)).unwrap()).concat()
 }
 
 /// The parts of a text that stand in backticks.

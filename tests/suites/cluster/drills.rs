@@ -486,7 +486,10 @@ async fn backup_ahead() {
     let data_dir = site.cluster.members[0].data_dir().to_owned();
     site.run(&format!("cp -a {} {}", data_dir.display(), copy.display()));
     let mut site = site.start().await;
-    site.run("etcdctl put later write && etcdctl put last write && kuorum backup now");
+    for key in ["later", "last"] {
+        site.cluster.client(0).put(key, "write").await.unwrap();
+    }
+    site.run("kuorum backup now");
     site.cluster.kill();
     fs::remove_dir_all(&data_dir).and_then(|()| fs::rename(&copy, &data_dir)).unwrap();
     site.cluster.members[0].flags.push("--force-new-cluster".to_owned());

@@ -25,7 +25,7 @@ use crate::cluster::closed_port::{close_port, open_port};
 use crate::cluster::{Watching, corruption, repair, waiting};
 
 /// The drills of `make test-all`. The variable KUORUM_DRILLS names others, or `all`.
-const QUICK: &str = "quorum,hung-disks,history,watcher,backups,backup-ahead,closed-port";
+const QUICK: &str = "quorum,hung-disks,history,watcher,backups,backup-ahead,forced-behind,closed-port";
 
 #[test]
 #[ignore = "needs etcd"]
@@ -36,7 +36,8 @@ fn each_problem_is_named_reaches_the_pager_and_ends_with_its_remedy() {
         ("history", history().boxed_local()),
         ("watcher", watcher().boxed_local()),
         ("backups", backups().boxed_local()),
-        ("backup-ahead", backup_ahead().boxed_local()),
+        ("backup-ahead", backup_ahead(&[]).boxed_local()),
+        ("forced-behind", backup_ahead(&["--force-new-cluster"]).boxed_local()),
         ("lost-member", lost_member().boxed_local()),
         ("closed-port", closed_port().boxed_local()),
         ("waiting", waiting_member().boxed_local()),
@@ -475,8 +476,9 @@ async fn backups() {
     site.recovers().await;
 }
 
-/// The only member is rolled back to a copy of its directory, which lacks a write that a backup has.
-async fn backup_ahead() {
+/// The only member is rolled back to a copy of its directory, which lacks a write that a backup has. It starts
+/// once with `flags`.
+async fn backup_ahead(flags: &[&str]) {
     let target = tempfile::tempdir().unwrap();
     let [dir, copy] = ["backups", "copy"].map(|name| target.path().join(name));
     fs::create_dir(&dir).unwrap();
@@ -492,17 +494,20 @@ async fn backup_ahead() {
     site.run("kuorum backup now");
     site.cluster.kill();
     fs::remove_dir_all(&data_dir).and_then(|()| fs::rename(&copy, &data_dir)).unwrap();
-    site.cluster.members[0].flags.push("--force-new-cluster".to_owned());
+    let own_flags = site.cluster.members[0].flags.clone();
+    site.cluster.members[0].flags.extend(flags.iter().map(ToString::to_string));
     let mut site = site.start().await;
     site.sees(&["backup-ahead"]).await;
     site.cluster.kill();
-    site.cluster.members[0].flags.pop();
+    site.cluster.members[0].flags = own_flags;
     let mut site = site.start().await;
     let problem = site.sees(&["backup-ahead"]).await;
     assert!(site.run("kuorum status").contains(&format!("see: {}\n", problem["runbook"].as_str().unwrap())));
     let (_, rest) = problem["advice"].as_str().unwrap().split_once("--restore-cluster=").unwrap();
     let branch = rest.split(',').next().unwrap();
-    assert!(site.run(&format!("kuorum keys get later --from {} --cluster {branch}", dir.display())).contains("write"));
+    let rehearsal = [format!("--restore-from={}", dir.display()), format!("--restore-cluster={branch}")];
+    let rehearsal = Site::started(1, &rehearsal.each_ref().map(String::as_str)).await;
+    assert!(rehearsal.run("kuorum keys get last").contains("write"));
     site.follows(&problem);
     site.recovers().await;
 }

@@ -492,11 +492,13 @@ fn of_backups(remedies: &Remedies<'_>, member: &MemberStatus, report: &BackupRep
 
 fn of_later_writes(remedies: &Remedies<'_>, member: &MemberStatus, later: LaterWrites) -> Problem {
     let LaterWrites { revision, branch } = later;
-    let text =
-        format!("was forced or rolled back, and lacks writes that the backups had then, up to revision {revision}");
+    let text = format!(
+        "lacks writes that the backups have, up to revision {revision}: it was forced or rolled back, or a copy of it \
+         has run"
+    );
     let advice = format!(
-        "to get those writes, follow \"Rehearse a restore\" in the manual with --restore-cluster={branch:x}, before \
-         those backups expire; once nothing of them is needed, run {}",
+        "to get those writes, follow \"Rehearse a restore\" in the manual with --restore-cluster={branch:x}, and \
+         copy them from there; once nothing of them is needed, run {}",
         remedies.at([member], Command::Backup(BackupAction::AcceptLoss))
     );
     problem(Warning, "backup-ahead", text, advice)

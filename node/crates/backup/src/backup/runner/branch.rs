@@ -16,7 +16,8 @@ impl BackupRunner {
     /// `all` has the backups of every branch with this cluster's id.
     pub(super) fn choose_branch(&mut self, all: &[ExistingBackup]) -> Result<u64, BackupError> {
         if self.state.must_fork() {
-            self.record_later_writes(all)?;
+            let wal_end = self.deps.settings.wal_end;
+            self.record_later_writes(all, |end| end > wal_end)?;
             self.state.fork(self.deps.env.random(), all)?;
         }
         let deps = &self.deps;
@@ -42,29 +43,28 @@ impl BackupRunner {
                 let message =
                     "the newest backup is of another cluster with the same id; backups continue as a new history";
                 warn!(message, id = foreign.as_str());
-                deps.env.random()
+                self.record_later_writes(all, |_| true)?;
+                self.deps.env.random()
             }
         };
         self.state.set_branch(branch)?;
         Ok(branch)
     }
 
-    /// Records the writes that a forced or rolled back member leaves behind in its former branch.
-    fn record_later_writes(&mut self, all: &[ExistingBackup]) -> std::io::Result<()> {
+    /// Records the writes that this member leaves behind in its branch, if it `lacks` the entry that ends the branch.
+    fn record_later_writes(&mut self, all: &[ExistingBackup], lacks: impl Fn(Index) -> bool) -> std::io::Result<()> {
         let Some(branch) = self.state.branch() else { return Ok(()) };
         let of_backups =
             all.iter().filter(|backup| backup.branch == branch).map(|backup| (backup.index, backup.revision));
         let of_tail = self.listing.pieces.last(branch).map(|last| (last.end.index, last.revision));
-        if let Some((_, revision)) =
-            of_backups.chain(of_tail).max().filter(|(index, _)| *index > self.deps.settings.wal_end.get())
-        {
+        if let Some((_, revision)) = of_backups.chain(of_tail).max().filter(|(index, _)| lacks(Index::new(*index))) {
             warn!(
-                "the backups have writes that this member lacks; `kuorum keys diff --from` shows them, until retention \
-                 deletes those backups",
+                "the backups have writes that this member lacks; `kuorum keys diff --from` shows them",
                 "backup-revision" = revision,
                 cluster = format!("{branch:x}")
             );
             self.state.set_later_writes(Some(LaterWrites { branch, revision }))?;
+            self.deps.handle.update(|status| status.later_writes = self.state.later_writes());
         }
         Ok(())
     }

@@ -30,8 +30,8 @@ pub(super) fn check(source: &Source<'_>, cluster: &Cluster, keys: KeyRange<'_>) 
         if current > end {
             source.warnings.add(format!(
                 "no moment is named, so the source is read at its end, revision {end}. The cluster has gone on to \
-                 revision {current}, and the writes between there and the mistake are missing. Find the moment with \
-                 `kuorum keys log`, and name it without --from"
+                 revision {current}. If you undo a mistake, the source lacks the writes just before it: find its \
+                 moment with `kuorum keys log`, and name that without --from"
             ));
         }
     }

@@ -25,7 +25,7 @@ package: go-present ## the tarball, .deb, image and chart, for your own machines
 	$(if $(PACKAGE_BIN),,$(CARGO) build --release --locked --package kuorum --bin kuorum)
 	node/packaging/build.sh "$(or $(PACKAGE_BIN),$(TARGET)/release/kuorum)" "$(PACKAGE_DIR)"
 
-# The packages for distribution, for amd64 and arm64. node/docs/installing.md lists the variables.
+# The packages for distribution, for amd64 and arm64. .github/CONTRIBUTING.md lists the variables.
 release: go-present ## the packages for distribution, for amd64 and arm64
 	PROFILE=$(CARGO_PROFILE) node/packaging/release.sh "$(PACKAGE_DIR)"
 

@@ -4,7 +4,7 @@
 #        release.sh --advisories
 #
 # Makes the packages for distribution, on Debian on amd64. With --build it only builds one binary, and prints its path.
-# node/docs/installing.md lists the variables.
+# .github/CONTRIBUTING.md lists the variables.
 set -euo pipefail
 shopt -s inherit_errexit
 

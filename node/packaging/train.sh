@@ -2,7 +2,8 @@
 # Usage: train.sh
 #
 # Makes the profile for a profile-guided build on amd64, and prints its path. It builds an instrumented binary, and runs the
-# benchmarks on it. release.sh calls it, with the RUSTFLAGS of the final build.
+# benchmarks on it. release.sh calls it, with the RUSTFLAGS of the final build. The same source, compiler and flags are trained only
+# once, so an interrupted release resumes its final build.
 set -euo pipefail
 shopt -s inherit_errexit
 
@@ -28,6 +29,14 @@ target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 counts=$target/pgo/counts
 profdata=$(rustc --print target-libdir)/../bin/llvm-profdata
 
+inputs=$(git ls-tree HEAD Cargo.lock Cargo.toml proto node/{Cargo.toml,crates,src,packaging/train.sh} && rustc -vV && echo "${RUSTFLAGS:-}")
+trained=$target/pgo/trained-$(sha256sum <<<"$inputs" | cut -c 1-16)
+if [ -e "$trained" ]; then
+  echo "This source was trained already. To train it again, delete $trained" >&2
+  realpath "$trained"
+  exit
+fi
+
 env -u RUSTFLAGS -u CFLAGS cargo build --locked --release -p kuorum-tests --features programs --bin bench
 # Zig can't link the profiler's runtime, so this build uses the system's linker.
 # Each crate is instrumented before LTO, so the quicker kind of LTO gives the same counts.
@@ -42,4 +51,5 @@ bench "${TLS_ROWS[@]}" -- --tls
 # A new name changes the RUSTFLAGS, so that Cargo rebuilds every crate.
 profile=$target/pgo/$(sha256sum "$target/pgo/merged" | cut -c 1-16).profdata
 mv "$target/pgo/merged" "$profile"
+ln -sf "${profile##*/}" "$trained"
 echo "$profile"

@@ -148,3 +148,23 @@ async fn a_rehearsal_in_the_same_target_is_never_restored_in_place_of_production
     assert!(refused.refusal().contains("name one by --restore-cluster"), "{refused:?}");
     assert!(refused.refusal().contains(&format!("{:x}", header.cluster_id)), "{refused:?}");
 }
+
+#[tokio::test]
+async fn turning_encryption_on_or_off_loses_nothing_in_silence() {
+    let (target, key) = (Target::new(), tempfile::NamedTempFile::new().unwrap());
+    fs::write(&key, SECRET_KEY).unwrap();
+    let identity = format!("--restore-identity={}", key.path().display());
+    let mut member = target.member(&[]).await;
+    write_and_back_up(&member, &[]).await;
+    member.kill();
+    let next = Target::new();
+    let restored = next.member(&[&format!("--restore-from={}", target.path()), &identity]).await;
+    restored.wait_for_log("new backups are not encrypted");
+    member.flags.push(format!("--backup-recipients={LOST_KEY}"));
+    member.start_ready().await;
+    write_and_back_up(&member, &[]).await;
+    member.kill();
+    let refused = target.restore(&[&identity]);
+    let (_, offer) = refused.err.split_once("Only if that key is gone for good").expect(&refused.err);
+    assert!(offer.contains("--restore-revision"), "{refused:?}");
+}

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::warn;
-use kuorum_config::{Config, Url};
+use kuorum_config::{Config, Options, Url};
 use kuorum_state::cluster::{ClusterId, Level, Member, MemberId, MemberIdentity};
 use kuorum_wal::LogOptions;
 
@@ -54,6 +54,15 @@ pub fn warn_if_unfit(config: &Config) {
              by --auto-join or --rebuild-if-damaged, is refused until it is corrected",
             error = unfit
         );
+    }
+}
+
+/// Warns a member that restores encrypted backups, and would go on to write plaintext ones.
+pub(crate) fn warn_if_encryption_ends(config: &Config, options: &Options) {
+    let has_identity = config.restore.as_ref().is_some_and(|restore| restore.identity.is_some());
+    let has_target = config.backup.dir.is_some() || options.backup_to.is_some();
+    if has_identity && has_target && config.backup.recipients.is_empty() {
+        warn!("new backups are not encrypted: --restore-identity only reads; add --backup-recipients");
     }
 }
 

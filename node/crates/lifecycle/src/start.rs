@@ -282,6 +282,7 @@ impl Start<'_> {
             data.dir.guard_against_etcd();
         }
         flags::warn_if_unfit(config);
+        flags::warn_if_encryption_ends(config, self.parts.options);
         if let Some(from) = config.restore.as_ref().filter(|_| !self.has_made_data) {
             info!("the data directory is in use already; the snapshot is ignored", "restore-from" = from.file);
         }

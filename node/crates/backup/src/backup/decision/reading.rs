@@ -20,6 +20,7 @@ use crate::backup::gap::describe_end;
 use crate::backup::history::Doubt;
 use crate::backup::inventory::{Inventory, InventoryItem, Link, Start};
 use crate::backup::tail::pieces::PieceId;
+use crate::encryption::NO_KEY_FITS;
 
 const NO_FULL_BACKUP: &str = "there is no full backup";
 
@@ -321,8 +322,19 @@ impl Reading<'_> {
         let cluster = names.get(&end.branch).filter(|_| names.len() > 1);
         let cluster = cluster.map(|name| format!(" {} {name:x}", spelling.flag("cluster"))).unwrap_or_default();
         let flag = spelling.flag("revision");
-        let text = format!("{shortfall}; for the newest state before it, add {flag} {}{cluster}", end.revision);
+        let remedy = self.unless_key_is_found(end);
+        let text = format!("{shortfall}; {remedy}for the newest state before it, add {flag} {}{cluster}", end.revision);
         NoRoute { text, fallback: route.into_iter().map(|link| link.backup.clone()).collect(), is_damaged: true }
+    }
+
+    /// Begins the offer of the state at `end`, if later writes may lack only their key. The offer would drop them.
+    fn unless_key_is_found(&self, end: &ExistingBackup) -> &'static str {
+        let is_locked =
+            |failed: &Unreadable| failed.backup.order() > end.order() && failed.reason.contains(NO_KEY_FITS);
+        match self.unreadable.iter().any(is_locked) {
+            true => "give the key that opens it, and nothing is lost. Only if that key is gone for good: ",
+            false => "",
+        }
     }
 
     /// Refuses a revision or a time, and names the restore points on both sides of it.
@@ -350,7 +362,8 @@ impl Reading<'_> {
             }
             (reason, false) => {
                 let reason = reason.map(|reason| format!(", since {reason}")).unwrap_or_default();
-                format!("no backup reaches that moment{reason}: the nearest that can be restored is {nearest}")
+                let remedy = before.map(|end| self.unless_key_is_found(end)).unwrap_or_default();
+                format!("no backup reaches that moment{reason}: {remedy}the nearest that can be restored is {nearest}")
             }
         };
         NoRoute { fallback: fallback.into_iter().map(|link| link.backup.clone()).collect(), ..text.into() }

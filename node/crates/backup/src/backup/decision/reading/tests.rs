@@ -327,3 +327,22 @@ fn clusters_that_share_a_target_are_told_apart() {
         (Ok(10), Ok(11))
     );
 }
+
+#[test]
+fn a_missing_key_is_named_before_an_earlier_state_is_offered() {
+    let objects = objects();
+    let inventory = inventory(&objects);
+    let refusal = |point, reason: &str| {
+        let failure = |object: &ListedObject| Unreadable {
+            backup: inventory.link(&object.meta.id).unwrap().backup.clone(),
+            reason: reason.to_owned(),
+        };
+        let unreadable = Vec::from_iter(objects[3..].iter().map(failure));
+        Reading { unreadable: &unreadable, ..reading(&inventory, point) }.route().unwrap_err().text
+    };
+    for point in [RestorePoint::Newest, revision(400)] {
+        let text = refusal(point, NO_KEY_FITS);
+        assert!(text.split_once("Only if that key is gone for good").unwrap().1.contains("250"), "{text}");
+        assert!(!refusal(point, "its checksum is wrong").contains("key"));
+    }
+}

@@ -72,12 +72,18 @@ impl Removals {
     }
 }
 
+/// The expired backups that may go, and the backup that must be read back before more of them may.
+#[derive(Default)]
+struct Replaced {
+    backups: Vec<String>,
+    awaited: Option<String>,
+}
+
 impl Situation<'_> {
     pub(in crate::backup) fn decide(&self) -> Removals {
         let is_own_unread = |backup: &&ExistingBackup| self.is_settled(backup) && self.of(backup) == Evidence::Written;
         let unread = self.backups.iter().filter(is_own_unread).chain(self.inherited());
-        let mut awaited = None;
-        let backups = self.replaced_backups(&mut awaited);
+        let Replaced { backups, awaited } = self.replaced_backups();
         let mut to_read = unread.map(|backup| backup.id.clone()).chain(awaited.clone()).collect();
         let pieces = if self.is_in_doubt { Vec::new() } else { self.replaced_pieces(&mut to_read) };
         Removals { to_read, awaited, backups, pieces }
@@ -105,22 +111,22 @@ impl Situation<'_> {
     }
 
     /// The expired backups that a sound chain, which stays, has all entries of.
-    fn replaced_backups(&self, awaited: &mut Option<String>) -> Vec<String> {
+    fn replaced_backups(&self) -> Replaced {
         let expired: BTreeSet<&String> = self.expired.iter().collect();
         let due = || self.backups.iter().filter(|backup| expired.contains(&backup.id));
-        let Some(wanted) = due().map(|backup| backup.index).max() else { return Vec::new() };
+        let Some(wanted) = due().map(|backup| backup.index).max() else { return Replaced::default() };
         let staying = self.backups.iter().filter(|backup| backup.base.is_none() && !expired.contains(&backup.id));
         if due().map(|backup| backup.revision).max().is_some_and(|revision| self.leans_on(revision, &expired)) {
-            return Vec::new();
+            return Replaced::default();
         }
         let usable = staying.filter(|full| self.of(full) == Evidence::Sound || self.can_read(full));
         // One that is known to be sound saves a download.
         let rank = |full: &&'_ ExistingBackup| (full.index >= wanted && self.of(full) == Evidence::Sound, full.index);
-        let Some(full) = usable.max_by_key(rank) else { return Vec::new() };
-        let mut reached = None;
+        let Some(full) = usable.max_by_key(rank) else { return Replaced::default() };
+        let (mut reached, mut awaited) = (None, None);
         for backup in chain_from(self.backups, full).into_iter().take_while(|backup| !expired.contains(&backup.id)) {
             if self.of(backup) != Evidence::Sound {
-                *awaited = self.can_read(backup).then(|| backup.id.clone());
+                awaited = self.can_read(backup).then(|| backup.id.clone());
                 break;
             }
             reached = Some(backup.index);
@@ -129,7 +135,7 @@ impl Situation<'_> {
             }
         }
         let replaced = due().filter(|backup| Some(backup.index) <= reached).map(|backup| backup.id.clone());
-        deletable(self.backups, &Vec::from_iter(replaced))
+        Replaced { backups: deletable(self.backups, &Vec::from_iter(replaced)), awaited }
     }
 
     /// Whether promised moments may depend on the expired backups up to a revision. Those before the next intact chain

@@ -31,16 +31,7 @@ pub(crate) fn problems(remedies: &Remedies<'_>) -> Vec<Problem> {
         let advice = format!("check the backup target; {list} shows how far the backups reach");
         Problem { member: member.name.clone(), ..problem(Warning, "backup-tail", text, advice) }
     }));
-    let lacks_target = |member: &&MemberStatus| {
-        member.report.as_ref().is_some_and(|report| report.has_backup_tail && report.backups.is_none())
-    };
-    all.extend(status.members.iter().filter(lacks_target).map(|member| {
-        let text = "has --backup-tail-interval, but no backup target";
-        let advice =
-            "start the member with --backup-to, or activate a backup-target plugin, which a restore leaves off";
-        Problem { member: member.name.clone(), ..problem(Warning, "backup-tail", text, advice) }
-    }));
-    all.extend(of_partial_target(status));
+    all.extend(of_missing_targets(status));
     let has_tail = |member: &MemberStatus| member.report.as_ref().is_some_and(|report| report.has_backup_tail);
     if status.members.iter().any(has_tail) {
         all.extend(reports(status).filter(|(member, _)| !has_tail(member)).map(|(member, _)| {
@@ -57,20 +48,25 @@ pub(crate) fn problems(remedies: &Remedies<'_>) -> Vec<Problem> {
     all
 }
 
-/// Names the members without a target, while others have one. Backups would end once only such members are left.
-fn of_partial_target(status: &ClusterStatusResponse) -> Vec<Problem> {
-    let lacks_target = |member: &&MemberStatus| {
-        member.report.as_ref().is_some_and(|report| report.backups.is_none() && !report.has_backup_tail)
+/// Names the members that need a target: they have a tail, or others have a target. Backups would end once only such
+/// members are left.
+fn of_missing_targets(status: &ClusterStatusResponse) -> Vec<Problem> {
+    let has_backups = reports(status).next().is_some();
+    let of_member = |member: &MemberStatus| {
+        let report = member.report.as_ref().filter(|report| report.backups.is_none())?;
+        let found = if report.has_backup_tail {
+            let advice =
+                "start the member with --backup-to, or activate a backup-target plugin, which a restore leaves off";
+            problem(Warning, "backup-tail", "has --backup-tail-interval, but no backup target", advice)
+        } else if has_backups {
+            let advice = "start it with the other members' flags and credentials for backups";
+            problem(Note, "backup-partial", "has no backup target, so it can't take over the backups", advice)
+        } else {
+            return None;
+        };
+        Some(Problem { member: member.name.clone(), ..found })
     };
-    let note = |member: &MemberStatus| {
-        let advice = "start it with the other members' flags and credentials for backups";
-        let note = problem(Note, "backup-partial", "has no backup target, so it can't take over the backups", advice);
-        Problem { member: member.name.clone(), ..note }
-    };
-    if reports(status).next().is_none() {
-        return Vec::new();
-    }
-    status.members.iter().filter(lacks_target).map(note).collect()
+    status.members.iter().filter_map(of_member).collect()
 }
 
 /// Adds to the note `no-backups` that a target is loaded. `off` are the plugins that are off, as a restore leaves a
@@ -138,7 +134,7 @@ mod tests {
             ..Default::default()
         };
         let named = |members: Vec<MemberStatus>| {
-            let problems = of_partial_target(&ClusterStatusResponse { members, ..Default::default() });
+            let problems = of_missing_targets(&ClusterStatusResponse { members, ..Default::default() });
             Vec::from_iter(problems.into_iter().map(|problem| problem.member))
         };
         let unreachable = MemberStatus::default();

@@ -77,6 +77,12 @@ stage_licences() { # stage_licences DIRECTORY
   [ -n "$NOTICES" ] || echo "$NOT_FOR_DISTRIBUTION" >"$1/THIRD-PARTY-NOTICES"
 }
 
+# The pages keep their paths, since they link to each other, and `kuorum status` and the alerts name them.
+stage_manual() ( # stage_manual DIRECTORY
+  cd "$root"
+  find README.md node/*.md node/docs plugin-sdk/*.md {plugin-sdk,plugins}/*/README.md -type f -exec install -D -m 644 {} "$1/{}" \;
+)
+
 stage() { # stage BINARY fills $prefix with the files that belong in /usr or /usr/local
   local share=$prefix/share
   mkdir -p "$prefix/bin" "$share"/{bash-completion/completions,zsh/site-functions,fish/vendor_completions.d}
@@ -90,6 +96,7 @@ stage() { # stage BINARY fills $prefix with the files that belong in /usr or /us
   gzip --no-name -9 "$share"/man/man1/*
   stage_licences "$share/doc/kuorum"
   gzip --no-name -9 <"$root/node/CHANGELOG.md" >"$share/doc/kuorum/changelog.gz"
+  stage_manual "$share/doc/kuorum"
 }
 
 make_deb() {

@@ -16,10 +16,12 @@ pub(super) fn completions(shell: Shell) -> String {
     String::from_utf8_lossy(&script).into_owned()
 }
 
-/// Adds the list of commands to the server's help, after its first paragraph.
+/// Adds the list of commands and the place of the manual to the server's help, after its first paragraph.
 pub fn with_commands(help: &str) -> String {
     let (usage, flags) = help.split_once("\n\n").unwrap_or((help, ""));
-    format!("{usage}\n\n{}\n{flags}", kuorum_client::help::commands(&syntax::tree(), syntax::COMMANDS))
+    let commands = kuorum_client::help::commands(&syntax::tree(), syntax::COMMANDS);
+    let manual = "The manual begins at node/docs/README.md, in the source and in a package's share/doc/kuorum.";
+    format!("{usage}\n{manual}\n\n{commands}\n{flags}")
 }
 
 pub(super) fn write_pages(dir: &Path) -> Result<()> {

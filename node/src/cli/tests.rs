@@ -29,6 +29,7 @@ fn the_help_of_the_server_lists_every_command_before_the_flags() {
         assert_eq!(commands.matches(&format!("\n  {} ", command.get_name())).count(), 1, "{opening}");
     }
     assert!(commands.find("\n  keys ") < commands.find("\n  snapshot "), "{opening}");
+    assert!(commands.contains("node/docs/README.md"), "{opening}");
     assert!(flags.contains("--backup-to") && opening.lines().count() <= 36, "{opening}");
 }
 

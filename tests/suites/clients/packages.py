@@ -83,6 +83,7 @@ def check_tarball(packages: Path, scratch: Path) -> None:
     run("tar", "-xf", only(packages, f"*-{native()}.tar.gz"), "-C", prefix, "--strip-components=1")
     for name in ["man/man1/kuorum.1.gz", "bash-completion/completions/kuorum", "doc/kuorum/LICENSE", "doc/kuorum/LICENSE-preact"]:
         assert (prefix / "share" / name).stat().st_size > 0, name
+    assert "\n### backup-ahead\n" in (prefix / "share/doc/kuorum/node/docs/troubleshooting.md").read_text()
     assert ".symtab" not in run("readelf", "--sections", prefix / "bin/kuorum")
     check_put([prefix / "bin/kuorum"], scratch / "tarball.log", prefix / "data")
 

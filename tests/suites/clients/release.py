@@ -5,8 +5,10 @@ Checks the packages of `make release`. The amd64 members run in a copy of ROOT/l
 under qemu-user, on the glibc of its image.
 """
 
+import base64
 import filecmp
 import os
+import re
 import shutil
 import sys
 import tempfile
@@ -47,10 +49,14 @@ def unpack(packages: Path, number: int, architecture: str) -> None:
     print(f"ok: the packages for {architecture} have one binary, the notices and the SBOM")
 
 
-def put(cluster: Cluster, number: int, value: str) -> str:
+def encoded(text: str) -> str:
+    return base64.b64encode(text.encode()).decode()
+
+
+def put(cluster: Cluster, number: int, value: str, key: str = "YQ==") -> str:
     """Returns "ok", or the reason of the failure."""
     try:
-        cluster.ask(number, "kv/put", key="YQ==", value=value)
+        cluster.ask(number, "kv/put", key=key, value=value)
     except OSError as error:
         return error.read().decode() if isinstance(error, HTTPError) else str(error)
     return "ok"
@@ -79,9 +85,40 @@ def check_cluster() -> None:
     print("ok: each architecture opens the data of the other")
 
 
+def check_operation(architecture: str) -> None:
+    """One member loads the README's script and backs up. A second one restores that backup. All commands are the package's."""
+    os.environ["ARM64_MEMBER"] = "n0" if architecture == "arm64" else ""
+    program = ["./qemu", "../arm64/bin/kuorum"] if architecture == "arm64" else ["bin/kuorum"]
+    first, second, backups = (Path(f"{architecture}-{name}") for name in ["first", "second", "backups"])
+    for directory in [first, second, backups]:
+        directory.mkdir()
+    readme = Path(f"../{architecture}/share/doc/kuorum/README.md").read_text()
+    Path("replicas.js").write_text(re.findall(r"```js\n(.*?)```", readme, re.DOTALL)[0])
+
+    key = encoded("/apps/web")
+
+    def is_enforced(cluster: Cluster) -> bool:
+        return "needs 1 to 9 replicas" in put(cluster, 0, encoded("300"), key=key)
+
+    cluster = Cluster(first, 1, flags=[f"--backup-to={backups}"], variables=())
+    for arguments in [["load", "replicas.js", "--wait=600", "--deadline-ms=1000"], ["activate", "replicas"]]:
+        run(*program, "plugin", *arguments, f"--endpoints=127.0.0.1:{cluster.ports[0]}")
+    assert put(cluster, 0, encoded("3"), key=key) == "ok"
+    assert is_enforced(cluster)
+    run(*program, "backup", "now", f"--endpoints=127.0.0.1:{cluster.ports[0]}")
+    cluster.stop()
+    shutil.rmtree(first / "n0")
+    run(*program, "backup", "verify", backups)
+    cluster = Cluster(second, 1, flags=[f"--restore-from={backups}"], variables=())
+    wait_for("the restored member enforces the script", lambda: is_enforced(cluster), 600)
+    assert cluster.ask(0, "kv/range", key=key)["kvs"][0]["value"] == encoded("3")
+    cluster.stop()
+    print(f"ok: on {architecture}, a member serves, loads a script, backs up and restores")
+
+
 def main(packages: Path, old_root: Path) -> None:
     if not (old_root / "lib64/libc-2.28.so").exists():
-        sys.exit(f"{old_root} has no lib64/libc-2.28.so: set GLIBC_ROOT as node/docs/installing.md says")
+        sys.exit(f"{old_root} has no lib64/libc-2.28.so: set GLIBC_ROOT as .github/CONTRIBUTING.md says")
     assert run("sha256sum", "--check", "SHA256SUMS", cwd=packages).count(": OK") == 7
     scratch = Path(tempfile.mkdtemp())
     print(f"After a failure, the logs stay in {scratch}")
@@ -98,6 +135,8 @@ def main(packages: Path, old_root: Path) -> None:
         Path(name).chmod(0o755)
     run("./qemu", "../image-arm64/rootfs/usr/local/bin/etcdctl", "version")
     check_cluster()
+    for architecture in ["amd64", "arm64"]:
+        check_operation(architecture)
     shutil.rmtree(scratch)
 
 

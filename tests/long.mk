@@ -123,6 +123,24 @@ BENCH ?=
 bench: oracle build bench-client ## measure Kuorum and etcd: BENCH='--row "put, 100"'
 	KUORUM_BIN=$(TARGET)/$(PROFILE_DIR)/kuorum KUORUM_ORACLE_DIR=$(ORACLE) $(TARGET)/release/bench $(BENCH)
 
+# Measures one binary beside the newest etcd 3.7, and writes the tables of node/docs/performance.md and README.md: half an hour on
+# an idle machine. With a binary that is built already: make figures FIGURES_BIN=FILE
+FIGURES_BIN ?=
+NEWEST_ETCD := $(TARGET)/newest-etcd
+
+figures: go-present $(if $(FIGURES_BIN),,build) bench-client newest-etcd ## measure Kuorum and etcd, and write the manual's tables
+	KUORUM_BIN="$(abspath $(or $(FIGURES_BIN),$(TARGET)/$(PROFILE_DIR)/kuorum))" KUORUM_ORACLE_DIR=$(NEWEST_ETCD) \
+		$(TARGET)/release/bench --figures
+
+# The oracle's version is pinned, so this upgrades a copy of its module.
+newest-etcd: go-present
+	mkdir -p $(NEWEST_ETCD)
+	cp tests/tools/oracle/go.mod tests/tools/oracle/go.sum $(NEWEST_ETCD)
+	cd $(NEWEST_ETCD) && $(GO) get $(foreach part,server etcdctl etcdutl,go.etcd.io/etcd/$(part)/v3@v3.7) && \
+		for part in server etcdctl etcdutl; do \
+			CGO_ENABLED=0 $(GO) build $(GO_FLAGS) -o $${part/server/etcd} go.etcd.io/etcd/$$part/v3 || exit 1; \
+		done
+
 bench-quick: ## the same with shorter turns
 	$(MAKE) bench BENCH='--quick $(BENCH)'
 
@@ -188,4 +206,4 @@ client-libraries: suite-binary oracle ## the test suites of client libraries
 
 .PHONY: machines-test languages-test tail-test sim fuzz drills blackbox-full soak upgrade-test compat deployment-test takeover-test webdav-test
 .PHONY: azure-test bench bench-quick profile bench-client microbench patroni kubernetes kubernetes-rules kubernetes-undo
-.PHONY: kubernetes-takeover client-libraries
+.PHONY: kubernetes-takeover client-libraries figures newest-etcd

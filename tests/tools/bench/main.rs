@@ -16,6 +16,7 @@
 //! - [`workloads`], [`watchers`] and [`traffic`] make the requests of the clients, and [`events`] reads their events.
 //! - [`servers`] starts the servers, and [`load`] is the light client.
 //! - [`profile`] draws the flame graph of a server, and [`report`] makes the table.
+//! - [`figures`] writes the tables of the manual.
 
 mod browse;
 mod clusters;
@@ -23,6 +24,7 @@ mod cold_reads;
 mod copies;
 mod disk;
 mod events;
+mod figures;
 mod lag;
 mod large_store;
 mod large_values;
@@ -57,7 +59,7 @@ const USAGE: &str =
     "usage: bench [--quick] [--row PART_OF_A_NAME]... [--seed NUMBER] [--seconds NUMBER] [--large-keys NUMBER]
              [--large-store-gb NUMBER] [--missed-entries NUMBER] [--upkeep-keys NUMBER] [--upkeep-value-bytes NUMBER]
              [--upkeep-clients NUMBER] [--copies-mb NUMBER] [--copies-value-bytes NUMBER] [--pods NUMBER]
-             [--turns NUMBER] [--tls] [--kuorum-alone] [--profile]";
+             [--turns NUMBER] [--tls] [--kuorum-alone] [--profile] [--figures]";
 
 fn main() -> ExitCode {
     match bench() {
@@ -75,10 +77,17 @@ fn bench() -> Result<(), String> {
     let plan = plan(std::env::args().skip(1), certificates.path())?;
     let circumstances = circumstances(&plan);
     println!("{circumstances}\n{}", report::header().trim_end());
+    if plan.writes_figures {
+        figures::check_pages()?;
+    }
     let mut report = Report::default();
     stages::run(&plan, &mut report)?;
     let path = save(&format!("{circumstances}\n{}", report.table()))?;
     println!("\nsaved as {}", path.display());
+    if plan.writes_figures {
+        let versions = [Subject::shipped(), Subject::etcd()].map(|subject| version(&subject));
+        figures::write(&report, &figures::Run::of(&plan, versions))?;
+    }
     match plan.only.iter().find(|selector| !report.has_row(selector)) {
         Some(selector) => Err(format!("--row '{selector}' selected no row that was measured")),
         None => Ok(()),
@@ -106,6 +115,7 @@ fn plan(arguments: impl Iterator<Item = String>, certificates: &Path) -> Result<
         only: Vec::new(),
         kuorum_alone: false,
         profile: false,
+        writes_figures: false,
         secured: None,
     };
     let mut arguments = arguments;
@@ -120,6 +130,7 @@ fn plan(arguments: impl Iterator<Item = String>, certificates: &Path) -> Result<
             }
             "--kuorum-alone" => (plan.kuorum_alone, plan.alternations) = (true, 1),
             "--profile" => (plan.kuorum_alone, plan.profile, plan.alternations) = (true, true, 1),
+            "--figures" => figures::configure(&mut plan),
             "--tls" => plan.secured = Some(Secured::by(&Authority::new(certificates, "bench"))),
             "--row" => plan.only.push(value()?),
             "--seed" => plan.seed = number(&value()?)?,
@@ -136,6 +147,9 @@ fn plan(arguments: impl Iterator<Item = String>, certificates: &Path) -> Result<
             "--seconds" => plan.measured = Duration::from_secs(number(&value()?)?),
             _ => return Err(format!("{argument} is unknown; {USAGE}")),
         }
+    }
+    if plan.writes_figures && (plan.kuorum_alone || plan.secured.is_some()) {
+        return Err("--figures compares with etcd without TLS: leave out --kuorum-alone, --profile and --tls".into());
     }
     if !(1..=TXN_BYTES_MAX).contains(&plan.upkeep_value_bytes) {
         return Err(format!("--upkeep-value-bytes must be from 1 to {TXN_BYTES_MAX}"));
@@ -159,25 +173,27 @@ fn number<T: std::str::FromStr>(text: &str) -> Result<T, String> {
     text.parse().map_err(|_| format!("{text} is not a number; {USAGE}"))
 }
 
+/// The name of a server, and its version.
+fn version(subject: &Subject) -> String {
+    let output = Command::new(&subject.binary).arg("--version").output();
+    let text = output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
+    let name = if subject.is_etcd { "etcd" } else { "Kuorum" };
+    let line = text.lines().find_map(|line| line.strip_prefix(&format!("{name} Version: ")));
+    format!("{name} {}", line.unwrap_or("of an unknown version"))
+}
+
 /// The date, the versions, the number of cores, the seed and the flags.
 fn circumstances(plan: &Plan) -> String {
     let cores = kuorum_tests::process::cores();
-    let version = |subject: Subject| {
-        let output = Command::new(&subject.binary).arg("--version").output();
-        let text = output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
-        let name = if subject.is_etcd { "etcd" } else { "Kuorum" };
-        let line = text.lines().find_map(|line| line.strip_prefix(&format!("{name} Version: ")));
-        format!("{name} {}", line.unwrap_or("of an unknown version"))
-    };
     let environment =
         std::env::vars_os().map(|(name, value)| (name.display().to_string(), value.display().to_string()));
-    let etcd = if plan.kuorum_alone { "etcd left out".into() } else { version(Subject::etcd()) };
+    let etcd = if plan.kuorum_alone { "etcd left out".into() } else { version(&Subject::etcd()) };
     format!(
         "{}, {cores} cores, client on the same cores{}; {} beside {etcd}; seed {}, {} turns of {:?} each; medians, and \
          Kuorum to etcd as a ratio\n\nBoth stores have default flags, except: {}\n",
         clock::date(),
         if plan.secured.is_some() { ", TLS with client certificates" } else { "" },
-        version(Subject::shipped()),
+        version(&Subject::shipped()),
         plan.seed,
         plan.alternations,
         plan.measured,

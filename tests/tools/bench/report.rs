@@ -112,6 +112,12 @@ impl Report {
         self.entries.iter().any(|entry| format!("^{}", entry.row).contains(selector.trim_end_matches('$')))
     }
 
+    /// The median of one value of a row, if that was measured for the server.
+    pub(crate) fn median_of(&self, row: &str, server: &str, value: fn(&Measure) -> Option<f64>) -> Option<f64> {
+        let entry = self.entries.iter().find(|entry| entry.row == row && entry.server == server)?;
+        median(entry.measures.iter().filter_map(value).collect())
+    }
+
     /// The medians of a row for one server.
     fn medians(&self, row: &str, server: &str) -> Option<[Option<f64>; COLUMNS.len()]> {
         let entry = self.entries.iter().find(|entry| entry.row == row && entry.server == server)?;
@@ -171,7 +177,7 @@ fn line(text: &mut String, row: &str, server: &str, values: &[Option<String>; CO
 }
 
 /// Formats a number with three significant digits.
-fn significant(value: f64) -> String {
+pub(crate) fn significant(value: f64) -> String {
     match value.abs() {
         100.0.. => format!("{value:.0}"),
         10.0.. => format!("{value:.1}"),

@@ -59,6 +59,8 @@ pub(crate) struct Plan {
     pub(crate) kuorum_alone: bool,
     /// Draws a flame graph of each row that runs for a fixed time.
     pub(crate) profile: bool,
+    /// Writes the results into the manual.
+    pub(crate) writes_figures: bool,
     /// The certificates that both servers demand of clients. Then only rows of one member run.
     pub(crate) secured: Option<Secured>,
 }

@@ -205,18 +205,25 @@ fn verify_newest(
     let mut reader = BackupReader::new(place, flags.keys()?);
     let cluster = inventory.latest_branch(clock::unix_ms());
     let mut request = RestoreRequest { point: RestorePoint::Newest, cluster, spelling: Spelling::Restore };
+    let refused = |refusal: &NoRoute| format!("a restore would be refused: {}", refusal.text);
     let failed = |refusal: &NoRoute| match refusal.is_damaged {
-        true => anyhow!("{}: {}", name.display(), faults_text(vec![BackupFault::new(&refusal.text)])),
+        true => anyhow!("{}: {}", name.display(), faults_text(vec![BackupFault::new(refused(refusal))])),
         false => anyhow!("{}: {}", name.display(), refusal.text),
     };
     let (route, faults) = match reader.find(request) {
         Ok(route) => (route.clone(), route.passed_over),
         Err(refusal) => {
-            let end = refusal.fallback.last().ok_or_else(|| failed(&refusal))?;
+            // With a wrong key, an older plaintext backup must not be called intact: the key would seem to work.
+            let end = refusal.fallback.last().filter(|_| !BackupFault::new(&refusal.text).lacks_key);
+            let end = end.ok_or_else(|| failed(&refusal))?;
             request.point = RestorePoint::Revision(Revision(end.revision));
-            (reader.find(request).map_err(|_| failed(&refusal))?, vec![refusal.text])
+            (reader.find(request).map_err(|_| failed(&refusal))?, vec![refused(&refusal)])
         }
     };
+    let mut read = inventory.items.iter().filter(|item| route.chain.iter().any(|backup| backup.id == item.backup.id));
+    if flags.identity.is_some() && read.all(|item| item.is_encrypted == Some(false)) {
+        output::warn(&["the newest backups are not encrypted, so this does not test the key of --identity".to_owned()]);
+    }
     let id = route.chain[route.chain.len() - 1].id.clone();
     verify_restore(name, &id, || reader.open(route, request.point), flags, format)?;
     Ok(faults)

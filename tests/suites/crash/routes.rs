@@ -157,6 +157,8 @@ async fn turning_encryption_on_or_off_loses_nothing_in_silence() {
     let mut member = target.member(&[]).await;
     write_and_back_up(&member, &[]).await;
     member.kill();
+    let verify = || run_with(&[], &["backup", "verify", target.path(), "--identity", key.path().to_str().unwrap()]);
+    assert!(verify().err.contains("does not test the key"), "{:?}", verify());
     let next = Target::new();
     let restored = next.member(&[&format!("--restore-from={}", target.path()), &identity]).await;
     restored.wait_for_log("new backups are not encrypted");
@@ -167,4 +169,6 @@ async fn turning_encryption_on_or_off_loses_nothing_in_silence() {
     let refused = target.restore(&[&identity]);
     let (_, offer) = refused.err.split_once("Only if that key is gone for good").expect(&refused.err);
     assert!(offer.contains("--restore-revision"), "{refused:?}");
+    let failed = verify();
+    assert!(failed.code == 1 && !failed.out.contains("intact"), "{failed:?}");
 }

@@ -32,7 +32,7 @@ export function Backups({ params, identity }) {
   };
   const members = status.data?.members ?? [];
   const others = members.filter((member) => member.id !== status.data?.member_id);
-  const problems = status.data?.problems?.filter(({ code }) => ['backup-failed', 'backup-lost', 'backup-ahead', 'backup-old'].includes(code));
+  const problems = status.data?.problems?.filter(({ code }) => ['backup-failed', 'backup-lost', 'backup-ahead', 'backup-old', 'backup-recipients'].includes(code));
   const draw = (/** @type {Listing} */ data) => {
     const elsewhere = visible(others.filter((member) => member.report?.backups?.last).map((member) => member.name).join(', '));
     if (data.backups) return html`<${RestorePoints} listing=${data} backups=${data.backups} params=${params} isCluster=${members.length > 1} />`;

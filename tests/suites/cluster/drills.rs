@@ -25,7 +25,7 @@ use crate::cluster::closed_port::{close_port, open_port};
 use crate::cluster::{Watching, corruption, repair, waiting};
 
 /// The drills of `make test-all`. The variable KUORUM_DRILLS names others, or `all`.
-const QUICK: &str = "quorum,hung-disks,history,watcher,backups,backup-ahead,forced-behind,closed-port";
+const QUICK: &str = "quorum,hung-disks,history,watcher,backups,backup-ahead,forced-behind,plaintext,closed-port";
 
 #[test]
 #[ignore = "needs etcd"]
@@ -38,6 +38,7 @@ fn each_problem_is_named_reaches_the_pager_and_ends_with_its_remedy() {
         ("backups", backups().boxed_local()),
         ("backup-ahead", backup_ahead(&[]).boxed_local()),
         ("forced-behind", backup_ahead(&["--force-new-cluster"]).boxed_local()),
+        ("plaintext", plaintext().boxed_local()),
         ("lost-member", lost_member().boxed_local()),
         ("closed-port", closed_port().boxed_local()),
         ("waiting", waiting_member().boxed_local()),
@@ -503,13 +504,28 @@ async fn backup_ahead(flags: &[&str]) {
     let mut site = site.start().await;
     let problem = site.sees(&["backup-ahead"]).await;
     assert!(site.run("kuorum status").contains(&format!("see: {}\n", problem["runbook"].as_str().unwrap())));
-    let (_, rest) = problem["advice"].as_str().unwrap().split_once("--restore-cluster=").unwrap();
-    let branch = rest.split(',').next().unwrap();
-    let rehearsal = [format!("--restore-from={}", dir.display()), format!("--restore-cluster={branch}")];
-    let rehearsal = Site::started(1, &rehearsal.each_ref().map(String::as_str)).await;
-    assert!(rehearsal.run("kuorum keys get last").contains("write"));
+    let (_, rest) = problem["advice"].as_str().unwrap().split_once("--cluster=").unwrap();
+    let source = format!("--all --from {} --cluster {}", dir.display(), rest.split(';').next().unwrap());
+    assert!(site.run(&format!("kuorum keys diff {source}")).contains("last"));
+    site.run(&format!("kuorum keys restore {source} --other-cluster --yes"));
+    assert!(site.run("kuorum keys get last").contains("write"));
     site.follows(&problem);
     site.recovers().await;
+}
+
+/// A member is restarted without the recipients of its backups.
+async fn plaintext() {
+    let target = tempfile::tempdir().unwrap();
+    let recipients = "--backup-recipients=age1pyysjzgfpyysjzgfpyysjzgfpyysjzgfpyysjzgfpyysjzgfpyyscxl7ka";
+    let mut site = Site::started(1, &[&format!("--backup-to={}", target.path().display()), recipients]).await;
+    site.run("kuorum backup now");
+    site.cluster.kill();
+    site.cluster.members[0].flags.retain(|flag| flag != recipients);
+    let mut site = site.start().await;
+    site.sees(&["backup-recipients"]).await;
+    site.cluster.kill();
+    site.cluster.members[0].flags.push(recipients.to_owned());
+    site.start().await.recovers().await;
 }
 
 async fn backup_tail() {

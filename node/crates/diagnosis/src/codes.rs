@@ -43,6 +43,7 @@ pub const CODES: &[(&str, Severity)] = &[
     ("backup-behind", Warning),
     ("backup-tail", Warning),
     ("backup-old", Warning),
+    ("backup-recipients", Warning),
     ("failed-over", Note),
     ("leader-priority", Note),
     ("may-found", Note),
@@ -57,7 +58,6 @@ pub const CODES: &[(&str, Severity)] = &[
     ("backup-undeleted", Note),
     ("backup-unverified", Note),
     ("backup-shared", Note),
-    ("backup-recipients", Note),
     ("upgrade", Note),
     ("old-build", Note),
 ];

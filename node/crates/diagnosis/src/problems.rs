@@ -417,16 +417,16 @@ fn of_watchers(remedies: &Remedies<'_>, member: &MemberStatus, report: &MemberRe
 fn of_recipients(status: &ClusterStatusResponse, report: &BackupReport) -> Option<Problem> {
     let own = report.recipients.as_ref()?;
     let all = status.members.iter().filter_map(|member| member.report.as_ref()?.backups.as_ref()?.recipients.as_ref());
-    let text = match all.flat_map(|keys| keys.split_terminator(',')).find(|key| !own.contains(key)) {
-        Some(_) if own.is_empty() => "does not encrypt its backups, but another member does".to_owned(),
-        Some(key) => format!("writes backups that the holder of {key} can't read, unlike another member"),
+    let (severity, text) = match all.flat_map(|keys| keys.split_terminator(',')).find(|key| !own.contains(key)) {
+        Some(_) if own.is_empty() => (Warning, "does not encrypt its backups, but another member does".to_owned()),
+        Some(key) => (Note, format!("writes backups that the holder of {key} can't read, unlike another member")),
         None if report.lacks_recipients => {
-            "does not encrypt its backups, but others in its target are encrypted".into()
+            (Warning, "does not encrypt its backups, but others in its target are encrypted".to_owned())
         }
         None => return None,
     };
     let advice = "give all members the same --backup-recipients; backups that are taken already stay as they are";
-    Some(problem(Note, "backup-recipients", text, advice))
+    Some(problem(severity, "backup-recipients", text, advice))
 }
 
 fn of_backups(remedies: &Remedies<'_>, member: &MemberStatus, report: &BackupReport) -> Vec<Problem> {
@@ -497,8 +497,8 @@ fn of_later_writes(remedies: &Remedies<'_>, member: &MemberStatus, later: LaterW
          has run"
     );
     let advice = format!(
-        "to get those writes, follow \"Rehearse a restore\" in the manual with --restore-cluster={branch:x}, and \
-         copy them from there; once nothing of them is needed, run {}",
+        "to list those writes and put them back, follow \"backup-ahead\" in the manual with --cluster={branch:x}; once \
+         nothing of them is needed, run {}",
         remedies.at([member], Command::Backup(BackupAction::AcceptLoss))
     );
     problem(Warning, "backup-ahead", text, advice)
@@ -668,7 +668,7 @@ mod tests {
                 }
             })
         };
-        assert_eq!([Some(""), Some("a")].map(with_keys), ["Note backup-recipients n2"; 2]);
+        assert_eq!([Some(""), Some("a")].map(with_keys), ["Warning backup-recipients n2", "Note backup-recipients n2"]);
         assert_eq!([None, Some("a,b")].map(with_keys), [""; 2]);
         let alarm = ClusterAlarm { alarm: "NOSPACE".into(), member_id: 3 };
         assert_eq!(check(|status| status.alarms.push(alarm)), "Critical alarm-nospace n3");

@@ -45,6 +45,7 @@ const PROBLEMS: &[(&str, &str, &str)] = &[
     ("backup-behind", "sees that the backups are behind", "no longer warns that the backups are behind"),
     ("backup-tail", "has trouble with the tail of the backups", "no longer reports trouble with the backup tail"),
     ("backup-old", "sees that the last backup is over two days old", "no longer warns of an old backup"),
+    ("backup-recipients", "does not encrypt its backups", "no longer warns of plaintext backups"),
 ];
 
 /// The name of a plugin's change, and what is said before and after the plugin.

@@ -59,7 +59,7 @@ impl BackupRunner {
         let of_tail = self.listing.pieces.last(branch).map(|last| (last.end.index, last.revision));
         if let Some((_, revision)) = of_backups.chain(of_tail).max().filter(|(index, _)| lacks(Index::new(*index))) {
             warn!(
-                "the backups have writes that this member lacks; `kuorum keys diff --from` shows them",
+                "the backups have writes that this member lacks; `kuorum status` says how to get them",
                 "backup-revision" = revision,
                 cluster = format!("{branch:x}")
             );

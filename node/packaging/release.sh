@@ -48,7 +48,7 @@ check_profile() { # check_profile PROFDATA RLIB
 }
 
 build() ( # build ARCHITECTURE prints the path of the binary
-  local triple=${TRIPLES[$1]} changes counts='' flags=() artifacts
+  local triple=${TRIPLES[$1]} changes counts='' flags=() artifacts inputs kept
   cd "$root"
   changes=$(git status --porcelain)
   [ -z "$changes" ] || fail "the tree has changes, and the binary would name a commit without them: commit them"
@@ -65,10 +65,20 @@ build() ( # build ARCHITECTURE prints the path of the binary
     # cargo-zigbuild turns this off, and that changes the hashes of crates from those of the training.
     flags=(--config target-applies-to-host=true)
   fi
+  # Builds with other linkers share Cargo's build scripts and macros. So after any of them, Cargo would build this one anew.
+  inputs=$(git rev-parse HEAD && rustc -vV && echo "$GLIBC $PROFILE $RUSTFLAGS")
+  kept=$target/built/$1-$(sha256sum <<<"$inputs" | cut -c 1-16)
+  if [ -x "$kept" ]; then
+    echo "$kept"
+    return
+  fi
   artifacts=$(cargo zigbuild --locked --profile "$PROFILE" -p kuorum --bin kuorum --target "$triple.$GLIBC" "${flags[@]}" \
     --message-format json-render-diagnostics)
   if [ -n "$counts" ]; then check_profile "$counts" "$(grep -oP '[^"]*/libkuorum_api-\w+\.rlib' <<<"$artifacts")"; fi
-  echo "$target/$triple/${PROFILE/#dev/debug}/kuorum"
+  rm -f "$target/built/$1"-*
+  install -D "$target/$triple/${PROFILE/#dev/debug}/kuorum" "$kept.partial"
+  mv "$kept.partial" "$kept"
+  echo "$kept"
 )
 
 check_binary() { # check_binary FILE MACHINE

@@ -203,4 +203,9 @@ mod tests {
         assert_eq!(fill("page", page, "one", "new\n").unwrap(), page.replace("\nold\n", "\n\nnew\n\n"));
         assert!(fill("page", page, "three", "").is_err());
     }
+
+    #[test]
+    fn the_pages_have_a_place_for_each_table() {
+        assert_eq!(check_pages(), Ok(()));
+    }
 }

@@ -105,7 +105,8 @@ fn split(group: &Command, arguments: &[OsString], is_etcd_style: bool) -> (Vec<O
         } else if let Some(text) = argument.to_str().filter(is_flag) {
             let name = text.split_once('=').map_or(text, |(name, _)| name);
             let known = group.get_subcommands().flat_map(Command::get_arguments).find(|flag| {
-                flag.get_long().is_some_and(|long| name.strip_prefix("--") == Some(long))
+                let mut longs = flag.get_long().into_iter().chain(flag.get_all_aliases().unwrap_or_default());
+                longs.any(|long| name.strip_prefix("--") == Some(long))
                     || flag.get_short().is_some_and(|short| name == format!("-{short}"))
             });
             let is_help = known.is_some_and(|flag| !flag.get_action().takes_values());

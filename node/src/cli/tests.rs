@@ -19,6 +19,28 @@ fn parsed(line: &str) -> anyhow::Result<Cli> {
 }
 
 #[test]
+fn an_older_name_of_a_flag_takes_the_same_words_as_its_present_one() {
+    let tree = syntax::tree();
+    let mut count = 0;
+    for group in tree.get_subcommands() {
+        for command in group.get_subcommands() {
+            let normalized = |name: &str| {
+                let flag = format!("--{name}");
+                let arguments = [command.get_name(), &flag, "word", "other"].map(Into::into).to_vec();
+                format!("{:?}", syntax::normalize(&tree, group.get_name(), arguments).ok()).replace(&flag, "FLAG")
+            };
+            for flag in command.get_arguments() {
+                for alias in flag.get_all_aliases().unwrap_or_default() {
+                    assert_eq!(normalized(alias), normalized(flag.get_long().unwrap()), "--{alias}");
+                    count += 1;
+                }
+            }
+        }
+    }
+    assert!(count > 0);
+}
+
+#[test]
 fn the_help_of_the_server_lists_every_command_before_the_flags() {
     let parsed = kuorum_config::parse(std::iter::once("--help".into()), std::iter::empty());
     let Ok(kuorum_config::Command::PrintHelp(help)) = parsed else { panic!("{parsed:?}") };

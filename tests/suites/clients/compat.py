@@ -244,6 +244,19 @@ def flags(release: Release) -> Iterator[str]:
     yield from (f"gate {name}={default}" for name, default in re.findall(r"(\w+)=true\|false \(.*?default=(\w+)", text))
 
 
+# The old forms that the help leaves out. They must still work.
+UNLISTED_COMMANDS = {"kuorum plugin": ["bench", "fetch"]}
+SHORT_RESTORE_FLAGS = ["--cluster VALUE", "--identity VALUE", "--revision VALUE", "--time VALUE", "--without-policy"]
+UNLISTED_FLAGS = {"kuorum backup restore": SHORT_RESTORE_FLAGS, "kuorum snapshot restore": SHORT_RESTORE_FLAGS}
+
+
+def takes(release: Release, words: tuple[str, ...], flag: str) -> bool:
+    """Whether a command knows a flag. The parser names the first unknown one, and the last here keeps the command from running."""
+    arguments = [*words, flag.replace(" VALUE", "=1"), "--no-such-flag"]
+    refusal = subprocess.run([release.binary, *arguments], text=True, capture_output=True, check=False).stderr
+    return "unexpected argument '--no-such-flag'" in refusal or "invalid value '1'" in refusal
+
+
 def commands(release: Release, *words: str) -> Iterator[str]:
     text, command = run(release.binary, "help", *words), " ".join(("kuorum", *words))
     required = re.sub(r"\[.*?\]", "", text.splitlines()[0])
@@ -257,7 +270,9 @@ def commands(release: Release, *words: str) -> Iterator[str]:
             yield from (f"{command} {name} {default}" for default in re.findall(r"\[default: .*?\]", entry))
             values = "".join(re.findall(r"\[possible values: (.*?)\]", entry)).replace(",", "").split()
             yield from (f"{command} {name}={value}" for value in values + re.findall(r"^ +- ([\w-]+)", entry, re.M))
-    for word in re.findall(r"^  (\S+)", text.partition("\nCommands:\n")[2].split("\n\n")[0], re.M):
+    yield from (f"{command} {flag}" for flag in UNLISTED_FLAGS.get(command, []) if takes(release, words, flag))
+    listed = re.findall(r"^  (\S+)", text.partition("\nCommands:\n")[2].split("\n\n")[0], re.M)
+    for word in listed + UNLISTED_COMMANDS.get(command, []):
         yield from commands(release, *words, word)
 
 

@@ -166,6 +166,8 @@ async fn a_member_begins_with_a_snapshot_and_keeps_what_comes_later() {
         let old = etcdctl(&member.endpoint(), &["get", "a", "--rev=2"]);
         assert!(old.stderr.contains("compacted"), "{old:?}");
         member.kill();
+        let warns = |line: &str| line.contains(r#""level":"warn""#) && line.contains("--restore-from is ignored");
+        assert_eq!(member.log().lines().any(warns), round == 2, "{}", member.log_tail());
     }
 }
 

@@ -284,7 +284,11 @@ impl Start<'_> {
         flags::warn_if_unfit(config);
         flags::warn_if_encryption_ends(config, self.parts.options);
         if let Some(from) = config.restore.as_ref().filter(|_| !self.has_made_data) {
-            info!("the data directory is in use already; the snapshot is ignored", "restore-from" = from.file);
+            warn!(
+                "--restore-from is ignored, since this member has data: remove the flag if the restore is done; \
+                 to restore, stop all members and move their data directories away",
+                "restore-from" = from.file
+            );
         }
         self.parts.state.update(|state| {
             (state.phase, state.obstacle, state.data) = (Phase::Starting, None, Some(data.summary()));

@@ -110,7 +110,7 @@ function Tiles({ status }) {
     ['keys', 'Keys', count(newest.keys), `at revision ${count(newest.revision)}`],
     ['space', 'Size', size(fullest.db_bytes), fullest.history_bytes ? `${quota}, ${percent(fullest.history_bytes, fullest.db_bytes)} history` : quota, sizeTone(status)],
     ['policies', 'Policies', `${enforced} enforced`, `${modes.length - enforced} in shadow`],
-    ['backups', 'Last verified backup', verified ? age(verified) : 'None', last ? `last backup ${age(last)}` : 'no backups'],
+    ['backups', 'Last verified backup', verified ? age(verified) : 'None', last ? `last backup ${age(last)}` : 'no backup is known'],
   ];
   return html`<div class="tiles">${tiles.map(([view, name, value, detail, tone = '']) => html`<a class="card ${tone}" href=${href(view)}><span>${name}</span><b>${value}</b><small>${detail}</small></a>`)}</div>`;
 }

@@ -14,7 +14,7 @@ use kuorum_client::access::ClusterFlags;
 use kuorum_client::exit_code;
 use kuorum_client::output::{self, OutputFormat};
 use kuorum_client::units::{size_text, time_text};
-use kuorum_diagnosis::{sentence_of, state_of};
+use kuorum_diagnosis::{is_target_unlisted, sentence_of, state_of};
 use kuorum_lifecycle::member_state::{Phase, SetAsideCopy};
 use kuorum_proto::kuorum::v1::{
     Backup, BackupTarget, CertificateStatus, ClusterAlarm, ClusterEvent, ClusterStatusResponse, MemberReport,
@@ -127,13 +127,6 @@ fn show(status: &ClusterStatusResponse) {
     let policy = |policy: &PolicyStatus| {
         format!("{} (revision {}, {})", policy.name, policy.revision, output::mode_text(policy.mode()))
     };
-    let backup = |backup: &Option<Backup>| {
-        let text = |backup: &Backup| {
-            let age = time_text(status.now_ms.saturating_sub(backup.taken_ms) / 1_000);
-            format!("revision {} at {}, {age} ago", backup.revision, date::text(backup.taken_ms))
-        };
-        list(backup.iter().map(text).collect())
-    };
     let reports = || status.members.iter().filter_map(|member| Some((member, member.report.as_ref()?)));
     let certificates =
         reports().flat_map(|(member, report)| report.certificates.iter().map(move |certificate| (member, certificate)));
@@ -151,9 +144,9 @@ fn show(status: &ClusterStatusResponse) {
         ("alarms:", list(status.alarms.iter().map(|alarm| alarm.alarm.clone()).collect())),
         ("policies:", list(status.policies.iter().map(policy).collect())),
         ("backup target:", list(targets_text(status))),
-        ("last backup:", backup(&status.last_backup)),
-        ("last verified backup:", backup(&status.last_verified_backup)),
-        ("not backed up:", unsaved_text(status.unsaved_age_ms)),
+        ("last backup:", backup_text(status, status.last_backup.as_ref())),
+        ("last verified backup:", backup_text(status, status.last_verified_backup.as_ref())),
+        ("not backed up:", unsaved_text(status)),
         ("certificates:", list(Vec::from_iter(first_end))),
     ];
     let copies = copies_text(status).into_iter().map(|text| ("under way:", text));
@@ -181,9 +174,23 @@ fn sites_text(status: &ClusterStatusResponse) -> Vec<(&'static str, String)> {
     lines.into_iter().filter(|(_, items)| !items.is_empty()).map(|(name, items)| (name, items.join(", "))).collect()
 }
 
-fn unsaved_text(age_ms: Option<u64>) -> String {
-    match age_ms {
+fn backup_text(status: &ClusterStatusResponse, backup: Option<&Backup>) -> String {
+    match backup {
+        Some(backup) => {
+            let age = time_text(status.now_ms.saturating_sub(backup.taken_ms) / 1_000);
+            format!("revision {} at {}, {age} ago", backup.revision, date::text(backup.taken_ms))
+        }
+        None if is_target_unlisted(status) => "unknown".to_owned(),
+        None => "none".to_owned(),
+    }
+}
+
+fn unsaved_text(status: &ClusterStatusResponse) -> String {
+    match status.unsaved_age_ms {
         None => "unknown".to_owned(),
+        // In both cases the age counts from a member's start, and older writes may have no backup either.
+        Some(_) if is_target_unlisted(status) => "unknown".to_owned(),
+        Some(_) if status.last_backup.is_none() => "all writes".to_owned(),
         Some(0) => "no write".to_owned(),
         Some(age_ms) => format!("the writes of the last {}", time_text(age_ms.div_ceil(1_000))),
     }

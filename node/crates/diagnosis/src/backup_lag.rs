@@ -1,12 +1,14 @@
 //! The age of the oldest write that no backup has, and the problems that follow from it.
 
 use kuorum_base::command::{BackupAction, Command};
+use kuorum_lifecycle::member_state::BackupReach;
 use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::Severity::{Note, Warning};
 use kuorum_proto::kuorum::v1::{BackupReport, ClusterStatusResponse, MemberStatus, PolicyStatus, Problem};
 
 use crate::codes::problem;
 use crate::remedies::Remedies;
+use crate::states::state_of;
 
 /// The age by the members that know of the newest backup. Of those the greatest counts, since a member that has caught
 /// up dates the writes too late. A member that is cut off does not know the newest writes, so it counts only if all
@@ -19,7 +21,15 @@ pub fn unsaved_age_ms(status: &ClusterStatusResponse) -> Option<u64> {
     let best = counted().filter_map(|report| report.saved_index.zip(report.unsaved_age_ms)).max();
     // An older build does not tell what it knows. It may know more.
     let of_older = counted().filter(|report| report.saved_index.is_none()).filter_map(|report| report.unsaved_age_ms);
-    of_older.chain(best.map(|(_, age_ms)| age_ms)).min()
+    // Only a known backup gives 0. A member that has just started reports that age before it has looked for one.
+    let best = best.map(|(saved_index, age_ms)| if saved_index == 0 { age_ms.max(1) } else { age_ms });
+    of_older.chain(best).min()
+}
+
+/// Whether members have a backup target, and none has listed it yet. The target may then have any backups.
+pub fn is_target_unlisted(status: &ClusterStatusResponse) -> bool {
+    let is_unlisted = |member| state_of(member).is_some_and(|state| state.backups == Some(BackupReach::Unknown));
+    reports(status).next().is_some() && reports(status).all(|(member, _)| is_unlisted(member))
 }
 
 pub(crate) fn problems(remedies: &Remedies<'_>) -> Vec<Problem> {
@@ -85,6 +95,7 @@ fn reports(status: &ClusterStatusResponse) -> impl Iterator<Item = (&MemberStatu
 
 #[cfg(test)]
 mod tests {
+    use kuorum_lifecycle::member_state::MemberState;
     use kuorum_proto::kuorum::v1::MemberReport;
 
     use super::*;
@@ -124,6 +135,22 @@ mod tests {
         };
         let members = [(3, 900), (7, 1), (7, 40), (0, 2)].map(member).into();
         assert_eq!(unsaved_age_ms(&ClusterStatusResponse { members, ..Default::default() }), Some(40));
+    }
+
+    #[test]
+    fn nothing_counts_as_backed_up_before_a_listing() {
+        let member = |reach| {
+            let backups = BackupReport { saved_index: Some(0), unsaved_age_ms: Some(0), ..Default::default() };
+            let report = Some(MemberReport { backups: Some(backups), ..Default::default() });
+            let state_json = serde_json::to_string(&MemberState { backups: reach, ..Default::default() }).unwrap();
+            MemberStatus { report, state_json, ..Default::default() }
+        };
+        let mut status = ClusterStatusResponse::default();
+        assert!(!is_target_unlisted(&status));
+        status.members = vec![member(Some(BackupReach::Unknown)), MemberStatus::default()];
+        assert_eq!((unsaved_age_ms(&status), is_target_unlisted(&status)), (Some(1), true));
+        status.members.push(member(None));
+        assert_eq!((unsaved_age_ms(&status), is_target_unlisted(&status)), (Some(1), false));
     }
 
     #[test]

@@ -15,6 +15,7 @@ use kuorum_proto::kuorum::v1::{
 };
 use kuorum_state::alarm::LOW_DISKS;
 
+use crate::backup_lag::is_target_unlisted;
 use crate::codes::{CODES, problem};
 use crate::quorum::{has_quorum, serves_reads, voters};
 use crate::remedies::{QUOTA_PERCENT_MAX, Remedies, mebibytes, quota_percent};
@@ -560,6 +561,10 @@ fn of_backup_age(remedies: &Remedies<'_>) -> Option<Problem> {
     let takers = voters(status).filter(|member| member.report.as_ref().is_some_and(|report| report.backups.is_some()));
     let now = remedies.at(takers, Command::Backup(BackupAction::Now));
     let Some(last) = &status.last_backup else {
+        if is_target_unlisted(status) {
+            let text = "no member has listed the backup target yet, so its backups are unknown";
+            return Some(problem(Note, "no-backup-yet", text, "wait a few seconds; if this lasts, check the target"));
+        }
         return Some(problem(Note, "no-backup-yet", "there is no backup yet", format!("run {now}")));
     };
     let has_changed = reports().any(|report| report.revision > last.revision);

@@ -171,6 +171,7 @@ impl TailHandle {
         let mut state = self.state.lock();
         if std::mem::take(&mut state.target) != TargetState::Absent {
             state.turn.set_anchor(None);
+            state.saved_index = 0;
             (state.oldest, state.failure, state.loss, state.clutter) = (None, None, None, None);
             metrics::get().backups().set_unsaved_age(0, None);
         }

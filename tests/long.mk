@@ -124,13 +124,13 @@ bench: oracle build bench-client ## measure Kuorum and etcd: BENCH='--row "put, 
 	KUORUM_BIN=$(TARGET)/$(PROFILE_DIR)/kuorum KUORUM_ORACLE_DIR=$(ORACLE) $(TARGET)/release/bench $(BENCH)
 
 # Measures one binary beside the newest etcd 3.7, and writes the tables of node/docs/performance.md and README.md: half an hour on
-# an idle machine. With a binary that is built already: make figures FIGURES_BIN=FILE
+# an idle machine. The manual describes the amd64 binary of `make release`, so that one is built, unless FIGURES_BIN names it.
 FIGURES_BIN ?=
 NEWEST_ETCD := $(TARGET)/newest-etcd
 
-figures: go-present $(if $(FIGURES_BIN),,build) bench-client newest-etcd ## measure Kuorum and etcd, and write the manual's tables
-	KUORUM_BIN="$(abspath $(or $(FIGURES_BIN),$(TARGET)/$(PROFILE_DIR)/kuorum))" KUORUM_ORACLE_DIR=$(NEWEST_ETCD) \
-		$(TARGET)/release/bench --figures
+figures: go-present bench-client newest-etcd ## measure Kuorum and etcd, and write the manual's tables
+	binary="$(or $(abspath $(FIGURES_BIN)),$$(PROFILE=$(CARGO_PROFILE) node/packaging/release.sh --build amd64))" && \
+		KUORUM_BIN="$$binary" KUORUM_ORACLE_DIR=$(NEWEST_ETCD) $(TARGET)/release/bench --figures
 
 # The oracle's version is pinned, so this upgrades a copy of its module.
 newest-etcd: go-present

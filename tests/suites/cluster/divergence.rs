@@ -129,12 +129,20 @@ async fn a_snapshot_of_a_fork_that_has_compacted_all_its_differences_deletes_no_
 #[tokio::test]
 #[ignore = "slow"]
 async fn the_initial_check_stops_a_member_with_a_higher_revision() {
-    let (mut cluster, _) = rolled_back(&[], Entries { puts: 10, grants: 0 }, Entries { puts: 0, grants: 30 }).await;
-    let member = &mut cluster.members[0];
-    member.flags.push("--feature-gates=InitialCorruptCheck=true".to_owned());
-    member.start();
-    assert!(member.ready_within(DONE_WITHIN).await.is_err(), "it serves");
-    assert!(member.log().contains("found data inconsistency with peers"), "{}", member.log_tail());
+    let (lost, kept) = (Entries { puts: 10, grants: 0 }, Entries { puts: 0, grants: 30 });
+    for _ in 0..ATTEMPTS_MAX {
+        let (mut cluster, _) = rolled_back(&[], lost, kept).await;
+        let member = &mut cluster.members[0];
+        member.flags.push("--feature-gates=InitialCorruptCheck=true".to_owned());
+        member.start();
+        assert!(member.ready_within(DONE_WITHIN).await.is_err(), "it serves");
+        if member.log().contains("found data inconsistency with peers") {
+            return;
+        }
+        // If the leader resends an entry that the member has committed, Raft stops the member before the check runs.
+        assert!(member.log().contains("the logs do not belong together"), "{}", member.log_tail());
+    }
+    panic!("the initial check never found the difference");
 }
 
 #[tokio::test]

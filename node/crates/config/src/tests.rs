@@ -54,6 +54,13 @@ fn served_from_file(yaml: &str) -> (Config, Vec<Warning>) {
 }
 
 #[test]
+fn an_empty_source_of_a_restore_gets_a_warning() {
+    assert_eq!(served(&["--restore-from="], &[]).1, ["--restore-from is empty, so nothing is restored"]);
+    // The chart ends a restore this way.
+    assert_eq!(served(&[], &[("ETCD_RESTORE_FROM", "")]).1, [""; 0]);
+}
+
+#[test]
 fn no_flag_at_all_is_etcds_defaults() {
     let config = config(&[]);
     let url = |text| vec![Url::parse(text).expect("a URL")];

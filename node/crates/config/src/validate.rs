@@ -352,6 +352,9 @@ fn warn_of_slips(settings: &mut Settings, member: &MemberConfig, compaction: &Co
     if settings.bool("test-small-limits") {
         settings.warn("--test-small-limits is only for tests: it slows down writes and watches", Vec::new());
     }
+    if settings.is_set("restore-from") && settings.text("restore-from").is_empty() {
+        settings.warn("--restore-from is empty, so nothing is restored", Vec::new());
+    }
     let message = match compaction.auto {
         AutoCompaction::Off if settings.text("auto-compaction-mode") == "revision" => {
             "--auto-compaction-mode compacts nothing without --auto-compaction-retention"

@@ -286,7 +286,7 @@ impl Start<'_> {
         if let Some(from) = config.restore.as_ref().filter(|_| !self.has_made_data) {
             warn!(
                 "--restore-from is ignored, since this member has data: remove the flag if the restore is done; \
-                 to restore, stop all members and move their data directories away",
+                 to restore, take the steps of \"Restore a cluster\" in the manual",
                 "restore-from" = from.file
             );
         }

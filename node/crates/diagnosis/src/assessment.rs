@@ -65,7 +65,9 @@ pub fn assess(mut observation: Observation) -> ClusterStatusResponse {
         events,
         ..ClusterStatusResponse::default()
     };
-    status.unsaved_age_ms = backup_lag::unsaved_age_ms(&status);
+    // A member measures the age a moment after the listing that has found its backups gone.
+    let age_ms_min = u64::from(status.last_backup.is_none());
+    status.unsaved_age_ms = backup_lag::unsaved_age_ms(&status).map(|age_ms| age_ms.max(age_ms_min));
     status.problems = problems::find(&status, &observation.endpoint, &[]);
     backup_lag::name_idle_target(&mut status.problems, &off);
     set_health(&mut status);

@@ -93,7 +93,12 @@ async fn recover_with_later_backups(site: &mut Site) {
     site.write(1, "later").await;
     site.run_until_it_works(&format!("kuorum backup now {}", site.endpoints(1..2))).await;
     site.lose(1..VOTERS);
+    // The disk with the backups is not mounted at first.
+    let [backups, away] = ["backups", "unmounted"].map(|name| site.home().join(name));
+    fs::rename(&backups, &away).and_then(|()| fs::create_dir(&backups)).unwrap();
     site.members[0].start();
+    site.status_with("mount or repair it first, and ask again").await;
+    fs::remove_dir_all(&backups).and_then(|()| fs::rename(&away, &backups)).unwrap();
     let status = site.status_with("restore the backups, which loses least").await;
     site.take_steps(&status).await;
     site.check_is_whole("later").await;

@@ -19,6 +19,8 @@ const BUMP_FLAGS: &str = "--bump-revision=1000000000 --mark-compacted";
 const MOVED_SUFFIX: &str = ".before-restore";
 /// A member with that flag ignores all others.
 pub(crate) const IN_FILE: &str = " (with --config-file, put them into that file)";
+const EMPTY_TARGET: &str =
+    " (the backup target has no backups of this cluster: if it had some, mount or repair it first, and ask again)";
 const MOUNT: &str =
     "if a volume is only unmounted, stop its member, mount it, and start the member, which loses nothing";
 
@@ -105,6 +107,7 @@ fn failover_text(remedies: &Remedies<'_>, advice: &Advice) -> Option<String> {
         Comparison::NoBackups => "",
         Comparison::NotAhead => " (the backups have none of those)",
         Comparison::Unknown => " (the backups may have some, and are not listed yet)",
+        Comparison::EmptyTarget => EMPTY_TARGET,
     };
     Some(format!(
         "{first}; otherwise fail over to the standby {name}: {loss}{remark}; take these steps of \"Fail over\" in the \
@@ -189,6 +192,7 @@ fn continue_with(Survivor { name, last_term, last_index, revision, backups, .. }
         Comparison::NoBackups => "",
         Comparison::NotAhead => " (the backups have none of those)",
         Comparison::Unknown => " (the backups may have some, and are not listed yet: ask again, or check their target)",
+        Comparison::EmptyTarget => EMPTY_TARGET,
     };
     format!(
         "continue with {survivor}, which loses the writes that it lacks{remark}: take these steps of \"Recover from \

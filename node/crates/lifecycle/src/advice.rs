@@ -49,6 +49,8 @@ pub enum Comparison {
     NoBackups,
     /// A member takes backups, and has not listed them.
     Unknown,
+    /// A member finds none in its target. That may be the directory below a mount point.
+    EmptyTarget,
     NotAhead,
     /// They have writes that the survivor lacks, so a restore loses less than forcing it.
     Ahead(BackupEnd),
@@ -125,6 +127,7 @@ pub fn advise(states: &[MemberState]) -> Advice {
 /// index decides.
 fn compare_backups(survivor: &DataSummary, holders: &[Holder<'_>]) -> Comparison {
     let related = holders.iter().filter(|holder| holder.data.history.relation(&survivor.history) != Relation::Other);
+    let has_empty_target = related.clone().any(|holder| holder.state.has_empty_target);
     let told = Vec::from_iter(related.filter_map(|holder| holder.state.backups.as_ref()));
     let ends = told.iter().filter_map(|reach| match reach {
         BackupReach::Until(end) => Some(end),
@@ -135,6 +138,7 @@ fn compare_backups(survivor: &DataSummary, holders: &[Holder<'_>]) -> Comparison
             Comparison::Ahead(end.clone())
         }
         _ if told.contains(&&BackupReach::Unknown) => Comparison::Unknown,
+        _ if has_empty_target => Comparison::EmptyTarget,
         Some(_) => Comparison::NotAhead,
         None => Comparison::NoBackups,
     }
@@ -325,6 +329,15 @@ mod tests {
             steps_of(&[survivor]).iter().any(|step| matches!(step, Step::Restore { .. }))
         };
         assert!(restores(6, 2) && !restores(5, 2) && !restores(6, 1));
+    }
+
+    #[test]
+    fn an_empty_target_is_not_taken_for_a_cluster_without_backups() {
+        let compared = |has_empty_target| match advise(&[MemberState { has_empty_target, ..holder(1, 3, 2, 5) }]) {
+            Advice::BringBack { otherwise, .. } => otherwise.backups,
+            other => panic!("{other:?}"),
+        };
+        assert_eq!([false, true].map(compared), [Comparison::NoBackups, Comparison::EmptyTarget]);
     }
 
     #[test]

@@ -36,6 +36,9 @@ pub struct MemberState {
     /// How far its backups reach. `None` if it takes none, does not run, or runs a build that does not tell.
     #[serde(default)]
     pub backups: Option<BackupReach>,
+    /// Whether it has listed its target, and found no backup of its history. Older builds refuse a new [`BackupReach`].
+    #[serde(default)]
+    pub has_empty_target: bool,
     /// Whether its build knows `--notify-clients`.
     #[serde(default)]
     pub takes_notify_clients: bool,

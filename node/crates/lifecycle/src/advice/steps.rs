@@ -59,7 +59,7 @@ pub fn steps(survivor: &Survivor, states: &[MemberState]) -> Vec<Step> {
             Step::MoveAside(state.paths.clone()),
             Step::Restore { backups: backups.clone(), peer_urls: state.peer_urls.clone() },
         ),
-        Comparison::NoBackups | Comparison::Unknown | Comparison::NotAhead => {
+        Comparison::NoBackups | Comparison::Unknown | Comparison::EmptyTarget | Comparison::NotAhead => {
             (Step::KeepCopy(state.paths.clone()), Step::Force)
         }
     };

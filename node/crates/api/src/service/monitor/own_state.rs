@@ -27,6 +27,8 @@ pub(crate) fn in_phase(node: &Node, phase: Phase) -> MemberState {
         phase: if published.phase == Phase::Excluded { Phase::Excluded } else { phase },
         data: Some(DataSummary { member, history, members, last_term, last_index, revision }),
         backups: backup_reach(node),
+        has_empty_target: crate::service::backup::target(node).is_some()
+            && node.backups.handle.reach() == ListedReach::NoBackup,
         leadership: Some(super::leadership::own(node)),
         ..published
     }

@@ -209,7 +209,23 @@ struct Configured {
 }
 
 /// Runs a plugin in the simulation and on a member, and compares both at every stop. Returns what was decided in the end.
-async fn compare(Configured { name, config }: Configured) -> Decided {
+async fn compare(plugin: Configured) -> Decided {
+    const ATTEMPTS_MAX: usize = 5;
+    for _ in 0..ATTEMPTS_MAX {
+        if let Some(decided) = compare_once(&plugin).await {
+            return decided;
+        }
+    }
+    panic!("in each run the member took an increment that the plugin had not asked for");
+}
+
+/// Whether the member has taken an increment by itself. That depends on timing, and delays the next full backup.
+fn took_unasked_increment(member: &Member) -> bool {
+    member.log().contains(r#""msg":"backed up","kind":"increment""#)
+}
+
+/// `None` if the member took an unasked increment, since those are not simulated.
+async fn compare_once(&Configured { name, config }: &Configured) -> Option<Decided> {
     let home = tempfile::tempdir().unwrap();
     let [described, backups]: [PathBuf; 2] = ["load.toml", "backups"].map(|name| home.path().join(name));
     std::fs::write(&described, LOAD).unwrap();
@@ -233,24 +249,27 @@ async fn compare(Configured { name, config }: Configured) -> Decided {
         let simulated = Decided::simulated(&report, seconds);
         let deadline = HangDeadline::after(DONE_WITHIN);
         while Decided::real(member, &backups) != simulated && !deadline.has_passed() {
+            if took_unasked_increment(member) {
+                return None;
+            }
             tokio::time::sleep(POLL).await;
         }
         assert_eq!(Decided::real(member, &backups), simulated, "after {seconds} s\n{}", member.log_tail());
-        simulated
+        Some(simulated)
     };
-    agree(0).await;
+    agree(0).await?;
     for round in 0..ROUNDS {
         let write_s = round * ROUND_S + WRITE_S;
         let look_s = (round + 1) * ROUND_S;
         clock.jump_to(write_s);
-        agree(write_s).await;
+        agree(write_s).await?;
         write(&cluster).await;
         if !backs_up {
             clock.jump_to(write_s);
             await_plan(&tail, write_s, &held_back(&report, write_s + 30));
         }
         clock.jump_to(look_s);
-        agree(look_s).await;
+        agree(look_s).await?;
         await_plan(&tail, look_s, &held_back(&report, look_s));
     }
     agree(ROUNDS * ROUND_S).await

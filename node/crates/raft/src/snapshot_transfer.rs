@@ -3,7 +3,8 @@
 //! The leader exports all records of its store as of its last commit, and streams them over a dedicated connection, at
 //! the [pace](kuorum_base::copy::pace) of copies ([`send`]). The receiver imports them into a new store next to the one
 //! in use ([`receive`]), and acknowledges once that is durable. Raft then decides whether to install the snapshot, and
-//! the apply thread installs it. An interrupted transfer starts over. At most one transfer runs in each direction.
+//! the apply thread installs it. An interrupted transfer starts over. A member receives one at a time, and the leader
+//! sends one to each member that needs it.
 //!
 //! ```text
 //! leader                                       receiver

@@ -1,6 +1,6 @@
 //! The environment of a simulated member's Raft round: outgoing frames, the WAL thread, and outgoing Raft snapshots.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use kuorum_base::inbox::Inbox;
@@ -26,8 +26,8 @@ pub(super) struct RoundEffects {
     pub(super) frames: Vec<(FrameRoute, Vec<u8>)>,
     pub(super) committed: Vec<LogEntry>,
     pub(super) promises: Vec<Promise>,
-    /// A Raft snapshot to send.
-    pub(super) rows: Option<(SendSnapshot, SimSnapshot)>,
+    /// The Raft snapshots to send.
+    pub(super) rows: Vec<(SendSnapshot, SimSnapshot)>,
     pub(super) dead: Option<String>,
     pub(super) conflict: Option<LogConflict>,
 }
@@ -43,8 +43,8 @@ pub(super) struct SimEnvironment {
     members: Members,
     /// Unknown members that have connected to this one.
     unknown_peers: BTreeSet<u64>,
-    /// The outgoing snapshot, until it has arrived or is no longer wanted.
-    outgoing: Option<OutgoingSnapshot>,
+    /// The snapshot for each receiver, until it has arrived or is no longer wanted.
+    outgoing: BTreeMap<MemberId, OutgoingSnapshot>,
     now_ms: u64,
     done: RoundEffects,
 }
@@ -68,7 +68,7 @@ impl SimEnvironment {
             store,
             members,
             unknown_peers: BTreeSet::new(),
-            outgoing: None,
+            outgoing: BTreeMap::new(),
             now_ms: 0,
             done: RoundEffects::default(),
         }
@@ -77,8 +77,10 @@ impl SimEnvironment {
     /// A round begins at this time.
     pub(super) fn begin(&mut self, now_ms: u64) {
         self.now_ms = now_ms;
-        if matches!(&self.outgoing, Some(OutgoingSnapshot::Ready(_, until_ms)) if *until_ms <= now_ms) {
-            self.snapshot_sent(None, false);
+        for to in Vec::from_iter(self.outgoing.keys().copied()) {
+            if matches!(self.outgoing[&to], OutgoingSnapshot::Ready(_, until_ms) if until_ms <= now_ms) {
+                self.snapshot_sent(to, false);
+            }
         }
     }
 
@@ -98,8 +100,8 @@ impl SimEnvironment {
     }
 
     /// Reports the result of a snapshot transfer to Raft.
-    pub(super) fn snapshot_sent(&mut self, to: Option<MemberId>, arrived: bool) {
-        self.outgoing = None;
+    pub(super) fn snapshot_sent(&mut self, to: MemberId, arrived: bool) {
+        self.outgoing.remove(&to);
         self.inbox.push(RaftEvent::SnapshotSent { to, arrived });
     }
 
@@ -196,26 +198,21 @@ impl RaftIo for SimEnvironment {
         self.inbox.push(RaftEvent::EntriesFetched(lacked.read(&mut self.reader)));
     }
 
-    /// Prepares a Raft snapshot, unless a transfer is in progress.
-    fn prepare_snapshot(&mut self) {
-        if self.outgoing.is_none() {
+    /// Prepares a Raft snapshot, unless a transfer to that member is in progress.
+    fn prepare_snapshot(&mut self, to: MemberId) {
+        self.outgoing.entry(to).or_insert_with(|| {
             let rows = SimSnapshot::of(&self.store.get()).expect("a store in memory can be read");
-            self.inbox.push(RaftEvent::SnapshotReady(rows.mark.clone()));
-            self.outgoing = Some(OutgoingSnapshot::Ready(rows, self.now_ms + READY_TIMEOUT_MS));
-        }
+            self.inbox.push(RaftEvent::SnapshotReady { to, mark: rows.mark.clone() });
+            OutgoingSnapshot::Ready(rows, self.now_ms + READY_TIMEOUT_MS)
+        });
     }
 
     fn send_snapshot(&mut self, order: SendSnapshot) {
-        match self.outgoing.take() {
-            Some(OutgoingSnapshot::Ready(rows, _)) if rows.mark == order.mark => {
-                self.outgoing = Some(OutgoingSnapshot::InTransit);
-                self.done.rows = Some((order, rows));
-            }
-            Some(OutgoingSnapshot::InTransit) => {
-                self.outgoing = Some(OutgoingSnapshot::InTransit);
-                self.inbox.push(RaftEvent::SnapshotSent { to: Some(order.to), arrived: false });
-            }
-            Some(OutgoingSnapshot::Ready(..)) | None => self.snapshot_sent(Some(order.to), false),
+        let to = order.to;
+        match self.outgoing.insert(to, OutgoingSnapshot::InTransit) {
+            Some(OutgoingSnapshot::Ready(rows, _)) if rows.mark == order.mark => self.done.rows.push((order, rows)),
+            Some(OutgoingSnapshot::InTransit) => self.inbox.push(RaftEvent::SnapshotSent { to, arrived: false }),
+            Some(OutgoingSnapshot::Ready(..)) | None => self.snapshot_sent(to, false),
         }
     }
 

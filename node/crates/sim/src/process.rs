@@ -350,7 +350,7 @@ impl Process {
 
     /// Reports the result of a snapshot transfer to Raft.
     pub(super) fn snapshot_sent(&mut self, to: u64, arrived: bool) {
-        self.round.io_mut().snapshot_sent(Some(MemberId(to)), arrived);
+        self.round.io_mut().snapshot_sent(MemberId(to), arrived);
     }
 
     // ---- status

@@ -471,7 +471,7 @@ impl World {
         for (frame, payload) in done.frames {
             self.send(id, frame, &payload);
         }
-        if let Some((order, rows)) = done.rows {
+        for (order, rows) in done.rows {
             self.send_snapshot(id, order, rows);
         }
         Ok(())

@@ -365,7 +365,7 @@ impl RaftDriver {
                 RaftEvent::Withhold { index } => self.node.mut_store().withheld = Some(index),
                 RaftEvent::Message(message) => self.step(*message),
                 RaftEvent::EntriesFetched(entries) => self.entries_fetched(entries),
-                RaftEvent::SnapshotReady(mark) => self.node.mut_store().prepare(Some(mark)),
+                RaftEvent::SnapshotReady { to, mark } => self.node.mut_store().offer_snapshot(to, mark),
                 RaftEvent::SnapshotSent { to, arrived } => self.snapshot_sent(to, arrived),
                 RaftEvent::SnapshotReceived { from, term, mark } => self.snapshot_arrived(from, term, &mark),
                 RaftEvent::SnapshotInstalled { index } => self.finish_install(index),
@@ -403,7 +403,7 @@ impl RaftDriver {
                 break;
             }
         }
-        self.effects.snapshot_wanted |= self.node.store().take_wanted();
+        self.effects.snapshots_wanted.extend(self.node.store().take_wanted());
         self.effects.wal_read = self.node.mut_store().next_read();
         std::mem::take(&mut self.effects)
     }

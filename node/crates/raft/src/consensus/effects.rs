@@ -35,10 +35,10 @@ pub struct Effects {
     pub(crate) appends: Vec<WalAppend>,
     /// Entries to apply, in index order.
     pub(crate) committed: Vec<CommittedEntry>,
-    /// A member needs compacted entries, so a Raft snapshot must be prepared.
-    pub(crate) snapshot_wanted: bool,
-    /// The prepared Raft snapshot must be sent.
-    pub(crate) snapshot: Option<SendSnapshot>,
+    /// These members need compacted entries, so a Raft snapshot must be prepared for each.
+    pub(crate) snapshots_wanted: Vec<MemberId>,
+    /// The prepared Raft snapshots that must be sent.
+    pub(crate) snapshots: Vec<SendSnapshot>,
     /// A member lacks entries that are no longer in memory, so they must be read from the WAL.
     pub(crate) wal_read: Option<WalReadRequest>,
     /// The received Raft snapshot at this index must be installed, after the entries in `committed`.

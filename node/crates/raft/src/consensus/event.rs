@@ -36,11 +36,11 @@ pub enum RaftEvent {
     Placed(Placement),
     /// Entries that were read from the WAL for a lagging member. Empty if the WAL no longer has them.
     EntriesFetched(Vec<LogEntry>),
-    /// A Raft snapshot with this metadata is ready to be sent.
-    SnapshotReady(SnapshotMark),
-    /// The snapshot transfer has ended, and no snapshot is prepared any more. `arrived`: the snapshot is durable at the
-    /// receiver. `to` is `None` if no member needed it.
-    SnapshotSent { to: Option<MemberId>, arrived: bool },
+    /// A Raft snapshot with this metadata is ready to be sent to this member.
+    SnapshotReady { to: MemberId, mark: SnapshotMark },
+    /// The transfer to this member has ended, and no snapshot is prepared for it any more. `arrived`: the snapshot is
+    /// durable there.
+    SnapshotSent { to: MemberId, arrived: bool },
     /// A Raft snapshot from the leader of this term was received, and can be installed.
     SnapshotReceived { from: MemberId, term: Term, mark: SnapshotMark },
     /// The received snapshot has replaced the store and is synced.

@@ -3,10 +3,10 @@
 //! The driver bounds its size. It evicts applied entries from memory, which stay in the WAL for lagging members (see
 //! [`super::evicted`]). After a number of entries or bytes it has the store synced, and compacts the log.
 
-use std::cell::Cell;
-use std::collections::VecDeque;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use kuorum_state::cluster::Members;
+use kuorum_state::cluster::{MemberId, Members};
 use kuorum_wal::{self as wal, Index, LogEntry, Recovered, SnapshotMark, Term};
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
@@ -37,9 +37,9 @@ pub struct MemoryLog {
     unapplied_bytes: u64,
     hard_state: HardState,
     conf_state: ConfState,
-    /// The prepared Raft snapshot, and whether a member needs one. `Cell`s, because Raft asks through `&self`.
-    prepared: Cell<Option<SnapshotMark>>,
-    wanted: Cell<bool>,
+    /// The Raft snapshot that is prepared for each member, and the members that need one. Raft asks through `&self`.
+    prepared: RefCell<BTreeMap<MemberId, SnapshotMark>>,
+    wanted: RefCell<BTreeSet<MemberId>>,
     /// The entry through which the log is compacted as soon as Raft knows that it is applied.
     pub(crate) withheld: Option<Index>,
 }
@@ -58,8 +58,8 @@ impl MemoryLog {
             unapplied_bytes: 0,
             hard_state: convert::to_hard_state(hard_state),
             conf_state,
-            prepared: Cell::default(),
-            wanted: Cell::default(),
+            prepared: RefCell::default(),
+            wanted: RefCell::default(),
             withheld: None,
         }
     }
@@ -140,13 +140,17 @@ impl MemoryLog {
         self.hard_state.commit = self.hard_state.commit.max(mark.index.get());
     }
 
-    /// Offers Raft a prepared snapshot, for one use. `None` withdraws it.
-    pub(crate) fn prepare(&mut self, mark: Option<SnapshotMark>) {
-        self.prepared.set(mark);
+    /// Offers Raft a snapshot for this member, for one use.
+    pub(crate) fn offer_snapshot(&mut self, to: MemberId, mark: SnapshotMark) {
+        self.prepared.get_mut().insert(to, mark);
     }
 
-    /// Whether Raft asked for a snapshot since the last call and found none prepared.
-    pub(crate) fn take_wanted(&self) -> bool {
+    pub(crate) fn withdraw_snapshot(&mut self, to: MemberId) {
+        self.prepared.get_mut().remove(&to);
+    }
+
+    /// The members for which Raft has found no snapshot prepared since the last call.
+    pub(crate) fn take_wanted(&self) -> BTreeSet<MemberId> {
         self.wanted.take()
     }
 
@@ -276,12 +280,12 @@ impl Storage for MemoryLog {
         Ok(self.last().get())
     }
 
-    fn snapshot(&self, request_index: u64, _: u64) -> raft::Result<Snapshot> {
+    fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let least = self.evicted.before().max(Index::new(request_index));
-        match self.prepared.take().filter(|mark| mark.index >= least) {
+        match self.prepared.borrow_mut().remove(&MemberId(to)).filter(|mark| mark.index >= least) {
             Some(mark) => Ok(convert::to_snapshot(&mark)),
             None => {
-                self.wanted.set(true);
+                self.wanted.borrow_mut().insert(MemberId(to));
                 Err(StorageError::SnapshotTemporarilyUnavailable.into())
             }
         }

@@ -60,7 +60,7 @@ pub trait RaftIo {
     fn read_entries(&mut self, request: WalReadRequest);
 
     /// Prepares a Raft snapshot for a member that needs compacted entries.
-    fn prepare_snapshot(&mut self);
+    fn prepare_snapshot(&mut self, to: MemberId);
 
     fn send_snapshot(&mut self, order: SendSnapshot);
 
@@ -211,10 +211,10 @@ impl<O: RaftIo> RaftRound<O> {
         self.send(&effects.messages, effects.forwards, effects.placements);
         let wrote = self.write(effects.appends);
         self.dispatch(effects.committed, effects.reads);
-        if effects.snapshot_wanted {
-            self.parts.io.prepare_snapshot();
+        for to in effects.snapshots_wanted {
+            self.parts.io.prepare_snapshot(to);
         }
-        if let Some(order) = effects.snapshot {
+        for order in effects.snapshots {
             self.parts.io.send_snapshot(order);
         }
         if let Some(request) = effects.wal_read {

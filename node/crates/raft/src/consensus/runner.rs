@@ -300,8 +300,8 @@ impl RaftIo for ServerIo {
         self.wal_reads.send(request).ok();
     }
 
-    fn prepare_snapshot(&mut self) {
-        self.snapshots.prepare();
+    fn prepare_snapshot(&mut self, to: MemberId) {
+        self.snapshots.prepare(to);
     }
 
     fn send_snapshot(&mut self, order: SendSnapshot) {

@@ -1,6 +1,7 @@
 //! The sender of a Raft snapshot. The leader exports its store when Raft asks, and streams it to the member that Raft
-//! names.
+//! names. Each receiver has a transfer and a backoff of its own, so a slow standby delays no voter.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,8 +35,7 @@ const ACK_BYTES_PER_SECOND: u64 = 64 << 20;
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The backoff after a failed transfer.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(3);
-/// The backoff after a member lacked disk space, which an operator must free. Other members that need a snapshot wait
-/// too.
+/// The backoff after a member lacked disk space, which an operator must free.
 const NO_SPACE_BACKOFF: Duration = Duration::from_secs(30);
 /// How often the sender checks that the receiver is still a member, while it waits for the acknowledgement.
 const ACK_POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -49,64 +49,64 @@ struct SenderInner {
     peers: Peers,
     shared: Arc<SharedStatus>,
     inbox: Arc<Inbox<RaftEvent>>,
-    // A lock between the raft thread and the one running transfer. It is held only briefly.
-    transfer: Mutex<Option<Sender<SendSnapshot>>>,
+    /// The running transfers, by receiver. The member list bounds them.
+    // A lock between the raft thread and those transfers. It is held only briefly.
+    transfers: Mutex<BTreeMap<MemberId, Sender<SendSnapshot>>>,
 }
 
 impl SnapshotSender {
     pub fn new(store: CurrentStore, peers: Peers, shared: Arc<SharedStatus>, inbox: Arc<Inbox<RaftEvent>>) -> Self {
-        Self(Arc::new(SenderInner { store, peers, shared, inbox, transfer: Mutex::default() }))
+        Self(Arc::new(SenderInner { store, peers, shared, inbox, transfers: Mutex::default() }))
     }
 
-    /// Exports the store on a new thread, and tells the raft thread when it is ready. Does nothing during a transfer.
-    pub(crate) fn prepare(&self) {
-        let mut transfer = self.0.transfer.lock();
-        if transfer.is_some() {
+    /// Exports the store on a new thread, and tells the raft thread when it is ready. Does nothing during a transfer to
+    /// the same member.
+    pub(crate) fn prepare(&self, to: MemberId) {
+        let mut transfers = self.0.transfers.lock();
+        if transfers.contains_key(&to) {
             return;
         }
         let (orders, order_receiver) = crossbeam_channel::bounded(1);
         let sender = self.clone();
         let started = std::thread::Builder::new().name("snapshot-out".into()).spawn(move || {
-            let (to, sent) = sender.transfer(&order_receiver);
+            let sent = sender.transfer(to, &order_receiver);
             if let Err(backoff) = sent {
                 // Raft asks again at once, and the failure may persist.
                 std::thread::sleep(backoff);
             }
-            *sender.0.transfer.lock() = None;
-            // An order that came just too late is reported as failed.
-            let late = order_receiver.try_recv().ok().map(|order| order.to);
-            sender.0.inbox.push(RaftEvent::SnapshotSent { to: to.or(late), arrived: sent.is_ok() });
+            sender.0.transfers.lock().remove(&to);
+            sender.0.inbox.push(RaftEvent::SnapshotSent { to, arrived: sent.is_ok() });
         });
         match started {
-            Ok(_) => *transfer = Some(orders),
+            Ok(_) => drop(transfers.insert(to, orders)),
             Err(error) => warn!("can't start a thread to send a Raft snapshot", error = error.to_string()),
         }
     }
 
     /// Sends the prepared snapshot to a member.
     pub(crate) fn send(&self, order: SendSnapshot) {
-        let to = Some(order.to);
-        let transfer = self.0.transfer.lock();
-        if transfer.as_ref().is_none_or(|transfer| transfer.try_send(order).is_err()) {
+        let to = order.to;
+        let transfers = self.0.transfers.lock();
+        if transfers.get(&to).is_none_or(|transfer| transfer.try_send(order).is_err()) {
             self.0.inbox.push(RaftEvent::SnapshotSent { to, arrived: false });
         }
     }
 
-    /// Runs one transfer. Returns its receiver, if there was one, and on failure the backoff.
-    fn transfer(&self, order_receiver: &Receiver<SendSnapshot>) -> (Option<MemberId>, Result<(), Duration>) {
+    /// Runs one transfer. The error is the backoff.
+    fn transfer(&self, to: MemberId, order_receiver: &Receiver<SendSnapshot>) -> Result<(), Duration> {
         let (export, mark) = match self.export() {
             Ok(found) => found,
             Err(error) => {
                 error!("the store can't be read for a snapshot", error = error);
-                return (None, Err(Duration::ZERO));
+                return Err(Duration::ZERO);
             }
         };
-        self.0.inbox.push(RaftEvent::SnapshotReady(mark.clone()));
-        let Ok(order) = order_receiver.recv_timeout(READY_TIMEOUT) else { return (None, Err(Duration::ZERO)) };
-        let (to, index) = (order.to, mark.index.get());
+        self.0.inbox.push(RaftEvent::SnapshotReady { to, mark: mark.clone() });
+        let Ok(order) = order_receiver.recv_timeout(READY_TIMEOUT) else { return Err(Duration::ZERO) };
         if order.mark != mark {
-            return (Some(to), Err(FAILURE_BACKOFF));
+            return Err(FAILURE_BACKOFF);
         }
+        let index = mark.index.get();
         let header = SnapshotHeader { term: order.term, mark };
         let peer = to.to_string();
         let transfers = metrics::get().transfers(metrics::TransferDirection::Outgoing, &peer);
@@ -118,7 +118,7 @@ impl SnapshotSender {
                     "snapshot-index" = index,
                     bytes = bytes
                 );
-                (Some(to), Ok(()))
+                Ok(())
             }
             Err(error) => {
                 let error = error.to_string();
@@ -129,7 +129,7 @@ impl SnapshotSender {
                     "snapshot-index" = index,
                     error = error
                 );
-                (Some(to), Err(backoff))
+                Err(backoff)
             }
         }
     }
@@ -154,7 +154,7 @@ impl SnapshotSender {
             match connection.receive(ACK_POLL_INTERVAL) {
                 Ok((FrameKind::Taken, _)) => return Ok(bytes),
                 Ok((_, text)) => return Err(io::Error::other(String::from_utf8_lossy(text).into_owned())),
-                // A member that hangs and is removed must not block the next transfer.
+                // A member that hangs and is removed must not keep its thread.
                 Err(error) if is_timeout(&error) && waited < timeout && self.0.peers.is_member(to) => {
                     waited += ACK_POLL_INTERVAL;
                 }

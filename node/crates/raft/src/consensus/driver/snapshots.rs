@@ -29,17 +29,15 @@ pub(super) struct PendingInstall {
 }
 
 impl RaftDriver {
-    /// Reports whether a snapshot is durable at its receiver. `to` is `None` if no member needed it.
-    pub(super) fn snapshot_sent(&mut self, to: Option<MemberId>, arrived: bool) {
-        self.node.mut_store().prepare(None);
-        if let Some(to) = to {
-            match self.sending.get_mut(&to) {
-                Some(sending) if arrived => sending.has_arrived = true,
-                _ => drop(self.sending.remove(&to)),
-            }
-            let status = if arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
-            self.node.report_snapshot(to.0, status);
+    /// Reports whether a snapshot is durable at its receiver. Raft ignores the report if it has not used the snapshot.
+    pub(super) fn snapshot_sent(&mut self, to: MemberId, arrived: bool) {
+        self.node.mut_store().withdraw_snapshot(to);
+        match self.sending.get_mut(&to) {
+            Some(sending) if arrived => sending.has_arrived = true,
+            _ => drop(self.sending.remove(&to)),
         }
+        let status = if arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
+        self.node.report_snapshot(to.0, status);
     }
 
     /// Lets Raft decide whether to install a received snapshot.
@@ -130,7 +128,7 @@ impl RaftDriver {
             let mark = convert::from_snapshot(message.get_snapshot());
             let to = MemberId(message.to);
             self.sending.insert(to, InflightSnapshot { index: mark.index, has_arrived: false });
-            self.effects.snapshot = Some(SendSnapshot { to, term: Term::new(message.term), mark });
+            self.effects.snapshots.push(SendSnapshot { to, term: Term::new(message.term), mark });
         }
     }
 

@@ -154,8 +154,8 @@ impl DriverHarness {
         }
         self.unpersisted.extend(effects.appends.iter().map(|append| append.number));
         self.marks.extend(effects.appends.into_iter().filter_map(|append| append.mark));
-        self.snapshot_wanted |= effects.snapshot_wanted;
-        self.snapshot = effects.snapshot.or(self.snapshot.take());
+        self.snapshot_wanted |= !effects.snapshots_wanted.is_empty();
+        self.snapshot = effects.snapshots.last().cloned().or(self.snapshot.take());
         self.wal_read = effects.wal_read.or(self.wal_read.take());
         self.install = effects.install.or(self.install.take());
         self.committed.extend(effects.committed);
@@ -1403,7 +1403,7 @@ fn a_member_that_needs_compacted_entries_gets_a_snapshot() {
     harness.tick(1);
     harness.step(MessageType::MsgHeartbeatResponse, 2, |_| {});
     assert!(harness.snapshot_wanted, "asked for as long as there are none");
-    harness.handle(RaftEvent::SnapshotReady(mark(200, 1)));
+    harness.handle(RaftEvent::SnapshotReady { to: MemberId(2), mark: mark(200, 1) });
     harness.step(MessageType::MsgHeartbeatResponse, 2, |_| {});
     let term = harness.term();
     assert_eq!(harness.snapshot, Some(SendSnapshot { to: MemberId(2), term: Term::new(term), mark: mark(200, 1) }));
@@ -1426,7 +1426,7 @@ fn a_member_that_needs_compacted_entries_gets_a_snapshot() {
     harness.handle(RaftEvent::StoreDurable { index: Index::new(last) });
     assert_eq!(harness.compaction.take().unwrap().through, Index::new(200));
     harness.messages.clear();
-    harness.handle(RaftEvent::SnapshotSent { to: Some(MemberId(2)), arrived: true });
+    harness.handle(RaftEvent::SnapshotSent { to: MemberId(2), arrived: true });
     harness.step(MessageType::MsgAppendResponse, 2, |message| message.index = 200);
     let next = harness.messages.iter().find(|message| message.to == 2 && !message.entries.is_empty()).unwrap();
     assert_eq!(next.entries[0].index, 201);
@@ -1443,7 +1443,7 @@ fn a_member_that_needs_compacted_entries_gets_a_snapshot() {
 fn evicted_entries_after_a_snapshot_are_read_from_the_wal() {
     let mut harness = lagging();
     harness.driver.set_retained_bytes_max(0);
-    harness.handle(RaftEvent::SnapshotReady(mark(200, 1)));
+    harness.handle(RaftEvent::SnapshotReady { to: MemberId(2), mark: mark(200, 1) });
     harness.step(MessageType::MsgHeartbeatResponse, 2, |_| {});
     assert!(harness.snapshot.is_some());
     for _ in 0..100 {
@@ -1457,7 +1457,7 @@ fn evicted_entries_after_a_snapshot_are_read_from_the_wal() {
     assert_eq!((through.get(), evicted.get()), (200, 301));
     assert_eq!(harness.driver.node.store().first(), Index::new(302));
 
-    harness.handle(RaftEvent::SnapshotSent { to: Some(MemberId(2)), arrived: true });
+    harness.handle(RaftEvent::SnapshotSent { to: MemberId(2), arrived: true });
     harness.step(MessageType::MsgAppendResponse, 2, |message| message.index = 200);
     assert!(harness.wal_read.take().is_some());
     harness.messages.clear();
@@ -1476,7 +1476,7 @@ fn evicted_entries_after_a_snapshot_are_read_from_the_wal() {
 #[test]
 fn an_oversized_wal_can_drop_all_evicted_entries() {
     let mut harness = lagging();
-    harness.handle(RaftEvent::SnapshotReady(mark(200, 1)));
+    harness.handle(RaftEvent::SnapshotReady { to: MemberId(2), mark: mark(200, 1) });
     harness.step(MessageType::MsgHeartbeatResponse, 2, |_| {});
     for (retained_bytes_max, last) in [(0, 301), (u64::MAX, 401)] {
         harness.driver.set_retained_bytes_max(retained_bytes_max);
@@ -1537,24 +1537,36 @@ fn a_member_that_needs_a_snapshot_retains_no_entries_before_it_is_sent() {
     assert!(harness.snapshot_wanted);
     assert_eq!(release(&mut harness), 391);
     let term = harness.term();
-    harness.handle(RaftEvent::SnapshotReady(mark(401, term)));
+    harness.handle(RaftEvent::SnapshotReady { to: MemberId(2), mark: mark(401, term) });
     assert_eq!(release(&mut harness), 401, "the entries after the snapshot");
+}
+
+#[test]
+fn the_end_of_one_transfer_leaves_the_snapshot_of_another_member() {
+    let mut harness = lagging();
+    harness.handle(RaftEvent::SnapshotReady { to: MemberId(3), mark: mark(200, 1) });
+    harness.step(MessageType::MsgHeartbeatResponse, 2, |_| {});
+    assert!(harness.snapshot.is_none());
+    harness.handle(RaftEvent::SnapshotReady { to: MemberId(2), mark: mark(200, 1) });
+    harness.handle(RaftEvent::SnapshotSent { to: MemberId(3), arrived: false });
+    harness.step(MessageType::MsgHeartbeatResponse, 2, |_| {});
+    assert_eq!(harness.snapshot.map(|order| order.to), Some(MemberId(2)));
 }
 
 #[test]
 fn a_failed_snapshot_is_prepared_again() {
     let mut harness = lagging();
-    harness.handle(RaftEvent::SnapshotReady(mark(200, 1)));
+    harness.handle(RaftEvent::SnapshotReady { to: MemberId(2), mark: mark(200, 1) });
     harness.step(MessageType::MsgHeartbeatResponse, 2, |_| {});
     assert!(harness.snapshot.is_some());
     (harness.snapshot, harness.snapshot_wanted) = (None, false);
-    harness.handle(RaftEvent::SnapshotSent { to: Some(MemberId(2)), arrived: false });
+    harness.handle(RaftEvent::SnapshotSent { to: MemberId(2), arrived: false });
     harness.tick(1);
     harness.step(MessageType::MsgHeartbeatResponse, 2, |_| {});
     assert!(harness.snapshot_wanted && harness.snapshot.is_none());
     // Raft did not use the prepared snapshot, so it is discarded.
-    harness.handle(RaftEvent::SnapshotReady(mark(200, 1)));
-    harness.handle(RaftEvent::SnapshotSent { to: None, arrived: false });
+    harness.handle(RaftEvent::SnapshotReady { to: MemberId(2), mark: mark(200, 1) });
+    harness.handle(RaftEvent::SnapshotSent { to: MemberId(2), arrived: false });
     harness.step(MessageType::MsgHeartbeatResponse, 2, |_| {});
     assert!(harness.snapshot.is_none());
 }
@@ -1564,7 +1576,7 @@ fn a_leader_that_steps_down_in_the_same_round_sends_no_snapshot() {
     let mut harness = lagging();
     harness.tick(1);
     harness.messages.clear();
-    harness.driver.handle(&mut vec![RaftEvent::SnapshotReady(mark(200, 1))], Index::new(200));
+    harness.driver.handle(&mut vec![RaftEvent::SnapshotReady { to: MemberId(2), mark: mark(200, 1) }], Index::new(200));
     let term = harness.term();
     let message = |kind: MessageType, from: u64, term: u64| {
         let mut message = Message::default();

@@ -4,7 +4,7 @@
 //! member/index-00    the highest level of the build that made this member as one of a new cluster
 //! ```
 //!
-//! Every cluster begins at level 0, since some founders may run an older build. Once all members say that they are
+//! Every cluster begins at level 0, since some founders may run an older build. Once all voters say that they are
 //! founders, any of them takes the two steps of `kuorum upgrade finalize`. A member that joins, is rebuilt or takes
 //! over from etcd has no such file. An older build removes it, so an upgrade from that build is never finalized
 //! unasked.

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{CLUSTER_ID, JSON, error, only_get, plain_text, typed};
 use crate::service::cluster::checked_urls;
-use crate::service::{Node, errors};
+use crate::service::{Node, errors, upgrade};
 
 /// The size limit of a request body, which holds peer URLs or a revision.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
@@ -134,6 +134,10 @@ async fn replace(State(node): State<Arc<Node>>, headers: HeaderMap, body: Body) 
             (false, true) => RequestKind::RebuildAgain,
             (false, false) => RequestKind::Rebuild,
         };
+        let is_listed = node.members.list().iter().any(|member| member.peer_urls == peer_urls);
+        if is_standby && !is_listed && node.consensus.status().is_leader {
+            upgrade::finish_founding(&node).await.map_err(ReplaceError::Unchanged)?;
+        }
         let request = replacement::Request { name: &name, peer_urls: &peer_urls, kind };
         match is_standby {
             true => replace::add_standby(&node.own.lifecycle, request).await,

@@ -71,7 +71,7 @@ pub(crate) async fn finalize(
 }
 
 /// Takes the first step for a new cluster, and returns the command for the second. `None` if the level is reached, or
-/// if only an operator may raise it, because not all members are founders of this build.
+/// if only an operator may raise it, because not all voters are founders of this build.
 ///
 /// # Errors
 /// While a founder is unreachable.
@@ -81,12 +81,27 @@ pub async fn prepare_founding(node: &Node) -> Result<Option<Admitted>> {
         return Ok(None);
     }
     let members = ask_all(node, node.members.list(), Level(0)).await;
-    let is_founder = |member: &UpgradeMember| member.build.as_ref().is_some_and(|build| build.founder_level >= level.0);
-    if members.iter().any(|member| member.is_reachable && !is_founder(member)) || node.members.level() >= level {
+    let consents = |member: &UpgradeMember| match &member.build {
+        // A learner, such as a standby, may have been added before the last founder started.
+        Some(build) if member.is_learner => build.level_max >= level.0,
+        Some(build) => build.founder_level >= level.0,
+        None => false,
+    };
+    if members.iter().any(|member| member.is_reachable && !consents(member)) || node.members.level() >= level {
         return Ok(None);
     }
     check_ready(&members, level)?;
     fence_all(node, &members, level).await.map(Some)
+}
+
+/// Raises the level of a new cluster before a standby joins it. The level needs every member, and a standby that became
+/// unreachable would keep it at 0.
+pub(crate) async fn finish_founding(node: &Node) -> Result<()> {
+    let waits = |_| Refusal::Invalid("a standby joins a new cluster only once all its founders run".to_owned());
+    if let Some(command) = prepare_founding(node).await.map_err(waits)? {
+        node.consensus.propose(command).await?;
+    }
+    Ok(())
 }
 
 /// Refuses a feature that the cluster's level does not have. A new cluster raises its level moments after it begins to

@@ -49,6 +49,10 @@ pub enum Command<'a> {
         data_dir: &'a str,
         wal_dir: Option<&'a str>,
     },
+    /// Compares all keys of a snapshot with the cluster's.
+    KeysDiff {
+        from: &'a str,
+    },
     MemberRebuild {
         flags: &'a [String],
     },
@@ -170,6 +174,7 @@ impl Command<'_> {
             Self::Salvage { file, data_dir, wal_dir } => {
                 Line::of("kuorum snapshot salvage").path(file).flag("data-dir", data_dir).optional("wal-dir", wal_dir)
             }
+            Self::KeysDiff { from } => Line::of("kuorum keys diff --all").flag("from", from),
             Self::MemberRebuild { flags } => Line::of("kuorum member rebuild").words(flags),
             Self::MemberReplace { old, name, peer_url } => {
                 Line::of("kuorum member replace").word(&hex(old)).flag("with", format!("{name}={peer_url}"))

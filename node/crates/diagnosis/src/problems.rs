@@ -53,13 +53,13 @@ pub(crate) fn find(status: &ClusterStatusResponse, endpoint: &str, outsiders: &[
             Some(report) => of_report(remedies, member, report),
             None => Vec::from_iter(of_silent(remedies, member, state.as_ref())),
         };
-        problems.extend(state.iter().flat_map(states::of_state));
+        problems.extend(state.iter().flat_map(|state| states::of_state(remedies, state)));
         problems.extend(standby::problems(remedies, member, state.as_ref()));
         all.extend(problems.into_iter().map(|problem| Problem { member: member.name.clone(), ..problem }));
         told.extend(state);
     }
     for state in outsiders {
-        all.extend(states::of_state(state).map(|problem| Problem { member: state.name.clone(), ..problem }));
+        all.extend(states::of_state(remedies, state).map(|problem| Problem { member: state.name.clone(), ..problem }));
     }
     all.extend(states::of_histories(&[&told[..], outsiders].concat()));
     // The alarm says the same, and names the member.

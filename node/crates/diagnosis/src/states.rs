@@ -54,8 +54,8 @@ pub(crate) fn merge(status: &mut ClusterStatusResponse, told: &[MemberState]) ->
 }
 
 /// The problems of one member, without its name.
-pub(crate) fn of_state(state: &MemberState) -> impl Iterator<Item = Problem> {
-    of_wait(state).into_iter().chain(state.set_aside.iter().map(|copy| of_copy(&state.name, copy)))
+pub(crate) fn of_state(remedies: &Remedies<'_>, state: &MemberState) -> impl Iterator<Item = Problem> {
+    of_wait(state).into_iter().chain(state.set_aside.iter().map(|copy| of_copy(remedies, &state.name, copy)))
 }
 
 fn of_wait(state: &MemberState) -> Option<Problem> {
@@ -82,7 +82,11 @@ fn of_wait(state: &MemberState) -> Option<Problem> {
     })
 }
 
-fn of_copy(name: &str, SetAsideCopy { path, reason, revision, coverage }: &SetAsideCopy) -> Problem {
+fn of_copy(
+    remedies: &Remedies<'_>,
+    name: &str,
+    SetAsideCopy { path, reason, revision, coverage }: &SetAsideCopy,
+) -> Problem {
     let (severity, verdict) = match coverage {
         Coverage::Pending => (Note, "it is not compared with the cluster's data yet".to_owned()),
         Coverage::Complete => (Note, "the cluster has all that can be read of it".to_owned()),
@@ -94,9 +98,10 @@ fn of_copy(name: &str, SetAsideCopy { path, reason, revision, coverage }: &SetAs
     let copy = Path::new(path).file_name().unwrap_or_default().to_string_lossy();
     let file = &format!("./{}-{copy}.db", name.replace('/', "-"));
     let advice = format!(
-        "on its machine, `{}` turns it into a snapshot; see \"Recover data that was set aside\" in the manual; once \
-         nothing of it is needed, delete that directory, which ends this report",
-        Command::Salvage { file, data_dir: path, wal_dir: None }
+        "on its machine, `{}` turns it into a snapshot, and {} lists the keys that differ; see \"Recover data that was \
+         set aside\" in the manual; once nothing of it is needed, delete that directory, which ends this report",
+        Command::Salvage { file, data_dir: path, wal_dir: None },
+        remedies.command(Command::KeysDiff { from: file })
     );
     problem(severity, "set-aside", text, advice)
 }

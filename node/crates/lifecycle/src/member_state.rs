@@ -219,7 +219,7 @@ pub enum Coverage {
     Pending,
     /// The cluster has all that can be read of the copy.
     Complete,
-    /// The copy has writes that the cluster lacks. The text counts them, and names no key.
+    /// The copy has writes that the cluster lacks. The text names no key.
     Lacking(String),
     /// The text says why the comparison proves nothing, such as a compaction.
     Unproved(String),

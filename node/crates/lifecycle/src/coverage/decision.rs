@@ -88,7 +88,7 @@ pub fn decide<E>(
 ) -> Result<Coverage, E> {
     let versions = live_versions.peekable();
     let mut live_versions = LiveVersions { versions, copy, compacted: live.compacted, passed: None, foreign: 0 };
-    let (mut lacking, mut has_writes, mut newest_found, mut newest_current) = (0_u64, false, None, None);
+    let (mut lacks_writes, mut has_writes, mut newest_found, mut newest_current) = (false, false, None, None);
     let mut last_key = None;
     for version in copy_versions {
         let version = version?;
@@ -98,7 +98,7 @@ pub fn decide<E>(
         match (version.content, finding) {
             (Content::Lost, _) => continue,
             (_, Finding::Found) => newest_found = newest_found.max(revision),
-            (_, Finding::Lacking) => lacking += 1,
+            (_, Finding::Lacking) => lacks_writes = true,
             (Content::Put(_), Finding::Compacted) if is_current => newest_current = newest_current.max(revision),
             (Content::Put(_) | Content::Deletion, Finding::Compacted) => {}
         }
@@ -112,8 +112,8 @@ pub fn decide<E>(
     };
     let needs_proof = has_writes || settings.iter().any(|(_, copy, live)| differs(copy, live));
     let is_unmatched = needs_proof && (newest_found.is_none() || newest_found < newest_current);
-    Ok(if lacking > 0 {
-        Coverage::Lacking(lacking_text(lacking, copy))
+    Ok(if lacks_writes {
+        Coverage::Lacking(lacking_text(copy))
     } else if let Some((what, ..)) = settings.iter().find(is_ahead) {
         Coverage::Lacking(format!("the cluster lacks changes of {what}"))
     } else if copy.log.contradicts(&live.log) {
@@ -126,7 +126,11 @@ pub fn decide<E>(
     } else if is_unmatched {
         Coverage::Unproved(match has_writes {
             true => {
-                format!("the cluster has compacted up to revision {}, past the copy's newest writes", live.compacted)
+                format!(
+                    "the cluster lacks its newest writes, which were either lost, or replaced and compacted \
+                     (up to revision {})",
+                    live.compacted
+                )
             }
             false => {
                 "the copy has other users or plugins, and no write that shows it to be of the same history".to_owned()
@@ -137,11 +141,11 @@ pub fn decide<E>(
     })
 }
 
-fn lacking_text(count: u64, copy: &Summary) -> String {
-    let text = format!("the cluster lacks {count} of its writes");
+/// Has no count: a compaction or a revision bump hides the loss of new keys.
+fn lacking_text(copy: &Summary) -> String {
     match copy.uncommitted_entries {
-        0 => text,
-        entries => format!("{text}; its last {entries} entries were not marked as committed"),
+        0 => "keys differ".to_owned(),
+        _ => "keys differ, and its last entries were not marked as committed".to_owned(),
     }
 }
 

@@ -48,12 +48,15 @@ pub struct CopyRecord {
     pub coverage: Coverage,
     /// Whether another comparison could prove no more.
     pub is_final: bool,
+    /// False in the record of an older build, whose text may understate the lost writes.
+    #[serde(default)]
+    is_uncounted: bool,
 }
 
 impl CopyRecord {
     pub fn new(reason: &str, history: Option<History>) -> Self {
         let reason = files::pinned::with_names(reason).into_owned();
-        Self { reason, history, revision: None, coverage: Coverage::Pending, is_final: false }
+        Self { reason, history, revision: None, coverage: Coverage::Pending, is_final: false, is_uncounted: true }
     }
 }
 
@@ -69,7 +72,11 @@ impl MemberDir {
         let read = |name: String| {
             let path = self.path.join(name);
             let record = fs::read(path.join(RECORD)).ok().and_then(|json| serde_json::from_slice(&json).ok());
-            SetAside { path, record: record.unwrap_or_else(|| CopyRecord::new("its record is lost", None)) }
+            let mut record = record.unwrap_or_else(|| CopyRecord::new("its record is lost", None));
+            if !record.is_uncounted && matches!(record.coverage, Coverage::Lacking(_)) {
+                record.coverage = Coverage::Lacking("the data differs".to_owned());
+            }
+            SetAside { path, record }
         };
         Ok(names(&self.path)?.into_iter().filter(|name| is_copy(name)).map(read).collect())
     }

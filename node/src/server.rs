@@ -5,7 +5,8 @@
 //! - `follow` keeps a copy of a running etcd until it takes its place. `inherited_quota` keeps the headroom that etcd
 //!   had.
 //! - `founding` raises the feature level of a new cluster, and `initial_policies` gives it its plugins.
-//! - `restore_target` runs the plugin that `--restore-from` names.
+//! - `restore_target` runs the plugin that `--restore-from` names. `restart` ends the service of an excluded
+//!   member.
 //! - `handles` holds the handles that the threads share.
 //! - `store` and `raft` start the apply, watch, disk, raft and WAL threads, and the peer connections.
 //! - `background`, `backups` and `plugins` start the background jobs.
@@ -24,6 +25,7 @@ mod logins;
 mod monitoring;
 mod plugins;
 mod raft;
+mod restart;
 mod restore_target;
 mod signals;
 mod store;

@@ -72,6 +72,7 @@ pub(super) fn node(
             state: handles.member_state.clone(),
             lifecycle: Arc::clone(&handles.local),
             forced_out: links.standing.history().forced_out,
+            standing: links.standing.clone(),
             tls: handles.tls.clone(),
             disk: store.disk_handle.clone(),
         },

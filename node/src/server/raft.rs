@@ -17,7 +17,7 @@ use kuorum_lifecycle::dir::{MemberDir, known_peers};
 use kuorum_lifecycle::member_state::SharedMemberState;
 use kuorum_lifecycle::open::DataDir;
 use kuorum_lifecycle::second_cluster::LoneFounder;
-use kuorum_lifecycle::standing::StandingWatch;
+use kuorum_lifecycle::standing::{Exits, StandingWatch};
 use kuorum_net::tls::TlsCredentials;
 use kuorum_raft::apply_thread;
 use kuorum_raft::consensus::driver::{self, RaftDriver};
@@ -35,7 +35,7 @@ use tokio::sync::Notify;
 
 use super::handles::SharedHandles;
 use super::store::record_conflict;
-use super::{recovery, url_texts};
+use super::{recovery, restart, url_texts};
 
 /// How long a stopping leader waits for its leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -82,7 +82,12 @@ impl RaftLinks {
         let handle = RaftHandle::new(Arc::clone(&inbox), Arc::clone(&shared));
         let removed = Arc::new(Notify::new());
         let notified = Arc::clone(&removed);
-        let standing = StandingWatch::new(data, handle.clone(), state, Box::new(move || notified.notify_one()));
+        let running = config.clone();
+        let exits = Exits {
+            on_removal: Box::new(move || notified.notify_one()),
+            on_exclusion: Box::new(move || restart::into_wait(&running)),
+        };
+        let standing = StandingWatch::new(data, handle.clone(), state, exits);
         let told = standing.clone();
         let lone_founder = LoneFounder::of(config, data);
         let peer_handler = RaftPeerHandler::new(

@@ -47,6 +47,7 @@ pub(super) fn watch(audit: Option<AuditLog>) -> io::Result<Signals> {
                 kuorum_base::logging::flush();
                 std::process::exit(0);
             }
+            IS_STOP_REQUESTED.store(true, Ordering::Release);
             // The member may be stopping already.
             stop.try_send(name).ok();
         };
@@ -64,6 +65,12 @@ pub(super) fn watch(audit: Option<AuditLog>) -> io::Result<Signals> {
     };
     std::thread::Builder::new().name("signals".into()).spawn(move || runtime.block_on(listen))?;
     Ok(signals)
+}
+
+static IS_STOP_REQUESTED: AtomicBool = AtomicBool::new(false);
+
+pub(super) fn is_stop_requested() -> bool {
+    IS_STOP_REQUESTED.load(Ordering::Acquire)
 }
 
 /// The signals that ask the member to stop.

@@ -65,6 +65,7 @@ use std::time::{Duration, Instant};
 use kuorum_base::budget::{Budget, BudgetUse};
 use kuorum_lifecycle::member_state::SharedMemberState;
 use kuorum_lifecycle::running::LocalNode;
+use kuorum_lifecycle::standing::StandingWatch;
 use kuorum_maintenance::background::DiskHandle;
 use kuorum_net::tls::MemberTls;
 use kuorum_policy::jobs::JobContext;
@@ -148,6 +149,7 @@ pub struct OwnMember {
     pub lifecycle: Arc<LocalNode>,
     /// The members that --force-new-cluster has dropped on this one.
     pub forced_out: Vec<kuorum_state::cluster::MemberId>,
+    pub standing: StandingWatch,
     pub tls: MemberTls,
     pub disk: DiskHandle,
 }

@@ -20,7 +20,7 @@ use crate::files::disk_reserve;
 use crate::machine;
 
 /// The path of the running binary. It works even after the file was replaced.
-const OWN_BINARY: &str = "/proc/self/exe";
+pub const OWN_BINARY: &str = "/proc/self/exe";
 /// The variable that tells the child which process has started it.
 const MEMBER_PID: &str = "MEMBER_PID";
 /// The variable that tells the child how much of the disk only client writes may use.

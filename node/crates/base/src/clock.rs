@@ -24,6 +24,10 @@ impl Stopwatch {
         self.0.elapsed()
     }
 
+    pub fn elapsed_ms(self) -> u64 {
+        u64::try_from(self.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
     /// Returns the time since the start or the last call.
     #[expect(clippy::disallowed_methods, reason = "the clock seam of metrics")]
     pub fn lap(&mut self) -> Duration {

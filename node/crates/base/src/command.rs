@@ -97,6 +97,9 @@ pub enum Command<'a> {
         from: &'a str,
         to: &'a str,
     },
+    RemoveFile {
+        path: &'a str,
+    },
     DeleteNamespace {
         name: &'a str,
     },
@@ -198,6 +201,7 @@ impl Command<'_> {
             Self::MoveContent { from, to } => {
                 Line::of("mkdir").path(to).then("mv").path(from.trim_end_matches('/')).raw("/*").path(to)
             }
+            Self::RemoveFile { path } => Line::of("rm -f").path(path),
             Self::DeleteNamespace { name } => Line::of("kubectl delete namespace").word(name),
             Self::DeleteDefinition { name } => Line::of("kubectl delete crd").word(name),
             Self::DescribeDefinition { name } => Line::of("kubectl describe crd").word(name),

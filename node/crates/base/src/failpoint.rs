@@ -60,6 +60,16 @@ pub enum Failpoint {
     RemovalWithoutReadBack,
     /// A restore tries one full backup, and no other.
     RestoreByOneChain,
+    /// A member that is a quorum by itself serves on after a failover.
+    LoneVoterServes,
+    /// A forced start that was refused is decided anew when a supervisor repeats it.
+    RefusalForgotten,
+    /// A `--force-new-cluster` that was left in the flags acts again.
+    ForceRepeated,
+    /// Every recovery raises the revision by the same amount.
+    ConstantBump,
+    /// A former voter without data joins by itself after a failover.
+    FormerVoterReturns,
 }
 
 #[cfg(any(test, feature = "testing"))]

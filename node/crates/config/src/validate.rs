@@ -265,7 +265,7 @@ fn cluster(settings: &mut Settings) -> Result<ClusterConfig> {
         token,
         advertise_peer_urls,
         advertise_client_urls,
-        // A standby founds a cluster only from backups, in a failover.
+        // A standby founds no empty cluster.
         joins_existing: settings.text("initial-cluster-state") == "existing"
             || (settings.bool("standby") && settings.text("restore-from").is_empty()),
         force_new: settings.bool("force-new-cluster"),

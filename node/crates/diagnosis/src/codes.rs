@@ -45,6 +45,7 @@ pub const CODES: &[(&str, Severity)] = &[
     ("backup-old", Warning),
     ("backup-recipients", Warning),
     ("failed-over", Note),
+    ("leftover-force", Note),
     ("leader-priority", Note),
     ("may-found", Note),
     ("standby-level", Note),

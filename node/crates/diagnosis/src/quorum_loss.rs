@@ -47,7 +47,7 @@ pub(crate) fn describe(remedies: &Remedies<'_>) -> Problem {
         let advice = format!(
             "force none of these members: another one was forced, as in a failover, and may have later writes than {}; \
              run `kuorum status` with its endpoint; only if its data is lost too, follow \"Recover from quorum loss\" \
-             in the manual",
+             or \"Undo a failover\" in the manual",
             survivor.name
         );
         return problem(Critical, "no-quorum", text, advice);
@@ -100,10 +100,12 @@ fn failover_text(remedies: &Remedies<'_>, advice: &Advice) -> Option<String> {
         ),
         None => format!("it has never caught up, so all writes after revision {revision} may be lost"),
     };
-    let remark = match survivor.backups {
-        Comparison::Ahead(_) => {
-            return Some(format!("{first}; {name} is a standby: {loss}; to fail over, {}", continue_with(survivor)));
-        }
+    let remark = match &survivor.backups {
+        Comparison::Ahead(end) => &format!(
+            " (the backups have some of those, up to revision {}; after the failover, the warning backup-ahead says \
+             how to put them back)",
+            end.revision
+        ),
         Comparison::NoBackups => "",
         Comparison::NotAhead => " (the backups have none of those)",
         Comparison::Unknown => " (the backups may have some, and are not listed yet)",
@@ -203,32 +205,35 @@ fn continue_with(Survivor { name, last_term, last_index, revision, backups, .. }
 fn step_text(remedies: &Remedies<'_>, survivor: &Survivor, step: &Step) -> String {
     let name = &survivor.name;
     let own = remedies.status.members.iter().filter(|member| member.id == survivor.member.0);
-    let is_recent = own.clone().filter_map(state_of).any(|state| state.takes_notify_clients);
-    let notify = if is_recent { NOTIFY_FLAG } else { BUMP_FLAGS };
+    let state = own.clone().find_map(state_of).unwrap_or_default();
+    let notify = if state.takes_notify_clients { NOTIFY_FLAG } else { BUMP_FLAGS };
+    let suffix = copy_suffix(survivor, &state);
     let for_each = |paths: &[String], command: &dyn Fn(&str, &str) -> String| {
         Vec::from_iter(paths.iter().map(|path| command(path, path.trim_end_matches('/')))).join(" && ")
     };
     match step {
-        Step::Fence(names) => fence_text(survivor, &names.join(", ")),
-        Step::StandbyAgain => {
-            format!("to make {name} a standby again, take steps 3 and 4 of \"Come back\" in the manual")
-        }
+        Step::Fence(names) => fence_text(name, &names.join(", ")),
         Step::MoveClients => format!(
             "give the clients the endpoint {}; their watches end with \"compacted\", and they list again",
             Vec::from_iter(own.flat_map(|member| member.client_urls.clone())).join(",")
         ),
         Step::Stop(names) => format!("stop {}, and delete no member's data", names.join(", ")),
         Step::KeepCopy(paths) => {
-            // A standby may fail over again, and `cp` would put the second copy into the first.
-            let suffix = standby_of(remedies, survivor).map_or(String::new(), |_| format!("-{}", survivor.revision));
             let copy = for_each(paths, &|from, stem| {
                 Command::CopyDir { from, to: &format!("{stem}.before-force{suffix}") }.to_string()
             });
-            format!("keep a copy of the data of {name}; on its machine: `{copy}`")
+            match &state.force_flag_file {
+                None => format!("keep a copy of the data of {name}; on its machine: `{copy}`"),
+                Some(path) => format!(
+                    "keep a copy of the data of {name}, and allow it a second forced start; on its machine: \
+                     `{copy} && {}`",
+                    Command::RemoveFile { path }
+                ),
+            }
         }
         Step::MoveAside(paths) => {
             let moved = for_each(paths, &|from, stem| {
-                Command::MoveContent { from, to: &format!("{stem}{MOVED_SUFFIX}") }.to_string()
+                Command::MoveContent { from, to: &format!("{stem}{MOVED_SUFFIX}{suffix}") }.to_string()
             });
             format!("move the data of {name} aside; on its machine: `{moved}`")
         }
@@ -240,16 +245,12 @@ fn step_text(remedies: &Remedies<'_>, survivor: &Survivor, step: &Step) -> Strin
         }
         Step::Verify(backups) => verify_text(name, backups),
         Step::Restore { backups, peer_urls } => {
-            let paths = own.filter_map(state_of).flat_map(|state| state.paths);
-            restore_text(name, backups, &founding_flags(name, peer_urls, notify), &Vec::from_iter(paths))
+            restore_text(survivor, &state, backups, &founding_flags(name, peer_urls, notify))
         }
         Step::RemoveFlags => {
             let status = remedies.at(own, Command::Status);
-            let flags = match (&survivor.backups, standby_of(remedies, survivor)) {
-                (Comparison::Ahead(_), None) => "go back to its usual flags",
-                (Comparison::Ahead(_), Some(_)) => "go back to its usual flags, without --standby, and restart it",
-                _ => "remove these flags again",
-            };
+            let restores = matches!(survivor.backups, Comparison::Ahead(_)) && standby_of(remedies, survivor).is_none();
+            let flags = if restores { "go back to its usual flags" } else { "remove these flags again" };
             format!("when {status} shows it as the leader, {flags}")
         }
         Step::Add(Addition { name, peer_urls, is_learner, may_have_data }) => {
@@ -270,17 +271,19 @@ fn step_text(remedies: &Remedies<'_>, survivor: &Survivor, step: &Step) -> Strin
     }
 }
 
-fn fence_text(Survivor { name, backups, .. }: &Survivor, voters: &str) -> String {
-    let later = match backups {
-        Comparison::Ahead(_) => "keep them stopped, since they would serve beside a restored cluster".to_owned(),
-        _ => format!(
-            "with their data, they take no writes once they reach {name} again; without it, start them only with \
-             --initial-cluster-state=existing"
-        ),
-    };
+fn fence_text(standby: &str, voters: &str) -> String {
     format!(
-        "make sure that no client writes to {voters} any more: stop them if you can, or else their clients; {later}"
+        "make sure that no client writes to {voters} any more: stop them if you can, or else their clients; with \
+         their data, they take no writes once they reach {standby} again; without it, start them only with \
+         --initial-cluster-state=existing"
     )
+}
+
+/// Ends the name of a directory that a step makes. That of an earlier recovery may still be there.
+fn copy_suffix(survivor: &Survivor, state: &MemberState) -> String {
+    let was_forced = state.data.as_ref().is_some_and(|data| !data.history.forced_out.is_empty());
+    let was_bumped = survivor.revision.unsigned_abs() > survivor.last_index;
+    if state.standby.is_some() || was_forced || was_bumped { format!("-{}", survivor.revision) } else { String::new() }
 }
 
 fn verify_text(name: &str, backups: &BackupEnd) -> String {
@@ -305,16 +308,18 @@ fn founding_flags(name: &str, peer_urls: &[String], notify: &str) -> String {
     format!("{} --initial-cluster-state=new {notify}", command::flag("initial-cluster", &alone))
 }
 
-/// `moved` are the directories that an earlier step has emptied. The backups may have been in one.
-fn restore_text(name: &str, backups: &BackupEnd, founding_flags: &str, moved: &[String]) -> String {
+/// The backups may have been in a directory that an earlier step has emptied.
+fn restore_text(survivor: &Survivor, state: &MemberState, backups: &BackupEnd, founding_flags: &str) -> String {
+    let name = &survivor.name;
+    let suffix = copy_suffix(survivor, state);
     let flags = format!("--restore-cluster={:x} {founding_flags}", backups.history);
     let added = match &backups.source {
         BackupSource::Directory(dir) => {
             let in_moved = |path: &String| {
                 let stem = path.trim_end_matches('/');
-                Some(format!("{stem}{MOVED_SUFFIX}/{}", dir.strip_prefix(stem)?.strip_prefix('/')?))
+                Some(format!("{stem}{MOVED_SUFFIX}{suffix}/{}", dir.strip_prefix(stem)?.strip_prefix('/')?))
             };
-            let dir = moved.iter().find_map(in_moved).unwrap_or_else(|| dir.clone());
+            let dir = state.paths.iter().find_map(in_moved).unwrap_or_else(|| dir.clone());
             format!("`{} {flags}`{IN_FILE}", command::flag("restore-from", &dir))
         }
         BackupSource::Plugin(plugin) => format!(

@@ -55,7 +55,21 @@ pub(crate) fn merge(status: &mut ClusterStatusResponse, told: &[MemberState]) ->
 
 /// The problems of one member, without its name.
 pub(crate) fn of_state(remedies: &Remedies<'_>, state: &MemberState) -> impl Iterator<Item = Problem> {
-    of_wait(state).into_iter().chain(state.set_aside.iter().map(|copy| of_copy(remedies, &state.name, copy)))
+    of_wait(state)
+        .into_iter()
+        .chain(of_leftover_force(state))
+        .chain(state.set_aside.iter().map(|copy| of_copy(remedies, &state.name, copy)))
+}
+
+fn of_leftover_force(state: &MemberState) -> Option<Problem> {
+    let file = state.force_flag_file.as_ref().filter(|_| state.has_leftover_force)?;
+    let text = "was started with a --force-new-cluster that had acted before, and so has dropped no member";
+    let advice = format!(
+        "remove that flag and --notify-clients; only to force it a second time, stop it, run `{}` on its machine, and \
+         start it with both",
+        Command::RemoveFile { path: file }
+    );
+    Some(problem(Note, "leftover-force", text, advice))
 }
 
 fn of_wait(state: &MemberState) -> Option<Problem> {

@@ -16,6 +16,7 @@ pub mod fence;
 pub mod known_peers;
 mod pinning;
 mod rebuilding;
+mod recoveries;
 mod removal;
 mod set_aside;
 mod wal_location;
@@ -41,7 +42,6 @@ use kuorum_wal::{FileDisk, Log, Metadata, Recovered};
 pub(crate) use self::rebuilding::RebuildProgress;
 pub(crate) use self::removal::FirstStart;
 pub use self::set_aside::{CopyRecord, SetAside};
-use crate::dropped::Dropped;
 use crate::error::{FileError, at};
 use crate::plan::DirNames;
 
@@ -95,6 +95,10 @@ pub enum Marker {
     Peers,
     /// `--force-new-cluster` has begun to change the store and the WAL.
     Forcing,
+    /// `--force-new-cluster` was used or refused, and every start since has had that flag. Holds which.
+    ForceFlag,
+    /// Holds the highest revision and generation of any recovery that this member knows of. It outlasts a rebuild.
+    HighWater,
     /// Holds the ids of the members that `--force-new-cluster` has dropped.
     ForcedOut,
     /// `--force-new-cluster` on another member has dropped this one. Holds whether it stays in Raft.
@@ -128,7 +132,7 @@ pub enum Marker {
 
 /// The first two are named like index checkpoints of no store, because builds before feature levels remove those at a
 /// start.
-const MARKER_NAMES: [(Marker, &str); 26] = [
+const MARKER_NAMES: [(Marker, &str); 28] = [
     (Marker::NeverStarted, "index-0"),
     (Marker::Founder, "index-00"),
     (Marker::Agreement, "founding"),
@@ -140,6 +144,8 @@ const MARKER_NAMES: [(Marker, &str); 26] = [
     (Marker::SecondCluster, "second-cluster"),
     (Marker::Peers, "peers"),
     (Marker::Forcing, "forcing"),
+    (Marker::ForceFlag, "force-flag"),
+    (Marker::HighWater, "high-water"),
     (Marker::ForcedOut, "forced-out"),
     (Marker::Dropped, "dropped"),
     (Marker::Standby, "standby"),
@@ -206,7 +212,7 @@ impl MemberDir {
 
     pub fn names(&self) -> DirNames {
         let wal_dir = self.wal_dir_flag().map(|dir| dir.display().to_string());
-        DirNames { data_dir: self.data_dir.display().to_string(), wal_dir }
+        DirNames { data_dir: self.data_dir.display().to_string(), wal_dir, force_flag_file: self.force_flag_file() }
     }
 
     pub fn make(&self) -> Result<()> {
@@ -258,10 +264,6 @@ impl MemberDir {
     pub(crate) fn conflict(&self) -> Result<Option<LogConflict>, FileError> {
         let leader = |text: String| u64::from_str_radix(&text, 16).map(MemberId);
         Ok(self.read(Marker::Conflict)?.map(|text| leader(text).map_or(LogConflict::LostEntries, LogConflict::Fork)))
-    }
-
-    pub(crate) fn dropped(&self) -> Result<Option<Dropped>, FileError> {
-        Ok(self.read(Marker::Dropped)?.as_deref().map(Dropped::from_record))
     }
 
     /// Keeps etcd from starting on this directory, where it would write to the WAL. Best effort: the disk may be full.

@@ -9,7 +9,7 @@ use std::thread;
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
 use kuorum_base::warn;
-use kuorum_config::{Config, Options};
+use kuorum_config::{Config, Options, Url};
 use kuorum_state::apply::EntryOrigin;
 use kuorum_state::cluster::{Member, MemberChange, MemberId, Members};
 use kuorum_state::command::TXN_STACK_BYTES;
@@ -18,13 +18,56 @@ use kuorum_store::mvcc::{LastApplied, StoreWriter};
 use kuorum_wal::{EntryKind, Log, LogEntry, Recovered, SnapshotMark};
 
 use crate::dir::{Marker, MemberDir, known_peers};
-use crate::flags::ttl_seconds_min;
+use crate::dropped::Dropped;
+use crate::flags::{is_same_address, ttl_seconds_min};
+use crate::high_water::HighWater;
+use crate::history::History;
 use crate::open::DataDir;
+use crate::plan::{ForceFlag, ForcedRole, OwnData};
 use crate::{recovery, second_cluster};
 
-/// Drops the other members. A bump above 0 raises the revision by that much, and marks all earlier ones as compacted.
-pub(crate) fn run(config: &Config, mut data: DataDir, options: &Options) -> Result<DataDir> {
-    let (member_id, bump_revision) = (data.identity.member_id, options.force_bump_revision);
+/// A forced start that the plan has allowed.
+pub(crate) struct Force<'a> {
+    pub(crate) own: &'a OwnData,
+    pub(crate) role: ForcedRole,
+    pub(crate) known: HighWater,
+    /// Above 0, the revision is raised by this much, and all earlier ones are marked as compacted.
+    pub(crate) bump_revision: u64,
+}
+
+/// The role in which this data would be forced.
+pub(crate) fn role_of(config: &Config, options: &Options, data: &DataDir) -> Result<ForcedRole> {
+    if is_copy(config, data) {
+        return Ok(ForcedRole::Copy);
+    }
+    if data.members.is_standby(data.identity.member_id) || (options.is_standby && data.dir.has(Marker::Standby)) {
+        return Ok(ForcedRole::Standby);
+    }
+    if data.dir.dropped()? == Some(Dropped::Excluded) {
+        return Ok(ForcedRole::Excluded);
+    }
+    Ok(if logged_members(data).len() > 1 { ForcedRole::Member } else { ForcedRole::Alone })
+}
+
+/// Whether the others would not find this process. A member with data may spell its URL otherwise, or not advertise it.
+fn is_copy(config: &Config, data: &DataDir) -> bool {
+    let Some(own) = data.members.get(data.identity.member_id) else { return false };
+    let here = || config.cluster.advertise_peer_urls.iter().chain(&config.listen.peer);
+    let mut listed = own.peer_urls.iter().filter_map(|text| Url::parse(text).ok());
+    data.has_moved(config) && !listed.any(|listed| here().any(|url| is_same_address(url, &listed)))
+}
+
+/// The members, with the changes that only the WAL has.
+pub(crate) fn logged_members(data: &DataDir) -> Vec<Member> {
+    let members = Members::with_removed(data.members.list(), data.members.removed());
+    add_logged_members(data.identity.member_id, &members, &data.recovered, data.applied);
+    members.list()
+}
+
+/// Drops the other members.
+pub(crate) fn run(config: &Config, mut data: DataDir, force: &Force<'_>) -> Result<DataDir> {
+    let Force { own, role, known, bump_revision } = *force;
+    let member_id = own.member;
     // Before anything changes. The WAL adds at most one revision for each entry.
     bumped(
         Revision(data.store.revision().0.saturating_add_unsigned(data.recovered.entries.len() as u64)),
@@ -34,8 +77,9 @@ pub(crate) fn run(config: &Config, mut data: DataDir, options: &Options) -> Resu
     check_is_member(member_id, &data.members)?;
     data.dir.write(Marker::Forcing, "")?;
     known_peers::record_forced_out(&data.dir, &data.members, member_id)?;
-    let was_standby = data.members.is_standby(member_id) || (options.is_standby && data.dir.has(Marker::Standby));
-    if was_standby && !data.dir.has(Marker::FailedOver) {
+    let history = History { last_force: role.forced_start(own, known), ..data.history() };
+    known_peers::save_history(&data.dir, data.id, &history)?;
+    if role == ForcedRole::Standby && !data.dir.has(Marker::FailedOver) {
         let others = Vec::from_iter(data.members.list().into_iter().filter(|member| member.id != member_id));
         data.dir.write(Marker::FailedOver, serde_json::to_vec(&others).expect("ids and texts are always JSON"))?;
     }
@@ -56,6 +100,8 @@ pub(crate) fn run(config: &Config, mut data: DataDir, options: &Options) -> Resu
     data.dir.remove(Marker::Rebuilding)?;
     data.dir.remove(Marker::Standby)?;
     data.dir.remove(Marker::Dropped)?;
+    data.dir.raise_high_water(HighWater { revision: data.store.revision().0, generation: history.generation() });
+    data.dir.set_force_flag(ForceFlag::Used)?;
     data.dir.remove(Marker::Forcing)?;
     Ok(data)
 }

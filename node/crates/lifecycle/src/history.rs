@@ -22,6 +22,19 @@ pub struct History {
     pub removed: Vec<MemberId>,
     /// The removed members that `--force-new-cluster` has dropped. They may have writes that the others lack.
     pub forced_out: Vec<MemberId>,
+    /// `None` if it was never forced, or only by an older build.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_force: Option<ForcedStart>,
+}
+
+/// A start with `--force-new-cluster` that has dropped other members.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct ForcedStart {
+    /// Orders the forced starts of a history. It is above that of each one that the survivor knew of.
+    pub generation: u64,
+    pub survivor: MemberId,
+    /// Whether the other side stops even if it has a quorum: the survivor was a standby, or had been excluded.
+    pub fences: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -40,7 +53,12 @@ pub enum Relation {
 
 impl History {
     pub fn new(cluster: ClusterId) -> Self {
-        Self { cluster, directories: Vec::new(), removed: Vec::new(), forced_out: Vec::new() }
+        Self { cluster, directories: Vec::new(), removed: Vec::new(), forced_out: Vec::new(), last_force: None }
+    }
+
+    /// The generation of the last forced start, or 0.
+    pub fn generation(&self) -> u64 {
+        self.last_force.map_or(0, |force| force.generation)
     }
 
     /// Adds what the replicated member list says.
@@ -60,6 +78,7 @@ impl History {
             }
             other.directories.iter().for_each(|directory| agreed.remember(*directory));
             agreed.forced_out.extend(&other.forced_out);
+            agreed.last_force = agreed.last_force.max(other.last_force);
         }
         agreed.forced_out.sort();
         agreed.forced_out.dedup();

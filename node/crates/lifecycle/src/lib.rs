@@ -10,7 +10,7 @@
 //! - [`salvage`] reads whatever a corrupt directory holds. [`coverage`] proves with it that the cluster has all of a
 //!   copy.
 //! - [`standing`] and [`second_cluster`] notice that a running member's peers dispute its place. [`dropped`] decides
-//!   whether it then stays in Raft.
+//!   whether it then serves on. [`high_water`] is what it remembers of the other side.
 //! - [`member_state`] is what a member says of itself. [`advice`] makes of that what to do without a quorum.
 //! - [`repair`], [`give_up`], [`divergence`], [`exit`] and [`replacement`] decide how a running member heals and
 //!   leaves. [`running`] executes that.
@@ -31,6 +31,7 @@ pub mod flags;
 pub mod force;
 pub mod give_up;
 pub mod hashes;
+pub mod high_water;
 pub mod history;
 pub mod leadership;
 pub mod member_state;

@@ -10,6 +10,7 @@ use kuorum_state::cluster::{Member, MemberId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use crate::high_water::HighWater;
 use crate::history::History;
 use crate::leadership::{Delay, Transfer};
 
@@ -54,6 +55,14 @@ pub struct MemberState {
     /// `None` if its build does not know `--leader-priority`, or it does not take part in Raft.
     #[serde(default)]
     pub leadership: Option<Leadership>,
+    #[serde(default)]
+    pub high_water: HighWater,
+    /// The file that keeps `--force-new-cluster` from acting again, if there is one.
+    #[serde(default)]
+    pub force_flag_file: Option<String>,
+    /// Whether it was started with a `--force-new-cluster` that had acted before.
+    #[serde(default)]
+    pub has_leftover_force: bool,
 }
 
 /// How current the data of a standby is.

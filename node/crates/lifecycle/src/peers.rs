@@ -9,7 +9,10 @@ pub(crate) mod poll;
 use std::time::Duration;
 
 use axum::http::HeaderName;
+use kuorum_state::cluster::MemberId;
 use serde::{Deserialize, Serialize};
+
+use crate::history::History;
 
 /// The header with the cluster id, in hexadecimal.
 pub const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
@@ -21,6 +24,8 @@ pub const REPLACE: &str = "/members/replace";
 pub const REMOVED: &str = "/members/removed";
 /// A standby calls this on its absent voters, also after a failover, so that they found no cluster without their data.
 pub const STANDBY_CALL: &str = "/kuorum/standby-call";
+/// After a failover, the new cluster posts a [`ForcedNotice`] here. The former voters may be unable to dial it.
+pub const FORCED: &str = "/kuorum/forced";
 
 /// How long one member may take to answer (etcd: 10 s for a member that joins).
 pub(crate) const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -44,4 +49,14 @@ pub struct ReplaceRequest {
     /// Whether the learner runs with `--standby`. Older builds ignore this.
     #[serde(default, rename = "standby")]
     pub is_standby: bool,
+}
+
+/// The request to [`FORCED`].
+#[derive(Serialize, Deserialize)]
+pub struct ForcedNotice {
+    /// The sender.
+    pub member: MemberId,
+    pub history: History,
+    /// Its cluster has reached at least this revision.
+    pub revision: i64,
 }

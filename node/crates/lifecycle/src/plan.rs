@@ -2,12 +2,12 @@
 //!
 //! | directory | plan |
 //! |---|---|
-//! | intact | serve; with `--force-new-cluster`, force, unless a quorum of its cluster serves |
+//! | intact | serve; with `--force-new-cluster`, see `forcing` |
 //! | intact, of a member at other peer URLs | wait while another cluster lists this machine; else as if it had not moved |
 //! | empty | found, restore or join; wait beside a member that lists this one, or beside later backups |
 //! | a restore was cut short, and the flags name no source | with `--auto-join`, join a cluster that runs; else refuse |
-//! | dropped by `--force-new-cluster` elsewhere, without a quorum | wait; with `--force-new-cluster`, force |
-//! | intact, and its standby has become the cluster | record that it was dropped |
+//! | excluded by `--force-new-cluster` elsewhere | wait; with `--force-new-cluster`, see `forcing` |
+//! | intact, and the other site has become the cluster | record that it was dropped |
 //! | removed from its cluster | leave; with `--auto-join`, rebuild if an operator has asked for it again |
 //! | corrupt | rebuild, if the flags allow it and a cluster of the same history answers |
 //! | in conflict with a leader | rebuild, if the flags allow it and a quorum serves; wait while the other side runs; else serve |
@@ -22,6 +22,7 @@
 //! answers.
 
 mod blocker;
+mod forcing;
 #[cfg(test)]
 mod founding_tests;
 mod situation;
@@ -33,9 +34,11 @@ use kuorum_raft::consensus::effects::LogConflict;
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 
 pub use self::blocker::{Blocker, DirNames};
+pub use self::forcing::{Caller, ForceAttempt, ForceFlag, ForcedRole};
 pub use self::situation::{
     Backups, ClusterView, Directory, Flags, FounderSlot, OwnData, Peer, PeerAnswer, Shortage, Situation,
 };
+use crate::dropped;
 use crate::history::{History, Relation};
 
 /// How often in a row the data may be unreadable before it counts as corrupt. The server tries once a second.
@@ -69,6 +72,8 @@ pub enum Plan {
     Leave(MemberId),
     Wait(Blocker),
     Refuse(Blocker),
+    /// Record durably that `--force-new-cluster` was refused, and refuse.
+    RefuseForce(Blocker),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -96,6 +101,8 @@ pub enum Standing {
     /// The same, and that cluster has another member at its peer URLs: it was added again, or has joined while its
     /// volume was not mounted.
     Replaced,
+    /// A failover, or the way back from one, has excluded it.
+    Fenced,
     /// It keeps its data, and goes on in Raft: its side may be the right one.
     Disputed(Blocker),
 }
@@ -104,17 +111,8 @@ impl Plan {
     /// The ids of this member's cluster and of its peers', if their difference is what keeps it from starting.
     pub(crate) fn cluster_mismatch(&self, directory: &Directory) -> Option<(ClusterId, ClusterId)> {
         let own = match directory {
-            Directory::Intact(own)
-            | Directory::Moved(own)
-            | Directory::InConflict(own, _)
-            | Directory::ForceCutShort(own)
-            | Directory::Dropped(own)
-            | Directory::Removed(own) => Some(&own.history),
             Directory::Corrupt { history, .. } | Directory::Unreadable { history, .. } => history.as_ref(),
-            Directory::Empty { .. }
-            | Directory::Replaced(_)
-            | Directory::RestoreCutShort
-            | Directory::SecondCluster { .. } => None,
+            other => other.own_data().map(|own| &own.history),
         };
         let ids = match self {
             Self::Refuse(Blocker::OtherData { others, local } | Blocker::OtherFounders { others, local, .. })
@@ -134,8 +132,9 @@ pub fn needs_peers(directory: &Directory, flags: &Flags) -> bool {
     match directory {
         Directory::Empty { .. } => flags.auto_join || !flags.joins_existing,
         Directory::Intact(_) => flags.auto_join || flags.force_new,
-        Directory::Moved(_) | Directory::InConflict(..) => true,
-        Directory::ForceCutShort(_) | Directory::Dropped(_) => flags.force_new,
+        // An excluded member follows the revision of the other side, for the way back.
+        Directory::Moved(_) | Directory::InConflict(..) | Directory::Dropped(_) => true,
+        Directory::ForceCutShort(_) => flags.force_new,
         Directory::Removed(_) | Directory::Corrupt { .. } | Directory::Unreadable { .. } => flags.heals(),
         Directory::RestoreCutShort => flags.joins_by_itself(),
         Directory::Replaced(_) | Directory::SecondCluster { .. } => false,
@@ -151,6 +150,27 @@ pub fn needs_backups(directory: &Directory, flags: &Flags, peers: &[Peer]) -> bo
 }
 
 pub fn plan(situation: &Situation<'_>) -> Plan {
+    let plan = by_directory(situation);
+    if matches!(plan, Plan::Rebuild(_))
+        && let Some(blocker) = as_former_voter(situation.peers)
+    {
+        return Plan::Wait(blocker);
+    }
+    plan
+}
+
+/// After a failover, only an operator brings a former voter back. If it failed again, the second site would lose its
+/// quorum.
+fn as_former_voter(peers: &[Peer]) -> Option<Blocker> {
+    if is_enabled(Failpoint::FormerVoterReturns) {
+        return None;
+    }
+    let keeps_it_out = |cluster: &ClusterView| cluster.has_failed_over_from_own_url && !cluster.lists_own_url;
+    let (url, _) = members(peers).into_iter().find(|(_, cluster)| keeps_it_out(cluster))?;
+    Some(Blocker::FormerVoter { url: url.to_owned() })
+}
+
+fn by_directory(situation: &Situation<'_>) -> Plan {
     let flags = situation.flags;
     match situation.directory {
         Directory::Intact(own) => with_data(situation, own),
@@ -158,7 +178,10 @@ pub fn plan(situation: &Situation<'_>) -> Plan {
         Directory::InConflict(own, _) | Directory::Dropped(own) if flags.force_new => with_data(situation, own),
         Directory::Dropped(_) => Plan::Wait(Blocker::Dropped),
         Directory::InConflict(own, conflict) => in_conflict(situation, own, *conflict),
-        Directory::ForceCutShort(own) if with_data(situation, own) == Plan::Force => Plan::Force,
+        Directory::ForceCutShort(own) if flags.force_new => match forcing::plan(situation, own) {
+            Plan::RefuseForce(_) => Plan::RefuseForce(Blocker::ForceCutShort),
+            plan => plan,
+        },
         Directory::ForceCutShort(_) => Plan::Refuse(Blocker::ForceCutShort),
         Directory::Empty { has_agreed } if flags.joins_by_itself() => join_by_itself(situation, *has_agreed),
         Directory::Empty { .. } => as_the_flags_say(situation),
@@ -181,12 +204,17 @@ pub fn plan(situation: &Situation<'_>) -> Plan {
 /// writes.
 pub fn standing(own: &OwnData, peers: &[Peer]) -> Standing {
     let Sides { related, other } = sides(&own.history, peers);
-    if let Some((url, _)) = related.iter().find(|(_, cluster)| cluster.history.forced_out.contains(&own.member)) {
+    if related.iter().any(|(_, cluster)| dropped::is_fenced(own, cluster.member, &cluster.history)) {
+        return Standing::Fenced;
+    }
+    let has_dropped_it =
+        |told: &History| told.forced_out.contains(&own.member) && !dropped::overrules(&own.history, told);
+    if let Some((url, _)) = related.iter().find(|(_, cluster)| has_dropped_it(&cluster.history)) {
         return Standing::Disputed(Blocker::ForcedOut { url: (*url).to_owned() });
     }
     let has_removed = |cluster: &ClusterView| cluster.history.removed.contains(&own.member);
     let (dropped, related): (Vec<_>, Vec<_>) =
-        related.into_iter().partition(|(_, cluster)| own.history.has_left_behind(&cluster.history));
+        related.into_iter().partition(|(_, cluster)| dropped::is_left_behind(&own.history, &cluster.history));
     // A copy of the directory at other peer URLs disturbs nobody.
     let is_rival = |cluster: &ClusterView| cluster.has_quorum && (cluster.lists_own_url || has_removed(cluster));
     if let Some((url, _)) = dropped.into_iter().find(|(_, cluster)| is_rival(cluster)) {
@@ -216,18 +244,11 @@ pub fn beside_callers(own: &OwnData, callers: &[Peer]) -> Standing {
 
 fn with_data(situation: &Situation<'_>, own: &OwnData) -> Plan {
     if situation.flags.force_new {
-        // A copy of the directory at other peer URLs disturbs nobody.
-        let counts_on_it = |cluster: &ClusterView| {
-            cluster.has_quorum && cluster.lists_own_url && !cluster.history.removed.contains(&own.member)
-        };
-        return match sides(&own.history, situation.peers).related.iter().find(|(_, cluster)| counts_on_it(cluster)) {
-            Some((url, _)) => Plan::Refuse(Blocker::QuorumServes { url: (*url).to_owned() }),
-            None => Plan::Force,
-        };
+        return forcing::plan(situation, own);
     }
     match standing(own, situation.peers) {
         Standing::Removed | Standing::Replaced if situation.flags.auto_join => after_removal(situation, own),
-        Standing::Disputed(Blocker::ForcedOut { .. }) if situation.flags.asks_standby => Plan::RecordDrop,
+        Standing::Fenced => Plan::RecordDrop,
         Standing::Member | Standing::Removed | Standing::Replaced | Standing::Disputed(_) => Plan::Serve,
     }
 }
@@ -395,7 +416,7 @@ fn beside_other_cluster(situation: &Situation<'_>) -> Option<Plan> {
     situation.peers.iter().find_map(|peer| {
         let url = peer.url.clone();
         let (others, lists_it) = match &peer.answer {
-            PeerAnswer::Holding(cluster) => (*cluster, true),
+            PeerAnswer::Holding(cluster, _) => (*cluster, true),
             PeerAnswer::Member(cluster) if cluster.founder == FounderSlot::Absent && cluster.lists_asked_url => {
                 (cluster.history.cluster, cluster.lists_own_url)
             }
@@ -453,7 +474,7 @@ fn members(peers: &[Peer]) -> Vec<Running<'_>> {
 fn nonces(peers: &[Peer]) -> Option<Vec<u64>> {
     let nonce = |peer: &Peer| match peer.answer {
         PeerAnswer::Waiting { nonce, .. } => Some(nonce),
-        PeerAnswer::Silent(_) | PeerAnswer::Holding(_) | PeerAnswer::Member(_) => None,
+        PeerAnswer::Silent(_) | PeerAnswer::Holding(..) | PeerAnswer::Member(_) => None,
     };
     peers.iter().map(nonce).collect()
 }
@@ -463,7 +484,7 @@ fn answers<'a>(peers: impl IntoIterator<Item = &'a Peer>) -> String {
     let answer = |Peer { url, answer }: &Peer| match answer {
         PeerAnswer::Silent(reason) => format!("{url}: {reason}"),
         PeerAnswer::Waiting { .. } => format!("{url}: it has no data"),
-        PeerAnswer::Holding(cluster) => format!("{url}: it waits with data of cluster {cluster}"),
+        PeerAnswer::Holding(cluster, _) => format!("{url}: it waits with data of cluster {cluster}"),
         PeerAnswer::Member(cluster) => {
             format!("{url}: it is in cluster {}, and lists no member at this URL", cluster.history.cluster)
         }

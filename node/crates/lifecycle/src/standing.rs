@@ -2,7 +2,7 @@
 //!
 //! A member exits when its own cluster has removed it, or when it has come back without the data that it joined with.
 //! It stays if the other side may be the wrong one: another founding, or a member that was forced away. It then says
-//! so. One that was forced away without a quorum [leaves Raft](crate::dropped).
+//! so. One that is [excluded](crate::dropped) records that, and starts anew, to wait with its data.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -19,11 +19,12 @@ use parking_lot::Mutex;
 
 use crate::dir::{Marker, MemberDir, known_peers};
 use crate::dropped::{self, Dropped, Side};
+use crate::high_water::HighWater;
 use crate::history::{DirectoryId, History};
-use crate::member_state::{Phase, SharedMemberState};
+use crate::member_state::SharedMemberState;
 use crate::open::DataDir;
 use crate::peers::members::{CALLER_URLS_MAX, listed_with};
-use crate::peers::{QUICK_TIMEOUT, poll};
+use crate::peers::{ForcedNotice, QUICK_TIMEOUT, poll};
 use crate::plan::{self, Blocker, ClusterView, OwnData, Peer, Standing};
 use crate::wait_log::WaitLog;
 
@@ -64,6 +65,14 @@ pub fn must_exit(reason: RefusalReason, place: Place) -> bool {
     }
 }
 
+/// The ways in which the server stops serving.
+pub struct Exits {
+    /// Has the process stop in order.
+    pub on_removal: Box<dyn Fn() + Send + Sync>,
+    /// Ends all threads and connections at once, and never returns.
+    pub on_exclusion: Box<dyn Fn() + Send + Sync>,
+}
+
 /// Cheap to clone.
 #[derive(Clone)]
 pub struct StandingWatch(Arc<Shared>);
@@ -83,25 +92,26 @@ struct Shared {
     /// When it last had a leader.
     // A lock, since the threads that dial peers read it.
     last_leader: Mutex<Option<Stopwatch>>,
+    /// Whether it was dropped, and has decided to serve on.
     // A lock, held while the decision is made and recorded, since any of those threads may be the first to learn.
-    dropped: Mutex<Option<Dropped>>,
+    has_served_on: Mutex<bool>,
     /// The transport calls this watch, and so is made after it.
     peers: OnceLock<Peers>,
     removal_reports: AtomicU32,
     /// Whether the last caller from another cluster had a quorum, and listed this member.
     has_rival: AtomicBool,
     is_leaving: AtomicBool,
-    on_removal: Box<dyn Fn() + Send + Sync>,
+    exits: Exits,
+}
+
+/// What the other side has told of a drop.
+struct DropReport {
+    is_fenced: bool,
+    heard: HighWater,
 }
 
 impl StandingWatch {
-    /// `on_removal` stops the process.
-    pub fn new(
-        data: &DataDir,
-        consensus: RaftHandle,
-        state: SharedMemberState,
-        on_removal: Box<dyn Fn() + Send + Sync>,
-    ) -> Self {
+    pub fn new(data: &DataDir, consensus: RaftHandle, state: SharedMemberState, exits: Exits) -> Self {
         let watch = Self(Arc::new(Shared {
             dir: data.dir.clone(),
             own: DirectoryId { member: data.identity.member_id, random: data.id },
@@ -113,12 +123,12 @@ impl StandingWatch {
             has_leader: AtomicBool::new(false),
             last_leader: Mutex::default(),
             // The start has read the marker, and would have waited had the member been excluded.
-            dropped: Mutex::new(data.dir.has(Marker::Dropped).then_some(Dropped::Serving)),
+            has_served_on: Mutex::new(data.dir.has(Marker::Dropped)),
             peers: OnceLock::new(),
             removal_reports: AtomicU32::new(0),
             has_rival: AtomicBool::new(false),
             is_leaving: AtomicBool::new(false),
-            on_removal,
+            exits,
         }));
         watch.save(&watch.0.history.lock());
         watch
@@ -162,7 +172,7 @@ impl StandingWatch {
             }
             RefusalReason::ForcedOut => {
                 is_disputed.store(true, Ordering::Relaxed);
-                self.note_drop(|member| member.id == by);
+                self.note_drop(DropReport { is_fenced: members.is_standby(by), heard: HighWater::default() });
             }
             _ => {}
         }
@@ -184,37 +194,69 @@ impl StandingWatch {
     pub fn leave(&self, reason: &str) {
         if !self.0.is_leaving.swap(true, Ordering::Relaxed) {
             warn!(REMOVAL_TEXT, "local-member-id" = self.0.own.member.to_string(), reason = reason);
-            (self.0.on_removal)();
+            (self.0.exits.on_removal)();
         }
     }
 
-    /// Decides once whether this member stays in Raft, now that another has been forced away from it.
-    fn note_drop(&self, has_told: impl Fn(&Member) -> bool) {
-        let mut dropped = self.0.dropped.lock();
-        if dropped.is_some() {
-            return;
+    /// Handles the notice of a forced member.
+    pub fn take_notice(&self, notice: &ForcedNotice) {
+        // While that member is still connected, the notice comes from a copy of it.
+        let survivor = notice.history.last_force.map_or(notice.member, |force| force.survivor);
+        if self.is_absent(survivor) && dropped::is_fenced(&self.own_data(), Some(notice.member), &notice.history) {
+            let heard = HighWater { revision: notice.revision, generation: notice.history.generation() };
+            self.note_drop(DropReport { is_fenced: true, heard });
         }
+    }
+
+    fn own_data(&self) -> OwnData {
+        let member = self.0.own.member;
+        let standbys = self.0.members.list().into_iter().filter(Member::is_standby).map(|standby| standby.id);
+        OwnData { member, history: self.history(), standbys: standbys.filter(|id| *id != member).collect() }
+    }
+
+    /// Decides whether this member serves on, now that another has been forced away from it. Returns only if it does.
+    fn note_drop(&self, DropReport { is_fenced, heard }: DropReport) {
+        let mut has_served_on = self.0.has_served_on.lock();
         let voters = Vec::from_iter(self.0.members.list().into_iter().filter(|member| !member.is_learner));
-        let connected_voters = voters.iter().filter(|voter| !self.is_absent(voter.id)).count();
         self.look_for_leader();
-        let since_leader = self.0.last_leader.lock().map(|seen| seen.elapsed());
-        let leaderless_ms = since_leader.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
-        let is_failover = self.0.members.list().iter().any(|member| member.is_standby() && has_told(member));
-        let side = Side { voters: voters.len(), connected_voters, leaderless_ms, is_failover };
-        let decision = *dropped.insert(dropped::decide(side));
+        let decision = dropped::decide(Side {
+            voters: voters.len(),
+            connected_voters: voters.iter().filter(|voter| !self.is_absent(voter.id)).count(),
+            leaderless_ms: self.0.last_leader.lock().map(|seen| seen.elapsed_ms()),
+            is_fenced,
+            has_served_on: *has_served_on,
+        });
+
+        self.0.dir.raise_high_water(heard);
         if decision == Dropped::Excluded {
-            self.peers().isolate();
+            self.exclude();
         }
-        if let Err(error) = self.0.dir.write(Marker::Dropped, decision.to_record()) {
+        if !std::mem::replace(&mut *has_served_on, true)
+            && let Err(error) = self.0.dir.record_drop(Dropped::Serving)
+        {
             warn!("this member was dropped, which can't be recorded for its next start", error = error.to_string());
         }
     }
 
+    fn exclude(&self) -> ! {
+        let reason = Blocker::Dropped.text(&self.0.dir.names());
+        if let Err(error) = self.0.dir.record_drop(Dropped::Excluded) {
+            fatal!(
+                "the member is excluded, and can't record that: keep it stopped",
+                reason = reason,
+                error = error.to_string()
+            );
+        }
+        warn!("the member is excluded, and closes all connections");
+        (self.0.exits.on_exclusion)();
+        unreachable!("an excluded member serves no more")
+    }
+
     /// Forgets a drop that it has outlasted, so that a later one is decided anew.
     fn forget_drop(&self) {
-        let mut dropped = self.0.dropped.lock();
-        if *dropped == Some(Dropped::Serving) && self.0.dir.remove(Marker::Dropped).is_ok() {
-            *dropped = None;
+        let mut has_served_on = self.0.has_served_on.lock();
+        if *has_served_on && self.0.dir.remove(Marker::Dropped).is_ok() {
+            *has_served_on = false;
         }
     }
 
@@ -248,15 +290,7 @@ impl StandingWatch {
             while !self.0.members.was_removed(self.0.own.member) {
                 std::thread::sleep(TICK);
                 self.forget_failover();
-                if *self.0.dropped.lock() == Some(Dropped::Excluded) {
-                    self.0.state.update(|state| state.phase = Phase::Excluded);
-                    self.publish(&Standing::Disputed(Blocker::Dropped), &mut log);
-                    continue;
-                }
                 let Some(standing) = self.find_standing(&config, &mut polled) else { continue };
-                if let Standing::Disputed(Blocker::ForcedOut { url }) = &standing {
-                    self.note_drop(|member| member.peer_urls.contains(url));
-                }
                 self.publish(&standing, &mut log);
                 if auto_join && !self.0.has_leader.load(Ordering::Relaxed) {
                     self.follow_removal(&standing);
@@ -268,8 +302,8 @@ impl StandingWatch {
 
     /// `None` if it is too early to ask the peers again.
     fn find_standing(&self, config: &Config, polled: &mut Stopwatch) -> Option<Standing> {
-        let Shared { own, members, .. } = &*self.0;
-        let data = OwnData { member: own.member, history: self.history() };
+        let members = &self.0.members;
+        let data = self.own_data();
         let has_leader = self.look_for_leader();
         // A member that has just joined lists nobody yet, and may be removed all the same.
         let is_whole = has_leader && !members.list().iter().any(|member| self.is_absent(member.id));
@@ -282,7 +316,7 @@ impl StandingWatch {
         if has_leader && polled.elapsed() < ABSENT_POLL_INTERVAL {
             return None;
         }
-        let mut urls = urls_to_poll(config, self.peers());
+        let mut urls = urls_to_poll(config, self.peers(), &self.0.state.get().failed_over_from);
         if is_whole {
             let listed = Vec::from_iter(members.list().into_iter().flat_map(|member| member.peer_urls));
             urls.retain(|url| !listed.iter().any(|text| text == url.text()));
@@ -290,11 +324,29 @@ impl StandingWatch {
         // Credentials that can't be read are reported where they are reloaded.
         let answers = poll::poll_at(config, &urls, QUICK_TIMEOUT).unwrap_or_default();
         let standing = plan::standing(&data, &answers);
+        if matches!(standing, Standing::Fenced | Standing::Disputed(Blocker::ForcedOut { .. })) {
+            self.note_drop(DropReport {
+                is_fenced: standing == Standing::Fenced,
+                heard: HighWater::of_peers(&answers),
+            });
+        }
+        self.fence(config, data, &answers);
         if !has_leader && standing == Standing::Member {
             self.introduce_unknown(config, self.peers(), &answers);
         }
         *polled = Stopwatch::start();
         Some(standing)
+    }
+
+    /// Tells the members that this side has fenced, and that still run.
+    fn fence(&self, config: &Config, own: OwnData, answers: &[Peer]) {
+        let urls = Vec::from_iter(dropped::to_fence(&own.history, answers).filter_map(|url| Url::parse(url).ok()));
+        if urls.is_empty() {
+            return;
+        }
+        let revision = self.0.state.get().data.map_or(0, |at_start| at_start.revision);
+        // Credentials that can't be read are reported where they are reloaded.
+        poll::send_notice(config, &urls, &ForcedNotice { member: own.member, history: own.history, revision }).ok();
     }
 
     /// `None` while a rival that was found is not to be asked again.
@@ -319,7 +371,7 @@ impl StandingWatch {
             _ if self.0.members.was_removed(self.0.own.member) => {}
             Standing::Removed => self.leave("its peers say so"),
             Standing::Replaced => fatal!(REMOVAL_TEXT, reason = "it was added again, and joins anew at its next start"),
-            Standing::Member | Standing::Disputed(_) => {}
+            Standing::Member | Standing::Fenced | Standing::Disputed(_) => {}
         }
     }
 
@@ -347,7 +399,7 @@ impl StandingWatch {
                 log.say_with_remedy(blocker.headline(), &obstacle);
                 Some(obstacle)
             }
-            Standing::Member | Standing::Removed | Standing::Replaced => None,
+            Standing::Member | Standing::Removed | Standing::Replaced | Standing::Fenced => None,
         };
         self.0.is_disputed.store(obstacle.is_some(), Ordering::Relaxed);
         self.0.state.update(|state| state.obstacle = obstacle);
@@ -355,8 +407,9 @@ impl StandingWatch {
 }
 
 /// The flags may not name the members that `--force-new-cluster` has dropped. But those keep calling.
-fn urls_to_poll(config: &Config, peers: &Peers) -> Vec<Url> {
+fn urls_to_poll(config: &Config, peers: &Peers, former: &[Member]) -> Vec<Url> {
     let mut urls = known_peers::urls(config);
+    urls.extend(former.iter().flat_map(|member| &member.peer_urls).filter_map(|text| Url::parse(text).ok()));
     urls.extend(peers.dropped_caller().iter().filter_map(|text| Url::parse(text).ok()).take(CALLER_URLS_MAX));
     urls.sort();
     urls.dedup();

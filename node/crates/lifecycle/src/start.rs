@@ -3,6 +3,7 @@
 //!
 //! The waits here have no timeout, since a restart would only wait again.
 
+mod forced;
 mod inspection;
 mod signpost;
 
@@ -11,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::{info, warn};
-use kuorum_config::{Config, Options, RestoreConfig, Url};
+use kuorum_config::{Config, Options, RestoreConfig};
 use kuorum_state::cluster::{ClusterId, MemberIdentity};
 use kuorum_store::mvcc::MvccLimits;
 
@@ -21,9 +22,10 @@ pub use self::signpost::Signpost;
 use crate::dir::{self, FirstStart, LOCK_TIMEOUT, Marker, MemberDir, known_peers};
 use crate::dropped::Dropped;
 use crate::error::Removed;
+use crate::high_water::HighWater;
 use crate::member_state::{Phase, SharedMemberState};
 use crate::peers::{QUICK_TIMEOUT, joining, poll};
-use crate::plan::{self, Backups, Blocker, Directory, Flags, Peer, PeerAnswer, Plan, Situation};
+use crate::plan::{self, Backups, Blocker, Directory, Flags, ForceFlag, Peer, PeerAnswer, Plan, Situation};
 use crate::restore::{FirstRestore, Restored};
 use crate::running::{reconcile, standby};
 use crate::wait_log::{WaitLog, log_cluster_mismatch};
@@ -79,6 +81,7 @@ pub fn run(parts: &StartParts<'_>) -> Result<Opened> {
         earlier_peers: None,
         backups: None,
         stale_restore: None,
+        probing: None,
         log: WaitLog::default(),
     };
     let opened = start.run();
@@ -104,6 +107,8 @@ struct Start<'a> {
     backups: Option<SurveyedBackups>,
     /// The result of a restore that was undone, since it was behind the backups.
     stale_restore: Option<Restored>,
+    /// Since when a forced start has looked for a quorum of the others.
+    probing: Option<Stopwatch>,
     log: WaitLog,
 }
 
@@ -151,7 +156,7 @@ impl Start<'_> {
             Some(inspection) if inspection.is_current() => return Ok(inspection),
             earlier => earlier.map(|inspection| inspection.directory),
         };
-        let inspection = Inspection::new(self.parts.config, self.parts.limits, earlier.as_ref())?;
+        let inspection = Inspection::new(self.parts, earlier.as_ref())?;
         if !matches!(inspection.directory, Directory::Empty { .. }) && !self.has_made_data {
             // A volume was mounted meanwhile.
             self.first_start = None;
@@ -161,8 +166,14 @@ impl Start<'_> {
             waiting_phase(&inspection.directory),
             matches!(inspection.directory, Directory::Intact(_) | Directory::Moved(_)),
         );
+        let dir = MemberDir::of(&inspection.config);
+        let own_revision = inspection.summary.as_ref().map_or(0, |data| data.revision);
+        let high_water = dir.high_water().merge(HighWater { revision: own_revision, generation: 0 });
         self.parts.state.update(|state| {
             state.data.clone_from(&inspection.summary);
+            state.high_water = high_water;
+            state.has_leftover_force = matches!(inspection.force_flag, ForceFlag::Used | ForceFlag::Spent);
+            state.force_flag_file = state.has_leftover_force.then(|| dir.force_flag_file());
             // Without a quorum, the first request to the peers already takes seconds.
             if !is_intact && state.phase != phase {
                 (state.phase, state.obstacle) = (phase, None);
@@ -174,8 +185,7 @@ impl Start<'_> {
     fn step(&mut self) -> Result<Step> {
         let mut inspection = self.inspect()?;
         let (config, directory) = (&inspection.config, &inspection.directory);
-        let standbys = inspection.standby_urls();
-        let flags = Flags { asks_standby: !standbys.is_empty(), ..flags_of(config, self.parts.options) };
+        let flags = flags_of(config, self.parts.options);
         // Only the lookup of host names is too slow to repeat.
         if matches!(directory, Directory::Empty { .. }) && (!inspection.is_checked || config.cluster.unfit.is_some()) {
             flags::check_can_bootstrap(config)?;
@@ -185,9 +195,7 @@ impl Start<'_> {
             true => poll::poll(config, if is_waiting { POLL_TIMEOUT } else { QUICK_TIMEOUT })?,
             false => Vec::new(),
         };
-        if !flags.force_new {
-            ask_standbys(config, standbys, &mut peers)?;
-        }
+        ask_other_site(&inspection, &mut peers)?;
         let is_surveyed =
             plan::needs_backups(directory, &flags, &peers) && flags.restores == self.stale_restore.is_some();
         let backups = if is_surveyed { self.backups() } else { Backups::None };
@@ -200,6 +208,7 @@ impl Start<'_> {
             caller: self.signpost.recent_caller().as_deref(),
             backups: &backups,
             shortage: needs_room.then(|| MemberDir::of(config).shortage_for_rebuild()).flatten().as_ref(),
+            force: &self.force_attempt(&inspection),
         });
         inspection.is_checked = true;
         // A volume may have been mounted during the poll.
@@ -222,17 +231,25 @@ impl Start<'_> {
         {
             log_cluster_mismatch(local, others);
         }
+        if matches!(plan, Plan::RecordDrop | Plan::Wait(Blocker::Dropped) | Plan::RefuseForce(_)) {
+            MemberDir::of(config).raise_high_water(HighWater::of_peers(peers));
+        }
         match plan {
             Plan::Serve | Plan::Force => match inspection.opened.take() {
-                Some(opened) => self.serve(opened, plan == Plan::Force),
+                Some(opened) if plan == Plan::Force => self.force(opened, &inspection, peers),
+                Some(opened) => self.serve(opened),
                 // The data was closed for a rebuild that is no longer planned.
                 None => Ok(Step::Acted),
             },
             Plan::Leave(member) => Err(Removed(Blocker::Removed(member).text(&MemberDir::of(config).names())).into()),
             Plan::Refuse(blocker) => bail!(blocker.text(&MemberDir::of(self.parts.config).names())),
+            Plan::RefuseForce(blocker) => {
+                self.record_refusal(&MemberDir::of(config), &blocker);
+                bail!(blocker.text(&MemberDir::of(config).names()))
+            }
             Plan::Wait(blocker) => Ok(self.pause(&blocker, inspection)),
             Plan::RecordDrop => {
-                MemberDir::of(config).write(Marker::Dropped, Dropped::Excluded.to_record())?;
+                MemberDir::of(config).record_drop(Dropped::Excluded)?;
                 Ok(Step::Acted)
             }
             Plan::Agree => {
@@ -265,11 +282,8 @@ impl Start<'_> {
         }
     }
 
-    fn serve(&mut self, Opened { location, mut data }: Opened, is_forced: bool) -> Result<Step> {
+    fn serve(&mut self, Opened { location, data }: Opened) -> Result<Step> {
         let config = &location.config;
-        if is_forced {
-            data = force::run(config, data, self.parts.options)?;
-        }
         open::check_own_urls(config, data.identity, &data.members)?;
         data.dir.retire_other_stores(&data.store_name)?;
         data.dir.finish_copy()?;
@@ -294,18 +308,24 @@ impl Start<'_> {
             (state.phase, state.obstacle, state.data) = (Phase::Starting, None, Some(data.summary()));
             state.standby = self.parts.options.is_standby.then(|| standby::saved(&data.dir));
             state.failed_over_from = force::failed_over_from(&data.dir);
+            state.force_flag_file = data.dir.has(Marker::ForceFlag).then(|| data.dir.force_flag_file());
         });
         Ok(Step::Done(Box::new(Opened { location, data })))
     }
 
     fn pause(&mut self, blocker: &Blocker, mut inspection: Inspection) -> Step {
-        // The operator may need the directory for `kuorum snapshot salvage`.
-        inspection.close();
+        let phase = if matches!(blocker, Blocker::ProbingQuorum { .. }) {
+            self.probing.get_or_insert_with(Stopwatch::start);
+            Phase::Starting
+        } else {
+            // The operator may need the directory for `kuorum snapshot salvage`.
+            inspection.close();
+            waiting_phase(&inspection.directory)
+        };
         let obstacle = blocker.obstacle(&MemberDir::of(self.parts.config).names());
         if !matches!(blocker, Blocker::Founders { answers, caller: None } if answers.is_empty()) {
             self.log.say_with_remedy(blocker.headline(), &obstacle);
         }
-        let phase = waiting_phase(&inspection.directory);
         self.parts.state.update(|state| (state.phase, state.obstacle) = (phase, Some(obstacle)));
         let is_unreadable = matches!(inspection.directory, Directory::Unreadable { .. });
         std::thread::sleep(if is_unreadable { READ_RETRY_DELAY } else { POLL_INTERVAL });
@@ -387,14 +407,22 @@ impl Start<'_> {
     }
 }
 
-/// Adds the answers of the standbys, unless `peers` has them.
-fn ask_standbys(config: &Config, mut urls: Vec<Url>, peers: &mut Vec<Peer>) -> Result<()> {
-    urls.retain(|url| !peers.iter().any(|peer| peer.url == url.text() && peer.member().is_some()));
+/// Adds the answers of the other site, unless `peers` has them.
+fn ask_other_site(inspection: &Inspection, peers: &mut Vec<Peer>) -> Result<()> {
+    let config = &inspection.config;
+    // A member that is about to serve has no later poll, so it asks a silent site again.
+    let is_last_poll = !config.cluster.force_new && !matches!(inspection.directory, Directory::Dropped(_));
+    let mut urls = inspection.other_site_urls();
+    urls.retain(|url| !peers.iter().any(|peer| peer.url == url.text() && (peer.member().is_some() || !is_last_poll)));
     if urls.is_empty() {
         return Ok(());
     }
     for peer in poll::ask_only(config, &urls, STANDBY_TIMEOUT)? {
-        if let PeerAnswer::Silent(reason) = &peer.answer {
+        let is_standby = inspection.standbys.iter().any(|standby| standby.peer_urls.contains(&peer.url));
+        if let PeerAnswer::Silent(reason) = &peer.answer
+            && is_standby
+            && is_last_poll
+        {
             warn!(
                 "the standby does not answer, so this member can't tell whether the cluster has failed over to it; if \
                  it has, stop this member",
@@ -435,6 +463,5 @@ fn flags_of(config: &Config, options: &Options) -> Flags {
         founder_count: config.cluster.initial.len(),
         has_others: known_peers::has_others(config),
         is_desired: reconcile::is_desired(config, options),
-        asks_standby: false,
     }
 }

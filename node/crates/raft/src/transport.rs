@@ -26,7 +26,6 @@ mod transfer;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -41,6 +40,7 @@ pub use frame::FrameKind;
 use handshake::{Handshake, RefusalReason};
 pub use handshake::{MAGIC, PeerStream};
 use inbound::InboundConnections;
+pub use inbound::read_caller;
 use link::{LinkWriter, PeerLink};
 pub use link::{REDIAL_MAX, REDIAL_NOT_LISTENING_MAX};
 pub use socket::{PROTOCOL, PeerSocket};
@@ -128,8 +128,6 @@ struct PeersInner {
     // A lock, because each inbound connection has a thread.
     dropped_caller: Mutex<Vec<String>>,
     foreign_caller: Mutex<Vec<String>>,
-    /// Set before the links are taken, and read under their lock, so that none is made afterwards.
-    is_isolated: AtomicBool,
 }
 
 /// The outbound links to one peer.
@@ -155,7 +153,6 @@ impl Peers {
                 links: RwLock::default(),
                 dropped_caller: Mutex::default(),
                 foreign_caller: Mutex::default(),
-                is_isolated: AtomicBool::new(false),
             }
         });
         Self(inner)
@@ -171,9 +168,6 @@ impl Peers {
         others.retain(|member| member.id != me);
         let (local_urls, swapped) = (self.local_urls(), self.swapped_urls(&others));
         let mut links = self.0.links.write();
-        if self.is_isolated() {
-            return Ok(());
-        }
         let is_gone = |id: &MemberId, link: &PeerLinks| {
             !link.is_leaving
                 && !others.iter().any(|member| member.id == *id)
@@ -232,7 +226,7 @@ impl Peers {
 
     /// Does nothing if the peer has links already.
     fn add_guest(&self, links: &mut BTreeMap<MemberId, PeerLinks>, id: MemberId, urls: &[String]) {
-        let (Entry::Vacant(vacant), false) = (links.entry(id), self.is_isolated()) else { return };
+        let Entry::Vacant(vacant) = links.entry(id) else { return };
         match self.links_to(id, urls) {
             Ok(streams) => drop(vacant.insert(PeerLinks { streams, is_guest: true, is_leaving: false })),
             Err(error) => kuorum_base::warn!("can't start a thread for a peer connection", error = error.to_string()),
@@ -274,10 +268,6 @@ impl Peers {
     /// Checks a handshake. An unknown peer may be accepted as a guest: it may have been added while this member was
     /// down, or this member may have just joined.
     fn admit(&self, hello: &Handshake) -> Result<(), (RefusalReason, String)> {
-        if self.is_isolated() {
-            let own = self.0.identity.member_id;
-            return Err((RefusalReason::Protocol, format!("member {own} stays out of Raft: see `kuorum status`")));
-        }
         self.report_if_alone(hello);
         if hello.cluster != self.0.identity.cluster_id {
             self.0.foreign_caller.lock().clone_from(&hello.peer_urls);
@@ -462,16 +452,6 @@ impl Peers {
     /// The peer URLs of the last caller of another cluster, if one has called since the last time.
     pub fn take_foreign_caller(&self) -> Vec<String> {
         std::mem::take(&mut self.0.foreign_caller.lock())
-    }
-
-    /// Ends every connection, and makes or accepts no other.
-    pub fn isolate(&self) {
-        self.0.is_isolated.store(true, Ordering::SeqCst);
-        self.stop();
-    }
-
-    fn is_isolated(&self) -> bool {
-        self.0.is_isolated.load(Ordering::SeqCst)
     }
 
     /// Ends every connection.

@@ -10,7 +10,7 @@ use axum::http::{HeaderMap, HeaderValue, Response, StatusCode};
 use axum::middleware;
 use axum::routing::{any, post};
 use kuorum_lifecycle::member_state;
-use kuorum_lifecycle::peers::{HASH_KV, REMOVED, REPLACE, ReplaceRequest};
+use kuorum_lifecycle::peers::{FORCED, ForcedNotice, HASH_KV, REMOVED, REPLACE, ReplaceRequest};
 use kuorum_lifecycle::replacement::{self, RequestKind};
 use kuorum_lifecycle::running::replace::{self, ReplaceError};
 use kuorum_state::refusal::Refusal;
@@ -22,12 +22,13 @@ use super::{CLUSTER_ID, JSON, error, only_get, plain_text, typed};
 use crate::service::cluster::checked_urls;
 use crate::service::{Node, errors, upgrade};
 
-/// The size limit of a request body, which holds peer URLs or a revision.
+/// The size limit of a request body, which holds peer URLs, a revision or member ids.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
 
 pub(super) fn routes() -> Router<Arc<Node>> {
     let reads = Router::new().route(HASH_KV, any(hash_kv)).route(REMOVED, any(removed));
-    reads.route(member_state::ROUTE, any(state)).layer(middleware::from_fn(only_get)).route(REPLACE, post(replace))
+    let reads = reads.route(member_state::ROUTE, any(state)).layer(middleware::from_fn(only_get));
+    reads.route(REPLACE, post(replace)).route(FORCED, post(forced))
 }
 
 /// Answers a caller of any cluster, since it may ask to tell histories apart.
@@ -113,6 +114,20 @@ async fn removed(State(node): State<Arc<Node>>, headers: HeaderMap) -> Response<
         JSON,
         serde_json::to_string(&[&node.members.removed(), &node.own.forced_out]).expect("numbers are always JSON"),
     )
+}
+
+/// Takes the notice of a forced member. If that excludes this one, the connection ends without an answer.
+async fn forced(State(node): State<Arc<Node>>, headers: HeaderMap, body: Body) -> Response<Body> {
+    if !has_cluster_id(&node, &headers) {
+        return cluster_id_mismatch();
+    }
+    let bytes = to_bytes(body, REQUEST_BYTES_MAX).await.unwrap_or_default();
+    let Ok(notice) = serde_json::from_slice::<ForcedNotice>(&bytes) else {
+        return error(StatusCode::BAD_REQUEST, "the request names no forced member");
+    };
+    // An I/O worker never writes to the disk. The sender repeats its notice, so the result does not matter.
+    tokio::task::spawn_blocking(move || node.own.standing.take_notice(&notice)).await.ok();
+    plain_text(String::new())
 }
 
 /// Replaces a member of this cluster. Requests from browsers never get here ([`super::origin`]).

@@ -15,6 +15,7 @@ use kuorum_base::budget::Budget;
 use kuorum_lifecycle::member_state::{self, SharedMemberState};
 use kuorum_lifecycle::peers::STANDBY_CALL;
 use kuorum_lifecycle::start::Signpost;
+use kuorum_raft::transport::read_caller;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
@@ -75,9 +76,15 @@ async fn answer(
     signpost: &Signpost,
 ) -> Option<()> {
     let client = ClientState::new(address, endpoint.role, Budget::new(1));
-    let Established::Http(socket, _) = establish(TcpStream::from_std(socket).ok()?, endpoint, &client).await? else {
-        signpost.record_call(address.ip());
-        return None;
+    let socket = match establish(TcpStream::from_std(socket).ok()?, endpoint, &client).await? {
+        Established::Http(socket, _) => socket,
+        Established::StateRequest(_) => return None,
+        Established::Peer(socket) => {
+            signpost.record_call(address.ip());
+            let hello = tokio::task::spawn_blocking(|| read_caller(socket)).await.ok()??;
+            signpost.record_handshake(hello);
+            return None;
+        }
     };
     let respond = service_fn(|request: Request<Incoming>| {
         if request.uri().path() == STANDBY_CALL {

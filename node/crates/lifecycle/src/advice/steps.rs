@@ -28,8 +28,6 @@ pub enum Step {
     RemoveFlags,
     /// Give the clients the endpoint of the former standby.
     MoveClients,
-    /// Hand over to the first site, after a failover by a restore.
-    StandbyAgain,
     /// Add a member, and start it without its former data.
     Add(Addition),
     /// The member at these peer URLs has never started. It may be a typo, and may be what has cost the quorum.
@@ -54,19 +52,16 @@ pub fn steps(survivor: &Survivor, states: &[MemberState]) -> Vec<Step> {
     let mut holders =
         Vec::from_iter(states.iter().filter(|state| state.phase != Phase::NoData).map(|state| state.name.clone()));
     holders.sort();
-    let (keep, start) = match &survivor.backups {
-        Comparison::Ahead(backups) => (
-            Step::MoveAside(state.paths.clone()),
-            Step::Restore { backups: backups.clone(), peer_urls: state.peer_urls.clone() },
-        ),
-        Comparison::NoBackups | Comparison::Unknown | Comparison::EmptyTarget | Comparison::NotAhead => {
-            (Step::KeepCopy(state.paths.clone()), Step::Force)
-        }
-    };
     let mut steps = vec![Step::Stop(holders)];
-    if let Comparison::Ahead(backups) = &survivor.backups {
-        steps.push(Step::Verify(backups.clone()));
-    }
+    let (keep, start) = match &survivor.backups {
+        // A restore on a standby would not fence the voters.
+        Comparison::Ahead(backups) if !is_standby(state) => {
+            steps.push(Step::Verify(backups.clone()));
+            let restore = Step::Restore { backups: backups.clone(), peer_urls: state.peer_urls.clone() };
+            (Step::MoveAside(state.paths.clone()), restore)
+        }
+        _ => (Step::KeepCopy(state.paths.clone()), Step::Force),
+    };
     steps.push(keep);
     steps.extend(survivor.corrupt.iter().cloned().map(Step::Salvage));
     steps.extend([start, Step::RemoveFlags]);
@@ -78,14 +73,11 @@ pub fn steps(survivor: &Survivor, states: &[MemberState]) -> Vec<Step> {
         steps.insert(0, Step::Fence(names));
         steps.push(Step::MoveClients);
         // The forced member prints the way back itself.
-        if steps.contains(&Step::Force) {
-            return steps;
-        }
+        return steps;
     }
     // The voters come first, since the cluster tolerates no failure until it has them.
     others.sort_by_key(|member| (!member.has_started(), member.is_learner, label(member)));
     steps.extend(others.into_iter().map(|member| bring_in(member, states)));
-    steps.extend(is_standby(state).then_some(Step::StandbyAgain));
     steps
 }
 

@@ -28,6 +28,14 @@ pub fn record(dir: &MemberDir, members: &Members, own: MemberIdentity) {
     let others = members.list().into_iter().filter(|member| member.id != own.member_id);
     let text: String = others.flat_map(|member| member.peer_urls).map(|url| url + "\n").collect();
     let text = if text.is_empty() { text } else { format!("{}\n{text}", own.cluster_id) };
+    if !text.is_empty()
+        && let Err(error) = dir.spend_force_flag()
+    {
+        warn!(
+            "a restart with --force-new-cluster would drop the new members: remove that flag",
+            error = error.to_string()
+        );
+    }
     // A new member applies the lists from before its time too.
     if members.get(own.member_id).is_some()
         && text != hint(dir, Marker::Peers)
@@ -82,14 +90,15 @@ pub(crate) fn save_history(dir: &MemberDir, directory: u64, history: &History) -
 pub(crate) fn inherit_history(dir: &MemberDir, peers: &[Peer]) -> Result<(), FileError> {
     let Some(metadata) = dir.read_wal().map(|log| log.metadata) else { return Ok(()) };
     let told = peers.iter().filter_map(Peer::member).filter(|cluster| cluster.history.cluster.0 == metadata.cluster_id);
-    let Some(History { cluster, directories, forced_out, .. }) = History::agreed(told.map(|cluster| &cluster.history))
+    let Some(History { cluster, directories, forced_out, last_force, .. }) =
+        History::agreed(told.map(|cluster| &cluster.history))
     else {
         return Ok(());
     };
     if !forced_out.is_empty() {
         dir.write(Marker::ForcedOut, serde_json::to_vec(&forced_out).expect("ids are always JSON"))?;
     }
-    save_history(dir, metadata.data_dir, &History { directories, ..History::new(cluster) })
+    save_history(dir, metadata.data_dir, &History { directories, last_force, ..History::new(cluster) })
 }
 
 /// Records that the others are dropped without their consent. They may have writes that this member lacks.

@@ -51,6 +51,7 @@ impl MemberDir {
 
     /// Records the id that the others have given this member. From here on, every start finishes the rebuild.
     pub(crate) fn record_new_id(&self, identity: MemberIdentity, reason: Option<String>) -> Result<(), FileError> {
+        self.spend_force_flag()?;
         let former = Some(self.read_wal().map_or(0, |log| log.metadata.node_id));
         self.record_rebuild(RebuildProgress::Added(Addition { identity, former, reason }))
     }

@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 
 use super::http::{self, refusal, send_request, within};
 use super::members::RemoteCluster;
-use super::{CLUSTER_ID, QUICK_TIMEOUT, REMOVED, STANDBY_CALL};
+use super::{CLUSTER_ID, FORCED, ForcedNotice, QUICK_TIMEOUT, REMOVED, STANDBY_CALL};
 use crate::dir::known_peers;
-use crate::flags::identity_from_flags;
+use crate::flags::{identity_from_flags, url_texts};
 use crate::history::History;
 use crate::member_state::{self, MemberState, Phase};
 use crate::plan::{ClusterView, FounderSlot, Peer, PeerAnswer};
@@ -53,6 +53,18 @@ pub(crate) fn call_as_standby(config: &Config, urls: &[Url]) -> Result<()> {
     http::run(config, async |credentials| {
         let asker = Asker { config, credentials, timeout: QUICK_TIMEOUT };
         join_all(urls.iter().map(|url| asker.send(url, Request::get(STANDBY_CALL)))).await;
+    })
+}
+
+/// Tells the members at these URLs that they were dropped. The next poll shows whether they have stopped.
+pub(crate) fn send_notice(config: &Config, urls: &[Url], notice: &ForcedNotice) -> Result<()> {
+    let body = Bytes::from(serde_json::to_vec(notice)?);
+    http::run(config, async |credentials| {
+        let post = async |url| {
+            let request = Request::post(FORCED).header(CLUSTER_ID, notice.history.cluster.to_string());
+            within(QUICK_TIMEOUT, send_request(url, credentials, request.body(body.clone())?)).await
+        };
+        join_all(urls.iter().map(post)).await;
     })
 }
 
@@ -109,10 +121,11 @@ impl Asker<'_> {
         // Older builds lack these routes. But a request that gets no answer must not pass for that.
         let state: MemberState = serde_json::from_slice(state?.body()).unwrap_or_default();
         let [removed, forced_out]: [Vec<MemberId>; 2] = serde_json::from_slice(removals?.body()).unwrap_or_default();
+        // An older build stays up when it is excluded.
         if state.phase == Phase::Excluded {
             let lists_it = self.config.cluster.advertise_peer_urls.iter().any(|own| listed.has_url(own));
             ensure!(lists_it, "it stays out of Raft");
-            return Ok(PeerAnswer::Holding(listed.cluster_id));
+            return Ok(PeerAnswer::Holding(listed.cluster_id, state.high_water));
         }
         let told = state.data.filter(|data| data.history.cluster == listed.cluster_id);
         let (member, revision) = told.as_ref().map(|data| (data.member, data.revision)).unzip();
@@ -123,6 +136,10 @@ impl Asker<'_> {
             Some(member) if member.client_urls.is_empty() => FounderSlot::Unstarted,
             Some(_) => FounderSlot::Started,
         };
+        let own_urls = url_texts(&self.config.cluster.advertise_peer_urls);
+        let former_voters = state.failed_over_from.iter().filter(|former| !former.is_learner);
+        let has_failed_over_from_own_url =
+            former_voters.flat_map(|former| &former.peer_urls).any(|url| own_urls.contains(url));
         Ok(PeerAnswer::Member(ClusterView {
             member,
             history: History { removed, forced_out, ..history },
@@ -131,6 +148,7 @@ impl Asker<'_> {
             has_quorum: state.phase == Phase::Running,
             lists_asked_url: listed.has_url(url),
             lists_own_url: self.config.cluster.advertise_peer_urls.iter().any(|own| listed.has_url(own)),
+            has_failed_over_from_own_url,
             revision,
             peer_urls: listed.members.into_iter().flat_map(|member| member.peer_urls).collect(),
         }))
@@ -143,7 +161,7 @@ impl Asker<'_> {
         let data = state.data.filter(|_| state.phase == Phase::Excluded)?;
         let is_own = |text: &String| self.config.cluster.advertise_peer_urls.iter().any(|own| own.text() == text);
         let lists_it = data.members.iter().flat_map(|member| &member.peer_urls).any(is_own);
-        lists_it.then_some(PeerAnswer::Holding(data.history.cluster))
+        lists_it.then_some(PeerAnswer::Holding(data.history.cluster, state.high_water))
     }
 
     /// Reads the answer of a member without data, and checks who gave it. A stale DNS record may lead to any pod.

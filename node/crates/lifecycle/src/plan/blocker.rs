@@ -15,6 +15,8 @@ pub struct DirNames {
     pub data_dir: String,
     /// `None` for the default place.
     pub wal_dir: Option<String>,
+    /// The record of an earlier `--force-new-cluster`.
+    pub force_flag_file: String,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -67,7 +69,7 @@ pub enum Blocker {
     ForcedOut {
         url: String,
     },
-    /// It was forced out while it had no quorum, and stays out of Raft.
+    /// It was forced out, and stays out of Raft.
     Dropped,
     /// The member at this URL has other committed entries.
     Fork {
@@ -111,6 +113,19 @@ pub enum Blocker {
     NothingToJoin,
     NothingToForce,
     QuorumServes {
+        url: String,
+    },
+    /// The voter at this URL dials this member, and answers no poll.
+    VoterCalls {
+        url: String,
+    },
+    /// A forced start looks for a quorum of the others.
+    ProbingQuorum {
+        seconds: u64,
+    },
+    ForceWasRefused,
+    /// The cluster has failed over from this member to the one at this URL.
+    FormerVoter {
         url: String,
     },
 }
@@ -188,8 +203,7 @@ impl Blocker {
             ),
             Self::Dropped => format!(
                 "this member has been permanently removed from its cluster by --force-new-cluster on another member, \
-                 which was its standby or left it without a quorum, so it stays out of Raft; {dir} may have writes \
-                 which that cluster lacks"
+                 so it stays out of Raft; {dir} may have writes which that cluster lacks"
             ),
             Self::Fork { url } => format!(
                 "{dir} has other committed Raft entries than the member at {url}, as after a rollback of machines: \
@@ -236,6 +250,19 @@ impl Blocker {
                 "--force-new-cluster: the cluster has a quorum, says its member at {url}, and may have writes that \
                  this member lacks. Nothing was changed"
             ),
+            Self::VoterCalls { url } => format!(
+                "--force-new-cluster: the voter at {url} does not answer, but still connects to this member, so it \
+                 runs, and may have a quorum. Nothing was changed"
+            ),
+            Self::ProbingQuorum { seconds } => {
+                format!("--force-new-cluster first checks for {seconds} s that the other members have no quorum")
+            }
+            Self::ForceWasRefused => "--force-new-cluster was refused at an earlier start, since other members were \
+                running, and stays refused. Nothing was changed"
+                .to_owned(),
+            Self::FormerVoter { url } => {
+                format!("the cluster has failed over to its standby at {url}, and no former voter joins by itself")
+            }
         }
     }
 
@@ -244,6 +271,7 @@ impl Blocker {
         let dir = &names.data_dir;
         let salvage = Command::Salvage { file: "./salvaged.db", data_dir: dir, wal_dir: names.wal_dir.as_deref() };
         let salvage = format!("`{salvage}`");
+        let allow_force = Command::RemoveFile { path: &names.force_flag_file };
         match self {
             Self::Founders { caller: Some(_), .. } => "name it in --initial-cluster, or stop it. If it is a standby, \
                 `kuorum status` on it has the steps; once it is stopped, restart this member"
@@ -289,7 +317,7 @@ impl Blocker {
             Self::Dropped => format!(
                 "to join the forced cluster, stop this member, run {REBUILD}, which sets its data aside, and start it. \
                  After a failover, `kuorum status` on the former standby has the exact steps. If this side is the \
-                 right one, follow \"Recover from two histories\" in the manual"
+                 right one, follow \"Undo a failover\" or \"Recover from two histories\" in the manual"
             ),
             Self::DroppedQuorum { .. } | Self::RivalQuorum { .. } => {
                 "keep the data of both sides, stop the clients, and follow \"Recover from \
@@ -329,8 +357,8 @@ impl Blocker {
                  with --force-new-cluster"
             ),
             Self::ForceCutShort => format!(
-                "if the other members have a quorum, run {REBUILD}, which sets this data aside. Otherwise start with \
-                 --force-new-cluster again"
+                "if the other members have a quorum, run {REBUILD}, which sets this data aside. Otherwise run \
+                 `{allow_force}`, and start with --force-new-cluster again"
             ),
             Self::RestoreCutShort => "restore again, with --restore-from".into(),
             Self::AlreadyBootstrapped(member) => format!(
@@ -345,9 +373,15 @@ impl Blocker {
                 "start all members of a new cluster with the same --restore-from, or all without it".into()
             }
             Self::NothingToForce => "give the data directory of a member that has survived".into(),
-            Self::QuorumServes { .. } => "start this member without that flag. To force it anyway, stop the others \
-                first"
-                .into(),
+            Self::QuorumServes { .. } | Self::VoterCalls { .. } | Self::ForceWasRefused => format!(
+                "start this member without that flag. To force it anyway, make sure that the others are stopped or \
+                 lost, run `{allow_force}`, and start it with the flag again"
+            ),
+            Self::ProbingQuorum { .. } => "wait; the start goes on by itself".into(),
+            Self::FormerVoter { .. } => format!(
+                "once this site is reliable again, stop this member, run {REBUILD}, and start it. `kuorum status` on \
+                 the former standby has the exact steps"
+            ),
         }
     }
 }

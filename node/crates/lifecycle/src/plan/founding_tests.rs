@@ -16,7 +16,6 @@ const FLAGS: Flags = Flags {
     founder_count: 3,
     has_others: true,
     is_desired: false,
-    asks_standby: false,
 };
 
 #[derive(Default)]
@@ -44,6 +43,7 @@ impl Founder {
             has_quorum: false,
             lists_asked_url: true,
             lists_own_url: true,
+            has_failed_over_from_own_url: false,
             revision: None,
             peer_urls: Vec::new(),
         })
@@ -63,6 +63,7 @@ impl Founder {
             caller: None,
             backups: &Backups::None,
             shortage: None,
+            force: &ForceAttempt::default(),
         });
         self.earlier_poll = Some(std::mem::take(&mut self.poll));
         self.has_agreed |= planned == Plan::Agree;

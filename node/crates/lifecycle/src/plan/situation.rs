@@ -3,13 +3,15 @@
 use kuorum_raft::consensus::effects::LogConflict;
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 
+use super::forcing::ForceAttempt;
+use crate::high_water::HighWater;
 use crate::history::{History, Relation};
 
 #[derive(Clone, Copy)]
 pub struct Situation<'a> {
     pub directory: &'a Directory,
     pub flags: &'a Flags,
-    /// The answers at the peer URLs of all known members. Only those of standbys unless [`super::needs_peers`].
+    /// The answers at the peer URLs of all known members. Only those of the other site unless [`super::needs_peers`].
     pub peers: &'a [Peer],
     /// The poll that ended before `peers` began.
     pub earlier_peers: Option<&'a [Peer]>,
@@ -19,6 +21,8 @@ pub struct Situation<'a> {
     pub backups: &'a Backups,
     /// Set if the disk can't hold the cluster's data beside this member's.
     pub shortage: Option<&'a Shortage>,
+    /// It counts only with `--force-new-cluster`.
+    pub force: &'a ForceAttempt,
 }
 
 /// The state of the data directory.
@@ -36,7 +40,7 @@ pub enum Directory {
     InConflict(OwnData, LogConflict),
     /// `--force-new-cluster` was interrupted. The store and the WAL may disagree about the members.
     ForceCutShort(OwnData),
-    /// Its data is intact. It had no quorum when it learned that `--force-new-cluster` had dropped it.
+    /// Its data is intact. `--force-new-cluster` on another member has excluded it.
     Dropped(OwnData),
     /// Its data is intact, and says that this member was removed.
     Removed(OwnData),
@@ -60,10 +64,32 @@ pub enum Directory {
     },
 }
 
+impl Directory {
+    /// `None` unless its data opens.
+    pub(crate) fn own_data(&self) -> Option<&OwnData> {
+        match self {
+            Self::Intact(own)
+            | Self::Moved(own)
+            | Self::InConflict(own, _)
+            | Self::ForceCutShort(own)
+            | Self::Dropped(own)
+            | Self::Removed(own) => Some(own),
+            Self::Empty { .. }
+            | Self::Corrupt { .. }
+            | Self::Unreadable { .. }
+            | Self::Replaced(_)
+            | Self::RestoreCutShort
+            | Self::SecondCluster { .. } => None,
+        }
+    }
+}
+
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OwnData {
     pub member: MemberId,
     pub history: History,
+    /// The other members that are standbys.
+    pub standbys: Vec<MemberId>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -84,8 +110,6 @@ pub struct Flags {
     pub has_others: bool,
     /// Whether `--desired-members` lists this member.
     pub is_desired: bool,
-    /// Whether the data lists a standby, and records no drop yet. The cluster may have failed over meanwhile.
-    pub asks_standby: bool,
 }
 
 impl Flags {
@@ -112,7 +136,7 @@ pub enum PeerAnswer {
     /// It has no data, and the same flags for a new cluster. `nonce` identifies its process.
     Waiting { nonce: u64, has_agreed: bool },
     /// It waits outside Raft, with data whose member list has a peer URL of the asking member.
-    Holding(ClusterId),
+    Holding(ClusterId, HighWater),
     /// It takes part in Raft.
     Member(ClusterView),
 }
@@ -121,7 +145,7 @@ impl Peer {
     pub fn cluster(&self) -> Option<&ClusterView> {
         match &self.answer {
             PeerAnswer::Member(cluster) => Some(cluster),
-            PeerAnswer::Silent(_) | PeerAnswer::Waiting { .. } | PeerAnswer::Holding(_) => None,
+            PeerAnswer::Silent(_) | PeerAnswer::Waiting { .. } | PeerAnswer::Holding(..) => None,
         }
     }
 
@@ -146,6 +170,8 @@ pub struct ClusterView {
     pub lists_asked_url: bool,
     /// Whether it has a member at a peer URL of the asking one.
     pub lists_own_url: bool,
+    /// Whether it was the standby of a voter at such a URL, and the cluster has not come back yet.
+    pub has_failed_over_from_own_url: bool,
     pub revision: Option<i64>,
     /// Those of all its members.
     pub peer_urls: Vec<String>,

@@ -16,7 +16,6 @@ const PLAIN: Flags = Flags {
     founder_count: 3,
     has_others: true,
     is_desired: false,
-    asks_standby: false,
 };
 const AUTO: Flags = Flags { auto_join: true, ..PLAIN };
 const EMPTY: Directory = Directory::Empty { has_agreed: false };
@@ -27,7 +26,7 @@ fn history(founding: u64) -> History {
 }
 
 fn own() -> OwnData {
-    OwnData { member: OWN, history: history(1) }
+    OwnData { member: OWN, history: history(1), standbys: Vec::new() }
 }
 
 fn corrupt() -> Directory {
@@ -43,6 +42,7 @@ fn serving(history: History) -> ClusterView {
         has_quorum: true,
         lists_asked_url: true,
         lists_own_url: true,
+        has_failed_over_from_own_url: false,
         revision: Some(1),
         peer_urls: Vec::new(),
     }
@@ -82,7 +82,16 @@ fn plan_with(
     shortage: Option<&Shortage>,
 ) -> Plan {
     let peers = &peers(answers);
-    plan(&Situation { directory, flags, peers, earlier_peers: Some(peers), caller: None, backups, shortage })
+    plan(&Situation {
+        directory,
+        flags,
+        peers,
+        earlier_peers: Some(peers),
+        caller: None,
+        backups,
+        shortage,
+        force: &ForceAttempt::default(),
+    })
 }
 
 fn check(directory: &Directory, flags: &Flags, answers: &[PeerAnswer]) -> Plan {
@@ -169,7 +178,7 @@ fn no_old_state_is_restored_beside_its_later_backups() {
 fn nobody_founds_a_cluster_beside_a_member_that_lists_it() {
     let other = ClusterView { founder: FounderSlot::Absent, ..serving(History::new(ClusterId(8))) };
     let restores = Flags { restores: true, ..PLAIN };
-    for answer in [PeerAnswer::Member(other.clone()), PeerAnswer::Holding(CLUSTER)] {
+    for answer in [PeerAnswer::Member(other.clone()), PeerAnswer::Holding(CLUSTER, Default::default())] {
         for flags in [PLAIN, restores.clone()] {
             let planned = check(&EMPTY, &flags, &[silent(), answer.clone()]);
             assert!(matches!(planned, Plan::Wait(Blocker::ListedElsewhere { .. })), "{planned:?}");
@@ -201,7 +210,7 @@ fn a_member_is_not_forced_away_from_a_quorum_that_counts_on_it() {
     let force = |view: ClusterView| {
         check(&Directory::Intact(own()), &Flags { force_new: true, ..AUTO }, &[PeerAnswer::Member(view)])
     };
-    assert!(matches!(force(serving(history(1))), Plan::Refuse(Blocker::QuorumServes { .. })));
+    assert!(matches!(force(serving(history(1))), Plan::RefuseForce(Blocker::QuorumServes { .. })));
     assert_eq!(force(ClusterView { has_quorum: false, ..serving(history(1)) }), Plan::Force);
     assert_eq!(force(ClusterView { lists_own_url: false, ..serving(history(1)) }), Plan::Force);
     assert_eq!(force(serving(history(2))), Plan::Force);
@@ -211,7 +220,7 @@ fn a_member_is_not_forced_away_from_a_quorum_that_counts_on_it() {
 fn a_forced_member_reports_a_quorum_of_those_that_it_has_dropped() {
     let dropped = vec![MemberId(2), MemberId(3)];
     let joined = History { forced_out: dropped.clone(), ..history(1) };
-    let own = OwnData { member: OWN, history: History { removed: dropped, ..joined.clone() } };
+    let own = OwnData { history: History { removed: dropped, ..joined.clone() }, ..own() };
     let beside = |view| standing(&own, &peers(&[PeerAnswer::Member(view)]));
     let removing = ClusterView { lists_own_url: false, ..serving(History { removed: vec![OWN], ..history(1) }) };
     for view in [serving(history(1)), removing] {
@@ -243,7 +252,8 @@ fn a_member_in_conflict_gives_way_only_to_a_quorum() {
 fn an_interrupted_force_is_finished_or_refused() {
     let (directory, forced) = (Directory::ForceCutShort(own()), Flags { force_new: true, ..AUTO });
     assert_eq!(check(&directory, &forced, &[silent()]), Plan::Force);
-    for flags in [PLAIN, AUTO, forced] {
+    assert_eq!(check(&directory, &forced, &[member(history(1))]), Plan::RefuseForce(Blocker::ForceCutShort));
+    for flags in [PLAIN, AUTO] {
         assert_eq!(check(&directory, &flags, &[member(history(1))]), Plan::Refuse(Blocker::ForceCutShort));
     }
 }
@@ -307,6 +317,7 @@ fn in_every_combination_data_is_never_founded_over_and_no_plan_needs_an_answer_t
                         assert!(auto_join && !force_new && has_member, "{case}");
                     }
                     Plan::Rebuild(_) => assert!(!force_new && (is_empty || has_related || !has_member), "{case}"),
+                    Plan::RefuseForce(_) => assert!(force_new, "{case}"),
                     Plan::RecordDrop => panic!("there is no standby: {case}"),
                     Plan::FinishRebuild(_) | Plan::Leave(_) | Plan::Wait(_) | Plan::Refuse(_) => {}
                 }
@@ -318,9 +329,31 @@ fn in_every_combination_data_is_never_founded_over_and_no_plan_needs_an_answer_t
 
 #[test]
 fn a_voter_stays_out_only_if_its_standby_says_that_it_has_taken_over() {
-    let (directory, flags) = (Directory::Intact(own()), Flags { asks_standby: true, ..PLAIN });
+    let (directory, flags) = (Directory::Intact(OwnData { standbys: vec![MemberId(2)], ..own() }), PLAIN);
     assert_eq!(check(&directory, &flags, &[forced()]), Plan::RecordDrop);
     for answer in [silent(), member(history(1)), member(history(2))] {
         assert_eq!(check(&directory, &flags, &[answer]), Plan::Serve);
     }
+}
+
+#[test]
+fn a_failover_needs_ten_seconds_without_a_sign_of_the_voters() {
+    let attempt = |listened_ms, silent_ms: Option<u64>| {
+        let caller = |silent_ms| Caller { member: MemberId(2), peer_urls: vec!["peer-0".into()], silent_ms };
+        let callers = Vec::from_iter(silent_ms.map(caller));
+        plan(&Situation {
+            directory: &Directory::Intact(own()),
+            flags: &Flags { force_new: true, ..PLAIN },
+            peers: &peers(&[silent()]),
+            earlier_peers: None,
+            caller: None,
+            backups: &Backups::None,
+            shortage: None,
+            force: &ForceAttempt { flag: ForceFlag::New, role: ForcedRole::Standby, listened_ms, callers },
+        })
+    };
+    let wait = Plan::Wait(Blocker::ProbingQuorum { seconds: 10 });
+    assert_eq!([attempt(9_999, None), attempt(12_000, Some(9_999))], [wait.clone(), wait]);
+    assert_eq!([attempt(10_000, None), attempt(12_000, Some(10_000))], [Plan::Force, Plan::Force]);
+    assert_eq!(attempt(10_000, Some(500)), Plan::RefuseForce(Blocker::VoterCalls { url: "peer-0".into() }));
 }

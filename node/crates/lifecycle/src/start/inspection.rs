@@ -5,18 +5,18 @@ use std::io::{self, Write as _};
 use anyhow::Result;
 use kuorum_base::warn;
 use kuorum_config::{Config, Url};
-use kuorum_state::cluster::{Member, Members};
+use kuorum_state::cluster::Member;
 use kuorum_state::command::Command;
-use kuorum_store::mvcc::MvccLimits;
 use parking_lot::Mutex;
 
+use super::StartParts;
 use crate::dir::{LOCK_TIMEOUT, Listing, Marker, MemberDir, current, fence, known_peers, make_dir};
 use crate::dropped::Dropped;
 use crate::error::{CorruptionError, fault_of};
 use crate::fault::Fault;
 use crate::member_state::DataSummary;
 use crate::open::{self, DataDir};
-use crate::plan::{Blocker, Directory, OwnData};
+use crate::plan::{Blocker, Directory, ForceFlag, ForcedRole, OwnData};
 use crate::takeover::{self, DataLocation};
 use crate::{discovery, flags, force, hashes, restore, second_cluster};
 
@@ -38,6 +38,10 @@ pub(super) struct Inspection {
     /// The data, if it is intact and has not been closed.
     pub(super) opened: Option<Opened>,
     pub(super) summary: Option<DataSummary>,
+    /// The other members that are standbys.
+    pub(super) standbys: Vec<Member>,
+    pub(super) force_flag: ForceFlag,
+    pub(super) forced_role: ForcedRole,
     /// Whether the flags have been found to describe a valid cluster.
     pub(super) is_checked: bool,
     pub(super) is_outdated: bool,
@@ -48,17 +52,20 @@ pub(super) struct Inspection {
 impl Inspection {
     /// # Errors
     /// If the directory can't be used for another reason than its data, such as its lock or its feature level.
-    pub(super) fn new(config: &Config, limits: MvccLimits, earlier: Option<&Directory>) -> Result<Self> {
+    pub(super) fn new(parts: &StartParts<'_>, earlier: Option<&Directory>) -> Result<Self> {
         let mut inspection = Self {
             directory: Directory::Empty { has_agreed: false },
-            config: config.clone(),
+            config: parts.config.clone(),
             opened: None,
             summary: None,
+            standbys: Vec::new(),
+            force_flag: ForceFlag::New,
+            forced_role: ForcedRole::Alone,
             is_checked: matches!(earlier, Some(Directory::Empty { .. })),
             is_outdated: false,
             listing: None,
         };
-        inspection.directory = match inspection.look(limits) {
+        inspection.directory = match inspection.look(parts) {
             Ok(directory) => directory,
             Err(error) => {
                 let (finding, history) =
@@ -86,13 +93,11 @@ impl Inspection {
         }
     }
 
-    /// The peer URLs of the standbys that may have become the cluster. Empty once a drop is recorded.
-    pub(super) fn standby_urls(&self) -> Vec<Url> {
-        let Some(Opened { data, .. }) = self.opened.as_ref().filter(|open| !open.data.dir.has(Marker::Dropped)) else {
-            return Vec::new();
-        };
-        let texts = standbys(data).into_iter().flat_map(|member| member.peer_urls);
-        texts.filter_map(|text| Url::parse(&text).ok()).collect()
+    /// The peer URLs of the other site, which may have become the cluster: the standbys, or else the former voters.
+    pub(super) fn other_site_urls(&self) -> Vec<Url> {
+        let Some(Opened { data, .. }) = &self.opened else { return Vec::new() };
+        let members = self.standbys.iter().cloned().chain(force::failed_over_from(&data.dir));
+        members.flat_map(|member| member.peer_urls).filter_map(|text| Url::parse(&text).ok()).collect()
     }
 
     pub(super) fn has_same_files(&self) -> bool {
@@ -104,14 +109,14 @@ impl Inspection {
         !self.is_outdated && self.has_same_files()
     }
 
-    fn look(&mut self, limits: MvccLimits) -> Result<Directory> {
+    fn look(&mut self, parts: &StartParts<'_>) -> Result<Directory> {
         // A member that has no data open takes whichever volume is mounted now.
         MemberDir::unpin(&self.config)?;
         MemberDir::pin_data(&self.config)?;
-        let location = takeover::settle_data_dir(&self.config)?;
+        let mut location = takeover::settle_data_dir(&self.config)?;
         self.config = location.config.clone();
         MemberDir::of(&self.config).make()?;
-        let (dir, is_forced) = (MemberDir::pin(&self.config)?, self.config.cluster.force_new);
+        let dir = MemberDir::pin(&self.config)?;
         if dir.wal_dir().exists() {
             // A file in its place is a mistake in the flags, and no lost WAL.
             make_dir(dir.wal_dir())?;
@@ -121,6 +126,8 @@ impl Inspection {
         let fence = fence::open(&self.config)?;
         dir.check_wal_is_not_elsewhere()?;
         dir.discard_download()?;
+        let is_forced = self.read_force_flag(&dir)?;
+        location.config.cluster.force_new = is_forced;
         // With --force-new-cluster no other member has the data.
         if let Some(directory) = marked_state(&dir)? {
             match directory {
@@ -150,10 +157,13 @@ impl Inspection {
         }
         dir.warn_of_unknown_files()?;
         *OPENING.lock() = Some(self.config.clone());
-        let opened = DataDir::open(&self.config, limits, fence, lock);
+        let opened = DataDir::open(&self.config, parts.limits, fence, lock);
         *OPENING.lock() = None;
         let data = opened?;
-        let own = OwnData { member: data.identity.member_id, history: data.history() };
+        self.standbys = standbys(&data);
+        self.forced_role = force::role_of(&self.config, parts.options, &data)?;
+        let standbys = self.standbys.iter().map(|standby| standby.id).collect();
+        let own = OwnData { member: data.identity.member_id, history: data.history(), standbys };
         self.summary = Some(data.summary());
         if data.members.was_removed(own.member) {
             return Ok(Directory::Removed(own));
@@ -176,13 +186,28 @@ impl Inspection {
             None => Directory::Intact(own),
         })
     }
+
+    /// Returns whether `--force-new-cluster` counts for this start. A start without it ends its record.
+    fn read_force_flag(&mut self, dir: &MemberDir) -> Result<bool> {
+        if !self.config.cluster.force_new {
+            dir.set_force_flag(ForceFlag::New)?;
+        }
+        self.force_flag = dir.force_flag()?;
+        if self.force_flag == ForceFlag::Spent {
+            warn!(
+                "--force-new-cluster is ignored, since it has acted before: remove the flag; to force this member \
+                 again, stop it, and delete this file",
+                file = dir.force_flag_file()
+            );
+            self.config.cluster.force_new = false;
+        }
+        Ok(self.config.cluster.force_new)
+    }
 }
 
 /// The other members that are standbys. After a crash, only the WAL may say so.
 fn standbys(data: &DataDir) -> Vec<Member> {
-    let members = Members::with_removed(data.members.list(), data.members.removed());
-    force::add_logged_members(data.identity.member_id, &members, &data.recovered, data.applied);
-    let mut learners = members.list();
+    let mut learners = force::logged_members(data);
     // The WAL may have a promotion that apply has refused, so only the store says who votes.
     let may_learn = |id| data.members.get(id).is_none_or(|stored| stored.is_learner);
     learners.retain(|member| member.id != data.identity.member_id && may_learn(member.id));

@@ -163,13 +163,8 @@ impl InboundConnections {
     }
 
     /// Reads and answers the handshake. `None` if it was refused.
-    fn handshake(&self, mut socket: PeerSocket) -> io::Result<Option<Accepted>> {
-        socket.set_deadline(Some(HANDSHAKE_TIMEOUT));
-        socket.set_write_timeout(HANDSHAKE_TIMEOUT)?;
-        let mut magic = [0; MAGIC.len()];
-        socket.read_exact(&mut magic)?;
-        let mut reader = FrameReader::new(socket);
-        reader.frame_bytes_max = HANDSHAKE_BYTES_MAX;
+    fn handshake(&self, socket: PeerSocket) -> io::Result<Option<Accepted>> {
+        let mut reader = begin_handshake(socket)?;
         let (kind, payload) = reader.next()?;
         let checked = match kind {
             FrameKind::Hello | FrameKind::Offer => Handshake::decode(payload).and_then(|hello| {
@@ -305,4 +300,22 @@ impl InboundConnections {
             }
         }
     }
+}
+
+/// Reads who has dialled a member that takes no part in Raft, and closes the connection. Blocks.
+pub fn read_caller(socket: PeerSocket) -> Option<Handshake> {
+    let mut reader = begin_handshake(socket).ok()?;
+    let (FrameKind::Hello | FrameKind::Offer, payload) = reader.next().ok()? else { return None };
+    Handshake::decode(payload).ok()
+}
+
+/// Reads up to the first frame.
+fn begin_handshake(mut socket: PeerSocket) -> io::Result<FrameReader<PeerSocket>> {
+    socket.set_deadline(Some(HANDSHAKE_TIMEOUT));
+    socket.set_write_timeout(HANDSHAKE_TIMEOUT)?;
+    let mut magic = [0; MAGIC.len()];
+    socket.read_exact(&mut magic)?;
+    let mut reader = FrameReader::new(socket);
+    reader.frame_bytes_max = HANDSHAKE_BYTES_MAX;
+    Ok(reader)
 }

@@ -24,7 +24,7 @@ pub(crate) fn in_phase(node: &Node, phase: Phase) -> MemberState {
     let (member, members, revision) =
         (node.header_fields.member_id, node.members.list(), node.store.get().revision().0);
     MemberState {
-        phase: if published.phase == Phase::Excluded { Phase::Excluded } else { phase },
+        phase,
         data: Some(DataSummary { member, history, members, last_term, last_index, revision }),
         backups: backup_reach(node),
         has_empty_target: crate::service::backup::target(node).is_some()

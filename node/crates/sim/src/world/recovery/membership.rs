@@ -78,8 +78,13 @@ impl World {
         let connected_voters = voters.iter().filter(|voter| self.linked(number, voter.id).is_some()).count();
         let leaderless_ms =
             self.recovery.machines[number].serving.last_leader_ms.map(|seen_ms| self.now_ms() - seen_ms);
-        let decision =
-            dropped::decide(Side { voters: voters.len(), connected_voters, leaderless_ms, is_failover: false });
+        let decision = dropped::decide(Side {
+            voters: voters.len(),
+            connected_voters,
+            leaderless_ms,
+            is_fenced: false,
+            has_served_on: false,
+        });
         self.serving_data(number).dropped = Some(decision);
         let is_minority = connected_voters < quorum(voters.len());
         match decision {

@@ -146,12 +146,7 @@ impl World {
                 }
                 Step::LeaveOut(_) => self.count("step: leave out a member"),
                 // A rebuild keeps the data here, and the flags hold for one start.
-                Step::Fence(_)
-                | Step::KeepCopy(_)
-                | Step::Salvage(_)
-                | Step::RemoveFlags
-                | Step::MoveClients
-                | Step::StandbyAgain => {}
+                Step::Fence(_) | Step::KeepCopy(_) | Step::Salvage(_) | Step::RemoveFlags | Step::MoveClients => {}
                 Step::Verify(_) | Step::MoveAside(_) | Step::Restore { .. } => {
                     unreachable!("no machine tells how far the backups reach")
                 }

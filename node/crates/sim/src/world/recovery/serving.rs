@@ -172,7 +172,7 @@ impl World {
         }
         let others = self.others(number);
         let data = self.serving_data(number);
-        let own = OwnData { member, history: data.history.clone() };
+        let own = OwnData { member, history: data.history.clone(), standbys: Vec::new() };
         let directory = DirectoryId { member, random: data.id };
         let is_any_absent = others.iter().any(|other| self.linked(number, other.id).is_none());
         if has_leader && !is_any_absent {
@@ -182,6 +182,7 @@ impl World {
         let standing = if polls { plan::standing(&own, &self.poll(number)) } else { Standing::Member };
         match &standing {
             Standing::Disputed(blocker) => self.block(number, blocker.clone()),
+            Standing::Fenced => return Err("a member without a standby is fenced".to_owned()),
             Standing::Member | Standing::Removed | Standing::Replaced => self.machine(number).blocker = None,
         }
         let knows_removal = own.history.removed.contains(&member);
@@ -194,7 +195,6 @@ impl World {
         let refusals = Vec::from_iter(dialled.filter_map(|to| self.refusal(number, to)));
         let is_dropped = matches!(standing, Standing::Disputed(Blocker::ForcedOut { .. }))
             || refusals.contains(&RefusalReason::ForcedOut);
-        // The server closes its connections, and stays up. A restart into the wait comes to the same.
         if is_dropped && self.learn_drop(number)? {
             return Ok(Some("dropped: it leaves Raft"));
         }

@@ -1,11 +1,12 @@
 //! A starting machine: looks at its volume, asks [`plan::plan`], and executes the answer. It may crash after each step.
 
 use kuorum_lifecycle::dropped::Dropped;
+use kuorum_lifecycle::high_water::HighWater;
 use kuorum_lifecycle::history::History;
 use kuorum_lifecycle::member_state::Coverage;
 use kuorum_lifecycle::plan::{
-    self, Backups, Blocker, ClusterView, Directory, Flags, FounderSlot, OwnData, Peer, PeerAnswer, Plan, Rebuild,
-    Shortage, Situation,
+    self, Backups, Blocker, ClusterView, Directory, Flags, ForceAttempt, FounderSlot, OwnData, Peer, PeerAnswer, Plan,
+    Rebuild, Shortage, Situation,
 };
 use kuorum_lifecycle::{force, recovery};
 use kuorum_state::cluster::{ClusterId, Member, MemberId, MemberIdentity};
@@ -68,6 +69,8 @@ impl World {
             caller: None,
             backups: &if is_surveyed { Backups::Own("one backup".to_owned()) } else { Backups::None },
             shortage: self.shortage(number).as_ref(),
+            // The flag holds for one start here. The seeds of `sites` repeat it.
+            force: &ForceAttempt::default(),
         });
         let is_beside_backups = has_backups && flags.auto_join && peers.iter().all(|peer| peer.member().is_none());
         if plan == Plan::Found && is_beside_backups {
@@ -109,7 +112,9 @@ impl World {
     fn holding(&self, number: usize) -> Option<PeerAnswer> {
         let machine = &self.recovery.machines[number];
         let is_waiting = machine.stage == Stage::Starting && machine.blocker == Some(Blocker::Dropped);
-        self.data_at(number).filter(|_| is_waiting).map(|data| PeerAnswer::Holding(data.identity.cluster_id))
+        self.data_at(number)
+            .filter(|_| is_waiting)
+            .map(|data| PeerAnswer::Holding(data.identity.cluster_id, HighWater::default()))
     }
 
     pub(super) fn shortage(&self, number: usize) -> Option<Shortage> {
@@ -160,7 +165,8 @@ impl World {
         if data.is_corrupt {
             return Directory::Corrupt { finding: "a corrupt file".to_owned(), history };
         }
-        let open = || OwnData { member: data.identity.member_id, history: data.summary(limits).history };
+        let open =
+            || OwnData { member: data.identity.member_id, history: data.summary(limits).history, standbys: Vec::new() };
         let own = start.opened.get_or_insert_with(open).clone();
         if own.history.removed.contains(&own.member) {
             return Directory::Removed(own);
@@ -189,7 +195,6 @@ impl World {
             founder_count: if is_alone { 1 } else { count },
             has_others: count > 1 && !self.knows_no_peer(number),
             is_desired: self.is_desired(number),
-            asks_standby: false,
         }
     }
 
@@ -212,6 +217,7 @@ impl World {
             has_quorum: process.raft_state().leader.is_some(),
             lists_asked_url: lists(other),
             lists_own_url: lists(number),
+            has_failed_over_from_own_url: false,
             revision: Some(process.store().revision().0),
             peer_urls: members.iter().flat_map(|member| member.peer_urls.clone()).collect(),
         })
@@ -230,7 +236,7 @@ impl World {
                 self.fail(number, "plan: leave");
                 return Ok(());
             }
-            Plan::Refuse(blocker) => {
+            Plan::Refuse(blocker) | Plan::RefuseForce(blocker) => {
                 self.block(number, blocker);
                 self.machine(number).order = None;
                 self.fail(number, "plan: refuse");

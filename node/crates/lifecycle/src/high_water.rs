@@ -1,0 +1,41 @@
+//! What a member knows of the recoveries on other machines, so that its own next one comes after them.
+
+use serde::{Deserialize, Serialize};
+
+use crate::plan::{Peer, PeerAnswer};
+
+/// A revision that has risen by less is not worth an fsync. A bump leaves a margin of five times as much.
+const REVISIONS_UNSAVED_MAX: i64 = 100_000_000;
+
+/// The highest revision and [generation](crate::history::ForcedStart) that any side is known to have reached.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct HighWater {
+    pub revision: i64,
+    pub generation: u64,
+}
+
+impl HighWater {
+    pub fn of_peers(peers: &[Peer]) -> Self {
+        let mut highest = Self::default();
+        for peer in peers {
+            let told = match &peer.answer {
+                PeerAnswer::Member(cluster) => {
+                    Self { revision: cluster.revision.unwrap_or(0), generation: cluster.history.generation() }
+                }
+                PeerAnswer::Holding(_, told) => *told,
+                PeerAnswer::Silent(_) | PeerAnswer::Waiting { .. } => continue,
+            };
+            highest = highest.merge(told);
+        }
+        highest
+    }
+
+    #[must_use]
+    pub fn merge(self, other: Self) -> Self {
+        Self { revision: self.revision.max(other.revision), generation: self.generation.max(other.generation) }
+    }
+
+    pub(crate) fn is_worth_saving_over(self, saved: Self) -> bool {
+        self.generation > saved.generation || self.revision.saturating_sub(saved.revision) > REVISIONS_UNSAVED_MAX
+    }
+}

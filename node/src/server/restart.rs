@@ -1,0 +1,44 @@
+//! Replaces the process of an excluded member with a new one, which waits with its data.
+//!
+//! `exec` ends every thread and closes every connection at once, as a crash does. So no request is answered afterwards,
+//! and no half-running state exists. The process keeps its id, and needs no supervisor.
+
+use std::env;
+use std::os::unix::process::CommandExt as _;
+use std::process::{self, Command};
+
+use kuorum_base::child::OWN_BINARY;
+use kuorum_base::{fatal, logging};
+use kuorum_config::Config;
+use kuorum_lifecycle::dir::{Marker, MemberDir};
+
+use super::signals;
+
+const EXITS: &str = "the excluded member exits; at its next start it waits with its data";
+
+pub(super) fn into_wait(config: &Config) -> ! {
+    logging::flush();
+    if signals::is_stop_requested() {
+        process::exit(0);
+    }
+    if !starts_same_member(config) {
+        fatal!(EXITS, reason = "its configuration has changed since its start");
+    }
+    // The path gives the process its name. It is gone if the binary was replaced.
+    let program = env::current_exe().ok().filter(|path| path.exists()).unwrap_or_else(|| OWN_BINARY.into());
+    let mut arguments = env::args_os();
+    let error = Command::new(program).arg0(arguments.next().unwrap_or_default()).args(arguments).exec();
+    fatal!(EXITS, error = error.to_string())
+}
+
+/// A configuration file may have been edited, and a program that embeds the server has arguments of its own.
+fn starts_same_member(running: &Config) -> bool {
+    let variables = env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+    let Ok((kuorum_config::Command::Serve(next, _), _)) =
+        kuorum_config::parse_with_options(env::args_os().skip(1), variables)
+    else {
+        return false;
+    };
+    let would_force = next.cluster.force_new && !MemberDir::of(running).has(Marker::ForceFlag);
+    next.member == running.member && !would_force
+}

@@ -5,7 +5,7 @@ set -euo pipefail
 
 if (($# < 2)); then
   echo "usage: $0 BINARY NAME [users] [quota] [backups] [recordings] [takeover] [value-files] [level-4] [interrupted]" \
-    "[set-aside] [tail] [undo]" >&2
+    "[set-aside] [tail] [undo] [restored-backups] [held-history] [failover]" >&2
   exit 2
 fi
 golden=$(realpath "$(dirname "$0")")
@@ -135,16 +135,19 @@ write_late() {
 
 log_in() { if has users; then echo 'login root root'; fi; }
 
-# Asks for all that the running member holds now. Its hash is noted as the answer, so that the release cannot record a loss
-# of its own as correct.
+# The running member's hash is noted as the answer, so that the release cannot record a loss of its own as correct.
+ask_hash() {
+  echo 'hash 0'
+  etcdctl endpoint hashkv --write-out fields | sed -n 's/^"Hash" : /    /p'
+}
+
+# Asks for all that the running member holds now.
 ask_data() {
   local last
   last=$(revision)
   log_in
-  seq -f 'keys %g' $((compacted - 1)) $((last + 1))
-  printf '%s\n' "events $compacted" "hash $((compacted + 1))" 'hash 0'
-  etcdctl endpoint hashkv --write-out fields | sed -n 's/^"Hash" : /    /p'
-  echo leases
+  seq -f 'keys %.0f' $((compacted - 1)) $((last + 1))
+  printf '%s\n' "events $compacted" "hash $((compacted + 1))" "$(ask_hash)" leases
   if has users; then echo users; fi
 }
 
@@ -154,11 +157,12 @@ ask_policies() {
   if has quota; then echo 'kuorum quota show --output json -> /is_set /quota_bytes'; fi
 }
 
+# ask_to_write [FLAGS] restarts the member with these flags.
 ask_to_write() {
   if has users; then
     printf '%s\n' 'login alice new' 'get shared' 'put shared 1' 'get gone' 'put app/b 1' 'login root root'
   fi
-  printf '%s\n' 'put app/a 5' "revoke $((16#$lease))" stop start
+  printf '%s\n' 'put app/a 5' "revoke $((16#$lease))" stop "start${1:+ $1}"
   log_in
   printf '%s\n' 'keys 0' 'hash 0' leases
 }
@@ -300,8 +304,7 @@ value_files() {
   stop TERM
   start "$binary"
   etcdctl put replayed "$(printf '%02048d' 2)"
-  transcript value-files 'unpack value-files' start 'get '{copied,compressed,appended,replayed} 'hash 0' \
-    "$(etcdctl endpoint hashkv --write-out fields | sed -n 's/^"Hash" : /    /p')"
+  transcript value-files 'unpack value-files' start 'get '{copied,compressed,appended,replayed} "$(ask_hash)"
   stop KILL
   pack value-files data
 }
@@ -375,7 +378,67 @@ undo_journal() {
   pack undo-journal data cache
 }
 
-# The functions below leave work unfinished. Their members call each other at Unix sockets, so a transcript needs no fixed port.
+cluster_id() { kuorum status --output json | grep -oP '"cluster_id":"\K[^"]+'; }
+
+# One target has the backups of a cluster that has deleted keys, and those of its successor: a full backup and a tail.
+restored_backups() {
+  begin killed
+  mkdir backups
+  local flags=(--backup-to backups --backup-tail-interval 1s) compacted=$compacted key first second
+  start "$binary" "${flags[@]}"
+  write_early
+  for key in a b c; do etcdctl put "deleted/$key" "$key"; done
+  kuorum backup now --full
+  write_late
+  first=("$(restore --from backups --cluster "$(cluster_id)" --revision "$(revision)")" start "$(ask_data)")
+  etcdctl del deleted/ --prefix
+  etcdctl put app/last 1
+  kuorum backup now
+  stop TERM
+  rm -r data
+
+  start "$binary" "${flags[@]}" --restore-from backups --notify-clients
+  compacted=$(revision)
+  await compgen -G "backups/*-r$compacted-full/meta.json"
+  etcdctl put app/successor 1
+  await compgen -G "backups/*-r$(revision)-tail-*/meta.json"
+  etcdctl del app/last
+  second=("$(restore --from backups --cluster "$(cluster_id)" --revision "$(revision)")" start "$(ask_data)")
+  etcdctl put app/successor 2
+  await compgen -G "backups/*-r$(revision)-tail-*/meta.json"
+  sleep 2
+  transcript restored-backups 'unpack restored-backups' 'remove data' "$(restore --from backups)" start "$(ask_data)"
+  transcript restored-backups-by-cluster 'unpack restored-backups' 'remove data' "${first[@]}" stop 'remove data' "${second[@]}"
+  transcript restored-backups-continued 'unpack restored-backups' "start ${flags[*]}" "$(log_in)" 'put app/a 5' \
+    'kuorum backup now' stop 'remove data' "$(restore --from backups --revision $(($(revision) + 1)))" \
+    start "$(log_in)" 'keys 0' 'hash 0' leases
+  stop KILL
+  pack restored-backups data backups
+}
+
+# A compaction plugin is off. Once it is removed, --accept-loss succeeds only while its history is held, and so only once.
+held_history() {
+  begin killed
+  local flag=--auto-compaction-retention=1s accept='kuorum plugin off tiny-compaction --accept-loss' steps
+  start "$binary"
+  write_early
+  kuorum plugin load "$golden/tiny-compaction.wasm" --config-json '{"revisions":1000}' --wait 600
+  kuorum plugin activate tiny-compaction
+  write_late
+  kuorum plugin off tiny-compaction
+  stop TERM
+  start "$binary" "$flag"
+  sleep 3
+  etcdctl get ready --rev "$compacted"
+  steps=("start $flag" "$(ask_data)" 'kuorum plugin inspect tiny-compaction --output json -> /plugin/current/mode'
+    'kuorum plugin remove tiny-compaction' "$accept" "$accept")
+  stop TERM
+  pack held-history data
+  transcript held-history 'unpack held-history' "${steps[@]}"
+  transcript held-history-wal-alone 'unpack held-history' 'remove data/member/store' "${steps[@]}"
+}
+
+# The members below call each other at Unix sockets, so a transcript needs no fixed port.
 
 # flags NAME MEMBER... prints the flags of a member of that cluster.
 flags() {
@@ -393,19 +456,61 @@ launch() {
   member=$!
 }
 
+# The standby n1 is forced while it lacks a write of the voter n0. Then n0 returns, and learns that it is dropped.
+failover() {
+  begin killed
+  local voter back standby other whole force='--force-new-cluster --notify-clients' compacted=$compacted
+  voter="$(flags n0 n0) --auto-join"
+  back="$(flags n0 n0 n1) --auto-join"
+  standby="$(flags n1 n0 n1) --auto-join --standby"
+  launch 23791 "$voter" && other=$member
+  await etcdctl get ready
+  write_early
+  launch 23793 "$standby"
+  await test -f data/member/standby
+  write_late
+  ETCDCTL_ENDPOINTS=127.0.0.1:23793 await etcdctl get ready --consistency s --rev "$(revision)"
+  stop TERM
+  pack standby data
+  transcript standby 'unpack standby' "start $standby $force" 'keys 0' "keys $(revision)" leases members
+  etcdctl put app/only-voter 1
+  whole=('remove data' "$(restore salvaged.db)" start "$(ask_data)")
+  member=$other stop KILL
+
+  launch 23791 "$standby $force" && other=$member
+  await etcdctl get ready
+  compacted=$(revision)
+  etcdctl put app/after-failover 1
+  etcdctl del app/empty
+  launch 23793 "$voter"
+  await test -f n0/member/dropped
+  stop TERM
+  transcript failover 'unpack failover' "start $standby" "$(ask_data)" members "$(ask_to_write "$standby")"
+  transcript failover-voter 'unpack failover' 'exists n0/member/dropped' 'kuorum snapshot salvage salvaged.db --data-dir n0' \
+    "${whole[@]}"
+  transcript failover-come-back 'unpack failover' "peer $standby" await-peers "kuorum member rebuild $back" "start $back" \
+    'await app/a' 'keys 0' "$(ask_hash)" 'exists n0/member/'{dropped,set-aside-1}
+  member=$other stop TERM
+  pack failover data n0
+}
+
+# The functions below leave work unfinished.
+
 # interrupt CALLS NUMBER PATH ARGUMENTS runs the binary, and kills it before that call with that path. An empty path means any.
 interrupt() {
-  local words status=0
+  local words paths=() status=0 deadline=$((SECONDS + 120))
   read -ra words <<<"$4"
-  timeout 120 strace --follow-forks --output /dev/null --quiet=all ${3:+--trace-path "$3"} --trace "$1" \
+  # strace compares paths as text, and later releases reach a file through a descriptor of a directory above it.
+  if [[ $3 ]]; then paths=("--trace-path=$3" --trace-path=/proc/self/fd/{3..99}/{"${3#data/}","${3#data/member/}","${3##*/}"}); fi
+  # A member that the quorum needs would outlast a SIGTERM.
+  timeout --signal KILL 120 strace --follow-forks --output /dev/null --quiet=all "${paths[@]}" --trace "$1" \
     --inject "$1:signal=KILL:when=$2" "$binary" "${words[@]}" 2>>"$scratch/log" || status=$?
-  ((status == 128 + 9))
+  ((status == 128 + 9 && SECONDS < deadline))
 }
 
 # The steps after which a member must have finished its work, and have all data.
 ask_finished() {
-  printf '%s\n' 'await app/a' 'keys 0' 'hash 0' "$(etcdctl endpoint hashkv --write-out fields | sed -n 's/^"Hash" : /    /p')" \
-    leases 'put app/a 5' 'exists data/member/'{rebuilding,restoring}
+  printf '%s\n' 'await app/a' 'keys 0' "$(ask_hash)" leases 'put app/a 5' 'exists data/member/'{rebuilding,restoring}
 }
 
 # A member joins by --auto-join, after the log was cut. It is killed before it has a WAL, and before it uses the Raft snapshot.
@@ -522,8 +627,11 @@ if has tail; then
   backup_tail encrypted-tail --backup-recipients "$recipient"
 fi
 if has undo; then undo_journal; fi
+if has restored-backups; then restored_backups; fi
+if has held-history; then held_history; fi
+lacks+='users '
+if has failover; then failover; fi
 if has interrupted; then
-  lacks+='users '
   interrupted_join
   interrupted_rebuild
   interrupted_restore

@@ -188,6 +188,7 @@ fn open(
         limits,
         state,
         survey_backups: &|restored| survey.run(restored),
+        highest_backed_up: &|| survey.highest_revision(),
         download: &|from, dir| RestoreTarget::new(config, options, plugins).download(from, dir),
         while_unavailable: &|signpost, work| listeners.while_unavailable(state, signpost, work),
     })

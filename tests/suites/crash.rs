@@ -17,6 +17,7 @@ mod keys_from;
 mod keys_namespace;
 mod kill;
 mod large_values;
+mod lineage;
 mod quota;
 mod releases;
 mod restart;

@@ -19,7 +19,7 @@ use kuorum_backup::snapshot::{PolicyReport, RestoreSummary, SnapshotStatus};
 use kuorum_client::access::ClusterFlags;
 use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_client::usage::UsageError;
-use kuorum_config::{Command, Config, RestoreConfig, RestoreMoment};
+use kuorum_config::{Command, Config, Options, RestoreConfig, RestoreMoment};
 use kuorum_lifecycle::restore::{self, RestoreInput};
 use kuorum_plugin_tools::arguments::PluginSetup;
 use kuorum_plugin_tools::local_target::{self, LocalTarget};
@@ -133,8 +133,8 @@ pub(super) struct RestoreArgs {
     /// Restore the data alone, without the plugins and the quota.
     #[arg(long = "restore-without-policy", aliases = ["without-policy", "no-policy", "skip-policy"])]
     without_policy: bool,
-    /// Make clients notice the restore: their watches end, and they list again. It stands for
-    /// --bump-revision=1000000000 --mark-compacted.
+    /// Make clients notice the restore: their watches end, and they list again. The revision rises above those of all
+    /// earlier recoveries.
     #[arg(long)]
     notify_clients: bool,
     /// The new data directory, which must be missing or empty (default: NAME.etcd).
@@ -238,7 +238,8 @@ pub(super) fn execute(command: SnapshotCommand) -> Result<()> {
                 bump_revision: 0,
                 without_policy: false,
             };
-            let restored = restore_and_remove(|| restore::open_snapshot(&from, Spelling::Short), &verify.work_dir())?;
+            let restored =
+                restore_and_remove(|| restore::open_snapshot(&from, None, Spelling::Short), &verify.work_dir())?;
             say_policy(&restored.policy, common.write_out);
             output::restored(&restored, common.write_out)
         }
@@ -254,43 +255,54 @@ fn say_policy(policy: &PolicyReport, format: SnapshotFormat) {
 
 fn restore(arguments: &RestoreArgs) -> Result<RestoreSummary> {
     let RestoreArgs { plugin, work_dir, .. } = arguments;
-    let config = parse_server_flags(arguments.server_flags()?)?;
+    let (config, options) = parse_server_flags(arguments.server_flags()?)?;
     let from = config.restore.as_ref().context("no snapshot is named")?;
     // The restore is a server's code, and would print lines of its log.
     kuorum_base::logging::set_level(kuorum_base::logging::Level::Warn);
     let restored = if restore::is_plugin(&from.file) {
-        restore_from_plugin(&config, from, arguments)?
+        restore_from_plugin(&config, &options, from, arguments)?
     } else if work_dir.is_some() {
         bail!("--work-dir is for a backup-target plugin, and {} is not one", from.file.display())
     } else {
         local_target::refuse_flags(&from.file, plugin)?;
-        restore::into_new_dir(&config, from, arguments.spelling())?
+        restore::into_new_dir(&config, &options, from, arguments.spelling())?
     };
     restored.report().iter().for_each(|line| super::say(line));
     Ok(restored)
 }
 
 /// Restores from a backup-target plugin. The backups are first copied to `work_dir`, or into the new data directory.
-fn restore_from_plugin(config: &Config, from: &RestoreConfig, arguments: &RestoreArgs) -> Result<RestoreSummary> {
+fn restore_from_plugin(
+    config: &Config,
+    options: &Options,
+    from: &RestoreConfig,
+    arguments: &RestoreArgs,
+) -> Result<RestoreSummary> {
     let data_dir = std::path::absolute(&config.member.data_dir)?;
     let work_dir = arguments.work_dir.as_ref().map(std::path::absolute).transpose()?;
     if let Some(inside) = work_dir.as_ref().filter(|dir| dir.starts_with(&data_dir)) {
         bail!("--work-dir {} is in the new data directory: name another directory", inside.display());
     }
     let copies = work_dir.as_deref().map(ScratchDir::within).transpose()?;
-    restore::download_into_new_dir(config, from, &|from, in_data_dir| {
+    restore::download_into_new_dir(config, options, from, &|from, in_data_dir| {
         let dir = copies.as_ref().map_or(in_data_dir, |copies| &copies.0);
-        restore::download(LocalTarget::open(&from.file, &arguments.plugin)?.target(), from, dir, arguments.spelling())
+        restore::download(
+            LocalTarget::open(&from.file, &arguments.plugin)?.target(),
+            config,
+            from,
+            dir,
+            arguments.spelling(),
+        )
     })
 }
 
-fn parse_server_flags(flags: Vec<OsString>) -> Result<Config> {
+fn parse_server_flags(flags: Vec<OsString>) -> Result<(Config, Options)> {
     /// It decides whether the store may have value files. As with etcdutl, no other variable counts.
     const LEVEL_VARIABLE: &str = "ETCD_MAX_FEATURE_LEVEL";
     let level_max = std::env::var(LEVEL_VARIABLE).into_iter().map(|level| (LEVEL_VARIABLE.to_owned(), level));
-    match kuorum_config::parse(flags.into_iter(), level_max) {
-        Ok(Command::Serve(config, _)) => Ok(*config),
-        Ok(Command::PrintVersion | Command::PrintHelp(_)) => bail!("no snapshot is named"),
+    match kuorum_config::parse_with_options(flags.into_iter(), level_max) {
+        Ok((Command::Serve(config, _), options)) => Ok((*config, options)),
+        Ok((Command::PrintVersion | Command::PrintHelp(_), _)) => bail!("no snapshot is named"),
         Err(error) => bail!("{error}"),
     }
 }
@@ -301,5 +313,5 @@ pub(super) fn restore_and_remove<'a>(
     work_dir: &Path,
 ) -> Result<RestoreSummary> {
     let scratch = ScratchDir::within(work_dir)?;
-    restore::store_alone(&parse_server_flags(Vec::new())?, open()?, &scratch.0)
+    restore::store_alone(&parse_server_flags(Vec::new())?.0, open()?, &scratch.0)
 }

@@ -1,11 +1,15 @@
-//! Looks for this cluster's backups before a member founds or restores it: behind the backup-target plugin that
-//! `--initial-policies` enforce, and in the place that its flags name.
+//! Looks for this cluster's backups before a member founds, restores or forces it: behind the backup-target plugin
+//! that `--initial-policies` enforce, and in the place that its flags name.
 
 use std::cell::Cell;
+use std::time::Duration;
 
-use anyhow::{Result, anyhow};
-use kuorum_backup::backup::{self, BackupSurvey, Founders, OwnBackups, PluginTarget, Wanted};
+use anyhow::{Context as _, Result, anyhow};
+use kuorum_backup::backup::{
+    self, BackupSurvey, Founders, ListedObject, OwnBackups, PluginTarget, Target as _, TargetError, Wanted,
+};
 use kuorum_base::clock::date;
+use kuorum_base::warn;
 use kuorum_config::Config;
 use kuorum_lifecycle::plan::Backups;
 use kuorum_lifecycle::restore::Restored;
@@ -14,6 +18,9 @@ use kuorum_policy_file::initial::InitialPolicies;
 use kuorum_policy_file::policies::{TrialHost, WantedPlugin};
 
 use super::plugins::PluginSettings;
+
+/// How long a recovery waits for a listing. The target may be lost too, and a lost mount hangs for ever.
+const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct FoundingSurvey<'a> {
     config: &'a Config,
@@ -46,8 +53,7 @@ impl<'a> FoundingSurvey<'a> {
             }
         };
         let in_plugin = self.plugin.and_then(|plugin| {
-            let prepare = |host: &mut TrialHost| host.prepare(plugin)?.map_err(|error| anyhow!("{error}"));
-            let found = self.survey_plugin(&self.of_policies, prepare, wanted);
+            let found = self.survey_plugin(&self.of_policies, |host| prepare(host, plugin), wanted);
             describe(&format!("the plugin {}", plugin.content.name), wanted, found)
         });
         let at_url = || {
@@ -61,17 +67,64 @@ impl<'a> FoundingSurvey<'a> {
         in_plugin.or_else(at_url).or_else(in_dir).unwrap_or(Backups::None)
     }
 
+    /// The highest revision of any cluster in these places. Blocks.
+    pub(super) fn highest_revision(&self) -> i64 {
+        let mut listings = Vec::new();
+        if let Some(plugin) = self.plugin {
+            listings.push(self.list_plugin(&self.of_policies, |host| prepare(host, plugin)));
+        }
+        if let Some((_, target)) = &self.settings.own_target {
+            listings.push(self.list_plugin(&self.of_url, |host| host.prepare_url(target)));
+        }
+        if let Some(dir) = self.config.backup.dir.clone() {
+            listings.push(list_with_timeout(move || backup::list_dir(&dir)));
+        }
+
+        let mut highest = 0;
+        for listing in listings {
+            match listing {
+                Ok(objects) => highest = highest.max(backup::highest_revision(&objects)),
+                Err(error) => warn!(
+                    "--notify-clients can't list the backup target, so it may reuse the revisions of an earlier \
+                     recovery; if there was one, restart all clients",
+                    error = format!("{error:#}")
+                ),
+            }
+        }
+        highest
+    }
+
+    fn list_plugin(
+        &self,
+        kept: &Cell<Option<RunningTarget>>,
+        prepare: impl FnOnce(&mut TrialHost) -> Result<PreparedPlugin>,
+    ) -> Result<Vec<ListedObject>> {
+        let running = self.running(kept, prepare)?;
+        let mut target = running.target.another().expect("a plugin has any number of instances");
+        kept.set(Some(running));
+        list_with_timeout(move || target.list())
+    }
+
+    /// Takes the plugin that is kept, or else starts it.
+    fn running(
+        &self,
+        kept: &Cell<Option<RunningTarget>>,
+        prepare: impl FnOnce(&mut TrialHost) -> Result<PreparedPlugin>,
+    ) -> Result<RunningTarget> {
+        if let Some(running) = kept.take() {
+            return Ok(running);
+        }
+        let mut host = TrialHost::start(Some(&self.settings.external))?;
+        Ok(RunningTarget { target: PluginTarget::new(prepare(&mut host)?), _host: host })
+    }
+
     fn survey_plugin(
         &self,
         kept: &Cell<Option<RunningTarget>>,
         prepare: impl FnOnce(&mut TrialHost) -> Result<PreparedPlugin>,
         wanted: Wanted<'_>,
     ) -> BackupSurvey {
-        let start = || -> Result<RunningTarget> {
-            let mut host = TrialHost::start(Some(&self.settings.external))?;
-            Ok(RunningTarget { target: PluginTarget::new(prepare(&mut host)?), _host: host })
-        };
-        let mut running = match kept.take().map_or_else(start, Ok) {
+        let mut running = match self.running(kept, prepare) {
             Ok(running) => running,
             Err(error) => return BackupSurvey::Unreadable(format!("{error:#}")),
         };
@@ -81,16 +134,31 @@ impl<'a> FoundingSurvey<'a> {
     }
 }
 
+fn prepare(host: &mut TrialHost, plugin: &WantedPlugin) -> Result<PreparedPlugin> {
+    host.prepare(plugin)?.map_err(|error| anyhow!("{error}"))
+}
+
+fn list_with_timeout(
+    list: impl FnOnce() -> Result<Vec<ListedObject>, TargetError> + Send + 'static,
+) -> Result<Vec<ListedObject>> {
+    let (sender, listed) = crossbeam_channel::bounded(1);
+    // After the timeout, nobody waits for the result.
+    std::thread::Builder::new().name("backup-list".into()).spawn(move || sender.send(list()).ok())?;
+    Ok(listed.recv_timeout(LIST_TIMEOUT).ok().with_context(|| format!("no answer within {LIST_TIMEOUT:?}"))??)
+}
+
 fn describe(place: &str, wanted: Wanted<'_>, found: BackupSurvey) -> Option<Backups> {
-    let summary = |OwnBackups { revision, taken_ms, branch }| {
+    let summary = |OwnBackups { revision, taken_ms, .. }, label: String| {
         format!(
-            "{place} has revision {revision} from {}, which --restore-cluster={branch:x} selects",
+            "{place} has revision {revision} from {}, which --restore-cluster={label} selects",
             date::exact(taken_ms)
         )
     };
     match (found, wanted) {
-        (BackupSurvey::Own(own), Wanted::OfFounders(_)) => Some(Backups::Own(summary(own))),
-        (BackupSurvey::Own(own), Wanted::AfterRestore { .. }) => Some(Backups::AheadOfRestore(summary(own))),
+        (BackupSurvey::Own(own, label), Wanted::OfFounders(_)) => Some(Backups::Own(summary(own, label))),
+        (BackupSurvey::Own(own, label), Wanted::AfterRestore { .. }) => {
+            Some(Backups::AheadOfRestore(summary(own, label)))
+        }
         (BackupSurvey::Unreadable(reason), _) => Some(Backups::Unreadable(format!("{place}: {reason}"))),
         (BackupSurvey::Nothing, _) => None,
     }

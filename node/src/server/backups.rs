@@ -3,6 +3,7 @@
 use crossbeam_channel::Receiver;
 use kuorum_backup::backup::{self, BackupDir, BackupParts, BackupSettings, BackupTargets, BackupThreads, Founders};
 use kuorum_config::{BackupConfig, Config, Options};
+use kuorum_lifecycle::dir::MemberDir;
 use kuorum_state::policy::backup::BuiltinBackupSchedule;
 
 use super::handles::SharedHandles;
@@ -26,7 +27,7 @@ pub(super) fn start(
             keep_ms: millis(*keep),
         },
         tail_interval_ms: options.backup_tail_interval.map(millis),
-        force_new_cluster: config.cluster.force_new,
+        restored_from: MemberDir::of(config).restored_from(cluster_id),
         has_restore_flag: config.restore.is_some(),
         founders: Founders::of(&config.cluster),
         wal_end: handles.wal_end,

@@ -17,6 +17,7 @@ use kuorum_policy_file::url_target::UrlTarget;
 use super::plugins::PluginSettings;
 
 pub(super) struct RestoreTarget<'a> {
+    config: &'a Config,
     /// The policy file with the plugin's entry.
     file: Option<&'a Path>,
     plugins: &'a PluginSettings,
@@ -25,7 +26,11 @@ pub(super) struct RestoreTarget<'a> {
 impl<'a> RestoreTarget<'a> {
     /// Reads nothing, so a member that has data needs neither the file nor the target.
     pub(super) fn new(config: &'a Config, options: &'a Options, plugins: &'a PluginSettings) -> Self {
-        Self { file: options.restore_settings.as_deref().or(config.plugins.initial_policies.as_deref()), plugins }
+        Self {
+            config,
+            file: options.restore_settings.as_deref().or(config.plugins.initial_policies.as_deref()),
+            plugins,
+        }
     }
 
     /// Like [`restore::download`]. Blocks.
@@ -33,7 +38,13 @@ impl<'a> RestoreTarget<'a> {
         let PluginSettings { external, trusted_keys, .. } = self.plugins;
         if let Some(target) = UrlTarget::of(&from.file, external, trusted_keys)? {
             let mut host = TrialHost::within(dir, external)?;
-            return restore::download(&mut PluginTarget::new(host.prepare_url(&target)?), from, dir, Spelling::Restore);
+            return restore::download(
+                &mut PluginTarget::new(host.prepare_url(&target)?),
+                self.config,
+                from,
+                dir,
+                Spelling::Restore,
+            );
         }
         let file = self.file.context(
             "a plugin needs its configuration and grants: name a policy file that has them, by --restore-settings or \
@@ -44,6 +55,6 @@ impl<'a> RestoreTarget<'a> {
         // Only the data volume may be writable, and the next start removes this directory after a kill.
         let host = TrialHost::within(dir, &self.plugins.external)?;
         let prepared = host.prepare(&wanted)?.map_err(|error| anyhow!("{}: {error}", wanted.place))?;
-        restore::download(&mut PluginTarget::new(prepared), from, dir, Spelling::Restore)
+        restore::download(&mut PluginTarget::new(prepared), self.config, from, dir, Spelling::Restore)
     }
 }

@@ -92,6 +92,9 @@ pub struct BackupListResponse {
     /// The work on backups that is under way, the oldest first. Empty from older builds.
     #[prost(message, repeated, tag = "10")]
     pub copies: ::prost::alloc::vec::Vec<CopyProgress>,
+    /// This cluster, and then its parent, that one's parent, and so on. Empty from older builds.
+    #[prost(message, repeated, tag = "11")]
+    pub lineage: ::prost::alloc::vec::Vec<BackupCluster>,
 }
 impl ::prost::Name for BackupListResponse {
     const NAME: &'static str = "BackupListResponse";
@@ -101,6 +104,63 @@ impl ::prost::Name for BackupListResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/kuorum.v1.BackupListResponse".into()
+    }
+}
+/// The backups of one cluster in a target, from a founding, a restore or a forced start on.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BackupCluster {
+    /// The value of --restore-cluster that selects them.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The id of their branch.
+    #[prost(uint64, tag = "2")]
+    pub history: u64,
+    /// Some may be missing, or be cut short. Empty if an older build has taken the backups.
+    #[prost(string, repeated, tag = "3")]
+    pub member_names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(uint32, tag = "4")]
+    pub member_count: u32,
+    /// The Unix times of the first backup, and of the newest backup or piece.
+    #[prost(uint64, tag = "5")]
+    pub first_ms: u64,
+    #[prost(uint64, tag = "6")]
+    pub last_ms: u64,
+    #[prost(int64, tag = "7")]
+    pub last_revision: i64,
+    /// Absent for a founding, and if it is not known.
+    #[prost(message, optional, tag = "8")]
+    pub parent: ::core::option::Option<BackupParent>,
+    /// Only for the ancestors of the member's cluster.
+    #[prost(message, repeated, tag = "9")]
+    pub backups: ::prost::alloc::vec::Vec<Backup>,
+}
+impl ::prost::Name for BackupCluster {
+    const NAME: &'static str = "BackupCluster";
+    const PACKAGE: &'static str = "kuorum.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "kuorum.v1.BackupCluster".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/kuorum.v1.BackupCluster".into()
+    }
+}
+/// The state from which a restore or a forced start has begun.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupParent {
+    /// The value of --restore-cluster for that cluster. 0 for a snapshot, which does not name its cluster.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(int64, tag = "2")]
+    pub revision: i64,
+}
+impl ::prost::Name for BackupParent {
+    const NAME: &'static str = "BackupParent";
+    const PACKAGE: &'static str = "kuorum.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "kuorum.v1.BackupParent".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/kuorum.v1.BackupParent".into()
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -94,7 +94,9 @@ pub use copy::{CopiedBackup, Copier, CopyReport, CopySettings, NewestCopy, OnCal
 pub use decision::reading::{NoRoute, RestorePoint, RestoreRequest, Route, Spelling};
 pub use fetch::fetch;
 pub use gap::BackupGap;
-pub use inventory::{Inventory, InventoryItem};
+pub use history::Branches;
+pub use history::lineage::{Segment, describe_cluster};
+pub use inventory::{Inventory, InventoryItem, highest_revision};
 pub use kuorum_policy::backup_id::BackupId;
 pub use member::BackupParts;
 pub use own_directory::BackupDir;
@@ -103,11 +105,11 @@ pub use reader::{BackupPlace, BackupReader, route_in};
 pub use replay::HashTiming;
 pub use restore::{BackupFault, check, inventory, inventory_of, open_one};
 pub use selection::BackupTargets;
-pub use state::LaterWrites;
+pub use state::{ForcePoint, LaterWrites};
 pub use status::{BackupHandle, BackupRequest, Consent, ListedReach, TakenBackup};
-pub use survey::{BackupSurvey, Founders, OwnBackups, Wanted, survey, survey_dir};
+pub use survey::{BackupSurvey, Founders, OwnBackups, Wanted, list_dir, survey, survey_dir};
 pub use tail::{RestorableTail, TailHandle, TailStatus};
-pub use target::{ListedObject, Target};
+pub use target::{ListedObject, Target, TargetError};
 pub use verification::{CHILD_FLAG, prepare_child};
 
 /// The spool's directory, below this member's backup state directory.
@@ -184,12 +186,13 @@ fn recover(context: &Context, dir: &LocalPath, wal: Option<&Reader>) -> BackupSt
     {
         warn!("the rollback can't be recorded in the backup state", error = error.to_string());
     }
-    if context.settings.force_new_cluster
-        && let Err(error) = state.set_forced()
-    {
-        warn!("--force-new-cluster can't be recorded in the backup state", error = error.to_string());
-    }
     state
+}
+
+/// Makes the backups of a forced member begin a new branch. `dir` holds its backup state. No thread may run yet.
+pub fn record_force(dir: &Path, point: ForcePoint) -> io::Result<()> {
+    std::fs::create_dir_all(dir)?;
+    BackupState::read(&LocalPath::on_disk(dir)).set_forced(point)
 }
 
 impl BackupThreads {

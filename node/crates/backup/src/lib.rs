@@ -5,7 +5,9 @@
 //! Changes replicated state only through proposals. Knows nothing of connections or of the gRPC services.
 
 pub mod backup;
+pub mod bump;
 mod compression;
 pub mod encryption;
+pub mod parent;
 pub mod sha256;
 pub mod snapshot;

@@ -61,7 +61,8 @@ pub(super) fn options(settings: &Settings, config: &Config) -> Result<Options> {
     }
     let (leader_priority, prioritized) = priorities(settings.text("leader-priority"), &config.member.name)?;
     // With --restore-from, the restore raises the revision.
-    let force_bump_revision = if config.restore.is_none() { validate::bump_revision(settings)? } else { 0 };
+    let is_forced = config.cluster.force_new && config.restore.is_none();
+    let force_bump_revision = if is_forced { validate::bump_revision(settings)? } else { 0 };
     Ok(Options {
         auto_join,
         desired_members,
@@ -69,6 +70,7 @@ pub(super) fn options(settings: &Settings, config: &Config) -> Result<Options> {
         leader_priority,
         prioritized,
         force_bump_revision,
+        has_automatic_bump: settings.bool("notify-clients") && settings.unsigned("bump-revision") == 0,
         backup_to: Some(settings.text("backup-to").to_owned()).filter(|text| !text.is_empty()),
         backup_tail_interval: tail_interval(settings)?,
         restore_settings: settings.path("restore-settings"),

@@ -418,7 +418,7 @@ const RESTORE: &[Flag] = &[
     works("skip-hash-check", Bool, "false", "Accept a snapshot without an integrity hash, such as a copied database \
         file."),
     works("notify-clients", Bool, "false", "Make clients notice a restore or --force-new-cluster: their watches end, \
-        and they list again. It stands for --bump-revision=1000000000 --mark-compacted."),
+        and they list again. The revision rises above those of all earlier recoveries."),
     works("bump-revision", Unsigned, "0", "Amount to raise the revision by, with --restore-from or \
         --force-new-cluster; needs --mark-compacted."),
     works("mark-compacted", Bool, "false", "Mark all earlier revisions as compacted, so that clients notice the \

@@ -113,6 +113,9 @@ pub struct Config {
     pub log: LogConfig,
 }
 
+/// `--notify-clients` raises the revision by a multiple of this. At 1,000 writes a second, that many take 11 days.
+pub const NOTIFY_BUMP: u64 = 1_000_000_000;
+
 /// The settings that [`Config`] has no field for. Programs build that struct, so it can't gain any.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -129,6 +132,9 @@ pub struct Options {
     pub prioritized: Vec<String>,
     /// How much `--force-new-cluster` raises the revision. Above 0, all earlier revisions count as compacted.
     pub force_bump_revision: u64,
+    /// Whether a bump grows until it passes all revisions of earlier recoveries: `--notify-clients` without
+    /// `--bump-revision`.
+    pub has_automatic_bump: bool,
     /// The value of `--backup-to`. A directory is in [`BackupConfig::dir`] too.
     pub backup_to: Option<String>,
     /// How often the newest writes are uploaded between backups. `None` leaves them to the next backup.
@@ -390,7 +396,12 @@ pub fn parse(
     environment: impl Iterator<Item = (String, String)>,
 ) -> Result<Command, ConfigError> {
     match parse_with_options(arguments, environment)? {
-        (command, options) if options == Options::default() => Ok(command),
+        // A `Config` alone can only ask for a fixed bump.
+        (command, options)
+            if options == Options { has_automatic_bump: options.has_automatic_bump, ..Options::default() } =>
+        {
+            Ok(command)
+        }
         (_, options) if options.test_small_limits => {
             Err(error::refused("--test-small-limits is not supported here: leave it out"))
         }

@@ -27,8 +27,6 @@ use crate::age::Recipient;
 
 /// etcd's `maxElectionMs`.
 const ELECTION_TIMEOUT_MS_MAX: u64 = 50_000;
-/// The bump of `--notify-clients`. A cluster takes 11 days for as many revisions, at 1,000 writes a second.
-const NOTIFY_BUMP: u64 = 1_000_000_000;
 /// etcd's default quota, used for 0.
 const QUOTA_BYTES_DEFAULT: u64 = 2 * 1024 * 1024 * 1024;
 /// etcd warns above this (`recommendedMaxRequestBytes`).
@@ -355,6 +353,13 @@ fn warn_of_slips(settings: &mut Settings, member: &MemberConfig, compaction: &Co
     if settings.is_set("restore-from") && settings.text("restore-from").is_empty() {
         settings.warn("--restore-from is empty, so nothing is restored", Vec::new());
     }
+    if settings.bool("notify-clients")
+        && !settings.bool("force-new-cluster")
+        && settings.text("restore-from").is_empty()
+    {
+        settings
+            .warn("--notify-clients does nothing without --restore-from or --force-new-cluster: remove it", Vec::new());
+    }
     let message = match compaction.auto {
         AutoCompaction::Off if settings.text("auto-compaction-mode") == "revision" => {
             "--auto-compaction-mode compacts nothing without --auto-compaction-retention"
@@ -472,7 +477,7 @@ fn backup_dir(settings: &Settings) -> Result<Option<PathBuf>> {
 pub(super) fn bump_revision(settings: &Settings) -> Result<u64> {
     let bump_revision = settings.unsigned("bump-revision");
     if settings.bool("notify-clients") {
-        return Ok(if bump_revision > 0 { bump_revision } else { NOTIFY_BUMP });
+        return Ok(if bump_revision > 0 { bump_revision } else { crate::NOTIFY_BUMP });
     }
     if (bump_revision > 0) != settings.bool("mark-compacted") {
         return Err(refused("--mark-compacted required if --bump-revision > 0, and refused otherwise"));
@@ -507,9 +512,6 @@ fn restore(settings: &Settings) -> Result<Option<RestoreConfig>> {
     let bump_revision = bump_revision(settings)?;
     let file = settings.text("restore-from");
     if file.is_empty() {
-        if settings.bool("notify-clients") && !settings.bool("force-new-cluster") {
-            return Err(refused("--notify-clients goes with --restore-from or --force-new-cluster"));
-        }
         if settings.is_set("bump-revision") && !settings.bool("force-new-cluster") {
             return Err(refused("--bump-revision goes with --restore-from or --force-new-cluster"));
         }

@@ -3,13 +3,14 @@
 use kuorum_base::clock::date;
 use kuorum_base::command::{self, Command};
 use kuorum_lifecycle::advice::{self, Addition, Advice, Comparison, Step, Survivor, advise};
-use kuorum_lifecycle::member_state::{BackupEnd, BackupSource, MemberState, Phase, Standby};
+use kuorum_lifecycle::member_state::{BackupEnd, BackupSource, MemberState, Phase};
 use kuorum_proto::kuorum::v1::Severity::Critical;
 use kuorum_proto::kuorum::v1::{MemberStatus, Problem};
 
 use crate::codes::problem;
 use crate::quorum::voters;
-use crate::remedies::Remedies;
+use crate::remedies::{IN_FILE, Remedies};
+use crate::standby::sign_of_life;
 use crate::states::state_of;
 
 /// It keeps revisions from being used twice, and makes watchers list again.
@@ -17,8 +18,6 @@ const NOTIFY_FLAG: &str = "--notify-clients";
 /// The same for an older build.
 const BUMP_FLAGS: &str = "--bump-revision=1000000000 --mark-compacted";
 const MOVED_SUFFIX: &str = ".before-restore";
-/// A member with that flag ignores all others.
-pub(crate) const IN_FILE: &str = " (with --config-file, put them into that file)";
 const EMPTY_TARGET: &str =
     " (the backup target has no backups of this cluster: if it had some, mount or repair it first, and ask again)";
 const MOUNT: &str =
@@ -73,9 +72,9 @@ fn has_missed_force(states: &[MemberState]) -> bool {
 }
 
 /// The state of the survivor, if that is a standby.
-fn standby_of(remedies: &Remedies<'_>, survivor: &Survivor) -> Option<Standby> {
+fn standby_of(remedies: &Remedies<'_>, survivor: &Survivor) -> Option<MemberState> {
     let own = remedies.status.members.iter().find(|member| member.id == survivor.member.0)?;
-    state_of(own).filter(advice::is_standby)?.standby
+    state_of(own).filter(advice::is_standby)
 }
 
 /// `None` unless the best survivor is a standby.
@@ -90,7 +89,12 @@ fn failover_text(remedies: &Remedies<'_>, advice: &Advice) -> Option<String> {
         _ => return None,
     };
     let (name, revision) = (&survivor.name, survivor.revision);
-    let known = standby_of(remedies, survivor)?;
+    let state = standby_of(remedies, survivor)?;
+    let first = match sign_of_life(&state) {
+        Some(sign) => format!("{sign}; restore the network if you can, which loses nothing"),
+        None => first,
+    };
+    let known = state.standby?;
     let loss = match known.current_at_ms.zip(known.lag_ms) {
         Some((at_ms, lag_ms)) => format!(
             "it has revision {revision}, and every write that was acknowledged before {}, by its clock {} s ago; \

@@ -3,6 +3,9 @@
 use kuorum_base::command::{Command, PluginAction};
 use kuorum_proto::kuorum::v1::{ClusterStatusResponse, MemberReport, MemberStatus, PluginMode};
 
+/// A member with that flag ignores all others.
+pub(crate) const IN_FILE: &str = " (with --config-file, put them into that file)";
+
 /// The share of the quota from which a store counts as nearly full.
 pub(crate) const QUOTA_PERCENT_MAX: u64 = 80;
 /// A volume needs this many times the quota.

@@ -4,18 +4,19 @@ use kuorum_base::command::{self, Command};
 use kuorum_lifecycle::advice::label;
 use kuorum_lifecycle::dir::Marker;
 use kuorum_lifecycle::member_state::MemberState;
-use kuorum_proto::kuorum::v1::Severity::{Note, Warning};
+use kuorum_proto::kuorum::v1::Severity::{Critical, Note, Warning};
 use kuorum_proto::kuorum::v1::{MemberStatus, Problem};
 use kuorum_state::cluster::{Feature, Member};
 
 use crate::codes::problem;
 use crate::quorum::voters;
-use crate::quorum_loss::IN_FILE;
-use crate::remedies::Remedies;
+use crate::remedies::{IN_FILE, Remedies};
 use crate::states::state_of;
 
 /// A standby across an ocean lags by half a second.
 const LAG_MS_MAX: u64 = 10_000;
+/// Backups count as growing for this long. A standby without a leader lists them every five seconds.
+const GROWTH_MS_MAX: u64 = 30_000;
 
 /// The problems of one member, without its name.
 pub(crate) fn problems(remedies: &Remedies<'_>, member: &MemberStatus, state: Option<&MemberState>) -> Vec<Problem> {
@@ -26,6 +27,7 @@ pub(crate) fn problems(remedies: &Remedies<'_>, member: &MemberStatus, state: Op
     let mut all = Vec::from_iter(of_lag(member));
     if let Some(state) = state {
         all.extend(of_failover(remedies, member, state));
+        all.extend(of_live_site(state));
         all.extend(state.standby.and_then(|_| of_flag(remedies, member, state)));
     }
     all
@@ -40,6 +42,19 @@ pub(crate) fn of_founders(remedies: &Remedies<'_>) -> Option<Problem> {
     let text = format!("if the first site loses its data, {names} may found a second cluster beside the standby");
     let advice = "set --initial-cluster-state=existing on them; this note ends at their next start";
     (!names.is_empty()).then(|| problem(Note, "may-found", text, advice))
+}
+
+/// Says that the first site is alive, if its backups show that.
+pub(crate) fn sign_of_life(state: &MemberState) -> Option<String> {
+    let seconds = state.other_side_backed_up_ms.filter(|ago_ms| *ago_ms <= GROWTH_MS_MAX)?.div_ceil(1_000);
+    Some(format!("the first site is alive: its backups still grow, and had new writes {seconds} s ago"))
+}
+
+fn of_live_site(state: &MemberState) -> Option<Problem> {
+    let sign = sign_of_life(state).filter(|_| !state.failed_over_from.is_empty())?;
+    let advice = "stop the former voters or their clients, or restore the network, which stops those voters; they keep \
+        their data, and the warning backup-ahead says how to put their writes back";
+    Some(problem(Critical, "split-brain", format!("has taken over, but {sign}, so both sides take writes"), advice))
 }
 
 fn of_lag(member: &MemberStatus) -> Option<Problem> {

@@ -223,7 +223,10 @@ mod tests {
                     is_transient: false
                 }
             );
-            assert!(matches!(judged(&fork).coverage, Coverage::Lacking(text) if text.contains("lacks 1 of")), "{lost}");
+            assert!(
+                matches!(judged(&fork).coverage, Coverage::Lacking(text) if text.contains("keys differ")),
+                "{lost}"
+            );
             fs::remove_dir_all(copy.join("member/store").join(lost).components().as_path()).unwrap();
         }
         let listing = listed(&copy);

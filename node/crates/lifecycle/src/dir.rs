@@ -81,6 +81,8 @@ pub enum Marker {
     NeverStarted,
     /// A restore runs, so the store and the WAL are unusable. Holds the new WAL's data directory id.
     Restoring,
+    /// Holds the id of the cluster that this member has restored, and its parent.
+    RestoredFrom,
     /// Holds the progress of a rebuild.
     Rebuilding,
     /// The data is corrupt. Holds the finding.
@@ -132,11 +134,12 @@ pub enum Marker {
 
 /// The first two are named like index checkpoints of no store, because builds before feature levels remove those at a
 /// start.
-const MARKER_NAMES: [(Marker, &str); 28] = [
+const MARKER_NAMES: [(Marker, &str); 29] = [
     (Marker::NeverStarted, "index-0"),
     (Marker::Founder, "index-00"),
     (Marker::Agreement, "founding"),
     (Marker::Restoring, "restoring"),
+    (Marker::RestoredFrom, "restored-from"),
     (Marker::Rebuilding, "rebuilding"),
     (Marker::Damaged, "damaged"),
     (Marker::Conflict, "conflict"),

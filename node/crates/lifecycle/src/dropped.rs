@@ -7,10 +7,7 @@
 //! the next start.
 
 use kuorum_base::failpoint::{Failpoint, is_enabled};
-use kuorum_state::cluster::MemberId;
 
-use crate::history::{History, Relation};
-use crate::plan::{OwnData, Peer};
 use crate::replacement::quorum;
 
 /// For how long connected voters may be electing a leader, and still count as serving.
@@ -32,7 +29,7 @@ pub struct Side {
     pub connected_voters: usize,
     /// The time since it last had a leader. `None` if this process never had one.
     pub leaderless_ms: Option<u64>,
-    /// See [`is_fenced`].
+    /// Whether the forced start stops this side, whatever its quorum.
     pub is_fenced: bool,
     /// Whether it has decided before that it serves on.
     pub has_served_on: bool,
@@ -48,43 +45,6 @@ pub fn decide(side: Side) -> Dropped {
     let has_quorum = side.connected_voters >= quorum(side.voters)
         && side.leaderless_ms.is_some_and(|leaderless_ms| leaderless_ms <= ELECTION_MS_MAX);
     if has_quorum || side.has_served_on { Dropped::Serving } else { Dropped::Excluded }
-}
-
-/// Whether the history that another member tells excludes this one, whatever its quorum.
-pub fn is_fenced(own: &OwnData, teller: Option<MemberId>, told: &History) -> bool {
-    if own.history.relation(told) == Relation::Other {
-        return false;
-    }
-    let is_dropped = told.forced_out.contains(&own.member);
-    // An older build tells no more than this.
-    if is_dropped && teller.is_some_and(|teller| own.standbys.contains(&teller)) {
-        return true;
-    }
-    let Some(force) = told.last_force.filter(|force| force.fences) else { return false };
-    // The standby has not dropped a member that joined while it was cut off.
-    if own.standbys.contains(&force.survivor) {
-        return true;
-    }
-    (is_dropped && force.generation > own.history.generation()) || overrules(told, &own.history)
-}
-
-/// The URLs of the members that must be told of this side's forced start. Each decides for itself.
-pub fn to_fence<'a>(own: &'a History, peers: &'a [Peer]) -> impl Iterator<Item = &'a str> {
-    let fences = own.last_force.is_some_and(|force| force.fences);
-    let is_fenced =
-        move |peer: &&Peer| fences && peer.member().is_some_and(|cluster| is_left_behind(own, &cluster.history));
-    peers.iter().filter(is_fenced).map(|peer| peer.url.as_str())
-}
-
-/// Whether the other history is that of a side which a forced start here has replaced.
-pub(crate) fn is_left_behind(own: &History, other: &History) -> bool {
-    own.has_left_behind(other) || overrules(own, other)
-}
-
-/// Whether an operator has gone back to a member that the earlier side had excluded.
-pub(crate) fn overrules(later: &History, earlier: &History) -> bool {
-    let Some(force) = later.last_force.filter(|force| force.fences) else { return false };
-    force.generation > earlier.generation() && earlier.forced_out.contains(&force.survivor)
 }
 
 impl Dropped {

@@ -8,6 +8,8 @@ use std::thread;
 
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
+use kuorum_backup::backup::{self, ForcePoint};
+use kuorum_backup::parent::Parent;
 use kuorum_base::warn;
 use kuorum_config::{Config, Options, Url};
 use kuorum_state::apply::EntryOrigin;
@@ -17,8 +19,9 @@ use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{LastApplied, StoreWriter};
 use kuorum_wal::{EntryKind, Log, LogEntry, Recovered, SnapshotMark};
 
-use crate::dir::{Marker, MemberDir, known_peers};
+use crate::dir::{BACKUP, Marker, MemberDir, known_peers};
 use crate::dropped::Dropped;
+use crate::error::at;
 use crate::flags::{is_same_address, ttl_seconds_min};
 use crate::high_water::HighWater;
 use crate::history::History;
@@ -68,11 +71,8 @@ pub(crate) fn logged_members(data: &DataDir) -> Vec<Member> {
 pub(crate) fn run(config: &Config, mut data: DataDir, force: &Force<'_>) -> Result<DataDir> {
     let Force { own, role, known, bump_revision } = *force;
     let member_id = own.member;
-    // Before anything changes. The WAL adds at most one revision for each entry.
-    bumped(
-        Revision(data.store.revision().0.saturating_add_unsigned(data.recovered.entries.len() as u64)),
-        bump_revision,
-    )?;
+    // Before anything changes.
+    bumped(data.revision_max(), bump_revision)?;
     add_logged_members(member_id, &data.members, &data.recovered, data.applied);
     check_is_member(member_id, &data.members)?;
     data.dir.write(Marker::Forcing, "")?;
@@ -92,6 +92,7 @@ pub(crate) fn run(config: &Config, mut data: DataDir, force: &Force<'_>) -> Resu
             builder.spawn_scoped(scope, || bump(config, data, bump_revision))?.join().expect("a panic ends the process")
         })?;
     }
+    fork_backups(&data, &history, bump_revision)?;
     let mark = data.members.snapshot_mark(data.applied.index, data.applied.term);
     drop_applied_entries(&mut data.log, &mut data.recovered, mark)?;
     second_cluster::forget(&data.dir, data.identity)?;
@@ -104,6 +105,18 @@ pub(crate) fn run(config: &Config, mut data: DataDir, force: &Force<'_>) -> Resu
     data.dir.set_force_flag(ForceFlag::Used)?;
     data.dir.remove(Marker::Forcing)?;
     Ok(data)
+}
+
+/// Records where the backups of the dropped members, and those of this one, part.
+fn fork_backups(data: &DataDir, history: &History, bump: u64) -> Result<()> {
+    let revision = data.store.revision().0.saturating_sub_unsigned(bump);
+    let point = ForcePoint {
+        index: data.summary().last_index.max(data.applied.index.get()),
+        bumped: (bump > 0).then_some(Parent { branch: None, revision, bump }),
+        directories: history.directories.iter().map(|directory| directory.random).collect(),
+    };
+    let dir = data.dir.path().join(BACKUP);
+    Ok(backup::record_force(&dir, point).map_err(at(&dir))?)
 }
 
 /// The members that this one has dropped when it was a standby. They serve only advice, so damage stops no start.

@@ -2,8 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::plan::{Peer, PeerAnswer};
-
 /// A revision that has risen by less is not worth an fsync. A bump leaves a margin of five times as much.
 const REVISIONS_UNSAVED_MAX: i64 = 100_000_000;
 
@@ -15,21 +13,6 @@ pub struct HighWater {
 }
 
 impl HighWater {
-    pub fn of_peers(peers: &[Peer]) -> Self {
-        let mut highest = Self::default();
-        for peer in peers {
-            let told = match &peer.answer {
-                PeerAnswer::Member(cluster) => {
-                    Self { revision: cluster.revision.unwrap_or(0), generation: cluster.history.generation() }
-                }
-                PeerAnswer::Holding(_, told) => *told,
-                PeerAnswer::Silent(_) | PeerAnswer::Waiting { .. } => continue,
-            };
-            highest = highest.merge(told);
-        }
-        highest
-    }
-
     #[must_use]
     pub fn merge(self, other: Self) -> Self {
         Self { revision: self.revision.max(other.revision), generation: self.generation.max(other.generation) }

@@ -40,6 +40,9 @@ pub struct MemberState {
     /// Whether it has listed its target, and found no backup of its history. Older builds refuse a new [`BackupReach`].
     #[serde(default)]
     pub has_empty_target: bool,
+    /// How long ago it saw new backups of members that it can't reach, or has dropped.
+    #[serde(default)]
+    pub other_side_backed_up_ms: Option<u64>,
     /// Whether its build knows `--notify-clients`.
     #[serde(default)]
     pub takes_notify_clients: bool,

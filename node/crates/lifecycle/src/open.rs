@@ -25,6 +25,7 @@ use kuorum_state::cluster::{
 };
 use kuorum_state::command::Command;
 use kuorum_store::mvcc::filter::CompactionFloor;
+use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{self, LastApplied, MvccLimits, MvccOptions, Store, StoreWriter};
 use kuorum_store::storage::Storage;
 use kuorum_wal::{Disk, FileDisk, HardState, Index, Log, LogError, Metadata, Recovered, SnapshotMark};
@@ -151,6 +152,12 @@ impl DataDir {
         let advertised = url_texts(&config.cluster.advertise_peer_urls);
         let own = self.members.get(self.identity.member_id);
         own.is_some_and(|own| !own.peer_urls.iter().any(|url| advertised.contains(url)))
+    }
+
+    /// The highest revision that the WAL can lead to. Each entry adds at most one.
+    pub(crate) fn revision_max(&self) -> Revision {
+        let unapplied = self.recovered.entries.iter().filter(|entry| entry.index > self.applied.index).count();
+        Revision(self.store.revision().0.saturating_add_unsigned(unapplied as u64))
     }
 
     pub fn summary(&self) -> DataSummary {

@@ -22,6 +22,8 @@
 //! answers.
 
 mod blocker;
+pub mod fencing;
+mod forced_bump;
 mod forcing;
 #[cfg(test)]
 mod founding_tests;
@@ -34,11 +36,11 @@ use kuorum_raft::consensus::effects::LogConflict;
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 
 pub use self::blocker::{Blocker, DirNames};
+pub use self::forced_bump::{ForcedBump, high_water_of};
 pub use self::forcing::{Caller, ForceAttempt, ForceFlag, ForcedRole};
 pub use self::situation::{
     Backups, ClusterView, Directory, Flags, FounderSlot, OwnData, Peer, PeerAnswer, Shortage, Situation,
 };
-use crate::dropped;
 use crate::history::{History, Relation};
 
 /// How often in a row the data may be unreadable before it counts as corrupt. The server tries once a second.
@@ -204,17 +206,17 @@ fn by_directory(situation: &Situation<'_>) -> Plan {
 /// writes.
 pub fn standing(own: &OwnData, peers: &[Peer]) -> Standing {
     let Sides { related, other } = sides(&own.history, peers);
-    if related.iter().any(|(_, cluster)| dropped::is_fenced(own, cluster.member, &cluster.history)) {
+    if related.iter().any(|(_, cluster)| fencing::is_fenced(own, cluster.member, &cluster.history)) {
         return Standing::Fenced;
     }
     let has_dropped_it =
-        |told: &History| told.forced_out.contains(&own.member) && !dropped::overrules(&own.history, told);
+        |told: &History| told.forced_out.contains(&own.member) && !fencing::overrules(&own.history, told);
     if let Some((url, _)) = related.iter().find(|(_, cluster)| has_dropped_it(&cluster.history)) {
         return Standing::Disputed(Blocker::ForcedOut { url: (*url).to_owned() });
     }
     let has_removed = |cluster: &ClusterView| cluster.history.removed.contains(&own.member);
     let (dropped, related): (Vec<_>, Vec<_>) =
-        related.into_iter().partition(|(_, cluster)| dropped::is_left_behind(&own.history, &cluster.history));
+        related.into_iter().partition(|(_, cluster)| fencing::is_left_behind(&own.history, &cluster.history));
     // A copy of the directory at other peer URLs disturbs nobody.
     let is_rival = |cluster: &ClusterView| cluster.has_quorum && (cluster.lists_own_url || has_removed(cluster));
     if let Some((url, _)) = dropped.into_iter().find(|(_, cluster)| is_rival(cluster)) {

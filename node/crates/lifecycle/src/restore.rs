@@ -12,6 +12,8 @@
 //! The cluster id depends on the snapshot, so the others refuse a member that was restored from another one. A takeover
 //! creates its member in the same way (see `takeover`).
 
+mod automatic_bump;
+
 use std::fs::{self, File};
 use std::io::Read as _;
 use std::path::Path;
@@ -19,20 +21,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use kuorum_backup::backup::{BackupPlace, BackupReader, RestorePoint, RestoreRequest, Spelling, Target};
+use kuorum_backup::backup::{BackupPlace, BackupReader, Founders, RestorePoint, RestoreRequest, Spelling, Target};
 use kuorum_backup::encryption::DecryptionKeys;
 use kuorum_backup::snapshot::{PolicyReport, RestoreSource, RestoreSummary, RestoreTarget};
 use kuorum_base::clock::date;
 use kuorum_base::command::Command;
 use kuorum_base::{info, warn};
 use kuorum_config::place::Place;
-use kuorum_config::{Config, RestoreConfig};
+use kuorum_config::{Config, Options, RestoreConfig};
 use kuorum_state::cluster::{ClusterId, Feature, MemberIdentity, Members, RESTORED_TERM};
 use kuorum_store::mvcc::filter::CompactionFloor;
 use kuorum_store::mvcc::{self, LastApplied, MvccOptions, Store};
 use kuorum_store::storage::{self, Storage, StorageError};
 use kuorum_wal::{Disk, FileDisk, HardState, Index, Log, LogEntry, LogError, LogOptions, Metadata};
 
+pub(crate) use self::automatic_bump::AutomaticBump;
 use crate::dir::{self, DOWNLOAD, FirstStart, Marker, MemberDir, STORE_TEMPORARY, current, fence};
 use crate::flags::{check_can_bootstrap, identity_from_flags, level_max, members_from_flags, ttl_seconds_min};
 use crate::open::record_founder;
@@ -59,7 +62,8 @@ pub struct RestoreInput<'a> {
     pub bump_revision: u64,
 }
 
-/// The state that a restore arrives at. The same source and the same flags give the same cluster id.
+/// The state that a restore arrives at, without the extra revisions that pass earlier recoveries. The same source and
+/// the same flags give the same one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Restored {
     pub cluster: ClusterId,
@@ -73,6 +77,7 @@ pub struct Restored {
 pub(crate) struct FirstRestore<'a> {
     /// The cluster id that the other members use, if they are already running.
     pub(crate) running: Option<ClusterId>,
+    pub(crate) bump: Option<AutomaticBump>,
     /// Whether that cluster has existed before, and has gone on.
     pub(crate) is_stale: &'a dyn Fn(Restored) -> bool,
 }
@@ -110,17 +115,29 @@ impl InitialRaftState {
 }
 
 /// Restores a snapshot into the new data directory that `config` names. A failed restore leaves nothing behind.
-pub fn into_new_dir(config: &Config, from: &RestoreConfig, spelling: Spelling) -> Result<RestoreSummary> {
+pub fn into_new_dir(
+    config: &Config,
+    options: &Options,
+    from: &RestoreConfig,
+    spelling: Spelling,
+) -> Result<RestoreSummary> {
     check_is_new(config)?;
-    let source = open_snapshot(from, spelling)?;
+    let source = open_snapshot(from, Some(&Founders::of(&config.cluster)), spelling)?;
+    let source = source.with_bump(config, options.has_automatic_bump.then(AutomaticBump::default));
     in_new_dir(config, |data_dir_id| make_marked(config, source, InitialRaftState::of_new_cluster(config), data_dir_id))
 }
 
 /// Like [`into_new_dir`], from a plugin. `download` gets a place in the new directory, and calls [`download`].
-pub fn download_into_new_dir(config: &Config, from: &RestoreConfig, download: &Download<'_>) -> Result<RestoreSummary> {
+pub fn download_into_new_dir(
+    config: &Config,
+    options: &Options,
+    from: &RestoreConfig,
+    download: &Download<'_>,
+) -> Result<RestoreSummary> {
     check_is_new(config)?;
     in_new_dir(config, |data_dir_id| {
         let source = input_of(from, download(from, &MemberDir::of(config).path().join(DOWNLOAD))?);
+        let source = source.with_bump(config, options.has_automatic_bump.then(AutomaticBump::default));
         make_marked(config, source, InitialRaftState::of_new_cluster(config), data_dir_id)
     })
 }
@@ -261,17 +278,19 @@ pub(crate) fn at_first_start(
                 let downloaded = download(from, &dir.path().join(DOWNLOAD));
                 input_of(from, downloaded.with_context(|| from.file.display().to_string())?)
             }
-            false => open_snapshot(from, Spelling::Restore)?,
+            false => open_snapshot(from, Some(&Founders::of(&config.cluster)), Spelling::Restore)?,
         };
-        let restored = begin(config, source, &initial)?;
+        let restored = begin(config, source.with_bump(config, guards.bump), &initial)?;
         if let Some(others) = guards.running.filter(|others| *others != restored.cluster_id) {
             log_cluster_mismatch(restored.cluster_id, others);
             bail!(Blocker::OtherData { others, local: restored.cluster_id }.text(&dir.names()));
         }
-        let revision = restored.revision.0;
-        let snapshot_revision = (!is_plugin(&from.file) && !is_backups(&from.file))
-            .then(|| revision.saturating_sub_unsigned(from.bump_revision));
-        let result = Restored { cluster: restored.cluster_id, revision, snapshot_revision };
+        let is_snapshot = !is_plugin(&from.file) && !is_backups(&from.file);
+        let result = Restored {
+            cluster: restored.base_cluster_id,
+            revision: restored.parent.revision.saturating_add_unsigned(from.bump_revision),
+            snapshot_revision: is_snapshot.then_some(restored.parent.revision),
+        };
         stale = (guards.is_stale)(result).then_some(result);
         ensure!(stale.is_none(), "the restored state is behind its own backups");
         finish(&dir, restored, &initial, data_dir_id)
@@ -325,13 +344,15 @@ pub fn is_plugin(source: &Path) -> bool {
 /// Downloads the backups that a restore needs into `dir`, and opens them there.
 pub fn download(
     target: &mut dyn Target,
+    config: &Config,
     from: &RestoreConfig,
     dir: &Path,
     spelling: Spelling,
 ) -> Result<RestoreSource> {
     let keys = keys_of(from, spelling)?;
     dir::make_dir(dir)?;
-    Ok(BackupReader::new(BackupPlace::Plugin { target, downloads: dir }, keys).restore(request_of(from, spelling))?)
+    let reader = BackupReader::new(BackupPlace::Plugin { target, downloads: dir }, keys);
+    Ok(reader.restore(request_of(from, spelling), Some(&Founders::of(&config.cluster)))?)
 }
 
 fn request_of(from: &RestoreConfig, spelling: Spelling) -> RestoreRequest {
@@ -349,7 +370,12 @@ fn input_of(from: &RestoreConfig, incoming: RestoreSource) -> RestoreInput<'_> {
 }
 
 /// Opens what `from` names: a snapshot file, a directory of backups, or a stopped etcd's data directory.
-pub fn open_snapshot(from: &RestoreConfig, spelling: Spelling) -> Result<RestoreInput<'_>> {
+/// `founders` are those of the new cluster, if one is to be made.
+pub fn open_snapshot<'a>(
+    from: &'a RestoreConfig,
+    founders: Option<&Founders>,
+    spelling: Spelling,
+) -> Result<RestoreInput<'a>> {
     let source = |incoming| input_of(from, incoming);
     let context = || from.file.display().to_string();
     if is_plugin(&from.file) {
@@ -360,7 +386,7 @@ pub fn open_snapshot(from: &RestoreConfig, spelling: Spelling) -> Result<Restore
     let (wanted, keys) = (request_of(from, spelling), keys_of(from, spelling)?);
     if is_backups(&from.file) {
         let reader = BackupReader::new(BackupPlace::Directory(&from.file), keys);
-        return reader.restore(wanted).with_context(context).map(source);
+        return reader.restore(wanted, founders).with_context(context).map(source);
     }
     if wanted.point != RestorePoint::Newest {
         bail!("{}: a point in time can be chosen only from a directory of backups", context());
@@ -428,6 +454,9 @@ fn finish(
 ) -> Result<RestoreSummary> {
     if let Some(bytes) = restored.etcd_bytes {
         dir.write(Marker::FromEtcd, bytes.to_string())?;
+    }
+    if initial.is_new_cluster {
+        dir.record_restore(restored.cluster_id, restored.parent)?;
     }
     let renamed = fs::rename(dir.path().join(STORE_TEMPORARY), dir.path().join(current::FIRST));
     renamed.with_context(|| dir.path().display().to_string())?;
@@ -530,10 +559,14 @@ mod tests {
                 bail!("unreachable")
             };
             let failure = match is_first_start {
-                true => {
-                    at_first_start(&config, from, FirstRestore { running: None, is_stale: &|_| false }, &download).err()
-                }
-                false => download_into_new_dir(&config, from, &download).err(),
+                true => at_first_start(
+                    &config,
+                    from,
+                    FirstRestore { running: None, bump: None, is_stale: &|_| false },
+                    &download,
+                )
+                .err(),
+                false => download_into_new_dir(&config, &Options::default(), from, &download).err(),
             };
             assert!(format!("{:#}", failure.unwrap()).ends_with("unreachable"));
             assert_eq!((dir.has(Marker::Restoring), dir.path().join(DOWNLOAD).exists()), (was_cut_short, false));

@@ -25,7 +25,7 @@ use crate::member_state::SharedMemberState;
 use crate::open::DataDir;
 use crate::peers::members::{CALLER_URLS_MAX, listed_with};
 use crate::peers::{ForcedNotice, QUICK_TIMEOUT, poll};
-use crate::plan::{self, Blocker, ClusterView, OwnData, Peer, Standing};
+use crate::plan::{self, Blocker, ClusterView, OwnData, Peer, Standing, fencing, high_water_of};
 use crate::wait_log::WaitLog;
 
 /// Start scripts wait for this text of etcd's.
@@ -104,7 +104,7 @@ struct Shared {
     exits: Exits,
 }
 
-/// What the other side has told of a drop.
+/// The other side's account of a drop.
 struct DropReport {
     is_fenced: bool,
     heard: HighWater,
@@ -202,7 +202,7 @@ impl StandingWatch {
     pub fn take_notice(&self, notice: &ForcedNotice) {
         // While that member is still connected, the notice comes from a copy of it.
         let survivor = notice.history.last_force.map_or(notice.member, |force| force.survivor);
-        if self.is_absent(survivor) && dropped::is_fenced(&self.own_data(), Some(notice.member), &notice.history) {
+        if self.is_absent(survivor) && fencing::is_fenced(&self.own_data(), Some(notice.member), &notice.history) {
             let heard = HighWater { revision: notice.revision, generation: notice.history.generation() };
             self.note_drop(DropReport { is_fenced: true, heard });
         }
@@ -325,10 +325,7 @@ impl StandingWatch {
         let answers = poll::poll_at(config, &urls, QUICK_TIMEOUT).unwrap_or_default();
         let standing = plan::standing(&data, &answers);
         if matches!(standing, Standing::Fenced | Standing::Disputed(Blocker::ForcedOut { .. })) {
-            self.note_drop(DropReport {
-                is_fenced: standing == Standing::Fenced,
-                heard: HighWater::of_peers(&answers),
-            });
+            self.note_drop(DropReport { is_fenced: standing == Standing::Fenced, heard: high_water_of(&answers) });
         }
         self.fence(config, data, &answers);
         if !has_leader && standing == Standing::Member {
@@ -340,7 +337,7 @@ impl StandingWatch {
 
     /// Tells the members that this side has fenced, and that still run.
     fn fence(&self, config: &Config, own: OwnData, answers: &[Peer]) {
-        let urls = Vec::from_iter(dropped::to_fence(&own.history, answers).filter_map(|url| Url::parse(url).ok()));
+        let urls = Vec::from_iter(fencing::to_fence(&own.history, answers).filter_map(|url| Url::parse(url).ok()));
         if urls.is_empty() {
             return;
         }

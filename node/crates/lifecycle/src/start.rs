@@ -25,8 +25,10 @@ use crate::error::Removed;
 use crate::high_water::HighWater;
 use crate::member_state::{Phase, SharedMemberState};
 use crate::peers::{QUICK_TIMEOUT, joining, poll};
-use crate::plan::{self, Backups, Blocker, Directory, Flags, ForceFlag, Peer, PeerAnswer, Plan, Situation};
-use crate::restore::{FirstRestore, Restored};
+use crate::plan::{
+    self, Backups, Blocker, Directory, Flags, ForceFlag, Peer, PeerAnswer, Plan, Situation, high_water_of,
+};
+use crate::restore::{AutomaticBump, FirstRestore, Restored};
 use crate::running::{reconcile, standby};
 use crate::wait_log::{WaitLog, log_cluster_mismatch};
 use crate::{flags, force, open, rebuild, restore, review};
@@ -50,6 +52,8 @@ pub struct StartParts<'a> {
     pub state: &'a SharedMemberState,
     /// Looks at the backup target: for a founding, or for a restore that has this result.
     pub survey_backups: &'a dyn Fn(Option<Restored>) -> Backups,
+    /// The highest revision of any cluster in the backup target. 0 if there is none.
+    pub highest_backed_up: &'a dyn Fn() -> i64,
     pub download: &'a restore::Download<'a>,
     /// Runs the work, and meanwhile answers on this member's URLs as the signpost says.
     pub while_unavailable: &'a WhileUnavailable<'a>,
@@ -232,7 +236,7 @@ impl Start<'_> {
             log_cluster_mismatch(local, others);
         }
         if matches!(plan, Plan::RecordDrop | Plan::Wait(Blocker::Dropped) | Plan::RefuseForce(_)) {
-            MemberDir::of(config).raise_high_water(HighWater::of_peers(peers));
+            MemberDir::of(config).raise_high_water(high_water_of(peers));
         }
         match plan {
             Plan::Serve | Plan::Force => match inspection.opened.take() {
@@ -336,10 +340,14 @@ impl Start<'_> {
 
     /// Restores, unless that would found a cluster that is behind its own backups. The next plan then says so.
     fn restore(&mut self, config: &Config, from: &RestoreConfig, running: Option<ClusterId>) -> Result<()> {
+        let heard = MemberDir::of(config).high_water();
         let survey = self.parts.survey_backups;
         // A target that can't be read may be lost too, and holds up no restore until it has shown later backups.
         let is_stale = |restored| running.is_none() && matches!(survey(Some(restored)), Backups::AheadOfRestore(_));
-        let guards = FirstRestore { running, is_stale: &is_stale };
+        let automatic =
+            || AutomaticBump { highest_known: (self.parts.highest_backed_up)().max(heard.revision), running };
+        let bump = self.parts.options.has_automatic_bump.then(automatic);
+        let guards = FirstRestore { running, bump, is_stale: &is_stale };
         (self.stale_restore, self.backups) =
             (restore::at_first_start(config, from, guards, self.parts.download)?, None);
         if self.stale_restore.is_some() {

@@ -164,7 +164,8 @@ fn placeholders_text(words: &[String]) -> String {
     if notes.is_empty() { String::new() } else { format!(" ({})", notes.join("; ")) }
 }
 
-/// `cluster_name` gives the value of `--cluster` for a directory, whose path is empty for a plugin.
+/// `cluster_name` gives the value of `--cluster` for a directory, whose path is empty for a plugin. It is needed
+/// for members of older builds.
 fn hint(
     lists: &MemberBackupLists,
     moment: Moment,
@@ -187,7 +188,8 @@ fn hint(
         },
     };
     // Other clusters may share the target, and `list` and `get` then ask no member for its id.
-    flags.push(("--cluster", format!("{:x}", cluster_name(&target.directory))));
+    let name = list.lineage.first().map_or_else(|| cluster_name(&target.directory), |own| own.id);
+    flags.push(("--cluster", format!("{name:x}")));
     if target.is_encrypted || backups.iter().any(|backup| backup.is_encrypted == Some(true)) {
         flags.push(("--identity", "FILE".to_owned()));
     }

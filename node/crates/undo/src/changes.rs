@@ -229,6 +229,10 @@ impl ChangeSorter {
 }
 
 impl HistorySink for ChangeSorter {
+    fn pass_bump(&mut self, through: i64) {
+        self.read_to = through;
+    }
+
     fn read(&mut self, part: HistoryPart<'_>) -> Result<()> {
         if part.after > self.read_to {
             if self.read_to < self.span.through {

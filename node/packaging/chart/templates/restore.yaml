@@ -11,6 +11,5 @@ data:
   ETCD_RESTORE_{{ upper $key }}: {{ eq $key "revision" | ternary (int64 $value) $value | quote }}
   {{- end }}
   # Clients must notice that the data went back.
-  ETCD_BUMP_REVISION: "1000000000"
-  ETCD_MARK_COMPACTED: "true"
+  ETCD_NOTIFY_CLIENTS: "true"
 {{- end }}

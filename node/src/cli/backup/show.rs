@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use kuorum_backup::backup::{BackupGap, BackupId, Inventory, InventoryItem, RestorableTail};
+use kuorum_backup::backup::{BackupGap, BackupId, Inventory, InventoryItem, RestorableTail, describe_cluster};
 use kuorum_backup::snapshot::RestoreSummary;
 use kuorum_base::clock::date;
 use kuorum_client::backups::MemberBackupLists;
 use kuorum_client::output;
-use kuorum_proto::kuorum::v1::{Backup, BackupListResponse, BackupTail, BackupTakeResponse};
+use kuorum_proto::kuorum::v1::{Backup, BackupCluster, BackupListResponse, BackupTail, BackupTakeResponse};
 use kuorum_state::policy::backup::ExistingBackup;
 use serde_json::{Value, json};
 
@@ -24,6 +24,8 @@ struct MemberReports {
     gaps: Vec<BackupGap>,
     /// The tail that reaches furthest.
     tail: Option<BackupTail>,
+    /// The cluster and its ancestors, the oldest first.
+    lineage: Vec<BackupCluster>,
 }
 
 /// The pieces after the newest backup of a branch.
@@ -67,6 +69,9 @@ impl MemberReports {
         self.delays.extend(prefixed(&listed.trouble).filter(|_| listed.trouble != listed.loss));
         self.losses.extend(prefixed(&listed.loss));
         self.held = self.held.max(listed.held);
+        if self.lineage.is_empty() {
+            self.lineage = listed.lineage.iter().rev().cloned().collect();
+        }
         self.tail = self.tail.into_iter().chain(listed.tail).max_by_key(|tail| tail.revision);
     }
 }
@@ -88,6 +93,7 @@ fn list_with(inventory: &Inventory, reports: MemberReports, format: BackupFormat
     let problems: Vec<(&str, String)> = delays.chain(losses).chain(refusal).collect();
     let of_member = reports.tail.map(|tail| ShownTail { branch: None, tail });
     let tails: Vec<ShownTail> = inventory.tails.iter().filter_map(ShownTail::of).chain(of_member).collect();
+    let clusters = [inventory.all_branches.summaries(), reports.lineage].concat();
     if format == BackupFormat::Json {
         output::json(&json!({
             "backups": items.iter().map(item_json).collect::<Vec<_>>(),
@@ -96,25 +102,13 @@ fn list_with(inventory: &Inventory, reports: MemberReports, format: BackupFormat
             "gaps": gaps.iter().map(gap).collect::<Vec<_>>(),
             "targetLost": !reports.losses.is_empty(),
             "held": reports.held,
+            "clusters": Vec::from_iter(clusters.iter().map(|cluster| cluster_json(cluster, inventory))),
         }));
         return;
     }
-    let mut rows = vec![["TAKEN", "KIND", "REVISION", "BYTES", "VERIFIED", "ID"].map(str::to_owned).to_vec()];
-    rows.extend(items.iter().map(|item| row(&item.backup)));
-    // Most lists need none of these columns.
-    if items.iter().any(|item| item.is_encrypted == Some(true)) {
-        add_column(&mut rows, "ENCRYPTED", items.iter().map(|item| item.is_encrypted.map(yes_or_no)));
-    }
+    print_table(inventory, &clusters);
+    print_clusters(&clusters);
     let names = inventory.cluster_names();
-    if names.len() > 1 {
-        let name =
-            |item: &InventoryItem| item.branch.and_then(|branch| names.get(&branch).copied()).or(item.cluster).map(hex);
-        add_column(&mut rows, "CLUSTER", items.iter().map(name));
-    }
-    if items.iter().any(|item| item.fault.is_some()) {
-        add_column(&mut rows, "CAN'T BE RESTORED, SINCE", items.iter().map(problem));
-    }
-    output::table(rows);
     tails.iter().for_each(|tail| output::say(&tail.sentence(&names)));
     gaps.iter().for_each(|gap| output::say(&format!("There is a gap: {gap}")));
     problems.iter().for_each(|(label, text)| output::say(&format!("{label}: {text}")));
@@ -125,6 +119,69 @@ fn list_with(inventory: &Inventory, reports: MemberReports, format: BackupFormat
             reports.held
         ));
     }
+}
+
+fn print_table(inventory: &Inventory, clusters: &[BackupCluster]) {
+    // Each backup, with the id of its cluster. A member lists those of its ancestors apart from its own.
+    let mut listed: Vec<(InventoryItem, Option<u64>)> = Vec::new();
+    for cluster in clusters {
+        listed.extend(self::inventory(cluster.backups.clone()).items.into_iter().map(|item| (item, Some(cluster.id))));
+    }
+    let names = inventory.cluster_names();
+    let of_member = clusters.last().filter(|_| names.is_empty()).map(|own| own.id);
+    for item in &inventory.items {
+        let name = item.branch.and_then(|branch| names.get(&branch).copied());
+        listed.push((item.clone(), name.or(item.cluster).or(of_member)));
+    }
+    let items = || listed.iter().map(|(item, _)| item);
+
+    let mut rows = vec![["TAKEN", "KIND", "REVISION", "BYTES", "VERIFIED", "ID"].map(str::to_owned).to_vec()];
+    rows.extend(items().map(|item| row(&item.backup)));
+    // Most lists need none of these columns.
+    if items().any(|item| item.is_encrypted == Some(true)) {
+        add_column(&mut rows, "ENCRYPTED", items().map(|item| item.is_encrypted.map(yes_or_no)));
+    }
+    if clusters.len() > 1 {
+        add_column(&mut rows, "CLUSTER", listed.iter().map(|(_, cluster)| cluster.map(hex)));
+    }
+    if items().any(|item| item.fault.is_some()) {
+        add_column(&mut rows, "CAN'T BE RESTORED, SINCE", items().map(problem));
+    }
+    output::table(rows);
+}
+
+fn print_clusters(clusters: &[BackupCluster]) {
+    for cluster in clusters.iter().filter(|cluster| clusters.len() > 1 || cluster.parent.is_some()) {
+        output::say(&format!("Cluster {:x}: {}", cluster.id, describe_cluster(cluster)));
+    }
+    if clusters.len() > 1 {
+        output::say(
+            "A cluster deletes only its own backups. For those of an earlier one, see \"Delete the backups of a \
+             parent\" in the manual",
+        );
+    }
+}
+
+fn cluster_json(cluster: &BackupCluster, inventory: &Inventory) -> Value {
+    let parent = cluster
+        .parent
+        .map(|parent| json!({ "id": (parent.id != 0).then(|| hex(parent.id)), "revision": parent.revision }));
+    let mut described = json!({
+        "id": hex(cluster.id),
+        "history": hex(cluster.history),
+        "members": cluster.member_names,
+        "memberCount": cluster.member_count,
+        "first": date::exact(cluster.first_ms),
+        "last": date::exact(cluster.last_ms),
+        "revision": cluster.last_revision,
+        "parent": parent,
+    });
+    // A member's list names no pieces and no markers.
+    let objects = inventory.object_ids(cluster.history);
+    if !objects.is_empty() {
+        described["objects"] = json!(objects);
+    }
+    described
 }
 
 fn add_column(rows: &mut [Vec<String>], heading: &str, cells: impl Iterator<Item = Option<String>>) {

@@ -38,7 +38,7 @@ pub(super) fn execute(SalvageArgs { file, data_dir, wal_dir, work_dir }: Salvage
     }
     let mut flags = vec![OsString::from("--data-dir"), data_dir.into()];
     flags.extend(wal_dir.into_iter().flat_map(|dir| [OsString::from("--wal-dir"), dir.into()]));
-    let config = parse_server_flags(flags)?;
+    let (config, _) = parse_server_flags(flags)?;
     let absolute = std::path::absolute(&file)?;
     let work_dir = std::path::absolute(work_dir.as_deref().or(absolute.parent()).unwrap_or(&absolute))?;
     for dir in [config.member.data_dir.join("member"), config.member.wal_dir()] {

@@ -10,8 +10,8 @@ use kuorum_base::copy::{self, CopyKind};
 use kuorum_config::BackupConfig;
 use kuorum_config::Options;
 use kuorum_proto::kuorum::v1::{
-    Backup, BackupGap, BackupListRequest, BackupListResponse, BackupReport, BackupTakeRequest, BackupTakeResponse,
-    BackupTarget, ClusterStatusRequest, CopyProgress, EarlierHistory, LaterWrites,
+    Backup, BackupCluster, BackupGap, BackupListRequest, BackupListResponse, BackupReport, BackupTakeRequest,
+    BackupTakeResponse, BackupTarget, ClusterStatusRequest, CopyProgress, EarlierHistory, LaterWrites,
 };
 use kuorum_state::cluster::Feature;
 use kuorum_state::policy::backup::ExistingBackup;
@@ -113,7 +113,12 @@ pub(crate) async fn list(node: Arc<Node>, caller: Arc<Caller>, _: BackupListRequ
             ..message(backup)
         };
         let unrestorable = inventory.items.iter().filter(|item| item.fault.is_some() && item.branch.is_some());
+        let lineage = status.lineage.iter().map(|cluster| BackupCluster {
+            backups: cluster.backups.iter().map(listed).collect(),
+            ..cluster.summary.clone()
+        });
         BackupListResponse {
+            lineage: lineage.collect(),
             backups: status.backups.iter().map(listed).collect(),
             trouble: status.problem.or(status.loss.clone()).or(unlisted).unwrap_or_default(),
             loss: status.loss.unwrap_or_default(),

@@ -12,6 +12,7 @@ use super::environment::Environment;
 use super::spool::Spool;
 use super::status::BackupHandle;
 use super::survey::{Founders, lower_half};
+use crate::parent::Parent;
 
 /// The member's identity, and its flags.
 pub struct BackupSettings {
@@ -22,8 +23,8 @@ pub struct BackupSettings {
     pub schedule: BuiltinBackupSchedule,
     /// The value of `--backup-tail-interval`.
     pub tail_interval_ms: Option<u64>,
-    /// True after `--force-new-cluster`. Backups by the former members may have entries that this member lacks.
-    pub force_new_cluster: bool,
+    /// `None` unless this member has restored the cluster itself.
+    pub restored_from: Option<Parent>,
     /// Whether `--restore-from` is set.
     pub has_restore_flag: bool,
     /// The founders that this member's flags name.

@@ -38,6 +38,7 @@ pub trait Environment: Send + Sync {
     /// Returns once this member has applied all entries that were committed at the call.
     fn read_index(&self) -> Result<(), Refusal>;
     fn members(&self) -> Vec<Peer>;
+    fn member_names(&self) -> Vec<String>;
     /// False until a new cluster has its `--initial-policies`.
     fn is_founded(&self) -> bool;
     fn policy_epoch(&self) -> u64;

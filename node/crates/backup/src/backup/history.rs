@@ -7,10 +7,14 @@
 //! Each backup names its branch, see [`origin`], and each member finds the one that it [continues](continuation). Two
 //! branches of a cluster id share a history if they name a common data directory, or the same [`Founding::began_ms`].
 //!
+//! A branch that began with a restore or a forced start names its parent, see [`lineage`].
+//!
 //! A history that began empty continues no other. Its backups are the newest, but the data may be in the earlier ones.
 //! Nor does a branch continue one that has written since it began. Both have been alive then, as with a rehearsal.
 
 pub(super) mod continuation;
+pub(super) mod lineage;
+pub(super) mod names;
 pub(super) mod origin;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,10 +23,12 @@ use std::ops::RangeInclusive;
 use kuorum_base::failpoint::{self, Failpoint};
 use kuorum_state::policy::backup::{CLOCK_SKEW_MS_MAX, ExistingBackup};
 
+use self::names::MemberNames;
 use self::origin::{BackupOrigin, Beginning, Founding};
 use super::restore::{complete_backups, markers};
 use super::tail::pieces::Pieces;
-use super::target::ListedObject;
+use super::target::{ListedObject, ObjectMeta};
+use crate::parent::Parent;
 
 /// The revision of a store to which no key was ever written.
 const EMPTY_REVISION: i64 = 1;
@@ -43,8 +49,10 @@ pub(super) struct Branch {
     began_ms: u64,
     beginning: Option<Beginning>,
     directories: BTreeSet<u32>,
-    /// True if a backup has more revisions than log entries. Only a restore or a revision bump leads there.
-    has_inherited_data: bool,
+    pub(super) parent: Option<Parent>,
+    names: MemberNames,
+    /// It began at this revision or a later one. Only a restore or a revision bump puts that above 0.
+    first_revision_min: i64,
 }
 
 impl Branch {
@@ -59,7 +67,9 @@ impl Branch {
             began_ms: first.taken_ms,
             beginning: None,
             directories: BTreeSet::new(),
-            has_inherited_data: false,
+            parent: None,
+            names: MemberNames::default(),
+            first_revision_min: 0,
         }
     }
 
@@ -68,13 +78,35 @@ impl Branch {
             self.newest = backup.clone();
         }
         self.dates_ms.push(backup.taken_ms);
-        self.has_inherited_data |= backup.revision.unsigned_abs() > backup.index;
+        // A log entry adds at most one revision.
+        self.first_revision_min = self.first_revision_min.max(backup.revision.saturating_sub_unsigned(backup.index));
         let Some(origin) = origin else { return };
         self.directories.extend(origin.members);
+        if let Some(parent) = origin.parent {
+            self.parent = Some(parent);
+            self.first_revision_min = self.first_revision_min.max(parent.bumped_revision());
+        }
         let Some(Founding { founder, beginning, began_ms }) = origin.founding else { return };
         self.began_ms = if self.beginning.is_some() { self.began_ms.min(began_ms) } else { began_ms };
         self.beginning = self.beginning.max(Some(beginning));
         self.founders.insert(founder);
+    }
+
+    /// Takes the names of a later object, unless it only had less room.
+    fn add_names(&mut self, meta: &ObjectMeta) {
+        if let Some(names) = MemberNames::of(meta)
+            && (names.count != self.names.count || names.shown.len() >= self.names.shown.len())
+        {
+            self.names = names;
+        }
+    }
+
+    pub(super) fn first_ms(&self) -> u64 {
+        self.dates_ms[0]
+    }
+
+    pub(super) fn has_any_of(&self, directories: &[u32]) -> bool {
+        directories.iter().any(|directory| self.directories.contains(directory))
     }
 
     pub(super) fn is_restored(&self) -> bool {
@@ -87,7 +119,7 @@ impl Branch {
         self.dates_ms[0]..=self.dates_ms[past.max(1) - 1]
     }
 
-    fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.newest.revision <= EMPTY_REVISION
     }
 
@@ -117,8 +149,8 @@ pub(super) enum Doubt<'a> {
 }
 
 /// All branches in a listing.
-#[derive(Default)]
-pub(super) struct Branches(Vec<Branch>);
+#[derive(Default, Clone)]
+pub struct Branches(Vec<Branch>);
 
 impl Branches {
     /// Reads a listing. `cluster` selects one cluster or one branch.
@@ -131,8 +163,10 @@ impl Branches {
             let meta = metas[backup.id.as_str()];
             let branch = branches.entry(backup.branch).or_insert_with(|| Branch::new(meta.cluster, &backup));
             branch.add(&backup, BackupOrigin::of(meta));
+            branch.add_names(meta);
             if let Some(marker) = marker_of.get(backup.id.as_str()) {
                 branch.marker = Some((*marker).to_owned());
+                branch.add_names(metas[marker]);
             }
         }
         let pieces = Pieces::of(objects);
@@ -158,10 +192,7 @@ impl Branches {
 
     /// The history of a running cluster, which has these data directories and continues this branch.
     pub(super) fn history_of_cluster(&self, cluster: u64, directories: &[u32], continued: u64) -> History {
-        self.history(|branch| {
-            let has_directory = directories.iter().any(|directory| branch.directories.contains(directory));
-            branch.cluster == cluster && (has_directory || branch.id == continued)
-        })
+        self.history(|branch| branch.cluster == cluster && (branch.has_any_of(directories) || branch.id == continued))
     }
 
     fn history(&self, is_member: impl Fn(&Branch) -> bool) -> History {
@@ -197,21 +228,25 @@ impl Branches {
         let is_successor = |other: &&Branch| other.began_ms > own.began_ms.max(*own.span_ms(unix_ms).end());
         let successor = || self.iter().filter(|other| !other.is_empty()).find(is_successor);
         (misdated.map(|branch| Doubt::Misdated(&branch.newest)))
-            .or_else(|| self.doubt_of(id, unix_ms))
+            .or_else(|| self.doubt_of(id, u64::MAX, unix_ms))
             .or_else(|| Some(Doubt::Overlap { own, other: successor()? }))
     }
 
-    /// `None` if a restore may take this branch unasked, for a time within it.
-    pub(super) fn doubt_of(&self, id: u64, unix_ms: u64) -> Option<Doubt<'_>> {
+    /// `None` if a restore may take this branch unasked, for the time `at_ms` within it.
+    pub(super) fn doubt_of(&self, id: u64, at_ms: u64, unix_ms: u64) -> Option<Doubt<'_>> {
         let own = self.get(id)?;
-        let overlap = self.overlapping(own, unix_ms).map(|other| Doubt::Overlap { own, other });
-        overlap.or_else(|| Some(Doubt::Rival { own, earlier: self.rival_of(own)? }))
+        // A descendant has no other state of a time before it began.
+        let is_later_heir = |other: &Branch| at_ms < other.first_ms() && self.descends_from(other.id, id);
+        if let Some(other) = self.overlapping(own, unix_ms).find(|other| !is_later_heir(other)) {
+            return Some(Doubt::Overlap { own, other });
+        }
+        Some(Doubt::Rival { own, earlier: self.rival_of(own)? })
     }
 
-    /// Another branch with data that was alive at the same time.
-    pub(super) fn overlapping(&self, own: &Branch, unix_ms: u64) -> Option<&Branch> {
+    /// The other branches with data that were alive at the same time.
+    pub(super) fn overlapping<'a>(&'a self, own: &'a Branch, unix_ms: u64) -> impl Iterator<Item = &'a Branch> {
         let own_ms = own.span_ms(unix_ms);
-        self.iter().filter(|other| other.id != own.id && !other.is_empty()).find(|other| {
+        self.iter().filter(|other| other.id != own.id && !other.is_empty()).filter(move |other| {
             let other_ms = other.span_ms(unix_ms);
             other_ms.start() <= own_ms.end() && own_ms.start() <= other_ms.end()
         })
@@ -256,7 +291,9 @@ impl Branches {
         earlier.retain(|other| match history.beginning {
             Some(Beginning::Accepted) => false,
             Some(Beginning::Founded) => true,
-            None if !branch.has_inherited_data => is_ahead(other) || (is_twin(other) && !other.directories.is_empty()),
+            None if branch.first_revision_min == 0 => {
+                is_ahead(other) || (is_twin(other) && !other.directories.is_empty())
+            }
             // A cluster that has lost its data may have restored the same old snapshot again.
             Some(Beginning::Restored) | None => is_twin(other) && is_ahead(other),
         });

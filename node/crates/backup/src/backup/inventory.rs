@@ -9,6 +9,7 @@ use std::fmt;
 use kuorum_policy::backup_id::{BackupId, BackupKind};
 use kuorum_state::policy::backup::ExistingBackup;
 
+use super::decision::reading::RestorePoint;
 use super::gap::{self, BackupGap};
 use super::history::Branches;
 use super::restore::{complete_backups, markers};
@@ -75,6 +76,12 @@ pub struct Inventory {
     /// The pieces that follow the most advanced backup of each branch.
     pub tails: Vec<RestorableTail>,
     pub(super) branches: Branches,
+    /// Also the branches of the clusters that were not selected.
+    pub all_branches: Branches,
+    /// See [`highest_revision`]. It covers all clusters too.
+    pub(super) highest_revision: i64,
+    /// The verification markers, each as its id and that of its backup.
+    markers: Vec<(String, String)>,
     /// The complete backups and pieces, sorted by id.
     pub(super) links: Vec<Link>,
 }
@@ -172,6 +179,15 @@ fn links(items: &[InventoryItem], objects: &BTreeMap<&str, &ListedObject>) -> Ve
     links
 }
 
+/// The highest revision that any cluster is known to have reached. An unfinished or corrupt backup shows one too.
+pub fn highest_revision(objects: &[ListedObject]) -> i64 {
+    let revision_of = |id: &str| match BackupId::parse(id) {
+        Some(backup) => Some(backup.revision),
+        None => Some(PieceId::parse(id)?.revision),
+    };
+    objects.iter().filter_map(|object| revision_of(&object.meta.id)).max().map_or(0, |revision| revision.0)
+}
+
 impl Inventory {
     /// Reads a target's listing. `cluster` selects one cluster. `was_completed` tells a corrupt backup from an
     /// unfinished one.
@@ -181,6 +197,7 @@ impl Inventory {
         let cluster_of =
             |id: &str| objects_by_id.get(id).map(|object| object.meta.cluster).filter(|cluster| *cluster != 0);
         let (complete, branches) = (complete_backups(objects, cluster), Branches::of(objects, cluster));
+        let all_branches = if cluster.is_some() { Branches::of(objects, None) } else { branches.clone() };
         // Incomplete backups name no branch, so filter them by the cluster of the selected branch.
         let cluster =
             complete.first().and_then(|first| cluster_of(&first.id)).filter(|_| cluster.is_some()).or(cluster);
@@ -204,7 +221,14 @@ impl Inventory {
         let gone = gone.filter(|(marker, _)| is_wanted(cluster_of(marker)));
         items.extend(gone.filter_map(|(marker, base)| InventoryItem::lost(base, cluster_of(marker), None)));
         let inventory = Self::of(items, &objects_by_id);
-        Self { branches, tails: tail::tails(objects, &inventory.restorable, was_completed), ..inventory }
+        Self {
+            branches,
+            all_branches,
+            highest_revision: highest_revision(objects),
+            markers: markers(objects).map(|(id, base)| (id.to_owned(), base.to_owned())).collect(),
+            tails: tail::tails(objects, &inventory.restorable, was_completed),
+            ..inventory
+        }
     }
 
     /// The inventory of the complete backups that a member knows of.
@@ -233,7 +257,16 @@ impl Inventory {
             faults.insert(item.backup.id.clone(), item.fault.clone());
         }
         let restorable = items.iter().filter(|item| item.fault.is_none()).map(|item| item.backup.clone()).collect();
-        Self { links: links(&items, objects), items, restorable, tails: Vec::new(), branches: Branches::default() }
+        Self {
+            links: links(&items, objects),
+            items,
+            restorable,
+            tails: Vec::new(),
+            branches: Branches::default(),
+            all_branches: Branches::default(),
+            highest_revision: 0,
+            markers: Vec::new(),
+        }
     }
 
     /// The value of `--cluster` for each branch: the id of its cluster, or its own where several have that id.
@@ -253,6 +286,28 @@ impl Inventory {
         later.min_by_key(|full| full.order()).filter(|_| self.branches_reaching(revision).len() == 1)
     }
 
+    /// The ancestor of the selected cluster that has a point from before that cluster's backups.
+    pub fn ancestor_with(&self, point: RestorePoint, unix_ms: u64) -> Option<u64> {
+        let line = self.all_branches.line(self.branches.latest(unix_ms)?);
+        let segment = match point {
+            RestorePoint::Revision(wanted) if self.links.iter().all(|link| link.backup.revision > wanted.0) => {
+                line.iter().rfind(|segment| wanted.0 <= segment.through)
+            }
+            RestorePoint::Time(at_ms) => line
+                .iter()
+                .find(|segment| self.all_branches.get(segment.branch).is_some_and(|branch| branch.first_ms() <= at_ms)),
+            RestorePoint::Revision(_) | RestorePoint::Newest | RestorePoint::Span { .. } => None,
+        };
+        Some(segment?.branch).filter(|branch| self.branches.get(*branch).is_none())
+    }
+
+    /// The ids of a branch's backups, pieces and verification markers.
+    pub fn object_ids(&self, branch: u64) -> Vec<&str> {
+        let is_own = |base: &str| self.link(base).is_some_and(|link| link.backup.branch == branch);
+        let markers = self.markers.iter().filter(|(_, base)| is_own(base)).map(|(id, _)| id.as_str());
+        markers.chain(self.links_of(branch).map(|link| link.backup.id.as_str())).collect()
+    }
+
     /// The branch that has written last.
     pub fn latest_branch(&self, unix_ms: u64) -> Option<u64> {
         self.branches.latest(unix_ms).or_else(|| Some(self.links.last()?.backup.branch))
@@ -270,13 +325,15 @@ impl Inventory {
         self.tails.iter().find(|tail| tail.base.branch == branch)
     }
 
-    /// The branches that have had a revision. A restored cluster continues from an earlier revision of the old one, and
-    /// reuses the following revisions for other changes.
+    /// The branches that have had a revision. Without a bump, a restored cluster reuses revisions of its parent for
+    /// other changes.
     pub(super) fn branches_reaching(&self, revision: i64) -> Vec<u64> {
         let links = self.links.iter().map(|link| &link.backup).filter(|backup| backup.revision >= revision);
         let holes = self.tails.iter().filter(|tail| tail.hole.is_some_and(|hole| hole >= revision));
         let mut seen = BTreeSet::new();
         let branches = links.chain(holes.map(|tail| &tail.base)).map(|backup| backup.branch);
-        branches.filter(|branch| seen.insert(*branch)).collect()
+        let passing = Vec::from_iter(branches.filter(|branch| seen.insert(*branch)));
+        let defers = |own: u64| passing.iter().any(|other| self.all_branches.defers_to(own, *other, revision));
+        passing.iter().copied().filter(|branch| !defers(*branch)).collect()
     }
 }

@@ -108,6 +108,10 @@ impl Environment for Member {
         members.map(|member| Peer { id: member.id, is_learner: member.is_learner, data_dir: member.data_dir }).collect()
     }
 
+    fn member_names(&self) -> Vec<String> {
+        self.members.list().into_iter().map(|member| member.name).collect()
+    }
+
     fn is_founded(&self) -> bool {
         self.members.is_founded()
     }

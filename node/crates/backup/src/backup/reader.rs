@@ -17,6 +17,7 @@ use super::fetch::{self, CopyForm};
 use super::inventory::Inventory;
 use super::replay::{BackupFiles, HashTiming};
 use super::restore;
+use super::survey::Founders;
 use super::target::{ListedObject, Target};
 use crate::encryption::{self, DecryptionKeys};
 use crate::snapshot::{RestoreError, RestoreSource};
@@ -61,11 +62,15 @@ pub fn route_in(inventory: &Inventory, request: RestoreRequest) -> Result<Route,
 /// Tries routes until one can be read. If it has to refuse after that, it has read the state that it offers instead.
 pub fn find_route(
     source: &mut dyn RouteSource,
-    request: RestoreRequest,
+    mut request: RestoreRequest,
     unix_ms: u64,
 ) -> Result<(Route, Inventory), NoRoute> {
     let mut unreadable: Vec<Unreadable> = Vec::new();
     let mut inventory = source.inventory(request.cluster)?;
+    if let Some(ancestor) = inventory.ancestor_with(request.point, unix_ms) {
+        request.cluster = Some(ancestor);
+        inventory = source.inventory(request.cluster)?;
+    }
     for _ in 0..ROUTES_MAX {
         let outcome = Reading { inventory: &inventory, request, unreadable: &unreadable, unix_ms }.route();
         let route = match &outcome {
@@ -90,14 +95,22 @@ pub fn find_route(
     Err(format!("too many backups can't be read{}", first.unwrap_or_default()).into())
 }
 
-/// Warns if a route is of one of several clusters.
+/// Warns if a route is of one of several clusters. Its own ancestors and descendants on the same machines do not count.
 pub(super) fn warn_of_others(inventory: &Inventory, route: &Route, spelling: Spelling) {
-    let mut names = inventory.cluster_names();
-    if let Some(chosen) = names.remove(&route.chain[0].branch).filter(|_| !names.is_empty()) {
+    let branches = &inventory.all_branches;
+    let Some(chosen) = branches.get(route.chain[0].branch) else { return };
+    let mut others = Vec::new();
+    for other in inventory.branches.iter().filter(|other| other.id != chosen.id) {
+        let is_on_line = branches.descends_from(chosen.id, other.id) || branches.descends_from(other.id, chosen.id);
+        if !is_on_line || !chosen.has_flags_of(other) {
+            others.push(branches.label(other.id));
+        }
+    }
+    if !others.is_empty() {
         warn!(
             "there are backups of several clusters; name another one if this is not the one that you mean",
-            restored = format!("{chosen:x}"),
-            others = Vec::from_iter(names.values().map(|name| format!("{name:x}"))).join(" "),
+            restored = branches.label(chosen.id),
+            others = others.join(", "),
             flag = spelling.flag("cluster")
         );
     }
@@ -116,11 +129,25 @@ impl<'a> BackupReader<'a> {
     }
 
     /// Opens the backups for a restore. The error says which backup is unusable, or which restore points exist.
-    pub fn restore(mut self, request: RestoreRequest) -> Result<RestoreSource, RestoreError> {
+    /// `founders` are those of the cluster that is to be restored.
+    pub fn restore(
+        mut self,
+        request: RestoreRequest,
+        founders: Option<&Founders>,
+    ) -> Result<RestoreSource, RestoreError> {
         let found = find_route(&mut self, request, unix_ms());
         let (route, inventory) = found.map_err(|refusal| RestoreError::Backups(refusal.text))?;
+        let branch = route.chain[0].branch;
+        if let Some(founders) = founders {
+            let reading = Reading { inventory: &inventory, request, unreadable: &[], unix_ms: unix_ms() };
+            reading.check_is_own(branch, founders).map_err(RestoreError::Backups)?;
+        }
         warn_of_others(&inventory, &route, request.spelling);
-        self.open(route, request.point)
+
+        let mut source = self.open(route, request.point)?;
+        source.branch = Some(branch);
+        source.highest_revision = inventory.highest_revision;
+        Ok(source)
     }
 
     /// Finds a route that can be read, for [`Self::open`].

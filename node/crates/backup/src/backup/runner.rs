@@ -15,6 +15,7 @@ mod interim;
 mod keys;
 mod listing;
 mod losses;
+mod other_side;
 mod retention;
 mod schedule;
 mod scheduling;
@@ -38,6 +39,7 @@ use self::founding::OwnFounding;
 use self::interim::Interim;
 use self::keys::ChainKeys;
 use self::listing::Listing;
+use self::other_side::OtherSide;
 use self::retention::Retention;
 use self::schedule::Schedule;
 use self::scheduling::Pace;
@@ -45,6 +47,7 @@ use self::tailing::Tailing;
 use self::verifying::Verifier;
 use super::BackupRequest;
 use super::context::Context;
+use super::history::Branches;
 use super::local_files::LocalPath;
 use super::selection::{ChosenTarget, TargetChoice};
 use super::state::BackupState;
@@ -59,6 +62,7 @@ pub(super) struct BackupRunner {
     clocks: ScheduleClocks,
     listing: Listing,
     own_founding: OwnFounding,
+    other_side: OtherSide,
     record: TargetRecord,
     pace: Pace,
     verifier: Verifier,
@@ -76,6 +80,7 @@ impl BackupRunner {
             clocks: ScheduleClocks::resume(state.ageing_ms()),
             listing: Listing::default(),
             own_founding: OwnFounding::default(),
+            other_side: OtherSide::default(),
             record: TargetRecord::open(dir),
             pace: Pace::default(),
             verifier: Verifier::default(),
@@ -147,7 +152,10 @@ impl BackupRunner {
         self.state.record_first_listing(all.last().map(|backup| backup.id.as_str()))?;
         self.listing.branch = self.choose_branch(&all)?;
         self.select_branch(&all);
-        self.find_founding(&mut *chosen.target);
+        let branches = Branches::of(&self.listing.objects, None);
+        self.find_parent(&branches);
+        self.find_founding(&mut *chosen.target, &branches);
+        self.compare_other_side(&branches, &all)?;
         let had_backups = self.state.newest().is_some();
         self.state.set_target(&chosen.name, chosen.settings)?;
         if had_backups && all.is_empty() && self.state.newest().is_none() {

@@ -9,6 +9,7 @@ use kuorum_wal::Index;
 use serde::{Deserialize, Serialize};
 
 use super::local_files::LocalPath;
+use crate::parent::Parent;
 
 const FILE_NAME: &str = "notes.json";
 
@@ -51,6 +52,27 @@ pub struct LaterWrites {
     pub revision: i64,
 }
 
+/// The state from which `--force-new-cluster` has gone on.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ForcePoint {
+    /// The last index of the Raft log.
+    pub index: u64,
+    /// Only a bump applies that log at once, and so knows its revision. It knows no branch.
+    pub bumped: Option<Parent>,
+    /// The ids of the data directories that the history has had.
+    pub directories: Vec<u64>,
+}
+
+/// The place at which a forced member has left its former branch.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct Fork {
+    pub(super) point: ForcePoint,
+    pub(super) parent: u64,
+    pub(super) child: u64,
+    /// The parent's revision at the last listing. The dropped members may write on.
+    pub(super) seen_revision: i64,
+}
+
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 struct StateFile {
     /// The newest backup that this member took.
@@ -81,6 +103,11 @@ struct StateFile {
     /// True until this member has left all branches in its target, after a rollback or `--force-new-cluster`.
     #[serde(default)]
     must_fork: bool,
+    /// Set from `--force-new-cluster` until the next listing, which turns it into `fork`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    force_point: Option<ForcePoint>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    fork: Option<Fork>,
     /// The branches that it has left then, the newest first.
     #[serde(default, rename = "left_histories")]
     left_branches: Vec<u64>,
@@ -162,8 +189,26 @@ impl BackupState {
 
     /// Records `--force-new-cluster`: backups by other members may have entries that this member lacks, and no entry
     /// records a revision bump.
-    pub(super) fn set_forced(&mut self) -> io::Result<()> {
-        self.update(|content| (content.is_forced, content.must_fork) = (true, true))
+    pub(super) fn set_forced(&mut self, point: ForcePoint) -> io::Result<()> {
+        self.update(|content| {
+            content.is_forced = true;
+            content.must_fork = true;
+            // The backups know nothing of what has followed an earlier point.
+            content.force_point.get_or_insert(point);
+        })
+    }
+
+    pub(super) fn force_point(&self) -> Option<&ForcePoint> {
+        self.content.force_point.as_ref()
+    }
+
+    /// `None` unless the present branch has begun with a forced start of this member.
+    pub(super) fn forced_fork(&self) -> Option<&Fork> {
+        self.content.fork.as_ref().filter(|fork| Some(fork.child) == self.content.branch)
+    }
+
+    pub(super) fn set_forced_fork(&mut self, fork: Fork) -> io::Result<()> {
+        self.update(|content| content.fork = Some(fork))
     }
 
     pub(super) fn must_fork(&self) -> bool {
@@ -183,6 +228,7 @@ impl BackupState {
             let left = content.branch.replace(branch).into_iter().chain(listed).filter(|id| seen.insert(*id));
             content.left_branches = left.take(LEFT_BRANCHES_MAX).collect();
             (content.must_fork, content.gaps_noticed) = (false, None);
+            content.force_point = None;
         })
     }
 

@@ -8,7 +8,7 @@ use std::time::Instant;
 use crossbeam_channel::{Receiver, Sender, TrySendError};
 use kuorum_base::metrics;
 use kuorum_policy::backup_id::BackupKind;
-use kuorum_proto::kuorum::v1::{BackupHealthResponse, BackupTail, BackupWork};
+use kuorum_proto::kuorum::v1::{BackupCluster, BackupHealthResponse, BackupTail, BackupWork};
 use kuorum_state::policy::backup::ExistingBackup;
 use parking_lot::Mutex;
 
@@ -93,8 +93,16 @@ pub enum ListedReach {
     },
 }
 
+/// This member's cluster, or an ancestor of it.
+#[derive(PartialEq, Debug)]
+pub struct ListedCluster {
+    pub summary: BackupCluster,
+    /// Empty for this member's own.
+    pub backups: Vec<ExistingBackup>,
+}
+
 /// The last known status.
-#[derive(Clone, Default, PartialEq, Eq, Debug)]
+#[derive(Clone, Default, PartialEq, Debug)]
 pub struct BackupStatus {
     /// The complete backups, the oldest first.
     pub backups: Vec<ExistingBackup>,
@@ -128,6 +136,9 @@ pub struct BackupStatus {
     pub later_writes: Option<LaterWrites>,
     /// The value of `--restore-cluster` for this cluster, if another has written to the target at the same time.
     pub shared_as: Option<u64>,
+    /// This cluster, and then its ancestors.
+    pub lineage: Arc<[ListedCluster]>,
+    pub(super) other_side_grown_at_ms: Option<u64>,
     /// Whether the last step has failed.
     pub(super) has_failed: bool,
     /// When the backup thread began its current step. The thread may hang on a disk, so other threads must detect that.
@@ -246,6 +257,11 @@ impl BackupHandle {
     pub(super) fn set_listed_tail(&self, tail: Option<BackupTail>, reach: ListedReach) {
         let mut status = self.status.lock();
         (status.tail, status.reach) = (tail, reach);
+    }
+
+    /// The time since a listing showed new writes of members that this one can't reach, or has dropped.
+    pub fn other_side_silent_ms(&self) -> Option<u64> {
+        self.status.lock().other_side_grown_at_ms.map(|at_ms| self.clock.now_ms().saturating_sub(at_ms))
     }
 
     pub fn reach(&self) -> ListedReach {

@@ -20,6 +20,7 @@ pub use super::reader::{RouteSource, find_route};
 use super::runner::BackupRunner;
 pub use super::selection::{ChosenTarget, TargetChoice};
 use super::spool::Spool;
+use super::state::{BackupState, ForcePoint};
 use super::status::{BackupHandle, BackupRequest};
 use super::tail::{AgeMeter, Uploader};
 pub use super::target::{Download, ObjectMeta, TargetError, Upload, UploadReceipt};
@@ -67,6 +68,11 @@ impl SteppedSpool {
         if spool.add(block).is_err() {
             spool.skip_through(through);
         }
+    }
+
+    /// Like [`super::record_force`].
+    pub fn record_force(&self, point: ForcePoint) -> io::Result<()> {
+        BackupState::read(&self.dir).set_forced(point)
     }
 
     /// Starts the member's threads, as a new process does.

@@ -14,7 +14,8 @@ use kuorum_state::cluster::{ClusterId, MemberId};
 use super::directory::DirectoryTarget;
 use super::history::{Branch, Branches};
 use super::stream::DownloadReader;
-use super::target::{Target, TargetError};
+use super::target::{ListedObject, Target, TargetError};
+use crate::bump;
 
 /// The most branches of older builds whose markers are read.
 const MARKERS_MAX: usize = 64;
@@ -31,7 +32,7 @@ pub struct OwnBackups {
     pub revision: i64,
     /// Unix time in milliseconds.
     pub taken_ms: u64,
-    /// The value of `--restore-cluster` that selects this branch.
+    /// The id of the branch, which `--restore-cluster` takes.
     pub branch: u64,
 }
 
@@ -39,7 +40,8 @@ pub struct OwnBackups {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum BackupSurvey {
     Nothing,
-    Own(OwnBackups),
+    /// With their [label](Branches::label).
+    Own(OwnBackups, String),
     /// The target can't be listed. A directory that does not exist counts too, since its disk may not be mounted.
     Unreadable(String),
 }
@@ -50,7 +52,7 @@ pub enum Wanted<'a> {
     /// Those of any cluster that was founded or restored with these founders.
     OfFounders(&'a Founders),
     /// Those that show that a restore with this result is a leftover of an earlier one. `snapshot_revision` is that of
-    /// its source, unless it restores backups.
+    /// its source, unless it restores backups. The id and the revision are those without [extra revisions](bump).
     AfterRestore { founders: &'a Founders, cluster: ClusterId, revision: i64, snapshot_revision: Option<i64> },
 }
 
@@ -60,6 +62,11 @@ pub fn survey_dir(dir: &Path, wanted: Wanted<'_>) -> BackupSurvey {
         Ok(mut target) => survey(&mut target, wanted),
         Err(error) => BackupSurvey::Unreadable(error.to_string()),
     }
+}
+
+/// Lists a directory of backups. Blocks.
+pub fn list_dir(dir: &Path) -> Result<Vec<ListedObject>, TargetError> {
+    DirectoryTarget::for_reading(dir)?.list()
 }
 
 /// Surveys any target. Blocks, and needs no running member.
@@ -80,11 +87,16 @@ pub fn survey(target: &mut dyn Target, wanted: Wanted<'_>) -> BackupSurvey {
             let is_past_snapshot = |branch: &&Branch| {
                 branch.is_restored() && snapshot_revision.is_some_and(|revision| branch.newest.revision > revision)
             };
-            let is_past_twin = |branch: &&Branch| branch.cluster == cluster.0 && branch.newest.revision > revision;
+            let is_past_twin = |branch: &&Branch| {
+                let extra = bump::extra_of(ClusterId(branch.cluster), cluster);
+                extra.is_some_and(|extra| branch.newest.revision > revision.saturating_add_unsigned(extra))
+            };
             branches.iter().filter(is_past_twin).chain(last.filter(is_past_snapshot)).collect()
         }
     };
-    branches.likeliest(own).map_or(BackupSurvey::Nothing, |branch| BackupSurvey::Own(OwnBackups::of(branch)))
+    branches
+        .likeliest(own)
+        .map_or(BackupSurvey::Nothing, |branch| BackupSurvey::Own(OwnBackups::of(branch), branches.label(branch.id)))
 }
 
 impl From<Vec<MemberId>> for Founders {
@@ -111,7 +123,7 @@ impl Founders {
         self.0.first().map_or(0, |id| lower_half(id.0))
     }
 
-    fn are_named_by(&self, branch: &Branch) -> bool {
+    pub(super) fn are_named_by(&self, branch: &Branch) -> bool {
         branch.cluster == self.cluster().0 || self.0.iter().any(|id| branch.founders.contains(&lower_half(id.0)))
     }
 }
@@ -193,7 +205,7 @@ mod tests {
         }
         match survey_dir(dir.path(), Wanted::OfFounders(&founders())) {
             BackupSurvey::Nothing => None,
-            BackupSurvey::Own(own) => Some((own.revision, own.branch)),
+            BackupSurvey::Own(own, _) => Some((own.revision, own.branch)),
             BackupSurvey::Unreadable(reason) => panic!("{reason}"),
         }
     }

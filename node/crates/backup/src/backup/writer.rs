@@ -10,6 +10,7 @@ use kuorum_store::storage::StorageError;
 
 use super::encrypted::{EncryptedUpload, Keys};
 use super::environment::Snapshot;
+use super::history::names::MemberNames;
 use super::history::origin::BackupOrigin;
 use super::increment::{self, IncrementHeader};
 use super::spool::{SpoolRun, SpoolSlice};
@@ -88,6 +89,8 @@ pub(super) struct BackupWriter<'a> {
     /// The age recipients that backups are encrypted to.
     recipients: &'a [Recipient],
     pub(super) record: UploadRecord,
+    /// Full backups and markers have them.
+    pub(super) names: MemberNames,
     /// Called for each chunk. Stops the backup by returning false.
     on_progress: &'a dyn Fn() -> bool,
 }
@@ -133,7 +136,14 @@ impl<'a> BackupWriter<'a> {
         recipients: &'a [Recipient],
         on_progress: &'a dyn Fn() -> bool,
     ) -> Self {
-        Self { target, cluster, recipients, record: UploadRecord::default(), on_progress }
+        Self {
+            target,
+            cluster,
+            recipients,
+            record: UploadRecord::default(),
+            names: MemberNames::default(),
+            on_progress,
+        }
     }
 
     /// Writes a full backup. It is the file that a client gets from `snapshot save`.
@@ -143,7 +153,7 @@ impl<'a> BackupWriter<'a> {
         origin: &BackupOrigin,
         snapshot: Box<dyn Snapshot>,
     ) -> Result<UploadReceipt, BackupError> {
-        let meta = ObjectMeta {
+        let mut meta = ObjectMeta {
             id: backup.id.clone(),
             base: None,
             revision: snapshot.revision().0,
@@ -152,6 +162,7 @@ impl<'a> BackupWriter<'a> {
             size_hint_bytes: snapshot.file_bytes() + HASH_BYTES,
             format: format!("{SNAPSHOT_FORMAT}{origin}"),
         };
+        self.names.append_to(&mut meta, &Keys::of_recipients(self.recipients).suffix());
         self.write_backup(meta, Some(CopyKind::FullBackup), |out| {
             snapshot.write(out)?;
             let hash = out.hash();
@@ -196,7 +207,7 @@ impl<'a> BackupWriter<'a> {
 
     /// Writes a small unencrypted marker next to a backup.
     pub(super) fn marker(&mut self, id: String, base: &str, revision: i64, text: &str) -> Result<(), BackupError> {
-        let meta = ObjectMeta {
+        let mut meta = ObjectMeta {
             id,
             base: Some(base.to_owned()),
             revision,
@@ -205,6 +216,7 @@ impl<'a> BackupWriter<'a> {
             size_hint_bytes: text.len() as u64,
             format: "json".to_owned(),
         };
+        self.names.append_to(&mut meta, "");
         let upload = self.target.begin(&meta)?;
         let receipt = write(upload, &|_| (self.on_progress)(), |out| Ok(out.write_all(text.as_bytes())?))?;
         self.record_written(meta, &receipt);

@@ -36,6 +36,7 @@ use super::history::{HistorySorter, HistoryTotals, StorePlan, VerifiedStore};
 use super::policy::{CarriedPolicy, PolicyReport, PolicyState};
 use super::replay::{HistoryReader, Replay, current_hash};
 use crate::encryption::{DecryptionKeys, Plaintext};
+use crate::parent::Parent;
 
 /// Where an etcd data directory has its database and its WAL.
 const SNAP_DIR: &str = "member/snap";
@@ -58,6 +59,11 @@ pub struct RestoreSource {
     is_hash_pending: bool,
     /// True if etcd has run on the data, although the file may not show it.
     pub(super) is_policy_stale: bool,
+    /// The branch of backups that it reads. `None` for a snapshot.
+    pub(crate) branch: Option<u64>,
+    /// The highest revision of any cluster whose backups are in the same target.
+    pub highest_revision: i64,
+    extra_bump: Option<ExtraBump>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -88,6 +94,9 @@ struct Destination<'a> {
 /// Replays the Raft entries that follow a snapshot.
 pub(crate) type ReplayFn = Box<dyn FnOnce(&mut Replay) -> Result<(), RestoreError>>;
 
+/// Gives the [extra revisions](crate::bump), from the cluster id without them and the revision before any bump.
+type ExtraBump = Box<dyn FnOnce(ClusterId, Revision) -> u64>;
+
 /// The member that the store is restored for.
 pub struct RestoreTarget<'a> {
     pub identity: MemberIdentity,
@@ -110,10 +119,12 @@ pub struct RestoreSummary {
     /// HashKV at the newest revision.
     pub hash: u32,
     pub cluster_id: ClusterId,
+    /// The id that it would have without [extra revisions](crate::bump).
+    pub base_cluster_id: ClusterId,
     /// The newest revision at which the store's hash matched its source's. 0 for none.
     pub verified_revision: Revision,
-    /// The revision before a bump.
-    pub(crate) source_revision: Revision,
+    /// The state that was restored, before any bump.
+    pub parent: Parent,
     /// The Unix time of the restored state. Only backups record it.
     pub at_ms: Option<u64>,
     /// True if the backups may lack some of what happened between that revision and the next.
@@ -130,7 +141,7 @@ pub struct RestoreSummary {
 impl RestoreSummary {
     /// Lines for the operator: the restore point, whether authentication is on, and the plugins and the quota.
     pub fn report(&self) -> Vec<String> {
-        let revision = self.source_revision;
+        let revision = self.parent.revision;
         let time = self.at_ms.map(|at_ms| format!(" as of {}", date::exact(at_ms))).unwrap_or_default();
         let auth = if self.is_auth_enabled { "on" } else { "off" };
         let mut lines = vec![format!("Restored revision {revision}{time}. Authentication is {auth}.")];
@@ -211,6 +222,9 @@ impl RestoreSource {
             skips_policy: false,
             is_hash_pending: false,
             is_policy_stale: false,
+            branch: None,
+            highest_revision: 0,
+            extra_bump: None,
         })
     }
 
@@ -242,6 +256,12 @@ impl RestoreSource {
     #[must_use]
     pub fn read_by(self, reader: HistoryReader) -> Self {
         Self { history_reader: Some(reader), ..self }
+    }
+
+    /// Raises the revision beyond the bump, once the store is built.
+    #[must_use]
+    pub fn with_extra_bump(self, extra_bump: ExtraBump) -> Self {
+        Self { extra_bump: Some(extra_bump), ..self }
     }
 
     /// The last Raft index in the snapshot. 0 if it is not recorded.
@@ -363,7 +383,7 @@ impl RestoreSource {
                 writer.bump_revision(bumped(source_revision, bump)?);
             }
         }
-        let (policy, cluster_id) = match policy {
+        let (policy, base_cluster_id) = match policy {
             Some(policy) => {
                 let state = if self.is_policy_stale { policy.stale() } else { policy.state(written) };
                 policy.install(state, store, &mut writer, cluster_id)?
@@ -371,6 +391,11 @@ impl RestoreSource {
             None if self.skips_policy => (PolicyReport::none(PolicyState::Skipped), cluster_id),
             None => (PolicyReport::none(PolicyState::Absent), cluster_id),
         };
+        let extra = self.extra_bump.map_or(0, |extra_bump| extra_bump(base_cluster_id, source_revision));
+        if extra > 0 {
+            writer.bump_revision(bumped(writer.revision(), extra)?);
+        }
+        let cluster_id = crate::bump::cluster_id(base_cluster_id, extra);
         writer.sys_put(cluster::IDENTITY_KEY, MemberIdentity { cluster_id, ..target.identity }.to_record());
         writer.commit(target.applied)?;
         store.persist()?;
@@ -380,8 +405,9 @@ impl RestoreSource {
             keys: store.key_count(),
             hash: if needs_hash { current_hash(store, Some(hash)).map_err(hash_error)?.hash } else { hash.hash },
             cluster_id,
+            base_cluster_id,
             verified_revision,
-            source_revision,
+            parent: Parent { branch: self.branch, revision: source_revision.0, bump: bump + extra },
             at_ms,
             is_partial,
             passed_over,

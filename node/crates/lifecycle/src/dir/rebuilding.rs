@@ -24,6 +24,7 @@ use serde::{Deserialize, Serialize};
 use super::{CopyRecord, Marker, MemberDir, known_peers, make_dir, names, new_wal_metadata};
 use crate::error::{FileError, at};
 use crate::flags::log_options;
+use crate::plan::ForceFlag;
 
 pub(crate) enum RebuildProgress {
     Requested,
@@ -96,6 +97,10 @@ impl MemberDir {
             Marker::ForcedOut,
         ];
         former.into_iter().try_for_each(|marker| self.remove(marker))?;
+        if config.cluster.force_new {
+            // The flag was left behind, and its record may have been lost with the data.
+            self.set_force_flag(ForceFlag::Spent)?;
+        }
         if config.predecessor.is_none() {
             self.guard_against_etcd();
         }

@@ -1,16 +1,19 @@
 //! The markers by which a start knows of earlier recoveries.
 //!
 //! ```text
-//! member/force-flag   "used INODE", "spent" or "refused"
-//! member/dropped      "serving" or "excluded"
-//! member/high-water   {"revision", "generation"}
+//! member/force-flag      "used", "used INODE", "spent" or "refused"
+//! member/dropped         "serving" or "excluded"
+//! member/high-water      {"revision", "generation"}
+//! member/restored-from   [CLUSTER, {"branch", "revision", "bump"}]
 //! ```
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 
+use kuorum_backup::parent::Parent;
 use kuorum_base::files::pinned;
 use kuorum_base::warn;
+use kuorum_state::cluster::ClusterId;
 
 use super::{Marker, MemberDir};
 use crate::dropped::Dropped;
@@ -36,7 +39,7 @@ impl MemberDir {
     pub(crate) fn set_force_flag(&self, flag: ForceFlag) -> Result<(), FileError> {
         match flag {
             ForceFlag::New => self.remove(Marker::ForceFlag),
-            ForceFlag::Used => self.write(Marker::ForceFlag, self.used_here()?),
+            ForceFlag::Used => self.write(Marker::ForceFlag, USED),
             ForceFlag::Spent => self.write(Marker::ForceFlag, SPENT),
             ForceFlag::Refused => self.write(Marker::ForceFlag, REFUSED),
         }
@@ -48,8 +51,13 @@ impl MemberDir {
         if flag.spent() == flag { Ok(()) } else { self.set_force_flag(flag.spent()) }
     }
 
-    /// Whether the flag was used on this very directory. The original of a copy may have served since.
-    pub(crate) fn was_forced_in_place(&self) -> Result<bool, FileError> {
+    /// Records that the flag was used together with `--notify-clients`.
+    pub(crate) fn record_notification(&self) -> Result<(), FileError> {
+        self.write(Marker::ForceFlag, self.used_here()?)
+    }
+
+    /// Whether that was in this very directory. The original of a copy may have served since.
+    pub(crate) fn has_notified_in_place(&self) -> Result<bool, FileError> {
         Ok(self.read(Marker::ForceFlag)? == Some(self.used_here()?))
     }
 
@@ -71,6 +79,18 @@ impl MemberDir {
         // First, since a flag that was left behind would undo the drop.
         self.spend_force_flag()?;
         self.write(Marker::Dropped, dropped.to_record())
+    }
+
+    pub(crate) fn record_restore(&self, cluster: ClusterId, parent: Parent) -> Result<(), FileError> {
+        self.write(Marker::RestoredFrom, serde_json::to_vec(&(cluster, parent)).expect("numbers are always JSON"))
+    }
+
+    /// `None` also if the marker can't be read, or is one that an older build has left of other data. The backups of
+    /// the other members name the parent too.
+    pub fn restored_from(&self, cluster: ClusterId) -> Option<Parent> {
+        let json = self.read(Marker::RestoredFrom).ok()??;
+        let (restored, parent): (ClusterId, Parent) = serde_json::from_str(&json).ok()?;
+        (restored == cluster).then_some(parent)
     }
 
     pub(crate) fn high_water(&self) -> HighWater {

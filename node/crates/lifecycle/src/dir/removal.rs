@@ -224,6 +224,7 @@ impl MemberDir {
                 Marker::Dropped,
                 Marker::Standby,
                 Marker::FailedOver,
+                Marker::RestoredFrom,
             ]
             .map(Marker::name);
             current::is_known(name)

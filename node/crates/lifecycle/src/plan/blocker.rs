@@ -285,9 +285,9 @@ impl Blocker {
                 move the backups away"
                 .into(),
             Self::StaleRestore { .. } => {
-                "if the volume is only not mounted, mount it. If it is lost, name those backups \
-                in --restore-from. To go back to the old state all the same, give all members a new \
-                --initial-cluster-token"
+                "if the volume is only not mounted, mount it. For the newest data, name those backups in \
+                --restore-from, and remove --restore-time, --restore-revision and any earlier --restore-cluster. To go \
+                back to the old state a second time, give all members a new --initial-cluster-token"
                     .into()
             }
             Self::ListedElsewhere { .. } => format!(

@@ -17,7 +17,7 @@ const FENCING_SILENCE_MS_MIN: u64 = 10_000;
 /// A member that runs dials twice a second.
 const CALL_INTERVAL_MS_MAX: u64 = 2_000;
 
-/// What has become of `--force-new-cluster` since the last start without it.
+/// The outcome of `--force-new-cluster` since the last start without it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum ForceFlag {
     #[default]

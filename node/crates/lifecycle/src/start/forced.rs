@@ -1,13 +1,15 @@
 //! The steps of a start with `--force-new-cluster`.
 
 use anyhow::Result;
+use kuorum_base::warn;
 
 use super::inspection::{Inspection, Opened};
-use super::{READ_RETRY_DELAY, Start, Step};
-use crate::dir::MemberDir;
+use super::{READ_RETRY_DELAY, Start, StartParts, Step};
+use crate::dir::{Marker, MemberDir};
 use crate::force::{self, Force};
 use crate::high_water::HighWater;
-use crate::plan::{Blocker, Caller, ForceAttempt, ForceFlag, ForcedRole, Peer};
+use crate::open::DataDir;
+use crate::plan::{Blocker, Caller, Directory, ForceAttempt, ForceFlag, ForcedBump, ForcedRole, Peer, high_water_of};
 
 impl Start<'_> {
     pub(super) fn force_attempt(&self, inspection: &Inspection) -> ForceAttempt {
@@ -28,11 +30,46 @@ impl Start<'_> {
     pub(super) fn force(&mut self, opened: Opened, inspection: &Inspection, peers: &[Peer]) -> Result<Step> {
         let Opened { location, data } = opened;
         let own = inspection.directory.own_data().expect("the data is open");
-        let known = data.dir.high_water().merge(HighWater::of_peers(peers));
-        let bump_revision = self.parts.options.force_bump_revision;
+        let known = data.dir.high_water().merge(high_water_of(peers));
+        let bump_revision = self.bump_revision(&data, inspection, known)?;
+        if self.is_repetition(&data, inspection)? && bump_revision == 0 {
+            warn!("--force-new-cluster and --notify-clients have acted before, and are ignored: remove them");
+            return self.serve(Opened { location, data });
+        }
         let data =
             force::run(&location.config, data, &Force { own, role: inspection.forced_role, known, bump_revision })?;
+        if self.parts.options.has_automatic_bump {
+            data.dir.record_notification()?;
+        }
         self.serve(Opened { location, data })
+    }
+
+    fn bump_revision(&self, data: &DataDir, inspection: &Inspection, known: HighWater) -> Result<u64> {
+        let StartParts { config, options, highest_backed_up, .. } = self.parts;
+        match &config.restore {
+            // The restore has bumped it.
+            Some(_) if self.has_made_data => Ok(0),
+            _ if options.has_automatic_bump => {
+                let bump = ForcedBump {
+                    revision: data.revision_max().0,
+                    highest_known: known.revision.max(highest_backed_up()),
+                    role: inspection.forced_role,
+                    has_standby: !inspection.standbys.is_empty(),
+                    was_dropped: data.dir.has(Marker::Dropped),
+                    is_repetition: self.is_repetition(data, inspection)?,
+                };
+                Ok(bump.revisions())
+            }
+            Some(left_behind) => Ok(left_behind.bump_revision),
+            None => Ok(options.force_bump_revision),
+        }
+    }
+
+    /// Whether the same flags have done all that there is to do.
+    fn is_repetition(&self, data: &DataDir, inspection: &Inspection) -> Result<bool> {
+        let is_settled = matches!(inspection.directory, Directory::Intact(_)) && !data.dir.has(Marker::Damaged);
+        let is_alone = inspection.forced_role == ForcedRole::Alone;
+        Ok(self.parts.options.has_automatic_bump && is_settled && is_alone && data.dir.has_notified_in_place()?)
     }
 
     /// Returns only once the refusal is durable. After an exit without it, the next start could force the member.

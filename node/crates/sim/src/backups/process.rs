@@ -9,7 +9,7 @@ use kuorum_backup::backup::stepped::{
     BackupError, BackupThread, Block, ChainToVerify, ChosenTarget, Clock, CollectThread, Environment, MemberHash, Peer,
     RaftView, Snapshot, SteppedSpool, TailThread, TargetChoice, Threads, VerifyOutput,
 };
-use kuorum_backup::backup::{BackupHandle, BackupSettings};
+use kuorum_backup::backup::{BackupHandle, BackupSettings, ForcePoint};
 use kuorum_base::copy::pace::Steps;
 use kuorum_proto::kuorum::v1::{BackupCatalog, BackupCatalogCommand};
 use kuorum_state::policy::catalog::Catalog;
@@ -84,16 +84,20 @@ impl World {
             recipients: Vec::from_iter(member.key.map(|key| state.keyring.recipient(key))),
             schedule: params.schedule,
             tail_interval_ms: params.tail_interval_ms,
-            force_new_cluster: start == Start::Forced,
+            restored_from: None,
             has_restore_flag: false,
             founders: state.founders().into(),
             wal_end: Index::new(member.applied),
         };
+        let forced_at = ForcePoint { index: member.applied, bumped: None, directories: vec![member.data_dir] };
         let is_alive = Arc::new(AtomicBool::new(true));
         let disk = MountedDisk { disk: member.disk.clone(), is_alive: Arc::clone(&is_alive) };
         let listed_bucket = Arc::new(AtomicUsize::new(cluster.bucket));
         drop(state);
         let spool = Arc::new(SteppedSpool::new(Arc::new(disk)));
+        if start == Start::Forced {
+            spool.record_force(forced_at).expect("the disk of a new process works");
+        }
         let host = Host {
             world: Arc::clone(self),
             seat,
@@ -265,6 +269,10 @@ impl Environment for Host {
             let members = cluster.members.iter();
             members.map(|member| Peer { id: member.id, is_learner: false, data_dir: member.data_dir }).collect()
         })
+    }
+
+    fn member_names(&self) -> Vec<String> {
+        self.members().iter().map(|member| member.id.to_string()).collect()
     }
 
     fn is_founded(&self) -> bool {

@@ -4,13 +4,15 @@
 //! never lead to a stale answer.
 
 use std::path::Path;
+use std::rc::Rc;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use kuorum_backup::backup::{
-    self, BackupPlace, BackupReader, HashTiming, Inventory, RestorePoint, RestoreRequest, Route, Spelling,
+    self, BackupPlace, BackupReader, HashTiming, Inventory, RestorePoint, RestoreRequest, Route, Segment, Spelling,
 };
 use kuorum_backup::encryption::DecryptionKeys;
 use kuorum_backup::snapshot::{HistoryReader, RestoreSource};
+use kuorum_base::clock::unix_ms;
 use kuorum_client::usage::UsageError;
 use kuorum_config::place::Place;
 use kuorum_lifecycle::restore::{RestoreInput, is_plugin};
@@ -103,7 +105,7 @@ impl<'a> ArchiveReader<'a> {
         let plugin = is_plugin(from).then(|| LocalTarget::open(from, &flags.plugin)).transpose()?;
         let mut reader = Self { request, plugin };
         let listing = reader.list()?;
-        if listing.clusters.is_empty() && listing.inventory.items.is_empty() {
+        if listing.all.items.is_empty() {
             bail!("{}{}", from.display(), explain_no_backups(from));
         }
         Ok((reader, listing))
@@ -142,8 +144,9 @@ impl<'a> ArchiveReader<'a> {
     ) -> Result<Option<ScratchStore>> {
         self.build_for(Wanted::Point { point, branch }, Some(reader), timing)
     }
+
     fn list(&mut self) -> Result<Listing> {
-        let ArchiveRequest { from, flags, live_cluster, .. } = self.request;
+        let ArchiveRequest { from, flags, live_cluster, moment, .. } = self.request;
         let objects = self.plugin.as_mut().map(|plugin| plugin.target().list()).transpose();
         let objects = objects.with_context(|| from.display().to_string())?;
         let inventory_of = |cluster| match &objects {
@@ -151,11 +154,16 @@ impl<'a> ArchiveReader<'a> {
             None => backup::inventory(from, cluster),
         };
         let all = inventory_of(None)?;
-        let clusters = all.cluster_names().into_iter().map(|(branch, name)| ClusterName { branch, name }).collect();
         let has_backups = |cluster: &u64| all.items.iter().any(|item| item.cluster == Some(*cluster));
         let cluster = flags.cluster.or(live_cluster.map(Cluster::id).filter(has_backups));
-        let inventory = if cluster.is_some() { inventory_of(cluster)? } else { all };
-        Ok(Listing { inventory, clusters, cluster })
+        let all = Rc::new(all);
+        let mut inventory = if cluster.is_some() { Rc::new(inventory_of(cluster)?) } else { Rc::clone(&all) };
+        let latest = inventory.latest_branch(unix_ms()).filter(|_| cluster.is_some());
+        let line = latest.map(|branch| all.all_branches.line(branch)).unwrap_or_default();
+        if let Some(ancestor) = inventory.ancestor_with(point_of(moment), unix_ms()) {
+            inventory = Rc::new(inventory_of(Some(ancestor))?);
+        }
+        Ok(Listing { inventory, cluster, line, all })
     }
 
     fn read_moment(&mut self, listing: &Listing) -> Result<Archive> {
@@ -207,7 +215,7 @@ impl<'a> ArchiveReader<'a> {
             ));
         }
         warnings.into_iter().for_each(|warning| self.request.warnings.add(warning));
-        Ok(Archive::new(built, revision, at_ms, listing.origin_of(full)))
+        Ok(Archive::new(built, revision, at_ms, listing.origin_of(full.branch, revision)))
     }
 
     /// Reads a revision from the MVCC history in a later full backup.
@@ -225,7 +233,7 @@ impl<'a> ArchiveReader<'a> {
         };
         check_not_compacted(built.store.compacted(), revision)?;
         listing.warnings(full, flags.cluster).into_iter().for_each(|warning| self.request.warnings.add(warning));
-        Ok(Archive::new(built, revision, None, listing.origin_of(full)))
+        Ok(Archive::new(built, revision, None, listing.origin_of(full.branch, revision)))
     }
 
     /// Names the state at a revision. One branch has only one, whichever increments or pieces lead there.
@@ -281,19 +289,20 @@ fn check_not_compacted(compacted: Revision, revision: i64) -> Result<()> {
     Ok(())
 }
 
-/// A branch in the target, and its value for `--cluster`.
-struct ClusterName {
-    branch: u64,
-    name: u64,
+pub(super) fn backups_and_pieces(inventory: &Inventory) -> impl Iterator<Item = &ExistingBackup> {
+    let Inventory { items, tails, .. } = inventory;
+    items.iter().map(|item| &item.backup).chain(tails.iter().flat_map(|tail| &tail.pieces))
 }
 
 /// The backups in the target at one moment.
 pub(super) struct Listing {
-    /// Only those of `cluster`, if that is set.
-    pub(super) inventory: Inventory,
+    /// Only those of `cluster` if that is set, or of its ancestor that has the moment.
+    pub(super) inventory: Rc<Inventory>,
     cluster: Option<u64>,
-    /// All branches, those of other clusters too.
-    clusters: Vec<ClusterName>,
+    /// The line of `cluster`, the newest first. Empty if that is not set.
+    line: Vec<Segment>,
+    /// Those of all clusters.
+    pub(super) all: Rc<Inventory>,
 }
 
 impl Listing {
@@ -322,11 +331,6 @@ impl Listing {
         bail!(refusal)
     }
 
-    pub(super) fn backups_and_pieces(&self) -> impl Iterator<Item = &ExistingBackup> {
-        let Inventory { items, tails, .. } = &self.inventory;
-        items.iter().map(|item| &item.backup).chain(tails.iter().flat_map(|tail| &tail.pieces))
-    }
-
     /// Whether the backups are sound, and all older than the moment.
     fn ends_before(&self, moment: Moment) -> bool {
         let is_earlier = |backup: &ExistingBackup| match moment {
@@ -335,24 +339,35 @@ impl Listing {
             Moment::Time(at_ms) => backup.taken_ms < at_ms,
         };
         self.inventory.items.last().is_some_and(|item| item.fault.is_none())
-            && self.backups_and_pieces().all(is_earlier)
+            && backups_and_pieces(&self.inventory).all(is_earlier)
     }
 
-    pub(super) fn origin_of(&self, full: &ExistingBackup) -> Origin {
-        let item = self.inventory.items.iter().find(|item| item.backup.id == full.id);
+    /// The line that has this state of a branch: that of the wanted cluster if it has inherited the state.
+    pub(super) fn line_with(&self, branch: u64, revision: i64) -> Vec<Segment> {
+        if self.line.iter().any(|segment| segment.branch == branch && revision <= segment.through) {
+            return self.line.clone();
+        }
+        self.all.all_branches.line(branch)
+    }
+
+    /// The cluster that this state of a branch belongs to.
+    pub(super) fn origin_of(&self, branch: u64, revision: i64) -> Origin {
+        let heir = self.line_with(branch, revision).first().map_or(branch, |segment| segment.branch);
+        let item = self.all.items.iter().find(|item| item.branch == Some(heir));
         item.and_then(|item| item.cluster).map_or(Origin::Unknown, Origin::Cluster)
     }
 
-    /// The values of `--cluster` for some branches, as text.
+    /// The values of `--cluster` for some branches, each with its members and times.
     fn names(&self, is_wanted: impl Fn(u64) -> bool) -> String {
-        let wanted = self.clusters.iter().filter(|cluster| is_wanted(cluster.branch));
-        wanted.map(|cluster| format!("{:x}", cluster.name)).collect::<Vec<_>>().join(" or ")
+        let wanted = self.all.cluster_names().into_keys().filter(|branch| is_wanted(*branch));
+        Vec::from_iter(wanted.map(|branch| self.all.all_branches.label(branch))).join(" or ")
     }
 
     /// Says which backups are lost, and which cluster `full` is of, unless the user has `named` it.
     fn warnings(&self, full: &ExistingBackup, named: Option<u64>) -> Vec<String> {
         let mut warnings = Vec::new();
-        let others = self.names(|branch| branch != full.branch);
+        let line = self.line_with(full.branch, full.revision);
+        let others = self.names(|branch| line.iter().all(|segment| segment.branch != branch));
         if named.is_none() && !others.is_empty() {
             let chosen = self.names(|branch| branch == full.branch);
             warnings.push(format!(

@@ -9,19 +9,22 @@ use std::rc::Rc;
 
 use anyhow::Result;
 use kuorum_api::service::keys::bursts::Write;
-use kuorum_backup::backup::{HashTiming, RestorePoint};
+use kuorum_backup::backup::{HashTiming, RestorePoint, Segment};
 use kuorum_backup::snapshot::{DatedRevisions, HistoryReader};
-use kuorum_state::policy::backup::ExistingBackup;
+use kuorum_proto::kuorum::v1::BackupCluster;
 use kuorum_store::mvcc::Store;
 use kuorum_store::mvcc::revision::{ChangeId, Revision};
 
-use super::backups::{ArchiveReader, Listing};
+use super::backups::{ArchiveReader, Listing, backups_and_pieces};
 use super::{Archive, ArchiveRequest, is_disk_full, snapshot};
 use crate::arguments::Moment;
 
 pub(crate) trait HistorySink: 'static {
     /// Gets the parts in their order. A part begins later than the one before ends if the source has a gap.
     fn read(&mut self, part: HistoryPart<'_>) -> Result<()>;
+
+    /// The revisions after the last part, up to this one, were skipped by a bump. They have no writes, and are no gap.
+    fn pass_bump(&mut self, through: i64);
 }
 
 /// The revisions after `after`, up to `through`. The store has their writes, and the keys at `after`.
@@ -44,8 +47,8 @@ enum Kind<'a> {
 struct Backups<'a> {
     reader: ArchiveReader<'a>,
     listing: Listing,
-    /// A full backup of the branch to read.
-    full: ExistingBackup,
+    /// The branch to read, and then its ancestors. Never empty.
+    line: Vec<Segment>,
 }
 
 /// The revisions from one full backup to the next. Reading them takes one restore.
@@ -104,13 +107,16 @@ impl<'a> History<'a> {
         }
         let (reader, listing) = ArchiveReader::open(request)?;
         let full = reader.find_branch(&listing)?;
-        Ok(Self(Kind::Backups(Box::new(Backups { reader, listing, full }))))
+        let revision = if let Moment::Revision(revision) = request.moment { revision } else { i64::MAX };
+        let line = listing.line_with(full.branch, revision);
+        assert!(!line.is_empty(), "the branch of backup {} is listed", full.id);
+        Ok(Self(Kind::Backups(Box::new(Backups { reader, listing, line }))))
     }
 
     /// The newest first.
     pub(crate) fn sections(&self) -> Vec<Section> {
         match &self.0 {
-            Kind::Backups(backups) => backups.sections(),
+            Kind::Backups(backups) => backups.line.iter().flat_map(|segment| backups.sections(*segment)).collect(),
             Kind::Snapshot(archive) => {
                 let section = |through| Section {
                     after: Revision::INITIAL.0,
@@ -128,7 +134,14 @@ impl<'a> History<'a> {
     pub(crate) fn cluster_name(&self) -> Option<u64> {
         let Kind::Backups(backups) = &self.0 else { return None };
         let mut names = backups.listing.inventory.cluster_names();
-        names.remove(&backups.full.branch).filter(|_| !names.is_empty())
+        names.remove(&backups.line[0].branch).filter(|_| !names.is_empty())
+    }
+
+    /// The cluster that most likely has the writes before this history, where the backups name no parent.
+    pub(crate) fn predecessor(&self) -> Option<BackupCluster> {
+        let Kind::Backups(backups) = &self.0 else { return None };
+        let branches = &backups.listing.all.all_branches;
+        branches.summary(branches.predecessor(backups.line.last()?.branch)?)
     }
 
     /// Shows a sink what the source has of the revisions after `after`, up to `through`. Returns it, and the last store
@@ -136,7 +149,7 @@ impl<'a> History<'a> {
     pub(crate) fn read<S: HistorySink>(&mut self, after: i64, through: i64, sink: S) -> Result<(S, Option<Archive>)> {
         let mut position = Position { sink, after, through, failure: None };
         match &mut self.0 {
-            Kind::Backups(backups) => backups.read(position),
+            Kind::Backups(backups) => backups.read_line(position),
             Kind::Snapshot(archive) => {
                 let archive = archive.take().expect("a snapshot has one section");
                 position.read(&archive.store, &[])?;
@@ -147,15 +160,17 @@ impl<'a> History<'a> {
 }
 
 impl Backups<'_> {
-    fn sections(&self) -> Vec<Section> {
-        let own = || self.listing.backups_and_pieces().filter(|backup| backup.branch == self.full.branch);
+    fn sections(&self, segment: Segment) -> Vec<Section> {
+        let own = || backups_and_pieces(&self.listing.all).filter(|backup| backup.branch == segment.branch);
         let mut fulls = Vec::from_iter(own().filter(|backup| backup.base.is_none()));
         fulls.sort_by_key(|full| std::cmp::Reverse((full.revision, full.taken_ms)));
-        let mut through = own().map(|backup| backup.revision).max().unwrap_or_default();
+        // An ancestor's backups may end before the last revision that was inherited. That is a gap.
+        let end = own().map(|backup| backup.revision).max().unwrap_or_default();
+        let mut through = if segment == self.line[0] { end } else { segment.through };
         let mut sections = Vec::new();
         for (newer, full) in fulls.iter().enumerate() {
             // The oldest full backup has some history of its own.
-            let after = if newer + 1 == fulls.len() { Revision::INITIAL.0 } else { full.revision };
+            let after = if newer + 1 == fulls.len() { segment.after.max(Revision::INITIAL.0) } else { full.revision };
             let increments =
                 own().filter(|backup| backup.base.is_some() && (after + 1..=through).contains(&backup.revision));
             let bytes = increments.map(|backup| backup.bytes).fold(full.bytes, u64::saturating_add);
@@ -166,13 +181,34 @@ impl Backups<'_> {
                 taken_ms: full.taken_ms,
                 bytes,
             }));
-            through = full.revision;
+            through = through.min(full.revision);
         }
         sections
     }
 
+    /// Reads each part of the wanted revisions from the branch that has written it.
+    fn read_line<S: HistorySink>(&mut self, mut position: Position<S>) -> Result<(S, Option<Archive>)> {
+        let through = position.through;
+        let mut last = None;
+        let mut parent_through = None;
+        for segment in self.line.clone().into_iter().rev() {
+            if parent_through == Some(position.after) && position.after < segment.after.min(through) {
+                position.after = segment.after.min(through);
+                position.sink.pass_bump(position.after);
+            }
+            parent_through = Some(segment.through);
+            if segment.after < through {
+                let archive;
+                (position, archive) =
+                    self.read(segment.branch, Position { through: through.min(segment.through), ..position })?;
+                last = archive.or(last);
+            }
+        }
+        Ok((position.sink, last))
+    }
+
     /// After a gap, it goes on with the next full backup.
-    fn read<S: HistorySink>(&mut self, position: Position<S>) -> Result<(S, Option<Archive>)> {
+    fn read<S: HistorySink>(&mut self, branch: u64, position: Position<S>) -> Result<(Position<S>, Option<Archive>)> {
         let (through, position, mut last) = (position.through, Rc::new(RefCell::new(position)), None);
         let mut timing = HashTiming::BesideImport;
         while position.borrow().after < through {
@@ -184,7 +220,7 @@ impl Backups<'_> {
                     .map_err(|error| io::Error::other(position.failure.insert(error).to_string()))
             });
             let point = RestorePoint::Span { after: Revision(after), through: Revision(through) };
-            let replayed = self.reader.replay(self.full.branch, point, reader, timing);
+            let replayed = self.reader.replay(branch, point, reader, timing);
             let mut position = position.borrow_mut();
             position.failure.take().map_or(Ok(()), Err)?;
             match replayed {
@@ -198,9 +234,9 @@ impl Backups<'_> {
         let position = Rc::into_inner(position).expect("a replay drops its reader");
         let archive = last.map(|built| {
             let revision = built.store.revision().0;
-            Archive::new(built, revision, None, self.listing.origin_of(&self.full))
+            Archive::new(built, revision, None, self.listing.origin_of(branch, revision))
         });
-        Ok((position.into_inner().sink, archive))
+        Ok((position.into_inner(), archive))
     }
 }
 

@@ -65,7 +65,7 @@ fn kept_or_built(request: ArchiveRequest<'_>) -> Result<ScratchStore> {
         bump_revision: 0,
         without_policy: true,
     };
-    let built = restore::open_snapshot(&config, Spelling::Short).and_then(|source| workspace.build(source));
+    let built = restore::open_snapshot(&config, None, Spelling::Short).and_then(|source| workspace.build(source));
     // This also explains any error of the restore.
     ensure!(
         current_label()? == label,

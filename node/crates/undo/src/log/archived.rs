@@ -4,6 +4,7 @@ use std::ops::RangeInclusive;
 
 use anyhow::{Result, bail};
 use kuorum_api::service::keys::bursts::{self, LogPage, Write};
+use kuorum_backup::backup::describe_cluster;
 use kuorum_base::clock::date;
 use kuorum_client::output;
 use kuorum_client::usage::UsageError;
@@ -42,6 +43,7 @@ pub(super) fn read(mut history: History<'_>, query: &Query, line: &CommandLine, 
     }
     let (mut entries, mut bytes, mut next) = (Vec::new(), 0, None);
     let (mut after, mut oldest_ms) = (Revision::INITIAL.0, 0);
+    let mut has_read_all = sections.is_empty();
     for (number, section) in sections.iter().enumerate() {
         bytes += section.bytes;
         if query.since.is_none() && !entries.is_empty() && bytes > UNASKED_BYTES_MAX {
@@ -60,7 +62,8 @@ pub(super) fn read(mut history: History<'_>, query: &Query, line: &CommandLine, 
             Selection::Prefix { .. } => bursts::append_page(&mut entries, older),
         }
         // The history before the oldest backup is no gap.
-        let before_all = gaps.first().is_some_and(|gap| *gap.start() <= section.full_revision);
+        has_read_all = number + 1 == sections.len();
+        let before_all = has_read_all && gaps.first().is_some_and(|gap| *gap.start() <= section.full_revision);
         after = if before_all { *gaps.remove(0).end() } else { section.after };
         oldest_ms = section.taken_ms;
         for gap in gaps {
@@ -83,6 +86,12 @@ pub(super) fn read(mut history: History<'_>, query: &Query, line: &CommandLine, 
         Some(_) | None => "The source has no history.".to_owned(),
     };
     text.extend(next.iter().map(|next| format!(" Earlier writes are in older backups. Read those too: {next}")));
+    if let Some(earlier) = history.predecessor().filter(|_| has_read_all) {
+        let command = line.with("--cluster", format!("{:x}", earlier.id));
+        let described = describe_cluster(&earlier);
+        text += &format!(" An earlier cluster has backups here ({described}). Read those too: {command}");
+        next = Some(command);
+    }
     let compact_revision = if after > Revision::INITIAL.0 { after } else { 0 };
     Ok(Log { entries, has_more, end: End { compact_revision, oldest_ms, text, next }, warnings: Vec::new(), line })
 }
@@ -151,6 +160,10 @@ impl Rows {
 }
 
 impl HistorySink for Rows {
+    fn pass_bump(&mut self, through: i64) {
+        self.read_to = through;
+    }
+
     fn read(&mut self, part: HistoryPart<'_>) -> Result<()> {
         self.skip_to(part.after);
         let mut after = part.after;

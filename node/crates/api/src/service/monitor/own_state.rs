@@ -27,6 +27,7 @@ pub(crate) fn in_phase(node: &Node, phase: Phase) -> MemberState {
         phase,
         data: Some(DataSummary { member, history, members, last_term, last_index, revision }),
         backups: backup_reach(node),
+        other_side_backed_up_ms: node.backups.handle.other_side_silent_ms(),
         has_empty_target: crate::service::backup::target(node).is_some()
             && node.backups.handle.reach() == ListedReach::NoBackup,
         leadership: Some(super::leadership::own(node)),

@@ -19,6 +19,7 @@ pub use self::time::TimeCut;
 use crate::backup::gap::describe_end;
 use crate::backup::history::Doubt;
 use crate::backup::inventory::{Inventory, InventoryItem, Link, Start};
+use crate::backup::survey::Founders;
 use crate::backup::tail::pieces::PieceId;
 use crate::encryption::NO_KEY_FITS;
 
@@ -193,7 +194,7 @@ impl Reading<'_> {
         let refusal = || self.name_nearest(|backup| backup.taken_ms.cast_signed(), at_ms.cast_signed());
         let dated = self.inventory.links.iter().filter(|link| link.backup.taken_ms <= at_ms);
         let branch = dated.max_by_key(|link| link.backup.taken_ms).ok_or_else(refusal)?.backup.branch;
-        self.check_doubt(self.inventory.branches.doubt_of(branch, self.unix_ms))?;
+        self.check_doubt(self.inventory.branches.doubt_of(branch, at_ms, self.unix_ms))?;
         let anchor = time::Anchor::of(self.inventory.links_of(branch), at_ms).ok_or_else(refusal)?;
         let mut route = self.furthest(branch, |full| anchor.includes(full) && full.taken_ms <= at_ms);
         let time_cut = anchor.cut(&mut route).ok_or_else(refusal)?;
@@ -373,9 +374,7 @@ impl Reading<'_> {
         Err(match doubt {
             None => return Ok(()),
             Some(Doubt::Overlap { own, other }) => format!(
-                "there are backups of several clusters, taken at the same time. {}; {}: {}",
-                self.describe_branch("One", &other.newest),
-                self.describe_branch("another", &own.newest),
+                "there are backups of several clusters, taken at the same time: {}",
                 self.choice(other.id, own.id)
             ),
             Some(Doubt::Rival { own, earlier }) => format!(
@@ -395,17 +394,30 @@ impl Reading<'_> {
         })
     }
 
-    fn describe_branch(&self, article: &str, newest: &ExistingBackup) -> String {
-        format!("{article}, {:x}, ends with {}", self.name_of(newest.branch), describe_end(newest))
-    }
-
     fn choice(&self, one: u64, other: u64) -> String {
         let flag = self.request.spelling.flag("cluster");
-        format!("name one by {flag}, such as {:x} or {:x}", self.name_of(one), self.name_of(other))
+        let branches = &self.inventory.all_branches;
+        format!("name one by {flag}, such as {} or {}", branches.label(one), branches.label(other))
     }
 
-    fn name_of(&self, branch: u64) -> u64 {
-        self.inventory.cluster_names().get(&branch).copied().unwrap_or(branch)
+    /// Refuses the backups of other machines, if the target has those of the member that restores too. A rehearsal
+    /// looks like the successor of a cluster that has written nothing since.
+    pub(in crate::backup) fn check_is_own(&self, branch: u64, founders: &Founders) -> Result<(), String> {
+        let branches = &self.inventory.all_branches;
+        let is_guessed = self.request.cluster.is_none() && self.request.point.last_revision().is_none();
+        let Some(chosen) = branches.get(branch).filter(|chosen| is_guessed && !chosen.founders.is_empty()) else {
+            return Ok(());
+        };
+        let own = Vec::from_iter(branches.iter().filter(|other| founders.are_named_by(other) && !other.is_empty()));
+        if own.iter().any(|own| own.cluster == chosen.cluster || branches.descends_from(own.id, chosen.id)) {
+            return Ok(());
+        }
+        let Some(own) = own.into_iter().max_by_key(|own| own.newest.taken_ms) else { return Ok(()) };
+        Err(format!(
+            "there are backups of several clusters. The first had the peer URLs and the token of this member, and the \
+             second, which may be a rehearsal, had others: {}",
+            self.choice(own.id, chosen.id)
+        ))
     }
 }
 

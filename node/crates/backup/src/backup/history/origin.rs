@@ -9,8 +9,8 @@
 //! ```
 //!
 //! `k` is the digest of the [recipients](encrypted::Keys). A full backup also names its [`Founding`], such as
-//! `+f3c1e90ab+e1a2b3c4d5e6`. Older builds ignore that. Increments leave it out, since some targets put the format and
-//! the base into a file name.
+//! `+f3c1e90ab+e1a2b3c4d5e6`, its [`Parent`] as `+p`, and its [members](super::names) as `+n`. Older builds ignore
+//! those. Increments leave them out, since some targets put the format and the base into a file name.
 //!
 //! A backup without an origin belongs to the branch of its chain. A chain without one belongs to that of its
 //! neighbours, if the entries and revisions rise from one to the next.
@@ -22,10 +22,12 @@ use kuorum_state::policy::backup::ExistingBackup;
 
 use crate::backup::encrypted;
 use crate::backup::target::ObjectMeta;
+use crate::parent::Parent;
 
-/// The most members that an origin names, with and without a founding. Some targets put the format and the base into a
+/// The most members that an origin names, by what else it has. Some targets put the format and the base into a
 /// file name. With these bounds that stays within 255 bytes, up to a revision of twelve digits.
 const FULL_MEMBERS_MAX: usize = 7;
+const WITH_PARENT_MEMBERS_MAX: usize = 3;
 const INCREMENT_MEMBERS_MAX: usize = 4;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -37,6 +39,7 @@ pub(in crate::backup) struct BackupOrigin {
     /// The lower 32 bits of the random ids of the members' data directories.
     pub(in crate::backup) members: Vec<u32>,
     pub(in crate::backup) founding: Option<Founding>,
+    pub(in crate::backup) parent: Option<Parent>,
 }
 
 /// The beginning of the [history](super) that a branch belongs to. Each full backup repeats it, so it
@@ -81,13 +84,18 @@ impl BackupOrigin {
                 let began_ms = u64::from_str_radix(values(beginning.prefix()).next()?, 16).ok()?;
                 Some(Founding { founder: numbers('f').next()?, beginning, began_ms })
             });
-        Some(Self { branch, tail: numbers('t').next(), members: numbers('m').collect(), founding })
+        let parent = values('p').next().and_then(Parent::parse);
+        Some(Self { branch, tail: numbers('t').next(), members: numbers('m').collect(), founding, parent })
     }
 
     /// The members that fit into a format. The checksum chooses among more, so that a few backups name them all.
     fn named_members(&self) -> impl Iterator<Item = &u32> {
-        let (count, max) =
-            (self.members.len(), if self.founding.is_some() { FULL_MEMBERS_MAX } else { INCREMENT_MEMBERS_MAX });
+        let count = self.members.len();
+        let max = match (self.parent, self.founding) {
+            (Some(_), _) => WITH_PARENT_MEMBERS_MAX,
+            (None, Some(_)) => FULL_MEMBERS_MAX,
+            (None, None) => INCREMENT_MEMBERS_MAX,
+        };
         let first = if count > max { self.tail.unwrap_or(0) as usize % count } else { 0 };
         self.members.iter().cycle().skip(first).take(count.min(max))
     }
@@ -104,6 +112,9 @@ impl fmt::Display for BackupOrigin {
         write!(f, "+h{:x}", self.branch)?;
         self.tail.iter().try_for_each(|tail| write!(f, "+t{tail:x}"))?;
         self.named_members().try_for_each(|member| write!(f, "+m{member:x}"))?;
+        if let Some(parent) = self.parent {
+            write!(f, "+p{parent}")?;
+        }
         let Some(Founding { founder, beginning, began_ms }) = self.founding else { return Ok(()) };
         write!(f, "+f{founder:x}+{}{began_ms:x}", beginning.prefix())
     }
@@ -174,7 +185,7 @@ mod tests {
     #[test]
     fn an_origin_round_trips_through_a_format() {
         let founding = Some(Founding { founder: 0xe, beginning: Beginning::Accepted, began_ms: 1 << 40 });
-        let origin = BackupOrigin { branch: u64::MAX, tail: Some(0xa), members: vec![1, 0xfe], founding };
+        let origin = BackupOrigin { branch: u64::MAX, tail: Some(0xa), members: vec![1, 0xfe], founding, parent: None };
         let of = |format: String| BackupOrigin::of(&ObjectMeta { format, ..object("a", None).meta });
         assert_eq!(of(format!("etcd-snapshot{origin}")), Some(origin.clone()));
         assert_eq!(of(format!("etcd-snapshot{origin}.age")), Some(origin));
@@ -185,10 +196,18 @@ mod tests {
     fn a_backup_of_nine_members_fits_into_a_file_name() {
         let (revision, members) = (999_999_999_999, Vec::from_iter(u32::MAX - 8..=u32::MAX));
         let (full, increment) = (name(1, revision, BackupKind::Full), name(2, revision, BackupKind::Increment));
-        let origin =
-            |tail, founding| BackupOrigin { branch: u64::MAX, tail: Some(tail), members: members.clone(), founding };
+        let origin = |tail, founding| BackupOrigin {
+            branch: u64::MAX,
+            tail: Some(tail),
+            members: members.clone(),
+            founding,
+            parent: None,
+        };
         let founding = Founding { founder: u32::MAX, beginning: Beginning::Founded, began_ms: 1 << 41 };
+        let parent = Some(Parent { branch: Some(u64::MAX), revision, bump: revision.unsigned_abs() });
+        let restored = BackupOrigin { parent, ..origin(u32::MAX, Some(founding)) };
         for (id, format, base) in [
+            (&full, format!("etcd-snapshot{restored}"), ""),
             (&full, format!("etcd-snapshot{}", origin(u32::MAX, Some(founding))), ""),
             (&increment, format!("{}{}", crate::backup::increment::FORMAT, origin(u32::MAX, None)), &increment),
         ] {

@@ -6,9 +6,11 @@ use kuorum_wal::Index;
 
 use super::BackupRunner;
 use crate::backup::context::Context;
+use crate::backup::history::Branches;
 use crate::backup::history::continuation::{Barrier, Continuation, Evidence, Relation};
 use crate::backup::history::origin::BackupOrigin;
-use crate::backup::state::LaterWrites;
+use crate::backup::state::{Fork, LaterWrites};
+use crate::backup::survey::lower_half;
 use crate::backup::tail::pieces::LogPoint;
 use crate::backup::writer::BackupError;
 
@@ -16,9 +18,7 @@ impl BackupRunner {
     /// `all` has the backups of every branch with this cluster's id.
     pub(super) fn choose_branch(&mut self, all: &[ExistingBackup]) -> Result<u64, BackupError> {
         if self.state.must_fork() {
-            let wal_end = self.deps.settings.wal_end;
-            self.record_later_writes(all, |end| end > wal_end)?;
-            self.state.fork(self.deps.env.random(), all)?;
+            self.fork(all)?;
         }
         let deps = &self.deps;
         deps.handle.update(|status| status.later_writes = self.state.later_writes());
@@ -43,7 +43,9 @@ impl BackupRunner {
                 let message =
                     "the newest backup is of another cluster with the same id; backups continue as a new history";
                 warn!(message, id = foreign.as_str());
-                self.record_later_writes(all, |_| true)?;
+                if let Some(left) = self.state.branch() {
+                    self.record_later_writes(all, left, |_| true)?;
+                }
                 self.deps.env.random()
             }
         };
@@ -51,9 +53,46 @@ impl BackupRunner {
         Ok(branch)
     }
 
-    /// Records the writes that this member leaves behind in its branch, if it `lacks` the entry that ends the branch.
-    fn record_later_writes(&mut self, all: &[ExistingBackup], lacks: impl Fn(Index) -> bool) -> std::io::Result<()> {
-        let Some(branch) = self.state.branch() else { return Ok(()) };
+    /// Begins a new branch, after a rollback or `--force-new-cluster`.
+    fn fork(&mut self, all: &[ExistingBackup]) -> std::io::Result<()> {
+        let child = self.deps.env.random();
+        let Some(point) = self.state.force_point().cloned() else {
+            let wal_end = self.deps.settings.wal_end;
+            if let Some(left) = self.state.branch() {
+                self.record_later_writes(all, left, |end| end > wal_end)?;
+            }
+            return self.state.fork(child, all);
+        };
+
+        let branches = Branches::of(&self.listing.objects, Some(self.deps.settings.cluster_id.0));
+        let directories = Vec::from_iter(point.directories.iter().copied().map(lower_half));
+        // A standby may have been cut off before it listed any backup.
+        let related = branches.iter().filter(|branch| branch.has_any_of(&directories));
+        let recorded = self.state.branch().and_then(|id| branches.get(id));
+        if let Some(parent) = recorded.or_else(|| related.max_by_key(|branch| branch.first_ms())) {
+            self.record_later_writes(all, parent.id, |end| end.get() > point.index)?;
+            // An operator who undoes a failover gives up the writes of the second site.
+            let heirs = branches.iter().filter(|other| branches.descends_from(other.id, parent.id));
+            if let Some(heir) = heirs.max_by_key(|heir| heir.newest.taken_ms) {
+                self.record_later_writes(all, heir.id, |_| true)?;
+            }
+            self.state.set_forced_fork(Fork {
+                point,
+                parent: parent.id,
+                child,
+                seen_revision: parent.newest.revision,
+            })?;
+        }
+        self.state.fork(child, all)
+    }
+
+    /// Records the writes that this member leaves behind in a branch, if it `lacks` the entry that ends the branch.
+    pub(super) fn record_later_writes(
+        &mut self,
+        all: &[ExistingBackup],
+        branch: u64,
+        lacks: impl Fn(Index) -> bool,
+    ) -> std::io::Result<()> {
         let of_backups =
             all.iter().filter(|backup| backup.branch == branch).map(|backup| (backup.index, backup.revision));
         let of_tail = self.listing.pieces.last(branch).map(|last| (last.end.index, last.revision));
@@ -73,7 +112,7 @@ impl BackupRunner {
 impl Context {
     /// The origin of a backup that this member takes.
     pub(super) fn origin(&self, branch: u64, tail: Option<u32>) -> BackupOrigin {
-        BackupOrigin { branch, tail, members: self.members(), founding: None }
+        BackupOrigin { branch, tail, members: self.members(), founding: None, parent: None }
     }
 
     fn compare(&self, end: LogPoint, barrier: Barrier) -> Relation {

@@ -10,15 +10,21 @@ use kuorum_state::cluster::{ClusterId, MemberId};
 
 use super::BackupRunner;
 use crate::backup::context::Context;
-use crate::backup::history::Branches;
 use crate::backup::history::origin::{Beginning, Founding};
-use crate::backup::survey::{OwnBackups, Verifiers};
+use crate::backup::history::{Branch, Branches};
+use crate::backup::restore::complete_backups;
+use crate::backup::status::ListedCluster;
+use crate::backup::survey::{OwnBackups, Verifiers, lower_half};
 use crate::backup::target::Target;
+use crate::bump;
+use crate::parent::Parent;
 
 #[derive(Default)]
 pub(super) struct OwnFounding {
     /// The founding that the next full backup names. `None` before the first listing.
     pub(super) founding: Option<Founding>,
+    /// The parent that it names.
+    pub(super) parent: Option<Parent>,
     /// Backups before this Unix time in milliseconds may belong to another history.
     pub(super) own_since_ms: u64,
     /// Whether a restore would take another cluster for the successor of this one. The next backup ends that.
@@ -34,12 +40,33 @@ impl OwnFounding {
 }
 
 impl BackupRunner {
+    /// Works out the parent of this member's branch, and publishes its line. A member that has joined later knows the
+    /// parent only from the backups.
+    pub(super) fn find_parent(&mut self, branches: &Branches) {
+        let listed = branches.get(self.listing.branch).and_then(|own| own.parent);
+        let forced =
+            self.state.forced_fork().and_then(|fork| Some(Parent { branch: Some(fork.parent), ..fork.point.bumped? }));
+        self.own_founding.parent = listed.or(forced).or(self.deps.settings.restored_from);
+
+        let mut lineage = Vec::new();
+        for segment in branches.line(self.listing.branch) {
+            let is_own = segment.branch == self.listing.branch;
+            let backups =
+                if is_own { Vec::new() } else { complete_backups(&self.listing.objects, Some(segment.branch)) };
+            lineage.extend(branches.summary(segment.branch).map(|summary| ListedCluster { summary, backups }));
+        }
+        self.deps.handle.update(|status| status.lineage = lineage.into());
+    }
+
     /// Works out this cluster's founding from the cached listing, and publishes an earlier history that it does not
     /// continue.
-    pub(super) fn find_founding(&mut self, target: &mut dyn Target) {
-        let Self { deps, listing, own_founding, .. } = self;
-        let branches = Branches::of(&listing.objects, None);
-        let history = branches.history_of_cluster(deps.settings.cluster_id.0, &deps.members(), listing.branch);
+    pub(super) fn find_founding(&mut self, target: &mut dyn Target, branches: &Branches) {
+        let Self { deps, listing, own_founding, state, .. } = self;
+        let mut directories = deps.members();
+        // The backups may name only members that a forced start has dropped.
+        directories
+            .extend(state.forced_fork().into_iter().flat_map(|fork| fork.point.directories.clone()).map(lower_half));
+        let history = branches.history_of_cluster(deps.settings.cluster_id.0, &directories, listing.branch);
         let founding = Founding {
             founder: deps.settings.founders.first(),
             beginning: history.beginning.unwrap_or_else(|| deps.beginning()),
@@ -48,7 +75,7 @@ impl BackupRunner {
         own_founding.is_overshadowed = branches.is_overshadowed(listing.branch, deps.unix_ms());
         let shared = branches
             .get(listing.branch)
-            .filter(|own| own_founding.is_overshadowed || branches.overlapping(own, deps.unix_ms()).is_some());
+            .filter(|own| own_founding.is_overshadowed || branches.overlapping(own, deps.unix_ms()).next().is_some());
         deps.handle.update(|status| status.shared_as = shared.map(|own| branches.name_of(own)));
         let earlier = branches.earlier_than(&history);
         own_founding.own_since_ms = if earlier.is_empty() { 0 } else { founding.began_ms };
@@ -58,7 +85,7 @@ impl BackupRunner {
             // The target was out of reach at the start. Clients may have raised the revision past the earlier one
             // since.
             Beginning::Restored if deps.settings.has_restore_flag => {
-                earlier.into_iter().filter(|branch| branch.cluster == deps.settings.cluster_id.0).collect()
+                earlier.into_iter().filter(|branch| deps.repeats_restore_of(branch)).collect()
             }
             Beginning::Restored | Beginning::Accepted => Vec::new(),
         };
@@ -78,6 +105,13 @@ impl BackupRunner {
 }
 
 impl Context {
+    /// Whether this cluster has restored the same state as that branch, without knowing of it.
+    fn repeats_restore_of(&self, branch: &Branch) -> bool {
+        // Its bump has passed still earlier restores, so its id differs.
+        let has_passed_others = || bump::extra_of(ClusterId(branch.cluster), self.settings.cluster_id).is_some();
+        branch.cluster == self.settings.cluster_id.0 || (branch.parent.is_some() && has_passed_others())
+    }
+
     /// How this cluster began. Only a founding has the id that follows from the founders alone.
     fn beginning(&self) -> Beginning {
         let members: Vec<MemberId> = self.env.members().iter().map(|member| member.id).collect();

@@ -53,10 +53,7 @@ impl BackupRunner {
             // Another member is about to back it up. Only a listing lets the spool release it.
             self.listing.repeat_within_a_minute();
         }
-        if self.deps.env.raft().leader.is_none() {
-            // The others may have gone on. An operator who recovers from this member must know how far.
-            self.listing.repeat_soon();
-        }
+        self.look_out_for_other_side();
         let has_news = has_changed || may_be_settled || self.record.has_new_chain(&self.deps);
         if self.now_ms() >= self.listing.list_at_ms || has_news {
             let listed = self.list(&mut chosen);

@@ -14,6 +14,7 @@ use crate::backup::TakenBackup;
 use crate::backup::context::Context;
 use crate::backup::decision::upload::Kind;
 use crate::backup::environment::Snapshot;
+use crate::backup::history::names::MemberNames;
 use crate::backup::history::origin::BackupOrigin;
 use crate::backup::increment::{IncrementHeader, MemberHash};
 use crate::backup::spool::SpoolRun;
@@ -55,6 +56,7 @@ impl<A> Uploaded<A> {
             !env.is_stopping()
         };
         let mut writer = BackupWriter::new(target, settings.cluster_id.0, &settings.recipients, on_progress);
+        writer.names = MemberNames::new(&env.member_names());
         Self { outcome: write(&mut writer), record: writer.record }
     }
 }
@@ -156,8 +158,11 @@ impl BackupRunner {
         let id = BackupId { taken_ms, revision, kind: BackupKind::Full };
         let tip = BackupRef { id: id.to_string(), raft_index: index.get() };
         let tail = self.deps.checksum_at(index);
-        let origin =
-            BackupOrigin { founding: self.own_founding.founding, ..self.deps.origin(self.listing.branch, tail) };
+        let origin = BackupOrigin {
+            founding: self.own_founding.founding,
+            parent: self.own_founding.parent,
+            ..self.deps.origin(self.listing.branch, tail)
+        };
         self.begin(&tip)?;
         self.state.set_running(Some(&tip.id));
         let upload = || Uploaded::by(&deps, target, &running.steps, |writer| writer.full(&tip, &origin, snapshot));

@@ -120,7 +120,7 @@ impl Piece {
 
     /// The format of a piece that lies between these points.
     pub(in crate::backup) fn format(branch: u64, after: LogPoint, end: LogPoint) -> String {
-        let origin = BackupOrigin { branch, tail: end.checksum, members: Vec::new(), founding: None };
+        let origin = BackupOrigin { branch, tail: end.checksum, members: Vec::new(), founding: None, parent: None };
         let previous = after.checksum.map(|checksum| format!("+p{checksum:x}")).unwrap_or_default();
         format!("{FORMAT}{origin}+s{:x}{previous}", after.index)
     }

@@ -204,7 +204,7 @@ fn a_cluster_bootstrapped_again_does_not_hide_its_old_backups() {
     let inventory = inventory(&objects);
     for point in [RestorePoint::Newest, revision(3)] {
         let refused = chain_shape(&inventory, point).unwrap_err();
-        assert!(refused.ends_with("by --cluster, such as 1 or 2"), "{refused}");
+        assert!(refused.contains("by --cluster, such as 1 (") && refused.contains(") or 2 ("), "{refused}");
     }
     assert_eq!(chain_shape(&inventory, revision(400)), Ok((300, 2)));
     assert_eq!(chain_shape(&Inventory::new(&objects, Some(2), &|_| true), revision(3)), Ok((3, 1)));
@@ -217,7 +217,7 @@ fn an_empty_cluster_does_not_hide_the_backups_of_a_restored_one() {
     let inventory = inventory(&objects);
     for point in [RestorePoint::Newest, RestorePoint::Time(3 * 60_000)] {
         let refused = chain_shape(&inventory, point).unwrap_err();
-        assert!(refused.ends_with("by --cluster, such as b or 3"), "{refused}");
+        assert!(refused.contains("by --cluster, such as b (") && refused.contains(") or 3 ("), "{refused}");
     }
     assert_eq!(chain_shape(&inventory, RestorePoint::Time(2 * 60_000)), Ok((40, 1)));
     assert_eq!(chain_shape(&Inventory::new(&objects, Some(3), &|_| true), RestorePoint::Newest), Ok((1, 1)));
@@ -290,7 +290,7 @@ fn a_rehearsal_is_not_taken_for_the_successor_of_a_cluster_whose_tail_goes_on() 
     assert_eq!(route_without(&objects, &[]).unwrap().chain[0].branch, 2);
     objects.push(piece(100, 103));
     let refused = route_without(&objects, &[]).unwrap_err().text;
-    assert!(refused.ends_with("by --cluster, such as b or a"), "{refused}");
+    assert!(refused.contains("by --cluster, such as b (") && refused.contains(") or a ("), "{refused}");
 }
 
 #[test]
@@ -311,13 +311,13 @@ fn clusters_that_share_a_target_are_told_apart() {
     // The second had a revision 5 too, though no backup of it.
     for shared in [9, 5] {
         let refused = chain_shape(&objects, None, revision(shared)).unwrap_err();
-        assert!(refused.ends_with("by --cluster, such as a or b"), "{refused}");
+        assert!(refused.contains("by --cluster, such as a (") && refused.contains(") or b ("), "{refused}");
         assert_eq!(chain_shape(&objects, Some(0xa), revision(shared)), Ok(shared));
     }
     objects.push(of(0xa, 6, 10));
     for point in [RestorePoint::Newest, time] {
         let refused = chain_shape(&objects, None, point).unwrap_err();
-        assert!(refused.ends_with("by --cluster, such as b or a"), "{refused}");
+        assert!(refused.contains("by --cluster, such as b (") && refused.contains(") or a ("), "{refused}");
     }
     assert_eq!(
         (

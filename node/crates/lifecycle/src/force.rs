@@ -11,7 +11,7 @@ use bytes::Bytes;
 use kuorum_backup::backup::{self, ForcePoint};
 use kuorum_backup::parent::Parent;
 use kuorum_base::warn;
-use kuorum_config::{Config, Options, Url};
+use kuorum_config::Config;
 use kuorum_state::apply::EntryOrigin;
 use kuorum_state::cluster::{Member, MemberChange, MemberId, Members};
 use kuorum_state::command::TXN_STACK_BYTES;
@@ -20,9 +20,8 @@ use kuorum_store::mvcc::{LastApplied, StoreWriter};
 use kuorum_wal::{EntryKind, Log, LogEntry, Recovered, SnapshotMark};
 
 use crate::dir::{BACKUP, Marker, MemberDir, known_peers};
-use crate::dropped::Dropped;
 use crate::error::at;
-use crate::flags::{is_same_address, ttl_seconds_min};
+use crate::flags::ttl_seconds_min;
 use crate::high_water::HighWater;
 use crate::history::History;
 use crate::open::DataDir;
@@ -36,35 +35,6 @@ pub(crate) struct Force<'a> {
     pub(crate) known: HighWater,
     /// Above 0, the revision is raised by this much, and all earlier ones are marked as compacted.
     pub(crate) bump_revision: u64,
-}
-
-/// The role in which this data would be forced.
-pub(crate) fn role_of(config: &Config, options: &Options, data: &DataDir) -> Result<ForcedRole> {
-    if is_copy(config, data) {
-        return Ok(ForcedRole::Copy);
-    }
-    if data.members.is_standby(data.identity.member_id) || (options.is_standby && data.dir.has(Marker::Standby)) {
-        return Ok(ForcedRole::Standby);
-    }
-    if data.dir.dropped()? == Some(Dropped::Excluded) {
-        return Ok(ForcedRole::Excluded);
-    }
-    Ok(if logged_members(data).len() > 1 { ForcedRole::Member } else { ForcedRole::Alone })
-}
-
-/// Whether the others would not find this process. A member with data may spell its URL otherwise, or not advertise it.
-fn is_copy(config: &Config, data: &DataDir) -> bool {
-    let Some(own) = data.members.get(data.identity.member_id) else { return false };
-    let here = || config.cluster.advertise_peer_urls.iter().chain(&config.listen.peer);
-    let mut listed = own.peer_urls.iter().filter_map(|text| Url::parse(text).ok());
-    data.has_moved(config) && !listed.any(|listed| here().any(|url| is_same_address(url, &listed)))
-}
-
-/// The members, with the changes that only the WAL has.
-pub(crate) fn logged_members(data: &DataDir) -> Vec<Member> {
-    let members = Members::with_removed(data.members.list(), data.members.removed());
-    add_logged_members(data.identity.member_id, &members, &data.recovered, data.applied);
-    members.list()
 }
 
 /// Drops the other members.

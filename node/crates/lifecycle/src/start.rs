@@ -5,6 +5,7 @@
 
 mod forced;
 mod inspection;
+mod role;
 mod signpost;
 
 use std::time::Duration;

@@ -67,8 +67,9 @@ impl Start<'_> {
 
     /// Whether the same flags have done all that there is to do.
     fn is_repetition(&self, data: &DataDir, inspection: &Inspection) -> Result<bool> {
-        let is_settled = matches!(inspection.directory, Directory::Intact(_)) && !data.dir.has(Marker::Damaged);
-        let is_alone = inspection.forced_role == ForcedRole::Alone;
+        let is_intact = matches!(inspection.directory, Directory::Intact(_) | Directory::Moved(_));
+        let is_settled = is_intact && !data.dir.has(Marker::Damaged);
+        let is_alone = matches!(inspection.forced_role, ForcedRole::Alone | ForcedRole::Copy);
         Ok(self.parts.options.has_automatic_bump && is_settled && is_alone && data.dir.has_notified_in_place()?)
     }
 

@@ -6,10 +6,9 @@ use anyhow::Result;
 use kuorum_base::warn;
 use kuorum_config::{Config, Url};
 use kuorum_state::cluster::Member;
-use kuorum_state::command::Command;
 use parking_lot::Mutex;
 
-use super::StartParts;
+use super::{StartParts, role};
 use crate::dir::{LOCK_TIMEOUT, Listing, Marker, MemberDir, current, fence, known_peers, make_dir};
 use crate::dropped::Dropped;
 use crate::error::{CorruptionError, fault_of};
@@ -160,8 +159,9 @@ impl Inspection {
         let opened = DataDir::open(&self.config, parts.limits, fence, lock);
         *OPENING.lock() = None;
         let data = opened?;
-        self.standbys = standbys(&data);
-        self.forced_role = force::role_of(&self.config, parts.options, &data)?;
+        self.standbys = role::standbys(&data);
+        self.standbys.retain(|standby| standby.id != data.identity.member_id);
+        self.forced_role = role::of(&self.config, parts.options, &data)?;
         let standbys = self.standbys.iter().map(|standby| standby.id).collect();
         let own = OwnData { member: data.identity.member_id, history: data.history(), standbys };
         self.summary = Some(data.summary());
@@ -203,26 +203,6 @@ impl Inspection {
         }
         Ok(self.config.cluster.force_new)
     }
-}
-
-/// The other members that are standbys. After a crash, only the WAL may say so.
-fn standbys(data: &DataDir) -> Vec<Member> {
-    let mut learners = force::logged_members(data);
-    // The WAL may have a promotion that apply has refused, so only the store says who votes.
-    let may_learn = |id| data.members.get(id).is_none_or(|stored| stored.is_learner);
-    learners.retain(|member| member.id != data.identity.member_id && may_learn(member.id));
-    let is_logged = |learner: &Member| {
-        let mut id = Vec::new();
-        prost::encoding::encode_varint(learner.id.0, &mut id);
-        let unapplied = data.recovered.entries.iter().filter(|entry| entry.index > data.applied.index);
-        // Only an entry with these bytes is worth decoding.
-        unapplied.filter(|entry| entry.data.windows(id.len()).any(|bytes| bytes == id)).any(|entry| {
-            matches!(Command::decode(entry.kind, entry.data.clone()), Ok((_, Command::MemberAttributes(request)))
-                    if request.member_attributes.as_ref().is_some_and(|attributes| attributes.is_standby()))
-        })
-    };
-    learners.retain(|learner| learner.has_standby_flag || is_logged(learner));
-    learners
 }
 
 /// The state that an earlier process has recorded.

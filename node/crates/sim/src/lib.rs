@@ -13,7 +13,8 @@
 //! - `world::recovery` has the seeds from 1,000,000. Volumes are lost, unmounted, rolled back and corrupted there, and
 //!   the decisions of the crate `lifecycle` start, heal and replace the members. `unreadable` stops apply at an entry
 //!   that needs a corrupt value.
-//! - `backups` has the seeds from 3,000,000, and a world of its own. So has `leadership`, from 4,000,000.
+//! - `backups` has the seeds from 3,000,000, and a world of its own. So have `leadership`, from 4,000,000, and
+//!   `sites`, from 5,000,000.
 //! - `checker` and `replies` verify the invariants, with `history` and `policies` as the reference model.
 //! - `self_check` injects bugs, which they must find.
 //!
@@ -37,6 +38,7 @@ mod process;
 mod random;
 mod replies;
 mod self_check;
+mod sites;
 mod snapshots;
 mod unreadable;
 mod watching;
@@ -64,6 +66,11 @@ pub fn run(seed: u64, traces: bool) -> Outcome {
     if leadership::SEEDS.contains(&seed) {
         let (trace, outcome) = leadership::run(seed);
         return Outcome { violation: outcome.err(), trace: if traces { trace } else { String::new() } };
+    }
+    if sites::SEEDS.contains(&seed) {
+        let mut sites = sites::Sites::new(seed);
+        let violation = violation_of(|| sites.run());
+        return Outcome { violation, trace: if traces { sites.trace } else { String::new() } };
     }
     if !backups::SEEDS.contains(&seed) {
         return run_world(&mut World::new(seed, traces));

@@ -9,7 +9,7 @@ use kuorum_base::failpoint::{self, Failpoint};
 
 use super::checker::Violation;
 use super::plan::RECOVERY_SEEDS;
-use super::{World, backups, run, run_world};
+use super::{World, backups, run, run_world, sites};
 
 /// The number of changes to the enforced policy.
 const ACTIVATIONS: u64 = 1_000;
@@ -163,6 +163,16 @@ const REACHED_BY_BACKUPS: [&str; 22] = [
     "status is checked",
 ];
 
+/// The same for repeated recoveries.
+const SITE_FAILPOINTS: [(Failpoint, &str); 5] = [
+    (Failpoint::LoneVoterServes, "is excluded, and acknowledges writes"),
+    (Failpoint::RefusalForgotten, "leaves a healthy quorum"),
+    (Failpoint::ForceRepeated, "has dropped members unasked"),
+    (Failpoint::ConstantBump, "a watcher misses events"),
+    (Failpoint::FormerVoterReturns, "returns unasked"),
+];
+const SITE_FAILPOINT_SEEDS: u64 = 500;
+
 #[derive(Clone)]
 pub struct SelfCheck(Search);
 
@@ -191,8 +201,10 @@ impl SelfCheck {
         let seeds = backups::SEEDS.start..backups::SEEDS.start + BACKUP_FAILPOINT_SEEDS;
         let of_backups =
             BACKUP_FAILPOINTS.map(|(failpoint, words)| Search::Bug { failpoint, seeds: seeds.clone(), words });
+        let seeds = sites::SEEDS.start..sites::SEEDS.start + SITE_FAILPOINT_SEEDS;
+        let of_sites = SITE_FAILPOINTS.map(|(failpoint, words)| Search::Bug { failpoint, seeds: seeds.clone(), words });
         let searches = [Search::Reach, Search::Activations, Search::BackupReach].into_iter();
-        searches.chain(of_recovery).chain(plain).chain(of_backups).map(Self).collect()
+        searches.chain(of_recovery).chain(plain).chain(of_backups).chain(of_sites).map(Self).collect()
     }
 
     pub fn name(&self) -> String {

@@ -12,6 +12,8 @@ const SEEDS: u64 = 10;
 const SHIPPED_SEEDS: u64 = 4;
 const RECOVERY_SEEDS: u64 = 10;
 const BACKUP_SEEDS: u64 = 10;
+/// These have no real Raft, and take milliseconds.
+const SITE_SEEDS: u64 = 50;
 
 fn check(seed: u64) {
     let Outcome { violation, .. } = run(seed, false);
@@ -64,6 +66,11 @@ fn some_runs_converge_with_a_member_that_nobody_can_dial() {
 #[test]
 fn the_recovery_seeds_pass() {
     seed::among(plan::RECOVERY_SEEDS, RECOVERY_SEEDS).for_each(check);
+}
+
+#[test]
+fn the_seeds_of_repeated_recoveries_pass() {
+    seed::among(sites::SEEDS, SITE_SEEDS).for_each(check);
 }
 
 #[test]

@@ -1,0 +1,346 @@
+//! A machine with its supervisor. It does what `start` and `StandingWatch` do with each decision.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kuorum_lifecycle::dropped::{self, Dropped, Side};
+use kuorum_lifecycle::high_water::HighWater;
+use kuorum_lifecycle::history::History;
+use kuorum_lifecycle::plan::{
+    self, Backups, Blocker, Caller, ClusterView, Directory, Flags, ForceAttempt, ForceFlag, ForcedBump, ForcedRole,
+    FounderSlot, OwnData, Peer, PeerAnswer, Plan, Situation, Standing, fencing, high_water_of,
+};
+use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
+
+use super::{Log, Seat, Sites, voters};
+use crate::checker::Violation;
+
+/// The delay of the packaged systemd unit.
+pub(super) const RESTART_MS: u64 = 2_000;
+/// How often a running member polls its absent peers.
+pub(super) const POLL_MS: u64 = 5_000;
+
+#[derive(Default)]
+pub(super) struct Machine {
+    pub(super) stage: Stage,
+    /// When the process has started, or will.
+    pub(super) start_ms: u64,
+    /// When each machine has last dialled this process.
+    pub(super) calls: BTreeMap<usize, u64>,
+    /// `--force-new-cluster --notify-clients`.
+    pub(super) has_force_flags: bool,
+    pub(super) data: Option<Data>,
+    pub(super) force_flag: ForceFlag,
+    pub(super) high_water: HighWater,
+    /// Only the checks know the rest. This is whether an operator's order to force it is still open.
+    pub(super) is_ordered: bool,
+    pub(super) known_logs: BTreeSet<usize>,
+    /// For how long it has been linked to a side that has replaced its own.
+    pub(super) replaced_ms: u64,
+    /// For how long a quorum that counts on it has been linked to its waiting process.
+    pub(super) beside_quorum_ms: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum Stage {
+    #[default]
+    Down,
+    Starting,
+    Serving,
+}
+
+#[derive(Clone)]
+pub(super) struct Data {
+    pub(super) id: MemberId,
+    pub(super) log: usize,
+    pub(super) revision: i64,
+    pub(super) seats: Vec<Seat>,
+    pub(super) history: History,
+    pub(super) dropped: Option<Dropped>,
+    /// The machines of the former voters.
+    pub(super) failed_over_from: Vec<usize>,
+}
+
+impl Data {
+    fn own(&self) -> OwnData {
+        let standbys = self.seats.iter().filter(|seat| seat.is_standby && seat.id != self.id);
+        OwnData { member: self.id, history: self.history.clone(), standbys: standbys.map(|seat| seat.id).collect() }
+    }
+
+    pub(super) fn role(&self) -> ForcedRole {
+        if self.seats.iter().any(|seat| seat.id == self.id && seat.is_standby) {
+            return ForcedRole::Standby;
+        }
+        if self.is_excluded() {
+            return ForcedRole::Excluded;
+        }
+        if self.seats.len() > 1 { ForcedRole::Member } else { ForcedRole::Alone }
+    }
+
+    pub(super) fn is_excluded(&self) -> bool {
+        self.dropped == Some(Dropped::Excluded)
+    }
+
+    pub(super) fn lists(&self, machine: usize) -> bool {
+        self.seats.iter().any(|seat| seat.machine == machine)
+    }
+}
+
+impl Sites {
+    pub(super) fn stop(&mut self, number: usize, for_ms: u64) {
+        let machine = &mut self.machines[number];
+        machine.stage = Stage::Down;
+        machine.start_ms = self.now_ms + for_ms;
+        machine.calls.clear();
+    }
+
+    pub(super) fn step(&mut self, number: usize) -> Result<(), Violation> {
+        let machine = &mut self.machines[number];
+        match machine.stage {
+            Stage::Down if self.now_ms < machine.start_ms => Ok(()),
+            Stage::Down => {
+                machine.stage = Stage::Starting;
+                machine.start_ms = self.now_ms;
+                if !machine.has_force_flags {
+                    machine.force_flag = ForceFlag::New;
+                }
+                self.start(number)
+            }
+            Stage::Starting => self.start(number),
+            Stage::Serving => {
+                if machine.data.as_ref().is_some_and(|data| data.seats.len() > 1) {
+                    machine.force_flag = machine.force_flag.spent();
+                }
+                self.watch_standing(number)
+            }
+        }
+    }
+
+    fn start(&mut self, number: usize) -> Result<(), Violation> {
+        let peers = self.poll(number);
+        let plan = self.plan(number, &peers);
+        if matches!(plan, Plan::RecordDrop | Plan::Wait(Blocker::Dropped) | Plan::RefuseForce(_) | Plan::Force) {
+            self.remember(number, &peers);
+        }
+        match plan {
+            Plan::Serve => self.machines[number].stage = Stage::Serving,
+            Plan::Force => self.force(number)?,
+            Plan::RecordDrop => self.exclude(number)?,
+            Plan::RefuseForce(blocker) => {
+                self.note(format_args!("machine {number} is refused: {blocker:?}"));
+                self.machines[number].force_flag = ForceFlag::Refused;
+                self.machines[number].is_ordered = false;
+                self.stop(number, RESTART_MS);
+            }
+            Plan::Refuse(_) | Plan::Leave(_) => self.stop(number, RESTART_MS),
+            Plan::Rebuild(_) => {
+                if let Some(leader) =
+                    self.numbers().find(|other| self.has_quorum(*other) && self.can_dial(number, *other))
+                {
+                    self.check_may_join(number, leader)?;
+                    self.join(number, self.data(leader).log);
+                }
+            }
+            // With a leftover --force-new-cluster, an empty member waits for an operator.
+            Plan::Wait(_) | Plan::JoinAsAdded => {}
+            plan => return Err(format!("machine {number} plans {plan:?} in a cluster that exists")),
+        }
+        Ok(())
+    }
+
+    fn plan(&self, number: usize, peers: &[Peer]) -> Plan {
+        let machine = &self.machines[number];
+        let directory = match &machine.data {
+            None => Directory::Empty { has_agreed: false },
+            Some(data) if data.is_excluded() => Directory::Dropped(data.own()),
+            Some(data) => Directory::Intact(data.own()),
+        };
+        let flags = Flags {
+            auto_join: true,
+            rebuild_if_damaged: false,
+            force_new: machine.has_force_flags && machine.force_flag != ForceFlag::Spent,
+            joins_existing: true,
+            restores: false,
+            restores_backups: false,
+            founder: MemberIdentity { cluster_id: ClusterId(0), member_id: MemberId(0) },
+            founder_count: self.machines.len(),
+            has_others: true,
+            is_desired: false,
+        };
+        let caller = |(from, at_ms): (&usize, &u64)| {
+            let member = self.machines[*from].data.as_ref()?.id;
+            Some(Caller { member, peer_urls: vec![from.to_string()], silent_ms: self.now_ms - at_ms })
+        };
+        let force = ForceAttempt {
+            flag: machine.force_flag,
+            role: machine.data.as_ref().map(Data::role).unwrap_or_default(),
+            listened_ms: self.now_ms - machine.start_ms,
+            callers: machine.calls.iter().filter_map(caller).collect(),
+        };
+        plan::plan(&Situation {
+            directory: &directory,
+            flags: &flags,
+            peers,
+            earlier_peers: None,
+            caller: None,
+            backups: &Backups::None,
+            shortage: None,
+            force: &force,
+        })
+    }
+
+    /// The URL of a machine is its number.
+    fn poll(&self, number: usize) -> Vec<Peer> {
+        let others = self.numbers().filter(|other| *other != number);
+        others.map(|other| Peer { url: other.to_string(), answer: self.answer(number, other) }).collect()
+    }
+
+    fn answer(&self, asker: usize, number: usize) -> PeerAnswer {
+        let machine = &self.machines[number];
+        match machine.data.as_ref().filter(|_| self.can_dial(asker, number)) {
+            Some(data) if machine.stage == Stage::Serving => PeerAnswer::Member(ClusterView {
+                member: Some(data.id),
+                history: data.history.clone(),
+                founder: FounderSlot::Absent,
+                has_served: true,
+                has_quorum: self.has_quorum(number),
+                lists_asked_url: true,
+                lists_own_url: data.lists(asker),
+                has_failed_over_from_own_url: data.failed_over_from.contains(&asker),
+                revision: Some(data.revision),
+                peer_urls: Vec::new(),
+            }),
+            Some(data) if machine.stage == Stage::Starting && data.is_excluded() && data.lists(asker) => {
+                PeerAnswer::Holding(data.history.cluster, machine.high_water)
+            }
+            Some(_) | None => PeerAnswer::Silent(String::new()),
+        }
+    }
+
+    fn remember(&mut self, number: usize, peers: &[Peer]) {
+        let reached = self.numbers().filter(|other| self.can_dial(number, *other));
+        let logs = Vec::from_iter(reached.filter_map(|other| Some(self.serving(other)?.log)));
+        let machine = &mut self.machines[number];
+        machine.high_water = machine.high_water.merge(high_water_of(peers));
+        machine
+            .known_logs
+            .extend(logs.into_iter().filter(|log| machine.data.as_ref().is_none_or(|data| data.log != *log)));
+    }
+
+    fn force(&mut self, number: usize) -> Result<(), Violation> {
+        self.check_no_quorum_was_missed(number)?;
+        let mut data = self.data(number).clone();
+        let machine = &self.machines[number];
+        let (own, role) = (data.own(), data.role());
+        let is_repetition = machine.force_flag == ForceFlag::Used;
+        let bump = ForcedBump {
+            revision: data.revision,
+            highest_known: machine.high_water.revision.max(self.highest_backed_up()),
+            role,
+            has_standby: !own.standbys.is_empty(),
+            was_dropped: data.dropped.is_some(),
+            is_repetition,
+        };
+        if bump.revisions() == 0 {
+            self.machines[number].stage = Stage::Serving;
+            return Ok(());
+        }
+
+        for seat in data.seats.iter().filter(|seat| seat.id != own.member) {
+            data.history.forced_out.push(seat.id);
+            data.history.removed.push(seat.id);
+            data.failed_over_from.extend((role == ForcedRole::Standby).then_some(seat.machine));
+        }
+        data.history.last_force = role.forced_start(&own, machine.high_water);
+        data.seats = vec![Seat { id: data.id, machine: number, is_standby: false }];
+        data.revision += bump.revisions().cast_signed();
+        data.dropped = None;
+
+        let mut log = Log::new(data.seats.clone(), data.history.clone(), data.revision);
+        log.is_ordered = machine.is_ordered || role == ForcedRole::Alone;
+        log.replaces = self.replaced_by(number);
+        log.known_logs = &machine.known_logs | &self.backed_up_logs();
+        log.known_logs.insert(data.log);
+        data.log = self.logs.len();
+        self.logs.push(log);
+        self.note(format_args!("machine {number} is forced as {role:?}: log {}, revision {}", data.log, data.revision));
+
+        let machine = &mut self.machines[number];
+        machine.high_water =
+            machine.high_water.merge(HighWater { revision: data.revision, generation: data.history.generation() });
+        machine.data = Some(data);
+        machine.force_flag = ForceFlag::Used;
+        machine.is_ordered = false;
+        machine.stage = Stage::Serving;
+        Ok(())
+    }
+
+    fn watch_standing(&mut self, number: usize) -> Result<(), Violation> {
+        let data = self.data(number).clone();
+        for other in self.numbers() {
+            let is_dialled = data.lists(other) || data.failed_over_from.contains(&other);
+            let listens = self.machines[other].stage == Stage::Starting && self.can_dial(number, other);
+            if is_dialled && listens && data.role() != ForcedRole::Standby {
+                self.machines[other].calls.insert(number, self.now_ms);
+            }
+        }
+        if !(self.now_ms - self.machines[number].start_ms).is_multiple_of(POLL_MS) {
+            return Ok(());
+        }
+
+        let peers = self.poll(number);
+        let standing = plan::standing(&data.own(), &peers);
+        if matches!(standing, Standing::Fenced | Standing::Disputed(Blocker::ForcedOut { .. })) {
+            self.remember(number, &peers);
+            self.note_drop(number, &standing)?;
+        }
+        if self.serving(number).is_none() {
+            return Ok(());
+        }
+        for url in fencing::to_fence(&data.history, &peers) {
+            let other: usize = url.parse().expect("a URL is a number");
+            if fencing::is_fenced(&self.data(other).own(), Some(data.id), &data.history) {
+                self.note(format_args!("machine {other} gets a notice"));
+                let told = HighWater { revision: data.revision, generation: data.history.generation() };
+                self.machines[other].high_water = self.machines[other].high_water.merge(told);
+                self.machines[other].known_logs.insert(data.log);
+                self.note_drop(other, &Standing::Fenced)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn note_drop(&mut self, number: usize, standing: &Standing) -> Result<(), Violation> {
+        let data = self.data(number);
+        let has_quorum = self.has_quorum(number);
+        let side = Side {
+            voters: voters(&data.seats),
+            connected_voters: if has_quorum { voters(&data.seats) } else { 1 },
+            leaderless_ms: has_quorum.then_some(0),
+            is_fenced: *standing == Standing::Fenced,
+            has_served_on: data.dropped.is_some(),
+        };
+        match dropped::decide(side) {
+            Dropped::Serving => self.record_drop(number, Dropped::Serving),
+            Dropped::Excluded => self.exclude(number)?,
+        }
+        Ok(())
+    }
+
+    fn exclude(&mut self, number: usize) -> Result<(), Violation> {
+        self.check_may_stop(number)?;
+        self.note(format_args!("machine {number} is excluded"));
+        self.record_drop(number, Dropped::Excluded);
+        self.stop(number, 0);
+        Ok(())
+    }
+
+    fn record_drop(&mut self, number: usize, dropped: Dropped) {
+        let machine = &mut self.machines[number];
+        machine.force_flag = machine.force_flag.spent();
+        machine.data.as_mut().expect("a dropped member has data").dropped = Some(dropped);
+    }
+
+    pub(super) fn data(&self, number: usize) -> &Data {
+        self.machines[number].data.as_ref().expect("the caller has seen its data")
+    }
+}

@@ -43,6 +43,8 @@ pub(crate) async fn force_beside_the_others(member: &mut Member) {
     member.kill();
     fs::remove_file(member.data_dir().join("member/peers")).unwrap();
     member.flags.retain(|flag| !flag.starts_with("--initial-cluster="));
+    // It exists after a refusal.
+    fs::remove_file(member.data_dir().join("member/force-flag")).ok();
     member.flags.push(FORCE.to_owned());
     member.start_ready().await;
 }

@@ -2,6 +2,7 @@
 
 mod failover;
 mod priority;
+mod second_attempt;
 
 use std::fs;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::{ask, metric_sum, run_with};
-use kuorum_tests::relay::Relay;
+use kuorum_tests::relay::{Link, Relay};
 use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, kv};
 use serde_json::Value;
@@ -185,6 +186,58 @@ async fn below_its_feature_level_the_status_says_what_a_standby_lacks() {
     until(&cluster.members[0], |status| status.to_string().contains("is now a standby")).await;
     is_recorded(&cluster).await;
     assert!(problem(&status(&cluster.members[0]), "standby-level").is_null());
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_transfer_to_the_standby_delays_no_rebuild() {
+    let flags = [&super::catch_up::SHORT_LOG[..2], &["--auto-join"]].concat();
+    let mut cluster = Cluster::started(&Subject::kuorum(), 3, &flags).await;
+    let mut random = kuorum_tests::random::Random::new(1);
+    // The slow link takes over five minutes for these.
+    for number in 0..220 {
+        cluster.client(0).put_for_sure(kv::put(format!("k{number}"), random.bytes(100_000))).await;
+    }
+    let relay = cluster.standby(&[], Duration::ZERO);
+    relay.set(Link::Slow);
+    cluster.members[STANDBY].start();
+    let leader = cluster.leader().await;
+    let name = cluster.members[leader].name.clone();
+    let sends = |status: &Value| listed(status, &name)["copies"][0].is_object();
+    until(&cluster.members[leader], sends).await;
+
+    let voter = &mut cluster.members[(leader + 1) % STANDBY];
+    voter.kill();
+    fs::remove_dir_all(voter.data_dir()).unwrap();
+    assert_eq!(
+        voter
+            .start_ready()
+            .await
+            .kv
+            .range(pb::RangeRequest { serializable: true, ..kv::get("k0") })
+            .await
+            .unwrap()
+            .into_inner()
+            .count,
+        1
+    );
+    assert!(!cluster.members[STANDBY].log().contains("ready to serve"));
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_standby_that_starts_before_the_last_founder_does_not_keep_the_level_at_0() {
+    let mut cluster = Cluster::new(&Subject::kuorum(), 3, &["--strict-reconfig-check=false"]);
+    let _relay = cluster.standby(&[], Duration::ZERO);
+    for number in [0, 1, STANDBY] {
+        cluster.members[number].start();
+    }
+    cluster.members[0].ready().await.put_for_sure(kv::put("k", "v")).await;
+    // The standby asks to join in this time.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    cluster.members[2].start();
+    cluster.members[STANDBY].ready().await;
+    is_recorded(&cluster).await;
 }
 
 #[tokio::test]

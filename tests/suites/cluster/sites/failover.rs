@@ -73,14 +73,14 @@ impl Writer {
     }
 }
 
-fn shell(member: &Member, script: &str) -> etcdctl::Printed {
+pub(super) fn shell(member: &Member, script: &str) -> etcdctl::Printed {
     let programs = [member.subject.binary.clone(), oracle("etcdctl")];
     let dirs = programs.iter().filter_map(|program| program.parent()).map(Path::to_owned);
     let path = std::env::join_paths(dirs.chain(std::env::split_paths(&std::env::var_os("PATH").unwrap())));
     etcdctl::run(isolated("sh").args(["-ec", script]).env("PATH", path.unwrap()))
 }
 
-fn spans(text: &str) -> Vec<&str> {
+pub(super) fn spans(text: &str) -> Vec<&str> {
     text.split('`').skip(1).step_by(2).collect()
 }
 
@@ -101,13 +101,13 @@ async fn check_has(member: &Member, writes: impl Iterator<Item = &Acknowledged>)
 }
 
 /// Takes the steps of `no-quorum`, and returns its advice.
-async fn fail_over(standby: &mut Member) -> String {
+pub(super) async fn fail_over(standby: &mut Member) -> String {
     let found = until(standby, |status| problem(status, "no-quorum")["steps"][0].is_string()).await;
     let found = problem(&found, "no-quorum");
     let usual = standby.flags.clone();
     for step in steps(found) {
         match step.split(' ').next().unwrap() {
-            "make" => assert!(step.contains("n1, n2, n3"), "{step}"),
+            "make" => assert!(step.contains("no client writes to n1"), "{step}"),
             "stop" => assert!(standby.stop().success()),
             "keep" => assert!(shell(standby, spans(step)[0]).success, "{step}"),
             "start" => {
@@ -163,7 +163,16 @@ async fn come_back(cluster: &mut Cluster, writer: &Writer) {
     }
 }
 
-async fn check_stay_out(members: &[Member]) {
+/// Resumes a watch that has seen this revision.
+pub(super) async fn check_watch_ends(member: &Member, seen: i64) {
+    let resumed = pb::WatchCreateRequest { start_revision: seen + 1, ..kv::watch("a", "z") };
+    let mut responses = member.client().open_watch(resumed).await;
+    while hang::timeout(Duration::from_secs(60), responses.message()).await.unwrap().unwrap().unwrap().compact_revision
+        == 0
+    {}
+}
+
+pub(super) async fn check_stay_out(members: &[Member]) {
     for member in members {
         member.wait_for_log("stays out of Raft");
         let client = member.client();
@@ -198,11 +207,7 @@ async fn the_printed_steps_lead_to_the_standby_and_back() {
     let last = first.last().unwrap();
     assert!(*time < *last.at && get(&mut standby.client(), &last.key, true).await.unwrap().is_empty());
 
-    let resumed = pb::WatchCreateRequest { start_revision: last.revision + 1, ..kv::watch("first/", "first0") };
-    let mut responses = standby.client().open_watch(resumed).await;
-    while hang::timeout(Duration::from_secs(60), responses.message()).await.unwrap().unwrap().unwrap().compact_revision
-        == 0
-    {}
+    check_watch_ends(standby, last.revision).await;
 
     let writer = Writer::start("second/", standby);
     writer.writes_some().await;

@@ -82,7 +82,8 @@ async fn recover_from_quorum_loss(site: &mut Site) {
     let status = site.status_with("--force-new-cluster").await;
     assert!(status.contains(&format!("do not add the member at {typo}")), "{status}");
     site.take_steps(&status).await;
-    assert!(site.home().join("a.etcd.before-force/member/wal").is_dir());
+    let copy = status.split([' ', '`']).find(|word| word.contains("a.etcd.before-force")).unwrap();
+    assert!(site.home().join(copy).join("member/wal").is_dir());
     site.check_is_whole("last").await;
 }
 

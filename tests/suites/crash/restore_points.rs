@@ -378,7 +378,8 @@ async fn check_two_histories(target: &Target, revision: i64, values: [&str; 2]) 
     let refused = target.restore(&Member::new(&Subject::kuorum(), &[]), &["--revision", &revision]);
     let names = refused.stderr.trim().split_once("such as ").and_then(|(_, names)| names.split_once(" or "));
     let Some((one, other)) = names.filter(|_| !refused.success) else { panic!("{refused:?}") };
-    for (name, value) in [one, other].into_iter().zip(values) {
+    for (label, value) in [one, other].into_iter().zip(values) {
+        let (name, _) = label.split_once(" (members ").unwrap();
         assert_eq!(target.value(&["--revision", &revision, "--cluster", name]).await, value);
     }
 }

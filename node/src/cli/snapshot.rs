@@ -134,7 +134,7 @@ pub(super) struct RestoreArgs {
     #[arg(long = "restore-without-policy", aliases = ["without-policy", "no-policy", "skip-policy"])]
     without_policy: bool,
     /// Make clients notice the restore: their watches end, and they list again. The revision rises above those of all
-    /// earlier recoveries.
+    /// earlier recoveries in the same backups.
     #[arg(long)]
     notify_clients: bool,
     /// The new data directory, which must be missing or empty (default: NAME.etcd).
@@ -268,6 +268,12 @@ fn restore(arguments: &RestoreArgs) -> Result<RestoreSummary> {
         restore::into_new_dir(&config, &options, from, arguments.spelling())?
     };
     restored.report().iter().for_each(|line| super::say(line));
+    if options.has_automatic_bump && from.file.is_file() && !restore::is_plugin(&from.file) {
+        super::say(
+            "A snapshot tells nothing of later recoveries. If there was one, its revisions will be used again: \
+             instead, start the members with --restore-from and their --backup-to, or give a higher --bump-revision",
+        );
+    }
     Ok(restored)
 }
 

@@ -88,6 +88,14 @@ impl Branches {
         Some(earlier.filter(|other| own.has_flags_of(other)).max_by_key(|other| other.first_ms())?.id)
     }
 
+    /// The highest revision of an earlier cluster with the same flags, if the bump of this one has not passed it.
+    pub(in crate::backup) fn reused_revision(&self, id: u64) -> Option<i64> {
+        let own = self.get(id)?;
+        let began_at = own.parent.filter(|parent| parent.bump > 0)?.bumped_revision();
+        let earlier = self.iter().filter(|other| other.first_ms() < own.first_ms() && own.has_flags_of(other));
+        earlier.map(|other| other.newest.revision).max().filter(|highest| *highest > began_at)
+    }
+
     /// The oldest first.
     pub fn summaries(&self) -> Vec<BackupCluster> {
         let mut all = Vec::from_iter(self.iter().filter_map(|branch| self.summary(branch.id)));
@@ -171,6 +179,12 @@ mod tests {
         assert!(branches(&[FIRST, "b 1000000060 +h2+m2+f1+r2"]).defers_to(2, 1, 50), "an older build has restored");
         assert!(!branches(&[FIRST, "b 60 +h2+m2+f1+r2+p1-28-g0"]).defers_to(2, 1, 50), "both have written it");
         assert!(!branches(&["d 55 +h9+m9+f9+e1", SECOND]).defers_to(2, 9, 30), "staging is no parent");
+    }
+
+    #[test]
+    fn a_bump_that_falls_short_is_found() {
+        let all = branches(&[FIRST, SECOND, "c 1000000040 +h3+m3+f1+r3+p-28-g1"]);
+        assert_eq!([1, 2, 3].map(|id| all.reused_revision(id)), [None, None, Some(1_000_000_060)]);
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //! `--restore-from` has restored a second time.
 
 use kuorum_base::clock::date;
-use kuorum_base::{error, info};
+use kuorum_base::{error, info, warn};
 use kuorum_state::cluster::{ClusterId, MemberId};
 
 use super::BackupRunner;
@@ -29,6 +29,7 @@ pub(super) struct OwnFounding {
     pub(super) own_since_ms: u64,
     /// Whether a restore would take another cluster for the successor of this one. The next backup ends that.
     pub(super) is_overshadowed: bool,
+    has_reported_reuse: bool,
     verifiers: Verifiers,
 }
 
@@ -47,6 +48,15 @@ impl BackupRunner {
         let forced =
             self.state.forced_fork().and_then(|fork| Some(Parent { branch: Some(fork.parent), ..fork.point.bumped? }));
         self.own_founding.parent = listed.or(forced).or(self.deps.settings.restored_from);
+        if let Some(highest) = branches.reused_revision(self.listing.branch)
+            && !std::mem::replace(&mut self.own_founding.has_reported_reuse, true)
+        {
+            warn!(
+                "this cluster began below the revisions of an earlier one in its backup target: restart any client \
+                 that has run since then, or its watches miss events",
+                "backup-revision" = highest
+            );
+        }
 
         let mut lineage = Vec::new();
         for segment in branches.line(self.listing.branch) {

@@ -202,8 +202,11 @@ fn show_states(status: &ClusterStatusResponse) {
         let state = state_of(member);
         let untold = if member.is_reachable { "not told" } else { "no answer" };
         let phase = state.as_ref().map_or(untold, |state| phase_text(state.phase));
+        // It does not replay its WAL.
+        let or_later =
+            if state.as_ref().is_some_and(|state| state.phase == Phase::Excluded) { " or later" } else { "" };
         let figures = state.and_then(|state| state.data).map_or(["-"; 3].map(str::to_owned), |data| {
-            [data.last_term.to_string(), data.last_index.to_string(), data.revision.to_string()]
+            [data.last_term.to_string(), data.last_index.to_string(), format!("{}{or_later}", data.revision)]
         });
         [member.name.clone(), phase.to_owned()].into_iter().chain(figures).collect()
     };

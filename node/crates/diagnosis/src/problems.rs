@@ -545,7 +545,7 @@ fn of_shared_target(status: &ClusterStatusResponse) -> Option<Problem> {
     let text = "another cluster has written to the backup target at the same time, so a restore will not choose one";
     let advice = format!(
         "to restore this cluster, add --restore-cluster={name:x}; give the other one, such as a rehearsal, a \
-         --backup-to of its own"
+         --backup-to of its own; if it is the other site, check with `kuorum status` there that only one serves"
     );
     Some(problem(Note, "backup-shared", text, advice))
 }

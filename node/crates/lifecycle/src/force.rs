@@ -10,14 +10,14 @@ use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
 use kuorum_backup::backup::{self, ForcePoint};
 use kuorum_backup::parent::Parent;
-use kuorum_base::warn;
+use kuorum_base::{clock, warn};
 use kuorum_config::Config;
 use kuorum_state::apply::EntryOrigin;
 use kuorum_state::cluster::{Member, MemberChange, MemberId, Members};
 use kuorum_state::command::TXN_STACK_BYTES;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{LastApplied, StoreWriter};
-use kuorum_wal::{EntryKind, Log, LogEntry, Recovered, SnapshotMark};
+use kuorum_wal::{EntryKind, Index, Log, LogEntry, Recovered, SnapshotMark};
 
 use crate::dir::{BACKUP, Marker, MemberDir, known_peers};
 use crate::error::at;
@@ -43,11 +43,15 @@ pub(crate) fn run(config: &Config, mut data: DataDir, force: &Force<'_>) -> Resu
     let member_id = own.member;
     // Before anything changes.
     bumped(data.revision_max(), bump_revision)?;
+    // Only the members of that time have confirmed a feature level, so the earlier entries need them.
+    if let Some(addition) = own_addition(&data) {
+        data = replay(config, data, addition)?;
+    }
     add_logged_members(member_id, &data.members, &data.recovered, data.applied);
     check_is_member(member_id, &data.members)?;
     data.dir.write(Marker::Forcing, "")?;
     known_peers::record_forced_out(&data.dir, &data.members, member_id)?;
-    let history = History { last_force: role.forced_start(own, known), ..data.history() };
+    let history = History { last_force: role.forced_start(own, known, clock::unix_ms()), ..data.history() };
     known_peers::save_history(&data.dir, data.id, &history)?;
     if role == ForcedRole::Standby && !data.dir.has(Marker::FailedOver) {
         let others = Vec::from_iter(data.members.list().into_iter().filter(|member| member.id != member_id));
@@ -57,10 +61,12 @@ pub(crate) fn run(config: &Config, mut data: DataDir, force: &Force<'_>) -> Resu
     data.store.persist()?;
     blank_conf_changes(&mut data.log, &mut data.recovered, data.applied)?;
     if bump_revision > 0 {
-        data = thread::scope(|scope| {
-            let builder = thread::Builder::new().name("force".into()).stack_size(TXN_STACK_BYTES);
-            builder.spawn_scoped(scope, || bump(config, data, bump_revision))?.join().expect("a panic ends the process")
-        })?;
+        data = bump(config, data, bump_revision)?;
+    } else if known.revision > data.revision_max().0 {
+        warn!(
+            "clients may have seen higher revisions, and will miss events: restart with --notify-clients too",
+            "highest-revision" = known.revision
+        );
     }
     fork_backups(&data, &history, bump_revision)?;
     let mark = data.members.snapshot_mark(data.applied.index, data.applied.term);
@@ -174,18 +180,33 @@ pub fn drop_applied_entries(log: &mut Log, recovered: &mut Recovered, mark: Snap
     Ok(())
 }
 
-/// Applies the rest of the Raft log, and then raises the revision. The entries compare revisions, so they must come
-/// first.
-fn bump(config: &Config, mut data: DataDir, bump_revision: u64) -> Result<DataDir> {
-    let last = data.recovered.entries.last().map_or(data.applied.index, |entry| entry.index);
-    data.recovered.hard_state.commit = last.max(data.applied.index);
+/// The index of the entry that adds this member, if the store is older than that.
+fn own_addition(data: &DataDir) -> Option<Index> {
+    let adds_it = |entry: &&LogEntry| match MemberChange::decode(&entry.data) {
+        Ok(MemberChange::Add { id, .. }) => id == data.identity.member_id,
+        Ok(_) | Err(_) => false,
+    };
+    let unapplied = data.recovered.entries.iter().filter(|entry| entry.index > data.applied.index);
+    Some(unapplied.filter(|entry| entry.kind != EntryKind::Normal).find(adds_it)?.index)
+}
+
+/// Commits and applies the Raft log up to this index, on a stack that has room for nested transactions.
+fn replay(config: &Config, data: DataDir, last: Index) -> Result<DataDir> {
+    thread::scope(|scope| {
+        let builder = thread::Builder::new().name("force".into()).stack_size(TXN_STACK_BYTES);
+        builder.spawn_scoped(scope, || apply_through(config, data, last))?.join().expect("a panic ends the process")
+    })
+}
+
+fn apply_through(config: &Config, mut data: DataDir, last: Index) -> Result<DataDir> {
+    data.recovered.hard_state.commit = data.recovered.hard_state.commit.max(last).max(data.applied.index);
     data.log.append(&[], Some(&data.recovered.hard_state), true)?;
     let (mut applier, members) = recovery::applier(&data.store, data.writer, ttl_seconds_min(config))?;
     let first = data.applied.index.next();
-    for entry in data.recovered.entries.iter().filter(|entry| entry.index >= first) {
+    for entry in data.recovered.entries.iter().filter(|entry| (first..=last).contains(&entry.index)) {
         data.applied = LastApplied { index: entry.index, term: entry.term };
         let context =
-            || format!("--bump-revision: entry {} can't be applied; use `kuorum snapshot salvage`", entry.index);
+            || format!("--force-new-cluster: entry {} can't be applied; use `kuorum snapshot salvage`", entry.index);
         // A refusal is the outcome of the entry.
         drop(applier.apply(entry.clone(), EntryOrigin::Remote).with_context(context)?);
         if applier.is_batch_full() {
@@ -194,6 +215,14 @@ fn bump(config: &Config, mut data: DataDir, bump_revision: u64) -> Result<DataDi
     }
     applier.commit(data.applied)?;
     (data.writer, data.members) = (applier.into_writer(), members);
+    Ok(data)
+}
+
+/// Applies the rest of the Raft log, and then raises the revision. The entries compare revisions, so they must come
+/// first.
+fn bump(config: &Config, data: DataDir, bump_revision: u64) -> Result<DataDir> {
+    let last = data.recovered.entries.last().map_or(data.applied.index, |entry| entry.index);
+    let mut data = replay(config, data, last)?;
     let (from, to) = (data.writer.revision(), bumped(data.writer.revision(), bump_revision)?);
     data.writer.bump_revision(to);
     data.writer.commit(data.applied)?;

@@ -30,7 +30,8 @@ pub struct History {
 /// A start with `--force-new-cluster` that has dropped other members.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct ForcedStart {
-    /// Orders the forced starts of a history. It is above that of each one that the survivor knew of.
+    /// Orders the forced starts of a history. It is above that of each one that the survivor knew of. It is also at
+    /// least the Unix time in milliseconds, which orders two starts that knew nothing of each other.
     pub generation: u64,
     pub survivor: MemberId,
     /// Whether the other side stops even if it has a quorum: the survivor was a standby, or had been excluded.

@@ -65,6 +65,10 @@ async fn refusal(member: &mut Member) -> String {
     member.log().lines().last().unwrap().to_owned()
 }
 
+async fn waits_as_excluded(member: &Member) {
+    until(member, |status| problem(status, "member-waiting").to_string().contains("stays out of Raft")).await;
+}
+
 async fn put(member: &Member, value: &str) -> i64 {
     member.client().put_for_sure(kv::put("k", value.to_owned())).await;
     member.client().kv.range(kv::get("k")).await.unwrap().into_inner().header.unwrap().revision
@@ -89,13 +93,13 @@ async fn a_lone_voter_that_only_the_standby_can_dial_closes_its_connections() {
 
     pair.to_voter.set(Link::Up);
     while let Ok(Some(_)) = hang::timeout(Duration::from_secs(60), watch.message()).await.unwrap() {}
-    until(&pair.voter, |status| listed(status, "n1")["state"] == "excluded").await;
+    waits_as_excluded(&pair.voter).await;
     check_stay_out(std::slice::from_ref(&pair.voter)).await;
 
     pair.set(Link::Cut);
     pair.voter.kill();
     pair.voter.start();
-    until(&pair.voter, |status| listed(status, "n1")["state"] == "excluded").await;
+    waits_as_excluded(&pair.voter).await;
 }
 
 #[tokio::test]
@@ -153,8 +157,47 @@ async fn a_failover_is_undone_and_done_again_with_new_revisions() {
     pair.fail_over().await;
     check_watch_ends(&pair.standby, put(&pair.voter, "unaware").await).await;
     pair.set(Link::Up);
-    until(&pair.voter, |status| listed(status, "n1")["state"] == "excluded").await;
+    waits_as_excluded(&pair.voter).await;
     put(&pair.standby, "second site").await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_voter_that_has_never_heard_of_the_failover_undoes_it() {
+    let mut pair = Pair::started(&[]).await;
+    // Neither store has the other member yet.
+    add_force(&mut pair.voter);
+    add_force(&mut pair.standby);
+    pair.standby.start_ready().await;
+    let found = until(&pair.standby, |status| problem(status, "failed-over").is_object()).await;
+    assert!(listed(&found, "standby")["level"].as_u64() > Some(0), "{found}");
+    let seen = put(&pair.standby, "second site").await;
+    pair.standby.kill();
+
+    pair.voter.start_ready().await;
+    check_watch_ends(&pair.voter, seen).await;
+    pair.standby.start();
+    check_stay_out(std::slice::from_ref(&pair.standby)).await;
+    put(&pair.voter, "first site").await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_failover_from_the_kept_copy_learns_of_the_first_from_a_former_voter() {
+    let mut pair = Pair::started(&[]).await;
+    pair.voter.kill();
+    add_force(&mut pair.standby);
+    let kept = pair.standby.home().join("kept");
+    assert!(shell(&pair.standby, &format!("cp -a {} {}", pair.standby.data_dir().display(), kept.display())).success);
+    pair.standby.start_ready().await;
+    let seen = put(&pair.standby, "first attempt").await;
+    pair.voter.start();
+    check_stay_out(std::slice::from_ref(&pair.voter)).await;
+
+    pair.standby.kill();
+    pair.standby.set_data_dir(kept);
+    pair.standby.start_ready().await;
+    check_watch_ends(&pair.standby, seen).await;
 }
 
 #[tokio::test]

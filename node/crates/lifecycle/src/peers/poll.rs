@@ -161,7 +161,9 @@ impl Asker<'_> {
         let data = state.data.filter(|_| state.phase == Phase::Excluded)?;
         let is_own = |text: &String| self.config.cluster.advertise_peer_urls.iter().any(|own| own.text() == text);
         let lists_it = data.members.iter().flat_map(|member| &member.peer_urls).any(is_own);
-        lists_it.then_some(PeerAnswer::Holding(data.history.cluster, state.high_water))
+        // A forced start needs its revision in any case. After a crash, its store may lack the newest members.
+        (lists_it || self.config.cluster.force_new)
+            .then_some(PeerAnswer::Holding(data.history.cluster, state.high_water))
     }
 
     /// Reads the answer of a member without data, and checks who gave it. A stale DNS record may lead to any pod.

@@ -79,13 +79,11 @@ impl ForcedRole {
     }
 
     /// The last forced start of the history once this member is forced.
-    pub fn forced_start(self, own: &OwnData, known: HighWater) -> Option<ForcedStart> {
+    pub fn forced_start(self, own: &OwnData, known: HighWater, unix_ms: u64) -> Option<ForcedStart> {
         if self == Self::Alone {
             return own.history.last_force;
         }
-        // An excluded member knows of one more, even if nobody has told it the generation.
-        let at_least = own.history.generation().saturating_add(u64::from(self == Self::Excluded));
-        let generation = known.generation.max(at_least).saturating_add(1);
+        let generation = known.generation.max(own.history.generation()).saturating_add(1).max(unix_ms);
         Some(ForcedStart { generation, survivor: own.member, fences: self.fences() })
     }
 }

@@ -63,7 +63,10 @@ impl Sites {
     /// A healthy quorum stops only by an operator's act.
     pub(super) fn check_may_stop(&self, number: usize) -> Result<(), Violation> {
         let own = self.data(number).log;
-        let is_ordered_fence = |log: &Log| log.is_ordered && log.history.last_force.is_some_and(|force| force.fences);
+        let fences = |log: &Log| log.history.last_force.is_some_and(|force| force.fences);
+        let undoes_it =
+            |log: &Log| fences(&self.logs[own]) && log.history.last_force > self.logs[own].history.last_force;
+        let is_ordered_fence = |log: &Log| log.is_ordered && (fences(log) || undoes_it(log));
         // An older failover still stops a side that was forced in ignorance of it.
         let mut others = (0..self.logs.len()).filter(|log| *log != own && !self.logs[own].replaces.contains(log));
         if self.has_quorum(number) && !others.any(|log| is_ordered_fence(&self.logs[log])) {

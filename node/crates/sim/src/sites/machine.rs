@@ -250,7 +250,7 @@ impl Sites {
             data.history.removed.push(seat.id);
             data.failed_over_from.extend((role == ForcedRole::Standby).then_some(seat.machine));
         }
-        data.history.last_force = role.forced_start(&own, machine.high_water);
+        data.history.last_force = role.forced_start(&own, machine.high_water, self.now_ms);
         data.seats = vec![Seat { id: data.id, machine: number, is_standby: false }];
         data.revision += bump.revisions().cast_signed();
         data.dropped = None;

@@ -45,7 +45,8 @@ async fn a_script_that_throws_needs_force_keeps_the_history_and_is_seen_from_eve
     ask(member, &["activate", "keep-week", "--force"]).json();
     let says_why = |text: String| why.iter().all(|words| text.contains(words));
     for member in &cluster.members {
-        eventually!(says_why(metrics(member)), "no alert on {}", member.name);
+        eventually!(metrics(member).contains(why[1]), "no alert on {}", member.name);
+        assert!(!metrics(member).contains(why[0]), "anybody may read the metrics");
         for command in [&["status"][..], &["plugin", "list"], &["plugin", "inspect", "keep-week"]] {
             let words = [command, &["--endpoints", &member.endpoint()]].concat().join(" ");
             eventually!(says_why(run_with(&[], &Vec::from_iter(words.split(' '))).out), "{words} hides it");
@@ -53,7 +54,7 @@ async fn a_script_that_throws_needs_force_keeps_the_history_and_is_seen_from_eve
     }
     assert!(!status_of(member).contains("have taken over"));
     ask(member, &["rollback", "keep-week"]).json();
-    eventually!(!says_why(metrics(member)), "the alert stays");
+    eventually!(!metrics(member).contains(why[1]), "the alert stays");
     let old = cluster.client(0).kv.range(pb::RangeRequest { revision, ..kv::get("k") }).await.unwrap();
     assert_eq!(old.into_inner().kvs[0].value, "old");
 }
@@ -87,7 +88,7 @@ async fn status_tells_when_the_flags_take_over_and_when_a_write_passes_unchecked
 #[ignore = "slow"]
 async fn requests_that_break_a_guard_fail_alone() {
     let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
-    let throws = recipe("team-label").replace("return { deny: error.message };", "throw error;");
+    let throws = recipe("team-label").replace("catch {", "catch (error) { throw error;");
     load_script(&cluster, 0, &throws, &[]).json();
     ask(&cluster.members[0], &["activate", "team-label"]).json();
     let key = "/registry/deployments/shop/web";

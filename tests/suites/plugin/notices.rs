@@ -104,7 +104,8 @@ async fn a_webhook_gets_each_change_of_quota_forecast_once() {
     assert!(mock.asked().is_empty());
 
     run(&cluster, "activate");
-    eventually!(metrics(&cluster.members[0]).contains("it answers with the status 500"), "the failure is hidden");
+    eventually!(metrics(&cluster.members[0]).contains(r#"kind="notices""#), "the failure is hidden");
+    assert!(inspected(&cluster, 0, "quota-forecast").to_string().contains("it answers with the status 500"));
     status.store(204, Ordering::SeqCst);
     cluster.members[0].wait_for_log("posted a notice");
     let posts = mock.asked().len();

@@ -31,7 +31,7 @@ mod timeline;
 pub use self::assessment::{Observation, assess, assess_states, reassess, unreached_member};
 pub use self::backup_lag::{is_target_unlisted, unsaved_age_ms};
 pub use self::codes::CODES;
-pub use self::plugin_problems::{KeyVisibility, failing_plugins};
+pub use self::plugin_problems::failing_plugins;
 pub use self::quorum::commits_writes;
 pub use self::reporting::{OpenProblem, ProblemChange, open_problems, reported_problems};
 pub use self::sentences::sentence_of;

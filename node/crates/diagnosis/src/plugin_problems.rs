@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use kuorum_base::clock::date;
 use kuorum_base::command::{Command, PluginAction};
 use kuorum_base::metrics::FailingPlugin;
-use kuorum_plugin_host::{DELIVERY, PREPARATION};
+use kuorum_plugin_host::{DELIVERY, public_failure};
 use kuorum_proto::kuorum::v1::Severity::{Critical, Note, Warning};
 use kuorum_proto::kuorum::v1::{
     ClusterStatusResponse, MemberReport, MemberStatus, PluginCallFailure, PluginHealth, PluginMode, PluginStanding,
@@ -18,14 +18,6 @@ use crate::remedies::Remedies;
 
 /// How long a guard's failure is shown while it answers other requests.
 const GUARD_NOTE_MS: u64 = 600_000;
-
-/// Who may read the keys of the store.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum KeyVisibility {
-    /// Authentication is off.
-    Public,
-    ByPermission,
-}
 
 struct Subject<'a> {
     remedies: &'a Remedies<'a>,
@@ -48,9 +40,8 @@ pub(crate) fn find(remedies: &Remedies<'_>, report: &MemberReport) -> Vec<Proble
         .collect()
 }
 
-/// The ongoing failures of enforced plugins, for `/metrics`. Anybody may read that, so a text that may quote a request,
-/// the configuration, or a key that needs a permission, is reduced to its place in the source.
-pub fn failing_plugins(status: &ClusterStatusResponse, visibility: KeyVisibility) -> BTreeSet<FailingPlugin> {
+/// The ongoing failures of enforced plugins, for `/metrics`, which anybody may read.
+pub fn failing_plugins(status: &ClusterStatusResponse) -> BTreeSet<FailingPlugin> {
     let mut all = BTreeSet::new();
     for policy in status.policies.iter().filter(|policy| policy.mode() == PluginMode::Enforce) {
         let standings = status.members.iter().filter_map(|member| standing_of(member.report.as_ref()?, policy));
@@ -58,22 +49,12 @@ pub fn failing_plugins(status: &ClusterStatusResponse, visibility: KeyVisibility
             for PluginCallFailure { kind, text, .. } in
                 standing.call_failures.iter().filter(|failure| failure.is_ongoing)
             {
-                let is_private = kind == "admission"
-                    || kind == PREPARATION
-                    || (visibility == KeyVisibility::ByPermission && !standing.kv_read_asked.is_empty());
-                let error = if is_private { place_of(&policy.name, text) } else { text.clone() };
+                let error = public_failure(&policy.name, text);
                 all.insert(FailingPlugin { plugin: policy.name.clone(), kind: kind.clone(), error });
             }
         }
     }
     all
-}
-
-fn place_of(plugin: &str, text: &str) -> String {
-    let line =
-        text.split_once(&format!("{plugin}.js:")).and_then(|(_, rest)| rest.split(':').next()?.parse::<u32>().ok());
-    line.map_or_else(|| "an error".to_owned(), |line| format!("an error at {plugin}.js:{line}"))
-        + ", which kuorum plugin inspect shows"
 }
 
 fn standing_of<'a>(report: &'a MemberReport, policy: &PolicyStatus) -> Option<&'a PluginStanding> {

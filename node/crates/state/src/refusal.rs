@@ -177,8 +177,17 @@ pub enum DenialCode {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NoVerdict {
     pub plugin: String,
-    /// `None` while this member is still preparing the plugin.
+    /// The failure as the client sees it. `None` while this member is still preparing the plugin.
     pub failure: Option<String>,
+    /// The failure's own text, which may quote data that the client must not read.
+    pub details: Option<String>,
+}
+
+impl NoVerdict {
+    /// Lets the client see the details. Only for root.
+    pub fn reveal(&mut self) {
+        self.failure.clone_from(&self.details);
+    }
 }
 
 impl From<query::BadRevision> for Refusal {

@@ -223,6 +223,12 @@ async fn checked(
     Ok(Authorization { users: Some(users), author })
 }
 
+/// Whether the caller is root, by local state. Everybody is while authentication is off.
+pub(super) fn is_root(node: &Node, caller: &Caller) -> bool {
+    let users = node.users.auth.view();
+    identify(node, caller, &users, TokenUse::Check).is_ok_and(|author| users.check_root(&author).is_ok())
+}
+
 /// The caller's user name, for the audit log. `None` for a JWT that is not verified yet.
 pub(crate) fn name_of(node: &Node, caller: &Caller) -> Option<String> {
     known_name(node, caller, TokenUse::Refresh)

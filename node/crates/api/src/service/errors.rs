@@ -183,7 +183,7 @@ fn denial_code(code: DenialCode) -> Code {
     }
 }
 
-fn no_verdict_text(NoVerdict { plugin, failure }: &NoVerdict) -> String {
+fn no_verdict_text(NoVerdict { plugin, failure, .. }: &NoVerdict) -> String {
     match failure {
         Some(failure) => format!("kuorum: plugin {plugin}, which is enforced, did not answer: {failure}"),
         None => format!("kuorum: plugin {plugin}, which is enforced, is not ready on this member yet"),

@@ -19,7 +19,7 @@ use futures::future::join_all;
 use kuorum_base::clock::{now_ms, unix_ms};
 use kuorum_base::copy;
 use kuorum_base::{files, metrics};
-use kuorum_diagnosis::{KeyVisibility, Observation};
+use kuorum_diagnosis::Observation;
 pub(super) use kuorum_lifecycle::advice::label;
 use kuorum_lifecycle::member_state::Phase;
 use kuorum_plugin_host::LastBackup;
@@ -139,8 +139,7 @@ fn publish(node: &Node, status: &ClusterStatusResponse) {
     let standbys = status.members.iter().filter(|member| member.is_standby);
     let lag_ms = standbys.map(|member| member.standby_lag_ms.unwrap_or_else(|| node.monitor.known_for_ms(member.id)));
     metrics::get().set_standby_lag(Duration::from_millis(lag_ms.max().unwrap_or(0)).as_secs_f64());
-    let visibility = if node.users.auth.is_enabled() { KeyVisibility::ByPermission } else { KeyVisibility::Public };
-    metrics::get().set_failing_plugins(kuorum_diagnosis::failing_plugins(status, visibility));
+    metrics::get().set_failing_plugins(kuorum_diagnosis::failing_plugins(status));
 }
 
 fn member_status(MemberAnswer { member, is_reachable, build, report }: MemberAnswer) -> MemberStatus {

@@ -109,6 +109,12 @@ pub(super) async fn propose(node: &Arc<Node>, caller: &Arc<Caller>, write: Write
                 }
                 break Refusal::OverLimit(over);
             }
+            Err(Refusal::NoVerdict(mut no_verdict)) if no_verdict.failure.is_some() => {
+                if authorization::is_root(node, caller) {
+                    no_verdict.reveal();
+                }
+                break Refusal::NoVerdict(no_verdict);
+            }
             Err(refusal) => match Box::pin(retries.on_refusal(node, refusal, versions)).await {
                 Ok(()) => {}
                 Err(refusal) => break refusal,

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use kuorum_base::info;
 use kuorum_plugin_host::{
     AdmissionInput, AdmissionResult, Code, Impact, Op, PluginFailure, PolicyKind, PreparedPlugin, Verdict,
+    public_failure,
 };
 use kuorum_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, ReadSetEntry, TxnRequest, request_op};
 use kuorum_proto::kuorum::v1::{DeleteBound, LeaseTtl};
@@ -23,7 +24,7 @@ use kuorum_state::refusal::{Denial, DenialCode, NoVerdict, Refusal};
 use super::tail::Broadcaster;
 use super::{ActivePlugin, Enforcement, PluginTable, Readiness};
 
-/// How many characters of a plugin's failure a client sees.
+/// How many characters of a plugin's failure root sees in a refusal.
 const FAILURE_SHOWN_CHARS_MAX: usize = 256;
 /// Why a plugin in shadow mode was skipped.
 const SKIPPED: &str = "it may take long, and others would have to wait for it";
@@ -259,7 +260,7 @@ impl PluginTable {
             Readiness::Ready(prepared) => prepared,
             Readiness::Failed(failure) => {
                 broadcaster.send_failure(plugin, input, plugin.fails_open(), failure);
-                return if plugin.fails_open() { Ok(()) } else { Err(no_verdict(plugin, Some(failure.to_owned()))) };
+                return if plugin.fails_open() { Ok(()) } else { Err(failed(plugin, failure, failure.to_owned())) };
             }
             Readiness::Preparing | Readiness::Retrying(_)
                 if plugin.fails_open() && (caller.has_waited || plugin.unready_for() > caller.timeout) =>
@@ -267,7 +268,7 @@ impl PluginTable {
                 broadcaster.send_failure(plugin, input, true, "it is not ready on this member yet");
                 return Ok(());
             }
-            Readiness::Preparing | Readiness::Retrying(_) => return Err(no_verdict(plugin, None)),
+            Readiness::Preparing | Readiness::Retrying(_) => return Err(not_ready(plugin)),
         };
         let outcome = self.call_enforced(plugin, prepared, input, caller.site);
         if outcome == Err(PluginFailure::StartsSlowly) {
@@ -306,8 +307,9 @@ impl PluginTable {
             }
             Err(failure) => {
                 prepared.counts().refused_unchecked.increment(1);
-                let brief: String = failure.brief().chars().take(FAILURE_SHOWN_CHARS_MAX).collect();
-                Err(no_verdict(plugin, Some(brief + &failure.value_remark(input.ops))))
+                let text = failure.brief();
+                let shown: String = text.chars().take(FAILURE_SHOWN_CHARS_MAX).collect();
+                Err(failed(plugin, &text, shown + &failure.value_remark(input.ops)))
             }
         }
     }
@@ -408,6 +410,11 @@ fn denial_code(code: Code) -> DenialCode {
     }
 }
 
-fn no_verdict(plugin: &ActivePlugin, failure: Option<String>) -> Refusal {
-    Refusal::NoVerdict(Box::new(NoVerdict { plugin: plugin.name.clone(), failure }))
+fn not_ready(plugin: &ActivePlugin) -> Refusal {
+    Refusal::NoVerdict(Box::new(NoVerdict { plugin: plugin.name.clone(), failure: None, details: None }))
+}
+
+fn failed(plugin: &ActivePlugin, text: &str, details: String) -> Refusal {
+    let failure = Some(public_failure(&plugin.name, text));
+    Refusal::NoVerdict(Box::new(NoVerdict { plugin: plugin.name.clone(), failure, details: Some(details) }))
 }

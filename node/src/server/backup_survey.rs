@@ -11,7 +11,7 @@ use kuorum_backup::backup::{
 use kuorum_base::clock::date;
 use kuorum_base::warn;
 use kuorum_config::Config;
-use kuorum_lifecycle::plan::Backups;
+use kuorum_lifecycle::plan::{Backups, FoundBackups};
 use kuorum_lifecycle::restore::Restored;
 use kuorum_plugin_host::PreparedPlugin;
 use kuorum_policy_file::initial::InitialPolicies;
@@ -148,11 +148,9 @@ fn list_with_timeout(
 }
 
 fn describe(place: &str, wanted: Wanted<'_>, found: BackupSurvey) -> Option<Backups> {
-    let summary = |OwnBackups { revision, taken_ms, .. }, label: String| {
-        format!(
-            "{place} has revision {revision} from {}, which --restore-cluster={label} selects",
-            date::exact(taken_ms)
-        )
+    let summary = |OwnBackups { revision, taken_ms, .. }, label: String| FoundBackups {
+        place: place.to_owned(),
+        newest: format!("revision {revision} from {}, which --restore-cluster={label} selects", date::exact(taken_ms)),
     };
     match (found, wanted) {
         (BackupSurvey::Own(own, label), Wanted::OfFounders(_)) => Some(Backups::Own(summary(own, label))),

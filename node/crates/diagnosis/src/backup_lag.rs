@@ -28,7 +28,7 @@ pub fn unsaved_age_ms(status: &ClusterStatusResponse) -> Option<u64> {
 
 /// Whether members have a backup target, and none has listed it yet. The target may then have any backups.
 pub fn is_target_unlisted(status: &ClusterStatusResponse) -> bool {
-    let is_unlisted = |member| state_of(member).is_some_and(|state| state.backups == Some(BackupReach::Unknown));
+    let is_unlisted = |member| state_of(member).is_some_and(|state| state.backup_reach() == Some(BackupReach::Unknown));
     reports(status).next().is_some() && reports(status).all(|(member, _)| is_unlisted(member))
 }
 

@@ -18,6 +18,8 @@ const NOTIFY_FLAG: &str = "--notify-clients";
 /// The same for an older build.
 const BUMP_FLAGS: &str = "--bump-revision=1000000000 --mark-compacted";
 const MOVED_SUFFIX: &str = ".before-restore";
+/// With authentication on, a member tells its target only to root, who can't log in without a quorum.
+const HIDDEN_TARGET: &str = "the cluster's backup target (see --backup-to or its plugin)";
 const EMPTY_TARGET: &str =
     " (the backup target has no backups of this cluster: if it had some, mount or repair it first, and ask again)";
 const MOUNT: &str =
@@ -298,6 +300,9 @@ fn verify_text(name: &str, backups: &BackupEnd) -> String {
         BackupSource::Plugin(plugin) => {
             format!("run `kuorum backup verify` with the component and the settings of {plugin}")
         }
+        BackupSource::Hidden => {
+            format!("run `kuorum backup verify` with {HIDDEN_TARGET}, and for encrypted backups with --identity")
+        }
     };
     let key = if backups.is_encrypted { ", with the file of the secret age key in --identity" } else { "" };
     format!(
@@ -329,6 +334,10 @@ fn restore_text(survivor: &Survivor, state: &MemberState, backups: &BackupEnd, f
         BackupSource::Plugin(plugin) => format!(
             "`{flags}`{IN_FILE}, with the component of the plugin {plugin} in --restore-from, and with its policy file \
              in --restore-settings"
+        ),
+        BackupSource::Hidden => format!(
+            "`{flags}`{IN_FILE}, with {HIDDEN_TARGET} in --restore-from, and for encrypted backups with \
+             --restore-identity"
         ),
     };
     let key = if backups.is_encrypted { ", and with the file of the secret age key in --restore-identity" } else { "" };

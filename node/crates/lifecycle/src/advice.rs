@@ -128,7 +128,7 @@ pub fn advise(states: &[MemberState]) -> Advice {
 fn compare_backups(survivor: &DataSummary, holders: &[Holder<'_>]) -> Comparison {
     let related = holders.iter().filter(|holder| holder.data.history.relation(&survivor.history) != Relation::Other);
     let has_empty_target = related.clone().any(|holder| holder.state.has_empty_target);
-    let told = Vec::from_iter(related.filter_map(|holder| holder.state.backups.as_ref()));
+    let told = Vec::from_iter(related.filter_map(|holder| holder.state.backup_reach()));
     let ends = told.iter().filter_map(|reach| match reach {
         BackupReach::Until(end) => Some(end),
         BackupReach::Unknown => None,
@@ -137,7 +137,7 @@ fn compare_backups(survivor: &DataSummary, holders: &[Holder<'_>]) -> Comparison
         Some(end) if end.index > survivor.last_index && end.revision > survivor.revision => {
             Comparison::Ahead(end.clone())
         }
-        _ if told.contains(&&BackupReach::Unknown) => Comparison::Unknown,
+        _ if told.contains(&BackupReach::Unknown) => Comparison::Unknown,
         _ if has_empty_target => Comparison::EmptyTarget,
         Some(_) => Comparison::NotAhead,
         None => Comparison::NoBackups,

@@ -37,6 +37,9 @@ pub struct MemberState {
     /// How far its backups reach. `None` if it takes none, does not run, or runs a build that does not tell.
     #[serde(default)]
     pub backups: Option<BackupReach>,
+    /// Replaces `backups` on an open route, see [`MemberState::hide_backup_target`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hidden_backups: Option<HiddenBackups>,
     /// Whether it has listed its target, and found no backup of its history. Older builds refuse a new [`BackupReach`].
     #[serde(default)]
     pub has_empty_target: bool,
@@ -113,6 +116,16 @@ pub enum BackupSource {
     /// A path, or the URL of `--backup-to`.
     Directory(String),
     Plugin(String),
+    /// The member has told neither the place, nor whether the backups are encrypted. Never sent.
+    Hidden,
+}
+
+/// A [`BackupEnd`] without its target.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct HiddenBackups {
+    revision: i64,
+    index: u64,
+    history: u64,
 }
 
 impl MemberState {
@@ -129,6 +142,21 @@ impl MemberState {
 
     pub fn has_url_of(&self, peer_urls: &[String]) -> bool {
         self.peer_urls.iter().any(|url| peer_urls.contains(url))
+    }
+
+    /// Leaves only how far the backups reach. To older builds, that is then unknown.
+    pub fn hide_backup_target(&mut self) {
+        if let Some(BackupReach::Until(BackupEnd { revision, index, history, .. })) = self.backups {
+            self.hidden_backups = Some(HiddenBackups { revision, index, history });
+            self.backups = Some(BackupReach::Unknown);
+        }
+    }
+
+    /// How far the backups reach, whether or not their target is hidden.
+    pub fn backup_reach(&self) -> Option<BackupReach> {
+        let Some(HiddenBackups { revision, index, history }) = self.hidden_backups else { return self.backups.clone() };
+        let source = BackupSource::Hidden;
+        Some(BackupReach::Until(BackupEnd { revision, index, history, source, is_encrypted: false }))
     }
 
     /// The state for a caller who has not logged in. A finding about corrupt data may quote keys.
@@ -277,6 +305,18 @@ impl SharedMemberState {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn hidden_backups_still_tell_how_far_they_reach() {
+        let source = BackupSource::Directory("/secret".into());
+        let end = BackupEnd { revision: 5, index: 9, history: 1, source, is_encrypted: false };
+        let mut state = MemberState { backups: Some(BackupReach::Until(end.clone())), ..MemberState::default() };
+        state.hide_backup_target();
+        let told = state.to_json();
+        assert!(!told.contains("secret") && !told.contains("encrypted"), "{told}");
+        let read: MemberState = serde_json::from_str(&told).unwrap();
+        assert_eq!(read.backup_reach(), Some(BackupReach::Until(BackupEnd { source: BackupSource::Hidden, ..end })));
+    }
 
     #[test]
     fn no_finding_reaches_a_caller_without_a_login() {

@@ -39,7 +39,7 @@ pub use self::blocker::{Blocker, DirNames};
 pub use self::forced_bump::{ForcedBump, high_water_of};
 pub use self::forcing::{Caller, ForceAttempt, ForceFlag, ForcedRole};
 pub use self::situation::{
-    Backups, ClusterView, Directory, Flags, FounderSlot, OwnData, Peer, PeerAnswer, Shortage, Situation,
+    Backups, ClusterView, Directory, Flags, FoundBackups, FounderSlot, OwnData, Peer, PeerAnswer, Shortage, Situation,
 };
 use crate::history::{History, Relation};
 
@@ -375,8 +375,8 @@ fn join_by_itself(situation: &Situation<'_>, has_agreed: bool) -> Plan {
 fn beside_backups(backups: &Backups) -> Option<Blocker> {
     match backups {
         _ if is_enabled(Failpoint::FoundingBesideBackups) => None,
-        Backups::Own(summary) => Some(Blocker::OwnBackups { summary: summary.clone() }),
-        Backups::AheadOfRestore(summary) => Some(Blocker::StaleRestore { summary: summary.clone() }),
+        Backups::Own(found) => Some(Blocker::OwnBackups(found.clone())),
+        Backups::AheadOfRestore(found) => Some(Blocker::StaleRestore(found.clone())),
         Backups::Unreadable(reason) => Some(Blocker::UnreadableBackups { reason: reason.clone() }),
         Backups::None => None,
     }

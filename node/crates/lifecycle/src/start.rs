@@ -327,10 +327,11 @@ impl Start<'_> {
             inspection.close();
             waiting_phase(&inspection.directory)
         };
-        let obstacle = blocker.obstacle(&MemberDir::of(self.parts.config).names());
+        let names = MemberDir::of(self.parts.config).names();
         if !matches!(blocker, Blocker::Founders { answers, caller: None } if answers.is_empty()) {
-            self.log.say_with_remedy(blocker.headline(), &obstacle);
+            self.log.say_with_remedy(blocker.headline(), &blocker.obstacle(&names));
         }
+        let obstacle = blocker.without_backup_target().obstacle(&names);
         self.parts.state.update(|state| (state.phase, state.obstacle) = (phase, Some(obstacle)));
         let is_unreadable = matches!(inspection.directory, Directory::Unreadable { .. });
         std::thread::sleep(if is_unreadable { READ_RETRY_DELAY } else { POLL_INTERVAL });

@@ -136,7 +136,7 @@ impl Reception {
     fn state(&self) -> MemberState {
         let Some(node) = self.node.get() else { return self.published.get() };
         let knows_leader = node.consensus.status().leader.is_some();
-        own_state::in_phase(node, if knows_leader { Phase::Starting } else { Phase::NoLeader })
+        own_state::for_open_route(node, if knows_leader { Phase::Starting } else { Phase::NoLeader })
     }
 }
 

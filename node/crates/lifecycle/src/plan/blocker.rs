@@ -4,7 +4,7 @@ use kuorum_base::command::Command;
 use kuorum_base::files::pinned;
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 
-use super::situation::Shortage;
+use super::situation::{FoundBackups, Shortage};
 use crate::member_state::Obstacle;
 
 const REBUILD: &str = "`kuorum member rebuild` with the flags that it is started with";
@@ -31,12 +31,8 @@ pub enum Blocker {
     NoLeader {
         answers: String,
     },
-    OwnBackups {
-        summary: String,
-    },
-    StaleRestore {
-        summary: String,
-    },
+    OwnBackups(FoundBackups),
+    StaleRestore(FoundBackups),
     /// This member has no data, and the member at this URL has it in another cluster.
     ListedElsewhere {
         url: String,
@@ -155,6 +151,19 @@ impl Blocker {
         }
     }
 
+    /// The blocker as open routes tell it. A member without data can't know whether its cluster has authentication, so
+    /// only its log says where the backups are.
+    pub(crate) fn without_backup_target(&self) -> Self {
+        let mut public = self.clone();
+        if let Self::OwnBackups(found) | Self::StaleRestore(found) = &mut public {
+            found.place = "its backup target".to_owned();
+        }
+        if let Self::UnreadableBackups { reason } = &mut public {
+            *reason = "its backup target can't be read, and its log says why".to_owned();
+        }
+        public
+    }
+
     /// The reason and the remedy in one line.
     pub fn text(&self, names: &DirNames) -> String {
         let Obstacle { reason, remedy, .. } = self.obstacle(names);
@@ -171,10 +180,12 @@ impl Blocker {
                 if reasons.is_empty() { "no founder has data".to_owned() } else { reasons.join("; ") }
             }
             Self::NoLeader { answers } => format!("no leader with a quorum adds it: {answers}"),
-            Self::OwnBackups { summary } => format!("no member has data, but this cluster has backups: {summary}"),
-            Self::StaleRestore { summary } => format!(
+            Self::OwnBackups(FoundBackups { place, newest }) => {
+                format!("no member has data, but this cluster has backups: {place} has {newest}")
+            }
+            Self::StaleRestore(FoundBackups { place, newest }) => format!(
                 "{dir} has no data, and --restore-from would bring back an old state: this cluster was restored \
-                 before, and {summary}"
+                 before, and {place} has {newest}"
             ),
             Self::ListedElsewhere { url, others, .. } => format!(
                 "{dir} has no data, and the member at {url} has this one in its cluster {others}: a founding would \
@@ -280,11 +291,11 @@ impl Blocker {
             Self::NoLeader { .. } => {
                 "start the members that have data; `kuorum status` guides through a lost quorum".into()
             }
-            Self::OwnBackups { .. } => "if the volumes are not mounted, mount them. If they are lost, start all \
+            Self::OwnBackups(_) => "if the volumes are not mounted, mount them. If they are lost, start all \
                 members with --restore-from. For an empty cluster, give all members a new --initial-cluster-token, or \
                 move the backups away"
                 .into(),
-            Self::StaleRestore { .. } => {
+            Self::StaleRestore(_) => {
                 "if the volume is only not mounted, mount it. For the newest data, name those backups in \
                 --restore-from, and remove --restore-time, --restore-revision and any earlier --restore-cluster. To go \
                 back to the old state a second time, give all members a new --initial-cluster-token"

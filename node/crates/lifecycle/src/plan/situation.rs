@@ -197,12 +197,18 @@ pub enum FounderSlot {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Backups {
     None,
-    /// The text names the place, and the newest backup.
-    Own(String),
-    /// The cluster was restored before, and has later backups than `--restore-from`. The text names them.
-    AheadOfRestore(String),
+    Own(FoundBackups),
+    /// The cluster was restored before, and has later backups than `--restore-from`.
+    AheadOfRestore(FoundBackups),
     /// The text names the place, and the error.
     Unreadable(String),
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct FoundBackups {
+    pub place: String,
+    /// Names the newest backup.
+    pub newest: String,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]

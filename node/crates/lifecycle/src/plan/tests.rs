@@ -152,7 +152,7 @@ fn a_read_error_counts_as_corruption_only_if_it_lasts() {
 
 #[test]
 fn no_empty_cluster_is_founded_beside_its_backups() {
-    let (all_wait, backups) = ([waiting(true), waiting(true)], Backups::Own("revision 51".into()));
+    let (all_wait, backups) = ([waiting(true), waiting(true)], Backups::Own(FoundBackups::default()));
     assert_eq!(check(&EMPTY, &AUTO, &all_wait), Plan::Agree);
     assert_eq!(check(&Directory::Empty { has_agreed: true }, &AUTO, &all_wait), Plan::Found);
     for has_agreed in [false, true] {
@@ -167,7 +167,7 @@ fn no_empty_cluster_is_founded_beside_its_backups() {
 
 #[test]
 fn no_old_state_is_restored_beside_its_later_backups() {
-    let ahead = Backups::AheadOfRestore("revision 51".into());
+    let ahead = Backups::AheadOfRestore(FoundBackups::default());
     for flags in [PLAIN, AUTO].map(|flags| Flags { restores: true, ..flags }) {
         let planned = plan_with(&Directory::Empty { has_agreed: true }, &flags, &[waiting(true)], &ahead, None);
         assert!(needs_backups(&EMPTY, &flags, &[]) && matches!(planned, Plan::Wait(Blocker::StaleRestore { .. })));
@@ -356,4 +356,14 @@ fn a_failover_needs_ten_seconds_without_a_sign_of_the_voters() {
     assert_eq!([attempt(9_999, None), attempt(12_000, Some(9_999))], [wait.clone(), wait]);
     assert_eq!([attempt(10_000, None), attempt(12_000, Some(10_000))], [Plan::Force, Plan::Force]);
     assert_eq!(attempt(10_000, Some(500)), Plan::RefuseForce(Blocker::VoterCalls { url: "peer-0".into() }));
+}
+
+#[test]
+fn only_the_log_of_a_waiting_member_names_its_backup_target() {
+    let found = FoundBackups { place: "/secret".into(), newest: "revision 51".into() };
+    let unreadable = Blocker::UnreadableBackups { reason: "/secret: no permission".into() };
+    for blocker in [Blocker::OwnBackups(found.clone()), Blocker::StaleRestore(found), unreadable] {
+        assert!(blocker.text(&DirNames::default()).contains("/secret"));
+        assert!(!blocker.without_backup_target().text(&DirNames::default()).contains("/secret"));
+    }
 }

@@ -6,14 +6,23 @@ use kuorum_lifecycle::member_state::{BackupEnd, BackupReach, BackupSource, DataS
 
 use super::{Node, serves_reads};
 
-/// The state, after a read index has shown whether a leader has a quorum. A member may still name a leader that has
-/// lost it. Takes up to a second. Poll it on an I/O worker.
+/// The state for an open route, after a read index has shown whether a leader has a quorum. A member may still name a
+/// leader that has lost it. Takes up to a second. Poll it on an I/O worker.
 pub(crate) async fn confirmed(node: &Node) -> MemberState {
     let phase = if serves_reads(node).await { Phase::Running } else { Phase::NoLeader };
-    in_phase(node, phase)
+    for_open_route(node, phase)
 }
 
-pub(crate) fn in_phase(node: &Node, phase: Phase) -> MemberState {
+/// The state for a route that needs no login.
+pub(crate) fn for_open_route(node: &Node, phase: Phase) -> MemberState {
+    let mut state = in_phase(node, phase);
+    if node.users.auth.is_enabled() {
+        state.hide_backup_target();
+    }
+    state
+}
+
+pub(super) fn in_phase(node: &Node, phase: Phase) -> MemberState {
     let (published, raft) = (node.own.state.get(), node.consensus.status());
     let (last_term, last_index) = match &published.data {
         Some(at_start) if raft.last_index.get() == 0 => (at_start.last_term, at_start.last_index),

@@ -5,8 +5,8 @@ use kuorum_lifecycle::high_water::HighWater;
 use kuorum_lifecycle::history::History;
 use kuorum_lifecycle::member_state::Coverage;
 use kuorum_lifecycle::plan::{
-    self, Backups, Blocker, ClusterView, Directory, Flags, ForceAttempt, FounderSlot, OwnData, Peer, PeerAnswer, Plan,
-    Rebuild, Shortage, Situation,
+    self, Backups, Blocker, ClusterView, Directory, Flags, ForceAttempt, FoundBackups, FounderSlot, OwnData, Peer,
+    PeerAnswer, Plan, Rebuild, Shortage, Situation,
 };
 use kuorum_lifecycle::{force, recovery};
 use kuorum_state::cluster::{ClusterId, Member, MemberId, MemberIdentity};
@@ -67,7 +67,7 @@ impl World {
             peers: &peers,
             earlier_peers: self.recovery.machines[number].start.earlier_peers.as_deref(),
             caller: None,
-            backups: &if is_surveyed { Backups::Own("one backup".to_owned()) } else { Backups::None },
+            backups: &if is_surveyed { Backups::Own(FoundBackups::default()) } else { Backups::None },
             shortage: self.shortage(number).as_ref(),
             // The flag holds for one start here. The seeds of `sites` repeat it.
             force: &ForceAttempt::default(),

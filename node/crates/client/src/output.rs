@@ -88,8 +88,13 @@ pub fn table_lines(rows: Vec<Vec<String>>) -> Vec<String> {
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let widths: Vec<usize> = (0..rows.first().map_or(0, Vec::len)).map(width).collect();
     let text = |row: &Vec<String>| {
-        let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}", width = width + GAP));
-        cells.collect::<String>().trim_end().to_owned()
+        let mut line = String::new();
+        for (cell, width) in row.iter().zip(&widths) {
+            line.push_str(cell);
+            // `format!` panics at a width above 65,535.
+            line.push_str(&" ".repeat(width + GAP - cell.chars().count()));
+        }
+        line.trim_end().to_owned()
     };
     rows.iter().map(text).collect()
 }
@@ -146,5 +151,11 @@ mod tests {
         };
         assert_eq!((shown(&[]).as_str(), shown(&[""]).as_str()), ("nothing", "all keys"));
         assert_eq!(shown(&["/a/", "hex:"]), "/a/ hex:6865783a");
+    }
+
+    #[test]
+    fn a_column_may_have_any_width() {
+        let lines = table_lines(vec![vec!["é".repeat(70_000), "a".into()], vec!["b".into(), "c".into()]]);
+        assert_eq!(lines[1], format!("b{}c", " ".repeat(69_999 + GAP)));
     }
 }

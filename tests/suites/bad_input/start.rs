@@ -207,3 +207,18 @@ fn a_member_serves_and_stops_although_nobody_reads_its_log() {
     block_on(async { drop(member.ready().await) });
     assert!(member.stop().success());
 }
+
+#[test]
+fn no_refusal_repeats_the_secret_of_a_url() {
+    let member = Member::new(&Subject::kuorum(), &[]);
+    for flag in [
+        "--backup-to=s3://bucket/a?endpoint=me:hunter2@127.0.0.1:1",
+        "--backup-to=plugin://missing.wasm?store=me:hunter2@127.0.0.1:1",
+        "--listen-client-urls=http://me:hunter2@127.0.0.1:1/a",
+        "--listen-peer-urls=http://me:hunter2/a@127.0.0.1:1",
+        "--advertise-client-urls=me:hunter2@127.0.0.1:1",
+    ] {
+        let refusal = refused(&member, &[member.arguments(), vec![flag.into()]].concat());
+        assert!(!refusal.status.success() && !refusal.stderr.contains("hunter2"), "{}", refusal.stderr);
+    }
+}

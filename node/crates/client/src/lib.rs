@@ -27,6 +27,7 @@ use tokio::runtime::Builder;
 /// Writes a line to standard error, with control characters escaped. Ignores write errors.
 pub fn say(line: &str) {
     let line = kuorum_base::files::pinned::with_names(line);
+    let line = kuorum_base::url_secrets::redacted(&line);
     writeln!(io::stderr(), "{}", kuorum_base::logging::escaped_lines(&line)).ok();
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use kuorum_base::url_secrets::has_user;
 use kuorum_config::SecurityConfig;
 
 /// How long each endpoint may take to accept a connection.
@@ -14,12 +15,14 @@ pub struct ClientTls {
 }
 
 impl ClientTls {
-    /// The URL of an endpoint. Adds the scheme if it is missing.
+    /// The URL of an endpoint. Adds the scheme if it is missing. Drops a user and a password: they are never sent, and
+    /// reports repeat the URL.
     pub fn url(&self, endpoint: &str) -> String {
-        match (endpoint.contains("://"), self.uses_tls) {
-            (true, _) => endpoint.to_owned(),
-            (false, true) => format!("https://{endpoint}"),
-            (false, false) => format!("http://{endpoint}"),
+        let default_scheme = if self.uses_tls { "https" } else { "http" };
+        let (scheme, location) = endpoint.split_once("://").unwrap_or((default_scheme, endpoint));
+        match location.rsplit_once('@') {
+            Some((_, address)) if !scheme.starts_with("unix") && has_user(location) => format!("{scheme}://{address}"),
+            Some(_) | None => format!("{scheme}://{location}"),
         }
     }
 }

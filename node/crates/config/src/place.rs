@@ -15,6 +15,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use http::Uri;
+use kuorum_base::url_secrets::{has_secret, has_user};
 use percent_encoding::percent_decode_str;
 
 const FORMS: &str = "write s3://BUCKET/PREFIX, azure://ACCOUNT/CONTAINER/PREFIX, webdav://HOST/PATH, \
@@ -38,12 +39,6 @@ const S3_PARAMETERS: &[&str] = &[
 ];
 const AZURE_PARAMETERS: &[&str] = &["endpoint", "credentials", "block_mib"];
 const WEBDAV_PARAMETERS: &[&str] = &["credentials"];
-
-/// A parameter is taken for a secret if its name, without case and punctuation, is one of the first or contains one of
-/// the second.
-const SECRET_NAMES: [&str; 5] = ["sig", "sas", "key", "pass", "pwd"];
-const SECRET_WORDS: [&str; 9] =
-    ["secret", "password", "passwd", "token", "bearer", "accesskey", "accountkey", "apikey", "xamz"];
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Place {
@@ -139,25 +134,6 @@ fn split_scheme(source: &Path) -> Option<(&str, &str)> {
 
 fn looks_like_url(path: &str) -> bool {
     path.split('/').next().is_some_and(|first| first.contains(':')) || path.contains("://")
-}
-
-/// Whether the part after `SCHEME://` begins with a user. A path may have an `@` too, but then no password precedes it.
-fn has_user(location: &str) -> bool {
-    let Some((before, _)) = location.split_once('@') else { return false };
-    let Some((authority, _)) = before.split_once('/') else { return true };
-    authority.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_err() && !authority.ends_with(']'))
-}
-
-/// Looks into the values too, since one may be the URL of a server.
-fn has_secret(query: &str) -> bool {
-    let query = percent_decode_str(query).decode_utf8_lossy();
-    query.split(['&', '?', ';']).any(|pair| {
-        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        let name = String::from_iter(name.chars().filter(char::is_ascii_alphanumeric)).to_ascii_lowercase();
-        SECRET_NAMES.contains(&name.as_str())
-            || SECRET_WORDS.iter().any(|word| name.contains(word))
-            || value.split_once("://").is_some_and(|(_, location)| has_user(location))
-    })
 }
 
 fn parameters(query: &str) -> Result<BTreeMap<String, String>, String> {
@@ -265,6 +241,8 @@ mod tests {
             "s3://bucket?secret_access_key=hunter2",
             "s3://bucket?X-Amz-Signature=hunter2",
             "s3://bucket?endpoint=https://me:hunter2@host",
+            "s3://bucket?endpoint=me:hunter2@host",
+            "s3://bucket?endpoint=https:/me:hunter2@host",
             "s3://bucket?endpoint=https%3A%2F%2Fme%3Ahunter2%40host",
             "azure://a/b?sv=2022&sig=hunter2",
             "azure://a/b?endpoint=https://host?sig=hunter2",

@@ -145,7 +145,8 @@ fn split_authority(text: &str, rest: &str) -> Result<(String, u16), UrlError> {
     };
     let invalid_port = || UrlError::Port { text: text.to_owned(), port: format!(":{port}") };
     if !port.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(invalid_port());
+        // Before an `@`, this is the start of a password, which the error must not repeat.
+        return Err(if tail.contains('@') { no_port() } else { invalid_port() });
     }
     // Go reads an empty port as 0.
     let port = if port.is_empty() { 0 } else { port.parse().map_err(|_| invalid_port())? };

@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use super::{Caller, Level, LogFormat, escaped};
 use crate::clock::date;
 use crate::files::pinned;
+use crate::url_secrets::redacted;
 
 /// A name and a borrowed value.
 pub struct Field<'a> {
@@ -137,7 +138,7 @@ pub(super) fn build(out: &mut Vec<u8>, format: LogFormat, event: &LogEvent<'_>) 
 
 /// A line for the user of a command, with a newline.
 pub(super) fn plain(message: &str, fields: &[Field<'_>]) -> Vec<u8> {
-    let mut out = format!("warning: {}", escaped(message)).into_bytes();
+    let mut out = format!("warning: {}", escaped(&redacted(message))).into_bytes();
     for (index, field) in fields.iter().enumerate() {
         let separator = if index == 0 { " (" } else { ", " };
         push_display(&mut out, format_args!("{separator}{}: ", field.name.trim_matches('"')));
@@ -163,7 +164,10 @@ fn build_json(out: &mut Vec<u8>, event: &LogEvent<'_>) {
 
 fn build_console(out: &mut Vec<u8>, event: &LogEvent<'_>) {
     let (time, level, Caller { file, line }) = (timestamp(event.at), event.level.as_str(), event.caller);
-    push_display(out, format_args!("{time}\t{level}\t{}:{line}\t{}", short_path(file), escaped(event.message)));
+    push_display(
+        out,
+        format_args!("{time}\t{level}\t{}:{line}\t{}", short_path(file), escaped(&redacted(event.message))),
+    );
     if event.fields.is_empty() {
         return;
     }
@@ -211,7 +215,8 @@ struct JsonEscaper<'a>(&'a mut Vec<u8>);
 impl fmt::Write for JsonEscaper<'_> {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         let named = pinned::with_names(text);
-        let mut rest = &*named;
+        let safe = redacted(&named);
+        let mut rest = &*safe;
         while let Some(at) = rest.find(['"', '\\', '\n', '\r', '\t']) {
             self.0.extend_from_slice(escaped(&rest[..at]).as_bytes());
             self.0.extend(rest.as_bytes()[at].escape_ascii());

@@ -45,7 +45,8 @@ impl BaseUrl {
                 a webhook's secret, as secret_path"
                 .to_owned());
         }
-        let wrong = |what: &str| format!("{url:?} has no {what}: a server is written as https://host:port/path");
+        // The path of a webhook is a secret too.
+        let wrong = |what: &str| format!("the URL has no {what}: a server is written as https://host:port/path");
         let (host, port) = split_port(authority).ok_or_else(|| wrong("valid port"))?;
         let host = host_of(host).ok_or_else(|| wrong("valid host"))?;
         let path = if path.is_empty() { "/" } else { path };

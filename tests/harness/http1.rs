@@ -10,6 +10,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// An answer whose body may still be coming.
 pub struct Answer {
     pub status: u16,
+    /// The code of the WebSocket's Close frame, once that has come with one.
+    pub close_code: Option<u16>,
     /// Lower-case names, and values.
     pub headers: Vec<(String, String)>,
     stream: BufReader<TcpStream>,
@@ -30,6 +32,18 @@ impl Answer {
         Answer::read_head(BufReader::new(stream))
     }
 
+    /// Opens a WebSocket.
+    pub fn websocket(port: u16, path: &str) -> Answer {
+        let headers = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
+            Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
+        Answer::ask(port, "GET", path, headers, b"")
+    }
+
+    /// Waits until more of the answer has begun to arrive.
+    pub fn wait_for_bytes(&mut self) {
+        self.stream.fill_buf().expect("the answer comes in time");
+    }
+
     fn read_head(mut stream: BufReader<TcpStream>) -> Answer {
         let mut line = String::new();
         let mut next = || {
@@ -46,7 +60,7 @@ impl Answer {
         let value = |name: &str| headers.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str());
         let is_chunked = value("transfer-encoding") == Some("chunked");
         let left = value("content-length").and_then(|length| length.parse().ok());
-        Answer { status, headers, stream, left, is_chunked }
+        Answer { status, close_code: None, headers, stream, left, is_chunked }
     }
 
     /// The next piece of the body. Empty at its end.
@@ -105,6 +119,7 @@ impl Answer {
             let mut payload = vec![0; usize::try_from(length).expect("a message fits into memory")];
             self.stream.read_exact(&mut payload).expect("a frame is as long as it says");
             if head[0] & 0xf == 8 {
+                self.close_code = payload.first_chunk().copied().map(u16::from_be_bytes);
                 return None;
             }
             frames.push(payload);

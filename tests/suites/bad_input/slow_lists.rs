@@ -6,6 +6,7 @@ use bytes::Bytes;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::client::Client;
 use kuorum_tests::hang::HangDeadline;
+use kuorum_tests::http1::Answer;
 use kuorum_tests::member::Member;
 use kuorum_tests::random::Random;
 use kuorum_tests::small_disk::SmallDisk;
@@ -128,10 +129,15 @@ async fn stalled_lists_give_way_when_the_disk_fills_up() {
     let mut client = member.start_ready().await;
     fill(&mut client).await;
     let lists = Lists::begin(&member).await;
+    let mut websocket = Answer::websocket(member.client_port, "/v3/kv/range");
+    websocket.send(r#"{"key":"aw==","range_end":"bA=="}"#);
+    websocket.wait_for_bytes();
     remove_all(&mut client).await;
 
     disk.fill(64 << 20);
     values_are_freed(&member).await;
+    assert!(websocket.receive_frames().is_none(), "a part of the list came as a whole message");
+    assert_eq!(websocket.close_code, Some(1011));
     for list in lists.finish().await {
         let refusal = list.map(drop).unwrap_err();
         assert_eq!(refusal.code(), Code::ResourceExhausted, "{refusal}");

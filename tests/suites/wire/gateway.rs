@@ -300,18 +300,12 @@ async fn a_page_can_watch_over_a_websocket() {
     }
 }
 
-fn open_websocket(member: &Member, path: &str) -> Answer {
-    let headers = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
-        Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
-    Answer::ask(member.client_port, "GET", path, headers, b"")
-}
-
 #[tokio::test]
 async fn a_range_of_any_size_is_one_websocket_message() {
     let member = Member::started(&Subject::kuorum(), &[]).await;
     for bytes in [3, 60_000, 1_200_000] {
         member.client().put("a", &"v".repeat(bytes)).await.unwrap();
-        let mut range = open_websocket(&member, "/v3/kv/range");
+        let mut range = Answer::websocket(member.client_port, "/v3/kv/range");
         range.send(r#"{"key":"YQ=="}"#);
         let response: Value = serde_json::from_str(&range.receive().unwrap()).unwrap();
         assert_eq!(response["kvs"][0]["value"].as_str().unwrap().len(), bytes / 3 * 4);
@@ -325,7 +319,7 @@ async fn a_range_of_any_size_is_one_websocket_message() {
 async fn a_watch_response_of_any_size_is_one_websocket_frame() {
     const KEYS: usize = 12;
     for member in both().await {
-        let mut watch = open_websocket(&member, "/v3/watch");
+        let mut watch = Answer::websocket(member.client_port, "/v3/watch");
         watch.send(r#"{"create_request":{"key":"YQ==","range_end":"Yg==","prev_kv":true}}"#);
         let mut next_events = || {
             let frames = watch.receive_frames().expect("the watch goes on");

@@ -51,23 +51,26 @@ impl LineFrames {
     }
 
     /// The next frame. `None` at the end. Cancel-safe.
-    pub(super) async fn next(&mut self) -> Option<OutgoingFrame> {
+    ///
+    /// # Errors
+    /// If the response breaks off. Its message is left unfinished, so that no client takes it for whole.
+    pub(super) async fn next(&mut self) -> Result<Option<OutgoingFrame>, axum::Error> {
         loop {
             if let Some(end) = self.rest.iter().position(|byte| *byte == b'\n') {
                 self.payload.push_back(self.rest.split_to(end + 1).slice(..end));
-                return Some(self.final_frame());
+                return Ok(Some(self.final_frame()));
             }
             if !self.rest.is_empty() {
                 self.payload.push_back(std::mem::take(&mut self.rest));
                 if self.framing == Framing::Streamed {
-                    return Some(self.open_frame());
+                    return Ok(Some(self.open_frame()));
                 }
             }
             // An empty rest would keep its whole allocation alive during the wait.
             self.rest = Bytes::new();
             match self.data.next().await {
-                Some(Ok(text)) => self.rest = text,
-                Some(Err(_)) | None => return (self.is_open || !self.payload.is_empty()).then(|| self.final_frame()),
+                Some(text) => self.rest = text?,
+                None => return Ok((self.is_open || !self.payload.is_empty()).then(|| self.final_frame())),
             }
         }
     }
@@ -128,7 +131,7 @@ mod tests {
             let after = if header.is_final { "" } else { "+" };
             format!("{before}{}{after}", String::from_utf8(Vec::from(payload).concat()).unwrap())
         };
-        std::iter::from_fn(|| frames.next().now_or_never().unwrap()).map(show).collect()
+        std::iter::from_fn(|| frames.next().now_or_never().unwrap().unwrap()).map(show).collect()
     }
 
     #[test]

@@ -67,7 +67,7 @@ impl JsonResponse {
         }
         let rest = stream::unfold(self, |mut this| async move {
             // Once the body has begun, HTTP/1.1 can signal an error only by closing the connection.
-            let next = this.next().await.map_err(|status| io::Error::other(status.to_string()));
+            let next = this.next().await.map_err(|status| io::Error::other(status.message().to_owned()));
             Some((next.transpose()?, this))
         });
         Ok(succeeded(Body::from_stream(stream::iter([Ok(begun.into())]).chain(rest))))

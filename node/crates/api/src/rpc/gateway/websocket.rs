@@ -27,7 +27,8 @@ use sha1::{Digest as _, Sha1};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_tungstenite::WebSocketStream;
-use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
+use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
+use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
 use super::incoming::CountedSocket;
@@ -45,6 +46,8 @@ const BEARER: &str = "Bearer";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const READ_BYTES: usize = 16 << 10;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A control frame has 125 bytes, of which the code takes two (RFC 6455, 5.5).
+const CLOSE_REASON_BYTES_MAX: usize = 123;
 
 /// The limit of the library's write buffer. It holds only the pongs for a client that does not read.
 const WRITE_BUFFER_BYTES_MAX: usize = 512 << 10;
@@ -126,6 +129,17 @@ fn cookie(headers: &HeaderMap) -> Option<HeaderValue> {
     HeaderValue::from_str(&format!("{BEARER} {}", token.trim_matches('"'))).ok()
 }
 
+/// Sends a Close frame, or the reply to one. A client that does not read it in time just loses the connection.
+async fn close(mut socket: WebSocket, frame: Option<CloseFrame>) -> Result<(), Error> {
+    tokio::time::timeout(CLOSE_TIMEOUT, socket.close(frame)).await.unwrap_or(Ok(()))
+}
+
+fn close_frame(error: &axum::Error) -> CloseFrame {
+    let reason = error.to_string();
+    let reason = &reason[..reason.floor_char_boundary(CLOSE_REASON_BYTES_MAX)];
+    CloseFrame { code: CloseCode::Error, reason: reason.into() }
+}
+
 struct WebSocketCall {
     api: Arc<ApiContext>,
     client: Arc<ClientState>,
@@ -168,9 +182,10 @@ impl WebSocketCall {
                     lines = Some(LineFrames::new(data, framing));
                 }
                 Some(frame) = OptionFuture::from(lines.as_mut().map(LineFrames::next)) => {
-                    let Some(frame) = frame else {
-                        tokio::time::timeout(CLOSE_TIMEOUT, socket.close(None)).await.ok();
-                        return Ok(());
+                    let frame = match frame {
+                        Ok(Some(frame)) => frame,
+                        Ok(None) => return close(socket, None).await,
+                        Err(error) => return close(socket, Some(close_frame(&error))).await,
                     };
                     let sent = async {
                         // The frame bypasses the library, so no pong may be half written.
@@ -199,11 +214,7 @@ impl WebSocketCall {
                 message = socket.next(), if waiting.is_none() => {
                     match message.transpose()? {
                         None => return Ok(()),
-                        Some(Message::Close(_)) => {
-                            // This sends the reply to the Close frame. A disconnected client needs none.
-                            tokio::time::timeout(CLOSE_TIMEOUT, socket.close(None)).await.ok();
-                            return Ok(());
-                        }
+                        Some(Message::Close(_)) => return close(socket, None).await,
                         Some(Message::Text(text)) => waiting = Some(Bytes::from(text)),
                         Some(Message::Binary(text)) => waiting = Some(text),
                         Some(Message::Ping(payload) | Message::Pong(payload)) => {

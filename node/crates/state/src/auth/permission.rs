@@ -1,15 +1,20 @@
 //! A user's key permissions: the union of the permissions of the user's roles.
 //!
-//! Each role merges its own ranges, and its users share them. So memory grows with the sum of permissions and role
-//! grants, not with their product. A check never builds the union: it walks the ranges of all roles.
+//! Each role merges its own ranges, and its users share them. A check looks into a few roles one by one. For a user
+//! with more, those are the largest, and the others are merged once. So a lookup's cost does not grow with the roles,
+//! and a large role is not copied for each of its users.
 
-use std::sync::Arc;
+use std::cmp::Reverse;
+use std::sync::{Arc, OnceLock};
 
 use kuorum_proto::authpb::{Permission, permission};
 use kuorum_store::mvcc::key_range::KeyRange;
 use kuorum_store::mvcc::key_ranges::{KeyRanges, KeySet};
 
 use super::role::Role;
+
+/// The roles of a user that are looked up one by one.
+const SEPARATE_ROLES_MAX: usize = 8;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum KeyAccess {
@@ -19,11 +24,16 @@ pub enum KeyAccess {
 
 /// The permissions of a user. A request may span adjacent ranges, even of different roles.
 #[derive(Clone, Default, Debug)]
-pub struct Permissions(Vec<Arc<Role>>);
+pub struct Permissions {
+    /// The largest first.
+    roles: Vec<Arc<Role>>,
+    /// The keys of the roles after [`SEPARATE_ROLES_MAX`], merged at the first check that needs them.
+    merged: OnceLock<Arc<RoleKeys>>,
+}
 
 /// The keys to which a user has one kind of access.
 struct PermittedKeys<'a> {
-    roles: &'a [Arc<Role>],
+    permissions: &'a Permissions,
     access: KeyAccess,
 }
 
@@ -35,8 +45,9 @@ pub(super) struct RoleKeys {
 }
 
 impl Permissions {
-    pub(super) fn of(roles: Vec<Arc<Role>>) -> Self {
-        Self(roles)
+    pub(super) fn of(mut roles: Vec<Arc<Role>>) -> Self {
+        roles.sort_by_key(|role| Reverse(role.permissions().len()));
+        Self { roles, merged: OnceLock::new() }
     }
 
     /// Whether `access` is permitted for every key in the range.
@@ -47,23 +58,31 @@ impl Permissions {
     /// The union of all roles' ranges. Takes time for each range, so it is not for checks.
     pub fn union(&self, access: KeyAccess) -> KeyRanges {
         let mut union = KeyRanges::default();
-        self.0.iter().flat_map(|role| role.keys().for_access(access).iter()).for_each(|range| union.insert(range));
+        self.roles.iter().flat_map(|role| role.keys().for_access(access).iter()).for_each(|range| union.insert(range));
         union
     }
 
     pub fn keys(&self, access: KeyAccess) -> impl KeySet {
-        PermittedKeys { roles: &self.0, access }
+        PermittedKeys { permissions: self, access }
+    }
+
+    /// The sets that a lookup searches.
+    fn sets(&self) -> impl Iterator<Item = &RoleKeys> {
+        let (separate, others) = self.roles.split_at(self.roles.len().min(SEPARATE_ROLES_MAX));
+        let merge = || Arc::new(RoleKeys::of(others.iter().flat_map(|role| role.permissions())));
+        let merged = (!others.is_empty()).then(|| &**self.merged.get_or_init(merge));
+        separate.iter().map(|role| role.keys()).chain(merged)
     }
 }
 
 impl KeySet for PermittedKeys<'_> {
     fn containing_end(&self, key: &[u8]) -> Option<Option<&[u8]>> {
-        self.roles.iter().find_map(|role| role.keys().for_access(self.access).containing_end(key))
+        self.permissions.sets().find_map(|keys| keys.for_access(self.access).containing_end(key))
     }
 }
 
 impl RoleKeys {
-    pub(super) fn of(permissions: &[Permission]) -> Self {
+    pub(super) fn of<'a>(permissions: impl IntoIterator<Item = &'a Permission>) -> Self {
         let mut keys = Self::default();
         for permission in permissions {
             let range = range_of(&permission.key, &permission.range_end);
@@ -139,10 +158,21 @@ mod tests {
         assert!(!with_roles(&[&halves[1..]]).permits(KeyAccess::Read, b"\0", b"\0"));
     }
 
+    #[test]
+    fn a_lookup_searches_few_sets_however_many_roles_there_are() {
+        let tenants =
+            Vec::from_iter((0..1_000).map(|tenant| [permission(permission::Type::Read, &format!("{tenant}"), "")]));
+        let user = with_roles(&Vec::from_iter(tenants.iter().map(|list| &list[..])));
+        assert_eq!(user.sets().count(), SEPARATE_ROLES_MAX + 1);
+        for tenant in 0..=1_000 {
+            assert_eq!(user.permits(KeyAccess::Read, format!("{tenant}").as_bytes(), b""), tenant < 1_000);
+        }
+    }
+
     proptest! {
         #[test]
         fn several_roles_permit_what_their_permissions_permit_when_joined(
-            roles in prop::collection::vec(prop::collection::vec((0..3, "[\0ab]{1,2}", "[\0ab]{0,2}"), 0..4), 0..5),
+            roles in prop::collection::vec(prop::collection::vec((0..3, "[\0ab]{1,2}", "[\0ab]{0,2}"), 0..3), 0..14),
             asked in prop::collection::vec(("[\0ab]{0,3}", "[\0ab]{0,3}"), 32),
         ) {
             let granted = |(kind, key, end): &(i32, String, String)| permission((*kind).try_into().unwrap(), key, end);

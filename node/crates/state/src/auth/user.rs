@@ -42,7 +42,7 @@ impl User {
     }
 
     pub(super) fn has_role(&self, role: &str) -> bool {
-        self.stored.roles.iter().any(|known| known == role)
+        self.stored.roles.binary_search_by(|known| known.as_str().cmp(role)).is_ok()
     }
 
     pub(super) fn has_no_password(&self) -> bool {

@@ -131,6 +131,20 @@ impl AuthState {
         if user.has_no_password() { Err(AuthError::PasswordOfNone) } else { Ok(user.password()) }
     }
 
+    /// The state as Kuorum 0.4.0 reads it for this user, where a range from the empty key permits its keys. `None` if
+    /// the user has no such permission.
+    pub(crate) fn with_empty_keys_permitted(&self, user: &str) -> Option<Self> {
+        let mut widened = None;
+        for name in self.roles_of(user).ok()? {
+            if let Some(role) = self.roles.get(name).filter(|role| role.has_empty_key()) {
+                let state = widened.get_or_insert_with(|| self.clone());
+                state.roles.insert(name.clone(), Arc::new(role.with_empty_keys_as_smallest()));
+                state.link_roles([user.to_owned()]);
+            }
+        }
+        widened
+    }
+
     // ---- records
 
     /// Whether both states have authentication enabled and the same password for `user`.

@@ -57,7 +57,19 @@ impl Applier {
         if header.id != 0 && (author.revision > users.revision() || is_root_revoke()) {
             author.revision = users.revision();
         }
-        let check = PermissionCheck::new(users, &author, &self.leases);
+        let checked = self.check_keys(command, users, &author);
+        // This build proposes no such write. An older one does, and all members must apply it alike.
+        if checked == Err(AuthError::Denied)
+            && header.id == 0
+            && let Some(widened) = users.with_empty_keys_permitted(&author.user)
+        {
+            return self.check_keys(command, &widened, &author);
+        }
+        checked
+    }
+
+    fn check_keys(&self, command: &Command, users: &AuthState, author: &Author) -> Result<(), AuthError> {
+        let check = PermissionCheck::new(users, author, &self.leases);
         match command {
             Command::Put(put) => check.put(put),
             Command::DeleteRange(delete) => check.delete(delete),

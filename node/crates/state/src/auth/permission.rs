@@ -85,6 +85,10 @@ impl RoleKeys {
     pub(super) fn of<'a>(permissions: impl IntoIterator<Item = &'a Permission>) -> Self {
         let mut keys = Self::default();
         for permission in permissions {
+            // etcd stored such permissions until 3.4.25 and 3.5.8. They permit nothing there.
+            if permission.key.is_empty() {
+                continue;
+            }
             let range = range_of(&permission.key, &permission.range_end);
             // As in etcd, an unknown permission type permits nothing.
             let kind = permission::Type::try_from(permission.perm_type);

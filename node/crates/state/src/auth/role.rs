@@ -41,6 +41,21 @@ impl Role {
         self.keys.get_or_init(|| Arc::new(RoleKeys::of(self.permissions())))
     }
 
+    pub(super) fn has_empty_key(&self) -> bool {
+        self.permissions().iter().any(|permission| permission.key.is_empty())
+    }
+
+    /// The role with the smallest key in place of each empty one that begins a range.
+    pub(super) fn with_empty_keys_as_smallest(&self) -> Self {
+        let mut role = self.clone();
+        for permission in role.permissions_mut() {
+            if permission.key.is_empty() && !permission.range_end.is_empty() {
+                permission.key = Bytes::from_static(&[0]);
+            }
+        }
+        role
+    }
+
     fn permissions_mut(&mut self) -> &mut Vec<Permission> {
         self.keys.take();
         &mut self.stored.key_permission

@@ -73,3 +73,16 @@ fn users_share_the_permissions_of_a_role_and_see_its_changes() {
     state.change(&AuthChange::DeleteRole(pb::AuthRoleDeleteRequest { role: "shared".to_owned() })).unwrap();
     assert!(reads(&state, b"b") && !reads(&state, b"c"));
 }
+
+#[test]
+fn a_permission_from_the_empty_key_permits_nothing_as_in_etcd() {
+    let permission = authpb::Permission { range_end: "m".into(), ..Default::default() };
+    let roles = vec![authpb::Role { name: "old".into(), key_permission: vec![permission] }];
+    let users = vec![authpb::User { name: "ann".into(), roles: vec!["old".into()], ..Default::default() }];
+    let records = AuthState::from_etcd(EtcdAuth { is_enabled: true, revision: 5, users, roles }).unwrap().to_records();
+    let state = AuthState::from_records(records.into_iter().map(|(name, value)| (name.into(), value.into()))).unwrap();
+    let reads =
+        |state: &AuthState| [b"a", b"z"].map(|key| state.users["ann"].permissions().permits(KeyAccess::Read, key, b""));
+    assert_eq!(reads(&state), [false, false]);
+    assert_eq!(reads(&state.with_empty_keys_permitted("ann").unwrap()), [true, false]);
+}

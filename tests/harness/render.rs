@@ -103,13 +103,22 @@ pub(crate) fn put(answer: &pb::PutResponse, names: &Names) -> String {
     format!("put {}{}", header(head.as_ref(), names), previous(prev_kv.as_ref(), names))
 }
 
+/// etcd 3.7 drops the leases of a keys-only range, and Kuorum does not. So a key without a value shows none.
+fn listed(kvs: &[mvccpb::KeyValue], names: &Names) -> String {
+    let mut kvs = kvs.to_vec();
+    for kv in kvs.iter_mut().filter(|kv| kv.value.is_empty()) {
+        kv.lease = 0;
+    }
+    key_values(&kvs, names)
+}
+
 pub(crate) fn range(answer: &pb::RangeResponse, names: &Names) -> String {
     let pb::RangeResponse { header: head, kvs, more, count } = answer;
     format!(
         "range {} count={count}{} {}",
         header(head.as_ref(), names),
         if *more { " more" } else { "" },
-        key_values(kvs, names)
+        listed(kvs, names)
     )
 }
 
@@ -126,7 +135,7 @@ pub(crate) fn range_stream(chunks: &[pb::RangeResponse], names: &Names) -> Strin
         header(last.header.as_ref(), names),
         last.count,
         if last.more { " more" } else { "" },
-        key_values(&kvs, names),
+        listed(&kvs, names),
         match early {
             Some(position) => format!(" (chunk {position} has a header, count or more)"),
             None => String::new(),

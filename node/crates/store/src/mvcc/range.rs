@@ -27,7 +27,7 @@ impl RangeQuery {
         usize::try_from(self.limit).ok().filter(|limit| *limit > 0)
     }
 
-    /// Whether the query needs values. Keys alone come from the key index, without their lease, as in etcd 3.7.
+    /// Whether the query needs values. Keys alone come from the key index.
     pub fn wants_values(&self) -> bool {
         !self.keys_only || self.target == SortTarget::Value
     }

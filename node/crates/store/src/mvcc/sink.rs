@@ -43,14 +43,13 @@ impl<'a> KeyValueRef<'a> {
         }
     }
 
-    /// A key without its value and without its lease, as in etcd 3.7.
     pub(super) fn key_only(key: &'a [u8], state: &KeyState) -> Self {
-        let (created, modified, version) = (state.created, state.modified.main, state.version);
-        KeyValueRef { key, created, modified, version, lease: 0, value: &[] }
+        Self::new(key, state, &[])
     }
 
     pub fn new(key: &'a [u8], state: &KeyState, value: &'a [u8]) -> Self {
-        KeyValueRef { lease: state.lease, value, ..KeyValueRef::key_only(key, state) }
+        let (created, modified, version) = (state.created, state.modified.main, state.version);
+        KeyValueRef { key, created, modified, version, lease: state.lease, value }
     }
 }
 

@@ -667,7 +667,7 @@ pub(super) fn record_at(
     })
 }
 
-/// Calls `visit` with a version. Without `values` it has neither its value nor its lease.
+/// Calls `visit` with a version. Without `values` its value is left empty.
 pub(super) fn visit_version<T>(
     view: &StorageView,
     key: &[u8],
@@ -679,7 +679,7 @@ pub(super) fn visit_version<T>(
     let (PutMetadata { created, version, lease }, value) = record::stored_version(&record).ok_or(BAD_VERSION)?;
     let found = KeyValueRef { key, created, modified: id.main, version, lease, value: &[] };
     Ok(match value {
-        _ if !values => visit(KeyValueRef { lease: 0, ..found }),
+        _ if !values => visit(found),
         StoredValue::Inline(value) => visit(KeyValueRef { value, ..found }),
         StoredValue::Apart(pointer) => {
             visit(KeyValueRef { value: &view.values().value(id.of(key), pointer)?, ..found })

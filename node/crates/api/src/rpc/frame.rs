@@ -67,6 +67,12 @@ pub(crate) struct MessageDecoder<B> {
     partial: Option<PartialRequest>,
 }
 
+impl MessageDecoder<RequestStream> {
+    pub(crate) fn is_json(&self) -> bool {
+        matches!(self.body, RequestStream::Json(_))
+    }
+}
+
 impl<B: Body<Data = Bytes> + Unpin> MessageDecoder<B> {
     pub(crate) fn new(body: B, encoding: Encoding, message_bytes_max: usize, partials: PartialRequests) -> Self {
         let (slice, joined) = (Bytes::new(), BytesMut::new());

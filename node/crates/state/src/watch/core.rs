@@ -347,7 +347,7 @@ impl WatchCore {
         }
     }
 
-    /// Ends a stream on which nothing more can happen. Many clients wait for that before they close it.
+    /// Ends a stream on which nothing more can happen. An HTTP client waits for the end of its response.
     fn end_if_over(&mut self, id: StreamId) {
         if let Some(stream) = self.streams.get(&id).filter(|stream| stream.is_over()) {
             stream.outbox.end();

@@ -325,7 +325,10 @@ impl ResponseSteps for WatchSteps {
                         Some(request) => self.handle(request, recorder),
                         None => {
                             self.half_closed = true;
-                            self.requests.half_close();
+                            // A gRPC stream stays open, as in etcd: jetcd takes its end for that of a live watch.
+                            if self.messages.is_json() {
+                                self.requests.half_close();
+                            }
                         }
                     }
                 }

@@ -15,6 +15,7 @@ mod edges;
 mod encodings;
 mod falsified;
 mod gateway;
+mod older_clients;
 mod origins;
 mod pages;
 mod random;

@@ -99,7 +99,7 @@ fn users_with_certificates_may_do_the_same() {
         // Over the gateway a certificate is no login. One without a name does no harm there.
         let nameless = Secured { client: authority.sign("", Holder::Client), ..secured.clone() };
         let [ours, etcds] = members.each_ref().map(|member| put_in_json(member, &nameless));
-        assert_eq!((&ours, ours["code"].as_i64()), (&etcds, Some(3)));
+        assert_eq!((&ours["message"], ours["code"].as_i64()), (&etcds["message"], Some(3)));
         let askers = [&["stranger"][..], &USERS].concat();
         let known: Vec<(&str, [Channel; 2])> =
             askers.iter().map(|asker| (*asker, channels(authority.sign(asker, Holder::Client)))).collect();
@@ -151,7 +151,7 @@ fn shown(method: &str, answer: Answer) -> String {
     let status = answer.status;
     let mut body: serde_json::Value = serde_json::from_str(&answer.text()).expect("a body is JSON");
     if status != 200 {
-        return format!("{status}: {body}");
+        return format!("{status}: {} {}", body["code"], body["message"]);
     }
     if ["Status", "MemberList", "Hash"].contains(&method) {
         return "ok".to_owned();

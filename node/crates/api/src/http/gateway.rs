@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The gateway has no rules of its own. [`crate::rpc`] dispatches the transcoded request like any gRPC call. Paths,
-//! codes and the shape of the JSON are those of etcd 3.7.3.
+//! codes and the shape of the JSON are those of etcd 3.7.3. Errors also have the fields of 3.4 and 3.5.
 
 pub mod from_json;
 #[cfg(any(test, feature = "fuzz"))]
@@ -104,31 +104,47 @@ fn descriptor(method: Method) -> Option<MethodDescriptor> {
     service.methods().find(|known| known.name() == method.name())
 }
 
-#[derive(Serialize)]
 pub struct ErrorBody<'a> {
     /// A gRPC status code.
-    #[serde(skip_serializing_if = "is_ok")]
     pub(crate) code: i32,
-    #[serde(skip_serializing_if = "str::is_empty")]
     pub(crate) message: &'a str,
 }
 
-fn is_ok(code: &i32) -> bool {
-    *code == 0
+#[derive(Serialize)]
+struct UnaryError<'a> {
+    code: i32,
+    message: &'a str,
+    /// The message again, where etcd had it before 3.6.
+    error: &'a str,
+}
+
+/// The last three fields are those of etcd before 3.6.
+#[derive(Serialize)]
+struct StreamError<'a> {
+    code: i32,
+    message: &'a str,
+    grpc_code: i32,
+    http_code: u16,
+    http_status: &'a str,
+}
+
+fn error_json(error: &impl Serialize) -> String {
+    serde_json::to_string(error).expect("numbers and texts are always JSON")
 }
 
 impl ErrorBody<'_> {
     /// The error as the last line of a stream, in place of a result.
     pub(crate) fn line(&self) -> String {
-        format!("{{\"error\":{}}}\n", self.text())
-    }
-
-    fn text(&self) -> String {
-        serde_json::to_string(self).expect("a number and a text are always JSON")
+        let Self { code, message } = *self;
+        let status = self.status();
+        let http_status = status.canonical_reason().unwrap_or_default();
+        let error = StreamError { code, message, grpc_code: code, http_code: status.as_u16(), http_status };
+        format!("{{\"error\":{}}}\n", error_json(&error))
     }
 
     pub(crate) fn response(&self) -> Response<Body> {
-        let mut response = json_response(self.status(), self.text());
+        let Self { code, message } = *self;
+        let mut response = json_response(self.status(), error_json(&UnaryError { code, message, error: message }));
         if self.status() == StatusCode::UNAUTHORIZED
             && let Ok(message) = HeaderValue::from_str(self.message)
         {

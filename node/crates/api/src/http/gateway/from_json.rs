@@ -3,6 +3,9 @@
 //! Field names may be in snake case or camel case, numbers may be quoted, and bytes may use either base64 alphabet.
 //! Unknown fields and enum names are ignored. Error texts are those of Go's `protojson`, with line and column.
 //! serde_json parses the syntax and limits the depth.
+//!
+//! It also takes what etcd took before 3.6: `null` as the body, bytes as an array of numbers, line breaks in padded
+//! base64, spaces around a quoted number, and a field that is given twice.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -31,12 +34,12 @@ static BASE64: [[GeneralPurpose; 2]; 2] = {
     [readers(&alphabet::STANDARD), readers(&alphabet::URL_SAFE)]
 };
 
-/// Decodes base64 of either alphabet, as Go does. Line breaks are ignored. Padding is expected only if the length is a
-/// multiple of four.
+/// Decodes base64 of either alphabet. Line breaks are ignored. Padding is expected only if the length is a multiple of
+/// four.
 fn from_base64(encoded: &str) -> Option<Vec<u8>> {
+    let encoded = encoded.replace(['\r', '\n'], "");
     let readers = &BASE64[usize::from(encoded.contains(['-', '_']))];
-    let reader = &readers[usize::from(encoded.len().is_multiple_of(4))];
-    reader.decode(encoded.replace(['\r', '\n'], "")).ok()
+    readers[usize::from(encoded.len().is_multiple_of(4))].decode(encoded).ok()
 }
 
 /// Encodes the first JSON value of `body` as protobuf. A body without a value gives an empty message.
@@ -47,6 +50,7 @@ pub(crate) fn encode(message: &MessageDescriptor, body: &[u8]) -> Result<Vec<u8>
     let first = serde_json::Deserializer::from_slice(body).into_iter::<&RawValue>().next();
     let text = match first {
         None => return Ok(Vec::new()),
+        Some(Ok(value)) if value.get() == "null" => return Ok(Vec::new()),
         Some(Ok(value)) => value.get(),
         Some(Err(error)) if error.is_eof() => return Err("unexpected EOF".to_owned()),
         Some(Err(error)) => return Err(error.to_string()),
@@ -144,7 +148,7 @@ impl<'de> Visitor<'de> for ObjectSeed<'_, '_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
         let ObjectSeed { text, message, out } = self;
-        let (mut seen, mut chosen) = (Vec::new(), Vec::new());
+        let mut given: Vec<GivenField> = Vec::new();
         while let Some(name) = map.next_key_seed(RawSeed(text))? {
             let field_name: String = serde_json::from_str(name.text).map_err(A::Error::custom)?;
             let field = message.get_field_by_json_name(&field_name).or_else(|| message.get_field_by_name(&field_name));
@@ -152,25 +156,39 @@ impl<'de> Visitor<'de> for ObjectSeed<'_, '_> {
                 map.next_value_seed(RawSeed(text))?;
                 continue;
             };
-            if seen.contains(&field.number()) {
-                return text.refuse("", &name, &format!("duplicate field {}", name.text));
+            // Of a field that is given twice, the camel case counts, and otherwise the last.
+            let is_camel_case = field_name == field.json_name();
+            if !is_camel_case && given.iter().any(|other| other.field == field && other.is_camel_case) {
+                map.next_value_seed(RawSeed(text))?;
+                continue;
             }
-            seen.push(field.number());
+            given.retain(|other| other.field != field);
             if text.rest().starts_with('n') {
                 map.next_value_seed(RawSeed(text))?;
                 continue;
             }
-            if let Some(oneof) = field.containing_oneof() {
-                if chosen.contains(&oneof) {
-                    let problem = format!("error parsing {}, oneof {} is already set", name.text, oneof.full_name());
-                    return text.refuse("", &name, &problem);
-                }
-                chosen.push(oneof);
+            if let Some(oneof) = field.containing_oneof()
+                && given.iter().any(|other| other.field.containing_oneof().as_ref() == Some(&oneof))
+            {
+                let problem = format!("error parsing {}, oneof {} is already set", name.text, oneof.full_name());
+                return text.refuse("", &name, &problem);
             }
-            map.next_value_seed(FieldSeed { text, field: &field, out })?;
+            let mut encoded = Vec::new();
+            map.next_value_seed(FieldSeed { text, field: &field, out: &mut encoded })?;
+            given.push(GivenField { field, is_camel_case, encoded });
+        }
+        for field in given {
+            out.extend_from_slice(&field.encoded);
         }
         Ok(())
     }
+}
+
+/// A field of an object, which a later one of the same name may replace.
+struct GivenField {
+    field: FieldDescriptor,
+    is_camel_case: bool,
+    encoded: Vec<u8>,
 }
 
 /// Takes a name or a value as raw text.
@@ -258,7 +276,7 @@ fn put_scalar(field: &FieldDescriptor, text: &str, out: &mut Vec<u8>) -> Option<
             return Some(());
         }
         Kind::Bytes => {
-            put_delimited(field, &from_base64(&string(text)?)?, out);
+            put_delimited(field, &bytes(text)?, out);
             return Some(());
         }
         Kind::Enum(values) if text.starts_with('"') => match values.get_value_by_name(&string(text)?) {
@@ -284,13 +302,17 @@ fn string(text: &str) -> Option<String> {
     serde_json::from_str(text).ok()
 }
 
+fn bytes(text: &str) -> Option<Vec<u8>> {
+    if text.starts_with('[') { serde_json::from_str(text).ok() } else { from_base64(&string(text)?) }
+}
+
 fn within<T: Into<i128>>(number: i128, least: T, greatest: T) -> Option<i128> {
     (least.into()..=greatest.into()).contains(&number).then_some(number)
 }
 
 /// Parses an integer, quoted or not.
 fn number(text: &str) -> Option<i128> {
-    if text.starts_with('"') { integer(&string(text)?) } else { integer(text) }
+    if text.starts_with('"') { integer(string(text)?.trim_ascii()) } else { integer(text) }
 }
 
 /// Parses a JSON number with an integer value, in any notation: `1.50e1` is 15.
@@ -369,6 +391,20 @@ mod tests {
     }
 
     #[test]
+    fn what_older_gateways_took_is_read() {
+        // Seen on etcd 3.4.23.
+        let range = RangeRequest { key: "a".into(), range_end: "b".into(), limit: 1, ..RangeRequest::default() };
+        for json in [
+            r#"{"key":"YQ==\n","range_end":[98],"limit":" 1"}"#,
+            r#"{"key":"eg==","rangeEnd":"Yg==","range_end":"eg==","key":"YQ==","limit":1}"#,
+        ] {
+            check(Method::Range, json, &range);
+        }
+        check(Method::Range, "null", &RangeRequest::default());
+        check(Method::Txn, r#"{"success":[{}],"success":[]}"#, &TxnRequest::default());
+    }
+
+    #[test]
     fn nested_messages_and_lists_are_read() {
         let range = RangeRequest { key: "a".into(), ..RangeRequest::default() };
         let op = |request| RequestOp { request: Some(request) };
@@ -390,10 +426,8 @@ mod tests {
         for (json, error_text) in [
             (r#"{"key":5}"#, "proto: (line 1:8): invalid value for bytes field key: 5"),
             (r#"{"key":"YQ==","limit":"x"}"#, r#"proto: (line 1:23): invalid value for int64 field limit: "x""#),
-            (r#"{"key":"YQ","key":"Yg"}"#, r#"proto: (line 1:13): duplicate field "key""#),
             (r#"{"key":["YQ=="]}"#, "proto: (line 1:8): invalid value for bytes field key: ["),
             ("[]", "proto: syntax error (line 1:1): unexpected token ["),
-            ("null", "proto: syntax error (line 1:1): unexpected token null"),
             ("{", "unexpected EOF"),
         ] {
             assert_eq!(encode(&messages_of(Method::Range).0, json.as_bytes()), Err(error_text.to_owned()));

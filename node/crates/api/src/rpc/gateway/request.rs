@@ -86,14 +86,19 @@ impl JsonObjects {
         tokio::time::timeout(DRAIN_TIMEOUT, drain).await.ok();
     }
 
-    /// Streams the messages of a request. As in etcd, the first invalid object ends the stream.
-    pub(super) fn messages(self) -> BoxStream<'static, Bytes> {
+    /// Streams the messages of a request. As in etcd, an invalid object ends the stream.
+    ///
+    /// # Errors
+    /// If that is the first, since the response would be empty.
+    pub(super) async fn messages(mut self) -> Result<BoxStream<'static, Bytes>, Status> {
+        let Some(text) = self.next().await.map_err(|error| error.status())? else { return Ok(stream::empty().boxed()) };
+        let first = self.framed(text).await?;
         let next = |mut objects: Self| async move {
             let text = objects.next().await.ok().flatten()?;
             let message = objects.framed(text).await.ok()?;
             Some((message, objects))
         };
-        stream::unfold(self, next).fuse().boxed()
+        Ok(stream::iter([first]).chain(stream::unfold(self, next)).fuse().boxed())
     }
 
     /// The next JSON object, or the remaining input if that is no complete object. `None` at the end.

@@ -25,7 +25,7 @@ const NOT_CARRIED: [&str; 4] =
     ["leasepb.LeaseInternalRequest", "leasepb.LeaseInternalResponse", "raftpb.Message", "raftpb.MessageType"];
 
 /// Messages that etcd does not have.
-const ADDED: [&str; 15] = [
+const ADDED: [&str; 16] = [
     "field etcdserverpb.ReadSetEntry 1 key bytes optional",
     "field etcdserverpb.ReadSetEntry 2 mod_revision int64 optional",
     "field etcdserverpb.RequestHeader 2000 policy_epoch uint64 optional",
@@ -39,6 +39,7 @@ const ADDED: [&str; 15] = [
     "field etcdserverpb.RequestHeader 2009 catalog kuorum.v1.BackupCatalogCommand optional",
     "field etcdserverpb.RequestHeader 2010 outbox kuorum.v1.NoticeOutbox optional",
     "field etcdserverpb.RequestHeader 2011 lease_ttls kuorum.v1.LeaseTtl repeated",
+    "field etcdserverpb.RequestHeader 2012 reached_quota_bytes uint64 oneof:_reached_quota_bytes",
     "field membershippb.Attributes 2000 data_dir uint64 optional",
     "field membershippb.Attributes 2001 is_standby bool oneof:_is_standby",
 ];
@@ -258,6 +259,7 @@ fn additions_travel_under_their_numbers() {
         catalog: None,
         outbox: None,
         lease_ttls: Vec::new(),
+        reached_quota_bytes: None,
     };
     // Tags 2000 (varint) and 2001 (length-delimited) are 0x80fd and 0x8afd, low seven bits first.
     let bytes = "08011201751803807d048a7d050a01611005".to_owned() + "8a7d050a01621006";

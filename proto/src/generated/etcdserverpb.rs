@@ -6152,6 +6152,9 @@ pub struct RequestHeader {
     /// Kuorum: the leases that the policies asked about, from feature level 7 on; apply refuses the request if they differ.
     #[prost(message, repeated, tag = "2011")]
     pub lease_ttls: ::prost::alloc::vec::Vec<super::kuorum::v1::LeaseTtl>,
+    /// Kuorum: with a NOSPACE alarm that a member raises at its quota, from feature level 9 on. That quota.
+    #[prost(uint64, optional, tag = "2012")]
+    pub reached_quota_bytes: ::core::option::Option<u64>,
 }
 impl ::prost::Name for RequestHeader {
     const NAME: &'static str = "RequestHeader";

@@ -4685,6 +4685,9 @@ pub struct MemberBuild {
     pub has_repair: bool,
     #[prost(enumeration = "ValueConversion", tag = "10")]
     pub conversion: i32,
+    /// Whether the build answers a LoginsRequest. Others close the connection at one.
+    #[prost(bool, tag = "11")]
+    pub has_logins: bool,
 }
 impl ::prost::Name for MemberBuild {
     const NAME: &'static str = "MemberBuild";
@@ -6372,6 +6375,96 @@ impl ::prost::Name for TurnResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/kuorum.v1.TurnResponse".into()
+    }
+}
+/// Asks a member for the simple tokens that were used lately.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LoginsRequest {
+    /// Leaves out the tokens that have been unused for longer.
+    #[prost(uint64, tag = "1")]
+    pub idle_ms_max: u64,
+    /// The next_index of the last answer, or 0.
+    #[prost(uint64, tag = "2")]
+    pub from_index: u64,
+}
+impl ::prost::Name for LoginsRequest {
+    const NAME: &'static str = "LoginsRequest";
+    const PACKAGE: &'static str = "kuorum.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "kuorum.v1.LoginsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/kuorum.v1.LoginsRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Logins {
+    /// The tokens are valid at this auth revision, and perhaps at no other.
+    #[prost(uint64, tag = "1")]
+    pub auth_revision: u64,
+    #[prost(message, repeated, tag = "2")]
+    pub logins: ::prost::alloc::vec::Vec<Login>,
+    /// Present if the member has more.
+    #[prost(uint64, optional, tag = "3")]
+    pub next_index: ::core::option::Option<u64>,
+    /// No login that the member has applied has a higher index.
+    #[prost(uint64, tag = "4")]
+    pub last_index: u64,
+}
+impl ::prost::Name for Logins {
+    const NAME: &'static str = "Logins";
+    const PACKAGE: &'static str = "kuorum.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "kuorum.v1.Logins".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/kuorum.v1.Logins".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Login {
+    /// The index of its Raft entry.
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    /// The SHA-256 of the token's random part.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub hash: ::prost::bytes::Bytes,
+    #[prost(string, tag = "3")]
+    pub user: ::prost::alloc::string::String,
+    /// The time since the token's last use.
+    #[prost(uint64, tag = "4")]
+    pub idle_ms: u64,
+}
+impl ::prost::Name for Login {
+    const NAME: &'static str = "Login";
+    const PACKAGE: &'static str = "kuorum.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "kuorum.v1.Login".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/kuorum.v1.Login".into()
+    }
+}
+/// The content of the file member/logins.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SavedLogins {
+    /// The id in the WAL's metadata. A restore or a rebuild makes a new one.
+    #[prost(fixed64, tag = "1")]
+    pub data_dir: u64,
+    /// In Unix milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub saved_ms: u64,
+    #[prost(message, optional, tag = "3")]
+    pub logins: ::core::option::Option<Logins>,
+}
+impl ::prost::Name for SavedLogins {
+    const NAME: &'static str = "SavedLogins";
+    const PACKAGE: &'static str = "kuorum.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "kuorum.v1.SavedLogins".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/kuorum.v1.SavedLogins".into()
     }
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

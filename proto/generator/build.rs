@@ -107,8 +107,10 @@ fn fields(descriptors: &FileDescriptorSet) -> String {
         let name = field.type_name().trim_start_matches('.');
         messages.binary_search_by(|(other, _)| other.as_str().cmp(name)).ok()
     };
-    let shown =
-        |field: &FieldDescriptorProto| format!("Field({}, {}, {:?})", field.number(), wire_types(field), place(field));
+    let shown = |field: &FieldDescriptorProto| {
+        let is_repeated = field.label() == Label::Repeated;
+        format!("Field({}, {}, {is_repeated}, {:?})", field.number(), wire_types(field), place(field))
+    };
     let lines = messages.iter().map(|(name, message)| {
         let fields: Vec<String> = message.field.iter().map(shown).collect();
         format!("    ({name:?}, &[{}]),\n", fields.join(", "))

@@ -10,8 +10,9 @@ use bytes::Bytes;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use prost::{DecodeError, Message, Name};
 
-/// A field of a message: its number, the wire types that it may have (a bit for each), and its message, if it is one.
-struct Field(u32, u8, Option<usize>);
+/// A field of a message: its number, the wire types that it may have (a bit for each), whether it is repeated, and its
+/// message, if it is one.
+struct Field(u32, u8, bool, Option<usize>);
 
 include!("generated/fields.rs");
 
@@ -32,11 +33,47 @@ pub fn decode<M: Message + Default + Name>(bytes: Bytes) -> Result<M, DecodeErro
 /// bytes are no protobuf.
 #[must_use]
 pub fn mended<M: Name>(bytes: &[u8]) -> Option<Bytes> {
-    let name = M::full_name();
-    let message = MESSAGES.binary_search_by_key(&name.as_str(), |(name, _)| name).ok()?;
+    let message = index_of::<M>()?;
     let mut mended = bytes.to_vec();
     mend(message, &mut mended, DEPTH_MAX)?;
     (mended != bytes).then(|| mended.into())
+}
+
+/// An upper bound on the elements of all lists in a message, at any depth. Counting stops above `count_max`. Only lists
+/// make a decoded message much larger than its bytes.
+#[must_use]
+pub fn list_elements<M: Name>(bytes: &[u8], count_max: usize) -> usize {
+    let Some(message) = index_of::<M>() else { return 0 };
+    // prost may decode much of a malformed message before it fails.
+    count_elements(message, bytes, count_max, DEPTH_MAX).unwrap_or(bytes.len())
+}
+
+fn index_of<M: Name>() -> Option<usize> {
+    let name = M::full_name();
+    MESSAGES.binary_search_by_key(&name.as_str(), |(name, _)| name).ok()
+}
+
+/// `None` when the bytes are no protobuf.
+fn count_elements(message: usize, mut rest: &[u8], count_max: usize, depth: usize) -> Option<usize> {
+    let depth = depth.checked_sub(1)?;
+    let (_, fields) = MESSAGES[message];
+    let mut count = 0;
+    while !rest.is_empty() && count <= count_max {
+        let (number, wire_type) = decode_key(&mut rest).ok()?;
+        let value = rest;
+        let length = pass_value(&mut rest, number, wire_type, depth)?;
+        let field = fields.iter().find(|Field(known, ..)| *known == number);
+        let Some(Field(_, wire_types, is_repeated, inner)) = field else { continue };
+        if *is_repeated {
+            let may_be_packed = *wire_types != 1 << WireType::LengthDelimited as u8;
+            count += if may_be_packed { length.max(1) } else { 1 };
+        }
+        if let (Some(inner), WireType::LengthDelimited) = (inner, wire_type) {
+            let end = value.len() - rest.len();
+            count += count_elements(*inner, &value[end - length..end], count_max.saturating_sub(count), depth)?;
+        }
+    }
+    Some(count)
 }
 
 /// Gives the fields that do not fit another number, here and in the messages within. `None` when the bytes are no protobuf.
@@ -52,7 +89,7 @@ fn mend(message: usize, bytes: &mut [u8], depth: usize) -> Option<()> {
         let length = pass_value(&mut rest, number, wire_type, depth)?;
         let end = bytes.len() - rest.len();
         match fields.iter().find(|Field(known, ..)| *known == number) {
-            Some(Field(_, wire_types, _)) if (wire_types >> wire_type as u8) & 1 == 0 => {
+            Some(Field(_, wire_types, ..)) if (wire_types >> wire_type as u8) & 1 == 0 => {
                 renumber(bytes, key.clone(), unknown);
                 if wire_type == WireType::StartGroup {
                     renumber(bytes, key.end + length..end, unknown);
@@ -114,6 +151,19 @@ mod tests {
     use crate::etcdserverpb::{
         PutRequest, RangeRequest, RequestOp, TxnRequest, WatchRequest, request_op, watch_request,
     };
+
+    #[test]
+    fn the_elements_of_lists_are_counted_at_any_depth() {
+        let of = |request, count| TxnRequest { success: vec![RequestOp { request }; count], ..TxnRequest::default() };
+        let gets = of(Some(request_op::Request::RequestRange(RangeRequest::default())), 30);
+        let nested = of(Some(request_op::Request::RequestTxn(gets)), 20).encode_to_vec();
+        assert_eq!(list_elements::<TxnRequest>(&nested, usize::MAX), 620);
+        assert_eq!(list_elements::<TxnRequest>(&nested, 8), 9);
+        assert!(list_elements::<TxnRequest>(&nested[..nested.len() - 1], usize::MAX) >= 620);
+        assert_eq!(list_elements::<PutRequest>(&b"\x0a\x01k".repeat(100), usize::MAX), 0);
+        // Three packed filters.
+        assert_eq!(list_elements::<WatchRequest>(b"\x0a\x05\x2a\x03\0\0\0", usize::MAX), 3);
+    }
 
     /// A put of "v" at "k" with lease 3, and something in it that does not fit.
     fn put_with(misfit: &[u8]) -> Vec<u8> {

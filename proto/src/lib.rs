@@ -20,7 +20,7 @@
 
 mod decoding;
 
-pub use decoding::{decode, mended};
+pub use decoding::{decode, list_elements, mended};
 
 /// The description of every message and service: an encoded `google.protobuf.FileDescriptorSet`.
 pub const DESCRIPTORS: &[u8] = include_bytes!("generated/descriptors.bin");

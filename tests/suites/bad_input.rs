@@ -5,12 +5,14 @@
 //! or do not read. `secured` has clients that fail the TLS handshake, and `full_disk` a disk without free space.
 //! `copies` saves, copies and restores stores on small volumes, and `salvage` saves corrupt ones.
 //! `slow_lists` has clients that stall beside a compaction, and `fair_shares` one with many connections.
+//! `long_lists` has requests that are far larger once they are decoded.
 
 mod connections;
 mod copies;
 mod fair_shares;
 mod full_disk;
 mod greedy;
+mod long_lists;
 mod requests;
 mod salvage;
 mod secured;

@@ -14,7 +14,7 @@
 //!   [`large_range`] reads one that is too large for memory at the client's pace. All three return [`encoded`]
 //!   responses.
 //! - [`activity`] samples the calls, for [`monitor`].
-//! - [`stream_slots`] limits the number of expensive streams.
+//! - [`stream_slots`] limits the number of expensive streams, and [`request_budget`] the memory of requests.
 //! - [`peer_rpc`] carries the RPCs between members, and each service registers its handlers there. [`member_space`] and
 //!   [`plugin_health`] ask all members. [`peer_calls`] lends the RPCs to [`kuorum_lifecycle`].
 //!
@@ -50,6 +50,7 @@ pub mod quota;
 pub mod range_encoding;
 pub(crate) mod range_stream;
 mod reads;
+pub(crate) mod request_budget;
 pub mod snapshot;
 pub(crate) mod stream_rights;
 mod stream_slots;
@@ -90,6 +91,7 @@ use self::stream_slots::StreamSlots;
 pub use self::cluster::MembershipRules;
 pub use self::large_range::RangeLengths;
 pub use self::large_writes::LargeWrites;
+pub use self::request_budget::RequestBudget;
 pub use self::snapshot::Snapshots;
 pub use self::thread_pool::ThreadPools;
 pub(crate) use self::wait_queue::wait_for_cleanups;
@@ -120,6 +122,7 @@ pub struct Node {
     pub loaded_plugins: LoadedPlugins,
     /// Bounds the memory of responses that clients have not read yet.
     pub budget: Budget,
+    pub request_budget: RequestBudget,
     /// Thread pools for long reads, hashes and passwords.
     pub pools: ThreadPools,
     pub admission_pool: AdmissionPool,

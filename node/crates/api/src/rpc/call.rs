@@ -22,6 +22,7 @@ use super::error::RpcError;
 use super::frame::{Encoding, Inflater};
 use crate::service;
 use crate::service::caller::Caller;
+use crate::service::request_budget::{Priority, RequestAccount};
 
 /// Distinct client versions that one I/O worker counts. Clients choose the value, and each becomes a metric series that
 /// is never dropped.
@@ -88,8 +89,7 @@ impl Call {
     ) -> Result<Self, RpcError> {
         let metadata = Metadata::of(headers);
         let version = metadata.version.map_or(Ok("unknown"), std::str::from_utf8).ok().map(version_slot);
-        let encoding = encoding(metadata.encoding, &api, &client)?;
-        Ok(Self {
+        let mut call = Self {
             api,
             // The token is kept even with authentication off, since this member's state may be stale.
             caller: match metadata.token.or(metadata.authorization).map(token) {
@@ -99,10 +99,21 @@ impl Call {
             client,
             method,
             deadline: deadline(metadata.timeout)?,
-            encoding,
+            encoding: Encoding::Identity,
             requires_leader: metadata.requires_leader == Some(b"true"),
             version,
-        })
+        };
+        call.encoding = encoding(metadata.encoding, &call)?;
+        Ok(call)
+    }
+
+    /// The account that this call's large requests count against.
+    pub(super) fn account(&self) -> RequestAccount {
+        let node = &self.api.node;
+        let may_wait_forever = matches!(self.method, Method::Lock | Method::Campaign);
+        let is_known = service::authorization::is_known(node, &self.caller);
+        let priority = if is_known && !may_wait_forever { Priority::Normal } else { Priority::Low };
+        node.request_budget.account(&self.caller, priority)
     }
 
     /// The checks that etcd makes before a handler is called.
@@ -168,11 +179,11 @@ fn token(token: &[u8]) -> String {
     text.strip_prefix("Bearer ").unwrap_or(&text).to_owned()
 }
 
-fn encoding(name: Option<&[u8]>, api: &ApiContext, client: &ClientState) -> Result<Encoding, RpcError> {
+fn encoding(name: Option<&[u8]>, call: &Call) -> Result<Encoding, RpcError> {
     match name {
         None | Some(b"identity" | b"") => Ok(Encoding::Identity),
         Some(b"gzip") => {
-            Ok(Encoding::Gzip(Inflater { caller: Arc::clone(client.caller()), pool: api.node.pools.medium.clone() }))
+            Ok(Encoding::Gzip(Inflater { account: call.account(), pool: call.api.node.pools.medium.clone() }))
         }
         Some(other) => Err(RpcError::UnknownEncoding(String::from_utf8_lossy(other).into_owned())),
     }
@@ -252,6 +263,14 @@ impl CallRecorder {
 
     pub(super) fn received(&self) {
         metrics::get().methods.count_received(self.method);
+    }
+
+    /// Records a request that is refused before it is decoded.
+    pub(super) fn received_undecoded(&self, message: &Bytes) {
+        self.received();
+        if let Some(audited) = self.audited() {
+            audited.keep_request(message);
+        }
     }
 
     pub(super) fn received_on_stream(&self, message: &Bytes) {

@@ -10,7 +10,6 @@
 use std::future::poll_fn;
 use std::io::Read as _;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::{Buf as _, Bytes, BytesMut};
@@ -22,7 +21,7 @@ use super::error::RpcError;
 use super::partial::{PartialRequest, PartialRequests};
 use super::reply::HEADER_BYTES;
 use super::request_body::CountedBody;
-use crate::service::caller::Caller;
+use crate::service::request_budget::RequestAccount;
 use crate::service::thread_pool::{JobOwner, ThreadPool};
 
 /// Bytes that are inflated on an I/O worker, which takes a tenth of a millisecond.
@@ -198,7 +197,7 @@ impl<B: Body<Data = Bytes> + Unpin> MessageDecoder<B> {
 /// Inflates the messages of one client.
 #[derive(Clone)]
 pub(crate) struct Inflater {
-    pub(super) caller: Arc<Caller>,
+    pub(super) account: RequestAccount,
     pub(super) pool: ThreadPool,
 }
 
@@ -206,7 +205,15 @@ impl Inflater {
     async fn inflate(&self, message: Bytes, bytes_max: usize) -> Result<Bytes, RpcError> {
         match inflate(&message, bytes_max.min(INLINE_INFLATE_BYTES_MAX)) {
             Err(RpcError::InflatedTooLarge { .. }) if bytes_max > INLINE_INFLATE_BYTES_MAX => {
-                self.pool.run(JobOwner::of_connection(&self.caller), move || inflate(&message, bytes_max)).await?
+                let _compressed = self.account.hold(message.len())?;
+                let account = self.account.clone();
+                // The result counts too, since a busy I/O worker may leave many of them waiting.
+                let job = move || -> Result<_, RpcError> {
+                    let inflated = inflate(&message, bytes_max)?;
+                    Ok((account.hold(inflated.len())?, inflated))
+                };
+                let (_permit, inflated) = self.pool.run(JobOwner::of_connection(&self.account.caller), job).await??;
+                Ok(inflated)
             }
             inflated => inflated,
         }
@@ -228,6 +235,7 @@ mod tests {
     use std::collections::VecDeque;
     use std::convert::Infallible;
     use std::io::Write as _;
+    use std::sync::Arc;
 
     use flate2::Compression;
     use flate2::write::GzEncoder;
@@ -235,6 +243,8 @@ mod tests {
     use kuorum_base::budget::Budget;
 
     use super::*;
+    use crate::service::caller::Caller;
+    use crate::service::request_budget::{Priority, RequestBudget};
 
     struct FrameBody(VecDeque<Bytes>);
 
@@ -263,7 +273,8 @@ mod tests {
 
     fn gzip() -> Encoding {
         let caller = Arc::new(Caller::anonymous(([127, 0, 0, 1], 1).into()));
-        Encoding::Gzip(Inflater { caller, pool: ThreadPool::start("test", 1, 0).unwrap() })
+        let account = RequestBudget::new().account(&caller, Priority::Normal);
+        Encoding::Gzip(Inflater { account, pool: ThreadPool::start("test", 1, 0).unwrap() })
     }
 
     /// The messages in `stream` when it arrives in frames of `step` bytes.

@@ -3,6 +3,7 @@
 //! Finds the method, decodes the request, enforces the deadline, records metrics, and turns the handler's result into a
 //! response or a status. The handlers are in [`crate::service`].
 
+mod intake;
 mod keep_alive;
 mod streams;
 
@@ -221,7 +222,7 @@ fn unary_decoded<Q, A, F, W>(
     handler: F,
 ) -> ResponseFuture
 where
-    Q: Send + 'static,
+    Q: Name + Send + 'static,
     A: reply::UnaryResponse + Send + 'static,
     F: FnOnce(Arc<Node>, Arc<Caller>, Q) -> W + Send + 'static,
     W: Future<Output = Result<A, Refusal>> + Send,
@@ -257,6 +258,7 @@ async fn exchange<Q, A, F, W>(
     recorder: &mut Option<CallRecorder>,
 ) -> Result<Response<ReplyBody>, RpcError>
 where
+    Q: Name,
     A: reply::UnaryResponse + Send + 'static,
     F: FnOnce(Arc<Node>, Arc<Caller>, Q) -> W,
     W: Future<Output = Result<A, Refusal>>,
@@ -264,6 +266,15 @@ where
     let node = &call.api.node;
     let message = messages.next().await?.ok_or(RpcError::NoMessage)?;
     metrics::get().client.received_bytes.increment(message.len() as u64);
+    let _permit = match intake::admit::<Q>(call, &message).await {
+        Ok(permit) => permit,
+        Err(refusal) => {
+            let recorder = recorder.insert(CallRecorder::start(call));
+            recorder.sample = activity::count(node, &call.caller, call.method, &Bytes::new());
+            recorder.received_undecoded(&message);
+            return Err(refusal.into());
+        }
+    };
     let sample = activity::count(node, &call.caller, call.method, &message);
     let audit_copy = call.api.options.audit.is_some().then(|| message.clone());
     let request = decode(node, message)?;

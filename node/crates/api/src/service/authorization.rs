@@ -156,6 +156,19 @@ pub(crate) async fn authorize_method(node: &Node, caller: &Caller, method: Metho
     permit.map(drop)
 }
 
+/// Like [`authorize_method`], but no method is open to a caller without a login.
+pub(crate) async fn authorize_logged_in(node: &Node, caller: &Caller, method: Method) -> Result<()> {
+    match method.access() {
+        MethodAccess::Anyone => permit(node, caller, AuthState::check_authenticated).await.map(drop),
+        MethodAccess::Authenticated | MethodAccess::Root => authorize_method(node, caller, method).await,
+    }
+}
+
+/// Whether local state already shows that the caller is logged in, or need not be.
+pub(crate) fn is_known(node: &Node, caller: &Caller) -> bool {
+    !node.users.auth.is_enabled() || current_user(node, caller).is_some()
+}
+
 /// Waits for a read barrier, and then checks that the caller is root.
 pub(super) async fn confirm_root(node: &Node, caller: &Caller) -> Result<Authorization> {
     node.consensus.read_barrier().await?;

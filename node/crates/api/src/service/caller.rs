@@ -43,28 +43,28 @@ struct ConnectionLoad {
     window: AtomicU64,
     keys: AtomicU64,
     passwords: AtomicU64,
-    /// Bytes of large writes that are queued or in flight.
-    written_bytes: AtomicUsize,
+    /// Bytes of large requests that are queued or in flight.
+    request_bytes: AtomicUsize,
     /// The peer's address for plugins, formatted once.
     peer_text: OnceLock<String>,
 }
 
-/// Counts a large write against its connection until dropped.
-pub(super) struct WriteShare {
+/// Counts a large request against its connection until dropped.
+pub(super) struct RequestShare {
     load: Arc<ConnectionLoad>,
     bytes: usize,
 }
 
-impl WriteShare {
-    /// Bytes of all large writes of the connection.
+impl RequestShare {
+    /// Bytes of all large requests of the connection.
     pub(super) fn bytes(&self) -> usize {
-        self.load.written_bytes.load(Ordering::Relaxed)
+        self.load.request_bytes.load(Ordering::Relaxed)
     }
 }
 
-impl Drop for WriteShare {
+impl Drop for RequestShare {
     fn drop(&mut self) {
-        self.load.written_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.load.request_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
@@ -72,8 +72,8 @@ impl Caller {
     /// A caller with neither a user name nor a certificate.
     pub(crate) fn anonymous(peer: SocketAddr) -> Self {
         let [window, keys, passwords] = [const { AtomicU64::new(0) }; 3];
-        let (written_bytes, peer_text) = (AtomicUsize::new(0), OnceLock::new());
-        let load = ConnectionLoad { opened: Instant::now(), window, keys, passwords, written_bytes, peer_text };
+        let (request_bytes, peer_text) = (AtomicUsize::new(0), OnceLock::new());
+        let load = ConnectionLoad { opened: Instant::now(), window, keys, passwords, request_bytes, peer_text };
         Self {
             peer,
             user: None,
@@ -127,10 +127,10 @@ impl Caller {
         }
     }
 
-    /// Counts a large write.
-    pub(super) fn count_write(&self, bytes: usize) -> WriteShare {
-        self.load.written_bytes.fetch_add(bytes, Ordering::Relaxed);
-        WriteShare { load: Arc::clone(&self.load), bytes }
+    /// Counts a large request.
+    pub(super) fn count_request(&self, bytes: usize) -> RequestShare {
+        self.load.request_bytes.fetch_add(bytes, Ordering::Relaxed);
+        RequestShare { load: Arc::clone(&self.load), bytes }
     }
 
     /// Counts a password check. Returns true if the connection exceeds its rate limit.

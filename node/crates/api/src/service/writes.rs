@@ -170,7 +170,7 @@ async fn propose_once(
         node.members.level().require(Feature::LeaseTtls)?;
     }
     let admitted = full_disk::alarm_if_full(node, node.admitter.admit(checked, stamp)).await?;
-    let write_permit = node.large_writes.acquire(caller, admitted.request_bytes(), retries.deadline).await?;
+    let write_permit = node.large_writes.acquire(admitted.request_bytes(), retries.deadline).await?;
     // Users may have changed while a large write waited.
     let permit = if write_permit.is_some() { authorization::permit_write(node, caller, write).await? } else { permit };
     let admitted = admitted.with_author(permit.author);

@@ -2,7 +2,6 @@
 //!
 //! The size of each JSON object is bounded, and so is the total of all partial ones ([`crate::rpc::partial`]).
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, BodyDataStream};
@@ -16,7 +15,7 @@ use crate::rpc::call::Call;
 use crate::rpc::error::RpcError;
 use crate::rpc::partial::{PartialRequest, PartialRequests};
 use crate::rpc::reply;
-use crate::service::caller::Caller;
+use crate::service::request_budget::RequestAccount;
 use crate::service::thread_pool::{JobOwner, ThreadPool};
 
 /// JSON may be this many times the message size limit. Base64 adds a third, and field names add more.
@@ -35,7 +34,7 @@ pub(super) struct JsonObjects {
     bytes_max: usize,
     partials: PartialRequests,
     pool: ThreadPool,
-    caller: Arc<Caller>,
+    account: RequestAccount,
     /// Input that is buffered but not parsed yet.
     received: BytesMut,
     /// Set while an object is incomplete.
@@ -51,7 +50,7 @@ impl JsonObjects {
             bytes_max: call.api.options.message_bytes_max * JSON_SIZE_FACTOR,
             partials: call.api.partials.clone(),
             pool: node.pools.medium.clone(),
-            caller: Arc::clone(&call.caller),
+            account: call.account(),
             received: BytesMut::new(),
             partial: None,
         }
@@ -153,7 +152,8 @@ impl JsonObjects {
         let read = if text.len() <= INLINE_PARSE_BYTES_MAX {
             from_json::encode(&message, &text)
         } else {
-            let owner = JobOwner::of_connection(&self.caller);
+            let _permit = self.account.hold(text.len()).map_err(|refusal| RpcError::from(refusal).status())?;
+            let owner = JobOwner::of_connection(&self.account.caller);
             let read = self.pool.run(owner, move || from_json::encode(&message, &text)).await;
             read.map_err(|refusal| RpcError::from(refusal).status())?
         };

@@ -18,6 +18,7 @@ use prost::{Message, Name};
 use tokio::time::Instant;
 use tonic::Code;
 
+use super::intake::{self, RequestPermit};
 use super::{Messages, close, within};
 use crate::rpc::call::{AbortFuture, Call, CallRecorder};
 use crate::rpc::client::ClientState;
@@ -92,16 +93,23 @@ pub(super) fn decoded<Q: Message + Name + Default>(message: Bytes, recorder: &Ca
     kuorum_proto::decode(message).map_err(|_| RpcError::UndecodableMessage)
 }
 
-/// The single request of a server-streaming call.
-async fn first<Q: Message + Name + Default>(messages: &mut Messages, recorder: &CallRecorder) -> Result<Q, RpcError> {
-    next(messages, recorder).await?.ok_or(RpcError::NoMessage)
+/// The first request of a stream. Its permit must be held until the stream is open.
+async fn first<Q: Message + Name + Default>(
+    call: &Call,
+    messages: &mut Messages,
+    recorder: &CallRecorder,
+) -> Result<(Q, RequestPermit), RpcError> {
+    let message = messages.next().await?.ok_or(RpcError::NoMessage)?;
+    let permit = intake::admit::<Q>(call, &message).await.inspect_err(|_| recorder.received_undecoded(&message))?;
+    // Copied, as in `next`.
+    Ok((decoded(Bytes::copy_from_slice(&message), recorder)?, permit))
 }
 
 pub(super) async fn range(call: Call, mut messages: Messages) -> Response<ReplyBody> {
     let recorder = CallRecorder::start(&call);
     let opened = within(call.deadline, async {
         call.check().await?;
-        let request: RangeRequest = first(&mut messages, &recorder).await?;
+        let (request, _permit) = first::<RangeRequest>(&call, &mut messages, &recorder).await?;
         Ok(RangeStream::open(Arc::clone(&call.api.node), Arc::clone(&call.caller), request).await?)
     });
     match opened.await {
@@ -219,7 +227,7 @@ where
     let recorder = CallRecorder::start(&call);
     let opened = within(call.deadline, async {
         call.check().await?;
-        let request = first(&mut messages, &recorder).await?;
+        let (request, _permit) = first(&call, &mut messages, &recorder).await?;
         call.authorize().await?;
         Ok(open(Arc::clone(&call.api.node), Arc::clone(&call.caller), request).await?)
     });
@@ -385,12 +393,13 @@ async fn receive(
 ) -> Result<ComponentUpload, RpcError> {
     let node = Arc::clone(&call.api.node);
     let mut rights = StreamRights::begin(Arc::clone(&node), Arc::clone(&call.caller))?;
-    let begin = tokio::select! {
-        begin = first(messages, recorder) => begin?,
+    let (begin, permit) = tokio::select! {
+        begin = first(call, messages, recorder) => begin?,
         refusal = rights.revoked() => return Err(refusal.into()),
     };
     rights.check()?;
     let mut upload = ComponentUpload::begin(node, Arc::clone(&call.caller), begin, destination).await?;
+    drop(permit);
     let mut waited = Duration::ZERO;
     while !upload.is_redundant() {
         let begun = Instant::now();

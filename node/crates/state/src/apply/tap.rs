@@ -17,6 +17,7 @@ use kuorum_wal::{EntryKind, Index, LogEntry, RefusedEntries};
 use parking_lot::Mutex;
 
 use crate::apply::ProposalResult;
+use crate::command::envelope;
 
 /// Bytes of entries that may be buffered.
 const BUFFER_BYTES_MAX: usize = 16 << 20;
@@ -36,7 +37,7 @@ pub struct AppliedRun {
     pub revision: Revision,
     /// When the last batch was applied, in Unix milliseconds.
     pub at_ms: u64,
-    /// Index and payload of each entry that took effect. Refused entries and Raft's own are omitted.
+    /// Index and payload of each entry that took effect. Refused entries, logins and Raft's own are omitted.
     pub entries: Vec<(Index, Bytes)>,
     /// True if `entries` is left empty and must be read from the WAL.
     pub is_in_wal: bool,
@@ -73,9 +74,14 @@ pub struct TapBatch {
 }
 
 /// Whether an entry belongs in a backup, provided that it is not refused.
-pub fn is_command(entry: &LogEntry) -> bool {
+pub fn belongs_in_backup(entry: &LogEntry) -> bool {
+    is_command(entry) && !envelope::is_login(&entry.data)
+}
+
+/// Whether an entry's refusal is recorded. That of a login is, since an older build backs logins up after a rollback.
+fn is_command(entry: &LogEntry) -> bool {
     // Each backup changes the catalog, and may end a notice. Neither must call for the next backup.
-    entry.kind == EntryKind::Normal && !entry.data.is_empty() && !crate::command::envelope::is_bookkeeping(&entry.data)
+    entry.kind == EntryKind::Normal && !entry.data.is_empty() && !envelope::is_bookkeeping(&entry.data)
 }
 
 impl BackupTap {
@@ -137,11 +143,11 @@ impl BackupTap {
     /// Buffers the batch's current entry if it took effect, or else records its refusal.
     pub fn finish_entry(&self, batch: &mut TapBatch, result: &ProposalResult) {
         let (Some(applied), Some((index, data))) = (&mut batch.applied, batch.entry.take()) else { return };
-        if result.is_ok() {
-            applied.entries.push((index, data));
-        } else {
+        if result.is_err() {
             self.0.refused.add(index);
             batch.has_refusals = true;
+        } else if !envelope::is_login(&data) {
+            applied.entries.push((index, data));
         }
     }
 

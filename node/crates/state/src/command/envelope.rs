@@ -101,6 +101,20 @@ pub(crate) fn is_bookkeeping(payload: &Bytes) -> bool {
     })
 }
 
+/// Whether an entry is a login.
+pub(crate) fn is_login(payload: &Bytes) -> bool {
+    let mut rest = &payload[..];
+    while let Ok((tag, wire_type)) = decode_key(&mut rest) {
+        if !matches!(tag, request_tag::ID | request_tag::HEADER) {
+            return tag == request_tag::AUTHENTICATE;
+        }
+        if skip_field(wire_type, tag, &mut rest, DecodeContext::default()).is_err() {
+            break;
+        }
+    }
+    false
+}
+
 /// Decodes a header that has more than the user, the policy epoch and the read set. Few writes of clients have.
 fn unusual_header(bytes: Bytes) -> Result<Option<RequestHeader>, DecodeError> {
     let mut rest = &bytes[..];

@@ -7,7 +7,7 @@
 //! - `founding` raises the feature level of a new cluster, and `initial_policies` gives it its plugins.
 //! - `restore_target` runs the plugin that `--restore-from` names. `restart` ends the service of an excluded
 //!   member.
-//! - `handles` holds the handles that the threads share.
+//! - `handles` holds the handles that the threads share. `saved_logins` keeps tokens across a restart.
 //! - `store` and `raft` start the apply, watch, disk, raft and WAL threads, and the peer connections.
 //! - `background`, `backups` and `plugins` start the background jobs.
 //! - `api` starts the listeners and the I/O workers. `signals` handles OS signals and systemd.
@@ -27,6 +27,7 @@ mod plugins;
 mod raft;
 mod restart;
 mod restore_target;
+mod saved_logins;
 mod signals;
 mod store;
 mod trusted_keys;
@@ -283,6 +284,7 @@ struct RunningMember {
     backups: kuorum_backup::backup::BackupThreads,
     background: background::BackgroundThreads,
     events: JoinHandle<()>,
+    logins: Option<JoinHandle<()>>,
     /// Dropping it stops the periodic threads.
     stop: Sender<()>,
     /// Held until everything else has stopped.
@@ -307,6 +309,7 @@ impl RunningMember {
             handles.loaded_plugins.set_own_target(url.clone(), &target.source);
         }
         let (stop, stopped) = crossbeam_channel::bounded(0);
+        let logins = saved_logins::start(handles, data.id, stopped.clone())?;
         let (durability, sync_requested) = crossbeam_channel::bounded(1);
         let members_changed = raft::members_changed(config, handles);
         let plugin_changes = plugins::PluginChanges::new();
@@ -343,7 +346,7 @@ impl RunningMember {
             background::start(config, handles, &node, plugin_settings.external.clone(), durability, &stopped)?;
         let backups = backups::start(config, options, handles, &stopped)?;
         plugins::start(handles, plugin_changes, plugin_settings, stopped)?;
-        Ok(Self { node, store, raft, backups, background, events, stop, _lock: data.lock })
+        Ok(Self { node, store, raft, backups, background, events, logins, stop, _lock: data.lock })
     }
 
     /// Stops in reverse order: the jobs that propose, then Raft and the WAL, then the store.
@@ -354,6 +357,7 @@ impl RunningMember {
         self.store.stop()?;
         self.backups.finish();
         join(self.events);
+        self.logins.into_iter().for_each(join);
         Ok(())
     }
 }

@@ -35,6 +35,7 @@ mod greedy;
 mod key_history;
 mod leases;
 mod locks;
+mod logins;
 mod loss;
 mod membership;
 mod monitoring;

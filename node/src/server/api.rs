@@ -17,7 +17,6 @@ use kuorum_lifecycle::flags::request_timeout;
 use kuorum_lifecycle::running::comparison;
 use kuorum_proto::membershippb::{Attributes, ClusterMemberAttrSetRequest};
 use kuorum_state::admission::Admitter;
-use kuorum_state::auth::change::InvalidatedTokens;
 use kuorum_state::cluster::Feature;
 use kuorum_state::policy::plugins::TrustedKeys;
 use kuorum_state::refusal::Refusal;
@@ -26,7 +25,7 @@ use tokio::sync::watch;
 use super::handles::SharedHandles;
 use super::inherited_quota::InheritedQuota;
 use super::initial_policies::PendingPolicies;
-use super::{founding, signals, store, url_texts};
+use super::{founding, saved_logins, signals, store, url_texts};
 
 /// How often a start logs that it is still waiting for a leader and for WAL replay. The start itself has no timeout.
 const START_LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -192,10 +191,7 @@ fn publish_attributes(
                 comparison::check_before_serving(&node.own.lifecycle, node.own.tls.peers.clone());
             }
             founding::raise_level(&node);
-            if let Some(tokens) = node.users.token_provider.tokens() {
-                // Replayed logins have issued tokens that may have expired long ago.
-                tokens.invalidate(&InvalidatedTokens::All);
-            }
+            saved_logins::settle(&node);
             opener.open();
             // etcd's line, which Testcontainers for Node.js waits for.
             info!("grpc service status changed", service = "", status = "SERVING");

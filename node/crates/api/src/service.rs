@@ -6,6 +6,7 @@
 //! gRPC code and text.
 //!
 //! - [`authorization`] authenticates and authorizes callers. [`stream_rights`] repeats the check on open streams.
+//!   [`logins`] shares their tokens among the members.
 //! - [`writes`] runs a write's admission checks and proposes it. [`full_disk`] refuses writes while the disk is full,
 //!   and [`corrupt_reads`] those that need corrupt data.
 //! - [`thread_pool`] has fair thread pools for work that would block an I/O worker. [`reads`] chooses where a read
@@ -39,6 +40,7 @@ mod large_range;
 mod large_writes;
 pub mod lease;
 pub mod lock;
+pub mod logins;
 pub mod maintenance;
 mod member_space;
 pub mod monitor;
@@ -201,6 +203,7 @@ fn peer_handlers() -> PeerHandlers {
     let mut handlers = PeerHandlers::default();
     cluster::register_peer_handlers(&mut handlers);
     lease::register_peer_handlers(&mut handlers);
+    logins::register_peer_handlers(&mut handlers);
     member_space::register_peer_handlers(&mut handlers);
     monitor::register_peer_handlers(&mut handlers);
     peer_calls::register_peer_handlers(&mut handlers);

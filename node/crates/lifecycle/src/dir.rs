@@ -63,6 +63,8 @@ pub const BACKUP: &str = "backup";
 pub(crate) const DOWNLOAD: &str = "download";
 /// The list of events that `kuorum status` shows.
 pub const EVENTS: &str = "events";
+/// The hashes of the simple tokens that are valid.
+pub const LOGINS: &str = "logins";
 /// The prefix of the directories with etcd's former files.
 pub(crate) const ETCD_FILES: &str = "before-takeover";
 const SELF_SIGNED: &str = "fixtures";
@@ -344,7 +346,7 @@ impl MemberDir {
 fn is_known(name: &str) -> bool {
     let stem = name.strip_suffix(".tmp").unwrap_or(name);
     [LOCK, fence::TEMPORARY, WAL, STORE_TEMPORARY, PLUGINS, BACKUP, SNAP].contains(&name)
-        || stem == EVENTS
+        || [EVENTS, LOGINS].contains(&stem)
         || MARKER_NAMES.iter().any(|(_, known)| *known == stem)
         || current::is_known(name)
         || is_known_beside_wal(name)

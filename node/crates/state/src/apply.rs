@@ -77,8 +77,8 @@ pub enum Reply {
     Alarm(AlarmResponse),
     /// The members after a membership change.
     Members(Vec<Member>),
-    /// An RBAC change was applied. A login returns a token.
-    Auth(Option<String>),
+    /// An RBAC change was applied. A login returns its index, which is a part of its token.
+    Auth(Option<Index>),
     /// The outcome of a plugin change, and the active policy epoch after it.
     Plugin(plugins::ChangeOutcome, u64),
     /// A response with deferred reads, which must run before it is complete.

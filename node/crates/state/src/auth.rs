@@ -147,12 +147,6 @@ impl AuthState {
 
     // ---- records
 
-    /// Whether both states have authentication enabled and the same password for `user`.
-    pub(crate) fn has_same_password(&self, other: &Self, user: &str) -> bool {
-        let password = |state: &Self| state.users.get(user).filter(|_| state.is_enabled).map(|user| user.password());
-        password(self).is_some_and(|hash| password(other) == Some(hash))
-    }
-
     /// Loads the state from the records whose keys begin with [`RECORD_PREFIX`]. `None` if one is corrupt.
     pub fn from_records(records: impl IntoIterator<Item = (Bytes, Bytes)>) -> Option<Self> {
         let mut state = Self::default();

@@ -183,12 +183,13 @@ async fn log_in(node: &Node, caller: &Caller, author: Author) -> Result<String> 
             Ok(node.pools.medium.run(JobOwner::of(node, caller), move || jwt.sign(&author, now)).await??)
         }
         TokenProvider::Simple(_) => {
-            let simple_token = token::secret(rand::random());
+            let secret = token::secret(rand::random());
+            let simple_token = token::for_entry(&secret, node.members.level());
             let login =
                 InternalAuthenticateRequest { name: author.user.clone(), password: String::new(), simple_token };
             let command = node.admitter.auth_change(AuthChange::Authenticate(login))?.with_author(author);
             match node.consensus.propose(command).await? {
-                Reply::Auth(Some(token)) => Ok(token),
+                Reply::Auth(Some(index)) => Ok(token::text(&secret, index)),
                 other => Err(unexpected("a login", &other)),
             }
         }

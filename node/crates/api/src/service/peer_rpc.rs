@@ -8,7 +8,7 @@
 //!
 //! ```text
 //! request   number u64, method u8 (0 renew leases, 1 time to live, 2 promote, 3 space, 4 defragment, 5 build,
-//!           6 backup health, 7 report, 8 value, 9 entry, 10 turn), the request in protobuf
+//!           6 backup health, 7 report, 8 value, 9 entry, 10 turn, 11 logins), the request in protobuf
 //! response  number u64, outcome u8 (0 success, else an error code), the response in protobuf
 //! ```
 
@@ -56,9 +56,11 @@ pub(super) enum PeerMethod {
     Value,
     Entry,
     Turn,
+    /// Only for a member whose build has said that it has logins.
+    Logins,
 }
 
-const METHODS: [PeerMethod; 11] = [
+const METHODS: [PeerMethod; 12] = [
     PeerMethod::Renew,
     PeerMethod::TimeToLive,
     PeerMethod::Promote,
@@ -70,6 +72,7 @@ const METHODS: [PeerMethod; 11] = [
     PeerMethod::Value,
     PeerMethod::Entry,
     PeerMethod::Turn,
+    PeerMethod::Logins,
 ];
 
 /// Serves one method. It is a function pointer, so it captures nothing that could keep the node alive.

@@ -191,7 +191,7 @@ async fn build_local(node: &Node, request: &MemberBuildRequest) -> Result<Member
         failure: failure.map(|error| error.to_string()).unwrap_or_default(),
         has_reports: true,
         has_repair: true,
-        has_logins: false,
+        has_logins: true,
         conversion: conversion(node).into(),
     })
 }

@@ -22,13 +22,11 @@ pub(super) struct AuthApplyState {
 }
 
 impl AuthApplyState {
-    /// Reloads users and roles from another store. A token stays valid if its user's password is unchanged.
-    /// `switch_readers` switches readers to that store.
+    /// Reloads users and roles from another store. `switch_readers` switches readers to that store.
     pub(super) fn replace(&mut self, store: &Store, switch_readers: impl FnOnce()) -> Result<(), StorageError> {
         let records = store.sys_scan(RECORD_PREFIX)?;
         if let Some(tokens) = &self.tokens {
-            let (old, new) = (self.writer.state(), AuthState::from_records(records.clone()).ok_or(CORRUPT)?);
-            tokens.retain_users(|user| old.has_same_password(&new, user));
+            tokens.jump_to(AuthState::from_records(records.clone()).ok_or(CORRUPT)?.revision());
         }
         if self.writer.replace(records, switch_readers) { Ok(()) } else { Err(CORRUPT) }
     }
@@ -41,6 +39,9 @@ pub(super) fn author_of(header: RequestHeader) -> Author {
 impl Applier {
     /// Makes the applier authorize entries by `auth`, and publish RBAC changes there.
     pub fn with_auth(self, auth: &Auth, tokens: Option<SimpleTokens>) -> Self {
+        if let Some(tokens) = &tokens {
+            tokens.jump_to(auth.view().revision());
+        }
         Self { auth_state: AuthApplyState { writer: auth.writer(), tokens }, ..self }
     }
 
@@ -106,9 +107,10 @@ impl Applier {
             self.save_record(record);
         }
         let Some(tokens) = &self.auth_state.tokens else { return Ok(Reply::Auth(None)) };
-        tokens.invalidate(&changed.invalidated);
+        tokens.advance(self.auth_state.writer.state().revision(), &changed.invalidated);
         let AuthChange::Authenticate(login) = change else { return Ok(Reply::Auth(None)) };
-        Ok(Reply::Auth(Some(tokens.add(index, login.simple_token, &login.name))))
+        tokens.add(index, &login.simple_token, &login.name);
+        Ok(Reply::Auth(Some(index)))
     }
 }
 
@@ -292,8 +294,8 @@ mod tests {
                 InternalAuthenticateRequest { name: "ann".into(), simple_token: "abc".into(), ..Default::default() };
             Command::Auth(Box::new(AuthChange::Authenticate(login)))
         };
-        let Ok(Reply::Auth(Some(token))) = member.apply(login(), &ann) else { panic!("no token") };
-        assert_eq!(token, format!("abc.{}", member.applied.index));
+        assert_eq!(member.apply(login(), &ann), Ok(Reply::Auth(Some(member.applied.index))));
+        let token = format!("abc.{}", member.applied.index);
         assert_eq!(
             member.tokens.user_of(&token, member.applied.index, 1, TokenUse::Refresh),
             TokenStatus::User("ann".into())

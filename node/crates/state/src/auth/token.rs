@@ -1,33 +1,71 @@
 //! Simple tokens: random strings that identify a logged-in user.
 //!
 //! A login goes through the Raft log, so every member knows its token. A token is a random string plus the index of
-//! that entry. The index tells a member whether it has yet to apply the login. Each member expires tokens by its own
-//! clock, passed in as `now_ms`: a token expires when it is unused on that member for its TTL. Tokens live only in
-//! memory, so clients log in again after a restart.
+//! that entry. The index tells a member whether it has yet to apply the login. A token expires when it is unused
+//! for its TTL. Each member measures that by its own clock, passed in as `now_ms`. [`sharing`] carries tokens and their
+//! uses to other members, and across a restart. Only hashes leave this table.
+
+#[cfg(test)]
+mod model;
+mod sharing;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use kuorum_wal::Index;
 use parking_lot::RwLock;
+use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq as _;
 
 use super::change::InvalidatedTokens;
+use crate::cluster::{Feature, Level};
 
-/// Tokens that a member keeps: about 20 MB. The least recently used is evicted, and its client logs in again.
+/// Tokens that a member keeps: about 25 MB. The least recently used is evicted, and its client logs in again.
 const TOKENS_MAX: usize = 100_000;
 /// How often expired tokens are swept.
 const SWEEP_INTERVAL_MS: u64 = 1_000;
 /// The length of the random part, as in etcd.
 pub(crate) const SECRET_CHARS: usize = 16;
 const ALPHABET: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
+/// Marks a hash in a login's entry. A random part has only letters.
+const HASH_PREFIX: &str = "sha256:";
+/// The expiry of a token whose TTL has not begun, because apply has no clock.
+const UNTIMED: u64 = 0;
+
+/// A random part has 91 bits, so a fast hash is safe.
+type SecretHash = [u8; 32];
 
 /// Makes the random part of a token, one character from each number.
 pub fn secret(random: [u32; SECRET_CHARS]) -> String {
     // 2^32 is no multiple of 52, which biases some characters by a hundred-millionth.
     random.iter().map(|number| char::from(ALPHABET[*number as usize % ALPHABET.len()])).collect()
+}
+
+/// The token that the client of the login at `index` gets.
+pub fn text(secret: &str, index: Index) -> String {
+    format!("{secret}.{index}")
+}
+
+/// The random part as the entry of its login has it.
+pub fn for_entry(secret: &str, level: Level) -> String {
+    if level.require(Feature::HashedTokens).is_err() {
+        return secret.to_owned();
+    }
+    format!("{HASH_PREFIX}{}", BASE64_STANDARD.encode(hash_of(secret)))
+}
+
+/// Reads the result of [`for_entry`], of any level.
+fn hash_in_entry(logged: &str) -> SecretHash {
+    let hash = logged.strip_prefix(HASH_PREFIX).and_then(|hash| BASE64_STANDARD.decode(hash).ok());
+    hash.and_then(|hash| hash.try_into().ok()).unwrap_or_else(|| hash_of(logged))
+}
+
+fn hash_of(secret: &str) -> SecretHash {
+    Sha256::digest(secret).into()
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -56,6 +94,16 @@ struct TokenTable {
     ttl_ms: u64,
     /// Keyed by the index of the login entry.
     tokens: BTreeMap<Index, SimpleToken>,
+    /// The auth revision of the last applied entry.
+    auth_revision: u64,
+    /// No applied login has a higher index.
+    last_index: Index,
+    /// False until the start has replayed the Raft log, whose logins may have expired long ago.
+    is_settled: bool,
+    /// The tokens of the last process, until the table is settled.
+    saved: Option<sharing::SavedTokens>,
+    /// How often a Raft snapshot has emptied the table.
+    resets: u64,
     next_sweep_ms: u64,
     /// Numbers the logins and the uses of tokens.
     uses: AtomicU64,
@@ -70,9 +118,11 @@ struct TokenAge {
 }
 
 struct SimpleToken {
-    secret: String,
+    hash: SecretHash,
+    /// The random part, once a client has sent it. It saves a hash for each request.
+    verified: OnceLock<Box<str>>,
     user: Arc<str>,
-    /// 0 until the first use or sweep, because apply has no clock.
+    /// [`UNTIMED`] until the first use or sweep.
     expiry_ms: AtomicU64,
     /// The number of its last use, or of its login.
     last_use: AtomicU64,
@@ -85,29 +135,43 @@ impl SimpleTokens {
 
     // ---- applied commands
 
-    /// Stores the token of a login, and returns the text for the client.
-    pub(crate) fn add(&self, index: Index, secret: String, user: &str) -> String {
-        let text = format!("{secret}.{index}");
+    /// Stores the token of a login. `logged` is the result of [`for_entry`].
+    pub(crate) fn add(&self, index: Index, logged: &str, user: &str) {
+        let hash = hash_in_entry(logged);
         let mut table = self.0.write();
-        if table.tokens.len() == TOKENS_MAX {
+        table.last_index = table.last_index.max(index);
+        // The last process or another member may have told of it, and of its age.
+        if table.tokens.get(&index).is_some_and(|known| known.hash == hash) {
+            return;
+        }
+        if table.tokens.len() >= TOKENS_MAX {
             table.evict();
         }
-        let last_use = AtomicU64::new(table.next_use());
-        table.tokens.insert(index, SimpleToken { secret, user: user.into(), expiry_ms: AtomicU64::new(0), last_use });
-        text
+        let token = SimpleToken::new(hash, user, table.next_use());
+        table.tokens.insert(index, token);
     }
 
-    pub fn invalidate(&self, invalidated: &InvalidatedTokens) {
+    /// Follows a change of users or roles, which has led to this auth revision.
+    pub(crate) fn advance(&self, auth_revision: u64, invalidated: &InvalidatedTokens) {
+        let mut table = self.0.write();
         match invalidated {
             InvalidatedTokens::Nobody => {}
-            InvalidatedTokens::User(user) => self.0.write().tokens.retain(|_, token| *token.user != **user),
-            InvalidatedTokens::All => self.0.write().tokens.clear(),
+            InvalidatedTokens::User(user) => table.tokens.retain(|_, token| *token.user != **user),
+            InvalidatedTokens::All => table.tokens.clear(),
         }
+        table.auth_revision = auth_revision;
+        table.adopt_saved();
     }
 
-    /// Invalidates the tokens of every user for whom `keep` is false.
-    pub(crate) fn retain_users(&self, keep: impl Fn(&str) -> bool) {
-        self.0.write().tokens.retain(|_, token| keep(&token.user));
+    /// Continues at the auth revision of a store. The changes on the way there may have ended any token.
+    pub(crate) fn jump_to(&self, auth_revision: u64) {
+        let mut table = self.0.write();
+        if table.auth_revision != auth_revision {
+            table.tokens.clear();
+            table.resets += 1;
+            table.auth_revision = auth_revision;
+            table.adopt_saved();
+        }
     }
 
     // ---- requests
@@ -121,8 +185,8 @@ impl SimpleTokens {
             return if index > applied { TokenStatus::NotApplied } else { TokenStatus::Invalid };
         };
         let expiry_ms = token.expiry_ms.load(Ordering::Relaxed);
-        let is_expired = expiry_ms != 0 && expiry_ms <= now_ms;
-        if is_expired || !bool::from(token.secret.as_bytes().ct_eq(secret.as_bytes())) {
+        let is_expired = expiry_ms != UNTIMED && expiry_ms <= now_ms;
+        if is_expired || !token.has_secret(secret) {
             return TokenStatus::Invalid;
         }
         if lookup == TokenUse::Refresh {
@@ -139,14 +203,40 @@ impl SimpleTokens {
         }
         let mut table = self.0.write();
         table.next_sweep_ms = now_ms + SWEEP_INTERVAL_MS;
+        if !table.is_settled {
+            return;
+        }
         let first_expiry_ms = now_ms.saturating_add(table.ttl_ms);
-        table.tokens.retain(|_, token| match token.expiry_ms.get_mut() {
-            0 => {
+        table.tokens.retain(|_, token| match *token.expiry_ms.get_mut() {
+            UNTIMED => {
                 *token.expiry_ms.get_mut() = first_expiry_ms;
                 true
             }
-            expiry_ms => *expiry_ms > now_ms,
+            expiry_ms => expiry_ms > now_ms,
         });
+    }
+}
+
+impl SimpleToken {
+    fn new(hash: SecretHash, user: &str, last_use: u64) -> Self {
+        Self {
+            hash,
+            verified: OnceLock::new(),
+            user: user.into(),
+            expiry_ms: UNTIMED.into(),
+            last_use: last_use.into(),
+        }
+    }
+
+    fn has_secret(&self, secret: &str) -> bool {
+        if let Some(verified) = self.verified.get() {
+            return verified.as_bytes().ct_eq(secret.as_bytes()).into();
+        }
+        let is_right = bool::from(self.hash.ct_eq(&hash_of(secret)));
+        if is_right {
+            self.verified.get_or_init(|| secret.into());
+        }
+        is_right
     }
 }
 
@@ -180,8 +270,9 @@ mod tests {
 
     fn tokens() -> (SimpleTokens, String) {
         let tokens = SimpleTokens::new(1_000);
-        let text = tokens.add(Index::new(7), "abc".to_owned(), "ann");
-        (tokens, text)
+        tokens.settle(Index::new(0));
+        tokens.add(Index::new(7), &for_entry("abc", Level::MAX), "ann");
+        (tokens, text("abc", Index::new(7)))
     }
 
     #[test]
@@ -210,7 +301,8 @@ mod tests {
     #[test]
     fn forged_tokens_are_invalid() {
         let (tokens, _) = tokens();
-        for forged in ["abd.7", "abc.6", "abc", "abc.x", "abc.7.7", ".7", "", "ab.7", "abc.-7"] {
+        let logged = text(&for_entry("abc", Level::MAX), Index::new(7));
+        for forged in [&logged, "abd.7", "abc.6", "abc", "abc.x", "abc.7.7", ".7", "", "ab.7", "abc.-7"] {
             assert_eq!(tokens.user_of(forged, Index::new(7), 1, TokenUse::Refresh), TokenStatus::Invalid, "{forged:?}");
         }
         assert_eq!(tokens.user_of("abc.8", Index::new(7), 1, TokenUse::Refresh), TokenStatus::NotApplied);
@@ -219,18 +311,19 @@ mod tests {
     #[test]
     fn tokens_end_with_their_user() {
         let (tokens, ann) = tokens();
-        let bob = tokens.add(Index::new(8), "xyz".to_owned(), "bob");
-        tokens.invalidate(&InvalidatedTokens::User("ann".to_owned()));
+        tokens.add(Index::new(8), &for_entry("xyz", Level(0)), "bob");
+        let bob = text("xyz", Index::new(8));
+        tokens.advance(2, &InvalidatedTokens::User("ann".to_owned()));
         assert_eq!(tokens.user_of(&ann, Index::new(8), 1, TokenUse::Refresh), TokenStatus::Invalid);
         assert_eq!(tokens.user_of(&bob, Index::new(8), 1, TokenUse::Refresh), TokenStatus::User("bob".into()));
-        tokens.invalidate(&InvalidatedTokens::All);
+        tokens.advance(3, &InvalidatedTokens::All);
         assert_eq!(tokens.user_of(&bob, Index::new(8), 1, TokenUse::Refresh), TokenStatus::Invalid);
     }
 
     #[test]
     fn the_least_recently_used_token_is_evicted() {
         let tokens = SimpleTokens::new(1_000);
-        let add = |index| drop(tokens.add(Index::new(index), "a".to_owned(), "ann"));
+        let add = |index| tokens.add(Index::new(index), "a", "ann");
         let has = |index: u64, lookup| {
             tokens.user_of(&format!("a.{index}"), Index::new(u64::MAX), 1, lookup) != TokenStatus::Invalid
         };

@@ -60,6 +60,8 @@ pub enum Feature {
     SeveralAlertmanagers,
     /// The member list says which learners are standbys.
     Standbys,
+    /// The entry of a login has the hash of its token, in place of the token.
+    HashedTokens,
 }
 
 impl Feature {
@@ -93,6 +95,7 @@ impl Feature {
             ),
             Self::SeveralAlertmanagers => (Level(7), "more than one Alertmanager"),
             Self::Standbys => (Level(8), "recording a standby"),
+            Self::HashedTokens => (Level(9), "a login without its token in the Raft log"),
         }
     }
 }
@@ -109,7 +112,7 @@ pub enum LevelError {
 
 impl Level {
     /// The highest level that this build knows.
-    pub const MAX: Self = Self(8);
+    pub const MAX: Self = Self(9);
 
     /// The gate of every feature. Call it on the cluster's level before anything of the feature is written or sent.
     ///

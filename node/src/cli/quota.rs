@@ -82,7 +82,13 @@ fn set(cluster: &ClusterFlags, output: OutputFormat, bytes: Option<u64>) -> anyh
             let state = rollout::read_state(member).await?;
             output::warn(effects::of_quota(&state, &InForce::of(&state), bytes).as_slice());
         }
-        member.call(async |client| client.set_quota(request).await).await
+        let response = member.call(async |client| client.set_quota(request).await).await?;
+        let shown = member.call(async |client| client.show_quota(QuotaShowRequest::default()).await).await;
+        // The quota is set, so a failure of this look is not that of the command.
+        if shown.is_ok_and(|shown| !shown.full_members.is_empty()) {
+            output::say("warning: the alarm NOSPACE is still raised, so puts are refused; see `kuorum status`");
+        }
+        Ok(response)
     })?;
     let value = json!({ "quota_bytes": response.quota_bytes, "is_set": bytes.is_some() });
     output::json_or_line(output, &value, &quota_text(response.quota_bytes, bytes.is_some()));

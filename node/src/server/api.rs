@@ -191,6 +191,7 @@ fn publish_attributes(
                 comparison::check_before_serving(&node.own.lifecycle, node.own.tls.peers.clone());
             }
             founding::raise_level(&node);
+            service::alarms::review_at_start(&node);
             saved_logins::settle(&node);
             opener.open();
             // etcd's line, which Testcontainers for Node.js waits for.

@@ -1,10 +1,11 @@
 //! A small quota is enforced as in etcd, and compaction and defragmentation free space under it again.
 
 use kuorum_proto::etcdserverpb::alarm_request::AlarmAction;
-use kuorum_proto::etcdserverpb::{AlarmRequest, CompactionRequest, DefragmentRequest, PutRequest};
+use kuorum_proto::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, DefragmentRequest, PutRequest};
 use kuorum_tests::client::Client;
 use kuorum_tests::kv;
 use kuorum_tests::member::Member;
+use kuorum_tests::plugin_command::quota;
 use kuorum_tests::random::Random;
 use kuorum_tests::subject::Subject;
 
@@ -90,4 +91,27 @@ async fn space_that_compactions_free_is_used_again_without_a_defragmentation() {
             client.kv.compact(CompactionRequest { revision, physical: true }).await.unwrap();
         }
     }
+}
+
+#[tokio::test]
+async fn a_higher_quota_ends_its_own_alarm_and_no_other() {
+    const STANDS: &str = "an alarm is raised";
+    let mut member = Member::started(&Subject::kuorum(), &["--quota-backend-bytes=1048576"]).await;
+    puts_until_full(&mut member.client(), 1 << 20).await;
+    assert!(!member.log().contains(STANDS));
+    member.restart().await.put("k", "").await.unwrap_err();
+    member.wait_for_log(STANDS);
+
+    member.kill();
+    member.start_with(&[member.arguments(), vec!["--quota-backend-bytes=3145728".into()]].concat());
+    let mut client = member.ready().await;
+    assert!(puts_until_full(&mut client, 3 << 20).await > 0);
+    assert_eq!(quota(&member, &["set", "6MiB"]).err, "");
+    assert!(puts_until_full(&mut client, 6 << 20).await > 0);
+
+    let member_id = client.status().await.header.unwrap().member_id;
+    let same = AlarmRequest { action: AlarmAction::Activate.into(), alarm: AlarmType::Nospace.into(), member_id };
+    client.maintenance.alarm(same).await.unwrap();
+    assert!(quota(&member, &["set", "1GiB"]).err.contains("NOSPACE is still raised"));
+    member.restart().await.put("k", "").await.unwrap_err();
 }

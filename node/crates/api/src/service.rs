@@ -8,7 +8,7 @@
 //! - [`authorization`] authenticates and authorizes callers. [`stream_rights`] repeats the check on open streams.
 //!   [`logins`] shares their tokens among the members.
 //! - [`writes`] runs a write's admission checks and proposes it. [`full_disk`] refuses writes while the disk is full,
-//!   and [`corrupt_reads`] those that need corrupt data.
+//!   and [`corrupt_reads`] those that need corrupt data. [`alarms`] clears the alarm of a quota that was raised.
 //! - [`thread_pool`] has fair thread pools for work that would block an I/O worker. [`reads`] chooses where a read
 //!   runs.
 //! - [`range_encoding`] encodes a range while it is read, and [`range_stream`] splits one into messages.
@@ -22,6 +22,7 @@
 //! Apart from open streams and that sample, handlers keep no state between requests.
 
 pub mod activity;
+pub mod alarms;
 pub mod auth;
 pub mod authorization;
 pub mod backup;

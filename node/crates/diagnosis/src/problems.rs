@@ -183,7 +183,7 @@ fn of_alarm(remedies: &Remedies<'_>, alarm: &ClusterAlarm) -> Problem {
         "NOSPACE" => {
             let history = remedies.fullest().map_or(String::new(), |report| format!("; {}", remedies.history(report)));
             let advice = match remedies.free_quota() {
-                Some(free) => format!("{free}; then {disarm}"),
+                Some(free) => format!("{free}; then {disarm}, unless it has ended"),
                 None => format!("the store is below its quota, so {disarm}"),
             };
             ("alarm-nospace", format!("puts are refused{history}"), remedies.with_quorum(advice))

@@ -28,8 +28,8 @@ const CHANGED_MEANWHILE: &str = "somebody changed the policies meanwhile; check 
 /// How often a command looks for the decision of a quota plugin. The leader calls one within a second.
 const LIMITS_POLL: Duration = Duration::from_millis(100);
 
-const ALARM_RAISED: &str = "warning: the alarm NOSPACE is raised, so writes and new revisions are refused; once there \
-    is space or a higher quota, run `etcdctl alarm disarm`";
+const ALARM_RAISED: &str = "warning: the alarm NOSPACE is raised, so writes and new revisions are refused; \
+    if it stays although there is space, run `etcdctl alarm disarm`";
 
 /// The longest time that a member lets `load` wait.
 const WAIT_MAX: Duration = Duration::from_secs(600);
@@ -212,7 +212,7 @@ impl Rollout<'_> {
         for (name, revision) in loaded {
             loading::withdraw(connection, plan.state, name, *revision).await?;
         }
-        // A full store needs the higher quota before its alarm can be disarmed, and anything be loaded.
+        // A full store needs the higher quota before its alarm can end, and anything be loaded.
         self.set_quota(connection, (plan.raises_quota() && !plan.state.is_full).then_some(plan.state.quota)).await
     }
 

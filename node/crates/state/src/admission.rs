@@ -84,6 +84,12 @@ impl Admitted {
         self
     }
 
+    /// Marks a NOSPACE alarm as raised by this quota.
+    pub fn with_reached_quota(mut self, quota_bytes: u64) -> Self {
+        self.1.reached_quota_bytes = Some(quota_bytes);
+        self
+    }
+
     /// Sets the cluster's feature level, which selects the encoding. The default is 0.
     pub fn at_level(mut self, level: Level) -> Self {
         self.1.level = level;

@@ -1,42 +1,48 @@
 //! The active alarms, and the requests that they forbid. Alarms change through the Raft log.
 
+pub mod reached_quota;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use kuorum_proto::etcdserverpb::{AlarmMember, AlarmType};
 use parking_lot::RwLock;
 
+use self::reached_quota::ReachedQuotas;
+
 /// The key of the alarms' record in the store's `sys` keyspace.
 pub const RECORD_KEY: &[u8] = b"alarms";
 
 /// The active alarms. Cheap to clone. Only apply changes them.
-// A lock, because I/O workers and health checks read while apply writes. It is held only for a lookup.
 #[derive(Clone, Default)]
-pub struct Alarms(Arc<RwLock<BTreeSet<(i32, u64)>>>);
+pub struct Alarms {
+    // A lock, because I/O workers and health checks read while apply writes. It is held only for a lookup.
+    raised: Arc<RwLock<BTreeSet<(i32, u64)>>>,
+    pub reached_quotas: ReachedQuotas,
+}
 
 /// The member id of a NOSPACE alarm that a quota plugin raised.
 pub const NO_MEMBER: u64 = 0;
-/// The member id of the NOSPACE alarm for low disks. It is the only alarm that members clear by themselves. An id of
-/// its own keeps it apart from those of quotas and operators, and tells every member its cause. Apply treats it like
-/// any other id.
+/// The member id of the NOSPACE alarm for low disks, which free disk space clears. An id of its own keeps it apart from
+/// those of quotas and operators, and tells every member its cause. Apply treats it like any other id.
 pub const LOW_DISKS: u64 = 0xd15c;
 
 impl Alarms {
     /// Raises an alarm for a member. Returns the alarm, even if it was raised before.
     pub fn activate(&self, member_id: u64, alarm: i32) -> AlarmMember {
-        self.0.write().insert((alarm, member_id));
+        self.raised.write().insert((alarm, member_id));
         AlarmMember { member_id, alarm }
     }
 
     /// Clears an alarm. `None` when it was not raised.
     pub(crate) fn deactivate(&self, member_id: u64, alarm: i32) -> Option<AlarmMember> {
-        self.0.write().remove(&(alarm, member_id)).then_some(AlarmMember { member_id, alarm })
+        self.raised.write().remove(&(alarm, member_id)).then_some(AlarmMember { member_id, alarm })
     }
 
     /// The raised alarms of one type, or of every type for `NONE`.
     pub fn list(&self, alarm: i32) -> Vec<AlarmMember> {
         let all = alarm == i32::from(AlarmType::None);
-        let raised = self.0.read();
+        let raised = self.raised.read();
         let wanted = raised.iter().filter(|(raised, _)| all || *raised == alarm);
         wanted.map(|(alarm, member_id)| AlarmMember { member_id: *member_id, alarm: *alarm }).collect()
     }
@@ -48,7 +54,7 @@ impl Alarms {
 
     /// Whether the alarm for low disks is raised.
     pub fn has_low_disks(&self) -> bool {
-        self.0.read().contains(&(AlarmType::Nospace.into(), LOW_DISKS))
+        self.raised.read().contains(&(AlarmType::Nospace.into(), LOW_DISKS))
     }
 
     /// Whether a NOSPACE alarm is raised that free disk space does not clear.
@@ -63,16 +69,16 @@ impl Alarms {
 
     /// Whether the alarm CORRUPT names this member.
     pub fn is_member_corrupt(&self, member_id: u64) -> bool {
-        self.0.read().contains(&(AlarmType::Corrupt.into(), member_id))
+        self.raised.read().contains(&(AlarmType::Corrupt.into(), member_id))
     }
 
     fn is_raised(&self, alarm: AlarmType) -> bool {
-        self.0.read().iter().any(|(raised, _)| *raised == i32::from(alarm))
+        self.raised.read().iter().any(|(raised, _)| *raised == i32::from(alarm))
     }
 
     /// Encodes the alarms as their record in the store.
     pub fn to_record(&self) -> Vec<u8> {
-        let raised = self.0.read();
+        let raised = self.raised.read();
         raised.iter().flat_map(|(alarm, member)| [&alarm.to_be_bytes()[..], &member.to_be_bytes()].concat()).collect()
     }
 
@@ -87,7 +93,7 @@ impl Alarms {
             Some((i32::from_be_bytes(alarm.try_into().ok()?), u64::from_be_bytes(member.try_into().ok()?)))
         };
         let Some(alarms) = entries.iter().map(parse).collect() else { return false };
-        *self.0.write() = alarms;
+        *self.raised.write() = alarms;
         true
     }
 }

@@ -9,6 +9,7 @@
 //! The apply thread takes all committed entries, applies them as one batch, commits the batch to the store together
 //! with its applied index, publishes the events to the watchers, and then responds.
 
+mod alarms;
 pub mod auth;
 mod compactions;
 mod compare;
@@ -21,11 +22,10 @@ mod txn;
 
 use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_base::{info, metrics, warn};
-use kuorum_proto::etcdserverpb::alarm_request::AlarmAction;
 use kuorum_proto::etcdserverpb::{
-    AlarmRequest, AlarmResponse, AlarmType, CompactionRequest, CompactionResponse, DeleteRangeRequest,
-    DeleteRangeResponse, LeaseCheckpointRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest,
-    LeaseRevokeResponse, PutRequest, PutResponse, ReadSetEntry, RequestHeader, ResponseHeader, TxnResponse,
+    AlarmResponse, CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse,
+    LeaseCheckpointRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse, PutRequest,
+    PutResponse, ReadSetEntry, RequestHeader, ResponseHeader, TxnResponse,
 };
 use kuorum_proto::kuorum::v1::{LevelCommand, TimelineMark};
 use kuorum_proto::membershippb::ClusterMemberAttrSetRequest;
@@ -386,6 +386,7 @@ impl Applier {
         let result = match command {
             Command::Auth(change) => self.apply_auth_change(*change, &author_of(header), index),
             Command::Level(change) => self.raise_level(&change, index),
+            Command::Alarm(request) => self.alarm(&request, header.reached_quota_bytes),
             command => self.execute(command, entry_bytes, ResponseReads::new(origin)),
         };
         match result {
@@ -422,10 +423,11 @@ impl Applier {
             Command::LeaseGrant(request) => self.lease_grant(&request),
             Command::LeaseRevoke(request) => self.lease_revoke(&request),
             Command::LeaseCheckpoint(request) => Ok(self.lease_checkpoint(&request)),
-            Command::Alarm(request) => self.alarm(&request),
             Command::MemberAttributes(request) => self.member_attributes(request),
             Command::Version(change) => Ok(self.version(change)),
-            Command::Auth(_) | Command::Level(_) => unreachable!("the caller applies commands that need their index"),
+            Command::Auth(_) | Command::Level(_) | Command::Alarm(_) => {
+                unreachable!("the caller applies commands that need their index or header")
+            }
             Command::Plugin(change) => self.plugin(&change),
             Command::Mark(mark) => Ok(self.mark(mark)),
             Command::Catalog(change) => {
@@ -620,21 +622,6 @@ impl Applier {
         Reply::Empty
     }
 
-    fn alarm(&mut self, request: &AlarmRequest) -> Result<Reply, ApplyError> {
-        let action = validation::check_alarm(request)?;
-        let alarms = match action {
-            AlarmAction::Get => self.alarms.list(request.alarm),
-            // etcd accepts a request to raise NONE, and raises nothing.
-            AlarmAction::Activate if request.alarm == i32::from(AlarmType::None) => Vec::new(),
-            AlarmAction::Activate => vec![self.alarms.activate(request.member_id, request.alarm)],
-            AlarmAction::Deactivate => self.alarms.deactivate(request.member_id, request.alarm).into_iter().collect(),
-        };
-        if action != AlarmAction::Get {
-            self.writer.sys_put(alarm::RECORD_KEY, self.alarms.to_record());
-        }
-        Ok(Reply::Alarm(AlarmResponse { header: self.header(), alarms }))
-    }
-
     fn member_attributes(&mut self, request: ClusterMemberAttrSetRequest) -> Result<Reply, ApplyError> {
         let id = MemberId(request.member_id);
         let mut member = self.members.get(id).ok_or(Refusal::MemberNotFound)?;
@@ -719,6 +706,8 @@ pub fn recover(store: &Store, leases: &Leases, alarms: &Alarms, registry: &Plugi
     }
     store.leased_keys(&mut |lease, key| leases.reattach(&bytes::Bytes::copy_from_slice(key), 0, lease));
     check(alarms.recover(&record(alarm::RECORD_KEY)?), "the alarm record")?;
+    let reached_quotas = store.sys_get(alarm::reached_quota::RECORD_KEY)?;
+    check(alarms.reached_quotas.recover(reached_quotas.as_deref()), "the record of reached quotas")?;
     registry.replace(plugin::read(store)?);
     check(registry.timeline().recover(&record(timeline::RECORD_KEY)?), "the timeline record")?;
     check(registry.quota().recover(&record(policy::quota::RECORD_KEY)?), "the quota record")?;

@@ -60,6 +60,8 @@ pub struct AdmissionStamp {
     pub lease_keys: Option<u64>,
     /// The leases that plugins asked about. Empty below feature level 7.
     pub lease_ttls: Vec<LeaseTtl>,
+    /// For a NOSPACE alarm: the quota that the member has reached. Not logged below feature level 9.
+    pub reached_quota_bytes: Option<u64>,
     /// The requesting user.
     pub author: Author,
     /// The cluster's feature level at the proposer. It selects the encoding, and is not logged.
@@ -138,17 +140,16 @@ impl From<prost::DecodeError> for DecodeError {
 impl Command {
     /// Encodes the Raft entry. The proposer recognises it by `request_id`. 0 for none.
     pub fn encode(self, request_id: u64, stamp: AdmissionStamp) -> Bytes {
-        let AdmissionStamp { epoch: policy_epoch, read_set, delete_bounds, lease_keys, lease_ttls, author, level } =
-            stamp;
-        let Author { user: username, revision: auth_revision } = author;
+        let level = stamp.level;
         let mut header = RequestHeader {
-            username,
-            auth_revision,
-            policy_epoch,
-            read_set,
-            delete_bounds,
-            lease_keys,
-            lease_ttls,
+            username: stamp.author.user,
+            auth_revision: stamp.author.revision,
+            policy_epoch: stamp.epoch,
+            read_set: stamp.read_set,
+            delete_bounds: stamp.delete_bounds,
+            lease_keys: stamp.lease_keys,
+            lease_ttls: stamp.lease_ttls,
+            reached_quota_bytes: stamp.reached_quota_bytes.filter(|_| level.require(Feature::QuotaAlarms).is_ok()),
             ..RequestHeader::default()
         };
         let mut request = InternalRaftRequest { id: request_id, ..InternalRaftRequest::default() };

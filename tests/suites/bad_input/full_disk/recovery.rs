@@ -211,14 +211,15 @@ async fn the_alarm_for_a_low_disk_clears_itself_after_a_restart_and_the_others_s
     .await;
     alarm(&client, AlarmAction::Activate, 7).await;
     member.kill();
-    member.flags.pop();
     disk.clear();
     let client = member.start_ready().await;
     until(&mut member, "the alarm is cleared", async |_| !alarms(&client).await.contains(&LOW_DISKS)).await;
     assert_eq!((alarms(&client).await, is_refused(&client).await), (vec![7, id], true));
-    for id in [7, id] {
-        alarm(&client, AlarmAction::Deactivate, id).await;
-    }
+
+    member.flags.pop();
+    let client = member.restart().await;
+    assert_eq!(alarms(&client).await, [7], "the higher quota ends only its own alarm");
+    alarm(&client, AlarmAction::Deactivate, 7).await;
     assert!(!is_refused(&client).await);
 }
 

@@ -2,23 +2,23 @@
 //! continue while they are a quorum. Otherwise the NOSPACE alarm stops writes on all members.
 //!
 //! That alarm has the id [`LOW_DISKS`], and any member clears it once a quorum has free space again. The alarm for a
-//! quota has the id of its member, and stays until it is disarmed, as in etcd.
+//! quota has the id of its member, and stays until it is disarmed, or [a higher quota](super::alarms) ends it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::{info, metrics, warn};
+use kuorum_proto::etcdserverpb::DeleteRangeRequest;
 use kuorum_proto::etcdserverpb::alarm_request::AlarmAction;
 use kuorum_proto::etcdserverpb::request_op::Request;
-use kuorum_proto::etcdserverpb::{AlarmRequest, AlarmType, DeleteRangeRequest};
 use kuorum_state::admission::{WriteRequest, visit_operations};
 use kuorum_state::alarm::LOW_DISKS;
 use kuorum_state::cluster::MemberId;
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::key_range::KeyRange;
 
-use super::{Node, Result, member_space};
+use super::{Node, Result, alarms, member_space};
 
 /// How often a member checks whether its full disk affects the cluster.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -93,6 +93,8 @@ pub(crate) async fn monitor(node: Arc<Node>) {
     let (mut puts, mut recovered) = (0, 0);
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
+        // The next check retries after a failure.
+        alarms::clear_ended(&node).await.ok();
         let before = std::mem::replace(&mut puts, metrics::get().recent.puts());
         if puts != before && node.admitter.is_over_quota() {
             // Clients may write through members that are below the quota, and this store would keep growing.
@@ -100,7 +102,7 @@ pub(crate) async fn monitor(node: Arc<Node>) {
         }
         let has_recovered = node.alarms.has_low_disks() && VoterDisks::collect(&node).await.has_recovered();
         recovered = if has_recovered { recovered + 1 } else { 0 };
-        if recovered >= RECOVERED_CHECKS_MIN && propose_alarm(&node, AlarmAction::Deactivate, LOW_DISKS).await.is_ok() {
+        if recovered >= RECOVERED_CHECKS_MIN && propose_disk_alarm(&node, AlarmAction::Deactivate).await.is_ok() {
             recovered = 0;
             info!("cleared the NOSPACE alarm for low disks, since a quorum has free disk space again");
         }
@@ -145,21 +147,24 @@ async fn raise_quota_alarm(node: &Node) -> Result<()> {
     if node.alarms.has_lasting_no_space() || !node.admitter.can_raise_alarms() || is_standby {
         return Ok(());
     }
-    propose_alarm(node, AlarmAction::Activate, node.header_fields.member_id.0).await
+    let Some(quota_bytes) = node.admitter.quota_bytes() else { return Ok(()) };
+    let alarm = alarms::no_space(node, AlarmAction::Activate, node.header_fields.member_id.0)?;
+    node.consensus.propose(alarm.with_reached_quota(quota_bytes)).await?;
+    warn!("raised the NOSPACE alarm at the quota; `kuorum status` says what to do", "quota-bytes" = quota_bytes);
+    Ok(())
 }
 
 async fn raise_disk_alarm(node: &Node) -> Result<()> {
     if node.alarms.no_space() || !node.admitter.can_raise_alarms() {
         return Ok(());
     }
-    propose_alarm(node, AlarmAction::Activate, LOW_DISKS).await?;
+    propose_disk_alarm(node, AlarmAction::Activate).await?;
     warn!("raised the NOSPACE alarm for low disks; it clears itself once a quorum has free disk space");
     Ok(())
 }
 
-async fn propose_alarm(node: &Node, action: AlarmAction, member_id: u64) -> Result<()> {
-    let request = AlarmRequest { action: action.into(), member_id, alarm: AlarmType::Nospace.into() };
-    node.consensus.propose(node.admitter.alarm(request)?).await.map(drop)
+async fn propose_disk_alarm(node: &Node, action: AlarmAction) -> Result<()> {
+    node.consensus.propose(alarms::no_space(node, action, LOW_DISKS)?).await.map(drop)
 }
 
 /// Which voters have free disk space for writes.

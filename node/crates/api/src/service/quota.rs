@@ -19,7 +19,7 @@ use kuorum_state::policy::quota;
 use kuorum_state::refusal::Refusal;
 
 use super::caller::Caller;
-use super::{Node, Result, authorization, member_space};
+use super::{Node, Result, alarms, authorization, member_space};
 
 /// Prefixes that one request may ask about.
 const PREFIXES_MAX: usize = 1_024;
@@ -32,6 +32,8 @@ pub(crate) async fn set(node: Arc<Node>, caller: Arc<Caller>, request: QuotaSetR
     let bytes = node.admitter.quota_bytes().unwrap_or(0);
     let (is_set, remote) = (size.bytes.is_some(), caller.peer.to_string());
     info!("an operator changed the quota", bytes = bytes, "is-set" = is_set, user = user, remote = remote);
+    // The quota is set even if this fails, and the periodic check retries.
+    alarms::clear_ended(&node).await.ok();
     Ok(QuotaSetResponse { quota_bytes: bytes })
 }
 

@@ -62,6 +62,8 @@ pub enum Feature {
     Standbys,
     /// The entry of a login has the hash of its token, in place of the token.
     HashedTokens,
+    /// A NOSPACE alarm records the quota that raised it.
+    QuotaAlarms,
 }
 
 impl Feature {
@@ -96,6 +98,7 @@ impl Feature {
             Self::SeveralAlertmanagers => (Level(7), "more than one Alertmanager"),
             Self::Standbys => (Level(8), "recording a standby"),
             Self::HashedTokens => (Level(9), "a login without its token in the Raft log"),
+            Self::QuotaAlarms => (Level(9), "an alarm that a higher quota ends"),
         }
     }
 }

@@ -4,6 +4,7 @@
 //! - `replica` is the copy: a store and a WAL, which follow etcd's WAL.
 //! - `maintenance` compacts that store, and compares its hash with etcd's.
 //! - `peers` checks that the other members can be dialled.
+//! - `clients` decides which of etcd's clients may fail afterwards.
 //! - `status` reports to the operator.
 //!
 //! The store is made where the member will use it, in `member/store`, so that it stays open during the takeover. The
@@ -13,6 +14,7 @@
 //! A copy that may be wrong is never served. It is made anew, or, if etcd has stopped, etcd's files are converted as
 //! they are without this flag.
 
+mod clients;
 mod etcd;
 mod maintenance;
 mod peers;
@@ -30,7 +32,7 @@ use kuorum_backup::snapshot::{self, EtcdDataDir, RestoreError};
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::files::disk_reserve;
 use kuorum_base::{info, logging, metrics, warn};
-use kuorum_config::{Config, FollowMode, MetricsDetail};
+use kuorum_config::{Config, FollowMode, MetricsDetail, TokenConfig};
 use kuorum_lifecycle::dir::{self, Marker, MemberDir, current};
 use kuorum_lifecycle::flags::{url_texts, warn_if_unfit};
 use kuorum_lifecycle::open::{self, DataDir};
@@ -45,6 +47,7 @@ use kuorum_state::command::TXN_STACK_BYTES;
 use kuorum_store::mvcc::MvccLimits;
 use kuorum_wal::LiveWal;
 
+use self::clients::RunningEtcd;
 use self::etcd::EtcdFiles;
 use self::maintenance::Maintenance;
 use self::peers::PeerCheck;
@@ -269,7 +272,9 @@ impl EtcdMirror<'_> {
         maintenance: &mut Maintenance,
     ) -> Result<(BoundListeners, File, Stopwatch)> {
         let (mut polled, mut checked, mut is_behind) = (Stopwatch::start(), Stopwatch::start(), true);
-        let peers = PeerCheck::start(replica.peers(), self.security.peers.clone())?;
+        let peers = PeerCheck::start(replica.members.list(), replica.identity.member_id, self.security.peers.clone())?;
+        let has_simple_tokens = matches!(self.config.auth.tokens, TokenConfig::Simple { .. });
+        let mut etcd = None;
         loop {
             if let Some(lock) = self.lock_if_stopped()? {
                 let stopped = Stopwatch::start();
@@ -288,10 +293,19 @@ impl EtcdMirror<'_> {
                 }
                 polled = Stopwatch::start();
                 self.status.record_position(replica.position());
+                let has_auth = replica.has_auth();
+                if let Some(round) = peers.take() {
+                    self.status.record_peers(round.unreachable);
+                    etcd = Some(RunningEtcd { release: round.release, has_auth, has_simple_tokens });
+                }
+                match etcd {
+                    Some(etcd) => self.status.record_clients(RunningEtcd { has_auth, ..etcd }.warnings()),
+                    // An operator who reads `ready` must find the warnings there too.
+                    None => self.status.set_state(State::CatchingUp),
+                }
                 if self.ports_refused.is_some_and(|since| since.elapsed() < BLOCKED_FOR) {
                     self.status.set_state(State::Blocked);
                 }
-                peers.take().into_iter().for_each(|unreachable| self.status.record_peers(unreachable));
                 maintenance.allow_hashes(self.status.state() == State::Ready);
                 // A difference is checked once more before the copy is given up.
                 self.status.record_hashes(maintenance.take_hashes(), 1)?;

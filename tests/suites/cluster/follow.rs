@@ -494,3 +494,15 @@ async fn a_follower_that_is_started_wrongly_says_so_and_harms_nothing() {
     site.switch_warm().await;
     site.serves(&content).await;
 }
+
+#[tokio::test]
+#[ignore = "needs etcd"]
+async fn a_follower_warns_of_clients_as_soon_as_etcd_has_authentication() {
+    let mut site = Site::lone(&["--bcrypt-cost=4"]).await;
+    assert!(site.follow(0).await.client_warnings.is_empty());
+    let setup = [login::add_user("root", "root"), login::grant_role("root", "root"), login::enable()];
+    login::make_all(&site.etcd.client(0).channel, &setup, None).await;
+    let status = site.reports(0, |status| !status.client_warnings.is_empty()).await;
+    assert_eq!(Vec::from_iter(status.client_warnings.iter().map(|warning| &warning["code"])), ["tokens-end"]);
+    site.kuorum.members[0].wait_for_log("clients may fail after the takeover");
+}

@@ -1,4 +1,5 @@
 //! Dials the other members as Kuorum will after the takeover. etcd hides a peer port that nobody reaches.
+//! Also asks the followed etcd for its release.
 
 use std::time::Duration;
 
@@ -10,8 +11,10 @@ use kuorum_config::Url;
 use kuorum_lifecycle::advice;
 use kuorum_lifecycle::peers::http::{new_runtime, send_request, within};
 use kuorum_net::tls::TlsCredentials;
-use kuorum_state::cluster::Member;
+use kuorum_state::cluster::{Member, MemberId};
 use serde::Serialize;
+
+use super::clients::Release;
 
 const INTERVAL: Duration = Duration::from_secs(5);
 /// The transport's timeout of a dial.
@@ -24,17 +27,31 @@ pub(super) struct UnreachablePeer {
     pub(super) error: String,
 }
 
+pub(super) struct Round {
+    pub(super) unreachable: Vec<UnreachablePeer>,
+    /// The release in the followed etcd's last answer.
+    pub(super) release: Option<Release>,
+}
+
 /// The thread that dials. It ends after its next round once this is dropped.
-pub(super) struct PeerCheck(Receiver<Vec<UnreachablePeer>>);
+pub(super) struct PeerCheck(Receiver<Round>);
 
 impl PeerCheck {
-    pub(super) fn start(peers: Vec<Member>, credentials: TlsCredentials) -> Result<Self> {
+    pub(super) fn start(members: Vec<Member>, own: MemberId, credentials: TlsCredentials) -> Result<Self> {
         let (runtime, (results, receiver)) = (new_runtime()?, crossbeam_channel::bounded(1));
         std::thread::Builder::new().name("follow-peers".into()).spawn(move || {
+            let mut release = None;
             loop {
-                let round = futures::future::join_all(peers.iter().map(|peer| check(peer, &credentials)));
-                let unreachable = runtime.block_on(round).into_iter().flatten().collect();
-                if let Err(TrySendError::Disconnected(_)) = results.try_send(unreachable) {
+                let pages = futures::future::join_all(members.iter().map(|member| version_page(member, &credentials)));
+                let mut unreachable = Vec::new();
+                for (member, page) in members.iter().zip(runtime.block_on(pages)) {
+                    if member.id == own {
+                        release = page.ok().and_then(|page| Release::of_page(&page)).or(release);
+                    } else {
+                        unreachable.extend(page.err());
+                    }
+                }
+                if let Err(TrySendError::Disconnected(_)) = results.try_send(Round { unreachable, release }) {
                     return;
                 }
                 std::thread::sleep(INTERVAL);
@@ -44,19 +61,22 @@ impl PeerCheck {
     }
 
     /// The result of a round, if one has ended since the last call.
-    pub(super) fn take(&self) -> Option<Vec<UnreachablePeer>> {
+    pub(super) fn take(&self) -> Option<Round> {
         self.0.try_recv().ok()
     }
 }
 
-async fn check(peer: &Member, credentials: &TlsCredentials) -> Option<UnreachablePeer> {
+async fn version_page(peer: &Member, credentials: &TlsCredentials) -> Result<Bytes, UnreachablePeer> {
     let mut error = anyhow!("it has no peer URL");
     for url in &peer.peer_urls {
         let request = async {
             let url = Url::parse(url).map_err(anyhow::Error::msg)?;
             send_request(&url, credentials, Request::get("/version").body(Bytes::new())?).await
         };
-        error = within(TIMEOUT, request).await.with_context(|| url.clone()).err()?;
+        match within(TIMEOUT, request).await.with_context(|| url.clone()) {
+            Ok(response) => return Ok(response.into_body()),
+            Err(failure) => error = failure,
+        }
     }
-    Some(UnreachablePeer { id: peer.id.to_string(), name: advice::label(peer), error: format!("{error:#}") })
+    Err(UnreachablePeer { id: peer.id.to_string(), name: advice::label(peer), error: format!("{error:#}") })
 }

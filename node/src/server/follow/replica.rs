@@ -20,7 +20,7 @@ use kuorum_lifecycle::open::DataDir;
 use kuorum_lifecycle::recovery;
 use kuorum_lifecycle::restore::{self, InitialRaftState};
 use kuorum_state::apply::{Applier, EntryOrigin};
-use kuorum_state::cluster::{Level, Member, MemberIdentity, Members};
+use kuorum_state::cluster::{Level, MemberIdentity, Members};
 use kuorum_store::mvcc::{LastApplied, Store, StoreWriter};
 use kuorum_wal::{
     EntryKind, FileDisk, HardState, Index, LiveWal, Log, LogEntry, LogOptions, Metadata, Recovered, Term, WalItem,
@@ -46,8 +46,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const DIFFERENCES_MAX: u32 = 3;
 
 pub(super) struct Replica {
-    identity: MemberIdentity,
-    members: Members,
+    pub(super) identity: MemberIdentity,
+    /// A change of them begins a new copy.
+    pub(super) members: Members,
     pub(super) store: Store,
     applier: Applier,
     applied: LastApplied,
@@ -109,9 +110,8 @@ impl Replica {
         })
     }
 
-    /// The other members. A change of them begins a new copy.
-    pub(super) fn peers(&self) -> Vec<Member> {
-        self.members.list().into_iter().filter(|member| member.id != self.identity.member_id).collect()
+    pub(super) fn has_auth(&self) -> bool {
+        self.applier.has_auth()
     }
 
     pub(super) fn position(&self) -> Position {

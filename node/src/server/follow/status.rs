@@ -10,6 +10,7 @@ use kuorum_store::mvcc::revision::Revision;
 use serde::Serialize;
 
 use super::BeginAgain;
+use super::clients::ClientWarning;
 use super::peers::UnreachablePeer;
 use crate::server::signals::notify_systemd;
 
@@ -68,6 +69,7 @@ struct StatusFile<'a> {
     restarts: u64,
     restart_reason: &'a str,
     unreachable_peers: &'a [UnreachablePeer],
+    client_warnings: &'a [ClientWarning],
     updated: String,
 }
 
@@ -84,6 +86,7 @@ pub(super) struct StatusReport {
     /// The reason for the last new copy.
     restart_reason: String,
     unreachable_peers: Vec<UnreachablePeer>,
+    client_warnings: Vec<ClientWarning>,
     published: Option<Published>,
 }
 
@@ -130,6 +133,7 @@ impl StatusReport {
             restarts: 0,
             restart_reason: String::new(),
             unreachable_peers: Vec::new(),
+            client_warnings: Vec::new(),
             published: None,
         }
     }
@@ -192,6 +196,18 @@ impl StatusReport {
         self.unreachable_peers = unreachable;
     }
 
+    /// Records the warnings about etcd's clients, and logs each new one.
+    pub(super) fn record_clients(&mut self, warnings: Vec<ClientWarning>) {
+        for ClientWarning { code, text } in warnings.iter().filter(|warning| !self.client_warnings.contains(warning)) {
+            warn!(
+                "clients may fail after the takeover; read \"Clients of an older etcd\" in the migration guide",
+                code = code,
+                reason = text
+            );
+        }
+        self.client_warnings = warnings;
+    }
+
     pub(super) fn begin_again(&mut self, reason: String) {
         (self.state, self.position, self.level) = (State::Copying, Position::default(), None);
         self.restarts += 1;
@@ -213,7 +229,11 @@ impl StatusReport {
             (self.state.name(), self.hashes().name(), self.position);
         let written = self.write();
         let unreachable = Vec::from_iter(self.unreachable_peers.iter().map(|peer| peer.name.as_str())).join(",");
-        let remark = if unreachable.is_empty() { String::new() } else { format!(", can't dial {unreachable}") };
+        let mut remark = if unreachable.is_empty() { String::new() } else { format!(", can't dial {unreachable}") };
+        let client_warnings = Vec::from_iter(self.client_warnings.iter().map(|warning| warning.code)).join(",");
+        if !client_warnings.is_empty() {
+            remark += &format!(", check the clients for {client_warnings}");
+        }
         notify_systemd(&format!("STATUS=following etcd: {state}, lag {lag_entries} entries, hashes {hashes}{remark}"));
         let logged = unchanged.map(|last| last.since_logged).filter(|logged| logged.elapsed() < LOG_INTERVAL);
         self.published = Some(Published {
@@ -233,7 +253,8 @@ impl StatusReport {
             "lag-entries" = lag_entries,
             hashes = hashes,
             "hash-revision" = self.comparison.revision.0,
-            "unreachable-peers" = unreachable
+            "unreachable-peers" = unreachable,
+            "client-warnings" = client_warnings
         );
         if let Err(error) = written {
             warn!("the status file can't be written", path = self.dir.join(FILE), error = error.to_string());
@@ -249,6 +270,7 @@ impl StatusReport {
             restarts: self.restarts,
             restart_reason: &self.restart_reason,
             unreachable_peers: &self.unreachable_peers,
+            client_warnings: &self.client_warnings,
             updated: date::exact(unix_ms()),
         };
         let text = serde_json::to_string_pretty(&content)? + "\n";

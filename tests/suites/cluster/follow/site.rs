@@ -28,6 +28,7 @@ pub(super) struct Status {
     pub(super) hash_revision: i64,
     pub(super) restarts: u64,
     pub(super) unreachable_peers: Vec<serde_json::Value>,
+    pub(super) client_warnings: Vec<serde_json::Value>,
     pub(super) updated: String,
 }
 

@@ -45,6 +45,11 @@ impl Applier {
         Self { auth_state: AuthApplyState { writer: auth.writer(), tokens }, ..self }
     }
 
+    /// Whether authentication is enabled, including the open batch.
+    pub fn has_auth(&self) -> bool {
+        self.auth_state.writer.state().is_enabled()
+    }
+
     /// Refuses a command that its author may not run, or whose auth revision is stale.
     pub(super) fn authorize(&self, command: &Command, header: &RequestHeader) -> Result<(), AuthError> {
         let users = self.auth_state.writer.state();

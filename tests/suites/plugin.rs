@@ -84,6 +84,7 @@ mod signed;
 mod simulated;
 mod slips;
 mod streams;
+mod sweep;
 mod tail;
 mod targets;
 mod urls;

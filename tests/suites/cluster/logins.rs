@@ -100,10 +100,10 @@ async fn a_lone_member_keeps_its_tokens_until_they_expire_and_no_file_has_one() 
 }
 
 #[tokio::test]
-async fn no_backup_has_a_token_even_where_the_wal_has() {
+async fn no_backup_has_a_token_or_its_hash() {
     let backups = tempfile::tempdir().unwrap();
     let target = format!("--backup-to={}", backups.path().display());
-    let member = Member::started(&Subject::kuorum(), &["--bcrypt-cost=4", "--max-feature-level=8", &target]).await;
+    let member = Member::started(&Subject::kuorum(), &["--bcrypt-cost=4", &target]).await;
     let back_up = || {
         let printed = run_with(&[("KUORUM_USER", "root:root")], &["backup", "now", "--endpoints", &member.endpoint()]);
         assert_eq!(printed.code, 0, "{printed:?}");
@@ -114,6 +114,7 @@ async fn no_backup_has_a_token_even_where_the_wal_has() {
     back_up();
     assert!(is_stored(backups.path(), "QwErTzUiOpAsDfGh"), "the search can't read backups");
     assert_not_stored(backups.path(), &tokens);
+    assert!(is_stored(member.data_dir(), "sha256:") && !is_stored(backups.path(), "sha256:"));
 }
 
 fn assert_not_stored(dir: &Path, tokens: &[String]) {

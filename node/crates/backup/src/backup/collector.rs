@@ -13,7 +13,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError};
 use kuorum_base::files::disk_reserve;
 use kuorum_base::warn;
 use kuorum_state::admission::Admitter;
-use kuorum_state::apply::tap::{AppliedRun, BackupTap, belongs_in_backup};
+use kuorum_state::apply::tap::{AppliedRun, BackupTap, is_command};
 use kuorum_store::mvcc::CurrentStore;
 use kuorum_wal::{Index, Position, Reader};
 use parking_lot::Mutex;
@@ -194,7 +194,7 @@ impl WalSource<'_> {
                     return Ok(Err(error.unwrap_or_else(|| format!("the WAL has no entry {index}"))));
                 }
             };
-            if belongs_in_backup(&entry) && !refused.contains(&index) {
+            if is_command(&entry) && !refused.contains(&index) {
                 bytes += entry.data.len();
                 block.entries.push((index, entry.data));
             }

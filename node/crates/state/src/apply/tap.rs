@@ -37,7 +37,7 @@ pub struct AppliedRun {
     pub revision: Revision,
     /// When the last batch was applied, in Unix milliseconds.
     pub at_ms: u64,
-    /// Index and payload of each entry that took effect. Refused entries, logins and Raft's own are omitted.
+    /// Index and payload of each entry that took effect. Refused entries and Raft's own are omitted.
     pub entries: Vec<(Index, Bytes)>,
     /// True if `entries` is left empty and must be read from the WAL.
     pub is_in_wal: bool,
@@ -73,15 +73,14 @@ pub struct TapBatch {
     has_refusals: bool,
 }
 
-/// Whether an entry belongs in a backup, provided that it is not refused.
-pub fn belongs_in_backup(entry: &LogEntry) -> bool {
-    is_command(entry) && !envelope::is_login(&entry.data)
-}
-
-/// Whether an entry's refusal is recorded. That of a login is, since an older build backs logins up after a rollback.
-fn is_command(entry: &LogEntry) -> bool {
+/// Whether an entry belongs in a backup, provided that it is not refused. All builds of a cluster must agree on this,
+/// since members know their own backups by the last entry. So a login of a lower feature level stays in.
+pub fn is_command(entry: &LogEntry) -> bool {
+    if entry.kind != EntryKind::Normal || entry.data.is_empty() {
+        return false;
+    }
     // Each backup changes the catalog, and may end a notice. Neither must call for the next backup.
-    entry.kind == EntryKind::Normal && !entry.data.is_empty() && !envelope::is_bookkeeping(&entry.data)
+    !envelope::is_bookkeeping(&entry.data) && !envelope::is_hashed_login(&entry.data)
 }
 
 impl BackupTap {
@@ -143,11 +142,11 @@ impl BackupTap {
     /// Buffers the batch's current entry if it took effect, or else records its refusal.
     pub fn finish_entry(&self, batch: &mut TapBatch, result: &ProposalResult) {
         let (Some(applied), Some((index, data))) = (&mut batch.applied, batch.entry.take()) else { return };
-        if result.is_err() {
+        if result.is_ok() {
+            applied.entries.push((index, data));
+        } else {
             self.0.refused.add(index);
             batch.has_refusals = true;
-        } else if !envelope::is_login(&data) {
-            applied.entries.push((index, data));
         }
     }
 
@@ -194,10 +193,15 @@ impl TapBatch {
 
 #[cfg(test)]
 mod tests {
+    use kuorum_proto::etcdserverpb::InternalAuthenticateRequest;
     use kuorum_wal::Term;
 
     use super::*;
     use crate::apply::Reply;
+    use crate::auth::change::AuthChange;
+    use crate::auth::token;
+    use crate::cluster::Level;
+    use crate::command::{AdmissionStamp, Command};
     use crate::refusal::Refusal;
 
     fn applied(tap: &BackupTap, indexes: std::ops::RangeInclusive<u64>, bytes: usize) {
@@ -266,5 +270,16 @@ mod tests {
         }
         let runs: Vec<_> = buffer.runs.iter().map(|run| (run.through.get(), run.at_ms)).collect();
         assert_eq!(runs, [(2, 1_049), (3, 1_050), (4, 4_000), (5, 3_990)]);
+    }
+
+    #[test]
+    fn a_login_is_left_out_only_where_no_older_build_takes_it() {
+        for (level, is_taken) in [(Level(8), true), (Level(9), false)] {
+            let simple_token = token::for_entry("abc", level);
+            let login = AuthChange::Authenticate(InternalAuthenticateRequest { simple_token, ..Default::default() });
+            let data = Command::Auth(Box::new(login)).encode(1, AdmissionStamp::with_epoch(1));
+            let entry = LogEntry { term: Term::new(1), index: Index::new(1), kind: EntryKind::Normal, data };
+            assert_eq!(is_command(&entry), is_taken);
+        }
     }
 }

@@ -32,7 +32,7 @@ const SWEEP_INTERVAL_MS: u64 = 1_000;
 pub(crate) const SECRET_CHARS: usize = 16;
 const ALPHABET: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
 /// Marks a hash in a login's entry. A random part has only letters.
-const HASH_PREFIX: &str = "sha256:";
+pub(crate) const HASH_PREFIX: &str = "sha256:";
 /// The expiry of a token whose TTL has not begun, because apply has no clock.
 const UNTIMED: u64 = 0;
 

@@ -5,12 +5,13 @@
 //! are. Unknown fields inside a request are allowed: etcd logs those that its clients send, and ignores them.
 
 use bytes::{Buf as _, Bytes};
-use kuorum_proto::etcdserverpb::RequestHeader;
+use kuorum_proto::etcdserverpb::{InternalAuthenticateRequest, RequestHeader};
 use prost::Message as _;
 use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
 
 use super::tags::{header_tag, request_tag};
 use super::{DecodeError, PLACEHOLDER, next_delimited, take_delimited};
+use crate::auth::token::HASH_PREFIX;
 use crate::cluster::Level;
 
 /// Checks that an entry has a command, and nothing that this build does not know. Returns the feature level that the
@@ -101,14 +102,16 @@ pub(crate) fn is_bookkeeping(payload: &Bytes) -> bool {
     })
 }
 
-/// Whether an entry is a login.
-pub(crate) fn is_login(payload: &Bytes) -> bool {
+/// Whether an entry is a login of feature level 9 or higher.
+pub(crate) fn is_hashed_login(payload: &Bytes) -> bool {
     let mut rest = &payload[..];
     while let Ok((tag, wire_type)) = decode_key(&mut rest) {
-        if !matches!(tag, request_tag::ID | request_tag::HEADER) {
-            return tag == request_tag::AUTHENTICATE;
+        if tag == request_tag::AUTHENTICATE {
+            let login = InternalAuthenticateRequest::decode_length_delimited(rest);
+            return login.is_ok_and(|login| login.simple_token.starts_with(HASH_PREFIX));
         }
-        if skip_field(wire_type, tag, &mut rest, DecodeContext::default()).is_err() {
+        let precedes_command = matches!(tag, request_tag::ID | request_tag::HEADER);
+        if !precedes_command || skip_field(wire_type, tag, &mut rest, DecodeContext::default()).is_err() {
             break;
         }
     }

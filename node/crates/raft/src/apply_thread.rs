@@ -298,6 +298,8 @@ impl ApplyLoop {
                 Some(reconfiguration) => {
                     reconfigured.push(RaftEvent::Reconfigured { index, reconfiguration, waiter, result });
                 }
+                // The response to a nested transaction may be far larger than its entry, and a replay has many.
+                None if matches!(waiter, Waiter::None) => results.push((waiter, Ok(Reply::Empty))),
                 None => results.push((waiter, result)),
             }
             let was_unreadable = self.unreadable.as_ref().is_some_and(|unreadable| unreadable.index == index);

@@ -216,6 +216,7 @@ fn no_refusal_repeats_the_secret_of_a_url() {
         "--backup-to=plugin://missing.wasm?store=me:hunter2@127.0.0.1:1",
         "--listen-client-urls=http://me:hunter2@127.0.0.1:1/a",
         "--listen-peer-urls=http://me:hunter2/a@127.0.0.1:1",
+        "--listen-peer-urls=http://me:hunter2,a@127.0.0.1:1",
         "--advertise-client-urls=me:hunter2@127.0.0.1:1",
     ] {
         let refusal = refused(&member, &[member.arguments(), vec![flag.into()]].concat());

@@ -7,6 +7,10 @@ use std::borrow::Cow;
 use percent_encoding::percent_decode_str;
 
 const HIDDEN: &str = "***";
+/// A query with one of these is hidden too. It is not refused, since it may be harmless.
+const SUSPECT_TEXTS: [&str; 4] = ["@", "%40", "Signature=", "signature="];
+/// Bounds the work for one word, which a client may have chosen.
+const URLS_MAX: usize = 64;
 /// The characters after which a URL may begin within a word. A slash is none, so a URL inside a key stays as it is.
 const OPENERS: [char; 7] = ['"', '\'', '`', '=', ',', '(', '['];
 /// The characters at the end of a word that belong to the sentence.
@@ -54,15 +58,18 @@ fn location_start(word: &str) -> Option<usize> {
 }
 
 fn push_location(safe: &mut String, mut location: &str) {
+    // A word may be a list of URLs.
+    let later_starts = location.match_indices("://").map(|(at, separator)| at + separator.len());
+    let user_start = std::iter::once(0).chain(later_starts).take(URLS_MAX).find(|start| has_user(&location[*start..]));
     // The name of an abstract Unix socket begins with an `@`. A password may have one too.
-    if has_user(location)
-        && let Some(at @ 1..) = location.rfind('@')
+    if let (Some(start), Some(end)) = (user_start, location.rfind('@'))
+        && start < end
     {
-        safe.push_str(HIDDEN);
-        location = &location[at..];
+        safe.extend([&location[..start], HIDDEN]);
+        location = &location[end..];
     }
     match location.split_once('?') {
-        Some((path, query)) if has_secret(query) || query.contains('@') || query.contains("%40") => {
+        Some((path, query)) if has_secret(query) || SUSPECT_TEXTS.iter().any(|text| query.contains(text)) => {
             safe.extend([path, "?", HIDDEN]);
         }
         Some(_) | None => safe.push_str(location),
@@ -99,6 +106,8 @@ mod tests {
             (r#"invalid value "http://me:hunter2@host:1/a": no"#, r#"invalid value "http://***@host:1/a": no"#),
             ("--to=s3://AKIA:hun/t@er2@bucket\nnext", "--to=s3://***@bucket\nnext"),
             ("https:/me:hunter2@host", "https:/***@host"),
+            ("http://a:1/,http://me:hunter2@b:1", "http://a:1/,http://***@b:1"),
+            ("https://host/a?X-Goog-Signature=hunter2", "https://host/a?***"),
             ("no scheme: me:hunter2@host:2379", "no scheme: ***@host:2379"),
             ("plugin://a.wasm/b?store=me:hunter2@host: no", "plugin://a.wasm/b?***: no"),
             ("(https://host/a?sv=1&sig=hunter2)", "(https://host/a?***)"),

@@ -158,7 +158,12 @@ fn split_authority(text: &str, rest: &str) -> Result<(String, u16), UrlError> {
 
 /// Parses a comma-separated list. Like etcd, it sorts the URLs and removes duplicates.
 pub(super) fn parse_list(text: &str) -> Result<Vec<Url>, UrlError> {
-    let mut urls = text.split(',').map(Url::read).collect::<Result<Vec<Url>, UrlError>>()?;
+    let urls = text.split(',').map(Url::read).collect::<Result<Vec<Url>, UrlError>>();
+    let mut urls = urls.map_err(|error| match error {
+        // A comma may have cut a password, whose start then looks like a port.
+        UrlError::Port { .. } if text.contains('@') => UrlError::NoPort(text.to_owned()),
+        other => other,
+    })?;
     urls.sort();
     urls.dedup();
     Ok(urls)

@@ -94,9 +94,12 @@ impl Answer {
 
     /// Sends a text over the websocket that this answer has opened. The mask is zero, which leaves the text as it is.
     pub fn send(&mut self, text: &str) {
-        let length = u8::try_from(text.len()).expect("a test sends short texts");
-        assert!(length < 126, "a longer text needs another header");
-        let frame = [&[0x81, 0x80 | length, 0, 0, 0, 0], text.as_bytes()].concat();
+        let length = match u16::try_from(text.len()).map(u16::to_be_bytes) {
+            Ok([0, short @ ..126]) => vec![0x80 | short],
+            Ok([high, low]) => vec![0x80 | 126, high, low],
+            Err(_) => [&[0x80 | 127][..], &(text.len() as u64).to_be_bytes()].concat(),
+        };
+        let frame = [&[0x81], &length[..], &[0; 4], text.as_bytes()].concat();
         self.stream.get_mut().write_all(&frame).expect("the socket is open");
     }
 

@@ -1,10 +1,12 @@
-//! Requests that are far larger once they are decoded.
+//! Requests that are far larger once they are decoded, or that leave a large buffer behind.
 
 use futures::future::join_all;
 use kuorum_proto::etcdserverpb::request_op::Request;
 use kuorum_proto::kuorum::v1;
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::http1::Answer;
 use kuorum_tests::login::{Call, add_user, enable, grant_role, log_in, make_all, told};
+use kuorum_tests::member::Member;
 use kuorum_tests::process::{Process, peak_bytes};
 use kuorum_tests::subject::Subject;
 use kuorum_tests::{kv, raw};
@@ -48,4 +50,23 @@ async fn long_lists_take_bounded_memory_with_and_without_a_login() {
     }
     let root = log_in(&channel, "root", "root").await.unwrap();
     raw::call_as(&channel, txn.method, txn.message, Some(&root)).await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn open_websockets_count_with_their_largest_message() {
+    let member = Member::started(&Subject::kuorum(), &[]).await;
+    let create = r#"{"create_request":{"key":"YQ=="}}"#.to_owned() + &" ".repeat(3 << 20);
+    let mut open = Vec::new();
+    let refused = loop {
+        let mut socket = Answer::websocket(member.client_port, "/v3/watch");
+        socket.send(&create);
+        if socket.receive().is_none() {
+            break socket;
+        }
+        open.push(socket);
+        assert!(open.len() * create.len() <= 128 << 20, "{} sockets are open", open.len());
+    };
+    assert_eq!(refused.close_code, Some(1011));
+    member.client().put("b", &"v".repeat(1 << 20)).await.unwrap();
 }

@@ -21,7 +21,7 @@ use super::error::RpcError;
 use super::partial::{PartialRequest, PartialRequests};
 use super::reply::HEADER_BYTES;
 use super::request_body::CountedBody;
-use crate::service::request_budget::RequestAccount;
+use crate::service::request_budget::{COUNTED_BYTES_MIN, RequestAccount};
 use crate::service::thread_pool::{JobOwner, ThreadPool};
 
 /// Bytes that are inflated on an I/O worker, which takes a tenth of a millisecond.
@@ -187,9 +187,9 @@ impl<B: Body<Data = Bytes> + Unpin> MessageDecoder<B> {
 
     fn consume(&mut self, bytes: usize) {
         self.slice.advance(bytes);
-        if self.slice.is_empty() {
-            // An empty slice would keep the whole buffer alive until the call ends.
-            self.slice = Bytes::new();
+        if self.slice.is_empty() || (bytes >= COUNTED_BYTES_MIN && self.slice.len() < bytes) {
+            // A short rest would keep the whole buffer alive until the call ends.
+            self.slice = Bytes::copy_from_slice(&self.slice);
         }
     }
 }

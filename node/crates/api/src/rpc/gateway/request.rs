@@ -110,13 +110,17 @@ impl JsonObjects {
                     let text = self.received.split_to(scanned).freeze();
                     let spaces = self.received.len() - self.received.trim_ascii_start().len();
                     self.received.advance(spaces);
+                    if self.received.len() <= scanned + spaces {
+                        // A short rest would keep the whole buffer alive while the stream is idle.
+                        self.received = BytesMut::from(&self.received[..]);
+                    }
                     self.partial = None;
                     return Ok(Some(text));
                 }
             }
             if end == ObjectScanner::default() {
                 // Whitespace does not start an object.
-                self.received.clear();
+                self.received = BytesMut::new();
                 scanned = 0;
             }
             if !self.receive().await? {

@@ -22,6 +22,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper::{Method, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
 use kuorum_base::debug;
+use kuorum_state::refusal::Refusal;
 use parking_lot::Mutex;
 use sha1::{Digest as _, Sha1};
 use tokio::sync::mpsc;
@@ -36,6 +37,8 @@ use super::outgoing::{Framing, LineFrames};
 use super::request::JSON_SIZE_FACTOR;
 use crate::rpc::client::ClientState;
 use crate::rpc::context::ApiContext;
+use crate::service::errors;
+use crate::service::request_budget::{EncodedPermit, Priority, RequestAccount};
 
 /// The GUID that a server appends to `Sec-WebSocket-Key` (RFC 6455).
 const ACCEPT_SUFFIX: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
@@ -134,10 +137,31 @@ async fn close(mut socket: WebSocket, frame: Option<CloseFrame>) -> Result<(), E
     tokio::time::timeout(CLOSE_TIMEOUT, socket.close(frame)).await.unwrap_or(Ok(()))
 }
 
-fn close_frame(error: &axum::Error) -> CloseFrame {
-    let reason = error.to_string();
+fn close_frame(reason: &str) -> CloseFrame {
     let reason = &reason[..reason.floor_char_boundary(CLOSE_REASON_BYTES_MAX)];
     CloseFrame { code: CloseCode::Error, reason: reason.into() }
+}
+
+/// Counts the library's read buffer, which keeps the size of the largest message for as long as the socket is open.
+struct ReadBuffer {
+    account: RequestAccount,
+    bytes: usize,
+    permit: Option<EncodedPermit>,
+}
+
+impl ReadBuffer {
+    fn of(call: &WebSocketCall) -> Self {
+        let account = call.api.node.request_budget.account(call.client.caller(), Priority::Low);
+        Self { account, bytes: READ_BYTES, permit: None }
+    }
+
+    fn count(&mut self, message_bytes: usize) -> Result<(), Refusal> {
+        if message_bytes > self.bytes {
+            self.permit.replace(self.account.hold(message_bytes)?);
+            self.bytes = message_bytes;
+        }
+        Ok(())
+    }
 }
 
 struct WebSocketCall {
@@ -165,6 +189,7 @@ impl WebSocketCall {
     }
 
     async fn exchange(self, mut socket: WebSocket) -> Result<(), Error> {
+        let mut buffer = ReadBuffer::of(&self);
         let framing = if self.path.path().ends_with("/watch") { Framing::WholeLines } else { Framing::Streamed };
         let (texts, body) = mpsc::channel::<Result<Bytes, Infallible>>(1);
         let mut request = Request::new(Body::from_stream(ReceiverStream::new(body)));
@@ -185,7 +210,7 @@ impl WebSocketCall {
                     let frame = match frame {
                         Ok(Some(frame)) => frame,
                         Ok(None) => return close(socket, None).await,
-                        Err(error) => return close(socket, Some(close_frame(&error))).await,
+                        Err(error) => return close(socket, Some(close_frame(&error.to_string()))).await,
                     };
                     let sent = async {
                         // The frame bypasses the library, so no pong may be half written.
@@ -222,8 +247,11 @@ impl WebSocketCall {
                         }
                         Some(Message::Frame(_)) => {}
                     }
-                    if waiting.is_some() {
+                    if let Some(text) = &waiting {
                         partial.complete();
+                        if let Err(refusal) = buffer.count(text.len()) {
+                            return close(socket, Some(close_frame(&errors::text(&refusal)))).await;
+                        }
                     }
                 }
                 _ = checks.tick() => {

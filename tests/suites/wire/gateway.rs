@@ -266,7 +266,9 @@ async fn streams_are_lines_that_come_at_once() {
         assert_eq!(shown(&observe.lines(1))[0]["result"]["kv"]["value"], "Mg==");
         let mut snapshot = ask("/v3/maintenance/snapshot", "{}");
         let first = &shown(&snapshot.lines(1))[0]["result"];
-        assert!(first["blob"].is_string() && first["version"] == "3.7.0", "{first}");
+        assert!(first["blob"].is_string(), "{first}");
+        // etcd records its storage version only some time after its start.
+        assert!(first["version"] == "3.7.0" || member.subject.name != "kuorum", "{first}");
     }
 }
 

@@ -37,7 +37,8 @@ const STRICTER_PERMISSIONS: ClientWarning = ClientWarning {
 const TOKENS_END: ClientWarning = ClientWarning {
     code: "tokens-end",
     text: "the takeover ends all tokens. jetcd 0.8.6 and Patroni 3.0.2 do not log in again to renew a lease, and so \
-           lose it: update Patroni first, and restart jetcd programs that hold a lease right after the takeover",
+           lose it. A jetcd watch may later get events twice. Update Patroni first, and restart jetcd programs right \
+           after the takeover",
 };
 const OLDER_API: ClientWarning = ClientWarning {
     code: "older-api",

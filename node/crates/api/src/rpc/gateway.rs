@@ -115,7 +115,10 @@ pub(super) async fn call(api: Arc<ApiContext>, method: Method, request: Request)
             let message = objects.single(has_end).await?;
             stream::iter([message]).boxed()
         }
-        StreamingType::ClientStream | StreamingType::BidiStream => objects.messages().await?,
+        StreamingType::ClientStream | StreamingType::BidiStream => tokio::select! {
+            messages = objects.messages() => messages?,
+            error = call.aborted() => return Ok(response::refused(&error.status())),
+        },
     };
     let permit = permits.acquire_owned().await.map_err(|_| RpcError::from(Refusal::Stopped).status())?;
     let (head, reply) = grpc::begin(call, RequestStream::Json(messages)).await.into_parts();

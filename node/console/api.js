@@ -57,7 +57,8 @@ async function post(name, requests, signal) {
     throw response.status > 501 ? disconnected() : new CallError(text.slice(0, 300), CODE.unknown);
   }
   const parsed = JSON.parse(text);
-  const { message, code } = parsed.error ?? parsed;
+  // In a stream's error, `error` has the fields. In any other, it repeats the message.
+  const { message, code } = typeof parsed.error === 'object' ? parsed.error : parsed;
   throw new CallError(message ?? 'the call failed', code);
 }
 

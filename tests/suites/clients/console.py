@@ -22,6 +22,7 @@ import time
 import unittest
 import urllib.error
 import urllib.parse
+import urllib.request
 
 from kuorum import Cluster, free_port, wait_for
 from playwright.sync_api import expect, sync_playwright
@@ -628,9 +629,13 @@ class Users(ConsoleTest):
         expect(self.main).to_contain_text("The health is unknown")
         expect(self.main.get_by_role("link", name="n1")).to_have_attribute("href", re.compile(f":{self.cluster.ports[1]}/console/"))
         self.cluster.members[0].start()
-        # A member forgets its tokens when it restarts.
+        # The token survives a restart, but not a new password.
+        expect(self.main).to_contain_text("The cluster is healthy")
+        token = self.cluster.ask(0, "auth/authenticate", name="root", password="secret")["token"]
+        url = f"http://127.0.0.1:{self.cluster.ports[0]}/v3/auth/user/changepw"
+        urllib.request.urlopen(urllib.request.Request(url, b'{"name": "root", "password": "new"}', {"Authorization": token})).close()
         expect(self.main).to_contain_text("Your login has expired.")
-        self.log_in("root", "secret")
+        self.log_in("root", "new")
         expect(self.main.get_by_role("heading", name="The cluster is healthy")).to_be_visible()
 
 

@@ -23,10 +23,15 @@ pub struct Answer {
 impl Answer {
     /// Sends a request and reads the head of its answer. `headers` are whole lines, each with its line end.
     pub fn ask(port: u16, method: &str, path: &str, headers: &str, body: &[u8]) -> Answer {
+        let headers = format!("Content-Length: {}\r\n{headers}", body.len());
+        Answer::ask_without_length(port, method, path, &headers, body)
+    }
+
+    /// Like [`Answer::ask`], but `headers` tell the length of the body, which may stay incomplete.
+    pub fn ask_without_length(port: u16, method: &str, path: &str, headers: &str, body: &[u8]) -> Answer {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("the port takes connections");
         stream.set_read_timeout(Some(SILENCE_MAX)).expect("a time is set");
-        let length = body.len();
-        let head = format!("{method} {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n{headers}\r\n");
+        let head = format!("{method} {path} HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n");
         // A server may refuse a large body before it has read all of it.
         stream.write_all(&[head.as_bytes(), body].concat()).ok();
         Answer::read_head(BufReader::new(stream))

@@ -5,6 +5,7 @@ use std::time::Duration;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::http1::Answer;
 use kuorum_tests::member::Member;
+use kuorum_tests::plugin_command::metric_sum;
 use kuorum_tests::subject::Subject;
 use serde_json::Value;
 
@@ -386,4 +387,16 @@ async fn paths_with_empty_parts_lead_to_those_without() {
     });
     let [ours, etcds] = facts.each_ref().map(|facts| facts["raft.status"].as_object().unwrap());
     assert!(ours.len() > 3 && ours.keys().all(|name| etcds.contains_key(name)), "{ours:?}");
+}
+
+#[tokio::test]
+async fn a_stream_that_fails_before_its_first_request_is_counted() {
+    let member = Member::started(&Subject::kuorum(), &[]).await;
+    let headers = "Transfer-Encoding: chunked\r\nGrpc-Timeout: 1m\r\n";
+    for (path, method) in [("/v3/watch", "Watch"), ("/v3/lease/keepalive", "LeaseKeepAlive")] {
+        let answer = Answer::ask_without_length(member.client_port, "POST", path, headers, b"");
+        assert_eq!(answer.status, 504, "{path}");
+        let series = format!(r#"grpc_server_handled_total{{grpc_code="DeadlineExceeded",grpc_method="{method}""#);
+        assert_eq!(metric_sum(&member, &series), 1.0, "{path}");
+    }
 }

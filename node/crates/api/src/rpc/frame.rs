@@ -31,17 +31,17 @@ const INLINE_INFLATE_BYTES_MAX: usize = 32 << 10;
 pub(crate) enum RequestStream {
     Grpc(CountedBody),
     /// From the JSON gateway, which frames them.
-    Json(BoxStream<'static, Bytes>),
+    Json(BoxStream<'static, Result<Bytes, RpcError>>),
 }
 
 impl Body for RequestStream {
     type Data = Bytes;
-    type Error = axum::Error;
+    type Error = RpcError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, RpcError>>> {
         match &mut *self {
-            Self::Grpc(body) => Pin::new(body).poll_frame(cx),
-            Self::Json(messages) => messages.poll_next_unpin(cx).map(|next| next.map(|data| Ok(Frame::data(data)))),
+            Self::Grpc(body) => Pin::new(body).poll_frame(cx).map_err(|_| RpcError::Canceled),
+            Self::Json(messages) => messages.poll_next_unpin(cx).map_ok(Frame::data),
         }
     }
 }
@@ -72,7 +72,7 @@ impl MessageDecoder<RequestStream> {
     }
 }
 
-impl<B: Body<Data = Bytes> + Unpin> MessageDecoder<B> {
+impl<B: Body<Data = Bytes, Error = RpcError> + Unpin> MessageDecoder<B> {
     pub(crate) fn new(body: B, encoding: Encoding, message_bytes_max: usize, partials: PartialRequests) -> Self {
         let (slice, joined) = (Bytes::new(), BytesMut::new());
         Self { body, encoding, message_bytes_max, slice, joined, partials, partial: None }
@@ -118,7 +118,7 @@ impl<B: Body<Data = Bytes> + Unpin> MessageDecoder<B> {
                         return Ok(true);
                     }
                 }
-                Some(Err(_)) => return Err(RpcError::Canceled),
+                Some(Err(error)) => return Err(error),
                 None => return Ok(false),
             }
         }
@@ -233,7 +233,6 @@ fn inflate(message: &[u8], bytes_max: usize) -> Result<Bytes, RpcError> {
 #[cfg(test)]
 mod tests {
     use std::collections::VecDeque;
-    use std::convert::Infallible;
     use std::io::Write as _;
     use std::sync::Arc;
 
@@ -250,12 +249,12 @@ mod tests {
 
     impl Body for FrameBody {
         type Data = Bytes;
-        type Error = Infallible;
+        type Error = RpcError;
 
         fn poll_frame(
             mut self: Pin<&mut Self>,
             _context: &mut Context<'_>,
-        ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        ) -> Poll<Option<Result<Frame<Bytes>, RpcError>>> {
             Poll::Ready(self.0.pop_front().map(|data| Ok(Frame::data(data))))
         }
     }
@@ -346,12 +345,12 @@ mod tests {
 
     impl Body for StalledBody {
         type Data = Bytes;
-        type Error = Infallible;
+        type Error = RpcError;
 
         fn poll_frame(
             mut self: Pin<&mut Self>,
             _context: &mut Context<'_>,
-        ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        ) -> Poll<Option<Result<Frame<Bytes>, RpcError>>> {
             self.0.take().map_or(Poll::Pending, |data| Poll::Ready(Some(Ok(Frame::data(data)))))
         }
     }

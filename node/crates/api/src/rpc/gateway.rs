@@ -113,11 +113,12 @@ pub(super) async fn call(api: Arc<ApiContext>, method: Method, request: Request)
     let messages = match method.kind() {
         StreamingType::Unary | StreamingType::ServerStream => {
             let message = objects.single(has_end).await?;
-            stream::iter([message]).boxed()
+            stream::iter([Ok(message)]).boxed()
         }
         StreamingType::ClientStream | StreamingType::BidiStream => tokio::select! {
             messages = objects.messages() => messages?,
-            error = call.aborted() => return Ok(response::refused(&error.status())),
+            // The call itself fails with the error, so that the metrics and the audit log have it.
+            error = call.aborted() => stream::iter([Err(error)]).boxed(),
         },
     };
     let permit = permits.acquire_owned().await.map_err(|_| RpcError::from(Refusal::Stopped).status())?;

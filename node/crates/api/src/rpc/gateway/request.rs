@@ -89,7 +89,7 @@ impl JsonObjects {
     ///
     /// # Errors
     /// If that is the first, since the response would be empty.
-    pub(super) async fn messages(mut self) -> Result<BoxStream<'static, Bytes>, Status> {
+    pub(super) async fn messages(mut self) -> Result<BoxStream<'static, Result<Bytes, RpcError>>, Status> {
         let Some(text) = self.next().await.map_err(|error| error.status())? else { return Ok(stream::empty().boxed()) };
         let first = self.framed(text).await?;
         let next = |mut objects: Self| async move {
@@ -97,7 +97,7 @@ impl JsonObjects {
             let message = objects.framed(text).await.ok()?;
             Some((message, objects))
         };
-        Ok(stream::iter([first]).chain(stream::unfold(self, next)).fuse().boxed())
+        Ok(stream::iter([first]).chain(stream::unfold(self, next)).map(Ok).fuse().boxed())
     }
 
     /// The next JSON object, or the remaining input if that is no complete object. `None` at the end.

@@ -400,3 +400,33 @@ async fn a_stream_that_fails_before_its_first_request_is_counted() {
         assert_eq!(metric_sum(&member, &series), 1.0, "{path}");
     }
 }
+
+#[tokio::test]
+async fn a_later_request_that_is_too_large_ends_its_stream_with_an_error() {
+    let member = Member::started(&Subject::kuorum(), &[]).await;
+    for (path, first) in [("/v3/watch", r#"{"create_request":{"key":"YQ=="}}"#), ("/v3/lease/keepalive", r#"{"ID":1}"#)]
+    {
+        let mut socket = Answer::websocket(member.client_port, path);
+        socket.send(first);
+        assert!(socket.receive().unwrap().contains("result"));
+        // Each part fits into a WebSocket message.
+        socket.send(&format!(r#"{{"a":"{}"#, "a".repeat(3 << 20)));
+        socket.send(&"a".repeat(2 << 20));
+        let last: Value = serde_json::from_str(&socket.receive().unwrap()).unwrap();
+        assert!(last["error"]["message"].as_str().unwrap().contains("larger than max"), "{last}");
+    }
+}
+
+#[tokio::test]
+async fn a_malformed_later_request_is_logged_and_ends_no_watcher() {
+    for malformed in ["ping", r#"{"create_request":5}"#] {
+        let member = Member::started(&Subject::kuorum(), &[]).await;
+        let mut watch = Answer::websocket(member.client_port, "/v3/watch");
+        watch.send(r#"{"create_request":{"key":"YQ=="}}"#);
+        assert!(watch.receive().unwrap().contains("created"));
+        watch.send(malformed);
+        member.wait_for_log("a JSON stream has a malformed request");
+        member.client().put("a", "b").await.unwrap();
+        assert!(watch.receive().unwrap().contains(r#""value":"Yg==""#));
+    }
+}

@@ -43,6 +43,8 @@ pub(crate) enum RpcError {
     UndecodableRequest,
     /// A stream message does not decode as the method's type.
     UndecodableMessage,
+    /// A request of the JSON gateway is not the JSON of the method's type.
+    MalformedJson(String),
     InvalidClientVersion,
     DeadlineExceeded,
     Canceled,
@@ -103,6 +105,7 @@ impl RpcError {
             Self::UndecodableMessage => Status::internal(
                 "grpc: failed to unmarshal the received message: proto: cannot parse invalid wire-format data",
             ),
+            Self::MalformedJson(reason) => Status::invalid_argument(reason),
             Self::InvalidClientVersion => Status::invalid_argument("etcdserver: invalid client api version"),
             Self::DeadlineExceeded => Status::deadline_exceeded("context deadline exceeded"),
             Self::Canceled => Status::cancelled("context canceled"),

@@ -112,11 +112,11 @@ pub(super) async fn call(api: Arc<ApiContext>, method: Method, request: Request)
     let objects = request::JsonObjects::new(body, input, &call);
     let messages = match method.kind() {
         StreamingType::Unary | StreamingType::ServerStream => {
-            let message = objects.single(has_end).await?;
+            let message = objects.single(has_end).await.map_err(|error| error.status())?;
             stream::iter([Ok(message)]).boxed()
         }
         StreamingType::ClientStream | StreamingType::BidiStream => tokio::select! {
-            messages = objects.messages() => messages?,
+            messages = objects.messages() => messages.map_err(|error| error.status())?,
             // The call itself fails with the error, so that the metrics and the audit log have it.
             error = call.aborted() => stream::iter([Err(error)]).boxed(),
         },

@@ -7,8 +7,8 @@ use std::time::Duration;
 use axum::body::{Body, BodyDataStream};
 use bytes::{Buf as _, Bytes, BytesMut};
 use futures::stream::{self, BoxStream, StreamExt as _};
+use kuorum_base::warn;
 use prost_reflect::MessageDescriptor;
-use tonic::Status;
 
 use crate::http::gateway::from_json;
 use crate::rpc::call::Call;
@@ -39,6 +39,8 @@ pub(super) struct JsonObjects {
     received: BytesMut,
     /// Set while an object is incomplete.
     partial: Option<PartialRequest>,
+    /// Whether a stream's first request was read.
+    is_past_first: bool,
 }
 
 impl JsonObjects {
@@ -53,11 +55,12 @@ impl JsonObjects {
             account: call.account(),
             received: BytesMut::new(),
             partial: None,
+            is_past_first: false,
         }
     }
 
     /// The single message of a request. As in etcd, anything after its JSON is ignored.
-    pub(super) async fn single(mut self, has_end: bool) -> Result<Bytes, Status> {
+    pub(super) async fn single(mut self, has_end: bool) -> Result<Bytes, RpcError> {
         let text = self.next().await;
         if has_end {
             (self.received, self.partial) = (BytesMut::new(), None);
@@ -65,9 +68,8 @@ impl JsonObjects {
             partial.grow(text.as_ref().ok().and_then(Option::as_ref).map_or(0, Bytes::len));
             self.drain_body().await;
         }
-        let text = text.map_err(|error| error.status())?;
         // An empty body means an empty object.
-        self.framed(text.unwrap_or_default()).await
+        self.framed(text?.unwrap_or_default()).await
     }
 
     /// Drains the request body. Some clients read the response only after sending everything, and hyper closes the
@@ -85,19 +87,39 @@ impl JsonObjects {
         tokio::time::timeout(DRAIN_TIMEOUT, drain).await.ok();
     }
 
-    /// Streams the messages of a request. As in etcd, an invalid object ends the stream.
+    /// Streams the messages of a request.
     ///
     /// # Errors
-    /// If that is the first, since the response would be empty.
-    pub(super) async fn messages(mut self) -> Result<BoxStream<'static, Result<Bytes, RpcError>>, Status> {
-        let Some(text) = self.next().await.map_err(|error| error.status())? else { return Ok(stream::empty().boxed()) };
-        let first = self.framed(text).await?;
-        let next = |mut objects: Self| async move {
-            let text = objects.next().await.ok().flatten()?;
-            let message = objects.framed(text).await.ok()?;
-            Some((message, objects))
-        };
-        Ok(stream::iter([first]).chain(stream::unfold(self, next)).map(Ok).fuse().boxed())
+    /// If the first can't be read, since the response would be empty.
+    pub(super) async fn messages(mut self) -> Result<BoxStream<'static, Result<Bytes, RpcError>>, RpcError> {
+        let Some(first) = self.next_message().await? else { return Ok(stream::empty().boxed()) };
+        self.is_past_first = true;
+        let later = stream::try_unfold(self, |mut objects| async move {
+            let message = objects.later_message().await?;
+            Ok(message.map(|message| (message, objects)))
+        });
+        Ok(stream::iter([Ok(first)]).chain(later).fuse().boxed())
+    }
+
+    /// A message after a stream's first. As in etcd, malformed JSON ends only the input, so open watchers go on.
+    async fn later_message(&mut self) -> Result<Option<Bytes>, RpcError> {
+        match self.next_message().await {
+            // The reason is not logged, since it may quote the request.
+            Err(RpcError::MalformedJson(_)) => {
+                warn!(
+                    "a JSON stream has a malformed request; it and all later requests of the stream are ignored",
+                    "remote-addr" = self.account.caller.peer.to_string(),
+                    request = self.message.name()
+                );
+                Ok(None)
+            }
+            read => read,
+        }
+    }
+
+    async fn next_message(&mut self) -> Result<Option<Bytes>, RpcError> {
+        let Some(text) = self.next().await? else { return Ok(None) };
+        self.framed(text).await.map(Some)
     }
 
     /// The next JSON object, or the remaining input if that is no complete object. `None` at the end.
@@ -117,6 +139,10 @@ impl JsonObjects {
                     self.partial = None;
                     return Ok(Some(text));
                 }
+            }
+            if end.is_other && self.is_past_first {
+                // A WebSocket's input has no end. Waiting for one would fail the stream with a timeout.
+                return Err(RpcError::MalformedJson("a request must be a JSON object".to_owned()));
             }
             if end == ObjectScanner::default() {
                 // Whitespace does not start an object.
@@ -151,17 +177,16 @@ impl JsonObjects {
     }
 
     /// Converts a JSON object to a framed message. A large one is converted in a thread pool.
-    async fn framed(&mut self, text: Bytes) -> Result<Bytes, Status> {
+    async fn framed(&mut self, text: Bytes) -> Result<Bytes, RpcError> {
         let message = self.message.clone();
         let read = if text.len() <= INLINE_PARSE_BYTES_MAX {
             from_json::encode(&message, &text)
         } else {
-            let _permit = self.account.hold(text.len()).map_err(|refusal| RpcError::from(refusal).status())?;
+            let _permit = self.account.hold(text.len())?;
             let owner = JobOwner::of_connection(&self.account.caller);
-            let read = self.pool.run(owner, move || from_json::encode(&message, &text)).await;
-            read.map_err(|refusal| RpcError::from(refusal).status())?
+            self.pool.run(owner, move || from_json::encode(&message, &text)).await?
         };
-        let message = read.map_err(Status::invalid_argument)?;
+        let message = read.map_err(RpcError::MalformedJson)?;
         Ok([&reply::header(message.len())[..], &message].concat().into())
     }
 }

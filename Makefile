@@ -12,6 +12,12 @@ TARGET := $(abspath $(or $(CARGO_TARGET_DIR),target))
 ORACLE := $(TARGET)/oracle
 # `make setup` puts a Go there if the machine's is too old.
 export PATH := $(TARGET)/tools/go/bin:$(PATH)
+# No test asks instance metadata, or reads ~/.aws. The member of `make run` is the user's own.
+ifneq ($(MAKECMDGOALS),run)
+export AWS_EC2_METADATA_DISABLED := true
+export AWS_CONFIG_FILE := /dev/null
+export AWS_SHARED_CREDENTIALS_FILE := /dev/null
+endif
 # The binary of the long suites and the real clients. `make test` drives the one of its profile, unless you set this.
 KUORUM_BIN ?= $(TARGET)/fast/kuorum
 # Tests at a time. Most of them wait for timeouts and fsyncs.

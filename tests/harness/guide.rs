@@ -24,7 +24,8 @@ use crate::etcdctl::TIMEOUTS;
 use crate::hang::{CHECK_INTERVAL, HANG_TIMEOUT, HangDeadline};
 use crate::random::SEED_VARIABLE;
 use crate::subject::{
-    CODE_CACHE_VARIABLE, NORMAL_PRIORITY_VARIABLE, Subject, code_cache_dir, oracle, target_dir, workspace,
+    CODE_CACHE_VARIABLE, NO_CLOUD_IDENTITY, NORMAL_PRIORITY_VARIABLE, Subject, code_cache_dir, oracle, target_dir,
+    workspace,
 };
 
 /// The longest wait for a command. On a slow machine the first build of a plugin takes minutes, and so does Rust's
@@ -190,7 +191,8 @@ fn matches(said: &[&str], printed: &[&str]) -> bool {
 /// them.
 fn is_kept(variable: &str) -> bool {
     const OF_THE_MACHINE: [&str; 3] = ["CARGO_HOME", "RUSTUP_HOME", "RUSTUP_TOOLCHAIN"];
-    let of_others = ["ETCD", "KUORUM_", "CARGO", "RUST", "MAKE"].iter().any(|of| variable.starts_with(of));
+    let of_others =
+        ["ETCD", "KUORUM_", "CARGO", "RUST", "MAKE", "AWS_", "AZURE_"].iter().any(|of| variable.starts_with(of));
     OF_THE_MACHINE.contains(&variable) || (!of_others && variable != "LD_LIBRARY_PATH")
 }
 
@@ -234,6 +236,7 @@ impl Shell {
                 command.env_remove(name);
             }
         }
+        command.envs(NO_CLOUD_IDENTITY);
         for (flag, time) in TIMEOUTS {
             command.env(format!("ETCDCTL_{}", flag.to_uppercase().replace('-', "_")), time);
         }

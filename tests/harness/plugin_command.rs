@@ -124,7 +124,7 @@ pub struct Tail {
 impl Tail {
     pub fn of(member: &Member, plugin: &str) -> Tail {
         let endpoint = member.endpoint();
-        let mut child = Command::new(Subject::kuorum().binary)
+        let mut child = isolated(Subject::kuorum().binary)
             .args(["plugin", "tail", plugin, "--output", "json", "--endpoints", &endpoint])
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
@@ -160,7 +160,7 @@ impl Recorder {
     /// Starts a recording of all members, and waits until they are recorded.
     pub fn of(members: &[Member], file: &Path, words: &[&str]) -> Recorder {
         let endpoints: Vec<String> = members.iter().map(Member::endpoint).collect();
-        let mut child = Command::new(Subject::kuorum().binary)
+        let mut child = isolated(Subject::kuorum().binary)
             .args(["plugin", "record", "--output", "json", "--endpoints", &endpoints.join(",")])
             .arg("--out")
             .arg(file)

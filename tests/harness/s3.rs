@@ -10,7 +10,7 @@ use std::sync::Arc;
 use crate::ports::free_ports;
 use crate::process::KillOnDrop;
 use crate::socket::wait_for_listener;
-use crate::subject::oracle;
+use crate::subject::{isolated, oracle};
 
 /// The variables that give a member the key.
 pub const VARIABLES: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", KEY_ID), ("AWS_SECRET_ACCESS_KEY", SECRET)];
@@ -31,7 +31,7 @@ impl S3 {
         dirs.iter().for_each(|dir| std::fs::create_dir(dir).expect("the directory is new"));
         let [buckets, sidecar, versions] = dirs;
         let (port, _) = free_ports();
-        let child = Command::new(oracle("versitygw"))
+        let child = isolated(oracle("versitygw"))
             .args(["--access", KEY_ID, "--secret", SECRET, "--port", &format!("127.0.0.1:{port}"), "--quiet", "posix"])
             .arg("--sidecar")
             .arg(sidecar)

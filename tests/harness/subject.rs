@@ -122,6 +122,13 @@ pub fn oracle(program: &str) -> PathBuf {
     binary
 }
 
+/// Keeps a process away from instance metadata, and from the profiles in `~/.aws`.
+pub const NO_CLOUD_IDENTITY: [(&str, &str); 3] = [
+    ("AWS_EC2_METADATA_DISABLED", "true"),
+    ("AWS_CONFIG_FILE", "/dev/null"),
+    ("AWS_SHARED_CREDENTIALS_FILE", "/dev/null"),
+];
+
 /// Makes a command without this machine's AWS, Azure and proxy variables, so that no test uses its identity or leaves it.
 /// It shares compiled plugins with all tests.
 pub fn isolated(program: impl AsRef<OsStr>) -> Command {
@@ -133,6 +140,7 @@ pub fn isolated(program: impl AsRef<OsStr>) -> Command {
             command.env_remove(name);
         }
     }
+    command.envs(NO_CLOUD_IDENTITY);
     command
 }
 

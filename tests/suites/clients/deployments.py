@@ -21,7 +21,7 @@ from pathlib import Path
 
 from kubeadm import WAIT_SECONDS_MAX, check_kubeadm, start_control_plane
 from kubelet import Kubelet, Object, api, claim_path
-from kuorum import Process, wait_for
+from kuorum import NO_CLOUD_IDENTITY, Process, wait_for
 from packages import WORKSPACE, build, only, run, unpack_image
 
 TOOLS = ["etcd", "etcdctl", "helm", "ip", "kube-apiserver", "kube-controller-manager", "kubeadm", "kubectl", "openssl", "umoci", "unshare"]
@@ -290,7 +290,7 @@ def main() -> None:
         sys.exit("this check mounts file systems, and must run as root")
     scratch = tempfile.mkdtemp()
     prepare(Path(scratch))
-    env = {"PATH": os.environ["PATH"], "HOME": scratch, "PYTHONUNBUFFERED": "1"}
+    env = {"PATH": os.environ["PATH"], "HOME": scratch, "PYTHONUNBUFFERED": "1", **NO_CLOUD_IDENTITY}
     isolate = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
     script = [sys.executable, os.path.abspath(__file__), "--isolated", *sys.argv[1:]]
     if subprocess.run([*isolate, *script], cwd=scratch, env=env, check=False).returncode:

@@ -13,7 +13,7 @@ import urllib.request
 from pathlib import Path
 from typing import Any
 
-from kuorum import Process
+from kuorum import NO_CLOUD_IDENTITY, Process
 
 # The address of `kubectl proxy`.
 API = "http://127.0.0.1:8001/api/v1/"
@@ -51,7 +51,7 @@ def contain(name: str, image: str, command: list[str], mounts: dict[str, Path], 
     steps = [f"mount --bind {root} {root}", f"mount -t proc proc {root}/proc", f"mount --rbind /dev {root}/dev"]
     steps += [f"mkdir -p {root}{target} && mount --bind {source} {root}{target}" for target, source in mounts.items()]
     steps += [f"mount -o remount,bind,ro {root}", 'exec "$@"']
-    variables = [f"{key}={value}" for key, value in {"PATH": "/usr/local/bin", **env}.items()]
+    variables = [f"{key}={value}" for key, value in {"PATH": "/usr/local/bin", **NO_CLOUD_IDENTITY, **env}.items()]
     enter = ["env", "-i", *variables, shutil.which("chroot"), f"--userspec={user}:{user}", root]
     return Process(["unshare", "--mount", "sh", "-c", " && ".join(steps), "sh", *enter, *command], f"{name}.log")
 

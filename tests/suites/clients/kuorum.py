@@ -17,6 +17,9 @@ GIVEN = set()
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", Path(__file__).resolve().parents[3] / "target")).resolve()
 # Members share compiled plugins with all tests, and run background work at normal priority. Older releases ignore both variables.
 TEST_VARIABLES = (f"KUORUM_TEST_CODE_CACHE={TARGET}/test-code", "KUORUM_TEST_NORMAL_PRIORITY=1")
+# No process of a test asks instance metadata, or reads ~/.aws. Add these wherever the environment is cleared.
+NO_CLOUD_IDENTITY = {"AWS_EC2_METADATA_DISABLED": "true", "AWS_CONFIG_FILE": os.devnull, "AWS_SHARED_CREDENTIALS_FILE": os.devnull}
+os.environ.update(NO_CLOUD_IDENTITY)
 
 
 def free_port():

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use kuorum_tests::clock::Stopwatch;
+use kuorum_tests::subject::NO_CLOUD_IDENTITY;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -128,6 +129,7 @@ impl Runner {
         };
         // Unit tests have no flag for it. The harness removes it where priority is the subject.
         command.env("KUORUM_TEST_NORMAL_PRIORITY", "1");
+        command.envs(NO_CLOUD_IDENTITY);
         if test.limits == Limits::Small {
             command.env("KUORUM_LIMITS", "small");
         }

@@ -5357,6 +5357,9 @@ pub struct MomentResponse {
     /// True if nothing has compacted the history so far, and this member knows of no flag or plugin that would.
     #[prost(bool, tag = "8")]
     pub keeps_history: bool,
+    /// How long before `at_ms` the revision may have been written, as in LogEntry.
+    #[prost(uint64, tag = "9")]
+    pub uncertainty_ms: u64,
 }
 impl ::prost::Name for MomentResponse {
     const NAME: &'static str = "MomentResponse";
@@ -5443,6 +5446,10 @@ pub struct LogEntry {
     /// It only deleted keys that had a lease, as an expiry does. Such deletes are in no other burst.
     #[prost(bool, tag = "9")]
     pub is_leased: bool,
+    /// How long before `first_ms` the first revision may have been written. 0 if that is at most a second, and from older builds.
+    /// It equals `first_ms` if no bound is known.
+    #[prost(uint64, tag = "10")]
+    pub uncertainty_ms: u64,
 }
 impl ::prost::Name for LogEntry {
     const NAME: &'static str = "LogEntry";
@@ -6566,6 +6573,9 @@ pub struct ClusterStatusResponse {
     /// The age of the oldest write that no backup has; 0 if there is none. Absent if no member reports it.
     #[prost(uint64, optional, tag = "13")]
     pub unsaved_age_ms: ::core::option::Option<u64>,
+    /// The Unix time at which a member last read the newest chain of backups, and found it intact. Absent if none has.
+    #[prost(uint64, optional, tag = "14")]
+    pub backups_read_ms: ::core::option::Option<u64>,
 }
 impl ::prost::Name for ClusterStatusResponse {
     const NAME: &'static str = "ClusterStatusResponse";
@@ -7010,12 +7020,27 @@ pub struct BackupReport {
     /// Why the target has not deleted expired backups. Empty if it has.
     #[prost(string, tag = "18")]
     pub delete_refusal: ::prost::alloc::string::String,
-    /// Why the download for a verification has failed, while it is repeated. Else empty.
+    /// Why the member could not check the newest chain. Else empty. Older builds report only failed downloads.
     #[prost(string, tag = "19")]
     pub download_failure: ::prost::alloc::string::String,
     /// Present if this member was forced or rolled back while its backups had later writes, until an operator accepts that.
     #[prost(message, optional, tag = "20")]
     pub later_writes: ::core::option::Option<LaterWrites>,
+    /// The Unix time at which any member last read the newest chain, and found it intact.
+    #[prost(uint64, optional, tag = "21")]
+    pub read_ms: ::core::option::Option<u64>,
+    /// Whether the member has tried for an hour to read that chain, in vain.
+    #[prost(bool, tag = "22")]
+    pub is_unreadable: bool,
+    /// The id of the target's catalog, which is the same on members that share a target. Absent until that is known.
+    #[prost(fixed64, optional, tag = "23")]
+    pub catalog: ::core::option::Option<u64>,
+    /// Whether the target is a directory inside the member's data directory.
+    #[prost(bool, tag = "24")]
+    pub is_in_data_dir: bool,
+    /// The source of the credentials for the target, such as "EC2 instance role". Empty if it needs none.
+    #[prost(string, tag = "25")]
+    pub credentials: ::prost::alloc::string::String,
 }
 impl ::prost::Name for BackupReport {
     const NAME: &'static str = "BackupReport";

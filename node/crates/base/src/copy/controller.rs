@@ -22,6 +22,8 @@ const SHARE_MIN: f64 = 0.1;
 const SHARE_MAX: f64 = 0.95;
 /// Copies keep the process below this share of its CPU quota. At the quota, the kernel stops all its threads.
 const QUOTA_SHARE: f64 = 0.8;
+/// The share of a small quota that copies get however busy the process is. [`SHARE_MIN`] of a core could be all of it.
+const QUOTA_SHARE_MIN: f64 = 0.2;
 /// A shorter rest would measure the aftermath of the work.
 const REST_MIN: Duration = Duration::from_millis(30);
 /// No peer and no target takes a rest of this length for a timeout.
@@ -49,7 +51,7 @@ pub(super) struct Span {
 
 pub(super) struct Controller {
     /// The CPU quota in cores.
-    quota: Option<f64>,
+    pub(super) quota: Option<f64>,
     /// The weighted sums of recent spans.
     working: Span,
     resting: Span,
@@ -81,7 +83,8 @@ impl Controller {
         self.owed = (self.owed + Duration::from_secs_f64(rest_at(self.share()))).min(REST_MAX);
         let for_clients = if self.owed >= REST_MIN { self.owed } else { Duration::ZERO };
         let above_quota = self.quota.map_or(0.0, |quota| span.cpu_seconds / (quota * QUOTA_SHARE) - span.seconds);
-        let for_quota = Duration::from_secs_f64(above_quota.clamp(0.0, rest_at(SHARE_MIN)));
+        let share_min = self.quota.map_or(SHARE_MIN, |quota| SHARE_MIN.min(quota * QUOTA_SHARE_MIN));
+        let for_quota = Duration::from_secs_f64(above_quota.clamp(0.0, rest_at(share_min)));
         let rest = for_clients.max(for_quota).min(REST_MAX);
         self.owed = self.owed.saturating_sub(rest);
         rest
@@ -249,7 +252,8 @@ mod tests {
     fn a_copy_stays_below_the_cpu_quota() {
         check(&[Model { quota: Some(0.5), ..IDLE }], 0.39..=0.41);
         check(&[Model { quota: Some(2.0), ..IDLE }], 1.0..=1.0);
-        check(&[Model { quota: Some(0.01), ..IDLE }], 0.09..=0.11);
+        check(&[Model { quota: Some(0.1), ..IDLE }], 0.075..=0.085);
+        check(&[Model { quota: Some(0.01), ..IDLE }], 0.009..=0.01);
     }
 
     #[test]

@@ -17,6 +17,8 @@ use crate::machine;
 
 /// The least work between two decisions. A CPU quota applies to periods of 100 ms.
 const SLICE: Duration = Duration::from_millis(10);
+/// How often the CPU quota is read. Kubernetes changes it when it resizes a pod in place.
+const QUOTA_INTERVAL: Duration = Duration::from_secs(5);
 
 static WAL_ENTRIES: AtomicU64 = AtomicU64::new(0);
 static WAL_BYTES: AtomicU64 = AtomicU64::new(0);
@@ -47,6 +49,8 @@ type CallCounter = Box<dyn Fn() -> u64 + Send>;
 
 struct State {
     controller: Controller,
+    /// The time since the CPU quota was read, up to the present span.
+    quota_age: Duration,
     /// The calls of [`run`] that have not returned.
     running: usize,
     /// The clocks and counters when the present span began.
@@ -144,6 +148,7 @@ impl State {
     fn new() -> Self {
         Self {
             controller: Controller::new(machine::cpu_quota()),
+            quota_age: Duration::ZERO,
             running: 0,
             began: Stopwatch::start(),
             requests: 0,
@@ -197,8 +202,9 @@ impl State {
         let requests = wal_entries() + self.calls.as_ref().map_or(0, |calls| calls());
         let cpu = Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).expect("CPU time is not negative");
         let squares = if self.rest.is_some() { &REST_WAL_SQUARES } else { &WORK_WAL_SQUARES };
+        let length = self.began.lap();
         let span = Span {
-            seconds: self.began.lap().as_secs_f64(),
+            seconds: length.as_secs_f64(),
             requests: requests.saturating_sub(self.requests) as f64,
             // During a write of length d, a new entry waits d/2 on average.
             wal_wait: squares.swap(0, Ordering::Relaxed) as f64 / 2e12,
@@ -206,7 +212,16 @@ impl State {
         };
         (self.requests, self.cpu) = (requests.max(self.requests), cpu);
         self.set_rest(None);
+        self.refresh_quota(length);
         span
+    }
+
+    fn refresh_quota(&mut self, elapsed: Duration) {
+        self.quota_age += elapsed;
+        if self.quota_age >= QUOTA_INTERVAL {
+            self.controller.quota = machine::cpu_quota();
+            self.quota_age = Duration::ZERO;
+        }
     }
 
     fn set_rest(&mut self, rest: Option<Duration>) {
@@ -229,6 +244,13 @@ mod tests {
         run(Some(&steps), || (step(), run(None, step), step()));
         step();
         assert_eq!((steps.get(), throttle::is_enabled()), (2, false));
+    }
+
+    #[test]
+    fn a_changed_cpu_quota_is_noticed() {
+        let mut state = State { controller: Controller::new(Some(0.123)), quota_age: QUOTA_INTERVAL, ..State::new() };
+        state.end_span();
+        assert_eq!(state.controller.quota, machine::cpu_quota());
     }
 
     #[test]

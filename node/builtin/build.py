@@ -30,8 +30,8 @@ ROOT = HERE.parent.parent
 SDK = ROOT / "plugin-sdk"
 # The plugin that runs scripts. The plugin host carries it, and it is no builtin:NAME.
 ENGINE = SDK / "js/engine"
-# The library that some of the plugins share.
-XML = ROOT / "plugins/xml"
+# The libraries that some of the plugins share.
+LIBRARIES = [ROOT / "plugins/folders", ROOT / "plugins/xml"]
 TARGET = "wasm32-unknown-unknown"
 # The tables of a Cargo.toml that have no effect on the component.
 UNUSED_TABLES = {"dev-dependencies", "lints", "example", "test", "bench"}
@@ -87,9 +87,10 @@ def source_files(plugin: Path) -> Iterator[Path]:
     if plugin == ENGINE:
         yield HERE / "write_barrier.py"
     directories = [plugin / "src", plugin / ".cargo", SDK / "src", SDK / "wit"]
-    if "kuorum-plugin-xml" in package_of(plugin)["dependencies"]:
-        yield XML / "Cargo.toml"
-        directories.append(XML / "src")
+    for library in LIBRARIES:
+        if f"kuorum-plugin-{library.name}" in package_of(plugin)["dependencies"]:
+            yield library / "Cargo.toml"
+            directories.append(library / "src")
     for directory in directories:
         # Editors leave hidden files and backups.
         yield from (file for file in directory.rglob("[!.]*[!~]") if file.is_file())

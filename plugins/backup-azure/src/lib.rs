@@ -5,11 +5,12 @@ mod refusal;
 mod request;
 mod upload;
 
-use kuorum_plugin_sdk::backup_target::Blobs;
+use kuorum_plugin_folders::{File, Storage, TopLevel};
+use kuorum_plugin_sdk::backup_target::{Blobs, ListedBlob};
 use kuorum_plugin_sdk::host::{log, outbound_http::Response};
 use kuorum_plugin_sdk::{Failure, FieldError, Plugin};
 
-use crate::listing::Blob;
+use crate::listing::{Blob, Listed};
 use crate::refusal::{error_code, unfit};
 use crate::request::{Call, blob_path, md5};
 use crate::upload::Upload;
@@ -39,7 +40,7 @@ impl Default for Config {
 /// The plugin.
 pub struct Azure {
     config: Config,
-    /// The last blob that was listed. A download and a deletion begin with such a list.
+    /// A blob of the last listing. A download and a deletion begin with such a list.
     listed: Option<Blob>,
 }
 
@@ -74,21 +75,17 @@ impl Blobs for Azure {
     }
 
     fn list(&mut self, prefix: &str) -> Result<Vec<(String, u64)>, Failure> {
-        let blobs = listing::list(&self.config.prefix, prefix)?;
-        if prefix.is_empty()
-            && let Some(archived) = blobs.iter().rfind(|blob| blob.is_archived)
-        {
-            let count = blobs.iter().filter(|blob| blob.is_archived).count().to_string();
-            let fields = [("count", count.as_str()), ("newest", &archived.name)];
-            log::warn("backups are in the archive tier; a restore needs them rehydrated, which takes hours", &fields);
-        }
-        self.listed = blobs.last().cloned();
-        Ok(blobs.into_iter().map(|blob| (blob.name, blob.bytes)).collect())
+        Ok(self.top_level(prefix)?.blobs)
+    }
+
+    fn list_with_remains(&mut self, prefix: &str) -> Result<Vec<ListedBlob>, Failure> {
+        kuorum_plugin_folders::list(self, prefix)
     }
 
     fn get(&mut self, name: &str, offset: u64, max: u32) -> Result<Vec<u8>, Failure> {
         if self.listed.as_ref().is_none_or(|blob| blob.name != name) {
-            self.listed = listing::list(&self.config.prefix, name)?.into_iter().find(|blob| blob.name == name);
+            self.listed =
+                listing::list_with_files(&self.config.prefix, name)?.into_iter().find(|blob| blob.name == name);
         }
         let blob = self.listed.as_ref().ok_or_else(|| Failure::Permanent(format!("{name} is not in the container")))?;
         if offset >= blob.bytes || max == 0 {
@@ -118,6 +115,27 @@ impl Blobs for Azure {
             );
         }
         Ok(())
+    }
+}
+
+impl Storage for Azure {
+    fn top_level(&mut self, prefix: &str) -> Result<TopLevel, Failure> {
+        let Listed { blobs, folders } = listing::list(&self.config.prefix, prefix)?;
+        if prefix.is_empty()
+            && let Some(archived) = blobs.iter().rfind(|blob| blob.is_archived)
+        {
+            let count = blobs.iter().filter(|blob| blob.is_archived).count().to_string();
+            let fields = [("count", count.as_str()), ("newest", &archived.name)];
+            log::warn("backups are in the archive tier; a restore needs them rehydrated, which takes hours", &fields);
+        }
+        self.listed = blobs.last().cloned();
+        Ok(TopLevel { blobs: blobs.into_iter().map(|blob| (blob.name, blob.bytes)).collect(), folders })
+    }
+
+    fn files(&mut self, prefix: &str) -> Result<Vec<File>, Failure> {
+        let blobs = listing::list_with_files(&self.config.prefix, prefix)?;
+        self.listed = blobs.first().cloned();
+        Ok(blobs.into_iter().map(|blob| File { key: blob.name, bytes: blob.bytes, etag: blob.etag }).collect())
     }
 }
 

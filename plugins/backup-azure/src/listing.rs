@@ -1,10 +1,11 @@
 //! Lists the backups in a container that other applications may share.
 //!
-//! Foreign blobs are never touched, and folders below the prefix are not entered. Azure can't start a listing at
+//! Foreign blobs are never touched, and only the folders of backups are entered. Azure can't start a listing at
 //! a name. So when a page ends among foreign names, the rest is listed by the prefixes with which a backup's id can begin.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use kuorum_plugin_folders::folder_of;
 use kuorum_plugin_sdk::Failure;
 use kuorum_plugin_sdk::backup_target::is_blob_name;
 use kuorum_plugin_sdk::host::http_stream::path_segment;
@@ -37,10 +38,20 @@ pub(crate) struct Blob {
     pub(crate) is_archived: bool,
 }
 
+pub(crate) struct Listed {
+    /// In the order of their names.
+    pub(crate) blobs: Vec<Blob>,
+    /// The folders of backups.
+    pub(crate) folders: BTreeSet<String>,
+}
+
+#[derive(Default)]
 struct Listing<'a> {
     /// The configured prefix.
     root: &'a str,
+    enters_folders: bool,
     blobs: BTreeMap<String, Blob>,
+    folders: BTreeSet<String>,
     pages: usize,
     /// The pages without a name, except a last one.
     empty_pages: usize,
@@ -51,6 +62,7 @@ struct Listing<'a> {
 struct Page {
     /// The blobs whose names may be those of backups.
     backups: Vec<Blob>,
+    folders: Vec<String>,
     /// The last name of a blob, or else of a folder.
     last: Option<String>,
     /// The position of the next page. Empty on the last one.
@@ -58,9 +70,9 @@ struct Page {
     bytes: usize,
 }
 
-/// Lists the backups whose names begin with `prefix`, in the order of their names. `root` is the configured prefix.
-pub(crate) fn list(root: &str, prefix: &str) -> Result<Vec<Blob>, Failure> {
-    let mut listing = Listing { root, blobs: BTreeMap::new(), pages: 0, empty_pages: 0, bytes: 0 };
+/// Lists the backups whose names begin with `prefix`. `root` is the configured prefix.
+pub(crate) fn list(root: &str, prefix: &str) -> Result<Listed, Failure> {
+    let mut listing = Listing { root, ..Listing::default() };
     if let Some(foreign) = listing.read(prefix)? {
         for prefix in ID_PREFIXES.into_iter().filter(|prefix| *prefix > foreign.as_str()) {
             listing.read(prefix)?;
@@ -73,7 +85,14 @@ pub(crate) fn list(root: &str, prefix: &str) -> Result<Vec<Blob>, Failure> {
     // The SDK drops foreign names from a whole listing, and a second check of each name costs much fuel. But a foreign blob
     // must cause neither a deletion nor a warning.
     let is_kept = |blob: &Blob| prefix.is_empty() && !blob.is_archived || is_blob_name(&blob.name);
-    Ok(listing.blobs.into_values().filter(is_kept).collect())
+    Ok(Listed { blobs: listing.blobs.into_values().filter(is_kept).collect(), folders: listing.folders })
+}
+
+/// Lists the backups, and the files in their folders, whose names begin with `prefix`.
+pub(crate) fn list_with_files(root: &str, prefix: &str) -> Result<Vec<Blob>, Failure> {
+    let mut listing = Listing { root, enters_folders: true, ..Listing::default() };
+    listing.read(prefix)?;
+    Ok(listing.blobs.into_values().collect())
 }
 
 impl Listing<'_> {
@@ -81,7 +100,8 @@ impl Listing<'_> {
     fn read(&mut self, prefix: &str) -> Result<Option<String>, Failure> {
         let container = container_path()?;
         let names = path_segment(&format!("{}{prefix}", self.root));
-        let first = format!("{container}?restype=container&comp=list&delimiter=%2F&maxresults={PAGE_NAMES}");
+        let delimiter = if self.enters_folders { "" } else { "&delimiter=%2F" };
+        let first = format!("{container}?restype=container&comp=list{delimiter}&maxresults={PAGE_NAMES}");
         let first = if names.is_empty() { first } else { format!("{first}&prefix={names}") };
         let mut path = first.clone();
         while self.pages < PAGES_MAX && self.bytes <= LIST_BYTES_MAX {
@@ -93,6 +113,7 @@ impl Listing<'_> {
             self.pages += 1;
             self.bytes += page.bytes;
             self.blobs.extend(page.backups.into_iter().map(|blob| (blob.name.clone(), blob)));
+            self.folders.extend(page.folders);
             if page.marker.is_empty() {
                 return Ok(None);
             }
@@ -129,14 +150,15 @@ impl Page {
         let name_of = |entry| unescaped(element(entry, "Name")?).strip_prefix(root).map(str::to_owned);
         for entry in elements(entries, "Blob") {
             page.last = name_of(entry);
-            if let Some(name) = page.last.as_ref().filter(|name| name.contains('@')) {
+            if let Some(name) = page.last.as_ref().filter(|name| name.contains('@') || folder_of(name).is_some()) {
                 page.backups.push(Blob::parse(name, entry).ok_or_else(no_list)?);
             }
         }
+        let folders: Vec<String> = elements(entries, "BlobPrefix").filter_map(name_of).collect();
+        page.folders = folders.iter().filter_map(|name| folder_of(name)).map(str::to_owned).collect();
         if page.last.is_none() {
             // With a hierarchical namespace, a folder sorts as if it had no slash.
-            let folder = elements(entries, "BlobPrefix").last().and_then(name_of);
-            page.last = folder.map(|name| name.trim_end_matches('/').to_owned());
+            page.last = folders.last().map(|name| name.trim_end_matches('/').to_owned());
         }
         Ok(page)
     }

@@ -70,7 +70,8 @@ pub(crate) fn container_path() -> Result<String, Failure> {
 
 /// The path of a blob. The configured `prefix` needs no escapes.
 pub(crate) fn blob_path(prefix: &str, name: &str) -> Result<String, Failure> {
-    Ok(format!("{}/{prefix}{}", container_path()?, path_segment(name)))
+    let segments: Vec<String> = name.split('/').map(path_segment).collect();
+    Ok(format!("{}/{prefix}{}", container_path()?, segments.join("/")))
 }
 
 /// The value of `Content-MD5`. It detects corruption in transit, and is no defence against forgery.

@@ -298,3 +298,29 @@ fn mistakes_in_the_setup_are_named() {
         assert_eq!(Azure::validate(&serde_json::from_str(config).unwrap()).len(), 1, "{config}");
     }
 }
+
+#[test]
+fn the_folder_of_a_copied_directory_is_listed_read_and_removed() {
+    const ID: &str = "20261219T182000123Z-r7-full";
+    let mut azure = plugin("{}");
+    let asked = server(|request| match request.method {
+        "DELETE" => reply(202, &[], ""),
+        _ if request.path.contains("delimiter") => page(&format!("<BlobPrefix><Name>{ID}/</Name></BlobPrefix>"), ""),
+        _ if request.path.contains("comp=list") => {
+            page(&["backup", "meta.json", "notes"].map(|file| entry(&format!("{ID}/{file}"), "Hot")).concat(), "")
+        }
+        _ => reply(206, &[("content-range", "bytes 0-2/5"), ("etag", "0x1"), ("content-md5", ABC)], "abc"),
+    });
+    let ids = Vec::from_iter(azure.list_objects().unwrap().into_iter().map(|object| object.meta.id));
+    assert_eq!(ids, [format!("{ID}.backup"), format!("{ID}.meta.json")]);
+
+    for (id, file) in [(ID, "backup"), (&ids[1], "meta.json")] {
+        let mut download = azure.open(id).unwrap();
+        assert_eq!(azure.read(&mut download, 0, 3).unwrap(), b"abc");
+        assert!(asked.take().pop().unwrap().starts_with(&format!("GET /account/c/{ID}/{file} ")));
+    }
+
+    azure.remove(ID).unwrap();
+    let deleted = BTreeSet::from_iter(asked.take().into_iter().filter(|line| line.starts_with("DELETE")));
+    assert_eq!(deleted, ["backup", "meta.json"].map(|file| format!("DELETE /account/c/{ID}/{file} 0")).into());
+}

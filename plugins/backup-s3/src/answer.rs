@@ -31,9 +31,8 @@ impl Answer {
     }
 
     /// The server's current time.
-    pub(crate) fn now(&self) -> Result<Moment, Failure> {
-        let date = self.header("date").and_then(Moment::of_header);
-        date.ok_or_else(|| Failure::Permanent("the server does not say what time it is".into()))
+    pub(crate) fn now(&self) -> Option<Moment> {
+        self.header("date").and_then(Moment::of_header)
     }
 
     /// The body. Empty if it is not UTF-8.
@@ -85,7 +84,7 @@ impl Answer {
     }
 
     /// Says why the server refuses, and whether a retry may help.
-    fn refusal(&self) -> Failure {
+    pub(crate) fn refusal(&self) -> Failure {
         let (status, text) = (self.0.status, self.text());
         let code = element(text, "Code").unwrap_or_default();
         let mut why = match (status, code, element(text, "Message")) {
@@ -118,4 +117,10 @@ impl Answer {
 /// The failure for a successful response that is unusable.
 pub(crate) fn unfit(how: &str) -> Failure {
     Failure::Transient((format!("the server's answer {how}"), RETRY_MS))
+}
+
+/// The text of a failure of any kind.
+pub(crate) fn reason(failure: &Failure) -> &str {
+    let (Failure::Transient((text, _)) | Failure::Permanent(text) | Failure::Internal(text)) = failure;
+    text
 }

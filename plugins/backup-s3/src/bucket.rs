@@ -3,8 +3,10 @@
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use kuorum_plugin_sdk::{
     Failure,
+    host::http_stream::granted_path,
     host::outbound_http::{self, HttpError, Request},
 };
+use md5::{Digest as _, Md5};
 
 use crate::{answer::Answer, config::Config};
 
@@ -46,11 +48,7 @@ impl Bucket {
     /// Retries a request, a bounded number of times, until `read` accepts the response or fails permanently.
     pub(crate) fn ask<T>(&self, call: &Call, read: impl Fn(Answer) -> Result<T, Failure>) -> Result<T, Failure> {
         let Call { method, key, query, body, .. } = *call;
-        let path = &match (self.0.virtual_host, escaped(key, true)) {
-            (true, key) => format!("/{key}{query}"),
-            (false, key) if key.is_empty() => format!("/{}{query}", self.0.bucket),
-            (false, key) => format!("/{}/{key}{query}", self.0.bucket),
-        };
+        let path = &format!("{}{query}", self.path(key)?);
         let headers: Vec<(&str, &str)> = call.headers.iter().map(|(name, value)| (&**name, &**value)).collect();
         let (mut attempts, mut timeouts) = (0, 0);
         loop {
@@ -64,6 +62,20 @@ impl Bucket {
                 outcome => return outcome,
             }
         }
+    }
+
+    /// The path of an object, or of the bucket if the key is empty.
+    fn path(&self, key: &str) -> Result<String, Failure> {
+        let granted = granted_path(GRANT)?;
+        let key = escaped(key, true);
+        if self.0.virtual_host {
+            return Ok(format!("{granted}/{key}"));
+        }
+
+        // A grant of the bucket includes the endpoint's path. Any other must be one of the whole server.
+        let bucket = format!("/{}", self.0.bucket);
+        let bucket = if granted.ends_with(&bucket) { granted } else { bucket };
+        Ok(if key.is_empty() { bucket } else { format!("{bucket}/{key}") })
     }
 
     /// Sends a HEAD request for an object. `None` if the object does not exist.
@@ -80,11 +92,19 @@ impl Bucket {
         self.delete(key, &format!("?uploadId={}", escaped(upload, false))).map(drop)
     }
 
-    /// The checksum header with which the server detects a corrupt body, if checksums are enabled.
+    /// The header with which the server detects a corrupt body, if checksums are enabled. Object Lock needs one. Not
+    /// all servers take the newer `x-amz-checksum-` headers.
     pub(crate) fn checksum(&self, body: &[u8]) -> Headers {
-        let sum = self.0.checksums.then(|| BASE64_STANDARD.encode(crc32c::crc32c(body).to_be_bytes()));
-        sum.map(|sum| ("x-amz-checksum-crc32c".into(), sum)).into_iter().collect()
+        if !self.0.checksums {
+            return Vec::new();
+        }
+        vec![("content-md5".into(), BASE64_STANDARD.encode(Md5::digest(body)))]
     }
+}
+
+/// The query that names a version of an object.
+pub(crate) fn version_query(version: &str) -> String {
+    format!("?versionId={}", escaped(version, false))
 }
 
 pub(crate) fn unless_gone(answer: Answer) -> Result<Option<Answer>, Failure> {

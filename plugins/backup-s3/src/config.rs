@@ -34,6 +34,9 @@ pub struct Config {
     pub(crate) virtual_host: bool,
     #[serde(default)]
     pub(crate) encryption: Option<Encryption>,
+    /// Whether backups behind delete markers are read too. The host sets it where it only reads.
+    #[serde(default)]
+    pub(crate) read_deleted: bool,
 }
 
 /// The server-side encryption that each backup asks for.
@@ -41,6 +44,7 @@ pub struct Config {
 #[serde(deny_unknown_fields)]
 pub(crate) struct Encryption {
     /// One of [`ENCRYPTIONS`].
+    #[serde(default = "default_encryption")]
     mode: String,
     #[serde(default)]
     kms_key_id: Option<String>,
@@ -65,8 +69,10 @@ pub(crate) struct Lock {
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Mode {
     /// Privileged users of the bucket may remove the lock.
+    #[serde(alias = "GOVERNANCE")]
     Governance,
     /// Nobody may remove the lock.
+    #[serde(alias = "COMPLIANCE")]
     Compliance,
 }
 
@@ -121,6 +127,10 @@ impl Config {
 
 fn default_part_mib() -> u32 {
     8
+}
+
+fn default_encryption() -> String {
+    "aws:kms".into()
 }
 
 fn default_hours() -> u32 {

@@ -1,8 +1,11 @@
 //! Lists objects and unfinished multipart uploads, in a bucket that other applications may share.
 //!
-//! Foreign keys are neither collected nor touched. Folders below the prefix are not entered. When a page ends among foreign
+//! Foreign keys are neither collected nor touched. Only the folders of backups are entered. When a page ends among foreign
 //! keys, the listing skips to the next position at which a backup can sort.
 
+use std::collections::BTreeSet;
+
+use kuorum_plugin_folders::{File, Storage, TopLevel, folder_of};
 use kuorum_plugin_sdk::{Failure, backup_target::is_blob_name, host::log};
 use kuorum_plugin_xml::{element, elements, unescaped};
 
@@ -26,25 +29,46 @@ const DATE: [&[u8; 9]; 2] = [b"19000000T", b"29991939T"];
 /// The prefix of the ids that `kuorum plugin test` uses.
 const TEST_ID: &str = "kuorum-plugin-test";
 
-/// The blobs of a list, with their sizes.
+/// The result of a listing.
+#[derive(Default)]
 pub(crate) struct Listed {
+    /// Names and sizes.
     pub(crate) blobs: Vec<(String, u64)>,
+    /// The folders of backups, and the files in them if the listing enters folders.
+    pub(crate) folders: BTreeSet<String>,
+    files: Vec<File>,
     /// The time of the listing, if the server reports it.
-    pub(crate) now: Result<Moment, Failure>,
+    pub(crate) now: Option<Moment>,
+}
+
+impl Storage for &Bucket {
+    fn top_level(&mut self, prefix: &str) -> Result<TopLevel, Failure> {
+        let Listed { blobs, folders, .. } = self.objects(prefix)?;
+        Ok(TopLevel { blobs, folders })
+    }
+
+    fn files(&mut self, prefix: &str) -> Result<Vec<File>, Failure> {
+        Ok(self.list("?list-type=2", prefix)?.files)
+    }
 }
 
 impl Bucket {
     /// Lists the blobs whose names begin with `prefix`.
     pub(crate) fn objects(&self, prefix: &str) -> Result<Listed, Failure> {
-        let first = format!("?list-type=2&delimiter=%2F&prefix={}", escaped(&self.key(prefix), false));
-        let (mut query, mut blobs, mut bytes, mut jumped_to) = (first.clone(), Vec::new(), 0, String::new());
+        self.list("?list-type=2&delimiter=%2F", prefix)
+    }
+
+    fn list(&self, query: &str, prefix: &str) -> Result<Listed, Failure> {
+        let first = format!("{query}&prefix={}", escaped(&self.key(prefix), false));
+        let mut listed = Listed::default();
+        let (mut query, mut bytes, mut jumped_to) = (first.clone(), 0, String::new());
         for _ in 0..PAGES_MAX {
             let answer = self.ask(&Call::new("GET", "", &query), |answer| self.page(answer))?;
             let text = answer.text();
-            let last = self.read_page(text, prefix, &mut blobs);
+            let last = self.read_page(text, prefix, &mut listed);
             let next = if prefix.is_empty() { next_place(&last) } else { Next::Here };
             if element(text, "IsTruncated") != Some("true") || next == Next::Nowhere {
-                return Ok(Listed { blobs, now: answer.now() });
+                return Ok(Listed { now: answer.now(), ..listed });
             }
             bytes += text.len();
             if bytes > LIST_BYTES_MAX {
@@ -72,8 +96,8 @@ impl Bucket {
     /// Returns the response if it is a page of this bucket's listing.
     fn page(&self, answer: Answer) -> Result<Answer, Failure> {
         if !self.0.virtual_host && element(answer.text(), "Code") == Some("NoSuchKey") {
-            let why =
-                "the server takes the bucket's name for an object's; if the host names the bucket, set `virtual_host`";
+            let why = "the server takes the bucket's name for an object's; if the host names the bucket, remove that \
+                       name from the endpoint, or set `virtual_host`";
             return Err(Failure::Permanent(why.into()));
         }
         let answer = answer.document("ListBucket")?;
@@ -85,23 +109,35 @@ impl Bucket {
         }
     }
 
-    /// Adds the blobs of a page whose names begin with `prefix`. Returns the last name on it, of whatever kind.
-    fn read_page(&self, text: &str, prefix: &str, blobs: &mut Vec<(String, u64)>) -> String {
+    /// Adds the entries of a page whose names begin with `prefix`. Returns the last name on it, of whatever kind.
+    fn read_page(&self, text: &str, prefix: &str, listed: &mut Listed) -> String {
+        let Listed { blobs, folders, files, .. } = listed;
         let mut last = "";
         for object in elements(text, "Contents") {
             let Some(name) = element(object, "Key").and_then(|key| key.strip_prefix(&self.0.prefix)) else { continue };
             last = name;
+            let Some(bytes) = element(object, "Size").and_then(|size| size.parse().ok()) else { continue };
             if name.starts_with(prefix) && is_blob_name(name) {
-                blobs.extend(element(object, "Size").and_then(|size| Some((name.to_string(), size.parse().ok()?))));
+                blobs.push((name.to_owned(), bytes));
+            } else if let Some(folder) = folder_of(name) {
+                folders.insert(folder.to_owned());
+                let etag = unescaped(element(object, "ETag").unwrap_or_default());
+                files.push(File { key: name.to_owned(), bytes, etag });
             }
         }
         if blobs.len() > OBJECTS_MAX {
             blobs.retain(|(name, _)| next_place(name) == Next::Here);
             blobs.drain(..blobs.len().saturating_sub(OBJECTS_MAX));
         }
-        let folder = elements(text, "CommonPrefixes").flat_map(|folders| elements(folders, "Prefix")).last();
-        let folder = folder.and_then(|folder| folder.strip_prefix(&self.0.prefix));
-        unescaped(last).max(unescaped(folder.unwrap_or_default()))
+        let prefixes = self.common_prefixes(text);
+        folders.extend(prefixes.iter().filter_map(|prefix| folder_of(prefix)).map(str::to_owned));
+        unescaped(last).max(unescaped(prefixes.last().unwrap_or(&"")))
+    }
+
+    /// The names that a page has cut at its delimiter.
+    pub(crate) fn common_prefixes<'a>(&self, page: &'a str) -> Vec<&'a str> {
+        let keys = elements(page, "CommonPrefixes").flat_map(|prefixes| elements(prefixes, "Prefix"));
+        keys.filter_map(|key| key.strip_prefix(&self.0.prefix)).collect()
     }
 
     /// Aborts stale multipart uploads of backups. Their parts cost money, and no object listing shows them.

@@ -7,7 +7,7 @@
 //! those of a bucket's default retention, promise nothing. The grid also gives an interrupted extension the same date again, so
 //! that it can go on where it stopped.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kuorum_plugin_sdk::{Failure, host::log};
 
@@ -15,6 +15,7 @@ use crate::{
     answer::Answer,
     bucket::{Bucket, Call, Headers},
     config::{Lock, Mode},
+    listing::Listed,
     moment::Moment,
     name::{self, Kind},
 };
@@ -58,7 +59,7 @@ impl Retention {
         let until = object.header("x-amz-object-lock-retain-until-date").and_then(Moment::of_list)?;
         let is_compliance = object.header("x-amz-object-lock-mode") == Some(Mode::Compliance.as_str());
         let mode = if is_compliance { Mode::Compliance } else { Mode::Governance };
-        object.now().is_ok_and(|now| now < until).then_some(Self { mode, until })
+        object.now().is_some_and(|now| now < until).then_some(Self { mode, until })
     }
 
     pub(crate) fn headers(self) -> Headers {
@@ -134,7 +135,7 @@ impl Effort {
 
     fn note(&mut self, answer: Option<&Answer>) {
         self.requests += 1;
-        if let Some(now) = answer.and_then(|answer| answer.now().ok()) {
+        if let Some(now) = answer.and_then(Answer::now) {
             self.seconds = now.0 - self.began.get_or_insert(now).0;
         }
     }
@@ -142,13 +143,16 @@ impl Effort {
 
 /// The keys of a backup and its bases, newest first, without those that are known to be locked until `until`.
 fn pending_bases(bucket: &Bucket, id: &str, until: Moment) -> Result<Vec<String>, Failure> {
-    let blobs = bucket.objects("")?.blobs;
+    let Listed { blobs, folders, .. } = bucket.objects("")?;
     let mut names: BTreeMap<&str, &str> = blobs.iter().map(|(name, _)| (name::id(name), name.as_str())).collect();
     let (mut chain, mut next) = (Vec::new(), Some(id));
     // Each backup is taken once, even if the names form a cycle.
     while let Some(found) = next.and_then(|id| names.remove(id)) {
         chain.push(bucket.key(found));
         next = name::base(found);
+    }
+    if let Some(id) = next.filter(|id| folders.contains(*id)) {
+        chain.extend(copied_bases(bucket, &folders, id)?);
     }
     // A backup that holds its chain vouches for all older ones, so a binary search finds where an extension has stopped.
     let (mut least, mut count) = (0, chain.len());
@@ -161,6 +165,20 @@ fn pending_bases(bucket: &Bucket, id: &str, until: Moment) -> Result<Vec<String>
     }
     chain.truncate(count);
     Ok(chain)
+}
+
+/// The keys of a backup in a copied directory and of its bases, newest first. A folder's name tells no base, so these
+/// are all backups since the last full one.
+fn copied_bases(mut bucket: &Bucket, folders: &BTreeSet<String>, id: &str) -> Result<Vec<String>, Failure> {
+    let mut chain = BTreeSet::new();
+    for folder in folders.range(..=id.to_owned()).rev().filter(|folder| !folder.contains(name::PIECE_MARK)) {
+        chain.insert(folder.clone());
+        if name::is_id_of_full(folder) {
+            break;
+        }
+    }
+    let files = kuorum_plugin_folders::files_in(&mut bucket, &chain)?;
+    Ok(files.iter().rev().map(|file| bucket.key(&file.key)).collect())
 }
 
 fn retention(bucket: &Bucket, key: &str) -> Result<Option<Retention>, Failure> {

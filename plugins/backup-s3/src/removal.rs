@@ -1,55 +1,62 @@
-//! Deletes objects. In a versioned bucket, a DELETE without a version id only hides the object behind a delete marker.
+//! Deletes objects. In a versioned bucket, a plain DELETE only hides the object behind a delete marker.
+//!
+//! So the version is deleted where the server allows that. Elsewhere it is left to a lifecycle rule.
 
 use kuorum_plugin_sdk::{Failure, host::log};
 
 use crate::{
     answer::Answer,
-    bucket::{Bucket, Call, escaped, unless_gone},
+    bucket::{Bucket, version_query},
     lock::Retention,
-    name::{self, Kind},
+    name::{self, PIECE_MARK},
 };
 
-impl Bucket {
-    /// Deletes a blob for good. A locked backup is refused, and a locked piece is hidden.
-    pub(crate) fn remove(&self, name: &str) -> Result<(), Failure> {
-        let (key, is_piece) = (self.key(name), name::kind(name) == Kind::Piece);
-        // Only `lock` tells in advance that the bucket is versioned. Most others are not, and need no HEAD.
-        if is_piece && self.0.lock.is_none() {
-            let is_marker = |answer: &Answer| answer.header("x-amz-delete-marker") == Some("true");
-            let Some(marker) = self.delete(&key, "")?.filter(is_marker) else { return Ok(()) };
-            // Hidden pieces would pile up, cost money and slow every listing. The marker hides the version id too.
-            if let Err(Failure::Transient((why, _)) | Failure::Permanent(why) | Failure::Internal(why)) =
-                self.delete_version(&key, &marker)
-            {
-                log::warn("a removed piece stays as a noncurrent version", &[("reason", &why)]);
-                return Ok(());
-            }
-        }
-        let Some(object) = self.head(&key)? else { return Ok(()) };
-        match Retention::of(&object).map(|lock| lock.until) {
-            Some(until) if !is_piece => Err(Failure::Permanent(format!("{name} is locked until {}", until.text()))),
-            Some(_) => self.delete(&key, "").map(drop),
-            None => match self.delete_version(&key, &object) {
-                // A legal hold, or a lock that the access key may not read.
-                Err(Failure::Permanent(_)) if is_piece => self.delete(&key, "").map(drop),
-                outcome => outcome,
-            },
-        }
-    }
+/// The removals of one instance of the plugin. The host removes hundreds of pieces with one.
+#[derive(Default)]
+pub(crate) struct Remover {
+    /// True once a piece had no version that could be deleted. Each further one then takes a single request.
+    skips_versions: bool,
+}
 
-    /// Deletes the version that a response names, or else the object.
-    fn delete_version(&self, key: &str, answer: &Answer) -> Result<(), Failure> {
-        if let Some(version) = answer.header("x-amz-version-id") {
-            let query = format!("?versionId={}", escaped(version, false));
-            // Cloudflare R2 gives out version ids, and has no versions.
-            let is_implemented = self.ask(&Call::new("DELETE", key, &query), |answer| match answer.0.status {
-                501 => Ok(false),
-                _ => unless_gone(answer).map(|_| true),
-            })?;
-            if is_implemented {
-                return Ok(());
+impl Remover {
+    /// Deletes a blob, or a file in a folder. A locked backup is refused, and a locked piece is hidden.
+    pub(crate) fn remove(&mut self, bucket: &Bucket, name: &str) -> Result<(), Failure> {
+        let key = bucket.key(name);
+        let is_piece = name::id(name).contains(PIECE_MARK);
+        if is_piece && self.skips_versions {
+            return bucket.delete(&key, "").map(drop);
+        }
+
+        let Some(object) = bucket.head(&key)? else { return Ok(()) };
+        if !is_piece {
+            refuse_locked(name, &object)?;
+        }
+        if let Some(version) = object.header("x-amz-version-id") {
+            match bucket.delete(&key, &version_query(version)) {
+                // The permission is missing, or the piece is locked. Cloudflare R2 has version ids, and no versions.
+                Err(Failure::Permanent(_)) => {}
+                outcome => return outcome.map(drop),
             }
         }
-        self.delete(key, "").map(drop)
+        self.skips_versions |= is_piece;
+
+        let answer = bucket.delete(&key, "")?;
+        let is_hidden = answer.is_some_and(|answer| answer.header("x-amz-delete-marker") == Some("true"));
+        if is_hidden && name::is_id_of_full(name::id(name)) {
+            let message = "an expired backup stays as a noncurrent version, until a lifecycle rule frees it";
+            log::info(message, &[("id", name::id(name))]);
+        }
+        Ok(())
     }
+}
+
+/// A plain DELETE would hide a locked backup.
+fn refuse_locked(name: &str, object: &Answer) -> Result<(), Failure> {
+    if let Some(lock) = Retention::of(object) {
+        return Err(Failure::Permanent(format!("{name} is locked until {}", lock.until.text())));
+    }
+    if object.header("x-amz-object-lock-legal-hold") == Some("ON") {
+        return Err(Failure::Permanent(format!("{name} is under a legal hold")));
+    }
+    Ok(())
 }

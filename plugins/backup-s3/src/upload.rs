@@ -26,15 +26,11 @@ pub struct Upload {
     rest: Vec<u8>,
     /// The id of the multipart upload. `None` while the data fits into one part.
     id: Option<String>,
-    parts: Vec<Part>,
+    /// The ETag of each part.
+    parts: Vec<String>,
     /// Bytes in all parts.
     sent: u64,
     lock: Option<ChainLock>,
-}
-
-struct Part {
-    tag: String,
-    checksum: Headers,
 }
 
 impl Upload {
@@ -59,10 +55,7 @@ impl Upload {
     }
 
     fn begin_parts(&mut self) -> Result<String, Failure> {
-        let mut headers = self.properties();
-        if self.bucket.0.checksums {
-            headers.push(("x-amz-checksum-algorithm".into(), "CRC32C".into()));
-        }
+        let headers = self.properties();
         let id = self.bucket.ask(&Call { headers, ..Call::new("POST", &self.key, "?uploads") }, |answer| {
             element(answer.accepted()?.text(), "UploadId").map(unescaped).ok_or_else(|| unfit("has no UploadId"))
         })?;
@@ -85,19 +78,15 @@ impl Upload {
         let tag = self.bucket.ask(&call, |answer| {
             answer.accepted()?.header("etag").map(str::to_string).ok_or_else(|| unfit("has no ETag"))
         })?;
-        self.parts.push(Part { tag, checksum: call.headers });
+        self.parts.push(tag);
         self.sent += body.len() as u64;
         Ok(())
     }
 
     /// Completes the multipart upload.
     fn join(&mut self, id: &str) -> Result<(), Failure> {
-        let part = |(at, Part { tag, checksum }): (usize, &Part)| {
-            let sum: String =
-                checksum.iter().map(|(_, sum)| format!("<ChecksumCRC32C>{sum}</ChecksumCRC32C>")).collect();
-            format!("<Part><PartNumber>{}</PartNumber><ETag>{tag}</ETag>{sum}</Part>", at + 1)
-        };
-        let parts: String = self.parts.iter().enumerate().map(part).collect();
+        let part = |(number, tag)| format!("<Part><PartNumber>{number}</PartNumber><ETag>{tag}</ETag></Part>");
+        let parts: String = (1..).zip(&self.parts).map(part).collect();
         let body = format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>").into_bytes();
         let query = format!("?uploadId={}", escaped(id, false));
         let call = Call { body: &body, ..Call::new("POST", &self.key, &query) };

@@ -71,8 +71,8 @@ fn a_small_backup_is_one_object_with_a_lock_and_so_is_its_base() {
         "HEAD /backups/a/b1%403%400%400%40%40 0".to_string(),
         "GET /backups?list-type=2&delimiter=%2F&prefix=a%2F 0".to_string(),
         "HEAD /backups/a/b1%403%400%400%40%40 0".to_string(),
-        "PUT /backups/a/b1%403%400%400%40%40?retention 101 x-amz-checksum-crc32c=mHzLpw==".to_string(),
-        format!("PUT /backups/a/b2%407%400%400%40%40b1 {MIB} {lock} x-amz-checksum-crc32c=FCmMEg=="),
+        "PUT /backups/a/b1%403%400%400%40%40?retention 101 content-md5=2jmMz69caG2gPon6zcyXow==".to_string(),
+        format!("PUT /backups/a/b2%407%400%400%40%40b1 {MIB} {lock} content-md5=ttgbNgpWctgMJ0MPORU+LA=="),
     ];
     assert_eq!(*asked.borrow(), expected);
 }
@@ -154,5 +154,34 @@ fn a_wrong_configuration_is_told_by_field() {
 fn the_bucket_names_of_google_cloud_storage_are_taken() {
     for bucket in ["my_backups".to_string(), format!("{}.example.com", "a".repeat(63))] {
         assert!(testing::config_errors::<S3>(&format!(r#"{{"bucket": "{bucket}"}}"#)).is_empty(), "{bucket}");
+    }
+}
+
+#[test]
+fn the_path_of_an_endpoint_is_kept() {
+    for (granted, virtual_host, expected) in [
+        ("", false, "/backups"),
+        ("/backups", false, "/backups"),
+        ("/v1/s3/backups", false, "/v1/s3/backups"),
+        ("/v1/s3", true, "/v1/s3"),
+    ] {
+        let mut s3: S3 = testing::plugin(&format!(r#"{{"bucket": "backups", "virtual_host": {virtual_host}}}"#));
+        testing::http_stream::set_granted_path("store", granted);
+        let asked = server(answer);
+        keep(&mut s3, None, 1).expect("all is answered");
+        let asked = asked.take();
+        assert!(asked[0].starts_with(&format!("GET {expected}")), "{asked:?}");
+        assert!(asked[2].starts_with(&format!("PUT {expected}/b2")), "{asked:?}");
+    }
+}
+
+#[test]
+fn parts_have_the_checksum_that_all_servers_take() {
+    let mut s3: S3 = testing::plugin(r#"{"bucket": "backups", "part_mib": 5}"#);
+    let asked = server(answer);
+    keep(&mut s3, None, 6).expect("all is answered");
+    for request in asked.take() {
+        assert_eq!(request.contains("content-md5"), request.starts_with("PUT"), "{request}");
+        assert!(!request.contains("x-amz-checksum"), "{request}");
     }
 }

@@ -12,6 +12,7 @@ use kuorum_client::usage::UsageError;
 use kuorum_config::place::Place;
 use kuorum_plugin_host::{Compiler, MemoryKv, PluginHost, describe_component};
 use kuorum_plugin_host::{PluginSource, RequestedLimits};
+use kuorum_policy_file::builtin;
 use kuorum_policy_file::content::ConfigFlags;
 use kuorum_policy_file::content::{read, source};
 use kuorum_policy_file::url_target::UrlTarget;
@@ -30,6 +31,14 @@ pub struct LocalTarget {
     _scratch: ScratchDir,
 }
 
+/// The use that a command makes of a target.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Access {
+    /// It also sees [deleted backups](builtin::for_reading).
+    Read,
+    Write,
+}
+
 /// Checks a place that a command names. A `file://` URL becomes a path.
 pub fn checked_place(place: &Path) -> Result<PathBuf, UsageError> {
     Place::parse(place).map(Place::into_path).map_err(UsageError)
@@ -44,8 +53,12 @@ pub fn refuse_flags(dir: &Path, setup: &PluginSetup) -> Result<()> {
 }
 
 impl LocalTarget {
-    /// Starts the plugin in a file, or the one that a URL stands for.
+    /// Starts the plugin in a file, or the one that a URL stands for, to read it.
     pub fn open(path: &Path, setup: &PluginSetup) -> Result<Self> {
+        Self::open_for(Access::Read, path, setup)
+    }
+
+    pub fn open_for(access: Access, path: &Path, setup: &PluginSetup) -> Result<Self> {
         let grants = setup.local_grants()?;
         let in_file = |problem: String| anyhow!("{}: {problem}", path.display());
         let limits: PluginLimits = setup.limits.into();
@@ -63,6 +76,7 @@ impl LocalTarget {
                 (source(&manifest, component, setup.config.text()?, grants.granted.clone(), limits), grants.open()?)
             }
         };
+        let source = if access == Access::Read { builtin::for_reading(source)? } else { source };
         let scratch = ScratchDir::new()?;
         init_logging(Level::Warn)?;
         let mut host =

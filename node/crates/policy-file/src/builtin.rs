@@ -12,7 +12,7 @@ use flate2::read::GzDecoder;
 use kuorum_base::command::Command;
 use kuorum_base::hex;
 use kuorum_embedded::{BUILTINS, BuiltinFiles};
-use kuorum_plugin_host::{PolicyKind, describe_component};
+use kuorum_plugin_host::{PluginSource, PolicyKind, describe_component};
 use kuorum_state::policy::plugins::NOT_SIGNED;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
@@ -53,6 +53,18 @@ pub fn explain_unsigned(error: anyhow::Error, source: &str) -> anyhow::Error {
     }
     let export = Command::PluginExport { plugin: source, config_out: None };
     anyhow!("{error}: `{export}` writes the file to sign, and --signature takes its signature")
+}
+
+/// Configures a backup target that is only read. This binary's backup-s3 then looks behind delete markers too.
+pub fn for_reading(mut source: PluginSource) -> Result<PluginSource> {
+    // The plugin itself reports a configuration that is no object.
+    if source.component == find("backup-s3")?.component()?
+        && let Ok(Value::Object(mut config)) = serde_json::from_str(&source.config)
+    {
+        config.entry("read_deleted").or_insert(true.into());
+        source.config = Value::from(config).to_string();
+    }
+    Ok(source)
 }
 
 impl Builtin {

@@ -18,7 +18,7 @@ use kuorum_client::usage::UsageError;
 use kuorum_client::{block_on, output, units};
 use kuorum_lifecycle::restore::is_plugin;
 use kuorum_plugin_tools::arguments::PluginSetup;
-use kuorum_plugin_tools::local_target::{self, LocalTarget};
+use kuorum_plugin_tools::local_target::{self, Access, LocalTarget};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
@@ -183,8 +183,8 @@ impl Worker {
         if source == destination && source_setup == destination_setup {
             return Err(same());
         }
-        let mut source_plugin = open(source, source_setup).context("the source")?;
-        let mut destination_plugin = open(destination, destination_setup).context("the destination")?;
+        let mut source_plugin = open(source, source_setup, Access::Read).context("the source")?;
+        let mut destination_plugin = open(destination, destination_setup, Access::Write).context("the destination")?;
         let from = place(source, &mut source_plugin);
         let to = place(destination, &mut destination_plugin);
         self.announce("looking at the directories");
@@ -230,9 +230,9 @@ impl Worker {
 }
 
 /// Starts a plugin. `None` for a directory.
-fn open(path: &Path, setup: &PluginSetup) -> Result<Option<LocalTarget>> {
+fn open(path: &Path, setup: &PluginSetup, access: Access) -> Result<Option<LocalTarget>> {
     if is_plugin(path) {
-        return LocalTarget::open(path, setup).map(Some);
+        return LocalTarget::open_for(access, path, setup).map(Some);
     }
     local_target::refuse_flags(path, setup).map(|()| None)
 }

@@ -28,6 +28,8 @@ pub(crate) struct Bucket {
     pub(crate) is_versioned: bool,
     /// Whether objects have version ids that no request may name, as on Cloudflare R2.
     pub(crate) has_idle_version_ids: bool,
+    /// Whether the key lacks `s3:DeleteObjectVersion`.
+    pub(crate) keeps_versions: bool,
     pub(crate) default_retention_days: Option<i64>,
     pub(crate) now_ms: i64,
     /// The time that each request takes.
@@ -102,7 +104,7 @@ impl Bucket {
         let asked = header("x-amz-object-lock-mode").zip(header("x-amz-object-lock-retain-until-date"));
         let default = |days| Lock { mode: "GOVERNANCE".into(), until: self.now() + days * DAY };
         let lock = asked.map(|(mode, until)| lock(mode, until)).or(self.default_retention_days.map(default));
-        if lock.as_ref().is_some_and(|lock| lock.until <= self.now() || header("x-amz-checksum-crc32c").is_none()) {
+        if lock.as_ref().is_some_and(|lock| lock.until <= self.now() || header("content-md5").is_none()) {
             return self.response(400, "");
         }
         self.objects.insert(key, lock);
@@ -142,8 +144,7 @@ impl Bucket {
             }
             "" => drop(self.objects.remove(&key)),
             _ if !self.is_versioned => return self.response(501, "<Error><Code>NotImplemented</Code></Error>"),
-            "versionId=marker" => self.objects.extend(self.hidden.remove_entry(&key)),
-            _ if self.lock_in_force(&key).is_some() => answer.status = 403,
+            _ if self.keeps_versions || self.lock_in_force(&key).is_some() => answer.status = 403,
             _ => drop(self.objects.remove(&key)),
         }
         answer

@@ -1,6 +1,7 @@
 //! Counts the requests of each operation, and checks the locks that they leave.
 
 mod bucket;
+mod deleted;
 
 use std::{cell::RefCell, rc::Rc};
 
@@ -75,6 +76,12 @@ impl Chain {
         self.s3.remove(id).map(|()| self.bucket.borrow().requests.clone())
     }
 
+    /// Shows the plugin whether it can delete versions.
+    fn remove_first_piece(&mut self) {
+        self.piece(1);
+        self.remove(PIECE).expect("all is answered");
+    }
+
     /// Adds a backup, and checks how long it is locked.
     fn try_back_up(&mut self) -> Result<Vec<&'static str>, Failure> {
         let (began, base) = (self.bucket.borrow().now(), self.length.checked_sub(1).map(id));
@@ -139,6 +146,7 @@ fn requests_are_the_same_after_ten_and_after_ten_thousand_backups() {
     ] {
         let mut chain = Chain::new(bucket, days);
         assert_eq!(chain.back_up(), ["LIST", "UPLOADS", "PUT"]);
+        chain.remove_first_piece();
         for length in [10, 10_000] {
             chain.grow(length - chain.length, 8);
             assert_eq!(chain.back_up(), increment, "after {length}");
@@ -152,9 +160,10 @@ fn requests_are_the_same_after_ten_and_after_ten_thousand_backups() {
 #[test]
 fn a_listed_piece_is_removed_without_another_listing() {
     let mut chain = Chain::new(Bucket::default(), None);
+    chain.remove_first_piece();
     chain.piece(1);
     assert_eq!(chain.s3.list_objects().map(|objects| objects.len()), Ok(1));
-    assert_eq!((chain.remove(PIECE), chain.remove(PIECE)), (Ok(vec!["DELETE"]), Ok(vec!["LIST"])));
+    assert_eq!((chain.remove(PIECE), chain.remove(PIECE)), (Ok(vec!["DELETE"]), Ok(vec!["LIST", "LIST"])));
 }
 
 #[test]
@@ -168,7 +177,7 @@ fn a_removed_piece_is_gone_or_hidden_if_the_bucket_locks_it() {
         for default_retention_days in [None, Some(1)] {
             let mut chain = Chain::new(Bucket { default_retention_days, ..versioned() }, days);
             chain.piece(1);
-            assert_eq!(chain.remove(PIECE).map(|requests| requests.len()), Ok(if days.is_some() { 3 } else { 5 }));
+            assert_eq!(chain.remove(PIECE).map(|requests| requests.len()), Ok(3 + default_retention_days.iter().len()));
             let bucket = chain.bucket.borrow();
             assert_eq!((bucket.objects.len(), bucket.hidden.len()), (0, default_retention_days.iter().len()));
         }
@@ -315,4 +324,17 @@ fn a_server_that_takes_no_version_ids_deletes_without_them() {
     chain.back_up();
     assert_eq!(chain.remove(&id(0)), Ok(vec!["LIST", "HEAD", "DELETE", "DELETE"]));
     assert!(chain.bucket.borrow().objects.is_empty());
+}
+
+#[test]
+fn a_key_that_may_not_delete_versions_hides_what_has_expired() {
+    let mut chain = Chain::new(Bucket { keeps_versions: true, ..versioned() }, None);
+    chain.remove_first_piece();
+    chain.piece(1);
+    assert_eq!(chain.remove(PIECE), Ok(vec!["LIST", "DELETE"]));
+    assert!(testing::log::lines().is_empty());
+
+    chain.back_up();
+    assert_eq!(chain.remove(&id(0)), Ok(vec!["LIST", "HEAD", "DELETE", "DELETE"]));
+    assert_eq!(chain.s3.list_objects(), Ok(Vec::new()));
 }

@@ -3,6 +3,8 @@
 //! A plugin is untrusted, so its answers are checked where possible. Its receipt must match what was uploaded, and
 //! invalid ids are dropped from its listing. The content is checked only when the backup is read.
 
+pub(super) mod folders;
+
 use kuorum_plugin_host::{
     BackupMeta, ListedBackup, PluginDownload, PluginFailure, PluginRemover, PluginUpload, PreparedPlugin,
 };
@@ -78,6 +80,7 @@ impl Target for PluginTarget {
         let listed = self.prepared.list_backups().map_err(|failure| plugin.error(&failure))?;
         self.listing_requests = listed.requests;
         let mut objects: Vec<ListedObject> = listed.backups.into_iter().filter_map(object).collect();
+        folders::join(&self.prepared, &mut objects)?;
         objects.sort_by(|one, other| one.meta.id.cmp(&other.meta.id));
         // A server may repeat a part of its listing. If two entries with one id differ, a download could return either,
         // so the backup counts as unfinished.
@@ -105,6 +108,10 @@ impl Target for PluginTarget {
         };
         self.remover.take_if(|_| removed.is_err());
         removed.map_err(|failure| self.label().error(&failure))
+    }
+
+    fn recorded_hash(&self, id: &str) -> Option<String> {
+        folders::recorded_hash(&self.prepared, id)
     }
 
     fn listing_requests(&self) -> u32 {

@@ -5,7 +5,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use crate::backup::directory::DirectoryTarget;
-use crate::backup::target::{ListedObject, Target, TargetError};
+use crate::backup::plugin_target::folders;
+use crate::backup::target::{ListedObject, Target, TargetError, find};
 
 /// The file in a destination that a copy locks. It is no valid id, so no listing has it.
 const LOCK_FILE: &str = ".copy.lock";
@@ -118,17 +119,21 @@ impl<'a> Side<'a> {
         self.set(ListedObject { is_complete: false, ..object.clone() });
     }
 
-    /// Whether a directory has lost a part of this backup. A plugin does not tell that from an unfinished upload.
+    /// Whether this backup's folder has lost a part. Other layouts do not tell that from an unfinished upload.
     pub(super) fn is_damaged(&self, id: &str) -> bool {
-        let Storage::Directory(directory) = &self.storage else { return false };
+        let Storage::Directory(directory) = &self.storage else {
+            return find(&self.objects, id).is_some_and(folders::is_damaged);
+        };
         // A member may have finished the backup since the listing.
         directory.object(id).is_ok_and(|found| found.is_some_and(|found| !found.is_complete))
             && directory.was_completed(id)
     }
 
-    /// The SHA-256 that a directory has stored beside a backup.
+    /// The SHA-256 in a backup's folder.
     pub(super) fn recorded_hash(&self, id: &str) -> Option<String> {
-        let Storage::Directory(directory) = &self.storage else { return None };
-        directory.recorded_hash(id)
+        match &self.storage {
+            Storage::Directory(directory) => directory.recorded_hash(id),
+            Storage::Plugin(plugin) => plugin.recorded_hash(id),
+        }
     }
 }

@@ -1,5 +1,7 @@
 //! Backups by one URL. The flags are read from the manual.
 
+mod buckets;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::sync::{Arc, Mutex};
@@ -33,9 +35,9 @@ const LIST_POLL: Duration = Duration::from_millis(500);
 /// The time of each acknowledged put, by its revision.
 type Acknowledged = Arc<Mutex<BTreeMap<i64, Duration>>>;
 
-struct Target<'a> {
-    url: String,
-    variables: &'a [(&'a str, &'a str)],
+pub(super) struct Target<'a> {
+    pub(super) url: String,
+    pub(super) variables: &'a [(&'a str, &'a str)],
 }
 
 impl Target<'_> {
@@ -53,14 +55,14 @@ impl Target<'_> {
     }
 
     /// Runs a command, in which `URL` stands for the target.
-    fn run(&self, words: &[&str]) -> Printed {
+    pub(super) fn run(&self, words: &[&str]) -> Printed {
         let words = Vec::from_iter(words.iter().map(|word| if *word == "URL" { &self.url } else { *word }));
         let printed = run_with(self.variables, &words);
         assert_eq!(printed.code, 0, "{words:?}: {printed:?}");
         printed
     }
 
-    async fn member(&self, flags: &[&str]) -> Member {
+    pub(super) async fn member(&self, flags: &[&str]) -> Member {
         let mut member = Member::new(&Subject::kuorum(), flags);
         self.give_variables(&mut member);
         member.start_ready().await;
@@ -84,7 +86,7 @@ async fn write(client: Client, clock: Deadline, acknowledged: Acknowledged) {
 }
 
 /// Wipes three members under writes, and brings them back. `identity` has the flag for the secret key, if any.
-async fn lose_and_restore(target: &Target<'_>, heading: &str, identity: &[&str]) {
+pub(super) async fn lose_and_restore(target: &Target<'_>, heading: &str, identity: &[&str]) {
     let mut cluster = Cluster::new(&Subject::kuorum(), 3, &[]);
     for member in &mut cluster.members {
         target.give_variables(member);
@@ -134,7 +136,7 @@ async fn lose_and_restore(target: &Target<'_>, heading: &str, identity: &[&str])
     target.run(&[&["backup", "verify", "URL"], identity].concat());
 }
 
-fn in_s3(s3: &S3) -> Target<'static> {
+pub(super) fn in_s3(s3: &S3) -> Target<'static> {
     s3.make_bucket("backups");
     Target { url: format!("s3://backups/prod?endpoint={}", s3.url()), variables: &s3::VARIABLES }
 }

@@ -8,14 +8,16 @@ use bytes::Bytes;
 use kuorum_base::files;
 use kuorum_client::output;
 use kuorum_client::scratch_dir::ScratchDir;
+use kuorum_config::place::{Place, Service};
 use kuorum_plugin_host::{
-    Compiler, ExternalConfig, Manifest, MemoryKv, PluginHost, PluginScope, PolicyKind, PrepareError, PreparedPlugin,
-    RequestedLimits,
+    Compiler, ExternalConfig, Manifest, MemoryKv, PluginHost, PluginScope, PluginSource, PolicyKind, PrepareError,
+    PreparedPlugin, RequestedLimits,
 };
 use kuorum_proto::kuorum::v1::{PluginLoad, PluginMode, PluginOutside, QuotaSize};
 use kuorum_state::policy::plugins::{COMPONENT_BYTES_MAX, PluginChangeError, TrustedKeys, check_load};
 use sha2::{Digest as _, Sha256};
 
+use super::builtin;
 use super::content::{self, ComponentLocation, ConfigFlags};
 use super::file::{self, EntryConfig, PluginEntry};
 use super::url_target::UrlTarget;
@@ -196,20 +198,37 @@ impl TrialHost {
         Ok(Self { host, resolves_grants: external.is_some(), _scratch: scratch })
     }
 
-    /// Compiles and configures the plugin behind a URL.
+    /// Compiles and configures the plugin behind a URL, to read its backups.
     pub fn prepare_url(&mut self, target: &UrlTarget) -> Result<PreparedPlugin> {
         self.host.set_external(target.external.clone());
-        self.host.prepare(&target.source).map_err(|error| anyhow!("{error}"))
+        self.host.prepare(&builtin::for_reading(target.source.clone())?).map_err(|error| anyhow!("{error}"))
     }
 
-    /// Compiles and configures a plugin, as a member would. The outer error is about its file.
+    /// Compiles and configures a plugin, as a member would. A backup target can only be read. The outer
+    /// error is about its file.
     pub fn prepare(&self, wanted: &WantedPlugin) -> Result<Result<PreparedPlugin, PrepareError>> {
         let WantedPlugin { place, content, component, .. } = wanted;
         let component = component.clone().with_context(|| format!("{place}: only the cluster has the component"))?;
         let manifest = Manifest::of_file(&component).map_err(Error::msg).with_context(|| place.clone())?;
         let granted = content.outside.clone().filter(|_| self.resolves_grants).unwrap_or_default();
         let limits = content.limits.unwrap_or_default();
-        Ok(self.host.prepare(&content::source(&manifest, component, content.config.clone(), granted, limits)))
+        let source = content::source(&manifest, component, content.config.clone(), granted, limits);
+        Ok(self.host.prepare(&builtin::for_reading(source)?))
+    }
+}
+
+/// Lets the plugin of a URL `plugin://builtin:NAME` check its configuration, which takes a compilation. A component of
+/// the user's may take a minute to compile, and [`UrlTarget::of`] has checked all other URLs.
+pub fn try_out_url(url: &str, target: &UrlTarget) -> Result<()> {
+    let Ok(Place::Url(url)) = Place::parse(Path::new(url)) else { return Ok(()) };
+    if !matches!(&url.service, Service::Plugin { component } if builtin::is_named(component)) {
+        return Ok(());
+    }
+    let source = PluginSource { external: PluginOutside::default(), ..target.source.clone() };
+    match TrialHost::start(None)?.host.prepare(&source) {
+        Err(error @ PrepareError::Config(_)) => bail!("{url}: {error}"),
+        // The member prepares it again, and reports any other failure.
+        Ok(_) | Err(_) => Ok(()),
     }
 }
 

@@ -1,12 +1,14 @@
 //! The backup-target plugin that a URL stands for, with its configuration and the narrowest grant.
 
+mod values;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Error, Result, bail, ensure};
 use bytes::Bytes;
 use kuorum_config::place::{BackupUrl, Place, Service};
-use kuorum_plugin_host::{ExternalConfig, Manifest, PluginScope, PluginSource, PolicyKind, Provider, env_var};
+use kuorum_plugin_host::{AwsSettings, ExternalConfig, Manifest, PluginScope, PluginSource, PolicyKind, Provider};
 use kuorum_proto::kuorum::v1::{PluginFilesGrant, PluginHttpGrant, PluginLimits, PluginOutside};
 use kuorum_state::policy::plugins::TrustedKeys;
 use serde_json::{Map, Value};
@@ -39,22 +41,28 @@ struct BuiltinTarget<'a> {
 }
 
 impl UrlTarget {
-    /// `None` unless `source` is a URL of a plugin. Sends no request, and compiles nothing. `external` has the
-    /// credentials file. The error names the URL.
+    /// `None` unless `source` is a URL of a plugin. Compiles nothing, and may ask only instance metadata. `external`
+    /// has the credentials file. The error names the URL.
     pub fn of(source: &Path, external: &ExternalConfig, trusted_keys: &TrustedKeys) -> Result<Option<Self>> {
         let Place::Url(url) = Place::parse(source).map_err(Error::msg)? else { return Ok(None) };
         Self::of_url(&url, external, trusted_keys).with_context(|| url.to_string()).map(Some)
     }
 
     fn of_url(url: &BackupUrl, external: &ExternalConfig, trusted_keys: &TrustedKeys) -> Result<Self> {
-        let mut parameters = Parameters(url.parameters.clone());
+        let mut parameters = Parameters(values::checked(url)?);
         match &url.service {
             Service::S3 { bucket, prefix } => {
-                let region = parameters.take("region", &["AWS_REGION", "AWS_DEFAULT_REGION"]);
+                let has_entry = parameters.0.contains_key("credentials");
+                let aws = if has_entry { AwsSettings::default() } else { AwsSettings::load().map_err(Error::msg)? };
+                let region = parameters.take("region").or_else(|| aws.region());
                 let region = region.as_deref().unwrap_or(DEFAULT_REGION);
-                let endpoint = parameters.take("endpoint", &["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]);
+                let endpoint = parameters.take("endpoint").or_else(|| aws.custom_endpoint());
+                if endpoint.is_none() && aws.needs_virtual_host() {
+                    parameters.0.entry("virtual_host".to_owned()).or_insert_with(|| "true".to_owned());
+                }
                 let is_virtual_host = parameters.0.get("virtual_host").is_some_and(|value| value == "true");
-                let endpoint = endpoint.unwrap_or_else(|| aws_endpoint(region));
+                let endpoint = endpoint.map_or_else(|| aws.aws_endpoint(region), Ok).map_err(Error::msg)?;
+                values::check_s3_endpoint(&endpoint, bucket)?;
                 let server = match is_virtual_host {
                     true => endpoint.replacen("://", &format!("://{bucket}."), 1),
                     false => format!("{}/{bucket}", endpoint.trim_end_matches('/')),
@@ -64,8 +72,12 @@ impl UrlTarget {
                 Self::of_builtin(BuiltinTarget { name: "backup-s3", server, provider, config }, parameters, external)
             }
             Service::Azure { account, container, prefix } => {
-                let endpoint = parameters.take("endpoint", &[]);
+                let endpoint = parameters.take("endpoint");
                 let endpoint = endpoint.unwrap_or_else(|| format!("https://{account}.blob.core.windows.net"));
+                // An endpoint may end with the account's name.
+                if container != account {
+                    values::check_endpoint_lacks(&endpoint, container)?;
+                }
                 let server = format!("{}/{container}", endpoint.trim_end_matches('/'));
                 let config = &[("prefix", prefix)];
                 let provider = Provider::Azure { account, container };
@@ -84,7 +96,7 @@ impl UrlTarget {
     fn of_builtin(target: BuiltinTarget<'_>, mut parameters: Parameters, external: &ExternalConfig) -> Result<Self> {
         let BuiltinTarget { name, server, provider, config } = target;
         let external = external.with_directories(BTreeMap::new());
-        let entry = parameters.take("credentials", &[]);
+        let entry = parameters.take("credentials");
         let external = match entry {
             Some(_) => external,
             None => external.with_environment(&server, provider).map_err(Error::msg)?,
@@ -104,20 +116,20 @@ impl UrlTarget {
         trusted_keys: &TrustedKeys,
     ) -> Result<Self> {
         let component = content::read(path)?;
-        let signature = parameters.take("signature", &[]).map(|file| content::read_signature(Path::new(&file)));
+        let signature = parameters.take("signature").map(|file| content::read_signature(Path::new(&file)));
         trusted_keys.check(&component, &signature.transpose()?.unwrap_or_default()).map_err(Error::msg)?;
         let manifest = Manifest::of_file(&component).map_err(Error::msg)?;
         let is_target = PluginScope::of(&component).map_err(Error::msg)?.declares(PolicyKind::BackupTarget);
         ensure!(is_target, "{} is no backup target", manifest.name);
-        let credentials = parameters.take("credentials", &[]).unwrap_or_default();
+        let credentials = parameters.take("credentials").unwrap_or_default();
         let mut granted = PluginOutside::default();
         for name in manifest.server_names() {
             let grant = |url| PluginHttpGrant { name: name.to_owned(), url, credentials: credentials.clone() };
-            granted.http.extend(parameters.take(name, &[]).map(grant));
+            granted.http.extend(parameters.take(name).map(grant));
         }
         let mut directories = BTreeMap::new();
         for name in manifest.files.iter().map(|asked| &asked.name) {
-            let Some(directory) = parameters.take(name, &[]) else { continue };
+            let Some(directory) = parameters.take(name) else { continue };
             directories.insert(directory.clone(), PathBuf::from(&directory));
             granted.files.push(PluginFilesGrant { name: name.clone(), directory });
         }
@@ -150,9 +162,8 @@ impl UrlTarget {
 }
 
 impl Parameters {
-    /// Takes a parameter out. Without it, returns the first of these variables that is set.
-    fn take(&mut self, name: &str, variables: &[&str]) -> Option<String> {
-        self.0.remove(name).or_else(|| variables.iter().find_map(|variable| env_var(variable)))
+    fn take(&mut self, name: &str) -> Option<String> {
+        self.0.remove(name)
     }
 
     /// A dot in a name leads into an object. A value is JSON if it can be read as that, and otherwise a string.
@@ -171,10 +182,6 @@ impl Parameters {
         }
         Ok(config)
     }
-}
-
-fn aws_endpoint(region: &str) -> String {
-    format!("https://s3.{region}.amazonaws.com{}", if region.starts_with("cn-") { ".cn" } else { "" })
 }
 
 #[cfg(test)]
@@ -202,9 +209,9 @@ mod tests {
     fn a_url_grants_one_bucket_container_or_collection() {
         for (url, server, config) in [
             (
-                "s3://b/1?endpoint=http://127.0.0.1:9/&lock.days=30&lock.mode=governance",
-                "http://127.0.0.1:9/b",
-                json!({"bucket": "b", "prefix": "1/", "lock": {"days": 30, "mode": "governance"}}),
+                "s3://bbb/1?endpoint=http://127.0.0.1:9/v1/s3/&lock.days=30&lock.mode=GOVERNANCE",
+                "http://127.0.0.1:9/v1/s3/bbb",
+                json!({"bucket": "bbb", "prefix": "1/", "lock": {"days": 30, "mode": "governance"}}),
             ),
             (
                 "s3://123?endpoint=http://s3.test&virtual_host=true",
@@ -221,14 +228,14 @@ mod tests {
         ] {
             assert_eq!(resolve(url, server).unwrap(), (server.to_owned(), config), "{url}");
         }
-        assert_eq!(aws_endpoint("eu-central-1"), "https://s3.eu-central-1.amazonaws.com");
     }
 
     #[test]
     fn a_url_that_can_not_work_is_refused_at_once() {
         for (url, words) in [
-            ("s3://b?endpoint=http://127.0.0.1:8", "its credentials are for http://127.0.0.1:9"),
-            ("s3://b?endpoint=127.0.0.1:9", "begins with https://"),
+            ("s3://bbb?endpoint=http://127.0.0.1:8", "its credentials are for http://127.0.0.1:9"),
+            ("s3://bbb?endpoint=127.0.0.1:9", "begins with https://"),
+            ("s3://bbb?endpoint=https://bbb.s3.amazonaws.test", "remove \"bbb.\" from the endpoint"),
             ("plugin://builtin:backup-webdav?", "add ?store=URL"),
             ("plugin://builtin:admission-guard?", "is no backup target"),
         ] {

@@ -64,6 +64,8 @@ class Kubernetes:
             service_account_key_file=key,
             service_account_signing_key_file=key,
             service_account_issuer="test",
+            # Custom resources are then stored as CBOR, beside protobuf and JSON.
+            feature_gates="CBORServingAndStorage=true",
         )
         wait_for("kube-apiserver is ready", lambda: self.works("get --raw=/readyz"), WAIT_SECONDS_MAX)
 
@@ -128,6 +130,7 @@ class Kubernetes:
         environment = os.environ | {"XDG_CACHE_HOME": str(self.directory / "cache")}
         done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, env=environment, check=False)
         print(f"$ kuorum {line}\n{done.stdout}", flush=True)
+        assert not re.search("unknown format|can't be (decoded|read)", done.stdout)
         assert status in (None, done.returncode)
         return done.stdout
 

@@ -486,6 +486,32 @@ async fn an_encrypted_namespace_without_objects_is_not_restored_as_a_success() {
 }
 
 #[tokio::test]
+async fn a_namespace_in_another_encoding_is_decoded_or_left_out() {
+    let member = Member::started(&Subject::kuorum(), &[]).await;
+    let cbor = b"\xd9\xd9\xf7\xa3\x4aapiVersion\x42v1\x44kind\x49Namespace\
+        \x48metadata\xa2\x43uid\x41u\x51deletionTimestamp\x542026-01-01T12:00:10Z";
+    for (value, why) in [
+        (&cbor[..], "were being deleted"),
+        (&cbor[..30], "can't be read"),
+        (b"\0k8s\x02an unknown algorithm", "can't be read"),
+        (b"k8s:enc:aescbc:v1:key1:x", "can't be read"),
+        (b"a format of the future", "can't be read"),
+    ] {
+        put(&member, &[Object::namespace("shop")]).await;
+        let marked = member.client().commit([Request::RequestPut(kv::put("/registry/namespaces/shop", value))]).await;
+        delete(&member, &["namespaces/"]).await;
+
+        let failed = restore(&member, &format!("--all --revision {marked} --yes"));
+        assert!(failed.code == 1 && failed.err.contains(why), "{failed:?}");
+        assert_eq!(restore(&member, &format!("--namespace shop --revision {marked} --yes")).code, 1);
+        assert!(stored(&member).await.is_empty());
+
+        restore(&member, &format!("--all --revision {marked} --kubernetes-prefix /none --yes")).json();
+        assert_eq!(stored(&member).await["namespaces/shop"].value, value);
+    }
+}
+
+#[tokio::test]
 async fn pods_that_can_not_simply_return_are_named_or_left_to_their_controllers() {
     let member = Member::started(&Subject::kuorum(), &[]).await;
     let pod = |name| Object::new("Pod", "pods", &format!("shop/{name}"));

@@ -12,6 +12,7 @@
 //!
 //! Values are written back byte for byte, so objects keep their UIDs and their owners. They are decoded only to decide.
 
+mod encoding;
 mod graph;
 mod moment;
 mod object;

@@ -64,6 +64,8 @@ pub(super) enum Standing {
 pub(super) enum Omission {
     Terminating,
     NamespaceGone,
+    /// It is compressed or CBOR, and can't be decoded.
+    Undecodable,
     LeftToController,
     AddressTaken,
     Undefined,

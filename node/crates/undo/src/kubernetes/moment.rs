@@ -11,7 +11,7 @@ use kuorum_proto::mvccpb::Event;
 use kuorum_proto::mvccpb::event::EventType;
 use kuorum_store::mvcc::key_range::KeyRange;
 
-use super::object::Object;
+use super::object::{self, Object};
 use super::warnings::list;
 use super::{NAMESPACES, Scope};
 use crate::archive::Origin;
@@ -48,12 +48,12 @@ pub(crate) fn check_moment(source: &Source<'_>, scope: &Scope, cluster: &Cluster
     let key = scope.key();
     let revision = source.revision();
     let found = source.scan(KeyRange::One(&key), Fields::All).next().transpose()?;
-    if let Some(kv) = found.as_ref().filter(|kv| kv.version > 1 && Object::decode(&kv.value).is_none())
-        && source.is_moment_named()
+    if let Some(kv) = found.as_ref().filter(|kv| object::may_hide_deletion(kv))
+        && (source.is_moment_named() || source.origin().is_some())
         && !has_objects(source, scope)?
     {
         bail!(
-            "the {scope} had no objects at revision {revision}, and its value is encrypted, so it may have been \
+            "the {scope} had no objects at revision {revision}, and its value can't be read, so it may have been \
              terminating. Restore it from before its last write: {}",
             check.line.with("--revision", kv.mod_revision - 1)
         );

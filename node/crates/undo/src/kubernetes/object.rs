@@ -1,14 +1,17 @@
-//! Decodes the few fields of Kubernetes objects that a restore needs, from protobuf or JSON.
+//! Decodes the few fields of Kubernetes objects that a restore needs, in any [encoding].
 //!
-//! Each message has the names of the JSON form and the field numbers of the protobuf form. A value in another encoding,
-//! such as CBOR, or an encrypted one decodes to `None`.
+//! Each message has the names of the JSON form and the field numbers of the protobuf form. An encrypted value
+//! decodes to `None`.
 
 use std::collections::BTreeMap;
 
 use kuorum_base::clock::date;
+use kuorum_proto::mvccpb::KeyValue;
 use prost::Message;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
+
+use super::encoding;
 
 /// The beginning of a value that the API server stores as protobuf.
 const MAGIC: &[u8] = b"k8s\0";
@@ -31,6 +34,7 @@ pub(super) struct Object {
 
 impl Object {
     pub(super) fn decode(value: &[u8]) -> Option<Self> {
+        let value = &*encoding::unpack(value)?;
         let TypeMeta { api_version, kind } = match value.strip_prefix(MAGIC) {
             Some(envelope) => Envelope::decode(envelope).ok()?.type_meta?,
             None => serde_json::from_slice(value).ok()?,
@@ -45,6 +49,11 @@ impl Object {
         let deletion_ms = deletion_timestamp.map(|time| time.seconds.saturating_mul(1_000));
         (!kind.is_empty() && !uid.is_empty()).then_some(Self { api_version, kind, namespace, uid, deletion_ms, owners })
     }
+}
+
+/// Whether a version may have a deletionTimestamp that can't be read. No object is created with one.
+pub(super) fn may_hide_deletion(kv: &KeyValue) -> bool {
+    kv.version > 1 && Object::decode(&kv.value).is_none()
 }
 
 /// The provider and the key of an encrypted value, as in `aescbc:v1:key1`.
@@ -127,6 +136,7 @@ pub(super) fn defined_versions(value: &[u8]) -> Option<Vec<String>> {
 }
 
 fn decode<T: Message + Default + DeserializeOwned>(value: &[u8]) -> Option<T> {
+    let value = &*encoding::unpack(value)?;
     match value.strip_prefix(MAGIC) {
         Some(envelope) => T::decode(&Envelope::decode(envelope).ok()?.raw[..]).ok(),
         None => serde_json::from_slice(value).ok(),

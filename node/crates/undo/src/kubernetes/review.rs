@@ -1,7 +1,8 @@
 //! Checks the Kubernetes objects that a restore by key or prefix is about to write.
 //!
 //! Kubernetes marks most objects before it deletes them. An object that returns with that mark is deleted again, so it
-//! is left out, and the command for an earlier moment is named.
+//! is left out, and the command for an earlier moment is named. So is a Namespace or a CRD whose mark
+//! can't be read.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +15,8 @@ use kuorum_proto::mvccpb::KeyValue;
 use super::moment::before_deletion;
 use super::object::{self, Object, Pod};
 use super::pods::{PODS, PodChoice, ReturningPods};
-use super::warnings::list;
-use super::{DEFAULT_ROOT, DEFINITIONS, NAMESPACES, Scope, ScopeKind};
+use super::warnings::{UNCHECKED_RESTORE, list, unreadable_now};
+use super::{DEFAULT_ROOT, DEFINITIONS, NAMESPACES, Scope, ScopeKind, encoding};
 use crate::arguments::Selection;
 use crate::cluster::{self, Cluster};
 use crate::command::CommandLine;
@@ -47,7 +48,10 @@ pub(crate) struct Review<'a> {
     doomed: Names,
     being_deleted: Option<Scope>,
     owned: Option<Bytes>,
-    encrypted_scopes: Names,
+    /// The objects that are left out because they can't be read.
+    unreadable: Names,
+    /// The live namespaces and CRDs that may be terminating.
+    unreadable_scopes: Names,
     left_pods: Names,
     pods: ReturningPods,
 }
@@ -89,7 +93,8 @@ impl<'a> Review<'a> {
             doomed: Names::default(),
             being_deleted: None,
             owned: None,
-            encrypted_scopes: Names::default(),
+            unreadable: Names::default(),
+            unreadable_scopes: Names::default(),
             left_pods: Names::default(),
             pods: ReturningPods::default(),
         }
@@ -99,6 +104,13 @@ impl<'a> Review<'a> {
     pub(crate) fn admits(&mut self, kv: &KeyValue) -> Result<bool> {
         let Some(path) = self.cluster_scope.path(&kv.key) else { return Ok(true) };
         let (object, label) = (Object::decode(&kv.value), key_text(&kv.key));
+        let is_scope = self.scope_of(&kv.key).is_some();
+        let is_undecodable = object.is_none() && encoding::is_packed(&kv.value);
+        if is_undecodable || (is_scope && object::may_hide_deletion(kv)) {
+            self.unreadable.add(&label);
+            return Ok(false);
+        }
+        // Other programs may have keys below the same prefix.
         if object.is_none() && object::encryption_key(&kv.value).is_none() {
             return Ok(true);
         }
@@ -127,10 +139,7 @@ impl<'a> Review<'a> {
         if path.resource == PODS {
             self.pods.add(&label, object.as_ref(), Pod::decode(&kv.value).as_ref());
         }
-        if self.scope_of(&key).is_some() {
-            if object.is_none() {
-                self.encrypted_scopes.add(&label);
-            }
+        if is_scope {
             self.remember(key.clone(), ScopeState::Present);
         }
         if object.is_some_and(|object| !object.owners.is_empty()) {
@@ -155,12 +164,7 @@ impl<'a> Review<'a> {
                 let flags = list(missing.iter().map(|scope| format!("{} {}", scope.kind.flag(), scope.name)));
                 format!("the namespace or the CRD of some objects is missing. Restore it whole, by {flags}")
             }),
-            self.encrypted_scopes.text().map(|names| {
-                format!(
-                    "these are encrypted, so they may have been terminating, and return without their objects: \
-                     {names}. --namespace and --crd restore the objects too"
-                )
-            }),
+            unreadable_now(&self.unreadable_scopes),
             self.left_pods.text().map(|names| format!("left to their controllers: {names}")),
         ];
         let warnings = warnings.into_iter().flatten().chain(self.pods.warnings(self.choice)).collect();
@@ -172,7 +176,14 @@ impl<'a> Review<'a> {
                 scope.name
             )
         });
-        Ok(Verdict { warnings, complaints: doomed.into_iter().chain(self.complaints(source, line)?).collect() })
+        let unreadable = self.unreadable.text().map(|names| {
+            format!(
+                "left out, because they can't be read, and may have been terminating: {names}. Restore an encrypted \
+                 namespace or CRD by --namespace or --crd, from before its deletion began. {UNCHECKED_RESTORE}"
+            )
+        });
+        let complaints = doomed.into_iter().chain(unreadable).chain(self.complaints(source, line)?).collect();
+        Ok(Verdict { warnings, complaints })
     }
 
     fn complaints(&self, source: &Source<'_>, line: &CommandLine) -> Result<Vec<String>> {
@@ -237,6 +248,10 @@ impl<'a> Review<'a> {
             Ok(None) => ScopeState::Missing,
             Ok(Some(kv)) if Object::decode(&kv.value).is_some_and(|object| object.deletion_ms.is_some()) => {
                 ScopeState::Terminating
+            }
+            Ok(Some(kv)) if object::may_hide_deletion(&kv) => {
+                self.unreadable_scopes.add(&key_text(key));
+                ScopeState::Present
             }
             Ok(Some(_)) => ScopeState::Present,
             Err(error) if cluster::is_denied(&error) => ScopeState::Present,

@@ -14,10 +14,11 @@ use super::graph::{self, Entry, Live, Omission, Owner};
 use super::object::{self, Object, Pod, Service, Volume};
 use super::order::{Order, PAUSE};
 use super::pods::{PODS, PodChoice, ReturningPods};
-use super::warnings::{Findings, VolumeFate, label, labels};
-use super::{DEFINITIONS, NAMESPACES, SERVICES, Scope, ScopeKind};
+use super::warnings::{Findings, UNCHECKED_RESTORE, VolumeFate, label, labels, unreadable_now};
+use super::{DEFINITIONS, NAMESPACES, SERVICES, Scope, ScopeKind, encoding};
 use crate::arguments::Selection;
 use crate::cluster::{Cluster, Fields, ReadAt};
+use crate::printer::Names;
 use crate::spool::Spool;
 
 pub(crate) struct Survey {
@@ -52,10 +53,11 @@ impl Survey {
         let is_scope_missing = surveyor.check_scope()?.returns();
         let volumes = surveyor.volume_fates()?;
         let pods = surveyor.returning_pods();
-        let Surveyor { entries, ranges, services, encryption_keys, .. } = surveyor;
+        let Surveyor { entries, ranges, services, encryption_keys, unreadable_scopes, .. } = surveyor;
         let findings =
             Findings { entries: &entries, services, volumes, encryption_keys, pods, choice, kind: scope.kind };
-        let warnings = findings.warnings();
+        let mut warnings = findings.warnings();
+        warnings.extend(unreadable_now(&unreadable_scopes));
         let summary = findings.summary();
         let order = Order::of(scope, &entries);
         Ok(Self { entries, ranges, order, warnings, summary, is_scope_missing })
@@ -106,6 +108,8 @@ struct Surveyor<'a> {
     /// The versions that a definition has now.
     defined_versions: HashMap<usize, Vec<String>>,
     encryption_keys: BTreeSet<String>,
+    /// The live namespaces and CRDs that may be terminating.
+    unreadable_scopes: Names,
 }
 
 impl<'a> Surveyor<'a> {
@@ -136,7 +140,18 @@ impl<'a> Surveyor<'a> {
             entries.push(entry);
         }
         let defined_versions = HashMap::new();
-        Ok(Self { scope, cluster, entries, ranges, pods, services, claimed_volumes, defined_versions, encryption_keys })
+        Ok(Self {
+            scope,
+            cluster,
+            entries,
+            ranges,
+            pods,
+            services,
+            claimed_volumes,
+            defined_versions,
+            encryption_keys,
+            unreadable_scopes: Names::default(),
+        })
     }
 
     fn index_of(&self, key: &Bytes) -> Option<usize> {
@@ -149,6 +164,9 @@ impl<'a> Surveyor<'a> {
             let Some(index) = self.index_of(&kv.key) else { continue };
             let entry = &mut self.entries[index];
             (entry.live, entry.omission) = (Some(Live::of(&kv)), None);
+            if [NAMESPACES, DEFINITIONS].contains(&entry.resource.as_str()) && object::may_hide_deletion(&kv) {
+                self.unreadable_scopes.add(&key_text(&kv.key));
+            }
             if entry.resource == DEFINITIONS {
                 self.defined_versions.extend(object::defined_versions(&kv.value).map(|versions| (index, versions)));
             }
@@ -225,6 +243,9 @@ impl<'a> Surveyor<'a> {
             let Some(name) = &entry.namespace else { continue };
             if !has_namespace.contains_key(name) {
                 let live = self.cluster.get(&self.scope.key_of(NAMESPACES, name))?;
+                if let Some(kv) = live.as_ref().filter(|kv| object::may_hide_deletion(kv)) {
+                    self.unreadable_scopes.add(&key_text(&kv.key));
+                }
                 has_namespace.insert(name.clone(), live.is_some_and(|kv| !Live::of(&kv).is_terminating));
             }
             if !has_namespace[name] {
@@ -284,6 +305,9 @@ impl<'a> Surveyor<'a> {
                 owner.kind,
                 owner.name
             ),
+            (Some(Omission::Undecodable), _) => {
+                bail!("the {scope} can't be decoded, so it may have been terminating. {UNCHECKED_RESTORE}")
+            }
             (Some(_), _) => {
                 bail!("{} has a lease, so it is no key of Kubernetes: check --kubernetes-prefix", key_text(&key))
             }
@@ -320,7 +344,12 @@ impl Entry {
     pub(super) fn of(scope: &Scope, kv: &KeyValue) -> Self {
         let path = scope.path(&kv.key).expect("only the keys of objects are copied");
         let object = Object::decode(&kv.value);
-        let is_terminating = object.as_ref().is_some_and(|object| object.deletion_ms.is_some());
+        let omission = match &object {
+            _ if kv.lease != 0 => Some(Omission::Leased),
+            Some(object) if object.deletion_ms.is_some() => Some(Omission::Terminating),
+            None if encoding::is_packed(&kv.value) => Some(Omission::Undecodable),
+            Some(_) | None => None,
+        };
         Self {
             // The key shares its buffer with the value.
             key: Bytes::copy_from_slice(&kv.key),
@@ -332,7 +361,7 @@ impl Entry {
             mod_revision: kv.mod_revision,
             live: None,
             owners: Vec::new(),
-            omission: (kv.lease != 0).then_some(Omission::Leased).or(is_terminating.then_some(Omission::Terminating)),
+            omission,
         }
     }
 }

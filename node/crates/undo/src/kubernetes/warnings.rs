@@ -8,6 +8,9 @@ use super::pods::{PodChoice, ReturningPods};
 use super::{NAMESPACES, ScopeKind};
 use crate::printer::Names;
 
+pub(super) const UNCHECKED_RESTORE: &str =
+    "A restore by KEY or --prefix writes keys without any check if you add --kubernetes-prefix /none";
+
 /// The state of the PersistentVolume of a claim that returns.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum VolumeFate {
@@ -67,6 +70,7 @@ impl Findings<'_> {
             Omission::NamespaceGone => format!(
                 "left out, because their namespace is gone or is being deleted: {names}. --namespace restores them"
             ),
+            Omission::Undecodable => format!("left out, because they can't be decoded: {names}. {UNCHECKED_RESTORE}"),
             Omission::LeftToController => format!("left to their controllers: {names}"),
             Omission::AddressTaken => format!(
                 "left out, because another Service has their cluster IP or node port now: {names}. Apply their \
@@ -119,7 +123,7 @@ impl Findings<'_> {
         vec![
             about(undecoded(), |names| {
                 format!(
-                    "encrypted, or neither protobuf nor JSON: {names}. They return as they are, and late. \
+                    "encrypted, or in an unknown format: {names}. They return as they are, and late. \
                      Their owners, addresses and volumes are not checked, nor whether they were being deleted"
                 )
             }),
@@ -172,6 +176,12 @@ impl Findings<'_> {
     fn claims(&self, fate: VolumeFate) -> impl Iterator<Item = &Entry> {
         self.volumes.iter().filter(move |(_, found)| **found == fate).map(|(index, _)| &self.entries[*index])
     }
+}
+
+/// The warning about live namespaces and CRDs that may be terminating.
+pub(super) fn unreadable_now(scopes: &Names) -> Option<String> {
+    let names = scopes.text()?;
+    Some(format!("these exist, but can't be read, so check with kubectl that they are not terminating: {names}"))
 }
 
 /// A sentence that names objects. `None` if there are none.

@@ -16,6 +16,7 @@
 
 mod bolt;
 mod buckets;
+mod dating;
 mod error;
 mod etcd;
 mod etcd_dir;
@@ -34,11 +35,12 @@ mod v2;
 pub use bolt::HashingWriter;
 #[cfg(any(test, feature = "fuzz"))]
 pub use bolt::fuzz;
+pub use dating::DatedRevisions;
 pub use error::RestoreError;
 pub use etcd_dir::{DATABASE_FILE, EtcdDataDir, is_unsupported};
 pub use live::{LiveDatabase, LiveState};
 pub use policy::{PolicyReport, PolicyState, RevisionReport};
-pub use replay::{DatedRevisions, HistoryReader, Replay};
+pub use replay::{HistoryReader, Replay};
 pub use restore::{RestoreSource, RestoreSummary, RestoreTarget};
 pub use save::{PreparedSnapshot, SnapshotError};
 pub use size::etcd_bytes;

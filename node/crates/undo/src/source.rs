@@ -40,6 +40,8 @@ pub(super) struct Source<'a> {
     revision: i64,
     /// The time of the revision, if it is known.
     at_ms: Option<u64>,
+    /// How much earlier it may have been written.
+    uncertainty_ms: u64,
     /// For people.
     name: String,
     is_moment_named: bool,
@@ -93,7 +95,15 @@ impl<'a> Source<'a> {
         let at_ms = archive.at_ms;
         let name = from.display().to_string();
         let is_moment_named = moment != Moment::Newest;
-        Ok(Self { keys: Keys::Archive(Box::new(archive)), revision, at_ms, name, is_moment_named, warnings })
+        Ok(Self {
+            keys: Keys::Archive(Box::new(archive)),
+            revision,
+            at_ms,
+            uncertainty_ms: 0,
+            name,
+            is_moment_named,
+            warnings,
+        })
     }
 
     /// Opens what the flags name for the undo of a span. Backups or a snapshot are read by `sorter` at once, up to
@@ -116,25 +126,29 @@ impl<'a> Source<'a> {
         sorter.check_whole()?;
         let keys = Keys::Archive(Box::new(archive.expect("a store had the span")));
         let name = from.display().to_string();
-        Ok((Self { keys, revision: span.after, at_ms: None, name, is_moment_named: true, warnings }, sorter))
+        Ok((
+            Self { keys, revision: span.after, at_ms: None, uncertainty_ms: 0, name, is_moment_named: true, warnings },
+            sorter,
+        ))
     }
 
     fn history(cluster: &'a Cluster, moment: Moment, warnings: Warnings) -> Result<Self> {
-        let (revision, at_ms) = match moment {
-            Moment::Time(at_ms) => revision_at(cluster, at_ms, &warnings).map(|found| (found.revision, found.at_ms))?,
+        let MomentResponse { revision, at_ms, uncertainty_ms, .. } = match moment {
+            Moment::Time(at_ms) => revision_at(cluster, at_ms, &warnings)?,
             Moment::Newest | Moment::Revision(_) => {
                 let current = cluster.revision()?;
                 let revision = if let Moment::Revision(revision) = moment { revision } else { current };
                 if revision > current {
                     bail!("revision {revision} is in the future: the cluster is at revision {current}");
                 }
-                (revision, find_moment(cluster, MomentRequest { at_ms: 0, revision })?.map_or(0, |found| found.at_ms))
+                let found = find_moment(cluster, MomentRequest { at_ms: 0, revision })?;
+                MomentResponse { revision, ..found.unwrap_or_default() }
             }
         };
         let at_ms = Some(at_ms).filter(|at_ms| *at_ms > 0);
         let name = "the live history".to_owned();
         let is_moment_named = moment != Moment::Newest;
-        Ok(Self { keys: Keys::History(cluster), revision, at_ms, name, is_moment_named, warnings })
+        Ok(Self { keys: Keys::History(cluster), revision, at_ms, uncertainty_ms, name, is_moment_named, warnings })
     }
 
     /// False if the source's newest revision is read for want of `--time` and `--revision`.
@@ -163,6 +177,7 @@ impl<'a> Source<'a> {
             keys: Keys::History(cluster),
             revision,
             at_ms: None,
+            uncertainty_ms: 0,
             name,
             is_moment_named: true,
             warnings: Warnings::default(),
@@ -226,7 +241,12 @@ impl<'a> Source<'a> {
 
 impl fmt::Display for Source<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let time = self.at_ms.map_or_else(|| "time unknown".to_owned(), date::exact);
+        let time = match self.at_ms {
+            None => "time unknown".to_owned(),
+            Some(at_ms) if self.uncertainty_ms == 0 => date::exact(at_ms),
+            Some(at_ms) if self.uncertainty_ms >= at_ms => format!("{} or earlier", date::exact(at_ms)),
+            Some(at_ms) => format!("between {} and {}", date::exact(at_ms - self.uncertainty_ms), date::exact(at_ms)),
+        };
         write!(f, "revision {} ({time}) of {}", self.revision, self.name)
     }
 }

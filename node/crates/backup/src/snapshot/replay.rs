@@ -25,6 +25,7 @@ use kuorum_store::mvcc::{KvHash, LastApplied, ReadError, Store, StoreWriter};
 use kuorum_store::storage::StorageError;
 use kuorum_wal::{EntryKind, Index, LogEntry};
 
+use super::dating::{DatedRevisions, Dating, TimeEvent};
 use super::policy::CarriedPolicy;
 
 /// Compacted history is removed once the store has grown by its size divided by this, and by [`GROWTH_BYTES_MIN`].
@@ -37,13 +38,6 @@ const TIMES_MAX: usize = 65_536;
 /// Reads the history of a store during a replay, before a compaction takes it. It gets the store, and the times of the
 /// revisions since its last call, ascending.
 pub type HistoryReader = Box<dyn FnMut(&Store, &[DatedRevisions]) -> io::Result<()>>;
-
-/// The revisions from `first` on were written at a Unix time, up to those of the next such record.
-#[derive(Clone, Copy, Debug)]
-pub struct DatedRevisions {
-    pub first: Revision,
-    pub at_ms: u64,
-}
 
 pub struct Replay {
     store: Store,
@@ -73,7 +67,9 @@ pub struct Replay {
     pub(super) last_hash: Option<KvHash>,
     pub(super) history_reader: Option<HistoryReader>,
     /// The times that `history_reader` has not got yet.
-    times: Vec<DatedRevisions>,
+    dating: Option<Dating>,
+    /// The event of the last entry, until that entry gets its time.
+    time_event: Option<TimeEvent>,
 }
 
 impl Replay {
@@ -108,7 +104,8 @@ impl Replay {
             last_non_kv_change: None,
             last_hash: None,
             history_reader: None,
-            times: Vec::new(),
+            dating: None,
+            time_event: None,
         })
     }
 
@@ -129,6 +126,7 @@ impl Replay {
     /// Applies an entry. Returns false if it is refused.
     pub(crate) fn apply(&mut self, index: Index, data: Bytes) -> Result<bool, StorageError> {
         if let Ok((header, command)) = Command::decode(EntryKind::Normal, data.clone()) {
+            self.time_event = TimeEvent::of(&command);
             if matches!(command, Command::Plugin(_) | Command::Quota(_)) {
                 return self.change_policy(command).map(|()| true);
             }
@@ -170,19 +168,27 @@ impl Replay {
 
     /// Notes the time of the entry that was applied last. The store was at the revision `before` until then.
     pub(crate) fn set_time(&mut self, before: Revision, at_ms: u64) -> Result<(), StorageError> {
-        self.at_ms = Some(at_ms);
-        let is_new = self.revision() > before && self.times.last().is_none_or(|last| last.at_ms != at_ms);
-        if self.history_reader.is_some() && is_new {
-            self.times.push(DatedRevisions { first: before.next(), at_ms });
+        let previous_ms = self.at_ms.replace(at_ms);
+        if self.history_reader.is_none() {
+            return Ok(());
         }
-        if self.times.len() < TIMES_MAX { Ok(()) } else { self.read_history() }
+
+        let dating = self.dating.get_or_insert_with(|| Dating::new(previous_ms.unwrap_or(0)));
+        if let Some(event) = self.time_event.take() {
+            dating.add_event(event, at_ms);
+        }
+        if self.applier.revision() > before {
+            dating.add_write(before.next(), at_ms);
+        }
+        if dating.records.len() < TIMES_MAX { Ok(()) } else { self.read_history() }
     }
 
     /// Shows the history so far to its reader, if there is one.
     pub(super) fn read_history(&mut self) -> Result<(), StorageError> {
         let Some(mut reader) = self.history_reader.take() else { return Ok(()) };
         self.commit()?;
-        let read = reader(&self.store, &std::mem::take(&mut self.times));
+        let times = self.dating.as_mut().map(|dating| std::mem::take(&mut dating.records));
+        let read = reader(&self.store, &times.unwrap_or_default());
         self.history_reader = Some(reader);
         read.map_err(|source| StorageError::Io { path: self.dir.clone(), source })
     }

@@ -92,10 +92,10 @@ impl HistoryPart<'_> {
         Self { after: after.max(self.after), through: through.min(self.through), ..self }
     }
 
-    /// 0 if it is unknown, as for the history within a full backup.
-    pub(crate) fn time_of(&self, revision: i64) -> u64 {
+    /// `None` if it is unknown, as for the history within a full backup.
+    pub(crate) fn time_of(&self, revision: i64) -> Option<&DatedRevisions> {
         let dated = self.times.partition_point(|dated| dated.first.0 <= revision);
-        dated.checked_sub(1).map_or(0, |last| self.times[last].at_ms)
+        self.times[..dated].last()
     }
 }
 

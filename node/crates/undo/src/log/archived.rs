@@ -3,8 +3,9 @@
 use std::ops::RangeInclusive;
 
 use anyhow::{Result, bail};
-use kuorum_api::service::keys::bursts::{self, LogPage, Write};
+use kuorum_api::service::keys::bursts::{self, CERTAIN_MS_MAX, LogPage, Write};
 use kuorum_backup::backup::describe_cluster;
+use kuorum_backup::snapshot::DatedRevisions;
 use kuorum_base::clock::date;
 use kuorum_client::output;
 use kuorum_client::usage::UsageError;
@@ -133,10 +134,13 @@ impl Rows {
             Ok(())
         })?;
         for request in requests.into_iter().chain(open) {
-            let at_ms = part.time_of(request.last_revision);
+            let dated = part.time_of(request.last_revision);
+            let at_ms = dated.map_or(0, |dated| dated.at_ms);
+            let uncertainty_ms =
+                dated.map(DatedRevisions::uncertainty_ms).filter(|ms| *ms > CERTAIN_MS_MAX).unwrap_or(0);
             let is_wanted = if at_ms == 0 { self.takes_undated } else { self.query.since < Some(at_ms) };
             if is_wanted {
-                self.page.push(LogEntry { first_ms: at_ms, last_ms: at_ms, ..request });
+                self.page.push(LogEntry { first_ms: at_ms, last_ms: at_ms, uncertainty_ms, ..request });
             }
         }
         Ok(())

@@ -114,7 +114,7 @@ impl LogReader<'_> {
         if entries.len() <= self.limit {
             return Ok(false);
         }
-        let at_ms = self.time_of(next)?;
+        let at_ms = self.moment_of(next)?.at_ms;
         Ok(entries.iter().filter(|entry| !bursts::may_reach(entry, next, at_ms)).count() > self.limit)
     }
 
@@ -143,12 +143,13 @@ impl LogReader<'_> {
                     continue;
                 }
                 is_after_delete = is_delete;
-                let at_ms = self.time_of(kv.mod_revision)?;
+                let MomentResponse { at_ms, uncertainty_ms, .. } = self.moment_of(kv.mod_revision)?;
                 entries.push(LogEntry {
                     first_revision: kv.mod_revision,
                     last_revision: kv.mod_revision,
                     first_ms: at_ms,
                     last_ms: at_ms,
+                    uncertainty_ms,
                     created: u64::from(kv.version == 1),
                     changed: u64::from(kv.version > 1),
                     deleted: u64::from(is_delete),
@@ -161,8 +162,7 @@ impl LogReader<'_> {
         Ok(entries)
     }
 
-    /// 0 if it is unknown.
-    fn time_of(&self, revision: i64) -> Result<u64> {
-        Ok(moment(self.cluster, MomentRequest { at_ms: 0, revision })?.at_ms)
+    fn moment_of(&self, revision: i64) -> Result<MomentResponse> {
+        moment(self.cluster, MomentRequest { at_ms: 0, revision })
     }
 }

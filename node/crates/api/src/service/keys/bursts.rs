@@ -28,6 +28,8 @@ pub use self::keys::{directory, shared_bytes};
 pub use self::time::may_reach;
 use super::PAGE_BYTES_MAX;
 
+/// The log shows whole seconds. A time that may be off by more is uncertain.
+pub const CERTAIN_MS_MAX: u64 = 1_000;
 /// The most requests that are grouped at once, and the most bytes of their prefixes.
 const REQUESTS_MAX: usize = 65_536;
 const REQUEST_BYTES_MAX: usize = 8 << 20;
@@ -229,6 +231,7 @@ fn sum(requests: &[&LogEntry]) -> Option<LogEntry> {
     let mut entry = LogEntry::clone(newest);
     for older in older {
         (entry.first_revision, entry.first_ms) = (older.first_revision, older.first_ms);
+        entry.uncertainty_ms = older.uncertainty_ms;
         entry.created += older.created;
         entry.changed += older.changed;
         entry.deleted += older.deleted;

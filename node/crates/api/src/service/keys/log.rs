@@ -15,7 +15,7 @@ use kuorum_store::mvcc::revision::{ChangeId, Revision};
 use kuorum_store::storage::StorageError;
 
 use super::bursts::{LogPage, Write};
-use super::moment::present;
+use super::moment::{present, uncertainty_ms};
 use super::steps::{self, ScanProgress, SteppedScan};
 use super::{limit_of, visible_below};
 use crate::service::caller::Caller;
@@ -41,8 +41,16 @@ pub(crate) async fn log(node: Arc<Node>, caller: Arc<Caller>, request: LogReques
         position: ChangeLogPosition { next: Some(ChangeId::end_of(newest)), compacted: Revision(0) },
         revision: None,
     };
-    let LogScan { page, position, .. } = steps::run(&node, &caller, scan).await?;
-    let (entries, cut) = node.pools.medium.run(JobOwner::of(&node, &caller), move || page.finish(limit)).await?;
+    let LogScan { page, position, timeline, .. } = steps::run(&node, &caller, scan).await?;
+    let group = move || {
+        let (mut entries, cut) = page.finish(limit);
+        for entry in &mut entries {
+            let first = Revision(entry.first_revision);
+            entry.uncertainty_ms = timeline.with_times(present, |times| uncertainty_ms(times, first));
+        }
+        (entries, cut)
+    };
+    let (entries, cut) = node.pools.medium.run(JobOwner::of(&node, &caller), group).await?;
     let next_revision = cut.or(position.next.map(|next| next.main.0)).unwrap_or(0);
     permit.confirm(&node).map(|()| LogResponse {
         entries,

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use kuorum_base::clock::unix_ms;
 use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::{MomentRequest, MomentResponse};
-use kuorum_state::policy::timeline::{Present, ResolvedTime};
+use kuorum_state::policy::timeline::{Present, ResolvedTime, RevisionTimes};
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::query::BadRevision;
 use kuorum_store::mvcc::revision::Revision;
 
+use super::bursts::CERTAIN_MS_MAX;
 use crate::service::caller::Caller;
 use crate::service::{Node, Result};
 
@@ -34,6 +35,7 @@ pub(crate) async fn moment(node: Arc<Node>, _: Arc<Caller>, request: MomentReque
         MomentResponse {
             revision: revision.unwrap_or_default().0,
             at_ms: revision.and_then(|revision| times.time_of(revision)).unwrap_or(0),
+            uncertainty_ms: revision.map_or(0, |revision| uncertainty_ms(times, revision)),
             uncertain_revision: uncertain.unwrap_or_default().0,
             compact_revision: compacted.0.max(0),
             oldest_ms: times.first_time_from(compacted),
@@ -42,6 +44,32 @@ pub(crate) async fn moment(node: Arc<Node>, _: Arc<Caller>, request: MomentReque
             keeps_history: compacted.0 <= 0 && !compacts_by_itself,
         }
     }))
+}
+
+/// How long before its known time a revision may have been written. 0 if that time is certain, or if there is none.
+pub(super) fn uncertainty_ms(times: &RevisionTimes<'_>, revision: Revision) -> u64 {
+    let Some(known_ms) = times.time_of(revision) else { return 0 };
+    let may_exist_at = |at_ms| {
+        let resolved = times.resolve(at_ms);
+        resolved.revision.max(resolved.uncertain) >= Some(revision)
+    };
+
+    let mut possible_ms = known_ms.saturating_sub(CERTAIN_MS_MAX);
+    if !may_exist_at(possible_ms) {
+        return 0;
+    }
+
+    // A binary search for the last time at which the revision did not exist.
+    let mut absent_ms = 0;
+    while absent_ms + 1 < possible_ms {
+        let middle_ms = u64::midpoint(absent_ms, possible_ms);
+        if may_exist_at(middle_ms) {
+            possible_ms = middle_ms;
+        } else {
+            absent_ms = middle_ms;
+        }
+    }
+    known_ms - absent_ms
 }
 
 /// Call it after a read barrier.

@@ -85,6 +85,7 @@ async fn backups_are_read_at_a_moment_and_never_at_an_earlier_one() {
     let nearest = format!("the nearest that can be restored is revision {second}");
     assert_refused(&get(&target.dir, &["--revision", &(second + 1).to_string()]), &nearest);
     assert_refused(&get(&target.dir, &["--time", &quiet_time().await]), &nearest);
+    assert_refused(&get(&target.dir, &["--time", &quiet_time().await]), "nothing was written since, leave out --time");
     assert_refused(&get(&target.dir, &["--revision", &(second + 1).to_string()]), "`kuorum backup now` adds them");
     let full = entries(&target.dir).into_iter().find(|path| text(path).ends_with("-full")).unwrap();
     assert_refused(&get(&full, &[]), "is a single backup: name the directory of all backups");

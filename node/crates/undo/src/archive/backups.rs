@@ -315,6 +315,11 @@ impl Listing {
                 (Err(_), Some(cluster)) if self.inventory.items.is_empty() => {
                     format!("no backup is of cluster {cluster:x}")
                 }
+                // A quiet store has no backup of later times.
+                (Err(refusal), _) if self.ends_before(moment) && matches!(moment, Moment::Time(_)) => format!(
+                    "{refusal}; if nothing was written since, leave out --time to read that state; if there are \
+                     newer writes and the cluster still runs, `kuorum backup now` adds them"
+                ),
                 (Err(refusal), _) if self.ends_before(moment) => {
                     format!(
                         "{refusal}, which lacks the later writes; if the cluster still runs, `kuorum backup now` adds \

@@ -2,7 +2,7 @@
 //!
 //! `reading` has `list`, `get` and `diff`, `restoring` the plans and modes of `restore`, and `refusals` bad flags and missing
 //! permissions. `random` restores among racing writers and faults. It holds the command at a `gate`, and checks the `ledger`.
-//! `rows` undoes the rows of `log`, also from backups.
+//! `rows` undoes the rows of `log`, also from backups. `several_rows` undoes one after the other.
 
 mod gate;
 mod ledger;
@@ -11,6 +11,7 @@ mod reading;
 mod refusals;
 mod restoring;
 mod rows;
+mod several_rows;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

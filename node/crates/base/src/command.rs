@@ -6,9 +6,12 @@
 
 #[cfg(any(test, feature = "testing"))]
 mod examples;
+mod restoring;
 
 use std::borrow::Cow;
 use std::fmt;
+
+pub use self::restoring::{BackupSource, ClusterRestore, Keys, KeysRestore, PastPoint, WriteKinds, key_argument};
 
 /// Paths and URLs are texts, since most come from another member's report.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -53,6 +56,14 @@ pub enum Command<'a> {
     KeysDiff {
         from: &'a str,
     },
+    /// `source` has the words that name backups.
+    KeysLog {
+        keys: Keys<'a>,
+        is_deletes_only: bool,
+        source: &'a [String],
+    },
+    KeysRestore(KeysRestore<'a>),
+    ClusterRestore(ClusterRestore<'a>),
     MemberRebuild {
         flags: &'a [String],
     },
@@ -178,6 +189,11 @@ impl Command<'_> {
                 Line::of("kuorum snapshot salvage").path(file).flag("data-dir", data_dir).optional("wal-dir", wal_dir)
             }
             Self::KeysDiff { from } => Line::of("kuorum keys diff --all").flag("from", from),
+            Self::KeysLog { keys, is_deletes_only, source } => {
+                Line::of("kuorum keys log").keys(keys).switch("--deletes", is_deletes_only).words(source)
+            }
+            Self::KeysRestore(restore) => restore.line(),
+            Self::ClusterRestore(restore) => restore.line(),
             Self::MemberRebuild { flags } => Line::of("kuorum member rebuild").words(flags),
             Self::MemberReplace { old, name, peer_url } => {
                 Line::of("kuorum member replace").word(&hex(old)).flag("with", format!("{name}={peer_url}"))
@@ -280,6 +296,10 @@ impl Line {
         self.raw(" ").raw(&flag(name, value.as_ref()))
     }
 
+    fn switch(self, switch: &'static str, is_on: bool) -> Self {
+        if is_on { self.word(switch) } else { self }
+    }
+
     fn optional(self, name: &'static str, value: Option<impl AsRef<str>>) -> Self {
         value.into_iter().fold(self, |line, value| line.flag(name, value))
     }
@@ -294,7 +314,8 @@ pub fn flag(name: &str, value: &str) -> String {
 /// out.
 pub fn shell_word(word: &str) -> Cow<'_, str> {
     let is_plain = |character: char| character.is_ascii_alphanumeric() || "_-+=:,./@%".contains(character);
-    match !word.is_empty() && word.chars().all(is_plain) {
+    // zsh expands a leading `=`.
+    match !word.is_empty() && !word.starts_with('=') && word.chars().all(is_plain) {
         true => word.into(),
         false => format!("'{}'", word.replace('\'', r"'\''").replace('`', r#"'"$(printf '\140')"'"#)).into(),
     }

@@ -6,13 +6,13 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use kuorum_api::service::keys::source_flags::plugin_flags;
 use kuorum_backup::backup::{self, Inventory};
 use kuorum_base::command::Command;
 use kuorum_client::backups::{self, MemberBackupLists};
-use kuorum_plugin_host::NoticeFormat;
 use kuorum_policy_file::builtin;
 use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
-use kuorum_proto::kuorum::v1::{Backup, BackupListResponse, PluginInspectRequest, PluginLimits, PluginRevision};
+use kuorum_proto::kuorum::v1::{Backup, BackupListResponse, PluginInspectRequest, PluginRevision};
 
 use super::arguments::Moment;
 use super::cluster::Cluster;
@@ -183,7 +183,9 @@ fn hint(
     let mut flags = match target.plugin.as_str() {
         "" => vec![("--from", target.directory.clone())],
         name => match inspect(name) {
-            Some(revision) => plugin_flags(name, revision),
+            Some(revision) if builtin::find(&revision.source).is_ok() => plugin_flags(name, revision),
+            // A built-in plugin of another release must be exported too.
+            Some(revision) => plugin_flags(name, PluginRevision { source: String::new(), ..revision }),
             None => return BackupsHint::Unknown,
         },
     };
@@ -206,42 +208,10 @@ fn hint(
     })
 }
 
-/// The flags that run a loaded plugin locally, each with its value.
-fn plugin_flags(name: &str, revision: PluginRevision) -> Vec<(&'static str, String)> {
-    let PluginRevision { source, config, outside, limits, .. } = revision;
-    let is_builtin = source.starts_with(builtin::SCHEME) && builtin::find(&source).is_ok();
-    // `kuorum plugin export NAME --config-out NAME.json` writes both files.
-    let mut flags = vec![("--from", if is_builtin { source } else { format!("{name}.wasm") })];
-    // The configuration of a built-in plugin has no field for a secret. That of another plugin may have one.
-    match serde_json::from_str::<serde_json::Value>(&config) {
-        Ok(config) if config.as_object().is_some_and(serde_json::Map::is_empty) => {}
-        Ok(config) if is_builtin => flags.push(("--config-json", config.to_string())),
-        Ok(_) => flags.push(("--config", format!("{name}.json"))),
-        // Members accept only JSON, so it is empty.
-        Err(_) => {}
-    }
-    let outside = outside.unwrap_or_default();
-    let mut needs_credentials = false;
-    // Reading needs no receiver of notices, and the path of one may be a secret.
-    for grant in outside.http.iter().filter(|grant| NoticeFormat::of(grant).is_none()) {
-        flags.push(("--http", format!("{}={}", grant.name, grant.url)));
-        if !grant.credentials.is_empty() {
-            flags.push(("--credentials", format!("{}={}", grant.name, grant.credentials)));
-            needs_credentials = true;
-        }
-    }
-    flags.extend(needs_credentials.then(|| ("--credentials-file", "FILE".to_owned())));
-    flags.extend(outside.files.iter().map(|grant| ("--files", format!("{}=DIR", grant.name))));
-    let PluginLimits { fuel, memory_bytes, deadline_ms } = limits.unwrap_or_default();
-    let limits = [("--fuel", fuel), ("--memory-bytes", memory_bytes), ("--deadline-ms", deadline_ms)];
-    flags.extend(limits.into_iter().filter(|(_, limit)| *limit > 0).map(|(flag, limit)| (flag, limit.to_string())));
-    flags
-}
-
 #[cfg(test)]
 mod tests {
     use anyhow::anyhow;
-    use kuorum_proto::kuorum::v1::{BackupTail, BackupTarget, PluginHttpGrant, PluginOutside};
+    use kuorum_proto::kuorum::v1::{BackupTail, BackupTarget, PluginHttpGrant, PluginLimits, PluginOutside};
 
     use super::*;
 

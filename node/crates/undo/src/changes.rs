@@ -12,6 +12,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::Bytes;
 use kuorum_api::service::keys::bursts::Write;
+use kuorum_base::command::WriteKinds;
 use kuorum_base::progress::Progress;
 use kuorum_client::output::key_text;
 use kuorum_proto::etcdserverpb::WatchCreateRequest;
@@ -23,6 +24,7 @@ use kuorum_store::mvcc::change_log::KeyChange;
 use kuorum_store::mvcc::record;
 use kuorum_store::mvcc::revision::{ChangeId, Revision};
 use prost::Message as _;
+use sha2::{Digest as _, Sha256};
 
 use super::archive::{HistoryPart, HistorySink};
 use super::arguments::Selection;
@@ -33,8 +35,6 @@ use super::source::{BeforeHistory, revisions_text};
 use super::spool::SpoolWriter;
 use super::watch::{self, Reading};
 
-/// The mod revision of a [`Change`] whose key was deleted after the span. No key has it.
-const DELETED_LATER: i64 = -1;
 const SORT_FAILED: &str = "the changes can't be sorted; name a directory with more space by --work-dir";
 
 /// The writes to undo: those of the revisions after `after`, up to `through`.
@@ -42,14 +42,7 @@ const SORT_FAILED: &str = "the changes can't be sorted; name a directory with mo
 pub(super) struct Span {
     pub(super) after: i64,
     pub(super) through: i64,
-    pub(super) kinds: Kinds,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Kinds {
-    Both,
-    Deletes,
-    Puts,
+    pub(super) kinds: WriteKinds,
 }
 
 /// A key that the span has changed.
@@ -57,9 +50,28 @@ pub(super) enum Kinds {
 pub(super) struct Change {
     #[prost(bytes = "bytes", tag = "1")]
     pub(super) key: Bytes,
-    /// The mod revision that the key has if nothing has changed it again. 0 if it is missing then.
+    /// The mod revision that the span has left. 0 if it has left the key missing.
     #[prost(int64, tag = "2")]
-    pub(super) mod_revision: i64,
+    mod_revision: i64,
+    /// The digest of the value that the span has left. Empty in the copies of release 0.4.0.
+    #[prost(bytes = "vec", tag = "3")]
+    digest: Vec<u8>,
+    #[prost(bool, tag = "4")]
+    pub(super) is_deleted_later: bool,
+}
+
+impl Change {
+    /// Whether the key is as the span has left it. It may have been written since, as by the undo of a later row.
+    pub(super) fn has_left(&self, live: Option<&KeyValue>) -> bool {
+        match live {
+            Some(live) => live.mod_revision == self.mod_revision || digest(&live.value) == self.digest,
+            None => self.mod_revision == 0,
+        }
+    }
+}
+
+fn digest(value: &[u8]) -> Vec<u8> {
+    Sha256::digest(value).to_vec()
 }
 
 impl Keyed for Change {
@@ -78,6 +90,9 @@ struct KeyWrite {
     /// The version that it has replaced. Not read for a delete after the span.
     #[prost(message, optional, tag = "3")]
     previous: Option<KeyValue>,
+    /// The digest of the value of a put.
+    #[prost(bytes = "vec", tag = "4")]
+    digest: Vec<u8>,
 }
 
 /// Collects the writes of a span, from backups and from the live history.
@@ -97,16 +112,16 @@ impl Span {
     /// Words such as `the deletes of revisions 4 to 9`.
     pub(super) fn text(self) -> String {
         let noun = match self.kinds {
-            Kinds::Both => "writes",
-            Kinds::Deletes => "deletes",
-            Kinds::Puts => "puts",
+            WriteKinds::Both => "writes",
+            WriteKinds::Deletes => "deletes",
+            WriteKinds::Puts => "puts",
         };
         format!("the {noun} of {}", revisions_text(self.after + 1, self.through))
     }
 
-    /// A key that is put has a mod revision, which shows any later write. A missing key does not.
+    /// The plan names the keys that return although somebody has deleted them again.
     pub(super) fn needs_later_deletes(self) -> bool {
-        self.kinds != Kinds::Puts
+        self.kinds != WriteKinds::Puts
     }
 }
 
@@ -127,9 +142,9 @@ impl ChangeSorter {
                 bail!("--through {through} is after the plan, which is of revision {current}");
             }
             let filter = match kinds {
-                Kinds::Both => None,
-                Kinds::Deletes => Some(FilterType::Noput),
-                Kinds::Puts => Some(FilterType::Nodelete),
+                WriteKinds::Both => None,
+                WriteKinds::Deletes => Some(FilterType::Noput),
+                WriteKinds::Puts => Some(FilterType::Nodelete),
             };
             let mut progress = Progress::of_items("reading the changes", 0);
             let request = WatchCreateRequest { prev_kv: true, ..request(self.read_to, filter) };
@@ -186,7 +201,7 @@ impl ChangeSorter {
             let key = record::unescape(record::split_kv_key(sort_key).context(SORT_FAILED)?.0);
             close(open.take_if(|writes| writes.change.key != key))?;
             let write = KeyWrite::decode(encoded).context(SORT_FAILED)?;
-            open.get_or_insert_with(|| KeyWrites::new(key.into(), &write, self.span)).add(write, self.span);
+            open.get_or_insert_with(|| KeyWrites::new(key.into())).add(write, self.span);
         }
         close(open)?;
         let interleaved = interleaved.text().map(|names| {
@@ -206,7 +221,8 @@ impl ChangeSorter {
         if kv.mod_revision <= self.span.through && event.prev_kv.is_none() && (is_delete || kv.version > 1) {
             return Err(BeforeHistory.into());
         }
-        self.add(&kv.key, &KeyWrite { revision: kv.mod_revision, is_delete, previous: event.prev_kv })
+        let digest = if is_delete { Vec::new() } else { digest(&kv.value) };
+        self.add(&kv.key, &KeyWrite { revision: kv.mod_revision, is_delete, previous: event.prev_kv, digest })
     }
 
     fn add(&mut self, key: &[u8], write: &KeyWrite) -> Result<()> {
@@ -220,7 +236,7 @@ impl ChangeSorter {
         self.gap_warning.get_or_insert_with(|| {
             format!(
                 "neither the source nor the live history has {}. A key that was created and deleted again by then \
-                 returns too. `kuorum backup now` adds the newest writes to the backups",
+                 returns without a warning. `kuorum backup now` adds the newest writes to the backups",
                 revisions_text(self.read_to + 1, revision)
             )
         });
@@ -243,14 +259,24 @@ impl HistorySink for ChangeSorter {
         let Span { through, kinds, .. } = self.span;
         part.visit(&mut |Write { revision, key, change }| {
             let is_delete = change == KeyChange::Deleted;
-            let is_wanted =
-                if is_delete { kinds != Kinds::Puts } else { kinds != Kinds::Deletes && revision.0 <= through };
+            let is_wanted = if is_delete {
+                kinds != WriteKinds::Puts
+            } else {
+                kinds != WriteKinds::Deletes && revision.0 <= through
+            };
             if !is_wanted || !self.keys.contains(key) {
                 return Ok(());
             }
-            let previous = (revision.0 <= through).then(|| part.store.get_at(key, Revision(revision.0 - 1)));
-            let previous = previous.transpose().map_err(|error| anyhow!("the scratch store: {error}"))?.flatten();
-            self.add(key, &KeyWrite { revision: revision.0, is_delete, previous })
+
+            let version_at = |at| part.store.get_at(key, at).map_err(|error| anyhow!("the scratch store: {error}"));
+            let mut write = KeyWrite { revision: revision.0, is_delete, previous: None, digest: Vec::new() };
+            if revision.0 <= through {
+                write.previous = version_at(Revision(revision.0 - 1))?;
+            }
+            if !is_delete && let Some(written) = version_at(revision)? {
+                write.digest = digest(&written.value);
+            }
+            self.add(key, &write)
         })?;
         self.read_to = part.through;
         Ok(())
@@ -267,19 +293,22 @@ struct KeyWrites {
 }
 
 impl KeyWrites {
-    fn new(key: Bytes, newest: &KeyWrite, span: Span) -> Self {
-        let mod_revision = match newest {
-            _ if newest.revision > span.through => DELETED_LATER,
-            KeyWrite { is_delete: true, .. } => 0,
-            KeyWrite { revision, .. } => *revision,
-        };
-        Self { change: Change { key, mod_revision }, oldest: None, is_interleaved: false }
+    fn new(key: Bytes) -> Self {
+        Self { change: Change { key, ..Change::default() }, oldest: None, is_interleaved: false }
     }
 
     fn add(&mut self, write: KeyWrite, span: Span) {
         if write.revision > span.through {
+            self.change.is_deleted_later = true;
             return;
         }
+
+        let is_last_of_span = self.oldest.is_none();
+        if is_last_of_span && !write.is_delete {
+            self.change.mod_revision = write.revision;
+            self.change.digest.clone_from(&write.digest);
+        }
+
         let precedes = |newer: &KeyWrite| match &newer.previous {
             // A watch that was resumed has repeated it.
             _ if newer.revision == write.revision => true,

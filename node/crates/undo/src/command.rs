@@ -4,10 +4,7 @@
 use std::ffi::OsString;
 use std::fmt;
 
-use kuorum_base::command::Command;
-use kuorum_base::hex;
-use kuorum_base::logging::escaped;
-use kuorum_client::output::key_text;
+use kuorum_base::command::{Command, key_argument};
 
 use super::arguments::Selection;
 
@@ -68,7 +65,7 @@ impl CommandLine {
 
     /// Keeps only the flags that reach the cluster and the source, and the output format.
     fn source_and_connection(&self) -> Self {
-        const DROPPED: [&str; 20] = [
+        const DROPPED: [&str; 21] = [
             "--prefix",
             "--all",
             "--namespace",
@@ -81,6 +78,7 @@ impl CommandLine {
             "--through",
             "--deletes",
             "--puts",
+            "--keep-new",
             "--overwrite",
             "--delete-new",
             "--to-prefix",
@@ -93,13 +91,17 @@ impl CommandLine {
         Self { key: None, ..self.without(&DROPPED).without(&["--limit"]) }
     }
 
+    /// The words that reach the cluster and the source.
+    pub(super) fn source_words(&self) -> Vec<String> {
+        self.source_and_connection().without(&["--output"]).arguments()
+    }
+
     /// Names keys, in a line that names none.
     pub(super) fn about(&self, keys: &Selection) -> Self {
-        let text = |key: &[u8]| printable_key(&key_text(key));
         match keys {
-            Selection::Key(key) => Self { key: Some(text(key)), ..self.clone() },
+            Selection::Key(key) => Self { key: Some(key_argument(key)), ..self.clone() },
             Selection::Prefix { prefix, .. } if prefix.is_empty() => self.with_switch("--all"),
-            Selection::Prefix { prefix, .. } => self.with("--prefix", text(prefix)),
+            Selection::Prefix { prefix, .. } => self.with("--prefix", key_argument(prefix)),
         }
     }
 
@@ -180,12 +182,9 @@ fn name_of(flag: &str) -> &str {
     flag.split_once('=').map_or(flag, |(name, _)| name)
 }
 
-/// Spells a key argument in hex if a terminal would not show it as it is, or if it could be taken for a flag.
+/// Like [`key_argument`], for a key as the user has typed it.
 fn printable_key(argument: &str) -> String {
-    match escaped(argument) == argument && !argument.starts_with('-') {
-        true => argument.to_owned(),
-        false => format!("hex:{}", hex(argument.as_bytes())),
-    }
+    if argument.starts_with("hex:") { argument.to_owned() } else { key_argument(argument.as_bytes()) }
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ mod cursor;
 mod deletions;
 mod interrupt;
 mod journal;
+mod kept_keys;
 mod kubernetes;
 mod log;
 mod origin;

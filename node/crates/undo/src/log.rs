@@ -12,6 +12,7 @@ use anyhow::{Result, anyhow};
 use clap::Args;
 use kuorum_api::service::keys::bursts::Kind;
 use kuorum_base::clock::date;
+use kuorum_base::command::{Command, Keys, KeysRestore, PastPoint, WriteKinds};
 use kuorum_client::access::ClusterFlags;
 use kuorum_client::output::{self, OutputFormat, key_text};
 use kuorum_client::units::positive;
@@ -24,6 +25,11 @@ use super::arguments::{self, KeyFlags, Moment, Selection};
 use super::cluster::Cluster;
 use super::command::CommandLine;
 use super::source::{Warnings, is_unimplemented};
+
+const SEVERAL_ROWS: &str = "Undo several rows one by one, the newest first. For one plan, give their lowest \
+    --revision, their highest --through, a --prefix that has all, and --keep-new. If the rows differ in kind, leave \
+    out --puts and --deletes.";
+const UNCERTAIN_ROWS: &str = "An uncertain row was written somewhere between its two times. Its revisions are exact.";
 
 #[derive(Args, Debug)]
 pub(crate) struct LogArgs {
@@ -132,23 +138,27 @@ fn keep_newest(entries: &mut Vec<LogEntry>, limit: usize) -> bool {
 impl Log {
     /// `None` for keys with a lease, which no restore writes.
     fn command(&self, keys: &Selection, entry: &LogEntry) -> Option<String> {
-        let kind = match Kind::of(entry) {
+        let kinds = match Kind::of(entry) {
             Kind::Leased => return None,
-            Kind::Deletes => Some("--deletes"),
-            Kind::Puts => Some("--puts"),
-            Kind::Both => None,
+            Kind::Deletes => WriteKinds::Deletes,
+            Kind::Puts => WriteKinds::Puts,
+            Kind::Both => WriteKinds::Both,
         };
         let keys = match keys {
             Selection::Prefix { .. } if entry.created + entry.changed + entry.deleted > 1 => {
-                Selection::prefix(entry.common_prefix.clone())
+                Keys::Below(&entry.common_prefix)
             }
-            Selection::Key(_) | Selection::Prefix { .. } => Selection::Key(entry.common_prefix.clone()),
+            Selection::Key(_) | Selection::Prefix { .. } => Keys::One(&entry.common_prefix),
         };
-        let restore = self.line.without(&["--output"]).derived("restore", |line| {
-            let line = kind.into_iter().fold(line.about(&keys), |line, kind| line.with_switch(kind));
-            line.with("--revision", entry.first_revision - 1).with("--through", entry.last_revision)
-        });
-        Some(restore.to_string())
+        let restore = KeysRestore {
+            keys,
+            point: PastPoint::Revision(entry.first_revision - 1),
+            through: Some((entry.last_revision, kinds)),
+            overwrites: false,
+            deletes_new: false,
+            rest: &self.line.source_words(),
+        };
+        Some(Command::KeysRestore(restore).to_string())
     }
 
     fn print(&self, query: &Query) {
@@ -175,9 +185,10 @@ impl Log {
             output::line("Each command prints the plan that undoes its row.");
         }
         if entries.len() > 1 {
-            output::line(
-                "For several rows, give their lowest --revision, their highest --through, and a --prefix that has all.",
-            );
+            output::line(SEVERAL_ROWS);
+        }
+        if entries.iter().any(|entry| entry.uncertainty_ms > 0) {
+            output::line(UNCERTAIN_ROWS);
         }
         output::line(&self.end.text);
         output::warn(&self.warnings);
@@ -191,6 +202,8 @@ impl Log {
                 "last_revision": entry.last_revision,
                 "first_time": time(entry.first_ms),
                 "last_time": time(entry.last_ms),
+                "earliest_time": time(earliest_ms(entry)),
+                "uncertain": entry.uncertainty_ms > 0,
                 "created": entry.created,
                 "changed": entry.changed,
                 "deleted": entry.deleted,
@@ -213,16 +226,25 @@ impl Log {
     }
 }
 
+/// The earliest time at which a row may have begun. 0 if it is unknown.
+fn earliest_ms(entry: &LogEntry) -> u64 {
+    entry.first_ms.saturating_sub(entry.uncertainty_ms)
+}
+
 fn row(entry: &LogEntry) -> Vec<String> {
-    let [first, last] = [entry.first_ms, entry.last_ms].map(|at_ms| match at_ms {
+    let [first, last] = [earliest_ms(entry), entry.last_ms].map(|at_ms| match at_ms {
         0 => "unknown".to_owned(),
         _ => date::text(at_ms),
     });
-    let until = match (first.split_once('T'), last.split_once('T')) {
+    let mut until = match (first.split_once('T'), last.split_once('T')) {
         _ if first == last => String::new(),
         (Some((first_day, _)), Some((day, time))) if first_day == day => time.to_owned(),
         _ => last.clone(),
     };
+    if entry.uncertainty_ms > 0 {
+        until += " (uncertain)";
+    }
+
     let LogEntry { created, changed, deleted, .. } = *entry;
     let keys = format!("{}{}", key_text(&entry.common_prefix), if created + changed + deleted > 1 { "*" } else { "" });
     vec![first, until, revisions_text(entry), created.to_string(), changed.to_string(), deleted.to_string(), keys]

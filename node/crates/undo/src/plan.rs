@@ -25,8 +25,6 @@ pub(super) struct Mode {
 }
 
 impl Mode {
-    pub(super) const ALL: Self = Self { overwrites: true, deletes_new: true };
-
     pub(super) fn only_creates(self) -> bool {
         !self.overwrites && !self.deletes_new
     }
@@ -87,18 +85,26 @@ pub(super) fn decide(mode: Mode, key: Versions<'_>, planned_at: i64, is_deleted:
     }
 }
 
-/// Like [`decide`], for a key that a span of revisions has left at `mod_revision`, or missing if that is 0. `past` is
-/// its version from before. A later change is a conflict, unless the mode overwrites.
+/// The state of a key, compared with the end of a span of revisions that has changed it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Since {
+    AsLeft,
+    /// The span has deleted it. A later row has created it again, and the undo of that row has kept it.
+    KeptByUndo,
+    ChangedAgain,
+}
+
+/// Like [`decide`], for a key that a span of revisions has changed. `past` is its version from before. A later change
+/// is a conflict, unless the mode overwrites.
 pub(super) fn decide_change(
     mode: Mode,
-    mod_revision: i64,
+    since: Since,
     key: Versions<'_>,
     planned_at: i64,
     is_deleted: bool,
 ) -> KeyAction {
-    let has_changed_again = key.live.map_or(0, |live| live.mod_revision) != mod_revision;
-    match decide(Mode::ALL, key, planned_at, is_deleted) {
-        action if action.is_write() && has_changed_again && !mode.overwrites => KeyAction::Conflict,
+    match decide(Mode { overwrites: true, ..mode }, key, planned_at, is_deleted) {
+        action if action.is_write() && since == Since::ChangedAgain && !mode.overwrites => KeyAction::Conflict,
         action => action,
     }
 }
@@ -234,6 +240,14 @@ impl Streams<'_> {
 }
 
 impl Plan {
+    /// The steps in the order in which they are shown. Deletes come first, so that they hide behind no other key.
+    pub(super) fn listed_steps(&self) -> impl Iterator<Item = Result<Step>> {
+        let is_delete = |step: &Result<Step>| step.as_ref().is_ok_and(|step| step.action() == KeyAction::Delete);
+        let deletes = self.steps.iter().filter(move |step| step.is_err() || is_delete(step));
+        let others = self.steps.iter().filter(move |step| !is_delete(step));
+        deletes.take(usize::try_from(self.counts.delete).unwrap_or(usize::MAX)).chain(others)
+    }
+
     /// Makes a plan in a scratch directory. `copy` is the file that `streams.past` reads.
     pub(super) fn make(
         mut streams: Streams<'_>,

@@ -21,6 +21,9 @@ pub(super) struct Report<'a> {
     pub(super) plan: &'a Plan,
     pub(super) planned_at: i64,
     pub(super) is_reverse: bool,
+    pub(super) keeps_new: bool,
+    /// Whether `--yes` records keys as [kept](super::kept_keys).
+    pub(super) records_kept: bool,
     pub(super) is_over_quota: bool,
     /// Says which objects can't return from this moment, if there are any.
     pub(super) complaint: Option<String>,
@@ -40,11 +43,15 @@ impl Report<'_> {
             return self.print_json(None);
         }
         let mut printer = self.plan_lines()?;
-        if self.plan.counts.writes() == 0 {
-            printer.line("There is nothing to write.");
-        } else {
+        if self.plan.counts.writes() > 0 {
             printer.line("Nothing was written. To carry out this plan:");
             printer.line(&format!("  {}", self.command));
+        } else if self.records_kept {
+            printer.line("There is nothing to write.");
+            printer.line("To let the undo of an earlier delete replace these keys, record this row as undone:");
+            printer.line(&format!("  {}", self.command));
+        } else {
+            printer.line("There is nothing to write.");
         }
         printer.flush()
     }
@@ -104,7 +111,7 @@ impl Report<'_> {
             (Some(span), false) => format!("Undoing {}, from {}", span.text(), self.source.name()),
         };
         printer.line(&format!("{subject}, planned at revision {}:", self.planned_at));
-        for step in self.plan.steps.iter().take(self.keys_max) {
+        for step in self.plan.listed_steps().take(self.keys_max) {
             let step = step?;
             printer.line(&format!("  {:9}  {}", action_name(step.action()), key_text(&step.key)));
         }
@@ -114,10 +121,7 @@ impl Report<'_> {
             printer.line("By prefix:");
             self.groups()?.iter().for_each(|group| printer.line(&group_line(group)));
         }
-        count_lines(counts, self.takes_overwrite.then_some("--overwrite"), self.span.is_some() && !self.is_reverse)
-            .iter()
-            .chain(&self.summary)
-            .for_each(|line| printer.line(line));
+        count_lines(self).iter().chain(&self.summary).for_each(|line| printer.line(line));
         printer.flush()?;
         output::warn(&self.warnings);
         Ok(printer)
@@ -142,7 +146,7 @@ impl Report<'_> {
             "reverse": self.reverse,
         }));
         printer.open_array("keys");
-        for step in self.plan.steps.iter().take(self.keys_max) {
+        for step in self.plan.listed_steps().take(self.keys_max) {
             let step = step?;
             printer.item(&json!({ "key": key_text(&step.key), "action": action_name(step.action()) }));
         }
@@ -189,9 +193,9 @@ fn action_name(action: KeyAction) -> &'static str {
     }
 }
 
-/// `overwrite_flag` is `None` if the command has none.
-fn count_lines(counts: PlanCounts, overwrite_flag: Option<&str>, undoes_span: bool) -> Vec<String> {
-    let remedy = overwrite_flag.map(|flag| format!(", which {flag} would replace")).unwrap_or_default();
+fn count_lines(report: &Report<'_>) -> Vec<String> {
+    let undoes_span = report.span.is_some() && !report.is_reverse;
+    let remedy = if report.takes_overwrite { ", which --overwrite would replace" } else { "" };
     let PlanCounts {
         create,
         overwrite,
@@ -204,7 +208,8 @@ fn count_lines(counts: PlanCounts, overwrite_flag: Option<&str>, undoes_span: bo
         left_out,
         foreign,
         bytes,
-    } = counts;
+    } = report.plan.counts;
+    let kept = if report.keeps_new { newer } else { 0 };
     let conflict = match undoes_span {
         true => format!("changed again since: a conflict{remedy}"),
         false => "written after the plan: a conflict".to_owned(),
@@ -213,12 +218,20 @@ fn count_lines(counts: PlanCounts, overwrite_flag: Option<&str>, undoes_span: bo
         (conflicts, conflict.as_str()),
         (unchanged, "with no need for a write"),
         (differing, &format!("with another value now{remedy}")),
-        (newer, "created since"),
+        (newer - kept, "created since"),
         (leased, "with a lease"),
         (foreign, "that others have written since the plan"),
         (left_out, "of Kubernetes, left out as the warnings say"),
     ];
-    let line = |(count, why): (u64, &str)| (count > 0).then(|| format!("Skipped: {} {why}.", keys_text(count)));
-    let plan = format!("Plan: create {create}, overwrite {overwrite}, delete {delete} ({}).", size_text(bytes));
-    std::iter::once(plan).chain(untouched.into_iter().filter_map(line)).collect()
+
+    let mut lines =
+        vec![format!("Plan: create {create}, overwrite {overwrite}, delete {delete} ({}).", size_text(bytes))];
+    if kept > 0 {
+        let keys = keys_text(kept);
+        lines.push(format!("Kept: {keys} that these writes have created. To delete new keys, add --delete-new."));
+    }
+    for (count, why) in untouched.into_iter().filter(|(count, _)| *count > 0) {
+        lines.push(format!("Skipped: {} {why}.", keys_text(count)));
+    }
+    lines
 }

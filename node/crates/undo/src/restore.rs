@@ -17,7 +17,7 @@ use kuorum_store::mvcc::key_ranges::KeyRanges;
 use self::copy::{Ending, PastCopy};
 pub(super) use self::flags::RestoreArgs;
 use self::flags::Subject;
-use self::planner::Planner;
+use self::planner::{Planner, SpanFindings};
 use self::quota::Fit;
 use super::arguments::{Moment, Selection};
 use super::changes::ChangeSorter;
@@ -25,9 +25,10 @@ use super::cluster::{self, Cluster};
 use super::command::CommandLine;
 use super::deletions::Deletions;
 use super::journal::{Journal, JournalWriter};
+use super::kept_keys::KeptKeys;
 use super::kubernetes::{Review, Survey, Verdict};
 use super::plan::Plan;
-use super::printer::{Names, keys_text};
+use super::printer::keys_text;
 use super::report::Report;
 use super::resume::{self, Run};
 use super::source::{self, Source};
@@ -59,6 +60,7 @@ struct Prepared<'a> {
     deletions: Deletions<'a>,
     survey: Option<Survey>,
     verdict: Verdict,
+    kept: KeptKeys,
     fit: Fit,
     work: ScratchDir,
 }
@@ -129,7 +131,7 @@ impl<'a> Restore<'a> {
             // The remedy for the quota is a compaction.
             summary.extend(prepared.copy.keep_for_plan(is_over_quota || self.may_be_compacted()?)?);
         }
-        let Prepared { run, plan, mut copy, deletions, survey, verdict, work, .. } = prepared;
+        let Prepared { run, plan, mut copy, deletions, survey, verdict, kept, work, .. } = prepared;
         let report = Report {
             format: arguments.past.output,
             keys_max: if arguments.limit == 0 { usize::MAX } else { arguments.limit },
@@ -138,6 +140,8 @@ impl<'a> Restore<'a> {
             plan: &plan,
             planned_at: run.planned_at,
             is_reverse: arguments.reverse,
+            keeps_new: arguments.keeps_new(),
+            records_kept: !kept.is_empty(),
             is_over_quota,
             complaint: verdict.complaints.first().cloned(),
             summary,
@@ -158,6 +162,10 @@ impl<'a> Restore<'a> {
         // Nothing is half done if the first run was refused altogether.
         if outcome.failure.is_none() || (ending == Ending::Refused && !self.is_planned) {
             resume::finish(run);
+        }
+        if outcome.failure.is_none() {
+            // A reverse keeps no key, and so ends the record.
+            kept.save(run.cluster_id, &arguments.identity(&self.subject, arguments.mode()));
         }
         let printed = report.print_outcome(&outcome);
         copy.release(ending, || self.is_readable(run.revision));
@@ -201,7 +209,7 @@ impl<'a> Restore<'a> {
             _ if self.journal.is_some() => None,
             Subject::Objects(scope) => Some(Survey::of(scope, &copy.keys, cluster, arguments.pods())?),
             Subject::Keys { from, .. } => {
-                if copy.keys.is_empty() && arguments.delete_new && !arguments.reverse {
+                if copy.keys.is_empty() && arguments.delete_new && !arguments.reverse && copy.changes.is_none() {
                     warnings.push(format!("{}, so --delete-new deletes all", from.none_at(source.revision())));
                 }
                 None
@@ -227,18 +235,22 @@ impl<'a> Restore<'a> {
             deletions: &deletions,
             planned_at,
             review,
-            leased_since: Names::default(),
+            kept_before: if copy.changes.is_some() { KeptKeys::read(cluster.id()) } else { KeptKeys::default() },
+            findings: SpanFindings::default(),
         };
         let plan = planner.plan(&copy, &ranges, current, &work)?;
         let verdict = planner.review.map(|review| review.finish(source, &self.invocation.line));
         let verdict = verdict.transpose()?.unwrap_or_default();
-        warnings.extend(self.plan_warnings(&plan, run, &planner.leased_since));
+        warnings.extend(self.plan_warnings(&plan, run));
+        warnings.extend(planner.findings.warnings(run.revision));
+        let kept = planner.findings.kept;
         let fit = quota::check(cluster, &plan.counts)?;
-        Ok(Prepared { run, plan, copy, deletions, survey, verdict, fit, work })
+        Ok(Prepared { run, plan, copy, deletions, survey, verdict, kept, fit, work })
     }
 
-    fn plan_warnings(&self, plan: &Plan, run: Run, leased_since: &Names) -> impl Iterator<Item = String> {
+    fn plan_warnings(&self, plan: &Plan, run: Run) -> impl Iterator<Item = String> {
         let replaces = plan.counts.overwrite + plan.counts.delete > 0 && !self.arguments.reverse;
+        let deletes_unasked = plan.counts.delete > 0 && !self.arguments.delete_new && !self.arguments.reverse;
         let warnings = [
             self.journal.as_ref().filter(|_| plan.counts.foreign > 0).map(|journal| {
                 format!(
@@ -254,12 +266,9 @@ impl<'a> Restore<'a> {
                     run.planned_at
                 )
             }),
-            leased_since.text().map(|names| {
-                format!(
-                    "these have got a lease since, and stay: {names}. Once it has ended, a restore of the KEY at \
-                     --revision {} brings the old value back",
-                    run.revision
-                )
+            deletes_unasked.then(|| {
+                let keys = keys_text(plan.counts.delete);
+                format!("this deletes {keys} that any client has created in these revisions: --keep-new keeps them")
             }),
         ];
         warnings.into_iter().flatten()

@@ -64,7 +64,12 @@ pub(super) fn replace(run: Run, line: &CommandLine) {
 
 /// The hashes of the keys that earlier attempts of a run have seen deleted.
 pub(super) fn deleted_keys(run: Run) -> Vec<u64> {
-    let bytes = deletions_path(run).and_then(|path| fs::read(path).ok()).unwrap_or_default();
+    deletions_path(run).map(|path| read_hashes(&path)).unwrap_or_default()
+}
+
+/// Empty if the file can't be read.
+pub(super) fn read_hashes(path: &Path) -> Vec<u64> {
+    let bytes = fs::read(path).unwrap_or_default();
     bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect()
 }
 
@@ -86,8 +91,7 @@ impl DeletionLog {
 
 /// Removes the records of a run, whichever command has made them, and all files that have expired.
 pub(super) fn finish(run: Run) {
-    let entries = dir().and_then(|dir| fs::read_dir(dir).ok()).into_iter().flatten().flatten();
-    for path in entries.map(|entry| entry.path()) {
+    for path in files() {
         let is_over = match path.extension().is_some_and(|extension| extension == "json") {
             true => read(&path).is_none_or(|found| found == run),
             false => has_expired(&path).unwrap_or(false),
@@ -97,6 +101,12 @@ pub(super) fn finish(run: Run) {
             fs::remove_file(path).ok();
         }
     }
+}
+
+/// The files of all restores of this user.
+pub(super) fn files() -> impl Iterator<Item = PathBuf> {
+    let entries = dir().and_then(|dir| fs::read_dir(dir).ok()).into_iter().flatten().flatten();
+    entries.map(|entry| entry.path())
 }
 
 /// Stands for a key in these files.

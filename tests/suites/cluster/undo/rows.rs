@@ -1,6 +1,7 @@
 //! The command of a row of `kuorum keys log` undoes exactly that row, from the live history and from backups.
 
 use std::fs;
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use kuorum_proto::etcdserverpb::request_op::Request;
@@ -21,15 +22,15 @@ use super::{Pairs, Shell, compact, content, delete, keys_in, pairs, put, replace
 const ROUNDS_VARIABLE: &str = "KUORUM_UNDO_ROUNDS";
 
 /// A member that takes backups.
-struct Scene {
+pub(super) struct Scene {
     member: Member,
-    client: Client,
-    shell: Shell,
+    pub(super) client: Client,
+    pub(super) shell: Shell,
     backups: TempDir,
 }
 
 impl Scene {
-    async fn start() -> Self {
+    pub(super) async fn start() -> Self {
         let backups = tempfile::tempdir().unwrap();
         let (member, client, shell) = start(&[&format!("--backup-dir={}", backups.path().display())]).await;
         let scene = Self { member, client, shell, backups };
@@ -37,14 +38,14 @@ impl Scene {
         scene
     }
 
-    async fn back_up(&self, flags: &str) {
+    pub(super) async fn back_up(&self, flags: &str) {
         let printed =
             self.shell.run(&format!("kuorum backup now {flags} --endpoints {}", self.member.endpoint())).await;
         assert_eq!(printed.code, 0, "{printed:?}");
     }
 
     /// The rows of the live history and then, by the command that it prints, those of the backups.
-    async fn rows(&self, flags: &str) -> Vec<Value> {
+    pub(super) async fn rows(&self, flags: &str) -> Vec<Value> {
         let live = self.shell.keys(&format!("log {flags} --limit 1000 -o json")).await.json();
         let mut rows = live["entries"].as_array().unwrap().clone();
         if let Some(earlier) = live["earlier_command"].as_str() {
@@ -181,13 +182,14 @@ async fn a_key_gets_its_value_from_just_before_and_is_a_conflict_if_it_has_chang
         }
         let row = json!({ "command": command });
         let printed = undo(shell, &row, "").await;
-        assert_eq!((printed.code, keys_in(&report(&printed)["conflicts"])), (1, vec!["/a/again", "/a/revoked"]));
-        assert_eq!(content(client).await, pairs("/a/", "again=3 late=2 plain=1 put=2 twice=1"));
+        assert_eq!((printed.code, keys_in(&report(&printed)["conflicts"])), (1, vec!["/a/again"]));
+        assert!(printed.err.contains("has deleted them again: /a/revoked"), "{printed:?}");
+        assert_eq!(content(client).await, pairs("/a/", "again=3 late=2 plain=1 put=2 revoked=1 twice=1"));
         assert!(printed.err.contains("also written in between") && printed.err.contains(": /a/twice."), "{printed:?}");
         let done = undo(shell, &row, "--overwrite").await.json();
         assert_eq!(content(client).await, pairs("/a/", "again=1 late=2 plain=1 put=2 revoked=1 twice=1"));
         shell.run(done["reverse"].as_str().unwrap()).await.json();
-        assert_eq!(content(client).await, pairs("/a/", "again=3 late=2 plain=1 put=2 twice=1"));
+        assert_eq!(content(client).await, pairs("/a/", "again=3 late=2 plain=1 put=2 revoked=1 twice=1"));
     }
 }
 
@@ -200,12 +202,72 @@ async fn a_request_that_puts_and_deletes_is_one_row_and_is_undone_whole() {
     let mistaken = content(&client).await;
     let log = shell.keys("log --prefix /a/ -o json").await.json();
     assert_eq!(log["command"], log["entries"][0]["command"], "the largest delete");
-    let done = undo(&shell, &log["entries"][0], "").await.json();
+    let done = undo(&shell, &log["entries"][0], "--delete-new").await.json();
     assert_eq!(content(&client).await, old);
     // Without the journal, the reverse reads the span again.
     fs::remove_dir_all(shell.path("cache")).unwrap();
     shell.run(done["reverse"].as_str().unwrap()).await.json();
     assert_eq!(content(&client).await, mistaken);
+}
+
+#[tokio::test]
+async fn a_row_keeps_new_keys_and_a_plan_lists_its_deletes_first() {
+    let (_member, client, shell) = start(&[]).await;
+    let orders = |value| (0..30).map(move |number| put(format!("/a/{number}"), value));
+    client.commit(orders("good")).await;
+    client.commit([put("/a/new", "good")].into_iter().chain(orders("bad"))).await;
+    let log = shell.keys("log --prefix /a/ -o json").await.json();
+    let command = log["entries"][0]["command"].as_str().unwrap();
+
+    let asked = shell.run(&format!("{command} --delete-new")).await;
+    // The commands that release 0.4.0 has printed do the same as then.
+    let unasked = shell.run(&command.replace("--keep-new", "")).await;
+    for plan in [&asked, &unasked] {
+        assert_eq!(plan.out.lines().nth(1), Some("  delete     /a/new"), "{plan:?}");
+    }
+    assert!(unasked.err.contains("this deletes 1 key") && !asked.err.contains("warning"), "{unasked:?} {asked:?}");
+
+    let done = shell.run(&format!("{command} --yes")).await;
+    assert!(done.code == 0 && done.out.contains("Kept: 1 key") && done.out.contains("add --delete-new"), "{done:?}");
+    assert_eq!(Vec::from_iter(content(&client).await.into_values()), ["good"; 31]);
+}
+
+#[tokio::test]
+async fn after_a_restart_the_range_of_a_row_has_its_true_time() {
+    let mut scene = Scene::start().await;
+    replace_all(&scene.client, &pairs("/a/", "1=v 2=v")).await;
+    scene.back_up("").await;
+    let before_ms = UNIX_EPOCH.elapsed().unwrap().as_millis();
+    scene.client.commit([delete("/a/", "/a0")]).await;
+    scene.member.kill();
+    let after_ms = UNIX_EPOCH.elapsed().unwrap().as_millis();
+
+    // An error of a second would count as certain.
+    tokio::time::sleep(Duration::from_millis(2_100)).await;
+    scene.member.start_ready().await;
+    scene.back_up("").await;
+
+    let has_true_time = |log: &Value| {
+        let [earliest_ms, latest_ms] = ["earliest_time", "first_time"].map(|name| unix_ms_of(&log["entries"][0][name]));
+        earliest_ms <= after_ms && before_ms <= latest_ms
+    };
+    for keys in ["--all", "/a/1"] {
+        let log = scene.shell.keys(&format!("log {keys} --deletes -o json")).await.json();
+        assert!(has_true_time(&log) && log["entries"][0]["uncertain"] == true, "{log}");
+    }
+    let table = scene.shell.keys("log --all --deletes").await.out;
+    assert!(table.contains("Z (uncertain)"), "{table}");
+
+    let from = scene.backups.path().display();
+    let log = scene.shell.keys(&format!("log --all --deletes --from {from} -o json")).await.json();
+    assert!(has_true_time(&log), "{log}");
+}
+
+/// 0 for `null`.
+fn unix_ms_of(time: &Value) -> u128 {
+    let Some(time) = time.as_str() else { return 0 };
+    let printed = std::process::Command::new("date").args(["-d", time, "+%s%3N"]).output().unwrap();
+    String::from_utf8(printed.stdout).unwrap().trim().parse().unwrap()
 }
 
 #[tokio::test]

@@ -10,6 +10,7 @@ mod history;
 mod log;
 mod moment;
 mod search;
+pub mod source_flags;
 mod steps;
 
 use bytes::Bytes;

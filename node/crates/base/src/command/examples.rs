@@ -1,6 +1,8 @@
 //! A value of each [`Command`], for the tests that give them to real parsers.
 
-use super::{BackupAction, Command, PluginAction};
+use super::{
+    BackupAction, BackupSource, ClusterRestore, Command, Keys, KeysRestore, PastPoint, PluginAction, WriteKinds,
+};
 
 /// It needs every kind of quoting.
 const PATH: &str = "/it's a `dir`/$x";
@@ -23,6 +25,7 @@ impl Command<'_> {
         let is_local = matches!(
             self,
             Self::Server { .. }
+                | Self::ClusterRestore(_)
                 | Self::CheckDisk { .. }
                 | Self::BackupVerify { .. }
                 | Self::Salvage { .. }
@@ -69,7 +72,21 @@ fn successor<'a>(
         },
         Command::BackupVerify { .. } => Command::Salvage { file: "a b.db", data_dir: PATH, wal_dir: Some(PATH) },
         Command::Salvage { .. } => Command::KeysDiff { from: PATH },
-        Command::KeysDiff { .. } => Command::MemberRebuild { flags },
+        Command::KeysDiff { .. } => Command::KeysLog { keys: Keys::One(b"-\xff"), is_deletes_only: true, source: &[] },
+        Command::KeysLog { .. } => Command::KeysRestore(KeysRestore {
+            keys: Keys::Below(PATH.as_bytes()),
+            point: PastPoint::Revision(1),
+            through: Some((7, WriteKinds::Puts)),
+            overwrites: true,
+            deletes_new: false,
+            rest: &[],
+        }),
+        Command::KeysRestore(_) => Command::ClusterRestore(ClusterRestore {
+            source: BackupSource::Plugin { component: "builtin:backup-s3" },
+            is_encrypted: true,
+            point: Some(PastPoint::Time("2026-12-24T18:00:00.000Z")),
+        }),
+        Command::ClusterRestore(_) => Command::MemberRebuild { flags },
         Command::MemberRebuild { .. } => Command::MemberReplace { old: u64::MAX, name: "it's", peer_url: URL },
         Command::MemberReplace { .. } => Command::Retyped { path: ["keys", "log"], arguments },
         Command::Retyped { .. } => Command::MemberAdd { name: "a b", peer_urls, is_learner: true },

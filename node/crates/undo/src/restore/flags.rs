@@ -4,11 +4,12 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use clap::Args;
+use kuorum_base::command::WriteKinds;
 use kuorum_client::output;
 use kuorum_client::usage::{self, UsageError};
 
 use crate::arguments::{self, KeyFlags, Moment, PastFlags, Selection};
-use crate::changes::{Kinds, Span};
+use crate::changes::Span;
 use crate::kubernetes::{self, PodChoice, Scope, ScopeKind};
 use crate::plan::Mode;
 
@@ -29,7 +30,8 @@ pub(crate) struct RestoreArgs {
     #[arg(long, value_name = "PREFIX", value_parser = |text: &str| usage::prefix("--kubernetes-prefix", text))]
     kubernetes_prefix: Option<Bytes>,
     /// Undo only the writes after --revision, up to this revision, as in a row of `kuorum keys log`. The keys get their
-    /// values from just before, and those that were created are deleted. A key that has changed again is a conflict.
+    /// values from just before. Those that were created are deleted, unless --keep-new is given. A key that is not as
+    /// these writes left it is a conflict.
     #[arg(long, value_name = "N", value_parser = arguments::revision)]
     through: Option<i64>,
     /// With --through: undo only the deletes.
@@ -38,10 +40,13 @@ pub(crate) struct RestoreArgs {
     /// With --through: undo only the puts.
     #[arg(long)]
     puts: bool,
+    /// With --through: keep the keys that these writes have created. The commands of `kuorum keys log` have it.
+    #[arg(long)]
+    keep_new: bool,
     /// Also overwrite the keys that have another value now. With --through: those that have changed again.
     #[arg(long)]
     overwrite: bool,
-    /// Also delete the keys that did not exist then.
+    /// Also delete the keys that did not exist then. It overrides --keep-new.
     #[arg(long)]
     pub(super) delete_new: bool,
     /// Write the keys with this prefix in place of --prefix.
@@ -85,7 +90,20 @@ impl RestoreArgs {
 
     /// The writes that the restore may make.
     pub(super) fn writes(&self) -> Mode {
-        if self.through.is_some() && !self.deletes { Mode::ALL } else { self.mode() }
+        if self.through.is_some() && !self.deletes {
+            return Mode { overwrites: true, deletes_new: !self.keeps_new() };
+        }
+        self.mode()
+    }
+
+    /// The writes that a reverse without a journal looks for. The undo of a delete may have replaced a kept key.
+    pub(super) fn reversed_writes(&self) -> Mode {
+        Mode { overwrites: self.overwrite || self.through.is_some(), ..self.writes() }
+    }
+
+    /// Whether the keys that a span has created stay.
+    pub(super) fn keeps_new(&self) -> bool {
+        self.keep_new && !self.delete_new
     }
 
     /// A text that tells a restore of these keys from other restores of the same revision.
@@ -101,9 +119,9 @@ impl RestoreArgs {
     pub(super) fn span(&self) -> Option<Span> {
         let Ok(Moment::Revision(after)) = self.past.moment() else { return None };
         let kinds = match (self.deletes, self.puts) {
-            (true, false) => Kinds::Deletes,
-            (false, true) => Kinds::Puts,
-            (true, true) | (false, false) => Kinds::Both,
+            (true, false) => WriteKinds::Deletes,
+            (false, true) => WriteKinds::Puts,
+            (true, true) | (false, false) => WriteKinds::Both,
         };
         self.through.map(|through| Span { after, through, kinds })
     }
@@ -158,15 +176,15 @@ impl RestoreArgs {
 
     fn check_span(&self) -> Result<(), UsageError> {
         let problem = match (self.through, self.past.moment()?) {
-            (None, _) if self.deletes || self.puts => "--deletes and --puts need --through",
+            (None, _) if self.deletes || self.puts || self.keep_new => {
+                "--deletes, --puts and --keep-new need --through"
+            }
             (None, _) => return Ok(()),
             (Some(_), Moment::Newest | Moment::Time(_)) => "--through needs --revision: `kuorum keys log` prints both",
             (Some(through), Moment::Revision(after)) if through <= after => {
                 "--through must be later than --revision, which is the last revision to keep"
             }
-            (_, _) if self.delete_new || self.to_prefix.is_some() => {
-                "--through undoes writes in their place: it takes no --delete-new or --to-prefix"
-            }
+            (_, _) if self.to_prefix.is_some() => "--through undoes writes in their place: it takes no --to-prefix",
             (_, _) if self.deletes && self.puts => "for both --deletes and --puts, leave both out",
             (_, _) => return Ok(()),
         };

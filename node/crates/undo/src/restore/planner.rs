@@ -10,13 +10,15 @@ use super::copy::PastCopy;
 use super::flags::Subject;
 use crate::arguments::Moment;
 use crate::backups_hint::BackupsHint;
+use crate::changes::Change;
 use crate::cluster::{Fields, ReadAt};
 use crate::cursor::Cursor;
 use crate::deletions::Deletions;
 use crate::journal::{self, Journal};
+use crate::kept_keys::KeptKeys;
 use crate::kubernetes::{Review, Survey};
 use crate::origin;
-use crate::plan::{self, Compared, Decision, KeyAction, Plan, Streams, Versions};
+use crate::plan::{self, Compared, Decision, KeyAction, Mode, Plan, Since, Streams, Versions};
 use crate::printer::Names;
 use crate::source::{self, Source};
 use crate::spool::Placed;
@@ -27,8 +29,42 @@ pub(super) struct Planner<'a> {
     pub(super) deletions: &'a Deletions<'a>,
     pub(super) planned_at: i64,
     pub(super) review: Option<Review<'a>>,
-    /// The keys of a span that stay only because they have a lease now.
-    pub(super) leased_since: Names,
+    /// The keys that the undos of other rows have kept.
+    pub(super) kept_before: KeptKeys,
+    pub(super) findings: SpanFindings,
+}
+
+/// The keys of a span that need more than a count in the plan.
+#[derive(Default)]
+pub(super) struct SpanFindings {
+    pub(super) kept: KeptKeys,
+    /// They stay only because they have a lease now.
+    leased_since: Names,
+    deleted_again: Names,
+    replaced: Names,
+}
+
+impl SpanFindings {
+    /// `revision` is the last one before the span.
+    pub(super) fn warnings(&self, revision: i64) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if let Some(names) = self.leased_since.text() {
+            warnings.push(format!(
+                "these have got a lease since, and stay: {names}. Once it has ended, a restore of the KEY at \
+                 --revision {revision} brings the old value back"
+            ));
+        }
+        if let Some(names) = self.deleted_again.text() {
+            warnings.push(format!(
+                "these return, although a client or the undo of a later row has deleted them again: {names}"
+            ));
+        }
+        if let Some(names) = self.replaced.text() {
+            warnings
+                .push(format!("these are overwritten, since you have undone the row that created them again: {names}"));
+        }
+        warnings
+    }
 }
 
 impl<'a> Planner<'a> {
@@ -65,8 +101,9 @@ impl<'a> Planner<'a> {
             return make(self, None);
         }
         let at_plan = Source::unread(cluster, self.planned_at, &arguments.past);
+        let has_only_created = journal.is_none() && arguments.writes().only_creates();
         match make(self, Some(&at_plan)) {
-            Err(error) if source::is_too_old(&error) && arguments.writes().only_creates() => make(self, None),
+            Err(error) if source::is_too_old(&error) && has_only_created => make(self, None),
             Err(error) if source::is_too_old(&error) => {
                 let backups = self.backups_at_plan(ranges)?;
                 make(self, Some(&backups))
@@ -98,8 +135,10 @@ impl<'a> Planner<'a> {
         let is_deleted = self.deletions.contains(key);
         let action = match (&self.restore.journal, change) {
             (Some(journal), _) => journal::decide_reverse(journal.get(key), before, versions.live, planned_at),
-            (None, _) if arguments.reverse => plan::decide_reverse(arguments.writes(), versions, before, planned_at),
-            (None, Some(change)) => plan::decide_change(mode, change.mod_revision, versions, planned_at, is_deleted),
+            (None, _) if arguments.reverse => {
+                plan::decide_reverse(arguments.reversed_writes(), versions, before, planned_at)
+            }
+            (None, Some(change)) => self.decide_change(change, versions),
             (None, None) => plan::decide(mode, versions, planned_at, is_deleted),
         };
         let action = match action {
@@ -108,10 +147,29 @@ impl<'a> Planner<'a> {
             KeyAction::Create | KeyAction::Overwrite if !self.admits(versions)? => KeyAction::LeftOut,
             action => action,
         };
-        if action == KeyAction::Leased && change.is_some() && versions.past.is_some_and(|past| past.lease == 0) {
-            self.leased_since.add(&key_text(key));
-        }
         Ok(Decision { action, stage: stage.unwrap_or_default() })
+    }
+
+    fn decide_change(&mut self, change: &Change, versions: Versions<'_>) -> KeyAction {
+        let since = match versions.live {
+            live if change.has_left(live) => Since::AsLeft,
+            Some(live) if change.has_left(None) && self.kept_before.contains(live) => Since::KeptByUndo,
+            Some(_) | None => Since::ChangedAgain,
+        };
+        let arguments = self.restore.arguments;
+        let mode = Mode { deletes_new: !arguments.keeps_new(), ..arguments.mode() };
+        let action = plan::decide_change(mode, since, versions, self.planned_at, self.deletions.contains(&change.key));
+
+        let findings = &mut self.findings;
+        let name = || key_text(&change.key);
+        match (action, versions.past, versions.live) {
+            (KeyAction::Newer, _, Some(live)) if since == Since::AsLeft => findings.kept.add(live),
+            (KeyAction::Leased, Some(past), _) if past.lease == 0 => findings.leased_since.add(&name()),
+            (KeyAction::Create, _, _) if change.is_deleted_later => findings.deleted_again.add(&name()),
+            (KeyAction::Overwrite, _, _) if since == Since::KeptByUndo => findings.replaced.add(&name()),
+            (_, _, _) => {}
+        }
+        action
     }
 
     fn admits(&mut self, versions: Versions<'_>) -> Result<bool> {

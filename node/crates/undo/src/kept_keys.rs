@@ -1,0 +1,86 @@
+//! The new keys that the undo of a row has kept.
+//!
+//! A job deletes keys, and then imports stale ones. The undo of the import keeps them, since it deletes nothing. For
+//! the undo of the delete, they would then look like somebody's later writes. So an undo records the versions that it
+//! keeps, and the undo of an earlier delete may replace exactly those.
+//!
+//! A file has a hash of 8 bytes for each version. It is beside the records of [`super::resume`], and expires like them.
+//! Without it, the keys are conflicts.
+
+use std::collections::HashSet;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use kuorum_base::files;
+use kuorum_client::output;
+use kuorum_client::scratch_dir::has_expired;
+use kuorum_proto::mvccpb::KeyValue;
+use prost::Message as _;
+
+use super::resume::{self, key_hash};
+
+const EXTENSION: &str = "kept";
+/// The most versions that are remembered. Their hashes then take 18 MiB.
+const VERSIONS_MAX: usize = 1_000_000;
+
+#[derive(Default)]
+pub(super) struct KeptKeys(HashSet<u64>);
+
+impl KeptKeys {
+    /// Reads what this user's undos have kept in a cluster.
+    pub(super) fn read(cluster_id: u64) -> Self {
+        let mut kept = Self::default();
+        for path in resume::files().filter(|path| is_of_cluster(path, cluster_id)) {
+            if has_expired(&path).unwrap_or(true) {
+                continue;
+            }
+            let room = VERSIONS_MAX - kept.0.len();
+            kept.0.extend(resume::read_hashes(&path).into_iter().take(room));
+        }
+        kept
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn contains(&self, live: &KeyValue) -> bool {
+        !self.is_empty() && self.0.contains(&version_hash(live))
+    }
+
+    pub(super) fn add(&mut self, live: &KeyValue) {
+        if self.0.len() < VERSIONS_MAX {
+            self.0.insert(version_hash(live));
+        }
+    }
+
+    /// Replaces the record of an undo. `subject` names its keys and its span.
+    pub(super) fn save(&self, cluster_id: u64, subject: &str) {
+        let name = format!("{cluster_id:x}-{:016x}.{EXTENSION}", key_hash(subject.as_bytes()));
+        let path = resume::dir().map(|dir| dir.join(name));
+        if self.is_empty() && !path.as_deref().is_some_and(Path::exists) {
+            return;
+        }
+
+        if let Err(error) = self.write(path) {
+            let effect = "so the undo of an earlier delete takes them for conflicts";
+            output::warn(&[format!("the keys that were kept can't be recorded ({error}), {effect}")]);
+        }
+    }
+
+    fn write(&self, path: Option<PathBuf>) -> io::Result<()> {
+        let path = resume::with_dir(path)?;
+        let bytes = Vec::from_iter(self.0.iter().copied().flat_map(u64::to_le_bytes));
+        files::replace(&path, &path.with_extension("tmp"), &bytes, false).map(drop)
+    }
+}
+
+fn is_of_cluster(path: &Path, cluster_id: u64) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    name.starts_with(&format!("{cluster_id:x}-")) && name.ends_with(EXTENSION)
+}
+
+/// Covers the key, the value and the revisions, so any later write changes it.
+fn version_hash(version: &KeyValue) -> u64 {
+    key_hash(&version.encode_to_vec())
+}

@@ -43,6 +43,13 @@ export function duration(ms) {
 /** A time in UTC, as the logs and commands have it. @param {WireNumber} unixMs */
 export const time = (unixMs) => `${new Date(number(unixMs)).toISOString().slice(0, 19).replace('T', ' ')} UTC`;
 
+/** The time of a write, or its range if it may have been earlier. @param {WireNumber} unixMs @param {WireNumber} uncertaintyMs */
+export function timeRange(unixMs, uncertaintyMs) {
+  if (number(uncertaintyMs) === 0) return time(unixMs);
+  const earliestMs = number(unixMs) - number(uncertaintyMs);
+  return earliestMs > 0 ? `between ${time(earliestMs)} and ${time(unixMs)}` : `${time(unixMs)} or earlier`;
+}
+
 /** @param {WireNumber} unixMs */
 export const timeOfDay = (unixMs) => time(unixMs).slice(11, 19);
 

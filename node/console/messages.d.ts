@@ -24,10 +24,11 @@ export interface Search { matches?: Match[]; next?: Base64; searched_keys?: Int6
 export interface History { events?: Event[]; next_revision?: Int64; compact_revision?: Int64 }
 export interface Moment {
   revision?: Int64; at_ms?: Int64; uncertain_revision?: Int64; compact_revision?: Int64; oldest_ms?: Int64; now_ms?: Int64;
+  uncertainty_ms?: Int64;
 }
 export interface LogEntry {
   first_revision: Int64; last_revision: Int64; first_ms?: Int64; last_ms?: Int64; created?: Int64; changed?: Int64; deleted?: Int64;
-  common_prefix?: Base64; is_leased?: boolean;
+  common_prefix?: Base64; is_leased?: boolean; uncertainty_ms?: Int64;
 }
 export interface Log { entries?: LogEntry[]; next_revision?: Int64; compact_revision?: Int64 }
 export interface KeyDifference { key: Base64; kind?: 'CREATED' | 'CHANGED' | 'DELETED'; is_leased?: boolean }
@@ -53,7 +54,7 @@ export interface Member {
 }
 export interface Status {
   health?: string; problems?: Problem[]; cluster_id: Int64; member_id: Int64; members: Member[]; now_ms: Int64;
-  policies?: { name: string; mode: string }[]; last_backup?: Backup; last_verified_backup?: Backup;
+  policies?: { name: string; mode: string }[]; last_backup?: Backup; last_verified_backup?: Backup; backups_read_ms?: Int64;
   events?: { at_ms: Int64; kind: string; text: string; sentence?: string }[];
 }
 export interface Counts { calls?: Int64; reads?: Int64; writes?: Int64; written_bytes?: Int64; errors?: Int64 }
@@ -110,12 +111,20 @@ export interface TailLine {
 export interface Backup { id: string; base?: string; revision?: Int64; taken_ms?: Int64; bytes?: Int64; verified?: boolean }
 export interface Backups {
   backups?: Backup[]; trouble?: string; loss?: string; under_way_bytes?: Int64; gaps?: { before: string; after: string }[];
-  unrestorable?: string[]; target?: { directory?: string; plugin?: string; is_encrypted?: boolean };
+  unrestorable?: string[]; target?: Target; tail?: { revision?: Int64; taken_ms?: Int64 };
+}
+export interface Target { directory?: string; flag?: string; plugin?: string; is_encrypted?: boolean }
+
+/** The request for the line of a command. */
+export interface Wanted {
+  action: 'log' | 'undo' | 'restore' | 'accept-loss'; prefix?: Base64; revision?: Int64; time?: string; through?: Int64; kinds?: string;
+  overwrites?: boolean; deletes_new?: boolean; target?: Target; plugin?: string;
 }
 
 /** The response of each call. For a stream, one of its messages. */
 export interface Responses {
   session: { session: string };
+  command: { line: string };
   'Auth/Authenticate': { token: string };
   'KV/Range': Range;
   'KV/Txn': Txn;

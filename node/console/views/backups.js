@@ -1,8 +1,8 @@
 // The restore points on a time line, and the command that restores the chosen one. The console itself restores nothing.
 
-import { call, useAction, useCall, useLoad } from '../api.js';
+import { call, useAction, useCall } from '../api.js';
 import { visible } from '../bytes.js';
-import { Command, sourceFlags } from '../command.js';
+import { Command } from '../command.js';
 import { count, number, plural, size, time } from '../format.js';
 import { href, replace } from '../route.js';
 import { Badge, Card, Empty, Failure, Notice, Table, html, sentence, whenLoaded } from '../ui.js';
@@ -10,7 +10,7 @@ import { useState } from '../vendor/hooks.js';
 
 /** @typedef {import('../messages.js').Backup} Backup */
 /** @typedef {import('../messages.js').Backups} Listing */
-/** @typedef {{ atMs: number, revision?: string }} Moment */
+/** @typedef {{ atMs: number, point?: { revision?: string, time?: string } }} Moment without a point, the newest write */
 
 /** Each listing makes the member list its target, which may be a request to S3. */
 const POLL_MS = 10_000;
@@ -35,7 +35,7 @@ export function Backups({ params, identity }) {
   const problems = status.data?.problems?.filter(({ code }) => ['backup-failed', 'backup-lost', 'backup-ahead', 'backup-old', 'backup-recipients'].includes(code));
   const draw = (/** @type {Listing} */ data) => {
     const elsewhere = visible(others.filter((member) => member.report?.backups?.last).map((member) => member.name).join(', '));
-    if (data.backups) return html`<${RestorePoints} listing=${data} backups=${data.backups} params=${params} isCluster=${members.length > 1} />`;
+    if (data.backups) return html`<${RestorePoints} listing=${data} backups=${data.backups} params=${params} />`;
     return html`<section class="card"><${Empty}>
       ${data.target ? 'There is no backup yet.' : html`${visible(identity.member)} takes no backups. Start the members with <code>--backup-to</code>.`}
       ${elsewhere && ` These members know of backups, and their consoles list them: ${elsewhere}.`}
@@ -51,8 +51,8 @@ export function Backups({ params, identity }) {
     ${whenLoaded(listing, draw)}`;
 }
 
-/** @param {{ listing: Listing, backups: Backup[], params: import('../route.js').Params, isCluster: boolean }} props */
-function RestorePoints({ listing, backups, params, isCluster }) {
+/** @param {{ listing: Listing, backups: Backup[], params: import('../route.js').Params }} props */
+function RestorePoints({ listing, backups, params }) {
   const [rows, setRows] = useState(PAGE_ROWS);
   const [byId, broken] = [new Map(backups.map((backup) => [backup.id, backup])), new Set(listing.unrestorable)];
   const restorable = backups.filter((backup) => !broken.has(backup.id)).sort((a, b) => number(a.taken_ms) - number(b.taken_ms));
@@ -66,22 +66,29 @@ function RestorePoints({ listing, backups, params, isCluster }) {
   ];
   const { directory, plugin, is_encrypted } = listing.target ?? {};
   return html`
-    ${restorable.length > 0 && html`<${Restore} target=${listing.target ?? {}} restorable=${restorable} gaps=${gaps} broken=${broken.size} params=${params} isCluster=${isCluster} />`}
+    ${restorable.length > 0 && html`<${Restore} listing=${listing} restorable=${restorable} gaps=${gaps} broken=${broken.size} params=${params} />`}
     <${Card} title=${plural(backups.length, 'backup')} aside="${is_encrypted ? 'encrypted, ' : ''}${visible(plugin ? `through ${plugin}` : directory && `in ${directory}`)}">
       <${Table} label="Backups" columns=${['*Taken', 'Kind?', '>Revision', '>Size?', '>State']} rows=${backups.slice(-rows).reverse().map(row)} />
       ${backups.length > rows && html`<div class="buttons end"><button onClick=${() => setRows(rows * 4)}>Show more</button></div>`}
     <//>`;
 }
 
-/** @param {{ target: NonNullable<Listing['target']>, restorable: Backup[], gaps: number[][], broken: number, params: import('../route.js').Params, isCluster: boolean }} props */
-function Restore({ target, restorable, gaps, broken, params, isCluster }) {
+/** @param {import('../route.js').Params} params @param {Backup[]} restorable @param {number} newestMs @returns {Moment} */
+function momentOf({ revision, time: text = '' }, restorable, newestMs) {
+  const typedMs = Date.parse(text);
+  if (!Number.isNaN(typedMs)) return { atMs: typedMs, point: { time: new Date(typedMs).toISOString() } };
+  if (revision) return { atMs: number(restorable.findLast((backup) => backup.revision === revision)?.taken_ms), point: { revision } };
+  return { atMs: newestMs };
+}
+
+/** @param {{ listing: Listing, restorable: Backup[], gaps: number[][], broken: number, params: import('../route.js').Params }} props */
+function Restore({ listing: { target = {}, tail }, restorable, gaps, broken, params }) {
   const newest = restorable[restorable.length - 1];
-  const [first, last] = [restorable[0], newest].map((backup) => number(backup.taken_ms));
-  const named = params.revision ? restorable.findLast((backup) => backup.revision === params.revision) : newest;
-  const typed = Date.parse(params.time ?? '');
-  const moment = /** @type {Moment} */ (Number.isNaN(typed) ? { atMs: number(named?.taken_ms), revision: named?.revision } : { atMs: typed });
+  const first = number(restorable[0].taken_ms);
+  const last = Math.max(number(newest.taken_ms), number(tail?.taken_ms));
+  const moment = momentOf(params, restorable, last);
   // The URL is replaced, so that dragging does not fill the browser's history.
-  const choose = (/** @type {number} */ atMs) => Number.isFinite(atMs) && replace('backups', { time: new Date(atMs).toISOString() });
+  const choose = (/** @type {number} */ atMs) => Number.isFinite(atMs) && replace('backups', atMs === last ? {} : { time: new Date(atMs).toISOString() });
   const share = (/** @type {number} */ atMs) => (last === first ? 1 : (atMs - first) / (last - first));
   const marks = /** @type {Map<number, { isFull: boolean, isVerified?: boolean }>} */ (new Map());
   for (const { taken_ms, base, verified } of restorable) {
@@ -89,7 +96,7 @@ function Restore({ target, restorable, gaps, broken, params, isCluster }) {
     marks.set(place, { isFull: marks.get(place)?.isFull || !base, isVerified: marks.get(place)?.isVerified || verified });
   }
   const gap = gaps.find(([from, to]) => from < moment.atMs && moment.atMs < to);
-  let result = html`<${RestoreCommand} target=${target} moment=${moment} isCluster=${isCluster} />`;
+  let result = html`<${RestoreCommand} target=${target} moment=${moment} newest=${tail?.revision ?? newest.revision} />`;
   if (gap) result = html`<${Notice} tone="critical" title="This moment lies in a gap.">Nothing between ${time(gap[0])} and ${time(gap[1])} can be restored.<//>`;
   if (moment.atMs < first || moment.atMs > last) {
     result = html`<${Notice} tone="critical" title="No backup covers this moment.">Choose one from ${time(first)} to ${time(last)}.<//>`;
@@ -114,12 +121,13 @@ function Restore({ target, restorable, gaps, broken, params, isCluster }) {
   <//>`;
 }
 
-/** @param {{ target: NonNullable<Listing['target']>, moment: Moment, isCluster: boolean }} props */
-function RestoreCommand({ target, moment: { atMs, revision }, isCluster }) {
-  return whenLoaded(useLoad((signal) => sourceFlags(target, signal, '--restore-'), [target]), (source) => {
-    const point = revision ? ['--restore-revision', revision] : ['--restore-time', new Date(atMs).toISOString()];
-    return html`<${Command} label="Restore command" words=${['kuorum', 'snapshot', 'restore', ...source, ...point, '--data-dir', 'restored.etcd']} />
-      <p class="muted">It writes a new data directory, and leaves this cluster as it is. ${(target.plugin || target.is_encrypted) && 'Replace the words in capitals. '}
-        ${isCluster && 'To restore several members, give each the same moment and its own cluster flags, as "Backup and restore" in the manual shows.'}</p>`;
-  });
+/** @param {{ target: import('../messages.js').Target, moment: Moment, newest?: string }} props `newest` is the last revision in the backups */
+function RestoreCommand({ target, moment: { point }, newest }) {
+  const reach = point ? html`This drops all later writes. <a href=${href('backups', {})}>Restore the newest write</a>`
+    : `This restores the newest write in the backups and their tail, which is now revision ${count(newest)}.`;
+  return html`<p>${reach}</p>
+    <${Command} label="Restore command" wanted=${{ action: 'restore', target, ...point }} />
+    <p class="muted">Stop all members, and move their data directories away. Then start each with its usual flags and these, as "Restore a cluster" in the manual shows.
+      ${target.plugin && " POLICY_FILE has the plugin's settings."}
+      ${target.is_encrypted && html` KEY_FILE has the secret key. Keep <code>--backup-recipients</code>, or the new backups are plaintext.`}</p>`;
 }

@@ -2,6 +2,7 @@
 
 import { call, useAction, useCall, useStream } from '../api.js';
 import { fromText, fromWire, show, toHex, visible } from '../bytes.js';
+import { Command } from '../command.js';
 import { enumName, number, plural, size, time, timeOfDay } from '../format.js';
 import { href } from '../route.js';
 import { Badge, Card, Confirm, Empty, Facts, Failure, KeyLink, Notice, Table, html, useFeed, whenLoaded } from '../ui.js';
@@ -183,7 +184,8 @@ function ChangeDialog({ question: { verb, revision, seen }, onChange, onClose, i
     isDisabled=${isDisabled} action=${action} onConfirm=${() => action.run(confirm)} onClose=${onClose}>
     <p>${effect} ${endsEnforcement && html`<b>Its policy will no longer be enforced.</b>`}</p>
     ${endsEnforcement && standingOf(seen.standings, name, revision)?.kinds?.includes('compaction') &&
-      html`<p>From feature level 7 on, the history that it has kept is held until another compaction plugin decides, the quota is near, or you run <code>kuorum plugin off ${name} --accept-loss</code>. Below that level, <code>--auto-compaction-retention</code> applies at once.</p>`}
+      html`<p>From feature level 7 on, the history that it has kept is held until another compaction plugin decides, the quota is near, or you run the command below. Below that level, <code>--auto-compaction-retention</code> applies at once.</p>
+        <${Command} label="Command that releases the history" wanted=${{ action: 'accept-loss', plugin: name }} />`}
     ${replaces && html`<p>It replaces revision ${current.number}, with ${current.sha256 === revision.sha256 ? 'the same' : 'another'} component${before === after && ' and the same configuration'}.</p>`}
     ${replaces && before !== after && !isSecret('', before + after) && html`<${ValueDiff} before=${before} after=${after} />`}
     ${children}

@@ -2,8 +2,8 @@
 
 import { asCallError, call, isProxied, useCall, useLoad } from '../api.js';
 import { fromWire, parse, show } from '../bytes.js';
-import { Command, endpointFlags, prefixFlags, sourceFlags } from '../command.js';
-import { count, duration, number, plural, time } from '../format.js';
+import { Command } from '../command.js';
+import { count, duration, number, plural, time, timeRange } from '../format.js';
 import { go, href, replace } from '../route.js';
 import { Badge, Card, Empty, KeyLink, Notice, Table, bind, html, submit, whenLoaded } from '../ui.js';
 import { useLayoutEffect, useState } from '../vendor/hooks.js';
@@ -116,20 +116,16 @@ const Counts = ({ counts }) => KINDS.map((kind) => number(counts[kind]) > 0 && h
 
 /** The backups of the cluster, as far as the user may see them. @param {ViewProps['identity']} identity */
 function useBackups(identity) {
-  const source = useLoad(async (signal) => {
-    const listing = identity.is_root ? await call('Backups/List', {}, { signal }) : undefined;
-    return { listing, flags: await sourceFlags(listing?.target ?? {}, signal) };
-  }, []);
+  const { data, error } = useLoad(async (signal) => ({ listing: identity.is_root ? await call('Backups/List', {}, { signal }) : undefined }), []);
   // A command is of use even if the member can't list its backups.
-  return source.data ?? { listing: undefined, flags: source.error && ['--from', 'BACKUP_DIR'] };
+  return { listing: data?.listing, target: data || error ? (data?.listing?.target ?? {}) : undefined };
 }
 
 /** @param {ViewProps} props */
 function OlderLog({ params: { prefix = '', only }, identity }) {
-  const { flags } = useBackups(identity);
-  const endpoint = useLoad((signal) => endpointFlags(identity, signal), []);
-  const words = ['kuorum', 'keys', 'log', ...prefixFlags(prefix), ...(only ? ['--deletes'] : []), ...(flags ?? []), ...(endpoint.data ?? [])];
-  return flags && html`<${Command} label="Log command" words=${words} />`;
+  const { target } = useBackups(identity);
+  const wanted = { action: 'log', prefix: btoa(prefix), kinds: only ? 'deletes' : undefined, target };
+  return target && html`<${Command} label="Log command" wanted=${wanted} identity=${identity} />`;
 }
 
 /** The parameters that choose exactly one row. @param {LogEntry} entry */
@@ -163,11 +159,11 @@ function Burst({ entry, params }) {
   const span = spanOf(entry);
   const hasSpan = Boolean(params.through && choiceOf(params));
   const isChosen = hasSpan && !isLeased && reaches(params, span);
-  const summary = html`<span>${firstMs ? time(firstMs) : 'Time unknown'}</span>
+  const summary = html`<span>${firstMs ? timeRange(firstMs, entry.uncertainty_ms) : 'Time unknown'}</span>
     <span><${Counts} counts=${entry} />${isLeased && html`<${Badge}>lease: not restored<//>`}</span>
     <small class="muted">${first === last ? ` revision ${count(first)}` : ` revisions ${count(first)} to ${count(last)}`}${spanMs >= 1000 && `, over ${duration(spanMs)}`}</small>`;
   return html`<li aria-current=${isChosen}>
-    ${isLeased ? html`<div class="burst">${summary}</div>` : html`<a class="burst" href=${href('undo', { ...params, time: '', ...span })}>${summary}</a>`}
+    ${isLeased ? html`<div class="burst">${summary}</div>` : html`<a class="burst" href=${href('undo', { ...params, time: '', delete: '', ...span })}>${summary}</a>`}
     ${span.keys !== (params.prefix ?? '') && html`<small class="muted">in <${KeyLink} name=${span.keys} url=${href('undo', { ...params, prefix: span.keys, from: '' })} /></small>`}
     ${hasSpan && !isChosen && !isLeased && html`<small class="add"><a href=${href('undo', { ...params, ...joined(params, span) })}>Add to the undo</a></small>`}
   </li>`;
@@ -179,7 +175,7 @@ function Chosen({ choice, params, identity }) {
     const props = { choice, moment, params, identity };
     if (number(choice.at_ms) > number(moment.now_ms)) return html`<${Notice} tone="warning" title="This time lies in the future.">It is now ${time(moment.now_ms)}.<//>`;
     if (number(moment.revision) < number(moment.compact_revision)) return html`<${Compacted} ...${props} />`;
-    if (params.through) return html`<${Restore} flags=${['--revision', moment.revision]} keys=${[]} params=${params} identity=${identity} />`;
+    if (params.through) return html`<${Restore} past=${{ revision: moment.revision }} keys=${[]} params=${params} identity=${identity} />`;
     if (moment.revision) return html`<${Differences} key=${moment.revision} ...${props} />`;
     return html`<${Notice} tone="warning" title="No revision is known for this time."><${Oldest} moment=${moment} params=${params} /> You can also choose a write in the log.<//>`;
   });
@@ -229,10 +225,10 @@ function Differences({ choice, moment, params, identity }) {
   const draw = () => (total === 0 ? html`<${Empty}>No key differs from this revision.<//>` : html`
     <div class="feed"><${Table} label="Differences" columns=${['Change', '*Key', '>The command?']} rows=${found.keys.map(row)} /></div>
     ${total > found.keys.length && html`<p class="muted">These are the first ${count(found.keys.length)} of ${plural(total, 'key')}. Choose a longer prefix to see others.</p>`}`);
-  return html`${total > 0 && !loaded.error && html`<${Restore} flags=${['--revision', revision]} keys=${found.keys} params=${params} identity=${identity} />`}
+  return html`${total > 0 && !loaded.error && html`<${Restore} past=${{ revision }} keys=${found.keys} params=${params} identity=${identity} />`}
     <${Card} title="Since revision ${count(revision)}" aside=${html`<span role="status">${!loaded.data && !loaded.error && 'Comparing… '}
       ${!loaded.error && html`<${Counts} counts=${found} />`}</span>`}>
-      <p class="muted">${atMs ? `This revision was first seen at ${time(atMs)}.` : 'The time of this revision is not known.'}
+      <p class="muted">${atMs ? `The time of this revision is ${timeRange(atMs, moment.uncertainty_ms)}.` : 'The time of this revision is not known.'}
         ${found.leased > 0 && ` ${plural(found.leased, 'key')} with a lease will not be restored.`}</p>
       ${uncertain && html`<${Notice} tone="warning" title="The time is not exact.">
         Revisions up to ${count(uncertain)} may have existed then too, and they count as changes here. Choose a write in the log to be exact.<//>`}
@@ -242,7 +238,7 @@ function Differences({ choice, moment, params, identity }) {
 
 /** @param {ViewProps & { choice: Choice, moment: Moment }} props */
 function Compacted({ choice: { revision, at_ms: atMs = 0 }, moment, params, identity }) {
-  const { listing, flags } = useBackups(identity);
+  const { listing, target } = useBackups(identity);
   const isOldEnough = (/** @type {import('../messages.js').Backup} */ it) => (revision ? number(it.revision) <= number(revision) : number(it.taken_ms) <= atMs);
   const { directory, is_encrypted: isEncrypted } = listing?.target ?? {};
   return html`<${Notice} tone="warning" title="The history of this ${revision ? 'revision' : 'time'} is compacted.">
@@ -250,29 +246,35 @@ function Compacted({ choice: { revision, at_ms: atMs = 0 }, moment, params, iden
     <//>
     ${listing && !listing.backups?.some(isOldEnough) && html`<${Notice} tone="warning" title="This member knows no backup that is old enough.">
       <code>--from</code> also takes another member's backups, or a snapshot.<//>`}
-    ${flags && html`<${Restore} flags=${[...(revision ? ['--revision', revision] : ['--time', isoTime(atMs)]), ...flags]} keys=${[]} params=${params} identity=${identity}>
+    ${target && html`<${Restore} past=${revision ? { revision, target } : { time: isoTime(atMs), target }} keys=${[]} params=${params} identity=${identity}>
       ${directory && 'The directory is on the member\'s machine. '}${(!directory || isEncrypted) && 'Replace the words in capitals. '}
     <//>`}`;
 }
 
-/** @param {ViewProps & { flags: string[], keys: KeyDifference[], children?: import('../ui.js').View }} props the children are further advice */
-function Restore({ flags, keys, params, identity, children }) {
+/** @param {ViewProps & { past: Partial<import('../messages.js').Wanted>, keys: KeyDifference[], children?: import('../ui.js').View }} props the children are further advice */
+function Restore({ past, keys, params, identity, children }) {
   const { revision = '', through, kinds, overwrite } = params;
-  const [prefix = '', deletesNew] = through ? [params.keys, ''] : [params.prefix, params.delete];
-  const endpoint = useLoad((signal) => endpointFlags(identity, signal), []);
+  const prefix = (through ? params.keys : params.prefix) ?? '';
+  const mayHaveNewKeys = !through || kinds !== 'deletes';
   const choice = (/** @type {string} */ name, /** @type {string} */ label) => html`<label class="check">
     <input type="checkbox" checked=${Boolean(params[name])} onChange=${() => replace('undo', { ...params, [name]: params[name] ? '' : 'yes' })} /> ${label}</label>`;
-  const switches = [through && kinds, overwrite && 'overwrite', deletesNew && 'delete-new'].flatMap((name) => (name ? [`--${name}`] : []));
-  const words = ['kuorum', 'keys', 'restore', ...prefixFlags(prefix), ...flags, ...(through ? ['--through', through] : []), ...switches];
+  const wanted = {
+    action: 'undo',
+    prefix: btoa(prefix),
+    ...past,
+    ...(through && { through, kinds: kinds || undefined }),
+    overwrites: Boolean(overwrite),
+    deletes_new: mayHaveNewKeys && Boolean(params.delete),
+  };
   const isSecured = identity.auth_enabled || location.protocol === 'https:';
   return html`<${Card} title="Undo">
     ${through && html`<p>The ${kinds || 'writes'} of the marked rows, after revision ${count(revision)} and up to ${count(through)}.${' '}
       <a href=${href('undo', { ...params, ...NO_SPAN, prefix })}>Compare revision ${count(revision)} with now</a></p>`}
-    <div class="search">${through ? choice('overwrite', 'Also overwrite keys that have changed again')
-      : [choice('overwrite', 'Also overwrite changed keys'), choice('delete', 'Also delete created keys')]}</div>
-    ${whenLoaded(endpoint, (more) => html`<${Command} label="Undo command" words=${[...words, ...more]} />`)}
+    <div class="search">${choice('overwrite', through ? 'Also overwrite keys that have changed again' : 'Also overwrite changed keys')}
+      ${mayHaveNewKeys && choice('delete', 'Also delete created keys')}</div>
+    <${Command} label="Undo command" wanted=${wanted} identity=${identity} />
     <p class="muted">It prints a plan, and writes only when you add <code>--yes</code>.
-      ${through ? ' Keys get their values from just before, and those that were created are deleted. ' : ' By default it only creates the deleted keys. '}${children}
+      ${through ? ' Keys get their values from just before. By default it deletes no key. ' : ' By default it only creates the deleted keys. '}${children}
       ${isProxied() ? html`Connect as you did for <code>kuorum console</code>.` : isSecured && 'Add your usual flags or variables for TLS and login.'}</p>
     ${!mayWrite(identity, prefix, true) && html`<${Notice} tone="warning" title="You may not write these keys.">Pass the command to somebody who may.<//>`}
     <${NamespaceHint} prefix=${prefix} keys=${keys} />

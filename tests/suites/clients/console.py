@@ -67,7 +67,8 @@ class ConsoleTest(unittest.TestCase):
 
     @classmethod
     def start_cluster(cls):
-        return Cluster(cls.home, 3, flags=[ELECTION_TIMEOUT, "--enable-console", "--bcrypt-cost=4", f"--backup-dir={cls.home}/backups"])
+        backups = [f"--backup-dir={cls.home}/backups", "--backup-tail-interval=1s"]
+        return Cluster(cls.home, 3, flags=[ELECTION_TIMEOUT, "--enable-console", "--bcrypt-cost=4", *backups])
 
     def setUp(self):
         context = browser.new_context()
@@ -273,7 +274,7 @@ class Keys(ConsoleTest):
         expect(self.card("Writes").get_by_role("listitem")).to_have_text([re.compile("2 deleted.*in /undo/gone/")])
         self.page.get_by_role("link", name="2 deleted").click()
         self.page.reload()
-        row = f"kuorum keys restore --prefix /undo/gone/ --revision {before} --through {int(before) + 1} --deletes --endpoints={self.origin}"
+        row = f"kuorum keys restore --prefix /undo/gone/ --deletes --revision {before} --through {int(before) + 1} --endpoints={self.origin}"
         expect(self.page.get_by_label("Undo command")).to_have_text(row)
         expect(self.page.get_by_label("Undo command")).to_be_in_viewport()
         self.open("undo", prefix="/undo/", revision=before)
@@ -323,6 +324,25 @@ class Keys(ConsoleTest):
         self.card("Writes").get_by_role("link", name="1 changed").click()
         self.run_undo("--yes")
         self.assertEqual(self.get("/rows/c/k"), b"old")
+
+    def test_undo_of_a_row_keeps_new_keys_unless_asked(self):
+        self.put("/kept/old", "good")
+        self.cluster.ask(0, "kv/txn", success=[{"request_put": {"key": wire(f"/kept/{name}"), "value": wire("v")}} for name in ("old", "new")])
+        self.open("undo", prefix="/kept/")
+        self.card("Writes").get_by_role("link", name="1 changed").click()
+        self.run_undo("--yes")
+        self.assertEqual([self.get("/kept/old"), self.get("/kept/new")], [b"good", b"v"])
+        self.page.get_by_label("Also delete created keys").check()
+        expect(self.page.get_by_label("Undo command")).to_contain_text("--delete-new")
+        self.run_undo("--yes")
+        self.assertIsNone(self.get("/kept/new"))
+
+    def test_undo_shows_an_uncertain_time_as_a_range(self):
+        noon = 1_800_014_400_000
+        row = {"first_revision": "2", "last_revision": "2", "first_ms": noon, "last_ms": noon, "deleted": "1", "uncertainty_ms": 8000}
+        self.page.route("**/Keys/Log", lambda route: route.fulfill(json={"entries": [row]}))
+        self.open("undo")
+        expect(self.card("Writes")).to_contain_text("between 2027-01-15 11:59:52 UTC and 2027-01-15 12:00:00 UTC")
 
     def test_undo_names_any_prefix_to_a_shell(self):
         texts = [f"/it's $HOME `id` \\x41 ü {MARKUP}", "--yes", "hex:61", "/line\n", "/\u202e", "/no\u00a0break"]
@@ -450,13 +470,34 @@ class Keys(ConsoleTest):
         row.get_by_role("link").first.click()
         command = self.page.get_by_label("Restore command")
         expect(command).to_contain_text(f"--restore-revision {revisions[0]} ")
-        by_revision = command.inner_text()
+        self.assertEqual(self.restored_value(command.inner_text()), b"before")
+
+        in_tail = self.put("/saved", "in the tail")["header"]["revision"]
         self.page.get_by_label("Moment to restore").press("End")
+        expect(self.main).to_contain_text(f"which is now revision {in_tail}.")
+        expect(command).to_have_text(f"kuorum --backup-dir {self.home}/backups --restore-from {self.home}/backups --notify-clients")
+        self.assertEqual(self.restored_value(command.inner_text()), b"in the tail")
+        self.page.get_by_label("Moment to restore").press("Home")
         expect(command).to_contain_text("--restore-time ")
-        for text, revision in zip((by_revision, command.inner_text()), revisions):
-            words = [KUORUM, *shlex.split(text)[1:], "-w", "json"]
-            restored = subprocess.run(words, cwd=tempfile.mkdtemp(dir=self.home), capture_output=True, text=True)
-            self.assertEqual(json.loads(restored.stdout or "{}").get("revision"), int(revision), restored.stderr)
+
+    def restored_value(self, command):
+        """Rehearses a restore. Without its first flag, it only reads the target."""
+        restored = Cluster(tempfile.mkdtemp(dir=self.home), 1, flags=shlex.split(command)[3:])
+        self.addCleanup(restored.stop)
+        return base64.b64decode(restored.ask(0, "kv/range", key=wire("/saved"))["kvs"][0]["value"])
+
+    def test_the_commands_for_a_target_plugin_have_its_settings(self):
+        listing = {"target": {"plugin": "store", "is_encrypted": True}, "backups": [{"id": "a", "revision": "1", "taken_ms": "1000"}]}
+        settings = {"source": "builtin:backup-dir", "config": '{"a": 1}', "outside": {"files": [{"name": "backups", "directory": "d"}]}}
+        self.page.route("**/Backups/List", lambda route: route.fulfill(json=listing))
+        self.page.route("**/Plugins/Inspect", lambda route: route.fulfill(json={"plugin": {"current": settings}}))
+        self.page.route("**/Keys/Log", lambda route: route.fulfill(json={"compact_revision": "1"}))
+        self.open("backups")
+        restore = "kuorum --restore-from builtin:backup-dir --restore-settings POLICY_FILE --restore-identity KEY_FILE --notify-clients"
+        expect(self.page.get_by_label("Restore command")).to_have_text(restore)
+        self.open("undo")
+        source = """--from builtin:backup-dir --config-json '{"a":1}' --files backups=DIR --identity KEY_FILE"""
+        expect(self.page.get_by_label("Log command")).to_contain_text(source)
 
     def test_a_page_of_another_origin_can_neither_call_nor_frame_it(self):
         console = f"{self.origin}/console/"
@@ -541,12 +582,24 @@ class Policies(ConsoleTest):
         self.put("/big", "x" * 11)
         self.change("Previous: revision 1", "Roll back")
         self.assertIn("10 are allowed", self.refusal(f"/{MARKUP}", "x" * 12))
+        self.copy_the_command_of_the_dialog()
         self.change("Current: revision 1", "Turn off")
         self.put("/big", "x" * 100)
 
         self.click("link", "Overview")
         expect(self.card("Refused writes")).to_contain_text(re.compile("<img src=x.*has 12 bytes.*plugin admission-guard.*via n1"))
         expect(self.main.locator("img, script")).to_have_count(0)
+
+    def copy_the_command_of_the_dialog(self):
+        """The dialog that turns a compaction plugin off has a command. Its button must not confirm the dialog."""
+        self.page.route("**/Plugins/Inspect", lambda route: route.fulfill(body=route.fetch().text().replace('"admission"', '"compaction"')))
+        self.page.reload()
+        self.click("button", "Turn off…", self.card("Current"))
+        expect(self.dialog).to_contain_text("kuorum plugin off admission-guard --accept-loss")
+        self.click("button", "Copy", self.dialog)
+        self.click("button", "Cancel", self.dialog)
+        self.page.unroute_all(behavior="wait")
+        self.assertIn("10 are allowed", self.refusal(f"/{MARKUP}", "x" * 12))
 
     def test_a_script_that_throws_needs_consent_and_shows_its_failure(self):
         script = f'/* kuorum\nname = "keep"\nkind = "compaction"\n*/\nexport function planCompaction() {{ throw new Error({json.dumps(MARKUP)}); }}'

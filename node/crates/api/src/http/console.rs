@@ -4,10 +4,13 @@
 //! ```text
 //!  GET  /console/FILE                 a file of node/console
 //!  POST /console/api/SERVICE/METHOD   a gRPC call in the gateway's JSON
+//!  POST /console/api/command          the line of a command that the page shows
 //! ```
 //!
 //! These routes send no CORS headers, whatever `--cors` says, and set no cookie. They are no stable API: programs use
 //! gRPC.
+
+mod command;
 
 use std::net::IpAddr;
 
@@ -137,6 +140,7 @@ pub async fn serve<F: Future<Output = Response<Body>>>(
             error(StatusCode::MISDIRECTED_REQUEST, &text)
         }
         Some(name) => match check_call(request.method(), request.headers(), &host) {
+            Ok(()) if name == "command" => command::serve(request.into_body()).await,
             Ok(()) => call(name.to_owned(), request).await,
             Err((status, text)) => error(status, text),
         },

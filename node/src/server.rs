@@ -93,7 +93,7 @@ fn serve(config: &Config, options: &Options) -> Result<()> {
     let started = Instant::now();
     machine::raise_open_files_max();
     metrics::calibrate_clock();
-    let plugins = plugins::PluginSettings::read(&config.plugins, options)?;
+    let plugins = plugins::PluginSettings::read(config, options)?;
     let logins = logins::from_config(&config.auth.tokens)?;
     let security = MemberTls::load(&config.tls)?;
     let member_state = SharedMemberState::new(config, options);

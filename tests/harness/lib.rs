@@ -39,6 +39,7 @@ pub mod history;
 pub mod http1;
 pub mod http2;
 pub mod http_mock;
+pub mod instance_metadata;
 pub mod kv;
 pub mod linearizability;
 pub mod lockstep;

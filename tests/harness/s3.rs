@@ -32,6 +32,8 @@ impl S3 {
         let [buckets, sidecar, versions] = dirs;
         let (port, _) = free_ports();
         let child = isolated(oracle("versitygw"))
+            .arg("--iam-dir")
+            .arg(home.path())
             .args(["--access", KEY_ID, "--secret", SECRET, "--port", &format!("127.0.0.1:{port}"), "--quiet", "posix"])
             .arg("--sidecar")
             .arg(sidecar)
@@ -92,6 +94,16 @@ impl S3 {
     /// Makes a bucket whose objects can be locked.
     pub fn make_bucket(&self, name: &str) {
         self.curl(&format!("/{name}"), &["-X", "PUT", "-H", "x-amz-bucket-object-lock-enabled: true"]);
+    }
+
+    /// Adds an access key with all rights.
+    pub fn add_key(&self, id: &str, secret: &str) {
+        let account = format!("<Account><Access>{id}</Access><Secret>{secret}</Secret><Role>admin</Role></Account>");
+        self.curl("/create-user", &["-X", "PATCH", "--data", &account]);
+    }
+
+    pub fn revoke_key(&self, id: &str) {
+        self.curl(&format!("/delete-user?access={id}"), &["-X", "PATCH"]);
     }
 
     /// Writes the credentials for this server, as members read them, under the name `s3`.

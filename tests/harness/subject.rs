@@ -123,8 +123,10 @@ pub fn oracle(program: &str) -> PathBuf {
 }
 
 /// Keeps a process away from instance metadata, and from the profiles in `~/.aws`.
-pub const NO_CLOUD_IDENTITY: [(&str, &str); 3] = [
+pub const NO_CLOUD_IDENTITY: [(&str, &str); 4] = [
     ("AWS_EC2_METADATA_DISABLED", "true"),
+    // For a build that ignores the line above.
+    ("AWS_EC2_METADATA_SERVICE_ENDPOINT", "http://127.0.0.1:1"),
     ("AWS_CONFIG_FILE", "/dev/null"),
     ("AWS_SHARED_CREDENTIALS_FILE", "/dev/null"),
 ];

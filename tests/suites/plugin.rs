@@ -14,6 +14,8 @@
 //! | `rules` | the included plugin `admission-rules` |
 //! | `backups` | the decisions of plugins about backups |
 //! | `urls` | backups and restores by one URL, as the manual teaches them |
+//! | `identities` | the credentials that such a URL finds: roles, profiles, Azure's identities |
+//! | `verification` | checks of backups: killed, daily, and by the command |
 //! | `restored` | plugins and the quota after a restore |
 //! | `second_place` | copies of backups, and a restore from a plugin at the first start |
 //! | `simulated` | plugins on a virtual clock, compared with a real member |
@@ -57,6 +59,7 @@ mod followed;
 mod golden;
 mod guide;
 mod hostile;
+mod identities;
 mod isolation;
 mod joining;
 mod keys_from;
@@ -89,6 +92,7 @@ mod tail;
 mod targets;
 mod urls;
 mod users;
+mod verification;
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use crossbeam_channel::{Receiver, Sender};
-use kuorum_config::Options;
-use kuorum_config::PluginConfig;
+use kuorum_config::{Config, Options, PluginConfig};
+use kuorum_lifecycle::dir::MemberDir;
 use kuorum_plugin_host::ExternalConfig;
 use kuorum_policy::jobs::preparation;
 use kuorum_policy::loaded_plugins::reader::StoreKvReader;
+use kuorum_policy_file::policies;
 use kuorum_policy_file::url_target::UrlTarget;
 use kuorum_state::policy::plugins::TrustedKeys;
 use tokio::sync::watch;
@@ -31,13 +32,20 @@ pub(super) struct PluginSettings {
 }
 
 impl PluginSettings {
-    pub(super) fn read(config: &PluginConfig, options: &Options) -> anyhow::Result<Self> {
-        let PluginConfig { trusted_keys, credentials, directories, .. } = config;
-        let external = ExternalConfig::open(credentials.as_deref(), directories.clone()).map_err(anyhow::Error::msg)?;
+    pub(super) fn read(config: &Config, options: &Options) -> anyhow::Result<Self> {
+        let PluginConfig { trusted_keys, credentials, directories, .. } = &config.plugins;
+        let mut external =
+            ExternalConfig::open(credentials.as_deref(), directories.clone()).map_err(anyhow::Error::msg)?;
+        // A later step of the start reports a directory that can't be read.
+        if MemberDir::of(config).has_wal().unwrap_or(false) {
+            external = external.tolerating_metadata_outage();
+        }
+
         let trusted_keys = trusted_keys::read(trusted_keys)?;
         let url = options.backup_to.clone().unwrap_or_default();
         let mut target = UrlTarget::of(Path::new(&url), &external, &trusted_keys).context("--backup-to")?;
         if let Some(target) = &mut target {
+            policies::try_out_url(&url, target).context("--backup-to")?;
             target.source.name = OWN_TARGET_NAME.to_owned();
         }
         Ok(Self { trusted_keys, external, own_target: target.map(|target| (url, target)) })

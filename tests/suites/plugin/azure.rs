@@ -130,11 +130,11 @@ fn a_workload_identity_is_exchanged_once_and_again_when_its_token_is_refused() {
     let listed = list();
     let asked = authority.asked();
     assert!(asked.len() == 2 && store.asked().iter().any(|asked| asked.target.contains("marker=next")), "{listed:?}");
-    let form = "grant_type=client_credentials&client_id=client&scope=https%3A%2F%2Fstorage.azure.com%2F.default\
+    let form = "scope=https%3A%2F%2Fstorage.azure.com%2F.default&client_id=client\
         &client_assertion_type=urn%3Aietf%3Aparams%3Aoauth%3Aclient-assertion-type%3Ajwt-bearer&client_assertion=";
     for (asked, assertion) in asked.iter().zip(["s3cret%2Bfirst", "s3cret-second"]) {
         assert_eq!(asked.target, "/tenant/oauth2/v2.0/token");
-        assert_eq!(String::from_utf8_lossy(&asked.body), format!("{form}{assertion}"));
+        assert_eq!(String::from_utf8_lossy(&asked.body), format!("{form}{assertion}&grant_type=client_credentials"));
     }
     let refused = list();
     assert!(refused.code == 1 && refused.err.contains("AADSTS70021: *; check the client id"), "{refused:?}");

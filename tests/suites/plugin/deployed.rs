@@ -75,7 +75,7 @@ pub(super) fn bucket() -> impl Fn(&Asked) -> Reply + Send + Sync {
 }
 
 /// Runs `kuorum plugin test`, which writes 6 MB, reads them and deletes them. `fields` are those of the credentials.
-fn keep(server: &str, fields: &str, variables: &[(&str, &str)]) -> Printed {
+pub(super) fn keep(server: &str, fields: &str, variables: &[(&str, &str)]) -> Printed {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("credentials.toml");
     let component = golden_path("backup-s3");
@@ -96,7 +96,7 @@ fn keep(server: &str, fields: &str, variables: &[(&str, &str)]) -> Printed {
 }
 
 /// The key id, region and session token of the requests to a server, without repetitions.
-fn signers(server: &Mock) -> Vec<String> {
+pub(super) fn signers(server: &Mock) -> Vec<String> {
     let signer = |asked: &Asked| {
         let scope: Vec<&str> = asked.header("authorization").split(['=', '/']).collect();
         format!("{} {} {}", scope[1], scope[3], asked.header("x-amz-security-token"))
@@ -138,7 +138,9 @@ fn a_member_trades_its_web_identity_for_keys_and_refreshes_them() {
         let expires = in_seconds(14);
         let key = format!("<AccessKeyId>KEY{number}</AccessKeyId><SecretAccessKey>s3cret</SecretAccessKey>");
         let more = format!("<SessionToken>s3cret{number}</SessionToken><Expiration>{expires}</Expiration>");
-        Reply::new(200, format!("<AssumeRoleWithWebIdentityResponse>{key}{more}</AssumeRoleWithWebIdentityResponse>"))
+        let action = "AssumeRoleWithWebIdentity";
+        let result = format!("<{action}Result><Credentials>{key}{more}</Credentials></{action}Result>");
+        Reply::new(200, format!("<{action}Response>{result}</{action}Response>"))
     });
     let s3 = Mock::start(bucket());
     let dir = tempfile::tempdir().unwrap();
@@ -161,7 +163,7 @@ fn a_member_trades_its_web_identity_for_keys_and_refreshes_them() {
         load(&cluster, 0, &golden_path("backup-s3"), &known).json();
         ask(&cluster.members[0], &["activate", "backup-s3"]).json();
         let deadline = HangDeadline::after(Duration::from_secs(120));
-        let is_rotated = || sts.asked().iter().any(|asked| asked.body.ends_with(b"=second"));
+        let is_rotated = || sts.asked().iter().any(|asked| String::from_utf8_lossy(&asked.body).contains("=second&"));
         while !(is_rotated() && signers(&s3).len() > 1) {
             assert!(!deadline.has_passed(), "{}", cluster.members[0].log_tail());
             put(&cluster, 0, "key", "value").await.unwrap();
@@ -172,8 +174,8 @@ fn a_member_trades_its_web_identity_for_keys_and_refreshes_them() {
         }
     });
     assert_eq!(signers(&s3)[..2], ["KEY0 r s3cret0", "KEY1 r s3cret1"]);
-    let form = "Action=AssumeRoleWithWebIdentity&Version=2011-06-15&RoleArn=arn%3Arole%2Fa&RoleSessionName=kuorum";
-    assert_eq!(String::from_utf8_lossy(&sts.asked()[0].body), format!("{form}&WebIdentityToken=first%2B"));
+    let form = "Action=AssumeRoleWithWebIdentity&RoleArn=arn%3Arole%2Fa&WebIdentityToken=first%2B&Version=2011-06-15";
+    assert_eq!(String::from_utf8_lossy(&sts.asked()[0].body), format!("{form}&RoleSessionName=kuorum"));
     assert!(!cluster.members[0].log().contains("s3cret"));
 }
 
@@ -227,17 +229,26 @@ fn plain_http_goes_to_the_proxy_with_whole_urls() {
     }
 }
 
-#[test]
-#[ignore = "slow"]
+/// A proxy that plays the servers with these names, and the file of their CA.
 #[expect(deprecated, reason = "the node has no other provider either")]
-fn https_goes_through_a_tunnel_of_the_proxy() {
-    let made = rcgen::generate_simple_self_signed(["s3.localhost".to_owned()]).unwrap();
+pub(super) fn tunnel_to(
+    names: &[&str],
+    answer: impl Fn(&Asked) -> Reply + Send + Sync + 'static,
+) -> (Mock, tempfile::NamedTempFile) {
+    let made = rcgen::generate_simple_self_signed(Vec::from_iter(names.iter().map(ToString::to_string))).unwrap();
     let key = PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
     let tls = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
     let tls = tls.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
-    let proxy = Mock::tunnel(tls.with_single_cert(vec![made.cert.der().clone()], key).unwrap(), bucket());
+    let proxy = Mock::tunnel(tls.with_single_cert(vec![made.cert.der().clone()], key).unwrap(), answer);
     let ca_file = tempfile::NamedTempFile::new().unwrap();
     write_private(ca_file.path(), &format!("\u{feff}{}", made.cert.pem()));
+    (proxy, ca_file)
+}
+
+#[test]
+#[ignore = "slow"]
+fn https_goes_through_a_tunnel_of_the_proxy() {
+    let (proxy, ca_file) = tunnel_to(&["s3.localhost"], bucket());
     let fields = format!("bearer = \"s3cret\"\nca_file = {:?}", ca_file.path());
     let kept = keep("https://s3.localhost", &fields, &[("HTTPS_PROXY", &format!("ann:a@{}", proxy.address))]);
     assert_eq!(kept.code, 0, "{kept:?}");

@@ -6,6 +6,8 @@
 //!
 //! A call may block for minutes, so it must run on a background thread.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -50,6 +52,16 @@ pub struct TriedTarget {
 /// A backup in a plugin's listing.
 pub type ListedBackup = Object;
 
+/// Small objects of the last listing, by their ids. A plugin can't keep them, since each listing has its own instance.
+pub type CachedFiles = BTreeMap<String, CachedFile>;
+
+#[derive(Clone)]
+pub struct CachedFile {
+    /// Changes when the object does.
+    pub version: String,
+    pub content: Vec<u8>,
+}
+
 /// An instance of a backup target plugin.
 struct TargetInstance {
     prepared: PreparedPlugin,
@@ -87,6 +99,19 @@ impl PreparedPlugin {
         let mut target = self.target()?;
         let backups = target.invoke_with_retries(|store, guest| guest.call_list_objects(store))?;
         Ok(PluginListing { backups, requests: target.live.store.data().call.requests })
+    }
+
+    /// Names the credentials for its server, such as "EC2 instance role". `None` if it has none.
+    pub fn credentials_source(&self) -> Option<String> {
+        self.0.credentials_source.clone()
+    }
+
+    pub fn cached_files(&self) -> Arc<CachedFiles> {
+        Arc::clone(&self.0.cached_files.lock())
+    }
+
+    pub fn set_cached_files(&self, files: Arc<CachedFiles>) {
+        *self.0.cached_files.lock() = files;
     }
 
     pub fn remove_backup(&self, id: &str) -> CallResult<()> {

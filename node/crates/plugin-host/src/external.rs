@@ -22,11 +22,12 @@ mod download;
 mod early_response;
 mod expiring;
 mod https;
+mod issuer;
 mod proxy;
 mod read_ahead;
 mod receiver;
 mod server;
-mod sigv4;
+mod stall;
 mod test_storage;
 mod upload;
 mod webdav;
@@ -49,6 +50,7 @@ pub use self::test_storage::Listings;
 pub(super) use self::test_storage::TestStorage;
 pub(super) use self::upload::{StreamedUpload, UploadError};
 
+pub use self::aws::AwsSettings;
 pub use self::credentials::Provider;
 use self::credentials::{Credential, CredentialSource, CredentialsFile};
 use super::manifest::Manifest;
@@ -57,8 +59,22 @@ use super::manifest::Manifest;
 type EnvLookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Reads an environment variable, trimmed. An empty one counts as unset.
-pub fn env_var(name: &str) -> Option<String> {
+fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
+}
+
+/// The text of the first XML element of this name, in an error response.
+fn xml_element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
+    let (_, rest) = xml.split_once(&format!("<{name}>"))?;
+    Some(rest.split_once(&format!("</{name}>"))?.0.trim())
+}
+
+/// The outcome if the machine's metadata service gives no key while a URL searches for credentials.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum MetadataOutage {
+    #[default]
+    Fatal,
+    Tolerated,
 }
 
 /// The credentials and directories that this member can provide. Cheap to clone.
@@ -67,7 +83,8 @@ pub struct ExternalConfig {
     credentials: Option<CredentialsFile>,
     directories: BTreeMap<String, PathBuf>,
     /// For the grants that name no entry. Only the plugin behind a URL of backups has them.
-    of_environment: Option<Arc<Credential>>,
+    of_environment: Option<CredentialSource>,
+    metadata_outage: MetadataOutage,
     test_storage: Option<Arc<TestStorage>>,
 }
 
@@ -89,10 +106,28 @@ impl ExternalConfig {
         Self { test_storage: Some(Arc::new(TestStorage::new(listings))), ..self }
     }
 
-    /// Adds the credentials that a provider's usual variables give, for one server. The error is a sentence.
+    /// The same for a member with data, which must serve even if the machine's metadata service gives no key.
+    #[must_use]
+    pub fn tolerating_metadata_outage(self) -> Self {
+        Self { metadata_outage: MetadataOutage::Tolerated, ..self }
+    }
+
+    /// Adds the credentials from a provider's usual sources, for one server. May wait some seconds for EC2's instance
+    /// metadata. The error is a sentence.
     pub fn with_environment(self, server: &str, provider: Provider<'_>) -> Result<Self, String> {
-        let credential = Credential::of_environment(server, provider, &env_var)?;
-        Ok(Self { of_environment: Some(Arc::new(credential)), ..self })
+        let credential = Credential::of_environment(server, provider, self.metadata_outage, &env_var)?;
+        let source = CredentialSource::Environment { credential: Arc::new(credential), location: Arc::default() };
+        Ok(Self { of_environment: Some(source), ..self })
+    }
+
+    /// Names the credentials of the first granted server that has any.
+    pub(super) fn credentials_source(&self, granted: &PluginOutside) -> Option<String> {
+        let mut servers = granted.http.iter().filter(|grant| NoticeFormat::of(grant).is_none());
+        servers.find_map(|grant| match (grant.credentials.as_str(), &self.of_environment) {
+            ("", Some(CredentialSource::Environment { credential, .. })) => credential.source_name.clone(),
+            ("", _) => None,
+            (entry, _) => Some(format!("entry {entry} of --plugin-credentials")),
+        })
     }
 
     /// Checks that the grants can be provided, without a request. The error describes the first that can't.
@@ -121,7 +156,7 @@ impl ExternalConfig {
         let describe = |problem: String| format!("the server {name:?} can't be reached from this member: {problem}");
         let base_url = BaseUrl::parse(url).map_err(describe)?;
         let secrets = match credentials.as_str() {
-            "" => self.of_environment.clone().map(CredentialSource::Environment),
+            "" => self.of_environment.clone(),
             entry => {
                 let known = self.credentials.as_ref().ok_or_else(|| {
                     describe(format!("it has no credentials {entry:?}, since --plugin-credentials names no file"))
@@ -158,5 +193,13 @@ impl ExternalAccess {
 
     pub(super) fn directory(&self, name: &str) -> Option<&GrantedDirectory> {
         self.directories.get(name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    /// An environment with only these variables.
+    pub(super) fn env_of(set: &[(&str, &str)]) -> impl Fn(&str) -> Option<String> {
+        |name| set.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned())
     }
 }

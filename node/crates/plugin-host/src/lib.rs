@@ -80,7 +80,8 @@ use wasmtime::component::{Component, HasSelf, InstancePre, Linker};
 pub use self::admission::{AdmissionInput, AdmissionResult, Code, Ctx, Op, Space, Verdict};
 pub use self::author::{MemoryKv, TestInstance, describe_component, make_component};
 pub use self::backup_target::{
-    BackupMeta, ListedBackup, PluginDownload, PluginListing, PluginRemover, PluginUpload, TEST_ID_PREFIX, TriedTarget,
+    BackupMeta, CachedFile, CachedFiles, ListedBackup, PluginDownload, PluginListing, PluginRemover, PluginUpload,
+    TEST_ID_PREFIX, TriedTarget,
 };
 /// The input and result types of backup schedule plugins.
 pub mod backups {
@@ -90,7 +91,7 @@ pub use self::breaker::BreakerState;
 pub use self::call_history::{CallHistory, DELIVERY, PREPARATION};
 pub use self::compaction::{CompactionResult, Input, LastRun, Mark, MemberSpace, Plan};
 pub use self::compile::{COMPILE_ARGUMENT, Compiler, Urgency, compile_child};
-pub use self::external::{ExternalConfig, Listings, NoticeFormat, Provider, env_var};
+pub use self::external::{AwsSettings, ExternalConfig, Listings, NoticeFormat, Provider};
 pub use self::host_calls::PluginLogListener;
 pub use self::host_calls::backup_status::LastBackup;
 pub use self::host_calls::delete_impact::{AssumedImpacts, DeleteBound, DeletedKeys, Impact};
@@ -346,6 +347,7 @@ impl PluginHost {
         let prepared = Arc::new(PreparedInner {
             receivers: receivers.cloned().collect(),
             external: self.external.clone(),
+            credentials_source: self.external.credentials_source(&revision.external),
             raises_notices: script
                 .map_or_else(|| self.imports(&component, "notices"), |script| script.raises_notices()),
             plans_by_rules: self.imports(&component, "backup-rules"),
@@ -364,6 +366,7 @@ impl PluginHost {
             lacks_memory: AtomicBool::new(false),
             is_script: is_script(&revision.component),
             removes_safely: AtomicBool::new(false),
+            cached_files: Mutex::default(),
         });
         self.prepared.lock().push((digest, Arc::downgrade(&prepared)));
         Ok(PreparedPlugin(prepared))
@@ -620,6 +623,9 @@ struct PreparedInner {
     is_script: bool,
     /// Whether a backup target is known to tell backups apart by their ids.
     removes_safely: AtomicBool,
+    credentials_source: Option<String>,
+    // A lock, since any thread may list a backup target. It is held to copy the pointer.
+    cached_files: Mutex<Arc<CachedFiles>>,
 }
 
 impl PreparedPlugin {

@@ -78,6 +78,17 @@ pub fn explain(error: io::Error) -> io::Error {
     }
 }
 
+/// Whether a handshake has failed because no trusted CA has signed the other side's certificate.
+pub fn is_unknown_ca(error: &io::Error) -> bool {
+    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => true,
+        Some(Error::InvalidCertificate(CertificateError::Other(other))) => {
+            other.0.downcast_ref::<TlsRefusal>().is_some_and(|refusal| refusal.alert == Alert::UnknownCa)
+        }
+        _ => false,
+    }
+}
+
 fn message(error: &Error) -> String {
     match error {
         Error::NoCertificatesPresented => "it presents no certificate, but one is required".to_owned(),

@@ -1,44 +1,55 @@
 //! The `aws` table of the credentials file: which access key signs requests, and for which region.
 //!
 //! The key is in the file, or `from` names its one source. So no plugin that the cluster loads gets the identity of a
-//! pod or machine by accident. Only a URL of backups looks for a source in the environment. EC2 instance metadata
-//! (IMDS) is not supported.
+//! pod or machine by accident. Only a URL of backups searches for a source, see [`discovery`].
 
-mod temporary;
+mod discovery;
+mod hosts;
+mod keys;
+mod profile;
+mod region;
+mod signer;
+mod sources;
+#[cfg(test)]
+mod tests;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use kuorum_base::clock;
 use serde::Deserialize;
 
-use self::temporary::{KeyIssuer, TemporaryKeys};
+pub use self::discovery::AwsSettings;
+pub(super) use self::discovery::discover;
+use self::keys::Keys;
+use self::profile::Profile;
+pub(super) use self::region::{BucketLocation, ReportedLocation};
+pub(super) use self::signer::{SigV4Signer, UnsignedRequest};
+use self::sources::Sources;
 use super::EnvLookup;
-use super::client::HttpFailure;
 use super::credentials::Credential;
-use super::sigv4::{AccessKey, CredentialScope, UnsignedRequest};
-use crate::bindings::kuorum::policy::outbound_http::Response;
 
-const SOURCES: &str = r#"from = "environment", "web-identity" or "container""#;
-const NO_IMDS: &str = "EC2 instance metadata (IMDS) is not supported";
-/// Error codes by which a server says that a temporary key is no longer valid.
-const EXPIRED: [&str; 3] = ["ExpiredToken", "TokenRefreshRequired", "InvalidToken"];
+const SOURCES: &str = r#"from = "environment", "web-identity", "container", "profile" or "instance-role""#;
 
 /// The table as it is written. It has no `Debug`, so that no secret gets into a log.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(super) struct AwsConfig {
+    /// The source that was found for a URL of backups.
+    #[serde(skip)]
+    discovered: Option<Arc<Keys>>,
     from: Option<String>,
     access_key_id: Option<String>,
     secret_access_key: Option<String>,
     session_token: Option<String>,
     region: Option<String>,
     service: Option<String>,
+    /// Overrides `AWS_PROFILE`.
+    profile: Option<String>,
     /// Overrides `AWS_ROLE_ARN`.
     role_arn: Option<String>,
     /// Overrides the variable that names the token file of the source.
     token_file: Option<PathBuf>,
-    /// Overrides the variables with the URL of STS or of the container endpoint.
+    /// Overrides the variables with the URL of STS, the container endpoint or the metadata service.
     endpoint: Option<String>,
 }
 
@@ -48,47 +59,23 @@ enum KeySource {
     Environment,
     WebIdentity,
     Container,
-}
-
-/// Signs requests with SigV4, using the current access key.
-pub(super) struct SigV4Signer {
-    scope: CredentialScope,
-    key: SigningKeySource,
-}
-
-enum SigningKeySource {
-    Fixed(Arc<AccessKey>),
-    Temporary(Box<TemporaryKeys>),
+    Profile,
+    InstanceRole,
 }
 
 impl AwsConfig {
-    /// The first source that the environment has, in the order of AWS's SDKs. The error is a sentence.
-    pub(super) fn of_environment(region: &str, env: EnvLookup<'_>) -> Result<Self, String> {
-        let sources = [
-            ("AWS_ACCESS_KEY_ID", "environment"),
-            ("AWS_SECRET_ACCESS_KEY", "environment"),
-            ("AWS_WEB_IDENTITY_TOKEN_FILE", "web-identity"),
-            ("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "container"),
-            ("AWS_CONTAINER_CREDENTIALS_FULL_URI", "container"),
-        ];
-        let (_, from) = sources.into_iter().find(|(variable, _)| env(variable).is_some()).ok_or(
-            "the environment has no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or the variables of \
-             IRSA or Pod Identity; ~/.aws and EC2 instance metadata are not read",
-        )?;
-        Ok(Self { from: Some(from.to_owned()), region: Some(region.to_owned()), ..Self::default() })
-    }
-
     /// Checks that the fields fit together. The error is a sentence.
     pub(super) fn validate(&self) -> Result<(), String> {
-        use KeySource::{Container, File, WebIdentity};
+        use KeySource::{Container, File, InstanceRole, WebIdentity};
         let source = self.source()?;
-        let fields: [(&str, bool, &[KeySource]); 6] = [
+        let fields: [(&str, bool, &[KeySource]); 7] = [
+            ("profile", self.profile.is_some(), &[KeySource::Profile]),
             ("access_key_id", self.access_key_id.is_some(), &[File]),
             ("secret_access_key", self.secret_access_key.is_some(), &[File]),
             ("session_token", self.session_token.is_some(), &[File]),
             ("role_arn", self.role_arn.is_some(), &[WebIdentity]),
             ("token_file", self.token_file.is_some(), &[WebIdentity, Container]),
-            ("endpoint", self.endpoint.is_some(), &[WebIdentity, Container]),
+            ("endpoint", self.endpoint.is_some(), &[WebIdentity, Container, InstanceRole]),
         ];
         if let Some((name, ..)) = fields.iter().find(|(_, is_set, sources)| *is_set && !sources.contains(&source)) {
             let from = self.from.as_ref().map_or("without `from`".to_owned(), |from| format!("with from = {from:?}"));
@@ -104,7 +91,7 @@ impl AwsConfig {
         }
         match (source, self.access_key_id.as_deref(), self.secret_access_key.as_deref(), &self.region) {
             (File, None | Some(""), ..) | (File, _, None | Some(""), _) => {
-                Err(format!("aws needs access_key_id and secret_access_key, or {SOURCES}; {NO_IMDS}"))
+                Err(format!("aws needs access_key_id and secret_access_key, or {SOURCES}"))
             }
             (File, _, _, None) => Err("aws needs a region".to_owned()),
             _ => Ok(()),
@@ -121,60 +108,47 @@ impl AwsConfig {
             Some("environment") => Ok(KeySource::Environment),
             Some("web-identity") => Ok(KeySource::WebIdentity),
             Some("container") => Ok(KeySource::Container),
-            Some(_) => Err(format!("aws takes {SOURCES}; {NO_IMDS}")),
+            Some("profile") => Ok(KeySource::Profile),
+            Some("instance-role") => Ok(KeySource::InstanceRole),
+            Some(_) => Err(format!("aws takes {SOURCES}")),
         }
     }
 
     /// Resolves the key source without sending a request. `entry` holds this table. The error is a sentence.
     pub(super) fn signer(&self, entry: &Credential, env: EnvLookup<'_>) -> Result<SigV4Signer, String> {
+        let source = self.source()?;
+        let profile = (source == KeySource::Profile).then(|| Profile::select(self.profile.clone(), env)).transpose()?;
+        let env = &|variable: &str| env(variable).or_else(|| profile.as_ref()?.default_of(variable));
+
         let region = self.region.clone().or_else(|| env("AWS_REGION")).or_else(|| env("AWS_DEFAULT_REGION"));
         let region = region.ok_or("its credentials have no aws.region, and AWS_REGION is not set")?;
-        let temporary = |issuer| TemporaryKeys::new(issuer, entry, env).map(Box::new).map(SigningKeySource::Temporary);
-        let key = match self.source()? {
-            KeySource::File => SigningKeySource::Fixed(Arc::new(AccessKey {
-                id: self.access_key_id.clone().unwrap_or_default(),
-                secret: self.secret_access_key.clone().unwrap_or_default(),
-                session_token: self.session_token.clone(),
-            })),
-            KeySource::Environment => SigningKeySource::Fixed(Arc::new(AccessKey {
-                id: required("AWS_ACCESS_KEY_ID", env)?,
-                secret: required("AWS_SECRET_ACCESS_KEY", env)?,
-                session_token: env("AWS_SESSION_TOKEN"),
-            })),
-            KeySource::WebIdentity => temporary(KeyIssuer::sts(self, &region, env)?)?,
-            KeySource::Container => temporary(KeyIssuer::container(self, env)?)?,
-        };
         let service = self.service.clone().unwrap_or_else(|| "s3".to_owned());
-        Ok(SigV4Signer { scope: CredentialScope { region, service }, key })
-    }
-}
-
-fn required(name: &str, env: EnvLookup<'_>) -> Result<String, String> {
-    env(name).ok_or_else(|| format!("its credentials need the environment variable {name}, which is not set"))
-}
-
-impl SigV4Signer {
-    /// Returns the SigV4 headers for a request. May have to fetch a key first.
-    pub(super) fn sign(&self, request: &UnsignedRequest<'_>) -> Result<Vec<(String, String)>, HttpFailure> {
-        let key = match &self.key {
-            SigningKeySource::Fixed(key) => Arc::clone(key),
-            SigningKeySource::Temporary(temporary) => temporary.key()?,
-        };
-        Ok(key.sign(&self.scope, request, clock::unix_ms()))
-    }
-
-    /// Discards a temporary key that the server reports as expired, whatever this member's clock says.
-    pub(super) fn observe(&self, response: &Response) {
-        if let (SigningKeySource::Temporary(temporary), 400 | 401 | 403) = (&self.key, response.status)
-            && element(&String::from_utf8_lossy(&response.body), "Code").is_some_and(|code| EXPIRED.contains(&code))
-        {
-            temporary.invalidate();
+        if let Some(keys) = self.discovered.clone() {
+            return Ok(SigV4Signer { region, service, keys });
         }
+
+        let sources = Sources { aws: self, entry, region: &region, env };
+        let keys = match source {
+            KeySource::File => Keys::fixed(
+                self.access_key_id.clone().unwrap_or_default(),
+                self.secret_access_key.clone().unwrap_or_default(),
+                self.session_token.clone(),
+            ),
+            KeySource::Environment => sources.environment()?,
+            KeySource::WebIdentity => sources.web_identity()?,
+            KeySource::Container => sources.container()?,
+            KeySource::Profile => sources.profile(profile.as_ref().expect("it was loaded for this source"))?,
+            KeySource::InstanceRole => sources.instance_role()?,
+        };
+        Ok(SigV4Signer { region, service, keys: Arc::new(keys) })
     }
 }
 
-/// The text of the first XML element of this name.
-fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
-    let (_, rest) = xml.split_once(&format!("<{name}>"))?;
-    Some(rest.split_once(&format!("</{name}>"))?.0.trim())
+/// Reads a Boolean variable. The error is a sentence.
+fn is_enabled(variable: &str, env: EnvLookup<'_>) -> Result<bool, String> {
+    match env(variable).map(|value| value.to_ascii_lowercase()).as_deref() {
+        None | Some("false" | "0") => Ok(false),
+        Some("true" | "1") => Ok(true),
+        Some(other) => Err(format!("{variable} is {other:?}: set it to true or false")),
+    }
 }

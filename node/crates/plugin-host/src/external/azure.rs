@@ -1,8 +1,8 @@
-//! The `azure` table of the credentials file: a SAS token for Azure Storage, or workload identity.
+//! The `azure` table of the credentials file: a SAS token for Azure Storage, or an identity of Entra ID.
 //!
 //! An entry names one source, so no plugin that the cluster loads gets the identity of a pod or machine by accident.
-//! Only a URL of backups looks for a source in the environment, which may also have an account key. The instance
-//! metadata service (IMDS) is not supported.
+//! Only a URL of backups looks for a source in the environment, which may also have an account key. Even there, the
+//! managed identity is used only if a variable asks for it.
 
 mod account_key;
 mod identity;
@@ -15,18 +15,23 @@ use kuorum_base::clock;
 use serde::Deserialize;
 
 use self::account_key::AccountKey;
-use self::identity::WorkloadIdentity;
+use self::identity::Identity;
 use self::sas::SasSource;
 pub(super) use self::sas::SasToken;
 use super::EnvLookup;
 use super::base_url::RequestTarget;
 use super::client::HttpFailure;
-use super::credentials::Credential;
+use super::credentials::{Credential, check_value};
 use crate::bindings::kuorum::policy::outbound_http::Response;
 
 const SAS_VARIABLE: &str = "AZURE_STORAGE_SAS_TOKEN";
-const SOURCES: &str =
-    r#"azure takes one of sas, sas_file and from = "workload-identity"; account keys and IMDS are not supported"#;
+const TOKEN_FILE_VARIABLE: &str = "AZURE_FEDERATED_TOKEN_FILE";
+const SECRET_VARIABLE: &str = "AZURE_CLIENT_SECRET";
+/// The variable and the value by which Azure's SDKs select the managed identity.
+const CHOICE_VARIABLE: &str = "AZURE_TOKEN_CREDENTIALS";
+const MANAGED_CHOICE: &str = "ManagedIdentityCredential";
+const SOURCES: &str = "azure takes one of sas, sas_file and from = \"workload-identity\", \"client-secret\" or \
+    \"managed-identity\"; account keys are not supported";
 /// Headers that would let a request exceed its grant: they move other blobs, or give others access.
 const HEADERS_BEYOND: [&str; 6] =
     ["x-ms-rename-source", "x-ms-blob-public-access", "x-ms-acl", "x-ms-permissions", "x-ms-owner", "x-ms-group"];
@@ -47,84 +52,118 @@ pub(super) struct AzureConfig {
     /// Overrides `AZURE_TENANT_ID`.
     tenant_id: Option<String>,
     /// Overrides `AZURE_FEDERATED_TOKEN_FILE`.
-    token_file: Option<PathBuf>,
-    /// Overrides `AZURE_AUTHORITY_HOST`.
+    token_file: Option<String>,
+    /// Overrides `AZURE_CLIENT_SECRET`.
+    client_secret: Option<String>,
+    /// Overrides `AZURE_AUTHORITY_HOST`, or `AZURE_IMDS_ENDPOINT` for a managed identity.
     endpoint: Option<String>,
 }
 
 enum EnvironmentLogin {
     Sas(String),
     AccountKey(Arc<AccountKey>),
+    Identity(IdentityKind),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IdentityKind {
+    Workload,
+    ClientSecret,
+    Managed,
 }
 
 /// Adds the current credentials to requests.
 pub(super) enum AzureLogin {
     Sas(SasSource),
     AccountKey(Arc<AccountKey>),
-    Identity(Box<WorkloadIdentity>),
+    Identity(Box<Identity>),
 }
 
 impl AzureConfig {
-    /// The first source that the environment has, the narrowest first. The error is a sentence.
-    pub(super) fn of_environment(account: &str, container: &str, env: EnvLookup<'_>) -> Result<Self, String> {
-        let of_environment = match (env(SAS_VARIABLE), env(account_key::VARIABLE)) {
-            (Some(sas), _) => Some(EnvironmentLogin::Sas(sas)),
-            (None, Some(key)) => {
-                Some(EnvironmentLogin::AccountKey(AccountKey::parse(&key, account, container)?.into()))
-            }
-            (None, None) if env("AZURE_FEDERATED_TOKEN_FILE").is_some() => None,
-            (None, None) => {
-                return Err(format!(
-                    "the environment has no credentials: set {SAS_VARIABLE} or {}, or the variables of workload \
-                     identity",
-                    account_key::VARIABLE
-                ));
-            }
+    /// The first source that the environment has, and its name. The error is a sentence.
+    pub(super) fn of_environment(
+        account: &str,
+        container: &str,
+        env: EnvLookup<'_>,
+    ) -> Result<(Self, &'static str), String> {
+        let (login, name) = if let Some(sas) = env(SAS_VARIABLE) {
+            (EnvironmentLogin::Sas(sas), "AZURE_STORAGE_SAS_TOKEN in the environment")
+        } else if let Some(key) = env(account_key::VARIABLE) {
+            let key = AccountKey::parse(&key, account, container)?;
+            (EnvironmentLogin::AccountKey(key.into()), "AZURE_STORAGE_KEY in the environment")
+        } else if env(TOKEN_FILE_VARIABLE).is_some() {
+            (EnvironmentLogin::Identity(IdentityKind::Workload), "Azure workload identity")
+        } else if env(CHOICE_VARIABLE).is_some_and(|choice| choice.eq_ignore_ascii_case(MANAGED_CHOICE)) {
+            (EnvironmentLogin::Identity(IdentityKind::Managed), "Azure managed identity")
+        } else if env(SECRET_VARIABLE).is_some() {
+            (EnvironmentLogin::Identity(IdentityKind::ClientSecret), "Azure client secret")
+        } else {
+            return Err(format!(
+                "the environment has no credentials: set {SAS_VARIABLE} or {}, the variables of workload identity, \
+                 {SECRET_VARIABLE}, or {CHOICE_VARIABLE}={MANAGED_CHOICE} for this machine's managed identity",
+                account_key::VARIABLE
+            ));
         };
-        Ok(Self { of_environment, ..Self::default() })
+        Ok((Self { of_environment: Some(login), ..Self::default() }, name))
     }
 
     /// Checks that the fields fit together. The error is a sentence.
     pub(super) fn validate(&self) -> Result<(), String> {
-        match (&self.sas, &self.sas_file, self.from.as_deref()) {
+        use IdentityKind::{ClientSecret, Managed, Workload};
+        let kind = self.identity_kind()?;
+        match (&self.sas, &self.sas_file, kind) {
             (Some(sas), None, None) => drop(SasToken::parse(sas, "azure.sas")?),
             (None, Some(path), None) if path.to_string_lossy().contains("sig=") => {
                 return Err("azure.sas_file is the path of a file; the token itself goes into azure.sas".to_owned());
             }
-            (None, Some(_), None) => {}
-            (None, None, Some("workload-identity")) => return Ok(()),
+            (None, Some(_), None) | (None, None, Some(_)) => {}
             _ => return Err(SOURCES.to_owned()),
         }
-        let fields = [
-            ("client_id", self.client_id.is_some()),
-            ("tenant_id", self.tenant_id.is_some()),
-            ("token_file", self.token_file.is_some()),
-            ("endpoint", self.endpoint.is_some()),
-        ];
-        match fields.iter().find(|(_, is_set)| *is_set) {
-            Some((name, _)) => Err(format!("azure.{name} has no effect with a SAS token; remove it")),
-            None => Ok(()),
+
+        for (name, value, kinds) in [
+            ("client_id", &self.client_id, &[Workload, ClientSecret, Managed][..]),
+            ("tenant_id", &self.tenant_id, &[Workload, ClientSecret]),
+            ("token_file", &self.token_file, &[Workload]),
+            ("client_secret", &self.client_secret, &[ClientSecret]),
+            ("endpoint", &self.endpoint, &[Workload, ClientSecret, Managed]),
+        ] {
+            if value.is_some() && kind.is_none_or(|kind| !kinds.contains(&kind)) {
+                let source = self.from.as_ref().map_or("a SAS token".to_owned(), |from| format!("from = {from:?}"));
+                return Err(format!("azure.{name} has no effect with {source}; remove it"));
+            }
         }
+        check_value("azure.client_secret", &self.client_secret)
     }
 
     pub(super) fn has_secret(&self) -> bool {
-        self.sas.is_some()
+        self.sas.is_some() || self.client_secret.is_some()
     }
 
     /// Resolves the source without sending a request. `entry` holds this table. The error is a sentence.
     pub(super) fn login(&self, entry: &Credential, env: EnvLookup<'_>) -> Result<AzureLogin, String> {
-        match &self.of_environment {
+        let kind = match &self.of_environment {
             Some(EnvironmentLogin::Sas(sas)) => {
                 return Ok(AzureLogin::Sas(SasSource::inline(SasToken::parse(sas, SAS_VARIABLE)?)));
             }
             Some(EnvironmentLogin::AccountKey(key)) => return Ok(AzureLogin::AccountKey(Arc::clone(key))),
-            None => {}
-        }
+            Some(EnvironmentLogin::Identity(kind)) => Some(*kind),
+            None => self.identity_kind()?,
+        };
         Ok(match (&self.sas, &self.sas_file) {
             (Some(sas), _) => AzureLogin::Sas(SasSource::inline(SasToken::parse(sas, "azure.sas")?)),
             (None, Some(path)) => AzureLogin::Sas(SasSource::file(path.clone())),
-            (None, None) => AzureLogin::Identity(Box::new(WorkloadIdentity::new(self, entry, env)?)),
+            (None, None) => AzureLogin::Identity(Box::new(Identity::new(kind.ok_or(SOURCES)?, self, entry, env)?)),
         })
+    }
+
+    fn identity_kind(&self) -> Result<Option<IdentityKind>, String> {
+        match self.from.as_deref() {
+            None => Ok(None),
+            Some("workload-identity") => Ok(Some(IdentityKind::Workload)),
+            Some("client-secret") => Ok(Some(IdentityKind::ClientSecret)),
+            Some("managed-identity") => Ok(Some(IdentityKind::Managed)),
+            Some(_) => Err(SOURCES.to_owned()),
+        }
     }
 }
 
@@ -144,7 +183,7 @@ impl AzureLogin {
         }
         let token = match self {
             Self::Sas(source) => source.current().map_err(HttpFailure::no_credentials)?,
-            Self::AccountKey(key) => Arc::new(key.sign(clock::unix_ms())),
+            Self::AccountKey(key) => Arc::new(key.sign(clock::unix_ms()).map_err(HttpFailure::no_credentials)?),
             Self::Identity(identity) => return identity.add_to(headers).map(|()| None),
         };
         token.add_to(target).map_err(HttpFailure::denied)?;
@@ -170,7 +209,8 @@ mod tests {
     fn a_table_names_one_source() {
         for (table, part) in [
             ("", "azure takes one of"),
-            ("from = 'managed-identity'", "IMDS are not supported"),
+            ("from = 'cli'", "azure takes one of"),
+            ("from = 'managed-identity'\nclient_secret = 's3cret'", "azure.client_secret has no effect"),
             ("sas = 'sv=1&sig=s3cret'\nsas_file = 'a'", "azure takes one of"),
             ("sas = 'sv=1&sig=s3cret'\nclient_id = 'a'", "azure.client_id has no effect"),
             ("sas = 's3cret=='", "azure.sas is no SAS token"),

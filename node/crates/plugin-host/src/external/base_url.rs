@@ -72,6 +72,11 @@ impl BaseUrl {
         &self.host
     }
 
+    /// The same URL with another host, which must be in lower case.
+    pub(super) fn at_host(&self, host: String) -> Self {
+        Self { host, ..self.clone() }
+    }
+
     pub(crate) fn port(&self) -> u16 {
         self.port
     }

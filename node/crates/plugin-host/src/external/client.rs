@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use kuorum_base::info;
 use kuorum_config::SecurityConfig;
 use kuorum_net::tls::{self, TlsCredentials};
 use rustls::ClientConfig;
@@ -22,7 +23,9 @@ use super::early_response::EarlyResponse;
 use super::https;
 use super::proxy::AbsoluteForm;
 use super::read_ahead::PIECES_MAX;
+use super::stall::StallLimits;
 use crate::bindings::kuorum::policy::outbound_http::{HttpError, Response};
+use crate::engine;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size limit of a response. Backups are read in pieces of 1 MiB, and a listing of 1,000 objects is about half of
@@ -39,6 +42,15 @@ pub(super) struct HttpClient {
     headers: Vec<(String, String)>,
     /// The suffix of each error message. It names the proxy, if there is one.
     via: String,
+    ca_setting: &'static str,
+    stalls: StallLimits,
+}
+
+#[derive(Clone, Copy)]
+struct Attempt {
+    /// The silence after which the request counts as lost. `None` in the last attempt.
+    silence: Option<Duration>,
+    is_repetition: bool,
 }
 
 /// The settings that all agents for a server share.
@@ -56,6 +68,8 @@ pub(super) struct HttpRoute<'a> {
     pub(super) proxy: Option<Proxy>,
     /// CAs in PEM. They replace the OS's trust store.
     pub(super) ca_file: Option<&'a Path>,
+    /// The setting that names that file, unless it is the credentials file's.
+    pub(super) ca_setting: Option<&'static str>,
     /// Whether the OS's trust store is used in addition to the file.
     pub(super) keeps_system_cas: bool,
     pub(super) timeout: Duration,
@@ -116,7 +130,16 @@ impl HttpClient {
             settings.forwarded_origin = Some(std::mem::replace(&mut origin, of_proxy));
         }
         let agent = settings.agent(https::connector(settings.tls.clone()));
-        Ok(Self { agent, settings, origin, headers, via: via.unwrap_or_default() })
+        let ca_setting = route.ca_setting.unwrap_or("ca_file in the credentials file");
+        Ok(Self {
+            agent,
+            settings,
+            origin,
+            headers,
+            via: via.unwrap_or_default(),
+            ca_setting,
+            stalls: StallLimits::default(),
+        })
     }
 
     /// The headers that the client adds by itself. One of them may be `Proxy-Authorization`.
@@ -136,12 +159,68 @@ impl HttpClient {
         headers: &[(String, String)],
         body: &[u8],
     ) -> Result<Response, HttpFailure> {
-        let request = self.request(method, target, headers)?;
-        let response = match body.is_empty() && !["PUT", "POST", "PATCH"].contains(&method) {
-            true => self.agent.run(request),
-            false => self.agent.run(request.map(|()| body)),
-        };
-        response.and_then(read_whole).map_err(|error| self.failure(error))
+        let head = self.request(method, target, headers)?;
+        let began = engine::now();
+        let (response, attempt) = self.repeat_if_lost(&head, body.len(), |attempt| {
+            let config = attempt.limit(self.agent.configure_request(head.clone()));
+            let response = self.run(config.timeout_per_read(attempt.silence).build(), body)?;
+            Ok((read_whole(response)?, attempt))
+        })?;
+
+        // A write may conflict with its own first attempt. Then its outcome is unknown, and the server is only slow.
+        if attempt.is_repetition && !head.method().is_safe() && matches!(response.status, 409 | 412 | 423) {
+            self.stalls.record(&head, body.len(), engine::now().saturating_duration_since(began));
+            return Err(HttpFailure::new(HttpError::Timeout, "it got no response, and its repetition met a conflict"));
+        }
+        Ok(response)
+    }
+
+    /// Like [`Self::send`], with one attempt and its own timeout.
+    pub(super) fn send_once(
+        &self,
+        head: http::Request<()>,
+        body: &[u8],
+        timeout: Duration,
+    ) -> Result<Response, HttpFailure> {
+        let head = self.agent.configure_request(head).timeout_global(Some(timeout)).build();
+        self.run(head, body).and_then(read_whole).map_err(|error| self.failure(error))
+    }
+
+    /// Makes the attempts that [`StallLimits`] allows.
+    fn repeat_if_lost<T>(
+        &self,
+        head: &http::Request<()>,
+        body_bytes: usize,
+        send: impl Fn(Attempt) -> Result<T, ureq::Error>,
+    ) -> Result<T, HttpFailure> {
+        let mut silences = self.stalls.of(head, body_bytes, self.timeout()).into_iter();
+        let mut attempt = Attempt { silence: silences.next(), is_repetition: false };
+        loop {
+            let began = engine::now();
+            let outcome = send(attempt);
+            let elapsed = engine::now().saturating_duration_since(began);
+            let failure = match outcome {
+                Ok(response) => {
+                    self.stalls.record(head, body_bytes, elapsed);
+                    return Ok(response);
+                }
+                Err(error) => self.failure(error),
+            };
+
+            let has_time = attempt.silence.is_some() && elapsed < self.timeout();
+            if failure.error != HttpError::Timeout || !has_time {
+                return Err(failure);
+            }
+            info!("repeating a request that got no response", server = self.origin, error = failure.text);
+            attempt = Attempt { silence: silences.next(), is_repetition: true };
+        }
+    }
+
+    fn run(&self, head: http::Request<()>, body: &[u8]) -> Result<http::Response<Body>, ureq::Error> {
+        if body.is_empty() && !["PUT", "POST", "PATCH"].contains(&head.method().as_str()) {
+            return self.agent.run(head);
+        }
+        self.agent.run(head.map(|()| body))
     }
 
     /// Builds a request without its body.
@@ -163,11 +242,13 @@ impl HttpClient {
     /// Sends a request, and returns before the response's body is read. The timeout applies to each read of that body.
     pub(super) fn begin_download(
         &self,
-        request: http::Request<impl AsSendBody>,
+        head: &http::Request<()>,
+        body: &[u8],
     ) -> Result<http::Response<Body>, HttpFailure> {
-        let timeout = Some(self.timeout());
-        let request = self.stepwise(&self.agent, request).timeout_send_body(timeout).build();
-        self.agent.run(request).map_err(|error| self.failure(error))
+        self.repeat_if_lost(head, body.len(), |attempt| {
+            let config = self.stepwise(&self.agent, head.clone()).timeout_send_body(Some(self.timeout()));
+            self.run(attempt.limit(config).build(), body)
+        })
     }
 
     /// Makes an agent for one upload. Its connection is new, since a streamed body can't be sent again if an idle one
@@ -197,7 +278,28 @@ impl HttpClient {
     }
 
     pub(super) fn failure(&self, error: ureq::Error) -> HttpFailure {
-        HttpFailure::new(kind_of(&error), format!("{}{}", error_text(error), self.via))
+        let is_unknown_ca = matches!(&error, ureq::Error::Io(io) if tls::is_unknown_ca(io));
+        let mut failure = HttpFailure::new(kind_of(&error), format!("{}{}", error_text(error), self.via));
+        if is_unknown_ca {
+            failure.text += &format!("; name a private CA by {}", self.ca_setting);
+        }
+        failure
+    }
+}
+
+impl Attempt {
+    fn limit(self, mut config: ConfigBuilder<HttpCrateScope<()>>) -> ConfigBuilder<HttpCrateScope<()>> {
+        if self.silence.is_some() {
+            config = config
+                .timeout_connect(self.silence)
+                .timeout_per_write(self.silence)
+                .timeout_recv_response(self.silence);
+        }
+        // The idle connections may be as dead as the one that has failed.
+        if self.is_repetition {
+            config = config.max_idle_age(Duration::ZERO);
+        }
+        config
     }
 }
 
@@ -232,11 +334,15 @@ fn read_whole(mut response: http::Response<Body>) -> Result<Response, ureq::Erro
 
 /// The status and headers of a response, with an empty body.
 pub(super) fn head_of(response: &http::Response<Body>) -> Response {
+    Response { status: response.status().as_u16(), headers: header_pairs(response.headers()), body: Vec::new() }
+}
+
+/// The headers whose values are text.
+pub(super) fn header_pairs(headers: &http::HeaderMap) -> Vec<(String, String)> {
     let text = |(name, value): (&http::HeaderName, &http::HeaderValue)| {
         Some((name.as_str().to_owned(), value.to_str().ok()?.to_owned()))
     };
-    let headers = response.headers().iter().filter_map(text).collect();
-    Response { status: response.status().as_u16(), headers, body: Vec::new() }
+    headers.iter().filter_map(text).collect()
 }
 
 /// The value of a header, by its name in any case.

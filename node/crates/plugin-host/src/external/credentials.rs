@@ -28,10 +28,10 @@ use parking_lot::Mutex;
 use rustix::fs::{StatVfsMountFlags, fstatvfs};
 use serde::Deserialize;
 
-use super::aws::AwsConfig;
+use super::aws::{self, AwsConfig, ReportedLocation};
 use super::azure::AzureConfig;
 use super::base_url::BaseUrl;
-use super::{EnvLookup, proxy};
+use super::{EnvLookup, MetadataOutage, proxy};
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Bits of a file's mode that let its group or others change it.
@@ -41,8 +41,15 @@ const READABLE_BY_ALL: u32 = 0o004;
 /// Where the credentials for one server come from. Cheap to clone.
 #[derive(Clone)]
 pub(super) enum CredentialSource {
-    Entry { file: CredentialsFile, name: String },
-    Environment(Arc<Credential>),
+    Entry {
+        file: CredentialsFile,
+        name: String,
+    },
+    /// They are for one URL, so all that use them share the location of its bucket.
+    Environment {
+        credential: Arc<Credential>,
+        location: Arc<ReportedLocation>,
+    },
 }
 
 /// A kind of server whose usual environment variables are known.
@@ -106,6 +113,12 @@ pub(super) struct Credential {
     pub(super) aws: Option<AwsConfig>,
     #[serde(default)]
     pub(super) azure: Option<AzureConfig>,
+    /// For a URL of backups: the source that was found.
+    #[serde(skip)]
+    pub(super) source_name: Option<String>,
+    /// For a URL of backups: the variable that sets `ca_file`.
+    #[serde(skip)]
+    pub(super) ca_setting: Option<&'static str>,
 }
 
 #[derive(Deserialize)]
@@ -119,7 +132,7 @@ impl CredentialSource {
     pub(super) fn get(&self) -> Result<Arc<Credential>, String> {
         match self {
             Self::Entry { file, name } => file.get(name),
-            Self::Environment(credential) => Ok(Arc::clone(credential)),
+            Self::Environment { credential, .. } => Ok(Arc::clone(credential)),
         }
     }
 }
@@ -227,23 +240,31 @@ pub(super) fn check_value(name: &str, value: &Option<String>) -> Result<(), Stri
 
 impl Credential {
     /// The credentials that a provider's usual variables give, for one server. The error is a sentence.
-    pub(super) fn of_environment(server: &str, provider: Provider<'_>, env: EnvLookup<'_>) -> Result<Self, String> {
+    pub(super) fn of_environment(
+        server: &str,
+        provider: Provider<'_>,
+        outage: MetadataOutage,
+        env: EnvLookup<'_>,
+    ) -> Result<Self, String> {
+        BaseUrl::parse(server)?;
         let mut credential = Self { server: server.to_owned(), ..Self::default() };
         match provider {
-            Provider::Aws { region } => {
-                credential.aws = Some(AwsConfig::of_environment(region, env)?);
-                credential.ca_file = env("AWS_CA_BUNDLE").map(PathBuf::from);
-            }
+            Provider::Aws { region } => aws::discover(&mut credential, region, outage, env)?,
             Provider::Azure { account, container } => {
-                credential.azure = Some(AzureConfig::of_environment(account, container, env)?);
+                let (azure, name) = AzureConfig::of_environment(account, container, env)?;
+                credential.azure = Some(azure);
+                credential.source_name = Some(name.to_owned());
             }
             Provider::WebDav => match (env("WEBDAV_USER"), env("WEBDAV_PASSWORD")) {
-                (Some(user), Some(password)) => credential.basic = Some(BasicAuth { user, password }),
+                (Some(user), Some(password)) => {
+                    credential.basic = Some(BasicAuth { user, password });
+                    credential.source_name = Some("WEBDAV_USER in the environment".to_owned());
+                }
                 (None, None) => {}
                 _ => return Err("only one of WEBDAV_USER and WEBDAV_PASSWORD is set: set both".to_owned()),
             },
         }
-        BaseUrl::parse(server).map(|_| credential)
+        Ok(credential)
     }
 
     fn validate(&self) -> Result<(), String> {
@@ -363,7 +384,7 @@ mod tests {
             ("[a]\nserver = \"https://a\"\nproxy = \"socks5://a:s3cret@b\"\n", 0o600, "SOCKS is not supported"),
             ("[a]\nserver = \"https://a\"\naws = { secret = \"s3cret\" }\n", 0o600, "line 3: unknown field `secret`"),
             ("[a]\nserver = \"https://a\"\naws = { region = \"r\" }\n", 0o600, "aws needs access_key_id and"),
-            ("[a]\nserver = \"https://a\"\naws = { from = \"imds\" }\n", 0o600, "(IMDS) is not supported"),
+            ("[a]\nserver = \"https://a\"\naws = { from = \"imds\" }\n", 0o600, "or \"instance-role\""),
             (
                 "[a]\nserver = \"https://a\"\naws = { from = \"container\", secret_access_key = \"s3cret\" }\n",
                 0o600,

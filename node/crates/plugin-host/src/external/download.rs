@@ -25,6 +25,15 @@ impl StreamedDownload {
     /// Sends a request. A response with a status of 300 or more comes with the first MiB of its body, and without a
     /// stream.
     pub(crate) fn open(server: &GrantedServer, request: &Request) -> Result<(Response, Option<Self>), HttpFailure> {
+        let location = server.reported_location();
+        let (response, stream) = Self::open_once(server, request)?;
+        if stream.is_none() && server.reported_location() != location {
+            return Self::open_once(server, request);
+        }
+        Ok((response, stream))
+    }
+
+    fn open_once(server: &GrantedServer, request: &Request) -> Result<(Response, Option<Self>), HttpFailure> {
         let Request { method, body, .. } = request;
         if !METHODS.contains(&method.as_str()) {
             return Err(HttpFailure::denied(format!("only the response to {} is streamed", METHODS.join(" or "))));
@@ -32,10 +41,7 @@ impl StreamedDownload {
         let request = server.authorize(request, Some(body))?;
         let client = request.client();
         let head = client.request(method, &request.target, &request.headers)?;
-        let response = match body.is_empty() {
-            true => client.begin_download(head)?,
-            false => client.begin_download(head.map(|()| &body[..]))?,
-        };
+        let response = client.begin_download(&head, body)?;
         let head = head_of(&response);
         let mut download = Self { request, body: response.into_body().into_reader() };
         if head.status < 300 {

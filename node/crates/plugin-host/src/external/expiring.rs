@@ -5,7 +5,6 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use kuorum_base::{clock, files, warn};
 use parking_lot::Mutex;
@@ -13,8 +12,6 @@ use parking_lot::Mutex;
 use super::client::HttpFailure;
 use crate::compile::one_line;
 
-/// The timeout of a request to an issuer.
-pub(super) const ISSUER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Credentials are refreshed this long before they expire, or after half of their lifetime if that is later.
 pub(super) const REFRESH_BEFORE_MS: u64 = 300_000;
 /// The pause after a failed refresh, while the old credentials are valid.
@@ -38,6 +35,11 @@ impl<T> Expiring<T> {
     pub(super) fn new(secret: T, now_ms: u64, expires_ms: u64) -> Self {
         let refresh_ms = expires_ms - REFRESH_BEFORE_MS.min(expires_ms.saturating_sub(now_ms) / 2);
         Self { secret: Arc::new(secret), expires_ms, refresh_ms }
+    }
+
+    /// A secret that is fetched for each use, and kept only in case that fails.
+    pub(super) fn due_at_once(secret: T, expires_ms: u64) -> Self {
+        Self { secret: Arc::new(secret), expires_ms, refresh_ms: 0 }
     }
 }
 

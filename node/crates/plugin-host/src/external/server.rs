@@ -4,6 +4,8 @@
 //! credentials, and sends the request to that server only: redirects are not followed. A total timeout bounds each
 //! request, however slowly the server responds. A streamed body has that timeout for each piece, see [`super::upload`]
 //! and [`super::download`].
+//!
+//! If S3 reports that the bucket is in another region, the request is sent again for that region.
 
 #[path = "../../../../../plugin-sdk/src/testing/headers.rs"]
 mod headers;
@@ -14,12 +16,11 @@ use std::time::{Duration, SystemTime};
 use kuorum_base::clock;
 use parking_lot::Mutex;
 
-use super::aws::SigV4Signer;
+use super::aws::{BucketLocation, ReportedLocation, SigV4Signer, UnsignedRequest};
 use super::azure::{AzureLogin, SasToken};
 use super::base_url::{BaseUrl, RequestTarget};
 use super::client::{HttpClient, HttpFailure, HttpRoute};
 use super::credentials::{Credential, CredentialSource};
-use super::sigv4::UnsignedRequest;
 use super::{env_var, proxy, webdav};
 use crate::bindings::kuorum::policy::outbound_http::{Request, Response};
 
@@ -34,6 +35,7 @@ pub(crate) struct GrantedServer {
     base_url: BaseUrl,
     methods: Vec<String>,
     secrets: Option<CredentialSource>,
+    location: Arc<ReportedLocation>,
     // A lock, since a plugin may be called on several threads. It is held while a client is built, which needs no
     // network.
     session: Mutex<Option<Arc<ServerSession>>>,
@@ -41,6 +43,9 @@ pub(crate) struct GrantedServer {
 
 /// The client and signer for a server, built from one version of the credentials.
 struct ServerSession {
+    /// The granted URL, or that of `location`.
+    base_url: BaseUrl,
+    location: Option<BucketLocation>,
     client: HttpClient,
     signer: Option<SigV4Signer>,
     azure: Option<AzureLogin>,
@@ -52,6 +57,9 @@ struct ServerSession {
 /// A request that its grant covers, with the credentials among its headers or in its query.
 pub(super) struct AuthorizedRequest {
     session: Arc<ServerSession>,
+    location: Arc<ReportedLocation>,
+    /// Whether the credentials are an entry of the file, which only its own server may get.
+    is_host_fixed: bool,
     sas: Option<Arc<SasToken>>,
     pub(super) target: RequestTarget,
     pub(super) headers: Vec<(String, String)>,
@@ -70,13 +78,17 @@ impl GrantedServer {
                 "http is for this machine alone, unless an entry of the credentials is for http://{server}"
             ));
         }
-        let server = Self { base_url, methods, secrets, session: Mutex::new(None) };
+        let location = match &secrets {
+            Some(CredentialSource::Environment { location, .. }) => Arc::clone(location),
+            Some(CredentialSource::Entry { .. }) | None => Arc::default(),
+        };
+        let server = Self { base_url, methods, secrets, location, session: Mutex::new(None) };
         server.session().map(|_| server)
     }
 
     /// Host and port.
     pub(crate) fn authority(&self) -> String {
-        self.base_url.authority()
+        self.location.get().map_or_else(|| self.base_url.authority(), |location| location.base_url.authority())
     }
 
     /// The path of the granted URL.
@@ -86,6 +98,20 @@ impl GrantedServer {
 
     /// Sends a request and waits for the response.
     pub(crate) fn send(&self, request: &Request) -> Result<Response, HttpFailure> {
+        let location = self.reported_location();
+        let response = self.send_once(request)?;
+        if response.status >= 300 && self.reported_location() != location {
+            return self.send_once(request);
+        }
+        Ok(response)
+    }
+
+    /// It changes when S3 refuses a request for its region.
+    pub(super) fn reported_location(&self) -> Option<BucketLocation> {
+        self.location.get()
+    }
+
+    fn send_once(&self, request: &Request) -> Result<Response, HttpFailure> {
         let authorized = self.authorize(request, Some(&request.body))?;
         let AuthorizedRequest { target, headers, .. } = &authorized;
         let response = authorized.client().send(&request.method, target, headers, &request.body)?;
@@ -102,12 +128,13 @@ impl GrantedServer {
         let mut target = self.check(request)?;
         let mut headers = webdav::confine(&self.base_url, &request.headers).map_err(HttpFailure::denied)?;
         let session = self.session().map_err(HttpFailure::no_credentials)?;
-        let (method, authority) = (request.method.as_str(), &self.base_url.authority());
+        let (method, authority) = (request.method.as_str(), &session.base_url.authority());
         let added =
             session.headers(&UnsignedRequest { method, authority, target: &target, headers: &headers, body })?;
         headers.extend(added);
         let sas = session.azure.as_ref().map(|azure| azure.authorize(&mut target, &mut headers)).transpose()?.flatten();
-        Ok(AuthorizedRequest { session, sas, target, headers })
+        let is_host_fixed = matches!(self.secrets, Some(CredentialSource::Entry { .. }));
+        Ok(AuthorizedRequest { session, location: Arc::clone(&self.location), is_host_fixed, sas, target, headers })
     }
 
     fn check(&self, request: &Request) -> Result<RequestTarget, HttpFailure> {
@@ -124,28 +151,39 @@ impl GrantedServer {
         self.base_url.target(path).ok_or_else(|| HttpFailure::denied(format!("the path {path:?} is not granted")))
     }
 
-    /// Returns the session. Makes a new one if the credentials have changed.
+    /// Returns the session. Makes a new one if the credentials or the bucket's region have changed.
     fn session(&self) -> Result<Arc<ServerSession>, String> {
         let credential = self.secrets.as_ref().map(CredentialSource::get).transpose()?;
         let ca_file = credential.as_ref().and_then(|credential| credential.ca_file.as_deref());
         let ca_mtime = ca_file.and_then(|file| std::fs::metadata(file).ok()?.modified().ok());
+        let location = self.location.get();
+
         let mut cached = self.session.lock();
-        let is_same = |session: &&Arc<ServerSession>| match (&session.credential, &credential) {
-            (Some(known), Some(now)) => Arc::ptr_eq(known, now) && session.ca_mtime == ca_mtime,
-            (known, now) => known.is_none() && now.is_none(),
-        };
-        if let Some(session) = cached.as_ref().filter(is_same) {
+        if let Some(session) = cached.as_ref()
+            && session.credential.as_ref().map(Arc::as_ptr) == credential.as_ref().map(Arc::as_ptr)
+            && session.ca_mtime == ca_mtime
+            && session.location == location
+        {
             return Ok(Arc::clone(session));
         }
+
         let entry = credential.as_deref();
         entry.iter().try_for_each(|entry| entry.check(&self.base_url))?;
-        let proxy = proxy::choose(&self.base_url, entry.and_then(|entry| entry.proxy.as_deref()), &env_var)?;
+        let base_url = location.as_ref().map_or(&self.base_url, |location| &location.base_url).clone();
+        let proxy = proxy::choose(&base_url, entry.and_then(|entry| entry.proxy.as_deref()), &env_var)?;
         let seconds = entry.and_then(|entry| entry.timeout_seconds);
         let timeout = seconds.map_or(TIMEOUT, |seconds| Duration::from_secs(seconds.get().into()));
-        let client = HttpClient::new(&self.base_url, &HttpRoute { proxy, ca_file, keeps_system_cas: false, timeout })?;
-        let signer = entry.and_then(|entry| Some(entry.aws.as_ref()?.signer(entry, &env_var))).transpose()?;
+        let ca_setting = entry.and_then(|entry| entry.ca_setting);
+        let client =
+            HttpClient::new(&base_url, &HttpRoute { proxy, ca_file, ca_setting, keeps_system_cas: false, timeout })?;
+
+        let mut signer = entry.and_then(|entry| Some(entry.aws.as_ref()?.signer(entry, &env_var))).transpose()?;
+        if let (Some(signer), Some(location)) = (&mut signer, &location) {
+            signer.region.clone_from(&location.region);
+        }
         let azure = entry.and_then(|entry| Some(entry.azure.as_ref()?.login(entry, &env_var))).transpose()?;
-        Ok(Arc::clone(cached.insert(Arc::new(ServerSession { client, signer, azure, credential, ca_mtime }))))
+        let session = ServerSession { base_url, location, client, signer, azure, credential, ca_mtime };
+        Ok(Arc::clone(cached.insert(Arc::new(session))))
     }
 }
 
@@ -163,6 +201,7 @@ impl AuthorizedRequest {
     pub(super) fn screen(&self, mut response: Response) -> Response {
         self.session.signer.iter().for_each(|signer| signer.observe(&response));
         self.session.azure.iter().for_each(|azure| azure.observe(&response));
+        self.adopt_region(&response);
         if let Some(sas) = &self.sas {
             // Any response may have a URL in a header.
             response.headers.iter_mut().for_each(|(_, value)| *value = sas.redact(value));
@@ -178,6 +217,14 @@ impl AuthorizedRequest {
             }
         }
         response
+    }
+
+    fn adopt_region(&self, response: &Response) {
+        let ServerSession { signer: Some(signer), base_url, .. } = &*self.session else { return };
+        let Some(location) = BucketLocation::reported(response, &signer.region, base_url) else { return };
+        if !self.is_host_fixed || location.base_url == *base_url {
+            self.location.adopt(location);
+        }
     }
 }
 
@@ -209,12 +256,13 @@ fn redact(secret: &str, response: &mut Response) {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use std::io::{Read as _, Write as _};
+    use std::io::{BufRead as _, BufReader, Read as _, Write as _};
     use std::net::TcpListener;
     use std::os::unix::fs::PermissionsExt as _;
     use std::thread::JoinHandle;
 
     use super::super::credentials::CredentialsFile;
+    use super::super::download::StreamedDownload;
     use super::*;
     use crate::bindings::kuorum::policy::outbound_http::HttpError;
 
@@ -236,6 +284,28 @@ pub(super) mod tests {
                 std::thread::sleep(Duration::from_millis(100));
             }
             String::from_utf8(request).unwrap()
+        });
+        (port, served)
+    }
+
+    /// Takes one request for each status and body, and returns their heads. With `None`, a request gets no response.
+    pub(crate) fn serve_each(replies: &[Option<(u16, &'static str)>]) -> (u16, JoinHandle<Vec<String>>) {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let (port, replies) = (listener.local_addr().unwrap().port(), replies.to_vec());
+        let served = std::thread::spawn(move || {
+            let (mut heads, mut silent) = (Vec::new(), Vec::new());
+            for reply in replies {
+                let (mut stream, _) = listener.accept().unwrap();
+                let lines = BufReader::new(&stream).lines().map(Result::unwrap).take_while(|line| !line.is_empty());
+                heads.push(lines.collect::<Vec<_>>().join("\n"));
+                match reply {
+                    Some((status, body)) => {
+                        write!(stream, "HTTP/1.1 {status} A\r\nConnection: close\r\n\r\n{body}").unwrap();
+                    }
+                    None => silent.push(stream),
+                }
+            }
+            heads
         });
         (port, served)
     }
@@ -274,6 +344,41 @@ pub(super) mod tests {
         {
             assert_eq!(asked.lines().filter(|sent| *sent == line).count(), 1, "{line}: {asked}");
         }
+    }
+
+    #[test]
+    fn a_request_is_sent_once_more_for_the_region_that_s3_reports() {
+        let dir = tempfile::tempdir().unwrap();
+        let [two, three, four] = ["<Region>two</Region>", "<Region>three</Region>", "<Region>four</Region>"];
+        let (port, served) =
+            serve_each(&[(400, two), (200, ""), (301, three), (200, ""), (307, four), (400, two)].map(Some));
+        let server = server_with(&dir, port, "aws = { access_key_id = 'a', secret_access_key = 'b', region = 'one' }");
+        let get = request("GET", "/a", &[]);
+        assert_eq!(server.send(&get).unwrap().status, 200);
+        assert_eq!(StreamedDownload::open(&server, &get).unwrap().0.status, 200);
+        assert_eq!(server.send(&get).unwrap().status, 400);
+        for (head, region) in served.join().unwrap().iter().zip(["one", "two", "two", "three", "three", "four"]) {
+            assert!(head.contains(&format!("/{region}/s3/")), "{region}: {head}");
+        }
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn a_lost_request_is_repeated() {
+        let dir = tempfile::tempdir().unwrap();
+        let (port, _served) = serve_each(&[None, Some((201, "")), None, Some((200, ""))]);
+        let server = server(&dir, port, 60);
+        assert_eq!(server.send(&request("PUT", "/a", &[])).unwrap().status, 201);
+        assert_eq!(StreamedDownload::open(&server, &request("GET", "/a", &[])).unwrap().0.status, 200);
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn a_write_is_not_called_refused_because_of_its_own_first_attempt() {
+        let dir = tempfile::tempdir().unwrap();
+        let (port, _served) = serve_each(&[None, Some((412, ""))]);
+        let failure = server(&dir, port, 60).send(&request("PUT", "/a", &[("if-none-match", "*")])).unwrap_err();
+        assert_eq!(failure.error, HttpError::Timeout);
     }
 
     #[test]

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use kuorum_plugin_host::{PluginSource, PreparedPlugin};
+use kuorum_plugin_host::{PluginSource, PolicyKind, PreparedPlugin};
 use parking_lot::Mutex;
 
-use super::{LoadedPlugins, settings_digest};
+use super::{LoadedPlugins, Readiness, settings_digest};
 
 pub struct OwnTarget {
     pub url: String,
@@ -38,5 +38,14 @@ impl LoadedPlugins {
     /// `None` unless `--backup-to` is a URL. An enforced backup-target plugin overrides it.
     pub fn own_target(&self) -> Option<&Arc<OwnTarget>> {
         self.0.own_target.get()
+    }
+
+    /// Names the credentials of the backup target. `None` if it has none, or if its plugin is not prepared.
+    pub fn backup_credentials(&self) -> Option<String> {
+        if let Some(enforced) = self.table().decider(PolicyKind::BackupTarget) {
+            let Readiness::Ready(prepared) = enforced.readiness() else { return None };
+            return prepared.credentials_source();
+        }
+        self.own_target()?.outcome()?.ok()?.credentials_source()
     }
 }

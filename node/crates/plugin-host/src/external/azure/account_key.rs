@@ -2,11 +2,12 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use kuorum_base::clock::date;
+use reqsign_azure_storage::{ServiceSasResource, ServiceSharedAccessSignature};
+use reqsign_crypto_rustcrypto::RustCryptoProvider;
 
 use super::SasToken;
 use crate::external::base_url::percent_encode;
-use crate::external::sigv4::mac;
+use crate::external::issuer::timestamp;
 
 pub(super) const VARIABLE: &str = "AZURE_STORAGE_KEY";
 /// The version of the API that defines the string to sign.
@@ -15,27 +16,57 @@ const VERSION: &str = "2021-12-02";
 const PERMISSIONS: &str = "rwdl";
 /// Each request gets a new token. It lasts so long that a clock which is behind does no harm.
 const LIFETIME_MS: u64 = 86_400_000;
+/// A SAS expiration policy demands a start. It lies in the past, since this machine's clock may be ahead.
+const BACKDATED_MS: u64 = 3_600_000;
 
 /// It has no `Debug`, so that no secret gets into a log.
 pub(in crate::external) struct AccountKey {
-    key: Vec<u8>,
-    /// The canonical name of the container.
-    resource: String,
+    /// In Base64.
+    key: String,
+    account: String,
+    container: String,
 }
 
 impl AccountKey {
     /// The error quotes none of the key.
     pub(super) fn parse(text: &str, account: &str, container: &str) -> Result<Self, String> {
-        let key = STANDARD.decode(text).map_err(|_| format!("{VARIABLE} is no account key, which is in Base64"))?;
-        Ok(Self { key, resource: format!("/blob/{account}/{container}") })
+        STANDARD.decode(text).map_err(|_| format!("{VARIABLE} is no account key, which is in Base64"))?;
+        Ok(Self { key: text.to_owned(), account: account.to_owned(), container: container.to_owned() })
     }
 
-    pub(super) fn sign(&self, now_ms: u64) -> SasToken {
-        let expiry = date::text(now_ms + LIFETIME_MS);
-        // The empty lines are optional fields: the start, a stored policy, addresses, protocols and response headers.
-        let signed = format!("{PERMISSIONS}\n\n{expiry}\n{}\n\n\n\n{VERSION}\nc\n\n\n\n\n\n\n", self.resource);
-        let mut query = format!("sv={VERSION}&sr=c&sp={PERMISSIONS}&se={expiry}&sig=");
-        percent_encode(STANDARD.encode(mac(&self.key, &signed)).as_bytes(), &mut query);
-        SasToken::parse(&query, VARIABLE).expect("it has all parts of a token")
+    /// The error is a sentence.
+    pub(super) fn sign(&self, now_ms: u64) -> Result<SasToken, String> {
+        let start_ms = now_ms.saturating_sub(BACKDATED_MS);
+        let signature = ServiceSharedAccessSignature::new(
+            self.account.clone(),
+            self.key.clone(),
+            ServiceSasResource::Container { container: self.container.clone() },
+            PERMISSIONS.to_owned(),
+            timestamp(start_ms + LIFETIME_MS),
+        );
+        let pairs = signature.with_start(timestamp(start_ms)).with_version(VERSION).token(&RustCryptoProvider::new());
+
+        let mut query = String::new();
+        for (name, value) in pairs.map_err(|error| format!("{VARIABLE} signs no SAS token: {error}"))? {
+            query += &format!("&{name}=");
+            percent_encode(value.as_bytes(), &mut query);
+        }
+        SasToken::parse(&query, VARIABLE)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::external::base_url::RequestTarget;
+
+    #[test]
+    fn a_token_began_an_hour_ago_and_lasts_a_day() {
+        let token = AccountKey::parse("a2V5", "a", "c").unwrap().sign(7_200_123).unwrap();
+        let mut target = RequestTarget { path: "/c".to_owned(), query: String::new() };
+        token.add_to(&mut target).unwrap();
+        for pair in ["st=1970-01-01T01%3A00%3A00Z", "se=1970-01-02T01%3A00%3A00Z", "sp=rwdl", "sr=c"] {
+            assert!(target.query.split('&').any(|sent| sent == pair), "{}", target.query);
+        }
     }
 }

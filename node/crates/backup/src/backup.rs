@@ -43,6 +43,7 @@ mod history;
 mod increment;
 mod inventory;
 mod local_files;
+mod marker;
 mod member;
 mod own_directory;
 mod plugin_target;
@@ -103,7 +104,7 @@ pub use own_directory::BackupDir;
 pub use plugin_target::PluginTarget;
 pub use reader::{BackupPlace, BackupReader, route_in};
 pub use replay::HashTiming;
-pub use restore::{BackupFault, check, inventory, inventory_of, open_one};
+pub use restore::{check, check_unread, inventory, inventory_of, open_one};
 pub use selection::BackupTargets;
 pub use state::{ForcePoint, LaterWrites};
 pub use status::{BackupHandle, BackupRequest, Consent, ListedReach, TakenBackup};
@@ -205,9 +206,9 @@ impl BackupThreads {
     }
 }
 
-/// Whether this is the id of a backup, of a verification marker or of a piece.
+/// Whether this is the id of a backup, of a marker or of a piece.
 fn is_own_id(id: &str) -> bool {
-    BackupId::parse(id).is_some() || tail::pieces::PieceId::parse(id).is_some()
+    BackupId::parse(id).is_some() || marker::MarkerId::parse(id).is_some() || tail::pieces::PieceId::parse(id).is_some()
 }
 
 /// Treats the removal of a missing file as a success.

@@ -313,7 +313,7 @@ enum NoKey {
     NoneFits,
 }
 
-pub(crate) const NO_KEY_FITS: &str =
+const NO_KEY_FITS: &str =
     "it is encrypted, and none of the keys opens it (if the recipients have changed, put that key into the file too)";
 
 impl fmt::Display for NoKey {
@@ -330,11 +330,6 @@ impl std::error::Error for NoKey {}
 /// Whether a file could not be opened for lack of its key.
 pub(crate) fn lacks_key(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|cause| cause.is::<NoKey>())
-}
-
-/// Whether a file is corrupt or cut short, or none of the given keys opens it.
-pub(crate) fn is_unreadable(error: &io::Error) -> bool {
-    matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof) && !needs_keys(error)
 }
 
 /// Whether a file is encrypted, and no key was given.

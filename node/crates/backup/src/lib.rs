@@ -8,6 +8,7 @@ pub mod backup;
 pub mod bump;
 mod compression;
 pub mod encryption;
+pub mod fault;
 pub mod parent;
 pub mod sha256;
 pub mod snapshot;

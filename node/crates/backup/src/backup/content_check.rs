@@ -1,8 +1,15 @@
 //! Checks the bytes of a backup as they pass, as far as that is possible without a secret key.
 
-use kuorum_policy::backup_id::{BackupId, BackupKind};
+use std::io::{self, Read as _, Write};
 
-use super::target::ListedObject;
+use kuorum_base::clock::throttle;
+use kuorum_base::copy::{CopyKind, RunningCopy};
+
+use super::encrypted;
+use super::marker::MarkerId;
+use super::stream::DownloadReader;
+use super::target::{ListedObject, Target};
+use super::writer::BackupError;
 use crate::sha256::Sha256;
 
 /// The size of the SHA-256 that ends a snapshot, an increment and a piece.
@@ -15,22 +22,98 @@ const HEADER_LINES_MAX: usize = 2_048;
 const NONCE_BYTES: u64 = 16;
 const TAG_BYTES: u64 = 16;
 const CHUNK_BYTES: u64 = (64 << 10) + TAG_BYTES;
+/// The bytes that are checked between two rests.
+const READ_BYTES: usize = 256 << 10;
 
 pub(super) struct ContentCheck<'a> {
     object: &'a ListedObject,
-    /// The hash that the writer knows, or that the target has stored beside the backup, in hex.
+    /// The hash that the writer knows, or that the target has stored, in hex. It may be cut short.
     recorded: Option<String>,
+    hash: TrailingHash,
+    head: Vec<u8>,
+    bytes: u64,
+}
+
+/// Hashes bytes that may end with the SHA-256 of all before.
+#[derive(Default)]
+pub(super) struct TrailingHash {
     /// The hash of all but `last`.
     hash: Sha256,
-    head: Vec<u8>,
     /// The last [`HASH_BYTES`].
     last: Vec<u8>,
-    bytes: u64,
+}
+
+/// Reads an object, and says why it is corrupt. `sha256` is the hash that it should have, in hex.
+///
+/// Only two bad downloads prove that, since one may have been damaged on its way.
+pub(super) fn find_corruption(
+    target: &mut dyn Target,
+    object: &ListedObject,
+    sha256: Option<&str>,
+) -> Result<Option<String>, BackupError> {
+    if check_download(target, object, sha256)?.is_none() {
+        return Ok(None);
+    }
+    check_download(target, object, sha256)
+}
+
+fn check_download(
+    target: &mut dyn Target,
+    object: &ListedObject,
+    sha256: Option<&str>,
+) -> Result<Option<String>, BackupError> {
+    let mut check = ContentCheck::new(object, sha256.map(str::to_owned));
+    let copy = RunningCopy::begin(CopyKind::ReadBack, object.bytes);
+    let mut download = DownloadReader::new(target.open(&object.meta.id)?);
+    let mut chunk = vec![0; usize::try_from(object.bytes).map_or(READ_BYTES, |bytes| bytes.clamp(1, READ_BYTES))];
+    loop {
+        let length = download.read(&mut chunk)?;
+        if length == 0 {
+            return Ok(check.finish().err());
+        }
+        if let Err(reason) = check.add(&chunk[..length]) {
+            return Ok(Some(reason));
+        }
+        copy.add(length as u64);
+        throttle::pause_if_due();
+    }
+}
+
+impl TrailingHash {
+    fn add(&mut self, chunk: &[u8]) {
+        self.last.extend_from_slice(chunk);
+        let hashed = self.last.len().saturating_sub(HASH_BYTES);
+        self.hash.update(&self.last[..hashed]);
+        self.last.drain(..hashed);
+    }
+
+    pub(super) fn check(&self) -> Result<(), &'static str> {
+        if self.hash.get()[..] == self.last[..] { Ok(()) } else { Err("it does not end with its SHA-256") }
+    }
+
+    /// The SHA-256 of all bytes.
+    fn finish(mut self) -> [u8; 32] {
+        self.hash.update(&self.last);
+        self.hash.get()
+    }
+}
+
+impl Write for TrailingHash {
+    fn write(&mut self, chunk: &[u8]) -> io::Result<usize> {
+        self.add(chunk);
+        Ok(chunk.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 impl<'a> ContentCheck<'a> {
     pub(super) fn new(object: &'a ListedObject, recorded: Option<String>) -> Self {
-        Self { object, recorded, hash: Sha256::default(), head: Vec::new(), last: Vec::new(), bytes: 0 }
+        let in_format = encrypted::hash_in(&object.meta.format).filter(|_| object.is_encrypted());
+        let recorded = recorded.or(in_format.map(str::to_owned));
+        Self { object, recorded, hash: TrailingHash::default(), head: Vec::new(), bytes: 0 }
     }
 
     /// Takes the next bytes. Refuses more than the listed size, so that a faulty target can't fill the other one.
@@ -40,30 +123,25 @@ impl<'a> ContentCheck<'a> {
             return Err(self.wrong_size());
         }
         self.head.extend_from_slice(&chunk[..chunk.len().min(HEAD_BYTES_MAX - self.head.len())]);
-        self.last.extend_from_slice(chunk);
-        let hashed = self.last.len().saturating_sub(HASH_BYTES);
-        self.hash.update(&self.last[..hashed]);
-        self.last.drain(..hashed);
+        self.hash.add(chunk);
         Ok(())
     }
 
     /// Returns the SHA-256 of all bytes, or the reason why they are corrupt.
-    pub(super) fn finish(mut self) -> Result<[u8; 32], String> {
+    pub(super) fn finish(self) -> Result<[u8; 32], String> {
         if self.bytes != self.object.bytes {
             return Err(self.wrong_size());
         }
-        let is_marker = BackupId::parse(&self.object.meta.id).is_some_and(|name| name.kind == BackupKind::Marker);
-        let (is_sound, reason) = match (is_marker, self.object.is_encrypted()) {
-            (true, _) => (serde_json::from_slice::<serde_json::Value>(&self.head).is_ok(), "it is no JSON"),
-            (false, true) => (self.is_age_file(), "it is not a whole age file"),
-            (false, false) => (self.hash.get()[..] == self.last[..], "it does not end with its SHA-256"),
-        };
-        if !is_sound {
-            return Err(reason.to_owned());
+        if MarkerId::parse(&self.object.meta.id).is_some() {
+            serde_json::from_slice::<serde_json::Value>(&self.head).map_err(|_| "it is no JSON")?;
+        } else if !self.object.is_encrypted() {
+            self.hash.check()?;
+        } else if !self.is_age_file() {
+            return Err("it is not a whole age file".to_owned());
         }
-        self.hash.update(&self.last);
-        let hash = self.hash.get();
-        if self.recorded.is_some_and(|recorded| recorded != kuorum_base::hex(&hash)) {
+
+        let hash = self.hash.finish();
+        if self.recorded.is_some_and(|recorded| !kuorum_base::hex(&hash).starts_with(&recorded)) {
             return Err("it does not have the SHA-256 that was recorded for it".to_owned());
         }
         Ok(hash)
@@ -89,6 +167,7 @@ impl<'a> ContentCheck<'a> {
 
 #[cfg(test)]
 mod tests {
+    use kuorum_policy::backup_id::BackupKind;
     use sha2::{Digest as _, Sha256};
 
     use super::*;

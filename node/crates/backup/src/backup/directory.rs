@@ -9,6 +9,8 @@
 //! A backup is renamed into place once all of it is on disk, so a complete backup never lacks a part. If the disk loses
 //! a part later, the backup is listed as incomplete. Everything else in the directory is left alone.
 
+pub(super) mod cache;
+
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
@@ -25,11 +27,11 @@ use super::target::{
 };
 use super::{ignore_not_found, is_own_id};
 
-const DATA_FILE: &str = "backup";
-const META_FILE: &str = "meta.json";
+pub(super) const DATA_FILE: &str = "backup";
+pub(super) const META_FILE: &str = "meta.json";
 const PART_SUFFIX: &str = ".part";
 /// The largest `meta.json` that is read. A normal one has a few hundred bytes.
-const META_BYTES_MAX: u64 = 16 << 10;
+pub(super) const META_BYTES_MAX: u64 = 16 << 10;
 
 pub(crate) struct DirectoryTarget {
     path: PathBuf,
@@ -39,14 +41,14 @@ pub(crate) struct DirectoryTarget {
 
 /// The content of `meta.json`.
 #[derive(Serialize, Deserialize)]
-struct MetaFile {
+pub(super) struct MetaFile {
     base: Option<String>,
     revision: i64,
     raft_index: u64,
     cluster: String,
     format: String,
     bytes: u64,
-    sha256: String,
+    pub(super) sha256: String,
     /// The CRC-32C of this JSON with a 0 here.
     crc: u32,
 }
@@ -57,10 +59,19 @@ impl MetaFile {
     }
 
     /// Parses `meta.json`. `None` if it is corrupt.
-    fn read(text: &[u8]) -> Option<Self> {
+    pub(super) fn read(text: &[u8]) -> Option<Self> {
         let mut meta_file: Self = serde_json::from_slice(text).ok()?;
         let crc = std::mem::take(&mut meta_file.crc);
         (crc32c::crc32c(&meta_file.to_json()) == crc).then_some(meta_file)
+    }
+
+    /// The backup that it describes, whose data file has `bytes`. `None` if it is corrupt.
+    pub(super) fn into_object(self, id: &str, bytes: u64) -> Option<ListedObject> {
+        let Self { base, revision, raft_index, cluster, format, bytes: written, .. } = self;
+        let cluster = u64::from_str_radix(&cluster, 16).ok()?;
+        let meta =
+            ObjectMeta { id: id.to_owned(), base, revision, raft_index, cluster, size_hint_bytes: written, format };
+        Some(ListedObject { meta, bytes, is_complete: bytes == written })
     }
 }
 
@@ -119,6 +130,23 @@ impl DirectoryTarget {
         Ok(names)
     }
 
+    /// Lists the directory. `read` gives the [`object`](Self::object) for a name.
+    fn list_by(
+        &self,
+        mut read: impl FnMut(&str) -> Result<Option<ListedObject>, TargetError>,
+    ) -> Result<Vec<ListedObject>, TargetError> {
+        let mut objects = Vec::new();
+        for (is_known, name) in self.names(LISTED_MAX)? {
+            match read(&name) {
+                // An unrelated entry that this process may not read.
+                Err(_) if !is_known => {}
+                found => objects.extend(found?),
+            }
+        }
+        objects.sort_by(|one, other| one.meta.id.cmp(&other.meta.id));
+        Ok(objects)
+    }
+
     /// Reads a directory entry by name: a backup's id, with `.part` if it is unfinished. `None` if it is no backup.
     pub(super) fn object(&self, name: &str) -> Result<Option<ListedObject>, TargetError> {
         if let Some((object, _)) = self.blobs.get(name) {
@@ -149,15 +177,8 @@ impl DirectoryTarget {
             Err(error) if is_missing(&error) => return Ok(None),
             Err(error) => return Err(io_error(&dir)(error)),
         }
-        let meta_file = MetaFile::read(&text)
-            .and_then(|meta_file| Some((u64::from_str_radix(&meta_file.cluster, 16).ok()?, meta_file)));
-        let Some((cluster, meta_file)) = meta_file else {
-            return Ok(Some(ListedObject { meta: unknown(), bytes, is_complete: false }));
-        };
-        let MetaFile { base, revision, raft_index, format, bytes: written, .. } = meta_file;
-        let meta =
-            ObjectMeta { id: id.to_owned(), base, revision, raft_index, cluster, size_hint_bytes: written, format };
-        Ok(Some(ListedObject { meta, bytes, is_complete: bytes == written }))
+        let described = MetaFile::read(&text).and_then(|meta_file| meta_file.into_object(id, bytes));
+        Ok(Some(described.unwrap_or_else(|| ListedObject { meta: unknown(), bytes, is_complete: false })))
     }
 }
 
@@ -194,16 +215,7 @@ impl Target for DirectoryTarget {
     }
 
     fn list(&mut self) -> Result<Vec<ListedObject>, TargetError> {
-        let mut objects = Vec::new();
-        for (is_known, name) in self.names(LISTED_MAX)? {
-            match self.object(&name) {
-                // An unrelated entry that this process may not read.
-                Err(_) if !is_known => {}
-                found => objects.extend(found?),
-            }
-        }
-        objects.sort_by(|one, other| one.meta.id.cmp(&other.meta.id));
-        Ok(objects)
+        self.list_by(|name| self.object(name))
     }
 
     fn open(&mut self, id: &str) -> Result<Box<dyn Download + '_>, TargetError> {

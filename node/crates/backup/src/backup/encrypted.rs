@@ -1,16 +1,19 @@
 //! Adapts [`crate::encryption`] to a target's uploads and downloads.
 
 use std::collections::BTreeSet;
+use std::io::{self, Read};
 
 use kuorum_config::age::Recipient;
 
 use super::history::origin;
-use super::target::{Download, ListedObject, TargetError, Upload, UploadReceipt};
+use super::target::{ListedObject, TargetError, Upload, UploadReceipt};
 use crate::encryption::{Encryptor, FileKey, Plaintext};
 use crate::sha256::Sha256;
 
 /// Ends the format of an encrypted backup.
 pub(super) const SUFFIX: &str = ".age";
+/// The hexadecimal digits of a SHA-256 that a format has.
+const HASH_DIGITS: usize = 32;
 
 /// The recipients that an object is encrypted for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -50,6 +53,16 @@ impl Keys {
     pub(super) fn may_open(self, of_object: Self) -> bool {
         of_object == Self::Plain || self.may_equal(of_object)
     }
+}
+
+/// The part of a format that has the SHA-256 of a ciphertext. A file name has room for half of that.
+pub(super) fn hash_part(sha256_hex: &str) -> String {
+    format!("+d{sha256_hex:.HASH_DIGITS$}")
+}
+
+/// The digits that [`hash_part`] has put into a format.
+pub(super) fn hash_in(format: &str) -> Option<&str> {
+    origin::values(format, 'd').find(|digits| digits.len() == HASH_DIGITS)
 }
 
 /// An upload that encrypts what is written to it.
@@ -92,18 +105,15 @@ impl Upload for EncryptedUpload<'_> {
 }
 
 /// Reads the plaintext of a local file sequentially.
-pub(super) struct PlaintextDownload {
+pub(super) struct PlaintextReader {
     pub(super) plaintext: Plaintext,
     pub(super) offset: u64,
 }
 
-impl Download for PlaintextDownload {
-    fn read(&mut self, max: usize) -> Result<Vec<u8>, TargetError> {
-        let mut chunk = vec![0; max];
-        let read = self.plaintext.read_at(&mut chunk, self.offset);
-        let length = read.map_err(|error| TargetError::Permanent(error.to_string()))?;
+impl Read for PlaintextReader {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        let length = self.plaintext.read_at(out, self.offset)?;
         self.offset += length as u64;
-        chunk.truncate(length);
-        Ok(chunk)
+        Ok(length)
     }
 }

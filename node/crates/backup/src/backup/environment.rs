@@ -20,6 +20,7 @@ use super::selection::{ChosenTarget, TargetChoice};
 use super::target::ListedObject;
 use super::verification::VerifyOutput;
 use super::writer::BackupError;
+use crate::fault::Fault;
 
 pub trait Clock: Send + Sync {
     /// Monotonic time since the process started.
@@ -65,7 +66,7 @@ pub trait Environment: Send + Sync {
     /// The free space that the verification of a chain of this size needs, if the disk has less.
     fn lacks_space(&self, chosen: &ChosenTarget, chain_bytes: u64) -> Option<u64>;
     /// Restores a chain into a temporary store.
-    fn restore(&self, chosen: &mut ChosenTarget, chain: ChainToVerify<'_>) -> Result<VerifyOutput, BackupError>;
+    fn restore(&self, chosen: &mut ChosenTarget, chain: ChainToVerify<'_>) -> Result<VerifyOutput, Fault>;
 }
 
 /// The store at one revision, for a full backup.

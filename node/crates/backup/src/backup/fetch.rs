@@ -19,15 +19,16 @@ use kuorum_state::policy::backup::{ExistingBackup, chain};
 use parking_lot::Mutex;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
+use super::content_check::TrailingHash;
 use super::decision::reading::{RestoreRequest, Unreadable};
 use super::directory::DirectoryTarget;
 use super::reader::{route_in, warn_of_others};
 use super::restore::{complete_backups, inventory_of, total_bytes};
 use super::stream::{DownloadReader, UploadWriter};
 use super::target::{self, ListedObject, ObjectMeta, Target, TargetError};
-use super::writer::BackupError;
 use crate::compression;
 use crate::encryption::{self, DecryptionKeys};
+use crate::fault::{Fault, FaultKind};
 
 /// The most downloads at a time. They wait for the network, so the number of cores does not matter. Each has a plugin
 /// instance.
@@ -47,13 +48,15 @@ pub(super) enum CopyForm<'a> {
     /// Decrypted with these keys, and compressed. Such a copy takes about as much space as the store, and only serves a
     /// restore. It is not durable.
     Compressed(&'a DecryptionKeys),
+    /// Decrypted with these keys, checked against their SHA-256, and not stored.
+    Discarded(&'a DecryptionKeys),
 }
 
 /// Why one object was not downloaded.
 enum DownloadError {
     /// The target refuses it, or it is corrupt, or no key opens it. Others may do.
-    Unreadable(String),
-    Other(BackupError),
+    Unreadable(Fault),
+    Other(Fault),
 }
 
 /// Copies the backups for a restore point into a directory, byte for byte. Returns their ids. The error is a message
@@ -83,9 +86,9 @@ pub(super) fn copy(
     backups: &[ExistingBackup],
     dir: &Path,
     form: CopyForm<'_>,
-) -> Result<(), BackupError> {
-    match copy_readable(target, objects, backups, dir, form)?.first() {
-        Some(Unreadable { backup, reason }) => Err(BackupError::new(format!("backup {}: {reason}", backup.id))),
+) -> Result<(), Fault> {
+    match copy_readable(target, objects, backups, dir, form)?.into_iter().next() {
+        Some(Unreadable { backup, reason }) => Err(reason.in_backup(&backup.id)),
         None => Ok(()),
     }
 }
@@ -98,12 +101,12 @@ pub(super) fn copy_readable(
     backups: &[ExistingBackup],
     dir: &Path,
     form: CopyForm<'_>,
-) -> Result<Vec<Unreadable>, BackupError> {
+) -> Result<Vec<Unreadable>, Fault> {
     if backups.is_empty() {
         return Ok(Vec::new());
     }
     let find = |backup: &ExistingBackup| {
-        target::find(objects, &backup.id).ok_or_else(|| BackupError::new(format!("backup {} is gone", backup.id)))
+        target::find(objects, &backup.id).ok_or_else(|| Fault::could_not_check(format!("backup {} is gone", backup.id)))
     };
     let mut wanted = backups.iter().map(find).collect::<Result<Vec<_>, _>>()?;
     // A running cluster soon removes the pieces at the end of the chain, so they go first.
@@ -132,12 +135,10 @@ pub(super) fn copy_readable(
             Err(DownloadError::Unreadable(reason)) => Ok(Some((object.meta.id.clone(), reason))),
             // The first such failure breaks off the other downloads, and is the one to report.
             Err(DownloadError::Other(_)) if copies.has_failed.swap(true, Ordering::Relaxed) => Ok(None),
-            Err(DownloadError::Other(failure)) => {
-                Err(BackupError::inconclusive(format!("backup {}: {failure}", object.meta.id)))
-            }
+            Err(DownloadError::Other(failure)) => Err(failure.in_backup(&object.meta.id)),
         }
     };
-    let mut reasons: BTreeMap<String, String> =
+    let mut reasons: BTreeMap<String, Fault> =
         threads.map("download", &wanted, download)?.into_iter().flatten().collect();
     let unreadable =
         |backup: &ExistingBackup| Some(Unreadable { reason: reasons.remove(&backup.id)?, backup: backup.clone() });
@@ -147,17 +148,22 @@ pub(super) fn copy_readable(
 impl DownloadError {
     fn of_target(error: TargetError) -> Self {
         match error {
-            TargetError::Permanent(reason) => Self::Unreadable(reason),
-            transient @ TargetError::Transient { .. } => Self::Other(transient.into()),
+            TargetError::Permanent(reason) => Self::Unreadable(Fault::could_not_check(reason)),
+            transient @ TargetError::Transient { .. } => Self::Other(Fault::could_not_check(transient)),
         }
     }
 
     /// The error may come from either end of the copy.
     fn of_copy(error: io::Error) -> Self {
-        if encryption::is_unreadable(&error) {
-            return Self::Unreadable(error.to_string());
+        let error = match error.downcast() {
+            Ok(of_target) => return Self::of_target(of_target),
+            Err(error) => error,
+        };
+        let fault = Fault::of_read(&error);
+        if fault.kind == FaultKind::CouldNotCheck || encryption::needs_keys(&error) {
+            return Self::Other(fault);
         }
-        error.downcast().map_or_else(|error: io::Error| Self::Other(error.into()), Self::of_target)
+        Self::Unreadable(fault)
     }
 }
 
@@ -175,26 +181,42 @@ impl Copies<'_> {
         let ListedObject { meta, bytes, .. } = object;
         let download = DownloadReader::new(target.open(&meta.id).map_err(DownloadError::of_target)?);
         let mut source = ListedDownload { download, listed_bytes: *bytes, read_bytes: 0, copies: self };
-        let mut write = |sink: &mut dyn Write| match self.form {
-            CopyForm::Exact => io::copy(&mut source, sink).map(drop),
-            CopyForm::Compressed(keys) => {
-                compression::compress(&mut encryption::plaintext_of(&mut source, keys)?, sink)
-            }
+        let keys = match self.form {
+            CopyForm::Exact => None,
+            CopyForm::Compressed(keys) => Some(keys),
+            CopyForm::Discarded(keys) => return check_plaintext(source, keys),
         };
-        let is_exact = matches!(self.form, CopyForm::Exact);
+        let mut write = |sink: &mut dyn Write| match keys {
+            None => io::copy(&mut source, sink).map(drop),
+            Some(keys) => compression::compress(&mut encryption::plaintext_of(&mut source, keys)?, sink),
+        };
+        let is_exact = keys.is_none();
         if let Some(name) = file_name(meta).filter(|_| !is_exact) {
             return write_temporary(self.dir, &name, &mut write).map_err(DownloadError::of_copy);
         }
         // The size of a compressed copy is not known yet.
         let meta = ObjectMeta { size_hint_bytes: if is_exact { *bytes } else { 0 }, ..meta.clone() };
         let mut directory = DirectoryTarget::new(self.dir);
-        let mut sink =
-            UploadWriter::new(directory.begin(&meta).map_err(|error| DownloadError::Other(error.into()))?, &|_| true);
+        let mut sink = UploadWriter::new(
+            directory.begin(&meta).map_err(|error| DownloadError::Other(Fault::could_not_check(error)))?,
+            &|_| true,
+        );
         if let Err(error) = write(&mut sink) {
             sink.abort();
             return Err(DownloadError::of_copy(error));
         }
-        sink.finish().map(drop).map_err(|error| DownloadError::Other(error.into()))
+        sink.finish().map(drop).map_err(|error| DownloadError::Other(Fault::could_not_check(error)))
+    }
+}
+
+fn check_plaintext(source: impl Read, keys: &DecryptionKeys) -> Result<(), DownloadError> {
+    let mut hash = TrailingHash::default();
+    let read = encryption::plaintext_of(source, keys).and_then(|mut plaintext| io::copy(&mut plaintext, &mut hash));
+    match read {
+        Ok(_) => hash.check().map_err(|reason| DownloadError::Unreadable(Fault::corrupt(reason))),
+        // Other backups may need no key.
+        Err(error) if encryption::lacks_key(&error) => Err(DownloadError::Unreadable(Fault::of_read(&error))),
+        Err(error) => Err(DownloadError::of_copy(error)),
     }
 }
 
@@ -288,6 +310,14 @@ mod tests {
     #[derive(Clone)]
     struct ScriptedTarget(Arc<Content>);
 
+    impl Download for &[u8] {
+        fn read(&mut self, max: usize) -> Result<Vec<u8>, TargetError> {
+            let (chunk, rest) = self.split_at(max.min(self.len()));
+            *self = rest;
+            Ok(chunk.to_vec())
+        }
+    }
+
     impl Target for ScriptedTarget {
         fn begin(&mut self, _: &ObjectMeta) -> Result<Box<dyn Upload + '_>, TargetError> {
             unreachable!("nothing is written there")
@@ -316,12 +346,7 @@ mod tests {
         (0..length).map(|number| object(&id(number), number.checked_sub(1).map(id).as_deref())).collect()
     }
 
-    fn check(
-        objects: &[ListedObject],
-        dir: &Path,
-        form: CopyForm<'_>,
-        content: Arc<Content>,
-    ) -> Result<(), BackupError> {
+    fn check(objects: &[ListedObject], dir: &Path, form: CopyForm<'_>, content: Arc<Content>) -> Result<(), Fault> {
         let backups = complete_backups(objects, None);
         copy(&mut ScriptedTarget(content), objects, &backups, dir, form)
     }

@@ -22,8 +22,7 @@ use bytes::Buf as _;
 use kuorum_store::mvcc::revision::Revision;
 
 use super::block::{self, Block};
-use super::stream::{DownloadReader, UploadWriter};
-use super::target::Download;
+use super::stream::UploadWriter;
 use crate::sha256::Sha256;
 
 /// The beginning of `meta.format` for this file.
@@ -69,22 +68,22 @@ pub(super) struct IncrementReader<'a> {
 }
 
 struct HashingReader<'a> {
-    download: DownloadReader<'a>,
+    plaintext: Box<dyn Read + 'a>,
     /// The hash of all that was read.
     hash: Sha256,
 }
 
 impl Read for HashingReader<'_> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        let length = self.download.read(out)?;
+        let length = self.plaintext.read(out)?;
         self.hash.update(&out[..length]);
         Ok(length)
     }
 }
 
 impl<'a> IncrementReader<'a> {
-    pub(super) fn open(download: Box<dyn Download + 'a>) -> io::Result<Self> {
-        let mut source = HashingReader { download: DownloadReader::new(download), hash: Sha256::default() };
+    pub(super) fn open(plaintext: Box<dyn Read + 'a>) -> io::Result<Self> {
+        let mut source = HashingReader { plaintext, hash: Sha256::default() };
         let mut magic = [0; MAGIC.len()];
         source.read_exact(&mut magic)?;
         if magic != *MAGIC {

@@ -12,6 +12,7 @@ use kuorum_state::policy::backup::ExistingBackup;
 use super::decision::reading::RestorePoint;
 use super::gap::{self, BackupGap};
 use super::history::Branches;
+use super::marker::Marker;
 use super::restore::{complete_backups, markers};
 use super::tail::pieces::{LogPoint, Piece, PieceId};
 use super::tail::{self, RestorableTail};
@@ -80,7 +81,7 @@ pub struct Inventory {
     pub all_branches: Branches,
     /// See [`highest_revision`]. It covers all clusters too.
     pub(super) highest_revision: i64,
-    /// The verification markers, each as its id and that of its backup.
+    /// The markers, each as its id and that of its backup.
     markers: Vec<(String, String)>,
     /// The complete backups and pieces, sorted by id.
     pub(super) links: Vec<Link>,
@@ -225,7 +226,7 @@ impl Inventory {
             branches,
             all_branches,
             highest_revision: highest_revision(objects),
-            markers: markers(objects).map(|(id, base)| (id.to_owned(), base.to_owned())).collect(),
+            markers: objects.iter().filter_map(Marker::of).map(|marker| (marker.id.to_string(), marker.base)).collect(),
             tails: tail::tails(objects, &inventory.restorable, was_completed),
             ..inventory
         }
@@ -301,7 +302,7 @@ impl Inventory {
         Some(segment?.branch).filter(|branch| self.branches.get(*branch).is_none())
     }
 
-    /// The ids of a branch's backups, pieces and verification markers.
+    /// The ids of a branch's backups, pieces and markers.
     pub fn object_ids(&self, branch: u64) -> Vec<&str> {
         let is_own = |base: &str| self.link(base).is_some_and(|link| link.backup.branch == branch);
         let markers = self.markers.iter().filter(|(_, base)| is_own(base)).map(|(id, _)| id.as_str());

@@ -29,6 +29,7 @@ use super::status::BackupHandle;
 use super::verification::{self, VerifyOutput, WORK_DIR, remove_work_dir};
 use super::writer::BackupError;
 use crate::encryption::DecryptionKeys;
+use crate::fault::Fault;
 use crate::snapshot::PreparedSnapshot;
 
 /// How long a backup waits for a read index, or for a change of the catalog.
@@ -180,12 +181,12 @@ impl Environment for Member {
         (needed_bytes > disk_reserve::available_bytes(&self.dir)).then_some(needed_bytes)
     }
 
-    fn restore(&self, chosen: &mut ChosenTarget, chain: ChainToVerify<'_>) -> Result<VerifyOutput, BackupError> {
+    fn restore(&self, chosen: &mut ChosenTarget, chain: ChainToVerify<'_>) -> Result<VerifyOutput, Fault> {
         let work_dir = self.dir.join(WORK_DIR);
-        remove_work_dir(&work_dir)?;
-        std::fs::create_dir_all(&work_dir)?;
+        remove_work_dir(&work_dir).map_err(Fault::could_not_check)?;
+        std::fs::create_dir_all(&work_dir).map_err(Fault::could_not_check)?;
         let restored = restore_in(&work_dir, chosen, chain);
-        remove_work_dir(&work_dir)?;
+        remove_work_dir(&work_dir).map_err(Fault::could_not_check)?;
         restored
     }
 }
@@ -217,18 +218,14 @@ impl Snapshot for StoreSnapshot {
     }
 }
 
-fn restore_in(
-    work_dir: &Path,
-    chosen: &mut ChosenTarget,
-    chain: ChainToVerify<'_>,
-) -> Result<VerifyOutput, BackupError> {
+fn restore_in(work_dir: &Path, chosen: &mut ChosenTarget, chain: ChainToVerify<'_>) -> Result<VerifyOutput, Fault> {
     let ChainToVerify { backups, objects, keys } = chain;
-    let newest = backups.last().ok_or_else(|| BackupError::new("the newest backup is gone"))?;
+    let newest = backups.last().ok_or_else(|| Fault::could_not_check("the newest backup is gone"))?;
     if let Some(dir) = &chosen.dir {
         return verification::restore(dir.name(), &newest.id, work_dir, keys);
     }
     let copies = work_dir.join("copies");
-    std::fs::create_dir_all(&copies)?;
+    std::fs::create_dir_all(&copies).map_err(Fault::could_not_check)?;
     let keys = DecryptionKeys::of_files(keys);
     fetch::copy(&mut *chosen.target, objects, backups, &copies, CopyForm::Compressed(&keys))?;
     verification::restore(&copies, &newest.id, work_dir, "")

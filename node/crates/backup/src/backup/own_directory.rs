@@ -13,6 +13,7 @@ use kuorum_base::info;
 use parking_lot::Mutex;
 
 use super::directory::DirectoryTarget;
+use super::directory::cache::ListingCache;
 use super::target::{Download, ListedObject, ObjectMeta, Target, TargetError, Upload, UploadReceipt};
 
 /// The name of the directory, and the identity of the one that this member writes into. Cheap to clone.
@@ -23,6 +24,9 @@ pub struct BackupDir {
     /// `None` until the first listing.
     // A lock, since the backup thread and the uploader of the tail both write.
     adopted: Arc<Mutex<Option<DirId>>>,
+    /// The last listing, and the directory that it is of.
+    // A lock, since any thread with a target may list. It is not held during I/O.
+    cache: Arc<Mutex<Option<(DirId, ListingCache)>>>,
 }
 
 /// Another directory that has appeared under the name.
@@ -58,7 +62,7 @@ fn may_adopt(found: Newcomer) -> bool {
 
 impl BackupDir {
     pub fn new(name: &Path, cluster: u64) -> Self {
-        Self { name: name.to_owned(), cluster, adopted: Arc::default() }
+        Self { name: name.to_owned(), cluster, adopted: Arc::default(), cache: Arc::default() }
     }
 
     pub(super) fn name(&self) -> &Path {
@@ -140,12 +144,19 @@ impl Target for OwnDirectory {
 
     fn list(&mut self) -> Result<Vec<ListedObject>, TargetError> {
         let (Opened { dir, target }, backup_dir) = self.open_dir()?;
-        let objects = target.list().map_err(named_error(dir, &backup_dir.name))?;
+        let cached = backup_dir.cache.lock().take().filter(|(id, _)| *id == dir.id());
+        let mut cache = cached.map(|(_, cache)| cache).unwrap_or_default();
+        let objects = cache.list(target).map_err(named_error(dir, &backup_dir.name))?;
+        *backup_dir.cache.lock() = Some((dir.id(), cache));
         backup_dir.note_listing(dir.id(), &objects);
         Ok(objects)
     }
 
     fn open(&mut self, id: &str) -> Result<Box<dyn Download + '_>, TargetError> {
+        // Bit rot changes no timestamp. So a check of a backup has its metadata read again too.
+        if let Some((_, cache)) = &mut *self.dir.cache.lock() {
+            cache.forget(id);
+        }
         DirectoryTarget::new(&self.dir.name).download(id)
     }
 

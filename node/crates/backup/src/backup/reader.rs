@@ -20,6 +20,7 @@ use super::restore;
 use super::survey::Founders;
 use super::target::{ListedObject, Target};
 use crate::encryption::{self, DecryptionKeys};
+use crate::fault::{Fault, FaultKind};
 use crate::snapshot::{RestoreError, RestoreSource};
 
 /// The most routes that are tried. Each lacks at least one object of those before.
@@ -30,7 +31,7 @@ pub trait RouteSource {
     /// Lists the target anew. The error is a message for the user, like the next.
     fn inventory(&mut self, cluster: Option<u64>) -> Result<Inventory, String>;
     /// Reads the objects of a route, and returns those that are of no use. Fails if a later attempt may succeed.
-    fn check(&mut self, route: &[ExistingBackup]) -> Result<Vec<Unreadable>, String>;
+    fn check(&mut self, route: &[ExistingBackup]) -> Result<Vec<Unreadable>, Fault>;
 }
 
 pub enum BackupPlace<'a> {
@@ -92,7 +93,9 @@ pub fn find_route(
         }
     }
     let first = unreadable.first().map(|first| format!(", such as {}: {}", first.backup.id, first.reason));
-    Err(format!("too many backups can't be read{}", first.unwrap_or_default()).into())
+    let text = format!("too many backups can't be read{}", first.unwrap_or_default());
+    let kind = unreadable.first().map_or(FaultKind::CouldNotCheck, |first| first.reason.kind);
+    Err(Fault { kind, text }.into())
 }
 
 /// Warns if a route is of one of several clusters. Its own ancestors and descendants on the same machines do not count.
@@ -159,7 +162,7 @@ impl<'a> BackupReader<'a> {
     pub fn find_full(&mut self, full: &ExistingBackup) -> Result<Route, String> {
         let route = Route::whole([full]);
         self.inventory(None)?;
-        match self.check(&route.chain)?.pop() {
+        match self.check(&route.chain).map_err(|fault| fault.to_string())?.pop() {
             Some(Unreadable { reason, .. }) => Err(format!("backup {}: {reason}", full.id)),
             None => Ok(route),
         }
@@ -172,22 +175,22 @@ impl<'a> BackupReader<'a> {
     }
 
     /// Returns the objects that can't be downloaded.
-    fn download(&mut self, route: &[ExistingBackup]) -> Result<Vec<Unreadable>, String> {
+    fn download(&mut self, route: &[ExistingBackup]) -> Result<Vec<Unreadable>, Fault> {
         let BackupPlace::Plugin { target, downloads } = &mut self.place else { return Ok(Vec::new()) };
         let wanted = Vec::from_iter(route.iter().filter(|backup| !self.downloaded.contains(&backup.id)).cloned());
         let form = CopyForm::Compressed(&self.files.keys);
         let copied = fetch::copy_readable(&mut **target, &self.objects, &wanted, downloads, form);
         // Also after a failure, some have arrived.
         let arrived = DirectoryTarget::for_reading(downloads).and_then(|mut copies| copies.list());
-        self.downloaded.extend(arrived.map_err(|error| error.to_string())?.into_iter().map(|copy| copy.meta.id));
-        copied.map_err(|failure| failure.to_string())
+        self.downloaded.extend(arrived.map_err(Fault::could_not_check)?.into_iter().map(|copy| copy.meta.id));
+        copied
     }
 
     /// The reason why an object of the route is of no use.
-    fn fault_of(&mut self, backup: &ExistingBackup) -> Result<Option<String>, String> {
+    fn fault_of(&mut self, backup: &ExistingBackup) -> Result<Option<Fault>, Fault> {
         let of_io = |error: io::Error| match encryption::needs_keys(&error) {
-            true => Err(format!("backup {}: {error}", backup.id)),
-            false => Ok(Some(error.to_string())),
+            true => Err(Fault::of_read(&error).in_backup(&backup.id)),
+            false => Ok(Some(Fault::of_read(&error))),
         };
         if backup.base.is_some() {
             if !self.sound.contains(&backup.id)
@@ -200,10 +203,12 @@ impl<'a> BackupReader<'a> {
             match self.files.open_full(&backup.id) {
                 Ok(source) => self.full = Some((backup.id.clone(), source)),
                 Err(RestoreError::Open(error)) => return of_io(error),
-                Err(RestoreError::NoHash) => return Ok(Some("it is cut short".to_owned())),
-                Err(error @ RestoreError::File(_)) => return Ok(Some(error.to_string())),
-                Err(error) if error.is_corruption() => return Ok(Some(error.to_string())),
-                Err(error) => return Err(format!("backup {}: {error}", backup.id)),
+                Err(RestoreError::NoHash) => return Ok(Some(Fault::corrupt("it is cut short"))),
+                Err(error @ RestoreError::File(_)) => {
+                    return Ok(Some(Fault { kind: error.fault_kind(), text: error.to_string() }));
+                }
+                Err(error) if error.is_corruption() => return Ok(Some(Fault::corrupt(error))),
+                Err(error) => return Err(Fault::could_not_check(error).in_backup(&backup.id)),
             }
         }
         Ok(None)
@@ -231,10 +236,10 @@ impl RouteSource for BackupReader<'_> {
         listed.map_err(|error| error.to_string())
     }
 
-    fn check(&mut self, route: &[ExistingBackup]) -> Result<Vec<Unreadable>, String> {
+    fn check(&mut self, route: &[ExistingBackup]) -> Result<Vec<Unreadable>, Fault> {
         let mut unreadable = self.download(route)?;
         let failed: BTreeSet<String> = unreadable.iter().map(|failed| failed.backup.id.clone()).collect();
-        self.files.directory = DirectoryTarget::for_reading(self.place.dir()).map_err(|error| error.to_string())?;
+        self.files.directory = DirectoryTarget::for_reading(self.place.dir()).map_err(Fault::could_not_check)?;
         if matches!(self.place, BackupPlace::Directory(_)) {
             self.files.hold(route);
         }

@@ -16,15 +16,18 @@ use kuorum_wal::Index;
 use super::block::{Block, UNKNOWN_REVISION};
 use super::decision::reading::{RestorePoint, Route, Seam, TimeCut};
 use super::directory::DirectoryTarget;
-use super::encrypted::PlaintextDownload;
+use super::encrypted::PlaintextReader;
 use super::increment::{IncrementReader, MemberHash};
 use super::restore::total_bytes;
 use crate::encryption::{DecryptionKeys, Plaintext};
+use crate::fault::{Fault, FaultKind};
 use crate::snapshot::{Replay, RestoreError, RestoreSource};
 
 /// The most files that are held open, and the part of the process's limit that they may take.
 const HELD_FILES_MAX: u64 = 2_048;
 const HELD_FILES_DIVISOR: u64 = 2;
+/// The bytes of an increment that one system call reads.
+const READ_BYTES: usize = 1 << 20;
 
 /// The moment at which the SHA-256 of a full backup is verified.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -90,7 +93,8 @@ impl BackupFiles {
 
     fn open_increment(&self, id: &str) -> io::Result<IncrementReader<'static>> {
         let plaintext = Plaintext::open(self.open_file(id)?, &self.keys)?;
-        IncrementReader::open(Box::new(PlaintextDownload { plaintext, offset: 0 }))
+        let reader = io::BufReader::with_capacity(READ_BYTES, PlaintextReader { plaintext, offset: 0 });
+        IncrementReader::open(Box::new(reader))
     }
 
     /// Lets the rest of a route follow its full backup.
@@ -121,7 +125,7 @@ impl BackupFiles {
     fn find_last_entry(&self, chain: &[ExistingBackup], mut cut: TimeCut) -> Result<TimeCut, RestoreError> {
         for backup in &chain[cut.whole..] {
             let unreadable =
-                |error: io::Error| RestoreError::Increment { id: backup.id.clone(), reason: error.to_string() };
+                |error: io::Error| RestoreError::Increment { id: backup.id.clone(), fault: Fault::of_read(&error) };
             let mut increment = self.open_increment(&backup.id).map_err(unreadable)?;
             while let Some(block) = increment.next_block().map_err(unreadable)? {
                 cut.add_block(block.through.get(), block.at_ms);
@@ -189,6 +193,8 @@ enum ReplayError {
     Unreadable(io::Error),
     /// The increment does not match the state before it.
     Mismatch(String),
+    /// The hash of the new store could not be computed.
+    Unhashed(String),
     /// The new store failed.
     Storage(StorageError),
 }
@@ -216,14 +222,16 @@ impl ChainReplay {
         let mut progress = Progress::new("replaying incremental backups", total_bytes(&chain[1..]));
         for (count, (base, backup)) in (1..).zip(chain.iter().zip(&chain[1..])) {
             self.last = self.time_cut.filter(|cut| count >= cut.whole).map(|cut| Index::new(cut.last_index));
-            let reason = |reason| RestoreError::Increment { id: backup.id.clone(), reason };
+            let unusable = |kind, text| RestoreError::Increment { id: backup.id.clone(), fault: Fault { kind, text } };
             match self.replay_increment(next, replay) {
                 Ok(true) => replay.at_ms = Some(backup.taken_ms),
                 Ok(false) => break,
                 Err(ReplayError::Unreadable(error)) => {
-                    return Err(reason(format!("{error}; the nearest revision before it is {}", base.revision)));
+                    let text = format!("{error}; the nearest revision before it is {}", base.revision);
+                    return Err(unusable(FaultKind::of_read(&error), text));
                 }
-                Err(ReplayError::Mismatch(text)) => return Err(reason(text)),
+                Err(ReplayError::Mismatch(text)) => return Err(unusable(FaultKind::Corrupt, text)),
+                Err(ReplayError::Unhashed(text)) => return Err(unusable(FaultKind::CouldNotCheck, text)),
                 Err(ReplayError::Storage(error)) => return Err(error.into()),
             }
             progress.add(backup.bytes);
@@ -306,7 +314,7 @@ impl ChainReplay {
         let Some(expected) = member_hash.take_if(|expected| (expected.revision, expected.compacted) == position) else {
             return Ok(());
         };
-        let hash = replay.hash().map_err(|error| ReplayError::Mismatch(error.to_string()))?;
+        let hash = replay.hash().map_err(|error| ReplayError::Unhashed(error.to_string()))?;
         if hash.hash != expected.hash {
             let text = format!("at revision {} the member had a different hash", expected.revision);
             return Err(ReplayError::Mismatch(text));

@@ -8,13 +8,17 @@ use kuorum_policy::backup_id::{BackupId, BackupKind};
 use kuorum_state::policy::backup::{ExistingBackup, chain, chain_from, newest_full};
 use kuorum_store::mvcc::revision::Revision;
 
-use super::decision::reading::{RestorePoint, Route};
+use super::decision::reading::{RestorePoint, Route, Unreadable};
 use super::directory::DirectoryTarget;
+use super::fetch::{self, CopyForm};
 use super::history::origin;
-use super::inventory::{Inventory, InventoryItem};
+use super::inventory::Inventory;
+use super::marker::{MarkerKind, Markers};
+use super::plugin_target::folders;
 use super::replay::BackupFiles;
 use super::target::{ListedObject, ObjectMeta, Target, TargetError};
-use crate::encryption::{self, DecryptionKeys};
+use crate::encryption::DecryptionKeys;
+use crate::fault::Fault;
 use crate::snapshot::{RestoreError, RestoreSource};
 
 impl From<RestoreMoment> for RestorePoint {
@@ -34,7 +38,7 @@ pub(super) fn newest_chain(backups: &[ExistingBackup]) -> Vec<&ExistingBackup> {
 
 /// The complete backups in a target's listing, sorted by id. `cluster` selects one cluster or one branch.
 pub(crate) fn complete_backups(objects: &[ListedObject], cluster: Option<u64>) -> Vec<ExistingBackup> {
-    let marked: BTreeSet<&str> = markers(objects).map(|(_, base)| base).collect();
+    let markers = Markers::of(objects);
     let backup = |object: &ListedObject| {
         let meta = &object.meta;
         let name = BackupId::parse(&meta.id)?;
@@ -51,7 +55,7 @@ pub(crate) fn complete_backups(objects: &[ListedObject], cluster: Option<u64>) -
             branch: 0,
             taken_ms: name.taken_ms,
             bytes: object.bytes,
-            is_verified: marked.contains(meta.id.as_str()),
+            is_verified: markers.has(&meta.id, MarkerKind::Verified),
         })
     };
     let mut complete: Vec<&ListedObject> = objects.iter().filter(|object| object.is_complete).collect();
@@ -73,7 +77,19 @@ pub(crate) fn complete_backups(objects: &[ListedObject], cluster: Option<u64>) -
         }
     }
     complete_backups.iter_mut().for_each(|backup| backup.is_verified = verified.contains(&backup.id));
+    revoke_verification(&mut complete_backups, |id| markers.has(id, MarkerKind::Corrupt));
     complete_backups
+}
+
+/// Takes `is_verified` from the corrupt backups, and from all that build on them. `backups` is sorted by id.
+pub(super) fn revoke_verification(backups: &mut [ExistingBackup], is_corrupt: impl Fn(&str) -> bool) {
+    let mut revoked = BTreeSet::new();
+    for backup in backups {
+        if is_corrupt(&backup.id) || backup.base.as_ref().is_some_and(|base| revoked.contains(base)) {
+            backup.is_verified = false;
+            revoked.insert(backup.id.clone());
+        }
+    }
 }
 
 /// The verification markers, each as its own id and the id of the verified backup.
@@ -91,7 +107,9 @@ pub(super) fn total_bytes<'a>(backups: impl IntoIterator<Item = &'a ExistingBack
 
 /// The inventory of a plugin's listing. An incomplete backup counts as unfinished, unless others build on it.
 pub fn inventory_of(objects: &[ListedObject], cluster: Option<u64>) -> Inventory {
-    Inventory::new(objects, cluster, &|_| false)
+    let damaged = objects.iter().filter(|object| folders::is_damaged(object));
+    let damaged: BTreeSet<&str> = damaged.map(|object| object.meta.id.as_str()).collect();
+    Inventory::new(objects, cluster, &|id| damaged.contains(id))
 }
 
 /// The backups in a directory. `cluster` leaves out those of other clusters.
@@ -142,28 +160,12 @@ fn unreadable(error: impl ToString) -> RestoreError {
     RestoreError::Backups(error.to_string())
 }
 
-/// A backup that [`check`] can't read.
-#[derive(PartialEq, Eq, Debug)]
-pub struct BackupFault {
-    pub text: String,
-    /// Whether its key is lacking. The backup may then be sound.
-    pub lacks_key: bool,
-}
-
-impl BackupFault {
-    /// A fault of which only the message is left.
-    pub fn new(text: impl ToString) -> Self {
-        let text = text.to_string();
-        Self { lacks_key: text.contains(encryption::NO_KEY_FITS), text }
-    }
-}
-
 /// Reads all backups in a directory and verifies their checksums. Returns them, and a fault for each corrupt or missing
 /// one.
 ///
 /// # Errors
 /// When the directory can't be read.
-pub fn check(dir: &Path, keys: DecryptionKeys) -> Result<(Inventory, Vec<BackupFault>), RestoreError> {
+pub fn check(dir: &Path, keys: DecryptionKeys) -> Result<(Inventory, Vec<Fault>), RestoreError> {
     let inventory = inventory(dir, None).map_err(unreadable)?;
     let files = BackupFiles::new(DirectoryTarget::for_reading(dir).map_err(unreadable)?, keys);
     let fault_of = |noun: &str, backup: &ExistingBackup| {
@@ -173,20 +175,55 @@ pub fn check(dir: &Path, keys: DecryptionKeys) -> Result<(Inventory, Vec<BackupF
         };
         // A running member removes old backups and pieces.
         let error = checked.err().filter(|_| files.was_completed(&backup.id))?;
-        let lacks_key = matches!(&error, RestoreError::Open(cause) if encryption::lacks_key(cause));
+        let kind = error.fault_kind();
         let reason = if let RestoreError::Open(cause) = error { cause.to_string() } else { error.to_string() };
-        Some(BackupFault { text: format!("{noun} {}: {reason}", backup.id), lacks_key })
+        Some(Fault { kind, text: format!("{noun} {}: {reason}", backup.id) })
     };
-    let fault = |InventoryItem { backup, fault, .. }: &InventoryItem| match fault {
-        Some(fault) => Some(BackupFault::new(format!("backup {fault}"))),
-        None => fault_of("backup", backup),
-    };
-    let mut faults: Vec<BackupFault> = inventory.items.iter().filter_map(fault).collect();
-    for tail in &inventory.tails {
-        faults.extend(tail.pieces.iter().filter_map(|piece| fault_of("piece", piece)));
-        faults.extend(tail.hole.map(|_| BackupFault::new(format!("the piece after {} is lost", tail.end().id))));
-    }
+    let mut faults = listed_faults(&inventory);
+    faults.extend(whole_backups(&inventory).filter_map(|backup| fault_of("backup", backup)));
+    faults.extend(pieces(&inventory).filter_map(|piece| fault_of("piece", piece)));
     Ok((inventory, faults))
+}
+
+/// Like [`check`], for a plugin's target. Leaves out the objects that a restore has `read`, and stores nothing.
+pub fn check_unread(
+    target: &mut dyn Target,
+    read: &[ExistingBackup],
+    keys: &DecryptionKeys,
+) -> Result<Vec<Fault>, Fault> {
+    let objects = target.list().map_err(Fault::could_not_check)?;
+    let inventory = inventory_of(&objects, None);
+    let read = BTreeSet::from_iter(read.iter().map(|backup| &backup.id));
+    let all = whole_backups(&inventory).chain(pieces(&inventory));
+    let unread = Vec::from_iter(all.filter(|backup| !read.contains(&backup.id)).cloned());
+    let mut failed = fetch::copy_readable(target, &objects, &unread, Path::new(""), CopyForm::Discarded(keys))?;
+
+    if !failed.is_empty() {
+        // A running member removes old backups and pieces.
+        let left = target.list().map_err(Fault::could_not_check)?;
+        failed.retain(|failed| super::target::find(&left, &failed.backup.id).is_some());
+    }
+    let mut faults = listed_faults(&inventory);
+    faults.extend(failed.into_iter().map(|Unreadable { backup, reason }| reason.in_backup(&backup.id)));
+    Ok(faults)
+}
+
+/// The losses that a listing shows.
+fn listed_faults(inventory: &Inventory) -> Vec<Fault> {
+    let lost = inventory.items.iter().filter_map(|item| item.fault.as_ref());
+    let mut faults = Vec::from_iter(lost.map(|fault| Fault::corrupt(format!("backup {fault}"))));
+    for tail in inventory.tails.iter().filter(|tail| tail.hole.is_some()) {
+        faults.push(Fault::corrupt(format!("the piece after {} is lost", tail.end().id)));
+    }
+    faults
+}
+
+fn whole_backups(inventory: &Inventory) -> impl Iterator<Item = &ExistingBackup> {
+    inventory.items.iter().filter(|item| item.fault.is_none()).map(|item| &item.backup)
+}
+
+fn pieces(inventory: &Inventory) -> impl Iterator<Item = &ExistingBackup> {
+    inventory.tails.iter().flat_map(|tail| &tail.pieces)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! The `backup` thread and its loop. Each of its jobs has its own state, and the runner calls them in turn.
 //!
 //! Each step lists the target if needed, removes what is replaced ([`retention`]), and waits for this member's turn
-//! ([`scheduling`]). It then takes a backup ([`taking`]), verifies it ([`verifying`]), and publishes the outcome
+//! ([`scheduling`]). It then takes a backup ([`taking`]), checks the chain ([`verifying`]), and publishes the outcome
 //! ([`status`]). After each listing it tells the tail where the backups end ([`tailing`]). Increments go on during its
 //! long jobs ([`interim`]).
 //!
@@ -10,12 +10,14 @@
 
 mod branch;
 mod cataloging;
+mod findings;
 mod founding;
 mod interim;
 mod keys;
 mod listing;
 mod losses;
 mod other_side;
+mod rereading;
 mod retention;
 mod schedule;
 mod scheduling;
@@ -35,6 +37,7 @@ use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Index;
 
 use self::cataloging::TargetRecord;
+use self::findings::Corruption;
 use self::founding::OwnFounding;
 use self::interim::Interim;
 use self::keys::ChainKeys;
@@ -49,6 +52,7 @@ use super::BackupRequest;
 use super::context::Context;
 use super::history::Branches;
 use super::local_files::LocalPath;
+use super::marker::Markers;
 use super::selection::{ChosenTarget, TargetChoice};
 use super::state::BackupState;
 use super::status::Consent;
@@ -66,6 +70,7 @@ pub(super) struct BackupRunner {
     record: TargetRecord,
     pace: Pace,
     verifier: Verifier,
+    corruption: Corruption,
     tailing: Tailing,
     keys: ChainKeys,
     retention: Retention,
@@ -84,6 +89,7 @@ impl BackupRunner {
             record: TargetRecord::open(dir),
             pace: Pace::default(),
             verifier: Verifier::default(),
+            corruption: Corruption::default(),
             tailing: Tailing::default(),
             keys: ChainKeys::new(&deps.settings.recipients),
             retention: Retention::default(),
@@ -174,6 +180,7 @@ impl BackupRunner {
         self.update_catalog(Consent::default())?;
         self.publish_tail();
         self.check_gaps(&mut *chosen.target)?;
+        self.share_findings(&mut *chosen.target);
         self.release_spool()
     }
 
@@ -195,8 +202,11 @@ impl BackupRunner {
 
     /// Selects the backups of this member's branch.
     fn select_branch(&mut self, all: &[ExistingBackup]) {
-        let backups: Vec<ExistingBackup> =
+        let mut backups: Vec<ExistingBackup> =
             all.iter().filter(|backup| backup.branch == self.listing.branch).cloned().collect();
+        self.listing.markers = Markers::of(&self.listing.objects);
+        // The target may have refused the marker for a finding of this member.
+        super::restore::revoke_verification(&mut backups, |id| self.is_corrupt(id));
         if backups != self.listing.backups {
             self.schedule.expire_plans();
         }
@@ -207,6 +217,7 @@ impl BackupRunner {
         self.deps.handle.set_backups(&self.listing.backups, encrypted.map(|object| object.meta.id.clone()).collect());
         self.compare_keys();
         self.publish_corrupt();
+        self.follow_chain();
     }
 
     /// Whether this member took the newest backup, and so should take the next one.

@@ -85,7 +85,7 @@ struct StateFile {
     /// The retention clock when the last backup was begun, as Unix time in milliseconds.
     #[serde(default)]
     ageing_ms: u64,
-    /// True while no existing backup may serve as a base. The next backup is then a full one.
+    /// True if an older build has ended the newest chain. The next backup is then a full one.
     #[serde(default)]
     needs_full: bool,
     /// The newest backup in this member's first listing. `None` before that listing.
@@ -324,6 +324,10 @@ impl BackupState {
         self.content.read_backs.get(id)
     }
 
+    pub(super) fn read_backs(&self) -> impl Iterator<Item = (&String, &ReadBack)> {
+        self.content.read_backs.iter()
+    }
+
     /// Remembers it, and the next change of the state writes it. If there is no room, the oldest sound increment goes
     /// first.
     pub(super) fn note_read_back(&mut self, id: &str, read_back: ReadBack) {
@@ -385,12 +389,6 @@ impl BackupState {
             return Ok(());
         }
         self.content.found = Some(newest.unwrap_or_default().to_owned());
-        self.write()
-    }
-
-    /// Makes this member's next backup a full one.
-    pub(super) fn require_full(&mut self) -> io::Result<()> {
-        self.content.needs_full = true;
         self.write()
     }
 
@@ -467,7 +465,7 @@ mod tests {
         state.record_first_listing(Some("a")).unwrap();
         state.record_first_listing(Some("c")).unwrap();
         state.finish(tip("a"), false).unwrap();
-        state.require_full().unwrap();
+        state.content.needs_full = true;
         state.begin(&tip("b"), 9).unwrap();
         let mut state = BackupState::read(&crate::backup::local_files::LocalPath::on_disk(dir.path()));
         assert_eq!(

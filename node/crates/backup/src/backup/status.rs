@@ -106,6 +106,8 @@ pub struct ListedCluster {
 pub struct BackupStatus {
     /// The complete backups, the oldest first.
     pub backups: Vec<ExistingBackup>,
+    /// The newest verified one, unless its chain was replaced and has not been read for a day.
+    pub last_verified: Option<ExistingBackup>,
     /// False until the first listing since the start. Until then `backups` is empty, whatever the target has.
     pub has_listed: bool,
     /// The ids of those that are encrypted.
@@ -126,12 +128,18 @@ pub struct BackupStatus {
     pub lacks_recipients: bool,
     /// Why this member's recipients may not open the newest chain.
     pub keys_trouble: Option<&'static str>,
-    /// The listed backups that this member has read back, and found corrupt.
+    /// The listed backups that a member has found corrupt.
     pub corrupt: Vec<String>,
     /// Why the target has not deleted expired backups at this member's last attempt.
     pub delete_refusal: Option<String>,
-    /// Why the download for a verification has failed, while it is repeated.
-    pub download_failure: Option<String>,
+    /// Why this member could not check the newest chain.
+    pub check_failure: Option<String>,
+    /// Whether the target has refused to hand out that chain for a long time.
+    pub is_unreadable: bool,
+    /// The Unix time at which a member last read that chain, and found it intact.
+    pub read_ms: Option<u64>,
+    /// The id of the target's replicated catalog, which is the same on members that share the target.
+    pub catalog: Option<u64>,
     /// The writes that only the backups have, since this member was forced or rolled back.
     pub later_writes: Option<LaterWrites>,
     /// The value of `--restore-cluster` for this cluster, if another has written to the target at the same time.
@@ -242,11 +250,13 @@ impl BackupHandle {
         let metrics = metrics::get().backups();
         let verified = backups.iter().filter(|backup| backup.is_verified).max_by_key(|backup| backup.order());
         let last = backups.iter().max_by_key(|backup| backup.order());
-        let newest = [(&metrics.last, last), (&metrics.last_verified, verified)];
-        for (gauges, backup) in newest {
-            if let Some(backup) = backup {
-                gauges.set(backup.taken_ms, backup.revision, backup.bytes);
-            }
+        if let Some(last) = last {
+            metrics.last.set(last.taken_ms, last.revision, last.bytes);
+        }
+        match verified {
+            Some(verified) => metrics.last_verified.set(verified.taken_ms, verified.revision, verified.bytes),
+            // The last one may have been found corrupt.
+            None => metrics.last_verified.set(0, 0, 0),
         }
         self.health.lock().listed(last.map_or(0, |backup| backup.taken_ms));
         let (backups, mut status) = (backups.to_vec(), self.status.lock());

@@ -123,7 +123,7 @@ pub fn plaintext(stored: &[u8], keys: &DecryptionKeys) -> io::Result<Vec<u8>> {
 }
 
 /// The blocks of an increment or a piece.
-pub fn blocks(plaintext: Box<dyn Download + '_>) -> io::Result<Vec<Block>> {
-    let mut increment = IncrementReader::open(plaintext)?;
+pub fn blocks(plaintext: &[u8]) -> io::Result<Vec<Block>> {
+    let mut increment = IncrementReader::open(Box::new(plaintext))?;
     std::iter::from_fn(|| increment.next_block().transpose()).collect()
 }

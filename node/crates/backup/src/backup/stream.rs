@@ -78,6 +78,22 @@ impl Write for UploadWriter<'_> {
     }
 }
 
+/// An upload into a buffer.
+pub(super) struct MemoryUpload<'a>(pub(super) &'a mut Vec<u8>);
+
+impl Upload for MemoryUpload<'_> {
+    fn write(&mut self, chunk: &[u8]) -> Result<(), TargetError> {
+        self.0.extend_from_slice(chunk);
+        Ok(())
+    }
+
+    fn finish(self: Box<Self>, _: [u8; 32]) -> Result<UploadReceipt, TargetError> {
+        Ok(UploadReceipt { bytes: self.0.len() as u64, location: String::new() })
+    }
+
+    fn abort(self: Box<Self>) {}
+}
+
 /// A backup that is being read from a target.
 pub(super) struct DownloadReader<'a> {
     download: Box<dyn Download + 'a>,

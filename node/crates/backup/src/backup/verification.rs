@@ -5,6 +5,7 @@
 
 use std::io::{self, Write as _};
 use std::path::Path;
+use std::process::Output;
 
 use kuorum_base::child;
 use kuorum_base::clock::throttle;
@@ -12,7 +13,7 @@ use kuorum_base::files::removal;
 use serde::Deserialize;
 
 use super::increment::MemberHash;
-use super::writer::BackupError;
+use crate::fault::{Fault, FaultKind};
 
 /// The hidden flag that marks the child process. Its value is the backup to restore.
 pub const CHILD_FLAG: &str = "--for-member";
@@ -31,31 +32,35 @@ pub struct VerifyOutput {
     pub verified_revision: i64,
 }
 
-/// Whether a verification has failed for lack of disk space, which says nothing about the backup. The child reports
-/// only text.
-pub(super) fn lacked_space(failure: &BackupError) -> bool {
-    let text = failure.to_string();
-    ["kept free for writes", "No space left", "Disk quota exceeded", "MiB are free"]
-        .iter()
-        .any(|words| text.contains(words))
+/// The output of that command if it fails.
+#[derive(Deserialize)]
+struct FailureOutput {
+    verdict: FaultKind,
+    reason: String,
 }
 
 /// Restores backup `id` from `dir` into `work_dir`. `keys` has the file keys of encrypted backups, one per line.
-pub(super) fn restore(dir: &Path, id: &str, work_dir: &Path, keys: &str) -> Result<VerifyOutput, BackupError> {
+pub(super) fn restore(dir: &Path, id: &str, work_dir: &Path, keys: &str) -> Result<VerifyOutput, Fault> {
     let mut command = child::command();
     command.args(["backup", "verify", "--output=json", CHILD_FLAG, id]);
     command.arg("--work-dir").arg(work_dir).arg(dir);
-    let mut child = command.spawn()?;
+    let mut child = command.spawn().map_err(Fault::could_not_check)?;
     // If the child exits before reading the keys, its stderr says why.
     child.stdin.take().expect("stdin is piped").write_all(keys.as_bytes()).ok();
-    let output = child::wait_paced(child)?;
-    if !output.status.success() {
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        let stderr = stderr.trim().strip_prefix("kuorum backup verify: ").unwrap_or(&stderr).trim();
-        let stderr = if stderr.is_empty() { output.status.to_string() } else { stderr.to_owned() };
-        return Err(BackupError::new(format!("the newest backup can't be restored: {stderr}")));
+    outcome_of(&child::wait_paced(child).map_err(Fault::could_not_check)?)
+}
+
+/// A child that ends without a verdict has proved nothing. The OOM killer may have ended it.
+fn outcome_of(output: &Output) -> Result<VerifyOutput, Fault> {
+    if output.status.success() {
+        return serde_json::from_slice(&output.stdout).map_err(Fault::could_not_check);
     }
-    serde_json::from_slice(&output.stdout).map_err(|error| BackupError::new(error.to_string()))
+    if let Ok(FailureOutput { verdict, reason }) = serde_json::from_slice(&output.stdout) {
+        return Err(Fault { kind: verdict, text: reason });
+    }
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let text = format!("the process of the test restore has ended with {} {}", output.status, stderr.trim());
+    Err(Fault::could_not_check(text.trim_end()))
 }
 
 /// Lowers the child process's priority and makes it die with the member. It leaves the member's reserve on the disk of
@@ -70,12 +75,13 @@ pub fn prepare_child(work_dir: &Path) -> io::Result<()> {
 }
 
 /// Whether a restored backup is known to match the member's data. False if a compaction prevented the comparison.
-pub(super) fn is_equal(restored: &VerifyOutput, expected: MemberHash) -> Result<bool, BackupError> {
-    let is_comparable = (expected.revision.0, expected.compacted.0) == (restored.revision, restored.compacted);
-    if is_comparable && expected.hash != restored.hash {
-        return Err(BackupError::new(format!("backup {} differs from this member's data", restored.id)));
+pub(super) fn is_equal(restored: &VerifyOutput, expected: Option<MemberHash>) -> Result<bool, Fault> {
+    let position = (restored.revision, restored.compacted);
+    let comparable = expected.filter(|expected| (expected.revision.0, expected.compacted.0) == position);
+    if comparable.is_some_and(|expected| expected.hash != restored.hash) {
+        return Err(Fault::corrupt(format!("backup {} differs from this member's data", restored.id)));
     }
-    Ok(is_comparable || restored.verified_revision > 0)
+    Ok(comparable.is_some() || restored.verified_revision > 0)
 }
 
 /// The directory for the restore, below this member's backup state directory.

@@ -8,16 +8,18 @@ use kuorum_base::copy::{CopyKind, RunningCopy};
 use kuorum_config::age::Recipient;
 use kuorum_store::storage::StorageError;
 
-use super::encrypted::{EncryptedUpload, Keys};
+use super::encrypted::{self, EncryptedUpload, Keys};
 use super::environment::Snapshot;
 use super::history::names::MemberNames;
 use super::history::origin::BackupOrigin;
 use super::increment::{self, IncrementHeader};
+use super::marker::Marker;
 use super::spool::{SpoolRun, SpoolSlice};
 use super::state::BackupRef;
-use super::stream::{UploadWriter, target_error};
+use super::stream::{MemoryUpload, UploadWriter, target_error};
 use super::target::{ListedObject, ObjectMeta, Target, TargetError, Upload, UploadReceipt};
 use crate::encryption::FileKey;
+use crate::sha256::Sha256;
 use crate::snapshot;
 
 /// The beginning of `meta.format` for a full backup.
@@ -35,17 +37,11 @@ pub struct BackupError {
     pub(super) is_spool_error: bool,
     /// Whether the target definitely has no valid backup, as opposed to an unknown outcome.
     pub(super) is_permanent: bool,
-    /// Whether a download has failed for a reason that may pass, and so says nothing about the backup.
-    pub(super) is_inconclusive: bool,
 }
 
 impl BackupError {
     pub fn new(text: impl Into<String>) -> Self {
-        Self { text: text.into(), retry_ms: 0, is_spool_error: false, is_permanent: false, is_inconclusive: false }
-    }
-
-    pub fn inconclusive(text: impl Into<String>) -> Self {
-        Self { is_inconclusive: true, ..Self::new(text) }
+        Self { text: text.into(), retry_ms: 0, is_spool_error: false, is_permanent: false }
     }
 }
 
@@ -196,25 +192,39 @@ impl<'a> BackupWriter<'a> {
     }
 
     /// Writes a piece of the tail, in the format of an increment.
-    pub(super) fn piece(&mut self, meta: ObjectMeta, slice: &SpoolSlice) -> Result<UploadReceipt, BackupError> {
+    pub(super) fn piece(&mut self, mut meta: ObjectMeta, slice: &SpoolSlice) -> Result<UploadReceipt, BackupError> {
         let header = IncrementHeader { cluster: self.cluster, member_hash: None };
-        self.write_backup(meta, None, |out| {
+        let content = |out: &mut UploadWriter<'_>| {
             increment::write_header(out, header)?;
             slice.copy_to(out)?;
             Ok(increment::write_trailer(out)?)
-        })
+        };
+        if self.recipients.is_empty() {
+            return self.write_backup(meta, None, content);
+        }
+
+        // A piece is small. It is encrypted first, so that its format can have the hash that checks it without a key.
+        let mut ciphertext = Vec::new();
+        let (upload, _) = EncryptedUpload::new(Box::new(MemoryUpload(&mut ciphertext)), self.recipients);
+        write(Box::new(upload), &|_| true, content)?;
+        let mut hash = Sha256::default();
+        hash.update(&ciphertext);
+        meta.format += &encrypted::hash_part(&kuorum_base::hex(&hash.get()));
+        meta.format += &Keys::of_recipients(self.recipients).suffix();
+        write(self.target.begin(&meta)?, &|_| (self.on_progress)(), |out| Ok(out.write_all(&ciphertext)?))
     }
 
-    /// Writes a small unencrypted marker next to a backup.
-    pub(super) fn marker(&mut self, id: String, base: &str, revision: i64, text: &str) -> Result<(), BackupError> {
+    /// Writes a marker, which is never encrypted. `text` is JSON, for people.
+    pub(super) fn marker(&mut self, marker: &Marker, text: &str) -> Result<(), BackupError> {
+        let hash_part = marker.sha256.as_deref().map(encrypted::hash_part).unwrap_or_default();
         let mut meta = ObjectMeta {
-            id,
-            base: Some(base.to_owned()),
-            revision,
+            id: marker.id.to_string(),
+            base: Some(marker.base.clone()),
+            revision: marker.id.revision.0,
             raft_index: 0,
             cluster: self.cluster,
             size_hint_bytes: text.len() as u64,
-            format: "json".to_owned(),
+            format: format!("json{hash_part}"),
         };
         self.names.append_to(&mut meta, "");
         let upload = self.target.begin(&meta)?;

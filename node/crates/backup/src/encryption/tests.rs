@@ -64,7 +64,7 @@ fn released_backups_open_with_a_key_file_from_any_editor() {
     }
     let (_, faults) = crate::backup::check(&backups, DecryptionKeys::default()).unwrap();
     assert!(faults.len() == 2 && faults.iter().all(|fault| fault.text.contains("by --identity")), "{faults:?}");
-    assert!(faults.iter().all(|fault| fault.lacks_key), "{faults:?}");
+    assert!(faults.iter().all(|fault| fault.kind == crate::fault::FaultKind::KeyMissing), "{faults:?}");
 }
 
 #[test]

@@ -10,6 +10,7 @@ use kuorum_store::storage::StorageError;
 use kuorum_wal::Index;
 
 use super::bolt::BoltReadError;
+use crate::fault::{Fault, FaultKind};
 
 /// How many bytes of a key an error shows.
 const KEY_BYTES_SHOWN: usize = 100;
@@ -29,7 +30,7 @@ pub enum RestoreError {
     /// The backups in a directory do not reach the restore point.
     Backups(String),
     /// An incremental backup is unusable.
-    Increment { id: String, reason: String },
+    Increment { id: String, fault: Fault },
     /// A running etcd has changed its database faster than it could be read.
     Outpaced(&'static str),
     /// No SHA-256 ends the file.
@@ -61,6 +62,17 @@ pub enum RestoreError {
 impl RestoreError {
     pub(super) fn invalid_record(bucket: &'static str, key: &[u8]) -> Self {
         Self::InvalidRecord { bucket, key: Bytes::copy_from_slice(key) }
+    }
+
+    /// The finding about the backups that were restored.
+    pub fn fault_kind(&self) -> FaultKind {
+        match self {
+            Self::Open(error) | Self::File(BoltReadError::Io { source: error, .. }) => FaultKind::of_read(error),
+            Self::Increment { fault, .. } => fault.kind,
+            Self::NoHash => FaultKind::Corrupt,
+            other if other.is_corruption() => FaultKind::Corrupt,
+            _ => FaultKind::CouldNotCheck,
+        }
     }
 
     /// Whether the source is corrupt. With any other error, another attempt may succeed.
@@ -118,7 +130,7 @@ impl fmt::Display for RestoreError {
                  start etcd once more and stop it, so that the database has the entry"
             ),
             Self::Backups(reason) => f.write_str(reason),
-            Self::Increment { id, reason } => write!(f, "increment {id}: {reason}"),
+            Self::Increment { id, fault } => write!(f, "increment {id}: {fault}"),
             Self::Outpaced(reason) => f.write_str(reason),
             Self::NoHash => write!(
                 f,

@@ -21,7 +21,7 @@ use crate::backup::history::Doubt;
 use crate::backup::inventory::{Inventory, InventoryItem, Link, Start};
 use crate::backup::survey::Founders;
 use crate::backup::tail::pieces::PieceId;
-use crate::encryption::NO_KEY_FITS;
+use crate::fault::{Fault, FaultKind};
 
 const NO_FULL_BACKUP: &str = "there is no full backup";
 
@@ -73,7 +73,7 @@ pub enum Spelling {
 #[derive(Clone, Debug)]
 pub struct Unreadable {
     pub backup: ExistingBackup,
-    pub reason: String,
+    pub reason: Fault,
 }
 
 #[derive(Clone, Debug)]
@@ -95,8 +95,8 @@ pub struct NoRoute {
     pub text: String,
     /// The route to the state that the text offers instead. Empty if it offers none.
     pub fallback: Vec<ExistingBackup>,
-    /// True if the newest state is out of reach because of a lost or corrupt object.
-    pub is_damaged: bool,
+    /// The finding about the objects that the newest state needs.
+    pub kind: FaultKind,
 }
 
 /// The facts that the decision needs.
@@ -133,7 +133,13 @@ impl Unreadable {
 
 impl From<String> for NoRoute {
     fn from(text: String) -> Self {
-        Self { text, fallback: Vec::new(), is_damaged: false }
+        Fault::could_not_check(text).into()
+    }
+}
+
+impl From<Fault> for NoRoute {
+    fn from(Fault { kind, text }: Fault) -> Self {
+        Self { text, fallback: Vec::new(), kind }
     }
 }
 
@@ -153,8 +159,9 @@ impl Reading<'_> {
     fn to_newest(&self) -> Result<Route, NoRoute> {
         let Some(branch) = self.inventory.latest_branch(self.unix_ms) else {
             let fault = self.inventory.items.iter().rev().find_map(|item| item.fault.as_ref());
-            let lost = |fault| format!("the newest backup can't be restored, since {fault}; nor can any other");
-            return Err(fault.map_or_else(|| NO_FULL_BACKUP.to_owned(), lost).into());
+            let Some(fault) = fault else { return Err(NO_FULL_BACKUP.to_owned().into()) };
+            let text = format!("the newest backup can't be restored, since {fault}; nor can any other");
+            return Err(Fault::corrupt(text).into());
         };
         self.check_doubt(self.inventory.branches.doubt_of_newest(branch, self.unix_ms))?;
         let route = self.furthest(branch, |_| true);
@@ -253,7 +260,7 @@ impl Reading<'_> {
     }
 
     /// Says which writes of a branch a route does not reach. `None` if none is known.
-    fn beyond(&self, branch: u64, route: &[&Link]) -> Option<String> {
+    fn beyond(&self, branch: u64, route: &[&Link]) -> Option<Fault> {
         let end = route.last();
         let is_beyond = |link: &&Link| end.is_none_or(|end| link.has_more_than(end));
         let stranded = self.inventory.links_of(branch).filter(is_beyond).map(|link| link.backup.revision).max();
@@ -264,10 +271,9 @@ impl Reading<'_> {
         });
         if let Some(first) = failed.clone().min_by_key(|failed| failed.backup.order()) {
             let revision = failed.map(|failed| failed.backup.revision).chain(stranded).max()?;
-            return Some(format!(
-                "the newest writes, up to revision {revision}, can't be restored, since {}",
-                first.text()
-            ));
+            let text =
+                format!("the newest writes, up to revision {revision}, can't be restored, since {}", first.text());
+            return Some(Fault { kind: first.reason.kind, text });
         }
         let is_missed = |item: &&InventoryItem| match item.branch {
             Some(_) => {
@@ -277,15 +283,15 @@ impl Reading<'_> {
         };
         let faulty = self.inventory.items.iter().rev().filter(|item| item.fault.is_some());
         if let Some(fault) = faulty.filter(is_missed).find_map(|item| item.fault.as_ref()) {
-            return Some(format!("the newest backup can't be restored, since {fault}"));
+            return Some(Fault::corrupt(format!("the newest backup can't be restored, since {fault}")));
         }
         let end = &end?.backup;
         let hole = self.inventory.tail_of(branch).and_then(|tail| tail.hole).filter(|hole| *hole > end.revision);
         let revision = stranded.max(hole)?;
         let end = describe_end(end);
-        Some(format!(
+        Some(Fault::corrupt(format!(
             "the newest writes, up to revision {revision}, can't be restored, since the piece after {end} is lost"
-        ))
+        )))
     }
 
     /// Whether a backup of which only the id is left may have had writes that a route lacks.
@@ -310,14 +316,14 @@ impl Reading<'_> {
     }
 
     /// Refuses the newest state, and offers the end of a route. Without one, it offers the latest other branch.
-    fn offer<'a>(&'a self, shortfall: &str, mut route: Vec<&'a Link>) -> NoRoute {
+    fn offer<'a>(&'a self, shortfall: &Fault, mut route: Vec<&'a Link>) -> NoRoute {
         if route.is_empty() {
             let mut fulls = self.inventory.links.iter().filter(|link| link.start == Start::Full);
             let other = fulls.rfind(|full| self.is_readable(full));
             route = other.map(|full| self.furthest(full.backup.branch, |_| true)).unwrap_or_default();
         }
         let Some(end) = route.last().map(|link| &link.backup) else {
-            return NoRoute { is_damaged: true, ..format!("{shortfall}; nor can any other").into() };
+            return NoRoute { kind: shortfall.kind, ..format!("{shortfall}; nor can any other").into() };
         };
         let (spelling, names) = (self.request.spelling, self.inventory.cluster_names());
         let cluster = names.get(&end.branch).filter(|_| names.len() > 1);
@@ -325,13 +331,13 @@ impl Reading<'_> {
         let flag = spelling.flag("revision");
         let remedy = self.unless_key_is_found(end);
         let text = format!("{shortfall}; {remedy}for the newest state before it, add {flag} {}{cluster}", end.revision);
-        NoRoute { text, fallback: route.into_iter().map(|link| link.backup.clone()).collect(), is_damaged: true }
+        NoRoute { text, fallback: route.into_iter().map(|link| link.backup.clone()).collect(), kind: shortfall.kind }
     }
 
     /// Begins the offer of the state at `end`, if later writes may lack only their key. The offer would drop them.
     fn unless_key_is_found(&self, end: &ExistingBackup) -> &'static str {
         let is_locked =
-            |failed: &Unreadable| failed.backup.order() > end.order() && failed.reason.contains(NO_KEY_FITS);
+            |failed: &Unreadable| failed.backup.order() > end.order() && failed.reason.kind == FaultKind::KeyMissing;
         match self.unreadable.iter().any(is_locked) {
             true => "give the key that opens it, and nothing is lost. Only if that key is gone for good: ",
             false => "",

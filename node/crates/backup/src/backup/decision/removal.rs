@@ -2,7 +2,7 @@
 //!
 //! Nothing is removed until what replaces it has been read back. An expired backup waits for a later full one, and a
 //! piece for each increment that has its entries. A member can read back an encrypted backup only by its SHA-256, which
-//! the writer knows and a directory stores. Where nobody has that, the pieces stay until the increment expires.
+//! a marker or a directory has. Where nobody has that, the pieces stay until the increment expires.
 //! So do the pieces of an increment that is corrupt or lost: they still restore the moments between two chains.
 //!
 //! The schedule says which backups have expired, and the [catalog](crate::backup::catalog) which of those it may
@@ -15,11 +15,12 @@ use kuorum_policy::backup_id::BackupId;
 use kuorum_state::policy::backup::{ExistingBackup, chain_from, deletable, tip};
 
 use crate::backup::catalog::Restorable;
+use crate::backup::marker::{Marker, MarkerId, MarkerKind};
 use crate::backup::restore::newest_chain;
 use crate::backup::state::READ_BACKS_MAX;
 use crate::backup::tail::pieces::{Piece, PieceId, Pieces};
 use crate::backup::tail::upkeep::PIECES_MAX;
-use crate::backup::target::{ListedObject, UNFINISHED_MS_MIN};
+use crate::backup::target::{ListedObject, UNFINISHED_MS_MIN, find};
 
 /// The most increments that a member reads back for another writer. It must remember them all, or it would read them
 /// without end. Earlier ones were read while they were the last.
@@ -239,7 +240,25 @@ pub(in crate::backup) struct Remains {
 impl Remains {
     /// A lost backup may only lack its metadata, so its remains stay for the whole retention.
     pub(in crate::backup) fn of_backups(self, objects: &[ListedObject], keep_ms: u64) -> Vec<String> {
-        self.older_than(objects, keep_ms.max(UNFINISHED_MS_MIN), |id| Some(BackupId::parse(id)?.taken_ms))
+        let taken_ms = |id: &str| match MarkerId::parse(id) {
+            Some(marker) => Some(marker.at_ms),
+            None => Some(BackupId::parse(id)?.taken_ms),
+        };
+        self.older_than(objects, keep_ms.max(UNFINISHED_MS_MIN), taken_ms)
+    }
+
+    /// The markers that an older build has left behind when it deleted their backups. `objects` is sorted by id.
+    pub(in crate::backup) fn of_markers(self, objects: &[ListedObject], cluster: u64) -> Vec<String> {
+        let expired_ms = self.since_ms..self.now_ms.saturating_sub(UNFINISHED_MS_MIN);
+        let mut ids = Vec::new();
+        for Marker { id, base, .. } in
+            objects.iter().filter(|object| object.meta.cluster == cluster).filter_map(Marker::of)
+        {
+            if id.kind != MarkerKind::Verified && expired_ms.contains(&id.at_ms) && find(objects, &base).is_none() {
+                ids.push(id.to_string());
+            }
+        }
+        ids
     }
 
     pub(in crate::backup) fn of_pieces(self, objects: &[ListedObject]) -> Vec<String> {

@@ -58,8 +58,10 @@ pub(in crate::backup) struct Situation<'a> {
     pub(in crate::backup) chain_end: Option<ChainEnd>,
     /// False for a while after this member has begun a chain unasked.
     pub(in crate::backup) may_begin_chain: bool,
-    /// The backups in a row that were found corrupt.
+    /// The newest chains in a row that were found corrupt.
     pub(in crate::backup) failures: u32,
+    /// See [`super::checking::Failure::calls_for_full`].
+    pub(in crate::backup) is_uncheckable: bool,
     pub(in crate::backup) tail: TailFacts,
     /// Whether a restore would take another cluster for this one's successor.
     pub(in crate::backup) is_overshadowed: bool,
@@ -119,6 +121,8 @@ pub(in crate::backup) struct TailFacts {
     pub(in crate::backup) unsaved_ms: u64,
     /// True if a piece is lost, or is encrypted for other keys than its chain.
     pub(in crate::backup) needs_repair: bool,
+    /// True if this member has found a piece corrupt, or can't check it. No listing shows that to the others.
+    pub(in crate::backup) is_distrusted: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -168,10 +172,11 @@ impl Situation<'_> {
         }
         let next = if self.chain_end.is_some() { Kind::Full } else { Kind::Increment };
         match (self.chain_end, planned) {
-            (Some(ChainEnd::Corrupt), _) => due(Kind::Full, Urgency::Now),
-            (Some(ChainEnd::OtherKeys { are_new: true }), _) => due(Kind::Full, Urgency::Soon),
+            (Some(ChainEnd::Corrupt | ChainEnd::OtherKeys { are_new: true }), _) => due(Kind::Full, Urgency::Soon),
+            _ if self.is_uncheckable => due(Kind::Full, Urgency::Soon),
             (Some(ChainEnd::Gap), _) if is_stalled && self.may_begin_chain => due(Kind::Full, Urgency::Soon),
             (None, _) if tail.needs_repair => due(Kind::Increment, Urgency::Now),
+            _ if tail.is_distrusted => due(next, Urgency::Now),
             (None | Some(ChainEnd::Gap), _) if self.is_overshadowed => due(next, Urgency::Soon),
             // The others have released the entries that the new chain needs next.
             (None, _) if self.trails_old_chain && self.owns_newest => due(Kind::Increment, Urgency::Now),
@@ -186,10 +191,23 @@ impl Situation<'_> {
     pub(in crate::backup) fn wants_interim_increment(&self, planned: &BackupAction) -> bool {
         let is_wanted = |due: &Due| match due.kind {
             Kind::Increment => true,
-            Kind::Full => self.ages.tip_ms >= self.schedule.increment_interval_ms || self.has_large_backlog(),
+            Kind::Full if matches!(planned, BackupAction::Increment(_)) => true,
+            Kind::Full => self.waited_for_full_ms() >= self.schedule.increment_interval_ms || self.has_large_backlog(),
         };
         let can_continue = self.owns_newest && self.chain_end.is_none();
         can_continue && self.due(planned).filter(is_wanted).is_some_and(|due| self.wait_ms(due).is_some())
+    }
+
+    /// The time for which a due full backup has kept the schedule from asking for an increment.
+    fn waited_for_full_ms(&self) -> u64 {
+        match self.scheduler {
+            Scheduler::Flags => self.ages.tip_ms,
+            // Before its call for the full backup, the plugin could have asked for increments, and did not.
+            Scheduler::Plugin { full_due_ms: Some(due_ms) } => {
+                self.ages.tip_ms.min(self.unix_ms.saturating_sub(due_ms))
+            }
+            Scheduler::Plugin { full_due_ms: None } => 0,
+        }
     }
 
     /// Whether another member makes progress with the backup that is due.
@@ -298,6 +316,7 @@ mod tests {
             chain_end: None,
             may_begin_chain: true,
             failures: 0,
+            is_uncheckable: false,
             tail: TailFacts { interval_ms: Some(5_000), ..TailFacts::default() },
             is_overshadowed: false,
             owns_newest: false,
@@ -361,6 +380,17 @@ mod tests {
     }
 
     #[test]
+    fn a_plugin_that_asks_for_a_full_backup_during_a_check_gets_no_increment() {
+        let newest = backup();
+        let wants = |unix_ms| {
+            let scheduler = Scheduler::Plugin { full_due_ms: Some(1_000) };
+            let situation = Situation { scheduler, owns_newest: true, unix_ms, ..situation(Some(&newest)) };
+            situation.wants_interim_increment(&BackupAction::Full)
+        };
+        assert_eq!([1_000, 1_099, 1_100].map(wants), [false, false, true]);
+    }
+
+    #[test]
     fn only_new_keys_a_corrupt_chain_and_a_stalled_tail_begin_a_chain_unasked() {
         let newest = backup();
         let due = |chain_end, unsaved_ms, planned: BackupAction| {
@@ -372,7 +402,7 @@ mod tests {
         assert_eq!(due(ChainEnd::OtherKeys { are_new: true }, 0, BackupAction::Nothing), Some((FULL, Urgency::Soon)));
         assert_eq!(due(old_keys, 0, BackupAction::Nothing), None);
         assert_eq!(due(old_keys, 0, BackupAction::Increment("a".into())), Some((FULL, Urgency::Scheduled)));
-        assert_eq!(due(ChainEnd::Corrupt, 0, BackupAction::Nothing), Some((FULL, Urgency::Now)));
+        assert_eq!(due(ChainEnd::Corrupt, 0, BackupAction::Nothing), Some((FULL, Urgency::Soon)));
         assert_eq!(due(ChainEnd::Gap, 12_000, BackupAction::Nothing), None);
         assert_eq!(due(ChainEnd::Gap, 12_001, BackupAction::Nothing), Some((FULL, Urgency::Soon)));
     }

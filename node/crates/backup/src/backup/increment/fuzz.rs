@@ -6,34 +6,11 @@ use kuorum_wal::Index;
 use sha2::{Digest as _, Sha256};
 
 use super::super::block::{self, Block, FRAME_BYTES};
-use super::super::target::{Download, TargetError, Upload, UploadReceipt};
 use super::*;
+use crate::backup::stream::MemoryUpload;
 
 /// The size of a block before its entries.
 const BLOCK_HEADER_BYTES: usize = 32;
-
-struct MemoryUpload<'a>(&'a mut Vec<u8>);
-
-impl Upload for MemoryUpload<'_> {
-    fn write(&mut self, chunk: &[u8]) -> Result<(), TargetError> {
-        self.0.extend_from_slice(chunk);
-        Ok(())
-    }
-
-    fn finish(self: Box<Self>, _: [u8; 32]) -> Result<UploadReceipt, TargetError> {
-        Ok(UploadReceipt { bytes: self.0.len() as u64, location: String::new() })
-    }
-
-    fn abort(self: Box<Self>) {}
-}
-
-impl Download for &[u8] {
-    fn read(&mut self, max: usize) -> Result<Vec<u8>, TargetError> {
-        let (chunk, rest) = self.split_at(max.min(self.len()));
-        *self = rest;
-        Ok(chunk.to_vec())
-    }
-}
 
 pub(super) fn written(header: IncrementHeader, blocks: &[Block]) -> Vec<u8> {
     let mut bytes = Vec::new();

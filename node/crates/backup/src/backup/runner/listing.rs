@@ -8,6 +8,7 @@ use kuorum_state::policy::backup::ExistingBackup;
 use kuorum_wal::Index;
 
 use crate::backup::context::Context;
+use crate::backup::marker::Markers;
 use crate::backup::state::BackupState;
 use crate::backup::tail::pieces::Pieces;
 use crate::backup::target::{ListedObject, PAGE_OBJECTS, Target, find};
@@ -31,6 +32,7 @@ pub(super) struct Listing {
     pub(super) objects: Vec<ListedObject>,
     /// The pieces among them.
     pub(super) pieces: Pieces,
+    pub(super) markers: Markers,
     /// This member's branch, see [`crate::backup::history::origin`].
     pub(super) branch: u64,
     /// The complete backups of that branch.

@@ -51,8 +51,8 @@ impl BackupRunner {
 
     /// Writes an increment over a gap. The member that took the full backup may have lacked what this one has.
     fn fill_gap(&mut self, target: &mut dyn Target, gap: &BackupGap) -> Result<(), BackupError> {
-        if self.verifier.failure.is_some() {
-            return Err(BackupError::new("the backups before it failed their verification"));
+        if self.is_in_corrupt_chain(&gap.before.id) {
+            return Err(BackupError::new("a backup before it is corrupt"));
         }
         self.deps.env.collect();
         let (first, last) = (Index::new(gap.before.index), Index::new(gap.after.index));
@@ -90,6 +90,8 @@ impl BackupRunner {
         }
         self.record.failures = 0;
         self.state.set_catalog(self.record.target.id)?;
+        let is_shared = self.deps.env.catalog().is_some() && self.listing.newest.is_some();
+        self.deps.handle.update(|status| status.catalog = is_shared.then_some(self.record.target.id));
         if is_news {
             match (&loss, self.state.loss()) {
                 (Some(loss), _) => {

@@ -1,26 +1,20 @@
 //! Removes old backups and pieces, as [decided](crate::backup::decision::removal), and reads back what replaces them.
 
 use std::collections::BTreeSet;
-use std::io::Read as _;
 
 use kuorum_base::copy::pace::Steps;
-use kuorum_base::copy::{CopyKind, RunningCopy};
-use kuorum_base::{error, info, metrics, warn};
+use kuorum_base::{info, warn};
 use kuorum_policy::jobs::backup_plan::BACKOFF_MS_MAX;
 use kuorum_state::policy::backup::ExistingBackup;
 
 use super::BackupRunner;
-use super::verifying::Finder;
 use crate::backup::catalog::{self, Deletions, Rule};
-use crate::backup::content_check::ContentCheck;
+use crate::backup::content_check::find_corruption;
 use crate::backup::decision::removal::{Evidence, Remains, Removals, Situation};
 use crate::backup::decision::upload::patience;
-use crate::backup::restore;
-use crate::backup::restore::newest_chain;
 use crate::backup::selection::ChosenTarget;
 use crate::backup::state::ReadBack;
-use crate::backup::stream::DownloadReader;
-use crate::backup::target::{ListedObject, Target, TargetError};
+use crate::backup::target::{Target, TargetError};
 use crate::backup::writer::BackupError;
 
 /// The backoff after a target refused to delete an old backup, to remove a piece, or to hand out a backup.
@@ -31,7 +25,6 @@ const READ_RETRY_MS: u64 = 30_000;
 const GRACE_MS_MAX: u64 = 600_000;
 /// The most backups that are read back in one step, so that a due backup does not wait for more.
 const READS_MAX: usize = 16;
-const READ_BYTES: usize = 256 << 10;
 
 #[derive(Default)]
 pub(super) struct Retention {
@@ -41,8 +34,6 @@ pub(super) struct Retention {
     delete_at_ms: u64,
     remove_at_ms: u64,
     read_at_ms: u64,
-    /// True if the newest chain has a corrupt backup. It is the newest again if the target loses its successor.
-    pub(super) has_corrupt_chain: bool,
     /// Why old pieces stay.
     pub(super) refusal: Option<String>,
 }
@@ -128,13 +119,15 @@ impl BackupRunner {
     fn removals(&self, chosen: &ChosenTarget, expired: &[String]) -> Removals {
         let evidence = |backup: &ExistingBackup| {
             let is_plain = || self.listing.object(&backup.id).is_some_and(|object| !object.is_encrypted());
+            let has_hash = || self.listing.markers.sha256(&backup.id).is_some();
             match self.state.read_back(&backup.id) {
                 Some(ReadBack::Corrupt) => Evidence::Corrupt,
+                _ if self.is_corrupt(&backup.id) => Evidence::Corrupt,
                 Some(ReadBack::Sound) => Evidence::Sound,
                 // An increment is small. It is read right before its pieces go, however long ago it was verified.
                 _ if backup.is_verified && backup.base.is_none() => Evidence::Sound,
                 Some(ReadBack::Written(_)) => Evidence::Written,
-                None if chosen.dir.is_some() || is_plain() => Evidence::Checkable,
+                None if chosen.dir.is_some() || is_plain() || has_hash() => Evidence::Checkable,
                 None if backup.is_verified => Evidence::Sound,
                 None => Evidence::Unknowable,
             }
@@ -153,69 +146,26 @@ impl BackupRunner {
                 Some(Rule::Native { keep_ms }) => Some(self.clocks.retention.time_ms.saturating_sub(keep_ms)),
                 None => Some(0),
             },
-            is_in_doubt: self.verifier.failure.is_some() || self.needs_full() || self.tailing.has_hole(),
+            is_in_doubt: self.verifier.suspects_corruption() || self.needs_full() || self.tailing.has_hole(),
             owns_newest: self.owns_newest(),
         };
         situation.decide()
     }
 
-    /// Looks for the backup that has failed a chain's verification, so that retention knows of it. A failure to read
-    /// one leaves it to the later checks.
-    pub(super) fn find_corrupt<'a>(&mut self, target: &mut dyn Target, chain: &'a [ExistingBackup]) -> Option<&'a str> {
-        let (full, increments) = chain.split_first()?;
-        let suspects = increments.iter().rev().take(READS_MAX).chain([full]);
-        suspects.map(|backup| backup.id.as_str()).find(|id| {
-            self.listing.object(id).is_some()
-                && self.read_back(target, id).is_ok()
-                && self.state.read_back(id) == Some(&ReadBack::Corrupt)
-        })
-    }
-
-    /// Reads a backup, and records whether it is sound. A corrupt one ends the newest chain, if it is a part of that.
+    /// Reads a backup, and records whether it is sound.
     fn read_back(&mut self, target: &mut dyn Target, id: &str) -> Result<(), BackupError> {
         let object = &self.listing.object(id).expect("the backups come from the listing").clone();
-        let expected = match self.state.read_back(id) {
-            Some(ReadBack::Written(sha256)) => Some(sha256.clone()),
-            Some(ReadBack::Sound | ReadBack::Corrupt) | None => target.recorded_hash(id),
-        };
+        let expected = self.expected_hash(target, object);
         if expected.is_none() && object.is_encrypted() {
             return Err(BackupError::new("its SHA-256 is not known"));
         }
-        let fault = self.beside_increments(&Steps::default(), || find_fault(target, object, expected))?;
-        self.state.note_read_back(id, if fault.is_some() { ReadBack::Corrupt } else { ReadBack::Sound });
-        let backups = &self.listing.backups;
-        let chain = newest_chain(backups);
-        let position = chain.iter().position(|backup| backup.id == id).filter(|_| !self.state.needs_full());
-        match fault {
-            Some(fault) => {
-                metrics::get().backups().failures.increment(1);
-                error!("the target has corrupted a backup", id = id, reason = fault.as_str());
-                self.publish_corrupt();
-                if position.is_some() {
-                    self.end_chain(format!("backup {id} is corrupt in the target: {fault}"), Finder::ReadBack)?;
-                }
-            }
-            None if position == Some(0) => {
-                self.verifier.failure.take_if(|failures| failures.finder == Finder::ReadBack);
-            }
-            None => {}
+
+        let read = || find_corruption(target, object, expected.as_deref());
+        if let Some(reason) = self.beside_increments(&Steps::default(), read)? {
+            return Ok(self.record_corrupt(target, id, &reason)?);
         }
+        self.state.note_read_back(id, ReadBack::Sound);
         Ok(self.state.write()?)
-    }
-
-    /// Call it when the backups have changed, or one was found corrupt.
-    pub(super) fn publish_corrupt(&mut self) {
-        let backups = &self.listing.backups;
-        let is_corrupt = |backup: &&ExistingBackup| self.state.read_back(&backup.id) == Some(&ReadBack::Corrupt);
-        let chain = newest_chain(backups);
-        self.retention.has_corrupt_chain = chain.iter().any(is_corrupt);
-        let corrupt = backups.iter().filter(is_corrupt).map(|backup| backup.id.clone()).collect();
-        self.deps.handle.update(|status| status.corrupt = corrupt);
-    }
-
-    /// Whether no increment may build on the newest chain.
-    pub(super) fn needs_full(&self) -> bool {
-        self.state.needs_full() || self.retention.has_corrupt_chain
     }
 
     fn remove_pieces(&mut self, target: &mut dyn Target, ids: &[String]) {
@@ -250,13 +200,14 @@ impl BackupRunner {
         let count = self.listing.backups.len();
         if let Some(remains) = remains.filter(|_| self.state.loss().is_none() && self.record.failures == 0) {
             expired.extend(remains.of_backups(&self.listing.objects, self.deps.settings.schedule.keep_ms));
+            expired.extend(remains.of_markers(&self.listing.objects, self.deps.settings.cluster_id.0));
         }
-        let markers: Vec<String> = restore::markers(&self.listing.objects)
-            .filter(|(_, base)| expired.iter().any(|id| id == base))
-            .map(|(id, _)| id.to_owned())
-            .collect();
-        expired.extend(markers);
-        let refusal = self.remove(target, &expired);
+        let mut refusal = self.remove(target, &expired);
+        // A backup that stays keeps its markers, one of which may say that it is corrupt.
+        let gone = expired.iter().filter(|id| self.listing.object(id).is_none());
+        let markers = gone.flat_map(|id| self.listing.markers.of_backup(id));
+        let markers = Vec::from_iter(markers.map(|marker| marker.id.to_string()));
+        refusal = refusal.or(self.remove(target, &markers));
         if self.listing.backups.len() < count {
             info!("deleted old backups", count = count - self.listing.backups.len());
         }
@@ -299,27 +250,5 @@ impl BackupRunner {
             self.refresh_backups();
         }
         refusal
-    }
-}
-
-/// Reads an object, and says what is wrong with its bytes. `sha256` is the hash that they should have, in hex.
-fn find_fault(
-    target: &mut dyn Target,
-    object: &ListedObject,
-    sha256: Option<String>,
-) -> Result<Option<String>, BackupError> {
-    let (mut check, copy) = (ContentCheck::new(object, sha256), RunningCopy::begin(CopyKind::ReadBack, object.bytes));
-    let mut download = DownloadReader::new(target.open(&object.meta.id)?);
-    let mut chunk = vec![0; usize::try_from(object.bytes).map_or(READ_BYTES, |bytes| bytes.clamp(1, READ_BYTES))];
-    loop {
-        let length = download.read(&mut chunk)?;
-        if length == 0 {
-            return Ok(check.finish().err());
-        }
-        if let Err(fault) = check.add(&chunk[..length]) {
-            return Ok(Some(fault));
-        }
-        copy.add(length as u64);
-        kuorum_base::clock::throttle::pause_if_due();
     }
 }

@@ -2,7 +2,7 @@
 //! and whose turn it is, and acts on it.
 
 use kuorum_policy::jobs::backup_plan::{FailureStreak, PlanInput};
-use kuorum_state::policy::backup::{BackupPlan, newest_full, tip};
+use kuorum_state::policy::backup::{BackupAction, BackupPlan, newest_full, tip};
 use kuorum_wal::Index;
 
 use super::BackupRunner;
@@ -68,8 +68,8 @@ impl BackupRunner {
         let taken = self.take_if_due(&mut chosen, &plan);
         // Verify after a failure too. The last verified chain keeps its space in a full target until a newer one is
         // verified.
-        let verified = if self.owns_newest() { self.verify(&mut chosen) } else { Ok(()) };
-        taken.and(verified)
+        let checked = self.check_if_due(&mut chosen);
+        taken.and(checked.map_err(BackupError::from))
     }
 
     fn take_if_due(&mut self, chosen: &mut ChosenTarget, plan: &BackupPlan) -> Result<(), BackupError> {
@@ -129,12 +129,15 @@ impl BackupRunner {
     /// Asks the schedule. The plan's deletions are the allowed ones, in their order.
     pub(super) fn plan(&mut self) -> BackupPlan {
         let rule = self.schedule.rule();
-        // A backup that failed verification must be replaced, even if nothing has changed.
-        let has_changes = self.verifier.failure.is_some() || self.has_changes();
+        let has_changes = self.has_changes();
         let is_urgent = self.situation().is_urgent();
         let (times_ms, keep_ms) = ((self.now_ms(), self.deps.unix_ms()), self.deps.settings.schedule.keep_ms);
         let input = PlanInput { has_changes, is_urgent, ..self.clocks.step(times_ms, keep_ms, &self.listing.backups) };
-        let plan = self.schedule.plan(input);
+        let mut plan = self.schedule.plan(input);
+        if rule.is_none() && self.listing.newest.is_some() && !is_urgent {
+            // The flags stand in for a plugin that fails, but not for one that is still being compiled.
+            plan.action = BackupAction::Nothing;
+        }
         BackupPlan { delete: self.allowed(rule, &plan.delete), ..plan }
     }
 
@@ -143,6 +146,7 @@ impl BackupRunner {
         let follows_plugin = matches!(self.schedule.rule(), Some(Rule::Plugin(_)));
         let spool_bytes = |index| deps.spool.lock().bytes_after(Index::new(index));
         let members = deps.env.members();
+        let ages = self.clocks.ages(self.now_ms());
         Situation {
             schedule: deps.settings.schedule,
             scheduler: match follows_plugin && self.schedule.failing_plugin().is_none() {
@@ -150,10 +154,11 @@ impl BackupRunner {
                 false => Scheduler::Flags,
             },
             newest,
-            ages: self.clocks.ages(self.now_ms()),
+            ages,
             chain_end: self.chain_end(),
             may_begin_chain: self.now_ms() >= self.pace.new_chain_at_ms,
-            failures: self.verifier.failure.as_ref().map_or(0, |failures| failures.count),
+            failures: self.corruption.chains,
+            is_uncheckable: self.verifier.failure.is_some_and(|failure| failure.calls_for_full(ages.full_ms)),
             tail: self.tailing.facts(deps),
             is_overshadowed: self.own_founding.is_overshadowed,
             owns_newest: self.owns_newest(),

@@ -142,8 +142,8 @@ impl BackupRunner {
         };
         let problem = match &outcome {
             Ok(()) => {
-                let verify_failure = || self.verifier.failure.as_ref().map(|failures| failures.last_reason.clone());
-                unusable.or_else(|| self.overdue(now_ms)).or_else(verify_failure)
+                let corrupt = self.corruption.first.as_ref().map(|id| format!("backup {id} is corrupt in the target"));
+                unusable.or(corrupt).or_else(|| self.overdue(now_ms))
             }
             Err(failure) => Some(failure.to_string()),
         };

@@ -6,12 +6,14 @@ use kuorum_policy::backup_id::BackupId;
 use kuorum_proto::kuorum::v1::BackupTail;
 
 use super::BackupRunner;
+use super::rereading::Finding;
 use crate::backup::context::Context;
 use crate::backup::decision::tail_turn::{Anchor, Claims};
 use crate::backup::decision::upload::TailFacts;
 use crate::backup::status::ListedReach;
 use crate::backup::tail::pieces::{LogPoint, Tail};
 use crate::backup::tail::upkeep::{self, MissingEnd, PIECES_MAX};
+use crate::fault::FaultKind;
 
 #[derive(Default)]
 pub(super) struct Tailing {
@@ -26,6 +28,8 @@ pub(super) struct Tailing {
     length: usize,
     /// Whether one of them needs other keys than its chain.
     has_other_keys: bool,
+    /// The last index of a piece that a check has not found intact, until the newest chain has it.
+    distrusted: Option<u64>,
     /// True until the last listing has had its attempt of repair.
     may_repair: bool,
 }
@@ -48,6 +52,10 @@ impl Tailing {
         self.settings == settings
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.length == 0
+    }
+
     pub(super) fn has_hole(&self) -> bool {
         self.hole.is_some()
     }
@@ -63,6 +71,7 @@ impl Tailing {
             pieces: self.length as u64,
             unsaved_ms: deps.handle.tail.status().age_ms,
             needs_repair: self.may_repair && (self.has_hole() || self.has_other_keys),
+            is_distrusted: self.may_repair && self.distrusted.is_some(),
         }
     }
 }
@@ -86,6 +95,7 @@ impl BackupRunner {
         }
         (tailing.hole, tailing.length) = (hole, tail.as_ref().map_or(0, |tail| tail.pieces.len()));
         tailing.has_other_keys = tail.iter().flat_map(|tail| &tail.pieces).any(|piece| keys.should_replace(piece.keys));
+        tailing.distrusted.take_if(|index| listing.newest.as_ref().is_none_or(|newest| newest.index >= *index));
         // A member that misses other backups than its peers may write to another disk, such as the one below a mount
         // point.
         let loss = state.loss().map_or(0, |loss| crc32c::crc32c(loss.id.as_bytes()));
@@ -107,6 +117,20 @@ impl BackupRunner {
         });
         deps.handle.set_listed_tail(tail.as_ref().and_then(summary), reach);
         self.publish_clutter();
+    }
+
+    /// Has a backup replace the tail, since a check has not found this part of it intact.
+    pub(super) fn distrust_tail(&mut self, Finding { id, fault }: Finding) {
+        if fault.kind == FaultKind::Corrupt {
+            metrics::get().backups().tail_failures.increment(1);
+            error!("the target has corrupted a piece of the backup tail", id = id.as_str(), reason = fault.to_string());
+            self.deps.handle.tail.report_loss(format!("the target has corrupted {id}"));
+        } else {
+            let message = "a piece of the backup tail can't be checked, so a backup replaces it";
+            warn!(message, id = id.as_str(), reason = fault.to_string());
+        }
+        self.tailing.distrusted = self.listing.object(&id).map(|object| object.meta.raft_index);
+        self.listing.list_at_ms = 0;
     }
 
     /// After a change of target, no write counts as backed up until the new one is listed.

@@ -116,17 +116,7 @@ impl BackupRunner {
     /// The newest backup, if the spool has the entries that follow it, up to the present or a gap. All members have the
     /// same Raft log, so each can build on another's backup.
     pub(super) fn base(&self) -> Option<BackupRef> {
-        self.newest_in_spool().filter(|_| !self.needs_full())
-    }
-
-    /// The same for the last increment of a chain. A chain that could not be downloaded may be sound, and gets one.
-    fn last_of_old_chain(&self) -> Option<BackupRef> {
-        let is_unread = self.verifier.failure.as_ref().is_some_and(|failures| failures.is_unread);
-        self.newest_in_spool().filter(|_| !self.needs_full() || (is_unread && !self.retention.has_corrupt_chain))
-    }
-
-    fn newest_in_spool(&self) -> Option<BackupRef> {
-        let newest = self.listing.newest.as_ref()?;
+        let newest = self.listing.newest.as_ref().filter(|_| !self.needs_full())?;
         let end = self.deps.spool.lock().end_after(Index::new(newest.index));
         end.map(|_| BackupRef { id: newest.id.clone(), raft_index: newest.index })
     }
@@ -134,7 +124,7 @@ impl BackupRunner {
     /// Takes a full backup. The previous chain first gets a last increment, so that no restore point between the two is
     /// missing, even if this member fails during the full backup.
     fn take_full(&mut self, target: &mut dyn Target) -> Result<TakenBackup, BackupError> {
-        let mut before = self.last_of_old_chain();
+        let mut before = self.base();
         let has_gap = |base: &mut BackupRef| !self.deps.spool.lock().has_all_after(Index::new(base.raft_index));
         if let Some(before) = before.take_if(has_gap) {
             self.end_at_gap(target, &before)?;
@@ -148,7 +138,7 @@ impl BackupRunner {
         let is_closed = |base: &BackupRef| {
             base.raft_index > index.get() || (base.raft_index == index.get() && Some(base) != before.as_ref())
         };
-        let before = before.as_ref().and_then(|_| self.last_of_old_chain()).filter(|base| !is_closed(base));
+        let before = before.as_ref().and_then(|_| self.base()).filter(|base| !is_closed(base));
         match before.map(|before| self.take_increment(target, &before, member_hash)) {
             // It stays the newest backup if the full one fails.
             Some(Ok(last)) => self.verifier.unverified = member_hash.map(|member_hash| (last.id, member_hash)),
@@ -171,7 +161,9 @@ impl BackupRunner {
         let receipt = self.record_upload(&tip.id, uploaded)?;
         self.verifier.file_keys.retain(|id, _| *id == tip.id);
         self.verifier.unverified = member_hash.map(|member_hash| (tip.id.clone(), member_hash));
-        self.finish(tip, BackupKind::Full, revision, receipt)
+        let taken = self.finish(tip, BackupKind::Full, revision, receipt)?;
+        self.share_findings(target);
+        Ok(taken)
     }
 
     /// Backs up the entries between the newest backup and a gap. The spool then releases them, since its disk may be
@@ -222,7 +214,9 @@ impl BackupRunner {
         let tip = self.increment_of(base, run, valid_until_ms);
         self.begin(&tip)?;
         let receipt = self.write_increment(target, (base, &tip), run, member_hash)?;
-        self.finish(tip, BackupKind::Increment, run.end.revision, receipt)
+        let taken = self.finish(tip, BackupKind::Increment, run.end.revision, receipt)?;
+        self.share_findings(target);
+        Ok(taken)
     }
 
     /// The id and last index for the increment of a run.

@@ -9,6 +9,7 @@
 //!
 //! `s` is the index of the entry before the piece, and `p` the checksum of the last change up to that entry. Pieces may
 //! overlap each other and the backups. Older builds do not take such an id for a backup's, and leave pieces alone.
+//! The format of an encrypted piece also has its SHA-256, as `d`.
 
 use std::fmt;
 

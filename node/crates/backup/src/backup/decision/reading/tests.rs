@@ -34,7 +34,7 @@ fn route_without(objects: &[ListedObject], failed: &[usize]) -> Result<Route, No
     let inventory = inventory(objects);
     let failure = |position: &usize| Unreadable {
         backup: inventory.link(&objects[*position].meta.id).unwrap().backup.clone(),
-        reason: "its checksum is wrong".to_owned(),
+        reason: Fault::corrupt("its checksum is wrong"),
     };
     let unreadable = Vec::from_iter(failed.iter().map(failure));
     Reading { unreadable: &unreadable, ..reading(&inventory, RestorePoint::Newest) }.route()
@@ -332,17 +332,17 @@ fn clusters_that_share_a_target_are_told_apart() {
 fn a_missing_key_is_named_before_an_earlier_state_is_offered() {
     let objects = objects();
     let inventory = inventory(&objects);
-    let refusal = |point, reason: &str| {
+    let refusal = |point, kind| {
         let failure = |object: &ListedObject| Unreadable {
             backup: inventory.link(&object.meta.id).unwrap().backup.clone(),
-            reason: reason.to_owned(),
+            reason: Fault { kind, text: "it does not open".to_owned() },
         };
         let unreadable = Vec::from_iter(objects[3..].iter().map(failure));
         Reading { unreadable: &unreadable, ..reading(&inventory, point) }.route().unwrap_err().text
     };
     for point in [RestorePoint::Newest, revision(400)] {
-        let text = refusal(point, NO_KEY_FITS);
+        let text = refusal(point, FaultKind::KeyMissing);
         assert!(text.split_once("Only if that key is gone for good").unwrap().1.contains("250"), "{text}");
-        assert!(!refusal(point, "its checksum is wrong").contains("key"));
+        assert!(!refusal(point, FaultKind::Corrupt).contains("key"));
     }
 }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use kuorum_backup::backup::{BackupGap, BackupId, Inventory, InventoryItem, RestorableTail, describe_cluster};
-use kuorum_backup::snapshot::RestoreSummary;
 use kuorum_base::clock::date;
 use kuorum_client::backups::MemberBackupLists;
 use kuorum_client::output;
@@ -247,31 +246,6 @@ pub(super) fn taken(taken: BackupTakeResponse, format: BackupFormat) {
         })),
         BackupFormat::Text => {
             output::line(&format!("Backed up to revision {} at {location} ({} bytes)", backup.revision, backup.bytes));
-        }
-    }
-}
-
-/// Writes the result of a verification. `id` is the last backup of the restored chain.
-pub(super) fn verified(id: &str, restored: &RestoreSummary, format: BackupFormat) {
-    let RestoreSummary { revision, compacted, keys, hash, verified_revision, .. } = restored;
-    match format {
-        BackupFormat::Json => output::json(&json!({
-            "id": id,
-            "revision": revision.0,
-            "compactRevision": compacted.0,
-            "totalKey": keys,
-            "hash": hash,
-            "provenRevision": verified_revision.0,
-            "policy": restored.policy.to_json(),
-        })),
-        BackupFormat::Text => {
-            output::line(&format!("Backup {id} is intact: {keys} keys, revision {revision}, HashKV {hash}"));
-            if verified_revision.0 > 0 {
-                output::line(&format!("At revision {verified_revision} a member had the same hash."));
-            }
-            if let Some(summary) = restored.policy.summary() {
-                output::line(&summary);
-            }
         }
     }
 }

@@ -1,0 +1,279 @@
+//! `kuorum backup verify`: restores the newest state as a test, reads all other backups, and gives one verdict.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::PathBuf;
+
+use anyhow::{Result, bail};
+use clap::Args;
+use kuorum_backup::backup::{
+    self, BackupPlace, BackupReader, CHILD_FLAG, Inventory, RestorePoint, RestoreRequest, Spelling,
+};
+use kuorum_backup::encryption::DecryptionKeys;
+use kuorum_backup::fault::{Fault, FaultKind};
+use kuorum_backup::snapshot::{RestoreError, RestoreSource, RestoreSummary};
+use kuorum_client::output;
+use kuorum_client::scratch_dir::ScratchDir;
+use kuorum_client::usage::UsageError;
+use kuorum_lifecycle::restore::{RestoreInput, is_plugin};
+use kuorum_plugin_tools::arguments::PluginSetup;
+use kuorum_plugin_tools::local_target::{self, LocalTarget};
+use kuorum_state::policy::backup::ExistingBackup;
+use kuorum_store::mvcc::revision::Revision;
+use serde_json::json;
+
+use super::{BackupFormat, FAULTS_SHOWN, OutputFlag};
+use crate::cli::snapshot::{self, VerifyFlags};
+
+const NEW_CHAIN: &str = "if a cluster backs up here, `kuorum backup now --full` begins a sound chain";
+const NOT_NEEDED: &str = "a cluster that backs up here deletes them when they expire";
+const COPY_AGAIN: &str =
+    "if these are copies and the source still has that backup, delete it here and run `kuorum backup copy` again";
+
+#[derive(Args, Debug)]
+pub(in crate::cli) struct VerifyArgs {
+    /// The backups, named as in --backup-to, or a backup-target plugin.
+    #[arg(value_name = "URL")]
+    dir: PathBuf,
+    /// Verify this one backup, as the child process of a member. The secret keys come from standard input.
+    #[arg(long = CHILD_FLAG.trim_start_matches('-'), hide = true)]
+    for_member: Option<String>,
+    /// The cluster to restore, if several share the target. See `kuorum backup list`.
+    #[arg(long = "restore-cluster", alias = "cluster", value_name = "ID", value_parser = cluster_id)]
+    cluster: Option<u64>,
+    #[command(flatten)]
+    verify: VerifyFlags,
+    #[command(flatten)]
+    output: OutputFlag,
+    #[command(flatten, next_help_heading = local_target::HEADING)]
+    plugin: PluginSetup,
+}
+
+#[derive(Default)]
+struct Findings {
+    /// The id of the last backup that was restored, and the store that it gave.
+    restored: Option<(String, RestoreSummary)>,
+    /// The objects that were read for that.
+    route: Vec<ExistingBackup>,
+    /// Whether that is the newest state, and no object was passed over.
+    is_newest_sound: bool,
+    /// The reason why a restore would fail comes first.
+    faults: Vec<Fault>,
+}
+
+fn cluster_id(text: &str) -> Result<u64, &'static str> {
+    u64::from_str_radix(text, 16).map_err(|_| "expected a cluster id of `kuorum backup list`")
+}
+
+pub(super) fn execute(mut arguments: VerifyArgs) -> Result<()> {
+    arguments.dir = local_target::checked_place(&arguments.dir)?;
+    let mut findings = Findings::default();
+    let checked = match &arguments.for_member {
+        Some(id) => arguments.check_for_member(id, &mut findings),
+        None if is_plugin(&arguments.dir) => arguments.check_server(&mut findings),
+        None => arguments.check_directory(&mut findings),
+    };
+    match checked {
+        Ok(()) => {}
+        Err(error) if error.is::<UsageError>() => return Err(error),
+        Err(error) => findings.faults.push(fault_of(&error)),
+    }
+
+    let verdict = findings.verdict();
+    match arguments.output.format {
+        BackupFormat::Json => findings.print_json(verdict.as_ref()),
+        BackupFormat::Text => findings.print_text(verdict.as_ref()),
+    }
+    if let Some(Fault { kind, text }) = verdict {
+        bail!("{kind}: {}{}", arguments.with_place(&text), findings.remedy());
+    }
+    Ok(())
+}
+
+impl VerifyArgs {
+    fn check_for_member(&self, id: &str, findings: &mut Findings) -> Result<()> {
+        backup::prepare_child(&self.verify.work_dir())?;
+        kuorum_base::progress::show(None);
+        let keys = DecryptionKeys::of_files(&io::read_to_string(io::stdin())?);
+        findings.restored = Some((id.to_owned(), self.restore(|| backup::open_one(&self.dir, id, keys))?));
+        Ok(())
+    }
+
+    fn check_directory(&self, findings: &mut Findings) -> Result<()> {
+        local_target::refuse_flags(&self.dir, &self.plugin)?;
+        let (inventory, faults) = backup::check(&self.dir, self.verify.keys()?)?;
+        self.restore_newest(BackupPlace::Directory(&self.dir), &inventory, findings)?;
+        findings.faults.extend(faults);
+        Ok(())
+    }
+
+    fn check_server(&self, findings: &mut Findings) -> Result<()> {
+        let copies = ScratchDir::within(&self.verify.work_dir())?;
+        let mut target = LocalTarget::open(&self.dir, &self.plugin)?;
+        let inventory = target.list()?;
+        let place = BackupPlace::Plugin { target: target.target(), downloads: &copies.0 };
+        self.restore_newest(place, &inventory, findings)?;
+        if !findings.faults.is_empty() {
+            return Ok(());
+        }
+
+        match backup::check_unread(target.target(), &findings.route, &self.verify.keys()?) {
+            Err(failure) => findings.faults.push(failure),
+            Ok(faults) if !findings.is_newest_sound => findings.faults = faults,
+            Ok(mut faults) => {
+                // Older backups may be in an archive class, or have a former key.
+                findings.faults.extend(faults.extract_if(.., |fault| fault.kind == FaultKind::Corrupt));
+                if !faults.is_empty() {
+                    output::warn(&[format!("older backups were not checked: {}", list(&faults))]);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Restores the newest state as a restore would, or else the state that its refusal offers.
+    fn restore_newest(&self, place: BackupPlace<'_>, inventory: &Inventory, findings: &mut Findings) -> Result<()> {
+        for gap in inventory.gaps() {
+            output::say(&format!("There is a gap: {gap}"));
+        }
+        let mut reader = BackupReader::new(place, self.verify.keys()?);
+        let mut request =
+            RestoreRequest { point: RestorePoint::Newest, cluster: self.cluster, spelling: Spelling::Restore };
+        let route = match reader.find(request) {
+            Ok(route) => route,
+            Err(refusal) => {
+                let text = format!("a restore would be refused: {}", refusal.text);
+                findings.faults.push(Fault { kind: refusal.kind, text });
+                // With a wrong key, an older plaintext backup would make the key seem to work.
+                let offer = refusal.fallback.last().filter(|_| refusal.kind != FaultKind::KeyMissing);
+                let Some(end) = offer else { return Ok(()) };
+                request.point = RestorePoint::Revision(Revision(end.revision));
+                request.cluster = Some(end.branch);
+                let Ok(route) = reader.find(request) else { return Ok(()) };
+                route
+            }
+        };
+
+        let ids = BTreeSet::from_iter(route.chain.iter().map(|backup| &backup.id));
+        let mut read = inventory.items.iter().filter(|item| ids.contains(&item.backup.id));
+        if self.verify.identity.is_some() && read.all(|item| item.is_encrypted == Some(false)) {
+            let warning = "the newest backups are not encrypted, so this does not test the key of --identity";
+            output::warn(&[warning.to_owned()]);
+        }
+
+        let id = route.chain[route.chain.len() - 1].id.clone();
+        let is_direct = findings.faults.is_empty() && route.passed_over.is_empty();
+        findings.route.clone_from(&route.chain);
+        match self.restore(|| reader.open(route, request.point)) {
+            Ok(summary) => {
+                findings.restored = Some((id, summary));
+                findings.is_newest_sound = is_direct;
+            }
+            Err(error) => findings.faults.push(fault_of(&error)),
+        }
+        Ok(())
+    }
+
+    /// Restores backups into a temporary directory.
+    fn restore(&self, open: impl FnOnce() -> Result<RestoreSource, RestoreError>) -> Result<RestoreSummary> {
+        let open = || Ok(RestoreInput { incoming: open()?, name: &self.dir, bump_revision: 0 });
+        snapshot::restore_and_remove(open, &self.verify.work_dir())
+    }
+
+    /// Puts the name of the place in front of a text, unless it is there.
+    fn with_place(&self, text: &str) -> String {
+        let place = format!("{}: ", self.dir.display());
+        format!("{place}{}", text.trim_start_matches(&place))
+    }
+}
+
+impl Findings {
+    /// The gravest kind of fault, and all faults on one line. `None` if the backups are intact.
+    fn verdict(&self) -> Option<Fault> {
+        let kind = self.faults.iter().map(|fault| fault.kind).max()?;
+        let mut text = list(&self.faults);
+        if self.is_newest_sound {
+            text = format!("the newest state restores, but other backups do not: {text}");
+        }
+
+        Some(Fault { kind, text })
+    }
+
+    /// The end of the verdict's line.
+    fn remedy(&self) -> String {
+        // A backup that only lacks its key must not be deleted.
+        if self.faults.iter().any(|fault| fault.kind != FaultKind::Corrupt) {
+            return String::new();
+        }
+        format!("; {}; {COPY_AGAIN}", if self.is_newest_sound { NOT_NEEDED } else { NEW_CHAIN })
+    }
+
+    fn print_json(&self, verdict: Option<&Fault>) {
+        let mut fields = match &self.restored {
+            None => json!({}),
+            Some((id, restored)) => json!({
+                "id": id,
+                "revision": restored.revision.0,
+                "compactRevision": restored.compacted.0,
+                "totalKey": restored.keys,
+                "hash": restored.hash,
+                "provenRevision": restored.verified_revision.0,
+                "policy": restored.policy.to_json(),
+            }),
+        };
+        fields["verdict"] = verdict.map_or(json!("intact"), |fault| json!(fault.kind));
+        fields["reason"] = json!(verdict.map(|fault| &fault.text));
+        output::json(&fields);
+    }
+
+    fn print_text(&self, verdict: Option<&Fault>) {
+        let Some((id, restored)) = &self.restored else { return };
+        let RestoreSummary { revision, keys, hash, verified_revision, .. } = restored;
+        if verified_revision.0 > 0 {
+            output::line(&format!("At revision {verified_revision} a member had the same hash."));
+        }
+        if let Some(summary) = restored.policy.summary() {
+            output::line(&summary);
+        }
+        let outcome = if verdict.is_none() { "is intact" } else { "restores" };
+        output::line(&format!("Backup {id} {outcome}: {keys} keys, revision {revision}, HashKV {hash}"));
+    }
+}
+
+fn fault_of(error: &anyhow::Error) -> Fault {
+    match error.downcast_ref::<RestoreError>() {
+        Some(error) => Fault { kind: error.fault_kind(), text: error.to_string() },
+        None => Fault::could_not_check(format!("{error:#}")),
+    }
+}
+
+/// The faults on one line. Each increment repeats the fault of its base, which is named once.
+fn list(faults: &[Fault]) -> String {
+    let mut seen = BTreeSet::new();
+    let mut texts = Vec::from_iter(faults.iter().map(|fault| fault.text.clone()));
+    texts.retain(|text| seen.insert(text.clone()));
+    if texts.len() > FAULTS_SHOWN {
+        let more = texts.split_off(FAULTS_SHOWN).len();
+        texts.push(format!("and {more} more"));
+    }
+    texts.join("; ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fault_is_named_once_and_only_corruption_gets_advice_to_delete() {
+        let faults = ["a is missing", "b is corrupt", "a is missing"].map(Fault::corrupt).to_vec();
+        let mut findings = Findings { faults, ..Findings::default() };
+        assert_eq!(findings.verdict(), Some(Fault::corrupt("a is missing; b is corrupt")));
+        assert!(findings.remedy().contains(NEW_CHAIN));
+
+        findings.is_newest_sound = true;
+        assert!(!findings.remedy().contains(NEW_CHAIN));
+
+        findings.faults.push(Fault { kind: FaultKind::KeyMissing, text: "c is encrypted".to_owned() });
+        assert_eq!(findings.remedy(), "");
+    }
+}

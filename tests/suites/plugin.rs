@@ -84,7 +84,7 @@ mod rules;
 mod scripts;
 mod second_place;
 mod signed;
-mod simulated;
+pub(crate) mod simulated;
 mod slips;
 mod streams;
 mod sweep;

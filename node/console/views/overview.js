@@ -105,12 +105,13 @@ function Tiles({ status }) {
   const enforced = modes.filter((mode) => mode === 'enforce').length;
   const age = (/** @type {import('../messages.js').Backup} */ backup) => `${duration(number(status.now_ms) - number(backup.taken_ms))} ago`;
   const { last_backup: last, last_verified_backup: verified } = status;
+  const read = status.backups_read_ms ? `, read ${duration(number(status.now_ms) - number(status.backups_read_ms))} ago` : '';
   const quota = fullest.quota_bytes ? `${percent(fullest.db_bytes, fullest.quota_bytes)} of the ${size(fullest.quota_bytes)} quota` : 'no quota';
   const tiles = [
     ['keys', 'Keys', count(newest.keys), `at revision ${count(newest.revision)}`],
     ['space', 'Size', size(fullest.db_bytes), fullest.history_bytes ? `${quota}, ${percent(fullest.history_bytes, fullest.db_bytes)} history` : quota, sizeTone(status)],
     ['policies', 'Policies', `${enforced} enforced`, `${modes.length - enforced} in shadow`],
-    ['backups', 'Last verified backup', verified ? age(verified) : 'None', last ? `last backup ${age(last)}` : 'no backup is known'],
+    ['backups', 'Last verified backup', verified ? age(verified) : 'None', last ? `last backup ${age(last)}${read}` : 'no backup is known'],
   ];
   return html`<div class="tiles">${tiles.map(([view, name, value, detail, tone = '']) => html`<a class="card ${tone}" href=${href(view)}><span>${name}</span><b>${value}</b><small>${detail}</small></a>`)}</div>`;
 }

@@ -223,6 +223,19 @@ tests:
             exp_annotations:
               summary: "A member writes backups in plaintext, or for other keys"
               runbook_url: node/docs/troubleshooting.md#backup-recipients
+  - name: backups that can't be checked
+    interval: 1m
+    input_series:
+      - {series: 'kuorum_problem{instance="m0", code="backup-unverified"}', values: 1x70}
+      - {series: 'kuorum_problem{instance="m1", code="backup-unverified"}', values: 1x10 0x60}
+    alert_rule_test:
+      - alertname: KuorumBackupChecksFail
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {instance: m0, code: backup-unverified, severity: warning}
+            exp_annotations:
+              summary: "A member can't check the newest backups"
+              runbook_url: node/docs/troubleshooting.md#backup-unverified
   - name: a target that has lost its backups
     interval: 1m
     input_series:

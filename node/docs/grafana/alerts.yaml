@@ -143,6 +143,14 @@ groups:
         annotations:
           summary: "A member writes backups in plaintext, or for other keys"
           runbook_url: node/docs/troubleshooting.md#backup-recipients
+      - alert: KuorumBackupChecksFail
+        expr: kuorum_problem{code="backup-unverified"} > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A member can't check the newest backups"
+          runbook_url: node/docs/troubleshooting.md#backup-unverified
       - alert: KuorumBackupsUnverified
         expr: max without (instance, pod, state) (kuorum_backup_timestamp_seconds{state="whole"}) - max without (instance, pod, state) (kuorum_backup_timestamp_seconds{state="verified"}) > 172800
         for: 6h

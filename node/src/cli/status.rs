@@ -1,10 +1,11 @@
 //! `kuorum status`: the state of all members, and each problem with what to do. The serving member finds the problems;
 //! this module prints.
 
+mod backups;
 mod copies;
 mod survey;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 use anyhow::Result;
@@ -14,11 +15,11 @@ use kuorum_client::access::ClusterFlags;
 use kuorum_client::exit_code;
 use kuorum_client::output::{self, OutputFormat};
 use kuorum_client::units::{size_text, time_text};
-use kuorum_diagnosis::{is_target_unlisted, sentence_of, state_of};
+use kuorum_diagnosis::{sentence_of, state_of};
 use kuorum_lifecycle::member_state::{Phase, SetAsideCopy};
 use kuorum_proto::kuorum::v1::{
-    Backup, BackupTarget, CertificateStatus, ClusterAlarm, ClusterEvent, ClusterStatusResponse, MemberReport,
-    MemberStatus, PolicyStatus, Problem, Severity,
+    Backup, CertificateStatus, ClusterAlarm, ClusterEvent, ClusterStatusResponse, MemberReport, MemberStatus,
+    PolicyStatus, Problem, Severity,
 };
 use serde_json::{Value, json};
 
@@ -143,14 +144,10 @@ fn show(status: &ClusterStatusResponse) {
         ("history:", history.unwrap_or_else(|| "unknown".to_owned())),
         ("alarms:", list(status.alarms.iter().map(|alarm| alarm.alarm.clone()).collect())),
         ("policies:", list(status.policies.iter().map(policy).collect())),
-        ("backup target:", list(targets_text(status))),
-        ("last backup:", backup_text(status, status.last_backup.as_ref())),
-        ("last verified backup:", backup_text(status, status.last_verified_backup.as_ref())),
-        ("not backed up:", unsaved_text(status)),
-        ("certificates:", list(Vec::from_iter(first_end))),
     ];
     let copies = copies_text(status).into_iter().map(|text| ("under way:", text));
-    let facts = facts.into_iter().chain(sites_text(status));
+    let certificates = ("certificates:", list(Vec::from_iter(first_end)));
+    let facts = facts.into_iter().chain(backups::facts(status)).chain([certificates]).chain(sites_text(status));
     output::table(facts.chain(copies).map(|(name, text)| vec![name.to_owned(), text]).collect());
     if !status.events.is_empty() {
         output::line("");
@@ -172,28 +169,6 @@ fn sites_text(status: &ClusterStatusResponse) -> Vec<(&'static str, String)> {
     let priorities = Vec::from_iter(preferred.map(|member| format!("{} has {}", member.name, member.leader_priority)));
     let lines = [("standby:", lags), ("leader priority:", priorities)];
     lines.into_iter().filter(|(_, items)| !items.is_empty()).map(|(name, items)| (name, items.join(", "))).collect()
-}
-
-fn backup_text(status: &ClusterStatusResponse, backup: Option<&Backup>) -> String {
-    match backup {
-        Some(backup) => {
-            let age = time_text(status.now_ms.saturating_sub(backup.taken_ms) / 1_000);
-            format!("revision {} at {}, {age} ago", backup.revision, date::text(backup.taken_ms))
-        }
-        None if is_target_unlisted(status) => "unknown".to_owned(),
-        None => "none".to_owned(),
-    }
-}
-
-fn unsaved_text(status: &ClusterStatusResponse) -> String {
-    match status.unsaved_age_ms {
-        None => "unknown".to_owned(),
-        // In both cases the age counts from a member's start, and older writes may have no backup either.
-        Some(_) if is_target_unlisted(status) => "unknown".to_owned(),
-        Some(_) if status.last_backup.is_none() => "all writes".to_owned(),
-        Some(0) => "no write".to_owned(),
-        Some(age_ms) => format!("the writes of the last {}", time_text(age_ms.div_ceil(1_000))),
-    }
 }
 
 /// The term is that of the last entry in the member's Raft log.
@@ -283,40 +258,6 @@ fn row(member: &MemberStatus) -> Vec<String> {
 }
 
 /// The backup target of each member that tells it.
-fn targets(status: &ClusterStatusResponse) -> impl Iterator<Item = (&String, &BackupTarget)> {
-    let members = status.members.iter();
-    members.filter_map(|member| Some((&member.name, member.report.as_ref()?.backups.as_ref()?.target.as_ref()?)))
-}
-
-/// The target in force, and why it is.
-fn target_and_reason(target: &BackupTarget) -> [String; 2] {
-    let BackupTarget { directory, plugin, flag, overridden, .. } = target;
-    match (plugin.is_empty(), overridden.is_empty()) {
-        (true, _) => [directory.clone(), format!("named by {flag}")],
-        (false, true) => [format!("the plugin {plugin}"), "it is enforced".to_owned()],
-        (false, false) => {
-            [format!("the plugin {plugin}"), format!("it is enforced, and overrides {flag} {overridden}")]
-        }
-    }
-}
-
-/// Names the members too, unless all have the same target.
-fn targets_text(status: &ClusterStatusResponse) -> Vec<String> {
-    let mut members: BTreeMap<[String; 2], Vec<&str>> = BTreeMap::new();
-    for (name, target) in targets(status) {
-        members.entry(target_and_reason(target)).or_default().push(name);
-    }
-    let reports = || status.members.iter().filter_map(|member| member.report.as_ref());
-    if members.is_empty() && reports().any(|report| report.backups.is_some()) {
-        return vec!["unknown".to_owned()];
-    }
-    let text = |([target, reason], names): ([String; 2], Vec<&str>)| match names.len() == reports().count() {
-        true => format!("{target} ({reason})"),
-        false => format!("{target} ({reason}) on {}", names.join(" and ")),
-    };
-    members.into_iter().map(text).collect()
-}
-
 fn end_text(certificate: &CertificateStatus) -> String {
     date::text(u64::try_from(certificate.not_after_s).unwrap_or(0).saturating_mul(1_000))
 }
@@ -367,12 +308,10 @@ fn as_json(status: &ClusterStatusResponse, unknown: &[String]) -> Value {
         "members": Value::from_iter(status.members.iter().map(member_json)),
         "alarms": Value::from_iter(status.alarms.iter().map(alarm)),
         "policies": Value::from_iter(status.policies.iter().map(policy)),
-        "backup_targets": Value::from_iter(targets(status).map(|(member, target)| {
-            let [target, reason] = target_and_reason(target);
-            json!({ "member": member, "target": target, "reason": reason })
-        })),
+        "backup_targets": backups::targets_json(status),
         "last_backup": status.last_backup.as_ref().map(backup),
         "last_verified_backup": status.last_verified_backup.as_ref().map(backup),
+        "backups_last_read_ms": status.backups_read_ms,
         "unsaved_age_ms": status.unsaved_age_ms,
     })
 }

@@ -1,5 +1,7 @@
 //! Starts the API layer: the handlers' shared state, the listeners, and the publication of this member's attributes.
 
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -79,6 +81,7 @@ pub(super) fn node(
         backups: service::Backups {
             handle: handles.backups.clone(),
             target: service::backup::configured_target(&config.backup, options),
+            is_in_data_dir: config.backup.dir.as_ref().is_some_and(|dir| is_inside(dir, &config.member.data_dir)),
             recipients: Vec::from_iter(config.backup.recipients.iter().map(|key| key.as_str())).join(","),
         },
         transfers: service::Transfers {
@@ -206,4 +209,12 @@ fn publish_attributes(
     if let Err(error) = thread {
         fatal!("a thread can't be started", error = error.to_string());
     }
+}
+
+/// Whether a directory lies below another, on the same volume. It need not exist yet.
+fn is_inside(inner: &Path, outer: &Path) -> bool {
+    let resolve = |path: &Path| Some((path.canonicalize().ok()?, path.metadata().ok()?.dev()));
+    let Some((outer, outer_device)) = resolve(outer) else { return false };
+    let Some((inner, inner_device)) = inner.ancestors().find_map(resolve) else { return false };
+    inner.starts_with(outer) && inner_device == outer_device
 }

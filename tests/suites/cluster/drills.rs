@@ -9,7 +9,6 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use futures::future::{FutureExt as _, LocalBoxFuture, join_all};
 use kuorum_proto::etcdserverpb as pb;
-use kuorum_tests::block_on;
 use kuorum_tests::certificates::{self, Authority, Holder, Secured};
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::member::Member;
@@ -18,14 +17,17 @@ use kuorum_tests::plugin_file::{PluginFile, golden_path};
 use kuorum_tests::random::Random;
 use kuorum_tests::small_disk::SmallDisk;
 use kuorum_tests::subject::Subject;
+use kuorum_tests::{block_on, files};
 use serde_json::{Value, json};
 
 use self::site::Site;
 use crate::cluster::closed_port::{close_port, open_port};
 use crate::cluster::{Watching, corruption, repair, waiting};
+use crate::plugin::simulated::ShortenedClock;
 
 /// The drills of `make test-all`. The variable KUORUM_DRILLS names others, or `all`.
-const QUICK: &str = "quorum,hung-disks,history,watcher,backups,backup-ahead,forced-behind,plaintext,closed-port";
+const QUICK: &str =
+    "quorum,hung-disks,history,watcher,backups,backup-ahead,forced-behind,plaintext,closed-port,unreadable";
 
 #[test]
 #[ignore = "needs etcd"]
@@ -60,6 +62,7 @@ fn each_problem_is_named_reaches_the_pager_and_ends_with_its_remedy() {
         ("certificates", expiry().boxed_local()),
         ("etcd", forgotten_etcd().boxed_local()),
         ("old-backup", old_backup().boxed_local()),
+        ("unreadable", unreadable_backup().boxed_local()),
         ("backup-tail", backup_tail().boxed_local()),
     ];
     let wanted = std::env::var("KUORUM_DRILLS").unwrap_or_else(|_| QUICK.to_owned());
@@ -552,5 +555,37 @@ async fn old_backup() {
     site.set(0, "later", true);
     let problem = site.sees(&["backup-old"]).await;
     site.follows(&problem);
+    site.recovers().await;
+}
+
+/// The disk of the backups fails to open them, from the daily read on.
+async fn unreadable_backup() {
+    const HOUR_S: u64 = 3_600;
+    const BAD_DISK: &str = r#"
+        #include <errno.h>
+        #include <string.h>
+        #include <unistd.h>
+        int open(const char *path, int flags, ...);
+        int open64(const char *path, int flags, int mode) {
+            if (strstr(path, "-full/backup") && !access("HOME/unreadable", F_OK)) return errno = EIO, -1;
+            return open(path, flags, mode);
+        }"#;
+    let target = tempfile::tempdir().unwrap();
+    let mut site =
+        Site::of(Cluster::new(&Subject::kuorum(), 1, &[&format!("--backup-dir={}", target.path().display())]));
+    let member = &mut site.cluster.members[0];
+    let clock = ShortenedClock::of(member);
+    let library = files::compile_library(member.home(), &BAD_DISK.replace("HOME", member.home().to_str().unwrap()));
+    member.wrapper[1].push(format!(":{}", library.display()));
+    let mut site = site.start().await;
+    site.cluster.members[0].wait_for_log("verified backup");
+
+    site.set(0, "unreadable", true);
+    clock.jump_to(23 * HOUR_S);
+    site.cluster.members[0].wait_for_log("its download has failed");
+    clock.jump_to(25 * HOUR_S);
+    site.sees(&["backup-unverified"]).await;
+    site.set(0, "unreadable", false);
+    clock.jump_to(26 * HOUR_S);
     site.recovers().await;
 }

@@ -171,6 +171,8 @@ pub struct Backups {
     pub handle: kuorum_backup::backup::BackupHandle,
     /// The target that the flags name. A plugin may replace its directory.
     pub target: BackupTarget,
+    /// Whether that is a directory inside the data directory.
+    pub is_in_data_dir: bool,
     /// Comma separated.
     pub recipients: String,
 }

@@ -5,14 +5,13 @@ use std::cmp::Reverse;
 use kuorum_lifecycle::advice::label;
 use kuorum_lifecycle::member_state::MemberState;
 use kuorum_proto::kuorum::v1::{
-    Backup, BackupReport, ClusterAlarm, ClusterStatusResponse, MemberReport, MemberStatus, PluginMode, PolicyStatus,
-    Severity,
+    Backup, ClusterAlarm, ClusterStatusResponse, MemberReport, MemberStatus, PluginMode, PolicyStatus, Severity,
 };
 use kuorum_state::cluster::{ClusterId, Member, MemberId};
 
 use crate::codes::CODES;
 use crate::timeline::merge_events;
-use crate::{backup_lag, problems, states};
+use crate::{backup_lag, backup_targets, problems, states};
 
 /// The facts that the serving member has gathered for one status.
 pub struct Observation {
@@ -52,11 +51,15 @@ pub fn assess(mut observation: Observation) -> ClusterStatusResponse {
     let events = merge_events(event_lists);
     let (off, policies): (Vec<_>, Vec<_>) =
         observation.policies.into_iter().partition(|policy| policy.mode() == PluginMode::Off);
+    let informed = backup_targets::informed(&members);
     let mut status = ClusterStatusResponse {
         cluster_id: observation.cluster_id.0,
         member_id: observation.member_id.0,
-        last_backup: newest_backup(&members, |backups| backups.last.as_ref()),
-        last_verified_backup: newest_backup(&members, |backups| backups.last_verified.as_ref()),
+        last_backup: newest_backup(
+            members.iter().filter_map(|member| backup_targets::report_of(member)?.last.as_ref()),
+        ),
+        last_verified_backup: newest_backup(informed.iter().filter_map(|report| report.last_verified.as_ref())),
+        backups_read_ms: informed.iter().filter_map(|report| report.read_ms).max(),
         members,
         alarms: observation.alarms,
         quota_warning: observation.quota_warning,
@@ -135,8 +138,7 @@ fn commit_index_of(observation: &Observation) -> u64 {
     reports(&observation.members).map(|report| report.committed).max().unwrap_or(0)
 }
 
-fn newest_backup(members: &[MemberStatus], pick: fn(&BackupReport) -> Option<&Backup>) -> Option<Backup> {
-    let backups = reports(members).filter_map(|report| pick(report.backups.as_ref()?));
+fn newest_backup<'a>(backups: impl Iterator<Item = &'a Backup>) -> Option<Backup> {
     backups.max_by_key(|backup| (backup.revision, backup.taken_ms)).cloned()
 }
 

@@ -14,6 +14,8 @@
 
 mod assessment;
 mod backup_lag;
+mod backup_problems;
+mod backup_targets;
 mod certificate_problems;
 mod codes;
 mod leader_priority;

@@ -6,20 +6,18 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use kuorum_base::clock::date;
-use kuorum_base::command::{self, BackupAction, Command};
+use kuorum_base::command::Command;
 use kuorum_lifecycle::member_state::{MemberState, Phase};
-use kuorum_policy::jobs::backup_plan::NO_PLAN;
 use kuorum_proto::kuorum::v1::Severity::{Critical, Note, Warning};
-use kuorum_proto::kuorum::v1::{
-    BackupReport, ClusterAlarm, ClusterStatusResponse, LaterWrites, MemberReport, MemberStatus, Problem,
-};
+use kuorum_proto::kuorum::v1::{ClusterAlarm, ClusterStatusResponse, MemberReport, MemberStatus, Problem};
 use kuorum_state::alarm::LOW_DISKS;
 
-use crate::backup_lag::is_target_unlisted;
 use crate::codes::{CODES, problem};
 use crate::quorum::{has_quorum, serves_reads, voters};
 use crate::remedies::{QUOTA_PERCENT_MAX, Remedies, mebibytes, quota_percent};
-use crate::{backup_lag, certificate_problems, leader_priority, plugin_problems, quorum_loss, standby, states};
+use crate::{
+    backup_lag, backup_problems, certificate_problems, leader_priority, plugin_problems, quorum_loss, standby, states,
+};
 
 /// etcd refuses proposals on a member that is further behind (maxGapBetweenApplyAndCommitIndex).
 const LAG_MAX: u64 = 5_000;
@@ -35,7 +33,6 @@ const FSYNC_NOTE_US: u32 = 100_000;
 const FSYNC_WARNING_US: u32 = 500_000;
 /// The time after a start within which members dial each other.
 const CONNECT_MS_MAX: u64 = 10_000;
-const BACKUP_AGE_MS_MAX: u64 = 48 * 3_600_000;
 
 /// The problems, the worst first. `endpoint` is the operator's URL of the serving member, or empty. `outsiders` are
 /// the states of the operator's endpoints that are no members.
@@ -70,8 +67,7 @@ pub(crate) fn find(status: &ClusterStatusResponse, endpoint: &str, outsiders: &[
     all.extend(leader_priority::find(remedies));
     all.extend(leader_priority::of_unknown_names(status));
     all.extend(standby::of_founders(remedies));
-    all.extend(of_earlier_history(remedies).or_else(|| of_backup_age(remedies)));
-    all.extend(of_shared_target(remedies.status));
+    all.extend(backup_problems::of_cluster(remedies));
     all.extend(backup_lag::problems(remedies));
     all.extend(of_builds(remedies));
     all.sort_by_key(|problem| (Reverse(problem.severity), CODES.iter().position(|(code, _)| *code == problem.code)));
@@ -322,7 +318,7 @@ fn of_report(remedies: &Remedies<'_>, member: &MemberStatus, report: &MemberRepo
     all.extend(of_watchers(remedies, member, report));
     all.extend(certificate_problems::find(&report.certificates, status.now_ms));
     all.extend(plugin_problems::find(remedies, report));
-    all.extend(report.backups.iter().flat_map(|backups| of_backups(remedies, member, backups)));
+    all.extend(report.backups.iter().flat_map(|backups| backup_problems::of_member(remedies, member, backups)));
     all
 }
 
@@ -415,165 +411,6 @@ fn of_watchers(remedies: &Remedies<'_>, member: &MemberStatus, report: &MemberRe
     Some(problem(Warning, "watch-lag", text, advice))
 }
 
-fn of_recipients(status: &ClusterStatusResponse, report: &BackupReport) -> Option<Problem> {
-    let own = report.recipients.as_ref()?;
-    let all = status.members.iter().filter_map(|member| member.report.as_ref()?.backups.as_ref()?.recipients.as_ref());
-    let (severity, text) = match all.flat_map(|keys| keys.split_terminator(',')).find(|key| !own.contains(key)) {
-        Some(_) if own.is_empty() => (Warning, "does not encrypt its backups, but another member does".to_owned()),
-        Some(key) => (Note, format!("writes backups that the holder of {key} can't read, unlike another member")),
-        None if report.lacks_recipients => {
-            (Warning, "does not encrypt its backups, but others in its target are encrypted".to_owned())
-        }
-        None => return None,
-    };
-    let advice = "give all members the same --backup-recipients; backups that are taken already stay as they are";
-    Some(problem(severity, "backup-recipients", text, advice))
-}
-
-fn of_backups(remedies: &Remedies<'_>, member: &MemberStatus, report: &BackupReport) -> Vec<Problem> {
-    let BackupReport { trouble, loss, gaps, held, .. } = report;
-    let mut all = Vec::new();
-    let backup = |action| remedies.at([member], Command::Backup(action));
-    if trouble.ends_with(NO_PLAN) {
-        let advice = format!(
-            "{} says why; until it is mended, the flags schedule the backups",
-            remedies.command(Command::PluginList)
-        );
-        all.push(problem(Warning, "backup-failed", format!("does not follow the backup schedule: {trouble}"), advice));
-    } else if !trouble.is_empty() {
-        let advice = format!("check the backup target, then run {}", backup(BackupAction::Now));
-        all.push(problem(Warning, "backup-failed", format!("takes no new backup: {trouble}"), advice));
-    }
-    if !loss.is_empty() {
-        let mut advice = format!(
-            "check that the target is mounted; {} shows what can still be restored",
-            backup(BackupAction::List)
-        );
-        if remedies.commits {
-            advice += &format!("; only if they are gone for good, run {}", backup(BackupAction::AcceptLoss));
-        }
-        all.push(problem(Warning, "backup-lost", format!("has lost backups: {loss}"), advice));
-    }
-    all.extend(report.later_writes.map(|later| of_later_writes(remedies, member, later)));
-    if *gaps > 0 {
-        let text = "lists backups with a gap: some past revisions can't be restored";
-        all.push(problem(Note, "backup-gap", text, format!("{} shows which", backup(BackupAction::List))));
-    }
-    all.extend(of_recipients(remedies.status, report).or_else(|| {
-        let advice = format!("{} begins a chain that they open", backup(BackupAction::Full));
-        (!report.keys_trouble.is_empty()).then(|| problem(Note, "backup-recipients", &report.keys_trouble, advice))
-    }));
-    if let Some(newest) = report.corrupt.last() {
-        let text =
-            format!("has found corrupt backups in its target, {} in all, such as {newest}", report.corrupt.len());
-        let advice = "check the target's storage; a restore passes over them, and this note ends when they expire";
-        all.push(problem(Note, "backup-corrupt", text, advice));
-    }
-    if !report.download_failure.is_empty() {
-        let text = format!("can't download its last backup to verify it: {}", report.download_failure);
-        let advice = "check the target; the member tries again, and begins a new chain after an hour";
-        all.push(problem(Note, "backup-unverified", text, advice));
-    }
-    if !report.delete_refusal.is_empty() {
-        let text = format!("can't delete expired backups: {}", report.delete_refusal);
-        let advice = "allow the member to delete in the target, unless they are locked; it tries again within an hour";
-        all.push(problem(Note, "backup-undeleted", text, advice));
-    }
-    if *held > 0 {
-        let text = format!("holds {held} backups that an earlier schedule has kept, and the present one would delete");
-        all.push(problem(
-            Note,
-            "backup-held",
-            text,
-            remedies.with_quorum(format!("to delete them, run {}", backup(BackupAction::AcceptRetention))),
-        ));
-    }
-    all
-}
-
-fn of_later_writes(remedies: &Remedies<'_>, member: &MemberStatus, later: LaterWrites) -> Problem {
-    let LaterWrites { revision, branch } = later;
-    let text = format!(
-        "lacks writes that the backups have, up to revision {revision}: it was forced or rolled back, or a copy of it \
-         has run"
-    );
-    let advice = format!(
-        "to list those writes and put them back, follow \"backup-ahead\" in the manual with --cluster={branch:x}; once \
-         nothing of them is needed, run {}",
-        remedies.at([member], Command::Backup(BackupAction::AcceptLoss))
-    );
-    problem(Warning, "backup-ahead", text, advice)
-}
-
-/// Members that share a target all see the same earlier history, so it is reported once.
-fn of_earlier_history(remedies: &Remedies<'_>) -> Option<Problem> {
-    let (member, report, earlier) = remedies.status.members.iter().find_map(|member| {
-        let report = member.report.as_ref()?;
-        Some((member, report, report.backups.as_ref()?.earlier_history.as_ref()?))
-    })?;
-    let text = format!(
-        "the cluster was founded anew and is at revision {}, but its backups of an earlier history reach revision {}, \
-         from {}",
-        report.revision,
-        earlier.revision,
-        date::text(earlier.taken_ms)
-    );
-    let target = earlier.target.clone().unwrap_or_default();
-    let history = earlier.history;
-    let restore = match target.plugin.as_str() {
-        "" => format!(
-            "start them with {} --restore-cluster={history:x}",
-            command::flag("restore-from", &target.directory)
-        ),
-        plugin => format!(
-            "start them with --restore-cluster={history:x}, with the component of the plugin {plugin} in \
-             --restore-from, and with its policy file in --restore-settings"
-        ),
-    };
-    let advice = format!(
-        "stop the clients; if the members' disks are only not mounted, stop the members, mount the disks, and start \
-         the members; to restore the backups, stop all members, move their data directories away, add \
-         --notify-clients to their flags, and {restore}; only if the new cluster is intended, run {}",
-        remedies.at([member], Command::Backup(BackupAction::AcceptHistory))
-    );
-    Some(problem(Critical, "earlier-history", text, advice))
-}
-
-/// Like an earlier history, it is reported once.
-fn of_shared_target(status: &ClusterStatusResponse) -> Option<Problem> {
-    let name = status.members.iter().find_map(|member| member.report.as_ref()?.backups.as_ref()?.shared_as)?;
-    let text = "another cluster has written to the backup target at the same time, so a restore will not choose one";
-    let advice = format!(
-        "to restore this cluster, add --restore-cluster={name:x}; give the other one, such as a rehearsal, a \
-         --backup-to of its own; if it is the other site, check with `kuorum status` there that only one serves"
-    );
-    Some(problem(Note, "backup-shared", text, advice))
-}
-
-fn of_backup_age(remedies: &Remedies<'_>) -> Option<Problem> {
-    let status = remedies.status;
-    let reports = || status.members.iter().filter_map(|member| member.report.as_ref());
-    if reports().all(|report| report.backups.is_none()) {
-        let advice = "start the members with --backup-to and a URL such as s3://BUCKET/PREFIX, or a directory";
-        let is_known = reports().count() == status.members.len();
-        return is_known.then(|| problem(Note, "no-backups", "the cluster takes no backups", advice));
-    }
-    let takers = voters(status).filter(|member| member.report.as_ref().is_some_and(|report| report.backups.is_some()));
-    let now = remedies.at(takers, Command::Backup(BackupAction::Now));
-    let Some(last) = &status.last_backup else {
-        if is_target_unlisted(status) {
-            let text = "no member has listed the backup target yet, so its backups are unknown";
-            return Some(problem(Note, "no-backup-yet", text, "wait a few seconds; if this lasts, check the target"));
-        }
-        return Some(problem(Note, "no-backup-yet", "there is no backup yet", format!("run {now}")));
-    };
-    let has_changed = reports().any(|report| report.revision > last.revision);
-    (has_changed && status.now_ms.saturating_sub(last.taken_ms) > BACKUP_AGE_MS_MAX).then(|| {
-        let text = format!("the last backup is from {}, and keys have changed since", date::text(last.taken_ms));
-        problem(Warning, "backup-old", text, format!("run {now}, and check the schedule"))
-    })
-}
-
 fn of_builds(remedies: &Remedies<'_>) -> Option<Problem> {
     let members = &remedies.status.members;
     let known = || members.iter().filter(|member| !member.version.is_empty());
@@ -591,7 +428,7 @@ fn of_builds(remedies: &Remedies<'_>) -> Option<Problem> {
 #[cfg(test)]
 mod tests {
     use kuorum_lifecycle::member_state::{Coverage, SetAsideCopy};
-    use kuorum_proto::kuorum::v1::{AppliedRevision, Backup, PluginStanding, PolicyStatus};
+    use kuorum_proto::kuorum::v1::{AppliedRevision, Backup, BackupReport, PluginStanding, PolicyStatus};
     use kuorum_proto::kuorum::v1::{PluginHealth, PluginMode};
 
     use super::*;
@@ -666,6 +503,10 @@ mod tests {
         assert_eq!(check(cut), "Warning member-unreachable n2");
         let failed = Some(BackupReport { trouble: "no space".into(), ..BackupReport::default() });
         assert_eq!(check(|status| second(status).backups = failed), "Warning backup-failed n2");
+        let with_backups = |report| check(|status| second(status).backups = Some(report));
+        let unchecked = BackupReport { download_failure: "signal: 9".into(), ..BackupReport::default() };
+        assert_eq!(with_backups(unchecked.clone()), "Note backup-unverified n2");
+        assert_eq!(with_backups(BackupReport { is_unreadable: true, ..unchecked }), "Warning backup-unverified n2");
         let with_keys = |keys: Option<&str>| {
             check(|status| {
                 for (member, keys) in status.members.iter_mut().zip([Some("a,b"), keys, Some("b,a")]) {

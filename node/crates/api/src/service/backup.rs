@@ -170,13 +170,15 @@ pub(super) async fn report(node: &Node, request: &ClusterStatusRequest) -> Resul
         refresh(node, REPORT_LIST_TIMEOUT).await;
     }
     let (backups, recipients) = (node.backups.handle.clone(), Some(node.backups.recipients.clone()));
+    let is_in_data_dir = node.backups.is_in_data_dir && target.plugin.is_empty();
+    let credentials = node.loaded_plugins.backup_credentials().unwrap_or_default();
     let report = move || {
         let (status, tail) = (backups.status(), backups.tail.status());
         let inventory = Inventory::of_member(status.backups);
         let whole = || inventory.items.iter().filter(|item| item.fault.is_none()).map(|item| &item.backup);
         Some(BackupReport {
             last: whole().max_by_key(|backup| backup.order()).map(message),
-            last_verified: whole().filter(|backup| backup.is_verified).max_by_key(|backup| backup.order()).map(message),
+            last_verified: status.last_verified.as_ref().map(message),
             trouble: status.problem.unwrap_or_default(),
             loss: status.loss.unwrap_or_default(),
             held: status.held,
@@ -193,12 +195,17 @@ pub(super) async fn report(node: &Node, request: &ClusterStatusRequest) -> Resul
             tail_trouble: tail.trouble.unwrap_or_default(),
             corrupt: status.corrupt,
             delete_refusal: status.delete_refusal.unwrap_or_default(),
-            download_failure: status.download_failure.unwrap_or_default(),
+            download_failure: status.check_failure.unwrap_or_default(),
+            is_unreadable: status.is_unreadable,
+            read_ms: status.read_ms,
+            catalog: status.catalog,
             later_writes: status
                 .later_writes
                 .map(|later| LaterWrites { revision: later.revision, branch: later.branch }),
             shared_as: status.shared_as,
             keys_trouble: status.keys_trouble.unwrap_or_default().to_owned(),
+            is_in_data_dir,
+            credentials,
         })
     };
     node.pools.medium.run(JobOwner::CLUSTER, report).await

@@ -69,7 +69,7 @@ const FILES: &[(&str, &str)] = files![
 ];
 
 /// The calls that the page makes. It can make no other, so a fault in it can't change members or users.
-const METHODS: [Method; 27] = [
+pub(super) const METHODS: [Method; 27] = [
     Method::Authenticate,
     Method::Range,
     Method::Txn,

@@ -99,6 +99,14 @@ impl JsonWriter {
         let number = u32::try_from(key >> 3).map_err(|_| MalformedMessage)?;
         let field = level.message.get_field(number).ok_or(MalformedMessage)?;
         let wire_type = key & 7;
+        if wire_type == WireType::SixtyFourBit as u64 && field.kind() == Kind::Fixed64 {
+            let Some((value, after)) = ahead.split_first_chunk() else { return Ok(false) };
+            level.begin(&field, out);
+            put_number(&Kind::Uint64, u64::from_le_bytes(*value), out);
+            *rest = after;
+            return Ok(true);
+        }
+
         let Some(value) = varint(&mut ahead)? else { return Ok(false) };
         if wire_type == WireType::Varint as u64 {
             level.begin(&field, out);
@@ -210,10 +218,12 @@ mod tests {
     use kuorum_proto::etcdserverpb::{
         AlarmMember, AlarmResponse, AlarmType, RangeResponse, ResponseHeader, ResponseOp, TxnResponse, response_op,
     };
+    use kuorum_proto::kuorum::v1::{BackupReport, ClusterStatusResponse, MemberReport, MemberStatus};
     use kuorum_proto::mvccpb::KeyValue;
     use prost::Message;
 
     use super::*;
+    use crate::http::console;
     use crate::http::gateway::{ROUTES, messages_of};
 
     /// Writes a message that comes in pieces of any size.
@@ -256,6 +266,15 @@ mod tests {
     }
 
     #[test]
+    fn a_fixed64_is_written_like_any_large_number() {
+        let backups = Some(BackupReport { shared_as: Some(u64::MAX - 1), ..BackupReport::default() });
+        let report = Some(MemberReport { backups, ..MemberReport::default() });
+        let members = vec![MemberStatus { report, ..MemberStatus::default() }];
+        let shown = r#"{"members":[{"report":{"backups":{"shared_as":"18446744073709551614"}}}]}"#;
+        check(Method::MonitorStatus, &ClusterStatusResponse { members, ..ClusterStatusResponse::default() }, shown);
+    }
+
+    #[test]
     fn malformed_bytes_are_refused() {
         for bytes in
             [&b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff"[..], b"\x7a\x01a", b"\x0a\x05a", b"\x12\x02\x0a\x05"]
@@ -274,13 +293,15 @@ mod tests {
         };
         let mut waiting: Vec<MessageDescriptor> =
             ROUTES.iter().flat_map(|(_, method)| <[_; 2]>::from(messages_of(*method))).collect();
+        waiting.extend(console::METHODS.map(|method| messages_of(method).1));
         let mut seen = Vec::new();
         while let Some(message) = waiting.pop() {
             if seen.contains(&message) {
                 continue;
             }
             for field in message.fields() {
-                assert!(known(&field.kind()) && !field.is_map(), "{}", field.full_name());
+                let is_fixed64 = field.kind() == Kind::Fixed64 && !field.is_list();
+                assert!((known(&field.kind()) || is_fixed64) && !field.is_map(), "{}", field.full_name());
                 if let Kind::Message(inner) = field.kind() {
                     waiting.push(inner);
                 }

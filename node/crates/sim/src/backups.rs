@@ -5,7 +5,7 @@
 //! those, and backups take minutes where they take milliseconds.
 //!
 //! A run has a storm and then a calm, in ticks of a second. A slow call to the target lets the ticks go on, so other
-//! members act in the middle of a step.
+//! members act in the middle of a step. An idle `day` follows.
 //!
 //! - `cluster` is the model, and `process` a member's environment on it. `disk` has its local files.
 //! - `bucket` is the target. `faults` has the bad days, and `restore` the operator's restore.
@@ -14,6 +14,7 @@
 mod bucket;
 mod checks;
 mod cluster;
+mod day;
 mod disk;
 mod faults;
 mod process;
@@ -27,7 +28,7 @@ use std::sync::Arc;
 use kuorum_state::policy::backup::BuiltinBackupSchedule;
 use parking_lot::{Mutex, MutexGuard};
 
-use self::bucket::Bucket;
+use self::bucket::{Bucket, View};
 use self::cluster::{Cluster, Content};
 use self::process::Process;
 use self::restore::Keyring;
@@ -59,6 +60,8 @@ struct Params {
     encrypts: bool,
     /// False if the members lack the disk space to verify a backup.
     verifies: bool,
+    /// The chance that the OOM killer ends a verification.
+    kill_permille: u64,
     replicates_catalog: bool,
 }
 
@@ -107,7 +110,8 @@ pub(super) fn run(seed: u64, traces: bool) -> BackupRun {
     while world.is_running_before(STORM_MS + CALM_MS) {
         world.tick();
     }
-    world.check_end();
+    world.check_end(View::Knowable);
+    world.spend_day();
     // A process refers to the world.
     world.processes.lock().clear();
     let mut state = world.state();
@@ -132,6 +136,7 @@ impl Params {
             jumps_clocks: random.permille(300),
             encrypts: random.permille(350),
             verifies: random.permille(500),
+            kill_permille: random.pick(&[0, 0, 300, 1_000]),
             replicates_catalog: random.permille(850),
         }
     }

@@ -138,7 +138,10 @@ const BACKUP_FAILPOINTS: [(Failpoint, &str); 5] = [
 ];
 const BACKUP_FAILPOINT_SEEDS: u64 = 500;
 
-const REACHED_BY_BACKUPS: [&str; 22] = [
+const REACHED_BY_BACKUPS: [&str; 25] = [
+    "fault: a verification is killed",
+    "fault: a verified backup is corrupted",
+    "status is right after a day",
     "a call fails",
     "a removal costs nothing",
     "a removal ends expired moments",

@@ -35,7 +35,8 @@ pub(super) struct Object {
     pub(super) damage: Option<Damage>,
     /// Whether a member has read it while it was intact. Nobody can know of damage after that.
     pub(super) was_read: bool,
-    /// The members that have read it back while it was damaged. A failed verification does not name the object.
+    /// The members that have read it twice in a row while it was damaged. A failed verification does not name the
+    /// object.
     pub(super) finders: Vec<usize>,
 }
 
@@ -58,6 +59,8 @@ pub(super) enum View {
 pub(super) struct Connection {
     pub(super) host: Host,
     pub(super) bucket: usize,
+    /// The object that the last download has returned.
+    pub(super) last_opened: Option<String>,
 }
 
 struct BucketUpload<'a> {
@@ -66,7 +69,7 @@ struct BucketUpload<'a> {
     bytes: Vec<u8>,
 }
 
-pub(super) struct BucketDownload(pub(super) Bytes);
+struct BucketDownload(Bytes);
 
 impl Object {
     pub(super) fn damage_in(&self, view: View) -> Option<Damage> {
@@ -107,7 +110,7 @@ impl Bucket {
     /// The index before an object's first entry, by its base or by the format of a piece.
     fn start_of(&self, meta: &ObjectMeta) -> Option<u64> {
         match &meta.base {
-            Some(_) if meta.format == "json" => None,
+            Some(_) if meta.format.starts_with("json") => None,
             // Its base may have been removed meanwhile.
             Some(base) => Some(self.objects.get(base).map_or(meta.raft_index, Object::index)),
             None => {
@@ -169,6 +172,9 @@ impl Connection {
         let after = state.buckets[self.bucket].start_of(&meta);
         let ObjectMeta { base, raft_index, format, .. } = &meta;
         state.log(format_args!("{seat:?} writes {id} {after:?}..{raft_index} on {base:?} {format} {damage:?}"));
+        if id.ends_with("-corrupt-proof") {
+            state.check_called_corrupt(self.bucket, base.as_deref().unwrap_or_default());
+        }
         let member = &state.clusters[seat.cluster].members[seat.member];
         let object = Object {
             listed: ListedObject { meta, bytes: bytes.len() as u64, is_complete: true },
@@ -201,17 +207,24 @@ impl Target for Connection {
     }
 
     fn open(&mut self, id: &str) -> Result<Box<dyn Download + '_>, TargetError> {
+        let is_repeated = self.last_opened.take().is_some_and(|last| last == id);
         let bytes = self.call(|state| {
             state.log(format_args!("{:?} reads {id}", self.host.seat));
             let object = state.buckets[self.bucket].objects.get_mut(id);
             let bytes = object.and_then(|object| {
                 object.was_read |= object.damage.is_none();
-                let is_found = object.damage.is_some() && !self.host.is_verifying.load(Ordering::Relaxed);
-                object.finders.extend(is_found.then_some(self.host.seat.member));
                 object.bytes_in(View::Actual)
             });
             bytes.ok_or_else(|| TargetError::Permanent(format!("there is no {id}")))
         })?;
+        if !self.host.is_verifying.load(Ordering::Relaxed) {
+            self.last_opened = Some(id.to_owned());
+            let mut state = self.host.world.state();
+            let object = state.buckets[self.bucket].objects.get_mut(id);
+            if let Some(object) = object.filter(|object| is_repeated && object.bytes != bytes) {
+                object.finders.push(self.host.seat.member);
+            }
+        }
         Ok(Box::new(BucketDownload(bytes)))
     }
 

@@ -5,6 +5,7 @@
 //! 2. The writes that `status` or `backup now` call backed up can be restored. Without a fault the backups are never
 //!    behind, and after the storm they catch up, whatever the target has damaged.
 //! 3. A removal costs no moment that the retention promises, and touches no other cluster's objects.
+//! 4. No intact backup is called corrupt. Any other is found within [a day](super::day), and replaced.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -60,23 +61,20 @@ impl World {
         }
     }
 
-    /// After the calm, a restore with the current key has all writes.
-    pub(super) fn check_end(&self) {
+    /// After the calm, and after the day, a restore with the current key has all writes.
+    pub(super) fn check_end(&self, view: View) {
         let branch = self.production_branch();
         let mut state = self.state();
         if state.violation.is_some() {
             return;
         }
-        // Only its writer can check an encrypted backup, and may be gone or have missed the answer to the upload.
-        let encrypts = state.params.encrypts;
-        for object in state.buckets.iter_mut().flat_map(|bucket| bucket.objects.values_mut()) {
-            object.was_read |= encrypts && object.damage == Some(Damage::Corrupt) && object.finders.is_empty();
-        }
         let cluster = &state.clusters[state.production];
         let (expected, key) = (cluster.last().content, cluster.members[0].key);
-        let attempt = Attempt { key, ..Attempt::newest(cluster.bucket, View::Knowable, branch) };
+        let attempt = Attempt { key, ..Attempt::newest(cluster.bucket, view, branch) };
         match state.restore(attempt) {
             Ok(restored) if restored.content == expected && branch.is_some() => {}
+            // The end of the day checks this run too.
+            _ if view == View::Knowable && state.has_lost_hash() => return state.count("a hash is lost"),
             other => state.violate(format!("after the calm, the current key does not restore all writes: {other:?}")),
         }
         match state.restore(Attempt { key: None, branch: None, ..attempt }) {
@@ -100,6 +98,28 @@ impl State {
     /// they notice each other.
     fn has_twin(&self, number: usize) -> bool {
         self.clusters[number].twin.is_some() || self.clusters.iter().any(|other| other.twin == Some(number))
+    }
+
+    /// Whether the target has corrupted an encrypted backup, and lacks the marker with its SHA-256 too. Nobody can find
+    /// that, so only the daily full backup helps.
+    fn has_lost_hash(&self) -> bool {
+        let objects = &self.buckets[self.clusters[self.production].bucket].objects;
+        let markers =
+            objects.iter().filter(|(id, marker)| id.contains("-sha256-") && marker.damage != Some(Damage::Lost));
+        let hashed = BTreeSet::from_iter(markers.filter_map(|(_, marker)| marker.listed.meta.base.as_ref()));
+        objects.iter().any(|(id, object)| {
+            let needs_marker = object.listed.meta.format.ends_with(".age") && !id.contains("-tail-");
+            needs_marker && object.damage == Some(Damage::Corrupt) && !hashed.contains(id)
+        })
+    }
+
+    /// Call it when a member marks a backup as corrupt.
+    pub(super) fn check_called_corrupt(&mut self, bucket: usize, id: &str) {
+        let Some(object) = self.buckets[bucket].objects.get(id) else { return };
+        // The increments of two copies of a member do not fit together.
+        if object.damage.is_none() && !self.has_twin(object.cluster) {
+            self.violate(format!("{id} is intact, and is called corrupt"));
+        }
     }
 
     /// The writes from before the age that `status` gives can be restored. Nobody can date those from before

@@ -119,6 +119,14 @@ impl State {
         self.count("fault: an object is damaged");
     }
 
+    pub(super) fn kills_verification(&mut self) -> bool {
+        let is_killed = self.random.permille(self.params.kill_permille);
+        if is_killed {
+            self.count("fault: a verification is killed");
+        }
+        is_killed
+    }
+
     fn jump_clock(&mut self, seat: Seat) {
         let (until_ms, jump_ms) = (self.later_ms(40_000), self.random.pick(&[30_000, 1_800_000, 7_200_000]));
         let jump_ms = if self.random.permille(500) { jump_ms } else { -jump_ms };
@@ -228,13 +236,13 @@ impl World {
         state.count("fault: a member is down");
     }
 
-    fn restart(&self, seat: Seat) {
+    pub(super) fn restart(&self, seat: Seat) {
         self.process_at(seat).inspect(|process| process.finish());
         self.take_down(seat, 3_000);
     }
 
     /// The member loses its data directory, and gets a Raft snapshot.
-    fn rebuild(&self, seat: Seat) {
+    pub(super) fn rebuild(&self, seat: Seat) {
         self.take_down(seat, 10_000);
         let mut state = self.state();
         let (data_dir, committed) = (state.random.next(), state.clusters[seat.cluster].committed());

@@ -10,6 +10,7 @@ use kuorum_backup::backup::stepped::{
     RaftView, Snapshot, SteppedSpool, TailThread, TargetChoice, Threads, VerifyOutput,
 };
 use kuorum_backup::backup::{BackupHandle, BackupSettings, ForcePoint};
+use kuorum_backup::fault::Fault;
 use kuorum_base::copy::pace::Steps;
 use kuorum_proto::kuorum::v1::{BackupCatalog, BackupCatalogCommand};
 use kuorum_state::policy::catalog::Catalog;
@@ -301,7 +302,7 @@ impl Environment for Host {
 
     fn target(&self) -> TargetChoice {
         let bucket = self.read(|cluster, _, _| cluster.bucket);
-        let target = Box::new(Connection { host: self.clone(), bucket });
+        let target = Box::new(Connection { host: self.clone(), bucket, last_opened: None });
         let name = format!("bucket {bucket}");
         TargetChoice::Ready(ChosenTarget { target, dir: None, name, settings: bucket as u64, plugin: None })
     }
@@ -356,7 +357,10 @@ impl Environment for Host {
         (!self.world.state().params.verifies).then_some(chain_bytes)
     }
 
-    fn restore(&self, chosen: &mut ChosenTarget, chain: ChainToVerify<'_>) -> Result<VerifyOutput, BackupError> {
+    fn restore(&self, chosen: &mut ChosenTarget, chain: ChainToVerify<'_>) -> Result<VerifyOutput, Fault> {
+        if self.world.state().kills_verification() {
+            return Err(Fault::could_not_check("signal: 9"));
+        }
         self.is_verifying.store(true, Ordering::Relaxed);
         let restored = restore::for_member(&mut *chosen.target, chain);
         self.is_verifying.store(false, Ordering::Relaxed);

@@ -4,16 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kuorum_backup::backup::stepped::{
-    self, BackupError, Block, ChainToVerify, RouteSource, TargetError, Unreadable, find_route,
-};
+use kuorum_backup::backup::stepped::{self, Block, ChainToVerify, RouteSource, Unreadable, find_route};
 use kuorum_backup::backup::{self, Inventory, NoRoute, RestorePoint, RestoreRequest, Route, Spelling, Target};
 use kuorum_backup::encryption::DecryptionKeys;
+use kuorum_backup::fault::Fault;
 use kuorum_config::age::Recipient;
 use kuorum_state::policy::backup::ExistingBackup;
 use kuorum_store::mvcc::revision::Revision;
 
-use super::bucket::{Bucket, BucketDownload, View};
+use super::bucket::{Bucket, View};
 use super::cluster::Content;
 use super::{EPOCH_MS, State};
 
@@ -34,7 +33,7 @@ const ATTEMPTS_MAX: usize = 8;
 pub(super) struct Keyring {
     secrets: [DecryptionKeys; 2],
     /// The result of reading some bytes with a key. A run reads each object many times, and decryption is slow.
-    known: BTreeMap<(Bytes, usize), Result<Arc<Parsed>, String>>,
+    known: BTreeMap<(Bytes, usize), Result<Arc<Parsed>, Fault>>,
 }
 
 enum Parsed {
@@ -77,14 +76,14 @@ impl Keyring {
         Recipient::parse(KEYS[key][0]).expect("it is a public key")
     }
 
-    fn read(&mut self, backup: &ExistingBackup, bytes: Bytes, key: usize) -> Result<Arc<Parsed>, String> {
+    fn read(&mut self, backup: &ExistingBackup, bytes: Bytes, key: usize) -> Result<Arc<Parsed>, Fault> {
         let parse = |(bytes, key): &(Bytes, usize)| parse(backup, bytes, &self.secrets[*key]).map(Arc::new);
         self.known.entry((bytes, key)).or_insert_with_key(parse).clone()
     }
 }
 
 impl Source<'_> {
-    fn read(&mut self, backup: &ExistingBackup) -> Result<Arc<Parsed>, String> {
+    fn read(&mut self, backup: &ExistingBackup) -> Result<Arc<Parsed>, Fault> {
         let bytes = self.bucket.objects[&backup.id].bytes_in(self.attempt.view).expect("it is listed");
         let first = self.keyring.read(backup, bytes.clone(), self.attempt.key.unwrap_or(0));
         first.or_else(|_| self.keyring.read(backup, bytes, self.attempt.key.unwrap_or(1)))
@@ -96,7 +95,7 @@ impl RouteSource for Source<'_> {
         Ok(backup::inventory_of(&self.bucket.list(self.attempt.view), cluster))
     }
 
-    fn check(&mut self, route: &[ExistingBackup]) -> Result<Vec<Unreadable>, String> {
+    fn check(&mut self, route: &[ExistingBackup]) -> Result<Vec<Unreadable>, Fault> {
         let fault =
             |backup: &ExistingBackup| Some(Unreadable { reason: self.read(backup).err()?, backup: backup.clone() });
         Ok(route.iter().filter_map(fault).collect())
@@ -150,27 +149,23 @@ impl State {
 }
 
 /// The verification of a member.
-pub(super) fn for_member(target: &mut dyn Target, chain: ChainToVerify<'_>) -> Result<Content, BackupError> {
+pub(super) fn for_member(target: &mut dyn Target, chain: ChainToVerify<'_>) -> Result<Content, Fault> {
     let keys = DecryptionKeys::of_files(chain.keys);
     let mut read = |backup: &ExistingBackup| {
         let bytes = target.open(&backup.id).and_then(|mut download| download.read(usize::MAX));
-        let bytes = bytes.map_err(|error| match error {
-            TargetError::Transient { text, .. } => BackupError::inconclusive(text),
-            TargetError::Permanent(text) => BackupError::new(text),
-        })?;
-        parse(backup, &bytes, &keys).map(Arc::new).map_err(BackupError::new)
+        parse(backup, &bytes.map_err(Fault::could_not_check)?, &keys).map(Arc::new)
     };
     let objects = chain.backups.iter().map(&mut read).collect::<Result<Vec<_>, _>>()?;
     replay(&Route::whole(chain.backups), &objects, RestorePoint::Newest)
         .map(|(content, _)| content)
-        .map_err(BackupError::new)
+        .map_err(Fault::corrupt)
 }
 
-fn parse(backup: &ExistingBackup, bytes: &[u8], keys: &DecryptionKeys) -> Result<Parsed, String> {
-    let plaintext = stepped::plaintext(bytes, keys).map_err(|error| error.to_string())?;
+fn parse(backup: &ExistingBackup, bytes: &[u8], keys: &DecryptionKeys) -> Result<Parsed, Fault> {
+    let plaintext = stepped::plaintext(bytes, keys).map_err(|error| Fault::of_read(&error))?;
     if backup.base.is_some() {
-        let blocks = stepped::blocks(Box::new(BucketDownload(plaintext.into())));
-        return blocks.map(Parsed::Increment).map_err(|error| error.to_string());
+        let blocks = stepped::blocks(&plaintext);
+        return blocks.map(Parsed::Increment).map_err(|error| Fault::of_read(&error));
     }
     Ok(Parsed::Full(Content { digest: number(&plaintext), revision: number(&plaintext[8..]).cast_signed() }))
 }

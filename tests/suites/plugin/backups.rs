@@ -32,6 +32,7 @@ async fn a_plugin_in_force_decides_when_to_back_up() {
         let entries = std::fs::read_dir(home.path()).unwrap();
         entries.filter(|entry| is_backup(&entry.as_ref().unwrap().file_name().to_string_lossy())).count()
     };
+    eventually!(backups() > 0, "there is no first backup");
     let before = backups();
     for _ in 0..20 {
         put(&cluster, 0, "key", "value").await.unwrap();
@@ -40,6 +41,9 @@ async fn a_plugin_in_force_decides_when_to_back_up() {
     // Perhaps one that was under way, and with a full one the end of those before it.
     assert!(backups() <= before + 2, "{before} backups, and then {}", backups());
     assert!(ask(&cluster.members[0], &["off", "tiny-backup-schedule"]).err.contains("older than their --backup-keep"));
+
+    // So it was the plugin that held them back.
+    eventually!(put(&cluster, 0, "key", "value").await.is_ok() && backups() > before + 3, "the flags take no backups");
 }
 
 #[tokio::test]

@@ -169,13 +169,6 @@ fn without_times(ids: impl Iterator<Item = String>) -> Vec<String> {
     ids.iter().map(|id| id.split_once('-').unwrap().1.to_owned()).collect()
 }
 
-/// Whether the real backups are the simulated ones, but for further increments. Members take those unasked when they
-/// hand over a chain, which depends on their timing and is not simulated.
-fn adds_only_increments(real: &[String], simulated: &[String]) -> bool {
-    let mut expected = simulated.iter().peekable();
-    real.iter().all(|id| expected.next_if_eq(&id).is_some() || id.ends_with("-increment")) && expected.peek().is_none()
-}
-
 /// Waits for a plan of about this time or later that contains a text.
 #[track_caller]
 fn await_plan(tail: &Tail, seconds: u64, text: &str) {
@@ -209,23 +202,7 @@ struct Configured {
 }
 
 /// Runs a plugin in the simulation and on a member, and compares both at every stop. Returns what was decided in the end.
-async fn compare(plugin: Configured) -> Decided {
-    const ATTEMPTS_MAX: usize = 5;
-    for _ in 0..ATTEMPTS_MAX {
-        if let Some(decided) = compare_once(&plugin).await {
-            return decided;
-        }
-    }
-    panic!("in each run the member took an increment that the plugin had not asked for");
-}
-
-/// Whether the member has taken an increment by itself. That depends on timing, and delays the next full backup.
-fn took_unasked_increment(member: &Member) -> bool {
-    member.log().contains(r#""msg":"backed up","kind":"increment""#)
-}
-
-/// `None` if the member took an unasked increment, since those are not simulated.
-async fn compare_once(&Configured { name, config }: &Configured) -> Option<Decided> {
+async fn compare(Configured { name, config }: Configured) -> Decided {
     let home = tempfile::tempdir().unwrap();
     let [described, backups]: [PathBuf; 2] = ["load.toml", "backups"].map(|name| home.path().join(name));
     std::fs::write(&described, LOAD).unwrap();
@@ -249,27 +226,24 @@ async fn compare_once(&Configured { name, config }: &Configured) -> Option<Decid
         let simulated = Decided::simulated(&report, seconds);
         let deadline = HangDeadline::after(DONE_WITHIN);
         while Decided::real(member, &backups) != simulated && !deadline.has_passed() {
-            if took_unasked_increment(member) {
-                return None;
-            }
             tokio::time::sleep(POLL).await;
         }
         assert_eq!(Decided::real(member, &backups), simulated, "after {seconds} s\n{}", member.log_tail());
-        Some(simulated)
+        simulated
     };
-    agree(0).await?;
+    agree(0).await;
     for round in 0..ROUNDS {
         let write_s = round * ROUND_S + WRITE_S;
         let look_s = (round + 1) * ROUND_S;
         clock.jump_to(write_s);
-        agree(write_s).await?;
+        agree(write_s).await;
         write(&cluster).await;
         if !backs_up {
             clock.jump_to(write_s);
             await_plan(&tail, write_s, &held_back(&report, write_s + 30));
         }
         clock.jump_to(look_s);
-        agree(look_s).await?;
+        agree(look_s).await;
         await_plan(&tail, look_s, &held_back(&report, look_s));
     }
     agree(ROUNDS * ROUND_S).await
@@ -308,9 +282,7 @@ async fn three_members_follow_a_schedule_as_simulated_across_a_failover() {
         clocks.iter().filter(|_| seconds > 0).for_each(|clock| clock.jump_to(seconds));
         let simulated = Decided::simulated(&report, seconds).backups;
         let real = || Decided::real(&cluster.members[0], backups.path()).backups;
-        let has_failed_over = seconds > 2 * DAY_S + 1_800;
-        let agrees = || if has_failed_over { adds_only_increments(&real(), &simulated) } else { real() == simulated };
-        eventually!(agrees(), "after {seconds} s: {:?}, and not {simulated:?}", real());
+        eventually!(real() == simulated, "after {seconds} s: {:?}, and not {simulated:?}", real());
         // A verification that the next jump interrupts seems to take a day, and so postpones the next one.
         let newest = simulated.iter().rfind(|id| id.ends_with("-full")).unwrap();
         let says_verified = |line: &str| line.contains("\"verified backup\"") && line.contains(newest);
@@ -330,7 +302,7 @@ async fn three_members_follow_a_schedule_as_simulated_across_a_failover() {
         agree(&cluster, day * DAY_S + 3_630).await;
     }
     let kept = Decided::real(&cluster.members[0], backups.path()).backups;
-    assert!(adds_only_increments(&kept, &["r5-full", "r6-full", "r6-increment"].map(String::from)), "{kept:?}");
+    assert_eq!(kept, ["r5-full", "r6-full", "r6-increment"]);
 }
 
 #[test]

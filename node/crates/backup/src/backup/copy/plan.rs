@@ -44,7 +44,7 @@ pub(super) struct CopyPlan {
     pub(super) copy: Vec<ListedObject>,
     /// The pieces to copy afterwards.
     pub(super) pieces: Vec<ListedObject>,
-    /// The source's increments whose base is complete on neither side.
+    /// The source's increments whose base is complete on neither side, and the markers of a lost newest backup.
     pub(super) orphans: Vec<ListedObject>,
     /// The destination's expired objects, each before its base.
     pub(super) expired: Vec<String>,
@@ -89,6 +89,11 @@ pub(super) fn plan(situation: &Situation<'_>) -> CopyPlan {
             plan.copy.push(object.clone());
         } else if backup.base.as_deref().is_some_and(|base| !has(&both, base)) {
             plan.orphans.push(object.clone());
+        }
+    }
+    for (marker, base) in markers(source) {
+        if all.last().is_none_or(|newest| *base > *newest.id) && find(source, base).is_none() {
+            plan.orphans.extend(find(source, marker).cloned());
         }
     }
     let is_due = |(marker, base): &(&str, &str)| reached.contains(base) && is_wanted(base) && !has(destination, marker);

@@ -72,7 +72,7 @@ pub(super) enum BackupCommand {
     /// Also restores the newest one into a temporary directory, and compares it with the hashes that members recorded
     /// in the backups. Succeeds only if a restore would. The last line has the verdict: intact, corrupt, key missing,
     /// or could not check.
-    Verify(Box<verify::VerifyArgs>),
+    Verify(verify::VerifyArgs),
     /// Copy backups to a second place, once or continuously.
     ///
     /// Each copy is checked and read back. No secret key and no member is needed. A backup that the source deletes
@@ -128,7 +128,7 @@ pub(super) fn execute(mut command: BackupCommand) -> Result<()> {
             local_target::refuse_flags(&dir, &plugin)?;
             show::list(&backup::inventory(&dir, None)?, output.format);
         }
-        BackupCommand::Verify(arguments) => verify::execute(*arguments)?,
+        BackupCommand::Verify(arguments) => verify::execute(arguments)?,
         BackupCommand::Copy(arguments) => copy::execute(*arguments)?,
         BackupCommand::Restore(arguments) => snapshot::execute(SnapshotCommand::Restore(arguments))?,
     }

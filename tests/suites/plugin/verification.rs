@@ -166,6 +166,7 @@ async fn an_idle_encrypted_chain_is_read_daily_after_its_writer_is_gone() {
     fs::write(&key, SECRET_KEY).unwrap();
     let printed = verify(&[&url, "--identity", key.to_str().unwrap()]);
     assert!(printed.err.contains("the newest state restores, but other backups do not"), "{printed:?}");
+    assert!(run_with(&webdav::VARIABLES, &["backup", "list", &url]).err.contains("-full is corrupt"));
 }
 
 #[tokio::test]
@@ -188,7 +189,11 @@ async fn the_command_gives_one_of_four_verdicts() {
     assert_eq!(verdict(&[&dir, "--identity", &key, "--work-dir", &key]), "1 could-not-check");
     assert_ne!(verify(&[&absent]).code, 0);
 
-    corrupt(&first_full(Path::new(&dir)));
+    // With another key share, the age header looks like one for another key.
+    let first = first_full(Path::new(&dir));
+    let mut bytes = fs::read(&first).unwrap();
+    bytes[40] = if bytes[40] == b'A' { b'B' } else { b'A' };
+    fs::write(&first, bytes).unwrap();
     assert_eq!(verdict(&with_key), "1 corrupt");
     let printed = verify(&with_key);
     assert!(!printed.out.contains("intact") && !printed.err.contains("backup now"), "{printed:?}");
@@ -214,4 +219,22 @@ async fn status_notes_different_targets_and_backups_inside_the_data_directory() 
     for code in ["backup-targets-differ", "backup-in-data-dir"] {
         eventually!(has_problem(moved, code), "{}", status(moved));
     }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_copy_tells_that_the_newest_backup_is_lost() {
+    let [source, copy] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [from, to] = [&source, &copy].map(|dir| dir.path().to_str().unwrap());
+    let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[&format!("--backup-dir={from}")]).await;
+    let endpoint = cluster.members[0].endpoint();
+    kuorum(&["backup", "now", "--endpoints", &endpoint]);
+    put(&cluster, 0, "key", "value").await.unwrap();
+    let newest = kuorum(&["backup", "now", "--output=json", "--endpoints", &endpoint]).json();
+    eventually!(status(&cluster.members[0])["last_verified_backup"]["id"] == newest["id"], "it is not verified");
+    cluster.kill();
+
+    fs::remove_dir_all(source.path().join(newest["id"].as_str().unwrap())).unwrap();
+    let printed = run_with(&[], &["backup", "copy", from, to]);
+    assert!(printed.code == 1 && printed.err.contains("is missing in the source"), "{printed:?}");
 }

@@ -89,7 +89,9 @@ fn list_with(inventory: &Inventory, reports: MemberReports, format: BackupFormat
     let delays = reports.delays.into_iter().map(|delay| ("There is no new backup", delay));
     let losses = reports.losses.iter().map(|loss| ("The target has lost backups", loss.clone()));
     let refusal = super::refusal_of(inventory).map(|refusal| ("A restore of the newest backup is refused", refusal));
-    let problems: Vec<(&str, String)> = delays.chain(losses).chain(refusal).collect();
+    let corrupt = inventory.found_corrupt().into_iter();
+    let corrupt = corrupt.map(|id| ("A member's check has failed", format!("backup {id} is corrupt")));
+    let problems: Vec<(&str, String)> = delays.chain(losses).chain(corrupt).chain(refusal).collect();
     let of_member = reports.tail.map(|tail| ShownTail { branch: None, tail });
     let tails: Vec<ShownTail> = inventory.tails.iter().filter_map(ShownTail::of).chain(of_member).collect();
     let clusters = [inventory.all_branches.summaries(), reports.lineage].concat();

@@ -113,6 +113,10 @@ impl VerifyArgs {
         let inventory = target.list()?;
         let place = BackupPlace::Plugin { target: target.target(), downloads: &copies.0 };
         self.restore_newest(place, &inventory, findings)?;
+        if self.verify.identity.is_some() && findings.faults.iter().any(|fault| fault.kind == FaultKind::KeyMissing) {
+            let corrupt = backup::check_hashes(target.target(), self.cluster);
+            findings.faults.extend(corrupt.unwrap_or_else(|failure| vec![failure]));
+        }
         if !findings.faults.is_empty() {
             return Ok(());
         }
@@ -154,6 +158,9 @@ impl VerifyArgs {
             }
         };
 
+        if request.cluster.is_none() {
+            backup::warn_of_others(inventory, &route, request.spelling);
+        }
         let ids = BTreeSet::from_iter(route.chain.iter().map(|backup| &backup.id));
         let mut read = inventory.items.iter().filter(|item| ids.contains(&item.backup.id));
         if self.verify.identity.is_some() && read.all(|item| item.is_encrypted == Some(false)) {

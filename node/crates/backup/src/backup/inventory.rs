@@ -12,7 +12,7 @@ use kuorum_state::policy::backup::ExistingBackup;
 use super::decision::reading::RestorePoint;
 use super::gap::{self, BackupGap};
 use super::history::Branches;
-use super::marker::Marker;
+use super::marker::{Marker, MarkerId, MarkerKind};
 use super::restore::{complete_backups, markers};
 use super::tail::pieces::{LogPoint, Piece, PieceId};
 use super::tail::{self, RestorableTail};
@@ -235,6 +235,13 @@ impl Inventory {
     /// The inventory of the complete backups that a member knows of.
     pub fn of_member(backups: Vec<ExistingBackup>) -> Self {
         Self::of(backups.into_iter().map(|backup| InventoryItem::complete(None, backup)).collect(), &BTreeMap::new())
+    }
+
+    /// The listed backups that a member has marked as corrupt. A restore still tries them, since they may be mended.
+    pub fn found_corrupt(&self) -> BTreeSet<&str> {
+        let is_corrupt = |marker: &str| MarkerId::parse(marker).is_some_and(|id| id.kind == MarkerKind::Corrupt);
+        let marked = self.markers.iter().filter(|(marker, base)| is_corrupt(marker) && self.link(base).is_some());
+        marked.map(|(_, base)| base.as_str()).collect()
     }
 
     /// Adds the missing bases, and works out what can be restored.

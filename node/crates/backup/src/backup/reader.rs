@@ -99,7 +99,7 @@ pub fn find_route(
 }
 
 /// Warns if a route is of one of several clusters. Its own ancestors and descendants on the same machines do not count.
-pub(super) fn warn_of_others(inventory: &Inventory, route: &Route, spelling: Spelling) {
+pub fn warn_of_others(inventory: &Inventory, route: &Route, spelling: Spelling) {
     let branches = &inventory.all_branches;
     let Some(chosen) = branches.get(route.chain[0].branch) else { return };
     let mut others = Vec::new();

@@ -1,4 +1,4 @@
-//! Finds the backups in a target, and checks them.
+//! Finds the backups in a target.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -8,17 +8,15 @@ use kuorum_policy::backup_id::{BackupId, BackupKind};
 use kuorum_state::policy::backup::{ExistingBackup, chain, chain_from, newest_full};
 use kuorum_store::mvcc::revision::Revision;
 
-use super::decision::reading::{RestorePoint, Route, Unreadable};
+use super::decision::reading::{RestorePoint, Route};
 use super::directory::DirectoryTarget;
-use super::fetch::{self, CopyForm};
 use super::history::origin;
 use super::inventory::Inventory;
 use super::marker::{MarkerKind, Markers};
 use super::plugin_target::folders;
 use super::replay::BackupFiles;
-use super::target::{ListedObject, ObjectMeta, Target, TargetError};
+use super::target::{ListedObject, ObjectMeta, Target as _, TargetError};
 use crate::encryption::DecryptionKeys;
-use crate::fault::Fault;
 use crate::snapshot::{RestoreError, RestoreSource};
 
 impl From<RestoreMoment> for RestorePoint {
@@ -156,74 +154,8 @@ fn with_bases(directory: &DirectoryTarget, id: &str) -> Result<Vec<ExistingBacku
     Ok(complete_backups(&objects, None))
 }
 
-fn unreadable(error: impl ToString) -> RestoreError {
+pub(super) fn unreadable(error: impl ToString) -> RestoreError {
     RestoreError::Backups(error.to_string())
-}
-
-/// Reads all backups in a directory and verifies their checksums. Returns them, and a fault for each corrupt or missing
-/// one.
-///
-/// # Errors
-/// When the directory can't be read.
-pub fn check(dir: &Path, keys: DecryptionKeys) -> Result<(Inventory, Vec<Fault>), RestoreError> {
-    let inventory = inventory(dir, None).map_err(unreadable)?;
-    let files = BackupFiles::new(DirectoryTarget::for_reading(dir).map_err(unreadable)?, keys);
-    let fault_of = |noun: &str, backup: &ExistingBackup| {
-        let checked = match backup.base {
-            None => files.open_full(&backup.id).map(drop),
-            Some(_) => files.check_increment(&backup.id).map_err(RestoreError::Open),
-        };
-        // A running member removes old backups and pieces.
-        let error = checked.err().filter(|_| files.was_completed(&backup.id))?;
-        let kind = error.fault_kind();
-        let reason = if let RestoreError::Open(cause) = error { cause.to_string() } else { error.to_string() };
-        Some(Fault { kind, text: format!("{noun} {}: {reason}", backup.id) })
-    };
-    let mut faults = listed_faults(&inventory);
-    faults.extend(whole_backups(&inventory).filter_map(|backup| fault_of("backup", backup)));
-    faults.extend(pieces(&inventory).filter_map(|piece| fault_of("piece", piece)));
-    Ok((inventory, faults))
-}
-
-/// Like [`check`], for a plugin's target. Leaves out the objects that a restore has `read`, and stores nothing.
-pub fn check_unread(
-    target: &mut dyn Target,
-    read: &[ExistingBackup],
-    keys: &DecryptionKeys,
-) -> Result<Vec<Fault>, Fault> {
-    let objects = target.list().map_err(Fault::could_not_check)?;
-    let inventory = inventory_of(&objects, None);
-    let read = BTreeSet::from_iter(read.iter().map(|backup| &backup.id));
-    let all = whole_backups(&inventory).chain(pieces(&inventory));
-    let unread = Vec::from_iter(all.filter(|backup| !read.contains(&backup.id)).cloned());
-    let mut failed = fetch::copy_readable(target, &objects, &unread, Path::new(""), CopyForm::Discarded(keys))?;
-
-    if !failed.is_empty() {
-        // A running member removes old backups and pieces.
-        let left = target.list().map_err(Fault::could_not_check)?;
-        failed.retain(|failed| super::target::find(&left, &failed.backup.id).is_some());
-    }
-    let mut faults = listed_faults(&inventory);
-    faults.extend(failed.into_iter().map(|Unreadable { backup, reason }| reason.in_backup(&backup.id)));
-    Ok(faults)
-}
-
-/// The losses that a listing shows.
-fn listed_faults(inventory: &Inventory) -> Vec<Fault> {
-    let lost = inventory.items.iter().filter_map(|item| item.fault.as_ref());
-    let mut faults = Vec::from_iter(lost.map(|fault| Fault::corrupt(format!("backup {fault}"))));
-    for tail in inventory.tails.iter().filter(|tail| tail.hole.is_some()) {
-        faults.push(Fault::corrupt(format!("the piece after {} is lost", tail.end().id)));
-    }
-    faults
-}
-
-fn whole_backups(inventory: &Inventory) -> impl Iterator<Item = &ExistingBackup> {
-    inventory.items.iter().filter(|item| item.fault.is_none()).map(|item| &item.backup)
-}
-
-fn pieces(inventory: &Inventory) -> impl Iterator<Item = &ExistingBackup> {
-    inventory.tails.iter().flat_map(|tail| &tail.pieces)
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ fn parse_kuorum(words: &[String]) -> Result<(), String> {
             };
         }
     };
-    let parsed = kuorum_config::parse(server_flags.iter().cloned(), std::iter::empty());
+    let parsed = kuorum_config::parse_with_options(server_flags.iter().cloned(), std::iter::empty());
     parsed.map(drop).map_err(|error| error.to_string())
 }
 

@@ -46,6 +46,7 @@ const PROBLEMS: &[(&str, &str, &str)] = &[
     ("backup-tail", "has trouble with the tail of the backups", "no longer reports trouble with the backup tail"),
     ("backup-old", "sees that the last backup is over two days old", "no longer warns of an old backup"),
     ("backup-recipients", "does not encrypt its backups", "no longer warns of plaintext backups"),
+    ("backup-unverified", "can't read the newest backups", "no longer warns of unreadable backups"),
 ];
 
 /// The name of a plugin's change, and what is said before and after the plugin.

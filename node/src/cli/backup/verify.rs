@@ -254,11 +254,14 @@ fn fault_of(error: &anyhow::Error) -> Fault {
     }
 }
 
-/// The faults on one line. Each increment repeats the fault of its base, which is named once.
+/// The faults on one line. Each is named once, although the refusal and each increment repeat that of a base.
 fn list(faults: &[Fault]) -> String {
     let mut seen = BTreeSet::new();
     let mut texts = Vec::from_iter(faults.iter().map(|fault| fault.text.clone()));
     texts.retain(|text| seen.insert(text.clone()));
+    if let Some(Fault { text: first, .. }) = faults.first() {
+        texts.retain(|text| text == first || !first.contains(text.trim_start_matches("backup ")));
+    }
     if texts.len() > FAULTS_SHOWN {
         let more = texts.split_off(FAULTS_SHOWN).len();
         texts.push(format!("and {more} more"));

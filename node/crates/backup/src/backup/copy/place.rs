@@ -5,6 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use crate::backup::directory::DirectoryTarget;
+use crate::backup::marker::Markers;
 use crate::backup::plugin_target::folders;
 use crate::backup::target::{ListedObject, Target, TargetError, find};
 
@@ -25,6 +26,8 @@ pub(super) struct Side<'a> {
     storage: Storage<'a>,
     /// Sorted by id. Each id occurs once.
     pub(super) objects: Vec<ListedObject>,
+    /// Those of the last listing.
+    markers: Markers,
 }
 
 impl Place<'_> {
@@ -71,7 +74,7 @@ impl Place<'_> {
 
 impl<'a> Side<'a> {
     fn listed(storage: Storage<'a>) -> Result<Self, TargetError> {
-        let mut side = Self { storage, objects: Vec::new() };
+        let mut side = Self { storage, objects: Vec::new(), markers: Markers::default() };
         side.objects = side.list()?;
         Ok(side)
     }
@@ -96,6 +99,7 @@ impl<'a> Side<'a> {
         }
         objects.sort_by(|one, other| one.meta.id.cmp(&other.meta.id).then(other.is_complete.cmp(&one.is_complete)));
         objects.dedup_by(|later, earlier| later.meta.id == earlier.meta.id);
+        self.markers = Markers::of(&objects);
         Ok(objects)
     }
 
@@ -129,11 +133,12 @@ impl<'a> Side<'a> {
             && directory.was_completed(id)
     }
 
-    /// The SHA-256 in a backup's folder.
+    /// The SHA-256 in a backup's folder, or else its leading digits in a marker.
     pub(super) fn recorded_hash(&self, id: &str) -> Option<String> {
-        match &self.storage {
+        let in_folder = match &self.storage {
             Storage::Directory(directory) => directory.recorded_hash(id),
             Storage::Plugin(plugin) => plugin.recorded_hash(id),
-        }
+        };
+        in_folder.or_else(|| self.markers.sha256(id).map(str::to_owned))
     }
 }

@@ -4,6 +4,7 @@ use kuorum_policy::backup_id::BackupKind;
 use sha2::{Digest as _, Sha256};
 
 use super::*;
+use crate::backup::encrypted;
 use crate::backup::restore::tests::{name, object};
 use crate::backup::tail::pieces::tests::piece;
 use crate::backup::target::{Download, ObjectMeta, Target, TargetError, Upload, UploadReceipt};
@@ -169,6 +170,23 @@ fn a_corrupt_or_missing_backup_is_named_and_stops_only_its_chain() {
     let CopyReport { faults, failures, .. } = check(&mut source, &mut destination, None);
     assert_eq!((destination.revisions(), faults.len(), failures.len()), (vec![1, 7, 8], 2, 0), "{faults:?}");
     assert!(faults[0].contains("r2-increment is corrupt") && faults[1].contains("r4-full is missing"), "{faults:?}");
+}
+
+#[test]
+fn a_marker_shows_a_changed_byte_in_an_encrypted_backup() {
+    let ciphertext = include_bytes!("../../../testdata/encrypted-backups/20261226T010418482Z-r3-increment/backup");
+    let mut source = Memory::with("f");
+    let (meta, bytes) = source.objects.values_mut().next().unwrap();
+    meta.format += encrypted::SUFFIX;
+    *bytes = ciphertext.to_vec();
+    let mut marker = object(&meta.id.replace("-full", "-sha256-proof"), Some(&meta.id)).meta;
+    marker.format = format!("json{}", encrypted::hash_part(&kuorum_base::hex(&Sha256::digest(ciphertext))));
+    source.add(marker);
+    assert_eq!(check(&mut source, &mut Memory::default(), None).copied.len(), 1);
+
+    *source.bytes_of(0).last_mut().unwrap() ^= 1;
+    let report = check(&mut source, &mut Memory::default(), None);
+    assert!(report.copied.is_empty() && report.faults[0].contains("is corrupt in the source"), "{report:?}");
 }
 
 #[test]

@@ -78,3 +78,8 @@ pub fn warn_of_wildcard(origin: &str, prefix: &[u8]) {
         ));
     }
 }
+
+/// Parses the value of a flag that names a cluster.
+pub fn cluster_id(text: &str) -> Result<u64, &'static str> {
+    u64::from_str_radix(text, 16).map_err(|_| "expected a cluster id, such as cdf818194e3a8c32")
+}

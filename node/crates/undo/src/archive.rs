@@ -17,7 +17,7 @@ use clap::Args;
 use kuorum_backup::snapshot::RestoreError;
 use kuorum_base::logging;
 use kuorum_client::scratch_dir::ScratchDir;
-use kuorum_client::usage::UsageError;
+use kuorum_client::usage::{UsageError, cluster_id};
 use kuorum_lifecycle::restore::{is_backups, is_plugin};
 use kuorum_plugin_tools::arguments::PluginSetup;
 use kuorum_plugin_tools::local_target;
@@ -52,10 +52,6 @@ pub(super) struct ArchiveFlags {
     pub(super) skip_hash_check: bool,
     #[command(flatten, next_help_heading = local_target::HEADING)]
     pub(super) plugin: PluginSetup,
-}
-
-fn cluster_id(text: &str) -> Result<u64, &'static str> {
-    u64::from_str_radix(text, 16).map_err(|_| "expected a cluster id, such as cdf818194e3a8c32")
 }
 
 /// The cluster that an archive is of.

@@ -14,7 +14,7 @@ use kuorum_backup::fault::{Fault, FaultKind};
 use kuorum_backup::snapshot::{RestoreError, RestoreSource, RestoreSummary};
 use kuorum_client::output;
 use kuorum_client::scratch_dir::ScratchDir;
-use kuorum_client::usage::UsageError;
+use kuorum_client::usage::{UsageError, cluster_id};
 use kuorum_lifecycle::restore::{RestoreInput, is_plugin};
 use kuorum_plugin_tools::arguments::PluginSetup;
 use kuorum_plugin_tools::local_target::{self, LocalTarget};
@@ -59,10 +59,6 @@ struct Findings {
     is_newest_sound: bool,
     /// The reason why a restore would fail comes first.
     faults: Vec<Fault>,
-}
-
-fn cluster_id(text: &str) -> Result<u64, &'static str> {
-    u64::from_str_radix(text, 16).map_err(|_| "expected a cluster id of `kuorum backup list`")
 }
 
 pub(super) fn execute(mut arguments: VerifyArgs) -> Result<()> {

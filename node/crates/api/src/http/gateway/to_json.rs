@@ -287,21 +287,26 @@ mod tests {
 
     #[test]
     fn no_routed_message_has_a_field_that_is_not_known_here() {
-        let known = |kind: &Kind| {
+        let is_known = |field: &FieldDescriptor| {
             use Kind::*;
-            matches!(kind, Bool | Bytes | Enum(_) | Int32 | Int64 | String | Uint32 | Uint64 | Message(_))
+            matches!(field.kind(), Bool | Bytes | Enum(_) | Int32 | Int64 | String | Uint32 | Uint64 | Message(_))
         };
-        let mut waiting: Vec<MessageDescriptor> =
-            ROUTES.iter().flat_map(|(_, method)| <[_; 2]>::from(messages_of(*method))).collect();
-        waiting.extend(console::METHODS.map(|method| messages_of(method).1));
+        check_fields(ROUTES.iter().flat_map(|(_, method)| <[_; 2]>::from(messages_of(*method))).collect(), is_known);
+
+        // A fixed64 is only written, and never parsed.
+        let responses = console::METHODS.map(|method| messages_of(method).1).to_vec();
+        check_fields(responses, |field| is_known(field) || (field.kind() == Kind::Fixed64 && !field.is_list()));
+    }
+
+    /// Checks the fields of these messages, and of all that they contain.
+    fn check_fields(mut waiting: Vec<MessageDescriptor>, is_known: impl Fn(&FieldDescriptor) -> bool) {
         let mut seen = Vec::new();
         while let Some(message) = waiting.pop() {
             if seen.contains(&message) {
                 continue;
             }
             for field in message.fields() {
-                let is_fixed64 = field.kind() == Kind::Fixed64 && !field.is_list();
-                assert!((known(&field.kind()) || is_fixed64) && !field.is_map(), "{}", field.full_name());
+                assert!(is_known(&field) && !field.is_map(), "{}", field.full_name());
                 if let Kind::Message(inner) = field.kind() {
                     waiting.push(inner);
                 }

@@ -257,7 +257,6 @@ fn row(member: &MemberStatus) -> Vec<String> {
         .collect()
 }
 
-/// The backup target of each member that tells it.
 fn end_text(certificate: &CertificateStatus) -> String {
     date::text(u64::try_from(certificate.not_after_s).unwrap_or(0).saturating_mul(1_000))
 }

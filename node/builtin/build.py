@@ -28,6 +28,7 @@ from write_barrier import add_write_barrier  # noqa: E402
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 SDK = ROOT / "plugin-sdk"
+SUPPORT = SDK / "support"
 # The plugin that runs scripts. The plugin host carries it, and it is no builtin:NAME.
 ENGINE = SDK / "js/engine"
 # The libraries that some of the plugins share.
@@ -86,7 +87,7 @@ def source_files(plugin: Path) -> Iterator[Path]:
     yield from (file for file in [plugin / "plugin.toml", plugin / "build.rs"] if file.exists())
     if plugin == ENGINE:
         yield HERE / "write_barrier.py"
-    directories = [plugin / "src", plugin / ".cargo", SDK / "src", SDK / "wit"]
+    directories = [plugin / "src", plugin / ".cargo", SDK / "src", SDK / "wit", SUPPORT / "src"]
     for library in LIBRARIES:
         if f"kuorum-plugin-{library.name}" in package_of(plugin)["dependencies"]:
             yield library / "Cargo.toml"
@@ -98,7 +99,7 @@ def source_files(plugin: Path) -> Iterator[Path]:
 
 def sources_digest(plugin: Path) -> str:
     files = {file.relative_to(ROOT).as_posix(): sha256(file.read_bytes()) for file in source_files(plugin)}
-    sources = [files, package_of(plugin), package_of(SDK), locked_versions(plugin)]
+    sources = [files, package_of(plugin), package_of(SDK), package_of(SUPPORT), locked_versions(plugin)]
     return sha256(json.dumps(sources, sort_keys=True).encode())
 
 
@@ -114,16 +115,18 @@ def compiler(plugin: Path) -> str:
     return f"{ask('--version')} on {ask('--print', 'host-tuple')}{clang}"
 
 
-def copy_with_sdk(kuorum: Path, plugin: Path, copy: Path) -> Path:
+def copy_with_sdk(plugin: Path, copy: Path) -> Path:
     """Copies a plugin and puts the SDK into it. Cargo hashes the absolute path of a dependency outside of the workspace."""
     shutil.copytree(plugin, copy, ignore=shutil.ignore_patterns("target"))
-    subprocess.run([kuorum, "plugin", "sdk", "--path", copy], stdout=subprocess.DEVNULL, check=True)
-    # The binary may be older than the source.
-    for part in ["src", "wit", "examples"]:
-        shutil.rmtree(copy / "sdk" / part)
+    # Not by `kuorum plugin sdk`, since the binary may be older than the source.
+    for part in ["src", "wit", "examples", "support"]:
         shutil.copytree(SDK / part, copy / "sdk" / part, copy_function=shutil.copy)
+    shutil.copy(SDK / "Cargo.toml", copy / "sdk")
+    root_tables = re.split(r"(?m)^(?=\[)", (ROOT / "Cargo.toml").read_text(encoding="utf-8"))
+    inherited = "".join(table for table in root_tables if table.startswith("[workspace."))
     package = copy / "Cargo.toml"
-    package.write_text(re.sub(r'"(\.\./)+plugin-sdk/?"', '"sdk"', package.read_text(encoding="utf-8")), encoding="utf-8")
+    own = re.sub(r'"(\.\./)+plugin-sdk', '"sdk', package.read_text(encoding="utf-8"))
+    package.write_text(own + inherited, encoding="utf-8")
     return copy
 
 
@@ -140,7 +143,7 @@ def build(kuorum: Path, plugin: Path) -> bytes:
     with tempfile.TemporaryDirectory() as scratch:
         project, out = plugin, Path(scratch) / "component.wasm"
         if has_own_workspace(plugin):
-            project = copy_with_sdk(kuorum, plugin, Path(scratch) / plugin.name)
+            project = copy_with_sdk(plugin, Path(scratch) / plugin.name)
         command: list[str | Path] = [kuorum, "plugin", "build", "--path", project, "--out", out]
         subprocess.run(command, env=environment, stdout=subprocess.DEVNULL, check=True)
         return add_write_barrier(out.read_bytes()) if plugin == ENGINE else out.read_bytes()

@@ -57,7 +57,7 @@ impl<'a> Rules<'a> {
     }
 
     #[cfg(any(feature = "bundled-calendar", not(target_arch = "wasm32")))]
-    fn outcome(&self, input: &Input) -> Result<Outcome, String> {
+    fn outcome(&self, input: &Input) -> Result<kuorum_plugin_support::calendar::Outcome, String> {
         let rules = crate::calendar::backup_rules::BackupRules::parse(self.full, self.incremental, self.keep)?;
         Ok(rules.plan(
             input.ctx.now_ms,

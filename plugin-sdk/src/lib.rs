@@ -197,8 +197,6 @@ mod export;
 mod failure;
 pub mod host;
 mod key;
-#[doc(hidden)]
-pub mod kubernetes;
 mod plugin;
 pub mod quota;
 #[cfg(not(target_arch = "wasm32"))]
@@ -213,5 +211,7 @@ pub use bindings::lifecycle::{
 pub use export::{Adapter, Exported, Slot};
 pub use failure::Failure;
 pub use key::{KeyRange, Prefix};
+#[doc(hidden)]
+pub use kuorum_plugin_support::kubernetes;
 pub use plugin::{NoConfig, Plugin};
 pub use units::ms;

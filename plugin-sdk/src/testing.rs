@@ -24,7 +24,6 @@
 pub mod backup_status;
 pub mod delete_impact;
 pub mod files;
-mod headers;
 pub mod http_stream;
 pub mod kv_read;
 pub mod log;

@@ -4,7 +4,8 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 /// The parts of the SDK that a project gets. The docs of its modules include the examples.
-const SDK_PARTS: [&str; 6] = ["Cargo.toml", "LICENSE", "REFERENCE.md", "examples", "src", "wit"];
+const SDK_PARTS: [&str; 8] =
+    ["Cargo.toml", "LICENSE", "REFERENCE.md", "examples", "src", "support/Cargo.toml", "support/src", "wit"];
 /// The same for the other languages, with their templates.
 const LANGUAGE_PARTS: [&str; 5] = ["go", "js/jsconfig.json", "js/kuorum.d.ts", "js/templates", "python"];
 

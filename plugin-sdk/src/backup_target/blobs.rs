@@ -10,6 +10,8 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
+use kuorum_plugin_support::percent::unescaped;
+
 use super::{BackupTarget, Meta, Object, Stored};
 use crate::{Failure, Plugin};
 
@@ -192,17 +194,6 @@ fn escaped(text: &str) -> String {
         }
     }
     escaped
-}
-
-pub(super) fn unescaped(text: &str) -> Option<String> {
-    let mut parts = text.split('%');
-    let mut bytes = parts.next()?.as_bytes().to_vec();
-    for part in parts {
-        let (digits, rest) = part.split_at_checked(2)?;
-        bytes.push(u8::from_str_radix(digits, 16).ok()?);
-        bytes.extend_from_slice(rest.as_bytes());
-    }
-    String::from_utf8(bytes).ok()
 }
 
 #[cfg(test)]

@@ -1,34 +1,27 @@
 //! Blobs as files in a WebDAV collection (RFC 4918). The grant needs GET, PUT, DELETE, PROPFIND, MKCOL and MOVE.
 //!
-//! Some servers keep what they got of an interrupted PUT. So a blob is streamed to `<name>~partial`, and is moved to its name
-//! once the server reports the right size.
+//! A blob gets its name only when the server has all of it.
 
-mod multistatus;
+use kuorum_plugin_support::webdav::{Client, File, Headers, Transport};
 
-use self::multistatus::{Member, Multistatus};
 use super::{BlobWriter, ListedBlob, is_blob_name};
 use crate::Failure;
 use crate::host::http_stream::{self, ObjectReader, RequestBody, RequestHead, StreamError, path_segment};
 use crate::host::outbound_http::{self, Request, Response};
 
-/// The suffix of a file that is being uploaded. A blob's name never has a `~`.
-const PARTIAL: &str = "~partial";
-const PROPERTIES: &str =
-    r#"<?xml version="1.0" encoding="utf-8"?><propfind xmlns="DAV:"><prop><getcontentlength/></prop></propfind>"#;
 /// Bytes of a listing that are parsed at a time.
 const LISTING_CHUNK_BYTES: u32 = 64 << 10;
 
 /// A collection on a granted server.
 #[derive(Clone)]
 pub struct Collection {
-    grant: String,
-    folder: Option<String>,
+    client: Client<Location>,
     reader: ObjectReader,
 }
 
 /// A file that is being uploaded to a [`Collection`].
 pub struct Upload {
-    collection: Collection,
+    client: Client<Location>,
     name: String,
     /// `None` once it has ended.
     body: Option<RequestBody>,
@@ -39,48 +32,63 @@ pub struct Upload {
 impl Collection {
     /// The collection at a grant's URL, or a folder directly in it. Both are created with the first blob.
     pub fn new(grant: &str, folder: Option<String>) -> Self {
-        Self { grant: grant.to_owned(), folder, reader: ObjectReader::default() }
+        let transport = Location { grant: grant.to_owned(), folder };
+        Self { client: Client { transport }, reader: ObjectReader::default() }
     }
 
     /// Begins to upload a blob. Fails if it exists.
     pub fn create(&self, name: &str) -> Result<Upload, Failure> {
-        self.create_if_missing(&format!("{}/", http_stream::granted_path(&self.grant)?))?;
-        if self.folder.is_some() {
-            self.create_if_missing(&self.path("")?)?;
+        let Location { grant, folder } = &self.client.transport;
+        self.client.create_collection_if_missing(&format!("{}/", http_stream::granted_path(grant)?))?;
+        if folder.is_some() {
+            self.client.create_collection_if_missing(&self.client.transport.path("")?)?;
         }
-        if self.find(&self.path(name)?, "0")?.is_some() {
-            return Err(Failure::Permanent(format!("{name} is there already")));
-        }
-        let (path, headers) =
-            (self.path(&format!("{name}{PARTIAL}"))?, &[("content-type", "application/octet-stream")]);
-        let body =
-            http_stream::upload(RequestHead { grant: &self.grant, method: "PUT", path: &path, headers, length: None })?;
-        Ok(Upload { collection: self.clone(), name: name.to_owned(), body: Some(body), bytes: 0, is_committed: false })
+        let path = self.client.begin_upload(name)?;
+        let headers = &[("content-type", "application/octet-stream")];
+        let body = http_stream::upload(RequestHead { grant, method: "PUT", path: &path, headers, length: None })?;
+        Ok(Upload {
+            client: self.client.clone(),
+            name: name.to_owned(),
+            body: Some(body),
+            bytes: 0,
+            is_committed: false,
+        })
     }
 
     /// Lists the blobs whose names begin with `prefix`, and the remains of their uploads. Other files are left out.
     pub fn list(&self, prefix: &str) -> Result<Vec<ListedBlob>, Failure> {
         let mut blobs = Vec::new();
-        for Member { name: key, bytes } in self.find(&self.path("")?, "1")?.unwrap_or_default() {
-            let name = key.strip_suffix(PARTIAL).unwrap_or(&key).to_owned();
-            if name.starts_with(prefix) && is_blob_name(&name) {
-                let bytes =
-                    bytes.ok_or_else(|| Failure::Permanent(format!("the server lists {key} without its size")))?;
-                blobs.push(ListedBlob { is_committed: name == key, name, key, bytes });
-            }
+        for File { blob_name, name, bytes } in
+            self.client.list(|name| name.starts_with(prefix) && is_blob_name(name))?
+        {
+            blobs.push(ListedBlob { is_committed: blob_name == name, name: blob_name, key: name, bytes });
         }
         Ok(blobs)
     }
 
     /// Returns up to `max` bytes of a file starting at `offset`. The result is empty at its end.
     pub fn read(&mut self, name: &str, offset: u64, max: u32) -> Result<Vec<u8>, Failure> {
-        let path = self.path(name)?;
-        self.reader.read(&self.grant, &path, offset, max)
+        let path = self.client.transport.path(name)?;
+        self.reader.read(&self.client.transport.grant, &path, offset, max)
     }
 
     /// Deletes a file. One that does not exist is no error.
     pub fn delete(&self, name: &str) -> Result<(), Failure> {
-        self.send("DELETE", &self.path(name)?, &[], &[200, 204, 404])
+        self.client.delete(name)
+    }
+}
+
+#[derive(Clone)]
+struct Location {
+    grant: String,
+    folder: Option<String>,
+}
+
+impl Transport for Location {
+    type Error = Failure;
+
+    fn permanent(text: String) -> Failure {
+        Failure::Permanent(text)
     }
 
     fn path(&self, name: &str) -> Result<String, Failure> {
@@ -88,38 +96,26 @@ impl Collection {
         Ok(format!("{}/{folder}{}", http_stream::granted_path(&self.grant)?, path_segment(name)))
     }
 
-    fn create_if_missing(&self, path: &str) -> Result<(), Failure> {
-        match self.find(path, "0")? {
-            Some(_) => Ok(()),
-            None => self.send("MKCOL", path, &[], &[200, 201]),
-        }
-    }
-
-    fn send(&self, method: &str, path: &str, headers: &[(&str, &str)], expected: &[u16]) -> Result<(), Failure> {
+    fn send(&self, method: &str, path: &str, headers: Headers, expected: &[u16]) -> Result<(), Failure> {
         let response = outbound_http::send(Request { grant: &self.grant, method, path, headers, body: &[] })?;
         if expected.contains(&response.status) { Ok(()) } else { Err(refusal(method, path, &response)) }
     }
 
-    /// Describes a resource, and at depth 1 its members too. `None` if it does not exist.
-    fn find(&self, path: &str, depth: &str) -> Result<Option<Vec<Member>>, Failure> {
-        let headers = &[("depth", depth), ("content-type", "application/xml")];
-        let request = Request { grant: &self.grant, method: "PROPFIND", path, headers, body: PROPERTIES.as_bytes() };
+    fn propfind(&self, path: &str, headers: Headers, body: &str, mut read: impl FnMut(&[u8])) -> Result<bool, Failure> {
+        let request = Request { grant: &self.grant, method: "PROPFIND", path, headers, body: body.as_bytes() };
         let mut body = match http_stream::download(request) {
             Ok((_, body)) => body,
-            Err(StreamError::Refused(response)) if response.status == 404 => return Ok(None),
+            Err(StreamError::Refused(response)) if response.status == 404 => return Ok(false),
             Err(StreamError::Refused(response)) => return Err(refusal("PROPFIND", path, &response)),
             Err(error) => return Err(error.into()),
         };
-        let mut listing = Multistatus::default();
         loop {
-            match body.read(LISTING_CHUNK_BYTES)? {
-                chunk if chunk.is_empty() => break,
-                chunk => listing.push(&chunk),
+            let chunk = body.read(LISTING_CHUNK_BYTES)?;
+            if chunk.is_empty() {
+                return Ok(true);
             }
+            read(&chunk);
         }
-        let invalid =
-            || Failure::Permanent(format!("PROPFIND {path} gives no complete listing: is this a WebDAV server?"));
-        listing.finish().map(Some).ok_or_else(invalid)
     }
 }
 
@@ -139,17 +135,7 @@ impl BlobWriter for Upload {
 
     fn commit(mut self) -> Result<(), Failure> {
         self.body.take().map_or(Ok(()), RequestBody::commit)?;
-        let Self { collection, name, bytes, .. } = &self;
-        let (partial, path) = (collection.path(&format!("{name}{PARTIAL}"))?, collection.path(name)?);
-        // Behind some gateways a chunked body arrives empty, and the server reports success.
-        let stored = collection.find(&partial, "0")?.and_then(|members| members.first()?.bytes);
-        if stored != Some(*bytes) {
-            let stored = stored.unwrap_or(0);
-            return Err(Failure::Permanent(format!(
-                "the server has {stored} of {bytes} bytes of {name}: check that it takes chunked request bodies"
-            )));
-        }
-        collection.send("MOVE", &partial, &[("destination", &path), ("overwrite", "F")], &[200, 201, 204])?;
+        self.client.commit_upload(&self.name, self.bytes)?;
         self.is_committed = true;
         Ok(())
     }
@@ -160,7 +146,7 @@ impl Drop for Upload {
         self.body = None;
         if !self.is_committed {
             // If this fails, the remains are listed, and the host removes them later.
-            self.collection.delete(&format!("{}{PARTIAL}", self.name)).ok();
+            self.client.abort_upload(&self.name).ok();
         }
     }
 }

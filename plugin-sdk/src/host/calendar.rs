@@ -13,7 +13,7 @@ use crate::Failure;
 use crate::bindings::host::kuorum::policy::calendar as raw;
 pub use crate::bindings::host::kuorum::policy::calendar::LocalTime;
 #[cfg(any(feature = "bundled-calendar", not(target_arch = "wasm32")))]
-use crate::calendar::calls as raw;
+use crate::calendar as raw;
 
 /// The date and time in an IANA zone, at a Unix time.
 pub fn local(zone: &str, at_ms: u64) -> Result<LocalTime, Failure> {

@@ -4,7 +4,9 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
-use super::{headers, outbound_http};
+use kuorum_plugin_support::headers;
+
+use super::outbound_http;
 use crate::host::http_stream::{RequestHead, StreamError};
 use crate::host::outbound_http::{HttpError, Request, Response};
 

@@ -2,7 +2,8 @@
 
 use std::cell::RefCell;
 
-use super::headers;
+use kuorum_plugin_support::headers;
+
 use crate::host::outbound_http::{HttpError, Request, Response};
 
 type Server = Box<dyn FnMut(&Request) -> Result<Response, HttpError>>;

@@ -73,7 +73,7 @@ pub(super) fn update(output: OutputFormat, SdkArgs { path: project }: &SdkArgs) 
 pub(super) fn write(project: &Path) -> Result<()> {
     RUST_SDK.iter().try_for_each(|&(file, text)| {
         let path = project.join(DIRECTORY).join(file);
-        if file == PACKAGE { write_file(&path, &without_workspace(text)) } else { write_file(&path, text) }
+        if file.ends_with(PACKAGE) { write_file(&path, &without_workspace(text)) } else { write_file(&path, text) }
     })
 }
 
@@ -85,7 +85,7 @@ pub(super) fn write_file(file: &Path, text: &str) -> Result<()> {
     fs::write(file, text).with_context(|| file.display().to_string())
 }
 
-/// The package, features and dependencies of the SDK's Cargo.toml, with the workspace's line for each
+/// The package, features and dependencies of a Cargo.toml of the SDK, with the workspace's line for each
 /// `KEY.workspace = true`.
 fn without_workspace(package: &str) -> String {
     let mut text = MARK.to_owned();
@@ -117,7 +117,9 @@ mod tests {
         let project = tempfile::tempdir().unwrap();
         write(project.path()).unwrap();
         let text = fs::read_to_string(project.path().join("sdk/Cargo.toml")).unwrap();
-        assert!(!text.contains("workspace") && !text.contains("path ="), "{text}");
+        assert!(!text.contains("workspace") && !text.contains("../"), "{text}");
+        let support = fs::read_to_string(project.path().join("sdk/support/Cargo.toml")).unwrap();
+        assert!(!support.contains("workspace") && !support.contains("path ="), "{support}");
         let copy: toml::Table = text.parse().unwrap();
         let workspace: toml::Table = WORKSPACE.parse().unwrap();
         assert_eq!(copy["package"]["edition"], workspace["workspace"]["package"]["edition"]);

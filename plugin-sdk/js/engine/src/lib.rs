@@ -12,7 +12,6 @@ mod kubernetes;
 mod request;
 mod slips;
 mod snapshot;
-mod spelling;
 
 use std::cell::Cell;
 

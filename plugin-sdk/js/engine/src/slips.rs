@@ -8,9 +8,8 @@ use std::collections::BTreeSet;
 
 use kuorum_plugin_sdk::Failure;
 use kuorum_plugin_sdk::bindings::host::kuorum::policy::diagnostics;
+use kuorum_plugin_support::spelling;
 use rquickjs::{Ctx, Exception, Function, Result};
-
-use crate::spelling;
 
 /// The unknown names that an instance looks into. Each costs far more fuel than a call, and a client may choose them.
 const NAMES_MAX: usize = 16;

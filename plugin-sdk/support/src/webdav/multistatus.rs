@@ -3,7 +3,7 @@
 //! This is no XML parser, which every plugin would have to compile. It looks only at the local names of four elements. The
 //! names of blobs have no character that XML escapes.
 
-use crate::backup_target::blobs::unescaped;
+use crate::percent::unescaped;
 
 /// A resource in a listing.
 #[derive(Debug, Default, PartialEq, Eq)]

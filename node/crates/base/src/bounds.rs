@@ -5,6 +5,8 @@
 pub const KEY_BYTES_MAX: usize = 30 << 10;
 /// The most servers, and the most directories, that one plugin revision may be granted.
 pub const EXTERNAL_GRANTS_MAX: usize = 16;
+/// The longest state of a periodic plugin, in bytes of JSON.
+pub const PLUGIN_STATE_BYTES_MAX: usize = 16 << 10;
 /// The most prefixes that may have a limit.
 pub(crate) const PREFIX_LIMITS_MAX: usize = 256;
 /// The longest prefix that may have a limit, in bytes.

@@ -21,7 +21,7 @@ use super::limits::SETUP;
 use super::manifest::{self, Manifest};
 use super::quota::{self, QuotaResult};
 use super::{PolicyKind, PreparedPlugin, backups, check_interfaces, componentize, inspect};
-use crate::LastBackup;
+use crate::{ClusterMember, LastBackup, PluginState};
 
 /// The id of a custom section.
 const CUSTOM: u8 = 0;
@@ -91,6 +91,25 @@ impl TestInstance<'_> {
     /// The notices that the last call has raised.
     pub fn notices(&self) -> &[PluginNotice] {
         self.live.notices()
+    }
+
+    /// The state that the next periodic call gets. A successful call updates it.
+    pub fn state(&self) -> &PluginState {
+        &self.live.store.data().state
+    }
+
+    pub fn set_state(&mut self, state: PluginState) {
+        self.live.store.data_mut().state = state;
+    }
+
+    /// Sets the members that a backup schedule sees.
+    pub fn set_members(&mut self, members: Vec<ClusterMember>) {
+        self.live.store.data_mut().members = members;
+    }
+
+    /// Whether a call has used the state or the members.
+    pub fn has_used_state(&self) -> bool {
+        self.live.store.data().has_used_state
     }
 
     pub fn start_cost(&self) -> CallCost {

@@ -2,7 +2,7 @@
 
 use super::host_calls::diagnostics::Warning;
 use super::instance::{self, CallCost, CallKind, CallResult, LiveInstance, PluginFailure};
-use super::{PolicyKind, PreparedPlugin};
+use super::{PluginState, PolicyKind, PreparedPlugin};
 use crate::host_calls::backup_status::{BackupStatus, LastBackup};
 
 pub use super::bindings::exports::kuorum::policy::compaction::{Input, LastRun, Mark, MemberSpace, Plan};
@@ -21,10 +21,16 @@ const FUTURE_REVISION: &str = "it asks to compact to a revision that does not ex
     last minute: if that number is a time, look up its revision in the timeline";
 
 impl PreparedPlugin {
-    pub fn compaction(&self, input: &Input<'_>, verified: Option<LastBackup>) -> CallResult<CompactionResult> {
+    /// Calls the plugin for a plan, and updates `state`.
+    pub fn compaction(
+        &self,
+        input: &Input<'_>,
+        verified: Option<LastBackup>,
+        state: &mut PluginState,
+    ) -> CallResult<CompactionResult> {
         let calls = &self.counts().compactions.count;
         self.call_fresh(PolicyKind::Compaction, calls, |live| {
-            self.plan_in(live, input, verified)
+            live.with_state(state, |live| self.plan_in(live, input, verified))
                 .inspect(|_| self.history().record_notices(PolicyKind::Compaction, live.notices(), 0))
         })
     }
@@ -53,6 +59,7 @@ impl PreparedPlugin {
         }
         plan.defragment.truncate(DEFRAGMENT_MAX);
         plan.reason = super::compile::one_line(&plan.reason);
+        store.data_mut().accept_state()?;
         Ok(CompactionResult { plan, spent })
     }
 }

@@ -13,11 +13,13 @@ pub(super) mod files;
 pub(super) mod http_stream;
 mod kv_read;
 mod log;
+mod membership;
 mod metrics;
 pub(super) mod notices;
 mod outbound_http;
 mod request_leases;
 mod request_values;
+pub(super) mod state;
 pub(super) mod wasi;
 
 use std::time::Duration;

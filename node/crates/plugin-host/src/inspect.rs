@@ -67,6 +67,8 @@ pub(super) struct Inspected {
     pub(super) uses_helpers: bool,
     /// The same for feature level 6.
     pub(super) uses_lease_helpers: bool,
+    /// Whether it uses its state, or asks for the members.
+    pub(super) uses_state: bool,
 }
 
 /// Counts over the whole file.
@@ -86,6 +88,7 @@ struct FileTotals {
     imports_wasi: bool,
     uses_helpers: bool,
     imports_leases: bool,
+    uses_state: bool,
 }
 
 /// Inspects the file. The error is one sentence.
@@ -107,6 +110,7 @@ pub(super) fn inspect(bytes: &[u8]) -> Result<Inspected, String> {
             imports_wasi: false,
             uses_helpers: script.uses_helpers(),
             uses_lease_helpers: script.uses_lease_helpers(),
+            uses_state: script.uses_state(),
         });
     } else {
         return Err(format!(
@@ -129,6 +133,7 @@ pub(super) fn inspect(bytes: &[u8]) -> Result<Inspected, String> {
         imports_wasi: totals.imports_wasi,
         uses_helpers: totals.uses_helpers,
         uses_lease_helpers: totals.imports_leases,
+        uses_state: totals.uses_state,
     })
 }
 
@@ -220,6 +225,7 @@ impl FileTotals {
         let name = name.map_err(parse_error)?;
         self.imports_wasi |= name.starts_with("wasi");
         self.uses_helpers |= HELPERS.iter().any(|helper| name == super::interface(helper));
+        self.uses_state |= name == super::interface("state") || name == super::interface("membership");
         self.imports_leases |= name == super::interface("request-leases");
         self.counts_deletes |= name == super::interface("delete-impact");
         Ok(())

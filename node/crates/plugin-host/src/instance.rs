@@ -37,6 +37,7 @@ use super::rules::Prefixes;
 use super::slowness::Slowness;
 use super::ticker::{EpochTicker, TICK, TickerHold};
 use crate::host_calls::backup_status::BackupStatus;
+use crate::{ClusterMember, PluginState};
 
 /// Bytes that one host call may copy from the plugin.
 const HOST_CALL_BYTES_MAX: usize = 1 << 20;
@@ -105,7 +106,10 @@ pub(super) struct CallState {
     /// `None` in a call that may not ask for it.
     pub(super) backups: Option<BackupStatus>,
     pub(super) schedule_input: Option<ScheduleInput>,
+    pub(super) is_schedule: bool,
     pub(super) notices: Vec<PluginNotice>,
+    /// The text that the plugin has set as its state. It is not checked yet.
+    pub(super) next_state: Option<String>,
     pub(super) host_calls: u32,
     /// The HTTP requests among them.
     pub(super) requests: u32,
@@ -126,6 +130,8 @@ impl CallState {
         self.io_time = Duration::ZERO;
         (self.backoff, self.http_failure) = (RequestPacer::default(), None);
         self.schedule_input = None;
+        self.is_schedule = false;
+        self.next_state = None;
         self.backups = None;
         self.lease_ttls.clear();
         self.read_leases.clear();
@@ -147,6 +153,12 @@ pub(super) struct HostState {
     pub(super) read_ahead: ReadAhead,
     pub(super) limiter: StoreLimiter,
     pub(super) wasi: WasiState,
+    /// The state that the next periodic call gets. A successful call updates it.
+    pub(super) state: PluginState,
+    /// The members that a backup schedule sees.
+    pub(super) members: Vec<ClusterMember>,
+    /// Whether a call has used `state` or `members`.
+    pub(super) has_used_state: bool,
     /// Its calls leave no log lines and no metrics.
     pub(super) is_trial: bool,
     /// `None` between calls.
@@ -175,6 +187,9 @@ impl HostState {
             limiter: StoreLimiter::new(&plugin.limits, Arc::clone(&plugin.memory))
                 .with_overhead(plugin.memory_overhead_bytes),
             wasi: WasiState::default(),
+            state: PluginState::default(),
+            members: Vec::new(),
+            has_used_state: false,
             is_trial: false,
             running: None,
         }
@@ -397,6 +412,18 @@ pub(super) struct LiveInstance {
 }
 
 impl LiveInstance {
+    /// Makes a periodic call that gets `state`, and updates that if the call succeeds.
+    pub(super) fn with_state<R>(
+        &mut self,
+        state: &mut PluginState,
+        call: impl FnOnce(&mut Self) -> CallResult<R>,
+    ) -> CallResult<R> {
+        self.store.data_mut().state.clone_from(state);
+        let answer = call(self)?;
+        state.clone_from(&self.store.data().state);
+        Ok(answer)
+    }
+
     /// The notices that the last call has raised.
     pub(super) fn notices(&self) -> &[PluginNotice] {
         &self.store.data().call.notices

@@ -87,6 +87,7 @@ pub use self::backup_target::{
 pub mod backups {
     pub use super::backup_schedule::{Action, Backup, Input, Plan};
 }
+pub use self::bindings::kuorum::policy::membership::Member as ClusterMember;
 pub use self::breaker::BreakerState;
 pub use self::call_history::{CallHistory, DELIVERY, PREPARATION};
 pub use self::compaction::{CompactionResult, Input, LastRun, Mark, MemberSpace, Plan};
@@ -96,6 +97,7 @@ pub use self::host_calls::PluginLogListener;
 pub use self::host_calls::backup_status::LastBackup;
 pub use self::host_calls::delete_impact::{AssumedImpacts, DeleteBound, DeletedKeys, Impact};
 pub use self::host_calls::notices::{is_same_notice, notices_text};
+pub use self::host_calls::state::PluginState;
 pub use self::inspect::{Interfaces, read_interfaces};
 pub use self::instance::{CallCost, FieldProblem, PluginFailure, with_cpu_ms};
 pub use self::kv::{KvError, KvPair, KvReader};
@@ -634,6 +636,11 @@ impl PreparedPlugin {
         &self.0.template.plugin.name
     }
 
+    /// The number of its revision. 0 for one that is only tried.
+    pub fn revision(&self) -> u64 {
+        self.0.template.plugin.number
+    }
+
     pub fn manifest(&self) -> &Manifest {
         &self.0.manifest
     }
@@ -700,7 +707,7 @@ impl PreparedPlugin {
         &self.0.breakers[kind as usize]
     }
 
-    /// Calls a new instance, so that the plugin keeps no state between calls. For infrequent calls.
+    /// Calls a new instance, so that no memory of the plugin outlasts a call. For infrequent calls.
     fn call_fresh<R>(
         &self,
         kind: PolicyKind,

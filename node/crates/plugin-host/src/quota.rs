@@ -4,7 +4,7 @@ use kuorum_base::bounds;
 use kuorum_proto::kuorum::v1::PluginNotice;
 
 use super::instance::{self, CallCost, CallKind, CallResult, LiveInstance, PluginFailure};
-use super::{PolicyKind, PreparedPlugin};
+use super::{PluginState, PolicyKind, PreparedPlugin};
 
 pub use super::bindings::exports::kuorum::policy::quota::{
     Alarm, Decision, Input, MemberUsage, PrefixLimit, PrefixUsage,
@@ -21,10 +21,12 @@ pub struct QuotaResult {
 }
 
 impl PreparedPlugin {
-    pub fn quota(&self, input: &Input<'_>) -> CallResult<QuotaResult> {
+    /// Calls the plugin for a decision, and updates `state`.
+    pub fn quota(&self, input: &Input<'_>, state: &mut PluginState) -> CallResult<QuotaResult> {
         let calls = &self.counts().quotas.count;
         self.call_fresh(PolicyKind::Quota, calls, |live| {
-            self.decide_in(live, input).inspect(|_| self.history().record_notices(PolicyKind::Quota, live.notices(), 0))
+            live.with_state(state, |live| self.decide_in(live, input))
+                .inspect(|_| self.history().record_notices(PolicyKind::Quota, live.notices(), 0))
         })
     }
 
@@ -49,6 +51,7 @@ impl PreparedPlugin {
         if (!self.0.raises_notices || decision.alarm == Alarm::Nospace) && self.receivers().next().is_some() {
             store.data_mut().call.notices.extend(alarm_notice(name, &decision));
         }
+        store.data_mut().accept_state()?;
         Ok(QuotaResult { decision, spent })
     }
 }

@@ -14,6 +14,7 @@ pub struct PluginScope {
     needs_runtime: bool,
     uses_helpers: bool,
     uses_lease_helpers: bool,
+    uses_state: bool,
 }
 
 impl PluginScope {
@@ -36,6 +37,7 @@ impl PluginScope {
             needs_runtime,
             uses_helpers: inspected.uses_helpers,
             uses_lease_helpers: inspected.uses_lease_helpers,
+            uses_state: inspected.uses_state,
             counts_deletes: inspected.counts_deletes,
         })
     }
@@ -64,6 +66,11 @@ impl PluginScope {
     /// Whether the file asks for the TTL of a lease, or is a script with another helper of that feature level.
     pub fn uses_lease_helpers(&self) -> bool {
         self.uses_lease_helpers
+    }
+
+    /// Whether the file uses its state, or asks for the members.
+    pub fn uses_state(&self) -> bool {
+        self.uses_state
     }
 
     /// Whether the file declares this kind.

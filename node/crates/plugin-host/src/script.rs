@@ -153,6 +153,31 @@ impl<'a> Script<'a> {
         has_ttl || has_backup || has_long_window || tokens.has(&["kuorum", ".", "quotaShare"])
     }
 
+    /// Whether it plainly reads its state, or a schedule's members. Its trial finds any other use.
+    pub(super) fn uses_state(&self) -> bool {
+        match self.kind {
+            PolicyKind::Compaction => self.reads_input("planCompaction", "state"),
+            PolicyKind::Quota => self.reads_input("evaluate", "state"),
+            PolicyKind::BackupSchedule => {
+                self.reads_input("planBackup", "state") || self.reads_input("planBackup", "members")
+            }
+            PolicyKind::Admission | PolicyKind::BackupTarget => false,
+        }
+    }
+
+    /// Whether a function reads a field of its first parameter. A variable or a setting of that name does not count.
+    fn reads_input(&self, function: &str, field: &str) -> bool {
+        let tokens = &self.tokens;
+        let head = ["function", function, "("];
+        let Some(start) = tokens.find(&head) else { return false };
+        let parameter = start + head.len();
+        if tokens.near(parameter, 0) != "{" {
+            return tokens.has(&[tokens.near(parameter, 0), ".", field]);
+        }
+        let mut pattern = parameter..tokens.closing(parameter);
+        pattern.any(|at| tokens.near(at, 0) == field && matches!(tokens.near(at, -1), "{" | ","))
+    }
+
     /// Whether a result may have the field `notice`.
     pub(super) fn raises_notices(&self) -> bool {
         let fields = [
@@ -197,6 +222,19 @@ impl<'a> Script<'a> {
 #[cfg(test)]
 mod tests {
     use crate::{PolicyKind, describe_component};
+
+    #[test]
+    fn only_the_state_of_the_input_needs_a_feature_level() {
+        for (code, uses_state) in [
+            ("({ ctx, state = {} }) {}", true),
+            ("(input) { input.state?.count }", true),
+            ("(input, { state }) { const { members } = input; config.state }", false),
+            ("({ members, raised: state }) { log({ state }) }", false),
+        ] {
+            let file = format!("/* kuorum\nname = 'a'\nkind = 'quota'\n*/ export function evaluate{code}");
+            assert_eq!(super::Script::parse(file.as_bytes()).unwrap().uses_state(), uses_state, "{code}");
+        }
+    }
 
     #[test]
     fn a_manifest_is_read_however_the_file_is_saved_and_its_faults_are_named() {

@@ -4,7 +4,7 @@
 //!
 //! - A member starts a new instance for each call, which costs far more than the call. Here an instance is reused. Its
 //!   last answer is compared with that of a new instance, and only a new instance can fail. If the answers differ, the
-//!   plugin keeps state, and the caller must start over without reuse.
+//!   plugin relies on its memory, and the caller must start over without reuse.
 //! - While a plugin faults at every call, a growing share of its calls is assumed to fail in the same way.
 //!
 //! The circuit breaker runs on the virtual clock, and CPU time is derived from fuel. So the outcome is the same on
@@ -20,7 +20,7 @@ use super::compaction::{Input, Plan};
 use super::instance::{CallCost, CallResult, LiveInstance, PluginFailure};
 use super::limits::SETUP;
 use super::{PreparedPlugin, backups, engine, quota};
-use crate::LastBackup;
+use crate::{ClusterMember, LastBackup, PluginState};
 
 /// The most calls of one instance. The first instances serve fewer, so that state shows early.
 const USES_MAX: u32 = 256;
@@ -48,6 +48,8 @@ pub struct KeepsState;
 pub struct SimulatedCall<R> {
     pub outcome: CallResult<R>,
     pub notices: Vec<PluginNotice>,
+    /// The state after the call, if it has changed.
+    pub new_state: Option<PluginState>,
     /// The CPU time that a member would need.
     pub cpu_ms: u64,
     /// The cost of simulating the call, in fuel.
@@ -77,6 +79,7 @@ pub struct SimulatedPlugin<'a> {
     /// The fuel that a new instance needs before its call.
     start_fuel: u64,
     streak: Option<FaultStreak>,
+    state: PluginState,
 }
 
 /// Consecutive calls that faulted.
@@ -89,6 +92,7 @@ struct FaultStreak {
 #[derive(Debug)]
 struct Answer<R> {
     answer: R,
+    state: PluginState,
     notices: Vec<PluginNotice>,
 }
 
@@ -97,7 +101,17 @@ type Simulated<R> = Result<SimulatedCall<R>, KeepsState>;
 impl<'a> SimulatedPlugin<'a> {
     pub fn new(prepared: &'a PreparedPlugin, instance_use: InstanceUse) -> Self {
         let (breaker, origin) = (CircuitBreaker::default(), engine::now());
-        Self { prepared, instance_use, breaker, origin, warm: None, uses: 0, start_fuel: 0, streak: None }
+        Self {
+            prepared,
+            instance_use,
+            breaker,
+            origin,
+            warm: None,
+            uses: 0,
+            start_fuel: 0,
+            streak: None,
+            state: PluginState::default(),
+        }
     }
 
     pub fn compaction(&mut self, now_ms: u64, input: &Input<'_>, verified: Option<LastBackup>) -> Simulated<Plan> {
@@ -112,9 +126,17 @@ impl<'a> SimulatedPlugin<'a> {
         self.call(now_ms, 0, |live| prepared.decide_in(live, input).map(|result| (result.decision, result.spent)))
     }
 
-    pub fn backup_schedule(&mut self, now_ms: u64, input: &backups::Input<'_>) -> Simulated<backups::Plan> {
+    pub fn backup_schedule(
+        &mut self,
+        now_ms: u64,
+        input: &backups::Input<'_>,
+        members: &[ClusterMember],
+    ) -> Simulated<backups::Plan> {
         let prepared = self.prepared;
-        self.call(now_ms, input.existing.len() as u64 * BACKUP_FUEL, |live| prepared.plan_backup_in(live, input))
+        self.call(now_ms, input.existing.len() as u64 * BACKUP_FUEL, |live| {
+            members.clone_into(&mut live.store.data_mut().members);
+            prepared.plan_backup_in(live, input)
+        })
     }
 
     fn call<R: Debug>(
@@ -129,6 +151,7 @@ impl<'a> SimulatedPlugin<'a> {
             return Ok(SimulatedCall {
                 outcome,
                 notices: Vec::new(),
+                new_state: None,
                 cpu_ms: 0,
                 work: 0,
                 is_assumed: false,
@@ -138,11 +161,14 @@ impl<'a> SimulatedPlugin<'a> {
         let (mut work, fuel_max) = (0, self.prepared.limits().fuel);
         let assumed = self.streak.as_mut().and_then(FaultStreak::skip);
         let is_assumed = assumed.is_some();
+        let before = self.state.clone();
         let outcome = match assumed {
             Some(failure) => Err(failure),
             None => self.answer(&mut work, |live, work| {
+                let mut state = before.clone();
+                let outcome = live.with_state(&mut state, &call);
                 let outcome =
-                    call(live).map(|(answer, spent)| (Answer { answer, notices: live.notices().to_vec() }, spent));
+                    outcome.map(|(answer, spent)| (Answer { answer, state, notices: live.notices().to_vec() }, spent));
                 let fuel = match &outcome {
                     Ok((_, spent)) => spent.fuel,
                     Err(PluginFailure::OutOfTime { deadline_ms }) => u64::from(*deadline_ms) * FUEL_PER_MS,
@@ -167,10 +193,14 @@ impl<'a> SimulatedPlugin<'a> {
         let fuel_per_ms = FUEL_PER_MS / self.prepared.0.template.plugin.instructions_per_fuel;
         let cpu_ms = outcome.as_ref().map_or(0, |(_, spent)| (self.start_fuel + spent.fuel) / fuel_per_ms);
         let (outcome, notices) = match outcome {
-            Ok((Answer { answer, notices }, _)) => (Ok(answer), notices),
+            Ok((Answer { answer, state, notices }, _)) => {
+                self.state = state;
+                (Ok(answer), notices)
+            }
             Err(failure) => (Err(failure), Vec::new()),
         };
-        Ok(SimulatedCall { outcome, notices, cpu_ms, work, is_assumed, quarantine })
+        let new_state = (self.state != before).then(|| self.state.clone());
+        Ok(SimulatedCall { outcome, notices, new_state, cpu_ms, work, is_assumed, quarantine })
     }
 
     /// The answer that a new instance gives. Adds the cost of finding it to `work`.

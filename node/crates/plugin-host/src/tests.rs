@@ -110,7 +110,10 @@ fn a_plugin_is_prepared_and_called() {
     let checked = call(&prepared).unwrap();
     assert_eq!(checked.verdict, Verdict::Allow);
     assert!(checked.spent.fuel > 0 && checked.spent.fuel < 10_000, "{checked:?}");
-    assert_eq!(prepared.compaction(&input(), None).unwrap_err(), PluginFailure::NotImplemented);
+    assert_eq!(
+        prepared.compaction(&input(), None, &mut crate::PluginState::default()).unwrap_err(),
+        PluginFailure::NotImplemented
+    );
     let key = Bytes::from_static(b"v");
     let other = Bytes::new();
     assert!(prepared.matches(&put("/a/key", &key)) && !prepared.matches(&put("/b/key", &other)));
@@ -139,7 +142,7 @@ fn a_plugin_plans_compactions() {
     let test = TestHost::new();
     let prepared = test.prepare(&TestPlugin::compaction("plans")).unwrap();
     assert_eq!(prepared.kinds(), [PolicyKind::Compaction]);
-    let planned = prepared.compaction(&input(), None).unwrap();
+    let planned = prepared.compaction(&input(), None, &mut crate::PluginState::default()).unwrap();
     assert_eq!(planned.plan.compact_to, None);
     assert_eq!(call(&prepared).unwrap_err(), PluginFailure::NotImplemented);
 }
@@ -155,8 +158,11 @@ fn nearly_full() -> quota::Input<'static> {
 #[test]
 fn a_plugin_decides_about_the_quota() {
     let test = TestHost::new();
-    let decides =
-        |answer: &str| test.prepare(&TestPlugin::quota("decides").check(answer)).unwrap().quota(&nearly_full());
+    let decides = |answer: &str| {
+        test.prepare(&TestPlugin::quota("decides").check(answer))
+            .unwrap()
+            .quota(&nearly_full(), &mut crate::PluginState::default())
+    };
     let decided = decides("").unwrap().decision;
     assert_eq!((decided.alarm, decided.limits.len()), (quota::Alarm::None, 0));
     // result: ok at 64; decision: alarm at 68, limits at 72 and 76. Each limit takes 40 bytes, zeros being one on all

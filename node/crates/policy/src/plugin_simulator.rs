@@ -23,7 +23,7 @@ mod tests;
 use std::time::Duration;
 
 use kuorum_plugin_host::simulated::{InstanceUse, KeepsState, SimulatedCall, SimulatedPlugin};
-use kuorum_plugin_host::{Ctx, PluginFailure, PolicyKind, PreparedPlugin, is_same_notice};
+use kuorum_plugin_host::{ClusterMember, Ctx, PluginFailure, PolicyKind, PreparedPlugin, is_same_notice};
 use kuorum_proto::kuorum::v1::PluginNotice;
 use kuorum_state::cluster::MemberId;
 use kuorum_state::policy::compaction::CompactionSchedule;
@@ -240,6 +240,12 @@ impl<'a> Cluster<'a> {
         (1..=count).map(move |member| (member, !(is_one_down && member == count)))
     }
 
+    /// The members that a schedule sees. They never change.
+    fn membership(&self) -> Vec<ClusterMember> {
+        let member = |id| ClusterMember { id, name: format!("m{id}"), learner: false, build: "simulated".to_owned() };
+        (1..=self.load.members).map(member).collect()
+    }
+
     fn compact(&mut self, kind: EventKind, to: Revision, reason: &str) -> u64 {
         let freed_bytes = self.store.compact(to);
         self.record(kind, "", || Event {
@@ -266,6 +272,10 @@ impl<'a> Cluster<'a> {
                 _ => "error",
             };
             self.record(EventKind::Failure, cause, || Event::saying(failure.brief()));
+        }
+        if let Some(state) = call.new_state {
+            self.report.state_changes += 1;
+            self.report.states.insert(kind.as_str(), state.to_value());
         }
         if call.outcome.is_ok() {
             self.follow_notices(kind, call.notices);

@@ -308,7 +308,7 @@ impl BackupPlanner {
         let status = self.consensus.status();
         let ctx = loaded_plugins::call_context(&store, &status, self.member, &self.registry, rand::random());
         state.with_input(Ctx { now_ms: state.clock_ms, ..ctx }, store.sizes().allocated_bytes, |input| {
-            let outcome = prepared.backup_schedule(input);
+            let outcome = prepared.backup_schedule(input, &[], &mut kuorum_plugin_host::PluginState::default());
             let answer = outcome.as_ref().map(|(plan, _)| plan);
             self.plugins.recorders().record_call(PolicyKind::BackupSchedule, active, input, answer);
             outcome.map(|(plan, spent)| (state.plan_of(plan), spent)).map_err(|failure| failure.to_string())

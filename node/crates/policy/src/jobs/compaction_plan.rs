@@ -170,7 +170,7 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
     fn call(context: &JobContext, call: &PeriodicCall<PlanningStats>) -> Result<CompactionResult, PluginFailure> {
         let PeriodicCall { active, prepared, ctx, stats } = call;
         let input = stats.input(context, *ctx);
-        let outcome = prepared.compaction(&input, stats.verified);
+        let outcome = prepared.compaction(&input, stats.verified, &mut kuorum_plugin_host::PluginState::default());
         let answer = outcome.as_ref().map(|planned| &planned.plan);
         let recorded = RecordedInput { input: &input, last_verified_backup: stats.verified };
         context.loaded_plugins.recorders().record_call(PolicyKind::Compaction, active, &recorded, answer);

@@ -65,7 +65,7 @@ impl<R: MemberRpcs> PeriodicPolicy for QuotaJob<R> {
     fn call(context: &JobContext, call: &PeriodicCall<Self::Stats>) -> Result<QuotaResult, PluginFailure> {
         let PeriodicCall { active, prepared, ctx, stats: members } = call;
         with_input(context, prepared, *ctx, members, |input| {
-            let decided = prepared.quota(input);
+            let decided = prepared.quota(input, &mut kuorum_plugin_host::PluginState::default());
             let answer = decided.as_ref().map(|decided| &decided.decision);
             context.loaded_plugins.recorders().record_call(PolicyKind::Quota, active, input, answer);
             decided

@@ -126,7 +126,9 @@ impl<'a> BackupJob<'a> {
         };
         if now_ms >= self.cached.until_ms {
             let db_bytes = cluster.store.db_bytes(0);
-            let call = state.with_input(cluster.ctx(), db_bytes, |input| self.plugin.backup_schedule(now_ms, input))?;
+            let members = cluster.membership();
+            let call = state
+                .with_input(cluster.ctx(), db_bytes, |input| self.plugin.backup_schedule(now_ms, input, &members))?;
             let (outcome, cpu_ms) = cluster.finish_call(PolicyKind::BackupSchedule, call);
             let plan = outcome.ok().map(|plan| state.plan_of(plan));
             cluster.hold_back(plan.iter().flat_map(|plan| state.held_back(plan, cpu_ms)));

@@ -2,6 +2,8 @@
 //!
 //! Times are Unix milliseconds by the true clock, even while a phase sets the members' clocks wrong.
 
+use std::collections::BTreeMap;
+
 use kuorum_plugin_host::quota::Alarm;
 use serde::Serialize;
 
@@ -20,8 +22,12 @@ pub struct Report {
     pub end_ms: u64,
     /// False if the run reached a bound before the end of the period.
     pub complete: bool,
-    /// Whether the plugin keeps state between calls, so that each call needed a new instance.
+    /// Whether the plugin's memory changes its answers, so that each call needed a new instance.
     pub keeps_state: bool,
+    /// The last state of each kind that has returned one.
+    pub states: BTreeMap<&'static str, serde_json::Value>,
+    /// The calls that changed a state. On a cluster, each is a Raft entry.
+    pub state_changes: u64,
     pub calls: u64,
     /// The calls that were not made, because the plugin had failed many times in a row.
     pub assumed_failures: u64,

@@ -40,6 +40,7 @@ pub(super) fn start(
         targets: BackupTargets {
             dir: dir.as_ref().map(|dir| BackupDir::new(dir, cluster_id.0)),
             plugins: handles.loaded_plugins.clone(),
+            plugin_dirs: config.plugins.directories.clone(),
         },
         registry: handles.state.plugins.clone(),
         handle: handles.backups.clone(),

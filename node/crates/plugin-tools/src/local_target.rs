@@ -91,7 +91,8 @@ impl LocalTarget {
     }
 
     pub fn list(&mut self) -> Result<Inventory> {
-        Ok(backup::inventory_of(&self.target.list()?, None))
+        let objects = self.target.list()?;
+        Ok(backup::inventory_in(&mut self.target, &objects, None))
     }
 
     /// Copies the backups that the newest state needs into a directory. Returns their ids.

@@ -103,6 +103,7 @@ fn list_with(inventory: &Inventory, reports: MemberReports, format: BackupFormat
             "gaps": gaps.iter().map(gap).collect::<Vec<_>>(),
             "targetLost": !reports.losses.is_empty(),
             "held": reports.held,
+        "moved": Vec::from_iter(inventory.moves.iter().map(ToString::to_string)),
             "clusters": Vec::from_iter(clusters.iter().map(|cluster| cluster_json(cluster, inventory))),
         }));
         return;
@@ -113,6 +114,12 @@ fn list_with(inventory: &Inventory, reports: MemberReports, format: BackupFormat
     tails.iter().for_each(|tail| output::say(&tail.sentence(&names)));
     gaps.iter().for_each(|gap| output::say(&format!("There is a gap: {gap}")));
     problems.iter().for_each(|(label, text)| output::say(&format!("{label}: {text}")));
+    // With one cluster, the refusal has said it.
+    if names.len() > 1 {
+        for moved in &inventory.moves {
+            output::say(&format!("The target was replaced: {moved}"));
+        }
+    }
     if reports.held > 0 {
         output::say(&format!(
             "{} backups stay only because an earlier schedule has kept them: `kuorum backup now --accept-retention` \

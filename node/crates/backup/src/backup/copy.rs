@@ -100,6 +100,7 @@ enum Notice {
     Difference(String),
     Hole(String),
     Loss(String),
+    Move(String),
 }
 
 pub struct Copier<'a> {

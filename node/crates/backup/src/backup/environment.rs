@@ -16,8 +16,8 @@ use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Index;
 
 use super::increment::MemberHash;
-use super::selection::{ChosenTarget, TargetChoice};
-use super::target::ListedObject;
+use super::selection::{ChosenTarget, TargetChoice, TargetLabel};
+use super::target::{ListedObject, Target};
 use super::verification::VerifyOutput;
 use super::writer::BackupError;
 use crate::fault::Fault;
@@ -48,6 +48,10 @@ pub trait Environment: Send + Sync {
     fn change_catalog(&self, command: BackupCatalogCommand) -> Result<(), Refusal>;
 
     fn target(&self) -> TargetChoice;
+    /// The target of `--backup-to`, even while a plugin overrides it.
+    fn flag_target(&self) -> Option<TargetLabel>;
+    /// Opens a target that is no longer in force. `None` if its plugin is removed, or is not ready.
+    fn reopen_target(&self, label: &TargetLabel) -> Option<Box<dyn Target>>;
 
     fn start_collecting(&self);
     /// Drops what was collected, too.

@@ -23,7 +23,7 @@ use super::content_check::TrailingHash;
 use super::decision::reading::{RestoreRequest, Unreadable};
 use super::directory::DirectoryTarget;
 use super::reader::{route_in, warn_of_others};
-use super::restore::{complete_backups, inventory_of, total_bytes};
+use super::restore::{complete_backups, inventory_in, total_bytes};
 use super::stream::{DownloadReader, UploadWriter};
 use super::target::{self, ListedObject, ObjectMeta, Target, TargetError};
 use crate::compression;
@@ -63,7 +63,7 @@ enum DownloadError {
 /// for the user.
 pub fn fetch(target: &mut dyn Target, request: RestoreRequest, dir: &Path) -> Result<Vec<String>, String> {
     let objects = target.list().map_err(|error| error.to_string())?;
-    let inventory = inventory_of(&objects, request.cluster);
+    let inventory = inventory_in(target, &objects, request.cluster);
     let route = route_in(&inventory, request).map_err(|refusal| refusal.text)?;
     warn_of_others(&inventory, &route, request.spelling);
     // An increment of another chain would count as broken without its bases.

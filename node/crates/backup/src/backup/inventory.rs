@@ -9,6 +9,7 @@ use std::fmt;
 use kuorum_policy::backup_id::{BackupId, BackupKind};
 use kuorum_state::policy::backup::ExistingBackup;
 
+use super::decision::moving::{self, Move};
 use super::decision::reading::RestorePoint;
 use super::gap::{self, BackupGap};
 use super::history::Branches;
@@ -76,6 +77,8 @@ pub struct Inventory {
     restorable: Vec<ExistingBackup>,
     /// The pieces that follow the most advanced backup of each branch.
     pub tails: Vec<RestorableTail>,
+    /// The branches whose newer backups are in another target.
+    pub moves: Vec<Move>,
     pub(super) branches: Branches,
     /// Also the branches of the clusters that were not selected.
     pub all_branches: Branches,
@@ -184,7 +187,7 @@ fn links(items: &[InventoryItem], objects: &BTreeMap<&str, &ListedObject>) -> Ve
 pub fn highest_revision(objects: &[ListedObject]) -> i64 {
     let revision_of = |id: &str| match BackupId::parse(id) {
         Some(backup) => Some(backup.revision),
-        None => Some(PieceId::parse(id)?.revision),
+        None => MarkerId::parse(id).map(|marker| marker.revision).or_else(|| Some(PieceId::parse(id)?.revision)),
     };
     objects.iter().filter_map(|object| revision_of(&object.meta.id)).max().map_or(0, |revision| revision.0)
 }
@@ -223,6 +226,7 @@ impl Inventory {
         items.extend(gone.filter_map(|(marker, base)| InventoryItem::lost(base, cluster_of(marker), None)));
         let inventory = Self::of(items, &objects_by_id);
         Self {
+            moves: moving::moves(objects, &branches),
             branches,
             all_branches,
             highest_revision: highest_revision(objects),
@@ -270,6 +274,7 @@ impl Inventory {
             items,
             restorable,
             tails: Vec::new(),
+            moves: Vec::new(),
             branches: Branches::default(),
             all_branches: Branches::default(),
             highest_revision: 0,
@@ -319,6 +324,10 @@ impl Inventory {
     /// The branch that has written last.
     pub fn latest_branch(&self, unix_ms: u64) -> Option<u64> {
         self.branches.latest(unix_ms).or_else(|| Some(self.links.last()?.backup.branch))
+    }
+
+    pub fn move_of(&self, branch: u64) -> Option<&Move> {
+        self.moves.iter().find(|moved| moved.end.branch == branch)
     }
 
     pub(super) fn link(&self, id: &str) -> Option<&Link> {

@@ -5,10 +5,11 @@
 //! 20261219T182000123Z-r4711-read-proof      the chain up to the base was read, and its checksums are right
 //! 20261219T182000123Z-r4711-corrupt-proof   the base is corrupt
 //! 20261219T182000123Z-r4711-sha256-proof    the base is encrypted, and the marker's format has its SHA-256
+//! 20261219T182000123Z-r4711-moved-proof     the backups after the base are in another target
 //! ```
 //!
-//! A listing shows all of that, so no marker is downloaded. Older builds know only the first kind, and ignore the
-//! others. Plugins recognize a marker by the end of its id. Nothing here does I/O.
+//! A listing shows all of that, and only the name of that target needs a download. Older builds know only the first
+//! kind, and ignore the others. Plugins recognize a marker by the end of its id. Nothing here does I/O.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,6 +17,7 @@ use std::fmt;
 use kuorum_policy::backup_id::{BackupId, BackupKind};
 use kuorum_store::mvcc::revision::Revision;
 
+use super::decision::moving::SuccessorEnd;
 use super::encrypted;
 use super::target::ListedObject;
 
@@ -27,13 +29,14 @@ pub(super) enum MarkerKind {
     Read,
     Corrupt,
     Sha256,
+    Moved,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct MarkerId {
     /// The Unix time at which it was written.
     pub(super) at_ms: u64,
-    /// The revision of its base.
+    /// The revision of its base, or the one that the other target had reached.
     pub(super) revision: Revision,
     pub(super) kind: MarkerKind,
 }
@@ -44,6 +47,7 @@ pub(super) struct Marker {
     pub(super) base: String,
     /// The leading digits of the base's SHA-256.
     pub(super) sha256: Option<String>,
+    pub(super) successor: Option<SuccessorEnd>,
 }
 
 /// The markers of a listing, by the id of their base.
@@ -58,6 +62,7 @@ impl MarkerKind {
             Self::Read => "-read",
             Self::Corrupt => "-corrupt",
             Self::Sha256 => "-sha256",
+            Self::Moved => "-moved",
         }
     }
 
@@ -70,7 +75,8 @@ impl MarkerKind {
 impl MarkerId {
     pub(super) fn parse(id: &str) -> Option<Self> {
         let front = id.strip_suffix(ID_END)?;
-        for kind in [MarkerKind::Read, MarkerKind::Corrupt, MarkerKind::Sha256, MarkerKind::Verified] {
+        for kind in [MarkerKind::Read, MarkerKind::Corrupt, MarkerKind::Sha256, MarkerKind::Moved, MarkerKind::Verified]
+        {
             if let Some(stem) = front.strip_suffix(kind.infix()) {
                 let BackupId { taken_ms, revision, .. } = BackupId::parse(&format!("{stem}{ID_END}"))?;
                 return Some(Self { at_ms: taken_ms, revision, kind });
@@ -92,7 +98,12 @@ impl Marker {
     pub(super) fn of(object: &ListedObject) -> Option<Self> {
         let id = MarkerId::parse(&object.meta.id).filter(|_| object.is_complete)?;
         let sha256 = encrypted::hash_in(&object.meta.format).map(str::to_owned);
-        Some(Self { id, base: object.meta.base.clone()?, sha256 })
+        Some(Self {
+            id,
+            base: object.meta.base.clone()?,
+            sha256,
+            successor: SuccessorEnd::in_format(&object.meta.format),
+        })
     }
 }
 
@@ -128,7 +139,8 @@ mod tests {
 
     #[test]
     fn older_builds_take_only_a_verification_for_a_marker() {
-        for kind in [MarkerKind::Verified, MarkerKind::Read, MarkerKind::Corrupt, MarkerKind::Sha256] {
+        for kind in [MarkerKind::Verified, MarkerKind::Read, MarkerKind::Corrupt, MarkerKind::Sha256, MarkerKind::Moved]
+        {
             let id = MarkerId { at_ms: 1_234, revision: Revision(7), kind };
             assert_eq!(MarkerId::parse(&id.to_string()), Some(id));
             assert_eq!(BackupId::parse(&id.to_string()).is_some(), kind == MarkerKind::Verified, "{id}");

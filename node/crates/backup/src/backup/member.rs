@@ -24,8 +24,9 @@ use super::context::BackupSettings;
 use super::environment::{ChainToVerify, Environment, Peer, RaftView, Snapshot};
 use super::fetch::{self, CopyForm};
 use super::increment::MemberHash;
-use super::selection::{BackupTargets, ChosenTarget, TargetChoice};
+use super::selection::{BackupTargets, ChosenTarget, TargetChoice, TargetLabel};
 use super::status::BackupHandle;
+use super::target::Target;
 use super::verification::{self, VerifyOutput, WORK_DIR, remove_work_dir};
 use super::writer::BackupError;
 use crate::encryption::DecryptionKeys;
@@ -132,6 +133,14 @@ impl Environment for Member {
 
     fn target(&self) -> TargetChoice {
         self.targets.choose()
+    }
+
+    fn flag_target(&self) -> Option<TargetLabel> {
+        self.targets.flag_label()
+    }
+
+    fn reopen_target(&self, label: &TargetLabel) -> Option<Box<dyn Target>> {
+        self.targets.reopen(label)
     }
 
     fn start_collecting(&self) {

@@ -146,6 +146,9 @@ impl<'a> BackupReader<'a> {
             reading.check_is_own(branch, founders).map_err(RestoreError::Backups)?;
         }
         warn_of_others(&inventory, &route, request.spelling);
+        if let Some(moved) = inventory.move_of(branch) {
+            warn!("this is not the newest state that was backed up", reason = moved.to_string());
+        }
 
         let mut source = self.open(route, request.point)?;
         source.branch = Some(branch);
@@ -230,7 +233,7 @@ impl RouteSource for BackupReader<'_> {
             BackupPlace::Directory(dir) => restore::inventory(dir, cluster),
             BackupPlace::Plugin { target, .. } => target.list().map(|objects| {
                 self.objects = objects;
-                restore::inventory_of(&self.objects, cluster)
+                restore::inventory_in(&mut **target, &self.objects, cluster)
             }),
         };
         listed.map_err(|error| error.to_string())

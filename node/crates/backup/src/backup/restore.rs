@@ -15,7 +15,8 @@ use super::inventory::Inventory;
 use super::marker::{MarkerKind, Markers};
 use super::plugin_target::folders;
 use super::replay::BackupFiles;
-use super::target::{ListedObject, ObjectMeta, Target as _, TargetError};
+use super::successor;
+use super::target::{ListedObject, ObjectMeta, Target, TargetError};
 use crate::encryption::DecryptionKeys;
 use crate::snapshot::{RestoreError, RestoreSource};
 
@@ -110,6 +111,13 @@ pub fn inventory_of(objects: &[ListedObject], cluster: Option<u64>) -> Inventory
     Inventory::new(objects, cluster, &|id| damaged.contains(id))
 }
 
+/// Like [`inventory_of`], and reads from the target where its clusters have moved to.
+pub fn inventory_in(target: &mut dyn Target, objects: &[ListedObject], cluster: Option<u64>) -> Inventory {
+    let mut inventory = inventory_of(objects, cluster);
+    successor::read_places(target, &mut inventory.moves);
+    inventory
+}
+
 /// The backups in a directory. `cluster` leaves out those of other clusters.
 pub fn inventory(dir: &Path, cluster: Option<u64>) -> Result<Inventory, TargetError> {
     let mut directory = DirectoryTarget::for_reading(dir)?;
@@ -126,7 +134,9 @@ pub fn inventory(dir: &Path, cluster: Option<u64>) -> Result<Inventory, TargetEr
         // A member may have finished one of them since the first listing.
         objects = directory.list()?;
     }
-    Ok(Inventory::new(&objects, cluster, &|id| corrupt.contains(id)))
+    let mut inventory = Inventory::new(&objects, cluster, &|id| corrupt.contains(id));
+    successor::read_places(&mut directory, &mut inventory.moves);
+    Ok(inventory)
 }
 
 /// Opens the backups in a directory for a restore to the end of one backup, by its own chain alone.

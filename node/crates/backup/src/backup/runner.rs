@@ -3,7 +3,7 @@
 //! Each step lists the target if needed, removes what is replaced ([`retention`]), and waits for this member's turn
 //! ([`scheduling`]). It then takes a backup ([`taking`]), checks the chain ([`verifying`]), and publishes the outcome
 //! ([`status`]). After each listing it tells the tail where the backups end ([`tailing`]). Increments go on during its
-//! long jobs ([`interim`]).
+//! long jobs ([`interim`]). A target that was replaced gets a marker ([`leaving`]).
 //!
 //! Nothing waits for this thread. A failed step is retried with exponential backoff. A member that was killed during an
 //! upload removes the partial backup, and starts again.
@@ -14,6 +14,7 @@ mod findings;
 mod founding;
 mod interim;
 mod keys;
+mod leaving;
 mod listing;
 mod losses;
 mod other_side;
@@ -41,6 +42,7 @@ use self::findings::Corruption;
 use self::founding::OwnFounding;
 use self::interim::Interim;
 use self::keys::ChainKeys;
+use self::leaving::Leaving;
 use self::listing::Listing;
 use self::other_side::OtherSide;
 use self::retention::Retention;
@@ -75,6 +77,7 @@ pub(super) struct BackupRunner {
     keys: ChainKeys,
     retention: Retention,
     interim: Interim,
+    leaving: Leaving,
 }
 
 impl BackupRunner {
@@ -94,6 +97,7 @@ impl BackupRunner {
             keys: ChainKeys::new(&deps.settings.recipients),
             retention: Retention::default(),
             interim: Interim::default(),
+            leaving: Leaving::default(),
             deps,
             state,
         };
@@ -161,6 +165,7 @@ impl BackupRunner {
         let branches = Branches::of(&self.listing.objects, None);
         self.find_parent(&branches);
         self.find_founding(&mut *chosen.target, &branches);
+        self.own_founding.is_overshadowed |= self.has_returned(&branches);
         self.compare_other_side(&branches, &all)?;
         let had_backups = self.state.newest().is_some();
         self.state.set_target(&chosen.name, chosen.settings)?;
@@ -179,6 +184,7 @@ impl BackupRunner {
         self.note_fitting_chain()?;
         self.update_catalog(Consent::default())?;
         self.publish_tail();
+        self.follow_target(chosen)?;
         self.check_gaps(&mut *chosen.target)?;
         self.share_findings(&mut *chosen.target);
         self.release_spool()

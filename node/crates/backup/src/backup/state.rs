@@ -9,6 +9,7 @@ use kuorum_wal::Index;
 use serde::{Deserialize, Serialize};
 
 use super::local_files::LocalPath;
+use super::selection::TargetLabel;
 use crate::parent::Parent;
 
 const FILE_NAME: &str = "notes.json";
@@ -74,6 +75,13 @@ pub(super) struct Fork {
 }
 
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub(super) struct UsedTarget {
+    pub(super) label: TargetLabel,
+    /// The id of its catalog. `None` unless this member has seen backups there.
+    pub(super) catalog: Option<u64>,
+}
+
+#[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 struct StateFile {
     /// The newest backup that this member took.
     tip: Option<BackupRef>,
@@ -131,6 +139,12 @@ struct StateFile {
     /// The backups that this member has written or read back, by id.
     #[serde(default)]
     read_backs: BTreeMap<String, ReadBack>,
+    /// The target that gets a marker when another replaces it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    used: Option<UsedTarget>,
+    /// The former targets that may still lack that marker, the last one first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    unmarked: Vec<UsedTarget>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -281,6 +295,29 @@ impl BackupState {
 
     pub(super) fn target(&self) -> Option<&str> {
         self.content.place.as_deref()
+    }
+
+    /// Records the present target, and returns whether it replaces another. `assumed` is taken for the previous one if
+    /// none is recorded.
+    pub(super) fn use_target(&mut self, present: UsedTarget, assumed: Option<UsedTarget>) -> io::Result<bool> {
+        let previous = self.content.used.clone().or(assumed);
+        let left = previous.filter(|previous| !previous.label.is_same_target(&present.label));
+        let has_changed = left.is_some();
+        self.update(|content| {
+            content.unmarked.retain(|former| !former.label.is_same_target(&present.label));
+            content.unmarked.splice(..0, left);
+            content.unmarked.truncate(TARGETS_MAX);
+            content.used = Some(present);
+        })?;
+        Ok(has_changed)
+    }
+
+    pub(super) fn unmarked(&self) -> &[UsedTarget] {
+        &self.content.unmarked
+    }
+
+    pub(super) fn forget_unmarked(&mut self, former: &UsedTarget) -> io::Result<()> {
+        self.update(|content| content.unmarked.retain(|other| other != former))
     }
 
     pub(super) fn catalog(&self) -> Option<u64> {

@@ -132,6 +132,8 @@ pub struct BackupStatus {
     pub corrupt: Vec<String>,
     /// Why the target has not deleted expired backups at this member's last attempt.
     pub delete_refusal: Option<String>,
+    /// A former target that lacks the marker which names the present one, and the reason.
+    pub unmarked_target: Option<String>,
     /// Why this member could not check the newest chain.
     pub check_failure: Option<String>,
     /// Whether the target has refused to hand out that chain for a long time.

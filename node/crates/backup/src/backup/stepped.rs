@@ -18,7 +18,7 @@ use super::local_files::LocalPath;
 pub use super::local_files::{LocalFiles, ReadSeek};
 pub use super::reader::{RouteSource, find_route};
 use super::runner::BackupRunner;
-pub use super::selection::{ChosenTarget, TargetChoice};
+pub use super::selection::{ChosenTarget, TargetChoice, TargetLabel};
 use super::spool::Spool;
 use super::state::{BackupState, ForcePoint};
 use super::status::{BackupHandle, BackupRequest};

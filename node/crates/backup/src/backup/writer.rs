@@ -217,6 +217,7 @@ impl<'a> BackupWriter<'a> {
     /// Writes a marker, which is never encrypted. `text` is JSON, for people.
     pub(super) fn marker(&mut self, marker: &Marker, text: &str) -> Result<(), BackupError> {
         let hash_part = marker.sha256.as_deref().map(encrypted::hash_part).unwrap_or_default();
+        let successor = marker.successor.map(|end| end.to_string()).unwrap_or_default();
         let mut meta = ObjectMeta {
             id: marker.id.to_string(),
             base: Some(marker.base.clone()),
@@ -224,7 +225,7 @@ impl<'a> BackupWriter<'a> {
             raft_index: 0,
             cluster: self.cluster,
             size_hint_bytes: text.len() as u64,
-            format: format!("json{hash_part}"),
+            format: format!("json{hash_part}{successor}"),
         };
         self.names.append_to(&mut meta, "");
         let upload = self.target.begin(&meta)?;

@@ -1,11 +1,18 @@
 //! The plugin behind the URL of `--backup-to`. It belongs to this member alone, so the cluster's registry lacks it.
+//! This module also describes the enforced plugin that overrides it.
 
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use kuorum_plugin_host::{PluginSource, PolicyKind, PreparedPlugin};
 use parking_lot::Mutex;
+use serde_json::Value;
 
-use super::{LoadedPlugins, Readiness, settings_digest};
+use super::{ActivePlugin, LoadedPlugins, Readiness, settings_digest};
+
+/// The fields by which the built-in targets choose a place. Any other field may be a secret.
+const PLACE_FIELDS: [&str; 3] = ["bucket", "prefix", "folder"];
 
 pub struct OwnTarget {
     pub url: String,
@@ -24,6 +31,36 @@ impl OwnTarget {
 
     pub(crate) fn set_outcome(&self, outcome: Result<PreparedPlugin, String>) {
         *self.outcome.lock() = Some(outcome);
+    }
+}
+
+impl ActivePlugin {
+    /// The key for [`LoadedPlugins::prepared`].
+    pub fn revision_identity(&self) -> &[u8] {
+        &self.stored.identity
+    }
+
+    /// Tells people where this backup target stores. `directories` is the value of `--plugin-dirs`.
+    pub fn backup_place(&self, prepared: &PreparedPlugin, directories: &BTreeMap<String, PathBuf>) -> String {
+        let granted = self.stored.outside.clone().unwrap_or_default();
+        let mut parts = Vec::new();
+        for grant in granted.http {
+            // Any other is a webhook, whose URL may be its secret.
+            if prepared.manifest().server_names().any(|name| name == grant.name) {
+                parts.push(format!("{}={}", grant.name, grant.url));
+            }
+        }
+        for grant in granted.files {
+            let path = directories.get(&grant.directory).map_or(grant.directory, |path| path.display().to_string());
+            parts.push(format!("{}={path}", grant.name));
+        }
+        let config: Value = serde_json::from_str(&self.stored.config).unwrap_or_default();
+        for field in PLACE_FIELDS {
+            if let Some(value) = config[field].as_str() {
+                parts.push(format!("{field}={value}"));
+            }
+        }
+        format!("the plugin {} ({})", self.name, parts.join(", "))
     }
 }
 

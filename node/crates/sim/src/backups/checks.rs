@@ -6,6 +6,7 @@
 //!    behind, and after the storm they catch up, whatever the target has damaged.
 //! 3. A removal costs no moment that the retention promises, and touches no other cluster's objects.
 //! 4. No intact backup is called corrupt. Any other is found within [a day](super::day), and replaced.
+//! 5. After the calm, a target that the cluster has left gives no old state as the newest.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -84,6 +85,7 @@ impl World {
             Ok(_) => state.count("a restore takes production unasked"),
             Err(_) => state.count("a restore asks for the cluster"),
         }
+        state.check_former_target(Attempt::newest(1 - attempt.bucket, View::Undamaged, branch));
     }
 }
 
@@ -111,6 +113,23 @@ impl State {
             let needs_marker = object.listed.meta.format.ends_with(".age") && !id.contains("-tail-");
             needs_marker && object.damage == Some(Damage::Corrupt) && !hashed.contains(id)
         })
+    }
+
+    fn check_former_target(&mut self, attempt: Attempt) {
+        let objects = &self.buckets[attempt.bucket].objects;
+        let has_backup = objects.values().any(|object| object.cluster == self.production && object.is_full());
+        // A member compares the targets by what they list.
+        let has_loss = objects.values().any(|object| object.damage == Some(Damage::Lost));
+        if !has_backup || has_loss || self.has_twin(self.production) {
+            return;
+        }
+        match self.restore(attempt) {
+            Ok(restored) if restored.content != self.clusters[self.production].last().content => {
+                self.violate(format!("the former target gives {restored:?} as the newest state"));
+            }
+            Ok(_) => {}
+            Err(_) => self.count("a former target refuses a restore"),
+        }
     }
 
     /// Call it when a member marks a backup as corrupt.

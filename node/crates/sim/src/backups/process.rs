@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use bytes::Bytes;
 use kuorum_backup::backup::stepped::{
     BackupError, BackupThread, Block, ChainToVerify, ChosenTarget, Clock, CollectThread, Environment, MemberHash, Peer,
-    RaftView, Snapshot, SteppedSpool, TailThread, TargetChoice, Threads, VerifyOutput,
+    RaftView, Snapshot, SteppedSpool, TailThread, TargetChoice, TargetLabel, Threads, VerifyOutput,
 };
-use kuorum_backup::backup::{BackupHandle, BackupSettings, ForcePoint};
+use kuorum_backup::backup::{BackupHandle, BackupSettings, ForcePoint, Target};
 use kuorum_backup::fault::Fault;
 use kuorum_base::copy::pace::Steps;
 use kuorum_proto::kuorum::v1::{BackupCatalog, BackupCatalogCommand};
@@ -304,7 +304,18 @@ impl Environment for Host {
         let bucket = self.read(|cluster, _, _| cluster.bucket);
         let target = Box::new(Connection { host: self.clone(), bucket, last_opened: None });
         let name = format!("bucket {bucket}");
-        TargetChoice::Ready(ChosenTarget { target, dir: None, name, settings: bucket as u64, plugin: None })
+        let label = TargetLabel { place: name.clone(), settings: bucket as u64, identity: Some(Vec::new()) };
+        TargetChoice::Ready(ChosenTarget { target, dir: None, name, settings: label.settings, plugin: None, label })
+    }
+
+    fn flag_target(&self) -> Option<TargetLabel> {
+        None
+    }
+
+    fn reopen_target(&self, label: &TargetLabel) -> Option<Box<dyn Target>> {
+        // The checks go by the listings of the present target.
+        let host = Self { listed_bucket: Arc::default(), listed_ms: Arc::default(), ..self.clone() };
+        Some(Box::new(Connection { host, bucket: usize::try_from(label.settings).ok()?, last_opened: None }))
     }
 
     fn start_collecting(&self) {}

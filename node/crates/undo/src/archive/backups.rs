@@ -149,8 +149,8 @@ impl<'a> ArchiveReader<'a> {
         let ArchiveRequest { from, flags, live_cluster, moment, .. } = self.request;
         let objects = self.plugin.as_mut().map(|plugin| plugin.target().list()).transpose();
         let objects = objects.with_context(|| from.display().to_string())?;
-        let inventory_of = |cluster| match &objects {
-            Some(objects) => Ok(backup::inventory_of(objects, cluster)),
+        let mut inventory_of = |cluster| match self.plugin.as_mut().zip(objects.as_ref()) {
+            Some((plugin, objects)) => Ok(backup::inventory_in(plugin.target(), objects, cluster)),
             None => backup::inventory(from, cluster),
         };
         let all = inventory_of(None)?;
@@ -315,6 +315,7 @@ impl Listing {
                 (Err(_), Some(cluster)) if self.inventory.items.is_empty() => {
                     format!("no backup is of cluster {cluster:x}")
                 }
+                (Err(refusal), _) if !self.inventory.moves.is_empty() => refusal,
                 // A quiet store has no backup of later times.
                 (Err(refusal), _) if self.ends_before(moment) && matches!(moment, Moment::Time(_)) => format!(
                     "{refusal}; if nothing was written since, leave out --time to read that state; if there are \
@@ -370,7 +371,7 @@ impl Listing {
 
     /// Says which backups are lost, and which cluster `full` is of, unless the user has `named` it.
     fn warnings(&self, full: &ExistingBackup, named: Option<u64>) -> Vec<String> {
-        let mut warnings = Vec::new();
+        let mut warnings = Vec::from_iter(self.inventory.move_of(full.branch).map(ToString::to_string));
         let line = self.line_with(full.branch, full.revision);
         let others = self.names(|branch| line.iter().all(|segment| segment.branch != branch));
         if named.is_none() && !others.is_empty() {

@@ -20,6 +20,7 @@ use kuorum_policy::backup_id::BackupId;
 use kuorum_state::policy::backup::{ExistingBackup, chain, deletable, tip};
 
 use crate::backup::history::origin::BackupOrigin;
+use crate::backup::marker::{Marker, MarkerKind};
 use crate::backup::restore::{complete_backups, markers};
 use crate::backup::tail::pieces::{Piece, PieceId};
 use crate::backup::target::{ListedObject, UNFINISHED_MS_MIN, find};
@@ -97,7 +98,7 @@ pub(super) fn plan(situation: &Situation<'_>) -> CopyPlan {
         }
     }
     let is_due = |(marker, base): &(&str, &str)| reached.contains(base) && is_wanted(base) && !has(destination, marker);
-    let mut due: Vec<(&str, &str)> = markers(source).filter(is_due).collect();
+    let mut due: Vec<(&str, &str)> = copied_markers(source).filter(is_due).collect();
     plan.copy = with_markers(std::mem::take(&mut plan.copy), &mut due, source);
     let settled = Vec::from_iter(restorable.iter().copied().filter(|backup| !situation.new.contains(&backup.id)));
     let (ends, expected_ends) = (ends(&settled), ends(&expected));
@@ -112,6 +113,14 @@ pub(super) fn plan(situation: &Situation<'_>) -> CopyPlan {
     expire(&mut plan, situation, &all, &unwanted, &advanced);
     plan.expired.extend(abandoned(situation, &all, &advanced));
     CopyPlan { leads, ..plan }
+}
+
+/// The markers that go with their backups, each as its id and that of its base. The copy of a replaced target is as old
+/// as that target.
+fn copied_markers(objects: &[ListedObject]) -> impl Iterator<Item = (&str, &str)> {
+    let is_move = |object: &&ListedObject| Marker::of(object).is_some_and(|marker| marker.id.kind == MarkerKind::Moved);
+    let moves = objects.iter().filter(is_move);
+    markers(objects).chain(moves.filter_map(|object| Some((object.meta.id.as_str(), object.meta.base.as_deref()?))))
 }
 
 /// Whether a listing has this object, and it is complete.
@@ -241,7 +250,7 @@ fn expire(
         }
     }
     let going: BTreeSet<&str> = backups.iter().map(String::as_str).collect();
-    let of_those = markers(situation.destination).filter(|(_, base)| going.contains(base));
+    let of_those = copied_markers(situation.destination).filter(|(_, base)| going.contains(base));
     plan.expired.extend(of_those.map(|(marker, _)| marker.to_owned()));
     plan.expired.extend(backups);
 }

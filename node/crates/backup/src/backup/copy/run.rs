@@ -10,8 +10,11 @@ use super::plan::{self, CopyPlan, Lead, Situation, has};
 use super::reach::{Hole, Loss, Reach};
 use super::transfer::{READING, READING_BACK, Transfer, TransferError};
 use super::{CopiedBackup, CopyReport, CopySettings, Findings, Notice};
+use crate::backup::decision::moving;
 use crate::backup::gap::describe_end;
+use crate::backup::history::Branches;
 use crate::backup::inventory::Inventory;
+use crate::backup::successor;
 use crate::backup::tail::pieces::PieceId;
 use crate::backup::target::{ListedObject, TargetError, find};
 
@@ -42,6 +45,7 @@ enum Outcome {
 
 impl Run<'_, '_> {
     pub(super) fn execute(&mut self) -> Result<(), Ended> {
+        self.report_moves()?;
         self.leave_out_corrupt();
         self.settle_doubts()?;
         self.copy_all()?;
@@ -75,6 +79,21 @@ impl Run<'_, '_> {
                 ));
             }
         }
+    }
+
+    /// Warns of the clusters that no longer back up to the source.
+    fn report_moves(&mut self) -> Result<(), Ended> {
+        let mut moves = moving::moves(&self.source.objects, &Branches::of(&self.source.objects, None));
+        moves.retain(|moved| self.findings.told.insert(Notice::Move(moved.marker.to_string())));
+        if moves.is_empty() {
+            return Ok(());
+        }
+        self.transfer.announce(READING).map_err(|_| Ended)?;
+        successor::read_places(self.source.target(), &mut moves);
+        for moved in moves {
+            self.report.warnings.push(format!("the source was replaced: {moved}: copy from there"));
+        }
+        Ok(())
     }
 
     fn plan(&self) -> CopyPlan {

@@ -6,6 +6,7 @@
 //!
 //! A restore never gives less than was asked for. If writes are known that no route reaches, it is refused, and the
 //! refusal names the newest state that can be read. Nor does it choose between two branches that may both be alive.
+//! The newest state of a branch that has [moved](super::moving) is in another target, so it is refused too.
 
 mod seam;
 mod time;
@@ -165,7 +166,16 @@ impl Reading<'_> {
         };
         self.check_doubt(self.inventory.branches.doubt_of_newest(branch, self.unix_ms))?;
         let route = self.furthest(branch, |_| true);
-        match self.beyond(branch, &route) {
+        let shortfall = self.beyond(branch, &route);
+        if let Some(moved) = self.inventory.move_of(branch) {
+            let advice = format!("{moved}: restore from there. Only if those are lost");
+            let Some(Fault { kind, text }) = shortfall else {
+                let text = format!("{advice}, give up all writes since that change");
+                return Err(self.offer(&Fault::could_not_check(text), route));
+            };
+            return Err(self.offer(&Fault { kind, text: format!("{advice}: {text}") }, route));
+        }
+        match shortfall {
             None if !route.is_empty() => Ok(self.finish(&route)),
             None => Err(NO_FULL_BACKUP.to_owned().into()),
             Some(shortfall) => Err(self.offer(&shortfall, route)),
@@ -362,7 +372,7 @@ impl Reading<'_> {
             before.and_then(|end| self.inventory.tail_of(end.branch).filter(|tail| tail.end().id == end.id)?.hole);
         let reason = failed.or(lost).or(hole.map(|_| "a piece of the tail is lost".to_owned()));
         let nearest = Vec::from_iter(before.into_iter().chain(after).map(describe_end)).join(", or ");
-        let text = match (reason, nearest.is_empty()) {
+        let mut text = match (reason, nearest.is_empty()) {
             (None, true) => NO_FULL_BACKUP.to_owned(),
             (Some(reason), true) => {
                 format!("no backup reaches that moment, since {reason}; no backup has an earlier state")
@@ -373,6 +383,9 @@ impl Reading<'_> {
                 format!("no backup reaches that moment{reason}: {remedy}the nearest that can be restored is {nearest}")
             }
         };
+        if let Some(moved) = before.and_then(|end| self.inventory.move_of(end.branch)) {
+            text = format!("{text}; {moved}");
+        }
         NoRoute { fallback: fallback.into_iter().map(|link| link.backup.clone()).collect(), ..text.into() }
     }
 

@@ -63,7 +63,7 @@ pub(in crate::backup) struct Situation<'a> {
     /// See [`super::checking::Failure::calls_for_full`].
     pub(in crate::backup) is_uncheckable: bool,
     pub(in crate::backup) tail: TailFacts,
-    /// Whether a restore would take another cluster for this one's successor.
+    /// Whether a restore would take another cluster or another target for this one's successor.
     pub(in crate::backup) is_overshadowed: bool,
     pub(in crate::backup) owns_newest: bool,
     /// Whether increments of the previous chain have overtaken this member's full backup while it was written.

@@ -154,7 +154,7 @@ impl BackupRunner {
 
     fn new_marker(&self, kind: MarkerKind, base: &str, revision: i64) -> Marker {
         let id = MarkerId { at_ms: self.deps.unix_ms(), revision: Revision(revision), kind };
-        Marker { id, base: base.to_owned(), sha256: None }
+        Marker { id, base: base.to_owned(), sha256: None, successor: None }
     }
 
     /// `content` is a JSON object, for people.

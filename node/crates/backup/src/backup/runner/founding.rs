@@ -27,7 +27,8 @@ pub(super) struct OwnFounding {
     pub(super) parent: Option<Parent>,
     /// Backups before this Unix time in milliseconds may belong to another history.
     pub(super) own_since_ms: u64,
-    /// Whether a restore would take another cluster for the successor of this one. The next backup ends that.
+    /// Whether a restore would take another cluster or another target for the successor of this one. The next backup
+    /// ends that.
     pub(super) is_overshadowed: bool,
     has_reported_reuse: bool,
     verifiers: Verifiers,

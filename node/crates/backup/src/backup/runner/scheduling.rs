@@ -66,10 +66,11 @@ impl BackupRunner {
         // Delete first, since the new backup may need the space. A failed deletion does not prevent the backup.
         self.remove_replaced(&mut chosen, if self.owns_newest() { &plan.delete } else { &[] });
         let taken = self.take_if_due(&mut chosen, &plan);
+        let marked = self.mark_former_target(&chosen);
         // Verify after a failure too. The last verified chain keeps its space in a full target until a newer one is
         // verified.
         let checked = self.check_if_due(&mut chosen);
-        taken.and(checked.map_err(BackupError::from))
+        taken.and(checked.and(marked).map_err(BackupError::from))
     }
 
     fn take_if_due(&mut self, chosen: &mut ChosenTarget, plan: &BackupPlan) -> Result<(), BackupError> {

@@ -38,6 +38,7 @@ impl BackupRunner {
     fn serve_with(&mut self, mut chosen: ChosenTarget, request: BackupRequest) {
         // The target may be newer than the last step. The writes after this backup must reach the next one.
         self.deps.env.start_collecting();
+        self.retry_marking();
         let outcome = self.list_with(&mut chosen, request.consent).and_then(|released| {
             let taken = self.take_now(&mut chosen, &request)?;
             Ok((self.check_listed(&mut chosen, taken)?, released))
@@ -59,6 +60,7 @@ impl BackupRunner {
         for _ in 0..CONSENT_ATTEMPTS_MAX {
             self.list(chosen)?;
             if consent.loss {
+                self.give_up_marking()?;
                 self.state.set_later_writes(None)?;
                 self.deps.handle.update(|status| status.later_writes = None);
             }

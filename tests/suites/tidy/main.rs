@@ -324,6 +324,17 @@ fn is_constant(rest: &str) -> bool {
     item.split(' ').any(|word| matches!(word, "const" | "static")) && !item.contains("fn ")
 }
 
+/// Finds modules that are compiled from another directory. Shared code belongs in a crate, where Cargo sees it.
+fn path_attributes_of(source: &Source) -> Vec<String> {
+    let mut problems = Vec::new();
+    for (number, code) in source.statements() {
+        if code.trim_start().starts_with("#[path") {
+            problems.push(format!("{}:{number}: a module is included by #[path]; depend on its crate", source.path));
+        }
+    }
+    problems
+}
+
 fn length_of(source: &Source) -> Vec<String> {
     match source.code.len() {
         lines if lines > LINES_MAX => {
@@ -358,7 +369,7 @@ fn leftovers_of(source: &Source) -> Vec<String> {
 }
 
 fn problems_of(source: &Source) -> Vec<String> {
-    [edges_of, impurities_of, conditional_values_of, length_of, leftovers_of]
+    [edges_of, impurities_of, conditional_values_of, path_attributes_of, length_of, leftovers_of]
         .iter()
         .flat_map(|rule| rule(source))
         .collect()
@@ -437,6 +448,7 @@ fn bad_text_is_seen_by_the_rules() {
         ("node/src/main.rs", "    todo!()"),
         ("node/src/main.rs", "    let x = unimplemented!();"),
         ("node/src/main.rs", "    dbg!(x);"),
+        ("node/crates/plugin-host/src/lib.rs", "#[path = \"../calendar.rs\"]\nmod calendar;"),
         ("plugin-sdk/src/lib.rs", "#[ignore]"),
         ("tests/harness/lib.rs", "// TODO: later"),
     ];

@@ -23,19 +23,6 @@ mod backup_target;
 mod bindings;
 mod breaker;
 mod cache;
-/// The SDK's own source, so that a plugin's tests and its host agree.
-#[path = "../../../../plugin-sdk/src/calendar"]
-#[expect(unreachable_pub, reason = "the built-in plugins use these items through the SDK")]
-mod calendar {
-    pub(crate) mod backup_rules;
-    pub(crate) mod calls;
-    pub(crate) mod chains;
-    mod schedule;
-    mod zone;
-
-    use crate::bindings::kuorum::policy::backup_rules::{Due, Outcome};
-    use crate::bindings::kuorum::policy::calendar::LocalTime;
-}
 mod call_history;
 mod compaction;
 mod compile;

@@ -5,13 +5,12 @@
 //! `plugin-sdk/js/engine`.
 
 mod lint;
-#[path = "../../../../plugin-sdk/js/engine/src/spelling.rs"]
-mod spelling;
 mod tokens;
 
 use std::io::Read as _;
 use std::sync::LazyLock;
 
+use kuorum_plugin_support::{calendar, spelling};
 use serde_json::{Value, json};
 
 use self::tokens::Tokens;
@@ -67,7 +66,7 @@ fn manifest_start(file: &[u8]) -> Option<usize> {
 /// Whether a text is a window such as `Fri 16:00-Mon 06:00`. No other window has three words before its zone.
 fn spans_days(text: &str) -> bool {
     let words = text.replace(", ", ",").split_whitespace().take_while(|word| *word != "in").count();
-    words == 3 && crate::calendar::calls::within(text, 0).is_ok()
+    words == 3 && calendar::calls::within(text, 0).is_ok()
 }
 
 /// Lets the rules of a manifest that name "delete" match every delete.

@@ -7,13 +7,11 @@
 //!
 //! If S3 reports that the bucket is in another region, the request is sent again for that region.
 
-#[path = "../../../../../plugin-sdk/src/testing/headers.rs"]
-mod headers;
-
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use kuorum_base::clock;
+use kuorum_plugin_support::headers;
 use parking_lot::Mutex;
 
 use super::aws::{BucketLocation, ReportedLocation, SigV4Signer, UnsignedRequest};

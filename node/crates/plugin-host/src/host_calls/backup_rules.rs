@@ -1,10 +1,10 @@
 //! `backup-rules`: plans backups by a schedule and a retention, for the input of the running call.
 
+use kuorum_plugin_support::calendar::{self, backup_rules::BackupRules, chains::Backup};
+
 use super::diagnostics::Warning;
 use crate::backups::Input;
-use crate::bindings::kuorum::policy::backup_rules::{Host, Outcome};
-use crate::calendar::backup_rules::BackupRules;
-use crate::calendar::chains::Backup;
+use crate::bindings::kuorum::policy::backup_rules::{Due, Host, Outcome};
 use crate::instance::HostState;
 
 /// The work for each backup, in copied bytes. It bounds the plans of one call.
@@ -55,6 +55,17 @@ impl Host for HostState {
         if let Some(text) = rules.as_ref().ok().and_then(BackupRules::warning) {
             self.plugin.warnings.add(Warning { line: 0, text: text.to_owned() });
         }
-        Ok(rules.map(|rules| rules.plan(input.now_ms, input.writes_since_last, &existing)))
+        Ok(rules.map(|rules| rules.plan(input.now_ms, input.writes_since_last, &existing).into()))
+    }
+}
+
+impl From<calendar::Outcome> for Outcome {
+    fn from(calendar::Outcome { due, delete, next_call_in_ms, reason }: calendar::Outcome) -> Self {
+        let due = match due {
+            calendar::Due::Full => Due::Full,
+            calendar::Due::Incremental => Due::Incremental,
+            calendar::Due::None => Due::None,
+        };
+        Self { due, delete, next_call_in_ms, reason }
     }
 }

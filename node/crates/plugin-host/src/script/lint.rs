@@ -10,7 +10,8 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::spelling::{self, normalized};
+use kuorum_plugin_support::spelling::{self, normalized};
+
 use super::tokens::{DECLARATIONS, Tokens, is_name};
 use crate::host_calls::diagnostics::Warning;
 use crate::{Manifest, PolicyKind};
@@ -99,7 +100,7 @@ pub(super) fn warnings(tokens: &Tokens<'_>, kind: PolicyKind, manifest: &Manifes
         let text = text.or_else(|| lint.rounded_division(at));
         Some((at, text.or_else(|| lint.is_guard.then(|| lint.idle_guard(at, manifest))?)?))
     });
-    let all = found.chain(globals::slips(tokens)).chain(omissions(tokens, kind, manifest));
+    let all = found.chain(globals::slips(tokens, kind)).chain(omissions(tokens, kind, manifest));
     all.map(|(at, text)| Warning { line: tokens.all[at].line, text }).collect()
 }
 

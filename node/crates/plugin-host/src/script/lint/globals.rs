@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use crate::PolicyKind;
 use crate::script::tokens::{DECLARATIONS, Tokens, is_name};
 
 const ASSIGNMENTS: [&str; 9] = ["=", "+=", "-=", "*=", "??=", "||=", "&&=", "++", "--"];
@@ -18,7 +19,7 @@ struct Statement<'a> {
     functions: Range<usize>,
 }
 
-pub(super) fn slips(tokens: &Tokens<'_>) -> Vec<(usize, String)> {
+pub(super) fn slips(tokens: &Tokens<'_>, kind: PolicyKind) -> Vec<(usize, String)> {
     let statements = statements(tokens);
     let mut all = Vec::new();
     for at in statements.iter().flat_map(|statement| statement.head.clone()) {
@@ -29,6 +30,7 @@ pub(super) fn slips(tokens: &Tokens<'_>) -> Vec<(usize, String)> {
         };
         all.push((at, format!("at the top level {effect}: move this into the function")));
     }
+    let advice = if kind.is_periodic() { "return it as state, and read input.state" } else { "a guard keeps no state" };
     let globals =
         BTreeSet::from_iter(statements.iter().flat_map(|statement| statement.names.clone()).chain(["globalThis"]));
     for statement in called(tokens, statements) {
@@ -40,7 +42,7 @@ pub(super) fn slips(tokens: &Tokens<'_>) -> Vec<(usize, String)> {
         for at in statement.functions.filter(|at| tokens.near(*at, -1) != ".") {
             let name = tokens.near(at, 0);
             if globals.contains(name) && !locals.contains(name) && is_changed(tokens, at) {
-                all.push((at, format!("{name} is global, and is reset after each call: a script keeps no state")));
+                all.push((at, format!("{name} is global, and is reset after each call: {advice}")));
             }
         }
     }

@@ -1,7 +1,8 @@
 //! Finds the slips that make a guard allow what it seems to refuse.
 
+use kuorum_plugin_support::spelling;
+
 use super::{EQUALITIES, Lint, ORDERINGS};
-use crate::script::spelling;
 use crate::{Manifest, OpKind};
 
 const OP_TYPES: [(&str, OpKind); 3] =

@@ -17,6 +17,7 @@ use kuorum_config::Options;
 use kuorum_lifecycle::dir::MemberDir;
 use kuorum_lifecycle::flags::request_timeout;
 use kuorum_lifecycle::running::comparison;
+use kuorum_policy::jobs::FlagPolicies;
 use kuorum_proto::membershippb::{Attributes, ClusterMemberAttrSetRequest};
 use kuorum_state::admission::Admitter;
 use kuorum_state::cluster::Feature;
@@ -57,6 +58,10 @@ pub(super) fn node(
     Ok(Node {
         settings: service::Settings {
             limits: space.limits,
+            flag_policies: FlagPolicies {
+                compaction: super::background::mode(config.compaction.auto),
+                backups: super::backups::schedule(&config.backup),
+            },
             membership: service::MembershipRules {
                 strict: cluster.strict_reconfig_check,
                 learners_max: cluster.learners_max,

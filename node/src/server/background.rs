@@ -14,7 +14,7 @@ use kuorum_lifecycle::running::comparison::{self, CheckIntervals};
 use kuorum_maintenance::background::scheduler::{self, Scheduler};
 use kuorum_maintenance::background::{space, timers};
 use kuorum_plugin_host::ExternalConfig;
-use kuorum_policy::jobs::{compaction_plan, notices, quota};
+use kuorum_policy::jobs::{client_compactions, compaction_plan, notices, quota};
 use kuorum_state::policy::compaction::{AutoCompactionMode, CompactionSchedule};
 
 use super::handles::SharedHandles;
@@ -82,6 +82,7 @@ fn start_scheduler(
     let intervals = CheckIntervals { compactions, full: config.upkeep.corrupt_check_interval };
     scheduler::start(async move || {
         tokio::join!(
+            client_compactions::run(Arc::clone(&context), Arc::clone(&node)),
             compaction_plan::run(Arc::clone(&context), Arc::clone(&node), fallback),
             quota::run(Arc::clone(&context), Arc::clone(&node)),
             notices::run(Arc::clone(&context), Arc::clone(&node), external, cluster_id),
@@ -118,7 +119,7 @@ pub(super) fn exit_if_store_lacks_space(node: Arc<Node>) {
     }
 }
 
-fn mode(auto: AutoCompaction) -> AutoCompactionMode {
+pub(super) fn mode(auto: AutoCompaction) -> AutoCompactionMode {
     match auto {
         AutoCompaction::Off => AutoCompactionMode::Off,
         AutoCompaction::Periodic(retention) => AutoCompactionMode::Periodic { retention_ms: millis(retention) },

@@ -15,17 +15,13 @@ pub(super) fn start(
     handles: &SharedHandles,
     stop: &Receiver<()>,
 ) -> std::io::Result<BackupThreads> {
-    let BackupConfig { dir, recipients, full_interval, interval, keep } = &config.backup;
+    let BackupConfig { dir, recipients, .. } = &config.backup;
     let cluster_id = handles.header_fields.cluster_id;
     let settings = BackupSettings {
         cluster_id,
         member_id: handles.header_fields.member_id,
         recipients: recipients.clone(),
-        schedule: BuiltinBackupSchedule {
-            full_interval_ms: millis(*full_interval),
-            increment_interval_ms: millis(*interval),
-            keep_ms: millis(*keep),
-        },
+        schedule: schedule(&config.backup),
         tail_interval_ms: options.backup_tail_interval.map(millis),
         restored_from: MemberDir::of(config).restored_from(cluster_id),
         has_restore_flag: config.restore.is_some(),
@@ -53,4 +49,13 @@ pub(super) fn start(
         handles.wal.clone(),
         handles.space.admitter.clone(),
     )
+}
+
+/// The schedule that the flags give.
+pub(super) fn schedule(config: &BackupConfig) -> BuiltinBackupSchedule {
+    BuiltinBackupSchedule {
+        full_interval_ms: millis(config.full_interval),
+        increment_interval_ms: millis(config.interval),
+        keep_ms: millis(config.keep),
+    }
 }

@@ -95,6 +95,7 @@ pub(super) fn start(
         consensus: handles.links.handle.clone(),
         admitter: handles.space.admitter.clone(),
         member: handles.header_fields.member_id,
+        build: format!("{}+{}", crate::VERSION, crate::COMMIT),
         registry: handles.state.plugins.clone(),
         loaded_plugins: handles.loaded_plugins.clone(),
         trusted_keys: settings.trusted_keys,

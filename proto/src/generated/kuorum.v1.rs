@@ -1497,6 +1497,9 @@ pub struct PluginAck {
     /// Why the revision cannot be activated although it is ready; else empty.
     #[prost(string, tag = "3")]
     pub unusable: ::prost::alloc::string::String,
+    /// From feature level 10 on, for a schedule that may ask for the members: this member's version and commit.
+    #[prost(string, tag = "4")]
+    pub build: ::prost::alloc::string::String,
 }
 impl ::prost::Name for PluginAck {
     const NAME: &'static str = "PluginAck";
@@ -1604,6 +1607,12 @@ pub struct Plugin {
     pub displaced: ::core::option::Option<PluginRevision>,
     #[prost(enumeration = "PluginMode", tag = "8")]
     pub displaced_mode: i32,
+    /// From feature level 10 on. At most one for each periodic kind.
+    #[prost(message, repeated, tag = "9")]
+    pub states: ::prost::alloc::vec::Vec<StoredPluginState>,
+    /// Set by a restore, since the cluster may be a rehearsal. An activation clears it.
+    #[prost(bool, tag = "10")]
+    pub are_notices_paused: bool,
 }
 impl ::prost::Name for Plugin {
     const NAME: &'static str = "Plugin";
@@ -1613,6 +1622,91 @@ impl ::prost::Name for Plugin {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/kuorum.v1.Plugin".into()
+    }
+}
+/// The value that a periodic plugin keeps between its calls, and the work of the plan that it came with. The plugin takes that
+/// work for done, so any member can complete it from here.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StoredPluginState {
+    #[prost(string, tag = "1")]
+    pub kind: ::prost::alloc::string::String,
+    /// Empty once it is cleared.
+    #[prost(string, tag = "2")]
+    pub json: ::prost::alloc::string::String,
+    /// Counts the changes. Apply refuses a state that was not computed from the one before it.
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
+    /// The revision of the plugin that returned it, and the Unix time of that call.
+    #[prost(uint64, tag = "4")]
+    pub revision: u64,
+    #[prost(uint64, tag = "5")]
+    pub at_ms: u64,
+    /// A compaction to this revision is due while `revision` is enforced. 0 for none.
+    #[prost(int64, tag = "6")]
+    pub compact_to: i64,
+    /// A full backup, or any backup, is due until one has a higher Raft index than this. 0 for none.
+    #[prost(uint64, tag = "7")]
+    pub full_after_index: u64,
+    #[prost(uint64, tag = "8")]
+    pub backup_after_index: u64,
+}
+impl ::prost::Name for StoredPluginState {
+    const NAME: &'static str = "StoredPluginState";
+    const PACKAGE: &'static str = "kuorum.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "kuorum.v1.StoredPluginState".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/kuorum.v1.StoredPluginState".into()
+    }
+}
+/// A compaction policy that another has replaced. What it would keep is held for a while. From feature level 10 on.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplacedPolicy {
+    /// Empty for --auto-compaction-retention.
+    #[prost(string, tag = "1")]
+    pub plugin: ::prost::alloc::string::String,
+    /// The identity of the revision. If it is empty or no longer loaded, all history is held.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub identity: ::prost::bytes::Bytes,
+    /// The plugin that has replaced it.
+    #[prost(string, tag = "3")]
+    pub successor: ::prost::alloc::string::String,
+    /// The Unix time at which the hold ends.
+    #[prost(uint64, tag = "4")]
+    pub until_ms: u64,
+}
+impl ::prost::Name for ReplacedPolicy {
+    const NAME: &'static str = "ReplacedPolicy";
+    const PACKAGE: &'static str = "kuorum.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "kuorum.v1.ReplacedPolicy".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/kuorum.v1.ReplacedPolicy".into()
+    }
+}
+/// A compaction that has removed history which a plugin would have kept.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CompactionOverride {
+    #[prost(string, tag = "1")]
+    pub plugin: ::prost::alloc::string::String,
+    #[prost(int64, tag = "2")]
+    pub revision: i64,
+    #[prost(uint64, tag = "3")]
+    pub at_ms: u64,
+    /// The client's IP address. Empty if --auto-compaction-retention compacted, near the quota.
+    #[prost(string, tag = "4")]
+    pub client: ::prost::alloc::string::String,
+}
+impl ::prost::Name for CompactionOverride {
+    const NAME: &'static str = "CompactionOverride";
+    const PACKAGE: &'static str = "kuorum.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "kuorum.v1.CompactionOverride".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/kuorum.v1.CompactionOverride".into()
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1859,7 +1953,7 @@ impl ::prost::Name for PluginListResponse {
     }
 }
 /// The state that the effect of a policy depends on, as the serving member knows it.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PolicyFacts {
     #[prost(uint32, tag = "1")]
     pub feature_level: u32,
@@ -1875,6 +1969,12 @@ pub struct PolicyFacts {
     /// The compaction plugin whose history is held while no other is enforced. Empty if there is none.
     #[prost(string, tag = "6")]
     pub history_held_for: ::prost::alloc::string::String,
+    /// The policies whose history is held against the enforced compaction plugin, the oldest first.
+    #[prost(message, repeated, tag = "7")]
+    pub replaced_policies: ::prost::alloc::vec::Vec<ReplacedPolicy>,
+    /// Whether the member has --backup-tail-interval. Absent from older builds.
+    #[prost(bool, optional, tag = "8")]
+    pub has_backup_tail: ::core::option::Option<bool>,
 }
 impl ::prost::Name for PolicyFacts {
     const NAME: &'static str = "PolicyFacts";
@@ -2122,6 +2222,11 @@ pub struct PluginTrialPlan {
     pub delete: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(message, repeated, tag = "5")]
     pub notices: ::prost::alloc::vec::Vec<PluginNotice>,
+    /// The coming week under the policy in force, unless that is this revision, and under this revision. Absent from older builds.
+    #[prost(message, optional, tag = "6")]
+    pub before: ::core::option::Option<PolicyForecast>,
+    #[prost(message, optional, tag = "7")]
+    pub after: ::core::option::Option<PolicyForecast>,
 }
 impl ::prost::Name for PluginTrialPlan {
     const NAME: &'static str = "PluginTrialPlan";
@@ -2131,6 +2236,34 @@ impl ::prost::Name for PluginTrialPlan {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/kuorum.v1.PluginTrialPlan".into()
+    }
+}
+/// What a policy would do to the history, the backups and the keys that exist now.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PolicyForecast {
+    /// All of it, as a sentence for people.
+    #[prost(string, tag = "1")]
+    pub text: ::prost::alloc::string::String,
+    /// The Unix time and the revision of the next compaction.
+    #[prost(uint64, optional, tag = "2")]
+    pub compact_at_ms: ::core::option::Option<u64>,
+    #[prost(int64, optional, tag = "3")]
+    pub compact_to: ::core::option::Option<i64>,
+    /// The ids of the backups that go.
+    #[prost(string, repeated, tag = "4")]
+    pub delete: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// A sentence for each prefix that has reached its limit.
+    #[prost(string, repeated, tag = "5")]
+    pub exceeded_limits: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for PolicyForecast {
+    const NAME: &'static str = "PolicyForecast";
+    const PACKAGE: &'static str = "kuorum.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "kuorum.v1.PolicyForecast".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/kuorum.v1.PolicyForecast".into()
     }
 }
 /// Consecutive failures of one member's backups. Times are Unix times by that member's clock.
@@ -3023,7 +3156,7 @@ pub mod plugins_client {
             req.extensions_mut().insert(GrpcMethod::new("kuorum.v1.Plugins", "Remove"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lets --auto-compaction-retention compact the history that is held for a plugin, which may be removed already.
+        /// Ends the hold on the history that a plugin has kept, even if it is removed, and on that of the policies that it has replaced.
         pub async fn release_history(
             &mut self,
             request: impl tonic::IntoRequest<super::PluginReleaseHistoryRequest>,
@@ -3263,7 +3396,7 @@ pub mod plugins_server {
             tonic::Response<super::PluginRemoveResponse>,
             tonic::Status,
         >;
-        /// Lets --auto-compaction-retention compact the history that is held for a plugin, which may be removed already.
+        /// Ends the hold on the history that a plugin has kept, even if it is removed, and on that of the policies that it has replaced.
         async fn release_history(
             &self,
             request: tonic::Request<super::PluginReleaseHistoryRequest>,
@@ -4167,7 +4300,7 @@ pub struct PluginCommand {
     /// Who requested the change. Absent if a member proposed it by itself.
     #[prost(message, optional, tag = "100")]
     pub note: ::core::option::Option<PluginChange>,
-    #[prost(oneof = "plugin_command::Change", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "plugin_command::Change", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
     pub change: ::core::option::Option<plugin_command::Change>,
 }
 /// Nested message and enum types in `PluginCommand`.
@@ -4194,6 +4327,9 @@ pub mod plugin_command {
         /// From feature level 7 on.
         #[prost(message, tag = "9")]
         ReleaseHistory(super::PluginReleaseHistoryRequest),
+        /// From feature level 10 on.
+        #[prost(message, tag = "10")]
+        SetState(super::PluginSetState),
     }
 }
 impl ::prost::Name for PluginCommand {
@@ -4319,6 +4455,9 @@ pub struct PluginSetMode {
     /// From feature level 7 on, if the plugin is enforced for compaction: the store's revision. See HeldHistory.
     #[prost(int64, tag = "6")]
     pub holds_history_to: i64,
+    /// From feature level 10 on, if this change lets another revision decide on compaction.
+    #[prost(message, optional, tag = "7")]
+    pub replaces: ::core::option::Option<ReplacedPolicy>,
 }
 impl ::prost::Name for PluginSetMode {
     const NAME: &'static str = "PluginSetMode";
@@ -4341,6 +4480,8 @@ pub struct PluginRollback {
     /// As in PluginSetMode.
     #[prost(int64, tag = "4")]
     pub holds_history_to: i64,
+    #[prost(message, optional, tag = "5")]
+    pub replaces: ::core::option::Option<ReplacedPolicy>,
 }
 impl ::prost::Name for PluginRollback {
     const NAME: &'static str = "PluginRollback";
@@ -4350,6 +4491,23 @@ impl ::prost::Name for PluginRollback {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/kuorum.v1.PluginRollback".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PluginSetState {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub state: ::core::option::Option<StoredPluginState>,
+}
+impl ::prost::Name for PluginSetState {
+    const NAME: &'static str = "PluginSetState";
+    const PACKAGE: &'static str = "kuorum.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "kuorum.v1.PluginSetState".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/kuorum.v1.PluginSetState".into()
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4451,6 +4609,9 @@ pub struct PluginComponents {
     /// From feature level 7 on.
     #[prost(message, optional, tag = "2")]
     pub held_history: ::core::option::Option<HeldHistory>,
+    /// From feature level 10 on. Oldest first.
+    #[prost(message, repeated, tag = "3")]
+    pub replaced_policies: ::prost::alloc::vec::Vec<ReplacedPolicy>,
 }
 impl ::prost::Name for PluginComponents {
     const NAME: &'static str = "PluginComponents";
@@ -6690,6 +6851,9 @@ pub struct PolicyStatus {
     /// Whether the plugin has a revision to roll back to.
     #[prost(bool, tag = "5")]
     pub has_previous: bool,
+    /// Whether it has receivers, and posts nothing to them since a restore.
+    #[prost(bool, tag = "6")]
+    pub are_notices_paused: bool,
 }
 impl ::prost::Name for PolicyStatus {
     const NAME: &'static str = "PolicyStatus";
@@ -6893,6 +7057,12 @@ pub struct MemberReport {
     /// Its applied index when the request came. `applied` is from after the read of `serves_reads`. 0 from older builds.
     #[prost(uint64, tag = "46")]
     pub applied_when_asked: u64,
+    /// As in PolicyFacts.
+    #[prost(message, repeated, tag = "47")]
+    pub replaced_policies: ::prost::alloc::vec::Vec<ReplacedPolicy>,
+    /// The last one through this member, if it was within a day.
+    #[prost(message, optional, tag = "48")]
+    pub compaction_override: ::core::option::Option<CompactionOverride>,
 }
 impl ::prost::Name for MemberReport {
     const NAME: &'static str = "MemberReport";
@@ -7041,6 +7211,9 @@ pub struct BackupReport {
     /// The source of the credentials for the target, such as "EC2 instance role". Empty if it needs none.
     #[prost(string, tag = "25")]
     pub credentials: ::prost::alloc::string::String,
+    /// Why a former target lacks the marker that names the present one. Empty if none does.
+    #[prost(string, tag = "26")]
+    pub unmarked_target: ::prost::alloc::string::String,
 }
 impl ::prost::Name for BackupReport {
     const NAME: &'static str = "BackupReport";

@@ -135,9 +135,7 @@ const EDGES: [Edge; 8] = [
         name: "rand",
         allowed: &[
             "raft/consensus",
-            "policy/jobs/periodic_plugins",
-            "policy/jobs/backup_plan",
-            "policy/jobs/trial",
+            "policy/jobs",
             "backup/backup/member",
             "lifecycle/dir",
             "lifecycle/restore",

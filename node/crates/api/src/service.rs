@@ -72,7 +72,7 @@ use kuorum_lifecycle::running::LocalNode;
 use kuorum_lifecycle::standing::StandingWatch;
 use kuorum_maintenance::background::DiskHandle;
 use kuorum_net::tls::MemberTls;
-use kuorum_policy::jobs::JobContext;
+use kuorum_policy::jobs::{FlagPolicies, JobContext};
 use kuorum_policy::loaded_plugins::LoadedPlugins;
 use kuorum_proto::etcdserverpb::ResponseHeader;
 use kuorum_proto::kuorum::v1::BackupTarget;
@@ -142,6 +142,7 @@ pub struct Node {
 pub struct Settings {
     pub limits: RequestLimits,
     pub membership: MembershipRules,
+    pub flag_policies: FlagPolicies,
     /// The keys whose plugin signatures this member trusts.
     pub trusted_keys: TrustedKeys,
 }
@@ -226,6 +227,7 @@ impl Node {
             alarms: self.alarms.clone(),
             registry: self.plugins.clone(),
             loaded_plugins: self.loaded_plugins.clone(),
+            flags: self.settings.flag_policies,
             compacted: self.own.disk.compacted(),
             started: self.started,
         }

@@ -155,6 +155,7 @@ pub fn start(
         plugins: targets.plugins.clone(),
         registry: registry.clone(),
         member: settings.member_id,
+        members: members.clone(),
         consensus: consensus.clone(),
         store: store.clone(),
         plans: BTreeMap::new(),

@@ -306,9 +306,16 @@ impl From<Request> for plugin_command::Change {
                 expected_policy_epoch,
                 allow_missing_members,
                 holds_history_to,
+                replaces: None,
             }),
             Request::Rollback(PluginRollbackRequest { name, expected_policy_epoch, allow_missing_members }) => {
-                Self::Rollback(PluginRollback { name, expected_policy_epoch, allow_missing_members, holds_history_to })
+                Self::Rollback(PluginRollback {
+                    name,
+                    expected_policy_epoch,
+                    allow_missing_members,
+                    holds_history_to,
+                    replaces: None,
+                })
             }
             Request::Remove(PluginRemoveRequest { name, .. }) => Self::Remove(PluginRemove { name }),
         }

@@ -131,7 +131,7 @@ impl Tried {
     }
 
     pub(crate) fn plans_json(&self) -> impl Iterator<Item = Value> {
-        self.plans.iter().map(|PluginTrialPlan { kind, text, compact_to, delete, notices }| {
+        self.plans.iter().map(|PluginTrialPlan { kind, text, compact_to, delete, notices, .. }| {
             json!({
                 "plugin": self.name,
                 "kind": kind,

@@ -5,10 +5,13 @@
 //! [`backup_plan`] runs on the backup thread.
 
 pub mod backup_plan;
+pub mod client_compactions;
 pub mod compaction_plan;
+pub mod history_hold;
 mod keys_trial;
 pub mod notices;
 pub(crate) mod periodic_plugins;
+mod plugin_state;
 pub mod preparation;
 pub mod quota;
 pub mod trial;
@@ -17,15 +20,25 @@ use std::time::Instant;
 
 use kuorum_base::clock::now_ms;
 use kuorum_base::size::size_text;
+use kuorum_plugin_host::Ctx;
 use kuorum_raft::consensus::RaftHandle;
 use kuorum_state::admission::Admitter;
 use kuorum_state::alarm::Alarms;
 use kuorum_state::cluster::{MemberId, Members};
+use kuorum_state::policy::backup::BuiltinBackupSchedule;
+use kuorum_state::policy::compaction::AutoCompactionMode;
 use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_store::mvcc::CurrentStore;
 use tokio::sync::watch;
 
-use crate::loaded_plugins::LoadedPlugins;
+use crate::loaded_plugins::{LoadedPlugins, call_context};
+
+/// The policies of this member's flags, which plugins replace.
+#[derive(Clone, Copy)]
+pub struct FlagPolicies {
+    pub compaction: AutoCompactionMode,
+    pub backups: BuiltinBackupSchedule,
+}
 
 /// The handles that all scheduled jobs share.
 pub struct JobContext {
@@ -37,6 +50,7 @@ pub struct JobContext {
     pub alarms: Alarms,
     pub registry: PluginRegistry,
     pub loaded_plugins: LoadedPlugins,
+    pub flags: FlagPolicies,
     /// The revision up to which the store is physically compacted.
     pub compacted: watch::Receiver<i64>,
     /// The origin of monotonic time in this process.
@@ -46,6 +60,17 @@ pub struct JobContext {
 impl JobContext {
     fn quota_text(&self) -> String {
         self.admitter.quota_bytes().map_or_else(|| "no quota".to_owned(), |bytes| format!("quota {}", size_text(bytes)))
+    }
+
+    /// The context of a call on this member.
+    fn own_ctx(&self) -> Ctx {
+        call_context(&self.store.get(), &self.consensus.status(), self.member, &self.registry, rand::random())
+    }
+
+    /// The context that a call on the leader would have.
+    fn leaders_ctx(&self) -> Ctx {
+        let leader = self.consensus.status().leader.unwrap_or(self.member);
+        Ctx { member: leader.0, leader: true, ..self.own_ctx() }
     }
 
     pub fn now_ms(&self) -> u64 {

@@ -13,6 +13,7 @@
 
 pub mod admission;
 pub mod history;
+pub mod overrides;
 pub mod own_target;
 pub mod reader;
 pub mod recorded;
@@ -41,6 +42,7 @@ use prost::Message as _;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
+use overrides::Overrides;
 use own_target::OwnTarget;
 use recorder::Recorders;
 use tail::Broadcaster;
@@ -117,6 +119,10 @@ impl ActivePlugin {
 
     pub(crate) fn schedule_key(&self) -> ScheduleKey {
         (self.name.clone(), self.revision, self.is_enforced())
+    }
+
+    pub fn identity(&self) -> &Bytes {
+        &self.stored.identity
     }
 
     /// A digest of the component and the configuration, which make up a schedule.
@@ -244,6 +250,7 @@ struct LoadedState {
     own_target: OnceLock<Arc<OwnTarget>>,
     broadcaster: Broadcaster,
     recorders: Recorders,
+    overrides: Overrides,
     unloaded: UnloadedRevisions,
     /// The newest of any member. A lock, since each assessment of the cluster writes and every checked request reads.
     last_verified_backup: RwLock<Option<LastBackup>>,
@@ -287,6 +294,10 @@ impl LoadedPlugins {
 
     pub fn unloaded(&self) -> &UnloadedRevisions {
         &self.0.unloaded
+    }
+
+    pub fn overrides(&self) -> &Overrides {
+        &self.0.overrides
     }
 
     pub fn recorders(&self) -> &Recorders {

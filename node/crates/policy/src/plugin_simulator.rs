@@ -135,7 +135,7 @@ impl<'a> Simulation<'a> {
         }
         let due = self.auto_compaction.due(cluster.now_ms, cluster.store.revision());
         if let Some(to) = due.filter(|to| *to > cluster.store.compacted) {
-            if self.compaction.as_ref().is_none_or(|job| job.falls_back(cluster)) {
+            if self.compaction.as_ref().is_none_or(|job| job.lets_flags_compact(cluster)) {
                 cluster.compact(EventKind::AutoCompaction, to, "");
             } else {
                 self.auto_compaction.postpone();

@@ -213,6 +213,7 @@ fn plugin_change(peer: &TargetMember<'_>, epoch: u64, random: &mut Random) -> pl
             expected_policy_epoch,
             allow_missing_members,
             holds_history_to: 0,
+            replaces: None,
         });
     }
     let enforce = PluginMode::Enforce;
@@ -222,6 +223,7 @@ fn plugin_change(peer: &TargetMember<'_>, epoch: u64, random: &mut Random) -> pl
     let revision = if random.permille(700) { 0 } else { random.pick(&kept).number };
     plugin_command::Change::SetMode(PluginSetMode {
         holds_history_to: 0,
+        replaces: None,
         name,
         mode,
         revision,
@@ -264,6 +266,8 @@ fn show(change: &plugin_command::Change) -> String {
         Change::Rollback(rollback) => format!("rollback after {:?}", rollback.expected_policy_epoch),
         Change::Remove(_) => "remove".to_owned(),
         Change::RevocableLoad(_) | Change::Withdraw(_) => unreachable!("the simulated operator withdraws no load"),
-        Change::ReleaseHistory(_) => unreachable!("the simulated plugins are guards, which keep no history"),
+        Change::ReleaseHistory(_) | Change::SetState(_) => {
+            unreachable!("the simulated plugins are guards, which keep no history and no state")
+        }
     }
 }

@@ -125,7 +125,9 @@ impl PolicyModel {
             }
             Change::Remove(_) => return Err(Refused),
             Change::RevocableLoad(_) | Change::Withdraw(_) => unreachable!("the simulated operator withdraws no load"),
-            Change::ReleaseHistory(_) => unreachable!("the simulated plugins are guards, which keep no history"),
+            Change::ReleaseHistory(_) | Change::SetState(_) => {
+                unreachable!("the simulated plugins are guards, which keep no history and no state")
+            }
         }
         self.epoch += u64::from(self.enforced() != enforced);
         if self.enforced().is_none() {

@@ -15,8 +15,8 @@ use kuorum_proto::etcdserverpb::{
     LeaseRevokeRequest, PutRequest, RangeRequest, ReadSetEntry, TxnRequest, request_op,
 };
 use kuorum_proto::kuorum::v1::{
-    BackupCatalogCommand, LevelCommand, NoticeOutbox, PluginChange, PluginCommand, QuotaCommand, TimelineMark,
-    plugin_command, quota_command,
+    BackupCatalogCommand, LevelCommand, NoticeOutbox, PluginChange, PluginCommand, PluginSetState, QuotaCommand,
+    TimelineMark, plugin_command, quota_command,
 };
 use kuorum_proto::membershippb::ClusterMemberAttrSetRequest;
 use kuorum_store::mvcc::query::RangeQuery;
@@ -271,6 +271,12 @@ impl Admitter {
         // Changes of plugins have their own bounds. --max-request-bytes is for clients' keys and values.
         let command = PluginCommand { change: Some(change), note };
         Ok(Admitted(Command::Plugin(Box::new(command)), AdmissionStamp::default()))
+    }
+
+    /// Admits a plugin's state. It is small, and a quota plugin needs it most when the store is full.
+    pub fn plugin_state(set_state: PluginSetState) -> Admitted {
+        let command = PluginCommand { change: Some(plugin_command::Change::SetState(set_state)), note: None };
+        Admitted(Command::Plugin(Box::new(command)), AdmissionStamp::default())
     }
 
     /// Admits a timeline mark. The leader makes it itself, so there is nothing to check.

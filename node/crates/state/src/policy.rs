@@ -8,6 +8,7 @@ pub mod clock_jump;
 pub mod compaction;
 pub mod epoch;
 pub mod held_back;
+pub mod history_hold;
 pub mod outbox;
 pub mod plan;
 pub mod plugins;

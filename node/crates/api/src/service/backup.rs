@@ -195,6 +195,7 @@ pub(super) async fn report(node: &Node, request: &ClusterStatusRequest) -> Resul
             tail_trouble: tail.trouble.unwrap_or_default(),
             corrupt: status.corrupt,
             delete_refusal: status.delete_refusal.unwrap_or_default(),
+            unmarked_target: status.unmarked_target.unwrap_or_default(),
             download_failure: status.check_failure.unwrap_or_default(),
             is_unreadable: status.is_unreadable,
             read_ms: status.read_ms,

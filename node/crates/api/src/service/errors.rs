@@ -248,6 +248,7 @@ fn plugin_code(refused: &PluginChangeError) -> Code {
         | PluginChangeError::NoComponent
         | PluginChangeError::NotReady { .. }
         | PluginChangeError::Unusable(_)
+        | PluginChangeError::StaleState
         | PluginChangeError::InUse(_) => Code::FailedPrecondition,
     }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use kuorum_base::budget::BudgetUse;
 use kuorum_base::metrics;
+use kuorum_policy::loaded_plugins::overrides::ClientCompaction;
 use kuorum_proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest,
 };
@@ -205,7 +206,8 @@ pub(crate) async fn compact(
     caller: Arc<Caller>,
     request: CompactionRequest,
 ) -> Result<CompactionResponse> {
-    let physical = request.physical.then_some(Revision(request.revision));
+    let (from, to) = (node.store.get().compacted(), Revision(request.revision));
+    let physical = request.physical.then_some(to);
     let command = node.admitter.compact(request)?;
     authorization::confirm_change(&node, &caller).await?;
     let compacted = node.consensus.propose(command).await;
@@ -217,6 +219,7 @@ pub(crate) async fn compact(
         Reply::Compact(response) => response,
         other => return Err(unexpected("a compaction", &other)),
     };
+    node.loaded_plugins.overrides().check_later(ClientCompaction { from, to, client: caller.peer.ip().to_string() });
     if let Some(revision) = physical {
         node.own.disk.wait_for_compaction(revision).await?;
     }

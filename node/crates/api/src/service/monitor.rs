@@ -23,6 +23,7 @@ use kuorum_diagnosis::Observation;
 pub(super) use kuorum_lifecycle::advice::label;
 use kuorum_lifecycle::member_state::Phase;
 use kuorum_plugin_host::LastBackup;
+use kuorum_policy::jobs::history_hold;
 use kuorum_policy::loaded_plugins::refusals::caller_name;
 use kuorum_proto::etcdserverpb::{AlarmMember, AlarmType};
 use kuorum_proto::kuorum::v1::{
@@ -172,7 +173,16 @@ fn policies(node: &Node) -> Vec<PolicyStatus> {
         let standing = standings.iter().find(|standing| standing.name == name && standing.revision == revision.number);
         let kinds = standing.map(|standing| standing.kinds.clone()).unwrap_or_default();
         let has_previous = plugins.iter().any(|plugin| plugin.name == name && plugin.previous.is_some());
-        PolicyStatus { name: name.to_owned(), revision: revision.number, mode: revision.mode, kinds, has_previous }
+        let has_receivers = revision.outside.as_ref().is_some_and(|outside| !outside.http.is_empty());
+        let are_notices_paused = has_receivers && node.plugins.are_notices_paused(name);
+        PolicyStatus {
+            name: name.to_owned(),
+            revision: revision.number,
+            mode: revision.mode,
+            kinds,
+            has_previous,
+            are_notices_paused,
+        }
     };
     plugins.iter().flat_map(revisions_of).map(policy).collect()
 }
@@ -386,6 +396,8 @@ async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<Me
         compacted_revision: store.compacted().0.max(0),
         auto_compaction: node.monitor.auto_compaction.clone(),
         history_held_for: super::plugin::history_held_for(node),
+        replaced_policies: history_hold::holders(&node.job_context()),
+        compaction_override: node.loaded_plugins.overrides().recent(unix_ms()),
         watch_lag_ms: millis(node.watch.lag()),
         slowest_watcher: node.watch.lagging().into_iter().next(),
         is_stopping: node.own.lifecycle.condition.is_stopping(),

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use kuorum_base::clock::unix_ms;
 use kuorum_base::info;
 use kuorum_plugin_host::{Manifest, NoticeFormat, PluginScope, PolicyKind, RequestedLimits};
+use kuorum_policy::jobs::history_hold;
 use kuorum_policy::loaded_plugins::Enforcement;
 use kuorum_policy::loaded_plugins::recorder::Recording;
 use kuorum_policy::loaded_plugins::tail::TailListener;
@@ -61,6 +62,8 @@ pub(crate) async fn list(
         backups: node.backups.handle.count() as u64,
         auto_compaction: node.monitor.auto_compaction.clone(),
         history_held_for: history_held_for(&node),
+        replaced_policies: history_hold::holders(&node.job_context()),
+        has_backup_tail: Some(node.backups.handle.tail.is_enabled()),
     });
     Ok(PluginListResponse { policy_epoch: node.plugins.epoch().get(), plugins, standings, decision, facts })
 }
@@ -121,6 +124,7 @@ pub(crate) async fn set_mode(
         expected_policy_epoch,
         allow_missing_members,
         holds_history_to: 0,
+        replaces: None,
     };
     let (_, policy_epoch) = propose_logged(&node, Change::SetMode(set_mode), &caller).await?;
     Ok(PluginChangeResponse { policy_epoch, plugin: node.plugins.get(&name) })
@@ -133,8 +137,13 @@ pub(crate) async fn rollback(
 ) -> Result<PluginChangeResponse> {
     let PluginRollbackRequest { name, expected_policy_epoch, allow_missing_members } = request;
     check_level(&node, node.plugins.get(&name).and_then(|plugin| plugin.previous)).await?;
-    let rollback =
-        PluginRollback { name: name.clone(), expected_policy_epoch, allow_missing_members, holds_history_to: 0 };
+    let rollback = PluginRollback {
+        name: name.clone(),
+        expected_policy_epoch,
+        allow_missing_members,
+        holds_history_to: 0,
+        replaces: None,
+    };
     let (_, policy_epoch) = propose_logged(&node, Change::Rollback(rollback), &caller).await?;
     Ok(PluginChangeResponse { policy_epoch, plugin: node.plugins.get(&name) })
 }
@@ -165,10 +174,11 @@ pub(crate) async fn release_history(
     Ok(PluginRemoveResponse { policy_epoch })
 }
 
-/// Makes any change of an enforced compaction plugin hold the history, since it may end that enforcement.
+/// Makes a change hold the history of the compaction policy that it replaces or may end.
 fn hold_history(node: &Node, name: &str, change: &mut Change) {
-    let (Change::SetMode(PluginSetMode { holds_history_to, .. })
-    | Change::Rollback(PluginRollback { holds_history_to, .. })) = change
+    let requested = change.clone();
+    let (Change::SetMode(PluginSetMode { holds_history_to, replaces, .. })
+    | Change::Rollback(PluginRollback { holds_history_to, replaces, .. })) = change
     else {
         return;
     };
@@ -176,6 +186,9 @@ fn hold_history(node: &Node, name: &str, change: &mut Change) {
     let compacts = table.in_mode(PolicyKind::Compaction, Enforcement::Enforced).any(|plugin| plugin.name == name);
     if compacts && node.members.level().require(Feature::HeldHistory).is_ok() {
         *holds_history_to = node.store.get().revision().0;
+    }
+    if node.members.level().require(Feature::ReplacedPolicies).is_ok() {
+        *replaces = history_hold::replaced_by(&node.job_context(), name, &requested);
     }
 }
 
@@ -266,6 +279,7 @@ fn describe_change(change: &Change) -> (&'static str, String, u64) {
         Change::Rollback(rollback) => ("rollback", rollback.name.clone(), 0),
         Change::Remove(remove) => ("remove", remove.name.clone(), 0),
         Change::ReleaseHistory(release) => ("accepted loss", release.name.clone(), 0),
+        Change::SetState(set) => ("state", set.name.clone(), 0),
         Change::Chunk(_) => ("a piece of a component", String::new(), 0),
         Change::Acknowledge(acknowledge) => ("acknowledgement", acknowledge.name.clone(), acknowledge.revision),
     }
@@ -361,6 +375,9 @@ async fn check_file(node: &Arc<Node>, load: &PluginLoad, caller: &Caller, compon
 }
 
 async fn require_features(node: &Node, scope: &PluginScope) -> Result<()> {
+    if scope.uses_state() {
+        upgrade::require(node, Feature::PluginState).await?;
+    }
     if scope.uses_lease_helpers() {
         upgrade::require(node, Feature::LeaseTtls).await?;
     }

@@ -13,6 +13,7 @@ use kuorum_base::{error, fatal, info, metrics, warn};
 use kuorum_plugin_host::PolicyKind;
 use kuorum_policy::loaded_plugins::LoadedPlugins;
 use kuorum_proto::etcdserverpb::{CompactionRequest, LeaseRevokeRequest};
+use kuorum_proto::kuorum::v1::CompactionOverride;
 use kuorum_raft::consensus::RaftHandle;
 use kuorum_state::admission::Admitter;
 use kuorum_state::admission::space::DiskUsage;
@@ -61,8 +62,8 @@ pub struct TimerParts {
     pub tokens: Option<SimpleTokens>,
     pub sizes: DiskUsage,
     pub schedule: CompactionSchedule,
-    /// Shows whether a compaction plugin is enforced. If so, `schedule` applies only as the fallback that `fallback`
-    /// signals.
+    /// Shows whether a compaction plugin is enforced. If so, `schedule` applies only near the quota, or when
+    /// `fallback` signals it.
     pub loaded_plugins: LoadedPlugins,
     pub fallback: ScheduleFallback,
     pub registry: PluginRegistry,
@@ -241,8 +242,9 @@ impl ClockThread {
             self.parts.schedule.postpone();
             return;
         }
-        if keeper == HistoryKeeper::FormerPlugin {
+        if matches!(keeper, HistoryKeeper::Plugin | HistoryKeeper::FormerPlugin) {
             warn!("the quota is near, so the history that a plugin has kept is compacted", "db-bytes" = db_bytes);
+            self.record_override(revision);
         }
         info!("starting auto compaction", revision = revision.0);
         let compact = self.parts.admitter.compact(CompactionRequest { revision: revision.0, physical: false });
@@ -250,6 +252,16 @@ impl ClockThread {
         if let Err(refusal) = compact.and_then(|command| self.parts.consensus.propose_in_term(command, status.term)) {
             self.parts.schedule.postpone();
             warn!("auto compaction is postponed", revision = revision.0, error = refusal.to_string());
+        }
+    }
+
+    /// Tells `status` that the flags compact history which a plugin has kept.
+    fn record_override(&self, to: Revision) {
+        let TimerParts { loaded_plugins, registry, store, .. } = &self.parts;
+        let decider = loaded_plugins.table().decider(PolicyKind::Compaction).map(|decider| decider.name.clone());
+        if let Some(plugin) = decider.or_else(|| registry.history_held_for(store.get().compacted())) {
+            let compaction = CompactionOverride { plugin, revision: to.0, at_ms: unix_ms(), client: String::new() };
+            loaded_plugins.overrides().record(compaction);
         }
     }
 

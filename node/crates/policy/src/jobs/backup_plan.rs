@@ -5,23 +5,29 @@
 //! the native schedule takes over but deletes nothing, since the plugin may want to keep those backups.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::discriminant;
 use std::sync::Arc;
 use std::time::Duration;
 
 use kuorum_base::{backoff, info, warn};
-use kuorum_plugin_host::{CallCost, Ctx, PolicyKind, backups, notices_text, with_cpu_ms};
+use kuorum_plugin_host::{
+    CallCost, ClusterMember, Ctx, PluginFailure, PluginState, PolicyKind, PreparedPlugin, backups, notices_text,
+    with_cpu_ms,
+};
+use kuorum_proto::kuorum::v1::StoredPluginState;
 use kuorum_raft::consensus;
-use kuorum_state::cluster::MemberId;
+use kuorum_state::cluster::{MemberId, Members};
 use kuorum_state::policy::backup::{
     BackupAction, BackupAge, BackupAges, BackupPlan, BuiltinBackupSchedule, ExistingBackup, RetentionClock,
     newest_full, tip,
 };
 use kuorum_state::policy::held_back::HeldBack;
 use kuorum_state::policy::plan;
-use kuorum_state::policy::plugins::PluginRegistry;
+use kuorum_state::policy::plugins::{PluginChangeError, PluginRegistry};
 use kuorum_store::mvcc::CurrentStore;
 use kuorum_store::mvcc::revision::Revision;
 
+use super::plugin_state::{self, CommitError, WithState};
 use crate::loaded_plugins::tail::PlanLine;
 use crate::loaded_plugins::{self, ActivePlugin, Enforcement, LoadedPlugins, Readiness, ScheduleKey, tail};
 
@@ -36,6 +42,8 @@ pub const SPOOL_BYTES_MAX: u64 = 1 << 30;
 pub const URGENT_BYTES: u64 = SPOOL_BYTES_MAX / 4;
 /// The end of the trouble that `backup list` reports while the schedule fails.
 pub const NO_PLAN: &str = "returned no backup plan, so old backups are not deleted";
+/// The calls for one plan, while other members change the state. Each conflict is another member's success.
+const ATTEMPTS_MAX: u32 = 16;
 /// The ids of deleted backups in one line of `plugin tail`.
 const SHOWN_IDS_MAX: usize = 64;
 
@@ -44,6 +52,7 @@ pub struct BackupPlanner {
     pub plugins: LoadedPlugins,
     pub registry: PluginRegistry,
     pub member: MemberId,
+    pub members: Members,
     pub consensus: consensus::RaftHandle,
     pub store: CurrentStore,
     pub plans: BTreeMap<ScheduleKey, CachedPlan>,
@@ -51,6 +60,13 @@ pub struct BackupPlanner {
 
 /// A plugin's plan and its cost, or why there is none.
 type Answer = Result<(BackupPlan, CallCost), String>;
+
+#[derive(serde::Serialize)]
+struct RecordedInput<'a> {
+    #[serde(flatten)]
+    input: &'a backups::Input<'a>,
+    members: &'a [ClusterMember],
+}
 
 /// A plugin's last answer.
 #[derive(Default)]
@@ -62,6 +78,10 @@ pub struct CachedPlan {
     /// The wall-clock time since which every answer has asked for a full backup.
     full_since_ms: Option<u64>,
     owed: Option<OwedBackup>,
+    /// The wall-clock time since which a full backup that came with the state is due.
+    pending_since_ms: Option<u64>,
+    /// The state of a plugin in shadow mode, once it differs from the stored one.
+    shadow_state: Option<PluginState>,
 }
 
 /// A full backup that the plugin has asked for, and that no member has taken yet. It stays due whatever the plugin says
@@ -95,6 +115,17 @@ impl CachedPlan {
         }
         self.plan = plan;
         self.until_ms = state.now_ms + pause_ms.max(cpu_ms + plan::throttle_ms(cpu_ms));
+    }
+
+    /// The last plan, with a pending backup in place of a lesser one.
+    pub(crate) fn with_pending(&mut self, pending: BackupAction, clock_ms: u64) -> Option<BackupPlan> {
+        let is_full = pending == BackupAction::Full;
+        self.pending_since_ms = is_full.then(|| self.pending_since_ms.unwrap_or(clock_ms));
+        let mut plan = self.plan.clone()?;
+        if is_full || plan.action == BackupAction::Nothing {
+            plan.action = pending;
+        }
+        Some(plan)
     }
 
     /// Makes the plugin due if its plan calls for a backup. Call it when the set of backups has changed.
@@ -168,6 +199,22 @@ impl PlanInput<'_> {
         }
     }
 
+    /// The backup that came with a state, unless it has been taken.
+    pub(crate) fn pending_action(self, stored: &StoredPluginState) -> BackupAction {
+        let is_missing = |newest: Option<&ExistingBackup>, index| newest.is_none_or(|newest| newest.index <= index);
+        if stored.full_after_index > 0 && is_missing(newest_full(self.backups), stored.full_after_index) {
+            return BackupAction::Full;
+        }
+        if stored.backup_after_index > 0 && is_missing(tip(self.backups), stored.backup_after_index) {
+            return self.increment();
+        }
+        BackupAction::Nothing
+    }
+
+    fn increment(self) -> BackupAction {
+        BackupAction::Increment(tip(self.backups).map(|tip| tip.id.clone()).unwrap_or_default())
+    }
+
     pub fn native_plan(self, schedule: &BuiltinBackupSchedule) -> BackupPlan {
         let ages = if self.is_urgent { BackupAges { tip_ms: u64::MAX, ..self.ages } } else { self.ages };
         schedule.plan(ages, self.retention, self.has_changes, self.backups)
@@ -184,9 +231,7 @@ impl PlanInput<'_> {
     pub(crate) fn plan_of(self, plan: backups::Plan) -> BackupPlan {
         let action = match plan.action {
             backups::Action::Full => BackupAction::Full,
-            backups::Action::Incremental(_) => {
-                BackupAction::Increment(tip(self.backups).map(|tip| tip.id.clone()).unwrap_or_default())
-            }
+            backups::Action::Incremental(_) => self.increment(),
             backups::Action::None => BackupAction::Nothing,
         };
         BackupPlan { action, delete: plan.delete, next_call_in_ms: plan.next_call_in_ms, reason: plan.reason }
@@ -226,13 +271,18 @@ impl BackupPlanner {
             self.call_if_due(active, state);
         }
         let Some(decider) = decider else { return state.native_plan(&self.schedule) };
-        let planned = self.plans.get(&decider.schedule_key()).and_then(|cached| cached.plan.as_ref());
-        state.enforced_plan(planned, &self.schedule)
+        let Some(cached) = self.plans.get_mut(&decider.schedule_key()) else {
+            return state.enforced_plan(None, &self.schedule);
+        };
+        let stored = self.registry.stored_state(&decider.name, PolicyKind::BackupSchedule.as_str());
+        let planned = cached.with_pending(state.pending_action(&stored), state.clock_ms);
+        state.enforced_plan(planned.as_ref(), &self.schedule)
     }
 
     /// The wall-clock time since which the enforced plugin asks for a full backup.
     pub fn full_due_since_ms(&self) -> Option<u64> {
-        self.plans.get(&self.plugins.table().decider(PolicyKind::BackupSchedule)?.schedule_key())?.full_since_ms
+        let cached = self.plans.get(&self.plugins.table().decider(PolicyKind::BackupSchedule)?.schedule_key())?;
+        cached.pending_since_ms.or(cached.full_since_ms)
     }
 
     /// The name of the enforced plugin, if its last call failed.
@@ -273,9 +323,9 @@ impl BackupPlanner {
         if is_cached || matches!(active.readiness(), Readiness::Preparing) {
             return;
         }
+        let is_first = !self.plans.contains_key(&key);
         let (outcome, cpu_ms) = with_cpu_ms(|| self.call(active, state));
         let told = outcome.clone().map(|(plan, spent)| (plan_text(active, &plan, state, cpu_ms), spent));
-        let is_first = !self.plans.contains_key(&key);
         let plugin = active.name.as_str();
         let cached = self.plans.entry(key).or_default();
         let before = cached.plan.take();
@@ -298,21 +348,75 @@ impl BackupPlanner {
         }
     }
 
-    fn call(&self, active: &ActivePlugin, state: PlanInput<'_>) -> Answer {
+    fn call(&mut self, active: &ActivePlugin, state: PlanInput<'_>) -> Answer {
         let prepared = match active.readiness() {
             Readiness::Ready(prepared) => prepared,
             Readiness::Failed(reason) | Readiness::Retrying(reason) => return Err(reason.to_owned()),
             Readiness::Preparing => unreachable!("the caller skips a plugin that is being prepared"),
         };
-        let store = self.store.get();
-        let status = self.consensus.status();
-        let ctx = loaded_plugins::call_context(&store, &status, self.member, &self.registry, rand::random());
-        state.with_input(Ctx { now_ms: state.clock_ms, ..ctx }, store.sizes().allocated_bytes, |input| {
-            let outcome = prepared.backup_schedule(input, &[], &mut kuorum_plugin_host::PluginState::default());
-            let answer = outcome.as_ref().map(|(plan, _)| plan);
-            self.plugins.recorders().record_call(PolicyKind::BackupSchedule, active, input, answer);
-            outcome.map(|(plan, spent)| (state.plan_of(plan), spent)).map_err(|failure| failure.to_string())
-        })
+        for _ in 0..ATTEMPTS_MAX {
+            let store = self.store.get();
+            let status = self.consensus.status();
+            let ctx = loaded_plugins::call_context(&store, &status, self.member, &self.registry, rand::random());
+            let ctx = Ctx { now_ms: state.clock_ms, ..ctx };
+            match state.with_input(ctx, store.sizes().allocated_bytes, |input| self.call_once(active, prepared, input))
+            {
+                Ok((plan, spent)) => return Ok((state.plan_of(plan), spent)),
+                Err(CommitError::Failed(failure)) => return Err(failure.to_string()),
+                Err(CommitError::Conflict)
+                    if self.registry.enforced_revision(&active.name) == Some(active.revision) => {}
+                Err(CommitError::Conflict) => break,
+            }
+        }
+        Err(PluginChangeError::StaleState.to_string())
+    }
+
+    /// Calls a plugin, and stores its state.
+    fn call_once(
+        &mut self,
+        active: &ActivePlugin,
+        prepared: &PreparedPlugin,
+        input: &backups::Input<'_>,
+    ) -> Result<(backups::Plan, CallCost), CommitError> {
+        let kind = PolicyKind::BackupSchedule;
+        // The state is read first, so the members are at least as new as those that it was computed from.
+        let stored = self.registry.stored_state(&active.name, kind.as_str());
+        let members = plugin_state::membership(&self.members, &self.registry, &active.name);
+        let cached = self.plans.entry(active.schedule_key()).or_default();
+        let mut state = cached.shadow_state.clone().unwrap_or_else(|| PluginState(stored.json.clone()));
+
+        let recorded = WithState::new(RecordedInput { input, members: &members }, &state);
+        let outcome = prepared.backup_schedule(input, &members, &mut state);
+        self.plugins.recorders().record_call(kind, active, &recorded, outcome.as_ref().map(|(plan, _)| plan));
+        let (plan, spent) = outcome.map_err(CommitError::Failed)?;
+
+        let is_changed = state.0 != stored.json;
+        if !active.is_enforced() {
+            cached.shadow_state = is_changed.then_some(state);
+        } else if is_changed {
+            // A plugin that asks until it sees the backup needs no record. Each member's call would add another backup.
+            let asks_again = || -> Result<bool, PluginFailure> {
+                let mut instance = prepared.trial_instance()?;
+                instance.set_state(state.clone());
+                instance.set_members(members);
+                Ok(discriminant(&instance.backup_schedule(input)?.0.action) == discriminant(&plan.action))
+            };
+            let mut record = plugin_state::next_record(stored, active.revision, state.clone());
+            if !matches!(plan.action, backups::Action::None) && asks_again() != Ok(true) {
+                add_pending(&mut record, &plan.action, input.ctx.raft_index);
+            }
+            plugin_state::commit(&self.consensus, &self.members, (active, kind), record)?;
+        }
+        Ok((plan, spent))
+    }
+}
+
+/// Adds to a state the backup that a call at this Raft index has asked for.
+pub(crate) fn add_pending(record: &mut StoredPluginState, action: &backups::Action, index: u64) {
+    match action {
+        backups::Action::Full => record.full_after_index = index,
+        backups::Action::Incremental(_) => record.backup_after_index = index,
+        backups::Action::None => {}
     }
 }
 

@@ -11,11 +11,13 @@ use kuorum_base::clock::{date, unix_ms};
 use kuorum_base::size::size_text;
 use kuorum_base::{info, metrics, warn};
 use kuorum_plugin_host::{
-    CompactionResult, Ctx, Input, LastBackup, LastRun, Mark, MemberSpace, Plan, PluginFailure, PolicyKind,
+    CompactionResult, Ctx, Input, LastBackup, LastRun, Mark, MemberSpace, Plan, PluginFailure, PluginState, PolicyKind,
     PreparedPlugin, notices_text,
 };
 use kuorum_proto::etcdserverpb::CompactionRequest;
-use kuorum_proto::kuorum::v1::{PluginStanding, SpaceResponse, TimelineMark};
+use kuorum_proto::kuorum::v1::{
+    PluginReleaseHistoryRequest, PluginStanding, SpaceResponse, StoredPluginState, TimelineMark, plugin_command,
+};
 use kuorum_state::cluster::MemberId;
 use kuorum_state::policy::clock_jump::ClockJump;
 use kuorum_state::policy::held_back::{HeldBack, PlanPart};
@@ -25,9 +27,10 @@ use kuorum_store::mvcc::Store;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Term;
 
-use super::JobContext;
 use super::periodic_plugins::{self, LogDeduplicator, PeriodicCall, PeriodicPolicy};
-use crate::loaded_plugins::{ActivePlugin, tail};
+use super::plugin_state::{self, WithState};
+use super::{JobContext, history_hold};
+use crate::loaded_plugins::{ActivePlugin, ScheduleKey, tail};
 
 /// A member is defragmented only if at least 1/N of its store is free.
 const FREE_DIVISOR: u64 = 20;
@@ -47,15 +50,25 @@ pub trait MemberRpcs: 'static {
 /// Runs the job until the future is dropped.
 pub async fn run(context: Arc<JobContext>, rpcs: Arc<impl MemberRpcs>, fallback: ScheduleFallback) {
     let (logged, clock) = (LogDeduplicator::default(), ClockJump::new(context.now_ms(), unix_ms()));
-    let job = CompactionJob { context: Arc::clone(&context), rpcs, last: None, defragments_from_ms: 0, clock, logged };
+    let job = CompactionJob {
+        context: Arc::clone(&context),
+        rpcs,
+        last: None,
+        holders: 0,
+        defragments_from_ms: 0,
+        clock,
+        logged,
+    };
     periodic_plugins::run(context, fallback, job).await;
 }
 
 struct CompactionJob<R> {
     context: Arc<JobContext>,
     rpcs: Arc<R>,
-    /// The last compaction of this term.
+    /// The last compaction of the enforced revision in this term.
     last: Option<LastCompaction>,
+    /// The number of replaced policies that held history at the last poll.
+    holders: usize,
     /// No member is defragmented before this time. The delay grows with the duration of the last round.
     defragments_from_ms: u64,
     clock: ClockJump,
@@ -63,7 +76,14 @@ struct CompactionJob<R> {
     logged: LogDeduplicator,
 }
 
+struct HeldPlan {
+    planned: CompactionResult,
+    /// See [`history_hold::bound`].
+    held_from: Option<Revision>,
+}
+
 struct LastCompaction {
+    plugin: ScheduleKey,
     run: LastRun,
     started_ms: u64,
     freed_before: u64,
@@ -73,7 +93,7 @@ struct LastCompaction {
 /// The input that all compaction plugins of one poll share.
 pub(super) struct PlanningStats {
     leader: MemberId,
-    marks: Vec<TimelineMark>,
+    pub(super) marks: Vec<TimelineMark>,
     timeline: Vec<Mark>,
     members: Vec<MemberSpace>,
     slowest_watcher: Option<i64>,
@@ -136,6 +156,13 @@ impl PlanningStats {
         }
     }
 
+    /// The revision that a plugin would compact to now. `None` if it compacts nothing or fails. The call has no effect.
+    pub(super) fn would_compact_to(&self, context: &JobContext, plugin: &PreparedPlugin, ctx: Ctx) -> Option<Revision> {
+        let mut instance = plugin_state::trial_instance(context, plugin, PolicyKind::Compaction).ok()?;
+        let input = Input { last: None, ..self.input(context, ctx) };
+        instance.compaction(&input, self.verified).ok()?.plan.compact_to.map(Revision)
+    }
+
     pub(super) fn rails(&self, store: &Store, ctx: &Ctx) -> GuardRails<'_> {
         let bounds = CompactionBounds::new(store.compacted(), store.revision(), &self.marks, ctx.now_ms);
         GuardRails { bounds, members: &self.members, leader: self.leader, defrag_wait_ms: 0 }
@@ -151,13 +178,26 @@ fn space_of(member: MemberId, leader: MemberId, space: Option<&SpaceResponse>) -
 impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
     const KIND: PolicyKind = PolicyKind::Compaction;
     type Stats = PlanningStats;
-    type Answer = CompactionResult;
+    type Answer = HeldPlan;
 
     fn begin(&mut self, is_new_term: bool) {
         if is_new_term {
             (self.last, self.logged) = (None, LogDeduplicator::default());
         }
+        let table = self.context.loaded_plugins.table();
+        let decider = table.decider(Self::KIND);
+        self.last.take_if(|last| decider.is_none_or(|decider| decider.schedule_key() != last.plugin));
         self.update_last_run();
+        if let Some(decider) = decider {
+            self.end_hold_near_quota();
+            self.compact_pending(decider);
+        }
+    }
+
+    /// A plan that was held back need not wait for its next call.
+    fn is_due_early(&mut self) -> bool {
+        let holders = history_hold::holders(&self.context).len();
+        holders < std::mem::replace(&mut self.holders, holders)
     }
 
     async fn collect_stats(&self) -> PlanningStats {
@@ -167,22 +207,45 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
         }
     }
 
-    fn call(context: &JobContext, call: &PeriodicCall<PlanningStats>) -> Result<CompactionResult, PluginFailure> {
+    fn call(
+        context: &JobContext,
+        call: &PeriodicCall<PlanningStats>,
+        state: &mut PluginState,
+    ) -> Result<HeldPlan, PluginFailure> {
         let PeriodicCall { active, prepared, ctx, stats } = call;
-        let input = stats.input(context, *ctx);
-        let outcome = prepared.compaction(&input, stats.verified, &mut kuorum_plugin_host::PluginState::default());
+        let mut input = stats.input(context, *ctx);
+        if !active.is_enforced() {
+            input.last = None;
+        }
+        let recorded = WithState::new(RecordedInput { input: &input, last_verified_backup: stats.verified }, state);
+        let outcome = prepared.compaction(&input, stats.verified, state);
         let answer = outcome.as_ref().map(|planned| &planned.plan);
-        let recorded = RecordedInput { input: &input, last_verified_backup: stats.verified };
         context.loaded_plugins.recorders().record_call(PolicyKind::Compaction, active, &recorded, answer);
-        outcome
+        let planned = outcome?;
+
+        let mut held_from = None;
+        if active.is_enforced() && planned.plan.compact_to.is_some() {
+            held_from = history_hold::bound(context, |replaced| stats.would_compact_to(context, replaced, *ctx));
+        }
+        Ok(HeldPlan { planned, held_from })
     }
 
-    async fn execute(&mut self, call: &PeriodicCall<PlanningStats>, planned: CompactionResult, cpu_ms: u64) -> u64 {
-        let (PeriodicCall { active, prepared, ctx, stats }, CompactionResult { plan, spent }) = (call, &planned);
+    fn add_pending(&mut self, call: &PeriodicCall<PlanningStats>, answer: &HeldPlan, record: &mut StoredPluginState) {
+        let mut bounds = call.stats.rails(&self.context.store.get(), &call.ctx).bounds;
+        bounds.is_clock_distrusted = self.distrusts(call.ctx.now_ms);
+        if let Some(to) = bounds.pending(answer.planned.plan.compact_to.map(Revision)) {
+            record.compact_to = to.0;
+        }
+    }
+
+    async fn execute(&mut self, call: &PeriodicCall<PlanningStats>, answer: HeldPlan, cpu_ms: u64) -> u64 {
+        let PeriodicCall { active, prepared, ctx, stats } = call;
+        let CompactionResult { plan, spent } = &answer.planned;
         let store = self.context.store.get();
         let defrag_wait_ms = self.defragments_from_ms.saturating_sub(self.context.now_ms());
         let mut rails = GuardRails { defrag_wait_ms, ..stats.rails(&store, ctx) };
         rails.bounds.is_clock_distrusted = self.distrusts(ctx.now_ms);
+        rails.bounds.held_from = answer.held_from;
         let CompactionStep { clamped, round, pause_ms, held_back } = rails.step(plan, cpu_ms);
         let plans = metrics::get().plans(&active.name);
         let is_enforced = active.is_enforced();
@@ -233,6 +296,50 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
 }
 
 impl<R: MemberRpcs> CompactionJob<R> {
+    fn end_hold_near_quota(&self) {
+        let JobContext { admitter, consensus, .. } = &*self.context;
+        let (db_bytes, quota_bytes) = admitter.space();
+        if !plan::is_near_quota(db_bytes, quota_bytes) {
+            return;
+        }
+        let Some(holder) = history_hold::holders(&self.context).pop() else { return };
+        warn!(
+            "the quota is near, so the history of the replaced compaction policy is no longer held",
+            "db-bytes" = db_bytes
+        );
+        let release = plugin_command::Change::ReleaseHistory(PluginReleaseHistoryRequest { name: holder.successor });
+        // If the proposal is refused or lost, the next poll repeats it.
+        admitter
+            .plugin(release, None)
+            .and_then(|command| consensus.propose_in_term(command, consensus.status().term))
+            .ok();
+    }
+
+    /// Completes the compaction that came with the plugin's state, once the guard rails allow all of it.
+    fn compact_pending(&mut self, decider: &ActivePlugin) {
+        let stored = self.context.registry.stored_state(&decider.name, Self::KIND.as_str());
+        let (store, to) = (self.context.store.get(), Revision(stored.compact_to));
+        let is_due = stored.revision == decider.revision && to.0 > store.compacted().0.max(0);
+        let is_proposed = self
+            .last
+            .as_ref()
+            .is_some_and(|last| last.run.to >= to.0 && self.context.now_ms() < last.started_ms + plan::RETRY_MS);
+        if !is_due || is_proposed {
+            return;
+        }
+        let marks = self.context.registry.timeline().marks();
+        let mut bounds = CompactionBounds::new(store.compacted(), store.revision(), &marks, unix_ms());
+        bounds.is_clock_distrusted = self.distrusts(unix_ms());
+        // A replaced plugin is asked only beside a call.
+        bounds.held_from = history_hold::bound(&self.context, |_| None);
+        if bounds.clamp(Some(to)).to == Some(to) && self.is_enforced_now(decider) {
+            info!("a plugin's delayed compaction begins", plugin = decider.name.as_str(), revision = to.0);
+            let remark = format!("the delayed compaction to {} begins", to.0);
+            self.context.loaded_plugins.broadcaster().remark(decider, Self::KIND, remark);
+            self.compact(decider, &store, to, self.context.consensus.status().term);
+        }
+    }
+
     /// Whether the wall-clock time of a call is in doubt. Warns when that begins.
     fn distrusts(&mut self, clock_ms: u64) -> bool {
         let (was_distrusted, (db_bytes, quota_bytes)) = (self.clock.is_distrusted(), self.context.admitter.space());
@@ -285,7 +392,8 @@ impl<R: MemberRpcs> CompactionJob<R> {
         }
         let run = LastRun { to: to.0, at_ms: unix_ms(), took_ms: 0, freed_bytes: 0 };
         let (started_ms, freed_before) = (self.context.now_ms(), store.freed_bytes());
-        self.last = Some(LastCompaction { run, started_ms, freed_before, is_done: false });
+        self.last =
+            Some(LastCompaction { plugin: active.schedule_key(), run, started_ms, freed_before, is_done: false });
     }
 
     /// Records the duration of the last compaction and the bytes that it freed here, once it has finished.

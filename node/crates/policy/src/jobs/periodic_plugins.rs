@@ -18,11 +18,13 @@ use std::time::Duration;
 
 use kuorum_base::clock::unix_ms;
 use kuorum_base::warn;
-use kuorum_plugin_host::{CallCost, Ctx, PluginFailure, PolicyKind, PreparedPlugin, with_cpu_ms};
+use kuorum_plugin_host::{CallCost, Ctx, PluginFailure, PluginState, PolicyKind, PreparedPlugin, with_cpu_ms};
+use kuorum_proto::kuorum::v1::StoredPluginState;
 use kuorum_raft::consensus::handle::RaftStatus;
 use kuorum_state::policy::plan::{self, ScheduleFallback};
 use kuorum_wal::Term;
 
+use super::plugin_state::{self, CommitError};
 use super::{JobContext, blocking};
 use crate::loaded_plugins::tail::PlanLine;
 use crate::loaded_plugins::{ActivePlugin, Enforcement, Readiness, ScheduleKey, call_context};
@@ -42,11 +44,23 @@ pub(super) trait PeriodicPolicy: 'static {
     /// Called at each poll on the leader, before any plugin is called.
     fn begin(&mut self, is_new_term: bool);
 
+    /// Whether the plugins are due now, whatever pause they have asked for. Called once after each `begin`.
+    fn is_due_early(&mut self) -> bool {
+        false
+    }
+
     /// Queries the members. Called once in each poll in which a plugin is due.
     async fn collect_stats(&self) -> Self::Stats;
 
     /// Calls a plugin. Runs on a blocking thread, since a plugin may compute or read the store for seconds.
-    fn call(context: &JobContext, call: &PeriodicCall<Self::Stats>) -> Result<Self::Answer, PluginFailure>;
+    fn call(
+        context: &JobContext,
+        call: &PeriodicCall<Self::Stats>,
+        state: &mut PluginState,
+    ) -> Result<Self::Answer, PluginFailure>;
+
+    /// Adds to a new state the part of its answer that must outlive this leader.
+    fn add_pending(&mut self, _: &PeriodicCall<Self::Stats>, _: &Self::Answer, _: &mut StoredPluginState) {}
 
     /// Counts and logs an answer, and executes it if the plugin is enforced. `cpu_ms` is what the call took. Returns
     /// the pause before the next call, in milliseconds.
@@ -82,7 +96,17 @@ impl<S> PeriodicCall<S> {
 /// Polls the plugins of one kind until the future is dropped. Records in `fallback` whether the native default applies.
 pub(super) async fn run(context: Arc<JobContext>, fallback: ScheduleFallback, policy: impl PeriodicPolicy) {
     let (term, due_ms, logged) = (Term::new(0), BTreeMap::new(), LogDeduplicator::default());
-    let mut poller = PluginPoller { context, fallback, policy, term, due_ms, epoch: 0, logged, failing: None };
+    let mut poller = PluginPoller {
+        context,
+        fallback,
+        policy,
+        term,
+        due_ms,
+        epoch: 0,
+        shadow_states: BTreeMap::new(),
+        logged,
+        failing: None,
+    };
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         poller.poll().await;
@@ -97,6 +121,8 @@ struct PluginPoller<S> {
     term: Term,
     /// When to call each plugin again; absent before its first call. A plugin whose mode changed counts as a new one.
     due_ms: BTreeMap<ScheduleKey, u64>,
+    /// The states of the plugins in shadow mode, once they differ from the stored ones.
+    shadow_states: BTreeMap<ScheduleKey, PluginState>,
     /// The policy epoch at the last poll. A plugin may have been switched off and on again since.
     epoch: u64,
     /// For each plugin that should decide but does not, the reason that was logged last.
@@ -122,6 +148,7 @@ impl<S: PeriodicPolicy> PluginPoller<S> {
         if is_new_term {
             (self.term, self.failing) = (status.term, None);
             self.due_ms.clear();
+            self.shadow_states.clear();
             self.logged = LogDeduplicator::default();
         }
         let epoch = self.context.registry.epoch().get();
@@ -129,6 +156,9 @@ impl<S: PeriodicPolicy> PluginPoller<S> {
             self.due_ms.clear();
         }
         self.policy.begin(is_new_term);
+        if self.policy.is_due_early() {
+            self.due_ms.clear();
+        }
         let table = self.context.loaded_plugins.table();
         let mut enforced = table.in_mode(S::KIND, Enforcement::Enforced);
         let decider = enforced.next();
@@ -142,6 +172,7 @@ impl<S: PeriodicPolicy> PluginPoller<S> {
         // Executing an answer may take minutes, so plugins in shadow mode are called first.
         let candidates: Vec<&Arc<ActivePlugin>> = table.in_mode(S::KIND, Enforcement::Shadow).chain(decider).collect();
         self.due_ms.retain(|key, _| candidates.iter().any(|active| active.schedule_key() == *key));
+        self.shadow_states.retain(|key, _| candidates.iter().any(|active| active.schedule_key() == *key));
         let mut stats = None;
         for active in candidates {
             self.call_if_due(active, &status, &mut stats).await;
@@ -172,7 +203,25 @@ impl<S: PeriodicPolicy> PluginPoller<S> {
             none => none.insert(Arc::new(self.policy.collect_stats().await)),
         };
         let call = PeriodicCall { active: Arc::clone(active), prepared, ctx, stats: Arc::clone(stats) };
-        let ((outcome, cpu_ms), call) = blocking(move || (with_cpu_ms(|| S::call(&context, &call)), call)).await;
+
+        let stored = context.registry.stored_state(&active.name, S::KIND.as_str());
+        let mut state = self.shadow_states.remove(&key).unwrap_or_else(|| PluginState(stored.json.clone()));
+        let ((mut outcome, cpu_ms), call, state) =
+            blocking(move || (with_cpu_ms(|| S::call(&context, &call, &mut state)), call, state)).await;
+        let is_changed = state.0 != stored.json;
+        if is_changed && !active.is_enforced() {
+            self.shadow_states.insert(key.clone(), state);
+        } else if is_changed && let Ok(answer) = &outcome {
+            let mut record = plugin_state::next_record(stored, active.revision, state);
+            self.policy.add_pending(&call, answer, &mut record);
+            match self.commit(active, record).await {
+                Ok(()) => {}
+                // The plugin stays due.
+                Err(CommitError::Conflict) => return,
+                Err(CommitError::Failed(failure)) => outcome = Err(failure),
+            }
+        }
+
         let next_ms = match outcome {
             Ok(answer) => {
                 self.logged.forget(&active.name);
@@ -192,6 +241,11 @@ impl<S: PeriodicPolicy> PluginPoller<S> {
             }
         };
         self.due_ms.insert(key, self.context.now_ms() + plan::on_grid_ms(next_ms, unix_ms()));
+    }
+
+    async fn commit(&self, active: &Arc<ActivePlugin>, record: StoredPluginState) -> Result<(), CommitError> {
+        let (context, active) = (Arc::clone(&self.context), Arc::clone(active));
+        blocking(move || plugin_state::commit(&context.consensus, &context.members, (&active, S::KIND), record)).await
     }
 
     fn update_fallback(&self) {

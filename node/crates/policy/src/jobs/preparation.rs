@@ -17,13 +17,14 @@ use crossbeam_channel::{Receiver, after, never, select};
 use kuorum_base::backoff::Backoff;
 use kuorum_base::{debug, info, warn};
 use kuorum_plugin_host::{
-    Compiler, ExternalConfig, KvReader, PluginHost, PluginScope, PluginSource, PreparedPlugin, RequestedLimits, Urgency,
+    Compiler, ExternalConfig, KvReader, PluginHost, PluginScope, PluginSource, PolicyKind, PreparedPlugin,
+    RequestedLimits, Urgency,
 };
 use kuorum_proto::kuorum::v1::{PluginAck, PluginAcknowledge, PluginMode, PluginRevision, plugin_command};
 use kuorum_raft::consensus::RaftHandle;
 use kuorum_state::admission::Admitter;
 use kuorum_state::apply::plugin as records;
-use kuorum_state::cluster::MemberId;
+use kuorum_state::cluster::{Feature, Level, MemberId};
 use kuorum_state::policy::plugins::{FAILURE_BYTES_MAX, PluginRegistry, TrustedKeys};
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::{CurrentStore, Store};
@@ -48,6 +49,8 @@ pub struct PreparerParts {
     pub consensus: RaftHandle,
     pub admitter: Admitter,
     pub member: MemberId,
+    /// The version and the commit of this binary.
+    pub build: String,
     pub registry: PluginRegistry,
     pub loaded_plugins: LoadedPlugins,
     /// The keys whose signatures are accepted.
@@ -179,10 +182,9 @@ impl Preparer {
                 };
                 self.prepare(name, revision, component);
             }
-            let outcome = &self.outcomes[&revision.identity];
-            let known = revision.acks.iter().find(|ack| ack.member_id == self.parts.member.0);
-            if known.is_none_or(|ack| ack.failure != outcome.failure || !ack.unusable.is_empty()) {
-                is_acknowledged &= self.acknowledge(name, revision, outcome.failure.clone());
+            let ack = self.ack_of(revision, Level::of_store(&store)?);
+            if !revision.acks.contains(&ack) {
+                is_acknowledged &= self.acknowledge(name, revision, ack);
             }
             if is_new && !self.parts.changed.is_empty() {
                 // Another revision may have become active, and takes priority.
@@ -324,13 +326,25 @@ impl Preparer {
         })
     }
 
+    /// This member's acknowledgement of a revision that it has tried to prepare.
+    fn ack_of(&self, revision: &PluginRevision, level: Level) -> PluginAck {
+        let failure = self.outcomes[&revision.identity].failure.clone();
+        let mut ack = PluginAck { member_id: self.parts.member.0, failure, ..PluginAck::default() };
+        let scope = self.parts.loaded_plugins.scope(&revision.identity);
+        let is_schedule = scope.is_some_and(|scope| scope.declares(PolicyKind::BackupSchedule));
+        if is_schedule && level.require(Feature::PluginState).is_ok() {
+            ack.build.clone_from(&self.parts.build);
+        }
+        ack
+    }
+
     /// Proposes the acknowledgement of a revision. Returns whether nothing is left to do.
-    fn acknowledge(&self, name: &str, revision: &PluginRevision, failure: String) -> bool {
+    fn acknowledge(&self, name: &str, revision: &PluginRevision, ack: PluginAck) -> bool {
         let acknowledge = PluginAcknowledge {
             name: name.to_owned(),
             revision: revision.number,
             identity: revision.identity.clone(),
-            ack: Some(PluginAck { member_id: self.parts.member.0, failure, unusable: String::new() }),
+            ack: Some(ack),
         };
         let command = self.parts.admitter.plugin(plugin_command::Change::Acknowledge(acknowledge), None);
         match command.and_then(|command| self.parts.consensus.propose_and_wait(command, ACK_TIMEOUT)) {

@@ -11,7 +11,7 @@ use kuorum_base::clock::unix_ms;
 use kuorum_base::size::size_text;
 use kuorum_base::{info, metrics, warn};
 use kuorum_plugin_host::quota::{Alarm, Decision, Input, MemberUsage, PrefixUsage, QuotaResult};
-use kuorum_plugin_host::{Ctx, PluginFailure, PolicyKind, PreparedPlugin, notices_text};
+use kuorum_plugin_host::{Ctx, PluginFailure, PluginState, PolicyKind, PreparedPlugin, notices_text};
 use kuorum_proto::kuorum::v1::{PrefixLimit, QuotaAlarm, QuotaDecision, quota_command};
 use kuorum_state::admission::Admitter;
 use kuorum_state::policy::held_back::{HeldBack, PlanPart};
@@ -21,6 +21,7 @@ use kuorum_wal::Term;
 use super::JobContext;
 use super::compaction_plan::MemberRpcs;
 use super::periodic_plugins::{self, LogDeduplicator, PeriodicCall, PeriodicPolicy};
+use super::plugin_state::WithState;
 use crate::loaded_plugins::{ActivePlugin, tail};
 
 /// The shortest time for which an alarm stays raised. Without it, the alarm would flap near a plugin's threshold.
@@ -62,12 +63,17 @@ impl<R: MemberRpcs> PeriodicPolicy for QuotaJob<R> {
         usage(&self.context, &self.rpcs).await
     }
 
-    fn call(context: &JobContext, call: &PeriodicCall<Self::Stats>) -> Result<QuotaResult, PluginFailure> {
+    fn call(
+        context: &JobContext,
+        call: &PeriodicCall<Self::Stats>,
+        state: &mut PluginState,
+    ) -> Result<QuotaResult, PluginFailure> {
         let PeriodicCall { active, prepared, ctx, stats: members } = call;
         with_input(context, prepared, *ctx, members, |input| {
-            let decided = prepared.quota(input, &mut kuorum_plugin_host::PluginState::default());
+            let recorded = WithState::new(input, state);
+            let decided = prepared.quota(input, state);
             let answer = decided.as_ref().map(|decided| &decided.decision);
-            context.loaded_plugins.recorders().record_call(PolicyKind::Quota, active, input, answer);
+            context.loaded_plugins.recorders().record_call(PolicyKind::Quota, active, &recorded, answer);
             decided
         })
     }

@@ -6,13 +6,14 @@ use std::collections::BTreeMap;
 
 use kuorum_plugin_host::PolicyKind;
 use kuorum_plugin_host::simulated::{KeepsState, SimulatedPlugin};
+use kuorum_proto::kuorum::v1::StoredPluginState;
 use kuorum_state::policy::backup::{BackupAction, BackupPlan, ExistingBackup, deletable, is_base, tip};
 
 use super::store::whole;
 use super::{Cluster, Event, EventKind, ManualBackup, SimulatedBackup};
 use crate::backup_id::{BackupId, BackupKind};
 use crate::jobs::backup_plan::{
-    CachedPlan, FailureStreak, POLL_INTERVAL, PlanInput, SPOOL_BYTES_MAX, ScheduleClocks, URGENT_BYTES,
+    CachedPlan, FailureStreak, POLL_INTERVAL, PlanInput, SPOOL_BYTES_MAX, ScheduleClocks, URGENT_BYTES, add_pending,
 };
 
 /// The cost of each existing backup in one step, in fuel that takes as long.
@@ -34,6 +35,8 @@ pub(super) struct BackupJob<'a> {
     newest: Option<NewestBackup>,
     clocks: ScheduleClocks,
     cached: CachedPlan,
+    /// Only the backups that came with a state.
+    pending: StoredPluginState,
     backoff: FailureStreak,
     retry_at_ms: u64,
     due_ms: u64,
@@ -58,6 +61,7 @@ impl<'a> BackupJob<'a> {
             newest: None,
             clocks: ScheduleClocks::default(),
             cached: CachedPlan::default(),
+            pending: StoredPluginState::default(),
             backoff: FailureStreak::default(),
             retry_at_ms: 0,
             due_ms: 0,
@@ -129,12 +133,16 @@ impl<'a> BackupJob<'a> {
             let members = cluster.membership();
             let call = state
                 .with_input(cluster.ctx(), db_bytes, |input| self.plugin.backup_schedule(now_ms, input, &members))?;
+            if let (Some(_), Ok(plan)) = (&call.new_state, &call.outcome) {
+                add_pending(&mut self.pending, &plan.action, raft_index(&cluster.report.backups));
+            }
             let (outcome, cpu_ms) = cluster.finish_call(PolicyKind::BackupSchedule, call);
             let plan = outcome.ok().map(|plan| state.plan_of(plan));
             cluster.hold_back(plan.iter().flat_map(|plan| state.held_back(plan, cpu_ms)));
             self.cached.update(plan, state, cpu_ms);
         }
-        Ok(state.enforced_plan(self.cached.plan.as_ref(), &schedule))
+        let planned = self.cached.with_pending(state.pending_action(&self.pending), clock_ms);
+        Ok(state.enforced_plan(planned.as_ref(), &schedule))
     }
 
     /// The size of the changes since the newest backup.
@@ -219,7 +227,7 @@ impl<'a> BackupJob<'a> {
         cluster.record(what, cause, || Event { revision: Some(revision), backup: Some(id.clone()), ..text() });
         let all = &mut cluster.report.backups;
         let covers_from_ms = base.as_ref().map_or(at_ms, |base| all[self.reported[base]].taken_ms);
-        let index = all.len() as u64;
+        let index = raft_index(all) + 1;
         let taken_ms = at_ms;
         let deleted_ms = None;
         self.reported.insert(id.clone(), all.len());
@@ -252,4 +260,9 @@ impl<'a> BackupJob<'a> {
             newest_ms: kept().map(|backup| backup.taken_ms).max(),
         };
     }
+}
+
+/// A stand-in for the Raft index after these backups. It rises with each, and is never 0.
+fn raft_index(taken: &[SimulatedBackup]) -> u64 {
+    taken.len() as u64 + 1
 }

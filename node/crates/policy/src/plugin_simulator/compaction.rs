@@ -5,8 +5,9 @@ use kuorum_plugin_host::{Input, LastBackup, LastRun, Mark, MemberSpace, Plan, Po
 use kuorum_proto::kuorum::v1::TimelineMark;
 use kuorum_state::cluster::MemberId;
 use kuorum_state::policy::clock_jump::ClockJump;
-use kuorum_state::policy::plan::{self, CompactionBounds};
+use kuorum_state::policy::plan::{self, CompactionBounds, HistoryKeeper};
 use kuorum_state::policy::timeline::{MarkScheduler, Timeline, revision_at};
+use kuorum_store::mvcc::revision::Revision;
 
 use super::store::DISK_FREE_BYTES;
 use super::{Cluster, Event, EventKind, LEADER};
@@ -26,6 +27,8 @@ pub(super) struct CompactionJob<'a> {
     marker: MarkScheduler,
     due_ms: u64,
     last: Option<LastRun>,
+    /// The compaction that came with the last state.
+    pending: Option<Revision>,
     defragments_from_ms: u64,
     /// The time since which every call has failed.
     failing_since_ms: Option<u64>,
@@ -42,6 +45,7 @@ impl<'a> CompactionJob<'a> {
             marker,
             due_ms: 0,
             last: None,
+            pending: None,
             defragments_from_ms: 0,
             failing_since_ms: None,
             clock: None,
@@ -54,10 +58,15 @@ impl<'a> CompactionJob<'a> {
     }
 
     /// Whether the native schedule applies.
-    pub(super) fn falls_back(&self, cluster: &Cluster<'_>) -> bool {
-        self.failing_since_ms.is_some_and(|since_ms| {
-            plan::falls_back(cluster.now_ms - since_ms, cluster.store.db_bytes(0), cluster.load.quota_bytes)
-        })
+    pub(super) fn lets_flags_compact(&self, cluster: &Cluster<'_>) -> bool {
+        let (db_bytes, quota_bytes) = (cluster.store.db_bytes(0), cluster.load.quota_bytes);
+        let keeper = match self.failing_since_ms {
+            Some(since_ms) if plan::falls_back(cluster.now_ms - since_ms, db_bytes, quota_bytes) => {
+                HistoryKeeper::FailedPlugin
+            }
+            Some(_) | None => HistoryKeeper::Plugin,
+        };
+        keeper.lets_flags_compact(db_bytes, quota_bytes)
     }
 
     /// Marks the timeline, and calls the plugin if it is due. Returns when it is due next.
@@ -66,6 +75,11 @@ impl<'a> CompactionJob<'a> {
         if let Some(mark) = self.marker.due(&self.timeline, revision, cluster.now_ms, || cluster.clock_ms()) {
             self.timeline.add_unstored(mark, revision, cluster.store.compacted);
             cluster.work += MARK_FUEL;
+        }
+        if let Some(to) = self.pending.filter(|to| *to > cluster.store.compacted)
+            && self.bounds(cluster, &self.timeline.marks()).clamp(Some(to)).to == Some(to)
+        {
+            self.compact(cluster, to, "delayed by a guard rail");
         }
         if cluster.now_ms >= self.due_ms {
             let pause_ms = self.call(cluster)?;
@@ -105,35 +119,49 @@ impl<'a> CompactionJob<'a> {
         let taken_ms = ctx.now_ms - ctx.now_ms % VERIFIED_EVERY_MS;
         let verified = revision_at(&marks, taken_ms).map(|revision| LastBackup { revision: revision.0, taken_ms });
         let call = self.plugin.compaction(cluster.now_ms, &input, verified)?;
+        let has_new_state = call.new_state.is_some();
         let (outcome, cpu_ms) = cluster.finish_call(PolicyKind::Compaction, call);
         self.failing_since_ms = outcome.is_err().then(|| self.failing_since_ms.unwrap_or(cluster.now_ms));
-        Ok(match outcome {
-            Ok(plan) => self.execute(cluster, &plan, &marks, &members, cpu_ms),
-            Err(failure) => plan::on_grid_ms(retry_ms(&failure, cpu_ms), ctx.now_ms),
-        })
+        let plan = match outcome {
+            Ok(plan) => plan,
+            Err(failure) => return Ok(plan::on_grid_ms(retry_ms(&failure, cpu_ms), ctx.now_ms)),
+        };
+        let bounds = self.bounds(cluster, &marks);
+        if has_new_state {
+            self.pending = bounds.pending(plan.compact_to.map(Revision)).or(self.pending);
+        }
+        Ok(self.execute(cluster, &plan, bounds, &members, cpu_ms))
+    }
+
+    fn bounds(&mut self, cluster: &Cluster<'_>, marks: &[TimelineMark]) -> CompactionBounds {
+        let (now_ms, clock_ms) = (cluster.now_ms, cluster.clock_ms());
+        let clock = self.clock.get_or_insert_with(|| ClockJump::new(now_ms, clock_ms));
+        clock.observe(now_ms, clock_ms, plan::is_near_quota(cluster.store.db_bytes(0), cluster.load.quota_bytes));
+        let bounds = CompactionBounds::new(cluster.store.compacted, cluster.store.revision(), marks, clock_ms);
+        CompactionBounds { is_clock_distrusted: clock.is_distrusted(), ..bounds }
+    }
+
+    fn compact(&mut self, cluster: &mut Cluster<'_>, to: Revision, reason: &str) {
+        let freed_bytes = cluster.compact(EventKind::Compaction, to, reason);
+        let took_ms = u32::try_from(freed_bytes / DISK_BYTES_PER_MS).unwrap_or(u32::MAX);
+        self.last = Some(LastRun { to: to.0, at_ms: cluster.clock_ms(), took_ms, freed_bytes });
     }
 
     fn execute(
         &mut self,
         cluster: &mut Cluster<'_>,
         plan: &Plan,
-        marks: &[TimelineMark],
+        bounds: CompactionBounds,
         members: &[MemberSpace],
         cpu_ms: u64,
     ) -> u64 {
         let (now_ms, clock_ms) = (cluster.now_ms, cluster.clock_ms());
-        let clock = self.clock.get_or_insert_with(|| ClockJump::new(now_ms, clock_ms));
-        clock.observe(now_ms, clock_ms, plan::is_near_quota(cluster.store.db_bytes(0), cluster.load.quota_bytes));
-        let mut bounds = CompactionBounds::new(cluster.store.compacted, cluster.store.revision(), marks, clock_ms);
-        bounds.is_clock_distrusted = clock.is_distrusted();
         let defrag_wait_ms = self.defragments_from_ms.saturating_sub(now_ms);
         let rails = GuardRails { bounds, members, leader: LEADER, defrag_wait_ms };
         let CompactionStep { clamped, round, pause_ms, held_back } = rails.step(plan, cpu_ms);
         cluster.hold_back(held_back);
         if let Some(to) = clamped.to {
-            let freed_bytes = cluster.compact(EventKind::Compaction, to, &plan.reason);
-            let took_ms = u32::try_from(freed_bytes / DISK_BYTES_PER_MS).unwrap_or(u32::MAX);
-            self.last = Some(LastRun { to: to.0, at_ms: clock_ms, took_ms, freed_bytes });
+            self.compact(cluster, to, &plan.reason);
         }
         let mut took_ms = 0;
         for MemberId(member) in round.members {

@@ -21,6 +21,7 @@ pub(super) fn needs_space(command: &PluginCommand) -> bool {
             | Change::Rollback(_)
             | Change::Remove(_)
             | Change::Withdraw(_)
+            | Change::SetState(_)
             | Change::ReleaseHistory(_),
         )
         | None => false,
@@ -30,7 +31,9 @@ pub(super) fn needs_space(command: &PluginCommand) -> bool {
 impl Applier {
     pub(super) fn plugin(&mut self, command: &PluginCommand) -> Result<Reply, ApplyError> {
         let changed = self.registry.change(command, &self.members.list()).map_err(Refusal::from)?;
-        self.plugins_changed |= !changed.records.is_empty();
+        // Nothing is to be prepared after a new state, which may come every second.
+        let is_state = matches!(command.change, Some(plugin_command::Change::SetState(_)));
+        self.plugins_changed |= !changed.records.is_empty() && !is_state;
         self.drop_stale_decision()?;
         for record in changed.records {
             if let (name, None) = &record {

@@ -64,6 +64,10 @@ pub enum Feature {
     HashedTokens,
     /// A NOSPACE alarm records the quota that raised it.
     QuotaAlarms,
+    /// A periodic plugin has a replicated state, and a schedule sees the members.
+    PluginState,
+    /// The history that a compaction policy would keep is held after another has replaced it.
+    ReplacedPolicies,
 }
 
 impl Feature {
@@ -99,6 +103,8 @@ impl Feature {
             Self::Standbys => (Level(8), "recording a standby"),
             Self::HashedTokens => (Level(9), "a login without its token in the Raft log"),
             Self::QuotaAlarms => (Level(9), "an alarm that a higher quota ends"),
+            Self::PluginState => (Level(10), "a plugin that keeps a state or reads the members"),
+            Self::ReplacedPolicies => (Level(10), "holding the history after a change of the compaction policy"),
         }
     }
 }
@@ -115,7 +121,7 @@ pub enum LevelError {
 
 impl Level {
     /// The highest level that this build knows.
-    pub const MAX: Self = Self(9);
+    pub const MAX: Self = Self(10);
 
     /// The gate of every feature. Call it on the cluster's level before anything of the feature is written or sent.
     ///

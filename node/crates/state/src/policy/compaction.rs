@@ -2,7 +2,10 @@
 
 use std::collections::VecDeque;
 
+use kuorum_proto::kuorum::v1::TimelineMark;
 use kuorum_store::mvcc::revision::Revision;
+
+use super::timeline;
 
 /// The interval of the revision mode (etcd: revInterval, five minutes).
 const REVISION_INTERVAL_MS: u64 = 5 * 60 * 1_000;
@@ -23,6 +26,17 @@ pub enum AutoCompactionMode {
     Revision {
         retention: i64,
     },
+}
+
+impl AutoCompactionMode {
+    /// The oldest revision that the flags keep at a Unix time. `None` if they keep all.
+    pub fn oldest_kept(self, current: Revision, marks: &[TimelineMark], clock_ms: u64) -> Option<Revision> {
+        match self {
+            Self::Off => None,
+            Self::Periodic { retention_ms } => timeline::revision_at(marks, clock_ms.checked_sub(retention_ms)?),
+            Self::Revision { retention } => (current.0 > retention).then(|| Revision(current.0 - retention)),
+        }
+    }
 }
 
 /// Decides when to compact. The caller may poll it at any rate.

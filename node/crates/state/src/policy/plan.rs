@@ -79,8 +79,7 @@ impl HistoryKeeper {
     pub fn lets_flags_compact(self, db_bytes: u64, quota_bytes: u64) -> bool {
         match self {
             Self::Nobody | Self::FailedPlugin => true,
-            Self::Plugin => false,
-            Self::FormerPlugin => is_near_quota(db_bytes, quota_bytes),
+            Self::Plugin | Self::FormerPlugin => is_near_quota(db_bytes, quota_bytes),
         }
     }
 }
@@ -98,6 +97,8 @@ pub struct CompactionBounds {
     pub aged_revision: Option<Revision>,
     /// See [`super::clock_jump`].
     pub is_clock_distrusted: bool,
+    /// See [`super::history_hold::bound`].
+    pub held_from: Option<Revision>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -112,7 +113,7 @@ impl CompactionBounds {
     /// The bounds of a store with this timeline, at a wall-clock time.
     pub fn new(compacted: Revision, applied: Revision, marks: &[TimelineMark], clock_ms: u64) -> Self {
         let aged_revision = timeline::revision_at(marks, clock_ms.saturating_sub(HISTORY_MS_MIN));
-        Self { compacted, applied, aged_revision, is_clock_distrusted: false }
+        Self { compacted, applied, aged_revision, is_clock_distrusted: false, held_from: None }
     }
 
     /// Clamps the revision that a plugin requested to the guard rails.
@@ -122,8 +123,10 @@ impl CompactionBounds {
         };
         let aged = self.aged_revision.unwrap_or(Revision(0));
         let by_clock = if self.is_clock_distrusted { Revision(0) } else { Revision(i64::MAX) };
+        let by_hold = self.held_from.unwrap_or(Revision(i64::MAX));
         let bounds = [
             (by_clock, "a jump of the clock", "the clock has jumped ahead, so the age of the history is in doubt"),
+            (by_hold, "the hold after a change", "what the replaced policy would keep is held for an hour"),
             (self.applied, "the current revision", "that revision does not exist yet"),
             (aged, "the history of the last minute", "the history of the last minute is always kept"),
         ];
@@ -132,6 +135,16 @@ impl CompactionBounds {
         let held_back = HeldBack { part: PlanPart::Compaction { requested, allowed: to }, reason };
         let is_clamped = bound < requested;
         ClampedCompaction { to, clamped_by: is_clamped.then_some(by), held_back: is_clamped.then_some(held_back) }
+    }
+
+    /// The compaction to store with a plugin's state. The plugin may not ask again, so a guard rail only delays it.
+    pub fn pending(&self, requested: Option<Revision>) -> Option<Revision> {
+        if self.is_clock_distrusted {
+            return None;
+        }
+        let after_hold = Self { held_from: None, ..*self }.clamp(requested).to;
+        let to = after_hold.unwrap_or(requested?.min(self.applied));
+        (to > self.compacted && to.0 > 0).then_some(to)
     }
 }
 
@@ -241,6 +254,7 @@ mod tests {
         applied: Revision(100),
         aged_revision: Some(Revision(80)),
         is_clock_distrusted: false,
+        held_from: None,
     };
 
     #[track_caller]
@@ -263,9 +277,19 @@ mod tests {
         check(CompactionBounds { aged_revision: None, ..BOUNDS }, 50, None, true);
         check(CompactionBounds { aged_revision: Some(Revision(10)), ..BOUNDS }, 50, None, true);
         check(CompactionBounds { is_clock_distrusted: true, ..BOUNDS }, 50, None, true);
+        check(CompactionBounds { held_from: Some(Revision(30)), ..BOUNDS }, 50, 30, true);
         let fresh = CompactionBounds { compacted: Revision(-1), ..BOUNDS };
         check(fresh, 0, None, false);
         check(fresh, 1, 1, false);
+    }
+
+    #[test]
+    fn a_guard_rail_delays_the_compaction_of_a_state_unless_the_clock_is_wrong() {
+        let pending = |bounds: CompactionBounds| bounds.pending(Some(Revision(500))).map(|to| to.0);
+        assert_eq!(pending(BOUNDS), Some(80));
+        assert_eq!(pending(CompactionBounds { held_from: Some(Revision(30)), ..BOUNDS }), Some(80));
+        assert_eq!(pending(CompactionBounds { aged_revision: None, ..BOUNDS }), Some(100));
+        assert_eq!(pending(CompactionBounds { is_clock_distrusted: true, ..BOUNDS }), None);
     }
 
     #[test]
@@ -321,8 +345,10 @@ mod tests {
     }
 
     #[test]
-    fn the_history_of_a_former_plugin_is_held_until_the_quota_is_near() {
-        let compacts = |db_bytes, quota_bytes| HistoryKeeper::FormerPlugin.lets_flags_compact(db_bytes, quota_bytes);
-        assert_eq!([compacts(799, 1_000), compacts(800, 1_000), compacts(u64::MAX, 0)], [false, true, false]);
+    fn a_plugin_keeps_its_history_from_the_flags_until_the_quota_is_near() {
+        for keeper in [HistoryKeeper::Plugin, HistoryKeeper::FormerPlugin] {
+            let compacts = |db_bytes, quota_bytes| keeper.lets_flags_compact(db_bytes, quota_bytes);
+            assert_eq!([compacts(799, 1_000), compacts(800, 1_000), compacts(u64::MAX, 0)], [false, true, false]);
+        }
     }
 }

@@ -28,7 +28,8 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use kuorum_proto::kuorum::v1::{
-    HeldHistory, Plugin, PluginCommand, PluginComponent, PluginComponents, PluginMode, PluginRevision,
+    HeldHistory, Plugin, PluginCommand, PluginComponent, PluginComponents, PluginMode, PluginRevision, ReplacedPolicy,
+    StoredPluginState,
 };
 use kuorum_store::mvcc::revision::Revision;
 use parking_lot::RwLock;
@@ -109,6 +110,7 @@ pub struct RegistryState {
     /// Oldest first, including unfinished uploads.
     components: Vec<PluginComponent>,
     held_history: Option<HeldHistory>,
+    replaced_policies: Vec<ReplacedPolicy>,
 }
 
 impl RegistryState {
@@ -117,19 +119,28 @@ impl RegistryState {
         components: Option<&[u8]>,
         plugins: impl IntoIterator<Item = (Bytes, Bytes)>,
     ) -> Option<Self> {
-        let PluginComponents { components, held_history } =
+        let PluginComponents { components, held_history, replaced_policies } =
             PluginComponents::decode(components.unwrap_or_default()).ok()?;
         let plugin = |(_, record): (Bytes, Bytes)| {
             let plugin = Plugin::decode(record).ok()?;
             Some((plugin.name.clone(), plugin))
         };
-        Some(Self { components, held_history, plugins: plugins.into_iter().map(plugin).collect::<Option<_>>()? })
+        Some(Self {
+            components,
+            held_history,
+            replaced_policies,
+            plugins: plugins.into_iter().map(plugin).collect::<Option<_>>()?,
+        })
     }
 
     /// The record of [`COMPONENTS_KEY`].
     fn components_record(&self) -> Vec<u8> {
-        PluginComponents { components: self.components.clone(), held_history: self.held_history.clone() }
-            .encode_to_vec()
+        PluginComponents {
+            components: self.components.clone(),
+            held_history: self.held_history.clone(),
+            replaced_policies: self.replaced_policies.clone(),
+        }
+        .encode_to_vec()
     }
 
     /// Every stored revision, with its plugin's name.
@@ -236,6 +247,24 @@ impl PluginRegistry {
     pub fn history_held_for(&self, compacted: Revision) -> Option<String> {
         let state = self.state.read();
         state.held_history.as_ref().filter(|held| held.revision > compacted.0).map(|held| held.plugin.clone())
+    }
+
+    /// The compaction policies that were replaced. The hold of some may have ended.
+    pub fn replaced_policies(&self) -> Vec<ReplacedPolicy> {
+        self.state.read().replaced_policies.clone()
+    }
+
+    /// The state of one kind of a plugin. Its version is 0 before the first.
+    pub fn stored_state(&self, name: &str, kind: &str) -> StoredPluginState {
+        let registry = self.state.read();
+        let stored =
+            registry.plugins.get(name).and_then(|plugin| plugin.states.iter().find(|state| state.kind == kind));
+        stored.cloned().unwrap_or_else(|| StoredPluginState { kind: kind.to_owned(), ..StoredPluginState::default() })
+    }
+
+    /// Whether a restore has paused a plugin's notices.
+    pub fn are_notices_paused(&self, name: &str) -> bool {
+        self.state.read().plugins.get(name).is_some_and(|plugin| plugin.are_notices_paused)
     }
 
     /// The revision of a plugin that is enforced, if one is.

@@ -226,12 +226,18 @@ impl ScriptRunner {
                     expected_policy_epoch,
                     allow_missing_members,
                     holds_history_to: 0,
+                    replaces: None,
                 };
                 plugin_command::Change::SetMode(set_mode)
             }
             "rollback" => {
-                let rollback =
-                    PluginRollback { name: plugin, expected_policy_epoch, allow_missing_members, holds_history_to: 0 };
+                let rollback = PluginRollback {
+                    name: plugin,
+                    expected_policy_epoch,
+                    allow_missing_members,
+                    holds_history_to: 0,
+                    replaces: None,
+                };
                 plugin_command::Change::Rollback(rollback)
             }
             _ => plugin_command::Change::Remove(PluginRemove { name: plugin }),

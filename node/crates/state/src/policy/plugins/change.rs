@@ -4,8 +4,8 @@ use bytes::Bytes;
 use kuorum_base::bounds::EXTERNAL_GRANTS_MAX;
 use kuorum_proto::kuorum::v1::{
     HeldHistory, Plugin, PluginAck, PluginAcknowledge, PluginChange, PluginChunk, PluginCommand, PluginComponent,
-    PluginLoad, PluginMode, PluginRemove, PluginRevision, PluginRollback, PluginSetMode, PluginWithdraw,
-    plugin_command,
+    PluginLoad, PluginMode, PluginRemove, PluginRevision, PluginRollback, PluginSetMode, PluginSetState,
+    PluginWithdraw, ReplacedPolicy, plugin_command,
 };
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
@@ -18,6 +18,7 @@ use super::{
 };
 use crate::RecordChange;
 use crate::cluster::{Feature, Level, Member};
+use crate::policy::history_hold;
 
 type Result<T, E = PluginChangeError> = std::result::Result<T, E>;
 
@@ -28,7 +29,7 @@ pub struct AppliedChange {
     pub(crate) epoch: u64,
     /// The records to write, in order.
     pub(crate) records: Vec<RecordChange>,
-    /// Whether a plugin changed. False if only chunks of a component did.
+    /// Whether a plugin changed. False if only its state or chunks of a component did.
     pub(crate) concerns_revisions: bool,
     /// The change history entry, which the next `put` adds to the plugin.
     note: Option<PluginChange>,
@@ -119,6 +120,10 @@ impl RegistryState {
                 self.add_chunk(chunk, &mut changed)?;
                 return Ok(changed);
             }
+            Change::SetState(set_state) => {
+                self.set_state(set_state, &mut changed)?;
+                return Ok(changed);
+            }
             Change::Load(load) => self.load(load, Displaced::Dropped, members, &mut changed)?,
             Change::RevocableLoad(load) => self.load(load, Displaced::Kept, members, &mut changed)?,
             Change::Withdraw(withdraw) => self.withdraw(withdraw, &mut changed)?,
@@ -126,10 +131,12 @@ impl RegistryState {
             Change::SetMode(set_mode) => {
                 self.set_mode(set_mode, members, &mut changed)?;
                 self.hold_history(&set_mode.name, set_mode.holds_history_to, &mut changed);
+                self.hold_for_replaced(set_mode.replaces.as_ref(), &mut changed);
             }
             Change::Rollback(rollback) => {
                 self.roll_back(rollback, members, &mut changed)?;
                 self.hold_history(&rollback.name, rollback.holds_history_to, &mut changed);
+                self.hold_for_replaced(rollback.replaces.as_ref(), &mut changed);
             }
             Change::ReleaseHistory(release) => self.release_history(&release.name, &mut changed)?,
             Change::Remove(remove) => self.remove(remove, &mut changed)?,
@@ -312,12 +319,18 @@ impl RegistryState {
             self.put(plugin, changed);
             return Ok(());
         }
+        let was_enforced = enforced(&plugin).is_some();
         let (is_candidate, revision) = target_revision(&mut plugin, set_mode.revision)?;
         if mode != PluginMode::Off {
             check_ready(&set_mode.name, revision, members, set_mode.allow_missing_members)?;
         }
         revision.set_mode(mode);
         changed.set_revision(revision.number);
+        // An upgrade in a rehearsal must not page anybody.
+        let is_upgrade = is_candidate && was_enforced;
+        if mode == PluginMode::Enforce && !is_upgrade {
+            plugin.are_notices_paused = false;
+        }
         if is_candidate && mode == PluginMode::Enforce {
             plugin.previous = plugin.current.take();
             if let Some(previous) = &mut plugin.previous {
@@ -359,6 +372,27 @@ impl RegistryState {
         Ok(())
     }
 
+    fn set_state(&mut self, set_state: &PluginSetState, changed: &mut AppliedChange) -> Result<()> {
+        let state = set_state.state.as_ref().ok_or(PluginChangeError::Empty)?;
+        let mut plugin = self.plugin(&set_state.name)?;
+        let is_current = plugin.current.as_ref().is_some_and(|current| current.number == state.revision);
+        let version = plugin.states.iter().find(|stored| stored.kind == state.kind).map_or(0, |stored| stored.version);
+        if !is_current || enforced(&plugin).is_none() || state.version != version + 1 {
+            return Err(PluginChangeError::StaleState);
+        }
+        plugin.states.retain(|stored| stored.kind != state.kind);
+        plugin.states.push(state.clone());
+        self.put(plugin, changed);
+        Ok(())
+    }
+
+    fn hold_for_replaced(&mut self, replaced: Option<&ReplacedPolicy>, changed: &mut AppliedChange) {
+        if let Some(replaced) = replaced {
+            history_hold::add(&mut self.replaced_policies, replaced.clone());
+            self.save_components(changed);
+        }
+    }
+
     fn hold_history(&mut self, name: &str, revision: i64, changed: &mut AppliedChange) {
         if revision > 0 {
             self.held_history = Some(HeldHistory { plugin: name.to_owned(), revision });
@@ -369,7 +403,11 @@ impl RegistryState {
     /// It is no error if the plugin exists, and no history is held for it.
     fn release_history(&mut self, name: &str, changed: &mut AppliedChange) -> Result<()> {
         let plugin = self.plugin(name);
-        if self.held_history.take_if(|held| held.plugin == name).is_none() {
+        let was_held = self.held_history.take_if(|held| held.plugin == name).is_some();
+        let is_involved = |replaced: &ReplacedPolicy| replaced.plugin == name || replaced.successor == name;
+        if self.replaced_policies.iter().any(is_involved) {
+            self.replaced_policies.clear();
+        } else if !was_held {
             return plugin.map(drop);
         }
         self.save_components(changed);
@@ -626,7 +664,12 @@ mod tests {
         let mut state = loaded(&[1]);
         let identity = state.plugins["a"].candidate.as_ref().unwrap().identity.clone();
         for (member_id, failure, unusable) in [(1, "", ""), (2, "", "unknown kind"), (3, "no room", "")] {
-            let ack = PluginAck { member_id, failure: failure.to_owned(), unusable: unusable.to_owned() };
+            let ack = PluginAck {
+                member_id,
+                failure: failure.to_owned(),
+                unusable: unusable.to_owned(),
+                build: String::new(),
+            };
             let acknowledge =
                 PluginAcknowledge { name: "a".to_owned(), revision: 1, identity: identity.clone(), ack: Some(ack) };
             execute(&mut state, plugin_command::Change::Acknowledge(acknowledge), &[1, 2, 3].map(member)).unwrap();

@@ -66,6 +66,8 @@ pub enum PluginChangeError {
         unready: Vec<UnreadyVoter>,
     },
     InUse(String),
+    /// A state was computed from an older one, or by a revision that is no longer enforced.
+    StaleState,
     /// The members have prepared the revision, but this release does not call plugins of its kind.
     Unusable(String),
 }
@@ -145,6 +147,7 @@ impl fmt::Display for PluginChangeError {
                     false => Ok(()),
                 }
             }
+            Self::StaleState => f.write_str("the plugin or its state changed during the call"),
             Self::Unusable(reason) => f.write_str(reason),
             Self::InUse(name) => {
                 let off = command::Command::Plugin { action: command::PluginAction::Off, name };

@@ -136,6 +136,7 @@ impl SavedPolicy {
                 | Change::RevocableLoad(_)
                 | Change::Withdraw(_)
                 | Change::Remove(_)
+                | Change::SetState(_)
                 | Change::ReleaseHistory(_),
             )
             | None => {}
@@ -186,6 +187,21 @@ impl SavedPolicy {
         self.drop_stale_decision();
     }
 
+    /// Keeps a plugin from posting notices until an operator activates it.
+    pub fn pause_notices(&mut self, name: &str) {
+        if let Some(plugin) = self.registry.plugins.get_mut(name) {
+            plugin.are_notices_paused = true;
+        }
+    }
+
+    /// Forgets the backups that schedules have asked for. Their Raft indexes mean nothing in a new cluster.
+    pub fn drop_pending_backups(&mut self) {
+        for state in self.registry.plugins.values_mut().flat_map(|plugin| &mut plugin.states) {
+            state.full_after_index = 0;
+            state.backup_after_index = 0;
+        }
+    }
+
     pub fn reset_quota(&mut self) {
         self.quota.size = None;
     }
@@ -226,7 +242,9 @@ fn load_of(name: &str, revision: &PluginRevision) -> PluginLoad {
 
 #[cfg(test)]
 mod tests {
-    use kuorum_proto::kuorum::v1::{PluginAck, PluginChunk, PluginRollback, PluginSetMode, PrefixLimit};
+    use kuorum_proto::kuorum::v1::{
+        PluginAck, PluginChunk, PluginRollback, PluginSetMode, PluginSetState, PrefixLimit, StoredPluginState,
+    };
     use plugin_command::Change;
 
     use super::*;
@@ -293,6 +311,27 @@ mod tests {
         pair.load(4);
         pair.assert_equal();
         assert_eq!(pair.copy.chunk_keys().count(), 3);
+    }
+
+    #[test]
+    fn a_state_follows_only_the_last_one_and_outlives_its_revision() {
+        let set = |revision, version| {
+            let state = Some(StoredPluginState { revision, version, ..StoredPluginState::default() });
+            Change::SetState(PluginSetState { name: "a".to_owned(), state })
+        };
+        let mut pair = Pair::of_members(&[]);
+        pair.load(1);
+        pair.activate(0);
+        pair.change(set(1, 1));
+        pair.load(2);
+        pair.activate(0);
+        for stale in [set(1, 2), set(2, 1), set(2, 3)] {
+            let command = PluginCommand { change: Some(stale), note: None };
+            assert_eq!(pair.source.change(&command, 2, &[]), Err(PluginChangeError::StaleState));
+        }
+        pair.change(set(2, 2));
+        assert_eq!(pair.epoch, 2, "a state is no change of the policies");
+        pair.assert_equal();
     }
 
     #[test]

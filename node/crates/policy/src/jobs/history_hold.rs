@@ -1,0 +1,70 @@
+//! Applies [`history_hold`] to this member's plugins: which policy a change replaces, and what is held now.
+
+use kuorum_base::clock::unix_ms;
+use kuorum_plugin_host::{PolicyKind, PreparedPlugin};
+use kuorum_proto::kuorum::v1::plugin_command::Change;
+use kuorum_proto::kuorum::v1::{Plugin, PluginMode, ReplacedPolicy};
+use kuorum_state::policy::history_hold::{self, HOLD_MS};
+use kuorum_state::policy::plugins::foresee;
+use kuorum_store::mvcc::revision::Revision;
+
+use super::JobContext;
+
+/// The compaction policy that a change of this plugin replaces, if it lets another revision decide.
+pub fn replaced_by(context: &JobContext, name: &str, change: &Change) -> Option<ReplacedPolicy> {
+    let JobContext { registry, store, .. } = context;
+    let before = registry.list();
+    let mut after = before.clone();
+    let changed = after.iter_mut().find(|plugin| plugin.name == name)?;
+    // Apply refuses a change that is refused here.
+    *changed = foresee(Some(changed), change.clone(), registry.epoch().get(), &[]).ok()??;
+    let successor = decider(context, &after)?;
+
+    // Without a plugin, the history is held for the last one, or else the flags are the policy.
+    let plugin = match decider(context, &before) {
+        Some(decider) => decider.name.clone(),
+        None => registry.history_held_for(store.get().compacted()).unwrap_or_default(),
+    };
+    let revision = registry.get(&plugin).and_then(|plugin| plugin.current);
+    let identity = revision.map(|revision| revision.identity).unwrap_or_default();
+    if successor.current.as_ref()?.identity == identity {
+        return None;
+    }
+
+    // The leader's clock ends the hold, and has dated the timeline. This member's may be behind.
+    let marked_ms = registry.timeline().marks().last().map_or(0, |mark| mark.at_ms);
+    let until_ms = unix_ms().max(marked_ms).saturating_add(HOLD_MS);
+    Some(ReplacedPolicy { plugin, identity, successor: successor.name.clone(), until_ms })
+}
+
+/// The first enforced plugin that may be a compaction plugin.
+fn decider<'a>(context: &JobContext, plugins: &'a [Plugin]) -> Option<&'a Plugin> {
+    plugins.iter().find(|plugin| {
+        let Some(current) = &plugin.current else { return false };
+        let scope = context.loaded_plugins.scope(&current.identity);
+        current.mode() == PluginMode::Enforce && scope.is_none_or(|scope| scope.declares(PolicyKind::Compaction))
+    })
+}
+
+/// The policies whose history is held against the enforced compaction plugin.
+pub fn holders(context: &JobContext) -> Vec<ReplacedPolicy> {
+    let table = context.loaded_plugins.table();
+    let Some(decider) = table.decider(PolicyKind::Compaction) else { return Vec::new() };
+    history_hold::holders(
+        &context.registry.replaced_policies(),
+        decider.identity(),
+        context.flags.compaction,
+        unix_ms(),
+    )
+}
+
+/// See [`history_hold::bound`]. `plan_of` asks a replaced plugin.
+pub(super) fn bound(context: &JobContext, plan_of: impl Fn(&PreparedPlugin) -> Option<Revision>) -> Option<Revision> {
+    history_hold::bound(&holders(context), |holder| {
+        if holder.plugin.is_empty() {
+            let marks = context.registry.timeline().marks();
+            return context.flags.compaction.oldest_kept(context.store.get().revision(), &marks, unix_ms());
+        }
+        plan_of(&context.loaded_plugins.prepared(&holder.identity)?)
+    })
+}

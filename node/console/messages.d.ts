@@ -90,7 +90,7 @@ export interface Standing {
   backup_loss?: string;
   backup_failures?: { member_name: string; cause: string }[];
 }
-export interface Trial { plans?: { text: string }[]; warnings?: string[]; objections?: string[]; existing_keys?: { text: string } }
+export interface Trial { plans?: { text: string; before?: { text: string }; after?: { text: string } }[]; warnings?: string[]; objections?: string[]; existing_keys?: { text: string } }
 export interface Plugins { plugins?: Plugin[]; standings?: Standing[] }
 export interface Inspected {
   policy_epoch?: Int64; plugin: Plugin; standings?: Standing[]; members: { ID: Int64; name?: string }[];

@@ -157,7 +157,9 @@ function ActivateDialog(props) {
   const needsForce = Boolean(error ?? data?.objections);
   return html`<${ChangeDialog} ...${props} isDisabled=${needsForce ? !isForced : !data}>
     <${Failure} error=${error} />
-    ${data?.plans?.map((plan) => html`<p>It would first ${visible(plan.text)}.</p>`)}
+    ${data?.plans?.map((plan) => html`<p>It would first ${visible(plan.text)}.</p>
+      ${plan.before && html`<p>Before: ${visible(plan.before.text)}.</p>`}
+      ${plan.after && html`<p>After: ${visible(plan.after.text)}.</p>`}`)}
     ${data?.existing_keys && html`<p>It would ${visible(data.existing_keys.text)}.</p>`}
     ${data?.objections?.map((text) => html`<${Notice} tone="critical" title="Its trial has failed:">${visible(text)}<//>`)}
     ${data?.warnings?.map((text) => html`<${Notice} tone="warning" title="Warning:">${visible(text)}<//>`)}

@@ -9,7 +9,7 @@ use kuorum_client::connection::MemberConnection;
 use kuorum_client::output::{self, key_text};
 use kuorum_proto::kuorum::v1::{
     PluginKeyExample, PluginKeysTrial, PluginLoad, PluginNotice, PluginTrialPlan, PluginTrialRequest,
-    PluginTrialResponse, PluginUploadBegin,
+    PluginTrialResponse, PluginUploadBegin, PolicyForecast,
 };
 use serde_json::{Value, json};
 
@@ -115,29 +115,36 @@ impl Subject {
 }
 
 impl Tried {
-    /// Says what the revision would do first, in a line for each kind.
-    pub(crate) fn lines(&self) -> impl Iterator<Item = String> {
-        let plans = self.plans.iter().map(|plan| {
+    /// Says what the revision would do first, and sets its week beside that of the policy in force.
+    pub(crate) fn lines(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        for plan in &self.plans {
             let held =
                 if plan.delete.is_empty() { "" } else { "; any that an earlier rule has kept wait for your consent" };
-            format!("{} would first {}{held}", self.name, plan.text)
-        });
-        plans.chain(
-            self.existing_keys
-                .iter()
-                .filter(|keys| keys.matched > 0)
-                .map(|keys| format!("{} would {}", self.name, keys.text)),
-        )
+            lines.push(format!("{} would first {}{held}", self.name, plan.text));
+            if let Some(before) = &plan.before {
+                lines.push(format!("  before: {}", before.text));
+            }
+            if let Some(after) = &plan.after {
+                lines.push(format!("  after:  {}", after.text));
+            }
+        }
+        if let Some(keys) = self.existing_keys.as_ref().filter(|keys| keys.matched > 0) {
+            lines.push(format!("{} would {}", self.name, keys.text));
+        }
+        lines
     }
 
     pub(crate) fn plans_json(&self) -> impl Iterator<Item = Value> {
-        self.plans.iter().map(|PluginTrialPlan { kind, text, compact_to, delete, notices, .. }| {
+        self.plans.iter().map(|PluginTrialPlan { kind, text, compact_to, delete, notices, before, after }| {
             json!({
                 "plugin": self.name,
                 "kind": kind,
                 "text": text,
                 "compact_to": compact_to,
                 "delete": delete,
+                "before": before.as_ref().map(forecast_json),
+                "after": after.as_ref().map(forecast_json),
                 "notices": Vec::from_iter(notices.iter().map(notice_json))
             })
         })
@@ -156,6 +163,18 @@ impl Tried {
             "examples": Vec::from_iter(examples.iter().map(example))
         }))
     }
+}
+
+fn forecast_json(
+    PolicyForecast { text, compact_at_ms, compact_to, delete, exceeded_limits }: &PolicyForecast,
+) -> Value {
+    json!({
+        "text": text,
+        "compact_at_ms": compact_at_ms,
+        "compact_to": compact_to,
+        "delete": delete,
+        "exceeded_limits": exceeded_limits
+    })
 }
 
 pub fn notice_json(PluginNotice { name, severity, text }: &PluginNotice) -> Value {

@@ -7,6 +7,7 @@
 pub mod backup_plan;
 pub mod client_compactions;
 pub mod compaction_plan;
+mod forecast;
 pub mod history_hold;
 mod keys_trial;
 pub mod notices;

@@ -7,25 +7,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kuorum_base::clock::{Stopwatch, date};
-use kuorum_plugin_host::quota::{Alarm, MemberUsage};
+use kuorum_plugin_host::quota::MemberUsage;
 use kuorum_plugin_host::{
     Ctx, PluginFailure, PolicyKind, PreparedPlugin, Space, Surroundings, TestInstance, notices_text,
 };
-use kuorum_proto::kuorum::v1::{PluginTrialPlan, PluginTrialResponse};
+use kuorum_proto::kuorum::v1::{PluginTrialPlan, PluginTrialResponse, PolicyForecast};
+use kuorum_state::cluster::Feature;
 use kuorum_state::lease::Leases;
 use kuorum_state::policy::backup::{BackupAction, ExistingBackup, deletable};
 use kuorum_store::mvcc::revision::Revision;
 
 use super::backup_plan::{ScheduleClocks, ids_text};
 use super::compaction_plan::{MemberRpcs, PlanningStats};
+use super::forecast::{self, DAY_MS, Forecast, Steps};
 use super::keys_trial::KeysTrial;
-use super::{JobContext, quota};
-use crate::backup_id::{BackupId, BackupKind};
-use crate::loaded_plugins::call_context;
+use super::{JobContext, plugin_state, quota};
 
-/// No call with generated input begins after this time.
+/// No call with a generated request begins after this time.
 const GENERATED_TIME_MAX: Duration = Duration::from_secs(2);
-const HOUR_MS: u64 = 3_600_000;
 /// A schedule that has fewer backups is also tried with this many daily ones.
 const GENERATED_BACKUPS: u64 = 10;
 
@@ -56,16 +55,15 @@ impl Trial {
 
     /// Makes the calls. It may block for seconds.
     pub fn run(&self, leases: &Leases) -> PluginTrialResponse {
-        let JobContext { store, consensus, member, registry, .. } = &self.context;
-        let (raft, mut response) = (consensus.status(), PluginTrialResponse::default());
-        let own = call_context(&store.get(), &raft, *member, registry, rand::random());
+        let own = self.context.own_ctx();
+        let mut response = PluginTrialResponse::default();
         for &kind in self.plugin.kinds().iter().filter(|kind| kind.is_periodic()) {
-            let leaders = Ctx { member: raft.leader.unwrap_or(*member).0, leader: true, ..own };
-            let ctx = if kind == PolicyKind::BackupSchedule { own } else { leaders };
+            let ctx = if kind == PolicyKind::BackupSchedule { own } else { self.context.leaders_ctx() };
             match self.plan(kind, ctx, &self.backups) {
                 Ok(plan) => {
-                    response.plans.push(plan);
-                    response.warnings.extend(self.failure_in_a_week(kind, ctx));
+                    let before = self.forecast_in_force(kind, ctx);
+                    let after = Some(self.forecast_tried(kind, ctx, &mut response));
+                    response.plans.push(PluginTrialPlan { before, after, ..plan });
                 }
                 Err(failure @ (PluginFailure::Transient { .. } | PluginFailure::OutOfMemory { .. })) => {
                     response.warnings.push(format!("it could not be tried: {failure}"));
@@ -83,16 +81,56 @@ impl Trial {
         response
     }
 
-    /// Tries each hour of the next day, and each day of the week.
-    fn failure_in_a_week(&self, kind: PolicyKind, ctx: Ctx) -> Option<String> {
-        let (began, generated) = (Stopwatch::start(), daily_backups(ctx));
-        let backups = if self.backups.len() < generated.len() { &generated } else { &self.backups };
-        let hours = (1..24).chain((24..7 * 24).step_by(24));
-        hours.take_while(|_| began.elapsed() < GENERATED_TIME_MAX).find_map(|hours| {
-            let now_ms = (ctx.now_ms / HOUR_MS + hours) * HOUR_MS;
-            let failure = self.plan(kind, Ctx { now_ms, ..ctx }, backups).err()?;
-            Some(format!("it fails on generated input for {}: {}", date::text(now_ms), failure.reason()))
-        })
+    /// The week under the policy in force. `None` if that is the tried revision, or is not ready on this member.
+    fn forecast_in_force(&self, kind: PolicyKind, ctx: Ctx) -> Option<PolicyForecast> {
+        let table = self.context.loaded_plugins.table();
+        let plugin = match table.decider(kind) {
+            Some(decider) if decider.name == self.plugin.name() && decider.revision == self.plugin.revision() => {
+                return None;
+            }
+            Some(decider) => Some(decider.prepared()?),
+            None => None,
+        };
+        if plugin.is_none()
+            && kind == PolicyKind::Compaction
+            && let Some(name) = self.context.registry.history_held_for(Revision(ctx.compact_revision))
+        {
+            let text = format!("the history that {name} has kept is held");
+            return Some(PolicyForecast { text, ..PolicyForecast::default() });
+        }
+        Some(self.forecast(kind, &mut Forecast::new(&self.context, plugin, ctx)))
+    }
+
+    /// The week under the tried revision. Adds what goes wrong in it to the response.
+    fn forecast_tried(&self, kind: PolicyKind, ctx: Ctx, response: &mut PluginTrialResponse) -> PolicyForecast {
+        let mut run = Forecast::new(&self.context, Some(&self.plugin), ctx);
+        let forecast = self.forecast(kind, &mut run);
+        response.warnings.extend(forecast.exceeded_limits.iter().cloned());
+        if run.has_used_state()
+            && let Err(too_low) = self.context.members.level().require(Feature::PluginState)
+        {
+            response.objections.push(too_low.to_string());
+        }
+
+        let has_few_backups = kind == PolicyKind::BackupSchedule && (self.backups.len() as u64) < GENERATED_BACKUPS;
+        if run.failure.is_none() && has_few_backups {
+            run = Forecast::new(&self.context, Some(&self.plugin), ctx);
+            run.backups(&daily_backups(ctx), Steps::COARSE);
+        }
+        if let Some(failure) = run.failure {
+            let at = date::text(run.reached_ms);
+            response.warnings.push(format!("it fails on generated input for {at}: {}", failure.reason()));
+        }
+        forecast
+    }
+
+    fn forecast(&self, kind: PolicyKind, run: &mut Forecast<'_>) -> PolicyForecast {
+        match kind {
+            PolicyKind::Compaction => run.compaction(self.stats.as_ref().expect("a compaction plugin's are collected")),
+            PolicyKind::Quota => run.quota(&self.usage),
+            PolicyKind::BackupSchedule => run.backups(&self.backups, Steps::FINE),
+            PolicyKind::Admission | PolicyKind::BackupTarget => unreachable!("only periodic kinds have a forecast"),
+        }
     }
 
     fn try_guard(&self, ctx: Ctx, leases: &Leases, response: &mut PluginTrialResponse) {
@@ -131,7 +169,7 @@ impl Trial {
     }
 
     fn plan(&self, kind: PolicyKind, ctx: Ctx, backups: &[ExistingBackup]) -> Planned {
-        let mut instance = self.plugin.trial_instance()?;
+        let mut instance = plugin_state::trial_instance(&self.context, &self.plugin, kind)?;
         let plan = match kind {
             PolicyKind::Compaction => self.plan_compaction(&mut instance, ctx),
             PolicyKind::Quota => self.plan_quota(&mut instance, ctx),
@@ -159,11 +197,7 @@ impl Trial {
     fn plan_quota(&self, instance: &mut TestInstance<'_>, ctx: Ctx) -> Planned {
         let decision =
             quota::with_input(&self.context, &self.plugin, ctx, &self.usage, |input| instance.quota(input))?.decision;
-        let alarm = match decision.alarm {
-            Alarm::None => "raise no alarm",
-            Alarm::Warn => "warn",
-            Alarm::Nospace => "raise NOSPACE, which stops all puts",
-        };
+        let alarm = forecast::alarm_action(decision.alarm);
         let text = with_reason(format!("{alarm}, and limit {} prefixes", decision.limits.len()), &decision.reason);
         Ok(PluginTrialPlan { text, ..PluginTrialPlan::default() })
     }
@@ -191,11 +225,11 @@ fn with_reason(text: String, reason: &str) -> String {
     if reason.is_empty() { text } else { format!("{text} ({reason})") }
 }
 
-fn daily_backups(Ctx { now_ms, revision, .. }: Ctx) -> Vec<ExistingBackup> {
-    let backup = |days: u64| {
-        let taken_ms = now_ms.saturating_sub(days * 24 * HOUR_MS);
-        let id = BackupId { taken_ms, revision: Revision(revision), kind: BackupKind::Full }.to_string();
-        ExistingBackup { id, base: None, revision, index: 0, branch: 0, taken_ms, bytes: 1, is_verified: true }
-    };
-    (0..GENERATED_BACKUPS).rev().map(backup).collect()
+fn daily_backups(ctx: Ctx) -> Vec<ExistingBackup> {
+    let mut backups = Vec::new();
+    for days in 0..GENERATED_BACKUPS {
+        let now_ms = ctx.now_ms.saturating_sub(days * DAY_MS + 1);
+        forecast::add_backup(&mut backups, &BackupAction::Full, Ctx { now_ms, ..ctx }, 1);
+    }
+    backups
 }

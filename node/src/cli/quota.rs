@@ -76,9 +76,7 @@ fn set(cluster: &ClusterFlags, output: OutputFormat, bytes: Option<u64>) -> anyh
     let request = QuotaSetRequest { quota_bytes: bytes };
     let response = cluster.run(async |member| {
         let state = rollout::read_plugins(member).await?;
-        if let Some(bytes) =
-            bytes.filter(|_| state.facts.as_ref().is_some_and(|facts| !facts.history_held_for.is_empty()))
-        {
+        if let Some(bytes) = bytes.filter(|_| effects::keeper(&state).is_some()) {
             let state = rollout::read_state(member).await?;
             output::warn(effects::of_quota(&state, &InForce::of(&state), bytes).as_slice());
         }

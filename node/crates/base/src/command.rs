@@ -142,6 +142,8 @@ pub enum PluginAction {
     Off,
     /// Releases the history that is held for it.
     AcceptLoss,
+    /// Lets this enforced revision compact the history of the policies that it has replaced.
+    EndHold(Option<u64>),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -243,6 +245,7 @@ impl PluginAction {
             Self::Rollback => ("rollback", None),
             Self::Off => ("off", None),
             Self::AcceptLoss => return Self::Off.line(name).words(&["--accept-loss"]),
+            Self::EndHold(revision) => return Self::Activate(revision).line(name).words(&["--accept-loss"]),
         };
         let line = Line::of("kuorum plugin").words(&[verb, name]);
         match revision {

@@ -9,10 +9,11 @@ use kuorum_base::logging::Level;
 use kuorum_client::connection::MemberConnection;
 use kuorum_client::output::{self, OutputFormat};
 use kuorum_policy_file::diff;
+use kuorum_policy_file::effects::Scope;
 use kuorum_policy_file::plan::{self, Plan, Unnamed};
 use kuorum_policy_file::policies::{self, Policies};
-use kuorum_policy_file::preview::{DryRunFlag, Preview};
-use kuorum_policy_file::rollout::{Rollout, RolloutFlags, RolloutOutcome, await_limits};
+use kuorum_policy_file::preview::{DryRunFlag, LossFlag, Preview};
+use kuorum_policy_file::rollout::{Rollout, RolloutFlags, RolloutOutcome, await_limits, release_history};
 
 use super::local_host::init_logging;
 
@@ -28,6 +29,8 @@ pub(super) struct ApplyArgs {
     prune: bool,
     #[command(flatten)]
     rollout: RolloutFlags,
+    #[command(flatten)]
+    loss: LossFlag,
 }
 
 impl ApplyArgs {
@@ -49,6 +52,9 @@ pub(super) async fn apply(
     let state = arguments.rollout.read_state(connection).await?;
     let unnamed = if arguments.prune { Unnamed::Remove } else { Unnamed::Keep };
     let mut plan = Plan::of(policies, &state, unnamed);
+    if arguments.loss.accept_loss {
+        plan.scope = Scope::AcceptedPlan;
+    }
     let own_warnings = plan.warnings.clone();
     plan.warnings.extend(plan.change().warnings());
     plan::check(policies, &state, unnamed)?;
@@ -73,6 +79,9 @@ pub(super) async fn apply(
         let rollout = Rollout { flags, before_step: &|step| show_step(format, step), on_preview };
         rollout.run(connection, policies, &plan).await?
     };
+    if let Some(released) = plan.change().released().filter(|_| !is_dry_run) {
+        release_history(connection, &state, &released).await?;
+    }
     preview.warnings.splice(..0, own_warnings);
     let mut value = preview.add_to(diff::json(&plan), is_dry_run);
     value["policy_epoch"] = epoch.into();

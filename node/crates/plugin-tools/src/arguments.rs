@@ -12,7 +12,7 @@ use kuorum_client::units::{duration, positive};
 use kuorum_client::usage::{UsageError, prefix};
 use kuorum_plugin_host::PolicyKind;
 use kuorum_policy_file::content::{ComponentLocation, ConfigFlags, location};
-use kuorum_policy_file::preview::DryRunFlag;
+use kuorum_policy_file::preview::{DryRunFlag, LossFlag};
 use kuorum_policy_file::registry::Reference;
 use kuorum_policy_file::rollout::wait;
 use kuorum_policy_file::trial::TrialFlags;
@@ -112,7 +112,7 @@ pub(super) enum PluginCommand {
     /// The history and the backups that it has kept are held, until you accept their loss.
     Off(OnCluster<OffArgs>),
     /// Replace the current revision with the previous one.
-    Rollback(OnCluster<ChangeArgs>),
+    Rollback(OnCluster<RollbackArgs>),
     /// Remove a plugin that is off.
     Remove(OnCluster<RemoveArgs>),
     /// Follow a plugin's decisions and log lines.
@@ -344,7 +344,7 @@ pub(super) struct OffArgs {
     /// Refuse the change unless this policy epoch is active.
     #[arg(long, value_name = "N")]
     pub(super) expected_epoch: Option<u64>,
-    /// Let --auto-compaction-retention compact the history that this plugin has kept, even if it is off or removed.
+    /// Let the flags or the next plugin compact the history that this plugin has kept, even if it is off or removed.
     #[arg(long)]
     pub(super) accept_loss: bool,
     #[command(flatten)]
@@ -381,6 +381,16 @@ pub(super) struct ActivateArgs {
     pub(super) set: SetModeArgs,
     #[command(flatten)]
     pub(super) trial: TrialFlags,
+    #[command(flatten)]
+    pub(super) loss: LossFlag,
+}
+
+#[derive(Args, Debug)]
+pub(super) struct RollbackArgs {
+    #[command(flatten)]
+    pub(super) change: ChangeArgs,
+    #[command(flatten)]
+    pub(super) loss: LossFlag,
 }
 
 #[derive(Args, Debug)]

@@ -7,9 +7,10 @@ use kuorum_client::connection::MemberConnection;
 use kuorum_client::output::{self, OutputFormat};
 use kuorum_plugin_host::Manifest;
 use kuorum_policy_file::content::ConfigFlags;
+use kuorum_policy_file::effects::Scope;
 use kuorum_policy_file::plan::{self, Plan, Unnamed};
 use kuorum_policy_file::policies::{self, Policies, WantedPlugin};
-use kuorum_policy_file::preview::{DRY_RUN, DryRunFlag, Preview};
+use kuorum_policy_file::preview::{DRY_RUN, DryRunFlag, LossFlag, Preview};
 use kuorum_policy_file::rollout::{self, Rollout, RolloutFlags};
 use kuorum_policy_file::{diff, unmatched};
 use kuorum_proto::kuorum::v1::{PluginLoad, PluginMode};
@@ -33,13 +34,15 @@ pub(super) struct ConfigureArgs {
     #[command(flatten)]
     rollout: RolloutFlags,
     #[command(flatten)]
+    loss: LossFlag,
+    #[command(flatten)]
     run: DryRunFlag,
 }
 
 pub(super) async fn configure(
     connection: &mut MemberConnection,
     format: OutputFormat,
-    ConfigureArgs { name, config, config_json, rollout: flags, run }: &ConfigureArgs,
+    ConfigureArgs { name, config, config_json, rollout: flags, loss, run }: &ConfigureArgs,
 ) -> Result<()> {
     let config = policies::config_text(&ConfigFlags { config: config.clone(), config_json: config_json.clone() })?;
     let state = flags.read_state(connection).await?;
@@ -53,6 +56,9 @@ pub(super) async fn configure(
     let policies = Policies { plugins: vec![wanted], ..Policies::default() };
     let mut plan = Plan::of(&policies, &state, Unnamed::Keep);
     (plan.others, plan.warnings) = (Vec::new(), Vec::new());
+    if loss.accept_loss {
+        plan.scope = Scope::AcceptedLoss(name);
+    }
     let _token = connection.keep_token_alive();
     let on_preview = &|preview: &Preview| preview.show(format);
     let preview = if is_changed && !run.dry_run {
@@ -60,6 +66,9 @@ pub(super) async fn configure(
     } else {
         flags.dry_run(connection, &plan).await.inspect(on_preview)?
     };
+    if let Some(released) = plan.change().released().filter(|_| !run.dry_run) {
+        rollout::release_history(connection, &state, &released).await?;
+    }
     let changes = if is_changed { diff::json(&plan)["plugins"][0]["changes"].take() } else { json!([]) };
     if is_changed && format == OutputFormat::Table {
         diff::lines(&plan).iter().for_each(|line| output::line(line));
@@ -78,6 +87,9 @@ pub(super) async fn configure(
     let outcome = match (is_changed, now.mode()) {
         (false, _) => "has this configuration already".to_owned(),
         (true, _) if run.dry_run => format!("stays; {DRY_RUN}"),
+        (true, PluginMode::Enforce) if plan.change().risks_history() => {
+            format!("is enforced; `{}` goes back, but restores no history", command(PluginAction::Rollback))
+        }
         (true, PluginMode::Enforce) => format!("is enforced; `{}` undoes that", command(PluginAction::Rollback)),
         (true, PluginMode::Shadow) => "is in shadow; to undo that, configure it again".to_owned(),
         (true, PluginMode::Off) => {

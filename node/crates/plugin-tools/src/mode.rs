@@ -2,26 +2,24 @@
 //!
 //! Each foresees its change by the cluster's own rules, shows the preview, and then makes the change.
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Result, bail};
 use kuorum_client::connection::MemberConnection;
 use kuorum_client::output::{self, OutputFormat, mode_text};
 use kuorum_plugin_host::PolicyKind;
 use kuorum_policy_file::effects::{Change, InForce, Scope};
 use kuorum_policy_file::plan::{self, ClusterState};
 use kuorum_policy_file::preview::{DRY_RUN, DryRunFlag, Preview};
-use kuorum_policy_file::rollout::{await_limits, read_plugins, read_state};
+use kuorum_policy_file::rollout::{await_limits, read_plugins, read_state, release_history};
 use kuorum_policy_file::trial::{Stakes, Subject, TrialFlags, TriedRevision};
 use kuorum_proto::kuorum::v1::{
-    Plugin, PluginChangeResponse, PluginInspectRequest, PluginMember, PluginMode, PluginReleaseHistoryRequest,
-    PluginRemove, PluginRemoveRequest, PluginRevision, PluginRollback, PluginRollbackRequest, PluginSetMode,
-    PluginSetModeRequest, plugin_command,
+    Plugin, PluginChangeResponse, PluginInspectRequest, PluginMember, PluginMode, PluginRemove, PluginRemoveRequest,
+    PluginRevision, PluginRollback, PluginRollbackRequest, PluginSetMode, PluginSetModeRequest, plugin_command,
 };
-use kuorum_state::cluster::Feature;
 use kuorum_state::cluster::{Member, MemberId};
-use kuorum_state::policy::plugins::{foresee, revision_to_shadow};
+use kuorum_state::policy::plugins::{foresee, revision_to_shadow, revisions_of};
 use serde_json::json;
 
-use super::arguments::{ActivateArgs, ChangeArgs, OffArgs, RemoveArgs, SetModeArgs};
+use super::arguments::{ActivateArgs, ChangeArgs, OffArgs, RemoveArgs, RollbackArgs, SetModeArgs};
 use super::view;
 
 /// One command about one plugin.
@@ -47,8 +45,11 @@ pub(super) async fn activate(
     args: &ActivateArgs,
 ) -> Result<()> {
     let SetModeArgs { revision, change: flags } = &args.set;
-    let change =
-        ModeChange { trial: args.trial, ..ModeChange::begin(connection, output, &flags.name, flags.run).await? };
+    let change = ModeChange {
+        trial: args.trial,
+        accepts_loss: args.loss.accept_loss,
+        ..ModeChange::begin(connection, output, &flags.name, flags.run).await?
+    };
     let newest = change.plugin().and_then(|plugin| plugin.candidate.as_ref().or(plugin.current.as_ref()));
     // A candidate that is loaded meanwhile has not been tried.
     let revision = revision.or(newest.map(|newest| newest.number));
@@ -77,11 +78,13 @@ pub(super) async fn shadow(connection: &mut MemberConnection, output: OutputForm
 pub(super) async fn switch_off(connection: &mut MemberConnection, output: OutputFormat, args: &OffArgs) -> Result<()> {
     let OffArgs { name, revision, expected_epoch, accept_loss, run } = args;
     let change = ModeChange { accepts_loss: *accept_loss, ..ModeChange::begin(connection, output, name, *run).await? };
-    let is_held = change.before.facts.as_ref().is_some_and(|facts| facts.history_held_for == *name);
+    let is_held = change.before.facts.as_ref().is_some_and(|facts| {
+        facts.history_held_for == *name || facts.replaced_policies.iter().any(|replaced| replaced.plugin == *name)
+    });
     if change.plugin().is_none() && is_held && *accept_loss {
         let preview = change.preview(connection, None, Vec::new()).await?;
         if !run.dry_run {
-            change.release_history(connection).await?;
+            release_history(connection, &change.before, name).await?;
         }
         change.show(&change.unchanged(), &preview);
         return Ok(());
@@ -100,9 +103,12 @@ pub(super) async fn switch_off(connection: &mut MemberConnection, output: Output
 pub(super) async fn roll_back(
     connection: &mut MemberConnection,
     output: OutputFormat,
-    args: &ChangeArgs,
+    RollbackArgs { change: args, loss }: &RollbackArgs,
 ) -> Result<()> {
-    let change = ModeChange::begin(connection, output, &args.name, args.run).await?;
+    let change = ModeChange {
+        accepts_loss: loss.accept_loss,
+        ..ModeChange::begin(connection, output, &args.name, args.run).await?
+    };
     if let (None, Some(plugin)) = (args.expected_epoch, change.plugin()) {
         refuse_second_rollback(plugin, change.before.epoch)?;
     }
@@ -141,8 +147,9 @@ impl<'a> ModeChange<'a> {
         run: DryRunFlag,
     ) -> Result<Self> {
         let mut before = read_plugins(connection).await?;
-        if InForce::of(&before).0.get(name).is_some_and(|(_, kinds)| kinds.contains(&PolicyKind::Compaction)) {
-            // The fate of its history depends on how full the store is.
+        let compacts = |(_, revision)| before.kinds(name, revision).contains(&PolicyKind::Compaction);
+        if before.get(name).is_some_and(|plugin| revisions_of(plugin).any(compacts)) {
+            // The fate of the history depends on how full the store is.
             before = read_state(connection).await?;
         }
         Ok(Self { output, name, before, run, trial: TrialFlags::default(), accepts_loss: false })
@@ -176,8 +183,8 @@ impl<'a> ModeChange<'a> {
             return Ok(());
         }
         let response = request.send(connection).await?;
-        if self.accepts_loss {
-            self.release_history(connection).await?;
+        if let Some(name) = self.effect(after.as_ref()).released() {
+            release_history(connection, &self.before, &name).await?;
         }
         let mut enforced = [self.plugin(), after.as_ref()].into_iter().flatten().filter_map(enforced);
         let has_limits = |revision| self.before.kinds(self.name, revision).contains(&PolicyKind::Quota);
@@ -216,13 +223,8 @@ impl<'a> ModeChange<'a> {
         Some(Subject::new(self.name, TriedRevision::Loaded(number), stakes))
     }
 
-    /// Makes and shows the preview of a change that leaves the plugin as `plugin`.
-    async fn preview(
-        &self,
-        connection: &MemberConnection,
-        plugin: Option<&Plugin>,
-        subjects: Vec<Subject>,
-    ) -> Result<Preview> {
+    /// The effect of a change that leaves the plugin as `plugin`.
+    fn effect(&self, plugin: Option<&Plugin>) -> Change<'_> {
         let (name, state) = (self.name, &self.before);
         let now =
             plugin.and_then(enforced).map(|current| (plan::content_of(name, current), state.kinds(name, current)));
@@ -230,7 +232,17 @@ impl<'a> ModeChange<'a> {
         after.0.remove(name);
         after.0.extend(now.clone().map(|now| (name.to_owned(), now)));
         let scope = if self.accepts_loss { Scope::AcceptedLoss(name) } else { Scope::Mode(name) };
-        let change = Change { state, after, started: Vec::from_iter(now), scope };
+        Change { state, after, started: Vec::from_iter(now), scope }
+    }
+
+    /// Makes and shows the preview of a change that leaves the plugin as `plugin`.
+    async fn preview(
+        &self,
+        connection: &MemberConnection,
+        plugin: Option<&Plugin>,
+        subjects: Vec<Subject>,
+    ) -> Result<Preview> {
+        let change = self.effect(plugin);
         let mut preview = Preview::of(connection, &change, subjects, self.trial).await?;
         let ended = self.plugin().and_then(enforced).filter(|_| change.started.is_empty());
         preview.warnings.extend(ended.zip(plugin.and_then(|plugin| plugin.candidate.as_ref())).map(
@@ -241,17 +253,11 @@ impl<'a> ModeChange<'a> {
                 )
             },
         ));
+        if plugin.is_none() && self.plugin().is_some_and(|removed| !removed.states.is_empty()) {
+            preview.warnings.push(format!("the state of {} is deleted with it", self.name));
+        }
         preview.show(self.output);
         Ok(preview)
-    }
-
-    async fn release_history(&self, connection: &mut MemberConnection) -> Result<()> {
-        if self.before.level().require(Feature::HeldHistory).is_ok() {
-            let request = PluginReleaseHistoryRequest { name: self.name.to_owned() };
-            let released = connection.call(async |client| client.release_history(request).await).await;
-            released.context("the plugin is off, but its history may still be held: run this command again")?;
-        }
-        Ok(())
     }
 
     fn unchanged(&self) -> PluginChangeResponse {

@@ -2,14 +2,16 @@
 //!
 //! Every command compares the plugins in force before and after it, so all word one effect alike.
 
+mod history;
+
 use std::collections::BTreeMap;
 
-use kuorum_base::command::{Command, PluginAction};
 use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::{PluginLoad, PluginMode};
 use kuorum_state::cluster::Feature;
-use kuorum_state::policy::plan::{FALLBACK_QUOTA_PERCENT, is_near_quota};
+use kuorum_state::policy::plan::FALLBACK_QUOTA_PERCENT;
 
+pub use self::history::{keeper, of_quota};
 use super::plan::{self, ClusterState};
 use super::{diff, unmatched};
 
@@ -51,10 +53,12 @@ pub enum Scope<'a> {
     Load,
     /// A change of this plugin's mode, or its removal.
     Mode(&'a str),
-    /// The same, and the operator accepts the loss of the history that it has kept.
+    /// The same, and the operator accepts the loss of the history that it, or the policy before it, has kept.
     AcceptedLoss(&'a str),
     /// A change of any number of plugins.
     Plan,
+    /// The same, and the operator accepts the loss of any history that is held.
+    AcceptedPlan,
 }
 
 impl Change<'_> {
@@ -63,76 +67,57 @@ impl Change<'_> {
         let Self { state, after, .. } = self;
         let idle = self.started.iter().flat_map(|(content, kinds)| of_revision(state, after, content, kinds));
         let when = if self.scope == Scope::Load { "once activated, " } else { "" };
-        let effects = of_change(state, after).into_iter().chain(self.of_history());
-        effects.map(|effect| format!("{when}{effect}")).chain(idle).chain(self.idle_consent()).collect()
-    }
-
-    /// The plugin whose history no plugin keeps after the change.
-    fn last_keeper(&self) -> Option<String> {
-        if self.after.decider(PolicyKind::Compaction).is_some() {
-            return None;
+        let mut effects = of_change(state, after);
+        effects.extend(self.of_displaced());
+        effects.extend(self.of_history());
+        if self.scope != Scope::Load {
+            effects.extend(self.of_replaced_history());
         }
-        let held_for = self.state.facts.as_ref().map(|facts| facts.history_held_for.as_str());
-        let held_for = held_for.filter(|name| match self.scope {
-            Scope::Mode(named) => named == *name,
-            Scope::AcceptedLoss(_) => !name.is_empty(),
-            Scope::Load | Scope::Plan => false,
-        });
-        let ended = InForce::of(self.state).decider(PolicyKind::Compaction).map(|decider| decider.name.clone());
-        ended.or(held_for.map(str::to_owned))
+        effects.into_iter().map(|effect| format!("{when}{effect}")).chain(idle).chain(self.idle_consent()).collect()
     }
 
-    fn of_history(&self) -> Option<String> {
-        let name = &self.last_keeper()?;
-        let flag = match self.auto_compaction() {
-            Some(kept) => format!("--auto-compaction-retention, which keeps only {kept}"),
-            None => "--auto-compaction-retention, if the leader has it".to_owned(),
-        };
-        if self.scope == Scope::AcceptedLoss(name) || self.state.level().require(Feature::HeldHistory).is_err() {
-            return Some(format!("the history that {name} has kept is left to {flag}"));
+    /// Says which flags and plugins a new decider displaces.
+    fn of_displaced(&self) -> Vec<String> {
+        let before = InForce::of(self.state);
+        let mut warnings = Vec::new();
+        for kind in PolicyKind::ALL.into_iter().filter(|kind| *kind != PolicyKind::Admission) {
+            let Some(PluginLoad { name, .. }) = self.after.decider(kind) else { continue };
+            match before.decider(kind) {
+                Some(old) if old.name == *name => continue,
+                Some(old) => warnings.push(format!("{name} replaces {} as the {} plugin", old.name, kind.as_str())),
+                None => {}
+            }
+            warnings.extend(self.displaced_flags(kind).map(|flags| format!("{name} replaces {flags}")));
+            let has_tail = self.state.facts.as_ref().and_then(|facts| facts.has_backup_tail);
+            if kind == PolicyKind::BackupTarget && has_tail == Some(false) {
+                warnings.push(format!(
+                    "{name} gets no tail, so a restore lacks the writes since the last backup: start the members with \
+                     --backup-tail-interval"
+                ));
+            }
         }
-        if is_near_quota(self.state.db_bytes, self.state.quota_bytes) {
-            return Some(format!("the history that {name} has kept is left to {flag}, since the quota is near"));
+        warnings
+    }
+
+    /// The flags of the member that was asked, if a plugin of this kind overrides them.
+    fn displaced_flags(&self, kind: PolicyKind) -> Option<String> {
+        let has_target_flag = self.state.facts.as_ref()?.has_backup_dir;
+        let has_target = has_target_flag || self.after.decider(PolicyKind::BackupTarget).is_some();
+        match kind {
+            PolicyKind::Compaction => Some(format!(
+                "--auto-compaction-retention, which keeps {}; that flag then applies only from \
+                 {FALLBACK_QUOTA_PERCENT}% of the quota on",
+                self.auto_compaction()?
+            )),
+            PolicyKind::BackupSchedule if has_target => {
+                Some("--backup-interval, --backup-full-interval and --backup-keep".to_owned())
+            }
+            PolicyKind::BackupTarget if has_target_flag => Some(
+                "--backup-to or --backup-dir; that place gets no new backups, so restore from the plugin's".to_owned(),
+            ),
+            PolicyKind::BackupSchedule | PolicyKind::BackupTarget | PolicyKind::Quota | PolicyKind::Admission => None,
         }
-        let accept = Command::Plugin { action: PluginAction::AcceptLoss, name };
-        Some(format!(
-            "the history that {name} has kept is held until {FALLBACK_QUOTA_PERCENT}% of the quota is in use, or \
-             `{accept}` leaves it to {flag}"
-        ))
     }
-
-    fn idle_consent(&self) -> Option<String> {
-        let Scope::AcceptedLoss(name) = self.scope else { return None };
-        self.last_keeper()
-            .is_none_or(|keeper| keeper != name)
-            .then(|| format!("no history is held for {name}, so --accept-loss has no effect"))
-    }
-
-    /// The reason to refuse the change: it costs history that the cluster can't hold, and nobody has accepted that.
-    pub(crate) fn unaccepted_loss(&self) -> Option<String> {
-        let (name, kept) = (&self.last_keeper()?, self.auto_compaction()?);
-        let too_low = self.state.level().require(Feature::HeldHistory).err()?;
-        let accept = Command::Plugin { action: PluginAction::AcceptLoss, name };
-        (self.scope != Scope::Load && self.scope != Scope::AcceptedLoss(name)).then(|| {
-            format!("without {name}, --auto-compaction-retention keeps only {kept}; {too_low}, or else run `{accept}`")
-        })
-    }
-
-    fn auto_compaction(&self) -> Option<&str> {
-        self.state.facts.as_ref().map(|facts| facts.auto_compaction.as_str()).filter(|kept| !kept.is_empty())
-    }
-}
-
-/// The warning for a quota under which the history of a compaction plugin is no longer held.
-pub fn of_quota(state: &ClusterState, after: &InForce, quota_bytes: u64) -> Option<String> {
-    let held_for = state.facts.as_ref().map(|facts| facts.history_held_for.clone()).filter(|name| !name.is_empty());
-    let name = InForce::of(state).decider(PolicyKind::Compaction).map(|decider| decider.name.clone()).or(held_for)?;
-    (after.decider(PolicyKind::Compaction).is_none() && is_near_quota(state.db_bytes, quota_bytes)).then(|| {
-        format!(
-            "the database has {FALLBACK_QUOTA_PERCENT}% of this quota, so the history that {name} has kept is left to \
-             --auto-compaction-retention"
-        )
-    })
 }
 
 /// The warnings for a change from `state` to `after`.
@@ -153,6 +138,12 @@ fn of_change(state: &ClusterState, after: &InForce) -> Vec<String> {
             .filter(|old| !kinds.is_empty() && !kinds.contains(old));
         warnings
             .extend(lost.map(|kind| format!("{name} is no longer of the kind {}; {}", kind.as_str(), end_of(*kind))));
+        // The trial shows the old policy beside the new. A member that tells nothing of its tail is too old for that.
+        let has_forecast = state.facts.as_ref().is_some_and(|facts| facts.has_backup_tail.is_some());
+        if has_forecast && !kinds.is_empty() && kinds.iter().all(|kind| kind.is_periodic()) {
+            warnings.extend(lost_receivers(&before, new));
+            continue;
+        }
         // The current revision is the last one that was enforced, even if it is off for a while.
         let Some(current) = state.get(name).and_then(|plugin| plugin.current.as_ref()) else { continue };
         let mut fields = diff::weakening_fields(&plan::content_of(name, current), new);
@@ -180,6 +171,14 @@ fn of_change(state: &ClusterState, after: &InForce) -> Vec<String> {
     }
     warnings.extend(of_schedule(state, [&before, after].map(|side| side.decider(PolicyKind::BackupSchedule))));
     warnings
+}
+
+/// The warnings for the receivers that an enforced plugin no longer posts to. No trial shows that.
+fn lost_receivers(before: &InForce, new: &PluginLoad) -> Vec<String> {
+    let Some((old, _)) = before.0.get(&new.name) else { return Vec::new() };
+    let [old_grants, new_grants] = [old, new].map(|content| content.outside.clone().unwrap_or_default().http);
+    let lost = old_grants.iter().filter(|old| new_grants.iter().all(|new| new.name != old.name));
+    lost.map(|grant| format!("{} no longer posts its notices to its {}", new.name, grant.name)).collect()
 }
 
 fn end_of(kind: PolicyKind) -> &'static str {

@@ -55,6 +55,7 @@ pub struct Plan<'a> {
     /// The new quota, if it changes.
     pub quota: Option<QuotaSize>,
     pub warnings: Vec<String>,
+    pub scope: Scope<'a>,
 }
 
 pub struct PluginPlan<'a> {
@@ -129,7 +130,7 @@ impl<'a> Plan<'a> {
         if let (None, Some(bytes)) = (policies.quota, state.quota.bytes) {
             warnings.push(format!("the file names no quota; it stays at {}", units::size_text(bytes)));
         }
-        let mut plan = Self { state, plugins, others, unnamed, quota, warnings };
+        let mut plan = Self { state, plugins, others, unnamed, quota, warnings, scope: Scope::Plan };
         let ends_hold = quota.and_then(|size| effects::of_quota(state, &plan.change().after, size.bytes?));
         plan.warnings.extend(ends_hold);
         plan
@@ -145,7 +146,7 @@ impl<'a> Plan<'a> {
         );
         let active = wanted().filter(|wanted| wanted.mode != PluginMode::Off);
         let started = active.map(|wanted| (wanted.content.clone(), wanted.kinds.clone())).collect();
-        Change { state: self.state, after, started, scope: Scope::Plan }
+        Change { state: self.state, after, started, scope: self.scope }
     }
 
     /// The revisions to try: the new ones, and those that begin to be enforced. `loaded` has those loaded by now.

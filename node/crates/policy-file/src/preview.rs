@@ -24,6 +24,13 @@ pub struct DryRunFlag {
     pub dry_run: bool,
 }
 
+#[derive(Args, Clone, Copy, Debug)]
+pub struct LossFlag {
+    /// Do not hold the history that the replaced compaction policy would keep. Also ends the hold of an earlier change.
+    #[arg(long)]
+    pub accept_loss: bool,
+}
+
 #[derive(Default)]
 pub struct Preview {
     trials: Vec<Tried>,

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::command::{Command, PluginAction};
@@ -12,9 +12,10 @@ use kuorum_client::output::{self, OutputFormat};
 use kuorum_client::units::seconds;
 use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::{
-    PluginListRequest, PluginListResponse, PluginMode, PluginPreparation, PluginRemoveRequest, PluginSetModeRequest,
-    QuotaSetRequest, QuotaShowRequest, QuotaSize,
+    PluginListRequest, PluginListResponse, PluginMode, PluginPreparation, PluginReleaseHistoryRequest,
+    PluginRemoveRequest, PluginSetModeRequest, QuotaSetRequest, QuotaShowRequest, QuotaSize,
 };
+use kuorum_state::cluster::Feature;
 use kuorum_state::policy::plugins::PluginChangeError;
 
 use super::effects::InForce;
@@ -117,6 +118,17 @@ pub async fn read_plugins(connection: &mut MemberConnection) -> Result<ClusterSt
     let list = connection.call(async |client| client.list(PluginListRequest { serializable: false }).await).await?;
     let PluginListResponse { policy_epoch: epoch, plugins, standings, decision, facts } = list;
     Ok(ClusterState { epoch, plugins, standings, decision, facts, ..ClusterState::default() })
+}
+
+/// Ends the hold on the history that a plugin has kept, or that the policies before it have.
+pub async fn release_history(connection: &mut MemberConnection, state: &ClusterState, name: &str) -> Result<()> {
+    if state.level().require(Feature::HeldHistory).is_ok() {
+        let request = PluginReleaseHistoryRequest { name: name.to_owned() };
+        let released = connection.call(async |client| client.release_history(request).await).await;
+        released
+            .context("the change is made, but the history may still be held: `kuorum status` says how to end that")?;
+    }
+    Ok(())
 }
 
 /// Waits for the first decision of the enforced quota plugin, which brings its prefix limits. `is_meant` tells by the

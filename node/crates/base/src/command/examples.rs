@@ -59,7 +59,8 @@ fn successor<'a>(
             PluginAction::Shadow(_) => plugin(PluginAction::Rollback),
             PluginAction::Rollback => plugin(PluginAction::Off),
             PluginAction::Off => plugin(PluginAction::AcceptLoss),
-            PluginAction::AcceptLoss => Command::PluginExport { plugin: "guard", config_out: Some(PATH) },
+            PluginAction::AcceptLoss => plugin(PluginAction::EndHold(Some(2))),
+            PluginAction::EndHold(_) => Command::PluginExport { plugin: "guard", config_out: Some(PATH) },
         },
         Command::PluginExport { .. } => Command::Backup(BackupAction::Now),
         Command::Backup(action) => match action {

@@ -260,7 +260,11 @@ impl CarriedPolicy {
             if revision.decide(store, state)? {
                 self.saved.switch_off(&revision.name, revision.number);
             }
+            if revision.are_notices_paused {
+                self.saved.pause_notices(&revision.name);
+            }
         }
+        self.saved.drop_pending_backups();
         if state != PolicyState::Current {
             self.saved.reset_quota();
         }

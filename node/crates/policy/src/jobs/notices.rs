@@ -98,7 +98,10 @@ impl Notifier {
     }
 
     async fn source(&self, kind: PolicyKind, active: &ActivePlugin, rpcs: &Arc<impl MemberRpcs>) -> Source {
-        let receivers = active.prepared().map(|prepared| Vec::from_iter(prepared.receivers().cloned()));
+        let mut receivers = active.prepared().map(|prepared| Vec::from_iter(prepared.receivers().cloned()));
+        if self.context.registry.are_notices_paused(&active.name) {
+            receivers = Some(Vec::new());
+        }
         let mut standings = match kind {
             _ if receivers.as_ref().is_none_or(Vec::is_empty) => Vec::new(),
             // Every member with a target calls a schedule, and the leader may have none.

@@ -46,9 +46,11 @@ pub struct RevisionReport {
     saved_mode: PluginMode,
     /// Why the restore switched it off.
     pub off_reason: Option<&'static str>,
+    /// Whether it stays on, but posts nothing to its receivers.
+    pub(super) are_notices_paused: bool,
     sha256: Bytes,
     component_bytes: u64,
-    has_outside_grants: bool,
+    has_http_grants: bool,
 }
 
 impl RevisionReport {
@@ -63,29 +65,33 @@ impl RevisionReport {
             previous: plugin.previous.as_ref().filter(|_| !is_candidate).map(|previous| previous.number),
             saved_mode: revision.mode(),
             off_reason: None,
+            are_notices_paused: false,
             sha256: revision.sha256.clone(),
             component_bytes: revision.component_bytes,
-            has_outside_grants: outside.is_some_and(|outside| !outside.http.is_empty() || !outside.files.is_empty()),
+            has_http_grants: outside.is_some_and(|outside| !outside.http.is_empty()),
         }
     }
 
     /// Decides whether an active revision must be switched off. Reads its component from the new store.
     ///
     /// A compaction plugin stays on. It deletes only history of the restored copy, and the built-in schedule that would
-    /// replace it may keep less.
+    /// replace it may keep less. Notices pause, since this may be a rehearsal. Only a target has other outside effects.
     pub(super) fn decide(&mut self, store: &Store, state: PolicyState) -> Result<bool, StorageError> {
         if self.saved_mode == PluginMode::Off {
             return Ok(false);
         }
         let component = component(store, &self.sha256, self.component_bytes)?.unwrap_or_default();
-        self.off_reason = match PluginScope::of(&component) {
+        let scope = PluginScope::of(&component);
+        self.off_reason = match &scope {
             Ok(scope) if scope.declares(PolicyKind::BackupTarget) => Some("it writes and deletes backups"),
             Ok(scope) if scope.declares(PolicyKind::BackupSchedule) => Some("it may delete backups"),
-            Ok(_) if self.has_outside_grants => Some("it is granted a server or a directory"),
             Ok(_) if state != PolicyState::Current => Some("it may be out of date"),
             Ok(_) => None,
             Err(_) => Some("this build can't read its component"),
         };
+        let has_notices =
+            scope.is_ok_and(|scope| scope.declares(PolicyKind::Compaction) || scope.declares(PolicyKind::Quota));
+        self.are_notices_paused = self.off_reason.is_none() && has_notices && self.has_http_grants;
         Ok(self.off_reason.is_some())
     }
 
@@ -115,7 +121,12 @@ impl RevisionReport {
             (None, PluginMode::Enforce) => "in force".to_owned(),
         };
         let command = self.command().map(|command| format!(" To turn it on: {command}")).unwrap_or_default();
-        format!("Restored plugin {}: {mode}.{command}", self.label())
+        let mut line = format!("Restored plugin {}: {mode}.{command}", self.label());
+        if self.are_notices_paused && self.saved_mode == PluginMode::Enforce {
+            let resume = Command::Plugin { action: PluginAction::Activate(Some(self.number)), name: &self.name };
+            line += &format!(" Its notices are paused. To post them again: {resume}");
+        }
+        line
     }
 
     fn to_json(&self) -> Value {
@@ -127,6 +138,7 @@ impl RevisionReport {
             "mode": mode_name(self.mode()),
             "savedMode": mode_name(self.saved_mode),
             "reason": self.off_reason,
+            "noticesPaused": self.are_notices_paused,
             "command": self.command(),
         })
     }

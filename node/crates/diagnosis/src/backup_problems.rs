@@ -71,6 +71,15 @@ pub(crate) fn of_member(remedies: &Remedies<'_>, member: &MemberStatus, report: 
         let advice = "allow the member to delete in the target, unless they are locked; it tries again within an hour";
         all.push(problem(Note, "backup-undeleted", text, advice));
     }
+    if !report.unmarked_target.is_empty() {
+        let text = format!(
+            "can't mark a former backup target, so a restore from there would give an old state: {}",
+            report.unmarked_target
+        );
+        let [retry, give_up] = [BackupAction::Now, BackupAction::AcceptLoss].map(backup);
+        let advice = format!("make it reachable, and run {retry}; if nobody will restore from it, run {give_up}");
+        all.push(problem(Note, "backup-unmarked", text, advice));
+    }
     if *held > 0 {
         let text = format!("holds {held} backups that an earlier schedule has kept, and the present one would delete");
         all.push(problem(

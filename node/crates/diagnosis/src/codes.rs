@@ -58,9 +58,12 @@ pub const CODES: &[(&str, Severity)] = &[
     ("backup-gap", Note),
     ("backup-held", Note),
     ("history-held", Note),
+    ("history-compacted", Note),
+    ("notices-paused", Note),
     ("backup-corrupt", Note),
     ("backup-undeleted", Note),
     ("backup-shared", Note),
+    ("backup-unmarked", Note),
     ("upgrade", Note),
     ("old-build", Note),
 ];

@@ -8,8 +8,8 @@ use kuorum_base::metrics::FailingPlugin;
 use kuorum_plugin_host::{DELIVERY, public_failure};
 use kuorum_proto::kuorum::v1::Severity::{Critical, Note, Warning};
 use kuorum_proto::kuorum::v1::{
-    ClusterStatusResponse, MemberReport, MemberStatus, PluginCallFailure, PluginHealth, PluginMode, PluginStanding,
-    PolicyStatus, Problem,
+    ClusterStatusResponse, CompactionOverride, MemberReport, MemberStatus, PluginCallFailure, PluginHealth, PluginMode,
+    PluginStanding, PolicyStatus, Problem,
 };
 use kuorum_state::policy::plan::{FALLBACK_AFTER_HOURS, FALLBACK_QUOTA_PERCENT, falls_back};
 
@@ -175,4 +175,49 @@ pub(crate) fn of_held_history(member: &MemberStatus, report: &MemberReport) -> O
         text,
         format!("activate a compaction plugin, or run `{accept}` to keep only {kept}"),
     ))
+}
+
+/// The problems of what only the leader does: it compacts, and posts notices.
+pub(crate) fn of_leader(remedies: &Remedies<'_>, report: &MemberReport) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for policy in remedies.status.policies.iter().filter(|policy| policy.mode() == PluginMode::Enforce) {
+        let name = &policy.name;
+        let command = |action| remedies.command(Command::Plugin { action, name });
+        if policy.are_notices_paused {
+            let text = format!(
+                "enforces the plugin {name}, but its notices are paused since the restore, so its webhook gets none"
+            );
+            let resume = command(PluginAction::Activate(Some(policy.revision)));
+            problems.push(problem(Note, "notices-paused", text, format!("unless this is a rehearsal, run {resume}")));
+        }
+        if let Some(last) = report.replaced_policies.last().filter(|last| last.successor == *name) {
+            let until = date::text(last.until_ms);
+            let text =
+                format!("holds the history that was kept before the last change of the plugin {name}, until {until}");
+            let accept = command(PluginAction::EndHold(Some(policy.revision)));
+            let advice =
+                format!("if that change was a mistake, undo it before then; to end the hold now, run {accept}");
+            problems.push(problem(Note, "history-held", text, advice));
+        }
+    }
+    problems
+}
+
+/// A compaction that went beyond the compaction plugin.
+pub(crate) fn of_override(report: &MemberReport) -> Option<Problem> {
+    let CompactionOverride { plugin, revision, at_ms, client } = report.compaction_override.as_ref()?;
+    let (cause, advice) = match client.as_str() {
+        "" => (
+            format!("by --auto-compaction-retention, since {FALLBACK_QUOTA_PERCENT}% of the quota was in use"),
+            "raise the quota, or let the plugin keep less history",
+        ),
+        client => (
+            format!("for the client {client}"),
+            "no policy can refuse a client's compaction; if it is kube-apiserver, give it --etcd-compaction-interval=0",
+        ),
+    };
+    let at = date::text(*at_ms);
+    let text =
+        format!("compacted to revision {revision} at {at} {cause}; the plugin {plugin} would have kept that history");
+    Some(problem(Note, "history-compacted", text, advice.to_owned()))
 }

@@ -276,6 +276,10 @@ fn of_report(remedies: &Remedies<'_>, member: &MemberStatus, report: &MemberRepo
     let status = remedies.status;
     let mut all = of_disk(member, report);
     all.extend(plugin_problems::of_held_history(member, report));
+    all.extend(plugin_problems::of_override(report));
+    if report.leader == member.id {
+        all.extend(plugin_problems::of_leader(remedies, report));
+    }
     let check_disk = Remedies::check_disk(member);
     let is_stuck = report.wal_wait_ms >= WAL_WAIT_MS_MAX || report.is_wal_blocked;
     // If no member serves, that is one problem of the cluster.

@@ -101,7 +101,11 @@ impl Remedies<'_> {
         let mut policies = self.status.policies.iter().filter(|policy| policy.mode() == PluginMode::Enforce);
         let plugin = policies.find(|policy| policy.kinds.iter().any(|kind| kind == "compaction"));
         let compactor = match (plugin, report.auto_compaction.as_str(), report.compacted_revision) {
-            (Some(plugin), ..) => format!("the plugin {} decides when it is compacted", plugin.name),
+            (Some(plugin), "", _) => format!("the plugin {} decides when it is compacted", plugin.name),
+            (Some(plugin), retention, _) => format!(
+                "the plugin {} decides when it is compacted, but near the quota auto compaction keeps {retention}",
+                plugin.name
+            ),
             (None, "", 0) => "nothing has ever compacted it: set --auto-compaction-retention".to_owned(),
             (None, "", revision) => {
                 format!("auto compaction is off; a client last compacted it to revision {revision}")

@@ -8,7 +8,7 @@ use kuorum_client::output::{self, OutputFormat, member_label, mode_text};
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginBackupFailure, PluginCallFailure, PluginChange, PluginHealth, PluginInspectRequest,
     PluginInspectResponse, PluginLimits, PluginListRequest, PluginMember, PluginMode, PluginRevision, PluginStanding,
-    QuotaAlarm,
+    QuotaAlarm, StoredPluginState,
 };
 use kuorum_state::policy::plugins::revisions_of;
 use serde_json::json;
@@ -148,6 +148,13 @@ pub(super) async fn inspect(connection: &mut MemberConnection, output: OutputFor
             let status = output::status_of(&statuses, &plugin.name, revision.number);
             describe(label, revision, &members, status);
         }
+    }
+    for state in plugin.states.iter().filter(|state| !state.json.is_empty()) {
+        let StoredPluginState { kind, json, revision, at_ms, .. } = state;
+        output::line(&format!("{kind} state, from revision {revision} at {}: {json}", date::text(*at_ms)));
+    }
+    if plugin.are_notices_paused {
+        output::line("its notices are paused since a restore, until it is activated again");
     }
     if let Some(decision) = decision {
         output::line(&decision_text(&decision));

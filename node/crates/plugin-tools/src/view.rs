@@ -2,10 +2,11 @@
 
 use kuorum_base::hex;
 use kuorum_client::output::{keys, mode_text, status_of};
+use kuorum_plugin_host::PluginState;
 use kuorum_policy_file::trial::notice_json;
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginAck, PluginBackupFailure, PluginCallFailure, PluginChange, PluginHealth, PluginLimits, PluginOutside,
-    PluginRevision, PluginStanding,
+    PluginRevision, PluginStanding, StoredPluginState,
 };
 use serde_json::{Value, json};
 
@@ -39,9 +40,16 @@ pub(super) fn plugin(plugin: &Plugin, statuses: &[PluginStanding]) -> Value {
         "current": slot(&plugin.current),
         "candidate": slot(&plugin.candidate),
         "previous": slot(&plugin.previous),
+        "states": plugin.states.iter().map(state).collect::<Vec<_>>(),
+        "are_notices_paused": plugin.are_notices_paused,
         "changes": plugin.changes.iter().map(change).collect::<Vec<_>>(),
         "backup_failures": backup_failures.map(backup_failure).collect::<Vec<_>>(),
     })
+}
+
+fn state(StoredPluginState { kind, json, version, revision, at_ms, .. }: &StoredPluginState) -> Value {
+    let state = PluginState(json.clone()).to_value();
+    json!({ "kind": kind, "state": state, "changes": version, "revision": revision, "at_ms": at_ms })
 }
 
 fn backup_failure(failure: &PluginBackupFailure) -> Value {

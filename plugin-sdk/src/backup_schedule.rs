@@ -7,6 +7,11 @@
 //! ```
 
 pub use crate::bindings::backup_schedule::exports::kuorum::policy::backup_schedule::{Action, Backup, Input, Plan};
+#[cfg(target_arch = "wasm32")]
+use crate::bindings::host::kuorum::policy::membership;
+pub use crate::bindings::host::kuorum::policy::membership::Member;
+#[cfg(not(target_arch = "wasm32"))]
+use crate::testing::membership;
 use crate::{
     Ctx, Failure, Plugin,
     bindings::backup_schedule::exports::kuorum::policy::backup_schedule::Guest,
@@ -23,6 +28,13 @@ pub trait BackupSchedule: Plugin {
 impl<T: Exported + BackupSchedule> Guest for Adapter<T> {
     fn plan_backup(input: Input) -> Result<Plan, Failure> {
         Self::ask(|plugin| plugin.plan_backup(&input))
+    }
+}
+
+impl Input {
+    /// The members of the cluster and their builds, sorted by id. It needs feature level 10.
+    pub fn members(&self) -> Vec<Member> {
+        membership::members()
     }
 }
 

@@ -22,6 +22,8 @@ pub mod host {
                 import kuorum:policy/backup-rules@0.1.0;
                 import kuorum:policy/backup-status@0.1.0;
                 import kuorum:policy/notices@0.1.0;
+                import kuorum:policy/state@0.1.0;
+                import kuorum:policy/membership@0.1.0;
                 import kuorum:policy/diagnostics@0.1.0;
                 import kuorum:policy/outbound-http@0.1.0;
                 import kuorum:policy/http-stream@0.1.0;

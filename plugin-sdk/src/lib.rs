@@ -1,67 +1,18 @@
 //! The SDK for authors of Kuorum's policy plugins.
 //!
-//! A plugin is a Wasm component that decides a policy of a running cluster: which writes are admitted, when history is
-//! compacted, when space runs out, when backups are taken and where they are stored. A plugin is a type that implements
-//! [`Plugin`] and one trait for each of its kinds:
+//! A plugin is a type that implements [`Plugin`] and the trait of its kind. [`export!`] makes it a Wasm component.
 //!
-//! | kind | trait | question |
-//! |---|---|---|
-//! | [`admission`] | [`Admission`](admission::Admission) | may this write be proposed? |
-//! | [`compaction`] | [`Compaction`](compaction::Compaction) | how much history may be discarded? |
-//! | [`quota`] | [`Quota`](quota::Quota) | is the space running out? |
-//! | [`backup_schedule`] | [`BackupSchedule`](backup_schedule::BackupSchedule) | is it time for a backup? |
-//! | [`backup_target`] | [`BackupTarget`](backup_target::BackupTarget) | where are backups stored? |
-//!
-//! [`export!`] exports the type as a component. The module of each kind shows a plugin with a configuration and tests.
-//!
-//! A plugin has no clock, no randomness, no files and no network. The call's [`Ctx`] carries the time, and [`host`] has all
-//! host calls. On targets other than wasm32 the host calls go to the fakes in [`testing`], so `cargo test` runs a plugin
-//! unchanged.
-//!
-//! # One whole policy of each kind
-//!
-//! `kuorum plugin new NAME --kind KIND` writes a project. Each of these can be its `src/lib.rs`, with `{}` as its configuration.
-//!
-//! ## Admission: locks need short leases
-//!
-//! Its `plugin.toml` has `admission.match = [{ ops = ["put"], prefix = "/locks/" }]`.
-//!
-//! ```
-//! use kuorum_plugin_sdk::admission::{Admission, Code, Op, Request, Verdict};
-//! use kuorum_plugin_sdk::{Failure, NoConfig, Plugin, host::request_leases};
-//!
-//! struct ShortLocks;
-//!
-//! impl Plugin for ShortLocks {
-//!     type Config = NoConfig;
-//!     fn new(_: NoConfig) -> Result<Self, Failure> {
-//!         Ok(Self)
-//!     }
-//! }
-//!
-//! impl Admission for ShortLocks {
-//!     fn check(&mut self, request: &Request) -> Result<Verdict, Failure> {
-//!         let is_long = |op: &Op| matches!(op, Op::Put(put) if request_leases::ttl_s(put.lease).is_none_or(|ttl| ttl > 60));
-//!         if request.ops.iter().any(is_long) {
-//!             return Ok(Verdict::deny(Code::InvalidArgument, "a lock needs a lease of at most 60 s"));
-//!         }
-//!         Ok(Verdict::Allow)
-//!     }
-//! }
-//!
-//! kuorum_plugin_sdk::export!(ShortLocks: admission);
-//! # use kuorum_plugin_sdk::{admission::PutOp, testing};
-//! # testing::request_leases::set(1, 60);
-//! # testing::request_leases::set(2, 61);
-//! # let put = |lease| Request { ops: vec![PutOp { lease, ..PutOp::new("/locks/a", "") }.into()], ..Request::default() };
-//! # assert_eq!([0, 1, 2].map(|lease| ShortLocks.check(&put(lease)) == Ok(Verdict::Allow)), [false, true, false]);
-//! ```
-//!
-//! ## Compaction: keep a week, and all since the last verified backup
+//! | trait | decides | gets | returns |
+//! |---|---|---|---|
+//! | [`Compaction`](compaction::Compaction) | how much history is kept | [`Input`](compaction::Input) | [`Plan`](compaction::Plan) |
+//! | [`BackupSchedule`](backup_schedule::BackupSchedule) | when backups are taken and deleted | [`Input`](backup_schedule::Input) | [`Plan`](backup_schedule::Plan) |
+//! | [`Quota`](quota::Quota) | when space runs out | [`Input`](quota::Input) | [`Decision`](quota::Decision) |
+//! | [`Admission`](admission::Admission) | which writes are allowed | [`Request`](admission::Request) | [`Verdict`](admission::Verdict) |
+//! | [`BackupTarget`](backup_target::BackupTarget) | where backups are stored | [`Meta`](backup_target::Meta) and bytes | [`Stored`](backup_target::Stored) |
 //!
 //! ```
 //! use kuorum_plugin_sdk::compaction::{Compaction, Input, Plan};
-//! use kuorum_plugin_sdk::{Failure, NoConfig, Plugin, host::backup_status};
+//! use kuorum_plugin_sdk::{Failure, NoConfig, Plugin};
 //!
 //! struct KeepWeek;
 //!
@@ -74,112 +25,18 @@
 //!
 //! impl Compaction for KeepWeek {
 //!     fn plan_compaction(&mut self, input: &Input) -> Result<Plan, Failure> {
-//!         let bounds = input.revision_ago("7d")?.zip(backup_status::last_verified());
-//!         let compact_to = bounds.map(|(week_ago, backup)| week_ago.min(backup.revision));
-//!         Ok(Plan { compact_to, ..Plan::wait(3_600_000, "a week, and all since the verified backup") })
+//!         Ok(Plan { compact_to: input.revision_ago("7d")?, ..Plan::wait(3_600_000, "keeps a week") })
 //!     }
 //! }
 //!
 //! kuorum_plugin_sdk::export!(KeepWeek: compaction);
-//! # let input = Input { timeline: vec![kuorum_plugin_sdk::compaction::Mark { revision: 9, at_ms: 0 }], ..Input::default() };
-//! # assert_eq!(KeepWeek.plan_compaction(&input).unwrap().compact_to, None);
-//! # kuorum_plugin_sdk::testing::backup_status::set(Some(backup_status::VerifiedBackup { revision: 7, taken_ms: 0, age_ms: 0 }));
-//! # assert_eq!(KeepWeek.plan_compaction(&input).unwrap().compact_to, Some(7));
 //! ```
 //!
-//! ## Quota: warn at 80%
+//! The first three kinds can remember a value, with [`plan.with_state(&value)`](compaction::Plan::with_state) and
+//! [`input.state()`](compaction::Input::state). A plugin has no clock, files or network: [`Ctx`] has the time, and [`host`] the
+//! rest. Under `cargo test`, [`testing`] fakes the host.
 //!
-//! ```
-//! use kuorum_plugin_sdk::quota::{Alarm, Decision, Input, Quota};
-//! use kuorum_plugin_sdk::{Failure, NoConfig, Plugin};
-//!
-//! struct Warner;
-//!
-//! impl Plugin for Warner {
-//!     type Config = NoConfig;
-//!     fn new(_: NoConfig) -> Result<Self, Failure> {
-//!         Ok(Self)
-//!     }
-//! }
-//!
-//! impl Quota for Warner {
-//!     fn evaluate(&mut self, input: &Input) -> Result<Decision, Failure> {
-//!         let is_full = input.quota_share(0.8).is_some_and(|bytes| input.members.iter().any(|it| it.in_use_bytes > bytes));
-//!         Ok(Decision::alarm(if is_full { Alarm::Warn } else { Alarm::None }, 5_000, "80% of the quota"))
-//!     }
-//! }
-//!
-//! kuorum_plugin_sdk::export!(Warner: quota);
-//! # let usage = |in_use_bytes| kuorum_plugin_sdk::quota::MemberUsage { member: 1, db_bytes: 0, in_use_bytes, disk_free_bytes: 0 };
-//! # let input = |bytes| Input { quota_bytes: 1000, members: vec![usage(bytes)], ..Input::default() };
-//! # assert_eq!([800, 801].map(|bytes| Warner.evaluate(&input(bytes)).unwrap().alarm), [Alarm::None, Alarm::Warn]);
-//! ```
-//!
-//! ## Backup schedule: every night
-//!
-//! ```
-//! use kuorum_plugin_sdk::backup_schedule::{BackupSchedule, Input, Plan, Rules};
-//! use kuorum_plugin_sdk::{Failure, NoConfig, Plugin};
-//!
-//! struct Nightly;
-//!
-//! impl Plugin for Nightly {
-//!     type Config = NoConfig;
-//!     fn new(_: NoConfig) -> Result<Self, Failure> {
-//!         Ok(Self)
-//!     }
-//! }
-//!
-//! impl BackupSchedule for Nightly {
-//!     fn plan_backup(&mut self, input: &Input) -> Result<Plan, Failure> {
-//!         Rules::new("daily at 02:00 in Europe/Berlin", "7 daily, 4 weekly").plan(input)
-//!     }
-//! }
-//!
-//! kuorum_plugin_sdk::export!(Nightly: backup_schedule);
-//! # assert_eq!(Nightly.plan_backup(&Input::default()).unwrap().action, kuorum_plugin_sdk::backup_schedule::Action::Full);
-//! ```
-//!
-//! ## Backup target: a directory
-//!
-//! Its `plugin.toml` has `files = [{ name = "backups" }]`.
-//!
-//! ```
-//! use kuorum_plugin_sdk::{Failure, NoConfig, Plugin, backup_target::Blobs, host::files};
-//!
-//! struct Folder;
-//!
-//! impl Plugin for Folder {
-//!     type Config = NoConfig;
-//!
-//!     fn new(_: NoConfig) -> Result<Self, Failure> {
-//!         Ok(Self)
-//!     }
-//! }
-//!
-//! impl Blobs for Folder {
-//!     type Writer = files::Writer;
-//!
-//!     fn create(&mut self, name: &str) -> Result<files::Writer, Failure> {
-//!         Ok(files::create("backups", name)?)
-//!     }
-//!
-//!     fn list(&mut self, prefix: &str) -> Result<Vec<(String, u64)>, Failure> {
-//!         let entries = files::list_entries("backups", prefix)?.into_iter();
-//!         Ok(entries.map(|entry| (entry.path, entry.bytes)).collect())
-//!     }
-//!
-//!     fn get(&mut self, name: &str, offset: u64, max: u32) -> Result<Vec<u8>, Failure> {
-//!         Ok(files::read("backups", name, offset, max)?)
-//!     }
-//!
-//!     fn delete(&mut self, name: &str) -> Result<(), Failure> {
-//!         Ok(files::remove("backups", name)?)
-//!     }
-//! }
-//!
-//! kuorum_plugin_sdk::export!(Folder: backup_target);
-//! ```
+//! `kuorum plugin new NAME --kind KIND` writes a project, and [`recipes`] has whole policies of each kind.
 
 #![deny(missing_docs)]
 #![expect(clippy::test_attr_in_doctest, reason = "the pages show the examples with their tests, which run as examples")]
@@ -199,6 +56,9 @@ pub mod host;
 mod key;
 mod plugin;
 pub mod quota;
+#[cfg(any(doc, doctest))]
+pub mod recipes;
+mod state;
 #[cfg(not(target_arch = "wasm32"))]
 pub mod testing;
 mod units;

@@ -8,7 +8,8 @@ use crate::{Ctx, Failure, FieldError};
 /// kinds that it exports.
 ///
 /// An instance may be dropped between two calls, and a member may run several. State in the value is therefore only a
-/// hint, like a cache or a rate. State that must be exact belongs in the store.
+/// hint, like a cache or a rate. A compaction, quota or schedule plugin can return a
+/// [replicated state](crate::compaction::Plan::with_state) with its plan.
 pub trait Plugin: Sized + 'static {
     /// The operator's configuration, as JSON. Take [`NoConfig`] if there is nothing to configure. Put
     /// `#[serde(deny_unknown_fields)]` on structs, so that a misspelt name is an error.

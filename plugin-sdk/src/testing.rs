@@ -27,11 +27,13 @@ pub mod files;
 pub mod http_stream;
 pub mod kv_read;
 pub mod log;
+pub mod membership;
 pub mod metrics;
 pub mod notices;
 pub mod outbound_http;
 pub mod request_leases;
 pub mod request_values;
+pub mod state;
 
 use crate::{FieldError, Plugin};
 
@@ -47,11 +49,13 @@ pub fn plugin<T: Plugin>(json: &str) -> T {
     http_stream::reset();
     kv_read::reset();
     log::reset();
+    membership::set(Vec::new());
     metrics::reset();
     notices::take();
     outbound_http::reset();
     request_leases::reset();
     request_values::reset();
+    state::set("null");
     match crate::plugin::make(json) {
         Ok(plugin) => plugin,
         Err(failure) => panic!("the plugin can't be configured: {failure:?}"),

@@ -77,12 +77,22 @@ declare namespace kuorum {
 
   /** By default a warning, with the name of the plugin. It ends with the first result that lacks it. */
   type Notice = string | { text: string; name?: string; severity?: 'info' | 'warning' | 'critical' } | false | undefined;
-  /** By default the next call comes in a minute. */
-  interface Periodic { nextCallInMs?: Integer; reason?: string; notice?: Notice | Notice[] }
+  interface Periodic<State = any> {
+    /** By default the next call comes in a minute. */
+    nextCallInMs?: Integer;
+    reason?: string;
+    notice?: Notice | Notice[];
+    /** The state for later calls: JSON values and BigInts, at most 16 KiB. Undefined keeps the last one, and null clears it. */
+    state?: State | null;
+  }
+  interface PeriodicInput<State> {
+    ctx: Ctx;
+    /** The state that an earlier call has returned. Undefined at first. `{ ...input }` does not copy it. */
+    state?: State;
+  }
   interface Member { member: bigint; dbBytes: bigint; inUseBytes: bigint; diskFreeBytes: bigint }
 
-  interface CompactionInput {
-    ctx: Ctx;
+  interface CompactionInput<State = any> extends PeriodicInput<State> {
     /** The newest revision that the timeline has up to this Unix time. Undefined if it does not reach back so far. */
     revisionAt(ms: Integer): bigint | undefined;
     /** The same for a duration before now, such as '7d'. */
@@ -100,14 +110,14 @@ declare namespace kuorum {
     members: (Member & { leader: boolean; healthy: boolean })[];
     p99WriteUs: number;
     p99FsyncUs: number;
+    /** This revision's last compaction. Undefined after a failover or a change of the policy, and in previews and shadows. */
     last?: { to: bigint; atMs: bigint; tookMs: number; freedBytes: bigint };
   }
   /** `planCompaction`, of the kind compaction. */
-  type PlanCompaction<Config = any> = (input: CompactionInput, config: Config) => Periodic & { compactTo?: Integer; defragment?: bigint[] };
+  type PlanCompaction<Config = any, State = any> = (input: CompactionInput<State>, config: Config) => Periodic<State> & { compactTo?: Integer; defragment?: bigint[] };
 
   type Alarm = 'none' | 'warn' | 'nospace';
-  interface QuotaInput {
-    ctx: Ctx;
+  interface QuotaInput<State = any> extends PeriodicInput<State> {
     /** 0n: none. */
     quotaBytes: bigint;
     members: Member[];
@@ -118,15 +128,21 @@ declare namespace kuorum {
   }
   interface PrefixLimit { prefix: Key; maxKeys?: Integer; maxBytes?: Integer }
   /** `evaluate`, of the kind quota. The limits replace the previous ones. */
-  type Evaluate<Config = any> = (input: QuotaInput, config: Config) => Periodic & { alarm: Alarm; limits?: PrefixLimit[] };
+  type Evaluate<Config = any, State = any> = (input: QuotaInput<State>, config: Config) => Periodic<State> & { alarm: Alarm; limits?: PrefixLimit[] };
 
   interface Backup { id: string; base?: string; revision: bigint; takenMs: bigint; bytes: bigint; verified: boolean }
-  /** `existing` is sorted by id. It has the increments too, which have a `base`. */
-  interface BackupInput { ctx: Ctx; dbBytes: bigint; writesSinceLast: bigint; existing: Backup[] }
+  interface BackupInput<State = any> extends PeriodicInput<State> {
+    dbBytes: bigint;
+    writesSinceLast: bigint;
+    /** Sorted by id. It has the increments too, which have a `base`. */
+    existing: Backup[];
+    /** Sorted by id, which is `member`. `build` is the version of its last start. That and `name` are empty until its first. */
+    members: { member: bigint; name: string; learner: boolean; build: string }[];
+  }
   /** The host chooses an increment's base, whatever `base` says. */
   type BackupAction = { action: 'none' | 'full' | 'incremental'; base?: string };
   /** `planBackup`, of the kind backup-schedule. */
-  type PlanBackup<Config = any> = (input: BackupInput, config: Config) => Periodic & BackupAction & { delete?: string[] };
+  type PlanBackup<Config = any, State = any> = (input: BackupInput<State>, config: Config) => Periodic<State> & BackupAction & { delete?: string[] };
 
   /**
    * The result of `planBackup` for rules such as { full: 'daily at 02:00 in Europe/Berlin', incremental: 'hourly',

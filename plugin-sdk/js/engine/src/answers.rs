@@ -1,4 +1,6 @@
 //! Reads what a script returns. A misspelled field or an inexact number is an error, and never a default.
+//!
+//! `prelude.js` has passed on the state of a result already.
 
 use kuorum_plugin_sdk::admission::{Code, Verdict};
 use kuorum_plugin_sdk::backup_schedule::{self, Action};
@@ -111,12 +113,13 @@ pub(crate) fn verdict(answer: Value<'_>) -> Result<Verdict> {
 }
 
 pub(crate) fn compaction(answer: Value<'_>, plugin: &str) -> Result<compaction::Plan> {
-    let [to, members, next, reason, notice] = Named("the result of planCompaction", answer).fields([
+    let [to, members, next, reason, notice, _state] = Named("the result of planCompaction", answer).fields([
         "compactTo",
         "defragment",
         "nextCallInMs",
         "reason",
         "notice",
+        "state",
     ])?;
     raise_all(notice, plugin)?;
     Ok(compaction::Plan {
@@ -128,8 +131,14 @@ pub(crate) fn compaction(answer: Value<'_>, plugin: &str) -> Result<compaction::
 }
 
 pub(crate) fn quota(answer: Value<'_>, plugin: &str) -> Result<Decision> {
-    let [alarm, limits, next, reason, notice] =
-        Named("the result of evaluate", answer).fields(["alarm", "limits", "nextCallInMs", "reason", "notice"])?;
+    let [alarm, limits, next, reason, notice, _state] = Named("the result of evaluate", answer).fields([
+        "alarm",
+        "limits",
+        "nextCallInMs",
+        "reason",
+        "notice",
+        "state",
+    ])?;
     raise_all(notice, plugin)?;
     let limit = |limit: Named<'_>| {
         let [prefix, keys, bytes] = limit.fields(["prefix", "maxKeys", "maxBytes"])?;
@@ -148,13 +157,14 @@ pub(crate) fn quota(answer: Value<'_>, plugin: &str) -> Result<Decision> {
 }
 
 pub(crate) fn backups(answer: Value<'_>, plugin: &str) -> Result<backup_schedule::Plan> {
-    let [action, base, delete, next, reason, notice] = Named("the result of planBackup", answer).fields([
+    let [action, base, delete, next, reason, notice, _state] = Named("the result of planBackup", answer).fields([
         "action",
         "base",
         "delete",
         "nextCallInMs",
         "reason",
         "notice",
+        "state",
     ])?;
     raise_all(notice, plugin)?;
     let action = action.choice(&[("none", Some(Action::None)), ("full", Some(Action::Full)), ("incremental", None)])?;

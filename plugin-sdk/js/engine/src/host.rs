@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use kuorum_plugin_sdk::Ctx as CallContext;
 use kuorum_plugin_sdk::admission::{Op, Space};
 use kuorum_plugin_sdk::backup_schedule::Backup;
+use kuorum_plugin_sdk::bindings::host::kuorum::policy::{diagnostics, membership, state};
 use kuorum_plugin_sdk::compaction::Mark;
 use kuorum_plugin_sdk::host::delete_impact::{self, Impact};
 use kuorum_plugin_sdk::host::kv_read::{self, Kv, ReadError, Scan};
@@ -125,6 +126,9 @@ pub(crate) fn natives<'js>(js: &Ctx<'js>, counts_deletes: bool) -> Result<Object
     natives.set("revisionAt", Func::new(revision_at_time))?;
     natives.set("revisionAgo", Func::new(revision_ago))?;
     natives.set("existing", Func::new(|js: Ctx<'js>| EXISTING.with_borrow(|backups| backups.to_js(&js))))?;
+    natives.set("members", Func::new(|js: Ctx<'js>| membership::members().to_js(&js)))?;
+    natives.set("state", Func::new(state::get))?;
+    natives.set("setState", Func::new(|json: String| state::set(&json)))?;
     natives.set("ms", Func::new(|js: Ctx<'js>, text: Value<'js>| calendar::duration_ms(text)?.to_js(&js)))?;
     natives.set("localTime", Func::new(calendar::local_time))?;
     natives.set("within", Func::new(calendar::within))?;
@@ -136,6 +140,7 @@ pub(crate) fn natives<'js>(js: &Ctx<'js>, counts_deletes: bool) -> Result<Object
     natives
         .set("kubernetes", Func::new(|js: Ctx<'js>, index: u32| kubernetes::object(&js, &read_value(&js, index)?)))?;
     natives.set("slip", Func::new(slips::report))?;
+    natives.set("warn", Func::new(|text: String| diagnostics::warn(0, &text)))?;
     natives.set("unknown", Func::new(slips::unknown))?;
     natives.set("absent", Func::new(slips::absent))?;
     natives.set(

@@ -94,6 +94,7 @@ records! {
     quota::PrefixUsage { prefix, keys, bytes }
     quota::Input { ctx, quota_bytes as quotaBytes, members, prefixes, growth_bytes_per_s as growthBytesPerS, raised }
     backup_schedule::Backup { id, base, revision, taken_ms as takenMs, bytes, verified }
+    backup_schedule::Member { id as member, name, learner, build }
     backup_schedule::Input { ctx, db_bytes as dbBytes, writes_since_last as writesSinceLast }
 }
 

@@ -6,6 +6,10 @@ const LINES_MAX = 500;
 const DEPTH_MAX = 500;
 // An object with more names is a table.
 const SETTINGS_MAX = 64;
+// The host's limit.
+const STATE_DEPTH_MAX = 64;
+// A state has a BigInt as the string "123n". A string that matches this gets one more apostrophe.
+const BIGINT_TEXT = /^'*-?\d+n$/;
 
 /** @type {Record<string, Function>} The functions of host.rs. */
 let host;
@@ -13,6 +17,10 @@ let host;
 let timeline;
 /** @type {unknown} */
 let existing;
+/** @type {unknown} */
+let members;
+/** @type {{ json?: string, value: unknown } | undefined} The stored state, once the script has read it. */
+let stored;
 let lines = 0;
 
 /** @type {(it: object) => string[]} The names of an object, and those of its prototypes down to the proxy. */
@@ -70,17 +78,97 @@ for (const name of ['text', 'json', 'kubernetes']) Object.setPrototypeOf(Reflect
 // Otherwise a rule on it would see undefined, and pass every write.
 Object.defineProperty(op, 'value', { get() { throw new TypeError('read a value with op.text(), op.json() or op.rawValue'); } });
 
+/**
+ * Describes a field that is fetched when it is read. Older scripts may list their input or assign to it, and see no difference.
+ * @type {(name: string, get: () => unknown) => PropertyDescriptor}
+ */
+const hidden = (name, get) => ({
+  configurable: true,
+  get,
+  set(value) { Object.defineProperty(this, name, { value, writable: true, enumerable: true, configurable: true }); },
+});
+
 /** @type {Record<string, PropertyDescriptorMap>} A thousand marks or backups cost far more than the rest of a call. */
 const LAZY = {
   compaction: {
     timeline: { enumerable: true, get: () => (timeline ??= host.timeline()) },
     revisionAt: { value: (/** @type {unknown} */ ms) => host.revisionAt(ms) },
     revisionAgo: { value: (/** @type {unknown} */ duration) => host.revisionAgo(duration) },
+    state: hidden('state', readState),
   },
+  quota: { state: hidden('state', readState) },
   'backup-schedule': {
+    state: hidden('state', readState),
+    members: hidden('members', () => (members ??= host.members())),
     existing: { enumerable: true, configurable: true, get: () => (existing ??= host.existing()), set: (list) => { existing = list; } },
   },
 };
+
+function readState() {
+  if (!stored) {
+    const json = host.state();
+    stored = { json, value: json && decodeState(json) };
+  }
+  return stored.value;
+}
+
+/** @param {string} json */
+function decodeState(json) {
+  return JSON.parse(json, (_, value) => {
+    if (typeof value !== 'string' || !BIGINT_TEXT.test(value)) return value;
+    return value.startsWith("'") ? value.slice(1) : BigInt(value.slice(0, -1));
+  });
+}
+
+/**
+ * Writes a state as JSON. Unlike JSON.stringify, it refuses what would not come back as it was.
+ * @param {any} value @param {string} path @param {object[]} parents @returns {string}
+ */
+function encodeState(value, path, parents = []) {
+  if (typeof value === 'bigint') return `"${value}n"`;
+  if (value === null || typeof value === 'boolean' || Number.isFinite(value)) return String(value);
+  if (typeof value === 'string' && value.isWellFormed()) return JSON.stringify(BIGINT_TEXT.test(value) ? `'${value}` : value);
+  const found = describeUnstorable(value, parents);
+  if (found) throw new TypeError(`${path} is ${found}: a state holds only plain objects, arrays, strings, finite numbers, BigInts, booleans and null`.toWellFormed());
+  const ancestors = [...parents, value];
+  if (Array.isArray(value)) return `[${Array.from(value, (item, index) => encodeState(item, `${path}[${index}]`, ancestors))}]`;
+  const fields = Object.entries(value).filter(([, field]) => field !== undefined);
+  return `{${fields.map(([name, field]) => `${JSON.stringify(name)}:${encodeState(field, `${path}.${name}`, ancestors)}`)}}`;
+}
+
+/** Says what a value is, unless it is a plain object or array. @param {any} value @param {object[]} parents */
+function describeUnstorable(value, parents) {
+  if (value === undefined || typeof value === 'number') return String(value);
+  if (typeof value === 'string') return 'a string with a lone surrogate';
+  if (typeof value !== 'object') return `a ${typeof value}`;
+  if (parents.includes(value)) return 'a cycle';
+  if (parents.length >= STATE_DEPTH_MAX) return `more than ${STATE_DEPTH_MAX} levels deep`;
+  const plain = [Object.prototype, Array.prototype, null, record, settings, optionalSettings];
+  if (!plain.includes(Object.getPrototypeOf(value))) return `an instance of ${value.constructor?.name || 'a class'}`;
+  if (Array.isArray(value) && Object.keys(value).length > value.length) return 'an array with named fields';
+  if (Object.getOwnPropertySymbols(value).length > 0) return 'an object with a symbol as a key';
+}
+
+/** Passes on the state of a result, or reports a change that would be lost. @param {object} input @param {any} result */
+function saveState(input, result) {
+  const state = 'state' in Object(result) ? result.state : undefined;
+  const lost = 'input.state is changed, but the result has no state: return { ..., state } to keep the change';
+  if (state !== undefined) {
+    host.setState(encodeState(state, 'state'));
+  } else if (isStateChanged()) {
+    host.slip(lost);
+  } else if (Object.keys(input).includes('state')) {
+    // An older strict script may use this name for a value of its own, so the call does not fail.
+    host.warn(lost);
+  }
+}
+
+function isStateChanged() {
+  if (!stored?.json) return false;
+  const json = encodeState(stored.value, 'input.state');
+  // A test or a plugin in another language may have written the same value as another text.
+  return json !== stored.json && json !== encodeState(decodeState(stored.json), 'input.state');
+}
 
 /** QuickJS ignores all options. These honour a time zone, alone or with the hour from 0 to 23. */
 function installZones() {
@@ -198,6 +286,10 @@ export function bind(script, kind, json, isStrict) {
   const config = watch(script.configure?.(given), isStrict ? settings : optionalSettings) ?? given;
   if (config instanceof Promise) wait();
   if (typeof config === 'boolean') throw new TypeError('configure returns the configuration or nothing: throw an Error to refuse it');
-  const withLazy = (/** @type {object} */ input) => entry.call(script, Object.defineProperties(input, LAZY[kind]), config);
-  return { entry: kind in LAZY ? withLazy : entry, config };
+  const plan = (/** @type {object} */ input) => {
+    const result = entry.call(script, Object.defineProperties(input, LAZY[kind]), config);
+    saveState(input, result);
+    return result;
+  };
+  return { entry: kind === 'admission' ? entry : plan, config };
 }

@@ -138,11 +138,12 @@ const BACKUP_FAILPOINTS: [(Failpoint, &str); 5] = [
 ];
 const BACKUP_FAILPOINT_SEEDS: u64 = 500;
 
-const REACHED_BY_BACKUPS: [&str; 25] = [
+const REACHED_BY_BACKUPS: [&str; 26] = [
     "fault: a verification is killed",
     "fault: a verified backup is corrupted",
     "status is right after a day",
     "a call fails",
+    "a former target refuses a restore",
     "a removal costs nothing",
     "a removal ends expired moments",
     "a restore asks for the cluster",

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Error, Result, anyhow, bail};
 use bytes::Bytes;
 use kuorum_base::files;
+use kuorum_client::code_cache::CodeCacheDir;
 use kuorum_client::output;
 use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_config::place::{Place, Service};
@@ -175,27 +176,27 @@ fn missing_grants(
 pub struct TrialHost {
     host: PluginHost,
     resolves_grants: bool,
-    _scratch: Option<ScratchDir>,
+    _cache: Option<CodeCacheDir>,
 }
 
 impl TrialHost {
     /// Grants of servers and directories are resolved only with a member's `external`.
     pub fn start(external: Option<&ExternalConfig>) -> Result<Self> {
         // A container may have no writable directory for temporary files.
-        Self::with_cache(ScratchDir::new().ok(), external)
+        Self::with_cache(ScratchDir::new().ok().map(CodeCacheDir::Temporary), external)
     }
 
     /// A member's host that keeps its compiled code in `dir`.
     pub fn within(dir: &Path, external: &ExternalConfig) -> Result<Self> {
-        Self::with_cache(Some(ScratchDir::within(dir)?), Some(external))
+        Self::with_cache(Some(CodeCacheDir::Temporary(ScratchDir::within(dir)?)), Some(external))
     }
 
-    fn with_cache(scratch: Option<ScratchDir>, external: Option<&ExternalConfig>) -> Result<Self> {
-        let cache_dir = scratch.as_ref().map_or(Path::new(NO_CACHE), |scratch| &scratch.0);
+    fn with_cache(cache: Option<CodeCacheDir>, external: Option<&ExternalConfig>) -> Result<Self> {
+        let cache_dir = cache.as_ref().map_or(Path::new(NO_CACHE), CodeCacheDir::path);
         let host = PluginHost::start(cache_dir, Compiler::own_binary(), Arc::new(MemoryKv::default()));
         let mut host = host.map_err(Error::msg)?;
         host.set_external(external.cloned().unwrap_or_default());
-        Ok(Self { host, resolves_grants: external.is_some(), _scratch: scratch })
+        Ok(Self { host, resolves_grants: external.is_some(), _cache: cache })
     }
 
     /// Compiles and configures the plugin behind a URL, to read its backups.
@@ -232,13 +233,17 @@ pub fn try_out_url(url: &str, target: &UrlTarget) -> Result<()> {
     }
 }
 
-/// Checks plugins on a [`TrialHost`].
+/// Checks plugins on a [`TrialHost`]. A member passes its `external`. A command passes none, and uses the user's cache
+/// of compiled code, since the script engine takes seconds to compile.
 pub fn try_out<'a>(plugins: impl Iterator<Item = &'a WantedPlugin>, external: Option<&ExternalConfig>) -> Result<()> {
     let plugins: Vec<_> = plugins.filter(|wanted| wanted.component.is_some()).collect();
     if plugins.is_empty() {
         return Ok(());
     }
-    let host = TrialHost::start(external)?;
+    let host = match external {
+        Some(_) => TrialHost::start(external)?,
+        None => TrialHost::with_cache(CodeCacheDir::open().ok(), None)?,
+    };
     for wanted in plugins {
         let place = &wanted.place;
         match host.prepare(wanted)? {

@@ -88,3 +88,23 @@ async fn every_member_shows_a_failed_backup_until_one_succeeds() {
     kuorum(&["backup", "now", "--endpoints", &second]);
     assert!(failures(0).is_empty(), "{:?}", failures(0));
 }
+
+#[test]
+#[ignore = "slow"]
+fn a_listing_that_ends_after_ten_objects_fails_the_test() {
+    let bucket = bucket();
+    let s3 = Mock::start(move |asked| {
+        let reply = bucket(asked);
+        let text = String::from_utf8_lossy(&reply.body).into_owned();
+        match text.match_indices("<Contents>").nth(10) {
+            Some((end, _)) => Reply { body: format!("{}</ListBucketResult>", &text[..end]).into(), ..reply },
+            None => reply,
+        }
+    });
+    let component = golden_path("backup-s3");
+    let grant = format!("--http=store={}", s3.url());
+    let tested = plugin(&["test", component.to_str().unwrap(), "--config-json", CONFIG, &grant, "--backup-bytes=100"]);
+    assert!(tested.code == 1 && tested.err.contains("it lists only 10 of 101 backups"), "{tested:?}");
+    let count = |method| s3.asked().iter().filter(|asked| asked.method == method).count();
+    assert_eq!(count("PUT"), count("DELETE"));
+}

@@ -14,7 +14,7 @@ use kuorum_proto::kuorum::v1::plugin_record::What;
 use serde_json::{Value, json};
 
 use super::arguments::BenchArgs;
-use super::cases::{AdmissionCase, CompactionCase, TestCases};
+use super::cases::{AdmissionCase, CompactionCase, RecordedCase, TestCases};
 use super::local_host::LocalHost;
 use super::recording::{self, RecordingReader};
 use super::test_run::micros;
@@ -40,9 +40,13 @@ pub(super) fn bench(output: OutputFormat, bench: &BenchArgs) -> Result<()> {
         bail!("there are no inputs to call {} with", bench.tried.component.display());
     }
     let mut series = Vec::new();
-    for (kind, is_warm) in
-        [(PolicyKind::Admission, false), (PolicyKind::Admission, true), (PolicyKind::Compaction, false)]
-    {
+    for (kind, is_warm) in [
+        (PolicyKind::Admission, false),
+        (PolicyKind::Admission, true),
+        (PolicyKind::Compaction, false),
+        (PolicyKind::Quota, false),
+        (PolicyKind::BackupSchedule, false),
+    ] {
         let of_kind: Vec<&BenchInput> = inputs.iter().filter(|input| input.kind() == kind).collect();
         if !of_kind.is_empty() {
             series.push(Series { kind, is_warm, costs: measure(&prepared, &of_kind, is_warm)? });
@@ -57,6 +61,7 @@ enum BenchInput {
     Suggested(AdmissionCase),
     Recorded(PluginRecordedRequest),
     Compaction(CompactionCase),
+    Periodic(RecordedCase),
 }
 
 impl BenchInput {
@@ -64,6 +69,7 @@ impl BenchInput {
         match self {
             Self::Suggested(_) | Self::Recorded(_) => PolicyKind::Admission,
             Self::Compaction(_) => PolicyKind::Compaction,
+            Self::Periodic(case) => case.kind,
         }
     }
 
@@ -80,6 +86,7 @@ impl BenchInput {
             Self::Compaction(case) => {
                 case.with(|input, verified| instance.compaction(input, verified)).map(|planned| planned.spent)
             }
+            Self::Periodic(case) => case.call(instance).map(|(_, spent)| spent),
         }
     }
 }
@@ -90,12 +97,16 @@ fn suggested_inputs(prepared: &PreparedPlugin) -> Vec<BenchInput> {
     admission.chain(compaction.into_iter().map(BenchInput::Compaction)).collect()
 }
 
-/// The first requests of a recording that match the plugin's rules.
+/// The first requests of a recording that match the plugin's rules, and the first periodic calls of its kinds.
 fn recorded_inputs(path: &Path, prepared: &PreparedPlugin) -> Result<Vec<BenchInput>> {
     let mut reader = RecordingReader::open(path)?;
     let mut inputs = Vec::new();
     while let Some(records) = reader.next()? {
         for record in records.records {
+            if let Some(What::Question(question)) = &record.what {
+                let case = RecordedCase::read(question, &prepared.manifest().name, prepared.kinds())?;
+                inputs.extend(case.map(BenchInput::Periodic));
+            }
             let Some(What::Request(mut request)) = record.what else { continue };
             if recorded::ops(&request).any(|op| prepared.matches(&op)) {
                 recorded::pad_values(&mut request);

@@ -13,21 +13,27 @@
 //!
 //! Names are those of the interface, with `_` for `-`. Missing fields have the SDK's defaults for tests: member 1 of an
 //! idle, empty store of 2 GiB. Keys are text, or `hex:00ff`. `expect` is a prefix of the answer as it is shown.
+//!
+//! A periodic case begins with the state that the previous one of its kind has left, unless it has a `state`.
+//! `expect_state` is the state after it.
 
 mod quota;
+mod recorded;
 
 use bytes::Bytes;
 use kuorum_client::output::key_text;
 use kuorum_plugin_host::{
-    AdmissionInput, AssumedImpacts, Ctx, Impact, Input, LastBackup, LastRun, Manifest, ManifestKey, Mark, MemberSpace,
-    MemoryKv, Op, OpKind, PolicyKind, Space, backups,
+    AdmissionInput, AssumedImpacts, ClusterMember, Ctx, Impact, Input, LastBackup, LastRun, Manifest, ManifestKey,
+    Mark, MemberSpace, MemoryKv, Op, OpKind, PolicyKind, Space, backups,
 };
 use kuorum_policy::loaded_plugins::admission::mark_plain_deletes;
 use kuorum_proto::kuorum::v1::LeaseTtl;
 use kuorum_store::mvcc::key_range::prefix_end;
 use serde::Deserialize;
+use serde_json::Value;
 
 pub(super) use self::quota::QuotaCase;
+pub(super) use self::recorded::RecordedCase;
 
 const QUOTA_BYTES: u64 = 2 << 30;
 const MINUTE_MS: u64 = 60_000;
@@ -213,6 +219,8 @@ impl CtxCase {
 pub(super) struct CompactionCase {
     name: String,
     pub(super) expect: Option<String>,
+    pub(super) state: GivenState,
+    pub(super) expect_state: GivenState,
     ctx: CtxCase,
     timeline: Vec<MarkCase>,
     live_keys: u64,
@@ -235,6 +243,8 @@ impl Default for CompactionCase {
         Self {
             name: String::new(),
             expect: None,
+            state: GivenState::default(),
+            expect_state: GivenState::default(),
             ctx: CtxCase::default(),
             timeline: Vec::new(),
             live_keys: 0,
@@ -292,10 +302,38 @@ struct LastCase {
 pub(super) struct BackupCase {
     name: String,
     pub(super) expect: Option<String>,
+    pub(super) state: GivenState,
+    pub(super) expect_state: GivenState,
     ctx: CtxCase,
     db_bytes: u64,
     writes_since_last: u64,
     existing: Vec<ExistingCase>,
+    members: Vec<ClusterMemberCase>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ClusterMemberCase {
+    /// Scripts, and the cases of other kinds, call it `member`.
+    #[serde(alias = "member")]
+    id: u64,
+    #[serde(default)]
+    name: String,
+    #[serde(default)]
+    learner: bool,
+    #[serde(default)]
+    build: String,
+}
+
+/// A plugin's state in a case. `None` if the field is missing, while `null` says that there is no state.
+#[derive(Debug, Default, Deserialize)]
+#[serde(from = "Value")]
+pub(super) struct GivenState(pub(super) Option<Value>);
+
+impl From<Value> for GivenState {
+    fn from(value: Value) -> Self {
+        Self(Some(value))
+    }
 }
 
 #[derive(Debug, Deserialize)]
@@ -495,9 +533,25 @@ impl BackupCase {
         })
     }
 
+    /// Sorted by id, as on a member.
+    pub(super) fn members(&self) -> Vec<ClusterMember> {
+        let mut members = Vec::new();
+        for ClusterMemberCase { id, name, learner, build } in &self.members {
+            members.push(ClusterMember { id: *id, name: name.clone(), learner: *learner, build: build.clone() });
+        }
+        members.sort_by_key(|member| member.id);
+        members
+    }
+
     /// Cases for a store without a backup, with a recent one, and with one of last week.
     fn suggested() -> [Self; 3] {
         let now_ms = CtxCase::default().now_ms;
+        let member = |id| ClusterMemberCase {
+            id,
+            name: format!("member-{id}"),
+            learner: false,
+            build: env!("CARGO_PKG_VERSION").to_owned(),
+        };
         let case = |name: &str, age_ms: Option<u64>| {
             let existing = age_ms.map(|age_ms| ExistingCase {
                 id: "backup".to_owned(),
@@ -513,6 +567,7 @@ impl BackupCase {
                 db_bytes: QUOTA_BYTES / 10,
                 writes_since_last: 1_000,
                 existing: existing.into_iter().collect(),
+                members: (1..=3).map(member).collect(),
                 ..Self::default()
             }
         };

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::process::ExitCode;
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Result, anyhow};
 use kuorum_client::exit_code;
 use kuorum_client::output::{self, OutputFormat};
 use kuorum_plugin_host::{
@@ -21,11 +21,10 @@ use kuorum_proto::kuorum::v1::plugin_record::What;
 use kuorum_proto::kuorum::v1::{
     PluginNotice, PluginRecordedOutcome, PluginRecordedQuestion, PluginRecordedRequest, PluginRecordedVerdict,
 };
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::arguments::ReplayArgs;
-use super::cases::{BackupCase, CompactionCase, QuotaCase, op_text};
+use super::cases::{RecordedCase, op_text};
 use super::local_host::LocalHost;
 use super::recording::{self, RecordingReader};
 use super::tail::time_of_day;
@@ -197,14 +196,14 @@ impl Comparison<'_> {
     /// Compares the answers to an input of a kind other than admission.
     fn input(&mut self, input: &PluginRecordedQuestion) -> Result<Option<Difference>> {
         let new = self.new.prepared;
-        let Some(PeriodicAnswer { kind, answer: new_answer, notices }) = call_fresh(new, input)? else {
+        let Some(PeriodicAnswer { kind, answer: new_answer, notices }) = call_fresh(new, &self.name, input)? else {
             return Ok(None);
         };
         if new_answer.is_ok() {
             self.show_notices(kind, notices);
         }
         let old_answer = match &self.old {
-            Some(old) => call_fresh(old.prepared, input)?.map(|old| old.answer),
+            Some(old) => call_fresh(old.prepared, &self.name, input)?.map(|old| old.answer),
             None => (input.plugin == self.name).then(|| recorded_answer(input)),
         };
         let Some(old_answer) = old_answer else { return Ok(None) };
@@ -338,33 +337,12 @@ struct PeriodicAnswer {
 }
 
 /// Calls a new instance with an input of a kind other than admission. `None` if the plugin is not of that kind.
-fn call_fresh(prepared: &PreparedPlugin, input: &PluginRecordedQuestion) -> Result<Option<PeriodicAnswer>> {
-    let Some(kind) = prepared.kinds().iter().copied().find(|kind| kind.as_str() == input.kind) else {
-        return Ok(None);
-    };
+fn call_fresh(prepared: &PreparedPlugin, name: &str, input: &PluginRecordedQuestion) -> Result<Option<PeriodicAnswer>> {
+    let Some(case) = RecordedCase::read(input, name, prepared.kinds())? else { return Ok(None) };
     let mut instance = start(prepared)?;
-    let answer = match kind {
-        PolicyKind::Compaction => {
-            let planned = read::<CompactionCase>(input)?.with(|input, verified| instance.compaction(input, verified));
-            planned.map(|planned| json!(planned.plan))
-        }
-        PolicyKind::Quota => {
-            let decided = read::<QuotaCase>(input)?.with(|input| instance.quota(input));
-            decided.map(|decided| json!(decided.decision))
-        }
-        PolicyKind::BackupSchedule => {
-            let planned = read::<BackupCase>(input)?.with(|input| instance.backup_schedule(input));
-            planned.map(|(plan, _)| json!(plan))
-        }
-        // Requests have records of their own, and backup targets have no answers to compare.
-        PolicyKind::Admission | PolicyKind::BackupTarget => return Ok(None),
-    };
-    let answer = answer.map(without_reason).map_err(|failure| failure.to_string());
-    Ok(Some(PeriodicAnswer { kind, answer, notices: instance.notices().to_vec() }))
-}
-
-fn read<Q: DeserializeOwned>(input: &PluginRecordedQuestion) -> Result<Q> {
-    serde_json::from_str(&input.question).context("a question of the recording")
+    let answer = case.call(&mut instance).map(|(answer, _)| without_reason(answer));
+    let answer = answer.map_err(|failure| failure.to_string());
+    Ok(Some(PeriodicAnswer { kind: case.kind, answer, notices: instance.notices().to_vec() }))
 }
 
 /// The answer that the plugin gave during the recording.

@@ -65,7 +65,8 @@ struct Outcome<'a> {
     report: Report,
 }
 
-/// Fails if the simulation ended early, or a call failed.
+/// Fails if the simulation ended early, or a call failed. Refused writes are a warning, since a quota plugin is meant
+/// to refuse some.
 pub(super) fn simulate(format: OutputFormat, args: &SimulateArgs) -> Result<ExitCode> {
     let is_svg_output = args.svg.as_deref() == Some(Path::new("-"));
     if is_svg_output && format == OutputFormat::Json {
@@ -89,13 +90,16 @@ pub(super) fn simulate(format: OutputFormat, args: &SimulateArgs) -> Result<Exit
     let limits = args.plugin.limits.into();
     let prepared = host.prepare(&source(&manifest, component, config, PluginOutside::default(), limits));
     let prepared = prepared.map_err(|problem| anyhow!("{shown}: {problem}"))?;
+    let report = plugin_simulator::run(&prepared, &load, args.period.0);
+    let mut warnings = prepared.warnings();
+    warnings.extend(refusals_text(&report));
     let outcome = Outcome {
         plugin: &manifest.name,
         kinds: kinds.into_iter().map(PolicyKind::as_str).collect(),
         load: load_text,
         quota_bytes: load.quota_bytes,
-        report: plugin_simulator::run(&prepared, &load, args.period.0),
-        warnings: prepared.warnings(),
+        warnings,
+        report,
     };
 
     match format {
@@ -125,6 +129,22 @@ pub(super) fn simulate(format: OutputFormat, args: &SimulateArgs) -> Result<Exit
         ));
     }
     Ok(exit_code(complete && failures.is_empty()))
+}
+
+/// Says how many writes were refused, and when and why that began. `None` if all were accepted.
+fn refusals_text(report: &Report) -> Option<String> {
+    let refused = report.refused_writes;
+    if refused == 0 {
+        return None;
+    }
+    let all = report.writes.saturating_add(refused);
+    let percent = u128::from(refused) * 100 / u128::from(all);
+    let share = if percent == 0 { "under 1%".to_owned() } else { format!("{percent}%") };
+    let mut text = format!("{refused} of {all} writes were refused ({share})");
+    if let Some(tally) = report.totals.iter().find(|tally| tally.first.what == EventKind::WritesRefused) {
+        text += &format!(", the first after {}: {}", span_text(tally.first.at_ms - report.start_ms), tally.first.text);
+    }
+    Some(text)
 }
 
 fn period(text: &str) -> Result<Span, String> {
@@ -170,7 +190,9 @@ impl Outcome<'_> {
         let kinds = self.kinds.join(", ");
         let span = span_text(end_ms - start_ms);
         let early = if self.report.complete { "" } else { ", stopped early" };
-        format!("{} ({kinds}): {span} from {}, {calls} calls{early}", self.plugin, units::time_text(start_ms))
+        let refusals = if self.report.refused_writes == 0 { "" } else { ", WRITES WERE REFUSED" };
+        let start = units::time_text(start_ms);
+        format!("{} ({kinds}): {span} from {start}, {calls} calls{early}{refusals}", self.plugin)
     }
 
     fn has_backups(&self) -> bool {

@@ -1,6 +1,7 @@
 //! The `test` of a backup-target plugin: it must store a backup, list it, return it and delete it. Then it must do so
-//! with a backup that is larger than its memory.
+//! with a backup that is larger than its memory, and with many backups.
 
+pub(super) mod long_listing;
 pub(super) mod shared_storage;
 
 use std::path::Path;
@@ -172,11 +173,7 @@ impl TestBackup {
 
     /// The outer error is the plugin's. The inner one is a wrong answer.
     fn store_and_read(&mut self, prepared: &PreparedPlugin) -> Result<Result<(), &'static str>, PluginFailure> {
-        let id = self.id.as_str();
-        let size_hint_bytes = self.bytes;
-        let meta =
-            BackupMeta { id, base: None, revision: 1, raft_index: 1, cluster: 1, size_hint_bytes, format: "test" };
-        let mut upload = prepared.begin_backup(meta)?;
+        let mut upload = prepared.begin_backup(meta(&self.id, self.bytes))?;
         let mut hash = Sha256::new();
         while self.written < self.bytes {
             self.block[..size_of::<u64>()].copy_from_slice(&self.written.to_le_bytes());
@@ -219,4 +216,8 @@ impl TestBackup {
             }
         }
     }
+}
+
+fn meta(id: &str, size_hint_bytes: u64) -> BackupMeta<'_> {
+    BackupMeta { id, base: None, revision: 1, raft_index: 1, cluster: 1, size_hint_bytes, format: "test" }
 }

@@ -4,6 +4,8 @@
 //! warm and drops them at any time, and each member has its own. So if the answers differ, a client's result is
 //! nondeterministic. Some plugins keep state on purpose, for example to limit a rate. Their authors have to write tests
 //! of their own.
+//!
+//! The state that a periodic plugin returns is different: it is an input, and passes from case to case.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -20,7 +22,8 @@ use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_plugin_host::quota::{Alarm, Decision, PrefixLimit};
 use kuorum_plugin_host::{
     CallCost, Compiler, FieldProblem, Listings, Manifest, Op, Plan, PluginFailure, PluginHost, PluginSource,
-    PolicyKind, PrepareError, PreparedPlugin, TestInstance, Verdict, backups, describe_component, notices_text,
+    PluginState, PolicyKind, PrepareError, PreparedPlugin, TestInstance, Verdict, backups, describe_component,
+    notices_text,
 };
 use kuorum_policy_file::content::{read, source};
 use kuorum_policy_file::{unmatched, wildcard};
@@ -32,9 +35,9 @@ use super::cases::{AdmissionCase, BackupCase, CompactionCase, QuotaCase, TestCas
 use super::grants::LocalGrants;
 use super::local_host::init_logging;
 use super::local_target::LocalTarget;
-use super::target_test::{self, LargeBackup, TargetTestFlags, shared_storage};
+use super::target_test::{self, LargeBackup, TargetTestFlags, long_listing, shared_storage};
 
-/// The most characters of a verdict in a table.
+/// The most characters of a verdict or a state in a table.
 const SHOWN_CHARS_MAX: usize = 72;
 /// The answer to a delete that the manifest would match in another request. A member lets it pass.
 const NOT_PLAIN: &str = "not asked: its manifest needs \"plain-delete\" for this delete";
@@ -42,6 +45,8 @@ const NOT_PLAIN: &str = "not asked: its manifest needs \"plain-delete\" for this
 /// An answer as it is shown and compared, and its cost.
 struct CaseAnswer {
     text: String,
+    /// The state after the call. `null` for none.
+    state: Value,
     failed: bool,
     spent: CallCost,
 }
@@ -51,6 +56,7 @@ struct CaseResult {
     kind: PolicyKind,
     title: String,
     expect: Option<String>,
+    expect_state: Option<Value>,
     fresh: [CaseAnswer; 2],
     warm: CaseAnswer,
 }
@@ -99,9 +105,11 @@ pub(super) fn test(output: OutputFormat, test: &TestArgs, target: &TargetTestFla
         };
         warnings.extend(shared_storage::rehearse(&grants, &scratch.0, &mut prepare)?);
         host.set_external(grants.open()?.for_test(Listings::ByPrefix));
-        target_test::check(&prepared, target, |memory_bytes| {
+        let large_backup = target_test::check(&prepared, target, |memory_bytes| {
             host.prepare(&source(PluginLimits { memory_bytes, ..limits })).ok()
-        })
+        })?;
+        long_listing::check(&prepared, target)?;
+        Ok(large_backup)
     });
     warnings.splice(..0, prepared.warnings());
     Ok(exit_code(report(output, &prepared, &results, target_result, warnings)))
@@ -134,13 +142,29 @@ enum Case<'a> {
 }
 
 impl Case<'_> {
-    fn call(&self, instance: &mut TestInstance<'_>) -> CaseAnswer {
-        match self.try_call(instance) {
-            Ok((text, spent)) => CaseAnswer { text: text + &notices_text(instance.notices()), failed: false, spent },
+    fn call(&self, instance: &mut TestInstance<'_>, state: &PluginState) -> CaseAnswer {
+        instance.set_state(state.clone());
+        let outcome = self.try_call(instance);
+        let state = instance.state().to_value();
+        match outcome {
+            Ok((text, spent)) => {
+                CaseAnswer { text: text + &notices_text(instance.notices()), state, failed: false, spent }
+            }
             Err(failure) => {
-                CaseAnswer { text: format!("no answer: {failure}"), failed: true, spent: CallCost::default() }
+                CaseAnswer { text: format!("no answer: {failure}"), state, failed: true, spent: CallCost::default() }
             }
         }
+    }
+
+    /// The state to begin with and the expected one, where the case gives them.
+    fn states(&self) -> (Option<&Value>, Option<&Value>) {
+        let (given, expected) = match self {
+            Case::Admission(_) => return (None, None),
+            Case::Compaction(case) => (&case.state, &case.expect_state),
+            Case::Quota(case) => (&case.state, &case.expect_state),
+            Case::BackupSchedule(case) => (&case.state, &case.expect_state),
+        };
+        (given.0.as_ref(), expected.0.as_ref())
     }
 
     fn try_call(&self, instance: &mut TestInstance<'_>) -> Result<(String, CallCost), PluginFailure> {
@@ -157,6 +181,7 @@ impl Case<'_> {
                 Ok((plan_text(&planned.plan), planned.spent))
             }
             Case::BackupSchedule(case) => {
+                instance.set_members(case.members());
                 let (plan, spent) = case.with(|input| instance.backup_schedule(input))?;
                 Ok((backup_text(&plan), spent))
             }
@@ -204,30 +229,40 @@ fn run_cases(prepared: &PreparedPlugin, cases: &TestCases) -> Result<Vec<CaseRes
     let quotas = cases.quota.iter().map(Case::Quota);
     let backups = cases.backup_schedule.iter().map(Case::BackupSchedule);
     let cases: Vec<Case<'_>> = admission.chain(plans).chain(quotas).chain(backups).collect();
-    let call_fresh = |case: &Case<'_>| Ok(case.call(&mut prepared.test_instance()?));
-    let fresh = || cases.iter().map(call_fresh).collect::<Result<Vec<_>, PluginFailure>>();
     // The plugin's own log lines are shown only the first time.
     logging::set_level(Level::Debug);
-    let first = fresh()?;
+    let mut carried: [PluginState; PolicyKind::ALL.len()] = Default::default();
+    let mut first_calls = Vec::new();
+    for case in &cases {
+        let (kind, ..) = case.describe();
+        let (given, _) = case.states();
+        let state = given.map_or_else(|| carried[kind as usize].clone(), PluginState::of_value);
+        let mut instance = prepared.test_instance()?;
+        let answer = case.call(&mut instance, &state);
+        carried[kind as usize].clone_from(instance.state());
+        first_calls.push((case, state, answer));
+    }
+
     logging::set_level(Level::Error);
-    let second = fresh()?;
     let mut warm = prepared.test_instance()?;
-    let mut call_warm = |case: &Case<'_>| {
-        let answer = case.call(&mut warm);
+    let mut call_warm = |case: &Case<'_>, state: &PluginState| {
+        let answer = case.call(&mut warm, state);
         // An instance's state is undefined after a trap, and a member drops it.
         if answer.failed {
             warm = prepared.test_instance()?;
         }
         Ok(answer)
     };
-    for case in &cases {
-        call_warm(case)?;
+    for (case, state, _) in &first_calls {
+        call_warm(case, state)?;
     }
     let mut results = Vec::with_capacity(cases.len());
-    for ((case, first), second) in cases.iter().zip(first).zip(second) {
-        let answer = call_warm(case)?;
+    for (case, state, first) in first_calls {
+        let second = case.call(&mut prepared.test_instance()?, &state);
+        let warm = call_warm(case, &state)?;
         let (kind, title, expect) = case.describe();
-        results.push(CaseResult { kind, title, expect, fresh: [first, second], warm: answer });
+        let (_, expected) = case.states();
+        results.push(CaseResult { kind, title, expect, expect_state: expected.cloned(), fresh: [first, second], warm });
     }
     Ok(results)
 }
@@ -299,8 +334,19 @@ impl CaseResult {
                 Some(format!("\"{expected}\" was expected, and the answer is \"{}\"", first.text))
             }
             None if first.failed => Some(first.text.clone()),
-            Some(_) | None => None,
+            Some(_) | None => self.state_problem(),
         }
+    }
+
+    fn state_problem(&self) -> Option<String> {
+        let state = &self.fresh[0].state;
+        for other in [&self.fresh[1].state, &self.warm.state] {
+            if other != state {
+                return Some(format!("one input gives two states: {state}, and then {other}"));
+            }
+        }
+        let expected = self.expect_state.as_ref().filter(|expected| *expected != state)?;
+        Some(format!("the state {expected} was expected, and it is {state}"))
     }
 
     fn json(&self) -> Value {
@@ -309,6 +355,7 @@ impl CaseResult {
             "kind": self.kind.as_str(),
             "question": self.title,
             "answer": self.fresh[0].text,
+            "state": self.fresh[0].state,
             "fresh_us": microseconds(&self.fresh[1]),
             "warm_us": microseconds(&self.warm),
             "fuel": self.warm.spent.fuel,
@@ -317,15 +364,21 @@ impl CaseResult {
     }
 
     fn row(&self) -> Vec<String> {
-        let mut verdict: String = self.fresh[0].text.chars().take(SHOWN_CHARS_MAX).collect();
-        if verdict.len() < self.fresh[0].text.len() {
-            verdict.push('…');
-        }
+        let verdict = shortened(&self.fresh[0].text);
         let microseconds = |answer: &CaseAnswer| format!("{:.1}", micros(answer.spent.elapsed));
         let fresh_us = microseconds(&self.fresh[1]);
         let warm_us = microseconds(&self.warm);
         vec![self.title.clone(), verdict, fresh_us, warm_us, self.warm.spent.fuel.to_string()]
     }
+}
+
+/// Cuts a text for a table.
+pub(super) fn shortened(text: &str) -> String {
+    let mut shown: String = text.chars().take(SHOWN_CHARS_MAX).collect();
+    if shown.len() < text.len() {
+        shown.push('…');
+    }
+    shown
 }
 
 /// Whether an answer begins with the expected text, and that text ends with a whole value: a number, a word, a prefix
@@ -401,7 +454,15 @@ fn show(manifest: &Manifest, large_backup: Option<&LargeBackup>, results: &[Case
     if results.is_empty() {
         return;
     }
-    output::headed_table(&["QUESTION", "ANSWER", "FRESH US", "WARM US", "FUEL"], results.iter().map(CaseResult::row));
+    let mut head = vec!["QUESTION", "ANSWER", "FRESH US", "WARM US", "FUEL"];
+    let mut rows = Vec::from_iter(results.iter().map(CaseResult::row));
+    if results.iter().any(|result| !result.fresh[0].state.is_null()) {
+        head.push("STATE AFTER");
+        for (row, result) in rows.iter_mut().zip(results) {
+            row.push(shortened(&result.fresh[0].state.to_string()));
+        }
+    }
+    output::headed_table(&head, rows.into_iter());
     if passed {
         output::line("new instances and one that was asked before answer alike");
     }

@@ -4,13 +4,15 @@ use kuorum_plugin_host::quota::{Alarm, Input, MemberUsage, PrefixUsage};
 use kuorum_plugin_host::{Manifest, ManifestKey};
 use serde::{Deserialize, Deserializer};
 
-use super::{CtxCase, QUOTA_BYTES};
+use super::{CtxCase, GivenState, QUOTA_BYTES};
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct QuotaCase {
     name: String,
     pub(crate) expect: Option<String>,
+    pub(crate) state: GivenState,
+    pub(crate) expect_state: GivenState,
     ctx: CtxCase,
     quota_bytes: u64,
     members: Vec<UsageCase>,
@@ -24,6 +26,8 @@ impl Default for QuotaCase {
         Self {
             name: String::new(),
             expect: None,
+            state: GivenState::default(),
+            expect_state: GivenState::default(),
             ctx: CtxCase::default(),
             quota_bytes: QUOTA_BYTES,
             members: Vec::new(),
@@ -120,12 +124,8 @@ impl QuotaCase {
     pub(super) fn suggested(manifest: &Manifest) -> [Self; 3] {
         let case = |name: &str, percent: u64, growth_bytes_per_s: i64| {
             let db_bytes = QUOTA_BYTES / 100 * percent;
-            let usage = |member: u64| UsageCase {
-                member,
-                db_bytes,
-                in_use_bytes: db_bytes / 2,
-                disk_free_bytes: 4 * QUOTA_BYTES,
-            };
+            let usage =
+                |member: u64| UsageCase { member, db_bytes, in_use_bytes: db_bytes, disk_free_bytes: 4 * QUOTA_BYTES };
             let prefix = |prefix: &ManifestKey| PrefixCase { prefix: prefix.clone(), keys: 1_000, bytes: db_bytes / 4 };
             Self {
                 name: name.to_owned(),

@@ -6,6 +6,7 @@ use kuorum_policy::plugin_simulator::{AlarmLevel, EventKind, Report, Sample, Sim
 
 use super::Outcome;
 use super::units::{span_text, time_text};
+use crate::test_run::shortened;
 
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 /// The characters of a sparkline. Over 30 days, each covers half a day.
@@ -56,6 +57,13 @@ pub(super) fn print(outcome: &Outcome<'_>) {
     if outcome.has_backups() {
         output::line("");
         print_chains(report);
+    }
+    if report.state_changes > 0 {
+        output::line("");
+        output::line(&format!("the state changed in {} of {} calls", report.state_changes, report.calls));
+    }
+    for (kind, state) in &report.states {
+        output::line(&output::sanitize(&format!("the {kind} state at the end: {}", shortened(&state.to_string()))));
     }
     for note in notes(report) {
         output::line(&note);
@@ -119,7 +127,11 @@ fn notes(report: &Report) -> impl Iterator<Item = String> {
             assumed_failures > 0,
             format!("{assumed_failures} calls were skipped, and taken to fail like the ones before them"),
         ),
-        (keeps_state, "the plugin keeps state between calls, but a member starts a new instance for each".to_owned()),
+        (
+            keeps_state,
+            "the plugin keeps state between calls in its memory, which a member drops: return it as the state"
+                .to_owned(),
+        ),
     ];
     notes.into_iter().filter(|(applies, _)| *applies).map(|(_, note)| format!("note: {note}"))
 }

@@ -122,6 +122,33 @@ fn compaction_keeps_its_promises() {
 
 #[test]
 #[ignore = "slow"]
+fn the_daily_compaction_is_not_repeated_after_an_outage() {
+    let bench = Workbench::new();
+    let load = "writes_per_second = 1\n[[phase]]\nfrom = '5h'\nfor = '1h'\ncluster_down = true";
+    let report = bench.simulate(&bench.save("recipe.js", recipe("once-a-day")), load, &["--for=3d"]).json();
+    let hours = times(&report, "compaction").into_iter().map(|at| at / HOUR);
+    assert_eq!(Vec::from_iter(hours), [0, 24, 48]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_forecast_tells_growth_from_the_sawtooth_of_compaction() {
+    let bench = Workbench::new();
+    let file = bench.save("recipe.js", recipe("forecast"));
+    // Each hour, the use rises from a third of the quota to over two thirds.
+    let sawtooth = "writes_per_second = 100\nvalue_size = 1000\nauto_compaction_retention = '1h'\nquota = '1GiB'";
+    let steady = bench.simulate(&file, &format!("{sawtooth}\nnew_keys_per_day = 0"), &["--for=1d"]).json();
+    assert_eq!(times(&steady, "auto-compaction").len(), 23);
+    assert_eq!(times(&steady, "notice").len(), 0);
+
+    // These keys would fill the quota after about 29 hours.
+    let growing = bench.simulate(&file, &format!("{sawtooth}\nnew_keys_per_day = 250000"), &["--for=1d"]).json();
+    assert_eq!(times(&growing, "notice"), [7 * HOUR]);
+    assert_eq!(times(&growing, "notice-ended").len(), 0);
+}
+
+#[test]
+#[ignore = "slow"]
 fn a_clock_that_is_ahead_for_hours_costs_no_history() {
     let bench = Workbench::new();
     let load = "writes_per_second = 0.01\n[[phase]]\nfrom = '10d'\nfor = '3h'\nclock_ahead = '8d'";

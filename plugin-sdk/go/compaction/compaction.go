@@ -36,7 +36,7 @@ type Input struct {
 	Members         []MemberSpace
 	P99Write        time.Duration // of the slowest member in the last minute; 0 without writes
 	P99Fsync        time.Duration // of the leader, likewise
-	Last            *LastRun      // nil after a change of leader or policy
+	Last            *LastRun      // nil after a change of leader or policy, and in previews and shadows
 }
 
 // Mark is the store's revision at some time.

@@ -27,6 +27,8 @@ type FakeHost struct {
 	// LeaseTTLs has the leases that exist, by id.
 	LeaseTTLs map[int64]time.Duration
 	Notices   []Notice // of all calls, in order
+	State     string   // as JSON, or empty. SetState changes it at once.
+	Members   []Member
 
 	Files map[string][]byte // by "grant/path". Every grant exists.
 

@@ -99,3 +99,20 @@ func TestAnUnscriptedWindowNamesItsFake(t *testing.T) {
 	}()
 	t.Error(Within("08:00-18:00 in UTC", time.Unix(0, 0)))
 }
+
+func TestAStateOutlastsABadOneUntilItIsCleared(t *testing.T) {
+	Fake = NewFake()
+	if SetState(7) != nil || SetState(strings.Repeat("x", stateBytesMax)) == nil {
+		t.Error("only the small state must be taken")
+	}
+	var count int
+	if err := State(&count); err != nil || count != 7 {
+		t.Errorf("got %d, %v", count, err)
+	}
+	if State(new(string)) == nil {
+		t.Error("a number has passed for a string")
+	}
+	if err := SetState(nil); err != nil || Fake.State != "" {
+		t.Errorf("got %q, %v", Fake.State, err)
+	}
+}

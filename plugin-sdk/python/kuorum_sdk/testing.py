@@ -15,6 +15,7 @@ from .host.calendar import LocalTime
 from .host.delete_impact import Impact
 from .host.kv_read import ROWS_MAX, Kv
 from .host.log import Level
+from .host.membership import Member
 from .host.notices import Severity
 
 _Pairs = list[tuple[str, str]]
@@ -61,6 +62,9 @@ class FakeHost:
     """The TTL of each lease that exists, in seconds, by id."""
     notices: list[tuple[str, Severity, str]] = field(default_factory=list)
     """The names, severities and texts of all calls, in order."""
+    state: str | None = None
+    """The state as JSON. `state.set` changes it at once."""
+    members: list[Member] = field(default_factory=list)
 
     def _log_write(self, level: Level, message: str, fields: _Pairs) -> None:
         self.lines.append((level, message, dict(fields)))
@@ -117,6 +121,15 @@ class FakeHost:
 
     def _notices_raise_(self, name: str, severity: Severity, text: str) -> None:
         self.notices.append((name, severity, text))
+
+    def _state_get(self) -> str | None:
+        return self.state
+
+    def _state_set(self, text: str) -> None:
+        self.state = None if text == "null" else text
+
+    def _membership_members(self) -> list[Member]:
+        return self.members
 
     def _outbound_http_send(self, request: outbound_http.Request) -> outbound_http.Response:
         if self.server is None:

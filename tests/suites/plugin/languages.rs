@@ -1,5 +1,7 @@
 //! The same plugins in each language. KUORUM_LANGUAGES names the languages; `make languages-test` has all.
 
+mod script_state;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;

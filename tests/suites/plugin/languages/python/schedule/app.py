@@ -1,10 +1,13 @@
-"""A backup schedule with hourly increments, which raises a notice of each severity while there is no backup."""
+"""A backup schedule with hourly increments, which raises a notice of each severity while there is no backup.
+
+It appends the members to its state.
+"""
 
 from dataclasses import dataclass
 
 from kuorum_sdk import export
 from kuorum_sdk.backup_schedule import BackupSchedule, Input, Plan
-from kuorum_sdk.host import backup_rules, notices
+from kuorum_sdk.host import backup_rules, membership, notices, state
 
 
 @export
@@ -18,4 +21,8 @@ class Probe(BackupSchedule):
             notices.raise_("a", notices.Severity.INFO, "first")
             notices.raise_("b", notices.Severity.WARNING, "second")
             notices.raise_("c", notices.Severity.CRITICAL, "third")
+        seen = state.get() or []
+        for member in membership.members():
+            seen.append(f"{member.id} {member.name} {str(member.learner).lower()} {member.build}")
+        state.set(seen)
         return backup_rules.plan(full=self.full, incremental="hourly", keep=self.keep)

@@ -1,0 +1,5 @@
+//go:build !wasip1
+
+package host
+
+func members() []Member { return Fake.Members }

@@ -38,6 +38,7 @@
 //! | `scripts`, `languages` | policy scripts; the same plugins in Rust, JavaScript, Go and Python |
 //! | `cookbook` | its recipes and the templates: over up to 400 days, and with slips |
 //! | `failing`, `notices` | the trial, and policies that fail; webhooks and Alertmanager |
+//! | `state` | what periodic plugins remember |
 //! | `export` | components that are copied out of a cluster |
 //! | `guide` | the commands of the plugin guide and of the front page |
 
@@ -78,6 +79,7 @@ mod quota;
 mod recorded;
 mod registry;
 mod reloads;
+mod replaced_target;
 mod restored;
 mod retention;
 mod rules;
@@ -86,10 +88,12 @@ mod second_place;
 mod signed;
 pub(crate) mod simulated;
 mod slips;
+mod state;
 mod streams;
 mod sweep;
 mod tail;
 mod targets;
+mod trials;
 mod urls;
 mod users;
 mod verification;
@@ -152,6 +156,11 @@ fn load_script(cluster: &Cluster, asked: usize, text: &str, words: &[&str]) -> P
     let file = cluster.members[asked].home().join("script.js");
     std::fs::write(&file, text).unwrap();
     load(cluster, asked, &file, &[words, &["--timeout=15m"], &FAR_DEADLINE].concat())
+}
+
+/// The text of a script named `own`.
+fn script(kind: &str, code: &str) -> String {
+    format!("/* kuorum\nname = 'own'\nkind = '{kind}'\n*/\nexport function {code}")
 }
 
 /// Uploads a file to a member without the command line. Returns its hash.

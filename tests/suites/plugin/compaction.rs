@@ -18,7 +18,7 @@ const KEEPS: &str = "compaction-load-aware";
 /// A native schedule that would leave next to nothing.
 const NATIVE: [&str; 2] = ["--auto-compaction-mode=periodic", "--auto-compaction-retention=1s"];
 /// No plugin can have the last minute compacted. The marks of the timeline are some seconds apart.
-const OLD_WITHIN: Duration = Duration::from_secs(100);
+pub(super) const OLD_WITHIN: Duration = Duration::from_secs(100);
 const DONE_WITHIN: Duration = Duration::from_secs(60);
 /// A few polls of the native schedule, and of the thread that calls plugins.
 const A_WHILE: Duration = Duration::from_secs(4);
@@ -27,7 +27,7 @@ const VALUE_BYTES: usize = 1_600;
 const VALUES: usize = 12_800;
 const KEYS: usize = 64;
 
-async fn write(cluster: &Cluster, asked: usize, count: usize) -> i64 {
+pub(super) async fn write(cluster: &Cluster, asked: usize, count: usize) -> i64 {
     let client = cluster.client(asked);
     let mut revision = 0;
     for number in 0..count {
@@ -37,11 +37,11 @@ async fn write(cluster: &Cluster, asked: usize, count: usize) -> i64 {
 }
 
 /// The compacted revision of a member. -1 before the first compaction.
-async fn compacted(cluster: &Cluster, asked: usize) -> i64 {
+pub(super) async fn compacted(cluster: &Cluster, asked: usize) -> i64 {
     cluster.client(asked).hash_kv(0).await.compact_revision
 }
 
-async fn is_compacted_to(cluster: &Cluster, asked: usize, revision: i64, timeout: Duration) {
+pub(super) async fn is_compacted_to(cluster: &Cluster, asked: usize, revision: i64, timeout: Duration) {
     let mut deadline = HangDeadline::after(timeout);
     loop {
         let now = compacted(cluster, asked).await;
@@ -55,7 +55,7 @@ async fn is_compacted_to(cluster: &Cluster, asked: usize, revision: i64, timeout
     }
 }
 
-async fn stays_compacted_to(cluster: &Cluster, asked: usize, revision: i64) {
+pub(super) async fn stays_compacted_to(cluster: &Cluster, asked: usize, revision: i64) {
     tokio::time::sleep(A_WHILE).await;
     assert_eq!(compacted(cluster, asked).await, revision);
 }
@@ -110,7 +110,7 @@ async fn a_plugin_decides_what_is_compacted_under_one_leader_and_the_next() {
     eventually!(says(&cluster, "a plugin in shadow would plan"), "the plugin in shadow is asked too");
     eventually!(says(&cluster, "the history of the last minute"), "the guard rail is told");
 
-    // If two plugins are enforced, the first by name decides. Once it is off, the other one does.
+    // If two plugins are enforced, the first by name decides. Once it is off, the other one does, after the hold.
     cluster.members[leader].start_ready().await;
     ask(&cluster.members[next], &["activate", "tiny-compaction"]).json();
     stays_compacted_to(&cluster, next, revision - 20).await;
@@ -119,6 +119,8 @@ async fn a_plugin_decides_what_is_compacted_under_one_leader_and_the_next() {
         "the second plugin is never called"
     );
     ask(&cluster.members[next], &["off", KEEPS]).json();
+    stays_compacted_to(&cluster, next, revision - 20).await;
+    ask(&cluster.members[next], &["off", KEEPS, "--accept-loss"]).json();
     // If a mark fell among the writes, the plan reaches into the last minute, and the plugin plans again later.
     is_compacted_to(&cluster, next, revision - 5, OLD_WITHIN).await;
     stays_compacted_to(&cluster, next, revision - 5).await;

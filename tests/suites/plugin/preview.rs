@@ -1,12 +1,13 @@
 //! What a change of a policy says beforehand, and what it holds.
 
+mod changes;
 mod random;
 
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::http_mock::{Mock, Reply};
 use kuorum_tests::member::Member;
-use kuorum_tests::plugin_command::{ask, backup, kuorum, quota};
+use kuorum_tests::plugin_command::{ask, backup, quota, run_with};
 use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, kv};
 use serde_json::{Value, json};
@@ -18,7 +19,7 @@ const KEEPER: &str = "compaction-load-aware";
 const KEEPS_A_WEEK: &str = r#"--config-json={"keep": {"minutes": 10080, "revisions": 1}}"#;
 
 fn status(member: &Member) -> String {
-    kuorum(&["status", "--endpoints", &member.endpoint(), "--output=json"]).out
+    run_with(&[], &["status", "--endpoints", &member.endpoint(), "--output=json"]).out
 }
 
 async fn is_compacted(cluster: &Cluster, revision: i64) -> bool {
@@ -76,8 +77,18 @@ async fn history_outlasts_its_plugin_and_a_restart_until_the_printed_command_is_
 #[tokio::test]
 #[ignore = "slow"]
 async fn held_history_gives_way_to_the_quota() {
+    history_gives_way_to_the_quota("shadow").await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn the_history_of_a_working_plugin_gives_way_to_the_quota() {
+    history_gives_way_to_the_quota("activate").await;
+}
+
+async fn history_gives_way_to_the_quota(verb: &str) {
     let (cluster, old) = keeping_a_week(&["--quota-backend-bytes=20000000"]).await;
-    ask(&cluster.members[0], &["shadow", KEEPER]).json();
+    ask(&cluster.members[0], &[verb, KEEPER]).json();
     assert_kept(&cluster, old).await;
     let mut random = kuorum_tests::random::Random::new(1);
     for _ in 0..5 {
@@ -89,6 +100,7 @@ async fn held_history_gives_way_to_the_quota() {
     assert!(lowered.err.contains("is left to --auto-compaction-retention"), "{lowered:?}");
     eventually!(is_compacted(&cluster, old).await, "the store is left to fill up");
     cluster.members[0].wait_for_log("the history that a plugin has kept is compacted");
+    assert!(status(&cluster.members[0]).contains("history-compacted"));
 }
 
 #[tokio::test]
@@ -120,7 +132,9 @@ async fn a_target_replaces_another_only_after_a_test_backup() {
     backup(&["now", "--endpoints", &member.endpoint(), "--output=json"]).json();
 
     let tried = ask(member, &["load", "builtin:backup-dir", "--files=backups=new", "--dry-run"]).json();
-    assert_eq!((&tried["first_plans"][0]["kind"], &tried["warnings"]), (&json!("backup-target"), &json!([])));
+    assert_eq!(tried["first_plans"][0]["kind"], json!("backup-target"));
+    let [replaces, no_tail]: [String; 2] = serde_json::from_value(tried["warnings"].clone()).unwrap();
+    assert!(replaces.contains("replaces --backup-to") && no_tail.contains("--backup-tail-interval"), "{tried}");
     assert_eq!(std::fs::read_dir(new.path()).unwrap().count(), 0);
 }
 

@@ -1,0 +1,123 @@
+//! A policy that replaces another: the week that its preview shows, and the history that is held.
+
+use kuorum_proto::etcdserverpb as pb;
+use kuorum_tests::cluster::Cluster;
+use kuorum_tests::eventually;
+use kuorum_tests::member::Member;
+use kuorum_tests::plugin_command::{ask, backup, kuorum, quota};
+use kuorum_tests::random::Random;
+use kuorum_tests::subject::Subject;
+use serde_json::{Value, json};
+
+use super::status;
+use crate::plugin::compaction::{OLD_WITHIN, is_compacted_to, stays_compacted_to, write};
+use crate::plugin::{load_script, put, script};
+
+const COMPACTS_TO: &str = "planCompaction({ last }, { to }) {
+    return { compactTo: to, nextCallInMs: 1000, reason: `to ${to}, last ${last?.to}` };
+}";
+
+async fn enforcing(kind: &str, code: &str, config: &Value, flags: &[&str]) -> Cluster {
+    let cluster = Cluster::started(&Subject::kuorum(), 1, flags).await;
+    write(&cluster, 0, 99).await;
+    load_script(&cluster, 0, &script(kind, code), &["--config-json", &config.to_string()]).json();
+    ask(&cluster.members[0], &["activate", "own"]).json();
+    cluster
+}
+
+fn configure(member: &Member, config: &Value, words: &[&str]) -> Value {
+    ask(member, &[&["configure", "own", "--config-json", &config.to_string()], words].concat()).json()
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_typo_costs_no_history_until_the_printed_command_is_run_or_the_quota_is_near() {
+    let flags = ["--auto-compaction-mode=revision", "--auto-compaction-retention=95"];
+    let mut cluster = enforcing("compaction", COMPACTS_TO, &json!({ "to": 10 }), &flags).await;
+    // The replaced flags keep more than the plugin.
+    is_compacted_to(&cluster, 0, 5, OLD_WITHIN).await;
+    stays_compacted_to(&cluster, 0, 5).await;
+    configure(&cluster.members[0], &json!({ "to": 10 }), &["--accept-loss"]);
+    is_compacted_to(&cluster, 0, 10, OLD_WITHIN).await;
+
+    let history = |cluster: &Cluster| ask(&cluster.members[0], &["inspect", "own"]).out;
+    eventually!(history(&cluster).contains("to 10, last 10"), "it never sees its compaction");
+    let typo = configure(&cluster.members[0], &json!({ "to": 90 }), &[]);
+    assert!(typo["warnings"][0].as_str().unwrap().contains("is held for an hour"), "{typo}");
+    eventually!(history(&cluster).contains("to 90, last undefined"), "it sees the compaction of another revision");
+    ask(&cluster.members[0], &["rollback", "own"]).json();
+
+    // After two more changes, the first revision is no longer loaded.
+    configure(&cluster.members[0], &json!({ "to": 80 }), &[]);
+    configure(&cluster.members[0], &json!({ "to": 70 }), &[]);
+    configure(&cluster.members[0], &json!({ "to": 70 }), &["--accept-loss", "--dry-run"]);
+    cluster.members[0].restart().await;
+    eventually!(history(&cluster).contains("would keep is held for an hour"), "the plan is not held back");
+    stays_compacted_to(&cluster, 0, 10).await;
+
+    let told = status(&cluster.members[0]);
+    let command = told.split_once("to end the hold now, run `kuorum ").unwrap().1.split('`').next().unwrap();
+    kuorum(&Vec::from_iter(command.split(' ')));
+    is_compacted_to(&cluster, 0, 70, OLD_WITHIN).await;
+    assert!(!status(&cluster.members[0]).contains("history-held"));
+
+    configure(&cluster.members[0], &json!({ "to": 75 }), &[]);
+    put(&cluster, 0, "k", Random::new(1).bytes(1_200_000)).await.unwrap();
+    eventually!(cluster.client(0).status().await.db_size > 1_200_000, "the size is not measured");
+    quota(&cluster.members[0], &["set", &cluster.client(0).status().await.db_size.to_string()]).json();
+    is_compacted_to(&cluster, 0, 75, OLD_WITHIN).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_cluster_that_cannot_hold_says_so_and_a_client_that_defeats_the_plugin_is_named() {
+    let cluster = enforcing("compaction", COMPACTS_TO, &json!({ "to": 10 }), &["--max-feature-level=9"]).await;
+    let warnings = configure(&cluster.members[0], &json!({ "to": 20 }), &[])["warnings"].to_string();
+    assert!(warnings.contains("may compact at once") && warnings.contains("needs feature level 10"), "{warnings}");
+
+    cluster.client(0).kv.compact(pb::CompactionRequest { revision: 21, physical: false }).await.unwrap();
+    eventually!(status(&cluster.members[0]).contains("--etcd-compaction-interval=0"), "nobody is told");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn the_preview_names_the_next_compaction_of_both_policies() {
+    let code =
+        "planCompaction({ ctx }, { to }) { return { compactTo: ctx.nowMs % 1800000n === 0n ? to : undefined }; }";
+    let cluster = enforcing("compaction", code, &json!({ "to": 10 }), &[]).await;
+    let preview = configure(&cluster.members[0], &json!({ "to": 90 }), &["--dry-run"]);
+    let plan = &preview["first_plans"][0];
+    assert_eq!([&plan["before"]["compact_to"], &plan["after"]["compact_to"]], [10, 90], "{plan}");
+    assert_eq!(plan["after"]["compact_at_ms"].as_u64().unwrap() % 1_800_000, 0);
+    assert!(!preview.to_string().contains("may weaken"), "{preview}");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn the_preview_names_each_limit_that_is_exceeded() {
+    let code = "evaluate(_, { limits }) { return { alarm: 'none', limits }; }";
+    let cluster = enforcing("quota", code, &json!({ "limits": [{ "prefix": "k", "maxKeys": 50 }] }), &[]).await;
+    let limits =
+        json!([{ "prefix": "k", "maxKeys": 5 }, { "prefix": "k1", "maxBytes": 1 }, { "prefix": "x", "maxKeys": 1 }]);
+    let preview = configure(&cluster.members[0], &json!({ "limits": limits }), &["--dry-run"]);
+    assert_eq!(preview["first_plans"][0]["before"]["text"], "own would raise no alarm, and limit \"k\" to 50 keys");
+    let [keys, bytes]: [String; 2] = serde_json::from_value(preview["warnings"].clone()).unwrap();
+    assert!(
+        keys.contains("\"k\" has 7 keys already, and a limit of 5") && bytes.contains("\"k1\" has 2 "),
+        "{preview}"
+    );
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn the_preview_names_the_backups_that_later_ones_push_out() {
+    let directory = tempfile::tempdir().unwrap();
+    let cluster =
+        Cluster::started(&Subject::kuorum(), 1, &[&format!("--backup-dir={}", directory.path().display())]).await;
+    backup(&["now", "--endpoints", &cluster.members[0].endpoint(), "--output=json"]).json();
+    let code = "planBackup() { return kuorum.backups({ full: 'hourly', keep: '2 last' }); }";
+    let preview = load_script(&cluster, 0, &script("backup-schedule", code), &["--dry-run"]).json();
+    let plan = &preview["first_plans"][0];
+    assert!(plan["delete"] == json!([]) && plan["after"]["delete"][0].is_string(), "{plan}");
+    assert!(preview["warnings"].to_string().contains("own replaces --backup-interval"), "{preview}");
+}

@@ -19,7 +19,7 @@ macro_rules! methods {
         impl $input {
             /// The state that an earlier call has returned by `with_state`. `None` at first. Fails if it does not fit `T`.
             ///
-            /// It is replicated, and outlasts upgrades and rollbacks of the plugin. It needs feature level 10.
+            /// It is replicated, and outlasts upgrades. A rollback takes it back too. It needs feature level 10.
             pub fn state<T: DeserializeOwned>(&self) -> Result<Option<T>, Failure> {
                 read()
             }

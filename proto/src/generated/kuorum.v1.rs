@@ -1613,6 +1613,9 @@ pub struct Plugin {
     /// Set by a restore, since the cluster may be a rehearsal. An activation clears it.
     #[prost(bool, tag = "10")]
     pub are_notices_paused: bool,
+    /// The states as the previous revision has left them. A rollback brings them back.
+    #[prost(message, repeated, tag = "11")]
+    pub previous_states: ::prost::alloc::vec::Vec<StoredPluginState>,
 }
 impl ::prost::Name for Plugin {
     const NAME: &'static str = "Plugin";

@@ -70,6 +70,22 @@ async fn a_typo_costs_no_history_until_the_printed_command_is_run_or_the_quota_i
 
 #[tokio::test]
 #[ignore = "slow"]
+async fn a_typo_that_reaches_the_state_is_held_and_rolled_back() {
+    let code = "planCompaction({ state }, { to }) {
+        return { compactTo: state?.to, state: { to }, nextCallInMs: 1000, reason: `noted ${state?.to}` };
+    }";
+    let cluster = enforcing("compaction", code, &json!({ "to": 10 }), &[]).await;
+    is_compacted_to(&cluster, 0, 10, OLD_WITHIN).await;
+    configure(&cluster.members[0], &json!({ "to": 90 }), &[]);
+    eventually!(ask(&cluster.members[0], &["inspect", "own"]).out.contains("noted 90"), "it never sees the typo");
+    stays_compacted_to(&cluster, 0, 10).await;
+    let back = ask(&cluster.members[0], &["rollback", "own"]).json();
+    assert_eq!(back["plugin"]["states"][0]["state"], json!({ "to": 10 }));
+    stays_compacted_to(&cluster, 0, 10).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
 async fn a_cluster_that_cannot_hold_says_so_and_a_client_that_defeats_the_plugin_is_named() {
     let cluster = enforcing("compaction", COMPACTS_TO, &json!({ "to": 10 }), &["--max-feature-level=9"]).await;
     let warnings = configure(&cluster.members[0], &json!({ "to": 20 }), &[])["warnings"].to_string();

@@ -274,7 +274,7 @@ impl BackupPlanner {
         let Some(cached) = self.plans.get_mut(&decider.schedule_key()) else {
             return state.enforced_plan(None, &self.schedule);
         };
-        let stored = self.registry.stored_state(&decider.name, PolicyKind::BackupSchedule.as_str());
+        let stored = self.registry.stored_state(&decider.name, decider.revision, PolicyKind::BackupSchedule.as_str());
         let planned = cached.with_pending(state.pending_action(&stored), state.clock_ms);
         state.enforced_plan(planned.as_ref(), &self.schedule)
     }
@@ -380,7 +380,7 @@ impl BackupPlanner {
     ) -> Result<(backups::Plan, CallCost), CommitError> {
         let kind = PolicyKind::BackupSchedule;
         // The state is read first, so the members are at least as new as those that it was computed from.
-        let stored = self.registry.stored_state(&active.name, kind.as_str());
+        let stored = self.registry.stored_state(&active.name, active.revision, kind.as_str());
         let members = plugin_state::membership(&self.members, &self.registry, &active.name);
         let cached = self.plans.entry(active.schedule_key()).or_default();
         let mut state = cached.shadow_state.clone().unwrap_or_else(|| PluginState(stored.json.clone()));

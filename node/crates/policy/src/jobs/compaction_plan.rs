@@ -317,7 +317,7 @@ impl<R: MemberRpcs> CompactionJob<R> {
 
     /// Completes the compaction that came with the plugin's state, once the guard rails allow all of it.
     fn compact_pending(&mut self, decider: &ActivePlugin) {
-        let stored = self.context.registry.stored_state(&decider.name, Self::KIND.as_str());
+        let stored = self.context.registry.stored_state(&decider.name, decider.revision, Self::KIND.as_str());
         let (store, to) = (self.context.store.get(), Revision(stored.compact_to));
         let is_due = stored.revision == decider.revision && to.0 > store.compacted().0.max(0);
         let is_proposed = self

@@ -204,7 +204,7 @@ impl<S: PeriodicPolicy> PluginPoller<S> {
         };
         let call = PeriodicCall { active: Arc::clone(active), prepared, ctx, stats: Arc::clone(stats) };
 
-        let stored = context.registry.stored_state(&active.name, S::KIND.as_str());
+        let stored = context.registry.stored_state(&active.name, active.revision, S::KIND.as_str());
         let mut state = self.shadow_states.remove(&key).unwrap_or_else(|| PluginState(stored.json.clone()));
         let ((mut outcome, cpu_ms), call, state) =
             blocking(move || (with_cpu_ms(|| S::call(&context, &call, &mut state)), call, state)).await;

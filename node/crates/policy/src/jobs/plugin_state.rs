@@ -69,7 +69,8 @@ pub(super) fn trial_instance<'a>(
     kind: PolicyKind,
 ) -> Result<TestInstance<'a>, PluginFailure> {
     let mut instance = plugin.trial_instance()?;
-    instance.set_state(PluginState(context.registry.stored_state(plugin.name(), kind.as_str()).json));
+    instance
+        .set_state(PluginState(context.registry.stored_state(plugin.name(), plugin.revision(), kind.as_str()).json));
     if kind == PolicyKind::BackupSchedule {
         instance.set_members(membership(&context.members, &context.registry, plugin.name()));
     }

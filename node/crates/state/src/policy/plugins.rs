@@ -254,11 +254,14 @@ impl PluginRegistry {
         self.state.read().replaced_policies.clone()
     }
 
-    /// The state of one kind of a plugin. Its version is 0 before the first.
-    pub fn stored_state(&self, name: &str, kind: &str) -> StoredPluginState {
+    /// The state that a revision of a plugin gets for one kind, or would get. Its version is 0 before the first.
+    pub fn stored_state(&self, name: &str, revision: u64, kind: &str) -> StoredPluginState {
         let registry = self.state.read();
-        let stored =
-            registry.plugins.get(name).and_then(|plugin| plugin.states.iter().find(|state| state.kind == kind));
+        let stored = registry.plugins.get(name).and_then(|plugin| {
+            let is_previous = plugin.previous.as_ref().is_some_and(|previous| previous.number == revision);
+            let states = if is_previous { &plugin.previous_states } else { &plugin.states };
+            states.iter().find(|state| state.kind == kind)
+        });
         stored.cloned().unwrap_or_else(|| StoredPluginState { kind: kind.to_owned(), ..StoredPluginState::default() })
     }
 

@@ -333,6 +333,7 @@ impl RegistryState {
         }
         if is_candidate && mode == PluginMode::Enforce {
             plugin.previous = plugin.current.take();
+            plugin.previous_states.clone_from(&plugin.states);
             if let Some(previous) = &mut plugin.previous {
                 previous.set_mode(PluginMode::Off);
             }
@@ -356,6 +357,8 @@ impl RegistryState {
         changed.set_revision(previous.number);
         current.set_mode(PluginMode::Off);
         (plugin.current, plugin.previous) = (Some(previous), Some(current));
+        // The mistake that is undone may have reached the state.
+        std::mem::swap(&mut plugin.states, &mut plugin.previous_states);
         self.put(plugin, changed);
         Ok(())
     }

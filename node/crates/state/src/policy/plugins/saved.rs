@@ -196,7 +196,12 @@ impl SavedPolicy {
 
     /// Forgets the backups that schedules have asked for. Their Raft indexes mean nothing in a new cluster.
     pub fn drop_pending_backups(&mut self) {
-        for state in self.registry.plugins.values_mut().flat_map(|plugin| &mut plugin.states) {
+        for state in self
+            .registry
+            .plugins
+            .values_mut()
+            .flat_map(|plugin| plugin.states.iter_mut().chain(&mut plugin.previous_states))
+        {
             state.full_after_index = 0;
             state.backup_after_index = 0;
         }

@@ -69,6 +69,7 @@ async fn only_the_enforced_revision_changes_the_state_and_a_restore_brings_it_ba
     assert_eq!(state_of(&restored, 0, "own"), state);
     put(&restored, 0, "/closed/a", "").await.unwrap_err();
     let is_paused = || kuorum(&["status", "--endpoints", &restored.members[0].endpoint()]).out.contains("are paused");
+    ask(&restored.members[0], &["activate", "own", "--accept-loss"]).json();
     tokio::time::sleep(std::time::Duration::from_secs(2)).await;
     assert!(is_paused() && webhook.asked().len() == posted);
     ask(&restored.members[0], &["activate", "own"]).json();

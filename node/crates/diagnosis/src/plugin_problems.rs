@@ -9,7 +9,7 @@ use kuorum_plugin_host::{DELIVERY, public_failure};
 use kuorum_proto::kuorum::v1::Severity::{Critical, Note, Warning};
 use kuorum_proto::kuorum::v1::{
     ClusterStatusResponse, CompactionOverride, MemberReport, MemberStatus, PluginCallFailure, PluginHealth, PluginMode,
-    PluginStanding, PolicyStatus, Problem,
+    PluginStanding, PolicyStatus, Problem, ReplacedPolicy,
 };
 use kuorum_state::policy::plan::{FALLBACK_AFTER_HOURS, FALLBACK_QUOTA_PERCENT, falls_back};
 
@@ -190,13 +190,21 @@ pub(crate) fn of_leader(remedies: &Remedies<'_>, report: &MemberReport) -> Vec<P
             let resume = command(PluginAction::Activate(Some(policy.revision)));
             problems.push(problem(Note, "notices-paused", text, format!("unless this is a rehearsal, run {resume}")));
         }
-        if let Some(last) = report.replaced_policies.last().filter(|last| last.successor == *name) {
-            let until = date::text(last.until_ms);
+        // The oldest hold ends first.
+        let is_decider = report.replaced_policies.last().is_some_and(|last| last.successor == *name);
+        if is_decider && let Some(ReplacedPolicy { plugin, until_ms, .. }) = report.replaced_policies.first() {
+            let replaced = match plugin.as_str() {
+                "" => "--auto-compaction-retention".to_owned(),
+                plugin if plugin == name => "its replaced revision".to_owned(),
+                plugin => format!("the plugin {plugin}"),
+            };
+            let until = date::text(*until_ms);
             let text =
-                format!("holds the history that was kept before the last change of the plugin {name}, until {until}");
+                format!("holds history until {until}: the plugin {name} compacts nothing that {replaced} would keep");
             let accept = command(PluginAction::EndHold(Some(policy.revision)));
-            let advice =
-                format!("if that change was a mistake, undo it before then; to end the hold now, run {accept}");
+            let advice = format!(
+                "to keep that history, put that policy back in force before then; to end the hold now, run {accept}"
+            );
             problems.push(problem(Note, "history-held", text, advice));
         }
     }

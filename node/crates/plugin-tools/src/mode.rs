@@ -182,7 +182,8 @@ impl<'a> ModeChange<'a> {
             self.show(&self.unchanged(), &preview);
             return Ok(());
         }
-        let response = request.send(connection).await?;
+        let response =
+            if self.only_ends_hold(after.as_ref()) { self.unchanged() } else { request.send(connection).await? };
         if let Some(name) = self.effect(after.as_ref()).released() {
             release_history(connection, &self.before, &name).await?;
         }
@@ -193,6 +194,13 @@ impl<'a> ModeChange<'a> {
         }
         self.show(&response, &preview);
         Ok(())
+    }
+
+    /// Whether `--accept-loss` names the enforced revision of a restored plugin. A rehearsal's notices then stay paused.
+    fn only_ends_hold(&self, after: Option<&Plugin>) -> bool {
+        let (Some(before), Some(after)) = (self.plugin(), after) else { return false };
+        let resumes_notices = before.are_notices_paused && !after.are_notices_paused;
+        self.accepts_loss && resumes_notices && enforced(before) == enforced(after)
     }
 
     async fn members(&self, connection: &mut MemberConnection) -> Result<Vec<Member>> {

@@ -57,7 +57,7 @@ pub enum Scope<'a> {
     AcceptedLoss(&'a str),
     /// A change of any number of plugins.
     Plan,
-    /// The same, and the operator accepts the loss of any history that is held.
+    /// The same, and the operator accepts the loss of the history that is held for those.
     AcceptedPlan,
 }
 
@@ -72,6 +72,7 @@ impl Change<'_> {
         effects.extend(self.of_history());
         if self.scope != Scope::Load {
             effects.extend(self.of_replaced_history());
+            effects.extend(self.of_dropped_revision());
         }
         effects.into_iter().map(|effect| format!("{when}{effect}")).chain(idle).chain(self.idle_consent()).collect()
     }

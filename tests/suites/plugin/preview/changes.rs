@@ -49,7 +49,11 @@ async fn a_typo_costs_no_history_until_the_printed_command_is_run_or_the_quota_i
 
     // After two more changes, the first revision is no longer loaded.
     configure(&cluster.members[0], &json!({ "to": 80 }), &[]);
-    configure(&cluster.members[0], &json!({ "to": 70 }), &[]);
+    let second = configure(&cluster.members[0], &json!({ "to": 70 }), &[]);
+    assert!(second["warnings"][1].as_str().unwrap().ends_with(r#"was {"to":10}"#), "{second}");
+    let unrelated = cluster.members[0].home().join("policies.toml");
+    std::fs::write(&unrelated, "quota = '3GiB'").unwrap();
+    ask(&cluster.members[0], &["apply", "-f", unrelated.to_str().unwrap(), "--accept-loss"]).json();
     configure(&cluster.members[0], &json!({ "to": 70 }), &["--accept-loss", "--dry-run"]);
     cluster.members[0].restart().await;
     eventually!(history(&cluster).contains("would keep is held for an hour"), "the plan is not held back");

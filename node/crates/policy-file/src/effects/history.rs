@@ -1,5 +1,6 @@
 //! Says what a change of the policies does to the history that the compaction policy has kept.
 
+use kuorum_base::clock::date;
 use kuorum_base::command::{Command, PluginAction};
 use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::ReplacedPolicy;
@@ -8,6 +9,9 @@ use kuorum_state::policy::plan::{FALLBACK_QUOTA_PERCENT, is_near_quota};
 
 use super::{Change, InForce, Scope};
 use crate::plan::{self, ClusterState};
+
+/// The part of a configuration that a warning shows.
+const CONFIG_CHARS_MAX: usize = 1_000;
 
 impl Change<'_> {
     /// The plugin that `--accept-loss` releases history for. `None` if that flag is missing, or has no effect.
@@ -27,7 +31,13 @@ impl Change<'_> {
     }
 
     fn accepts_loss_of(&self, name: &str) -> bool {
-        self.scope == Scope::AcceptedPlan || self.scope == Scope::AcceptedLoss(name)
+        if self.scope != Scope::AcceptedPlan {
+            return self.scope == Scope::AcceptedLoss(name);
+        }
+        // A flag that is left in a pipeline must not end the hold of a plugin that its file has nothing to do with.
+        let is_started = self.started.iter().any(|(content, _)| content.name == name);
+        let is_ended = InForce::of(self.state).0.contains_key(name) && !self.after.0.contains_key(name);
+        is_started || is_ended
     }
 
     /// The plugin or flag whose compaction policy another revision replaces.
@@ -66,6 +76,24 @@ impl Change<'_> {
         Some(format!(
             "the history that {replaced} would keep is held for an hour, or until {FALLBACK_QUOTA_PERCENT}% of the \
              quota is in use; `{accept}` ends the hold"
+        ))
+    }
+
+    /// The warning for a second change within a hold. It drops the revision that a rollback would have brought back.
+    pub(super) fn of_dropped_revision(&self) -> Option<String> {
+        let successor = self.after.decider(PolicyKind::Compaction)?;
+        let name = self.replaced().filter(|name| *name == successor.name)?;
+        let previous = self.state.get(&name)?.previous.as_ref()?;
+        let holder = holders(self.state).iter().rfind(|holder| holder.identity == previous.identity)?;
+        if plan::has_content(previous, successor) || self.risks_history() {
+            return None;
+        }
+        let config = plan::config_value(&previous.config).to_string();
+        Some(format!(
+            "no rollback reaches revision {} of {name} any more, and nothing is compacted until {}; its configuration \
+             was {config:.CONFIG_CHARS_MAX$}",
+            previous.number,
+            date::text(holder.until_ms)
         ))
     }
 
@@ -110,7 +138,9 @@ impl Change<'_> {
         }
         match self.scope {
             Scope::AcceptedLoss(name) => Some(format!("no history is held for {name}, so --accept-loss has no effect")),
-            Scope::AcceptedPlan => Some("no history is held, so --accept-loss has no effect".to_owned()),
+            Scope::AcceptedPlan => {
+                Some("no history is held for the plugins of this file, so --accept-loss has no effect".to_owned())
+            }
             Scope::Load | Scope::Mode(_) | Scope::Plan => None,
         }
     }

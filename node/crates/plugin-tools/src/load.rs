@@ -92,6 +92,10 @@ struct Attempt<'a> {
 impl Attempt<'_> {
     async fn run(&self, connection: &mut MemberConnection, given: PluginLoad) -> Result<ExitCode> {
         let content = self.complete(given)?;
+        // An older member does not know why such a plugin fails.
+        if PluginScope::of(&self.component).is_ok_and(|scope| scope.uses_state()) {
+            self.state.level().require(Feature::PluginState).map_err(anyhow::Error::msg)?;
+        }
         if self.output == OutputFormat::Table {
             let name = &content.name;
             let (not_granted, external_not_granted) = self.not_granted(&content);

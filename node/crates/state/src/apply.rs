@@ -661,6 +661,8 @@ impl Applier {
         level.check_known(format_args!("Raft entry {index}"))?;
         self.writer.sys_put(LEVEL_KEY, level.to_record());
         self.members.set_level(level);
+        // The acknowledgements of plugins depend on the level.
+        self.plugins_changed = true;
         info!("raised the feature level", from = u64::from(before.0), to = u64::from(level.0));
         Ok(Reply::Empty)
     }

@@ -52,6 +52,7 @@ pub(super) fn commit(
         Ok(()) => match consensus.propose_and_wait(command, COMMIT_TIMEOUT) {
             Ok(_) => return Ok(()),
             Err(Refusal::Plugin(_)) => return Err(CommitError::Conflict),
+            Err(Refusal::Timeout) => "no quorum has committed it in time; the plugin is not at fault".to_owned(),
             Err(refusal) => refusal.to_string(),
         },
     };

@@ -330,10 +330,12 @@ impl Preparer {
     fn ack_of(&self, revision: &PluginRevision, level: Level) -> PluginAck {
         let failure = self.outcomes[&revision.identity].failure.clone();
         let mut ack = PluginAck { member_id: self.parts.member.0, failure, ..PluginAck::default() };
-        let scope = self.parts.loaded_plugins.scope(&revision.identity);
-        let is_schedule = scope.is_some_and(|scope| scope.declares(PolicyKind::BackupSchedule));
-        if is_schedule && level.require(Feature::PluginState).is_ok() {
-            ack.build.clone_from(&self.parts.build);
+        let Some(scope) = self.parts.loaded_plugins.scope(&revision.identity) else { return ack };
+        match level.require(Feature::PluginState) {
+            Ok(()) if scope.declares(PolicyKind::BackupSchedule) => ack.build.clone_from(&self.parts.build),
+            // An older member has taken the load without this check. Its apply refuses an unusable revision too.
+            Err(too_low) if scope.uses_state() => ack.unusable = too_low.to_string(),
+            Ok(()) | Err(_) => {}
         }
         ack
     }

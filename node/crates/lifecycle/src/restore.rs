@@ -328,6 +328,11 @@ pub fn warn_of_plugins(policy: &PolicyReport) {
         if let (Some(reason), Some(command)) = (revision.off_reason, revision.command()) {
             warn!("a restored plugin is off", plugin = revision.name.as_str(), reason = reason, "turn-on" = command);
         }
+        if revision.was_target {
+            let message = "the restored backup target gets no backups while it is off, so another restore from its \
+                           place would lack all writes from now on";
+            warn!(message, plugin = revision.name.as_str());
+        }
     }
 }
 

@@ -82,9 +82,17 @@ impl Change<'_> {
         let before = InForce::of(self.state);
         let mut warnings = Vec::new();
         for kind in PolicyKind::ALL.into_iter().filter(|kind| *kind != PolicyKind::Admission) {
-            let Some(PluginLoad { name, .. }) = self.after.decider(kind) else { continue };
+            let Some(PluginLoad { name, config, outside, .. }) = self.after.decider(kind) else { continue };
             match before.decider(kind) {
-                Some(old) if old.name == *name => continue,
+                Some(old) if old.name == *name => {
+                    if kind == PolicyKind::BackupTarget
+                        && (plan::config_value(&old.config) != plan::config_value(config) || old.outside != *outside)
+                    {
+                        warnings
+                            .push(format!("if {name} now stores elsewhere, later restores must name the new place"));
+                    }
+                    continue;
+                }
                 Some(old) => warnings.push(format!("{name} replaces {} as the {} plugin", old.name, kind.as_str())),
                 None => {}
             }

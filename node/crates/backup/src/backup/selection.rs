@@ -105,7 +105,7 @@ impl BackupTargets {
                     label: TargetLabel {
                         place: active.backup_place(prepared, &self.plugin_dirs),
                         settings: active.settings_digest(),
-                        identity: Some(active.revision_identity().to_vec()),
+                        identity: Some(active.identity().to_vec()),
                     },
                 }),
             };

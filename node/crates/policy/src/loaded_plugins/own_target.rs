@@ -35,11 +35,6 @@ impl OwnTarget {
 }
 
 impl ActivePlugin {
-    /// The key for [`LoadedPlugins::prepared`].
-    pub fn revision_identity(&self) -> &[u8] {
-        &self.stored.identity
-    }
-
     /// Tells people where this backup target stores. `directories` is the value of `--plugin-dirs`.
     pub fn backup_place(&self, prepared: &PreparedPlugin, directories: &BTreeMap<String, PathBuf>) -> String {
         let granted = self.stored.outside.clone().unwrap_or_default();

@@ -48,6 +48,8 @@ pub struct RevisionReport {
     pub off_reason: Option<&'static str>,
     /// Whether it stays on, but posts nothing to its receivers.
     pub(super) are_notices_paused: bool,
+    /// Whether it was the enforced backup target.
+    pub was_target: bool,
     sha256: Bytes,
     component_bytes: u64,
     has_http_grants: bool,
@@ -66,6 +68,7 @@ impl RevisionReport {
             saved_mode: revision.mode(),
             off_reason: None,
             are_notices_paused: false,
+            was_target: false,
             sha256: revision.sha256.clone(),
             component_bytes: revision.component_bytes,
             has_http_grants: outside.is_some_and(|outside| !outside.http.is_empty()),
@@ -89,6 +92,8 @@ impl RevisionReport {
             Ok(_) => None,
             Err(_) => Some("this build can't read its component"),
         };
+        let is_target = scope.as_ref().is_ok_and(|scope| scope.declares(PolicyKind::BackupTarget));
+        self.was_target = is_target && self.saved_mode == PluginMode::Enforce;
         let has_notices =
             scope.is_ok_and(|scope| scope.declares(PolicyKind::Compaction) || scope.declares(PolicyKind::Quota));
         self.are_notices_paused = self.off_reason.is_none() && has_notices && self.has_http_grants;

@@ -162,3 +162,22 @@ async fn a_backup_that_came_with_a_state_outlives_all_members() {
     eventually!(fulls() == before + 1, "the backup is forgotten");
     assert_eq!(state_of(&cluster, 0, "own")["changes"], 2);
 }
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_schedule_does_not_take_its_own_state_for_a_write() {
+    let directory = tempfile::tempdir().unwrap();
+    let cluster =
+        Cluster::started(&Subject::kuorum(), 1, &[&format!("--backup-dir={}", directory.path().display())]).await;
+    let code = "planBackup({ state, writesSinceLast }) {
+        const idleCalls = writesSinceLast > 0n ? 0 : (state?.idleCalls ?? 0) + 1;
+        return { action: 'none', state: { idleCalls }, nextCallInMs: 1000 };
+    }";
+    load_script(&cluster, 0, &script("backup-schedule", code), &[]).json();
+    ask(&cluster.members[0], &["activate", "own"]).json();
+    backup(&["now", "--endpoints", &cluster.members[0].endpoint(), "--output=json"]).json();
+    let idle_calls = || state_of(&cluster, 0, "own")["state"]["idleCalls"].as_u64();
+    eventually!(idle_calls() > Some(3), "its state counts as a write");
+    cluster.client(0).lease.lease_grant(pb::LeaseGrantRequest { id: 0, ttl: 3_600 }).await.unwrap();
+    eventually!(idle_calls() == Some(0), "a change without a revision does not count");
+}

@@ -19,6 +19,7 @@ use std::io::{self, BufReader, Write};
 
 use bytes::Bytes;
 use kuorum_policy::jobs::backup_plan::SPOOL_BYTES_MAX;
+use kuorum_state::apply::tap::is_plugin_state;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Index;
 
@@ -62,6 +63,8 @@ pub(super) struct SpoolEnd {
     pub(super) changed: Index,
     /// The checksum of that entry, if the spool had it. Requests have random ids, so it tells branches apart.
     pub(super) tail: Option<u32>,
+    /// Like `changed`, without the states of plugins.
+    pub(super) written: Index,
 }
 
 #[derive(Clone)]
@@ -144,8 +147,11 @@ impl Spool {
 
     fn segment_after(&self, after: Index, path: LocalPath) -> SpoolSegment {
         let end = self.end();
-        let start =
-            if end.through == after { end } else { SpoolEnd { through: after, changed: after, tail: None, ..end } };
+        let start = if end.through == after {
+            end
+        } else {
+            SpoolEnd { through: after, changed: after, written: after, tail: None, ..end }
+        };
         SpoolSegment { path, start, end: start, bytes: 0, is_synced: false }
     }
 
@@ -209,6 +215,11 @@ impl Spool {
     /// The last entry that changed anything, or may have.
     pub(super) fn last_change(&self) -> Index {
         if self.ends_in_gap() { self.skipped } else { self.end().changed }
+    }
+
+    /// Like [`Spool::last_change`], without the states of plugins.
+    pub(super) fn last_write(&self) -> Index {
+        if self.ends_in_gap() { self.skipped } else { self.end().written }
     }
 
     /// Locates the checksum of the last change up to this entry, see [`SpoolEnd::tail`].
@@ -339,12 +350,14 @@ impl ChecksumAt {
 impl SpoolEnd {
     fn with(self, block: &Block) -> Self {
         let last = block.entries.last();
+        let last_write = block.entries.iter().rfind(|(_, data)| !is_plugin_state(data));
         Self {
             through: block.through,
             revision: self.revision.max(block.revision),
             at_ms: block.at_ms,
             changed: last.map_or(self.changed, |(index, _)| *index),
             tail: last.map(checksum).or(self.tail),
+            written: last_write.map_or(self.written, |(index, _)| *index),
         }
     }
 }

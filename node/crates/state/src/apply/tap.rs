@@ -11,13 +11,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use kuorum_base::bounds::PLUGIN_STATE_BYTES_MAX;
 use kuorum_base::clock::unix_ms;
+use kuorum_proto::kuorum::v1::plugin_command::Change;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::{EntryKind, Index, LogEntry, RefusedEntries};
 use parking_lot::Mutex;
 
 use crate::apply::ProposalResult;
-use crate::command::envelope;
+use crate::command::{Command, envelope};
 
 /// Bytes of entries that may be buffered.
 const BUFFER_BYTES_MAX: usize = 16 << 20;
@@ -81,6 +83,16 @@ pub fn is_command(entry: &LogEntry) -> bool {
     }
     // Each backup changes the catalog, and may end a notice. Neither must call for the next backup.
     !envelope::is_bookkeeping(&entry.data) && !envelope::is_hashed_login(&entry.data)
+}
+
+/// Whether an entry only stores a plugin's state.
+pub fn is_plugin_state(data: &Bytes) -> bool {
+    // This spares the decoding of large transactions.
+    if data.len() > 2 * PLUGIN_STATE_BYTES_MAX {
+        return false;
+    }
+    let Ok((_, Command::Plugin(command))) = Command::decode(EntryKind::Normal, data.clone()) else { return false };
+    matches!(command.change, Some(Change::SetState(_)))
 }
 
 impl BackupTap {

@@ -10,6 +10,7 @@ use super::status::OVERDUE_MS;
 use crate::backup::catalog::Rule;
 use crate::backup::decision::upload::{ChainEnd, Due, Kind, Scheduler, Situation};
 use crate::backup::selection::{ChosenTarget, TargetChoice};
+use crate::backup::spool::Spool;
 use crate::backup::writer::BackupError;
 
 /// A listing younger than this is not repeated before a backup.
@@ -130,7 +131,11 @@ impl BackupRunner {
     /// Asks the schedule. The plan's deletions are the allowed ones, in their order.
     pub(super) fn plan(&mut self) -> BackupPlan {
         let rule = self.schedule.rule();
-        let has_changes = self.has_changes();
+        // A schedule that backs up after each write would otherwise chase its own state.
+        let has_changes = match rule {
+            Some(Rule::Plugin(_)) => self.is_behind(Spool::last_write),
+            Some(Rule::Native { .. }) | None => self.has_changes(),
+        };
         let is_urgent = self.situation().is_urgent();
         let (times_ms, keep_ms) = ((self.now_ms(), self.deps.unix_ms()), self.deps.settings.schedule.keep_ms);
         let input = PlanInput { has_changes, is_urgent, ..self.clocks.step(times_ms, keep_ms, &self.listing.backups) };
@@ -190,8 +195,13 @@ impl BackupRunner {
     }
 
     pub(super) fn has_changes(&self) -> bool {
+        self.is_behind(Spool::last_change)
+    }
+
+    /// Whether the newest backup lacks a revision, or the entry that `last` finds in the spool.
+    fn is_behind(&self, last: impl Fn(&Spool) -> Index) -> bool {
         let Some(newest) = self.listing.newest.as_ref().filter(|_| !self.needs_full()) else { return true };
-        let changed = self.deps.spool.lock().last_change();
+        let changed = last(&self.deps.spool.lock());
         newest.revision != self.revision().0 || changed.get() > newest.index
     }
 }

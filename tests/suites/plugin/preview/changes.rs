@@ -140,4 +140,11 @@ async fn the_preview_names_the_backups_that_later_ones_push_out() {
     let plan = &preview["first_plans"][0];
     assert!(plan["delete"] == json!([]) && plan["after"]["delete"][0].is_string(), "{plan}");
     assert!(preview["warnings"].to_string().contains("own replaces --backup-interval"), "{preview}");
+    assert!(!preview["warnings"].to_string().contains("deletes only full backups"), "{preview}");
+
+    let code = "planBackup({ existing }) {
+        return { action: 'full', delete: existing.filter((it) => !it.base).slice(0, -2).map((it) => it.id) };
+    }";
+    let preview = load_script(&cluster, 0, &script("backup-schedule", code), &["--dry-run"]).json();
+    assert!(preview["warnings"].to_string().contains("deletes only full backups"), "{preview}");
 }

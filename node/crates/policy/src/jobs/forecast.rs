@@ -59,11 +59,21 @@ pub(super) struct Forecast<'a> {
     pub(super) reached_ms: u64,
     /// The failure of that call, which ends the run.
     pub(super) failure: Option<PluginFailure>,
+    /// Whether a schedule keeps asking in vain to delete full backups, and never names an increment.
+    pub(super) forgets_increments: bool,
 }
 
 impl<'a> Forecast<'a> {
     pub(super) fn new(context: &'a JobContext, plugin: Option<&'a PreparedPlugin>, start: Ctx) -> Self {
-        Self { context, plugin, start, instance: None, reached_ms: start.now_ms, failure: None }
+        Self {
+            context,
+            plugin,
+            start,
+            instance: None,
+            reached_ms: start.now_ms,
+            failure: None,
+            forgets_increments: false,
+        }
     }
 
     /// Whether a call has used the state or the members.
@@ -122,6 +132,7 @@ impl<'a> Forecast<'a> {
         let mut backups = existing.to_vec();
         let mut clocks = ScheduleClocks::default();
         let mut next_full_ms = None;
+        let (mut names_increments, mut spared) = (false, 0);
         self.run(PolicyKind::BackupSchedule, steps, |instance, now_ms| {
             let ctx = Ctx { now_ms, ..start };
             let passed_ms = now_ms - start.now_ms;
@@ -134,14 +145,29 @@ impl<'a> Forecast<'a> {
                 None => state.native_plan(&schedule),
             };
             let deleted = BTreeSet::from_iter(deletable(&backups, &plan.delete));
+            let requested = BTreeSet::from_iter(&plan.delete);
+            names_increments |= backups.iter().any(|backup| backup.base.is_some() && requested.contains(&backup.id));
+            spared =
+                backups.iter().filter(|backup| requested.contains(&backup.id) && !deleted.contains(&backup.id)).count();
             backups.retain(|backup| !deleted.contains(&backup.id));
             if plan.action == BackupAction::Full {
                 next_full_ms.get_or_insert(now_ms);
+                // A member ends the previous chain with an increment, which is dated after the full backup.
+                if let Some(base) = tip(&backups).map(|tip| tip.id.clone()) {
+                    add_backup(
+                        &mut backups,
+                        &BackupAction::Increment(base),
+                        Ctx { now_ms: now_ms + 1, ..ctx },
+                        db_bytes,
+                    );
+                }
             }
             add_backup(&mut backups, &plan.action, ctx, db_bytes);
             Ok(())
         });
 
+        // One may be the newest, which always stays.
+        self.forgets_increments = spared > 1 && !names_increments;
         let kept = BTreeSet::from_iter(backups.iter().map(|backup| &backup.id));
         let mut delete =
             Vec::from_iter(existing.iter().map(|backup| backup.id.clone()).filter(|id| !kept.contains(id)));

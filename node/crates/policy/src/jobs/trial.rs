@@ -27,6 +27,8 @@ use super::{JobContext, plugin_state, quota};
 const GENERATED_TIME_MAX: Duration = Duration::from_secs(2);
 /// A schedule that has fewer backups is also tried with this many daily ones.
 const GENERATED_BACKUPS: u64 = 10;
+const FORGETS_INCREMENTS: &str = "it deletes only full backups, so the increment that ends each chain keeps them, and \
+    the target grows: delete their increments too, or take `delete` from the helper for schedules";
 
 pub struct Trial {
     context: JobContext,
@@ -106,6 +108,9 @@ impl Trial {
         let mut run = Forecast::new(&self.context, Some(&self.plugin), ctx);
         let forecast = self.forecast(kind, &mut run);
         response.warnings.extend(forecast.exceeded_limits.iter().cloned());
+        if run.forgets_increments {
+            response.warnings.push(FORGETS_INCREMENTS.to_owned());
+        }
         if run.has_used_state()
             && let Err(too_low) = self.context.members.level().require(Feature::PluginState)
         {

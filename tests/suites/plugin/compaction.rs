@@ -6,7 +6,7 @@ use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::member::Member;
-use kuorum_tests::plugin_command::{Tail, ask};
+use kuorum_tests::plugin_command::{Tail, ask, plugin};
 use kuorum_tests::plugin_file::golden_path;
 use kuorum_tests::random::Random;
 use kuorum_tests::subject::Subject;
@@ -113,6 +113,8 @@ async fn a_plugin_decides_what_is_compacted_under_one_leader_and_the_next() {
     // If two plugins are enforced, the first by name decides. Once it is off, the other one does, after the hold.
     cluster.members[leader].start_ready().await;
     ask(&cluster.members[next], &["activate", "tiny-compaction"]).json();
+    let listed = plugin(&["list", "--endpoints", &cluster.members[next].endpoint()]);
+    assert!(listed.out.contains("tiny-compaction has no effect"), "{listed:?}");
     stays_compacted_to(&cluster, next, revision - 20).await;
     eventually!(
         says(&cluster, "another plugin of compaction comes before it and decides alone"),

@@ -5,6 +5,8 @@ use kuorum_base::clock::date;
 use kuorum_base::hex;
 use kuorum_client::connection::MemberConnection;
 use kuorum_client::output::{self, OutputFormat, member_label, mode_text};
+use kuorum_policy_file::effects::InForce;
+use kuorum_policy_file::plan::ClusterState;
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginBackupFailure, PluginCallFailure, PluginChange, PluginHealth, PluginInspectRequest,
     PluginInspectResponse, PluginLimits, PluginListRequest, PluginMember, PluginMode, PluginRevision, PluginStanding,
@@ -55,9 +57,24 @@ pub(super) async fn list(connection: &mut MemberConnection, output: OutputFormat
             if let Some(decision) = response.decision.filter(|decision| decision.alarm() != QuotaAlarm::None) {
                 output::line(&decision_text(&decision));
             }
+            show_overruled(&ClusterState {
+                plugins: response.plugins,
+                standings: response.standings,
+                ..ClusterState::default()
+            });
         }
     }
     Ok(())
+}
+
+/// Names the enforced plugins that do not decide.
+fn show_overruled(state: &ClusterState) {
+    let in_force = InForce::of(state);
+    for name in in_force.0.keys() {
+        for (kind, decider) in in_force.overruling(name) {
+            output::line(&format!("{name} has no effect as a {} plugin, since {decider} decides", kind.as_str()));
+        }
+    }
 }
 
 /// A row of the table. The health is that of the current revision, or else of the candidate, on the member that

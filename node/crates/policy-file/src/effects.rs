@@ -32,6 +32,18 @@ impl InForce {
         Self(enforced.collect())
     }
 
+    /// The kinds for which an enforced plugin has no effect, each with the plugin that decides.
+    pub fn overruling(&self, name: &str) -> Vec<(PolicyKind, &str)> {
+        let Some((_, kinds)) = self.0.get(name) else { return Vec::new() };
+        let mut overruling = Vec::new();
+        for &kind in kinds.iter().filter(|kind| **kind != PolicyKind::Admission) {
+            if let Some(decider) = self.decider(kind).filter(|decider| decider.name != name) {
+                overruling.push((kind, decider.name.as_str()));
+            }
+        }
+        overruling
+    }
+
     /// The plugin that decides for a kind other than admission: the first by name.
     pub(crate) fn decider(&self, kind: PolicyKind) -> Option<&PluginLoad> {
         self.0.values().find(|(_, kinds)| kinds.contains(&kind)).map(|(content, _)| content)

@@ -59,6 +59,12 @@ impl Preview {
         let mut preview = Self::default();
         for subject in subjects {
             let mut tried = subject.try_on(connection, flags).await?;
+            // A load is previewed in any case, since the other plugin may be switched off before its activation.
+            if change.scope != Scope::Load {
+                for (kind, _) in change.after.overruling(&tried.name) {
+                    tried.drop_forecasts(kind);
+                }
+            }
             preview.warnings.append(&mut tried.warnings);
             preview.trials.push(tried);
         }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use clap::Args;
 use kuorum_client::connection::MemberConnection;
 use kuorum_client::output::{self, key_text};
+use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::{
     PluginKeyExample, PluginKeysTrial, PluginLoad, PluginNotice, PluginTrialPlan, PluginTrialRequest,
     PluginTrialResponse, PluginUploadBegin, PolicyForecast,
@@ -133,6 +134,14 @@ impl Tried {
             lines.push(format!("{} would {}", self.name, keys.text));
         }
         lines
+    }
+
+    /// Drops the forecasts of a kind, since the revision would not decide for it.
+    pub(crate) fn drop_forecasts(&mut self, kind: PolicyKind) {
+        for plan in self.plans.iter_mut().filter(|plan| plan.kind == kind.as_str()) {
+            plan.before = None;
+            plan.after = None;
+        }
     }
 
     pub(crate) fn plans_json(&self) -> impl Iterator<Item = Value> {

@@ -635,7 +635,7 @@ impl CompactionCase {
     fn suggested() -> [Self; 3] {
         let now_ms = CtxCase::default().now_ms;
         let revision = 100_000;
-        let case = |name: &str, db_bytes: u64, writes_per_s: u32| {
+        let case = |name: &str, db_bytes: u64, in_use_bytes: u64, writes_per_s: u32| {
             let mark = |minute: u32| MarkCase {
                 revision: 1 + i64::from(minute) * (revision / 120),
                 at_ms: now_ms - u64::from(120 - minute) * MINUTE_MS,
@@ -645,7 +645,7 @@ impl CompactionCase {
                 leader: member == 1,
                 healthy: true,
                 db_bytes,
-                in_use_bytes: db_bytes / 2,
+                in_use_bytes,
                 disk_free_bytes: 4 * QUOTA_BYTES,
             };
             Self {
@@ -655,7 +655,7 @@ impl CompactionCase {
                 live_keys: 20_000,
                 versions: 100_000,
                 db_bytes,
-                in_use_bytes: db_bytes / 2,
+                in_use_bytes,
                 writes_per_s,
                 members: (1..=3).map(member).collect(),
                 p99_write_us: 5_000,
@@ -664,9 +664,9 @@ impl CompactionCase {
             }
         };
         [
-            case("an idle store", QUOTA_BYTES / 10, 0),
-            case("a busy store", QUOTA_BYTES / 10, 20_000),
-            case("a store near its quota", QUOTA_BYTES / 100 * 95, 2_000),
+            case("an idle store", QUOTA_BYTES / 10, QUOTA_BYTES / 20, 0),
+            case("a busy store", QUOTA_BYTES / 10, QUOTA_BYTES / 20, 20_000),
+            case("a store near its quota", QUOTA_BYTES / 100 * 95, QUOTA_BYTES / 100 * 95, 2_000),
         ]
     }
 }

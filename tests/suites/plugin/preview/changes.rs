@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use super::status;
 use crate::plugin::compaction::{OLD_WITHIN, is_compacted_to, stays_compacted_to, write};
+use crate::plugin::simulated::ShortenedClock;
 use crate::plugin::{load_script, put, script};
 
 const COMPACTS_TO: &str = "planCompaction({ last }, { to }) {
@@ -86,6 +87,24 @@ async fn a_typo_that_reaches_the_state_is_held_and_rolled_back() {
     let back = ask(&cluster.members[0], &["rollback", "own"]).json();
     assert_eq!(back["plugin"]["states"][0]["state"], json!({ "to": 10 }));
     stays_compacted_to(&cluster, 0, 10).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_hold_ends_after_an_hour() {
+    let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
+    let clock = ShortenedClock::of(&mut cluster.members[0]);
+    cluster.start().await;
+    write(&cluster, 0, 99).await;
+    load_script(&cluster, 0, &script("compaction", COMPACTS_TO), &[r#"--config-json={"to": 10}"#]).json();
+    ask(&cluster.members[0], &["activate", "own"]).json();
+    configure(&cluster.members[0], &json!({ "to": 90 }), &[]);
+
+    clock.jump_to(3_000);
+    is_compacted_to(&cluster, 0, 10, OLD_WITHIN).await;
+    stays_compacted_to(&cluster, 0, 10).await;
+    clock.jump_to(5_400);
+    is_compacted_to(&cluster, 0, 90, OLD_WITHIN).await;
 }
 
 #[tokio::test]

@@ -196,7 +196,7 @@ impl<'a> ModeChange<'a> {
         Ok(())
     }
 
-    /// Whether `--accept-loss` names the enforced revision of a restored plugin. A rehearsal's notices then stay paused.
+    /// Whether `--accept-loss` names the enforced revision of a restored plugin. Its notices then stay paused.
     fn only_ends_hold(&self, after: Option<&Plugin>) -> bool {
         let (Some(before), Some(after)) = (self.plugin(), after) else { return false };
         let resumes_notices = before.are_notices_paused && !after.are_notices_paused;

@@ -169,7 +169,8 @@ impl Reading<'_> {
         let shortfall = self.beyond(branch, &route);
         if let Some(moved) = self.inventory.move_of(branch) {
             let advice = format!(
-                "{moved}: restore from there; a plugin's place may need that plugin and its settings. Only if those are lost"
+                "{moved}: restore from there; a plugin's place may need that plugin and its settings. Only if those \
+                 are lost"
             );
             let Some(Fault { kind, text }) = shortfall else {
                 let text = format!("{advice}, give up all writes since that change");

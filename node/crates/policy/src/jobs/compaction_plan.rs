@@ -4,6 +4,8 @@
 //! A plan is clamped by the guard rails of `policy::plan`. A compaction is proposed in the leader's term, so a deposed
 //! leader compacts nothing. While the enforced plugin gives no answer, history is kept until `plan::falls_back`.
 
+mod defragmentation;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -27,13 +29,11 @@ use kuorum_store::mvcc::Store;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Term;
 
+use self::defragmentation::{check_space, defragment_round};
 use super::periodic_plugins::{self, LogDeduplicator, PeriodicCall, PeriodicPolicy};
 use super::plugin_state::{self, WithState};
 use super::{JobContext, history_hold};
 use crate::loaded_plugins::{ActivePlugin, ScheduleKey, tail};
-
-/// A member is defragmented only if at least 1/N of its store is free.
-const FREE_DIVISOR: u64 = 20;
 
 /// The leader's RPCs to the members, itself included.
 pub trait MemberRpcs: 'static {
@@ -470,54 +470,6 @@ impl GuardRails<'_> {
     }
 }
 
-/// Returns the reason to skip a member's defragmentation. `None` means that the id is not a member of the cluster.
-fn check_space(space: Option<&MemberSpace>) -> Result<(), &'static str> {
-    let is_full = |space: &MemberSpace| {
-        let free_bytes = space.db_bytes.saturating_sub(space.in_use_bytes);
-        free_bytes < space.db_bytes / FREE_DIVISOR
-    };
-    match space {
-        None => Err("it is no member of the cluster"),
-        Some(space) if !space.healthy => Err("it does not answer"),
-        Some(space) if is_full(space) => Err("there is little to free"),
-        Some(_) => Ok(()),
-    }
-}
-
-/// Defragments members one at a time, unless a defragmentation is already running. Continues after a member that
-/// refuses. Stops after a member that does not answer, since it may still be defragmenting. Returns the successes and
-/// the failures.
-async fn defragment_round(
-    rpcs: &Arc<impl MemberRpcs>,
-    all: Vec<MemberId>,
-    members: &[MemberId],
-    may_continue: impl Fn() -> bool,
-) -> (u64, u64) {
-    let (mut done, mut failed) = (0, 0);
-    if members.is_empty() {
-        return (done, failed);
-    }
-    if let Some((busy, _)) = rpcs.spaces(all).await.into_iter().find(|(_, space)| space.is_defragmenting) {
-        info!("no member is defragmented while another one is", member = busy.to_string());
-        return (done, failed);
-    }
-    for member in members {
-        if !may_continue() {
-            break;
-        }
-        let Err(refusal) = rpcs.defragment(*member).await else {
-            done += 1;
-            continue;
-        };
-        failed += 1;
-        warn!("a member was not defragmented", member = member.to_string(), error = refusal.to_string());
-        if !matches!(refusal, Refusal::TooManyRequests | Refusal::Internal(_)) {
-            break;
-        }
-    }
-    (done, failed)
-}
-
 /// Formats a plan for `plugin tail`.
 fn plan_text(plan: &Plan, allowed: Option<Revision>, clamped_by: Option<&str>) -> String {
     let compact = match (plan.compact_to, clamped_by) {
@@ -535,92 +487,4 @@ fn plan_text(plan: &Plan, allowed: Option<Revision>, clamped_by: Option<&str>) -
 pub(crate) fn versions(live_keys: u64, ctx: &Ctx) -> u64 {
     // The compacted revision is -1 before the first compaction.
     live_keys + u64::try_from(ctx.revision - ctx.compact_revision.max(0)).unwrap_or(0)
-}
-
-#[cfg(test)]
-mod tests {
-    use std::cell::Cell;
-
-    use parking_lot::Mutex;
-
-    use super::*;
-
-    /// Members with scripted answers, which record who was defragmented.
-    struct FakeMembers {
-        answers: BTreeMap<u64, Refusal>,
-        /// The member that is being defragmented already.
-        busy: Option<u64>,
-        requested: Mutex<Vec<u64>>,
-    }
-
-    impl MemberRpcs for FakeMembers {
-        async fn spaces(self: &Arc<Self>, members: Vec<MemberId>) -> Vec<(MemberId, SpaceResponse)> {
-            let space = |member: MemberId| {
-                let is_defragmenting = self.busy == Some(member.0);
-                (member, SpaceResponse { is_defragmenting, ..SpaceResponse::default() })
-            };
-            members.into_iter().map(space).collect()
-        }
-
-        async fn standings(self: &Arc<Self>) -> Vec<PluginStanding> {
-            Vec::new()
-        }
-
-        async fn defragment(&self, member: MemberId) -> Result<(), Refusal> {
-            self.requested.lock().push(member.0);
-            self.answers.get(&member.0).map_or(Ok(()), |refusal| Err(refusal.clone()))
-        }
-    }
-
-    fn block_on<T>(future: impl Future<Output = T>) -> T {
-        tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
-    }
-
-    #[track_caller]
-    fn check(answers: &[(u64, Refusal)], rounds: usize, requested: &[u64], expected: (u64, u64)) {
-        let fake = Arc::new(FakeMembers {
-            answers: answers.iter().cloned().collect(),
-            busy: None,
-            requested: Mutex::default(),
-        });
-        let left = Cell::new(rounds);
-        let may_continue = || {
-            left.set(left.get().saturating_sub(1));
-            left.get() > 0
-        };
-        assert_eq!(block_on(defragment_round(&fake, Vec::new(), &[1, 2, 3].map(MemberId), may_continue)), expected);
-        assert_eq!(*fake.requested.lock(), requested);
-    }
-
-    #[test]
-    fn members_are_defragmented_one_by_one_until_one_times_out() {
-        check(&[], 9, &[1, 2, 3], (3, 0));
-        check(&[(2, Refusal::TooManyRequests)], 9, &[1, 2, 3], (2, 1));
-        check(&[(1, Refusal::Internal("no room".to_owned()))], 9, &[1, 2, 3], (2, 1));
-        check(&[(2, Refusal::Timeout)], 9, &[1, 2], (1, 1));
-        // Another member becomes leader during the round.
-        check(&[], 2, &[1], (1, 0));
-    }
-
-    #[test]
-    fn a_member_with_little_to_free_is_not_defragmented() {
-        let space = |healthy, in_use_bytes| {
-            let (member, leader, disk_free_bytes) = (1, false, 0);
-            MemberSpace { member, leader, healthy, db_bytes: 1_000, in_use_bytes, disk_free_bytes }
-        };
-        assert_eq!(check_space(Some(&space(true, 951))), Err("there is little to free"));
-        assert_eq!(check_space(Some(&space(true, 950))), Ok(()));
-        assert_eq!(check_space(Some(&space(false, 0))), Err("it does not answer"));
-        assert_eq!(check_space(None), Err("it is no member of the cluster"));
-    }
-
-    #[test]
-    fn no_member_is_defragmented_while_another_is() {
-        for (busy, defragmented) in [(Some(3), 0), (None, 2)] {
-            let fake = Arc::new(FakeMembers { answers: BTreeMap::new(), busy, requested: Mutex::default() });
-            let all = [1, 2, 3].map(MemberId).to_vec();
-            assert_eq!(block_on(defragment_round(&fake, all, &[1, 2].map(MemberId), || true)), (defragmented, 0));
-            assert_eq!(fake.requested.lock().len() as u64, defragmented);
-        }
-    }
 }

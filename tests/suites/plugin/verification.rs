@@ -226,15 +226,19 @@ async fn status_notes_different_targets_and_backups_inside_the_data_directory() 
 async fn a_copy_tells_that_the_newest_backup_is_lost() {
     let [source, copy] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let [from, to] = [&source, &copy].map(|dir| dir.path().to_str().unwrap());
-    let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[&format!("--backup-dir={from}")]).await;
-    let endpoint = cluster.members[0].endpoint();
-    kuorum(&["backup", "now", "--endpoints", &endpoint]);
-    put(&cluster, 0, "key", "value").await.unwrap();
-    let newest = kuorum(&["backup", "now", "--output=json", "--endpoints", &endpoint]).json();
-    eventually!(status(&cluster.members[0])["last_verified_backup"]["id"] == newest["id"], "it is not verified");
+    // An increment right after a verification may stay unverified. Then the next one is verified.
+    let flags = [&format!("--backup-dir={from}"), "--backup-interval=1s"];
+    let mut cluster = Cluster::started(&Subject::kuorum(), 1, &flags).await;
+    kuorum(&["backup", "now", "--endpoints", &cluster.members[0].endpoint()]);
+    let revision = put(&cluster, 0, "key", "value").await.unwrap();
+    eventually!(status(&cluster.members[0])["last_verified_backup"]["revision"] == revision, "it is not verified");
     cluster.kill();
 
-    fs::remove_dir_all(source.path().join(newest["id"].as_str().unwrap())).unwrap();
+    for entry in fs::read_dir(source.path()).unwrap().map(Result::unwrap) {
+        if entry.file_name().to_str().unwrap().ends_with(&format!("-r{revision}-increment")) {
+            fs::remove_dir_all(entry.path()).unwrap();
+        }
+    }
     let printed = run_with(&[], &["backup", "copy", from, to]);
     assert!(printed.code == 1 && printed.err.contains("is missing in the source"), "{printed:?}");
 }

@@ -30,7 +30,6 @@ impl From<support::Outcome> for Plan {
     }
 }
 
-#[doc(hidden)]
 impl<'a> From<&'a crate::backup_schedule::Backup> for chains::Backup<'a> {
     fn from(backup: &'a crate::backup_schedule::Backup) -> Self {
         let crate::backup_schedule::Backup { revision, taken_ms, verified, .. } = *backup;

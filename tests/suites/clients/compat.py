@@ -98,7 +98,8 @@ def rustdoc(tree: Path) -> dict[str, Any]:
     # Cargo takes both trees for the same one, and would keep the other's results if these files were older.
     for path in tree.rglob("*"):
         os.utime(path, follow_symlinks=False)
-    source = "".join((tree / "node/src" / name).read_text() for name in ["lib.rs", "cli.rs"])
+    files = [tree / "node/src/lib.rs", tree / "node/src/cli.rs", *tree.glob("plugin-sdk/src/*.rs")]
+    source = "".join(file.read_text() for file in files)
     inner = sorted(set(re.findall(r"pub use (kuorum_\w+)::", source)))
     packages = [f"--package={crate.replace('_', '-')}" for crate in (*CRATES, *inner)]
     options = "-Zunstable-options --output-format=json --document-private-items --document-hidden-items --cap-lints=allow"
@@ -187,7 +188,11 @@ def signatures(crate: str, doc: Any) -> Iterator[str]:
             is_internal = inner["trait"]["id"] in index and inner["trait"]["id"] not in names
             if not (is_internal or inner["is_negative"] or inner["blanket_impl"] or inner["trait"]["path"] in UNSTABLE_TRAITS):
                 types = [index[number]["inner"].get("assoc_type") for number in inner["items"]]
-                yield f"{path}: {show(inner['for'])} implements {show(inner['trait'])} {show(list(filter(None, types)))}"
+                fact = f"{show(inner['for'])} implements {show(inner['trait'])} {show(list(filter(None, types)))}"
+                yield f"{path}: {fact}"
+                # A type does not list the impls that another crate gives it.
+                if name := names.get(inner["for"].get("resolved_path", {}).get("id")):
+                    yield f"{name}: {fact}"
         elif kind in ("struct", "enum", "variant", "trait", "impl"):
             # The ids of the fields are the only numbers in a "kind", whatever its shape.
             fields = [index[int(number)] for number in re.findall(r"\d+", str(inner.get("variants") or inner.get("kind")))]

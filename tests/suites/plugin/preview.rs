@@ -7,7 +7,7 @@ use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::http_mock::{Mock, Reply};
 use kuorum_tests::member::Member;
-use kuorum_tests::plugin_command::{ask, backup, quota, run_with};
+use kuorum_tests::plugin_command::{ask, backup, kuorum, quota, run_with};
 use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, kv};
 use serde_json::{Value, json};
@@ -20,6 +20,11 @@ const KEEPS_A_WEEK: &str = r#"--config-json={"keep": {"minutes": 10080, "revisio
 
 fn status(member: &Member) -> String {
     run_with(&[], &["status", "--endpoints", &member.endpoint(), "--output=json"]).out
+}
+
+/// The same, and the command must exit with 0.
+fn healthy_status(member: &Member) -> String {
+    kuorum(&["status", "--endpoints", &member.endpoint(), "--output=json"]).out
 }
 
 async fn is_compacted(cluster: &Cluster, revision: i64) -> bool {
@@ -61,17 +66,17 @@ async fn history_outlasts_its_plugin_and_a_restart_until_the_printed_command_is_
     let warnings = ask(&cluster.members[0], &["off", KEEPER]).json()["warnings"].to_string();
     ask(&cluster.members[0], &["remove", KEEPER]).json();
     cluster.members[0].restart().await;
-    eventually!(status(&cluster.members[0]).contains("history-held"), "nobody is told");
+    eventually!(healthy_status(&cluster.members[0]).contains("history-held"), "nobody is told");
     assert_kept(&cluster, old).await;
 
     let command = warnings.split('`').nth(1).unwrap().strip_prefix("kuorum plugin ").unwrap();
     let words = Vec::from_iter(command.split(' '));
     let foretold = ask(&cluster.members[0], &[&words[..], &["--dry-run"]].concat()).json();
     assert!(foretold["warnings"][0].as_str().unwrap().contains("which keeps only 1 s"), "{foretold}");
-    assert!(status(&cluster.members[0]).contains("history-held"));
+    assert!(healthy_status(&cluster.members[0]).contains("history-held"));
     ask(&cluster.members[0], &words).json();
     eventually!(is_compacted(&cluster, old).await, "the flags never take over");
-    assert!(!status(&cluster.members[0]).contains("history-held"));
+    assert!(!healthy_status(&cluster.members[0]).contains("history-held"));
 }
 
 #[tokio::test]

@@ -103,6 +103,8 @@ fn serve(config: &Config, options: &Options) -> Result<()> {
     let audit = config.audit.as_ref().map(AuditLog::start).transpose()?;
     let mut signals = signals::watch(audit.clone())?;
     log_startup(config);
+    // The start may wait for other members, and a corrected certificate may be what ends that wait.
+    security.clone().start_reloading()?;
     options.desired_members.as_deref().map(reconcile::read_desired).transpose()?;
     let policies = match initial_policies::read(config, &plugins) {
         // A member that joins needs no such file. A founder reads it again.
@@ -123,7 +125,7 @@ fn serve(config: &Config, options: &Options) -> Result<()> {
     let (listeners, Opened { location, data }) = match listeners {
         Some(listeners) => {
             let opened = open(&listeners)?;
-            security.clone().start_reloading()?;
+            security.save_self_signed()?;
             (listeners, opened)
         }
         None => follow::run(config, mvcc_limits, &security, &mut signals, &open)?,

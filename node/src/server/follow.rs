@@ -132,8 +132,7 @@ pub(super) fn run(
 ) -> Result<(BoundListeners, Opened)> {
     metrics::register(config.http.metrics == MetricsDetail::Extensive);
     warn_if_unfit(config);
-    let reloaded = security.clone();
-    reloaded.start_reloading()?;
+    security.save_self_signed()?;
     let lock = takeover::lock_path(&config.member.data_dir, File::try_lock, "another process follows or serves")?;
     let etcd = EtcdFiles::of(config);
     let staged = takeover::staged(config, &etcd.dirs);

@@ -130,13 +130,15 @@ impl MemberTls {
         Ok(Self { clients: TlsCredentials::load(&config.clients)?, peers: TlsCredentials::load(&config.peers)? })
     }
 
-    /// Saves self-signed certificates in the data directory, so that they survive a restart. Then polls all files until
-    /// the process exits. Polling has its own thread, so that a hanging disk blocks nothing else.
+    /// Saves self-signed certificates in the data directory, so that they survive a restart.
+    pub fn save_self_signed(&self) -> Result<()> {
+        self.clients.save_self_signed()?;
+        self.peers.save_self_signed()
+    }
+
+    /// Polls all files until the process exits. Polling has its own thread, so that a hanging disk blocks nothing else.
     pub fn start_reloading(self) -> Result<()> {
         let mut all = [(self.clients, None), (self.peers, None)];
-        for (credentials, _) in &all {
-            credentials.save_self_signed()?;
-        }
         let reload = move || {
             loop {
                 std::thread::sleep(RELOAD_INTERVAL);

@@ -287,7 +287,9 @@ impl Blocker {
             Self::Founders { caller: Some(_), .. } => "name it in --initial-cluster, or stop it. If it is a standby, \
                 `kuorum status` on it has the steps; once it is stopped, restart this member"
                 .into(),
-            Self::Founders { .. } => "start the other members, and check that every volume is mounted".into(),
+            Self::Founders { .. } => "start the other members, and check that every volume is mounted; if a \
+                certificate is refused, replace its file, which needs no restart"
+                .into(),
             Self::NoLeader { .. } => {
                 "start the members that have data; `kuorum status` guides through a lost quorum".into()
             }

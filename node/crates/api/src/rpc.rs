@@ -39,6 +39,7 @@ mod lobby;
 mod outbound;
 mod partial;
 mod peek;
+mod rejections;
 mod reply;
 mod request_body;
 mod state_request;

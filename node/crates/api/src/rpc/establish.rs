@@ -7,7 +7,6 @@
 //! times out after ten seconds. An I/O worker computes for one handshake at a time, and runs its other tasks in
 //! between. A connection without a request is evicted when all slots are taken ([`super::connection_slots`]).
 
-use std::cell::Cell;
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
@@ -16,15 +15,14 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper::Version;
-use kuorum_base::{debug, warn};
+use kuorum_base::debug;
 use kuorum_lifecycle::member_state;
-use kuorum_net::tls::{ClientCertificate, TlsCredentials, address};
+use kuorum_net::tls::{TlsCredentials, address};
 use kuorum_raft::transport::{self, MAGIC};
 use rustls::server::Acceptor;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
-use tokio::time::Instant;
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
@@ -32,6 +30,7 @@ use super::client::ClientState;
 use super::inbound::PREFACE;
 use super::listener::{ListenEndpoint, ListenerRole};
 use super::peek::{TLS_HANDSHAKE, begins_with};
+use super::rejections::{HandshakeDetails, log_rejection};
 use super::state_request;
 
 /// How long a client may stay silent before its first byte (grpc-go: connectionTimeout).
@@ -40,8 +39,6 @@ const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(120);
 /// tlsHandshakeTimeout).
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Log lines about rejected connections, per I/O worker and second.
-const LOG_LINES_MAX: u32 = 20;
 
 pub(super) enum HttpSocket {
     Plain(TcpStream),
@@ -107,14 +104,6 @@ fn version(role: ListenerRole, has_preface: bool) -> Version {
 /// Converts the socket to blocking mode, for a dedicated thread. `None` if the connection is closed.
 fn blocking(socket: TcpStream) -> Option<std::net::TcpStream> {
     socket.into_std().ok().filter(|socket| socket.set_nonblocking(false).is_ok())
-}
-
-/// The details that are logged about a rejected client.
-#[derive(Default)]
-struct HandshakeDetails {
-    /// The SNI name.
-    server_name: String,
-    presented: ClientCertificate,
 }
 
 async fn establish_tls(socket: TcpStream, credentials: &TlsCredentials, client: &ClientState) -> Option<Established> {
@@ -206,42 +195,6 @@ async fn one_poll_at_a_time<T>(work: impl Future<Output = T>) -> T {
         // The inner future has registered the waker.
         let mut is_woken = false;
         poll_fn(|_| if std::mem::replace(&mut is_woken, true) { Poll::Ready(()) } else { Poll::Pending }).await;
-    }
-}
-
-thread_local! {
-    /// The start of the rate limit window, and the lines logged in it.
-    static LOG_WINDOW: Cell<(Option<Instant>, u32)> = const { Cell::new((None, 0)) };
-}
-
-/// Logs a rejected connection. The message and the field names are etcd's.
-fn log_rejection(client: &ClientState, details: &HandshakeDetails, error: &str) {
-    let (since, lines) = LOG_WINDOW.get();
-    let since = since.filter(|since| since.elapsed() < Duration::from_secs(1));
-    let lines = if since.is_some() { lines + 1 } else { 1 };
-    LOG_WINDOW.set((Some(since.unwrap_or_else(Instant::now)), lines));
-    if lines > LOG_LINES_MAX {
-        return;
-    }
-    let message = match client.role {
-        ListenerRole::Peer => "rejected connection on peer endpoint",
-        ListenerRole::Client | ListenerRole::Grpc | ListenerRole::ClientHttp | ListenerRole::Metrics => {
-            "rejected connection on client endpoint"
-        }
-    };
-    let address = client.address.to_string();
-    match details.presented.certificate() {
-        None => warn!(message, "remote-addr" = address, "server-name" = details.server_name, error = error),
-        Some(certificate) => warn!(
-            message,
-            "remote-addr" = address,
-            "server-name" = details.server_name,
-            subject = certificate.subject.text,
-            "not-after" = certificate.not_after(),
-            "ip-addresses" = certificate.names().ips.iter().map(ToString::to_string).collect::<Vec<_>>(),
-            "dns-names" = certificate.names().dns,
-            error = error
-        ),
     }
 }
 

@@ -185,6 +185,10 @@ fn describe_health(failure: Option<&str>) -> Response<Body> {
 async fn read(node: &Node, serializable: bool) -> Result<(), String> {
     let served = async {
         if !serializable {
+            // The read would wait for an election, for longer than a probe's timeout.
+            if node.consensus.status().leader.is_none() {
+                return Err(Refusal::NoLeader);
+            }
             node.consensus.read_index().await?;
         }
         // A client may have written the key, and a restart repairs no corrupt value.

@@ -1,4 +1,4 @@
-//! Answers on the peer URLs of a member that waits.
+//! Answers on the peer URLs and the metrics URLs of a member that waits.
 
 use std::convert::Infallible;
 use std::io;
@@ -29,10 +29,13 @@ use super::state_request;
 const CONNECTIONS_MAX: usize = 64;
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(3);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The answer to probes and scrapes.
+const WAITING: &str = "the member waits, and has no leader: see its log, or `kuorum status`\n";
 
 impl BoundListeners {
     /// Runs `work`. Meanwhile the peer URLs answer [`member_state::ROUTE`] with `state`. Each other HTTP request gets
-    /// the status 503 and the answer of `signpost`. Raft connections are recorded there, and closed.
+    /// the status 503 and the answer of `signpost`. Raft connections are recorded there, and closed. The metrics
+    /// URLs answer 503 too, so that a probe fails without its timeout.
     ///
     /// # Errors
     /// If the OS can't start a thread.
@@ -44,8 +47,8 @@ impl BoundListeners {
     ) -> io::Result<T> {
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
         let serve = move || {
-            let peers = self.listeners.iter().filter(|(_, endpoint)| endpoint.role == ListenerRole::Peer);
-            let serving = futures::future::join_all(peers.map(|(listener, endpoint)| {
+            let listeners = self.listeners.iter().filter(|(_, endpoint)| !endpoint.role.serves_clients());
+            let serving = futures::future::join_all(listeners.map(|(listener, endpoint)| {
                 stream::repeat(()).then(|()| listener.accept()).for_each_concurrent(
                     CONNECTIONS_MAX,
                     move |accepted| async move {
@@ -87,6 +90,9 @@ async fn answer(
         }
     };
     let respond = service_fn(|request: Request<Incoming>| {
+        if endpoint.role == ListenerRole::Metrics {
+            return std::future::ready(Ok(unavailable_response(WAITING.to_owned())));
+        }
         if request.uri().path() == STANDBY_CALL {
             signpost.record_standby(address.ip());
         }

@@ -197,7 +197,7 @@ $(KUBERNETES)/etcd.json: $(KUBERNETES)/kubeadm $(ORACLE)/etcd
 
 $(KUBERNETES)/kubeadm: $(KUBERNETES_MODULE)/go.mod $(KUBERNETES_MODULE)/go.sum | go-present
 	mkdir -p $(KUBERNETES)
-	cd $(KUBERNETES_MODULE) && CGO_ENABLED=0 $(GO) build -trimpath -buildvcs=false -o $(KUBERNETES)/ \
+	cd $(KUBERNETES_MODULE) && CGO_ENABLED=0 $(GO) build $(GO_FLAGS) -o $(KUBERNETES)/ \
 		-ldflags "-s -w $(KUBERNETES_FACTS:%=-X k8s.io/component-base/version.%)" tool
 
 # The client libraries' own test suites: four minutes. Says what it needs.

@@ -58,7 +58,7 @@ pub(super) enum BackupCommand {
     /// Without URL, lists the backups that a member knows of, and the problems that any member reports.
     List {
         /// The backups, named as in --backup-to, or a backup-target plugin. Needs no member.
-        #[arg(value_name = "URL", conflicts_with_all = ["endpoints", "TlsFlags"])]
+        #[arg(value_name = "URL", conflicts_with_all = ["endpoints", "LoginFlags", "TlsFlags"])]
         dir: Option<PathBuf>,
         #[command(flatten)]
         output: OutputFlag,

@@ -10,6 +10,7 @@ use kuorum_net::channel::AuthChannel;
 use tonic::{Code, Response, Status};
 
 use crate::connection::{ClusterEndpoints, MemberConnection};
+use crate::login::LoginFlags;
 use crate::tls::ClientTls;
 use crate::units::seconds;
 use crate::usage::{UsageError, redact};
@@ -54,8 +55,6 @@ impl TlsFlags {
     }
 }
 
-pub(crate) const CONNECTION_HEADING: &str = "Connection (with authentication on, set KUORUM_USER to NAME:PASSWORD)";
-
 /// The value of `--endpoints`, or its default.
 pub fn endpoints(flag: Option<&str>) -> String {
     let named = flag.map(str::to_owned).or_else(|| std::env::var("KUORUM_ENDPOINTS").ok());
@@ -66,7 +65,7 @@ pub fn endpoints(flag: Option<&str>) -> String {
 }
 
 #[derive(Args, Debug)]
-#[command(next_help_heading = CONNECTION_HEADING)]
+#[command(next_help_heading = "Connection")]
 pub struct ClusterFlags {
     /// Members as host:port, comma-separated. The first that serves is used (default: KUORUM_ENDPOINTS, or
     /// 127.0.0.1:2379).
@@ -75,6 +74,8 @@ pub struct ClusterFlags {
     /// The time to wait for a response: seconds, or a duration such as 2m.
     #[arg(long, value_name = "SECONDS", default_value = "20", value_parser = seconds)]
     timeout: Duration,
+    #[command(flatten)]
+    login: LoginFlags,
     #[command(flatten)]
     tls: TlsFlags,
 }
@@ -94,7 +95,7 @@ impl ClusterFlags {
             }
         };
         let endpoints = endpoints(self.endpoints.as_deref()).split(',').map(url).collect::<Result<_, _>>()?;
-        Ok(ClusterEndpoints { endpoints, access, timeout: self.timeout })
+        Ok(ClusterEndpoints { endpoints, access, login: self.login.resolve()?, timeout: self.timeout })
     }
 
     /// Runs a command over a connection to the first member that serves.

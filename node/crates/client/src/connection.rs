@@ -13,9 +13,10 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tonic::{Code, Request, Response, Status};
 
+use super::login::Login;
+use super::output;
 use super::race::{Candidate, race};
 use super::tls::{CONNECT_TIMEOUT, ClientTls, certificate_hint};
-use super::{login, output};
 
 /// How often a silent member is pinged. If it does not respond within the command's timeout, the connection closes.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
@@ -32,6 +33,7 @@ pub struct ClusterEndpoints {
     /// URLs.
     pub endpoints: Vec<String>,
     pub access: ClientTls,
+    pub login: Login,
     pub timeout: Duration,
 }
 
@@ -75,6 +77,7 @@ pub struct MemberConnection {
     pub token: TokenInterceptor,
     pub endpoint: String,
     pub timeout: Duration,
+    login: Login,
 }
 
 impl MemberConnection {
@@ -113,25 +116,26 @@ impl MemberConnection {
             member.http2_keep_alive_interval(PING_INTERVAL).keep_alive_timeout(members.timeout)
         };
         let channel = kuorum_net::channel::connect(endpoint, &members.access.tls, settings).await?;
-        Ok(Self::with_login(channel, TokenInterceptor::default(), endpoint.to_owned(), members.timeout))
+        let connection = Self::with_token(channel, TokenInterceptor::default(), endpoint.to_owned(), members.timeout);
+        Ok(Self { login: members.login.clone(), ..connection })
     }
 
     /// Connects a member to itself. Authentication must be off.
     pub async fn over_socket(socket: UnixStream, timeout: Duration) -> Result<Self> {
         let channel = kuorum_net::channel::over_socket(socket).await?;
-        Ok(Self::with_login(channel, TokenInterceptor::default(), "this member".to_owned(), timeout))
+        Ok(Self::with_token(channel, TokenInterceptor::default(), "this member".to_owned(), timeout))
     }
 
-    fn with_login(channel: Channel, token: TokenInterceptor, endpoint: String, timeout: Duration) -> Self {
+    fn with_token(channel: Channel, token: TokenInterceptor, endpoint: String, timeout: Duration) -> Self {
         let service = AuthChannel::new(channel.clone(), token.clone());
         let client = PluginsClient::new(service.clone()).max_decoding_message_size(usize::MAX);
-        Self { client, service, channel, token, endpoint, timeout }
+        Self { client, service, channel, token, endpoint, timeout, login: Login::Anonymous }
     }
 
-    /// Logs in, if the environment names a user. Fails with [`NoLogin`] without a quorum.
+    /// Logs in, if the command has a user. Fails with [`NoLogin`] without a quorum.
     pub async fn log_in(&mut self) -> Result<()> {
         let token = tokio::select! {
-            token = self.in_time(login::from_environment(&self.channel)) => match token? {
+            token = self.in_time(self.login.authenticate(&self.channel)) => match token? {
                 Err(error) if error.to_string().contains("etcdserver: request timed out") => {
                     return Err(NoLogin(self.endpoint.clone()).into());
                 }
@@ -142,7 +146,8 @@ impl MemberConnection {
                 false => TokenInterceptor::default(),
             },
         };
-        *self = Self::with_login(self.channel.clone(), token, self.endpoint.clone(), self.timeout);
+        let connection = Self::with_token(self.channel.clone(), token, self.endpoint.clone(), self.timeout);
+        *self = Self { login: self.login.clone(), ..connection };
         Ok(())
     }
 
@@ -298,8 +303,12 @@ fn status_error(status: &Status) -> anyhow::Error {
 /// The remedy for those of etcd's errors that do not name one.
 fn advice(message: &str) -> &'static str {
     match message.trim_start_matches("etcdserver: ") {
-        "user name is empty" => ": authentication is on, so set KUORUM_USER to NAME:PASSWORD",
-        "permission denied" => ": set KUORUM_USER to a user who has the right, such as root",
+        "user name is empty" => ": authentication is on, so set KUORUM_USER to NAME:PASSWORD, or pass --user",
+        "user name not found" => {
+            ": authentication is on, and no user has the name of the client certificate, so set KUORUM_USER to \
+             NAME:PASSWORD, or pass --user"
+        }
+        "permission denied" => ": set KUORUM_USER to a user who has the right, such as root, or pass --user",
         "rpc not supported for learner" => ": name a voter with --endpoints",
         "no leader" | "request timed out" => ": this needs a quorum; see kuorum status",
         _ => "",

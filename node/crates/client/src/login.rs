@@ -1,17 +1,126 @@
 //! Authenticates commands, for clusters in which authentication is on.
 //!
-//! The credentials come from an environment variable, because every user of the machine can read a process's arguments.
+//! The flags are those of etcdctl, and mean the same. Every user of a machine can read a process's arguments, so the
+//! manual teaches the prompt and the variable.
+
+use std::fmt;
+use std::io::{self, IsTerminal as _};
+use std::sync::OnceLock;
 
 use anyhow::{Result, anyhow};
+use clap::Args;
 use kuorum_net::channel::{Channel, TokenInterceptor};
+
+use crate::usage::{UsageError, redact};
 
 /// `NAME:PASSWORD`, like etcdctl's ETCDCTL_USER.
 pub const USER_VARIABLE: &str = "KUORUM_USER";
 
-/// Logs in as the user that the variable names, if it is set.
-pub(crate) async fn from_environment(channel: &Channel) -> Result<TokenInterceptor> {
-    let Ok(user) = std::env::var(USER_VARIABLE) else { return Ok(TokenInterceptor::default()) };
-    let (name, password) =
-        user.split_once(':').ok_or_else(|| anyhow!("the variable {USER_VARIABLE} is not NAME:PASSWORD"))?;
-    TokenInterceptor::authenticate(channel, name, password).await
+#[derive(Args)]
+pub struct LoginFlags {
+    /// Log in as this user, if authentication is on. Without a password, the command asks for it (default:
+    /// KUORUM_USER, as NAME:PASSWORD).
+    #[arg(long, value_name = "NAME[:PASSWORD]")]
+    user: Option<String>,
+    /// The password of --user, whose name may then have a colon.
+    #[arg(long, requires = "user")]
+    password: Option<String>,
+    /// The answer to the prompt. A command may connect several times.
+    #[arg(skip)]
+    typed_password: OnceLock<String>,
+}
+
+/// The user as whom a command logs in.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub enum Login {
+    /// The user of [`USER_VARIABLE`], if that is set.
+    #[default]
+    Variable,
+    /// No user. `--user=` overrides the variable, so that the client certificate counts.
+    Anonymous,
+    User {
+        name: String,
+        password: String,
+    },
+}
+
+impl fmt::Debug for LoginFlags {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LoginFlags").field("user", &self.user.as_deref().map(redact)).finish_non_exhaustive()
+    }
+}
+
+impl LoginFlags {
+    /// Asks for the password if the flags have none.
+    pub fn resolve(&self) -> Result<Login, UsageError> {
+        let Some(user) = self.user.as_deref() else { return Ok(Login::Variable) };
+        if user.is_empty() {
+            return Ok(Login::Anonymous);
+        }
+        let (name, password) = match (&self.password, user.split_once(':')) {
+            (Some(password), _) => (user, password.as_str()),
+            (None, Some(name_and_password)) => name_and_password,
+            (None, None) => (user, self.ask_password()?),
+        };
+        Ok(Login::User { name: name.to_owned(), password: password.to_owned() })
+    }
+
+    fn ask_password(&self) -> Result<&str, UsageError> {
+        if let Some(password) = self.typed_password.get() {
+            return Ok(password);
+        }
+        let password = read_password().map_err(|error| {
+            UsageError(format!(
+                "the password of --user can't be read ({error}): pass --user NAME:PASSWORD, or use a terminal, as with \
+                 kubectl exec -it"
+            ))
+        })?;
+        Ok(self.typed_password.get_or_init(|| password))
+    }
+}
+
+/// Prompts on a terminal. Otherwise reads the first line of standard input.
+fn read_password() -> io::Result<String> {
+    if io::stdin().is_terminal() {
+        return rpassword::prompt_password("Password: ");
+    }
+    let line = io::stdin().lines().next().ok_or_else(|| io::Error::other("standard input is empty"))??;
+    Ok(line.trim_start_matches('\u{feff}').to_owned())
+}
+
+impl Login {
+    pub(crate) async fn authenticate(&self, channel: &Channel) -> Result<TokenInterceptor> {
+        match self {
+            Self::Variable => {
+                let Ok(user) = std::env::var(USER_VARIABLE) else { return Ok(TokenInterceptor::default()) };
+                let (name, password) =
+                    user.split_once(':').ok_or_else(|| anyhow!("the variable {USER_VARIABLE} is not NAME:PASSWORD"))?;
+                TokenInterceptor::authenticate(channel, name, password).await
+            }
+            Self::Anonymous => Ok(TokenInterceptor::default()),
+            Self::User { name, password } => TokenInterceptor::authenticate(channel, name, password).await,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(user: Option<&str>, password: Option<&str>) -> Login {
+        let (user, password) = (user.map(str::to_owned), password.map(str::to_owned));
+        let flags = LoginFlags { user, password, typed_password: OnceLock::from("typed".to_owned()) };
+        assert!(!format!("{flags:?}").contains("secret"));
+        flags.resolve().unwrap()
+    }
+
+    #[test]
+    fn the_flags_mean_what_they_mean_to_etcdctl() {
+        let user = |name: &str, password: &str| Login::User { name: name.to_owned(), password: password.to_owned() };
+        assert!(check(Some("root:secret:2"), None) == user("root", "secret:2"));
+        assert!(check(Some("a:b"), Some("secret")) == user("a:b", "secret"));
+        assert!(check(Some("root"), None) == user("root", "typed"));
+        assert!(check(Some(""), None) == Login::Anonymous);
+        assert!(check(None, None) == Login::Variable);
+    }
 }

@@ -30,11 +30,8 @@ impl From<clap::Error> for UsageError {
             ErrorKind::InvalidSubcommand => ContextKind::InvalidSubcommand,
             _ => ContextKind::InvalidValue,
         };
-        let mut hint = suggestion(&error).map(|similar| format!(" (did you mean '{similar}'?)")).unwrap_or_default();
+        let hint = suggestion(&error).map(|similar| format!(" (did you mean '{similar}'?)")).unwrap_or_default();
         if let Some(text) = error.get(typed).map(ToString::to_string) {
-            if matches!(text.as_str(), "--user" | "--password") {
-                hint = " (set the variable KUORUM_USER to NAME:PASSWORD)".to_owned();
-            }
             error.insert(typed, ContextValue::String(redact(&text)));
         }
         // The list of all subcommands is too long for one line.

@@ -20,16 +20,19 @@ pub(super) struct CommandLine {
 }
 
 impl CommandLine {
-    /// Reads a normalized command line: `keys SUBCOMMAND --flag=value... -- [KEY]`.
+    /// Reads a normalized command line: `keys SUBCOMMAND --flag=value... -- [KEY]`. Leaves out a password, so the next
+    /// command asks for it.
     pub(super) fn of(words: &[OsString]) -> Self {
         let mut words = words.iter().skip(1).map(|word| word.to_string_lossy().into_owned());
         let subcommand = words.next().unwrap_or_default();
         let flag = |flag: String| match flag.split_once('=') {
             Some((name, key)) if KEY_FLAGS.contains(&name) => format!("{name}={}", printable_key(key)),
+            Some(("--user", user)) => format!("--user={}", user.split(':').next().unwrap_or_default()),
             Some(("-o", format)) => format!("--output={format}"),
             Some(_) | None => flag,
         };
-        let flags = words.by_ref().take_while(|word| word != "--").map(flag).collect();
+        let mut flags: Vec<String> = words.by_ref().take_while(|word| word != "--").map(flag).collect();
+        flags.retain(|flag| name_of(flag) != "--password");
         Self { subcommand, flags, key: words.next().as_deref().map(printable_key) }
     }
 
@@ -40,11 +43,12 @@ impl CommandLine {
 
     /// Keeps only the keys, and the flags that reach the cluster.
     fn keys_and_connection(&self) -> Self {
-        const KEPT: [&str; 9] = [
+        const KEPT: [&str; 10] = [
             "--prefix",
             "--all",
             "--endpoints",
             "--timeout",
+            "--user",
             "--cacert",
             "--cert",
             "--key",
@@ -206,5 +210,14 @@ mod tests {
         let typed = line(&["keys", "get", "--to-prefix=\u{1b}[", "--", "-a"]);
         let next = typed.with_words(&["--from".to_owned(), "/my backups".to_owned()]);
         assert_eq!(next.to_string(), "kuorum keys get hex:2d61 --to-prefix hex:1b5b --from '/my backups'");
+    }
+
+    #[test]
+    fn a_derived_command_has_the_user_and_no_password() {
+        for login in [&["--user=root:secret"][..], &["--user=root", "--password=secret"]] {
+            let typed = line(&[&["keys", "log"], login, &["--"]].concat());
+            assert_eq!(typed.to_string(), "kuorum keys log --user root");
+            assert_eq!(typed.backup_now(), "kuorum backup now --user root");
+        }
     }
 }

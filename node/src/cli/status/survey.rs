@@ -242,6 +242,7 @@ mod tests {
         let members = ClusterEndpoints {
             endpoints: Vec::new(),
             access: ClientTls { tls, uses_tls: true },
+            login: Default::default(),
             timeout: Default::default(),
         };
         let check = |set: &[&str]| {

@@ -3,14 +3,14 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use bytes::Bytes;
 use futures::future::join_all;
 use http_body_util::Full;
 use hyper::{Request, Response, StatusCode, Uri, Version};
 use kuorum_lifecycle::member_state::{self, MemberState};
 use kuorum_net::http1;
-use kuorum_net::tls::TlsCredentials;
+use kuorum_net::tls::{self, TlsCredentials};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
@@ -34,7 +34,9 @@ pub enum Answer {
     Waits(MemberState),
     /// It may be paused, cut off, or wait with an older build.
     Silent,
-    /// It is down, refuses the certificate, or does not know the request.
+    /// It listens, but TLS fails. The text names the endpoint, the reason and the remedy.
+    TlsFailed(String),
+    /// It is down, or does not know the request.
     Failed,
 }
 
@@ -42,13 +44,13 @@ impl Probe {
     pub fn state(&self) -> Option<&MemberState> {
         match &self.answer {
             Answer::Serves(state) | Answer::Waits(state) => Some(state),
-            Answer::Silent | Answer::Failed => None,
+            Answer::Silent | Answer::TlsFailed(_) | Answer::Failed => None,
         }
     }
 }
 
 pub async fn ask_one(members: &ClusterEndpoints, url: &str) -> Answer {
-    timeout(ANSWER_TIMEOUT, ask(members, url)).await.map_or(Answer::Silent, |answer| answer.unwrap_or(Answer::Failed))
+    timeout(ANSWER_TIMEOUT, ask(members, url)).await.unwrap_or(Answer::Silent)
 }
 
 pub async fn ask_all(members: &ClusterEndpoints, urls: &[String]) -> Vec<Probe> {
@@ -82,12 +84,33 @@ pub fn states(probes: &[Probe]) -> Vec<MemberState> {
     states
 }
 
-async fn ask(members: &ClusterEndpoints, url: &str) -> Result<Answer> {
-    let response = send(members, url).await?;
-    let is_waiting = response.status() == StatusCode::SERVICE_UNAVAILABLE;
-    ensure!(is_waiting || response.status().is_success(), "{url} does not know the request");
-    let state = serde_json::from_slice(response.body())?;
-    Ok(if is_waiting { Answer::Waits(state) } else { Answer::Serves(state) })
+async fn ask(members: &ClusterEndpoints, url: &str) -> Answer {
+    let response = match send(members, url).await {
+        Ok(response) => response,
+        Err(error) => return tls_failure(members, url, &error).await.map_or(Answer::Failed, Answer::TlsFailed),
+    };
+    let Ok(state) = serde_json::from_slice(response.body()) else { return Answer::Failed };
+    match response.status() {
+        StatusCode::OK => Answer::Serves(state),
+        StatusCode::SERVICE_UNAVAILABLE => Answer::Waits(state),
+        _ => Answer::Failed,
+    }
+}
+
+/// Explains a failed request, if TLS is its cause. A TLS port closes a plain connection without a word, so only a
+/// handshake shows that.
+async fn tls_failure(members: &ClusterEndpoints, url: &str, error: &anyhow::Error) -> Option<String> {
+    let Some(address) = url.strip_prefix("http://") else {
+        let reason = tls::failure_in(error)?;
+        return Some(format!(
+            "{url} takes no connection: {reason}; check the member's certificate, and --cacert, --cert and --key"
+        ));
+    };
+    let serves_tls = match send(members, &format!("https://{address}")).await {
+        Ok(_) => true,
+        Err(error) => tls::failure_in(&error).is_some(),
+    };
+    serves_tls.then(|| format!("{url} serves only TLS: call https://{address}, with --cacert, --cert and --key"))
 }
 
 async fn send(members: &ClusterEndpoints, url: &str) -> Result<Response<Bytes>> {

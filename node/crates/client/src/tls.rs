@@ -29,8 +29,11 @@ impl ClientTls {
 
 /// A hint for the error of a broken connection. In TLS 1.3 a server refuses a certificate only after the handshake.
 pub(crate) fn certificate_hint(url: &str) -> &'static str {
-    match url.starts_with("https://") {
-        true => ". Or the member has refused the client certificate (--cert, --key): its log says why",
-        false => "",
+    if url.starts_with("https://") {
+        return ". Or the member has refused the client certificate (--cert, --key): its log says why";
     }
+    if url.starts_with("http://") {
+        return ". Or the member serves only TLS: pass --cacert, --cert and --key";
+    }
+    ""
 }

@@ -5,7 +5,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, anyhow, bail, ensure};
 use futures::future::{join, join_all};
 use kuorum_base::clock::unix_ms;
 use kuorum_base::command::shell_word;
@@ -111,9 +111,15 @@ async fn views(members: &ClusterEndpoints, urls: &[String]) -> Finish<View> {
     let has_answer = Cell::new(false);
     let attempt = async |url: &str| {
         let status = tokio::select! {
-            status = ask(members, url) => status?,
+            status = ask(members, url) => status,
             reason = until_hopeless(members, url, &has_answer) => return Err(reason),
         };
+        if status.is_err()
+            && let Answer::TlsFailed(reason) = probe::ask_one(members, url).await
+        {
+            bail!(reason);
+        }
+        let status = status?;
         has_answer.set(true);
         if urls.iter().any(|endpoint| endpoint == url) && cluster_id.get() == 0 {
             cluster_id.set(status.cluster_id);
@@ -146,6 +152,8 @@ async fn until_hopeless(members: &ClusterEndpoints, url: &str, has_answer: &Cell
                 has_answer.set(true);
                 return anyhow!(waiting_text(url));
             }
+            // A member that waits holds every other connection before its handshake.
+            Answer::TlsFailed(reason) => return anyhow!(reason),
             Answer::Silent if has_answer.get() => return anyhow!("{url} did not answer in time"),
             Answer::Serves(_) => has_answer.set(true),
             Answer::Silent | Answer::Failed => {}

@@ -78,6 +78,15 @@ pub fn explain(error: io::Error) -> io::Error {
     }
 }
 
+/// The readable reason, if TLS has caused this error, and not the network. It may have passed [`explain`].
+pub fn failure_in(error: &anyhow::Error) -> Option<String> {
+    let error = error.chain().find_map(|cause| cause.downcast_ref::<io::Error>())?;
+    if error.kind() != io::ErrorKind::InvalidData {
+        return None;
+    }
+    Some(error.get_ref().and_then(|inner| inner.downcast_ref()).map_or_else(|| error.to_string(), message))
+}
+
 /// Whether a handshake has failed because no trusted CA has signed the other side's certificate.
 pub fn is_unknown_ca(error: &io::Error) -> bool {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {

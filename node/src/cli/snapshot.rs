@@ -28,7 +28,7 @@ use kuorum_plugin_tools::local_target::{self, LocalTarget};
 pub(super) enum SnapshotCommand {
     /// Save one member's store to a file. With authentication on, this needs root.
     Save {
-        /// The file to write.
+        /// The file to write, or - for standard output.
         file: PathBuf,
         /// Has no effect, like the next one. Scripts give both to all snapshot commands.
         #[arg(short, long, hide = true)]

@@ -1,7 +1,8 @@
-//! Saves the store of a running member to a file.
+//! Saves the store of a running member to a file, or to standard output.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
-use std::io::Write as _;
+use std::io::{self, IsTerminal as _, Write as _};
+use std::os::fd::AsFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,13 +18,28 @@ use kuorum_proto::etcdserverpb::SnapshotRequest;
 use kuorum_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 
 const HASH_BYTES: usize = 32;
+const UNWRITABLE: &str = "the file can't be written";
 /// A longer wait for the first bytes is explained.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 
 /// Saves a snapshot. Returns etcdctl's message.
 pub(super) fn save(members: &ClusterEndpoints, file: &Path) -> Result<String> {
+    if file == Path::new("-") {
+        return save_to_stdout(members).map(|()| String::new());
+    }
     let version = write_file(file, |out| kuorum_client::block_on(receive(members, out)))?;
     Ok(format!("Snapshot saved at {}\nServer version {version}\n", file.display()))
+}
+
+/// The way out of a container that has neither a shell nor tar.
+fn save_to_stdout(members: &ClusterEndpoints) -> Result<()> {
+    if io::stdout().is_terminal() {
+        bail!("standard output is a terminal: redirect it to a file, and leave -t out of kubectl exec");
+    }
+    let out = File::from(io::stdout().as_fd().try_clone_to_owned().context(kuorum_client::UNWRITABLE)?);
+    let version = kuorum_client::block_on(receive(members, out))?;
+    output::say(&format!("Snapshot written to standard output. Server version {version}"));
+    Ok(())
 }
 
 /// Has `write` fill and sync a file, which appears only when it is complete.
@@ -60,6 +76,8 @@ async fn receive(members: &ClusterEndpoints, mut out: File) -> Result<String> {
     let refused = |status| connection.error_of(&status);
     let mut messages = client.snapshot(SnapshotRequest {}).await.map_err(refused)?.into_inner();
     let (mut hash, mut write_behind) = (Sha256::default(), WriteBehind::default());
+    // A pipe has no disk to fill or to sync.
+    let is_file = out.metadata().context(UNWRITABLE)?.is_file();
     let mut version = String::new();
     let mut ended = false;
     let mut progress = None;
@@ -72,11 +90,13 @@ async fn receive(members: &ClusterEndpoints, mut out: File) -> Result<String> {
         let Some(message) = message.map_err(refused)? else { break };
         let bytes = message.blob.len() as u64;
         let total = message.remaining_bytes.saturating_add(bytes);
-        if progress.is_none() {
+        if is_file && progress.is_none() {
             check_fits(&out, total)?;
         }
-        let written = out.write_all(&message.blob).and_then(|()| write_behind.add(bytes, &out));
-        written.context("the file can't be written")?;
+        out.write_all(&message.blob).context(UNWRITABLE)?;
+        if is_file {
+            write_behind.add(bytes, &out).context(UNWRITABLE)?;
+        }
         progress.get_or_insert_with(|| Progress::new("saving", total)).add(bytes);
         version = message.version;
         if message.remaining_bytes == 0 && message.blob.len() == HASH_BYTES {
@@ -88,7 +108,9 @@ async fn receive(members: &ClusterEndpoints, mut out: File) -> Result<String> {
     if !ended {
         bail!("the snapshot from {endpoint} does not match the hash at its end: try again");
     }
-    out.sync_all().context("the file can't be written")?;
+    if is_file {
+        out.sync_all().context(UNWRITABLE)?;
+    }
     Ok(version)
 }
 

@@ -77,7 +77,7 @@ enum Cli {
     Backup(Box<backup::BackupCommand>),
     /// Read keys as they were, and undo a mistake while the cluster serves.
     Keys(Box<kuorum_undo::KeysArgs>),
-    /// Replace a member, or repair one that is stopped.
+    /// Replace or repair a member, or recover from a lost quorum in a pod.
     #[command(subcommand)]
     Member(member::MemberCommand),
     /// Show the members' builds, and finalize a rolling upgrade.

@@ -5,8 +5,8 @@
 //! - `follow` keeps a copy of a running etcd until it takes its place. `inherited_quota` keeps the headroom that etcd
 //!   had.
 //! - `founding` raises the feature level of a new cluster, and `initial_policies` gives it its plugins.
-//! - `restore_target` runs the plugin that `--restore-from` names. `restart` ends the service of an excluded
-//!   member.
+//! - `restore_target` runs the plugin that `--restore-from` names. `restart` starts a member anew in the same
+//!   process.
 //! - `handles` holds the handles that the threads share. `saved_logins` keeps tokens across a restart.
 //! - `store` and `raft` start the apply, watch, disk, raft and WAL threads, and the peer connections.
 //! - `background`, `backups` and `plugins` start the background jobs.
@@ -52,6 +52,7 @@ use kuorum_config::{self as config, Config, MetricsDetail, Options, Url};
 use kuorum_lifecycle::dir::MemberDir;
 use kuorum_lifecycle::error::Removed;
 use kuorum_lifecycle::flags::{level_max, ttl_seconds_min, url_texts};
+use kuorum_lifecycle::force_request;
 use kuorum_lifecycle::member_state::SharedMemberState;
 use kuorum_lifecycle::open::DataDir;
 use kuorum_lifecycle::peers::http::new_runtime;
@@ -185,7 +186,7 @@ fn open(
     survey: &FoundingSurvey<'_>,
     plugins: &plugins::PluginSettings,
 ) -> Result<Opened> {
-    start::run(&StartParts {
+    let parts = StartParts {
         config,
         options,
         limits,
@@ -194,7 +195,13 @@ fn open(
         highest_backed_up: &|| survey.highest_revision(),
         download: &|from, dir| RestoreTarget::new(config, options, plugins).download(from, dir),
         while_unavailable: &|signpost, work| listeners.while_unavailable(state, signpost, work),
-    })
+    };
+    let forced = start::run_if_requested(&parts)?;
+    if options.auto_join {
+        let own = config.clone();
+        force_request::watch(config, move || restart::in_place(&own))?;
+    }
+    forced.map_or_else(|| start::run(&parts), Ok)
 }
 
 /// Starts the threads that notice and mend what is wrong with this member. They run until the process ends.

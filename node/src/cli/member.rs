@@ -1,39 +1,42 @@
-//! `kuorum member`: replaces a member of a running cluster, or repairs one that is stopped.
+//! `kuorum member`: replaces a member of a running cluster, repairs one that is stopped, or has one go on alone.
 
 mod cluster;
 mod learner;
 mod new_member;
 mod plan;
 mod replace;
+mod server_flags;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::Subcommand;
-use kuorum_client::usage::UsageError;
-use kuorum_config::{self as config, Command};
-use kuorum_lifecycle::rebuild;
+use kuorum_client::output;
+use kuorum_lifecycle::advice::Survivor;
+use kuorum_lifecycle::{force_request, rebuild};
 
-use super::server_flag_hint;
+use self::server_flags::ServerFlags;
 
 #[derive(Subcommand, Debug)]
 pub(super) enum MemberCommand {
     /// Replace a member's corrupt data with that of the other members.
     ///
-    /// Stop the member first. The other members remove it and add it again under a new ID. Its data is set aside, and
+    /// Stop the member first, unless it waits. The other members remove it and add it again under a new ID. Its data is set aside, and
     /// is deleted only once the cluster is shown to have all of it. The member receives the cluster's data when you
     /// start it again with the same flags.
-    Rebuild {
-        /// The flags that the member is started with. ETCD_* variables and --config-file work as for the server.
-        #[arg(value_name = "SERVER_FLAGS")]
-        flags: Vec<OsString>,
-    },
+    Rebuild(ServerFlags),
     /// Replace a voter with a new member, while the cluster serves.
     ///
     /// Adds the new member as a learner, and prints how to start it. Once it has caught up and prepared the plugins, it
     /// is promoted, and OLD hands over leadership and is removed. If OLD is down, it may be removed first. A step that
     /// would cost the quorum is refused. After an interruption, run the same command again.
     Replace(Box<replace::ReplaceArgs>),
+    /// After a lost quorum, have the member of this pod go on alone.
+    ///
+    /// The member must run, with --auto-join. It restarts once as with --force-new-cluster --notify-clients, and keeps
+    /// all its keys. Writes that only the other members had are lost, so run `kuorum status` first. The command is
+    /// refused if a quorum serves, or if another member that answers has more data.
+    ForceNewCluster(ServerFlags),
 }
 
 /// Runs `kuorum member` with these arguments.
@@ -46,18 +49,15 @@ pub(super) fn execute(
     environment: impl Iterator<Item = (String, String)>,
 ) -> anyhow::Result<()> {
     match command {
-        MemberCommand::Rebuild { flags } => rebuild(flags, environment),
+        MemberCommand::Rebuild(flags) => rebuild(flags, environment),
+        MemberCommand::ForceNewCluster(flags) => force_new_cluster(flags, environment),
         MemberCommand::Replace(arguments) => replace::execute(*arguments),
     }
 }
 
-fn rebuild(flags: Vec<OsString>, environment: impl Iterator<Item = (String, String)>) -> anyhow::Result<()> {
-    let parsed =
-        config::parse_with_options(flags.into_iter(), environment).map_err(|error| match server_flag_hint(&error) {
-            Some(hint) => UsageError(format!("{error} ({hint})")),
-            None => UsageError(error.to_string()),
-        });
-    let (Command::Serve(config, _), options) = parsed? else {
+fn rebuild(flags: ServerFlags, environment: impl Iterator<Item = (String, String)>) -> anyhow::Result<()> {
+    let is_running = flags.are_of_first_process();
+    let Some((config, options)) = flags.parse(environment)? else {
         return super::print_help(["member".into(), "rebuild".into()]);
     };
     let dir = &config.member.data_dir;
@@ -70,11 +70,32 @@ fn rebuild(flags: Vec<OsString>, environment: impl Iterator<Item = (String, Stri
     }
     let name = &config.member.name;
     let id = rebuild::on_command(&config, &options)?;
+    let next = if is_running { "It joins by itself" } else { "Start it with the same flags" };
     let done = format!(
-        "Member {name} is now member {id} and has no data. Start it with the same flags, and it gets that of the \
-         others. Any former data is set aside; `kuorum status` names it.\n"
+        "Member {name} is now member {id} and has no data. {next}, and it gets that of the others. Any former data is \
+         set aside; `kuorum status` names it.\n"
     );
     // The rebuild has succeeded, even if this can't be printed.
+    super::print(&done).ok();
+    Ok(())
+}
+
+fn force_new_cluster(flags: ServerFlags, environment: impl Iterator<Item = (String, String)>) -> anyhow::Result<()> {
+    let Some((config, options)) = flags.parse(environment)? else {
+        return super::print_help(["member".into(), "force-new-cluster".into()]);
+    };
+    let announce = |Survivor { name, revision, .. }: &Survivor| {
+        output::say(&format!(
+            "{name} restarts with its data of revision {revision}, and checks that the others have no quorum. \
+             Ctrl-C does not stop that."
+        ));
+    };
+    force_request::on_command(&config, &options, announce)?;
+    let done = format!(
+        "Member {} is now a cluster of one. Members without data join it by themselves; see `kuorum status`.\n",
+        config.member.name
+    );
+    // The forced start has succeeded, even if this can't be printed.
     super::print(&done).ok();
     Ok(())
 }

@@ -70,7 +70,8 @@ pub(super) fn normalize(tree: &Command, name: &str, arguments: Vec<OsString>) ->
         return Err(UsageError(format!("argument {} is not UTF-8{advice}", index + 1)));
     }
     let is_help = |argument: &OsString| ["-h", "--help", "help"].iter().any(|help| argument == help);
-    let has_server_flags = name == "member" && arguments.first().is_some_and(|first| first == "rebuild");
+    let has_server_flags =
+        name == "member" && arguments.first().is_some_and(|first| first == "rebuild" || first == "force-new-cluster");
     let (flags, mut positionals) =
         if has_server_flags { (Vec::new(), arguments.clone()) } else { split(group, &arguments, is_etcd_style) };
     let wants_help = match is_etcd_style {

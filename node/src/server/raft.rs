@@ -85,7 +85,7 @@ impl RaftLinks {
         let running = config.clone();
         let exits = Exits {
             on_removal: Box::new(move || notified.notify_one()),
-            on_exclusion: Box::new(move || restart::into_wait(&running)),
+            on_exclusion: Box::new(move || restart::in_place(&running)),
         };
         let standing = StandingWatch::new(data, handle.clone(), state, exits);
         let told = standing.clone();

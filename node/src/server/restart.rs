@@ -1,4 +1,5 @@
-//! Replaces the process of an excluded member with a new one, which waits with its data.
+//! Replaces the process of a member with a new one. An excluded member then waits with its data, and one that was asked
+//! for a forced start makes it.
 //!
 //! `exec` ends every thread and closes every connection at once, as a crash does. So no request is answered afterwards,
 //! and no half-running state exists. The process keeps its id, and needs no supervisor.
@@ -14,9 +15,9 @@ use kuorum_lifecycle::dir::{Marker, MemberDir};
 
 use super::signals;
 
-const EXITS: &str = "the excluded member exits; at its next start it waits with its data";
+const EXITS: &str = "the member can't restart by itself, and exits; start it again";
 
-pub(super) fn into_wait(config: &Config) -> ! {
+pub(super) fn in_place(config: &Config) -> ! {
     logging::flush();
     if signals::is_stop_requested() {
         process::exit(0);

@@ -67,6 +67,7 @@ pub enum Command<'a> {
     MemberRebuild {
         flags: &'a [String],
     },
+    MemberForceNewCluster,
     MemberReplace {
         old: u64,
         name: &'a str,
@@ -123,6 +124,8 @@ pub enum Command<'a> {
     DescribeNamespace {
         name: &'a str,
     },
+    DescribePod(PodName<'a>),
+    PodLogs(PodName<'a>),
     AddRustTarget {
         target: &'a str,
     },
@@ -130,6 +133,13 @@ pub enum Command<'a> {
     CargoFeatures {
         package: &'a str,
     },
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct PodName<'a> {
+    /// `None` leaves the namespace to kubectl.
+    pub namespace: Option<&'a str>,
+    pub name: &'a str,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -197,6 +207,7 @@ impl Command<'_> {
             Self::KeysRestore(restore) => restore.line(),
             Self::ClusterRestore(restore) => restore.line(),
             Self::MemberRebuild { flags } => Line::of("kuorum member rebuild").words(flags),
+            Self::MemberForceNewCluster => Line::of("kuorum member force-new-cluster"),
             Self::MemberReplace { old, name, peer_url } => {
                 Line::of("kuorum member replace").word(&hex(old)).flag("with", format!("{name}={peer_url}"))
             }
@@ -224,6 +235,8 @@ impl Command<'_> {
             Self::DeleteDefinition { name } => Line::of("kubectl delete crd").word(name),
             Self::DescribeDefinition { name } => Line::of("kubectl describe crd").word(name),
             Self::DescribeNamespace { name } => Line::of("kubectl describe namespace").word(name),
+            Self::DescribePod(pod) => Line::of("kubectl describe pod").pod(pod),
+            Self::PodLogs(pod) => Line::of("kubectl logs").pod(pod),
             Self::AddRustTarget { target } => Line::of("rustup target add").word(target),
             Self::CargoFeatures { package } => Line::of("cargo tree -e features -i").word(package),
         }
@@ -233,6 +246,18 @@ impl Command<'_> {
 impl fmt::Display for Command<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.line().0)
+    }
+}
+
+impl PodName<'_> {
+    /// The line that runs a command in this pod. The command must need no shell.
+    pub fn exec(self, command: impl fmt::Display) -> String {
+        format!("{} -- {command}", Line::of("kubectl exec").pod(self).0)
+    }
+
+    /// Like [`PodName::exec`], for a command that asks for a password.
+    pub fn exec_with_terminal(self, command: impl fmt::Display) -> String {
+        format!("{} -- {command}", Line::of("kubectl exec -it").pod(self).0)
     }
 }
 
@@ -297,6 +322,13 @@ impl Line {
 
     fn flag(self, name: &'static str, value: impl AsRef<str>) -> Self {
         self.raw(" ").raw(&flag(name, value.as_ref()))
+    }
+
+    fn pod(self, PodName { namespace, name }: PodName<'_>) -> Self {
+        match namespace {
+            Some(namespace) => self.words(&["-n", namespace, name]),
+            None => self.word(name),
+        }
     }
 
     fn switch(self, switch: &'static str, is_on: bool) -> Self {

@@ -101,6 +101,8 @@ pub enum Marker {
     Forcing,
     /// `--force-new-cluster` was used or refused, and every start since has had that flag. Holds which.
     ForceFlag,
+    /// `kuorum member force-new-cluster` has asked for a forced start. Holds the progress of that request.
+    ForceRequest,
     /// Holds the highest revision and generation of any recovery that this member knows of. It outlasts a rebuild.
     HighWater,
     /// Holds the ids of the members that `--force-new-cluster` has dropped.
@@ -136,7 +138,7 @@ pub enum Marker {
 
 /// The first two are named like index checkpoints of no store, because builds before feature levels remove those at a
 /// start.
-const MARKER_NAMES: [(Marker, &str); 29] = [
+const MARKER_NAMES: [(Marker, &str); 30] = [
     (Marker::NeverStarted, "index-0"),
     (Marker::Founder, "index-00"),
     (Marker::Agreement, "founding"),
@@ -150,6 +152,7 @@ const MARKER_NAMES: [(Marker, &str); 29] = [
     (Marker::Peers, "peers"),
     (Marker::Forcing, "forcing"),
     (Marker::ForceFlag, "force-flag"),
+    (Marker::ForceRequest, "force-request"),
     (Marker::HighWater, "high-water"),
     (Marker::ForcedOut, "forced-out"),
     (Marker::Dropped, "dropped"),

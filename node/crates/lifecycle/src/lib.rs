@@ -5,7 +5,8 @@
 //!
 //! - [`dir`] owns the data directory, its markers, and every deletion in it. [`history`] tells foundings apart.
 //! - [`plan`] decides what a start does. [`start`] executes that, with [`open`], [`restore`], [`rebuild`], [`force`]
-//!   and [`takeover`]. [`peers`] has its requests to other members.
+//!   and [`takeover`]. [`peers`] has its requests to other members. [`force_request`] asks a running member for a
+//!   forced start.
 //! - [`review`] compares data that was set aside with the cluster's, and [`disposal`] decides whether it may go.
 //! - [`salvage`] reads whatever a corrupt directory holds. [`coverage`] proves with it that the cluster has all of a
 //!   copy.
@@ -29,6 +30,7 @@ pub mod exit;
 pub mod fault;
 pub mod flags;
 pub mod force;
+pub mod force_request;
 pub mod give_up;
 pub mod hashes;
 pub mod high_water;

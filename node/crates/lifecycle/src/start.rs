@@ -5,6 +5,7 @@
 
 mod forced;
 mod inspection;
+mod requested;
 mod role;
 mod signpost;
 
@@ -17,8 +18,10 @@ use kuorum_config::{Config, Options, RestoreConfig};
 use kuorum_state::cluster::{ClusterId, MemberIdentity};
 use kuorum_store::mvcc::MvccLimits;
 
+use self::forced::ForceRefused;
 use self::inspection::Inspection;
 pub use self::inspection::{Opened, exit_if_opening, mark_if_corrupt};
+pub use self::requested::run_if_requested;
 pub use self::signpost::Signpost;
 use crate::dir::{self, FirstStart, LOCK_TIMEOUT, Marker, MemberDir, known_peers};
 use crate::dropped::Dropped;
@@ -250,7 +253,7 @@ impl Start<'_> {
             Plan::Refuse(blocker) => bail!(blocker.text(&MemberDir::of(self.parts.config).names())),
             Plan::RefuseForce(blocker) => {
                 self.record_refusal(&MemberDir::of(config), &blocker);
-                bail!(blocker.text(&MemberDir::of(config).names()))
+                Err(ForceRefused(blocker.obstacle(&MemberDir::of(config).names())).into())
             }
             Plan::Wait(blocker) => Ok(self.pause(&blocker, inspection)),
             Plan::RecordDrop => {

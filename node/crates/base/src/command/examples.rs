@@ -1,7 +1,8 @@
 //! A value of each [`Command`], for the tests that give them to real parsers.
 
 use super::{
-    BackupAction, BackupSource, ClusterRestore, Command, Keys, KeysRestore, PastPoint, PluginAction, WriteKinds,
+    BackupAction, BackupSource, ClusterRestore, Command, Keys, KeysRestore, PastPoint, PluginAction, PodName,
+    WriteKinds,
 };
 
 /// It needs every kind of quoting.
@@ -30,6 +31,7 @@ impl Command<'_> {
                 | Self::BackupVerify { .. }
                 | Self::Salvage { .. }
                 | Self::MemberRebuild { .. }
+                | Self::MemberForceNewCluster
         );
         !is_local && ["kuorum ", "etcdctl "].iter().any(|program| self.to_string().starts_with(program))
     }
@@ -88,7 +90,8 @@ fn successor<'a>(
             point: Some(PastPoint::Time("2026-12-24T18:00:00.000Z")),
         }),
         Command::ClusterRestore(_) => Command::MemberRebuild { flags },
-        Command::MemberRebuild { .. } => Command::MemberReplace { old: u64::MAX, name: "it's", peer_url: URL },
+        Command::MemberRebuild { .. } => Command::MemberForceNewCluster,
+        Command::MemberForceNewCluster => Command::MemberReplace { old: u64::MAX, name: "it's", peer_url: URL },
         Command::MemberReplace { .. } => Command::Retyped { path: ["keys", "log"], arguments },
         Command::Retyped { .. } => Command::MemberAdd { name: "a b", peer_urls, is_learner: true },
         Command::MemberAdd { .. } => Command::MemberRemove { id: u64::MAX },
@@ -105,7 +108,11 @@ fn successor<'a>(
         Command::DeleteNamespace { .. } => Command::DeleteDefinition { name: "widgets.example.com" },
         Command::DeleteDefinition { .. } => Command::DescribeDefinition { name: "widgets.example.com" },
         Command::DescribeDefinition { .. } => Command::DescribeNamespace { name: "shop" },
-        Command::DescribeNamespace { .. } => Command::AddRustTarget { target: "wasm32-unknown-unknown" },
+        Command::DescribeNamespace { .. } => {
+            Command::DescribePod(PodName { namespace: Some("shop"), name: "kuorum-0" })
+        }
+        Command::DescribePod(pod) => Command::PodLogs(pod),
+        Command::PodLogs(_) => Command::AddRustTarget { target: "wasm32-unknown-unknown" },
         Command::AddRustTarget { .. } => Command::CargoFeatures { package: "getrandom" },
         Command::CargoFeatures { .. } => return None,
     })

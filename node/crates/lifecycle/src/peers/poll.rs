@@ -68,6 +68,23 @@ pub(crate) fn send_notice(config: &Config, urls: &[Url], notice: &ForcedNotice) 
     })
 }
 
+/// The states that this member and its known peers tell, each once.
+pub(crate) fn states(config: &Config) -> Result<Vec<MemberState>> {
+    let urls = [config.cluster.advertise_peer_urls.clone(), known_peers::urls(config)].concat();
+    let responses = http::run(config, async |credentials| {
+        let asker = Asker { config, credentials, timeout: STATE_TIMEOUT };
+        join_all(urls.iter().map(|url| asker.send(url, Request::get(member_state::ROUTE)))).await
+    })?;
+    let mut states: Vec<MemberState> = Vec::new();
+    for response in responses.into_iter().flatten() {
+        let Ok(state) = serde_json::from_slice::<MemberState>(response.body()) else { continue };
+        if states.iter().all(|known| known.name != state.name) {
+            states.push(state);
+        }
+    }
+    Ok(states)
+}
+
 /// Asks only these URLs.
 pub(crate) fn ask_only(config: &Config, urls: &[Url], timeout: Duration) -> Result<Vec<Peer>> {
     http::run(config, async |credentials| {

@@ -1,5 +1,7 @@
 //! The steps of a start with `--force-new-cluster`.
 
+use std::fmt;
+
 use anyhow::Result;
 use kuorum_base::warn;
 
@@ -8,8 +10,21 @@ use super::{READ_RETRY_DELAY, Start, StartParts, Step};
 use crate::dir::{Marker, MemberDir};
 use crate::force::{self, Force};
 use crate::high_water::HighWater;
+use crate::member_state::Obstacle;
 use crate::open::DataDir;
 use crate::plan::{Blocker, Caller, Directory, ForceAttempt, ForceFlag, ForcedBump, ForcedRole, Peer, high_water_of};
+
+/// The error of a forced start that has found other members running.
+#[derive(Debug)]
+pub(super) struct ForceRefused(pub(super) Obstacle);
+
+impl fmt::Display for ForceRefused {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}; {}", self.0.reason, self.0.remedy)
+    }
+}
+
+impl std::error::Error for ForceRefused {}
 
 impl Start<'_> {
     pub(super) fn force_attempt(&self, inspection: &Inspection) -> ForceAttempt {

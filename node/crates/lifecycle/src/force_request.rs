@@ -1,0 +1,173 @@
+//! `kuorum member force-new-cluster`: asks a running member for one forced start.
+//!
+//! The pods of a StatefulSet all have the same flags, and a flag stays until somebody removes it. So the command leaves
+//! a request in the data directory. The member sees it, and starts anew in the same process. That start is one with
+//! `--force-new-cluster --notify-clients`, with all its checks. It writes its outcome into the request. After a refusal
+//! the member starts as usual.
+//!
+//! ```text
+//! member/force-request    {"made_ms", "progress"}
+//! ```
+
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Result, bail, ensure};
+use kuorum_base::clock::{Stopwatch, unix_ms};
+use kuorum_base::warn;
+use kuorum_config::{Config, Options};
+use serde::{Deserialize, Serialize};
+
+use crate::advice::{Advice, Survivor, advise};
+use crate::dir::{Marker, MemberDir};
+use crate::error::FileError;
+use crate::member_state::MemberState;
+use crate::peers::poll;
+
+/// How often the member and the command read the request.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the command waits for the member to begin. Then it takes the request back.
+const BEGIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a request is valid. A liveness probe may end a slow start, and the next one must go on. But no request may
+/// act when its operator has long left.
+const AGE_MS_MAX: u64 = 10 * 60_000;
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct ForceRequest {
+    /// The Unix time of the command.
+    made_ms: u64,
+    pub(crate) progress: Progress,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Progress {
+    Requested,
+    Begun,
+    Done,
+    /// Holds the error of the start.
+    Refused(String),
+}
+
+impl ForceRequest {
+    /// `None` also for a corrupt request, which asks for nothing.
+    pub(crate) fn read(dir: &MemberDir) -> Result<Option<Self>, FileError> {
+        Ok(dir.read(Marker::ForceRequest)?.and_then(|json| serde_json::from_str(&json).ok()))
+    }
+
+    pub(crate) fn save(&self, dir: &MemberDir, progress: Progress) -> Result<(), FileError> {
+        let request = Self { made_ms: self.made_ms, progress };
+        dir.write(Marker::ForceRequest, serde_json::to_vec(&request).expect("numbers and texts are always JSON"))
+    }
+
+    fn is_fresh(&self, now_ms: u64) -> bool {
+        now_ms.abs_diff(self.made_ms) < AGE_MS_MAX
+    }
+
+    /// Whether a start is to be forced. `is_cut_short` says that a forced start has begun to change the data. No other
+    /// start can open it then, so the age of the request does not count.
+    pub(crate) fn is_due(&self, now_ms: u64, is_cut_short: bool) -> bool {
+        match self.progress {
+            Progress::Requested => self.is_fresh(now_ms),
+            Progress::Begun => self.is_fresh(now_ms) || is_cut_short,
+            Progress::Done | Progress::Refused(_) => false,
+        }
+    }
+}
+
+/// Starts the thread that calls `restart` when a request arrives. Call it after [`crate::start::run_if_requested`].
+pub fn watch(config: &Config, restart: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
+    let config = config.clone();
+    let run = move || {
+        loop {
+            thread::sleep(POLL_INTERVAL);
+            // The command reports a request that is not taken.
+            let Ok(Some(request)) = ForceRequest::read(&MemberDir::of(&config)) else { continue };
+            if request.progress == Progress::Requested && request.is_fresh(unix_ms()) {
+                warn!("`kuorum member force-new-cluster` was run; the member starts anew");
+                return restart();
+            }
+        }
+    };
+    thread::Builder::new().name("force-request".into()).spawn(run).map(drop)
+}
+
+/// Decides whether the member with this name may be forced: only if `kuorum status` would advise that.
+fn check_is_best_survivor(name: &str, states: &[MemberState]) -> Result<Survivor> {
+    ensure!(states.iter().any(|state| state.name == name), "{name} does not answer at its peer URL: see its log");
+    match advise(states) {
+        Advice::Force(best) | Advice::BringBack { otherwise: best, .. } if best.name == name => Ok(best),
+        Advice::Force(best) | Advice::BringBack { otherwise: best, .. } => {
+            bail!("the best survivor is {}, at revision {}: run this command there", best.name, best.revision)
+        }
+        Advice::HasQuorum(other) => bail!("{other} has a leader with a quorum, so there is nothing to recover"),
+        Advice::Wait(names) => bail!("{} are starting, or are a quorum: wait for an election", names.join(", ")),
+        Advice::ChooseHistory(_) => bail!("the members have data of different histories"),
+        Advice::Salvage(_) | Advice::Restore => bail!("no member that answers has data that it can start on"),
+    }
+}
+
+/// Has the running member with these flags go on alone, and waits for the outcome. `announce` is called before the
+/// request is made.
+///
+/// # Errors
+/// One sentence that says what prevents it.
+pub fn on_command(config: &Config, options: &Options, announce: impl FnOnce(&Survivor)) -> Result<()> {
+    ensure!(
+        options.auto_join,
+        "only a member with --auto-join takes this command: stop this one, and start it once with --force-new-cluster \
+         --notify-clients"
+    );
+    let dir = MemberDir::of(config);
+    ensure!(dir.path().is_dir(), "{} is no data directory: give the member's --data-dir", dir.data_dir().display());
+
+    // The command may be repeated while its first call still runs.
+    let is_under_way = ForceRequest::read(&dir)?.is_some_and(|request| request.is_due(unix_ms(), false));
+    if !is_under_way {
+        match check_is_best_survivor(&config.member.name, &poll::states(config)?) {
+            Ok(survivor) => announce(&survivor),
+            Err(reason) => bail!("{reason}. Nothing was changed; see `kuorum status`"),
+        }
+        ForceRequest { made_ms: unix_ms(), progress: Progress::Requested }.save(&dir, Progress::Requested)?;
+    }
+    await_outcome(&dir)
+}
+
+fn await_outcome(dir: &MemberDir) -> Result<()> {
+    let waiting = Stopwatch::start();
+    loop {
+        thread::sleep(POLL_INTERVAL);
+        let Some(request) = ForceRequest::read(dir)? else {
+            bail!("the request has ended without an outcome: see `kuorum status`, and the member's log");
+        };
+        match &request.progress {
+            Progress::Done => return Ok(()),
+            Progress::Refused(reason) => bail!("the member has refused, and starts as usual: {reason}"),
+            Progress::Requested if waiting.elapsed() >= BEGIN_TIMEOUT => {
+                dir.remove(Marker::ForceRequest)?;
+                bail!("no member has taken the request: check that one of this release runs in that data directory");
+            }
+            Progress::Begun if !request.is_fresh(unix_ms()) => {
+                bail!("the forced start has not ended within ten minutes: see `kuorum status`, and the member's log")
+            }
+            Progress::Requested | Progress::Begun => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_acts_late_only_to_complete_a_start_that_was_cut_short() {
+        let is_due = |progress, now_ms, is_cut_short| {
+            ForceRequest { made_ms: AGE_MS_MAX, progress }.is_due(now_ms, is_cut_short)
+        };
+        let (soon, late, clock_set_back) = (2 * AGE_MS_MAX - 1, 2 * AGE_MS_MAX, 0);
+        assert!(is_due(Progress::Requested, soon, false) && is_due(Progress::Begun, soon, false));
+        assert!(!is_due(Progress::Requested, late, true) && !is_due(Progress::Requested, clock_set_back, false));
+        assert!(!is_due(Progress::Begun, late, false) && is_due(Progress::Begun, late, true));
+        assert!(!is_due(Progress::Done, soon, true) && !is_due(Progress::Refused(String::new()), soon, true));
+    }
+}

@@ -3,6 +3,7 @@
 
 mod backups;
 mod copies;
+mod printed_commands;
 mod survey;
 
 use std::collections::BTreeSet;

@@ -63,7 +63,21 @@ pub async fn ask_unnamed(members: &ClusterEndpoints, probes: &[Probe]) -> Vec<Pr
     let states = Vec::from_iter(probes.iter().filter_map(Probe::state));
     let listed = states.iter().flat_map(|state| &state.data).flat_map(|data| &data.members);
     let unheard = listed.filter(|member| !states.iter().any(|state| state.is_of(member)));
-    let mut urls = Vec::from_iter(unheard.flat_map(|member| members.usable(&member.client_urls)));
+    let urls = Vec::from_iter(unheard.flat_map(|member| members.usable(&member.client_urls)));
+    ask_further(members, probes, urls).await
+}
+
+/// Asks the pods that the answers name as siblings, but not as members. Such a pod may wait to join.
+pub async fn ask_unlisted_pods(members: &ClusterEndpoints, probes: &[Probe]) -> Vec<Probe> {
+    let states = Vec::from_iter(probes.iter().filter_map(Probe::state));
+    let listed = Vec::from_iter(states.iter().flat_map(|state| &state.data).flat_map(|data| &data.members));
+    let pods = states.iter().flat_map(|state| &state.pod);
+    let mut urls = Vec::from_iter(pods.flat_map(|pod| members.usable(&pod.sibling_urls)));
+    urls.retain(|url| listed.iter().all(|member| !member.client_urls.contains(url)));
+    ask_further(members, probes, urls).await
+}
+
+async fn ask_further(members: &ClusterEndpoints, probes: &[Probe], mut urls: Vec<String>) -> Vec<Probe> {
     urls.retain(|url| probes.iter().all(|probe| probe.url != *url));
     urls.sort();
     urls.dedup();

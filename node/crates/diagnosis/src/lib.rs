@@ -20,6 +20,7 @@ mod certificate_problems;
 mod codes;
 mod leader_priority;
 mod plugin_problems;
+mod pods;
 mod problems;
 mod quorum;
 mod quorum_loss;

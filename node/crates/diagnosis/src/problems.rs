@@ -16,7 +16,8 @@ use crate::codes::{CODES, problem};
 use crate::quorum::{has_quorum, serves_reads, voters};
 use crate::remedies::{QUOTA_PERCENT_MAX, Remedies, mebibytes, quota_percent};
 use crate::{
-    backup_lag, backup_problems, certificate_problems, leader_priority, plugin_problems, quorum_loss, standby, states,
+    backup_lag, backup_problems, certificate_problems, leader_priority, plugin_problems, pods, quorum_loss, standby,
+    states,
 };
 
 /// etcd refuses proposals on a member that is further behind (maxGapBetweenApplyAndCommitIndex).
@@ -232,6 +233,10 @@ fn of_silent(remedies: &Remedies<'_>, member: &MemberStatus, state: Option<&Memb
 }
 
 fn for_unreachable(remedies: &Remedies<'_>, member: &MemberStatus) -> String {
+    let told = remedies.status.members.iter().filter_map(states::state_of);
+    if let Some(advice) = pods::for_unreachable(&member.name, told) {
+        return advice;
+    }
     let mut advice = format!("start it, or check the network to {}", member.peer_urls.join(","));
     if member.seen_ms > 0 {
         advice += &format!(", where it last answered at {}", date::text(member.seen_ms));

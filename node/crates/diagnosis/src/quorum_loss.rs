@@ -8,6 +8,7 @@ use kuorum_proto::kuorum::v1::Severity::Critical;
 use kuorum_proto::kuorum::v1::{MemberStatus, Problem};
 
 use crate::codes::problem;
+use crate::pods;
 use crate::quorum::voters;
 use crate::remedies::{IN_FILE, Remedies};
 use crate::standby::sign_of_life;
@@ -55,14 +56,28 @@ pub(crate) fn describe(remedies: &Remedies<'_>) -> Problem {
     }
     let steps = match &advice {
         Advice::Force(survivor) | Advice::BringBack { otherwise: survivor, .. } => {
-            advice::steps(survivor, &states).iter().map(|step| step_text(remedies, survivor, step)).collect()
+            steps_of(remedies, survivor, &states)
         }
         Advice::HasQuorum(_) | Advice::Wait(_) | Advice::ChooseHistory(_) | Advice::Salvage(_) | Advice::Restore => {
             Vec::new()
         }
     };
-    let advice = failover_text(remedies, &advice).unwrap_or_else(|| advice_text(remedies, &advice));
+    let advice = failover_text(remedies, &advice)
+        .or_else(|| pods::quorum_advice(&advice, &states))
+        .unwrap_or_else(|| advice_text(remedies, &advice));
     Problem { steps, ..problem(Critical, "no-quorum", text, advice) }
+}
+
+fn steps_of(remedies: &Remedies<'_>, survivor: &Survivor, states: &[MemberState]) -> Vec<String> {
+    let steps = advice::steps(survivor, states);
+    let word = |step| step_text(remedies, survivor, step);
+    let Some((state, pod)) = pods::of_survivor(survivor, states) else { return steps.iter().map(word).collect() };
+
+    // The steps of a failover that concern the first site and the clients are the same for a pod.
+    let mut texts = Vec::from_iter(steps.iter().filter(|step| matches!(step, Step::Fence(_))).map(word));
+    texts.extend(pods::quorum_steps(state, pod, states));
+    texts.extend(steps.iter().filter(|step| matches!(step, Step::MoveClients)).map(word));
+    texts
 }
 
 /// Whether a member knows that `--force-new-cluster` has dropped it, and no member of the forced cluster has answered.

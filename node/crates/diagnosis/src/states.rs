@@ -10,6 +10,7 @@ use kuorum_proto::kuorum::v1::Severity::{Critical, Note, Warning};
 use kuorum_proto::kuorum::v1::{AppliedRevision, ClusterStatusResponse, MemberStatus, Problem};
 
 use crate::codes::problem;
+use crate::pods;
 use crate::remedies::Remedies;
 
 const TWO_HISTORIES: &str = "follow \"Recover from two histories\" in the manual";
@@ -88,6 +89,11 @@ fn of_wait(state: &MemberState) -> Option<Problem> {
             if state.phase == Phase::Running && !state.failed_over_from.is_empty() =>
         {
             problem(Critical, "split-brain", reason, remedy)
+        }
+        Some(Obstacle { reason, is_dropped: true, .. }) if let Some(pod) = &state.pod => {
+            let advice =
+                format!("{}; if this side is the right one, {TWO_HISTORIES}", pods::rejoin(pod.named(&state.name)));
+            problem(Warning, "member-waiting", format!("{text}: {reason}"), advice)
         }
         Some(Obstacle { reason, remedy, .. }) => {
             problem(Warning, "member-waiting", format!("{text}: {reason}"), remedy)

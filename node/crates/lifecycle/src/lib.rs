@@ -12,7 +12,8 @@
 //!   copy.
 //! - [`standing`] and [`second_cluster`] notice that a running member's peers dispute its place. [`dropped`] decides
 //!   whether it then serves on. [`high_water`] is what it remembers of the other side.
-//! - [`member_state`] is what a member says of itself. [`advice`] makes of that what to do without a quorum.
+//! - [`member_state`] is what a member says of itself, and [`pod`] where it runs. [`advice`] makes of that what to do
+//!   without a quorum.
 //! - [`repair`], [`give_up`], [`divergence`], [`exit`] and [`replacement`] decide how a running member heals and
 //!   leaves. [`running`] executes that.
 //! - [`leadership`] decides when `--leader-priority` moves the leader.
@@ -40,6 +41,7 @@ pub mod member_state;
 pub mod open;
 pub mod peers;
 pub mod plan;
+pub mod pod;
 pub mod rebuild;
 pub mod recovery;
 pub mod repair;

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::high_water::HighWater;
 use crate::history::History;
 use crate::leadership::{Delay, Transfer};
+use crate::pod::Pod;
 
 /// The route on the peer URLs that answers with a [`MemberState`] as JSON. Later builds may add fields.
 pub const ROUTE: &str = "/kuorum/member-state";
@@ -69,6 +70,9 @@ pub struct MemberState {
     /// Whether it was started with a `--force-new-cluster` that had acted before.
     #[serde(default)]
     pub has_leftover_force: bool,
+    /// `None` outside a StatefulSet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pod: Option<Pod>,
 }
 
 /// How current the data of a standby is.
@@ -285,6 +289,7 @@ impl SharedMemberState {
             takes_notify_clients: true,
             may_found: !config.cluster.joins_existing,
             standby: options.is_standby.then(Standby::default),
+            pod: Pod::of(config, options),
             ..MemberState::default()
         })))
     }

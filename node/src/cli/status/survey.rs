@@ -8,9 +8,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, bail, ensure};
 use futures::future::{join, join_all};
 use kuorum_base::clock::unix_ms;
-use kuorum_base::command::shell_word;
 use kuorum_client::connection::{ClusterEndpoints, MemberConnection, NoLogin};
-use kuorum_client::login::USER_VARIABLE;
 use kuorum_client::output;
 use kuorum_client::probe::{self, Answer, Probe};
 use kuorum_client::race::{Candidate, Finish, race};
@@ -20,6 +18,8 @@ use kuorum_proto::kuorum::v1::monitor_client::MonitorClient;
 use kuorum_proto::kuorum::v1::{ClusterStatusRequest, ClusterStatusResponse, Problem, Severity};
 use tokio::time::sleep;
 use tonic::Code;
+
+use super::printed_commands;
 
 /// The time that a member gets to begin serving, since it may have just started.
 const START_GRACE: Duration = Duration::from_secs(2);
@@ -54,6 +54,7 @@ impl Candidate for View {
 pub(super) async fn survey(members: &ClusterEndpoints) -> Result<Survey> {
     let (mut finish, mut probes) =
         join(views(members, &members.endpoints), probe::ask_all(members, &members.endpoints)).await;
+    probes.extend(probe::ask_unlisted_pods(members, &probes).await);
     if !finish.answers.iter().any(View::is_good) {
         // Members may have begun to wait, or to serve, in the meantime.
         let answered =
@@ -75,12 +76,7 @@ pub(super) async fn survey(members: &ClusterEndpoints) -> Result<Survey> {
         status.health = problem.severity;
         status.problems.insert(0, problem);
     }
-    let is_set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
-    for text in
-        status.problems.iter_mut().flat_map(|problem| std::iter::once(&mut problem.advice).chain(&mut problem.steps))
-    {
-        *text = for_this_shell(text, members, is_set);
-    }
+    printed_commands::complete(status, members);
     Ok(survey)
 }
 
@@ -201,68 +197,4 @@ fn without_login(text: String) -> ClusterStatusResponse {
     let code = "no-quorum".to_owned();
     let problem = Problem { severity, code, member: String::new(), text, advice: advice.to_owned(), steps: Vec::new() };
     ClusterStatusResponse { health: severity, problems: vec![problem], ..Default::default() }
-}
-
-/// Gives the commands in advice the credentials that this command had. etcdctl refuses a flag whose variable is set
-/// too.
-fn for_this_shell(advice: &str, members: &ClusterEndpoints, is_set: impl Fn(&str) -> bool) -> String {
-    let tls = &members.access.tls;
-    let calling = members.access.tls.when_calling.as_ref();
-    let files = [
-        ("cacert", tls.authorities.as_ref()),
-        ("cert", calling.map(|files| &files.certificate)),
-        ("key", calling.map(|files| &files.key)),
-    ];
-    let files = files.map(|(flag, path)| (flag, path.map(|path| shell_word(&path.to_string_lossy()).into_owned())));
-    let complete = |part: &str| {
-        let Some((command, endpoints)) = part.rsplit_once(" --endpoints=") else { return part.to_owned() };
-        let is_etcdctl = command.starts_with("etcdctl ");
-        let is_taken = |flag: &str| is_etcdctl && is_set(&format!("ETCDCTL_{}", flag.replace('-', "_").to_uppercase()));
-        let user = ("user", (is_etcdctl && is_set(USER_VARIABLE)).then(|| format!("\"${USER_VARIABLE}\"")));
-        let flags = files
-            .iter()
-            .cloned()
-            .chain([user, ("insecure-skip-tls-verify", tls.believes_anyone.then(|| "true".to_owned()))]);
-        let flags: String = flags
-            .filter(|(flag, _)| !is_taken(flag))
-            .filter_map(|(flag, value)| Some(format!(" --{flag}={}", value?)))
-            .collect();
-        // The variable may name another cluster.
-        if is_taken("endpoints") {
-            format!("ETCDCTL_ENDPOINTS={endpoints} {command}{flags}")
-        } else {
-            format!("{part}{flags}")
-        }
-    };
-    advice.split('`').map(complete).collect::<Vec<_>>().join("`")
-}
-
-#[cfg(test)]
-mod tests {
-    use kuorum_client::tls::ClientTls;
-    use kuorum_config::SecurityConfig;
-
-    use super::*;
-
-    #[test]
-    fn commands_get_the_credentials_but_no_password_and_no_flag_twice() {
-        let tls = SecurityConfig { authorities: Some("my ca".into()), ..Default::default() };
-        let members = ClusterEndpoints {
-            endpoints: Vec::new(),
-            access: ClientTls { tls, uses_tls: true },
-            login: Default::default(),
-            timeout: Default::default(),
-        };
-        let check = |set: &[&str]| {
-            for_this_shell("`etcdctl a --endpoints=e`, `kuorum b --endpoints=e`", &members, |variable| {
-                set.contains(&variable)
-            })
-        };
-        assert_eq!(
-            check(&["KUORUM_USER"]),
-            "`etcdctl a --endpoints=e --cacert='my ca' --user=\"$KUORUM_USER\"`, `kuorum b --endpoints=e --cacert='my \
-             ca'`"
-        );
-        assert!(check(&["ETCDCTL_ENDPOINTS", "ETCDCTL_CACERT"]).starts_with("`ETCDCTL_ENDPOINTS=e etcdctl a`,"));
-    }
 }

@@ -16,6 +16,7 @@ pub mod member;
 mod mistyped;
 pub mod plugin;
 pub mod quota;
+mod rollout;
 pub mod snapshot;
 mod status;
 mod syntax;
@@ -107,6 +108,9 @@ enum Cli {
 pub fn run(arguments: &[OsString], environment: impl Iterator<Item = (String, String)>) -> Option<ExitCode> {
     let (first, rest) = arguments.split_first()?;
     let name = first.to_str().filter(|name| !name.starts_with('-') && mistyped::resembles_command(name))?;
+    if let Ok(json) = std::env::var(rollout::VARIABLE) {
+        return Some(rollout::run(&json));
+    }
     Some(run_command(name, rest.iter().cloned(), environment))
 }
 

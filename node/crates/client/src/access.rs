@@ -35,6 +35,13 @@ pub struct TlsFlags {
     insecure_transport: bool,
 }
 
+/// The flags of a command line that has none of them.
+impl Default for TlsFlags {
+    fn default() -> Self {
+        Self { cacert: None, cert: None, key: None, insecure_skip_tls_verify: false, insecure_transport: true }
+    }
+}
+
 impl TlsFlags {
     /// Completes the flags from the environment.
     pub fn resolve(&self) -> Result<ClientTls, UsageError> {

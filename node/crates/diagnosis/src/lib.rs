@@ -7,6 +7,7 @@
 //!   [`assess_states`] needs nothing else. [`commits_writes`] and [`split_brain_with`] judge an endpoint's answer.
 //! - [`reported_problems`], [`open_problems`] and [`failing_plugins`] select what a member puts into its metrics and
 //!   events. [`sentence_of`] words an event.
+//! - [`Rollout`] says whether a release of the Helm chart is complete.
 //! - [`CODES`] lists every problem.
 //!
 //! Each result depends on the arguments alone. This crate asks no member, reads no clock and sets no metric. The
@@ -26,6 +27,7 @@ mod quorum;
 mod quorum_loss;
 mod remedies;
 mod reporting;
+mod rollout;
 mod sentences;
 mod standby;
 mod states;
@@ -37,6 +39,7 @@ pub use self::codes::CODES;
 pub use self::plugin_problems::failing_plugins;
 pub use self::quorum::commits_writes;
 pub use self::reporting::{OpenProblem, ProblemChange, open_problems, reported_problems};
+pub use self::rollout::{PodAnswer, Rollout, RolloutState, WantedPod};
 pub use self::sentences::sentence_of;
 pub use self::states::{split_brain_with, state_of};
 pub use self::timeline::merge_events;

@@ -70,6 +70,9 @@ pub struct MemberState {
     /// Whether it was started with a `--force-new-cluster` that had acted before.
     #[serde(default)]
     pub has_leftover_force: bool,
+    /// Whether this process has got its data by `--restore-from`. A member with data ignores that flag.
+    #[serde(default)]
+    pub has_restored: bool,
     /// `None` outside a StatefulSet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<Pod>,

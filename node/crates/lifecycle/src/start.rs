@@ -314,6 +314,7 @@ impl Start<'_> {
         }
         self.parts.state.update(|state| {
             (state.phase, state.obstacle, state.data) = (Phase::Starting, None, Some(data.summary()));
+            state.has_restored = config.restore.is_some() && self.has_made_data;
             state.standby = self.parts.options.is_standby.then(|| standby::saved(&data.dir));
             state.failed_over_from = force::failed_over_from(&data.dir);
             state.force_flag_file = data.dir.has(Marker::ForceFlag).then(|| data.dir.force_flag_file());

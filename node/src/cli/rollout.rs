@@ -1,0 +1,80 @@
+//! The job of the Helm chart that waits until an install or an upgrade is complete.
+//!
+//! The chart asks for it by a variable, and not by a command. A release may pin an older image, which would refuse an
+//! unknown command. That image ignores the variable, and runs the job's arguments.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use kuorum_base::clock::Stopwatch;
+use kuorum_client::access::TlsFlags;
+use kuorum_client::connection::ClusterEndpoints;
+use kuorum_client::login::Login;
+use kuorum_client::output;
+use kuorum_client::probe::{self, Answer};
+use kuorum_diagnosis::{PodAnswer, Rollout, RolloutState};
+
+/// Holds a [`Rollout`] as JSON.
+pub(super) const VARIABLE: &str = "KUORUM_CHART_ROLLOUT";
+/// The exit code at which Kubernetes fails the job without another attempt.
+const FINAL_FAILURE: u8 = 3;
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the release must stay complete. The kubelet needs two probes to mark a pod as ready.
+const STABLE_MIN: Duration = Duration::from_secs(6);
+/// A restore may take an hour. Helm's `--timeout` is usually shorter.
+const WAIT_MAX: Duration = Duration::from_secs(80 * 60);
+
+pub(super) fn run(json: &str) -> ExitCode {
+    match kuorum_client::block_on(wait(json)) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            output::say(&format!("kuorum: {error:#}"));
+            ExitCode::from(FINAL_FAILURE)
+        }
+    }
+}
+
+async fn wait(json: &str) -> Result<()> {
+    let rollout: Rollout = serde_json::from_str(json).context(VARIABLE)?;
+    let endpoints = Vec::from_iter(rollout.pods.iter().map(|pod| pod.client_url.clone()));
+    let access = TlsFlags::default().resolve()?;
+    let members = ClusterEndpoints { endpoints, access, login: Login::Anonymous, timeout: POLL_INTERVAL };
+
+    let waiting = Stopwatch::start();
+    let mut since_pending = Stopwatch::start();
+    let mut printed = Vec::new();
+    while waiting.elapsed() < WAIT_MAX {
+        let probes = probe::ask_all(&members, &members.endpoints).await;
+        let answers = Vec::from_iter(probes.into_iter().map(|probe| pod_answer(probe.answer)));
+        match rollout.assess(&answers) {
+            RolloutState::Complete if since_pending.elapsed() >= STABLE_MIN => {
+                output::line("all pods serve with the values of this release");
+                return Ok(());
+            }
+            RolloutState::Complete => {}
+            RolloutState::Pending(missing) => {
+                for line in missing.iter().filter(|line| !printed.contains(*line)) {
+                    output::line(&format!("after {} s: {line}", waiting.elapsed().as_secs()));
+                }
+                printed = missing;
+                since_pending = Stopwatch::start();
+            }
+            RolloutState::RestoreIgnored => bail!(
+                "restore had no effect: the volumes had data already, and the cluster serves that. To keep this data, \
+                 upgrade without the value restore. Otherwise see \"Restore the chart's backups\" in \"Run with Helm\""
+            ),
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    bail!("the release is not complete after {} minutes: {}", WAIT_MAX.as_secs() / 60, printed.join("; "))
+}
+
+fn pod_answer(answer: Answer) -> PodAnswer {
+    match answer {
+        Answer::Serves(state) => PodAnswer::Serves(state),
+        Answer::Waits(state) => PodAnswer::Waits(state),
+        Answer::TlsFailed(reason) => PodAnswer::TlsFailed(reason),
+        Answer::Silent | Answer::Failed => PodAnswer::Silent,
+    }
+}

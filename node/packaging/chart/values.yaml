@@ -57,11 +57,12 @@ policiesConfigMap: ""
 # Founds the cluster from backups, such as {from: "s3://BUCKET/PREFIX"} or {from: /backups}. The keys are the --restore-... flags:
 # from, revision, time, cluster, identity and settings. Backup plugins come back off, and a job turns on those in the list
 # `activate`, which must be plugins that the backed-up cluster had. backup.to needs no such step.
-# Without this value, pods that have lost all volumes wait beside their backups.
+# Only a new cluster is restored. Without this value, pods that have lost all volumes wait beside their backups.
 restore: {}
 
 auth:
-  # Once authentication is on: a Secret whose key `user` holds NAME:PASSWORD of a root user, for the chart's jobs.
+  # Once authentication is on: a Secret whose key `user` holds NAME:PASSWORD of a root user, for the chart's jobs and for
+  # `kubectl exec POD -- kuorum ...`.
   rootSecret: ""
 
 # More flags, such as --backup-keep=14d or --auto-compaction-retention=1h.

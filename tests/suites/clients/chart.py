@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Renders the Helm chart: alone, as a dependency, and against a stand-in for the API server. deployments.py runs its pods."""
+"""Renders what pods.py can't run: the chart as a dependency, for other platforms, and with values that it refuses."""
 
 import json
 import os
@@ -12,8 +12,8 @@ import unittest
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-from kubelet import Object
 from packages import WORKSPACE
+from pods_site import Object
 
 CHART = WORKSPACE / "node/packaging/chart"
 KINDS = {
@@ -121,28 +121,28 @@ class ChartTest(unittest.TestCase):
             finally:
                 server.shutdown()
 
-    def test_a_standby_joins_its_peers_is_ready_as_a_learner_and_has_no_jobs(self) -> None:
-        peers = "a=http://a.example:2380,b=http://b.example:2380"
-        standby = {"standby": True, "replicas": 1, "peers": peers, "backup": {"to": "s3://b/p"}}
-        objects = self.render(standby)
-        (container,) = self.pod(standby)["spec"]["containers"]
-        self.assertIn("--standby", container["args"])
-        self.assertIn("exclude=non_learner", container["readinessProbe"]["httpGet"]["path"])
-        (members,) = [found["data"]["ETCD_INITIAL_CLUSTER"] for found in objects if found["kind"] == "ConfigMap"]
-        self.assertTrue(members.endswith(f":2380,{peers}"), members)
-        self.assertNotIn("Job", [found["kind"] for found in objects])
-        self.pod(standby | {"extraArgs": ["--force-new-cluster", "--notify-clients"]})
-        for change, words in (({"peers": ""}, "name the voters"), ({"replicas": 3}, "replicas=1"), ({"peers": "a"}, "peers")):
-            with self.assertRaisesRegex(Refused, words):
-                self.render(standby | change)
-
-    def test_a_priority_is_for_all_pods_or_for_those_that_it_names(self) -> None:
+    def test_a_priority_and_a_tail_interval_become_flags(self) -> None:
         for priority in (1_000_000, "shop-kuorum-1=10,shop-kuorum-2=5"):
-            (container,) = self.pod({"leaderPriority": priority})["spec"]["containers"]
-            self.assertIn(f"--leader-priority={priority}", container["args"])
-        for values, words in (({"leaderPriority": "kuorum-1=10"}, "kuorum-1 is no member"), ({"leaderPriority": -1}, "leaderPriority")):
-            with self.assertRaisesRegex(Refused, words):
-                self.render(values)
+            (container,) = self.pod({"leaderPriority": priority, "backup": {"tailInterval": "2s"}})["spec"]["containers"]
+            self.assertLessEqual({f"--leader-priority={priority}", "--backup-tail-interval=2s"}, set(container["args"]))
+
+    def test_values_that_no_member_can_judge_are_refused(self) -> None:
+        standby = {"standby": True, "replicas": 1, "peers": "a=http://a.example:2380"}
+        self.pod(standby | {"extraArgs": ["--force-new-cluster", "--notify-clients"]})
+        cases: list[tuple[Object, str]] = [
+            (standby | {"peers": ""}, "name the voters"),
+            (standby | {"replicas": 3}, "replicas=1"),
+            ({"peers": "a"}, "peers"),
+            ({"replicas": 2}, "replicas"),
+            ({"replica": 5}, "replica"),
+            ({"leaderPriority": -1}, "leaderPriority"),
+            ({"backup": {"to": "bucket/prod"}}, "to"),
+            ({"extraArgs": ["--backup-to=s3://b/p"]}, "use the value backup.to"),
+            ({"extraArgs": ["--initial-policies=/a"], "policiesConfigMap": "policies"}, "would override"),
+            ({"extraArgs": ["--leader-priority=1"], "leaderPriority": 2}, "would override"),
+        ]
+        for values, words in cases:
+            self.assertRaisesRegex(Refused, words, self.render, values)
 
     def test_no_value_for_pods_changes_what_kubernetes_keeps_immutable(self) -> None:
         peer = "shop-kuorum-{0}=http://shop-kuorum-{0}.shop-kuorum-members.default.svc.cluster.local:2380"
@@ -205,6 +205,11 @@ class ChartTest(unittest.TestCase):
         (container,) = pod["spec"]["containers"]
         self.assertEqual((container["env"][-2:], container["envFrom"][0]), (variables, source))
 
+    def test_a_user_in_the_variables_stays(self) -> None:
+        own = {"name": "KUORUM_USER", "value": "ann:secret"}
+        (container,) = self.pod({"auth": {"rootSecret": "root"}, "extraEnv": [own]})["spec"]["containers"]
+        self.assertEqual([variable for variable in container["env"] if variable["name"] == "KUORUM_USER"], [own])
+
     def test_labels_and_variables_that_break_the_cluster_are_refused(self) -> None:
         for label in [*self.pod({})["metadata"]["labels"], "controller-revision-hash"]:
             self.assertRaisesRegex(Refused, f"finds its pods by {label}", self.pod, {"podLabels": {label: "a"}})
@@ -212,38 +217,12 @@ class ChartTest(unittest.TestCase):
             ("POD_NAME", "override"),
             ("ETCDCTL_CERT", "override"),
             ("ETCD_INITIAL_CLUSTER_STATE", "override"),
-            ("ETCD_CERT_FILE", "have the flag --cert-file"),
-            ("ETCD_LOG_LEVEL", "have the flag --log-level"),
-            ("ETCD_RESTORE_FROM", "could not restart"),
+            ("ETCD_RESTORE_FROM", "use the value restore"),
             ("ETCD_FORCE_NEW_CLUSTER", "of its own"),
-            ("ETCD_BACKUP_KEEP", "backups are off"),
         ]:
-            values = {"tls": {"secret": "tls"}, "extraArgs": ["--log-level=warn"], "extraEnv": [{"name": name, "value": "a"}]}
+            values = {"tls": {"secret": "tls"}, "extraEnv": [{"name": name, "value": "a"}]}
             self.assertRaisesRegex(Refused, f"extraEnv: .*{reason}", self.pod, values)
         self.assertRaisesRegex(Refused, "extraArgs: --name=a would override", self.pod, {"extraArgs": ["--name=a"]})
-
-    def test_no_upgrade_and_no_rollback_of_it_restarts_the_pods_on_the_way_to_one_member(self) -> None:
-        one, three, restart = self.install({"replicas": 1}), self.install({}), {"podLabels": {"a": "b"}}
-        self.assertRaisesRegex(Refused, "helm rollback", self.upgrade, one, restart)
-        self.assertRaisesRegex(Refused, "both at once", self.upgrade, three, restart | {"replicas": 1})
-        self.upgrade(one, restart | {"replicas": 1})
-        self.upgrade(one, {"global": {"region": "eu"}})
-        self.upgrade(three, restart | {"replicas": 5})
-
-    def test_neither_a_bad_image_nor_a_short_loss_of_the_quorum_reaches_all_pods(self) -> None:
-        values = {"image": {"tag": "new"}}
-        (member,) = self.pod(values)["spec"]["containers"]
-        probe = member["readinessProbe"]
-        self.assertGreaterEqual(probe["periodSeconds"] * probe["failureThreshold"], 60)
-
-        def checks(existing: list[Object]) -> list[Object]:
-            objects = self.upgrade(existing, values | {"auth": {"rootSecret": "root"}})
-            jobs = [found for found in objects if found["metadata"].get("annotations", {}).get("helm.sh/hook") == "pre-upgrade"]
-            return [job["spec"]["template"]["spec"]["containers"][0] for job in jobs]
-
-        (check,) = checks(self.install({}))
-        self.assertEqual((check["image"], check["args"], check.get("env")), (member["image"], ["version"], None))
-        self.assertEqual(checks(self.install(values)) + checks([]), [])
 
     def test_a_job_waits_for_a_restore_as_long_as_the_pods_may_take(self) -> None:
         values = {"restore": {"from": "builtin:backup-s3", "activate": ["backup-s3"]}, "policiesConfigMap": "policies"}
@@ -270,28 +249,7 @@ class ChartTest(unittest.TestCase):
         self.assertRaisesRegex(Refused, "had when it was backed up, as in restore.activate={NAME}.*is lost.*plugin apply", hooks, source)
         first_place = {"restore": {"from": "builtin:backup-azure"}, "policiesConfigMap": "policies"}
         self.assertRaisesRegex(Refused, "restore.activate={backup-azure}", self.pod, first_place)
-        self.assertRaisesRegex(Refused, "set policiesConfigMap", self.pod, {"restore": {"from": "builtin:backup-s3", "activate": []}})
         self.assertRaisesRegex(Refused, "from", self.pod, {"restore": {"from": "builtin:backup-retention"}})
-
-    def test_one_url_names_the_backups_for_members_and_for_a_restore(self) -> None:
-        url = "s3://bucket/prod?endpoint=https://s3.example.com&region=eu"
-        objects = self.render({"backup": {"to": url, "claim": "old"}, "restore": {"from": url}, "extraArgs": ["--backup-keep=9d"]})
-        by_name = {(found["kind"], found["metadata"]["name"]): found for found in objects}
-        (member,) = by_name["StatefulSet", "shop-kuorum"]["spec"]["template"]["spec"]["containers"]
-        self.assertEqual([flag for flag in member["args"] if flag.startswith("--backup-")], [f"--backup-to={url}", "--backup-keep=9d"])
-        self.assertEqual(by_name["ConfigMap", "shop-kuorum-restore"]["data"]["ETCD_RESTORE_FROM"], url)
-        self.assertIn("post-install", by_name["Job", "shop-kuorum-backup"]["metadata"]["annotations"]["helm.sh/hook"])
-        self.assertRaisesRegex(Refused, "use the value backup.to", self.pod, {"extraArgs": [f"--backup-to={url}"]})
-        self.assertRaisesRegex(Refused, "to", self.pod, {"backup": {"to": "bucket/prod"}})
-
-    def test_members_get_their_policies_and_a_tail_interval(self) -> None:
-        values = {"policiesConfigMap": "policies", "backup": {"tailInterval": "2s"}}
-        pod = self.pod(values)["spec"]
-        flags = ["--backup-tail-interval=2s", "--initial-policies=/etc/kuorum/policies/policies.toml"]
-        self.assertEqual(pod["containers"][0]["args"][-2:], flags)
-        self.assertIn({"name": "kuorum-policies", "configMap": {"name": "policies"}}, pod["volumes"])
-        self.assertRaisesRegex(Refused, "backups are off", self.pod, {"backup": values["backup"]})
-        self.assertRaisesRegex(Refused, "override policiesConfigMap", self.pod, values | {"extraArgs": ["--initial-policies=/a"]})
 
     def test_workload_identity_needs_only_the_annotation(self) -> None:
         values = {"serviceAccountAnnotations": {"azure.workload.identity/client-id": "1234"}}

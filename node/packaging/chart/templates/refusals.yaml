@@ -1,116 +1,77 @@
-{{- /* Refuses values that cannot work. Without a connection to Kubernetes, `lookup` finds nothing. */}}
+{{- /*
+Refuses what no member can decide: the objects of Kubernetes, the order of a rollout, and flags that would reach all pods at once.
+No advice here deletes a volume that may have data. Without a connection to Kubernetes, `lookup` finds nothing.
+*/}}
 {{- $name := include "kuorum.name" . }}
 {{- $namespace := .Release.Namespace }}
+{{- $restore := default dict .Values.restore }}
 
 {{- if not (regexMatch "^[a-z][-a-z0-9]{0,51}$" $name) }}
 {{- fail (printf "%s cannot name a Service and a StatefulSet: use a release name that starts with a letter, has no dot and at most 45 characters, or 51 with nameOverride" $name) }}
 {{- end }}
-
 {{- if eq (toString .Values.enabled) "false" }}
 {{- fail (printf "enabled: false has no effect by itself: give this dependency `condition: %s.enabled` in the parent's Chart.yaml" .Chart.Name) }}
-{{- end }}
-
-{{- $ownLabels := include "kuorum.memberLabels" . | fromYaml | keys | concat (list "controller-revision-hash" "statefulset.kubernetes.io/pod-name" "apps.kubernetes.io/pod-index") }}
-{{- range $key, $_ := .Values.podLabels }}
-{{- if has $key $ownLabels }}
-{{- fail (printf "podLabels: the StatefulSet finds its pods by %s: remove it" $key) }}
-{{- end }}
-{{- end }}
-
-{{- /* A variable ETCD_X is the flag --x, and is refused alike. */}}
-{{- $settings := list }}
-{{- range .Values.extraArgs }}
-{{- $settings = append $settings (dict "value" "extraArgs" "text" . "flag" .) }}
-{{- end }}
-{{- $ownVariables := list "POD_NAME" "KUORUM_ENDPOINTS" }}
-{{- range ternary (include "kuorum.clientTls" . | fromYamlArray) list (not (empty .Values.tls.secret)) }}
-{{- $ownVariables = append $ownVariables .name }}
-{{- end }}
-{{- range .Values.extraEnv }}
-{{- if has .name $ownVariables }}
-{{- fail (printf "extraEnv: %s would override the chart's own settings: remove it" .name) }}
-{{- end }}
-{{- if hasPrefix "ETCD_" .name }}
-{{- $flag := trimPrefix "ETCD_" .name | lower | replace "_" "-" | printf "--%s" }}
-{{- $settings = append $settings (dict "value" "extraEnv" "text" .name "flag" $flag) }}
-{{- $variable := .name }}
-{{- range include "kuorum.args" $ | fromYamlArray }}
-{{- if eq $flag (splitList "=" . | first) }}
-{{- fail (printf "extraEnv: %s has no effect, because the members have the flag %s: remove it" $variable $flag) }}
-{{- end }}
-{{- end }}
-{{- end }}
-{{- end }}
-{{- $hasPolicies := .Values.policiesConfigMap }}
-{{- $hasBackups := or .Values.backup.to .Values.backup.claim .Values.backup.credentialsSecret .Values.policiesConfigMap }}
-{{- range $settings }}
-{{- if regexMatch "^--(name|auto-join|desired-members|data-dir|wal-dir|config-file|backup-dir|initial-cluster(-state)?|initial-advertise-peer-urls|listen-(peer|client|metrics)-urls)(=|$)" .flag }}
-{{- fail (printf "%s: %s would override the chart's own settings: remove it" .value .text) }}
-{{- end }}
-{{- if regexMatch "^--(standby|leader-priority)(=|$)" .flag }}
-{{- fail (printf "%s: with %s the chart could not check the setting: use the value standby or leaderPriority" .value .text) }}
-{{- end }}
-{{- if regexMatch "^--backup-to(=|$)" .flag }}
-{{- fail (printf "%s: with %s no job would check the backups: use the value backup.to" .value .text) }}
-{{- end }}
-{{- if hasPrefix "--restore-" .flag }}
-{{- fail (printf "%s: with %s the members could not restart: use the value restore" .value .text) }}
-{{- end }}
-{{- if and (hasPrefix "--force-new-cluster" .flag) (gt (int $.Values.replicas) 1) }}
-{{- fail (printf "%s: %s would make each member a cluster of its own: restore a backup into a new release" .value .text) }}
-{{- end }}
-{{- if and (hasPrefix "--backup-" .flag) (not $hasBackups) }}
-{{- fail (printf "%s: %s has no effect, because backups are off: set backup.to" .value .text) }}
-{{- end }}
-{{- if hasPrefix "--initial-policies" .flag }}
-{{- if $.Values.policiesConfigMap }}
-{{- fail (printf "%s: %s would override policiesConfigMap: remove one of them" .value .text) }}
-{{- end }}
-{{- $hasPolicies = true }}
-{{- end }}
-{{- end }}
-
-{{- if .Values.standby }}
-{{- if not .Values.peers }}
-{{- fail "standby: name the voters in peers, as NAME=PEER_URL,..." }}
-{{- end }}
-{{- if ne (int .Values.replicas) 1 }}
-{{- fail "standby: set replicas=1, since a failover makes one member the cluster" }}
-{{- end }}
-{{- if .Values.restore }}
-{{- fail "restore: a standby gets its data from the voters: remove one of the two values" }}
-{{- end }}
-{{- end }}
-{{- $members := printf ",%s,%s" (include "kuorum.members" (list . .Values.replicas)) (default "" .Values.peers) }}
-{{- range regexFindAll "[^=,]+=" (toString .Values.leaderPriority) -1 }}
-{{- if not (contains (printf ",%s" .) $members) }}
-{{- fail (printf "leaderPriority: %s is no member: name a pod, such as %s-0" (trimSuffix "=" .) $name) }}
-{{- end }}
-{{- end }}
-
-{{- if and .Values.backup.tailInterval (not $hasBackups) }}
-{{- fail "backup.tailInterval has no effect, because backups are off: set backup.to" }}
 {{- end }}
 {{- if and .Values.serviceAccountName .Values.serviceAccountAnnotations }}
 {{- fail "serviceAccountAnnotations are for a ServiceAccount of the chart's own: annotate the one of serviceAccountName yourself, or remove that value" }}
 {{- end }}
-
-{{- $restore := default dict .Values.restore }}
-{{- if hasPrefix "builtin:" (get $restore "from") }}
-{{- if not (or $hasPolicies $restore.settings) }}
-{{- fail (printf "restore.from: %s needs its configuration and grants: set policiesConfigMap or restore.settings" $restore.from) }}
+{{- range include "kuorum.memberLabels" . | fromYaml | keys | concat (list "controller-revision-hash" "statefulset.kubernetes.io/pod-name" "apps.kubernetes.io/pod-index") }}
+{{- if hasKey (default dict $.Values.podLabels) . }}
+{{- fail (printf "podLabels: the StatefulSet finds its pods by %s: remove it" .) }}
 {{- end }}
-{{- if not (hasKey $restore "activate") }}
+{{- end }}
+{{- if and .Values.standby (or (ne (int .Values.replicas) 1) (not .Values.peers) $restore) }}
+{{- fail "standby: set replicas=1, name the voters in peers, and remove any restore" }}
+{{- end }}
+{{- if and (hasPrefix "builtin:" (get $restore "from")) (not (hasKey $restore "activate")) }}
 {{- /* Only the plugins in the backup come back, and restore.settings may name a place that the cluster never knew. */}}
 {{- $example := ternary (trimPrefix "builtin:" $restore.from) "NAME" (empty $restore.settings) }}
 {{- fail (printf "restore.activate: a restored cluster takes no backups until its backup plugins are turned on. Name those that it had when it was backed up, as in restore.activate={%s}: the plugin of a second place is not among them. If their place is lost, set restore.activate={}, and after the install enforce a new target with `kuorum plugin apply`. A test restore, which must not write to the backups, needs restore.activate={} too" $example) }}
 {{- end }}
+
+{{- /* A variable ETCD_X is the flag --x, and is refused alike. */}}
+{{- $settings := dict }}
+{{- range .Values.extraArgs }}
+{{- $_ := set $settings (printf "extraArgs: %s" .) . }}
+{{- end }}
+{{- range .Values.extraEnv }}
+{{- if or (regexMatch "^(POD_NAME|KUORUM_(ENDPOINTS|POD_NAMESPACE|POD_CHECKSUM))$" .name) (and $.Values.tls.secret (regexMatch "^(KUORUM|ETCDCTL)_(CACERT|CERT|KEY)$" .name)) }}
+{{- fail (printf "extraEnv: %s would override the chart's own settings: remove it" .name) }}
+{{- else if hasPrefix "ETCD_" .name }}
+{{- $_ := set $settings (printf "extraEnv: %s" .name) (trimPrefix "ETCD_" .name | lower | replace "_" "-" | printf "--%s") }}
+{{- end }}
+{{- end }}
+{{- range $setting, $flag := $settings }}
+{{- if regexMatch "^--(name|auto-join|desired-members|data-dir|wal-dir|config-file|backup-dir|initial-cluster(-state)?|initial-advertise-peer-urls|listen-(peer|client|metrics)-urls)(=|$)" $flag | or (and $.Values.policiesConfigMap (hasPrefix "--initial-policies" $flag)) (and $.Values.leaderPriority (hasPrefix "--leader-priority" $flag)) }}
+{{- fail (printf "%s would override the chart's own settings: remove it" $setting) }}
+{{- else if regexMatch "^--((standby|backup-to)(=|$)|restore-)" $flag }}
+{{- fail (printf "%s would bypass the chart's probes and jobs: use the value %s" $setting (regexFind "standby|backup-to|restore" $flag | replace "-" ".")) }}
+{{- else if and (hasPrefix "--force-new-cluster" $flag) (gt (int $.Values.replicas) 1) }}
+{{- fail (printf "%s would make each member a cluster of its own. For the steps after a lost quorum, run: kubectl exec -n %s %s-0 -- kuorum status" $setting $namespace $name) }}
+{{- end }}
 {{- end }}
 
-{{- $volume := lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-0" $name) }}
 {{- $set := lookup "apps/v1" "StatefulSet" $namespace $name }}
+{{- $hasReadyPod := dig "status" "readyReplicas" 0 $set }}
+{{- $isFormed := lookup "v1" "ConfigMap" $namespace (printf "%s-formed" $name) }}
+{{- $claims := include "kuorum.claims" . | fromJsonArray }}
+
+{{- /* For a dependency, the install may be an upgrade that enables it. New claims could keep retained volumes from being bound. */}}
+{{- if and $isFormed (not $set) (not $claims) }}
+{{- fail (printf "a cluster of this name has run before, and none of its claims data-%s-N is left: bring its volumes back. To restore it or to found an empty one instead, first run: kubectl delete -n %s configmap %s-formed" $name $namespace $name) }}
+{{- end }}
+
+{{- if and $isFormed $restore }}
+{{- $earlier := lookup "v1" "ConfigMap" $namespace (printf "%s-restore" $name) }}
+{{- $variables := pick (dig "data" dict $earlier) "ETCD_RESTORE_FROM" "ETCD_RESTORE_SETTINGS" "ETCD_RESTORE_REVISION" "ETCD_RESTORE_TIME" "ETCD_RESTORE_CLUSTER" "ETCD_RESTORE_IDENTITY" }}
+{{- $plugins := dig "activate" list $restore | compact | join "," }}
+{{- if or (not (deepEqual $variables (include "kuorum.restoreVariables" . | fromYaml))) (and $plugins (ne $plugins (dig "metadata" "annotations" "kuorum/activate" $plugins $earlier))) }}
+{{- fail "restore: this would have no effect, since only a new cluster can be restored. To keep the cluster, remove the value, or set it back. To undo a mistake while it serves, use `kuorum keys restore`. Otherwise see \"Restore the chart's backups\" in \"Run with Helm\"" }}
+{{- end }}
+{{- end }}
+
 {{- $claimed := include "kuorum.claimedMembers" . }}
-{{- if and $claimed (ne $claimed (include "kuorum.claimMembers" .)) }}
+{{- if and (or $isFormed $hasReadyPod) $claimed (ne $claimed (include "kuorum.claimMembers" .)) }}
 {{- fail (printf "clusterDomain and the use of TLS cannot change, because the first member is %s: set them back, or restore a backup into a new release" (splitList "," $claimed | first)) }}
 {{- end }}
 
@@ -123,22 +84,29 @@
 {{- end }}
 {{- end }}
 
-{{- if $set }}
-{{- $size := dig "metadata" "annotations" "kuorum/storage-size" .Values.storage.size $set }}
-{{- if ne $size .Values.storage.size }}
-{{- fail (printf "storage.size: Kubernetes keeps a StatefulSet at %s. Enlarge each claim data-%s-N, then run this, which leaves the pods running, and upgrade again: kubectl delete -n %s statefulset %s --cascade=orphan" $size $name $namespace $name) }}
+{{- with dig "spec" "volumeClaimTemplates" list $set | first }}
+{{- $size := dig "metadata" "annotations" "kuorum/storage-size" $.Values.storage.size $set }}
+{{- if or (ne $size $.Values.storage.size) (ne (dig "spec" "storageClassName" "" .) (default "" $.Values.storage.className)) }}
+{{- $unbound := list }}
+{{- range $claims }}
+{{- $unbound = append $unbound (ternary (printf "pvc/%s" .metadata.name) "" (empty .spec.volumeName)) | compact }}
 {{- end }}
+{{- if eq (len $unbound) (len $claims) }}
+{{- fail (printf "storage: Kubernetes can't change the claims. None has got a volume, so none has data. Run this, and upgrade again: kubectl delete -n %s statefulset/%s %s" $namespace $name (join " " $unbound)) }}
+{{- end }}
+{{- fail (printf "storage: Kubernetes can't change the size or the class in a StatefulSet, and existing claims keep theirs. For a larger size, enlarge each claim data-%s-N. Then run this, which leaves the pods running, and upgrade again: kubectl delete -n %s statefulset %s --cascade=orphan" $name $namespace $name) }}
+{{- end }}
+{{- end }}
+
+{{- /* A member puts off its stop for the quorum, but the kubelet kills it after the grace period. */}}
+{{- if $hasReadyPod }}
 {{- $before := int $set.spec.replicas }}
 {{- $after := int .Values.replicas }}
 {{- $checksum := dig "metadata" "annotations" "kuorum/pod-checksum" "" $set }}
 {{- $restarts := ne $checksum (include "kuorum.podChecksum" .) }}
-{{- if and $before (or $restarts (lt $after $before)) }}
-{{- if and $restarts (ne $before $after) (or (not $checksum) (eq $after 1)) }}
-{{- fail (printf "replicas: this upgrade also restarts the pods, and both at once could cost the quorum: upgrade with replicas=%d first, and change it when all pods are ready" $before) }}
-{{- end }}
-{{- /* `helm rollback` applies a stored manifest, and runs none of these checks. */}}
-{{- if and $restarts (eq $before 1) (gt $after 1) }}
-{{- fail "replicas: this upgrade also restarts the pods, so its `helm rollback` would stop all members at once, and leave no quorum: upgrade with replicas=1 first, and change it when the pod is ready" }}
+{{- /* `helm rollback` applies a stored manifest, and runs none of these checks. So the way up from 1 counts too. */}}
+{{- if and $restarts (ne $before $after) (or (not $checksum) (eq $after 1) (eq $before 1)) }}
+{{- fail (printf "replicas: this upgrade also restarts the pods, and both at once could cost the quorum, now or at a `helm rollback`: upgrade with replicas=%d first" $before) }}
 {{- end }}
 {{- /* The last pod is stopped first, so it may be down. */}}
 {{- range $index := until (int (min (sub $before 1) $after)) }}
@@ -147,25 +115,13 @@
 {{- range dig "status" "conditions" list (lookup "v1" "Pod" $namespace $pod) }}
 {{- $isReady = or $isReady (and (eq .type "Ready") (eq .status "True")) }}
 {{- end }}
-{{- if and (not $isReady) (dig "status" "readyReplicas" 0 $set) (not $.Values.upgradeUnready) }}
-{{- fail (printf "the pod %s is not ready, and this upgrade would stop a second member: wait for it. If it needs this upgrade, set upgradeUnready=true, and delete that pod afterwards" $pod) }}
-{{- end }}
+{{- if and (or $restarts (lt $after $before)) (not $isReady) (not $.Values.upgradeUnready) }}
+{{- fail (printf "the pod %s is not ready, and this upgrade would stop a second member: see `kubectl exec -n %s %s-%d -- kuorum status`. If that pod needs this upgrade, set upgradeUnready=true, and delete the pod while Helm waits" $pod $namespace $name (sub $before 1)) }}
 {{- end }}
 {{- end }}
 {{- end }}
 
-{{- $isFormed := lookup "v1" "ConfigMap" $namespace (printf "%s-formed" $name) }}
-{{- if and $isFormed .Values.restore (not (lookup "v1" "ConfigMap" $namespace (printf "%s-restore" $name))) }}
-{{- fail (printf "restore: the cluster exists, and only a new one can be restored: uninstall it, and delete its volumes and the ConfigMap %s-formed" $name) }}
-{{- end }}
-{{- /* For a dependency, the install may be an upgrade that enables it. */}}
-{{- if and $isFormed (or .Release.IsInstall (not $set)) (not $volume) }}
-{{- fail (printf "a cluster of this name has run before, and its volume data-%s-0 is gone: to found a new one, run: kubectl delete -n %s pvc,configmap -l app.kubernetes.io/name=kuorum,app.kubernetes.io/instance=%s" $name $namespace (include "kuorum.instance" .)) }}
-{{- end }}
-
-{{- if and .Values.backup.claim (gt (int .Values.replicas) 1) }}
-{{- $claim := lookup "v1" "PersistentVolumeClaim" $namespace .Values.backup.claim }}
+{{- $claim := and .Values.backup.claim (gt (int .Values.replicas) 1) (lookup "v1" "PersistentVolumeClaim" $namespace .Values.backup.claim) }}
 {{- if and $claim (not (has "ReadWriteMany" $claim.spec.accessModes)) }}
 {{- fail (printf "backup.claim: all members mount %s: name a claim with the access mode ReadWriteMany" .Values.backup.claim) }}
-{{- end }}
 {{- end }}

@@ -3,6 +3,7 @@
 //! The chart asks for it by a variable, and not by a command. A release may pin an older image, which would refuse an
 //! unknown command. That image ignores the variable, and runs the job's arguments.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -22,6 +23,8 @@ const FINAL_FAILURE: u8 = 3;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the release must stay complete. The kubelet needs two probes to mark a pod as ready.
 const STABLE_MIN: Duration = Duration::from_secs(6);
+/// How long a line must hold before it is printed. Helm shows the whole log, and a start has many short waits.
+const PRINT_DELAY: Duration = Duration::from_secs(10);
 /// A restore may take an hour. Helm's `--timeout` is usually shorter.
 const WAIT_MAX: Duration = Duration::from_secs(80 * 60);
 
@@ -43,7 +46,7 @@ async fn wait(json: &str) -> Result<()> {
 
     let waiting = Stopwatch::start();
     let mut since_pending = Stopwatch::start();
-    let mut printed = Vec::new();
+    let mut log = PendingLog::default();
     while waiting.elapsed() < WAIT_MAX {
         let probes = probe::ask_all(&members, &members.endpoints).await;
         let answers = Vec::from_iter(probes.into_iter().map(|probe| pod_answer(probe.answer)));
@@ -54,10 +57,7 @@ async fn wait(json: &str) -> Result<()> {
             }
             RolloutState::Complete => {}
             RolloutState::Pending(missing) => {
-                for line in missing.iter().filter(|line| !printed.contains(*line)) {
-                    output::line(&format!("after {} s: {line}", waiting.elapsed().as_secs()));
-                }
-                printed = missing;
+                log.update(&missing, waiting.elapsed());
                 since_pending = Stopwatch::start();
             }
             RolloutState::RestoreIgnored => bail!(
@@ -67,7 +67,23 @@ async fn wait(json: &str) -> Result<()> {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    bail!("the release is not complete after {} minutes: {}", WAIT_MAX.as_secs() / 60, printed.join("; "))
+    bail!("the release is not complete after {} minutes", WAIT_MAX.as_secs() / 60)
+}
+
+/// The lines that say what is missing now. Each has the time at which it is to be printed, or `None` once it is.
+#[derive(Default)]
+struct PendingLog(BTreeMap<String, Option<Duration>>);
+
+impl PendingLog {
+    fn update(&mut self, missing: &[String], now: Duration) {
+        self.0.retain(|line, _| missing.contains(line));
+        for line in missing {
+            let due = self.0.entry(line.clone()).or_insert(Some(now + PRINT_DELAY));
+            if due.take_if(|due| *due <= now).is_some() {
+                output::line(&format!("after {} s: {line}", now.as_secs()));
+            }
+        }
+    }
 }
 
 fn pod_answer(answer: Answer) -> PodAnswer {

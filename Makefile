@@ -92,7 +92,7 @@ BACKGROUND := oracle sim-test rules-test
 test-all: setup ## the linters and all other tests; installs what they need
 	mkdir -p $(TARGET); nice $(MAKE) $(BACKGROUND) >$(TARGET)/background.log 2>&1 | $(MAKE) $(FOREGROUND); \
 		status=$$?; cat $(TARGET)/background.log; exit $$status
-	$(MAKE) long-test
+	$(MAKE) pods-quick long-test
 
 test-fresh: setup sim-fresh random-test ## the random tests and the simulation, with fresh seeds
 

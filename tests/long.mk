@@ -78,11 +78,9 @@ upgrade-test: suite-binary $(PREVIOUS_BIN) ## a rolling upgrade from a release, 
 compat: suite-binary $(PREVIOUS_BIN) ## compare the public interfaces with a release: COMPAT='flags json'
 	KUORUM_BIN=$(KUORUM_BIN) PREVIOUS=$(PREVIOUS) PREVIOUS_BIN=$(PREVIOUS_BIN) tests/suites/clients/compat.py $(COMPAT)
 
-# The image under kubeadm, and the Helm chart on a real kube-apiserver and controllers: ten minutes. Says what it needs.
-# DEPLOYMENTS chooses among kubeadm, helm and template.
-deployment-test: suite-binary oracle $(PREVIOUS_BIN) ## the image under kubeadm, and the Helm chart
-	KUORUM_BIN=$(KUORUM_BIN) PREVIOUS=$(PREVIOUS) PREVIOUS_BIN=$(PREVIOUS_BIN) PATH=$(ORACLE):$$PATH:$(TARGET)/tools \
-		tests/suites/clients/deployments.py $(DEPLOYMENTS)
+# kubeadm moves from etcd to the image, and joins, upgrades and resets a second node, with a stand-in for the kubelet. Says what it needs.
+deployment-test: suite-binary oracle ## kubeadm joins and resets a second node
+	KUORUM_BIN=$(KUORUM_BIN) PATH=$(ORACLE):$$PATH:$(TARGET)/tools tests/suites/clients/deployments.py
 
 $(TARGET)/releases/%/kuorum:
 	mkdir -p $(@D)/source
@@ -180,6 +178,17 @@ KUBERNETES_FACTS = gitVersion=$(KUBERNETES_VERSION) gitMajor=$(word 1,$(subst .,
 kubernetes: suite-binary $(KUBERNETES)/etcd.json ## Kubernetes on Kuorum
 	KUORUM_BIN=$(KUORUM_BIN) tests/suites/clients/kubernetes.py $(KUBERNETES)
 
+# The procedures of helm.md and kubeadm.md with real pods, on a node of its own. tests/README.md has the details.
+# Only some: make pods-test PODS='scaling restore'. On another cluster: PODS_KUBECONFIG=FILE PODS_LOAD='kind load image-archive'
+PODS ?=
+PODS_KUBECONFIG ?=
+PODS_LOAD ?=
+PODS_COMMAND = $(if $(PODS_KUBECONFIG),tests/suites/clients/pods.py --kubeconfig '$(PODS_KUBECONFIG)' --load '$(PODS_LOAD)',\
+	tests/tools/pods-test.sh $(TARGET)/tools $(KUBERNETES))
+
+pods-test: setup suite-binary oracle $(PREVIOUS_BIN) $(if $(PODS_KUBECONFIG),,$(KUBERNETES)/kubeadm) ## the chart and kubeadm with real pods: PODS=scaling
+	$(PODS_VARIABLES) PREVIOUS=$(PREVIOUS) PREVIOUS_BIN=$(PREVIOUS_BIN) $(PODS_COMMAND) $(PODS)
+
 # The manual's rules for Kubernetes objects, under a kube-apiserver: a minute. Says what it needs.
 kubernetes-rules: suite-binary ## the manual's CEL rules under a kube-apiserver
 	KUORUM_BIN=$(KUORUM_BIN) tests/suites/clients/kubernetes_rules.py
@@ -206,4 +215,4 @@ client-libraries: suite-binary oracle ## the test suites of client libraries
 
 .PHONY: machines-test languages-test tail-test sim fuzz drills blackbox-full soak upgrade-test compat deployment-test takeover-test webdav-test
 .PHONY: azure-test bench bench-quick profile bench-client microbench patroni kubernetes kubernetes-rules kubernetes-undo
-.PHONY: kubernetes-takeover client-libraries figures newest-etcd
+.PHONY: pods-test kubernetes-takeover client-libraries figures newest-etcd

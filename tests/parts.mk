@@ -69,8 +69,15 @@ package-test: suite-binary ## have each package serve a put
 	KUORUM_BIN=$(KUORUM_BIN) tests/suites/clients/packages.py
 
 # Needs no Kubernetes. `make setup` installs helm if it is missing.
-chart-test: ## render the Helm chart, also as a dependency
+chart-test: ## render the Helm chart as a dependency, and with refused values
 	PATH="$$PATH:$(TARGET)/tools" tests/suites/clients/chart.py
+
+# A part of `make pods-test`, on conda-forge's Kubernetes, which needs no build. Exit code 77 means that this machine can't run a node.
+PODS_VARIABLES = KUORUM_BIN=$(KUORUM_BIN) KUORUM_ORACLE_DIR=$(ORACLE) PATH="$$PATH:$(TARGET)/tools"
+
+pods-quick: suite-binary oracle ## three scenarios with real pods, if the machine allows it
+	$(PODS_VARIABLES) tests/tools/pods-test.sh $(TARGET)/tools prebuilt passwords lost_quorum wrong_image || \
+		{ [ $$? = 77 ] && echo "NOT RUN: this machine can't run pods, so the chart was only rendered. The line above says why."; }
 
 # The console in headless Chromium, against three members. Only some: make console-test CONSOLE='-k login'
 CONSOLE ?=
@@ -115,8 +122,8 @@ lint-scripts: ## the linters of shell, Python, Go and JavaScript
 	$(NODE_TOOLS)/.bin/tsc --project plugin-sdk/js/jsconfig.json
 
 # Our own Go tools in the oracle: a WAL directory reader, a load generator on etcd's client, an image registry, a
-# generator of certificate chains, and a TLS client.
-ORACLE_OWN := walcheck mixedload registry chains handshake
+# generator of certificate chains, a TLS client, and the client that writes beside the pods.
+ORACLE_OWN := walcheck mixedload registry chains handshake writer
 ORACLE_SOURCES := $(wildcard tests/tools/oracle/*.* tests/tools/oracle/*/*.go)
 
 oracle: $(ORACLE)/etcd $(ORACLE)/etcdctl $(ORACLE)/etcdutl $(ORACLE)/versitygw $(ORACLE_OWN:%=$(ORACLE)/%) ## build etcd, its tools and an S3 server
@@ -159,4 +166,4 @@ wasm-present: ## check that Rust builds for Wasm
 			"apt-get install rustc-web cargo-web rust-web-src lld" >&2; exit 1; }
 
 .PHONY: setup proto compile suite-binary long-test random-test blackbox unit rules-test sim-test sim-fresh script-test package-test
-.PHONY: chart-test console-test alerts lint-sources lint-build lint-scripts oracle go-present wasm-present
+.PHONY: chart-test pods-quick console-test alerts lint-sources lint-build lint-scripts oracle go-present wasm-present

@@ -1,0 +1,168 @@
+"""Lost volumes, lost quorums, restores and the standby, by the steps that helm.md and `kuorum status` print."""
+
+import json
+import re
+
+from pods_helm import GIVE_UP, INSTALL
+from pods_site import BACKUPS, UPGRADE, Site, block, commands_in, scenario
+
+RECOVER = "Recover from a lost quorum"
+RESTORE = "Restore the chart's backups"
+# A key pair for tests.
+RECIPIENT = "age1685cczupfsq94unkf7q6kfxp4luxh9khpgrj5rvt4ufe2p2afemq9cv5p5"
+IDENTITY = "AGE-SECRET-KEY-1T2KMTHSPJ5377PZMVN8HDVK7ECH0RSLYE0GT4FSRJ4QELCGT0XKSUWYLZW"
+
+
+def printed_steps(site: Site, pod: str) -> list[str]:
+    """The commands that `status` prints for a lost quorum, once every pod has answered."""
+
+    def find() -> list[str] | None:
+        status = site.status(pod)
+        lost = next((problem for problem in status.get("problems", []) if problem["code"] == "no-quorum"), None)
+        has_all_answers = all(member["state"] for member in status.get("members", []))
+        return commands_in(" ".join(lost["steps"])) if lost and has_all_answers else None
+
+    commands = site.until("status prints the steps", find)
+    assert all(command.startswith(f"kubectl exec -n {site.namespace} ") for command in commands), commands
+    return commands
+
+
+def in_guide(site: Site, number: int, placeholder: str, pod: str) -> str:
+    return block("helm.md", RECOVER, number, {placeholder: f"-n {site.namespace} {pod}"}).strip()
+
+
+@scenario()
+def lost_quorum(site: Site) -> None:
+    """Fault 5: `status` printed steps that the chart refused. Without backups, and with the last pod as the survivor."""
+    site.sh(INSTALL)
+    site.start_writer()
+    force = in_guide(site, 1, "SURVIVOR", "kuorum-2")
+    site.fails(force, "has a leader with a quorum")
+    written = site.writes_commit()
+    # This read waits until the survivor has them.
+    assert set(written) <= site.keys("kuorum-2")
+
+    site.lose_volumes(0, 1)
+    assert printed_steps(site, "kuorum-0")[0] == force == printed_steps(site, "kuorum-2")[0]
+    site.fails(block("helm.md", RECOVER), force)
+    site.fails(in_guide(site, 1, "SURVIVOR", "kuorum-0"), "the best survivor is kuorum-2")
+    site.sh(force)
+    site.heals()
+    site.fails(force, "has a leader with a quorum")
+    site.start_writer()
+    site.has_all_writes(written)
+
+
+@scenario()
+def lost_quorum_twice(site: Site) -> None:
+    """With TLS, passwords and backups. First two of five pods survive, and then one that restarts without a quorum."""
+    site.install_as_in_the_guide("replicas=5")
+    site.guide("Turn on passwords")
+    site.start_writer()
+    written = site.writes_commit()
+    assert set(written) <= site.keys("kuorum-1") & site.keys("kuorum-3")
+
+    site.lose_volumes(0, 2, 4)
+    force, rebuild, _ = printed_steps(site, "kuorum-0")
+    survivor, other = ("kuorum-1", "kuorum-3") if "kuorum-1" in force else ("kuorum-3", "kuorum-1")
+    assert [force, rebuild] == [in_guide(site, 1, "SURVIVOR", survivor), in_guide(site, 2, "POD", other)]
+    site.sh(force)
+    site.until("status reports the dropped pod", lambda: rebuild in json.dumps(site.status(survivor)))
+    site.sh(rebuild)
+    site.heals(5)
+    site.start_writer()
+    site.has_all_writes(written)
+
+    written += site.writes_commit()
+    assert set(written) <= site.keys("kuorum-4")
+    site.lose_volumes(0, 1, 2, 3)
+    site.sh("kubectl delete pod kuorum-4")
+    site.sh(printed_steps(site, "kuorum-4")[0])
+    site.heals(5)
+    site.start_writer()
+    site.has_all_writes(written)
+    site.sh(f"{UPGRADE} --set podLabels.a=b")
+
+
+@scenario()
+def lost_volumes(site: Site) -> None:
+    """Fault 3: without the first claim, Helm advised deleting the others."""
+    site.sh(INSTALL)
+    site.start_writer()
+    site.guide("Replace a lost volume", 0, {"POD": "kuorum-1"})
+    site.heals()
+    site.no_write_has_failed()
+
+    written = site.writes("ok")
+    site.sh("helm uninstall kuorum --wait; kubectl delete pvc data-kuorum-0")
+    site.fails(f"{INSTALL} --set tls.secret=tls", "cannot change")
+    site.sh(INSTALL)
+    site.has_all_writes(written)
+
+    # One claim is no quorum, but it has the data.
+    site.sh("helm uninstall kuorum --wait; kubectl delete pvc data-kuorum-0 data-kuorum-2")
+    site.fails(f"{INSTALL} {GIVE_UP}")
+    site.sh(printed_steps(site, "kuorum-0")[0])
+    site.sh(UPGRADE)
+    assert set(written) <= site.keys()
+
+    site.sh("helm uninstall kuorum --wait; kubectl delete pvc -l app.kubernetes.io/name=kuorum")
+    refusal = site.fails(INSTALL, "has run before")
+    assert re.findall("kubectl .*", refusal) == [f"kubectl delete -n {site.namespace} configmap kuorum-formed"]
+
+
+@scenario()
+def restore(site: Site) -> None:
+    """From encrypted backups. Fault 8: a second restore did nothing, and Helm printed "deployed"."""
+    site.sh(f"kubectl create secret generic age --from-literal=key={IDENTITY}")
+    mount = "extraVolumes[0].name=age,extraVolumes[0].secret.secretName=age,extraVolumeMounts[0].name=age,extraVolumeMounts[0].mountPath=/age"
+    site.install_as_in_the_guide(mount, f"extraArgs={{--backup-recipients={RECIPIENT}}}")
+    site.start_writer()
+    written = site.writes_commit()
+    site.sh("kubectl exec kuorum-0 -- kuorum backup now")
+    site.fails(f"kubectl exec kuorum-0 -- kuorum backup verify '{BACKUPS}'", "key missing")
+    site.stop_writer()
+
+    site.lose_volumes(0, 1, 2)
+    site.until("status says that none has data", lambda: RESTORE in site.problem("no-quorum").get("advice", ""))
+    values = {"verify URL": f"verify '{BACKUPS}' --identity /age/key", '"URL"': f'"{BACKUPS}", "identity": "/age/key"'}
+    site.guide(RESTORE, 0, values)
+    assert set(written) <= site.keys()
+    site.sh(UPGRADE)
+
+    site.sh("kubectl exec kuorum-0 -- etcdctl put /later v")
+    site.fails(f"{UPGRADE} --set restore.revision=3", "would have no effect")
+    site.fails(block("helm.md", RESTORE, 0, values), "restore had no effect")
+    assert "/later" in site.keys()
+    site.sh(f"{UPGRADE} --set restore=null")
+
+    revision = site.status()["members"][0]["revision"]
+    site.sh("kubectl exec kuorum-0 -- etcdctl del --prefix /")
+    site.sh(block("reference/helm.md", "Replace the data of a release", 0, values | {"REVISION": str(revision)}))
+    assert {*written, "/later"} <= site.keys()
+
+    # The revision of that restore must not count for the next one.
+    site.sh("kubectl exec kuorum-0 -- etcdctl put /last v; kubectl exec kuorum-0 -- kuorum backup now")
+    site.lose_volumes(0, 1, 2)
+    site.guide(RESTORE, 0, values)
+    assert "/last" in site.keys()
+
+
+@scenario()
+def standby(site: Site) -> None:
+    site.sh(INSTALL)
+    site.start_writer()
+    members = site.get("configmap kuorum-members")["data"]["ETCD_INITIAL_CLUSTER"]
+    (site.home / "standby.yaml").write_text(json.dumps({"standby": True, "replicas": 1, "peers": members}))
+    site.sh("helm install kuorum-far kuorum-*.tgz --values standby.yaml")
+    site.no_write_has_failed()
+    written = site.writes("ok")
+    read = "kubectl exec kuorum-far-0 -- etcdctl get --prefix / --keys-only"
+    site.until("the standby has the writes", lambda: set(written) <= set(site.sh(f"{read} --consistency=s").split()))
+
+    site.sh("helm uninstall kuorum --wait --cascade=foreground")
+    steps = site.until("status prints the failover", lambda: site.problem("no-quorum", "kuorum-far-0").get("steps"))
+    (force,) = commands_in(" ".join(steps))
+    site.sh(force)
+    site.until("the standby leads", lambda: site.attempt("kubectl exec kuorum-far-0 -- etcdctl put k v").returncode == 0)
+    assert set(written) <= set(site.sh(read).split())

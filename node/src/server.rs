@@ -96,7 +96,7 @@ fn serve(config: &Config, options: &Options) -> Result<()> {
     metrics::calibrate_clock();
     let plugins = plugins::PluginSettings::read(config, options)?;
     let logins = logins::from_config(&config.auth.tokens)?;
-    let security = MemberTls::load(&config.tls)?;
+    let security = load_tls(config)?;
     let member_state = SharedMemberState::new(config, options);
     // A running etcd has the ports.
     let listeners = (!follow::is_needed(config)?).then(|| rpc::bind(&config.listen, &security)).transpose()?;
@@ -104,8 +104,6 @@ fn serve(config: &Config, options: &Options) -> Result<()> {
     let audit = config.audit.as_ref().map(AuditLog::start).transpose()?;
     let mut signals = signals::watch(audit.clone())?;
     log_startup(config);
-    // The start may wait for other members, and a corrected certificate may be what ends that wait.
-    security.clone().start_reloading()?;
     options.desired_members.as_deref().map(reconcile::read_desired).transpose()?;
     let policies = match initial_policies::read(config, &plugins) {
         // A member that joins needs no such file. A founder reads it again.
@@ -174,6 +172,13 @@ fn prepare_process(options: &Options) {
     if options.test_normal_priority {
         throttle::keep_normal_priority();
     }
+}
+
+/// Reloads the files from the outset: a corrected certificate may be what ends the wait for other members.
+fn load_tls(config: &Config) -> Result<MemberTls> {
+    let security = MemberTls::load(&config.tls)?;
+    security.clone().start_reloading()?;
+    Ok(security)
 }
 
 /// Opens the data directory, after any wait for other members.

@@ -62,7 +62,7 @@ async fn wait(json: &str) -> Result<()> {
             }
             RolloutState::RestoreIgnored => bail!(
                 "restore had no effect: the volumes had data already, and the cluster serves that. To keep this data, \
-                 upgrade without the value restore. Otherwise see \"Restore the chart's backups\" in \"Run with Helm\""
+                 upgrade with --set restore=null. Otherwise see \"Restore the chart's backups\" in \"Run with Helm\""
             ),
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -70,6 +70,9 @@ def lost_quorum_twice(site: Site) -> None:
     site.until("status reports the dropped pod", lambda: rebuild in json.dumps(site.status(survivor)))
     site.sh(rebuild)
     site.heals(5)
+    # The member deletes its former data only with a proof, which the forced start's compaction may prevent.
+    for command in commands_in(site.problem("set-aside").get("advice", "")):
+        site.sh(command)
     site.start_writer()
     site.has_all_writes(written)
 
@@ -160,7 +163,8 @@ def standby(site: Site) -> None:
     read = "kubectl exec kuorum-far-0 -- etcdctl get --prefix / --keys-only"
     site.until("the standby has the writes", lambda: set(written) <= set(site.sh(f"{read} --consistency=s").split()))
 
-    site.sh("helm uninstall kuorum --wait --cascade=foreground")
+    site.sh("helm uninstall kuorum --wait")
+    site.until("the voters are gone", lambda: len(site.uids("pods")) == 1)
     steps = site.until("status prints the failover", lambda: site.problem("no-quorum", "kuorum-far-0").get("steps"))
     (force,) = commands_in(" ".join(steps))
     site.sh(force)

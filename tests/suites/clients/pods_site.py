@@ -19,6 +19,8 @@ from packages import WORKSPACE, only
 TOOLS_IMAGE = "localhost/kuorum/test-tools:1"
 # Only a hang takes this long.
 WAIT_SECONDS_MAX = 600
+# Gives Helm more than its five minutes, for slow machines. A later --timeout wins.
+PRELUDE = 'helm() { case $1 in install | upgrade | rollback | test) set -- "$1" --timeout 20m "${@:2}" ;; esac; command helm "$@"; }\n'
 BACKUPS = "s3://my-backups/prod?endpoint=http://s3:7070"
 UPGRADE = "helm upgrade kuorum kuorum-*.tgz --reset-then-reuse-values"
 # The placeholders of the guides that are the same everywhere.
@@ -86,7 +88,7 @@ class Site:
     def attempt(self, script: str) -> subprocess.CompletedProcess[str]:
         """Runs lines in bash, up to the first that fails. They and their output go to the transcript."""
         started = time.strftime("%T")
-        command = ["bash", "-e", "-o", "pipefail", "-c", script]
+        command = ["bash", "-e", "-o", "pipefail", "-c", PRELUDE + script]
         done = subprocess.run(command, cwd=self.home, env=self.env, input="", capture_output=True, text=True, check=False)
         with open(self.home / "transcript.log", "a") as transcript:
             transcript.write(f"{started} $ {script.strip()}\n{done.stdout[-6000:]}{done.stderr[-6000:]}[exit {done.returncode}]\n\n")

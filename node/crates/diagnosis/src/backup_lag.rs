@@ -8,7 +8,7 @@ use kuorum_proto::kuorum::v1::{BackupReport, ClusterStatusResponse, MemberStatus
 
 use crate::codes::problem;
 use crate::remedies::Remedies;
-use crate::states::state_of;
+use crate::state_json::state_of;
 
 /// The age by the members that know of the newest backup. Of those the greatest counts, since a member that has caught
 /// up dates the writes too late. A member that is cut off does not know the newest writes, so it counts only if all

@@ -8,7 +8,7 @@ use kuorum_proto::kuorum::v1::{ClusterStatusResponse, Problem};
 use crate::codes::problem;
 use crate::quorum::voters;
 use crate::remedies::Remedies;
-use crate::states::state_of;
+use crate::state_json::state_of;
 
 pub(crate) fn find(remedies: &Remedies<'_>) -> Option<Problem> {
     let status = remedies.status;

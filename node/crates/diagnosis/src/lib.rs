@@ -30,6 +30,7 @@ mod reporting;
 mod rollout;
 mod sentences;
 mod standby;
+mod state_json;
 mod states;
 mod timeline;
 
@@ -41,5 +42,6 @@ pub use self::quorum::commits_writes;
 pub use self::reporting::{OpenProblem, ProblemChange, open_problems, reported_problems};
 pub use self::rollout::{PodAnswer, Rollout, RolloutState, WantedPod};
 pub use self::sentences::sentence_of;
-pub use self::states::{split_brain_with, state_of};
+pub use self::state_json::state_of;
+pub use self::states::split_brain_with;
 pub use self::timeline::merge_events;

@@ -40,9 +40,9 @@ pub(crate) fn quorum_advice(advice: &Advice, states: &[MemberState]) -> Option<S
             ))
         }
         Advice::Restore if states.iter().any(|state| state.pod.is_some()) => Some(format!(
-            "no pod that answers has data; in a new cluster, mend what the pods wait for; otherwise get back the pods \
-             that did not answer, and raise replicas until each claim has a pod, since a volume is newer than any \
-             backup; only if all volumes are lost, follow \"Restore the chart's backups\" in {GUIDE}"
+            "no member that answers has data; in a new cluster, mend what the pods wait for; otherwise get back all \
+             pods, with the replicas that the cluster last had, since their volumes are newer than any backup; those \
+             that a scale-down has left are not; only if all volumes are lost, follow \"Restore the chart's backups\" in {GUIDE}"
         )),
         Advice::HasQuorum(_) | Advice::Wait(_) | Advice::ChooseHistory(_) | Advice::Salvage(_) | Advice::Restore => {
             None
@@ -121,4 +121,15 @@ pub(crate) fn for_unreachable(name: &str, states: impl Iterator<Item = MemberSta
         Command::DescribePod(pod.named(name)),
         Command::PodLogs(pod.named(name))
     ))
+}
+
+/// The advice for data that a pod has set aside at this path. The snapshot goes to /tmp, which ends with the pod.
+pub(crate) fn for_copy(pod: PodName<'_>, path: &str) -> String {
+    let file = "/tmp/set-aside.db";
+    format!(
+        "`{}` turns it into a snapshot, and `{}` lists the keys that differ; see \"Data that was set aside\" in \"The \
+         Helm chart\"",
+        pod.exec(Command::Salvage { file, data_dir: path, wal_dir: None }),
+        pod.exec(Command::KeysDiff { from: file })
+    )
 }

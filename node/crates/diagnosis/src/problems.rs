@@ -15,6 +15,7 @@ use kuorum_state::alarm::LOW_DISKS;
 use crate::codes::{CODES, problem};
 use crate::quorum::{has_quorum, serves_reads, voters};
 use crate::remedies::{QUOTA_PERCENT_MAX, Remedies, mebibytes, quota_percent};
+use crate::state_json::state_of;
 use crate::{
     backup_lag, backup_problems, certificate_problems, leader_priority, plugin_problems, pods, quorum_loss, standby,
     states,
@@ -46,7 +47,7 @@ pub(crate) fn find(status: &ClusterStatusResponse, endpoint: &str, outsiders: &[
     }));
     let mut told = Vec::new();
     for member in &status.members {
-        let state = states::state_of(member);
+        let state = state_of(member);
         let mut problems = match &member.report {
             Some(report) => of_report(remedies, member, report),
             None => Vec::from_iter(of_silent(remedies, member, state.as_ref())),
@@ -122,7 +123,7 @@ fn of_voters(remedies: &Remedies<'_>) -> Option<Problem> {
     }
     if count > 2 {
         // The steps back to the first site lead through this.
-        let states = Vec::from_iter(remedies.status.members.iter().filter_map(states::state_of));
+        let states = Vec::from_iter(remedies.status.members.iter().filter_map(state_of));
         if states.iter().any(|state| !state.failed_over_from.is_empty()) {
             return None;
         }
@@ -138,6 +139,9 @@ fn of_voters(remedies: &Remedies<'_>) -> Option<Problem> {
             learner.name,
             remedies.command(Command::MemberPromote { id: learner.id })
         ),
+        None if remedies.status.members.iter().filter_map(state_of).any(|state| state.pod.is_some()) => {
+            "unless the cluster is being scaled, see with `kubectl get pods` which pod is not ready".to_owned()
+        }
         None => "add a third: start it with --auto-join, or follow \"Add a member\" in the manual".to_owned(),
     };
     Some(problem(Warning, "two-voters", "the cluster has two voters, so it stops if either fails", advice))
@@ -233,7 +237,7 @@ fn of_silent(remedies: &Remedies<'_>, member: &MemberStatus, state: Option<&Memb
 }
 
 fn for_unreachable(remedies: &Remedies<'_>, member: &MemberStatus) -> String {
-    let told = remedies.status.members.iter().filter_map(states::state_of);
+    let told = remedies.status.members.iter().filter_map(state_of);
     if let Some(advice) = pods::for_unreachable(&member.name, told) {
         return advice;
     }

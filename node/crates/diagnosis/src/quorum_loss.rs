@@ -12,7 +12,7 @@ use crate::pods;
 use crate::quorum::voters;
 use crate::remedies::{IN_FILE, Remedies};
 use crate::standby::sign_of_life;
-use crate::states::state_of;
+use crate::state_json::state_of;
 
 /// It keeps revisions from being used twice, and makes watchers list again.
 const NOTIFY_FLAG: &str = "--notify-clients";

@@ -3,6 +3,8 @@
 use kuorum_base::command::{Command, PluginAction};
 use kuorum_proto::kuorum::v1::{ClusterStatusResponse, MemberReport, MemberStatus, PluginMode};
 
+use crate::state_json::state_of;
+
 /// A member with that flag ignores all others.
 pub(crate) const IN_FILE: &str = " (with --config-file, put them into that file)";
 
@@ -53,9 +55,10 @@ impl Remedies<'_> {
 
     pub(crate) fn check_disk(member: &MemberStatus) -> String {
         let flag = |name| member.report.as_ref()?.rebuild_flags.iter().find_map(|flag| flag.strip_prefix(name));
-        match flag("--wal-dir=").or_else(|| flag("--data-dir=")) {
-            Some(dir) => format!("run `{}` on its machine", Command::CheckDisk { dir }),
-            None => "check its disk".to_owned(),
+        let Some(dir) = flag("--wal-dir=").or_else(|| flag("--data-dir=")) else { return "check its disk".to_owned() };
+        match state_of(member).and_then(|state| state.pod) {
+            Some(pod) => format!("run `{}`", pod.named(&member.name).exec(Command::CheckDisk { dir })),
+            None => format!("run `{}` on its machine", Command::CheckDisk { dir }),
         }
     }
 

@@ -11,7 +11,7 @@ use kuorum_state::cluster::{Feature, Member};
 use crate::codes::problem;
 use crate::quorum::voters;
 use crate::remedies::{IN_FILE, Remedies};
-use crate::states::state_of;
+use crate::state_json::state_of;
 
 /// A standby across an ocean lags by half a second.
 const LAG_MS_MAX: u64 = 10_000;

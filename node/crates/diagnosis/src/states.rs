@@ -12,13 +12,9 @@ use kuorum_proto::kuorum::v1::{AppliedRevision, ClusterStatusResponse, MemberSta
 use crate::codes::problem;
 use crate::pods;
 use crate::remedies::Remedies;
+use crate::state_json::state_of;
 
 const TWO_HISTORIES: &str = "follow \"Recover from two histories\" in the manual";
-
-/// `None` if the member has told no state, or one that only a later build can read.
-pub fn state_of(member: &MemberStatus) -> Option<MemberState> {
-    serde_json::from_str(&member.state_json).ok()
-}
 
 /// Sets the fields that follow from the member's state, if it has told one.
 pub(crate) fn read_settings(member: &mut MemberStatus) {
@@ -59,7 +55,7 @@ pub(crate) fn of_state(remedies: &Remedies<'_>, state: &MemberState) -> impl Ite
     of_wait(state)
         .into_iter()
         .chain(of_leftover_force(state))
-        .chain(state.set_aside.iter().map(|copy| of_copy(remedies, &state.name, copy)))
+        .chain(state.set_aside.iter().map(|copy| of_copy(remedies, state, copy)))
 }
 
 fn of_leftover_force(state: &MemberState) -> Option<Problem> {
@@ -104,7 +100,7 @@ fn of_wait(state: &MemberState) -> Option<Problem> {
 
 fn of_copy(
     remedies: &Remedies<'_>,
-    name: &str,
+    state: &MemberState,
     SetAsideCopy { path, reason, revision, coverage }: &SetAsideCopy,
 ) -> Problem {
     let (severity, verdict) = match coverage {
@@ -116,7 +112,10 @@ fn of_copy(
     let revision = revision.map_or("an unknown revision".to_owned(), |revision| revision.to_string());
     let text = format!("has set aside its former data, at {revision}, in {path} ({reason}); {verdict}");
     let copy = Path::new(path).file_name().unwrap_or_default().to_string_lossy();
-    let file = &format!("./{}-{copy}.db", name.replace('/', "-"));
+    let file = &format!("./{}-{copy}.db", state.name.replace('/', "-"));
+    if let Some(pod) = &state.pod {
+        return problem(severity, "set-aside", text, pods::for_copy(pod.named(&state.name), path));
+    }
     let advice = format!(
         "on its machine, `{}` turns it into a snapshot, and {} lists the keys that differ; see \"Recover data that was \
          set aside\" in the manual; once nothing of it is needed, delete that directory, which ends this report",

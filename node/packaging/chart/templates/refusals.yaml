@@ -66,7 +66,7 @@ No advice here deletes a volume that may have data. Without a connection to Kube
 {{- $variables := pick (dig "data" dict $earlier) "ETCD_RESTORE_FROM" "ETCD_RESTORE_SETTINGS" "ETCD_RESTORE_REVISION" "ETCD_RESTORE_TIME" "ETCD_RESTORE_CLUSTER" "ETCD_RESTORE_IDENTITY" }}
 {{- $plugins := dig "activate" list $restore | compact | join "," }}
 {{- if or (not (deepEqual $variables (include "kuorum.restoreVariables" . | fromYaml))) (and $plugins (ne $plugins (dig "metadata" "annotations" "kuorum/activate" $plugins $earlier))) }}
-{{- fail "restore: this would have no effect, since only a new cluster can be restored. To keep the cluster, remove the value, or set it back. To undo a mistake while it serves, use `kuorum keys restore`. Otherwise see \"Restore the chart's backups\" in \"Run with Helm\"" }}
+{{- fail "restore: this would have no effect, since only a new cluster can be restored. To keep the cluster, set the value back, or pass --set restore=null. To undo a mistake while it serves, use `kuorum keys restore`. Otherwise see \"Restore the chart's backups\" in \"Run with Helm\"" }}
 {{- end }}
 {{- end }}
 

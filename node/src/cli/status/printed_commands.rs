@@ -67,7 +67,9 @@ impl Caller<'_> {
         }
 
         match self.pod {
-            Some(pod) if user.is_some() => pod.exec_with_terminal(format!("{part}{flags}")),
+            Some(pod) if !is_etcdctl && matches!(self.members.login, Login::User { .. }) => {
+                pod.exec_with_terminal(format!("{part}{flags}"))
+            }
             Some(pod) => pod.exec(format!("{part}{flags}")),
             // The variable may name another cluster.
             None if is_taken("endpoints") => format!("ETCDCTL_ENDPOINTS={endpoints} {command}{flags}"),
@@ -77,18 +79,17 @@ impl Caller<'_> {
 
     /// The flag that names the user. It never has the password: the command asks for that, or the shell inserts it.
     fn user_flag(&self, is_etcdctl: bool) -> Option<String> {
-        match &self.members.login {
-            Login::User { name, .. } => Some(command::flag("user", name)),
-            Login::Variable if is_etcdctl => {
-                let value = (self.variable)(USER_VARIABLE)?;
-                match self.pod {
-                    Some(_) => Some(command::flag("user", value.split_once(':')?.0)),
-                    None => Some(format!("--user=\"${USER_VARIABLE}\"")),
-                }
-            }
-            Login::Anonymous if !is_etcdctl => Some("--user=".to_owned()),
-            Login::Variable | Login::Anonymous => None,
+        let name = match &self.members.login {
+            Login::Anonymous => return (!is_etcdctl).then(|| "--user=".to_owned()),
+            Login::Variable if !is_etcdctl || (self.variable)(USER_VARIABLE).is_none() => return None,
+            Login::Variable => None,
+            Login::User { name, .. } => Some(name),
+        };
+        // etcdctl needs stty to ask, which the image lacks. The operator's shell may lack the variable, and says so.
+        if is_etcdctl && self.pod.is_some() {
+            return Some(format!("--user=\"${{{USER_VARIABLE}:?set it to NAME:PASSWORD}}\""));
         }
+        Some(name.map_or_else(|| format!("--user=\"${USER_VARIABLE}\""), |name| command::flag("user", name)))
     }
 }
 
@@ -131,7 +132,8 @@ mod tests {
         assert_eq!(
             check(Login::Variable, POD, &["KUORUM_USER", "KUORUM_CACERT", "ETCDCTL_CACERT"]),
             [
-                "kubectl exec -it -n shop kuorum-1 -- etcdctl a --endpoints=e --user=root",
+                "kubectl exec -n shop kuorum-1 -- etcdctl a --endpoints=e --user=\"${KUORUM_USER:?set it to \
+                 NAME:PASSWORD}\"",
                 "kubectl exec -n shop kuorum-1 -- kuorum b --endpoints=e"
             ]
         );

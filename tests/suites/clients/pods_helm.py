@@ -53,8 +53,9 @@ def scaling(site: Site) -> None:
         site.guide("Scale the cluster", 0, {"COUNT": str(count)})
         assert site.voters() == [f"kuorum-{number}" for number in range(count)]
     site.fails(f"{UPGRADE} --set replicas=3,podLabels.a=b", "helm rollback", "replicas=1 first")
-    site.sh("helm rollback kuorum")
-    assert len(site.voters()) == 3 and site.get("pod kuorum-0")["metadata"]["uid"] == first
+    site.sh("helm rollback kuorum --wait")
+    site.heals()
+    assert site.get("pod kuorum-0")["metadata"]["uid"] == first
     site.fails(f"{UPGRADE} --set replicas=1,podLabels.a=b", "both at once")
     site.no_write_has_failed()
 
@@ -122,7 +123,7 @@ def misspelled_flag(site: Site) -> None:
     # Only the member's start finds this one.
     site.fails(f"{UPGRADE} --set extraArgs={{--heartbeat-interval=900}} {GIVE_UP}")
     site.until("the job names the pod", lambda: "kuorum-2 does not answer" in site.attempt("kubectl logs job/kuorum-serves").stdout)
-    site.sh("helm rollback kuorum 1")
+    site.sh("helm rollback kuorum 1 --wait")
     site.no_write_has_failed()
 
     written = site.writes("ok")

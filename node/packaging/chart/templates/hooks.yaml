@@ -61,23 +61,22 @@ spec:
         - {{- include "kuorum.container" . | nindent 10 }}
 {{- end }}
 
-{{- /* "Deployed" means done: all pods serve with these values, surplus voters are removed, and a restore has taken place. */}}
+{{- /*
+"Deployed" means done: all pods serve with these values, surplus voters are removed, and a restore has taken place. A rollback gets no
+such job: if that timed out, Helm would leave the release pending, and refuse the next upgrade.
+*/}}
 {{- if $isConnected }}
 {{- $pods := list }}
 {{- range $index := until (int .Values.replicas) }}
 {{- $pod := printf "%s-%d" $name $index }}
 {{- $pods = append $pods (dict "name" $pod "client_url" (printf "%s://%s.%s:2379" (include "kuorum.scheme" $) $pod (include "kuorum.domain" $))) }}
 {{- end }}
-{{- $rollout := dict "namespace" .Release.Namespace "checksum" (include "kuorum.podChecksum" .) "pods" $pods "restores" false }}
-{{- $wait := dict "root" . "weight" 0 "retries" $retries "args" (list "version") "rollout" $rollout }}
+{{- $founds := not (or $isFormed .Values.standby) }}
+{{- $restores := and $founds (not (empty .Values.restore)) }}
+{{- $rollout := dict "namespace" .Release.Namespace "checksum" (include "kuorum.podChecksum" .) "pods" $pods "restores" $restores }}
+{{- $args := ternary (list "quota" "show") (list "version") $founds }}
 ---
-{{ include "kuorum.job" (merge (dict "name" "rollback" "hooks" "post-rollback") $wait) }}
-{{- if not (or $isFormed .Values.standby) }}
-{{- $_ := set $wait "args" (list "quota" "show") }}
-{{- $_ := set $rollout "restores" (not (empty .Values.restore)) }}
-{{- end }}
----
-{{ include "kuorum.job" (merge (dict "name" "serves" "hooks" $afterChange) $wait) }}
+{{ include "kuorum.job" (dict "root" . "name" "serves" "hooks" $afterChange "weight" 0 "retries" $retries "args" $args "rollout" $rollout) }}
 {{- end }}
 
 {{- /* A standby founds nothing, and refuses the commands of the jobs below. */}}

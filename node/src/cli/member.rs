@@ -21,9 +21,9 @@ use self::server_flags::ServerFlags;
 pub(super) enum MemberCommand {
     /// Replace a member's corrupt data with that of the other members.
     ///
-    /// Stop the member first, unless it waits. The other members remove it and add it again under a new ID. Its data is set aside, and
-    /// is deleted only once the cluster is shown to have all of it. The member receives the cluster's data when you
-    /// start it again with the same flags.
+    /// Stop the member first. In a pod, it may go on running if it waits, or is in conflict with its peers. The other
+    /// members remove it and add it again under a new ID. Its data is set aside, and is deleted only once the cluster
+    /// is shown to have all of it. The member receives the cluster's data when you start it again with the same flags.
     Rebuild(ServerFlags),
     /// Replace a voter with a new member, while the cluster serves.
     ///

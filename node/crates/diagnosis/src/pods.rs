@@ -9,6 +9,8 @@ use kuorum_lifecycle::member_state::{MemberState, Phase};
 use kuorum_lifecycle::pod::{Pod, are_siblings};
 
 const GUIDE: &str = "\"Run with Helm\"";
+pub(crate) const TWO_HISTORIES: &str = "stop the clients, decide which side is right, and follow \"Two histories\" in \
+    \"The Helm chart\", which keeps the data of both";
 
 /// The survivor's state and pod, if it runs in one.
 pub(crate) fn of_survivor<'a>(survivor: &Survivor, states: &'a [MemberState]) -> Option<(&'a MemberState, &'a Pod)> {
@@ -103,8 +105,20 @@ pub(crate) fn quorum_steps(own: &MemberState, pod: &Pod, states: &[MemberState])
     steps
 }
 
+/// The advice for a pod that a forced start has dropped, or that runs beside another side. `None` for any other member.
+pub(crate) fn for_conflict(state: &MemberState) -> Option<String> {
+    let pod = state.pod.as_ref()?.named(&state.name);
+    if state.obstacle.as_ref()?.is_dropped {
+        return Some(format!(
+            "{}; but if this side is the right one, see \"Two histories\" in \"The Helm chart\"",
+            rejoin(pod)
+        ));
+    }
+    state.is_in_conflict().then(|| TWO_HISTORIES.to_owned())
+}
+
 /// The step for a pod whose member a forced start has dropped.
-pub(crate) fn rejoin(pod: PodName<'_>) -> String {
+fn rejoin(pod: PodName<'_>) -> String {
     format!(
         "run `{}`; {} sets its data aside, and joins the forced member",
         pod.exec(Command::MemberRebuild { flags: &[] }),

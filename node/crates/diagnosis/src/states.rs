@@ -78,7 +78,7 @@ fn of_wait(state: &MemberState) -> Option<Problem> {
         Phase::NoLeader | Phase::Running if state.obstacle.is_some() => "is in conflict with a peer",
         Phase::NoLeader | Phase::Running => return None,
     };
-    Some(match &state.obstacle {
+    let found = match &state.obstacle {
         Some(Obstacle { reason, remedy, is_split_brain: true, .. }) => problem(Critical, "split-brain", reason, remedy),
         // Clients that still have the old endpoints write to that cluster.
         Some(Obstacle { reason, remedy, .. })
@@ -86,16 +86,12 @@ fn of_wait(state: &MemberState) -> Option<Problem> {
         {
             problem(Critical, "split-brain", reason, remedy)
         }
-        Some(Obstacle { reason, is_dropped: true, .. }) if let Some(pod) = &state.pod => {
-            let advice =
-                format!("{}; if this side is the right one, {TWO_HISTORIES}", pods::rejoin(pod.named(&state.name)));
-            problem(Warning, "member-waiting", format!("{text}: {reason}"), advice)
-        }
         Some(Obstacle { reason, remedy, .. }) => {
             problem(Warning, "member-waiting", format!("{text}: {reason}"), remedy)
         }
         None => problem(Warning, "member-waiting", text, "keep its data directory; its log says what it waits for"),
-    })
+    };
+    Some(Problem { advice: pods::for_conflict(state).unwrap_or(found.advice), ..found })
 }
 
 fn of_copy(
@@ -139,6 +135,9 @@ pub(crate) fn of_histories(states: &[MemberState]) -> Option<Problem> {
         _ => "either may have the only copy of acknowledged writes",
     };
     let text = format!("{} and {} have different histories: {effect}", side(one)?, side(other)?);
+    if one.pod.is_some() && other.pod.is_some() {
+        return Some(problem(Critical, "split-brain", text, pods::TWO_HISTORIES));
+    }
     Some(split_brain(text))
 }
 

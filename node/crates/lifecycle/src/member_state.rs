@@ -147,6 +147,11 @@ impl MemberState {
             || self.has_url_of(&member.peer_urls)
     }
 
+    /// Whether it takes part in Raft, and has found peers of another side.
+    pub fn is_in_conflict(&self) -> bool {
+        matches!(self.phase, Phase::NoLeader | Phase::Running) && self.obstacle.is_some()
+    }
+
     pub fn has_url_of(&self, peer_urls: &[String]) -> bool {
         self.peer_urls.iter().any(|url| peer_urls.contains(url))
     }

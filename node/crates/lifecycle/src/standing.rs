@@ -290,6 +290,10 @@ impl StandingWatch {
             while !self.0.members.was_removed(self.0.own.member) {
                 std::thread::sleep(TICK);
                 self.forget_failover();
+                // `kuorum member rebuild` records this in a pod. The next start reports a marker that can't be read.
+                if matches!(self.0.dir.dropped(), Ok(Some(Dropped::Excluded))) {
+                    self.exclude();
+                }
                 let Some(standing) = self.find_standing(&config, &mut polled) else { continue };
                 self.publish(&standing, &mut log);
                 if auto_join && !self.0.has_leader.load(Ordering::Relaxed) {

@@ -18,6 +18,7 @@
 //! `copies` has large values on their way to a new member or a client, and backups that take long.
 //! `locks` has clients that give up on a lock, and try again.
 //! `sites` has a standby, the way to it and back, and `--leader-priority`.
+//! `pods` has members as the Helm chart runs them.
 //! `undo` has `kuorum keys` on the live history.
 
 mod agreement;
@@ -40,6 +41,7 @@ mod loss;
 mod membership;
 mod monitoring;
 mod only_copy;
+mod pods;
 mod procedures;
 mod repair;
 mod replacement;

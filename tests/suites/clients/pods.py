@@ -30,7 +30,7 @@ MODULES = (pods_helm, pods_recovery, pods_kubeadm)
 ONE_NODE = WORKSPACE / "tests/tools/one-node.sh"
 CANNOT_RUN = 77
 # A scenario mostly waits for Kubernetes.
-SCENARIOS_AT_ONCE = 4
+SCENARIOS_AT_ONCE = 3
 # The pods of all scenarios must fit on two cores, and etcdctl must not give up there.
 DEFAULTS = {
     "cpu: 100m": "cpu: 40m",

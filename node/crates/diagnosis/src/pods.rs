@@ -44,7 +44,8 @@ pub(crate) fn quorum_advice(advice: &Advice, states: &[MemberState]) -> Option<S
         Advice::Restore if states.iter().any(|state| state.pod.is_some()) => Some(format!(
             "no member that answers has data; in a new cluster, mend what the pods wait for; otherwise get back all \
              pods, with the replicas that the cluster last had, since their volumes are newer than any backup; those \
-             that a scale-down has left are not; only if all volumes are lost, follow \"Restore the chart's backups\" in {GUIDE}"
+             that a scale-down has left are not; only if all volumes are lost, follow \"Restore the chart's \
+             backups\" in {GUIDE}"
         )),
         Advice::HasQuorum(_) | Advice::Wait(_) | Advice::ChooseHistory(_) | Advice::Salvage(_) | Advice::Restore => {
             None

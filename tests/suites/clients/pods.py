@@ -129,23 +129,22 @@ def run_all(scenarios: list[Scenario], scratch: Path, kubeconfig: Path) -> bool:
     return all(outcomes)
 
 
-def run_on_own_node(names: list[str], scratch: Path, images: list[Path]) -> bool:
+def run_on_own_node(names: list[str], scratch: Path, images: list[Path]) -> int:
+    """Returns an exit code."""
     node: list[str | Path] = [ONE_NODE, scratch / "node"]
     try:
         # A volume is used only once.
         started = subprocess.run([*node, "up", images[0]], env=os.environ | {"VOLUMES": str(15 * len(names))}, check=False)
-        if started.returncode == CANNOT_RUN:
-            shutil.rmtree(scratch)
-            sys.exit(CANNOT_RUN)
         if started.returncode != 0:
-            return False
+            return started.returncode
         for image in images[1:]:
             run(*node, "import", image)
         inside = [sys.executable, "-B", os.path.abspath(__file__), f"--prepared={scratch}", *names]
-        return subprocess.run([*node, "run", *inside], check=False).returncode == 0
+        return subprocess.run([*node, "run", *inside], check=False).returncode
     finally:
         if (scratch / "node/cgroups").exists():
-            run("cp", "-r", scratch / "node/log", scratch / "node-log")
+            # A log may vanish during the copy.
+            subprocess.run(["cp", "-r", scratch / "node/log", scratch / "node-log"], check=False)
             run(*node, "down")
 
 
@@ -164,12 +163,13 @@ def main() -> None:
     if arguments.kubeconfig:
         for image in images:
             run(*shlex.split(arguments.load), image)
-        has_passed = bool(scenarios) and run_all(scenarios, scratch, arguments.kubeconfig.resolve())
+        code = 0 if scenarios and run_all(scenarios, scratch, arguments.kubeconfig.resolve()) else 1
     else:
-        has_passed = run_on_own_node([scenario.name for scenario in scenarios], scratch, images)
-    if not has_passed:
+        code = run_on_own_node([scenario.name for scenario in scenarios], scratch, images)
+    if code not in (0, CANNOT_RUN):
         sys.exit(f"FAILED: the logs are in {scratch}")
     shutil.rmtree(scratch)
+    sys.exit(code)
 
 
 if __name__ == "__main__":

@@ -70,9 +70,6 @@ def lost_quorum_twice(site: Site) -> None:
     site.until("status reports the dropped pod", lambda: rebuild in json.dumps(site.status(survivor)))
     site.sh(rebuild)
     site.heals(5)
-    # The member deletes its former data only with a proof, which the forced start's compaction may prevent.
-    for command in commands_in(site.problem("set-aside").get("advice", "")):
-        site.sh(command)
     site.start_writer()
     site.has_all_writes(written)
 
@@ -85,6 +82,38 @@ def lost_quorum_twice(site: Site) -> None:
     site.start_writer()
     site.has_all_writes(written)
     site.sh(f"{UPGRADE} --set podLabels.a=b")
+
+
+@scenario()
+def two_histories(site: Site) -> None:
+    """Two pods were only down, and return while the forced one is away."""
+    site.sh(INSTALL)
+    site.sh("kubectl exec kuorum-0 -- etcdctl put /before v")
+    spec = site.get("statefulset kuorum")["spec"]
+
+    def run_pods(first: int, count: int) -> None:
+        changed = spec | {"ordinals": {"start": first}, "replicas": count}
+        site.apply({"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "kuorum"}, "spec": changed})
+
+    def put(pod: str, key: str) -> None:
+        site.until(f"{pod} serves", lambda: site.attempt(f"kubectl exec {pod} -- etcdctl put {key} v").returncode == 0)
+
+    site.sh("kubectl delete statefulset kuorum --cascade=orphan; kubectl delete pod kuorum-1 kuorum-2 --grace-period=1")
+    site.sh(in_guide(site, 1, "SURVIVOR", "kuorum-0"))
+    put("kuorum-0", "/forced")
+    site.sh("kubectl delete pod kuorum-0")
+    run_pods(1, 2)
+    put("kuorum-1", "/majority")
+    run_pods(0, 3)
+
+    for pod in ["kuorum-1", "kuorum-2"]:
+        site.until("status reports the conflict", lambda: '\\"Two histories\\"' in json.dumps(site.status(pod)))  # noqa: B023
+        site.sh(block("reference/helm.md", "Two histories", 0, {"POD": pod}))
+    site.heals()
+    assert site.keys("kuorum-2") == {"/before", "/forced"}
+    salvage, diff = commands_in(site.problem("set-aside")["advice"])
+    site.sh(salvage)
+    assert "/majority" in site.attempt(diff).stdout
 
 
 @scenario()
@@ -128,7 +157,9 @@ def restore(site: Site) -> None:
 
     site.lose_volumes(0, 1, 2)
     site.until("status says that none has data", lambda: RESTORE in site.problem("no-quorum").get("advice", ""))
-    values = {"verify URL": f"verify '{BACKUPS}' --identity /age/key", '"URL"': f'"{BACKUPS}", "identity": "/age/key"'}
+    verify = {"verify URL": f"verify '{BACKUPS}' --identity /age/key"}
+    source = {'"URL"': f'"{BACKUPS}", "identity": "/age/key"'}
+    values = verify | source
     site.guide(RESTORE, 0, values)
     assert set(written) <= site.keys()
     site.sh(UPGRADE)
@@ -141,7 +172,8 @@ def restore(site: Site) -> None:
 
     revision = site.status()["members"][0]["revision"]
     site.sh("kubectl exec kuorum-0 -- etcdctl del --prefix /")
-    site.sh(block("reference/helm.md", "Replace the data of a release", 0, values | {"REVISION": str(revision)}))
+    page = ("reference/helm.md", "Replace the data of a release")
+    site.sh(block(*page, 0, verify) + block(*page, 1, source | {"REVISION": str(revision)}))
     assert {*written, "/later"} <= site.keys()
 
     # The revision of that restore must not count for the next one.

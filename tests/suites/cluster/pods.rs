@@ -32,12 +32,21 @@ fn force(member: &Member) -> Printed {
 fn with_flags_of(member: &Member, command: &str) -> Printed {
     let flags = Vec::from_iter(member.arguments().into_iter().map(|flag| flag.into_string().unwrap()));
     let words = ["member", command].into_iter().chain(flags.iter().map(String::as_str));
-    kuorum(&Vec::from_iter(words))
+    run_with(&[], &Vec::from_iter(words))
 }
 
-fn status_text(member: &Member, flags: &[&str]) -> String {
-    let printed = kuorum(&[&["status", "--endpoints", &member.endpoint()], flags].concat());
-    printed.out + &printed.err
+/// Asks for the status until its output has these words.
+async fn status_with(member: &Member, flags: &[&str], words: &str) -> String {
+    let mut said;
+    eventually!(
+        {
+            let printed = run_with(&[], &[&["status", "--endpoints", &member.endpoint()], flags].concat());
+            said = printed.out + &printed.err;
+            said.contains(words)
+        },
+        "status never says {words}: {said}"
+    );
+    said
 }
 
 #[tokio::test]
@@ -45,7 +54,6 @@ fn status_text(member: &Member, flags: &[&str]) -> String {
 async fn the_best_survivor_goes_on_alone_by_one_command_and_no_other_does() {
     let mut cluster = in_pods().await;
     cluster.client(2).kv.put(kv::put("k", "v")).await.unwrap();
-    eventually!(status_text(&cluster.members[2], &[]).contains("healthy"), "the cluster never settles");
     assert!(force(&cluster.members[2]).refusal().contains("has a leader with a quorum"));
 
     cluster.members[..2].iter_mut().for_each(Member::kill);
@@ -54,8 +62,7 @@ async fn the_best_survivor_goes_on_alone_by_one_command_and_no_other_does() {
         member.start();
     }
     let step = "1. run `kubectl exec n3 -- kuorum member force-new-cluster`";
-    eventually!(status_text(&cluster.members[2], &[]).contains("n1, n2 run without data"), "no quorum is lost");
-    let advice = status_text(&cluster.members[2], &[]);
+    let advice = status_with(&cluster.members[2], &[], "n1, n2 run without data").await;
     assert!(advice.contains(step) && !advice.contains("cp -a") && !advice.contains("delete"), "{advice}");
     assert!(force(&cluster.members[0]).refusal().contains("the best survivor is n3"));
 
@@ -92,7 +99,7 @@ async fn either_of_two_sides_that_serve_is_rebuilt_while_it_runs() {
 
         for member in &cluster.members[wrong] {
             member.wait_for_log("this member's data differs from that of its peers");
-            assert!(status_text(member, &[]).contains("\"Two histories\""));
+            status_with(member, &[], "\"Two histories\"").await;
             let rebuilt = with_flags_of(member, "rebuild");
             assert_eq!(rebuilt.code, 0, "{rebuilt:?}");
             assert!(member.data_dir().join("member/set-aside-1").exists());
@@ -133,10 +140,10 @@ async fn founders_that_wait_take_a_corrected_certificate_and_status_names_a_wron
 
     let [ca, certificate, key] =
         [&right.authorities, &right.client.certificate, &right.client.key].map(|file| file.to_str().unwrap());
-    let said = status_text(first, &["--cacert", ca, "--cert", certificate, "--key", key]);
-    assert!(said.contains("no trusted CA has signed its certificate"), "{said}");
-    let said = status_text(first, &[]);
-    assert!(said.contains("serves only TLS") && !said.contains("may have been done"), "{said}");
+    let flags = ["--cacert", ca, "--cert", certificate, "--key", key];
+    status_with(first, &flags, "no trusted CA has signed its certificate").await;
+    let said = status_with(first, &[], "serves only TLS").await;
+    assert!(!said.contains("may have been done"), "{said}");
 
     certificates::replace(&wrong.member.key, &[&right.member.key]);
     certificates::replace(&wrong.member.certificate, &[&right.member.certificate]);

@@ -114,8 +114,7 @@ fn serve(config: &Config, options: &Options) -> Result<()> {
         read => read?,
     };
     progress::show(Some(LineOutput::Log));
-    let dir = MemberDir::of(config);
-    [dir.path(), dir.wal_dir()].into_iter().for_each(ballast::release_for_start);
+    release_ballast(config);
     let (mvcc_limits, watch_limits) = store::limits(options);
     let open = |listeners: &rpc::BoundListeners| {
         let survey = FoundingSurvey::new(config, &plugins, policies.as_ref());
@@ -142,6 +141,8 @@ fn serve(config: &Config, options: &Options) -> Result<()> {
     let member = RunningMember::start(config, &handles, parts)?;
     let parts = api::ApiStartParts { listeners, audit, data_dir_id, policies };
     let api_server = api::start(config, &handles, &member.node, parts)?;
+    // A lone member serves already, so a signal must stop it in order.
+    signals.set_deferred(true);
     start_healing(config, options, &handles)?;
     if let Some(signal) = signals.wait(&handles.links.removed) {
         info!("received signal; shutting down", signal = signal);
@@ -172,6 +173,11 @@ fn prepare_process(options: &Options) {
     if options.test_normal_priority {
         throttle::keep_normal_priority();
     }
+}
+
+fn release_ballast(config: &Config) {
+    let dir = MemberDir::of(config);
+    [dir.path(), dir.wal_dir()].into_iter().for_each(ballast::release_for_start);
 }
 
 /// Reloads the files from the outset: a corrected certificate may be what ends the wait for other members.

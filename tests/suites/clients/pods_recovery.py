@@ -98,6 +98,9 @@ def two_histories(site: Site) -> None:
     def put(pod: str, key: str) -> None:
         site.until(f"{pod} serves", lambda: site.attempt(f"kubectl exec {pod} -- etcdctl put {key} v").returncode == 0)
 
+    def is_in_conflict(pod: str) -> bool:
+        return any(problem["member"] == pod and "Two histories" in problem["advice"] for problem in site.status(pod).get("problems", []))
+
     site.sh("kubectl delete statefulset kuorum --cascade=orphan; kubectl delete pod kuorum-1 kuorum-2 --grace-period=1")
     site.sh(in_guide(site, 1, "SURVIVOR", "kuorum-0"))
     put("kuorum-0", "/forced")
@@ -107,7 +110,7 @@ def two_histories(site: Site) -> None:
     run_pods(0, 3)
 
     for pod in ["kuorum-1", "kuorum-2"]:
-        site.until("status reports the conflict", lambda: '\\"Two histories\\"' in json.dumps(site.status(pod)))  # noqa: B023
+        site.until("status names the pod", lambda: is_in_conflict(pod))  # noqa: B023
         site.sh(block("reference/helm.md", "Two histories", 0, {"POD": pod}))
     site.heals()
     assert site.keys("kuorum-2") == {"/before", "/forced"}

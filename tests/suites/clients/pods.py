@@ -109,8 +109,8 @@ def run_scenario(scenario: Scenario, scratch: Path, kubeconfig: Path) -> bool:
         site.create()
         scenario.run(site)
     except (Exception, SystemExit):
-        site.save_logs()
-        print(f"FAILED: {scenario.name}, see {site.home}\n{traceback.format_exc()}", flush=True)
+        found = site.save_logs()
+        print(f"FAILED: {scenario.name}, see {site.home}\n{traceback.format_exc()}{found}", flush=True)
         return False
     finally:
         site.remove()

@@ -131,9 +131,11 @@ class Site:
         self.sh(f"kubectl label namespace {self.namespace} pod-security.kubernetes.io/enforce=restricted")
         self.until("the namespace has its account", lambda: self.get("serviceaccount default"))
 
-    def save_logs(self) -> None:
+    def save_logs(self) -> str:
+        """Returns the state of the pods and the members, for a reader who can't get at the logs."""
         self.attempt("kubectl get pods,pvc,jobs,statefulsets -o wide; kubectl describe pods >pods.txt")
         self.attempt("for pod in $(kubectl get pods -o name); do kubectl logs $pod >${pod#pod/}.log || true; done")
+        return self.attempt("kubectl get pods 2>&1; kubectl exec kuorum-0 -- kuorum status 2>&1").stdout
 
     def remove(self) -> None:
         self.attempt(f"kubectl delete namespace {self.namespace} --wait=false")
@@ -241,8 +243,21 @@ class Site:
         return self.sh(f"kubectl get {kind} -l app.kubernetes.io/component=member -o jsonpath='{{.items[*].metadata.uid}}'").split()
 
     def lose_volumes(self, *numbers: int) -> None:
-        """Kills these pods at once. They return with empty volumes."""
-        claims, pods = (" ".join(f"{prefix}kuorum-{number}" for number in numbers) for prefix in ["data-", ""])
-        self.sh(f"kubectl delete pvc {claims} --wait=false; kubectl delete pod {pods} --grace-period=1")
-        for number in numbers:
-            self.until("the pod runs", lambda: self.get(f"pod kuorum-{number}").get("status", {}).get("phase") == "Running")  # noqa: B023
+        """Kills these pods. When all have ended, they return with empty volumes."""
+        pods = [f"kuorum-{number}" for number in numbers]
+
+        # A finalizer keeps each pod from being replaced. One that returned early would join the quorum that the others still make.
+        self.set_finalizers(pods, ["kuorum.test/hold"])
+        for pod in pods:
+            self.sh(f"kubectl delete pvc data-{pod} --wait=false; kubectl delete pod {pod} --grace-period=1 --wait=false")
+        self.until("the pods have ended", lambda: all(self.phase(pod) in ("Succeeded", "Failed") for pod in pods))
+
+        self.set_finalizers(pods, [])
+        self.until("the pods run again", lambda: all(self.phase(pod) == "Running" for pod in pods))
+
+    def set_finalizers(self, pods: list[str], finalizers: list[str]) -> None:
+        patch = json.dumps({"metadata": {"finalizers": finalizers}})
+        self.sh(f"kubectl patch pod {' '.join(pods)} --type=merge --patch '{patch}'")
+
+    def phase(self, pod: str) -> str:
+        return str(self.get(f"pod {pod}").get("status", {}).get("phase"))

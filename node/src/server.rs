@@ -141,8 +141,6 @@ fn serve(config: &Config, options: &Options) -> Result<()> {
     let member = RunningMember::start(config, &handles, parts)?;
     let parts = api::ApiStartParts { listeners, audit, data_dir_id, policies };
     let api_server = api::start(config, &handles, &member.node, parts)?;
-    // A lone member serves already, so a signal must stop it in order.
-    signals.set_deferred(true);
     start_healing(config, options, &handles)?;
     if let Some(signal) = signals.wait(&handles.links.removed) {
         info!("received signal; shutting down", signal = signal);

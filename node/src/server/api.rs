@@ -201,6 +201,8 @@ fn publish_attributes(
             founding::raise_level(&node);
             service::alarms::review_at_start(&node);
             saved_logins::settle(&node);
+            // From the first request on, a signal must let calls in flight end, and flush the store.
+            signals::set_deferred(true);
             opener.open();
             // etcd's line, which Testcontainers for Node.js waits for.
             info!("grpc service status changed", service = "", status = "SERVING");

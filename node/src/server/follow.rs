@@ -53,7 +53,7 @@ use self::maintenance::Maintenance;
 use self::peers::PeerCheck;
 use self::replica::Replica;
 use self::status::{Hashes, State, StatusReport};
-use crate::server::signals::{Signals, notify_systemd, report_ready};
+use crate::server::signals::{Signals, notify_systemd, report_ready, set_deferred};
 
 /// How often etcd's locks are checked. This delay is part of the pause in writes.
 const LOCK_POLL: Duration = Duration::from_millis(5);
@@ -139,13 +139,13 @@ pub(super) fn run(
     let (member_dir, status) = (MemberDir::pin_data(config)?, StatusReport::new(&staged.member.data_dir));
     let mut mirror =
         EtcdMirror { config, limits, security, signals, etcd, staged, member_dir, status, ports_refused: None };
-    mirror.signals.set_deferred(true);
+    set_deferred(true);
     let outcome = thread::scope(|scope| {
         let builder = thread::Builder::new().name("follow".into()).stack_size(TXN_STACK_BYTES);
         builder.spawn_scoped(scope, || mirror.run())?.join().expect("a panic ends the process")
     });
     let (listeners, data) = outcome.inspect_err(|_| mirror.remove_files())?;
-    mirror.signals.set_deferred(false);
+    set_deferred(false);
     notify_systemd("STATUS=took over from etcd");
     drop(lock);
     let opened = match data {

@@ -8,7 +8,6 @@ use std::io;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -19,7 +18,7 @@ use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, mpsc};
 
-/// Installs the signal handlers. Until [`Signals::wait`] is called, SIGTERM and SIGINT end the process at once.
+/// Installs the signal handlers. Until [`set_deferred`] is called, SIGTERM and SIGINT end the process at once.
 ///
 /// # Errors
 /// If the OS refuses a signal handler.
@@ -37,12 +36,9 @@ pub(super) fn watch(audit: Option<AuditLog>) -> io::Result<Signals> {
     drop(signal(SignalKind::from_raw(Signal::XFSZ.as_raw()))?);
     drop(context);
     let (stop, stops) = mpsc::channel(1);
-    let has_started = Arc::new(AtomicBool::new(false));
-    let signals = Signals { has_started: Arc::clone(&has_started), stops };
     let listen = async move {
-        let is_starting = || !has_started.load(Ordering::Acquire);
         let ask_to_stop = |name| {
-            if is_starting() {
+            if !IS_DEFERRED.load(Ordering::Acquire) {
                 info!("received a signal while starting; the process ends, and the next start goes on from here");
                 kuorum_base::logging::flush();
                 std::process::exit(0);
@@ -64,7 +60,14 @@ pub(super) fn watch(audit: Option<AuditLog>) -> io::Result<Signals> {
         }
     };
     std::thread::Builder::new().name("signals".into()).spawn(move || runtime.block_on(listen))?;
-    Ok(signals)
+    Ok(Signals { stops })
+}
+
+static IS_DEFERRED: AtomicBool = AtomicBool::new(false);
+
+/// Chooses whether a signal ends the process at once, as during a start, or waits for [`Signals::take`].
+pub(super) fn set_deferred(is_deferred: bool) {
+    IS_DEFERRED.store(is_deferred, Ordering::Release);
 }
 
 static IS_STOP_REQUESTED: AtomicBool = AtomicBool::new(false);
@@ -75,16 +78,10 @@ pub(super) fn is_stop_requested() -> bool {
 
 /// The signals that ask the member to stop.
 pub(super) struct Signals {
-    has_started: Arc<AtomicBool>,
     stops: mpsc::Receiver<&'static str>,
 }
 
 impl Signals {
-    /// Chooses whether a signal ends the process at once, as during a start, or waits for [`Signals::take`].
-    pub(super) fn set_deferred(&self, is_deferred: bool) {
-        self.has_started.store(is_deferred, Ordering::Release);
-    }
-
     /// Go's name for a deferred signal, if one has come.
     pub(super) fn take(&mut self) -> Option<&'static str> {
         self.stops.try_recv().ok()
@@ -92,7 +89,7 @@ impl Signals {
 
     /// Waits for a signal, and returns Go's name for it. Returns `None` if the member is removed from the cluster.
     pub(super) fn wait(&mut self, removed: &Notify) -> Option<&'static str> {
-        self.has_started.store(true, Ordering::Release);
+        set_deferred(true);
         futures::executor::block_on(async {
             tokio::select! {
                 Some(name) = self.stops.recv() => Some(name),

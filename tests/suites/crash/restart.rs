@@ -1,15 +1,16 @@
 //! State that must survive a restart, such as leases, alarms, compactions and members. Also the way in which a member
 //! stops.
 
+use std::os::unix::net::UnixDatagram;
 use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
 
 use kuorum_tests::clock::Deadline;
-use kuorum_tests::eventually;
 use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::member::Member;
 use kuorum_tests::side::Side;
 use kuorum_tests::subject::Subject;
+use kuorum_tests::{eventually, kv};
 
 /// A stop that takes longer counts as a hang.
 const STOPPED_WITHIN: Duration = Duration::from_secs(60);
@@ -219,6 +220,31 @@ fn a_member_stops_that_is_told_so_as_soon_as_it_is_ready() {
         }
         assert!(member.stop().success());
     }
+}
+
+#[tokio::test]
+async fn a_signal_stops_a_member_in_order_from_its_first_request_on() {
+    let mut member = Member::new(&Subject::kuorum(), &[]);
+    let path = member.home().join("notify");
+    let systemd = UnixDatagram::bind(&path).unwrap();
+    member.wrapper = vec!["env".into(), format!("NOTIFY_SOCKET={}", path.display()).into()];
+
+    // The queue has room only for the member's first message. So `READY=1` blocks, and the member serves before its
+    // start has ended.
+    let send = || {
+        let sender = UnixDatagram::unbound().unwrap();
+        sender.set_nonblocking(true).unwrap();
+        sender.send_to(b"filler", &path)
+    };
+    while send().is_ok() {}
+    systemd.recv(&mut [0; 8]).unwrap();
+    member.start_ready().await.kv.put(kv::put("k", "v")).await.unwrap();
+
+    member.signal("TERM");
+    let early_exit = member.exited_within(Duration::from_millis(500));
+    drop(systemd);
+    assert!(early_exit.or_else(|| member.exited_within(STOPPED_WITHIN)).expect("it stops").success());
+    assert!(member.log().contains("received signal; shutting down"), "{}", member.log_tail());
 }
 
 #[tokio::test]

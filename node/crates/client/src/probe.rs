@@ -88,10 +88,8 @@ async fn ask_further(members: &ClusterEndpoints, probes: &[Probe], mut urls: Vec
 /// The state of each member once, since several URLs may lead to it.
 pub fn states(probes: &[Probe]) -> Vec<MemberState> {
     let mut states: Vec<MemberState> = Vec::new();
-    let identity =
-        |state: &MemberState| (state.name.clone(), state.data.as_ref().map(|data| (data.member, data.history.clone())));
     for state in probes.iter().filter_map(Probe::state) {
-        if states.iter().all(|known| identity(known) != identity(state)) {
+        if !states.iter().any(|known| known.is_same_member(state)) {
             states.push(state.clone());
         }
     }

@@ -92,11 +92,21 @@ pub fn watch(config: &Config, restart: impl FnOnce() + Send + 'static) -> std::i
     thread::Builder::new().name("force-request".into()).spawn(run).map(drop)
 }
 
-/// Decides whether the member with this name may be forced: only if `kuorum status` would advise that.
+/// Decides whether the member with this name may be forced: only if `kuorum status` would advise that. Its own state
+/// comes before that of any other member with its name.
 fn check_is_best_survivor(name: &str, states: &[MemberState]) -> Result<Survivor> {
-    ensure!(states.iter().any(|state| state.name == name), "{name} does not answer at its peer URL: see its log");
+    let Some(own) = states.iter().find(|state| state.name == name) else {
+        bail!("{name} does not answer at its peer URL: see its log");
+    };
+    let own_id = own.data.as_ref().map(|data| data.member);
     match advise(states) {
-        Advice::Force(best) | Advice::BringBack { otherwise: best, .. } if best.name == name => Ok(best),
+        Advice::Force(best) | Advice::BringBack { otherwise: best, .. } if Some(best.member) == own_id => Ok(best),
+        Advice::Force(best) | Advice::BringBack { otherwise: best, .. } if best.name == name => {
+            bail!(
+                "the best survivor is another member named {name}, with the ID {}: run this command there",
+                best.member
+            )
+        }
         Advice::Force(best) | Advice::BringBack { otherwise: best, .. } => {
             bail!("the best survivor is {}, at revision {}: run this command there", best.name, best.revision)
         }
@@ -157,7 +167,29 @@ fn await_outcome(dir: &MemberDir) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use kuorum_state::cluster::{ClusterId, Member, MemberId};
+
     use super::*;
+    use crate::history::History;
+    use crate::member_state::{DataSummary, Phase};
+
+    /// One of five voters, without a leader.
+    fn survivor(name: &str, id: u64, last_index: u64) -> MemberState {
+        let members = Vec::from_iter((1..=5).map(|id| Member::unstarted(MemberId(id), Vec::new(), false)));
+        let history = History::new(ClusterId(1));
+        let data = DataSummary { member: MemberId(id), history, members, last_term: 2, last_index, revision: 7 };
+        MemberState { name: name.into(), phase: Phase::NoLeader, data: Some(data), ..MemberState::default() }
+    }
+
+    #[test]
+    fn a_member_is_not_taken_for_a_better_survivor_of_its_name() {
+        let (behind, ahead) = (survivor("n1", 1, 10), survivor("n1", 2, 11));
+        assert!(behind.is_same_member(&survivor("n1", 1, 12)) && !behind.is_same_member(&ahead));
+
+        let refusal = check_is_best_survivor("n1", &[behind.clone(), ahead.clone()]).unwrap_err();
+        assert!(refusal.to_string().contains("another member named n1, with the ID 2"), "{refusal}");
+        assert_eq!(check_is_best_survivor("n1", &[ahead, behind]).unwrap().member, MemberId(2));
+    }
 
     #[test]
     fn a_request_acts_late_only_to_complete_a_start_that_was_cut_short() {

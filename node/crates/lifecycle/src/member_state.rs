@@ -156,6 +156,13 @@ impl MemberState {
         self.peer_urls.iter().any(|url| peer_urls.contains(url))
     }
 
+    /// Whether both states come from one member. Its name is not enough: a former member may still run under it.
+    pub fn is_same_member(&self, other: &Self) -> bool {
+        let own_data = self.data.as_ref().map(|data| (data.member, &data.history));
+        let other_data = other.data.as_ref().map(|data| (data.member, &data.history));
+        self.name == other.name && own_data == other_data
+    }
+
     /// Leaves only how far the backups reach. To older builds, that is then unknown.
     pub fn hide_backup_target(&mut self) {
         if let Some(BackupReach::Until(BackupEnd { revision, index, history, .. })) = self.backups {

@@ -68,7 +68,7 @@ pub(crate) fn send_notice(config: &Config, urls: &[Url], notice: &ForcedNotice) 
     })
 }
 
-/// The states that this member and its known peers tell, each once.
+/// The states that this member and its known peers tell, each once. Its own comes first.
 pub(crate) fn states(config: &Config) -> Result<Vec<MemberState>> {
     let urls = [config.cluster.advertise_peer_urls.clone(), known_peers::urls(config)].concat();
     let responses = http::run(config, async |credentials| {
@@ -78,7 +78,7 @@ pub(crate) fn states(config: &Config) -> Result<Vec<MemberState>> {
     let mut states: Vec<MemberState> = Vec::new();
     for response in responses.into_iter().flatten() {
         let Ok(state) = serde_json::from_slice::<MemberState>(response.body()) else { continue };
-        if states.iter().all(|known| known.name != state.name) {
+        if !states.iter().any(|known| known.is_same_member(&state)) {
             states.push(state);
         }
     }

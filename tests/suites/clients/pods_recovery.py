@@ -66,9 +66,7 @@ def lost_quorum_twice(site: Site) -> None:
     force, rebuild, _ = printed_steps(site, "kuorum-0")
     survivor, other = ("kuorum-1", "kuorum-3") if "kuorum-1" in force else ("kuorum-3", "kuorum-1")
     assert [force, rebuild] == [in_guide(site, 1, "SURVIVOR", survivor), in_guide(site, 2, "POD", other)]
-    site.sh(force)
-    site.until("status reports the dropped pod", lambda: rebuild in json.dumps(site.status(survivor)))
-    site.sh(rebuild)
+    site.sh(f"{force}; {rebuild}")
     site.heals(5)
     site.start_writer()
     site.has_all_writes(written)

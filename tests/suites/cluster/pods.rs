@@ -15,8 +15,8 @@ use kuorum_tests::{eventually, kv};
 use crate::cluster::get;
 use crate::cluster::second_cluster::wipe;
 
-async fn in_pods() -> Cluster {
-    let mut cluster = Cluster::new(&Subject::kuorum(), 3, &["--auto-join"]);
+async fn in_pods(size: usize) -> Cluster {
+    let mut cluster = Cluster::new(&Subject::kuorum(), size, &["--auto-join"]);
     for member in &mut cluster.members {
         member.wrapper = vec!["env".into(), format!("POD_NAME={}", member.name).into()];
     }
@@ -52,7 +52,7 @@ async fn status_with(member: &Member, flags: &[&str], words: &str) -> String {
 #[tokio::test]
 #[ignore = "slow"]
 async fn the_best_survivor_goes_on_alone_by_one_command_and_no_other_does() {
-    let mut cluster = in_pods().await;
+    let mut cluster = in_pods(3).await;
     cluster.client(2).kv.put(kv::put("k", "v")).await.unwrap();
     assert!(force(&cluster.members[2]).refusal().contains("has a leader with a quorum"));
 
@@ -84,10 +84,31 @@ async fn the_best_survivor_goes_on_alone_by_one_command_and_no_other_does() {
 
 #[tokio::test]
 #[ignore = "slow"]
+async fn the_steps_for_two_survivors_need_no_pause_between_them() {
+    let mut cluster = in_pods(5).await;
+    cluster.client(0).put_for_sure(kv::put("k", "v")).await;
+    for survivor in 0..2 {
+        eventually!(get(&mut cluster.client(survivor), "k", false).await.is_ok(), "it has no quorum");
+    }
+    cluster.members[2..].iter_mut().for_each(Member::kill);
+    let advice = status_with(&cluster.members[0], &[], "-- kuorum member rebuild`").await;
+    let best = usize::from(advice.contains("n2 -- kuorum member force-new-cluster"));
+    let (best, other) = (&cluster.members[best], &cluster.members[1 - best]);
+    assert!(with_flags_of(other, "rebuild").refusal().contains("no member that answers has dropped it"));
+
+    let forced = force(best);
+    assert_eq!(forced.code, 0, "{forced:?}");
+    let rebuilt = with_flags_of(other, "rebuild");
+    assert_eq!(rebuilt.code, 0, "{rebuilt:?}");
+    eventually!(get(&mut other.client(), "k", false).await.is_ok_and(|value| value == "v"), "it does not join");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
 async fn either_of_two_sides_that_serve_is_rebuilt_while_it_runs() {
     for (wrong, right) in [(1..3, "forced"), (0..1, "majority")] {
-        let mut cluster = in_pods().await;
-        assert!(with_flags_of(&cluster.members[1], "rebuild").refusal().contains("another process serves"));
+        let mut cluster = in_pods(3).await;
+        assert!(with_flags_of(&cluster.members[1], "rebuild").refusal().contains("takes part in its cluster"));
         cluster.members[1..].iter_mut().for_each(Member::kill);
         assert_eq!(force(&cluster.members[0]).code, 0);
         cluster.members[0].ready().await.kv.put(kv::put("side", "forced")).await.unwrap();

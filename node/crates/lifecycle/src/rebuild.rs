@@ -6,24 +6,19 @@
 //! it a Raft snapshot, as to any lagging member. Its former data stays until `review` has proved that the cluster has
 //! all of it.
 
+mod running_pod;
+
 use std::fs::File;
 use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
-use kuorum_base::clock::Stopwatch;
+use anyhow::{Result, bail};
 use kuorum_config::{Config, Options, Url};
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 
 use crate::dir::{Marker, MemberDir, RebuildProgress, known_peers};
-use crate::dropped::Dropped;
-use crate::member_state::MemberState;
 use crate::peers::{QUICK_TIMEOUT, joining, poll};
 use crate::plan::{self, Blocker, Peer, Plan, Rebuild, RebuildRequest};
 use crate::{discovery, flags, takeover};
-
-/// How long a running member may take to start anew, and to open its data.
-const EXCLUSION_TIMEOUT: Duration = Duration::from_secs(120);
-const EXCLUSION_POLL: Duration = Duration::from_millis(500);
 
 pub(crate) enum Outcome {
     Rebuilt(MemberId),
@@ -43,7 +38,7 @@ pub fn on_command(config: &Config, options: &Options) -> Result<MemberId> {
         bail!(refusal(Blocker::CorruptAlone { finding: "this member can't be rebuilt".to_owned() }));
     }
     if options.auto_join {
-        exclude_if_in_conflict(config)?;
+        running_pod::await_release(config)?;
     }
     let locked = Locked::take(config)?;
     locked.dir.check_wal_is_not_elsewhere()?;
@@ -79,34 +74,6 @@ pub fn on_command(config: &Config, options: &Options) -> Result<MemberId> {
     let reason = locked.dir.read(Marker::Damaged)?.unwrap_or(reason);
     locked.dir.record_new_id(identity, Some(reason))?;
     locked.finish(identity, &peers)
-}
-
-/// Has the member of a pod leave Raft and wait with its data, if it runs in conflict with its peers. An operator can't
-/// stop one pod of a StatefulSet, and a majority of the wrong side serves on by itself.
-fn exclude_if_in_conflict(config: &Config) -> Result<()> {
-    let dir = MemberDir::of(config);
-    if !dir.path().is_dir() || dir.lock(Duration::ZERO).is_ok() {
-        return Ok(());
-    }
-    let own = poll::states(config)?.into_iter().find(|state| state.name == config.member.name);
-    if !own.is_some_and(|state| state.pod.is_some() && state.is_in_conflict()) {
-        return Ok(());
-    }
-
-    dir.record_drop(Dropped::Excluded)?;
-    // The lock is free for a moment before the member starts anew, so only its answer shows that it waits.
-    let waiting = Stopwatch::start();
-    let waits = |state: &MemberState| {
-        state.name == config.member.name && state.obstacle.as_ref().is_some_and(|obstacle| obstacle.is_dropped)
-    };
-    while !poll::states(config)?.iter().any(waits) {
-        ensure!(
-            waiting.elapsed() < EXCLUSION_TIMEOUT,
-            "the member is told to leave Raft, and does not wait yet: see its log, and run this command again"
-        );
-        std::thread::sleep(EXCLUSION_POLL);
-    }
-    Ok(())
 }
 
 /// Executes the plan of a start. `peers` are the answers that it was made from.

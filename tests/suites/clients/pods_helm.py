@@ -89,6 +89,23 @@ def wrong_image(site: Site) -> None:
 
 
 @scenario()
+def claims_that_the_statefulset_owns(site: Site) -> None:
+    """With this retention policy, replacing the StatefulSet would delete the claims."""
+    site.fails(f"{INSTALL} --set image.repository=localhost/wrong,image.pullPolicy=Never --timeout 15s")
+    patch = {"spec": {"persistentVolumeClaimRetentionPolicy": {"whenDeleted": "Delete"}}}
+    site.sh(f"kubectl patch statefulset kuorum -p '{json.dumps(patch)}'")
+    site.until("it owns the claims", lambda: site.sh("kubectl get pvc -o jsonpath='{..ownerReferences}'").count("StatefulSet") == 3)
+    claims = site.uids("pvc")
+
+    # Only Kubernetes 1.37 and later completes this by itself.
+    site.attempt(f"{UPGRADE} --set image.repository=localhost/kuorum/etcd {GIVE_UP}")
+    assert site.uids("pvc") == claims
+    site.sh("kubectl delete pods -l app.kubernetes.io/component=member")
+    site.heals()
+    assert site.uids("pvc") == claims
+
+
+@scenario()
 def missing_credentials(site: Site) -> None:
     site.start_s3()
     site.sh("kubectl create secret generic key --from-literal=AWS_ACCESS_KEY_ID=key --from-literal=AWS_SECRET_ACCESS_KEY=secret")

@@ -98,23 +98,27 @@ fn check_is_best_survivor(name: &str, states: &[MemberState]) -> Result<Survivor
     let Some(own) = states.iter().find(|state| state.name == name) else {
         bail!("{name} does not answer at its peer URL: see its log");
     };
-    let own_id = own.data.as_ref().map(|data| data.member);
-    match advise(states) {
-        Advice::Force(best) | Advice::BringBack { otherwise: best, .. } if Some(best.member) == own_id => Ok(best),
-        Advice::Force(best) | Advice::BringBack { otherwise: best, .. } if best.name == name => {
-            bail!(
-                "the best survivor is another member named {name}, with the ID {}: run this command there",
-                best.member
-            )
-        }
-        Advice::Force(best) | Advice::BringBack { otherwise: best, .. } => {
-            bail!("the best survivor is {}, at revision {}: run this command there", best.name, best.revision)
-        }
+    let best = match advise(states) {
+        Advice::Force(best) | Advice::BringBack { otherwise: best, .. } => best,
         Advice::HasQuorum(other) => bail!("{other} has a leader with a quorum, so there is nothing to recover"),
         Advice::Wait(names) => bail!("{} are starting, or are a quorum: wait for an election", names.join(", ")),
         Advice::ChooseHistory(_) => bail!("the members have data of different histories"),
         Advice::Salvage(_) | Advice::Restore => bail!("no member that answers has data that it can start on"),
-    }
+    };
+
+    // A copy of a volume has the ID of its original, and a former member may still run under this name.
+    ensure!(
+        best.name == name,
+        "the best survivor is {}, at revision {}: run this command there",
+        best.name,
+        best.revision
+    );
+    ensure!(
+        own.data.as_ref().is_some_and(|data| data.member == best.member),
+        "the best survivor is another member named {name}, with the ID {}: run this command there",
+        best.member
+    );
+    Ok(best)
 }
 
 /// Has the running member with these flags go on alone, and waits for the outcome. `announce` is called before the
@@ -189,6 +193,12 @@ mod tests {
         let refusal = check_is_best_survivor("n1", &[behind.clone(), ahead.clone()]).unwrap_err();
         assert!(refusal.to_string().contains("another member named n1, with the ID 2"), "{refusal}");
         assert_eq!(check_is_best_survivor("n1", &[ahead, behind]).unwrap().member, MemberId(2));
+    }
+
+    #[test]
+    fn an_older_copy_of_the_best_survivor_is_not_forced() {
+        let refusal = check_is_best_survivor("n2", &[survivor("n2", 1, 10), survivor("n1", 1, 11)]).unwrap_err();
+        assert!(refusal.to_string().contains("the best survivor is n1"), "{refusal}");
     }
 
     #[test]

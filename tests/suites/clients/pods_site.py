@@ -248,11 +248,13 @@ class Site:
 
         # A finalizer keeps each pod from being replaced. One that returned early would join the quorum that the others still make.
         self.set_finalizers(pods, ["kuorum.test/hold"])
-        for pod in pods:
-            self.sh(f"kubectl delete pvc data-{pod} --wait=false; kubectl delete pod {pod} --grace-period=1 --wait=false")
-        self.until("the pods have ended", lambda: all(self.phase(pod) in ("Succeeded", "Failed") for pod in pods))
+        try:
+            for pod in pods:
+                self.sh(f"kubectl delete pvc data-{pod} --wait=false; kubectl delete pod {pod} --grace-period=1 --wait=false")
+            self.until("the pods have ended", lambda: all(self.phase(pod) in ("Succeeded", "Failed") for pod in pods))
+        finally:
+            self.set_finalizers(pods, [])
 
-        self.set_finalizers(pods, [])
         self.until("the pods run again", lambda: all(self.phase(pod) == "Running" for pod in pods))
 
     def set_finalizers(self, pods: list[str], finalizers: list[str]) -> None:

@@ -1,14 +1,15 @@
 //! What a row costs on disk, and what the disk does without a server.
 
 use std::collections::VecDeque;
-use std::fs;
+use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kuorum_tests::clock::now;
 use kuorum_tests::random::Random;
+use rustix::fs::{major, minor, syncfs};
 
 /// The unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;
@@ -17,6 +18,41 @@ const WRITE_BYTES: u32 = 768 << 10;
 /// The bare loop fills files of the size of a WAL segment, and keeps the newest.
 const WRITES_PER_FILE: u32 = (64 << 20) / WRITE_BYTES;
 const FILES_MAX: usize = 32;
+/// The place of the written sectors among the statistics of a block device. A sector has [`BLOCK_BYTES`].
+const WRITTEN_SECTORS_FIELD: usize = 6;
+
+/// The start of a measurement of the bytes that reach a device. `/proc/PID/io` would count dirtied pages instead: too
+/// many for a page that is written twice before a sync, and none for the file system's own blocks.
+pub(crate) struct DeviceMark {
+    dir: File,
+    statistics: PathBuf,
+    written_bytes: u64,
+}
+
+impl DeviceMark {
+    /// Takes the device that has this directory.
+    pub(crate) fn new(dir: &Path) -> Result<Self, String> {
+        let failed = |error| format!("{}: {error}", dir.display());
+        let opened = File::open(dir).map_err(failed)?;
+        let device = opened.metadata().map_err(failed)?.dev();
+        let statistics = format!("/sys/dev/block/{}:{}/stat", major(device), minor(device)).into();
+        let mut mark = Self { dir: opened, statistics, written_bytes: 0 };
+        mark.written_bytes = mark.written_bytes()?;
+        Ok(mark)
+    }
+
+    /// The bytes since the mark, with those that were still in the page cache.
+    pub(crate) fn written_bytes(&self) -> Result<u64, String> {
+        syncfs(&self.dir).map_err(|error| format!("syncfs: {error}"))?;
+        let path = self.statistics.display();
+        let statistics = fs::read_to_string(&self.statistics)
+            .map_err(|error| format!("{path}: {error}: set TMPDIR to a directory on a block device"))?;
+        let field = statistics.split_whitespace().nth(WRITTEN_SECTORS_FIELD);
+        let sectors: u64 =
+            field.and_then(|field| field.parse().ok()).ok_or(format!("{path} has no written sectors"))?;
+        Ok(sectors * BLOCK_BYTES - self.written_bytes)
+    }
+}
 
 /// The disk space of all files below a directory. Files that vanish meanwhile count for nothing.
 pub(crate) fn used_bytes(dir: &Path) -> u64 {

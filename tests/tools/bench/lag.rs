@@ -8,15 +8,19 @@ use kuorum_tests::certificates::{Authority, Secured};
 use kuorum_tests::process::peak_bytes;
 use kuorum_tests::subject::Subject;
 
-use super::load::{self, CLIENTS_PER_CONNECTION, Length, Run, Target};
+use super::load::{CLIENTS_PER_CONNECTION, Run, Target};
 use super::report::{Measure, Report};
 use super::servers;
 use super::stages::{Plan, thousands};
 use super::traffic::{Duty, Latencies, Outcome, Resource, Role, Trial};
-use super::workloads::{Fill, Keys, Source};
+use super::workloads::Keys;
 
 pub(crate) const POD_BYTES: usize = 15_000;
-const LEASE_BYTES: usize = 500;
+pub(crate) const NODE_BYTES: usize = 10_000;
+pub(crate) const EVENT_BYTES: usize = 700;
+pub(crate) const LEASE_BYTES: usize = 500;
+/// How often an API server begins a consistent list, and repeats its progress request.
+const LIST_INTERVAL: Duration = Duration::from_millis(100);
 const API_SERVERS: usize = 3;
 /// Each API server watches this many resources that do not change, beside the four that do.
 const QUIET_RESOURCES: usize = 58;
@@ -49,6 +53,13 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
             let row = format!("lag: 100 clients put 15 KB on {} keys, {named}", thousands(keys));
             flat_out(plan, report, &row, Servers { count, ..alone }, watched_puts(plan, pods(keys), clients))?;
         }
+        let keys = plan.pods / 4;
+        let row = format!("lag without prev_kv: 100 clients put 15 KB on {} keys, {named}", thousands(keys));
+        let mut roles = watched_puts(plan, pods(keys), clients);
+        for role in roles.iter_mut().filter(|role| role.duties.contains(&Duty::Watch)) {
+            role.duties.push(Duty::WithoutPrevKv);
+        }
+        flat_out(plan, report, &row, Servers { count, ..alone }, roles)?;
         let row = format!("Kubernetes: most nodes, {named}");
         let search = Search { first: 2_500, trial: &|nodes| kubernetes(plan, nodes), passes: serves_kubernetes };
         search.run(plan, report, &row, Servers { count, secured: Some(&secured) })?;
@@ -93,9 +104,9 @@ pub(crate) fn kubernetes(plan: &Plan, nodes: u32) -> Trial {
     // The time between two writes for one node, in milliseconds.
     let changing = [
         (of("/registry/leases/", LEASE_BYTES), 10_000, None),
-        (of("/registry/minions/", 10_000), 300_000, Some(Duty::ListConsistently)),
+        (of("/registry/minions/", NODE_BYTES), 300_000, Some(Duty::ReadConsistentlyEvery(LIST_INTERVAL))),
         (pods(nodes.into()), 50_000 / 6, Some(Duty::Get)),
-        (of("/registry/events/", 700), 50_000 / 4, None),
+        (of("/registry/events/", EVENT_BYTES), 50_000 / 4, None),
     ];
     let quiet = Resource { keys: Keys { prefix: "/registry/quiet/", count: 0 }, value_bytes: LEASE_BYTES };
     let mut roles = vec![compactor(plan)];
@@ -175,11 +186,12 @@ impl Search<'_> {
     }
 }
 
-pub(crate) fn summary(Outcome { latencies, server, client }: &Outcome) -> String {
+pub(crate) fn summary(Outcome { latencies, server, client, .. }: &Outcome) -> String {
     let [lag, write, after_ack, list] =
-        [&latencies.lag, &latencies.write, &latencies.after_ack, &latencies.list].map(p99);
+        [&latencies.lag, &latencies.write, &latencies.after_ack, &latencies.consistent_read].map(p99);
     let [server, client] = [server, client].map(|taken| taken.cpu.div_duration_f64(taken.time));
-    let list = if latencies.list.is_empty() { String::new() } else { format!(", of consistent lists {list:.1?}") };
+    let list =
+        if latencies.consistent_read.is_empty() { String::new() } else { format!(", of consistent lists {list:.1?}") };
     format!(
         "p99 of lag {lag:.1?}, of writes {write:.1?}, from acknowledgement to event {after_ack:.1?}{list}; the servers take \
          {server:.2} cores, the client {client:.2}"
@@ -191,24 +203,20 @@ impl Servers<'_> {
     fn run(self, subject: &Subject, trial: &Trial) -> Result<Result<(Measure, Outcome), String>, String> {
         let cluster = servers::cluster(subject, self.count, self.secured);
         let target = Target::of(&cluster.members);
-        let mut filled = Vec::new();
-        for Resource { keys, value_bytes } in trial.roles.iter().map(|role| role.resource) {
-            if keys.count > 0 && !filled.contains(&keys.prefix) {
-                filled.push(keys.prefix);
-                let mut fill = Fill::new(Source::with_values_of(value_bytes, keys, trial.seed));
-                load::run(&target, WRITER_CONNECTIONS * CLIENTS_PER_CONNECTION, &mut fill, Length::Whole)?;
-            }
-        }
-        Ok(trial.run(&target).map(|outcome| {
-            let run = Run {
-                calls: outcome.latencies.write.len(),
-                taken: outcome.server,
-                latency_us: outcome.latencies.lag.clone(),
-                pause: Duration::ZERO,
-                long_pauses: 0,
-                resident_bytes: target.processes.iter().copied().map(peak_bytes).sum(),
-            };
-            (Measure { pause_ms: None, ..Measure::of(&run) }, outcome)
-        }))
+        trial.fill(&target)?;
+        Ok(trial.run(&target).map(|outcome| (measure_of(&outcome, &outcome.latencies.lag, &target), outcome)))
     }
+}
+
+/// The rate and the cost of a trial's writes, with these latencies and the peak memory of the servers.
+pub(crate) fn measure_of(outcome: &Outcome, latency_us: &Histogram<u64>, target: &Target) -> Measure {
+    let run = Run {
+        calls: outcome.latencies.write.len(),
+        taken: outcome.server,
+        latency_us: latency_us.clone(),
+        pause: Duration::ZERO,
+        long_pauses: 0,
+        resident_bytes: target.processes.iter().copied().map(peak_bytes).sum(),
+    };
+    Measure { pause_ms: None, ..Measure::of(&run) }
 }

@@ -41,6 +41,9 @@ pub(crate) trait Workload {
     fn bears_refusals(&self) -> bool {
         false
     }
+    fn clients_per_connection(&self) -> usize {
+        CLIENTS_PER_CONNECTION
+    }
 }
 
 /// Where clients connect, and with which certificate if the server demands one.
@@ -178,6 +181,7 @@ impl Shared<'_> {
 /// Returns a sentence when the server refuses a call, goes away or hangs.
 pub(crate) fn run(target: &Target, clients: usize, workload: &mut dyn Workload, length: Length) -> Result<Run, String> {
     let processes = &target.processes;
+    let clients_per_connection = workload.clients_per_connection();
     let shared = RefCell::new(Shared {
         workload,
         latency_us: new_histogram(),
@@ -194,8 +198,8 @@ pub(crate) fn run(target: &Target, clients: usize, workload: &mut dyn Workload, 
             let begin = clients * number / members;
             let end = clients * (number + 1) / members;
             let shared = &shared;
-            (begin..end).step_by(CLIENTS_PER_CONNECTION).map(move |first| {
-                let last = end.min(first + CLIENTS_PER_CONNECTION);
+            (begin..end).step_by(clients_per_connection).map(move |first| {
+                let last = end.min(first + clients_per_connection);
                 drive(endpoint, first..last, shared)
             })
         });

@@ -12,15 +12,17 @@
 //!   [`large_store`] has a store of 20 GB beside one of 2 GB.
 //!   [`copies`] has the time of a snapshot, a new member, a restore and a backup.
 //!   [`sites`] has the lag and the cost of a standby, and the pause of a leadership transfer.
+//!   [`sustained`] has three members that write all day, and [`consistent_reads`] the gets of Kubernetes 1.38.
 //!   [`cold_reads`] has gets and paged lists on a store far beyond the caches.
 //! - [`workloads`], [`watchers`] and [`traffic`] make the requests of the clients, and [`events`] reads their events.
-//! - [`servers`] starts the servers, and [`load`] is the light client.
+//! - [`servers`] starts the servers, and [`load`] is the light client. [`rates`] counts each second's responses.
 //! - [`profile`] draws the flame graph of a server, and [`report`] makes the table.
 //! - [`figures`] writes the tables of the manual.
 
 mod browse;
 mod clusters;
 mod cold_reads;
+mod consistent_reads;
 mod copies;
 mod disk;
 mod events;
@@ -31,11 +33,13 @@ mod large_values;
 mod load;
 mod plugins;
 mod profile;
+mod rates;
 mod report;
 mod restore;
 mod servers;
 mod sites;
 mod stages;
+mod sustained;
 mod tail;
 mod traffic;
 mod undo;
@@ -43,6 +47,7 @@ mod upkeep;
 mod watchers;
 mod workloads;
 
+use std::num::{NonZeroU64, NonZeroUsize};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::Duration;
@@ -59,6 +64,7 @@ const USAGE: &str =
     "usage: bench [--quick] [--row PART_OF_A_NAME]... [--seed NUMBER] [--seconds NUMBER] [--large-keys NUMBER]
              [--large-store-gb NUMBER] [--missed-entries NUMBER] [--upkeep-keys NUMBER] [--upkeep-value-bytes NUMBER]
              [--upkeep-clients NUMBER] [--copies-mb NUMBER] [--copies-value-bytes NUMBER] [--pods NUMBER]
+             [--sustained-seconds NUMBER] [--sustained-keys NUMBER]
              [--turns NUMBER] [--tls] [--kuorum-alone] [--profile] [--figures]";
 
 fn main() -> ExitCode {
@@ -94,9 +100,8 @@ fn bench() -> Result<(), String> {
     }
 }
 
-/// Makes the plan from the arguments, and the certificates that it needs in their directory.
-fn plan(arguments: impl Iterator<Item = String>, certificates: &Path) -> Result<Plan, String> {
-    let mut plan = Plan {
+fn default_plan() -> Plan {
+    Plan {
         alternations: 3,
         warm_up: Duration::from_secs(1),
         measured: Duration::from_secs(5),
@@ -111,13 +116,21 @@ fn plan(arguments: impl Iterator<Item = String>, certificates: &Path) -> Result<
         copies_bytes: 2_000_000_000,
         copies_value_bytes: 15_000,
         pods: 200_000,
+        sustained: Duration::from_secs(60),
+        sustained_keys: 200_000,
+        sustained_turns: 5,
         seed: 1,
         only: Vec::new(),
         kuorum_alone: false,
         profile: false,
         writes_figures: false,
         secured: None,
-    };
+    }
+}
+
+/// Makes the plan from the arguments, and the certificates that it needs in their directory.
+fn plan(arguments: impl Iterator<Item = String>, certificates: &Path) -> Result<Plan, String> {
+    let mut plan = default_plan();
     let mut arguments = arguments;
     while let Some(argument) = arguments.next() {
         let mut value = || arguments.next().ok_or(format!("{argument} needs a value; {USAGE}"));
@@ -127,9 +140,13 @@ fn plan(arguments: impl Iterator<Item = String>, certificates: &Path) -> Result<
                 (plan.read_keys, plan.large_keys, plan.old_revisions) = (20_000, 50_000, 50_000);
                 (plan.missed_entries, plan.upkeep_keys, plan.pods) = (20_000, 20_000, 20_000);
                 (plan.large_store_bytes, plan.copies_bytes) = (300_000_000, 200_000_000);
+                (plan.sustained, plan.sustained_turns) = (Duration::from_secs(5), 1);
             }
-            "--kuorum-alone" => (plan.kuorum_alone, plan.alternations) = (true, 1),
-            "--profile" => (plan.kuorum_alone, plan.profile, plan.alternations) = (true, true, 1),
+            "--kuorum-alone" => plan.leave_out_etcd(),
+            "--profile" => {
+                plan.leave_out_etcd();
+                plan.profile = true;
+            }
             "--figures" => figures::configure(&mut plan),
             "--tls" => plan.secured = Some(Secured::by(&Authority::new(certificates, "bench"))),
             "--row" => plan.only.push(value()?),
@@ -137,13 +154,15 @@ fn plan(arguments: impl Iterator<Item = String>, certificates: &Path) -> Result<
             "--large-keys" => plan.large_keys = number(&value()?)?,
             "--large-store-gb" => plan.large_store_bytes = large_store_bytes(&value()?)?,
             "--missed-entries" => plan.missed_entries = number(&value()?)?,
-            "--upkeep-clients" => plan.upkeep_clients = number::<std::num::NonZeroUsize>(&value()?)?.get(),
+            "--upkeep-clients" => plan.upkeep_clients = number::<NonZeroUsize>(&value()?)?.get(),
             "--upkeep-keys" => plan.upkeep_keys = number(&value()?)?,
             "--upkeep-value-bytes" => plan.upkeep_value_bytes = number(&value()?)?,
             "--copies-mb" => plan.copies_bytes = number::<u64>(&value()?)?.saturating_mul(1_000_000),
             "--copies-value-bytes" => plan.copies_value_bytes = number(&value()?)?,
-            "--pods" => plan.pods = number::<std::num::NonZeroU64>(&value()?)?.get(),
-            "--turns" => plan.alternations = number::<std::num::NonZeroUsize>(&value()?)?.get(),
+            "--pods" => plan.pods = number::<NonZeroU64>(&value()?)?.get(),
+            "--sustained-seconds" => plan.sustained = Duration::from_secs(number::<NonZeroU64>(&value()?)?.get()),
+            "--sustained-keys" => plan.sustained_keys = number::<NonZeroU64>(&value()?)?.get(),
+            "--turns" => plan.set_turns(number::<NonZeroUsize>(&value()?)?.get()),
             "--seconds" => plan.measured = Duration::from_secs(number(&value()?)?),
             _ => return Err(format!("{argument} is unknown; {USAGE}")),
         }

@@ -13,6 +13,8 @@ const TAIL: f64 = 0.99;
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Measure {
     pub(crate) per_second: Option<f64>,
+    /// The fewest responses in any second.
+    pub(crate) worst_per_second: Option<f64>,
     pub(crate) p50_ms: Option<f64>,
     pub(crate) p99_ms: Option<f64>,
     pub(crate) max_ms: Option<f64>,
@@ -21,6 +23,8 @@ pub(crate) struct Measure {
     pub(crate) resident_mib: Option<f64>,
     /// Bytes written to disk for each byte that was put.
     pub(crate) written: Option<f64>,
+    /// The kilobytes that reach the device, for each write and member.
+    pub(crate) device_kb: Option<f64>,
     /// The peak size of the data directories.
     pub(crate) disk_mib: Option<f64>,
     /// The longest write and sync of a bare loop that writes as fast as the server did.
@@ -44,6 +48,12 @@ impl Measure {
         }
     }
 
+    /// All measured values, in one line.
+    pub(crate) fn summary(&self) -> String {
+        let named = |(title, value): &Column| Some(format!("{title} {}", significant(value(self)?)));
+        COLUMNS.iter().filter_map(named).collect::<Vec<_>>().join(", ")
+    }
+
     /// A single wait. It stands in the column of the median.
     pub(crate) fn of_wait(took: Duration, resident_bytes: u64) -> Measure {
         let p50_ms = Some(took.as_secs_f64() * 1e3);
@@ -64,8 +74,9 @@ pub(crate) fn mebibytes(bytes: u64) -> f64 {
 
 type Column = (&'static str, fn(&Measure) -> Option<f64>);
 
-const COLUMNS: [Column; 10] = [
+const COLUMNS: [Column; 12] = [
     ("/s", |measure| measure.per_second),
+    ("worst /s", |measure| measure.worst_per_second),
     ("p50 ms", |measure| measure.p50_ms),
     ("p99 ms", |measure| measure.p99_ms),
     ("max ms", |measure| measure.max_ms),
@@ -75,6 +86,7 @@ const COLUMNS: [Column; 10] = [
     ("RSS MiB", |measure| measure.resident_mib),
     ("disk MiB", |measure| measure.disk_mib),
     ("written/put", |measure| measure.written),
+    ("device KB", |measure| measure.device_kb),
 ];
 
 struct Entry {

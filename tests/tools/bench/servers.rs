@@ -15,14 +15,19 @@ pub(crate) fn member(subject: &Subject, secured: Option<&Secured>) -> Member {
 
 /// Starts a cluster, and waits until it has a leader.
 pub(crate) fn cluster(subject: &Subject, count: usize, secured: Option<&Secured>) -> Cluster {
-    let mut cluster = configure(subject, count, secured);
+    cluster_with(subject, count, secured, &[])
+}
+
+/// Like [`cluster`], with the further flags that the description of a row names.
+pub(crate) fn cluster_with(subject: &Subject, count: usize, secured: Option<&Secured>, flags: &[&str]) -> Cluster {
+    let mut cluster = configure(subject, count, secured, flags);
     kuorum_tests::block_on(cluster.start());
     cluster
 }
 
 /// [`Cluster::new`] would raise the election timeout, and with it the time of a failover.
-fn configure(subject: &Subject, count: usize, secured: Option<&Secured>) -> Cluster {
-    Cluster::with_only(subject, count, &FLAGS, secured)
+fn configure(subject: &Subject, count: usize, secured: Option<&Secured>, flags: &[&str]) -> Cluster {
+    Cluster::with_only(subject, count, &[&FLAGS, flags].concat(), secured)
 }
 
 /// The settings that are not defaults. The servers inherit the `environment`, in which `ETCD_*` variables set flags.
@@ -38,7 +43,7 @@ mod tests {
     #[test]
     fn a_server_gets_no_flag_that_the_report_does_not_name() {
         let subject = Subject::shipped();
-        for member in &mut configure(&subject, 3, None).members {
+        for member in &mut configure(&subject, 3, None, &[]).members {
             member.flags.retain(|flag| !flag.starts_with("--initial-cluster="));
             assert_eq!(member.flags, settings(std::iter::empty()));
         }

@@ -52,6 +52,10 @@ pub(crate) struct Plan {
     pub(crate) copies_value_bytes: usize,
     /// The number of keys in the largest row of watch lag.
     pub(crate) pods: u64,
+    /// The length of a turn in the rows of [`super::sustained`], the keys of its puts, and the turns of each server.
+    pub(crate) sustained: Duration,
+    pub(crate) sustained_keys: u64,
+    pub(crate) sustained_turns: usize,
     pub(crate) seed: u64,
     /// Runs only rows whose name contains one of these texts, if there are any. `^` and `$` stand for the ends of a name.
     pub(crate) only: Vec<String>,
@@ -66,6 +70,16 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
+    pub(crate) fn set_turns(&mut self, turns: usize) {
+        self.alternations = turns;
+        self.sustained_turns = turns;
+    }
+
+    pub(crate) fn leave_out_etcd(&mut self) {
+        self.kuorum_alone = true;
+        self.set_turns(1);
+    }
+
     pub(crate) fn wants(&self, row: &str) -> bool {
         self.only.is_empty() || self.only.iter().any(|only| format!("^{row}$").contains(only.as_str()))
     }
@@ -81,10 +95,21 @@ impl Plan {
         member: &Member,
         run: impl FnOnce() -> Result<T, String>,
     ) -> Result<T, String> {
+        self.profiled_for(self.warm_up + self.measured, row, member, run)
+    }
+
+    /// Like [`Plan::profiled`], for a row of another length.
+    pub(crate) fn profiled_for<T>(
+        &self,
+        time: Duration,
+        row: &str,
+        member: &Member,
+        run: impl FnOnce() -> Result<T, String>,
+    ) -> Result<T, String> {
         if !self.profile {
             return run();
         }
-        let recording = Recording::start(process(member), row, self.warm_up + self.measured)?;
+        let recording = Recording::start(process(member), row, time)?;
         let result = run()?;
         eprintln!("drawn as {}", recording.draw()?.display());
         Ok(result)
@@ -129,6 +154,8 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
         return Ok(());
     }
     clusters::run(plan, report)?;
+    super::sustained::run(plan, report)?;
+    super::consistent_reads::run(plan, report)?;
     super::tail::run(plan, report)?;
     super::sites::run(plan, report)?;
     large_values::run(plan, report)?;

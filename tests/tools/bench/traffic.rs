@@ -1,4 +1,4 @@
-//! Writers and `prev_kv` watchers of the same keys, in an open or a closed loop. All run on one thread.
+//! Writers and watchers of the same keys, in an open or a closed loop. All run on one thread.
 //!
 //! Each value begins with the time at which its put was due, so a server that makes a writer wait hides no lag. A trial fails
 //! on a missing event or `prev_kv`, an event out of order, a canceled watcher, a refused call, and a lag above its limit.
@@ -21,13 +21,13 @@ use kuorum_tests::process::{Mark, Process, Taken};
 use prost::Message as _;
 
 use super::events::{self, Event, TIME_BYTES};
-use super::load::{Connection, Endpoint, Target, block_on, new_histogram};
+use super::load::{self, Connection, Endpoint, Length, Target, block_on, new_histogram};
+use super::rates::Rates;
 use super::watchers::WATCH;
-use super::workloads::{Keys, PUT, RANGE, Source, TXN};
+use super::workloads::{Fill, Keys, PUT, RANGE, Source, TXN};
 
 const COMPACT: &str = "/etcdserverpb.KV/Compact";
-/// How often an API server begins a consistent list, and repeats its progress request.
-const LIST_INTERVAL: Duration = Duration::from_millis(100);
+const FILLING_CLIENTS: usize = 100;
 const PAGE_KEYS: u64 = 500;
 const SLOW_BYTES_PER_SECOND: u64 = 1_000_000;
 const POLL: Duration = Duration::from_millis(20);
@@ -50,8 +50,10 @@ pub(crate) enum Duty {
     /// Makes a get for each write.
     Get,
     Watch,
-    /// Gets the revision, and waits until the watch has reached it.
-    ListConsistently,
+    /// Watches as Kubernetes does from 1.38 on.
+    WithoutPrevKv,
+    /// Gets the revision after each such interval, asks for progress, and waits until the watch has reached it.
+    ReadConsistentlyEvery(Duration),
     /// Reads all keys in pages, once, in the middle of the trial.
     Relist,
     /// Compacts after each such interval, to the revision of the round before.
@@ -85,11 +87,13 @@ pub(crate) struct Latencies {
     pub(crate) write: Histogram<u64>,
     /// From the acknowledgement to the event. 0 if the event came first.
     pub(crate) after_ack: Histogram<u64>,
-    pub(crate) list: Histogram<u64>,
+    pub(crate) consistent_read: Histogram<u64>,
 }
 
 pub(crate) struct Outcome {
     pub(crate) latencies: Latencies,
+    /// The acknowledged writes, with those of the warm-up.
+    pub(crate) rates: Rates,
     pub(crate) server: Taken,
     pub(crate) client: Taken,
 }
@@ -100,6 +104,7 @@ struct Tally {
     /// The time from the start at which the clients stop.
     end: Duration,
     latencies: Latencies,
+    rates: Rates,
     /// The time of each acknowledgement, by revision.
     acknowledged: HashMap<u64, Duration>,
     revision: u64,
@@ -108,6 +113,19 @@ struct Tally {
 }
 
 impl Trial {
+    /// Puts all keys of the roles.
+    pub(crate) fn fill(&self, target: &Target) -> Result<(), String> {
+        let mut filled = Vec::new();
+        for Resource { keys, value_bytes } in self.roles.iter().map(|role| role.resource) {
+            if keys.count > 0 && !filled.contains(&keys.prefix) {
+                filled.push(keys.prefix);
+                let mut fill = Fill::new(Source::with_values_of(value_bytes, keys, self.seed));
+                load::run(target, FILLING_CLIENTS, &mut fill, Length::Whole)?;
+            }
+        }
+        Ok(())
+    }
+
     /// # Errors
     /// The reason why the server has failed the trial.
     pub(crate) fn run(&self, target: &Target) -> Result<Outcome, String> {
@@ -116,12 +134,13 @@ impl Trial {
 
     /// Like [`Trial::run`], and ends early when the flag is set.
     pub(crate) fn run_until(&self, target: &Target, is_over: &AtomicBool) -> Result<Outcome, String> {
-        let [lag, write, after_ack, list] = std::array::from_fn(|_| new_histogram());
-        let latencies = Latencies { lag, write, after_ack, list };
+        let [lag, write, after_ack, consistent_read] = std::array::from_fn(|_| new_histogram());
+        let latencies = Latencies { lag, write, after_ack, consistent_read };
         let acknowledged = HashMap::new();
         let end = self.warm_up + self.measured;
         let watched = HashMap::new();
-        let tally = RefCell::new(Tally { start: None, end, latencies, acknowledged, revision: 0, watched });
+        let rates = Rates::start();
+        let tally = RefCell::new(Tally { start: None, end, latencies, rates, acknowledged, revision: 0, watched });
         let (server, client) = block_on(async {
             let serve = |(seed, role): (u64, _)| Client::new(self, role, &tally, seed).run(&target.endpoints);
             let mut clients: FuturesUnordered<_> = (self.seed..).zip(&self.roles).map(serve).collect();
@@ -130,7 +149,8 @@ impl Trial {
                 Some(Err(problem)) = tokio::task::coop::unconstrained(clients.next()) => Err(problem),
             }
         })?;
-        Ok(Outcome { latencies: tally.into_inner().latencies, server, client })
+        let Tally { latencies, rates, .. } = tally.into_inner();
+        Ok(Outcome { latencies, rates, server, client })
     }
 
     async fn conduct(
@@ -143,6 +163,7 @@ impl Trial {
         let created = || tally.borrow().watched.values().map(|(watchers, _)| watchers).sum::<i64>();
         until(10 * self.lag_max, || created() == watchers).await.ok_or("a watcher was not created")?;
         let start = *tally.borrow_mut().start.insert(now());
+        tally.borrow_mut().rates = Rates::start();
         tokio::time::sleep(self.warm_up).await;
         let own = [Process(std::process::id())];
         let server = Mark::new(&target.processes);
@@ -231,7 +252,8 @@ impl<'a> Client<'a> {
         connection.wire.is_like_go = true;
         let key = self.source.keys.prefix.into();
         let range_end = self.source.keys.end();
-        let create = pb::WatchCreateRequest { key, range_end, prev_kv: true, ..Default::default() };
+        let prev_kv = self.wants_prev_kv();
+        let create = pb::WatchCreateRequest { key, range_end, prev_kv, ..Default::default() };
         let create = watch_request(RequestUnion::CreateRequest(create));
         match self.role.duties[..] {
             [Duty::NeverRead(count)] => return neglect(connection, &create, count, None).await,
@@ -253,14 +275,19 @@ impl<'a> Client<'a> {
         }
     }
 
+    fn wants_prev_kv(&self) -> bool {
+        !self.role.duties.contains(&Duty::WithoutPrevKv)
+    }
+
     /// Makes the calls that are due. Returns when the next one is.
     fn send(&mut self, wire: &mut Wire, due: &mut [Duration], now: Duration) -> Duration {
         let end = self.tally.borrow().end;
         let mut next = now + Duration::from_secs(1);
         for (duty, due) in self.role.duties.iter().zip(due).filter(|_| now < end) {
             let interval = match *duty {
-                Duty::WriteEvery(interval) | Duty::CompactEvery(interval) => interval,
-                Duty::ListConsistently => LIST_INTERVAL,
+                Duty::WriteEvery(interval) | Duty::CompactEvery(interval) | Duty::ReadConsistentlyEvery(interval) => {
+                    interval
+                }
                 Duty::Put(clients) => {
                     (self.calls.len()..clients).for_each(|_| self.write(wire, now));
                     continue;
@@ -276,7 +303,8 @@ impl<'a> Client<'a> {
                     Duty::WriteEvery(_) => self.write(wire, *due),
                     Duty::CompactEvery(_) => self.compact(wire),
                     _ => {
-                        self.range(wire, self.source.keys.prefix.into(), Bytes::new(), Call::List { due: *due });
+                        // The timer fires up to two milliseconds late, which is longer than a read takes.
+                        self.range(wire, self.source.keys.prefix.into(), Bytes::new(), Call::List { due: now });
                         self.wants_progress = true;
                     }
                 }
@@ -351,6 +379,7 @@ impl<'a> Client<'a> {
                     let revision = events::revision(message)?;
                     tally.revision = tally.revision.max(revision);
                     tally.acknowledged.insert(revision, now);
+                    tally.rates.count();
                     self.trial.record(&mut tally.latencies.write, due, now)?;
                 }
                 Some(Call::List { due }) => {
@@ -361,13 +390,13 @@ impl<'a> Client<'a> {
             },
         }
         let mut listed = self.lists.extract_if(.., |(_, revision)| *revision <= self.reached);
-        listed.try_for_each(|(due, _)| self.trial.record(&mut tally.latencies.list, due, now))
+        listed.try_for_each(|(due, _)| self.trial.record(&mut tally.latencies.consistent_read, due, now))
     }
 
     fn count(&mut self, tally: &mut Tally, event: Event, now: Duration) -> Result<(), String> {
         let Event { revision, due_us, has_previous } = event;
-        if revision <= std::mem::replace(&mut self.reached, revision) || !has_previous {
-            return Err(format!("the event of revision {revision} is out of order, or lacks its prev_kv"));
+        if revision <= std::mem::replace(&mut self.reached, revision) || has_previous != self.wants_prev_kv() {
+            return Err(format!("the event of revision {revision} is out of order, or its prev_kv is wrong"));
         }
         tally.watched.entry(self.source.keys.prefix).or_default().1 -= 1;
         let acknowledged = tally.acknowledged.get(&revision).copied().unwrap_or(now);

@@ -25,10 +25,13 @@ const SPARE_SEGMENTS_MIN: u64 = 4;
 const SMALL_SEGMENT_DIVISOR: u64 = 8;
 /// The most bytes of a WAL with the default options that [`Log::shrink`] leaves, unless much is written meanwhile.
 pub const SHRUNK_BYTES_MAX: u64 = 2 * SEGMENT_BYTES / SMALL_SEGMENT_DIVISOR;
-/// Bytes after the last record that are zero-filled at a time, and the largest batch for which that is done. Larger
-/// batches take so long to write that their sync gains little.
+/// Bytes after the last record that are zero-filled at a time.
 pub const ZERO_FILL_BYTES: u64 = 192 << 10;
-const ZERO_FILL_BATCH_BYTES_MAX: usize = 64 << 10;
+/// The largest mean size of the batches for which that is done. It saves each sync one to three blocks of metadata, and
+/// writes each batch twice.
+const ZERO_FILL_BATCH_BYTES_MAX: usize = 8 << 10;
+/// The number of recent batches that the mean stands for.
+const MEAN_BATCHES: usize = 16;
 /// The largest WAL that is retained for lagging members. Each start of this member reads all of it.
 const RETAINED_BYTES_MAX: u64 = 8 << 30;
 /// Segments that one release removes at most. Each takes a sync of the directory, and appends wait for that.
@@ -100,6 +103,8 @@ pub struct Log {
     full_at: u64,
     /// The file is zero-filled up to this offset.
     filled: u64,
+    /// The moving average of the batch size.
+    mean_batch_bytes: usize,
     /// The crc that the next record continues.
     chain: u32,
     tail: TailState,
@@ -143,6 +148,7 @@ impl Log {
             end_file: EndFile::Closed,
             full_at,
             filled: 0,
+            mean_batch_bytes: 0,
             chain: encoder.chain,
             reader: Reader::new(Arc::clone(&disk), BTreeMap::from([(0, Arc::clone(&segment))])),
             tail: TailState::Synced,
@@ -211,6 +217,7 @@ impl Log {
             full_at,
             // On a full disk, the remaining space is for records and not for zero-filling.
             filled: if is_reserved { 0 } else { u64::MAX },
+            mean_batch_bytes: 0,
             chain: resume.chain,
             tail: TailState::Synced,
             hard_state: resume.recovered.hard_state,
@@ -414,11 +421,13 @@ impl Log {
         Ok(bytes)
     }
 
-    /// Zero-fills the file ahead of the next records, unless that range is already filled.
+    /// Zero-fills the file ahead of the next records, while the batches are small.
     fn zero_fill_ahead(&mut self) {
-        let end = self.end() + self.encoder.buffer.len() as u64;
+        let batch_bytes = self.encoder.buffer.len();
+        self.mean_batch_bytes = (self.mean_batch_bytes * (MEAN_BATCHES - 1) + batch_bytes) / MEAN_BATCHES;
+        let end = self.end() + batch_bytes as u64;
         let filled = (end + ZERO_FILL_BYTES).min(self.full_at);
-        if self.encoder.buffer.len() > ZERO_FILL_BATCH_BYTES_MAX || end <= self.filled || filled <= end {
+        if self.mean_batch_bytes > ZERO_FILL_BATCH_BYTES_MAX || end <= self.filled || filled <= end {
             return;
         }
         // A failure only makes syncs slower.

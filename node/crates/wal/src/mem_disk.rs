@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,6 +38,7 @@ struct DiskState {
     sync_failures: u32,
     syncs: u64,
     writes: u64,
+    filled_bytes: u64,
 }
 
 #[derive(Default)]
@@ -90,6 +92,11 @@ impl MemDisk {
     /// The cost in bytes of all changes that a crash could lose now.
     pub fn unsynced_bytes(&self) -> usize {
         self.state.lock().journal.iter().map(DiskChange::cost).sum()
+    }
+
+    /// The bytes that were zero-filled. Preallocated bytes are zeros already, so nothing else shows that.
+    pub fn filled_bytes(&self) -> u64 {
+        self.state.lock().filled_bytes
     }
 
     pub fn contents(&self, name: &str) -> Option<Vec<u8>> {
@@ -269,6 +276,11 @@ impl Disk for MemDisk {
 }
 
 impl DiskFile for MemFile {
+    fn fill(&self, range: Range<u64>) -> io::Result<()> {
+        self.disk.state.lock().filled_bytes += range.end - range.start;
+        Ok(())
+    }
+
     fn size(&self) -> io::Result<u64> {
         Ok(self.disk.state.lock().inodes[self.inode].live.len() as u64)
     }

@@ -761,3 +761,22 @@ fn a_reader_of_later_entries_holds_few_that_are_applied() {
         assert_eq!(read.hard_state, state(2, 150));
     }
 }
+
+#[test]
+fn the_file_is_zero_filled_only_while_batches_are_small() {
+    let disk = MemDisk::default();
+    let options = LogOptions { segment_bytes: 16 << 20, unsafe_no_fsync: false };
+    let mut log = Log::create(Arc::new(disk.clone()), METADATA, options).unwrap();
+    let mut filled_by = |sizes: &[u64], rounds: usize| {
+        let before = disk.filled_bytes();
+        for bytes in sizes.repeat(rounds) {
+            let next = entry(1, log.last_index().get() + 1, filled(7, bytes));
+            log.append(&[next], None, true).unwrap();
+        }
+        disk.filled_bytes() - before
+    };
+    assert!(filled_by(&[1_000], 400) >= 400_000);
+    filled_by(&[30_000], 10);
+    assert_eq!(filled_by(&[30_000, 1_000], 30), 0, "a small batch among large ones");
+    assert!(filled_by(&[1_000], 400) >= 300_000);
+}

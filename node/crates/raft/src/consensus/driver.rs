@@ -16,6 +16,7 @@
 mod elections;
 mod membership;
 mod messages;
+mod shortcuts;
 mod snapshots;
 mod submissions;
 #[cfg(test)]

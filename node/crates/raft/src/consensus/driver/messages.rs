@@ -45,9 +45,16 @@ impl RaftDriver {
         {
             return;
         }
+        if self.is_read_confirmed_by_sender(&message) {
+            return self.answer_read(message);
+        }
         let candidate_lags = self.record_vote_request(&message);
+        let needs_no_response = self.only_announces_commit(&message);
         // Messages that raft-rs refuses, such as a response from an unknown member, are meant to be dropped.
-        self.node.step(message).ok();
+        let is_stepped = self.node.step(message).is_ok();
+        if is_stepped && needs_no_response {
+            self.drop_acknowledgement();
+        }
         self.draw_election_timeout();
         if candidate_lags {
             self.campaign();

@@ -17,6 +17,8 @@ use crate::consensus::evicted::WalReadRequest;
 use crate::consensus::pending::Waiter;
 use crate::consensus::proposals::{Declined, EntryPosition, Placement, Proposal, ProposalPayload};
 
+mod shortcuts;
+
 const ME: u64 = 1;
 const TICK_MS: u64 = 100;
 const REQUEST_TICKS: u64 = 5_000 / TICK_MS + 20;

@@ -53,6 +53,8 @@ impl Store {
     /// # Errors
     /// `Compacted` when it is no longer there.
     pub fn history_from(&self, from: Revision) -> Result<HistoryView, ReadError> {
+        // Watchers come here for each `prev_kv` that the cache lacks.
+        self.0.values.note_read();
         // A compaction keeps the changes of its own revision, but not the versions that they replaced.
         let found = self.view_at(Revision(from.0 - 1)).or_else(|| self.view_at(from));
         found.map(|(view, revisions)| HistoryView { view, from, revisions }).ok_or_else(|| self.compacted_error())

@@ -1,6 +1,10 @@
 //! A cache of the current values of hot keys, so that their reads skip the engine. Bounded in bytes.
+//!
+//! A write caches its value, since a read or a watcher's `prev_kv` often follows. On a member that nobody reads from,
+//! that would only cost CPU time and memory. So writes stop filling the cache once they have filled it in vain.
 
 use std::cell::Cell;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use kuorum_base::machine;
@@ -32,13 +36,19 @@ struct EntryWeight;
 
 impl Weighter<Bytes, (ChangeId, Bytes)> for EntryWeight {
     fn weight(&self, key: &Bytes, (_, value): &(ChangeId, Bytes)) -> u64 {
-        (key.len() + value.len() + ENTRY_BYTES) as u64
+        weight_of(key, value)
     }
+}
+
+fn weight_of(key: &[u8], value: &[u8]) -> u64 {
+    (key.len() + value.len() + ENTRY_BYTES) as u64
 }
 
 pub(super) struct ValueCache {
     values: Cache<Bytes, (ChangeId, Bytes), EntryWeight>,
     bytes: u64,
+    /// The weight of the values that writes have cached since the last read.
+    unread_bytes: AtomicU64,
 }
 
 impl ValueCache {
@@ -55,13 +65,22 @@ impl ValueCache {
         let options = options.build().expect("both capacities are set");
         let values =
             Cache::with_options(options, EntryWeight, DefaultHashBuilder::default(), DefaultLifecycle::default());
-        Self { values, bytes }
+        Self { values, bytes, unread_bytes: AtomicU64::new(0) }
     }
 
     /// The value of exactly this version.
     pub(super) fn get(&self, key: &[u8], id: ChangeId) -> Option<Bytes> {
+        self.note_read();
         let (cached, value) = self.values.get(key)?;
         (cached == id).then_some(value)
+    }
+
+    /// Has the next writes cache their values.
+    pub(super) fn note_read(&self) {
+        // A store by each reader would move the cache line between the cores.
+        if self.unread_bytes.load(Ordering::Relaxed) > 0 {
+            self.unread_bytes.store(0, Ordering::Relaxed);
+        }
     }
 
     /// Like [`ValueCache::get`], but does not make the key hot.
@@ -70,8 +89,17 @@ impl ValueCache {
         (cached == id).then_some(value)
     }
 
-    /// Caches a value. Key and value must not be slices of a much larger buffer, or they keep it alive.
-    pub(super) fn insert(&self, key: Bytes, id: ChangeId, value: Bytes) {
+    /// Caches a value that was just written, or drops the older one if nobody reads. Key and value must not be slices
+    /// of a much larger buffer, or they keep it alive.
+    pub(super) fn update(&self, key: &Bytes, id: ChangeId, value: &Bytes) {
+        if self.unread_bytes.load(Ordering::Relaxed) >= self.bytes {
+            return self.remove(key);
+        }
+        self.unread_bytes.fetch_add(weight_of(key, value), Ordering::Relaxed);
+        self.insert(key.clone(), id, value.clone());
+    }
+
+    fn insert(&self, key: Bytes, id: ChangeId, value: Bytes) {
         self.values.insert(key, (id, value));
     }
 
@@ -104,6 +132,20 @@ mod tests {
             cache.insert("k".into(), ChangeId::default(), vec![0; 3 << 19].into());
             assert!(cache.get(b"k", ChangeId::default()).is_some(), "{cores} cores");
         }
+    }
+
+    #[test]
+    fn writes_empty_a_cache_that_nobody_reads_and_fill_it_again_after_a_read() {
+        let cache = ValueCache::new(1 << 20);
+        let (key, id, value) = (Bytes::from("k"), ChangeId::default(), Bytes::from(vec![0; 1_000]));
+        let is_cached_after = |writes: usize| {
+            (0..writes).for_each(|_| cache.update(&key, id, &value));
+            cache.peek(&key, id).is_some()
+        };
+        assert!(is_cached_after(800));
+        assert!(!is_cached_after(200));
+        assert_eq!(cache.get(b"another", id), None);
+        assert!(is_cached_after(800));
     }
 
     #[test]

@@ -317,7 +317,7 @@ impl StoreWriter {
         for put in overlay.puts() {
             // Uses the key from the value's buffer. The overlay's key may be a slice of an earlier request.
             let kv = &self.changes[put.change].kv;
-            inner.values.insert(kv.key.clone(), put.state.modified, kv.value.clone());
+            inner.values.update(&kv.key, put.state.modified, &kv.value);
         }
         let mut published = inner.published.write();
         assert!(revision >= published.revision, "revision {revision} is committed after {}", published.revision);

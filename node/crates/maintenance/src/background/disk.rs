@@ -90,8 +90,14 @@ pub fn start(parts: DiskParts) -> std::io::Result<JoinHandle<()>> {
 fn run(parts: &DiskParts) {
     throttle::lower_priority(NICENESS);
     let compacted_unix_ms = clock::unix_ms();
-    let mut reclaimer =
-        Reclaimer { parts, compaction: None, failure: None, compacted_unix_ms, is_first_of_hour: false };
+    let mut reclaimer = Reclaimer {
+        parts,
+        compaction: None,
+        failure: None,
+        compacted_unix_ms,
+        is_first_of_hour: false,
+        hashed_unix_ms: 0,
+    };
     let polls = tick(SPACE_POLL);
     let (mut conversion, mut step) = (ConversionLog::default(), after(Duration::ZERO));
     loop {
@@ -123,6 +129,8 @@ struct Reclaimer<'a> {
     compacted_unix_ms: u64,
     /// Whether that compaction was the first in its hour.
     is_first_of_hour: bool,
+    /// The time of the last compaction with a hash.
+    hashed_unix_ms: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -164,6 +172,7 @@ impl Reclaimer<'_> {
             has_peers: self.parts.members.list().len() > 1,
             has_older_peers: self.parts.members.level().require(Feature::SkippedHashes).is_err(),
             is_first_of_hour: self.is_first_of_hour,
+            has_hash_of_minute: scans::is_same_minute(self.hashed_unix_ms, self.compacted_unix_ms),
         })
     }
 
@@ -245,6 +254,7 @@ impl Reclaimer<'_> {
                 error => Err(error),
             });
             match compacted {
+                Ok(()) if hash == CompactionHash::Record => self.hashed_unix_ms = self.compacted_unix_ms,
                 Ok(()) => {}
                 Err(error @ StorageError::NoSpace { .. }) => return Err(error),
                 Err(error) => {

@@ -14,7 +14,8 @@ const MEDIUM_STORE_VERSIONS_MAX: u64 = 1_000_000;
 const VERSIONS_PER_CHANGE_MAX: u64 = 8;
 /// A scan is due when the garbage that none has seen may be the store's size divided by this.
 const UNSCANNED_DIVISOR: u64 = 16;
-const HOUR_MS: u64 = 3_600_000;
+const MINUTE_MS: u64 = 60_000;
+const HOUR_MS: u64 = 60 * MINUTE_MS;
 
 /// The facts before a compaction.
 #[derive(Clone, Copy, Debug)]
@@ -28,6 +29,8 @@ pub(super) struct HashFacts {
     /// Whether a member may run a release that asks for the hash of every compaction.
     pub(super) has_older_peers: bool,
     pub(super) is_first_of_hour: bool,
+    /// Whether an earlier compaction in this minute has a hash. By default the leader compares one a minute.
+    pub(super) has_hash_of_minute: bool,
 }
 
 /// The facts after a compaction.
@@ -57,9 +60,13 @@ pub(super) fn is_first_of_hour(last_unix_ms: u64, now_unix_ms: u64) -> bool {
     last_unix_ms / HOUR_MS != now_unix_ms / HOUR_MS
 }
 
+pub(super) fn is_same_minute(one_unix_ms: u64, other_unix_ms: u64) -> bool {
+    one_unix_ms / MINUTE_MS == other_unix_ms / MINUTE_MS
+}
+
 pub(super) fn compaction_hash(facts: HashFacts) -> CompactionHash {
-    let is_due =
-        facts.has_older_peers || facts.is_first_of_hour || is_paid_for(facts.versions, facts.covered_revisions);
+    let is_worth_it = is_paid_for(facts.versions, facts.covered_revisions) && !facts.has_hash_of_minute;
+    let is_due = facts.has_older_peers || facts.is_first_of_hour || is_worth_it;
     let is_small = facts.versions <= SMALL_STORE_VERSIONS_MAX;
     if is_small || (facts.has_peers && is_due) { CompactionHash::Record } else { CompactionHash::Skip }
 }
@@ -89,8 +96,6 @@ mod tests {
     use rand::prelude::*;
 
     use super::*;
-
-    const MINUTE_MS: u64 = 60_000;
 
     #[test]
     fn scans_cost_a_bounded_multiple_of_what_was_compacted_and_leave_little_garbage() {
@@ -145,11 +150,13 @@ mod tests {
             has_peers: true,
             has_older_peers: false,
             is_first_of_hour: false,
+            has_hash_of_minute: false,
         };
         assert!(!is_hashed(skipped));
         assert!(is_hashed(HashFacts { has_older_peers: true, ..skipped }));
         assert!(is_hashed(HashFacts { versions: 50_000, covered_revisions: 1, has_peers: false, ..skipped }));
         assert!(is_hashed(HashFacts { covered_revisions: 100_000, ..skipped }));
+        assert!(!is_hashed(HashFacts { covered_revisions: 100_000, has_hash_of_minute: true, ..skipped }));
         assert!(is_hashed(HashFacts { is_first_of_hour: true, ..skipped }));
         assert!(!is_hashed(HashFacts { is_first_of_hour: true, has_peers: false, ..skipped }));
     }

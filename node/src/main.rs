@@ -13,13 +13,23 @@ use kuorum_lifecycle::coverage;
 /// holds the least.
 #[cfg(feature = "jemalloc")]
 mod allocator {
+    use std::ffi::CStr;
+
     #[global_allocator]
     static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-    /// jemalloc would make four arenas for each core, and each keeps freed memory of its own. It reads this C string.
+    /// jemalloc would make four arenas for each core, and each keeps freed memory of its own. Its background thread
+    /// returns that memory after two seconds, also in an idle process. jemalloc reads this C string.
     #[expect(unsafe_code, reason = "jemalloc takes its options from a symbol, before main runs")]
     #[unsafe(export_name = "_rjem_malloc_conf")]
-    static OPTIONS: &[u8; 10] = b"narenas:8\0";
+    static OPTIONS: &u8 = &OPTIONS_TEXT.to_bytes_with_nul()[0];
+
+    const OPTIONS_TEXT: &CStr = if cfg!(target_env = "gnu") {
+        c"narenas:8,background_thread:true,max_background_threads:1,dirty_decay_ms:2000"
+    } else {
+        // With musl, jemalloc refuses to start a background thread.
+        c"narenas:8"
+    };
 }
 
 fn main() -> ExitCode {

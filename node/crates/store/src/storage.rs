@@ -243,6 +243,11 @@ impl Storage {
         dispatch!(Engine, &self.0, |engine| engine.persist())
     }
 
+    /// The most memory that the write buffer has.
+    pub(crate) fn buffer_bytes(&self) -> u64 {
+        self.fjall().map_or(0, |engine| engine.backlog().buffer_bytes)
+    }
+
     /// Whether merges are behind. Each further flush then slows commits down.
     pub(crate) fn is_merging_behind(&self) -> bool {
         self.fjall().is_some_and(|engine| engine.backlog().l0_runs >= backpressure::L0_RUNS_MANY)

@@ -1,7 +1,8 @@
 //! The checkpoint thread: keeps this member's next start short.
 //!
-//! It makes the store durable when the WAL is to be truncated. It also checkpoints the key index, so that the next
-//! start need not rebuild it from all keys. It is separate from the disk thread, which may be busy for minutes.
+//! It makes the store durable when the WAL is to be truncated, and after a burst of writes. It also checkpoints the key
+//! index, so that the next start need not rebuild it from all keys. It is separate from the disk thread, which may be
+//! busy for minutes.
 
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -19,6 +20,9 @@ use kuorum_wal::Index;
 const TICK_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the store is made durable, however little is written. Each flush leaves a table that must be merged.
 const PERSIST_INTERVAL: Duration = Duration::from_secs(180);
+/// A write buffer of this size is flushed once no entry was applied for this time. That frees its memory.
+const IDLE_BUFFER_BYTES_MIN: u64 = 2 << 20;
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The least time between two flushes for the sake of the WAL. Under heavy writes the store flushes by itself
 /// meanwhile. The pause is shorter in proportion with a `--snapshot-count` below the default.
 const TRUNCATION_PAUSE: Duration = Duration::from_secs(2);
@@ -58,6 +62,8 @@ fn run(parts: &CheckpointParts) {
     let mut index_written_at = Instant::now();
     let mut index_writer: Option<JoinHandle<Duration>> = None;
     let mut pause = Duration::ZERO;
+    let idle_ticks = tick(IDLE_INTERVAL);
+    let mut bursts = BurstEnds::default();
     loop {
         select! {
             recv(parts.stop) -> _ => break,
@@ -68,6 +74,11 @@ fn run(parts: &CheckpointParts) {
                     parts.consensus.store_is_durable(index);
                 }
                 (persisted_at, truncated_at) = (Instant::now(), Some(Instant::now()));
+            }
+            recv(idle_ticks) -> _ => {
+                if bursts.has_ended(parts.consensus.status().applied, parts.store.get().buffer_bytes()) {
+                    persist_store(parts);
+                }
             }
             recv(ticks) -> _ => {
                 if persisted_at.elapsed() >= PERSIST_INTERVAL {
@@ -98,6 +109,26 @@ fn run(parts: &CheckpointParts) {
     }
     checkpoint_index(&parts.store);
     persist_store(parts);
+}
+
+/// Finds the end of each burst that has left a large write buffer.
+#[derive(Default)]
+struct BurstEnds {
+    /// The applied index at the last poll.
+    polled: Index,
+    /// The applied index at the last end. A flush that finds the disk full is not repeated for it.
+    reported: Index,
+}
+
+impl BurstEnds {
+    fn has_ended(&mut self, applied: Index, buffer_bytes: u64) -> bool {
+        let is_idle = std::mem::replace(&mut self.polled, applied) == applied;
+        if !is_idle || buffer_bytes < IDLE_BUFFER_BYTES_MIN || self.reported == applied {
+            return false;
+        }
+        self.reported = applied;
+        true
+    }
 }
 
 /// Waits a while for the store to flush all that is applied now. Returns the last durable entry if it has. `since` is
@@ -148,4 +179,17 @@ fn checkpoint_index(store: &CurrentStore) -> bool {
         warn!("the index checkpoint can't be written; the next start reads the whole store", error = error.to_string());
     }
     written.is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_buffer_is_flushed_once_when_writes_pause() {
+        let mut bursts = BurstEnds::default();
+        let polls = [(5, 1), (5, 1), (9, 3), (12, 4), (12, 4), (12, 4), (13, 4), (13, 4)];
+        let ends = polls.map(|(applied, mebibytes)| bursts.has_ended(Index::new(applied), mebibytes << 20));
+        assert_eq!(ends, [false, false, false, false, true, false, false, true]);
+    }
 }

@@ -445,6 +445,11 @@ impl Store {
         Ok(StoreState::or_empty(self.0.storage.get_durable(STATE_RECORD)?).applied.index)
     }
 
+    /// About the memory that a [`Store::persist`] would free.
+    pub fn buffer_bytes(&self) -> u64 {
+        self.0.storage.buffer_bytes()
+    }
+
     /// Whether a [`Store::persist`] that can wait should do so.
     pub fn is_merging_behind(&self) -> bool {
         self.0.storage.is_merging_behind()

@@ -34,6 +34,7 @@ mod table_rescue;
 mod tables;
 #[cfg(test)]
 pub mod tests;
+mod tiers;
 mod trees;
 pub(crate) mod values;
 mod view;

@@ -11,6 +11,8 @@ pub struct StorageLimits {
     pub(crate) value_file_bytes: u64,
     /// Up to this size of the tables of `kv`, gets go through the block cache, unless that is smaller.
     pub(crate) unindexed_bytes_max: u64,
+    /// The smallest level that gets a [tier](super::tiers). A smaller one is rewritten within a second.
+    pub(crate) tiered_bytes_min: u64,
     /// The most damaged values that are remembered. That is more than a file holds of values that do not compress.
     pub(crate) damaged_values_max: usize,
     /// The memory for one chunk of the changes that a start replays into the key index.
@@ -25,7 +27,8 @@ impl StorageLimits {
         spare_bytes: 1 << 20,
         value_file_bytes: 64 << 20,
         unindexed_bytes_max: 32 << 20,
-        damaged_values_max: 1 << 16,
+        tiered_bytes_min: 8 << 20,
+        damaged_values_max: 1 << 17,
         replay_chunk_bytes: 4 << 20,
         export_window_bytes_max: 32 << 20,
     };
@@ -36,6 +39,7 @@ impl StorageLimits {
         spare_bytes: 64 << 10,
         value_file_bytes: 256 << 10,
         unindexed_bytes_max: 1 << 10,
+        tiered_bytes_min: 128 << 10,
         damaged_values_max: 64,
         replay_chunk_bytes: 1 << 10,
         export_window_bytes_max: 1 << 10,

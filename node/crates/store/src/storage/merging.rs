@@ -2,7 +2,7 @@
 //!
 //! No merge begins unless it fits on the disk, and one that fails leaves the tree as it was. If the usual merge of L0
 //! does not fit or meets a corrupt table, L0 alone is joined into a new level. That level is joined with the next one
-//! when there is space again.
+//! when there is space again. A busy store also gets such a level to save writes, see [`super::tiers`].
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
@@ -15,7 +15,8 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::engine_thread::POLL_INTERVAL;
 use super::fjall_engine::FjallEngine;
-use super::trees::{LAST_LEVEL, LEVEL_BYTES, Merge};
+use super::tiers::{self, L0Merge, TopLevels};
+use super::trees::{LAST_LEVEL, Merge};
 use super::{KeyBounds, Keyspace, StorageError};
 
 /// The thread's nice value. On two busy cores, p99 of puts from 100 clients is 4.5 ms with this value and 5.6 ms
@@ -98,11 +99,19 @@ impl FjallEngine {
         } else if let Some(above_gap) = (1..LAST_LEVEL).find(|level| count(*level) > 0 && count(level + 1) == 0) {
             due.push(Merge::Move(above_gap, above_gap + 1));
         } else {
-            // fjall adds a level only above a full one, and would let a surplus level grow for a long time.
-            let is_surplus = top < LAST_LEVEL && self.trees.level_bytes(keyspace, top + 1) < LEVEL_BYTES / 2;
-            due.extend((is_l0_due || !tree.is_settled).then_some(Merge::Leveled { l0_tables }));
-            due.extend(is_l0_due.then_some(Merge::Join(0, (top - 1).max(1))));
-            due.extend((is_surplus && !is_l0_due && tree.is_settled).then_some(Merge::Join(top, top + 1)));
+            // Only the keys of `kv` come in random order.
+            let is_busy = keyspace == Keyspace::Kv && l0_tables == L0_TABLES_BUSY;
+            let (leveled, into_new_level) = (Merge::Leveled { l0_tables }, Merge::Join(0, (top - 1).max(1)));
+            if is_l0_due && is_busy && self.needs_tier(keyspace, leveled) {
+                due.push(into_new_level);
+            }
+            if is_l0_due {
+                due.extend([leveled, into_new_level]);
+            } else if !tree.is_settled {
+                due.push(leveled);
+            } else if self.needs_join(keyspace, is_busy) {
+                due.push(Merge::Join(top, top + 1));
+            }
         }
         due.retain(|merge| tree.failed.iter().all(|(failed, _)| failed != merge));
         if due.is_empty() && !is_l0_due {
@@ -124,6 +133,23 @@ impl FjallEngine {
             warn!("the store can't merge its tables, so reads may slow down", error = error.to_string());
         }
         merge
+    }
+
+    fn needs_tier(&self, keyspace: Keyspace, leveled: Merge) -> bool {
+        let top = self.trees.top_level(keyspace);
+        let l0_bytes = self.trees.level_bytes(keyspace, 0);
+        let merge = L0Merge {
+            l0_bytes,
+            level_bytes: self.trees.level_bytes(keyspace, top),
+            rewritten_bytes: self.trees.merged_bytes(keyspace, leveled).saturating_sub(l0_bytes),
+        };
+        top > 1 && tiers::needs_tier(merge, &self.limits)
+    }
+
+    fn needs_join(&self, keyspace: Keyspace, is_busy: bool) -> bool {
+        let top = self.trees.top_level(keyspace);
+        let [upper_bytes, lower_bytes] = [top, top + 1].map(|level| self.trees.level_bytes(keyspace, level));
+        top < LAST_LEVEL && tiers::needs_join(TopLevels { upper_bytes, lower_bytes, is_busy }, &self.limits)
     }
 
     /// Returns whether the tree has changed. A failure is logged, and corruption starts a scrub.

@@ -375,3 +375,39 @@ pub(crate) fn used_bytes(dir: &Path) -> u64 {
     };
     entries.map(bytes).sum()
 }
+
+#[test]
+fn small_flushes_of_random_keys_go_into_a_tier_until_that_is_worth_a_join() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = open(dir.path());
+    let trees = &storage.fjall().unwrap().trees;
+    let (mut model, mut noise) = (BTreeMap::new(), Noise(1));
+    let mut flush = |records: usize| {
+        for _ in 0..records {
+            let (key, value) = (noise.bytes(4), noise.bytes(200));
+            put(&storage, Keyspace::Kv, &key, &value);
+            model.insert(key, value);
+        }
+        storage.persist().unwrap();
+    };
+    // The twelfth table makes L0 due.
+    let mut merge_l0 = |records_per_flush: usize| {
+        while trees.table_count(Keyspace::Kv, 0) < 11 {
+            flush(records_per_flush);
+        }
+        flush(records_per_flush);
+        wait_until("L0 is merged", || trees.table_count(Keyspace::Kv, 0) == 0);
+    };
+    merge_l0(200);
+    wait_until("the last level has all", || trees.top_level(Keyspace::Kv) == LAST_LEVEL);
+    let last_level = || trees.level_bytes(Keyspace::Kv, LAST_LEVEL);
+    let before = last_level();
+
+    merge_l0(5);
+    merge_l0(5);
+    assert_eq!((trees.top_level(Keyspace::Kv), last_level()), (LAST_LEVEL - 1, before));
+    merge_l0(100);
+    wait_until("the tier is joined", || trees.top_level(Keyspace::Kv) == LAST_LEVEL);
+    let found = storage.view().scan(Keyspace::Kv, (Bound::Unbounded, Bound::Unbounded));
+    assert!(found.map(Result::unwrap).eq(model));
+}

@@ -24,9 +24,10 @@ use crate::cluster::corruption::READ;
 use crate::cluster::get;
 
 const DONE_WITHIN: Duration = Duration::from_secs(90);
-/// Values of the first size go to value files, and those of the second stay in tables.
+/// Large values go to value files, and so do medium ones in a cluster. Small ones stay in tables.
 const LARGE: usize = 4_096;
-const SMALL: usize = 1_024;
+const MEDIUM: usize = 1_024;
+const SMALL: usize = 700;
 const DAMAGED: &str = r#""msg":"a value is damaged""#;
 const REPAIRED: &str = "repaired a damaged value";
 
@@ -201,6 +202,23 @@ async fn use_key(mut client: Client, number: usize) {
             assert_eq!(client.kv.put(put).await.unwrap().into_inner().prev_kv.unwrap().value, expected);
         }
     }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn medium_values_are_in_value_files_from_their_level_on_and_are_repaired() {
+    let is_in_value_file = |member: &Member| place(member, 1).path.parent().unwrap().ends_with("values");
+    let mut older = Cluster::new(&Subject::kuorum(), 3, &["--max-feature-level=10"]);
+    fill(&mut older, 3, MEDIUM).await;
+    assert!(!older.members.iter().any(is_in_value_file));
+
+    let mut cluster = Cluster::new(&Subject::kuorum(), 3, &[]);
+    fill(&mut cluster, 3, MEDIUM).await;
+    assert!(cluster.members.iter().all(is_in_value_file));
+    flip(&place(&cluster.members[0], 1));
+    cluster.start().await;
+    assert_eq!(read(&mut cluster.client(0), 1).await.unwrap(), value(1, MEDIUM));
+    cluster.members[0].wait_for_log(REPAIRED);
 }
 
 #[tokio::test]

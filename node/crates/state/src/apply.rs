@@ -32,7 +32,7 @@ use kuorum_proto::membershippb::ClusterMemberAttrSetRequest;
 use kuorum_store::mvcc::query::BadRevision;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{CommittedBatch, LastApplied, Store, StoreWriter};
-use kuorum_store::storage::StorageError;
+use kuorum_store::storage::{StorageError, ValueThreshold};
 use kuorum_wal::{EntryKind, Index, LogEntry};
 
 use crate::RecordChange;
@@ -235,7 +235,15 @@ impl Applier {
         self.auth_state.writer.begin_commit();
         let committed = self.writer.commit(applied)?;
         self.auth_state.writer.end_commit();
+        self.writer.set_value_threshold(self.value_threshold());
         Ok(committed)
+    }
+
+    /// A lone member keeps medium values in its tables. It has no peer that could repair one in a value file, so each
+    /// request that compares such a value would wait for a flush.
+    fn value_threshold(&self) -> ValueThreshold {
+        let is_allowed = self.level().require(Feature::MediumValues).is_ok();
+        if is_allowed && self.members.count() > 1 { ValueThreshold::Medium } else { ValueThreshold::Large }
     }
 
     /// Writes the open batch to the store ahead of its commit, for checks that read it from there.
@@ -768,6 +776,19 @@ mod tests {
     pub(super) fn level_entry(level: u32, confirmed: &[u64]) -> bytes::Bytes {
         let command = LevelCommand { level, confirmed: confirmed.to_vec() };
         Command::Level(Box::new(command)).encode(0, AdmissionStamp::default())
+    }
+
+    #[test]
+    fn medium_values_go_to_files_only_at_their_level_and_with_a_peer() {
+        let dir = tempfile::tempdir().unwrap();
+        let (_store, mut applier) = applier_at(Revision(1), &dir);
+        let level = Feature::MediumValues.level().0;
+        apply(&mut applier, level_entry(level - 1, &[1, 2])).unwrap().unwrap();
+        assert_eq!(applier.value_threshold(), ValueThreshold::Large);
+        apply(&mut applier, level_entry(level, &[1, 2])).unwrap().unwrap();
+        assert_eq!(applier.value_threshold(), ValueThreshold::Medium);
+        assert!(applier.members.keep_only(MemberId(1)));
+        assert_eq!(applier.value_threshold(), ValueThreshold::Large);
     }
 
     #[test]

@@ -243,6 +243,10 @@ impl Members {
         self.0.read().members.clone()
     }
 
+    pub fn count(&self) -> usize {
+        self.0.read().members.len()
+    }
+
     /// The ids of members that were removed, sorted.
     pub fn removed(&self) -> Vec<MemberId> {
         self.0.read().removed.iter().copied().collect()

@@ -59,8 +59,12 @@ pub use self::limits::StorageLimits;
 pub use self::remains::FileDamage;
 #[cfg(feature = "fuzz")]
 pub use self::values::fuzz;
-pub use self::values::{CollectionStats, DamagedValue, LARGE_BYTES, ValueSource, is_large};
-use self::values::{KnownDamage, Layout, MovedAddresses, Pointer, Tolerance, ValueFiles, ValueReader, VersionName};
+pub use self::values::{
+    CollectionStats, DamagedValue, LARGE_BYTES, MEDIUM_BYTES, ValueSource, ValueThreshold, is_large,
+};
+use self::values::{
+    KnownDamage, Layout, MovedAddresses, Pointer, SupersededBytes, Tolerance, ValueFiles, ValueReader, VersionName,
+};
 use self::view::{FjallView, MergedScan};
 
 /// The longest record key. fjall panics on a longer one, even in a lookup.
@@ -324,6 +328,21 @@ impl Storage {
         self.fjall().map_or(Ok(()), |engine| engine.set_layout(layout))
     }
 
+    /// The size from which new values go to value files, if the layout has them.
+    pub(crate) fn value_threshold_bytes(&self) -> usize {
+        self.fjall().map_or(LARGE_BYTES, |engine| engine.values.threshold_bytes.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn set_value_threshold(&self, threshold: ValueThreshold) {
+        let bytes = match threshold {
+            ValueThreshold::Large => LARGE_BYTES,
+            ValueThreshold::Medium => MEDIUM_BYTES,
+        };
+        if let Some(engine) = self.fjall() {
+            engine.values.threshold_bytes.store(bytes, Ordering::Relaxed);
+        }
+    }
+
     /// Begins a garbage collection. Views from now on have all records that point into the returned files.
     pub(crate) fn seal_values(&self) -> ValueFiles {
         self.fjall().map(|engine| engine.seal_values()).unwrap_or_default()
@@ -334,9 +353,11 @@ impl Storage {
         &self,
         sealed: ValueFiles,
         live: &[Pointer],
+        superseded: &SupersededBytes,
         tolerance: Tolerance,
     ) -> Result<CollectionStats, StorageError> {
-        self.fjall().map_or(Ok(CollectionStats::default()), |engine| engine.collect_values(sealed, live, tolerance))
+        self.fjall()
+            .map_or(Ok(CollectionStats::default()), |engine| engine.collect_values(sealed, live, superseded, tolerance))
     }
 
     /// The bytes of all tables, value files and buffered records.

@@ -188,6 +188,23 @@ impl Reclaimer<'_> {
         })
     }
 
+    fn collect_values(&self, store: &Store) -> Result<(), StorageError> {
+        let started = Stopwatch::start();
+        let is_urgent = is_short_of_space(store, self.parts.admitter.quota_bytes());
+        let CollectionStats { copied_bytes, freed_bytes } =
+            if is_urgent { store.collect_values()? } else { store.collect_values_lazily()? };
+        if copied_bytes + freed_bytes > 0 {
+            let took = format!("{:.3}s", started.elapsed().as_secs_f64());
+            info!(
+                "collected garbage in value files",
+                "freed-bytes" = freed_bytes,
+                "copied-bytes" = copied_bytes,
+                took = took
+            );
+        }
+        Ok(())
+    }
+
     /// Answers the clients that wait for the compaction.
     fn report_compaction(&mut self) {
         if let Some(to) = self.compaction.take() {
@@ -267,10 +284,10 @@ impl Reclaimer<'_> {
             return defragment(parts);
         }
         let collected = match self.choose_collection(&store) {
-            Collection::BeforeReply => collect_values(&store),
+            Collection::BeforeReply => self.collect_values(&store),
             Collection::AfterReply => {
                 self.report_compaction();
-                collect_values(&store)
+                self.collect_values(&store)
             }
             Collection::Later => Ok(()),
         };
@@ -370,21 +387,6 @@ fn compact(parts: &DiskParts, to: Revision, hash: CompactionHash) -> Result<(), 
         hashed = store.compaction_hashes().iter().any(|hash| hash.hash_revision == to.0),
         took = format!("{seconds:.3}s")
     );
-    Ok(())
-}
-
-fn collect_values(store: &Store) -> Result<(), StorageError> {
-    let started = Stopwatch::start();
-    let CollectionStats { copied_bytes, freed_bytes } = store.collect_values()?;
-    if copied_bytes + freed_bytes > 0 {
-        let took = format!("{:.3}s", started.elapsed().as_secs_f64());
-        info!(
-            "collected garbage in value files",
-            "freed-bytes" = freed_bytes,
-            "copied-bytes" = copied_bytes,
-            took = took
-        );
-    }
     Ok(())
 }
 

@@ -22,7 +22,7 @@ use kuorum_store::mvcc::limits::WriteSet;
 use kuorum_store::mvcc::query::{self, PreviousVersion, RangeQuery, RangeResult};
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{ReadBudget, ReadError, Store, WriteTxn};
-use kuorum_store::storage::{LARGE_BYTES, StorageError};
+use kuorum_store::storage::StorageError;
 
 use crate::admission::validation;
 use crate::apply::compare::{self, CompareBudget, CompareScan};
@@ -81,7 +81,8 @@ pub(super) fn read_kept_value(txn: &WriteTxn<'_>, request: &mut PutRequest) -> R
 /// Whether a transaction compares or keeps a value that may be in a value file, in any branch.
 pub(super) fn may_need_large_value(txn: &WriteTxn<'_>, request: &TxnRequest) -> bool {
     let compares = |compare: &Compare| {
-        compare.target() == CompareTarget::Value && (!compare.range_end.is_empty() || may_be_large(txn, &compare.key))
+        compare.target() == CompareTarget::Value
+            && (!compare.range_end.is_empty() || txn.may_be_in_value_file(&compare.key))
     };
     let keeps = |operation: &RequestOp| match &operation.request {
         Some(RequestPut(put)) => keeps_large_value(txn, put),
@@ -92,11 +93,7 @@ pub(super) fn may_need_large_value(txn: &WriteTxn<'_>, request: &TxnRequest) -> 
 }
 
 pub(super) fn keeps_large_value(txn: &WriteTxn<'_>, request: &PutRequest) -> bool {
-    request.ignore_value && may_be_large(txn, &request.key)
-}
-
-fn may_be_large(txn: &WriteTxn<'_>, key: &[u8]) -> bool {
-    txn.state(key).is_some_and(|state| state.record_bytes as usize >= LARGE_BYTES)
+    request.ignore_value && txn.may_be_in_value_file(&request.key)
 }
 
 /// Whether a transaction would change a key, if it is not refused.

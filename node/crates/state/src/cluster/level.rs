@@ -68,6 +68,8 @@ pub enum Feature {
     PluginState,
     /// The history that a compaction policy would keep is held after another has replaced it.
     ReplacedPolicies,
+    /// A member with peers keeps medium values in value files too. An older build would take them to be in its tables.
+    MediumValues,
 }
 
 impl Feature {
@@ -105,6 +107,7 @@ impl Feature {
             Self::QuotaAlarms => (Level(9), "an alarm that a higher quota ends"),
             Self::PluginState => (Level(10), "a plugin that keeps a state or reads the members"),
             Self::ReplacedPolicies => (Level(10), "holding the history after a change of the compaction policy"),
+            Self::MediumValues => (Level(11), "a store with medium values in value files"),
         }
     }
 }
@@ -121,7 +124,7 @@ pub enum LevelError {
 
 impl Level {
     /// The highest level that this build knows.
-    pub const MAX: Self = Self(10);
+    pub const MAX: Self = Self(11);
 
     /// The gate of every feature. Call it on the cluster's level before anything of the feature is written or sent.
     ///

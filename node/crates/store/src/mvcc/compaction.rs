@@ -25,7 +25,7 @@ use crate::mvcc::store::{KvHash, Store};
 use crate::mvcc::{hash, long_scan, startup};
 pub use crate::storage::UnscannedHistory;
 use crate::storage::values::Tolerance;
-use crate::storage::{Keyspace, LARGE_BYTES, ObsoleteRecords, StorageError, StorageView, WriteBatch};
+use crate::storage::{Keyspace, ObsoleteRecords, StorageError, StorageView, WriteBatch};
 
 /// The `sys` record with the last physical compaction's revision, and the total bytes freed.
 pub(super) const COMPACTION_RECORD: &[u8] = b"compaction-done";
@@ -222,7 +222,7 @@ impl CompactionPass<'_> {
     fn count_obsolete(&mut self, key: &[u8], record_bytes: u32) {
         self.stats.records_removed += 1;
         self.stats.bytes_freed += u64::from(record_bytes);
-        if record_bytes as usize > key.len() + LARGE_BYTES {
+        if record_bytes as usize > key.len() + self.store.0.storage.value_threshold_bytes() {
             self.obsolete.large_version_bytes += u64::from(record_bytes);
         } else {
             self.obsolete.small_version_bytes += u64::from(record_bytes);

@@ -16,7 +16,7 @@ use crate::mvcc::record::{self, BAD_VERSION, StoredValue};
 use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::store::Store;
 use crate::mvcc::writer::{STATE_RECORD, StoreState};
-use crate::storage::values::{self, Layout, Pointer, Tolerance};
+use crate::storage::values::{self, Layout, Pointer, SupersededBytes, Tolerance};
 use crate::storage::{CollectionStats, Keyspace, StorageError, UnscannedHistory};
 
 /// How far this process has come with a conversion. After a restart it scans from the first key, and finds less to
@@ -50,6 +50,13 @@ impl Store {
         self.collect(Tolerance::Half)
     }
 
+    /// Like [`Store::collect_values`], but leaves files whose live values are mostly superseded to a later collection.
+    /// At most half of all files together is garbage then.
+    pub fn collect_values_lazily(&self) -> Result<CollectionStats, StorageError> {
+        let _alone = self.0.rewriting.lock();
+        self.collect(Tolerance::HalfOfAll)
+    }
+
     /// The caller holds the lock `rewriting`.
     pub(super) fn collect(&self, tolerance: Tolerance) -> Result<CollectionStats, StorageError> {
         let storage = &self.0.storage;
@@ -60,9 +67,17 @@ impl Store {
         self.persist()?;
         let (mut census, state) = storage.begin_census(STATE_RECORD)?;
         let flushed = ChangeId::end_of(StoreState::or_empty(state).revision);
+        let (mut superseded, mut last_prefix) = (SupersededBytes::default(), Vec::new());
         let live = self.live_values(&mut |key, record| {
-            if record::split_kv_key(key).is_some_and(|(_, id)| id <= flushed) {
+            let Some((prefix, id)) = record::split_kv_key(key) else { return };
+            if id <= flushed {
                 census.add(Keyspace::Kv, key, record);
+            }
+            // The versions of a key come newest first.
+            if prefix != last_prefix {
+                prefix.clone_into(&mut last_prefix);
+            } else if let Some(pointer) = Pointer::of(record) {
+                superseded.add(&sealed, pointer);
             }
         })?;
         let changes = [ChangeId { main: Revision(self.0.floor.get()), sub: 0 }, flushed].map(record::rev_key);
@@ -74,7 +89,7 @@ impl Store {
             })?;
         }
         storage.end_census(census);
-        let collected = storage.collect_values(sealed, &live, tolerance)?;
+        let collected = storage.collect_values(sealed, &live, &superseded, tolerance)?;
         storage.set_unscanned_history(Some(UnscannedHistory::default()));
         Ok(collected)
     }

@@ -18,7 +18,7 @@ use crate::mvcc::sink::KeyValueRef;
 use crate::mvcc::store::key_value;
 use crate::mvcc::usage::Usage;
 use crate::mvcc::writer::StoreWriter;
-use crate::storage::StorageError;
+use crate::storage::{Keyspace, MEDIUM_BYTES, StorageError, values};
 
 /// A key and value are copied out of their buffer if it is more than this many times their size.
 const BUFFER_RATIO_MAX: usize = 2;
@@ -98,6 +98,26 @@ impl<'a> WriteTxn<'a> {
                 Some(key_value(key.clone(), &state, record.ok_or(NO_RECORD)?))
             }
         })
+    }
+
+    /// Whether the current value of a key may be in a value file.
+    pub fn may_be_in_value_file(&self, key: &[u8]) -> bool {
+        let Some(state) = self.state(key) else { return false };
+        let storage = &self.writer.store.0.storage;
+        let record_bytes = state.record_bytes as usize;
+        if record_bytes >= storage.value_threshold_bytes() {
+            return true;
+        }
+        if record_bytes < MEDIUM_BYTES {
+            return false;
+        }
+        // The threshold may have been lower when it was written.
+        match storage.get(Keyspace::Kv, &record::kv_key(key, state.modified)) {
+            Ok(Some(record)) => values::has_pointer(&record),
+            // The open batch has written it.
+            Ok(None) => false,
+            Err(_) => true,
+        }
     }
 
     /// The current version of a key, as far as it is known without a read.

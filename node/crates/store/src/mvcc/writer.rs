@@ -20,7 +20,7 @@ use crate::mvcc::revision::Revision;
 use crate::mvcc::store::Store;
 use crate::mvcc::write_txn::WriteTxn;
 use crate::mvcc::{LastApplied, TouchedKeys};
-use crate::storage::{Keyspace, StorageError, WriteBatch};
+use crate::storage::{Keyspace, StorageError, ValueThreshold, WriteBatch};
 
 /// Names of records in the `sys` keyspace.
 pub(super) const STATE_RECORD: &[u8] = b"state";
@@ -203,6 +203,12 @@ impl StoreWriter {
         let mut published = self.store.0.published.write();
         published.usage_cache = UsageCache::new(&self.limits);
         published.limits = Arc::clone(&self.limits);
+    }
+
+    /// Applies from the next batch on. It is not stored: a store opens with [`ValueThreshold::Large`].
+    pub fn set_value_threshold(&mut self, threshold: ValueThreshold) {
+        assert!(self.overlay.is_empty(), "the overlay has uncommitted changes");
+        self.store.0.storage.set_value_threshold(threshold);
     }
 
     pub fn has_limits(&self) -> bool {

@@ -17,6 +17,7 @@ mod encoding;
 mod file;
 mod overlap;
 mod packed;
+mod postponing;
 mod remains;
 mod synced;
 
@@ -26,7 +27,7 @@ use std::num::NonZeroU64;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use kuorum_base::clock;
@@ -46,6 +47,7 @@ pub(crate) use self::file::ValueFiles;
 pub(crate) use self::packed::MovedAddresses;
 #[cfg(feature = "fuzz")]
 pub use self::packed::fuzz;
+pub(crate) use self::postponing::SupersededBytes;
 pub(crate) use self::remains::{ValueRead, ValueRemains};
 use super::error::{StorageError, corrupt_file, io_error, retry_read};
 use super::limits::StorageLimits;
@@ -56,6 +58,9 @@ pub(super) const VALUES_DIR: &str = "values";
 /// The smallest large value. A block of a table holds at most two of them, so reading them one by one costs little
 /// more.
 pub const LARGE_BYTES: usize = 2 << 10;
+/// The smallest medium value. Smaller ones, such as the leases and events of Kubernetes, compress well only in a block
+/// with others.
+pub const MEDIUM_BYTES: usize = 768;
 /// The flag in the first byte of a record that ends in a pointer.
 const HAS_POINTER: u8 = 0x80;
 /// The marker files of [`Layout::Converting`] and [`Layout::Converted`].
@@ -77,6 +82,15 @@ pub(crate) enum Layout {
     Converted,
 }
 
+/// The smallest new values that go to value files. Values that are stored already stay where they are.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ValueThreshold {
+    /// [`LARGE_BYTES`].
+    Large,
+    /// [`MEDIUM_BYTES`]. Merges then write far less, but a list reads these values one by one.
+    Medium,
+}
+
 /// The place of a value. Pointers sort by address.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Pointer {
@@ -92,6 +106,8 @@ pub(super) struct ValueDir {
     file_bytes: u64,
     // A lock for a value that changes three times at most.
     layout: RwLock<Layout>,
+    /// The bytes of the [`ValueThreshold`].
+    pub(super) threshold_bytes: AtomicUsize,
     /// Open files, by their paths.
     open: Cache<Arc<Path>, Arc<File>>,
     /// The number of the last copy that garbage collection has made.
@@ -192,6 +208,7 @@ impl ValueDir {
             path,
             file_bytes: limits.value_file_bytes,
             layout: RwLock::new(layout),
+            threshold_bytes: AtomicUsize::new(LARGE_BYTES),
             open: Cache::new(files_max),
             // The time keeps the name of a lost copy from being used again. Somebody may put that file back.
             generation: AtomicU64::new(generation.max(clock::unix_ms())),

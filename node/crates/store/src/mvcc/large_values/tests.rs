@@ -12,7 +12,7 @@ use crate::mvcc::filter::CompactionFloor;
 use crate::mvcc::query::RangeQuery;
 use crate::mvcc::{self, LastApplied, MvccOptions, ReadError, StoreWriter};
 use crate::storage::tests::Noise;
-use crate::storage::{Storage, StorageLimits};
+use crate::storage::{MEDIUM_BYTES, Storage, StorageLimits, ValueThreshold};
 
 pub(in crate::mvcc) const KEYS: u32 = 200;
 pub(in crate::mvcc) const VALUE_BYTES: usize = 8 << 10;
@@ -102,6 +102,52 @@ impl TestStore {
     pub(in crate::mvcc) fn close(self) -> (tempfile::TempDir, Values) {
         (self.dir, self.values)
     }
+}
+
+#[test]
+fn a_lazy_collection_copies_less_under_steady_updates_and_catches_up_after_them() {
+    let copied_bytes = |collect: fn(&Store) -> Result<CollectionStats, StorageError>| {
+        let mut test = TestStore::new(true);
+        let mut copied_bytes = 0;
+        for puts in [KEYS, KEYS, KEYS, KEYS, KEYS, KEYS, 0] {
+            // Each compaction keeps the history of the last round, as a retention does.
+            let earlier = test.writer.revision();
+            for _ in 0..puts {
+                let key = test.random.random_range(0..KEYS);
+                test.put(key);
+            }
+            test.writer.compact(earlier).unwrap();
+            test.writer.commit(LastApplied::default()).unwrap();
+            test.store.compact_physically(earlier, &mut || {}).unwrap();
+            copied_bytes += collect(&test.store).unwrap().copied_bytes;
+            let live_bytes = u64::from(KEYS + puts) * VALUE_BYTES as u64;
+            assert!(test.file_bytes() <= 2 * live_bytes, "{} for {live_bytes}", test.file_bytes());
+            assert!(read(&test.store).unwrap() == test.values);
+        }
+        copied_bytes
+    };
+    let (eager, lazy) = (copied_bytes(Store::collect_values), copied_bytes(Store::collect_values_lazily));
+    assert!(lazy < eager * 3 / 4, "{lazy} against {eager}");
+}
+
+#[test]
+fn medium_values_go_to_files_only_under_their_threshold_and_stay_known_there() {
+    let mut test = TestStore::new(true);
+    let mut noise = Noise(1);
+    let mut filed_bytes = |test: &mut TestStore, key: u32, bytes: usize| {
+        let before = test.file_bytes();
+        test.put_value(key, noise.bytes(bytes));
+        test.file_bytes() - before
+    };
+    assert_eq!(filed_bytes(&mut test, 0, MEDIUM_BYTES), 0);
+    test.writer.set_value_threshold(ValueThreshold::Medium);
+    assert_eq!(filed_bytes(&mut test, 1, MEDIUM_BYTES), MEDIUM_BYTES as u64);
+    assert_eq!(filed_bytes(&mut test, 2, MEDIUM_BYTES - 1), 0);
+
+    let mut test = test.reopen(|_| {});
+    assert!(read(&test.store).unwrap() == test.values);
+    let txn = test.writer.txn();
+    assert_eq!([b"0", b"1", b"2", b"3"].map(|key| txn.may_be_in_value_file(key)), [false, true, false, true]);
 }
 
 #[test]

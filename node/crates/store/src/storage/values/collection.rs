@@ -15,6 +15,7 @@ use std::sync::atomic::Ordering;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::file::{CHUNK_BYTES, CopyIndex, Extent, TEMPORARY_NAME};
+use super::postponing::{FileFacts, SupersededBytes, postponed};
 use super::{Pointer, ValueFile, ValueFiles, sync_dir};
 use crate::storage::error::{StorageError, io_error};
 use crate::storage::fjall_engine::FjallEngine;
@@ -28,8 +29,10 @@ const PERCENT_DIVISOR: u64 = 100;
 const HOLE_BYTES_MIN: u64 = 4 << 10;
 
 /// How much garbage may stay in a file.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tolerance {
+    /// More than half, if the next compaction frees most of the rest. See [`super::postponing`].
+    HalfOfAll,
     /// Half of it. So a copy frees more than it writes, unless it joins small files.
     Half,
     /// One part in a hundred.
@@ -48,6 +51,10 @@ struct MarkedFile {
     live: Vec<Extent>,
     live_bytes: u64,
     is_wasteful: bool,
+    /// Whether its copy waits for the next collection.
+    is_postponed: bool,
+    /// Whether a live pointer between the previous file and the end of this one has no value.
+    follows_lost_values: bool,
 }
 
 /// Neighbouring files that one copy replaces.
@@ -63,6 +70,7 @@ impl FjallEngine {
         &self,
         sealed: ValueFiles,
         live: &[Pointer],
+        superseded: &SupersededBytes,
         tolerance: Tolerance,
     ) -> Result<CollectionStats, StorageError> {
         assert!(live.is_sorted(), "the live pointers are not in the order of their addresses");
@@ -75,7 +83,7 @@ impl FjallEngine {
         let mut stats = CollectionStats::default();
         let file_bytes = self.values.file_bytes;
         let (empty, mut groups): (Vec<_>, Vec<_>) =
-            plan(sealed, live, tolerance, file_bytes).into_iter().partition(|group| live_bytes(group) == 0);
+            plan(sealed, live, superseded, tolerance, file_bytes).into_iter().partition(|group| live_bytes(group) == 0);
         self.replace_files(empty.into_iter().flatten().collect(), None, &mut stats);
         groups.sort_by_key(|group| {
             live_bytes(group) * file_bytes / group.iter().map(|marked| marked.file.bytes()).sum::<u64>().max(1)
@@ -186,30 +194,43 @@ impl FjallEngine {
 }
 
 /// Marks the files, and groups those that are to be copied. A file without live values is a group of its own.
-fn plan(sealed: ValueFiles, mut live: &[Pointer], tolerance: Tolerance, file_bytes: u64) -> Vec<Group> {
-    let is_missing = |pointer: &Pointer| sealed.locate(*pointer).is_none();
-    let lacks_values = live.iter().any(is_missing);
+fn plan(
+    sealed: ValueFiles,
+    mut live: &[Pointer],
+    superseded: &SupersededBytes,
+    tolerance: Tolerance,
+    file_bytes: u64,
+) -> Vec<Group> {
+    let mut files = Vec::new();
+    for file in sealed.0.iter() {
+        let pointers;
+        (pointers, live) = live.split_at(live.partition_point(|pointer| pointer.address < file.addresses().end));
+        files.push(mark(file, pointers, tolerance));
+    }
+    let lacks_values = !live.is_empty() || files.iter().any(|marked| marked.follows_lost_values);
+    if tolerance == Tolerance::HalfOfAll {
+        postpone(&mut files, superseded);
+    }
+
     let (mut groups, mut group) = (Vec::new(), Group::new());
     let mut close = |group: &mut Group| {
         let group = std::mem::take(group);
         groups.extend((!matches!(&group[..], [] | [MarkedFile { is_wasteful: false, .. }])).then_some(group));
     };
     let mut empty = Vec::new();
-    for file in sealed.0.iter() {
-        let pointers;
-        (pointers, live) = live.split_at(live.partition_point(|pointer| pointer.address < file.addresses().end));
-        let marked = mark(file, pointers, tolerance);
+    for marked in files {
         // A copy across the addresses of a lost file would delete that file, should somebody put it back.
-        if pointers.iter().any(is_missing) {
+        if marked.follows_lost_values {
             close(&mut group);
         }
-        if lacks_values && file.is_damaged() && file.copy.is_some() {
+        if lacks_values && marked.file.is_damaged() && marked.file.copy.is_some() {
             // It may hold the only bytes of a value that its index has lost.
             close(&mut group);
         } else if marked.live.is_empty() {
             empty.push(vec![marked]);
         } else {
-            let joins = marked.is_wasteful || marked.live_bytes < file_bytes / SMALL_DIVISOR;
+            let is_small = marked.live_bytes < file_bytes / SMALL_DIVISOR;
+            let joins = (marked.is_wasteful || is_small) && !marked.is_postponed;
             group.extend(joins.then_some(marked));
             if !joins || live_bytes(&group) >= file_bytes {
                 close(&mut group);
@@ -220,12 +241,29 @@ fn plan(sealed: ValueFiles, mut live: &[Pointer], tolerance: Tolerance, file_byt
     groups.into_iter().chain(empty).collect()
 }
 
+fn postpone(files: &mut [MarkedFile], superseded: &SupersededBytes) {
+    let facts = |marked: &MarkedFile| FileFacts {
+        live_bytes: marked.live_bytes,
+        // A damaged file must be replaced at once.
+        superseded_bytes: if marked.file.is_damaged() { 0 } else { superseded.in_file_at(marked.file.start) },
+        garbage_bytes: marked.file.value_bytes().saturating_sub(marked.live_bytes),
+        is_due: marked.is_wasteful,
+    };
+    for position in postponed(&Vec::from_iter(files.iter().map(facts))) {
+        files[position].is_postponed = true;
+    }
+}
+
 /// Finds the live values of a file. Pointers to values that it lacks are skipped: a read or a scrub reports those.
 fn mark(file: &Arc<ValueFile>, pointers: &[Pointer], tolerance: Tolerance) -> MarkedFile {
     let mut live = Vec::new();
+    let mut follows_lost_values = false;
     for &pointer in pointers {
-        if let Some(offset) = file.offset_of(pointer).and_then(|offset| u32::try_from(offset).ok()) {
-            push_extent(&mut live, Extent { address: pointer.address, offset, bytes: pointer.stored_bytes });
+        match file.offset_of(pointer).and_then(|offset| u32::try_from(offset).ok()) {
+            Some(offset) => {
+                push_extent(&mut live, Extent { address: pointer.address, offset, bytes: pointer.stored_bytes });
+            }
+            None => follows_lost_values = true,
         }
     }
     let live_bytes = live.iter().map(|extent| u64::from(extent.bytes)).sum();
@@ -233,10 +271,11 @@ fn mark(file: &Arc<ValueFile>, pointers: &[Pointer], tolerance: Tolerance) -> Ma
     let exceeds = |divisor| garbage_bytes > file.value_bytes() / divisor;
     file.garbage_bytes.store(if exceeds(PERCENT_DIVISOR) { garbage_bytes } else { 0 }, Ordering::Relaxed);
     let divisor = match tolerance {
-        Tolerance::Half => 2,
+        Tolerance::HalfOfAll | Tolerance::Half => 2,
         Tolerance::Percent => PERCENT_DIVISOR,
     };
-    MarkedFile { file: Arc::clone(file), live, live_bytes, is_wasteful: exceeds(divisor) || file.is_damaged() }
+    let is_wasteful = exceeds(divisor) || file.is_damaged();
+    MarkedFile { file: Arc::clone(file), live, live_bytes, is_wasteful, is_postponed: false, follows_lost_values }
 }
 
 fn live_bytes(group: &[MarkedFile]) -> u64 {

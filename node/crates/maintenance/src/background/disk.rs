@@ -169,6 +169,7 @@ impl Reclaimer<'_> {
         scans::compaction_hash(HashFacts {
             versions: count_versions(store),
             covered_revisions: to.0.abs_diff(store.physically_compacted().0),
+            revision: to.0.unsigned_abs(),
             has_peers: self.parts.members.list().len() > 1,
             has_older_peers: self.parts.members.level().require(Feature::SkippedHashes).is_err(),
             is_first_of_hour: self.is_first_of_hour,

@@ -14,6 +14,8 @@ const MEDIUM_STORE_VERSIONS_MAX: u64 = 1_000_000;
 const VERSIONS_PER_CHANGE_MAX: u64 = 8;
 /// A scan is due when the garbage that none has seen may be the store's size divided by this.
 const UNSCANNED_DIVISOR: u64 = 16;
+/// Members hash the same compaction at least once in about this many revisions for each version of the store.
+const REVISIONS_PER_VERSION: u64 = 4;
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 
@@ -24,6 +26,8 @@ pub(super) struct HashFacts {
     pub(super) versions: u64,
     /// The revisions between the last compaction and this one.
     pub(super) covered_revisions: u64,
+    /// The revision of this compaction.
+    pub(super) revision: u64,
     /// Whether there is another member to compare the hash with.
     pub(super) has_peers: bool,
     /// Whether a member may run a release that asks for the hash of every compaction.
@@ -65,7 +69,12 @@ pub(super) fn is_same_minute(one_unix_ms: u64, other_unix_ms: u64) -> bool {
 }
 
 pub(super) fn compaction_hash(facts: HashFacts) -> CompactionHash {
-    let is_worth_it = is_paid_for(facts.versions, facts.covered_revisions) && !facts.has_hash_of_minute;
+    // Members whose clocks or backlogs differ may choose different compactions of a minute. A multiple of a power of
+    // two is the same for all.
+    let step = (facts.versions * REVISIONS_PER_VERSION).next_power_of_two();
+    let passes_multiple = facts.revision % step < facts.covered_revisions;
+    let is_chosen = passes_multiple || !facts.has_hash_of_minute;
+    let is_worth_it = is_chosen && is_paid_for(facts.versions, facts.covered_revisions);
     let is_due = facts.has_older_peers || facts.is_first_of_hour || is_worth_it;
     let is_small = facts.versions <= SMALL_STORE_VERSIONS_MAX;
     if is_small || (facts.has_peers && is_due) { CompactionHash::Record } else { CompactionHash::Skip }
@@ -147,6 +156,7 @@ mod tests {
         let skipped = HashFacts {
             versions: 800_000,
             covered_revisions: 99_000,
+            revision: 1_000_000,
             has_peers: true,
             has_older_peers: false,
             is_first_of_hour: false,
@@ -156,7 +166,9 @@ mod tests {
         assert!(is_hashed(HashFacts { has_older_peers: true, ..skipped }));
         assert!(is_hashed(HashFacts { versions: 50_000, covered_revisions: 1, has_peers: false, ..skipped }));
         assert!(is_hashed(HashFacts { covered_revisions: 100_000, ..skipped }));
-        assert!(!is_hashed(HashFacts { covered_revisions: 100_000, has_hash_of_minute: true, ..skipped }));
+        let second_of_minute = HashFacts { covered_revisions: 100_000, has_hash_of_minute: true, ..skipped };
+        assert!(!is_hashed(second_of_minute));
+        assert!(is_hashed(HashFacts { revision: (1 << 22) + 50_000, ..second_of_minute }));
         assert!(is_hashed(HashFacts { is_first_of_hour: true, ..skipped }));
         assert!(!is_hashed(HashFacts { is_first_of_hour: true, has_peers: false, ..skipped }));
     }

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::{Keyspace, Storage, StorageError};
+use super::{Keyspace, Storage, StorageError, values};
 
 /// Records that are written atomically.
 pub struct WriteBatch {
@@ -52,9 +52,10 @@ impl WriteBatch {
         self.writes.push(keyspace, key.as_ref(), Some([value.as_ref(), &[]]));
     }
 
-    /// Puts the record `head` and `value` into `kv`. A large value may be stored apart, see [`super::values`].
+    /// Puts the record `head` and `value` into `kv`. A large value may be stored apart, see [`values`].
     pub(crate) fn put_version(&mut self, key: &[u8], head: &[u8], value: &Bytes) {
-        if value.len() >= self.storage.value_threshold_bytes() {
+        let is_allowed = value.len() >= self.storage.value_threshold_bytes();
+        if is_allowed && (values::is_large(value) || values::looks_random(value)) {
             self.large.push(LargeVersion { key: key.to_vec(), head: head.to_vec(), value: value.clone() });
         } else {
             self.writes.push(Keyspace::Kv, key, Some([head, value]));

@@ -41,6 +41,7 @@ pub use self::collection::CollectionStats;
 pub(crate) use self::collection::Tolerance;
 pub use self::damage::{DamagedValue, ValueSource};
 pub(crate) use self::damage::{KnownDamage, VersionName};
+pub(crate) use self::encoding::looks_random;
 use self::file::LoadedFiles;
 pub(super) use self::file::ValueFile;
 pub(crate) use self::file::ValueFiles;
@@ -58,8 +59,7 @@ pub(super) const VALUES_DIR: &str = "values";
 /// The smallest large value. A block of a table holds at most two of them, so reading them one by one costs little
 /// more.
 pub const LARGE_BYTES: usize = 2 << 10;
-/// The smallest medium value. Smaller ones, such as the leases and events of Kubernetes, compress well only in a block
-/// with others.
+/// The smallest medium value. For a smaller one, a pointer and a read of its own cost more than its merges.
 pub const MEDIUM_BYTES: usize = 768;
 /// The flag in the first byte of a record that ends in a pointer.
 const HAS_POINTER: u8 = 0x80;
@@ -87,7 +87,7 @@ pub(crate) enum Layout {
 pub enum ValueThreshold {
     /// [`LARGE_BYTES`].
     Large,
-    /// [`MEDIUM_BYTES`]. Merges then write far less, but a list reads these values one by one.
+    /// [`MEDIUM_BYTES`], for values that look random. Others compress far better in a block with their neighbours.
     Medium,
 }
 

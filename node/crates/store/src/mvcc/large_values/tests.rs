@@ -143,6 +143,10 @@ fn medium_values_go_to_files_only_under_their_threshold_and_stay_known_there() {
     test.writer.set_value_threshold(ValueThreshold::Medium);
     assert_eq!(filed_bytes(&mut test, 1, MEDIUM_BYTES), MEDIUM_BYTES as u64);
     assert_eq!(filed_bytes(&mut test, 2, MEDIUM_BYTES - 1), 0);
+    // Text that is much alike would take many times the space in a file.
+    let before = test.file_bytes();
+    test.put_value(4, Vec::from_iter(noise.bytes(1_000).iter().map(|byte| b'a' + byte % 26)).into());
+    assert_eq!(test.file_bytes(), before);
 
     let mut test = test.reopen(|_| {});
     assert!(read(&test.store).unwrap() == test.values);

@@ -12,7 +12,7 @@ const SAVING_DIVISOR: usize = 8;
 /// A medium value looks random if this many of its sampled bytes differ. Random bytes give 57, give or take 2. Text and
 /// protobuf give under 40.
 const SAMPLED_BYTES: usize = 64;
-const DISTINCT_BYTES_MIN: usize = 53;
+const DISTINCT_BYTES_MIN: usize = 49;
 /// The least bytes for one thread. They take several times as long as its start.
 const THREAD_BYTES_MIN: usize = 256 << 10;
 
@@ -70,7 +70,7 @@ fn compress(value: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Whether the value is likely to be encrypted, or compressed already.
-fn looks_random(value: &[u8]) -> bool {
+pub(crate) fn looks_random(value: &[u8]) -> bool {
     let mut is_seen = [false; 256];
     let mut distinct = 0;
     for sample in 0..SAMPLED_BYTES {
@@ -87,10 +87,10 @@ mod tests {
     use crate::storage::tests::Noise;
 
     #[test]
-    fn most_random_values_skip_lz4_and_no_value_with_a_plain_third_does() {
+    fn random_values_skip_lz4_and_no_value_with_a_plain_third_does() {
         let mut noise = Noise(1);
         let values = Vec::from_iter((0..1_000).map(|_| noise.bytes(1_000)));
-        assert!(values.iter().filter(|value| looks_random(value)).count() > 900);
+        assert!(values.iter().filter(|value| looks_random(value)).count() > 990);
         for value in values {
             assert!(compress(&[&value[..], &[b' '; 500]].concat()).is_some());
         }

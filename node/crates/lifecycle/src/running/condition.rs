@@ -12,6 +12,8 @@ use parking_lot::Mutex;
 /// The most corrupt values that the status names, and the most characters of each key. The log names all.
 const NAMED_VALUES_MAX: usize = 100;
 const NAMED_KEY_CHARS_MAX: usize = 256;
+/// The most that it names before a repair has failed. Until then nobody has to act on a key.
+const EXAMPLE_VALUES_MAX: usize = 3;
 pub(super) const ALARM_TEXT: &str = "the alarm CORRUPT names this member";
 
 #[derive(Default)]
@@ -83,7 +85,8 @@ impl Condition {
         let name = |value: &DamagedValue| {
             format!("\"{:.NAMED_KEY_CHARS_MAX$}\" at revision {}", key_text(value), value.revision)
         };
-        let mut names: Vec<String> = findings.values.iter().take(NAMED_VALUES_MAX).map(name).collect();
+        let names_max = if findings.repair_failure.is_some() { NAMED_VALUES_MAX } else { EXAMPLE_VALUES_MAX };
+        let mut names: Vec<String> = findings.values.iter().take(names_max).map(name).collect();
         if findings.values.len() > names.len() {
             names.push(format!("and {} more, which its log names", findings.values.len() - names.len()));
         }

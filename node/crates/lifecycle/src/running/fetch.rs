@@ -20,22 +20,12 @@ use crate::repair::{ANSWER_MS_MAX, Fetch, Miss, Next, POLL_MS};
 
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_millis(ANSWER_MS_MAX);
 
-/// Asks the other members for a value, and returns the first good copy.
-pub fn fetch(node: &Arc<LocalNode>, corrupt: &DamagedValue) -> Option<Bytes> {
-    let corrupt = corrupt.clone();
-    let first_copy = node.run(|session| async move {
-        let node = &session.node;
-        let fetches = node.slow_peers.lock().fetches(&node.handles.members.list(), node.id(), node.now_ms());
-        let mut copies =
-            FuturesUnordered::from_iter(fetches.into_iter().map(|fetch| fetch_from(&session, fetch, &corrupt)));
-        while let Some(copy) = copies.next().await {
-            if copy.is_some() {
-                return copy;
-            }
-        }
-        None
-    });
-    first_copy.flatten()
+/// Asks the other members for all values concurrently. Returns one result for each.
+pub fn fetch(node: &Arc<LocalNode>, values: &[DamagedValue]) -> Vec<Option<Bytes>> {
+    let wanted = values.to_vec();
+    let copies =
+        node.run(|session| async move { join_all(wanted.iter().map(|corrupt| first_copy(&session, corrupt))).await });
+    copies.unwrap_or_else(|| vec![None; values.len()])
 }
 
 /// Whether a connected member runs a build that serves no values. Only a rebuild gets its copies.
@@ -45,6 +35,18 @@ pub(super) fn has_peer_without_repair(node: &Arc<LocalNode>) -> bool {
         join_all(session.node.others().into_iter().map(ask)).await
     });
     answers.into_iter().flatten().any(|answer| matches!(answer, Ok(Ok(false))))
+}
+
+async fn first_copy(session: &Session, corrupt: &DamagedValue) -> Option<Bytes> {
+    let node = &session.node;
+    let fetches = node.slow_peers.lock().fetches(&node.handles.members.list(), node.id(), node.now_ms());
+    let mut copies = FuturesUnordered::from_iter(fetches.into_iter().map(|fetch| fetch_from(session, fetch, corrupt)));
+    while let Some(copy) = copies.next().await {
+        if copy.is_some() {
+            return copy;
+        }
+    }
+    None
 }
 
 async fn fetch_from(session: &Session, mut fetch: Fetch, corrupt: &DamagedValue) -> Option<Bytes> {

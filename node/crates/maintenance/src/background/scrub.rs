@@ -1,14 +1,14 @@
-//! The scrub thread: reads all tables and large values of the store once a day, so that corruption on disk is found
+//! The scrub thread: reads all tables and value files of the store once a day, so that corruption on disk is found
 //! early. It also repairs the corrupt values that it or any read has met, with the copies of other members.
 //!
-//! Each block of a table and each large value has a checksum, so corrupt data is never served. A corrupt table can't be
+//! Each block of a table and each value of a value file has a checksum, so corrupt data is never served. A corrupt table can't be
 //! repaired, but a read error may pass, so a table that has failed is read again. Each poll also looks for files that
 //! another program has deleted or cut.
 
 use std::collections::HashSet;
 use std::time::Duration;
 
-use kuorum_base::clock::throttle;
+use kuorum_base::clock::{Stopwatch, throttle};
 use kuorum_base::{error, info, metrics, warn};
 use kuorum_store::mvcc::{CurrentStore, Store};
 use kuorum_store::storage::{DamagedValue, StorageError};
@@ -155,9 +155,9 @@ impl Scrubber {
         if !self.findings.values.is_empty() && self.polls_until_repair == 0 {
             // A repair may wait for a defragmentation.
             report(&self.findings);
-            self.repair();
-            // The check of a table is too old by now to end the process.
+            // After the repair, the check of a table is too old to end the process.
             self.findings.rebuild_reason = None;
+            self.repair(report);
         }
         report(&self.findings);
     }
@@ -229,8 +229,15 @@ impl Scrubber {
         self.findings.values = values;
     }
 
-    fn repair(&mut self) {
-        let repaired = self.store.repair_values();
+    fn repair(&mut self, report: &mut impl FnMut(&Findings)) {
+        let mut reported = Stopwatch::start();
+        let repaired = self.store.repair_values(&mut || {
+            if reported.elapsed() >= POLL_INTERVAL {
+                self.findings.values = self.store.damaged_values();
+                report(&self.findings);
+                reported = Stopwatch::start();
+            }
+        });
         for value in repaired.iter().flatten() {
             metrics::get().repairs().repaired_values.increment(1);
             metrics::get().recent.repaired_values.fetch_add(1, std::sync::atomic::Ordering::Relaxed);

@@ -178,7 +178,9 @@ mod tests {
         let mut frames = 0;
         assert!(transfer(&test.store, &mut |_| frames += 1).is_err() && frames == 0, "a retry fails at once");
         let values = test.values.clone();
-        test.store.0.storage.damage().set_source(Some(Arc::new(move |damaged| values.get(&damaged.key).cloned())));
+        test.store.0.storage.damage().set_source(Some(Arc::new(move |all| {
+            all.iter().map(|damaged| values.get(&damaged.key).cloned()).collect()
+        })));
         let dir = transfer(&test.store, &mut |_| ()).unwrap();
         assert!(read(&open(dir.path()).unwrap().0).unwrap() == test.values);
     }

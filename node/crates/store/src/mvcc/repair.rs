@@ -19,6 +19,8 @@ use crate::storage::{DamagedValue, Keyspace, StorageError, ValueSource};
 
 /// The bytes of values that a repair holds in memory, and commits together.
 const BATCH_BYTES: usize = 2 << 20;
+/// The most values that a repair fetches concurrently. A lost file can have thousands.
+const FETCHES_MAX: usize = 32;
 
 impl Store {
     /// Sets where reads and repairs get good copies of damaged values.
@@ -60,23 +62,22 @@ impl Store {
     }
 
     /// Replaces the known damaged values for which there is a good copy, and returns them. They are durable on return.
-    /// It waits for a running compaction or defragmentation.
-    pub fn repair_values(&self) -> Result<Vec<DamagedValue>, StorageError> {
+    /// It waits for a running compaction or defragmentation. A long repair calls `progress` after each full batch.
+    pub fn repair_values(&self, progress: &mut dyn FnMut()) -> Result<Vec<DamagedValue>, StorageError> {
         if self.0.storage.has_unread_copy() {
             let _alone = self.0.rewriting.lock();
             self.0.storage.reload_unread_copies();
         }
         let (mut repaired, mut batch, mut batch_bytes) = (Vec::new(), Vec::new(), 0);
-        for damaged in self.damaged_values() {
-            // The value cache may have it, and an I/O error may have passed.
-            let own = self.stored_value(&damaged.key, damaged.revision, damaged.sub).ok().flatten();
-            let own = own.filter(|value| damaged.matches(value));
-            let Some(value) = own.or_else(|| self.0.storage.damage().fetch(&damaged)) else { continue };
-            batch_bytes += value.len();
-            batch.push((damaged, value));
+        for group in fetch_groups(self.damaged_values()) {
             if batch_bytes >= BATCH_BYTES {
                 self.replace_values(std::mem::take(&mut batch), &mut repaired)?;
                 batch_bytes = 0;
+                progress();
+            }
+            for (damaged, value) in self.good_copies(group) {
+                batch_bytes += value.len();
+                batch.push((damaged, value));
             }
         }
         self.replace_values(batch, &mut repaired)?;
@@ -86,6 +87,27 @@ impl Store {
             self.collect_or_warn();
         }
         Ok(repaired)
+    }
+
+    /// The values of which this store or the source has a good copy, each with that copy.
+    fn good_copies(&self, values: Vec<DamagedValue>) -> Vec<(DamagedValue, Bytes)> {
+        let mut copies = Vec::new();
+        let mut missing = Vec::new();
+        for damaged in values {
+            // The value cache may have it, and an I/O error may have passed.
+            match self.stored_value(&damaged.key, damaged.revision, damaged.sub) {
+                Ok(Some(own)) if damaged.matches(&own) => copies.push((damaged, own)),
+                Ok(_) | Err(_) => missing.push(damaged),
+            }
+        }
+
+        let fetched = self.0.storage.damage().fetch_all(&missing);
+        for (damaged, copy) in missing.into_iter().zip(fetched) {
+            if let Some(copy) = copy {
+                copies.push((damaged, copy));
+            }
+        }
+        copies
     }
 
     fn replace_values(
@@ -223,6 +245,25 @@ impl Store {
             warn!("a damaged value file stays until the next compaction", error = error.to_string());
         }
     }
+}
+
+/// Splits values into groups to fetch concurrently. A group ends at [`FETCHES_MAX`] values or at [`BATCH_BYTES`].
+fn fetch_groups(values: Vec<DamagedValue>) -> Vec<Vec<DamagedValue>> {
+    let mut groups = Vec::new();
+    let mut group = Vec::new();
+    let mut group_bytes = 0;
+    for damaged in values {
+        group_bytes += damaged.pointer.value_bytes as usize;
+        group.push(damaged);
+        if group.len() == FETCHES_MAX || group_bytes >= BATCH_BYTES {
+            groups.push(std::mem::take(&mut group));
+            group_bytes = 0;
+        }
+    }
+    if !group.is_empty() {
+        groups.push(group);
+    }
+    groups
 }
 
 #[cfg(test)]

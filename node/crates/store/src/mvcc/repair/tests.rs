@@ -31,7 +31,7 @@ fn get(store: &Store, key: &Bytes) -> Result<Bytes, ReadError> {
 
 fn source(values: &Values) -> ValueSource {
     let values = values.clone();
-    Arc::new(move |damaged| values.get(&damaged.key).cloned())
+    Arc::new(move |all| all.iter().map(|damaged| values.get(&damaged.key).cloned()).collect())
 }
 
 /// A store in which the value of the key "7" is damaged, and that value.
@@ -52,7 +52,7 @@ fn damage_is_named_and_ends_once_the_key_is_overwritten_and_compacted() {
     get(&test.store, &"7".into()).unwrap_err();
     assert!(!test.store.take_corruption_flag());
     assert!(matches!(&test.store.damaged_values()[..], [damaged] if damaged.matches(&value)));
-    assert_eq!(test.store.repair_values().unwrap(), []);
+    assert_eq!(test.store.repair_values(&mut || ()).unwrap(), []);
     test.put(7);
     assert_eq!(test.store.damaged_values().len(), 1);
     test.churn(0);
@@ -92,13 +92,36 @@ fn a_new_copy_does_not_take_the_name_of_a_lost_one() {
 #[test]
 fn reads_and_exports_use_the_source_but_never_a_wrong_copy() {
     let (test, value) = with_flipped_bit();
-    test.store.set_value_source(Arc::new(move |_| Some(vec![0; value.len()].into())));
-    assert!(read(&test.store).is_err() && test.store.repair_values().unwrap().is_empty());
+    test.store.set_value_source(Arc::new(move |all| vec![Some(vec![0; value.len()].into()); all.len()]));
+    assert!(read(&test.store).is_err() && test.store.repair_values(&mut || ()).unwrap().is_empty());
     test.store.set_value_source(source(&test.values));
     // A peer must not get what this member has to fetch itself.
     assert!(test.store.stored_value(b"7", 9, 0).is_err());
     assert!(test.store.export().unwrap().into_records().all(|record| record.is_ok()));
     assert!(read(&test.store).unwrap() == test.values);
+}
+
+#[test]
+fn a_repair_fetches_many_values_in_one_round_trip() {
+    let test = TestStore::new(true);
+    let test = test.reopen(|dir| files(dir).into_iter().skip(1).for_each(|(path, _)| fs::remove_file(path).unwrap()));
+    let (copies, (asked, group_sizes)) = (source(&test.values), std::sync::mpsc::channel());
+    test.store.set_value_source(Arc::new(move |all| {
+        asked.send(all.len()).unwrap();
+        copies(all)
+    }));
+    test.store.scrub(&mut |_| ()).unwrap();
+    assert_eq!(test.store.repair_values(&mut || ()).unwrap().len(), 2 * FETCHES_MAX);
+    assert_eq!(Vec::from_iter(group_sizes.try_iter()), [FETCHES_MAX; 2]);
+}
+
+#[test]
+fn large_values_are_fetched_in_smaller_groups() {
+    let (test, _) = with_flipped_bit();
+    test.store.scrub(&mut |_| ()).unwrap();
+    let mut damaged = test.store.damaged_values().remove(0);
+    damaged.pointer.value_bytes = 1 << 20;
+    assert_eq!(Vec::from_iter(fetch_groups(vec![damaged; 5]).iter().map(Vec::len)), [2, 2, 1]);
 }
 
 #[test]
@@ -110,7 +133,7 @@ fn lost_files_are_repaired_durably_however_many_values_they_had() {
     let mut repaired = 0;
     loop {
         test.store.scrub(&mut |_| ()).unwrap();
-        repaired += test.store.repair_values().unwrap().len();
+        repaired += test.store.repair_values(&mut || ()).unwrap().len();
         if !test.store.take_corruption_flag() {
             break;
         }
@@ -186,7 +209,7 @@ fn a_damaged_value_file_costs_only_its_damaged_values_and_the_scrub_names_them()
         assert!(damaged.len() < if round % 20 < 2 { 64 } else { 15 }, "round {round}: {damaged:?}");
         whole += usize::from(damaged.is_empty());
         store.set_value_source(source(&values));
-        store.repair_values().unwrap();
+        store.repair_values(&mut || ()).unwrap();
         drop(store);
         assert!(read(&open(dir.path()).unwrap().0).unwrap() == values, "round {round}");
     }

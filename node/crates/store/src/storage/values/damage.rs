@@ -15,8 +15,9 @@ use crate::storage::StorageError;
 /// The most bytes of a key in a message.
 const SHOWN_KEY_BYTES_MAX: usize = 256;
 
-/// Fetches a good copy of a value. It is called on the thread that reads, and may block it.
-pub type ValueSource = Arc<dyn Fn(&DamagedValue) -> Option<Bytes> + Send + Sync>;
+/// Fetches good copies of values concurrently, and returns one result for each. It is called on the thread that reads,
+/// and may block it.
+pub type ValueSource = Arc<dyn Fn(&[DamagedValue]) -> Vec<Option<Bytes>> + Send + Sync>;
 
 /// The version that a value belongs to, as clients and other members know it.
 #[derive(Clone, Copy)]
@@ -141,6 +142,17 @@ impl KnownDamage {
 
     /// A verified copy from the source.
     pub(crate) fn fetch(&self, damaged: &DamagedValue) -> Option<Bytes> {
-        self.source()?(damaged).filter(|value| damaged.matches(value))
+        self.fetch_all(std::slice::from_ref(damaged)).remove(0)
+    }
+
+    /// A verified copy of each value that the source has.
+    pub(crate) fn fetch_all(&self, damaged: &[DamagedValue]) -> Vec<Option<Bytes>> {
+        let Some(source) = self.source() else { return vec![None; damaged.len()] };
+        let mut copies = source(damaged);
+        assert_eq!(copies.len(), damaged.len(), "the source has one result for each value");
+        for (copy, damaged) in copies.iter_mut().zip(damaged) {
+            copy.take_if(|copy| !damaged.matches(copy));
+        }
+        copies
     }
 }

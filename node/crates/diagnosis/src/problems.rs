@@ -274,6 +274,10 @@ fn for_corruption(status: &ClusterStatusResponse) -> String {
         all if all.iter().all(is_corrupt) => {
             format!("every member has corrupt data, so rebuild none; unless they repair each other, {last_resort}")
         }
+        all if all.iter().all(|member| member.is_reachable) => format!(
+            "wait while it repairs its values from the others, or exits for a rebuild, which --auto-join or kuorum \
+            member rebuild does; if it makes no progress and no member has a good copy, {last_resort}"
+        ),
         _ => format!(
             "start the members that are down; it then repairs its values, or exits for a rebuild, which --auto-join or \
             kuorum member rebuild does; if no member has a good copy, {last_resort}"
@@ -540,6 +544,16 @@ mod tests {
             })
         };
         assert_eq!([quarantined(&[]), quarantined(&[String::new()])], ["Warning plugin n2", "Critical plugin n2"]);
+    }
+
+    #[test]
+    fn corruption_asks_to_start_members_only_if_some_are_down() {
+        check(|status| {
+            second(status).corruption = "damaged values".into();
+            assert!(for_corruption(status).starts_with("wait while it repairs its values"));
+            stop(status, 2);
+            assert!(for_corruption(status).starts_with("start the members that are down"));
+        });
     }
 
     #[test]

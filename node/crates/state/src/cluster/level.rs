@@ -68,7 +68,8 @@ pub enum Feature {
     PluginState,
     /// The history that a compaction policy would keep is held after another has replaced it.
     ReplacedPolicies,
-    /// A member with peers keeps medium values in value files too. An older build would take them to be in its tables.
+    /// A member with peers keeps random-looking medium values in value files too. An older build would take them to be
+    /// in its tables.
     MediumValues,
 }
 

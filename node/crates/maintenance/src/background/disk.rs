@@ -170,7 +170,7 @@ impl Reclaimer<'_> {
             versions: count_versions(store),
             covered_revisions: to.0.abs_diff(store.physically_compacted().0),
             revision: to.0.unsigned_abs(),
-            has_peers: self.parts.members.list().len() > 1,
+            has_peers: self.parts.members.count() > 1,
             has_older_peers: self.parts.members.level().require(Feature::SkippedHashes).is_err(),
             is_first_of_hour: self.is_first_of_hour,
             has_hash_of_minute: scans::is_same_minute(self.hashed_unix_ms, self.compacted_unix_ms),

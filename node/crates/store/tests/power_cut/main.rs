@@ -22,7 +22,7 @@ use kuorum_store::mvcc::filter::CompactionFloor;
 use kuorum_store::mvcc::query::RangeQuery;
 use kuorum_store::mvcc::record::rev_key;
 use kuorum_store::mvcc::{self, Conversion, HistoryLimit, LastApplied, MvccOptions, Store, StoreImport, StoreWriter};
-use kuorum_store::storage::{Storage, StorageError, StorageLimits};
+use kuorum_store::storage::{Storage, StorageError, StorageLimits, ValueThreshold};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -66,6 +66,7 @@ impl Member {
                 0 => drop(txn.delete_range(&key, b"")),
                 1 => drop(txn.put(key, "small".into(), 0)),
                 2 => drop(txn.put(key, vec![random.random(); 5_000].into(), 0)),
+                3 => drop(txn.put(key, random.random::<[u8; 1_000]>().to_vec().into(), 0)),
                 _ => drop(txn.put(key, random.random::<[u8; 2_500]>().to_vec().into(), 7)),
             }
             txn.finish();
@@ -155,6 +156,7 @@ fn run(dir: &Path) -> Vec<Content> {
         contents.push(member.content());
         match member.applied {
             20 => member.convert().unwrap(),
+            22 => member.writer.set_value_threshold(ValueThreshold::Medium),
             38 => member.store.checkpoint_index().unwrap(),
             50 => member.store.defragment().unwrap(),
             // The first merge of `kv` meets a full disk, so the tree is rewritten in steps.

@@ -105,7 +105,7 @@ fn reads_and_exports_use_the_source_but_never_a_wrong_copy() {
 fn a_repair_fetches_many_values_in_one_round_trip() {
     let test = TestStore::new(true);
     let test = test.reopen(|dir| files(dir).into_iter().skip(1).for_each(|(path, _)| fs::remove_file(path).unwrap()));
-    let (copies, (asked, group_sizes)) = (source(&test.values), std::sync::mpsc::channel());
+    let (copies, (asked, group_sizes)) = (source(&test.values), std::sync::mpsc::sync_channel(KEYS as usize));
     test.store.set_value_source(Arc::new(move |all| {
         asked.send(all.len()).unwrap();
         copies(all)

@@ -113,7 +113,7 @@ struct Tally {
 }
 
 impl Trial {
-    /// Puts all keys of the roles.
+    /// Puts all keys of the roles, and waits until each member has applied them.
     pub(crate) fn fill(&self, target: &Target) -> Result<(), String> {
         let mut filled = Vec::new();
         for Resource { keys, value_bytes } in self.roles.iter().map(|role| role.resource) {
@@ -122,6 +122,10 @@ impl Trial {
                 let mut fill = Fill::new(Source::with_values_of(value_bytes, keys, self.seed));
                 load::run(target, FILLING_CLIENTS, &mut fill, Length::Whole)?;
             }
+        }
+        // A watcher on a follower that lags would get the last of these puts, as events that no trial has written.
+        for endpoint in &target.endpoints {
+            block_on(read_barrier(endpoint))?;
         }
         Ok(())
     }
@@ -185,6 +189,25 @@ impl Trial {
         }
         if took > self.lag_max { Err(format!("a call or an event took {took:.1?}")) } else { Ok(()) }
     }
+}
+
+/// Makes a linearizable get. The member answers it once it has applied all acknowledged writes.
+async fn read_barrier(endpoint: &Endpoint) -> Result<(), String> {
+    let mut connection = Connection::open(endpoint).await?;
+    let request = RangeRequest { key: "barrier".into(), ..Default::default() };
+    connection.wire.call(RANGE, &request.encode_to_vec(), true);
+
+    let mut responses = None;
+    while responses.is_none() {
+        connection.flush().await?;
+        connection.read().await?;
+        connection.wire.hear(|said| {
+            if let Said::End { messages, .. } = said {
+                responses = Some(messages);
+            }
+        })?;
+    }
+    if responses == Some(0) { Err("the get after the fill was refused".into()) } else { Ok(()) }
 }
 
 async fn until(timeout: Duration, is_done: impl Fn() -> bool) -> Option<()> {

@@ -28,8 +28,8 @@ pub const SHRUNK_BYTES_MAX: u64 = 2 * SEGMENT_BYTES / SMALL_SEGMENT_DIVISOR;
 /// Bytes after the last record that are zero-filled at a time.
 pub const ZERO_FILL_BYTES: u64 = 192 << 10;
 /// The largest mean size of the batches for which that is done. It saves each sync one to three blocks of metadata, and
-/// writes each batch twice.
-const ZERO_FILL_BATCH_BYTES_MAX: usize = 8 << 10;
+/// writes each batch twice. 100 clients that put 256 bytes stay below it, and those that put 1 KB exceed it.
+const ZERO_FILL_BATCH_BYTES_MAX: usize = 20 << 10;
 /// The number of recent batches that the mean stands for.
 const MEAN_BATCHES: usize = 16;
 /// The largest WAL that is retained for lagging members. Each start of this member reads all of it.

@@ -776,7 +776,8 @@ fn the_file_is_zero_filled_only_while_batches_are_small() {
         disk.filled_bytes() - before
     };
     assert!(filled_by(&[1_000], 400) >= 400_000);
-    filled_by(&[30_000], 10);
-    assert_eq!(filled_by(&[30_000, 1_000], 30), 0, "a small batch among large ones");
+    assert!(filled_by(&[15_000], 100) >= 1_200_000, "the batches of many small puts");
+    filled_by(&[60_000], 10);
+    assert_eq!(filled_by(&[60_000, 1_000], 30), 0, "a small batch among large ones");
     assert!(filled_by(&[1_000], 400) >= 300_000);
 }

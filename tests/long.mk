@@ -121,8 +121,8 @@ BENCH ?=
 bench: oracle build bench-client ## measure Kuorum and etcd: BENCH='--row "put, 100"'
 	KUORUM_BIN=$(TARGET)/$(PROFILE_DIR)/kuorum KUORUM_ORACLE_DIR=$(ORACLE) $(TARGET)/release/bench $(BENCH)
 
-# Measures one binary beside the newest etcd 3.7, and writes the tables of node/docs/performance.md and README.md: half an hour on
-# an idle machine. The manual describes the amd64 binary of `make release`, so that one is built, unless FIGURES_BIN names it.
+# Measures one binary beside the newest etcd 3.7, and writes the tables of node/docs/performance.md and README.md: 45 minutes on
+# an idle machine. It builds the amd64 binary of `make release`, unless FIGURES_BIN names one. The pages must say which it was.
 FIGURES_BIN ?=
 NEWEST_ETCD := $(TARGET)/newest-etcd
 

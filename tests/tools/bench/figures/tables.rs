@@ -44,7 +44,9 @@ impl Figure {
     pub(super) const CPU: Self = Self::cost(|measure| measure.cpu_us, " µs");
     pub(super) const RSS: Self = Self::cost(|measure| measure.resident_mib, " MiB");
     const PAUSE: Self = Self::cost(|measure| measure.pause_ms, " ms");
-    const OWN_RATE: Self = Self { is_compared: false, ..Self::RATE };
+    const WORST_RATE: Self = Self { value: |measure| measure.worst_per_second, ..Self::RATE };
+    const DEVICE: Self = Self::cost(|measure| measure.device_kb, " KB");
+    const OWN_CPU: Self = Self { is_compared: false, ..Self::CPU };
     const OWN_WAIT: Self = Self { is_compared: false, ..Self::WAIT };
 
     const fn cost(value: fn(&Measure) -> Option<f64>, unit: &'static str) -> Self {
@@ -56,9 +58,13 @@ const KILLED: &str = "3 members: pause of puts when the leader is killed";
 const SILENT: &str = "3 members: pause of puts when the leader is silent";
 const RESTART: &str = "restart after kill -9 under puts of 100 clients on 1,000,000 keys until the first get";
 const LAG: &str = "lag: 100 clients put 15 KB on 50,000 keys, 1 member";
+const LAG_WITHOUT_PREV_KV: &str = "lag without prev_kv: 100 clients put 15 KB on 50,000 keys, 3 members";
+const SUSTAINED: &str = "sustained: 99 clients put 1 KB on 200,000 keys";
+const GET_AT_STEADY_LOAD: &str = "consistent get on a follower, beside 2,000 puts/s";
+const GET_AT_FULL_LOAD: &str = "consistent get on a follower, beside 99 clients that put";
 const SNAPSHOT: &str = "upkeep of 200,000 keys of 1024 bytes: snapshot";
 
-pub(super) const TABLES: [Table; 9] = [
+pub(super) const TABLES: [Table; 11] = [
     Table {
         page: README,
         name: "summary",
@@ -66,24 +72,47 @@ pub(super) const TABLES: [Table; 9] = [
         lines: Lines::Figures(SUMMARY),
     },
     Table { page: MANUAL, name: "summary", heading: "figure", lines: Lines::Figures(SUMMARY) },
+    Table { page: MANUAL, name: "sustained", heading: "99 clients put 1 KB", lines: Lines::Figures(SUSTAINED_PUTS) },
+    Table { page: MANUAL, name: "consistent get", heading: "on a follower", lines: Lines::Figures(CONSISTENT_GETS) },
     Table { page: MANUAL, name: "one member", heading: "Kuorum / etcd", lines: Lines::Loads(ONE_MEMBER) },
     Table { page: MANUAL, name: "three members", heading: "Kuorum / etcd", lines: Lines::Loads(THREE_MEMBERS) },
     Table { page: MANUAL, name: "recovery", heading: "time without service", lines: Lines::Figures(RECOVERY) },
     Table { page: MANUAL, name: "lag", heading: "100 clients put 15 KB", lines: Lines::Figures(WATCHERS) },
     Table { page: MANUAL, name: "maintenance", heading: "while 100 clients put", lines: Lines::Figures(MAINTENANCE) },
     Table { page: MANUAL, name: "copies", heading: "duration", lines: Lines::Figures(COPIES) },
-    Table { page: MANUAL, name: "plugins", heading: "puts/s of 100 clients", lines: Lines::Figures(PLUGINS) },
+    Table { page: MANUAL, name: "plugins", heading: "CPU per put", lines: Lines::Figures(PLUGINS) },
 ];
 
 const SUMMARY: &[Line] = &[
-    Line { label: "puts/s, 100 clients", row: "put, 100 clients", figure: Figure::RATE },
-    Line { label: "puts/s, one client", row: "put, 1 client", figure: Figure::RATE },
-    Line { label: "linearizable gets/s, 100 clients", row: "linearizable get, 100 clients", figure: Figure::RATE },
-    Line { label: "watch lag, p99, under puts of 15 KB", row: LAG, figure: Figure::P99 },
+    Line { label: "sustained puts/s of 1 KB, three members", row: SUSTAINED, figure: Figure::RATE },
+    Line { label: "watch lag, p99, at the top rate of 15 KB puts", row: LAG_WITHOUT_PREV_KV, figure: Figure::P99 },
+    Line { label: "burst: puts/s, 100 clients", row: "put, 100 clients", figure: Figure::RATE },
+    Line { label: "burst: puts/s, one client", row: "put, 1 client", figure: Figure::RATE },
+    Line {
+        label: "burst: linearizable gets/s, 100 clients",
+        row: "linearizable get, 100 clients",
+        figure: Figure::RATE,
+    },
     Line { label: "failover, the leader is killed", row: KILLED, figure: Figure::PAUSE },
     Line { label: "failover, the leader is silent", row: SILENT, figure: Figure::PAUSE },
     Line { label: "restart on a million keys, killed under load", row: RESTART, figure: Figure::WAIT },
     Line { label: "snapshot of small values, under load", row: SNAPSHOT, figure: Figure::WAIT },
+];
+
+const SUSTAINED_PUTS: &[Line] = &[
+    Line { label: "puts/s", row: SUSTAINED, figure: Figure::RATE },
+    Line { label: "puts in the worst second", row: SUSTAINED, figure: Figure::WORST_RATE },
+    Line { label: "latency, p99", row: SUSTAINED, figure: Figure::P99 },
+    Line { label: "CPU per put, all members", row: SUSTAINED, figure: Figure::CPU },
+    Line { label: "bytes at the device, per put and member", row: SUSTAINED, figure: Figure::DEVICE },
+    Line { label: "RSS, all members", row: SUSTAINED, figure: Figure::RSS },
+];
+
+const CONSISTENT_GETS: &[Line] = &[
+    Line { label: "beside 2,000 puts/s: p50", row: GET_AT_STEADY_LOAD, figure: Figure::WAIT },
+    Line { label: "beside 2,000 puts/s: p99", row: GET_AT_STEADY_LOAD, figure: Figure::P99 },
+    Line { label: "beside 99 clients at the top rate: p50", row: GET_AT_FULL_LOAD, figure: Figure::WAIT },
+    Line { label: "beside 99 clients at the top rate: p99", row: GET_AT_FULL_LOAD, figure: Figure::P99 },
 ];
 
 const ONE_MEMBER: &[&str] = &[
@@ -116,10 +145,14 @@ const RECOVERY: &[Line] = &[
 ];
 
 const WATCHERS: &[Line] = &[
-    Line { label: "puts/s", row: LAG, figure: Figure::RATE },
-    Line { label: "lag, p50", row: LAG, figure: Figure::WAIT },
-    Line { label: "lag, p99", row: LAG, figure: Figure::P99 },
-    Line { label: "RSS", row: LAG, figure: Figure::RSS },
+    Line { label: "three members, without `prev_kv`: puts/s", row: LAG_WITHOUT_PREV_KV, figure: Figure::RATE },
+    Line { label: "the same: lag, p50", row: LAG_WITHOUT_PREV_KV, figure: Figure::WAIT },
+    Line { label: "the same: lag, p99", row: LAG_WITHOUT_PREV_KV, figure: Figure::P99 },
+    Line { label: "the same: RSS, all members", row: LAG_WITHOUT_PREV_KV, figure: Figure::RSS },
+    Line { label: "one member, with `prev_kv`: puts/s", row: LAG, figure: Figure::RATE },
+    Line { label: "the same: lag, p50", row: LAG, figure: Figure::WAIT },
+    Line { label: "the same: lag, p99", row: LAG, figure: Figure::P99 },
+    Line { label: "the same: RSS", row: LAG, figure: Figure::RSS },
 ];
 
 const MAINTENANCE: &[Line] = &[
@@ -196,17 +229,17 @@ const COPIES: &[Line] = &[
 ];
 
 const PLUGINS: &[Line] = &[
-    Line { label: "no plugin", row: "put, 100 clients, no plugin", figure: Figure::OWN_RATE },
+    Line { label: "no plugin", row: "put, 100 clients, no plugin", figure: Figure::OWN_CPU },
     Line {
         label: "a plugin that matches none of them",
         row: "put, 100 clients, a plugin that does not match",
-        figure: Figure::OWN_RATE,
+        figure: Figure::OWN_CPU,
     },
     Line {
         label: "a plugin in Rust",
         row: "put, 100 clients, a plugin that reads the value's size",
-        figure: Figure::OWN_RATE,
+        figure: Figure::OWN_CPU,
     },
-    Line { label: "the same in Go", row: "put, 100 clients, that plugin in Go", figure: Figure::OWN_RATE },
-    Line { label: "the same as a script", row: "put, 100 clients, that plugin as a script", figure: Figure::OWN_RATE },
+    Line { label: "the same in Go", row: "put, 100 clients, that plugin in Go", figure: Figure::OWN_CPU },
+    Line { label: "the same as a script", row: "put, 100 clients, that plugin as a script", figure: Figure::OWN_CPU },
 ];

@@ -1,9 +1,9 @@
 //! The scrub thread: reads all tables and value files of the store once a day, so that corruption on disk is found
 //! early. It also repairs the corrupt values that it or any read has met, with the copies of other members.
 //!
-//! Each block of a table and each value of a value file has a checksum, so corrupt data is never served. A corrupt table can't be
-//! repaired, but a read error may pass, so a table that has failed is read again. Each poll also looks for files that
-//! another program has deleted or cut.
+//! Each block of a table and each value of a value file has a checksum, so corrupt data is never served. A corrupt
+//! table can't be repaired, but a read error may pass, so a table that has failed is read again. Each poll also looks
+//! for files that another program has deleted or cut.
 
 use std::collections::HashSet;
 use std::time::Duration;

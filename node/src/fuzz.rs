@@ -7,7 +7,6 @@
 use std::path::Path;
 
 use kuorum_api::{http, rpc};
-use kuorum_backup::{backup, snapshot};
 use kuorum_net::tls;
 use kuorum_raft::transport::frame::FrameKind;
 use kuorum_raft::{consensus, snapshot_transfer, transport};
@@ -24,12 +23,12 @@ struct Target {
 const TARGETS: [Target; 8] = [
     Target { name: "certificates", seeds: tls::fuzz::seeds, check: tls::fuzz::check },
     Target { name: "wal", seeds: wal::fuzz::seeds, check: wal::fuzz::check },
-    Target { name: "bbolt", seeds: snapshot::fuzz::seeds, check: snapshot::fuzz::check },
+    Target { name: "bbolt", seeds: kuorum_snapshot::fuzz::seeds, check: kuorum_snapshot::fuzz::check },
     Target { name: "peer_frames", seeds: peer_seeds, check: check_peer_frames },
     Target { name: "command", seeds: command::fuzz::seeds, check: command::fuzz::check },
     Target { name: "http2", seeds: rpc::fuzz::seeds, check: rpc::fuzz::check },
     Target { name: "gateway_json", seeds: http::gateway::fuzz::seeds, check: http::gateway::fuzz::check },
-    Target { name: "increment", seeds: backup::fuzz::seeds, check: backup::fuzz::check },
+    Target { name: "increment", seeds: kuorum_backup::fuzz::seeds, check: kuorum_backup::fuzz::check },
 ];
 
 fn target(name: &str) -> &'static Target {

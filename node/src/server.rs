@@ -38,7 +38,9 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use backup_survey::FoundingSurvey;
 use crossbeam_channel::Sender;
+use handles::SharedHandles;
 use kuorum_api::audit::AuditLog;
 use kuorum_api::rpc;
 use kuorum_api::service::Node;
@@ -56,6 +58,7 @@ use kuorum_lifecycle::force_request;
 use kuorum_lifecycle::member_state::SharedMemberState;
 use kuorum_lifecycle::open::DataDir;
 use kuorum_lifecycle::peers::http::new_runtime;
+pub(crate) use kuorum_lifecycle::recovery;
 use kuorum_lifecycle::review::Review;
 use kuorum_lifecycle::running::{departure, reconcile, standby};
 use kuorum_lifecycle::standing::REMOVAL_TEXT;
@@ -63,10 +66,6 @@ use kuorum_lifecycle::start::{self, Opened, StartParts};
 use kuorum_net::tls::MemberTls;
 use kuorum_state::watch::WatchLimits;
 use kuorum_store::mvcc::MvccLimits;
-
-use backup_survey::FoundingSurvey;
-use handles::SharedHandles;
-pub(crate) use kuorum_lifecycle::recovery;
 use restore_target::RestoreTarget;
 
 /// Like [`run_with_options`], with the default options.
@@ -299,7 +298,7 @@ struct RunningMember {
     node: Arc<Node>,
     store: store::RunningStore,
     raft: raft::RunningRaft,
-    backups: kuorum_backup::backup::BackupThreads,
+    backups: kuorum_backup::BackupThreads,
     background: background::BackgroundThreads,
     events: JoinHandle<()>,
     logins: Option<JoinHandle<()>>,

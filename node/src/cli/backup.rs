@@ -10,7 +10,7 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail, ensure};
 use clap::{Args, Subcommand, ValueEnum};
-use kuorum_backup::backup::{self, Inventory, RestorePoint, RestoreRequest, Spelling};
+use kuorum_backup::{Inventory, RestorePoint, RestoreRequest, Spelling};
 use kuorum_client::access::ClusterFlags;
 use kuorum_client::backups;
 use kuorum_client::usage::UsageError;
@@ -126,7 +126,7 @@ pub(super) fn execute(mut command: BackupCommand) -> Result<()> {
         }
         BackupCommand::List { dir: Some(dir), output, plugin, .. } => {
             local_target::refuse_flags(&dir, &plugin)?;
-            show::list(&backup::inventory(&dir, None)?, output.format);
+            show::list(&kuorum_backup::inventory(&dir, None)?, output.format);
         }
         BackupCommand::Verify(arguments) => verify::execute(arguments)?,
         BackupCommand::Copy(arguments) => copy::execute(*arguments)?,
@@ -138,6 +138,6 @@ pub(super) fn execute(mut command: BackupCommand) -> Result<()> {
 /// The reason why a restore of the newest state is refused, by the listing alone. `None` without a backup, too.
 fn refusal_of(inventory: &Inventory) -> Option<String> {
     let request = RestoreRequest { point: RestorePoint::Newest, cluster: None, spelling: Spelling::Restore };
-    let refusal = backup::route_in(inventory, request).err().filter(|_| !inventory.items.is_empty());
+    let refusal = kuorum_backup::route_in(inventory, request).err().filter(|_| !inventory.items.is_empty());
     refusal.map(|refusal| refusal.text)
 }

@@ -13,9 +13,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, bail};
 use clap::{Args, Subcommand, ValueEnum};
-use kuorum_backup::backup::Spelling;
-use kuorum_backup::encryption::DecryptionKeys;
-use kuorum_backup::snapshot::{PolicyReport, RestoreSummary, SnapshotStatus};
+use kuorum_backup::Spelling;
 use kuorum_client::access::ClusterFlags;
 use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_client::usage::UsageError;
@@ -23,6 +21,8 @@ use kuorum_config::{Command, Config, Options, RestoreConfig, RestoreMoment};
 use kuorum_lifecycle::restore::{self, RestoreInput};
 use kuorum_plugin_tools::arguments::PluginSetup;
 use kuorum_plugin_tools::local_target::{self, LocalTarget};
+use kuorum_snapshot::encryption::DecryptionKeys;
+use kuorum_snapshot::{PolicyReport, RestoreSummary, SnapshotStatus};
 
 #[derive(Subcommand, Debug)]
 pub(super) enum SnapshotCommand {

@@ -5,9 +5,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use kuorum_backup::backup::{
-    self, BackupSurvey, Founders, ListedObject, OwnBackups, PluginTarget, Target as _, TargetError, Wanted,
-};
+use kuorum_backup::{BackupSurvey, Founders, ListedObject, OwnBackups, PluginTarget, Target as _, TargetError, Wanted};
 use kuorum_base::clock::date;
 use kuorum_base::warn;
 use kuorum_config::Config;
@@ -62,7 +60,7 @@ impl<'a> FoundingSurvey<'a> {
         };
         let in_dir = || {
             let dir = self.config.backup.dir.as_ref()?;
-            describe(&format!("the directory {}", dir.display()), wanted, backup::survey_dir(dir, wanted))
+            describe(&format!("the directory {}", dir.display()), wanted, kuorum_backup::survey_dir(dir, wanted))
         };
         in_plugin.or_else(at_url).or_else(in_dir).unwrap_or(Backups::None)
     }
@@ -77,13 +75,13 @@ impl<'a> FoundingSurvey<'a> {
             listings.push(self.list_plugin(&self.of_url, |host| host.prepare_url(target)));
         }
         if let Some(dir) = self.config.backup.dir.clone() {
-            listings.push(list_with_timeout(move || backup::list_dir(&dir)));
+            listings.push(list_with_timeout(move || kuorum_backup::list_dir(&dir)));
         }
 
         let mut highest = 0;
         for listing in listings {
             match listing {
-                Ok(objects) => highest = highest.max(backup::highest_revision(&objects)),
+                Ok(objects) => highest = highest.max(kuorum_backup::highest_revision(&objects)),
                 Err(error) => warn!(
                     "--notify-clients can't list the backup target, so it may reuse the revisions of an earlier \
                      recovery; if there was one, restart all clients",
@@ -128,7 +126,7 @@ impl<'a> FoundingSurvey<'a> {
             Ok(running) => running,
             Err(error) => return BackupSurvey::Unreadable(format!("{error:#}")),
         };
-        let found = backup::survey(&mut running.target, wanted);
+        let found = kuorum_backup::survey(&mut running.target, wanted);
         kept.set(Some(running));
         found
     }

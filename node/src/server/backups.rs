@@ -1,7 +1,7 @@
 //! Starts the backup threads.
 
 use crossbeam_channel::Receiver;
-use kuorum_backup::backup::{self, BackupDir, BackupParts, BackupSettings, BackupTargets, BackupThreads, Founders};
+use kuorum_backup::{BackupDir, BackupParts, BackupSettings, BackupTargets, BackupThreads, Founders};
 use kuorum_config::{BackupConfig, Config, Options};
 use kuorum_lifecycle::dir::MemberDir;
 use kuorum_state::policy::backup::BuiltinBackupSchedule;
@@ -42,7 +42,7 @@ pub(super) fn start(
         handle: handles.backups.clone(),
         stop: stop.clone(),
     };
-    backup::start(
+    kuorum_backup::start(
         parts,
         handles.member_dir.join(kuorum_lifecycle::dir::BACKUP),
         handles.tap.clone(),

@@ -28,7 +28,6 @@ use std::{fmt, thread};
 
 use anyhow::{Context as _, Result, bail};
 use kuorum_api::rpc::{self, BoundListeners};
-use kuorum_backup::snapshot::{self, EtcdDataDir, RestoreError};
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::files::disk_reserve;
 use kuorum_base::{info, logging, metrics, warn};
@@ -42,6 +41,7 @@ use kuorum_lifecycle::takeover::move_in::DirMove;
 use kuorum_lifecycle::takeover::{self, DataLocation};
 use kuorum_lifecycle::takeover_layout::LEGACY_DIR;
 use kuorum_net::tls::MemberTls;
+use kuorum_snapshot::{EtcdDataDir, RestoreError};
 use kuorum_state::cluster::Member;
 use kuorum_state::command::TXN_STACK_BYTES;
 use kuorum_store::mvcc::MvccLimits;
@@ -318,7 +318,7 @@ impl EtcdMirror<'_> {
         let lock = self.member_dir.lock(dir::LOCK_TIMEOUT)?;
         let database = &self.etcd.database.0;
         takeover::record_fingerprint(&MemberDir::of(&self.staged), database)?;
-        let bytes = snapshot::database_bytes(database).with_context(|| database.display().to_string())?;
+        let bytes = kuorum_snapshot::database_bytes(database).with_context(|| database.display().to_string())?;
         self.member_dir.write(Marker::FromEtcd, bytes.to_string())?;
         self.status.remove();
         let moving = DirMove::new(&self.staged, self.config);

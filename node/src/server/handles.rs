@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use kuorum_api::service::authorization::TokenProvider;
-use kuorum_backup::backup;
 use kuorum_base::budget::Budget;
 use kuorum_base::machine::memory_bytes;
 use kuorum_config::{Config, LimitConfig};
@@ -55,7 +54,7 @@ pub(super) struct SharedHandles {
     pub(super) wal: Reader,
     /// The last index of the Raft log at the start. Backups tell a rollback by it.
     pub(super) wal_end: Index,
-    pub(super) backups: backup::BackupHandle,
+    pub(super) backups: kuorum_backup::BackupHandle,
     /// The memory budget for buffered responses.
     pub(super) budget: Budget,
     pub(super) local: Arc<LocalNode>,
@@ -105,7 +104,7 @@ impl SharedHandles {
         let member_dir = data.dir.path().to_owned();
         let opening = RefusedOptions { applied: data.applied.index, syncs: config.member.fsync };
         let (wal, last_logged) = (data.log.reader(), data.recovered.entries.last().map(|last| last.index));
-        let tap = backup::tap(&member_dir.join(dir::BACKUP), &wal, opening, data.store.revision());
+        let tap = kuorum_backup::tap(&member_dir.join(dir::BACKUP), &wal, opening, data.store.revision());
         let links = RaftLinks::new(config, data, tls.peers.clone(), member_state.clone())?;
         let local = LocalNode::new(Handles {
             identity: data.identity,
@@ -133,7 +132,7 @@ impl SharedHandles {
             fallback: ScheduleFallback::default(),
             tap,
             wal,
-            backups: backup::BackupHandle::new(started),
+            backups: kuorum_backup::BackupHandle::new(started),
             budget: Budget::new(client_buffer_bytes_max(&config.limits)),
             local,
             member_state,

@@ -11,7 +11,6 @@
 use std::time::Duration;
 
 use kuorum_api::service::Node;
-use kuorum_backup::snapshot;
 use kuorum_base::warn;
 use kuorum_lifecycle::dir::{Marker, MemberDir};
 use kuorum_proto::kuorum::v1::{QuotaSize, quota_command};
@@ -49,7 +48,7 @@ impl InheritedQuota {
     pub(super) fn find(dir: MemberDir, node: &Node) -> Option<Self> {
         let text = dir.read(Marker::FromEtcd).ok()??;
         let (store, flag_bytes) = (node.store.get(), node.settings.limits.quota_bytes);
-        let (own, estimate) = (store.sizes(), snapshot::etcd_bytes(&store));
+        let (own, estimate) = (store.sizes(), kuorum_snapshot::etcd_bytes(&store));
         let etcd = text.parse().unwrap_or(estimate);
         let sizes =
             Sizes { etcd, etcd_in_use: estimate.min(etcd), store: own.allocated_bytes, store_in_use: own.in_use_bytes };

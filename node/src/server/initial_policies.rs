@@ -15,13 +15,13 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use kuorum_api::rpc::ClientOpener;
 use kuorum_api::service::Node;
-use kuorum_backup::snapshot::DATABASE_FILE;
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::{info, metrics, warn};
 use kuorum_config::{Config, MetricsDetail};
 use kuorum_lifecycle::dir::{Marker, MemberDir};
 use kuorum_lifecycle::takeover_layout::LEGACY_DIR;
 use kuorum_policy_file::initial::InitialPolicies;
+use kuorum_snapshot::DATABASE_FILE;
 use kuorum_state::cluster::Member;
 use kuorum_state::refusal::Refusal;
 

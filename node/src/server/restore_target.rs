@@ -6,13 +6,13 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow};
-use kuorum_backup::backup::{PluginTarget, Spelling};
-use kuorum_backup::snapshot::RestoreSource;
+use kuorum_backup::{PluginTarget, Spelling};
 use kuorum_client::block_on;
 use kuorum_config::{Config, Options, RestoreConfig};
 use kuorum_lifecycle::restore;
 use kuorum_policy_file::policies::{TrialHost, WantedPlugin};
 use kuorum_policy_file::url_target::UrlTarget;
+use kuorum_snapshot::RestoreSource;
 
 use super::plugins::PluginSettings;
 

@@ -16,9 +16,9 @@ const OWNERS: &[&str] = &[
     "base/files",
     // A store that is still being received or restored.
     "raft/snapshot_transfer/receive",
-    "backup/snapshot",
+    "snapshot",
     // Backups, by their retention rule, and the work files of a backup.
-    "backup/backup",
+    "backup",
     // Unix sockets, and the files that a plugin has been granted.
     "api/rpc/listener",
     "plugin-host/external/directory",

@@ -88,14 +88,13 @@ use kuorum_state::refusal::Refusal;
 use kuorum_state::watch::WatchHub;
 use kuorum_store::mvcc::{CurrentStore, KvHash, ReadError, StoreSizes};
 
-use self::peer_rpc::PeerHandlers;
-use self::stream_slots::StreamSlots;
-
 pub use self::cluster::MembershipRules;
 pub use self::large_range::RangeLengths;
 pub use self::large_writes::LargeWrites;
+use self::peer_rpc::PeerHandlers;
 pub use self::request_budget::RequestBudget;
 pub use self::snapshot::Snapshots;
+use self::stream_slots::StreamSlots;
 pub use self::thread_pool::ThreadPools;
 pub(crate) use self::wait_queue::wait_for_cleanups;
 pub use self::writes::AdmissionPool;
@@ -169,7 +168,7 @@ pub struct PeerLinks {
 
 /// The backup threads, and their flags.
 pub struct Backups {
-    pub handle: kuorum_backup::backup::BackupHandle,
+    pub handle: kuorum_backup::BackupHandle,
     /// The target that the flags name. A plugin may replace its directory.
     pub target: BackupTarget,
     /// Whether that is a directory inside the data directory.

@@ -1,14 +1,222 @@
-//! Copies of the store.
+//! Scheduled backups and point-in-time restore.
 //!
-//! Owns snapshots in etcd's format, scheduled backups, their encryption, and the replay that restores them.
+//! ```text
+//!   apply --tap--> collector --> spool         entries since the last backup, on this member's disk
+//!   WAL -------------^             |           what the tap lacks after a crash or a burst
+//!   snapshot --> backup thread <---+           takes backups, verifies them, deletes old ones
+//!                     |            |
+//!                     | <-- tail thread        uploads the newest entries every few seconds, see `tail`
+//!                     |
+//!                   target                     a plain directory, or storage behind a plugin
+//!                     |
+//!                  restore                     replays backups up to a revision or a time
+//! ```
 //!
-//! Changes replicated state only through proposals. Knows nothing of connections or of the gRPC services.
+//! A full backup is a snapshot in etcd's format. An increment (incremental backup) holds the Raft entries applied since
+//! its base. A chain is a full backup and the increments that build on it. A restore replays them up to the restore
+//! point. So nothing depends on the MVCC history in the store: clients compact it every few minutes, and no compaction
+//! waits for a backup.
+//!
+//! Backups may be encrypted to age recipients, see [`kuorum_snapshot::encryption`].
+//!
+//! An increment needs every entry since its base. Each member collects entries as it applies them, so it can take over
+//! from a member that fails. If an entry is missing, the next backup is a full one, and the [`gap`] is reported. Each
+//! backup names its [origin](history::origin), which tells clusters with the same id apart.
+//!
+//! The threads and the restore only gather facts and act. The [`decision`]s are pure functions. This crate
+//! changes replicated state only through proposals. It knows nothing of connections or of the gRPC services.
 
-pub mod backup;
-pub mod bump;
-mod compression;
-pub mod encryption;
-pub mod fault;
-pub mod parent;
-pub mod sha256;
-pub mod snapshot;
+mod blobs;
+mod block;
+mod catalog;
+mod collector;
+mod content_check;
+mod context;
+mod copy;
+mod decision;
+mod directory;
+mod encrypted;
+mod environment;
+mod fetch;
+mod gap;
+mod health;
+mod history;
+mod increment;
+mod inventory;
+mod local_files;
+mod marker;
+mod member;
+mod own_directory;
+mod plugin_target;
+mod reader;
+mod replay;
+mod restore;
+mod rollback;
+mod runner;
+mod scrub;
+mod selection;
+mod spool;
+mod state;
+mod status;
+pub mod stepped;
+mod stream;
+mod successor;
+mod survey;
+mod tail;
+mod target;
+mod verification;
+mod work;
+mod writer;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+pub use context::BackupSettings;
+pub use copy::{CopiedBackup, Copier, CopyReport, CopySettings, NewestCopy, OnCall, Place};
+pub use decision::moving::Move;
+pub use decision::reading::{NoRoute, RestorePoint, RestoreRequest, Route, Spelling};
+pub use fetch::fetch;
+pub use gap::BackupGap;
+pub use history::Branches;
+pub use history::lineage::{Segment, describe_cluster};
+#[cfg(any(test, feature = "fuzz"))]
+pub use increment::fuzz;
+pub use inventory::{Inventory, InventoryItem, highest_revision};
+use kuorum_base::warn;
+pub use kuorum_policy::backup_id::BackupId;
+use kuorum_policy::jobs::backup_plan::BackupPlanner;
+use kuorum_state::admission::Admitter;
+use kuorum_state::apply::tap::BackupTap;
+use kuorum_store::mvcc::revision::Revision;
+use kuorum_wal::{Reader, RefusedEntries, RefusedOptions};
+pub use member::BackupParts;
+pub use own_directory::BackupDir;
+use parking_lot::Mutex;
+pub use plugin_target::PluginTarget;
+pub use reader::{BackupPlace, BackupReader, route_in, warn_of_others};
+pub use replay::HashTiming;
+pub use restore::{inventory, inventory_in, inventory_of, open_one};
+pub use scrub::{check, check_hashes, check_unread};
+pub use selection::BackupTargets;
+pub use state::{ForcePoint, LaterWrites};
+pub use status::{BackupHandle, BackupRequest, Consent, ListedReach, TakenBackup};
+pub use survey::{BackupSurvey, Founders, OwnBackups, Wanted, list_dir, survey, survey_dir};
+pub use tail::{RestorableTail, TailHandle, TailStatus};
+pub use target::{ListedObject, Target, TargetError};
+pub use verification::{CHILD_FLAG, prepare_child};
+
+use self::collector::Collector;
+use self::context::Context;
+use self::local_files::LocalPath;
+use self::member::Member;
+use self::rollback::WalAtStart;
+use self::runner::BackupRunner;
+use self::spool::Spool;
+use self::state::BackupState;
+use self::tail::Uploader;
+
+/// The spool's directory, below this member's backup state directory.
+const SPOOL_DIR: &str = "spool";
+
+/// The running `backup`, `collect` and `tail` threads.
+pub struct BackupThreads {
+    collector: Collector,
+    uploader: Option<Uploader>,
+}
+
+/// Makes the tap for a store at this revision. Call it before anything is applied. The tap starts open, and the WAL
+/// retains all entries, until the threads know whether this member takes backups.
+pub fn tap(dir: &Path, wal: &Reader, opening: RefusedOptions, revision: Revision) -> BackupTap {
+    let refused = RefusedEntries::open(dir.join(SPOOL_DIR).join(spool::REFUSED_FILE), opening);
+    wal.retain_after(Some(refused.after()));
+    BackupTap::new(refused, opening.applied, revision)
+}
+
+/// Starts the threads. They end when the stop channel closes. `dir` holds this member's spool and backup state.
+///
+/// # Errors
+/// When the OS cannot spawn a thread.
+pub fn start(
+    parts: BackupParts,
+    dir: PathBuf,
+    tap: BackupTap,
+    wal: Reader,
+    admitter: Admitter,
+) -> io::Result<BackupThreads> {
+    let BackupParts { settings, store, consensus, members, targets, registry, handle, stop } = parts;
+    let files = LocalPath::on_disk(&dir);
+    let spool = Arc::new(Mutex::new(Spool::new(files.join(SPOOL_DIR))));
+    let tail = handle.tail.clone();
+    let collector = Collector { tap, wal, admitter, store: store.clone(), spool: Arc::clone(&spool), tail };
+    let planner = BackupPlanner {
+        schedule: settings.schedule,
+        plugins: targets.plugins.clone(),
+        registry: registry.clone(),
+        member: settings.member_id,
+        members: members.clone(),
+        consensus: consensus.clone(),
+        store: store.clone(),
+        plans: BTreeMap::new(),
+    };
+    let env =
+        Member { store, consensus, members, targets, registry, stop: stop.clone(), collector: collector.clone(), dir };
+    let context = Arc::new(Context { settings, env: Arc::new(env), handle, spool });
+    let uploader = Uploader::enable(&context);
+    uploader.clone().map(|uploader| uploader.start(stop.clone())).transpose()?;
+    let threads = BackupThreads { collector: collector.clone(), uploader };
+    std::thread::Builder::new().name("backup".into()).spawn(move || {
+        let state = recover(&context, &files, Some(&collector.wal));
+        if let Err(error) = collector.start(stop.clone()) {
+            collector.wal.retain_after(None);
+            warn!("changes are collected only when backups are listed or taken", error = error.to_string());
+        }
+        // A killed process leaves a restored store there. The next verification reports it if it can't be removed.
+        verification::remove_work_dir(&files.path.join(verification::WORK_DIR)).ok();
+        BackupRunner::new(context, &files, state, Some(planner)).run(&stop);
+    })?;
+    Ok(threads)
+}
+
+/// Loads the spool and the backup state, without what a rollback of the data directory has undone. Only the WAL shows
+/// that.
+fn recover(context: &Context, dir: &LocalPath, wal: Option<&Reader>) -> BackupState {
+    let mut spool = context.spool.lock();
+    let mut state = BackupState::read(dir);
+    if let Err(error) = spool.load() {
+        warn!("the changes that were collected for backups can't be read", error = error.to_string());
+    }
+    if let Some(wal) = wal.map(|reader| WalAtStart { reader, end: context.settings.wal_end })
+        && let Err(error) = rollback::forget_undone(&mut spool, &mut state, &wal, context.env.members().len())
+    {
+        warn!("the rollback can't be recorded in the backup state", error = error.to_string());
+    }
+    state
+}
+
+/// Makes the backups of a forced member begin a new branch. `dir` holds its backup state. No thread may run yet.
+pub fn record_force(dir: &Path, point: ForcePoint) -> io::Result<()> {
+    std::fs::create_dir_all(dir)?;
+    BackupState::read(&LocalPath::on_disk(dir)).set_forced(point)
+}
+
+impl BackupThreads {
+    /// Spools the last applied entries for the next start, and adds them to the tail. Call it after apply has stopped.
+    pub fn finish(self) {
+        self.collector.collect();
+        // If the sync fails, the next start reads the entries from the WAL.
+        self.collector.sync().ok();
+        self.uploader.into_iter().for_each(Uploader::finish);
+    }
+}
+
+/// Whether this is the id of a backup, of a marker or of a piece.
+fn is_own_id(id: &str) -> bool {
+    BackupId::parse(id).is_some() || marker::MarkerId::parse(id).is_some() || tail::pieces::PieceId::parse(id).is_some()
+}
+
+/// Treats the removal of a missing file as a success.
+fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
+    removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}

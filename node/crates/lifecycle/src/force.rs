@@ -8,10 +8,10 @@ use std::thread;
 
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
-use kuorum_backup::backup::{self, ForcePoint};
-use kuorum_backup::parent::Parent;
+use kuorum_backup::ForcePoint;
 use kuorum_base::{clock, warn};
 use kuorum_config::Config;
+use kuorum_snapshot::parent::Parent;
 use kuorum_state::apply::EntryOrigin;
 use kuorum_state::cluster::{Member, MemberChange, MemberId, Members};
 use kuorum_state::command::TXN_STACK_BYTES;
@@ -92,7 +92,7 @@ fn fork_backups(data: &DataDir, history: &History, bump: u64) -> Result<()> {
         directories: history.directories.iter().map(|directory| directory.random).collect(),
     };
     let dir = data.dir.path().join(BACKUP);
-    Ok(backup::record_force(&dir, point).map_err(at(&dir))?)
+    Ok(kuorum_backup::record_force(&dir, point).map_err(at(&dir))?)
 }
 
 /// The members that this one has dropped when it was a standby. They serve only advice, so damage stops no start.

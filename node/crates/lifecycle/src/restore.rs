@@ -21,14 +21,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use kuorum_backup::backup::{BackupPlace, BackupReader, Founders, RestorePoint, RestoreRequest, Spelling, Target};
-use kuorum_backup::encryption::DecryptionKeys;
-use kuorum_backup::snapshot::{PolicyReport, RestoreSource, RestoreSummary, RestoreTarget};
+use kuorum_backup::{BackupPlace, BackupReader, Founders, RestorePoint, RestoreRequest, Spelling, Target};
 use kuorum_base::clock::date;
 use kuorum_base::command::Command;
 use kuorum_base::{info, warn};
 use kuorum_config::place::Place;
 use kuorum_config::{Config, Options, RestoreConfig};
+use kuorum_snapshot::encryption::DecryptionKeys;
+use kuorum_snapshot::{PolicyReport, RestoreSource, RestoreSummary, RestoreTarget};
 use kuorum_state::cluster::{ClusterId, Feature, MemberIdentity, Members, RESTORED_TERM};
 use kuorum_store::mvcc::filter::CompactionFloor;
 use kuorum_store::mvcc::{self, LastApplied, MvccOptions, Store};

@@ -18,7 +18,7 @@
 //! as right after `etcdutl snapshot restore`. The cluster id then changes with it, so a member that decides otherwise
 //! is refused.
 //!
-//! The readers of etcd's files are beside the code of each format: [`EtcdDataDir`], [`snapshot::LiveDatabase`] and
+//! The readers of etcd's files are beside the code of each format: [`EtcdDataDir`], [`kuorum_snapshot::LiveDatabase`] and
 //! [`kuorum_wal::LiveWal`].
 
 pub mod move_in;
@@ -28,12 +28,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
-use kuorum_backup::snapshot::{
-    self, DATABASE_FILE, EtcdDataDir, RestoreError, RestoreSource, RestoreSummary, SnapshotStatus,
-};
 use kuorum_base::files::pinned;
 use kuorum_base::{info, warn};
 use kuorum_config::{Config, Predecessor};
+use kuorum_snapshot::{DATABASE_FILE, EtcdDataDir, RestoreError, RestoreSource, RestoreSummary, SnapshotStatus};
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 use kuorum_store::mvcc::LastApplied;
 use kuorum_wal::{HardState, Recovered, Term};
@@ -355,7 +353,7 @@ pub fn record_fingerprint(dir: &MemberDir, database: &Path) -> Result<()> {
 }
 
 fn fingerprint(database: &Path) -> Result<String> {
-    snapshot::fingerprint(database).with_context(|| database.display().to_string())
+    kuorum_snapshot::fingerprint(database).with_context(|| database.display().to_string())
 }
 
 /// Compares two fingerprints. The checksum is optional: old fingerprints lack it, and so does that of a corrupt

@@ -14,7 +14,6 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
-use kuorum_backup::snapshot::RestoreError;
 use kuorum_base::logging;
 use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_client::usage::{UsageError, cluster_id};
@@ -22,6 +21,7 @@ use kuorum_lifecycle::restore::{is_backups, is_plugin};
 use kuorum_plugin_tools::arguments::PluginSetup;
 use kuorum_plugin_tools::local_target;
 use kuorum_policy_file::builtin;
+use kuorum_snapshot::RestoreError;
 use kuorum_store::mvcc::Store;
 use kuorum_store::storage::StorageError;
 use rustix::io::Errno;

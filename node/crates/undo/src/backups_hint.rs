@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use kuorum_api::service::keys::source_flags::plugin_flags;
-use kuorum_backup::backup::{self, Inventory};
+use kuorum_backup::Inventory;
 use kuorum_base::command::Command;
 use kuorum_client::backups::{self, MemberBackupLists};
 use kuorum_policy_file::builtin;
@@ -61,7 +61,8 @@ impl BackupsHint {
         // Branches may share the cluster's id. Their own ids are only in the backups.
         let cluster_name = |directory: &str| {
             let directory = Some(Path::new(directory)).filter(|directory| directory.is_dir());
-            let inventory = directory.and_then(|directory| backup::inventory(directory, Some(cluster.id())).ok());
+            let inventory =
+                directory.and_then(|directory| kuorum_backup::inventory(directory, Some(cluster.id())).ok());
             let name = |inventory: Inventory| inventory.cluster_names().remove(&listed_branch(&lists, &inventory)?);
             inventory.and_then(name).unwrap_or(cluster.id())
         };

@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail};
 use clap::{Args, FromArgMatches as _};
 use crossbeam_channel::{Receiver, RecvTimeoutError, TryRecvError};
-use kuorum_backup::backup::{Copier, CopyReport, CopySettings, NewestCopy, Place};
+use kuorum_backup::{Copier, CopyReport, CopySettings, NewestCopy, Place};
 use kuorum_base::backoff;
 use kuorum_base::clock::{Stopwatch, date};
 use kuorum_client::usage::UsageError;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use kuorum_backup::backup::{BackupGap, BackupId, Inventory, InventoryItem, RestorableTail, describe_cluster};
+use kuorum_backup::{BackupGap, BackupId, Inventory, InventoryItem, RestorableTail, describe_cluster};
 use kuorum_base::clock::date;
 use kuorum_client::backups::MemberBackupLists;
 use kuorum_client::output;

@@ -6,18 +6,16 @@ use std::path::PathBuf;
 
 use anyhow::{Result, bail};
 use clap::Args;
-use kuorum_backup::backup::{
-    self, BackupPlace, BackupReader, CHILD_FLAG, Inventory, RestorePoint, RestoreRequest, Spelling,
-};
-use kuorum_backup::encryption::DecryptionKeys;
-use kuorum_backup::fault::{Fault, FaultKind};
-use kuorum_backup::snapshot::{RestoreError, RestoreSource, RestoreSummary};
+use kuorum_backup::{BackupPlace, BackupReader, CHILD_FLAG, Inventory, RestorePoint, RestoreRequest, Spelling};
 use kuorum_client::output;
 use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_client::usage::{UsageError, cluster_id};
 use kuorum_lifecycle::restore::{RestoreInput, is_plugin};
 use kuorum_plugin_tools::arguments::PluginSetup;
 use kuorum_plugin_tools::local_target::{self, LocalTarget};
+use kuorum_snapshot::encryption::DecryptionKeys;
+use kuorum_snapshot::fault::{Fault, FaultKind};
+use kuorum_snapshot::{RestoreError, RestoreSource, RestoreSummary};
 use kuorum_state::policy::backup::ExistingBackup;
 use kuorum_store::mvcc::revision::Revision;
 use serde_json::json;
@@ -88,16 +86,16 @@ pub(super) fn execute(mut arguments: VerifyArgs) -> Result<()> {
 
 impl VerifyArgs {
     fn check_for_member(&self, id: &str, findings: &mut Findings) -> Result<()> {
-        backup::prepare_child(&self.verify.work_dir())?;
+        kuorum_backup::prepare_child(&self.verify.work_dir())?;
         kuorum_base::progress::show(None);
         let keys = DecryptionKeys::of_files(&io::read_to_string(io::stdin())?);
-        findings.restored = Some((id.to_owned(), self.restore(|| backup::open_one(&self.dir, id, keys))?));
+        findings.restored = Some((id.to_owned(), self.restore(|| kuorum_backup::open_one(&self.dir, id, keys))?));
         Ok(())
     }
 
     fn check_directory(&self, findings: &mut Findings) -> Result<()> {
         local_target::refuse_flags(&self.dir, &self.plugin)?;
-        let (inventory, faults) = backup::check(&self.dir, self.verify.keys()?)?;
+        let (inventory, faults) = kuorum_backup::check(&self.dir, self.verify.keys()?)?;
         self.restore_newest(BackupPlace::Directory(&self.dir), &inventory, findings)?;
         findings.faults.extend(faults);
         Ok(())
@@ -110,14 +108,14 @@ impl VerifyArgs {
         let place = BackupPlace::Plugin { target: target.target(), downloads: &copies.0 };
         self.restore_newest(place, &inventory, findings)?;
         if self.verify.identity.is_some() && findings.faults.iter().any(|fault| fault.kind == FaultKind::KeyMissing) {
-            let corrupt = backup::check_hashes(target.target(), self.cluster);
+            let corrupt = kuorum_backup::check_hashes(target.target(), self.cluster);
             findings.faults.extend(corrupt.unwrap_or_else(|failure| vec![failure]));
         }
         if !findings.faults.is_empty() {
             return Ok(());
         }
 
-        match backup::check_unread(target.target(), &findings.route, &self.verify.keys()?) {
+        match kuorum_backup::check_unread(target.target(), &findings.route, &self.verify.keys()?) {
             Err(failure) => findings.faults.push(failure),
             Ok(faults) if !findings.is_newest_sound => findings.faults = faults,
             Ok(mut faults) => {
@@ -155,7 +153,7 @@ impl VerifyArgs {
         };
 
         if request.cluster.is_none() {
-            backup::warn_of_others(inventory, &route, request.spelling);
+            kuorum_backup::warn_of_others(inventory, &route, request.spelling);
         }
         let ids = BTreeSet::from_iter(route.chain.iter().map(|backup| &backup.id));
         let mut read = inventory.items.iter().filter(|item| ids.contains(&item.backup.id));

@@ -1,8 +1,8 @@
 //! The output of the snapshot commands, in etcdutl's formats.
 
-use kuorum_backup::snapshot::{RestoreSummary, SnapshotStatus};
 use kuorum_base::clock::date;
 use kuorum_base::size;
+use kuorum_snapshot::{RestoreSummary, SnapshotStatus};
 use serde_json::json;
 
 use super::SnapshotFormat;
@@ -98,7 +98,7 @@ fn table(cells: &[Column]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use kuorum_backup::snapshot::{PolicyReport, PolicyState};
+    use kuorum_snapshot::{PolicyReport, PolicyState};
     use kuorum_store::mvcc::revision::Revision;
 
     use super::*;

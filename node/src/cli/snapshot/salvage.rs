@@ -6,11 +6,11 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
-use kuorum_backup::snapshot::{HashingWriter, PreparedSnapshot};
 use kuorum_client::output::key_text;
 use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_lifecycle::dir::MemberDir;
 use kuorum_lifecycle::salvage::{self, Doubt, Findings, LeftOut, Restored, SalvageSource, WalReplay};
+use kuorum_snapshot::{HashingWriter, PreparedSnapshot};
 use kuorum_store::mvcc::salvage::{Base, Unnamed, UnreadableRange};
 use kuorum_store::storage::FileDamage;
 

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use kuorum_backup::sha256::Sha256;
 use kuorum_base::files::disk_reserve;
 use kuorum_base::files::unsynced::WriteBehind;
 use kuorum_base::progress::Progress;
@@ -16,6 +15,7 @@ use kuorum_client::connection::{ClusterEndpoints, MemberConnection};
 use kuorum_client::output;
 use kuorum_proto::etcdserverpb::SnapshotRequest;
 use kuorum_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use kuorum_snapshot::sha256::Sha256;
 
 const HASH_BYTES: usize = 32;
 const UNWRITABLE: &str = "the file can't be written";

@@ -10,9 +10,9 @@ use std::net::{TcpStream, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use kuorum_backup::snapshot::{DATABASE_FILE, LiveDatabase};
 use kuorum_base::warn;
 use kuorum_config::{Config, ListenConfig, Predecessor, socket_addresses};
+use kuorum_snapshot::{DATABASE_FILE, LiveDatabase};
 use rustix::process::{Flock, FlockType, fcntl_getlk};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, TryRecvError, bounded};
-use kuorum_backup::snapshot::LiveDatabase;
 use kuorum_base::clock::{Stopwatch, throttle};
 use kuorum_base::warn;
 use kuorum_config::Config;
 use kuorum_maintenance::background::disk::bytes_to_free;
+use kuorum_snapshot::LiveDatabase;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{ReadError, Store};
 use kuorum_store::storage::StorageError;

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use kuorum_backup::snapshot::{LiveDatabase, LiveState, is_unsupported};
 use kuorum_base::clock::Stopwatch;
 use kuorum_config::Config;
 use kuorum_lifecycle::dir::{MemberDir, current, fence, new_wal_metadata};
@@ -19,6 +18,7 @@ use kuorum_lifecycle::flags::ttl_seconds_min;
 use kuorum_lifecycle::open::DataDir;
 use kuorum_lifecycle::recovery;
 use kuorum_lifecycle::restore::{self, InitialRaftState};
+use kuorum_snapshot::{LiveDatabase, LiveState, is_unsupported};
 use kuorum_state::apply::{Applier, EntryOrigin};
 use kuorum_state::cluster::{Level, MemberIdentity, Members};
 use kuorum_store::mvcc::{LastApplied, Store, StoreWriter};

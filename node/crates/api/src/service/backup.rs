@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kuorum_backup::backup::{BackupId, BackupRequest, Consent, Inventory, OwnBackups, TakenBackup};
+use kuorum_backup::{BackupId, BackupRequest, Consent, Inventory, OwnBackups, TakenBackup};
 use kuorum_base::clock::now_ms;
 use kuorum_base::copy::{self, CopyKind};
 use kuorum_config::BackupConfig;
@@ -107,7 +107,7 @@ pub(crate) async fn list(node: Arc<Node>, caller: Arc<Caller>, _: BackupListRequ
     // A list may have 50,000 backups.
     let list = move || {
         let inventory = Inventory::of_member(status.backups.clone());
-        let gap = |gap: kuorum_backup::backup::BackupGap| BackupGap { before: gap.before.id, after: gap.after.id };
+        let gap = |gap: kuorum_backup::BackupGap| BackupGap { before: gap.before.id, after: gap.after.id };
         let listed = |backup: &ExistingBackup| Backup {
             is_encrypted: Some(status.encrypted.contains(&backup.id)),
             ..message(backup)

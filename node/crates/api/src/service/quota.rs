@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kuorum_backup::snapshot;
 use kuorum_base::{info, metrics};
 use kuorum_plugin_host::PolicyKind;
 use kuorum_policy::loaded_plugins::Readiness;
@@ -77,7 +76,7 @@ pub(crate) async fn show(node: Arc<Node>, caller: Arc<Caller>, request: QuotaSho
 
 /// Estimates the size of the database of an etcd that is restored from this member's snapshot.
 pub(crate) fn etcd_bytes(node: &Node) -> u64 {
-    snapshot::etcd_bytes(&node.store.get()) + node.plugins.chunk_bytes()
+    kuorum_snapshot::etcd_bytes(&node.store.get()) + node.plugins.chunk_bytes()
 }
 
 /// The prefixes that the active quota plugins monitor.

@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use kuorum_backup::snapshot::{HashingWriter, PreparedSnapshot, SnapshotError};
 use kuorum_base::clock::now_ms;
 use kuorum_base::copy::{CopyKind, RunningCopy};
 use kuorum_base::{info, metrics, warn};
 use kuorum_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
+use kuorum_snapshot::{HashingWriter, PreparedSnapshot, SnapshotError};
 use kuorum_state::auth::{AuthError, Author};
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::HeldFiles;

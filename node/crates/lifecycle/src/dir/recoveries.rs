@@ -10,9 +10,9 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 
-use kuorum_backup::parent::Parent;
 use kuorum_base::files::pinned;
 use kuorum_base::warn;
+use kuorum_snapshot::parent::Parent;
 use kuorum_state::cluster::ClusterId;
 
 use super::{Marker, MemberDir};

@@ -1,7 +1,7 @@
 //! Decides how far `--notify-clients` raises the revision of a forced member.
 
-use kuorum_backup::bump;
 use kuorum_config::NOTIFY_BUMP;
+use kuorum_snapshot::bump;
 
 use super::{ForcedRole, Peer, PeerAnswer};
 use crate::high_water::HighWater;

@@ -1,7 +1,7 @@
 //! Makes a restore with `--notify-clients` begin above all earlier recoveries, and agree with the other founders.
 
-use kuorum_backup::bump;
 use kuorum_config::Config;
+use kuorum_snapshot::bump;
 use kuorum_state::cluster::ClusterId;
 use kuorum_store::mvcc::revision::Revision;
 

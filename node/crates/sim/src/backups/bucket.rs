@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use kuorum_backup::backup::stepped::{Download, ObjectMeta, TargetError, Upload, UploadReceipt};
-use kuorum_backup::backup::{ListedObject, Target};
+use kuorum_backup::stepped::{Download, ObjectMeta, TargetError, Upload, UploadReceipt};
+use kuorum_backup::{ListedObject, Target};
 
 use super::process::Host;
 use super::{DEPTH_MAX, State, World};

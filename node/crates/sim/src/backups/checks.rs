@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use kuorum_backup::backup::{ListedReach, RestorePoint, TailStatus};
+use kuorum_backup::{ListedReach, RestorePoint, TailStatus};
 use kuorum_diagnosis::unsaved_age_ms;
 use kuorum_proto::kuorum::v1::{BackupReport, ClusterStatusResponse, MemberReport, MemberStatus};
 use kuorum_store::mvcc::revision::Revision;

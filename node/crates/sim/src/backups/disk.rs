@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use kuorum_backup::backup::stepped::{LocalFiles, ReadSeek};
+use kuorum_backup::stepped::{LocalFiles, ReadSeek};
 use parking_lot::Mutex;
 
 /// A clone has the same files.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kuorum_backup::backup::{BackupRequest, Consent, ListedReach, RestorePoint};
+use kuorum_backup::{BackupRequest, Consent, ListedReach, RestorePoint};
 use kuorum_state::cluster::{ClusterId, MemberId};
 use parking_lot::Mutex;
 

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use kuorum_backup::backup::stepped::{
+use kuorum_backup::stepped::{
     BackupError, BackupThread, Block, ChainToVerify, ChosenTarget, Clock, CollectThread, Environment, MemberHash, Peer,
     RaftView, Snapshot, SteppedSpool, TailThread, TargetChoice, TargetLabel, Threads, VerifyOutput,
 };
-use kuorum_backup::backup::{BackupHandle, BackupSettings, ForcePoint, Target};
-use kuorum_backup::fault::Fault;
+use kuorum_backup::{BackupHandle, BackupSettings, ForcePoint, Target};
 use kuorum_base::copy::pace::Steps;
 use kuorum_proto::kuorum::v1::{BackupCatalog, BackupCatalogCommand};
+use kuorum_snapshot::fault::Fault;
 use kuorum_state::policy::catalog::Catalog;
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::revision::Revision;

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kuorum_backup::backup::stepped::{self, Block, ChainToVerify, RouteSource, Unreadable, find_route};
-use kuorum_backup::backup::{self, Inventory, NoRoute, RestorePoint, RestoreRequest, Route, Spelling, Target};
-use kuorum_backup::encryption::DecryptionKeys;
-use kuorum_backup::fault::Fault;
+use kuorum_backup::stepped::{self, Block, ChainToVerify, RouteSource, Unreadable, find_route};
+use kuorum_backup::{Inventory, NoRoute, RestorePoint, RestoreRequest, Route, Spelling, Target};
 use kuorum_config::age::Recipient;
+use kuorum_snapshot::encryption::DecryptionKeys;
+use kuorum_snapshot::fault::Fault;
 use kuorum_state::policy::backup::ExistingBackup;
 use kuorum_store::mvcc::revision::Revision;
 
@@ -92,7 +92,7 @@ impl Source<'_> {
 
 impl RouteSource for Source<'_> {
     fn inventory(&mut self, cluster: Option<u64>) -> Result<Inventory, String> {
-        Ok(backup::inventory_of(&self.bucket.list(self.attempt.view), cluster))
+        Ok(kuorum_backup::inventory_of(&self.bucket.list(self.attempt.view), cluster))
     }
 
     fn check(&mut self, route: &[ExistingBackup]) -> Result<Vec<Unreadable>, Fault> {

@@ -1,9 +1,9 @@
 //! The operator, who recovers at any moment, rightly or not.
 
-use kuorum_backup::bump;
 use kuorum_config::NOTIFY_BUMP;
 use kuorum_lifecycle::history::{DirectoryId, History};
 use kuorum_lifecycle::plan::ForceFlag;
+use kuorum_snapshot::bump;
 use kuorum_state::cluster::{ClusterId, MemberId};
 
 use super::machine::{Data, Machine, RESTART_MS};

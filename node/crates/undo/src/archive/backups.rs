@@ -7,16 +7,16 @@ use std::path::Path;
 use std::rc::Rc;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use kuorum_backup::backup::{
-    self, BackupPlace, BackupReader, HashTiming, Inventory, RestorePoint, RestoreRequest, Route, Segment, Spelling,
+use kuorum_backup::{
+    BackupPlace, BackupReader, HashTiming, Inventory, RestorePoint, RestoreRequest, Route, Segment, Spelling,
 };
-use kuorum_backup::encryption::DecryptionKeys;
-use kuorum_backup::snapshot::{HistoryReader, RestoreSource};
 use kuorum_base::clock::unix_ms;
 use kuorum_client::usage::UsageError;
 use kuorum_config::place::Place;
 use kuorum_lifecycle::restore::{RestoreInput, is_plugin};
 use kuorum_plugin_tools::local_target::LocalTarget;
+use kuorum_snapshot::encryption::DecryptionKeys;
+use kuorum_snapshot::{HistoryReader, RestoreSource};
 use kuorum_state::policy::backup::ExistingBackup;
 use kuorum_store::mvcc::revision::Revision;
 
@@ -150,8 +150,8 @@ impl<'a> ArchiveReader<'a> {
         let objects = self.plugin.as_mut().map(|plugin| plugin.target().list()).transpose();
         let objects = objects.with_context(|| from.display().to_string())?;
         let mut inventory_of = |cluster| match self.plugin.as_mut().zip(objects.as_ref()) {
-            Some((plugin, objects)) => Ok(backup::inventory_in(plugin.target(), objects, cluster)),
-            None => backup::inventory(from, cluster),
+            Some((plugin, objects)) => Ok(kuorum_backup::inventory_in(plugin.target(), objects, cluster)),
+            None => kuorum_backup::inventory(from, cluster),
         };
         let all = inventory_of(None)?;
         let has_backups = |cluster: &u64| all.items.iter().any(|item| item.cluster == Some(*cluster));
@@ -310,7 +310,7 @@ impl Listing {
     fn route_to(&self, moment: Moment) -> Result<Route> {
         let request = RestoreRequest { point: point_of(moment), cluster: None, spelling: Spelling::Short };
         let mut refusal =
-            match (backup::route_in(&self.inventory, request).map_err(|refusal| refusal.text), self.cluster) {
+            match (kuorum_backup::route_in(&self.inventory, request).map_err(|refusal| refusal.text), self.cluster) {
                 (Ok(route), _) => return Ok(route),
                 (Err(_), Some(cluster)) if self.inventory.items.is_empty() => {
                     format!("no backup is of cluster {cluster:x}")

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use kuorum_backup::backup::Spelling;
+use kuorum_backup::Spelling;
 use kuorum_client::usage::UsageError;
 use kuorum_config::{RestoreConfig, RestoreMoment};
 use kuorum_lifecycle::restore;

@@ -1,6 +1,6 @@
 //! The [`MemberState`] of a member that takes part in Raft: what its start has published, with the present figures.
 
-use kuorum_backup::backup::ListedReach;
+use kuorum_backup::ListedReach;
 use kuorum_lifecycle::history::History;
 use kuorum_lifecycle::member_state::{BackupEnd, BackupReach, BackupSource, DataSummary, MemberState, Phase};
 

@@ -1,0 +1,76 @@
+//! The settings and handles that the `backup` and `tail` threads share.
+
+use std::sync::Arc;
+
+use kuorum_config::age::Recipient;
+use kuorum_snapshot::parent::Parent;
+use kuorum_state::cluster::{ClusterId, MemberId};
+use kuorum_state::policy::backup::BuiltinBackupSchedule;
+use kuorum_wal::Index;
+use parking_lot::Mutex;
+
+use crate::environment::Environment;
+use crate::spool::Spool;
+use crate::status::BackupHandle;
+use crate::survey::{Founders, lower_half};
+
+/// The member's identity, and its flags.
+pub struct BackupSettings {
+    pub cluster_id: ClusterId,
+    pub member_id: MemberId,
+    /// The age recipients that backups are encrypted to.
+    pub recipients: Vec<Recipient>,
+    pub schedule: BuiltinBackupSchedule,
+    /// The value of `--backup-tail-interval`.
+    pub tail_interval_ms: Option<u64>,
+    /// `None` unless this member has restored the cluster itself.
+    pub restored_from: Option<Parent>,
+    /// Whether `--restore-from` is set.
+    pub has_restore_flag: bool,
+    /// The founders that this member's flags name.
+    pub founders: Founders,
+    /// The last index of the Raft log when the data directory was opened.
+    pub wal_end: Index,
+}
+
+pub(crate) struct Context {
+    pub(crate) settings: BackupSettings,
+    pub(crate) env: Arc<dyn Environment>,
+    pub(crate) handle: BackupHandle,
+    // A lock, since the backup and tail threads read what the collect thread writes. They read no segment under it.
+    pub(crate) spool: Arc<Mutex<Spool>>,
+}
+
+impl Context {
+    pub(crate) fn now_ms(&self) -> u64 {
+        self.handle.clock.now_ms()
+    }
+
+    pub(crate) fn unix_ms(&self) -> u64 {
+        self.handle.clock.unix_ms()
+    }
+
+    pub(crate) fn is_alone(&self) -> bool {
+        self.env.members().len() == 1
+    }
+
+    /// The checksum of the last change up to this entry. `None` if the spool lacks it.
+    pub(crate) fn checksum_at(&self, index: Index) -> Option<u32> {
+        // On a busy machine the collect thread may not have run since the entry was applied.
+        self.env.collect();
+        let place = self.spool.lock().checksum_at(index);
+        place?.read()
+    }
+
+    /// The random ids of the members' data directories, ordered by member id.
+    pub(crate) fn data_dirs(&self) -> Vec<u64> {
+        let mut members = self.env.members();
+        members.sort_by_key(|member| member.id);
+        members.iter().map(|member| member.data_dir).filter(|number| *number != 0).collect()
+    }
+
+    /// The data directories, as a backup's origin names them.
+    pub(crate) fn members(&self) -> Vec<u32> {
+        self.data_dirs().into_iter().map(lower_half).collect()
+    }
+}

@@ -1,0 +1,183 @@
+//! Decides when a replaced target gets a marker that names its successor, and how long that marker counts.
+//!
+//! The marker states one fact: another target has this branch up to this Raft index. It is written once that is true,
+//! and counts while its own target reaches less far. So a cluster that returns need not delete it, no clock matters,
+//! and it says nothing about the other clusters in the target.
+
+use std::fmt;
+
+use kuorum_base::clock::date;
+use kuorum_state::policy::backup::ExistingBackup;
+
+use crate::history::{Branches, origin};
+use crate::marker::{MarkerId, MarkerKind};
+use crate::restore::complete_backups;
+use crate::target::{ListedObject, find};
+
+/// How far the successor reaches. It prints as a part of the marker's format.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct SuccessorEnd {
+    pub(crate) branch: u64,
+    pub(crate) index: u64,
+}
+
+/// A marker that counts: the newer backups of a branch are in another target.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Move {
+    pub(crate) marker: MarkerId,
+    pub(crate) end: SuccessorEnd,
+    cluster: u64,
+    /// `None` until the marker is downloaded, and if that fails.
+    pub(crate) place: Option<String>,
+}
+
+/// The facts about a target that a member has left.
+pub(crate) struct Departure<'a> {
+    /// Its listing, sorted by id.
+    pub(crate) objects: &'a [ListedObject],
+    /// The most advanced backup or piece in the present target.
+    pub(crate) newest: &'a ExistingBackup,
+    /// Whether that was surely written after the change. An earlier one may be in both targets as a copy.
+    pub(crate) is_after_change: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Marking {
+    /// The marker belongs to this backup, and is deleted with it.
+    Write { base: String },
+    /// The present target is not ahead yet.
+    Wait,
+    /// It has a marker, or has no backup of this branch, or is the present target under another name.
+    Needless,
+}
+
+impl Departure<'_> {
+    pub(crate) fn decide(&self) -> Marking {
+        let branch = self.newest.branch;
+        let branches = Branches::of(self.objects, Some(branch));
+        let Some(base) = complete_backups(self.objects, Some(branch)).pop() else { return Marking::Needless };
+        let is_whole = |moved: &Move| self.has(&moved.marker.to_string());
+        if moves(self.objects, &branches).iter().any(is_whole) {
+            return Marking::Needless;
+        }
+        if SuccessorEnd::at(self.newest).is_ahead_of(&branches) {
+            return Marking::Write { base: base.id };
+        }
+        if self.is_after_change && self.has(&self.newest.id) {
+            return Marking::Needless;
+        }
+        Marking::Wait
+    }
+
+    fn has(&self, id: &str) -> bool {
+        find(self.objects, id).is_some_and(|object| object.is_complete)
+    }
+}
+
+/// The markers that count, one for each branch at most. So does one whose content is damaged.
+pub(crate) fn moves(objects: &[ListedObject], branches: &Branches) -> Vec<Move> {
+    let mut moves = Vec::from_iter(objects.iter().filter_map(Move::of));
+    moves.retain(|moved| moved.end.is_ahead_of(branches));
+    moves.sort_by_key(|moved| (moved.end.branch, moved.end.index, moved.marker.at_ms));
+    moves.reverse();
+    moves.dedup_by_key(|moved| moved.end.branch);
+    moves
+}
+
+impl SuccessorEnd {
+    pub(crate) fn at(newest: &ExistingBackup) -> Self {
+        Self { branch: newest.branch, index: newest.index }
+    }
+
+    pub(crate) fn in_format(format: &str) -> Option<Self> {
+        let number = |prefix| u64::from_str_radix(origin::values(format, prefix).next()?, 16).ok();
+        Some(Self { branch: number('b')?, index: number('i')? })
+    }
+
+    fn is_ahead_of(self, branches: &Branches) -> bool {
+        branches.get(self.branch).is_some_and(|own| own.newest.index < self.index)
+    }
+}
+
+impl fmt::Display for SuccessorEnd {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "+b{:x}+i{:x}", self.branch, self.index)
+    }
+}
+
+impl Move {
+    fn of(object: &ListedObject) -> Option<Self> {
+        let marker = MarkerId::parse(&object.meta.id).filter(|id| id.kind == MarkerKind::Moved)?;
+        let end = SuccessorEnd::in_format(&object.meta.format)?;
+        Some(Self { marker, end, cluster: object.meta.cluster, place: None })
+    }
+}
+
+impl fmt::Display for Move {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "cluster {:x} left this target by {}, ", self.cluster, date::text(self.marker.at_ms))?;
+        match &self.place {
+            Some(place) => write!(f, "and its newer backups went to {place}"),
+            None => write!(f, "and the marker {} that names the next one can't be read", self.marker),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kuorum_policy::backup_id::BackupKind;
+    use kuorum_store::mvcc::revision::Revision;
+
+    use super::*;
+    use crate::restore::tests::{name, object};
+    use crate::{RestorePoint, RestoreRequest, Spelling, highest_revision, inventory_of, route_in};
+
+    /// The index is its revision and its minute too.
+    fn full(branch: u64, index: u64) -> ListedObject {
+        let mut full = object(&name(index, index.cast_signed(), BackupKind::Full), None);
+        full.meta.raft_index = index;
+        full.meta.format = format!("etcd-snapshot+h{branch:x}");
+        full
+    }
+
+    fn marker(branch: u64, index: u64) -> ListedObject {
+        let id = MarkerId { at_ms: index * 60_000, revision: Revision(index.cast_signed()), kind: MarkerKind::Moved };
+        let mut marker = object(&id.to_string(), Some(&full(branch, 10).meta.id));
+        marker.meta.format = format!("json{}", SuccessorEnd { branch, index });
+        marker
+    }
+
+    #[test]
+    fn a_target_is_marked_once_and_only_if_another_is_ahead() {
+        let newest = &complete_backups(&[full(1, 20)], None)[0];
+        let check = |objects: &[ListedObject]| Departure { objects, newest, is_after_change: true }.decide();
+        let write = |index| Marking::Write { base: full(1, index).meta.id };
+        assert_eq!(check(&[full(1, 10)]), write(10));
+        assert_eq!(check(&[full(1, 10), full(2, 30), marker(2, 40)]), write(10));
+        assert_eq!(check(&[full(1, 10), marker(1, 12), full(1, 15)]), write(15));
+        assert_eq!(check(&[full(1, 10), ListedObject { is_complete: false, ..marker(1, 12) }]), write(10));
+        assert_eq!(check(&[full(1, 10), marker(1, 12)]), Marking::Needless);
+        assert_eq!(check(&[full(2, 10)]), Marking::Needless);
+        assert_eq!(check(&[full(1, 30)]), Marking::Wait);
+        assert_eq!(check(&[full(1, 20)]), Marking::Needless);
+        assert_eq!(Departure { objects: &[full(1, 20)], newest, is_after_change: false }.decide(), Marking::Wait);
+    }
+
+    #[test]
+    fn a_marker_stops_only_a_restore_of_what_its_target_lacks() {
+        let refusal = |objects: &[ListedObject], point, cluster| {
+            let request = RestoreRequest { point, cluster: Some(cluster), spelling: Spelling::Restore };
+            route_in(&inventory_of(objects, request.cluster), request).err().map(|refusal| refusal.text)
+        };
+        let objects = [full(1, 10), full(2, 11), marker(1, 20)];
+        assert!(refusal(&objects, RestorePoint::Newest, 1).unwrap().ends_with("add --restore-revision 10"));
+        for later in [RestorePoint::Revision(Revision(15)), RestorePoint::Time(900_000)] {
+            assert!(refusal(&objects, later, 1).unwrap().contains("left this target"));
+        }
+        assert_eq!(refusal(&objects, RestorePoint::Revision(Revision(10)), 1), None);
+        assert_eq!(refusal(&objects, RestorePoint::Time(600_000), 1), None);
+        assert_eq!(refusal(&objects, RestorePoint::Newest, 2), None);
+        assert_eq!(refusal(&[full(1, 10), marker(1, 20), full(1, 21)], RestorePoint::Newest, 1), None);
+        assert_eq!(highest_revision(&objects), 20);
+    }
+}

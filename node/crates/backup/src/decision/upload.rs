@@ -1,0 +1,434 @@
+//! Decides which backup is due, and which member takes it.
+//!
+//! The members elect nobody for this. Each lists the target to see what is due. Then each waits for its turn,
+//! and lists the target again before it begins:
+//!
+//! ```text
+//!   at once       the member that took the newest backup
+//!   30 seconds    the first follower
+//!   60 seconds    the next one ...
+//!   last          the leader
+//! ```
+//!
+//! The turns begin anew while a member is heard to make [progress](crate::work) with that backup. So the next
+//! member takes over when one is down or hangs. It builds on the other's last backup, because all members spool the
+//! entries. While the tail waits for a backup, a turn takes three seconds in place of thirty.
+//!
+//! Builds below feature level 6 tell no progress. Beside them, each turn is longer by the time that the backup may
+//! take.
+
+use kuorum_base::backoff;
+use kuorum_base::failpoint::{self, Failpoint};
+use kuorum_policy::jobs::backup_plan::URGENT_BYTES;
+use kuorum_state::cluster::MemberId;
+use kuorum_state::policy::backup::{BackupAction, BackupAges, BuiltinBackupSchedule, ExistingBackup};
+
+use crate::encrypted::Keys;
+use crate::environment::{Peer, RaftView};
+
+/// The time without progress that a member gets before the next one takes over.
+const TURN_MS: u64 = 30_000;
+const SHORT_TURN_MS: u64 = 3_000;
+/// How long the first backup waits for a voter to publish its data directory. The id of the branch follows from those,
+/// and members that begin at the same time must choose the same.
+const PUBLICATION_MS: u64 = 5_000;
+/// The most time that a member gets for a backup before the turns of the others begin.
+const TURN_MS_MAX: u64 = 600_000;
+/// Half the rate that a build below feature level 6 reaches under constant writes.
+const BYTES_PER_MS: u64 = 3_000;
+/// By this much another member may have seen a slot earlier.
+const SLOT_SKEW_MS_MAX: u64 = 10_000;
+/// How many entries a member may lag behind and still take backups. With the same lag a leader refuses proposals.
+const LAG_MAX: u64 = 5_000;
+/// A tail of this many pieces is replaced by an increment, whatever the schedule says. That bounds listings and
+/// restores.
+const TAIL_PIECES_MAX: u64 = 1_000;
+/// The member that takes the backups looks after the pieces. The others wait this many times as long.
+const STANDBY_FACTOR: u64 = 3;
+/// A tail is stalled once a write has waited this much longer than the interval. A takeover takes less.
+const STALL_MS: u64 = 7_000;
+
+/// The facts that the decisions need, as one member sees them.
+pub(crate) struct Situation<'a> {
+    pub(crate) schedule: BuiltinBackupSchedule,
+    pub(crate) scheduler: Scheduler,
+    /// The last backup of the newest chain.
+    pub(crate) newest: Option<&'a ExistingBackup>,
+    pub(crate) ages: BackupAges,
+    pub(crate) chain_end: Option<ChainEnd>,
+    /// False for a while after this member has begun a chain unasked.
+    pub(crate) may_begin_chain: bool,
+    /// The newest chains in a row that were found corrupt.
+    pub(crate) failures: u32,
+    /// See [`super::checking::Failure::calls_for_full`].
+    pub(crate) is_uncheckable: bool,
+    pub(crate) tail: TailFacts,
+    /// Whether a restore would take another cluster or another target for this one's successor.
+    pub(crate) is_overshadowed: bool,
+    pub(crate) owns_newest: bool,
+    /// Whether increments of the previous chain have overtaken this member's full backup while it was written.
+    pub(crate) trails_old_chain: bool,
+    pub(crate) peer_work: PeerWork,
+    pub(crate) member: MemberId,
+    pub(crate) members: Vec<Peer>,
+    pub(crate) raft: RaftView,
+    pub(crate) store_bytes: u64,
+    pub(crate) spool_bytes: u64,
+    /// The part of the spool that the newest backup lacks.
+    pub(crate) backlog_bytes: u64,
+    pub(crate) unix_ms: u64,
+}
+
+/// The backups that other members are taking.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct PeerWork {
+    /// Whether all members tell their progress.
+    pub(crate) do_all_tell: bool,
+    /// The time since one was last heard to make progress. `None` if none is running.
+    pub(crate) full_idle_ms: Option<u64>,
+    pub(crate) increment_idle_ms: Option<u64>,
+}
+
+/// The source of the plan.
+#[derive(Clone, Copy)]
+pub(crate) enum Scheduler {
+    Flags,
+    /// With the wall-clock time since which it asks for a full backup.
+    Plugin {
+        full_due_ms: Option<u64>,
+    },
+}
+
+/// Why this member can't add an increment to the newest chain.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ChainEnd {
+    /// A backup of it is corrupt, or differs from the store.
+    Corrupt,
+    /// This member's recipients can't open it. They are new if it has not seen a chain for them yet.
+    OtherKeys { are_new: bool },
+    /// Its last backup is dated in the future.
+    Misdated,
+    /// This member lacks entries after it.
+    Gap,
+}
+
+#[derive(Clone, Copy, Default)]
+pub(crate) struct TailFacts {
+    /// `None` if only other members upload pieces.
+    pub(crate) interval_ms: Option<u64>,
+    pub(crate) pieces: u64,
+    /// The age of the oldest write that no backup has.
+    pub(crate) unsaved_ms: u64,
+    /// True if a piece is lost, or is encrypted for other keys than its chain.
+    pub(crate) needs_repair: bool,
+    /// True if this member has found a piece corrupt, or can't check it. No listing shows that to the others.
+    pub(crate) is_distrusted: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Due {
+    pub(crate) kind: Kind,
+    pub(crate) urgency: Urgency,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Kind {
+    Full,
+    Increment,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Urgency {
+    Scheduled,
+    /// Several members may see the need, so they take short turns.
+    Soon,
+    /// Perhaps only this member sees the need, or can meet it.
+    Now,
+}
+
+impl Situation<'_> {
+    /// Whether restore points would be lost by waiting for the interval. The schedule of the flags heeds that.
+    pub(crate) fn is_urgent(&self) -> bool {
+        let is_useless_base = matches!(self.chain_end, Some(ChainEnd::Gap | ChainEnd::Misdated));
+        self.owns_newest && (self.has_large_backlog() || (is_useless_base && self.may_begin_chain))
+    }
+
+    pub(crate) fn has_large_backlog(&self) -> bool {
+        self.backlog_bytes > URGENT_BYTES
+    }
+
+    /// The backup that is due. `planned` is the schedule's answer.
+    pub(crate) fn due(&self, planned: &BackupAction) -> Option<Due> {
+        if self.failures > 0 && self.ages.full_ms < failure_backoff_ms(&self.schedule, self.failures) {
+            return None;
+        }
+        let tail = self.tail;
+        let is_stalled = tail.interval_ms.is_some_and(|interval_ms| tail.unsaved_ms > interval_ms + STALL_MS);
+        let due = |kind, urgency| Some(Due { kind, urgency });
+        if self.newest.is_none() {
+            let is_wanted = *planned != BackupAction::Nothing || tail.interval_ms.is_some();
+            let waits = failpoint::is_enabled(Failpoint::FirstBackupWaits);
+            return due(Kind::Full, if waits { Urgency::Scheduled } else { Urgency::Soon }).filter(|_| is_wanted);
+        }
+        let next = if self.chain_end.is_some() { Kind::Full } else { Kind::Increment };
+        match (self.chain_end, planned) {
+            (Some(ChainEnd::Corrupt | ChainEnd::OtherKeys { are_new: true }), _) => due(Kind::Full, Urgency::Soon),
+            _ if self.is_uncheckable => due(Kind::Full, Urgency::Soon),
+            (Some(ChainEnd::Gap), _) if is_stalled && self.may_begin_chain => due(Kind::Full, Urgency::Soon),
+            (None, _) if tail.needs_repair => due(Kind::Increment, Urgency::Now),
+            _ if tail.is_distrusted => due(next, Urgency::Now),
+            (None | Some(ChainEnd::Gap), _) if self.is_overshadowed => due(next, Urgency::Soon),
+            // The others have released the entries that the new chain needs next.
+            (None, _) if self.trails_old_chain && self.owns_newest => due(Kind::Increment, Urgency::Now),
+            (_, BackupAction::Full) => due(Kind::Full, Urgency::Scheduled),
+            (_, BackupAction::Increment(_)) => due(next, Urgency::Scheduled),
+            _ if tail.pieces >= TAIL_PIECES_MAX * patience(self.owns_newest) => due(next, Urgency::Scheduled),
+            _ => None,
+        }
+    }
+
+    /// Whether this member takes an increment now, while it is busy with a full backup, a verification or a read-back.
+    pub(crate) fn wants_interim_increment(&self, planned: &BackupAction) -> bool {
+        let is_wanted = |due: &Due| match due.kind {
+            Kind::Increment => true,
+            Kind::Full if matches!(planned, BackupAction::Increment(_)) => true,
+            Kind::Full => self.waited_for_full_ms() >= self.schedule.increment_interval_ms || self.has_large_backlog(),
+        };
+        let can_continue = self.owns_newest && self.chain_end.is_none();
+        can_continue && self.due(planned).filter(is_wanted).is_some_and(|due| self.wait_ms(due).is_some())
+    }
+
+    /// The time for which a due full backup has kept the schedule from asking for an increment.
+    fn waited_for_full_ms(&self) -> u64 {
+        match self.scheduler {
+            Scheduler::Flags => self.ages.tip_ms,
+            // Before its call for the full backup, the plugin could have asked for increments, and did not.
+            Scheduler::Plugin { full_due_ms: Some(due_ms) } => {
+                self.ages.tip_ms.min(self.unix_ms.saturating_sub(due_ms))
+            }
+            Scheduler::Plugin { full_due_ms: None } => 0,
+        }
+    }
+
+    /// Whether another member makes progress with the backup that is due.
+    pub(crate) fn is_under_way(&self, due: Due) -> bool {
+        let PeerWork { full_idle_ms, increment_idle_ms, .. } = self.peer_work;
+        let idle_ms = if due.kind == Kind::Full { full_idle_ms } else { increment_idle_ms };
+        !self.owns_newest && due.urgency != Urgency::Now && idle_ms.is_some_and(|idle_ms| idle_ms < TURN_MS)
+    }
+
+    /// How long this member waits once a backup is due. `None` if it leaves that backup to the others.
+    pub(crate) fn wait_ms(&self, due: Due) -> Option<u64> {
+        let leader = self.raft.leader.filter(|_| self.raft.committed.since(self.raft.applied) <= LAG_MAX)?;
+        let mut voters: Vec<&Peer> = self.members.iter().filter(|member| !member.is_learner).collect();
+        voters.sort_by_key(|voter| (voter.id == leader, voter.id));
+        let rank = voters.iter().position(|voter| voter.id == self.member)? as u64;
+        if self.owns_newest || voters.len() == 1 {
+            return Some(0);
+        }
+        let duration_ms = self.duration_ms(due.kind);
+        match (due.urgency, self.newest) {
+            (Urgency::Now, _) => Some(0),
+            (Urgency::Soon, None) => {
+                let is_published = voters.iter().all(|voter| voter.data_dir != 0);
+                Some(rank * (SHORT_TURN_MS + duration_ms) + if is_published { 0 } else { PUBLICATION_MS })
+            }
+            (Urgency::Soon, Some(_)) => Some((rank + 1) * SHORT_TURN_MS + rank * duration_ms),
+            (Urgency::Scheduled, _) => Some((rank + 1) * (TURN_MS + duration_ms)),
+        }
+    }
+
+    /// Whether the newest backup suggests that its member is alive, and sees to a scheduled backup. That member takes
+    /// an increment right before each full backup.
+    pub(crate) fn is_left_to_owner(&self, due: Due) -> bool {
+        let Some(newest) = self.newest.filter(|_| !self.owns_newest && due.urgency == Urgency::Scheduled) else {
+            return false;
+        };
+        match self.scheduler {
+            Scheduler::Flags => {
+                let recent_ms = self.schedule.increment_interval_ms.min(TURN_MS_MAX) + self.duration_ms(due.kind);
+                // That member may keep taking increments while each full backup fails.
+                let is_full_late = due.kind == Kind::Full
+                    && self.ages.full_ms > self.schedule.full_interval_ms.saturating_add(recent_ms);
+                !is_full_late && self.ages.tip_ms < recent_ms
+            }
+            // A plugin's intervals are unknown. The sign is an increment that has followed its call for a full backup.
+            Scheduler::Plugin { full_due_ms } => full_due_ms.is_some_and(|due_ms| {
+                let is_late = self.unix_ms.abs_diff(due_ms) > TURN_MS_MAX + self.duration_ms(Kind::Full);
+                newest.base.is_some() && newest.taken_ms + SLOT_SKEW_MS_MAX >= due_ms && !is_late
+            }),
+        }
+    }
+
+    /// How long a backup may take on a member that tells no progress.
+    fn duration_ms(&self, kind: Kind) -> u64 {
+        match (kind, self.newest) {
+            _ if self.peer_work.do_all_tell => 0,
+            (Kind::Full, Some(_)) => self.store_bytes / BYTES_PER_MS,
+            // Perhaps no other member takes backups.
+            (Kind::Full, None) => (self.store_bytes / BYTES_PER_MS).min(TURN_MS_MAX),
+            (Kind::Increment, _) => self.spool_bytes / BYTES_PER_MS,
+        }
+    }
+}
+
+/// Whether a member with these keys may continue a chain. Its full backup comes first.
+///
+/// A member without recipients continues any chain: a new one would hold the whole store in plaintext.
+pub(crate) fn fits_chain(own: Keys, mut chain: impl Iterator<Item = Keys>) -> bool {
+    if own == Keys::Plain || failpoint::is_enabled(Failpoint::NewKeyContinuesChain) {
+        return true;
+    }
+    chain.next().is_none_or(|full| own.may_equal(full)) && chain.all(|increment| own.may_open(increment))
+}
+
+/// The factor on the times for which a member leaves the pieces alone.
+pub(crate) fn patience(owns_newest: bool) -> u64 {
+    if owns_newest { 1 } else { STANDBY_FACTOR }
+}
+
+/// The backoff between full backups after this many corrupt ones. The cause may be in this member or in the target.
+/// Without exponential backoff those backups would fill any target.
+fn failure_backoff_ms(schedule: &BuiltinBackupSchedule, failures: u32) -> u64 {
+    backoff::doubled_ms(schedule.increment_interval_ms, (failures - 1).min(16), schedule.full_interval_ms)
+}
+
+#[cfg(test)]
+mod tests {
+    use kuorum_wal::Index;
+
+    use super::*;
+
+    const FULL: Kind = Kind::Full;
+
+    fn backup() -> ExistingBackup {
+        let id = "a".to_owned();
+        ExistingBackup { id, base: None, revision: 1, index: 1, branch: 1, taken_ms: 0, bytes: 1, is_verified: false }
+    }
+
+    /// Member 1 of three, of which 2 leads. A backup takes 7 ms.
+    fn situation(newest: Option<&ExistingBackup>) -> Situation<'_> {
+        Situation {
+            schedule: BuiltinBackupSchedule { full_interval_ms: 1_000, increment_interval_ms: 100, keep_ms: 0 },
+            scheduler: Scheduler::Flags,
+            newest,
+            ages: BackupAges { full_ms: 300, tip_ms: 300 },
+            chain_end: None,
+            may_begin_chain: true,
+            failures: 0,
+            is_uncheckable: false,
+            tail: TailFacts { interval_ms: Some(5_000), ..TailFacts::default() },
+            is_overshadowed: false,
+            owns_newest: false,
+            trails_old_chain: false,
+            peer_work: PeerWork::default(),
+            member: MemberId(1),
+            members: [3, 2, 1].map(|id| Peer { id: MemberId(id), is_learner: false, data_dir: id }).to_vec(),
+            raft: RaftView { committed: Index::new(1), applied: Index::new(1), leader: Some(MemberId(2)) },
+            store_bytes: 7 * BYTES_PER_MS,
+            spool_bytes: 0,
+            backlog_bytes: 0,
+            unix_ms: 0,
+        }
+    }
+
+    #[test]
+    fn followers_come_first_and_the_first_backup_begins_at_once() {
+        let waits = |newest, urgency| {
+            let of = |id| Situation { member: MemberId(id), ..situation(newest) }.wait_ms(Due { kind: FULL, urgency });
+            [1, 2, 3, 4].map(of)
+        };
+        let newest = backup();
+        assert_eq!(waits(Some(&newest), Urgency::Scheduled), [Some(30_007), Some(90_021), Some(60_014), None]);
+        assert_eq!(waits(None, Urgency::Soon), [Some(0), Some(6_014), Some(3_007), None]);
+        let due = Due { kind: FULL, urgency: Urgency::Scheduled };
+        assert_eq!(Situation { owns_newest: true, ..situation(Some(&newest)) }.wait_ms(due), Some(0));
+        let mut founding = situation(None);
+        founding.members[0].data_dir = 0;
+        assert_eq!(founding.wait_ms(founding.due(&BackupAction::Nothing).unwrap()), Some(PUBLICATION_MS));
+    }
+
+    #[test]
+    fn a_turn_lasts_as_long_as_its_progress_whatever_the_size_of_the_store() {
+        let (newest, due) = (backup(), Due { kind: FULL, urgency: Urgency::Scheduled });
+        let beside = |full_idle_ms| Situation {
+            store_bytes: 20 << 30,
+            peer_work: PeerWork { do_all_tell: true, full_idle_ms, increment_idle_ms: Some(0) },
+            ..situation(Some(&newest))
+        };
+        assert_eq!(beside(None).wait_ms(due), Some(TURN_MS));
+        let idle_times = [Some(0), Some(TURN_MS - 1), Some(TURN_MS), None];
+        assert_eq!(idle_times.map(|idle_ms| beside(idle_ms).is_under_way(due)), [true, true, false, false]);
+        assert!(!Situation { owns_newest: true, ..beside(Some(0)) }.is_under_way(due), "its target may be another");
+    }
+
+    #[test]
+    fn increments_keep_their_interval_during_a_full_backup() {
+        let newest = backup();
+        let owner = |tip_ms| Situation {
+            owns_newest: true,
+            ages: BackupAges { full_ms: 5_000, tip_ms },
+            ..situation(Some(&newest))
+        };
+        let wants = |situation: Situation<'_>| situation.wants_interim_increment(&BackupAction::Full);
+        assert_eq!([99, 100].map(|tip_ms| wants(owner(tip_ms))), [false, true]);
+        assert!(wants(Situation { backlog_bytes: URGENT_BYTES + 1, ..owner(0) }));
+        assert!(!wants(Situation { owns_newest: false, ..owner(100) }));
+        assert!(!wants(Situation { chain_end: Some(ChainEnd::Corrupt), ..owner(100) }));
+        assert!(!owner(100).wants_interim_increment(&BackupAction::Nothing));
+        assert!(Situation { trails_old_chain: true, ..owner(0) }.wants_interim_increment(&BackupAction::Nothing));
+    }
+
+    #[test]
+    fn a_plugin_that_asks_for_a_full_backup_during_a_check_gets_no_increment() {
+        let newest = backup();
+        let wants = |unix_ms| {
+            let scheduler = Scheduler::Plugin { full_due_ms: Some(1_000) };
+            let situation = Situation { scheduler, owns_newest: true, unix_ms, ..situation(Some(&newest)) };
+            situation.wants_interim_increment(&BackupAction::Full)
+        };
+        assert_eq!([1_000, 1_099, 1_100].map(wants), [false, false, true]);
+    }
+
+    #[test]
+    fn only_new_keys_a_corrupt_chain_and_a_stalled_tail_begin_a_chain_unasked() {
+        let newest = backup();
+        let due = |chain_end, unsaved_ms, planned: BackupAction| {
+            let mut situation = Situation { chain_end: Some(chain_end), ..situation(Some(&newest)) };
+            situation.tail.unsaved_ms = unsaved_ms;
+            situation.due(&planned).map(|due| (due.kind, due.urgency))
+        };
+        let old_keys = ChainEnd::OtherKeys { are_new: false };
+        assert_eq!(due(ChainEnd::OtherKeys { are_new: true }, 0, BackupAction::Nothing), Some((FULL, Urgency::Soon)));
+        assert_eq!(due(old_keys, 0, BackupAction::Nothing), None);
+        assert_eq!(due(old_keys, 0, BackupAction::Increment("a".into())), Some((FULL, Urgency::Scheduled)));
+        assert_eq!(due(ChainEnd::Corrupt, 0, BackupAction::Nothing), Some((FULL, Urgency::Soon)));
+        assert_eq!(due(ChainEnd::Gap, 12_000, BackupAction::Nothing), None);
+        assert_eq!(due(ChainEnd::Gap, 12_001, BackupAction::Nothing), Some((FULL, Urgency::Soon)));
+    }
+
+    #[test]
+    fn full_backups_after_corrupt_ones_back_off() {
+        let schedule = situation(None).schedule;
+        let backoffs = [1, 2, 3, 4, 5, 99].map(|failures| failure_backoff_ms(&schedule, failures));
+        assert_eq!(backoffs, [100, 200, 400, 800, 1_000, 1_000]);
+        let newest = backup();
+        let is_due = |failures| Situation { failures, ..situation(Some(&newest)) }.due(&BackupAction::Full).is_some();
+        assert_eq!([2, 3].map(is_due), [true, false]);
+    }
+
+    #[test]
+    fn a_chain_fits_the_keys_that_open_all_of_it() {
+        let [old, new, unknown] = [Some(1), Some(2), None].map(Keys::Encrypted);
+        for (own, chain, fits) in [
+            (new, &[new, Keys::Plain, unknown][..], true),
+            (new, &[unknown, new], true),
+            (new, &[old, new], false),
+            (new, &[unknown, old], false),
+            (new, &[Keys::Plain], false),
+            (Keys::Plain, &[old], true),
+        ] {
+            assert_eq!(fits_chain(own, chain.iter().copied()), fits, "{own:?} {chain:?}");
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! Remembers that this member's backups through a target plugin fail, for the plugin's HEALTH.
+//!
+//! A failed backup stays on record until one succeeds, even if none is due meanwhile. Other failures, such as that of a
+//! listing, end with the next step that works.
+
+use kuorum_proto::kuorum::v1::{BackupHealthResponse, PluginBackupFailure};
+
+/// A step of the backup thread that failed with a target plugin.
+pub(crate) struct TargetFailure {
+    pub(crate) plugin: String,
+    pub(crate) cause: String,
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct BackupHealth {
+    failure: Option<PluginBackupFailure>,
+    /// Whether a backup was attempted, and none has succeeded since.
+    lacks_backup: bool,
+    /// The time of the last backup that succeeded.
+    succeeded_ms: u64,
+}
+
+impl BackupHealth {
+    pub(crate) fn attempted(&mut self) {
+        self.lacks_backup = true;
+    }
+
+    pub(crate) fn succeeded(&mut self, unix_ms: u64) {
+        (self.lacks_backup, self.succeeded_ms) = (false, unix_ms);
+    }
+
+    /// Records the end of a step of the backup thread.
+    pub(crate) fn record(&mut self, failure: Option<TargetFailure>, unix_ms: u64) {
+        match failure {
+            Some(TargetFailure { plugin, cause }) => {
+                let before = self.failure.take().filter(|before| before.plugin == plugin);
+                let since_ms = before.map_or(unix_ms, |before| before.since_ms);
+                self.failure =
+                    Some(PluginBackupFailure { plugin, cause, since_ms, last_ms: unix_ms, ..Default::default() });
+            }
+            None if self.lacks_backup => {}
+            None => self.failure = None,
+        }
+    }
+
+    /// Notes the time of the newest listed backup. Another member may have taken it.
+    pub(crate) fn listed(&mut self, taken_ms: u64) {
+        if self.failure.as_ref().is_some_and(|failure| taken_ms > failure.last_ms) {
+            self.lacks_backup = false;
+        }
+    }
+
+    pub(crate) fn report(&self) -> BackupHealthResponse {
+        BackupHealthResponse { failure: self.failure.clone(), succeeded_ms: self.succeeded_ms, ..Default::default() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_backup_stays_until_one_succeeds_and_a_failed_listing_until_the_next() {
+        let fail = |health: &mut BackupHealth, unix_ms| {
+            health.record(Some(TargetFailure { plugin: "a".to_owned(), cause: "full".to_owned() }), unix_ms)
+        };
+        let since_after_step = |health: &mut BackupHealth| {
+            health.record(None, 99);
+            health.report().failure.map(|failure| failure.since_ms)
+        };
+        let health = &mut BackupHealth::default();
+        fail(health, 1);
+        assert_eq!(since_after_step(health), None);
+        health.attempted();
+        fail(health, 2);
+        fail(health, 3);
+        health.listed(3);
+        assert_eq!(since_after_step(health), Some(2));
+        health.succeeded(4);
+        assert_eq!(since_after_step(health), None);
+        health.attempted();
+        fail(health, 5);
+        health.listed(6);
+        assert_eq!(since_after_step(health), None);
+    }
+}

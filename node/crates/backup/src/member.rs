@@ -1,0 +1,254 @@
+//! A server as the [`Environment`] of its backups.
+
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crossbeam_channel::{Receiver, RecvTimeoutError, TryRecvError};
+use kuorum_base::copy::pace::{self, Steps};
+use kuorum_base::files::disk_reserve;
+use kuorum_policy::jobs::backup_plan::POLL_INTERVAL;
+use kuorum_proto::kuorum::v1::{BackupCatalog, BackupCatalogCommand};
+use kuorum_raft::consensus;
+use kuorum_snapshot::PreparedSnapshot;
+use kuorum_snapshot::encryption::DecryptionKeys;
+use kuorum_snapshot::fault::Fault;
+use kuorum_state::admission::Admitter;
+use kuorum_state::cluster::{Feature, Members};
+use kuorum_state::policy::plugins::PluginRegistry;
+use kuorum_state::refusal::Refusal;
+use kuorum_store::mvcc::revision::Revision;
+use kuorum_store::mvcc::{CurrentStore, Store};
+use kuorum_wal::Index;
+
+use crate::collector::Collector;
+use crate::context::BackupSettings;
+use crate::environment::{ChainToVerify, Environment, Peer, RaftView, Snapshot};
+use crate::fetch::{self, CopyForm};
+use crate::increment::MemberHash;
+use crate::selection::{BackupTargets, ChosenTarget, TargetChoice, TargetLabel};
+use crate::status::BackupHandle;
+use crate::target::Target;
+use crate::verification::{self, VerifyOutput, WORK_DIR, remove_work_dir};
+use crate::writer::BackupError;
+
+/// How long a backup waits for a read index, or for a change of the catalog.
+const RAFT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long an increment waits for the entries up to the revision that it was hashed at.
+const COLLECT_POLL: Duration = Duration::from_millis(20);
+const COLLECT_POLLS_MAX: u32 = 250;
+
+pub struct BackupParts {
+    pub settings: BackupSettings,
+    pub store: CurrentStore,
+    pub consensus: consensus::RaftHandle,
+    pub members: Members,
+    pub targets: BackupTargets,
+    pub registry: PluginRegistry,
+    pub handle: BackupHandle,
+    /// Closed when the node stops.
+    pub stop: Receiver<()>,
+}
+
+pub(crate) struct Member {
+    pub(crate) store: CurrentStore,
+    pub(crate) consensus: consensus::RaftHandle,
+    pub(crate) members: Members,
+    pub(crate) targets: BackupTargets,
+    pub(crate) registry: PluginRegistry,
+    pub(crate) stop: Receiver<()>,
+    pub(crate) collector: Collector,
+    /// This member's directory for the backup state and temporary files.
+    pub(crate) dir: PathBuf,
+}
+
+struct StoreSnapshot {
+    prepared: PreparedSnapshot,
+    store: Store,
+    current: CurrentStore,
+}
+
+impl Environment for Member {
+    fn random(&self) -> u64 {
+        rand::random()
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.stop.try_recv() == Err(TryRecvError::Disconnected)
+    }
+
+    fn run_beside(&self, steps: &Steps, work: &mut (dyn FnMut() + Send), meanwhile: &mut dyn FnMut()) {
+        let has_run = std::thread::scope(|scope| {
+            let (running, ended) = crossbeam_channel::bounded::<()>(0);
+            let run = || {
+                let _running = running;
+                pace::run(Some(steps), &mut *work);
+            };
+            let spawned = std::thread::Builder::new().name("backup-work".into()).spawn_scoped(scope, run);
+            while ended.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                meanwhile();
+            }
+            spawned.is_ok()
+        });
+        if !has_run {
+            pace::run(Some(steps), work);
+        }
+    }
+
+    fn raft(&self) -> RaftView {
+        let status = self.consensus.status();
+        RaftView { committed: status.committed, applied: status.applied, leader: status.leader }
+    }
+
+    fn read_index(&self) -> Result<(), Refusal> {
+        self.consensus.read_index_and_wait(RAFT_TIMEOUT).map(drop)
+    }
+
+    fn members(&self) -> Vec<Peer> {
+        let members = self.members.list().into_iter();
+        members.map(|member| Peer { id: member.id, is_learner: member.is_learner, data_dir: member.data_dir }).collect()
+    }
+
+    fn member_names(&self) -> Vec<String> {
+        self.members.list().into_iter().map(|member| member.name).collect()
+    }
+
+    fn is_founded(&self) -> bool {
+        self.members.is_founded()
+    }
+
+    fn policy_epoch(&self) -> u64 {
+        self.registry.epoch().get()
+    }
+
+    fn catalog(&self) -> Option<Arc<BackupCatalog>> {
+        let is_replicated = self.members.level().require(Feature::BackupCatalog).is_ok();
+        is_replicated.then(|| self.registry.catalog().get())
+    }
+
+    fn change_catalog(&self, command: BackupCatalogCommand) -> Result<(), Refusal> {
+        self.consensus.propose_and_wait(Admitter::catalog(command), RAFT_TIMEOUT).map(drop)
+    }
+
+    fn target(&self) -> TargetChoice {
+        self.targets.choose()
+    }
+
+    fn flag_target(&self) -> Option<TargetLabel> {
+        self.targets.flag_label()
+    }
+
+    fn reopen_target(&self, label: &TargetLabel) -> Option<Box<dyn Target>> {
+        self.targets.reopen(label)
+    }
+
+    fn start_collecting(&self) {
+        self.collector.tap.open();
+    }
+
+    fn stop_collecting(&self) -> io::Result<()> {
+        self.collector.close()
+    }
+
+    fn collect(&self) {
+        self.collector.collect();
+    }
+
+    fn await_collected(&self, revision: Revision) {
+        self.collect();
+        for _ in 0..COLLECT_POLLS_MAX {
+            if self.collector.spool.lock().end().revision >= revision {
+                return;
+            }
+            std::thread::sleep(COLLECT_POLL);
+        }
+    }
+
+    fn revision(&self) -> Revision {
+        self.store.get().revision()
+    }
+
+    fn store_bytes(&self) -> u64 {
+        self.store.get().in_use_bytes()
+    }
+
+    fn hash(&self, steps: &Steps) -> Option<MemberHash> {
+        pace::run(Some(steps), || hash(&self.store.get(), 0))
+    }
+
+    fn snapshot(&self) -> Result<Box<dyn Snapshot>, BackupError> {
+        let store = self.store.get();
+        let prepared = PreparedSnapshot::read(&store, &self.dir, &|| !self.is_stopping())?;
+        Ok(Box::new(StoreSnapshot { prepared, store, current: self.store.clone() }))
+    }
+
+    fn lacks_space(&self, chosen: &ChosenTarget, chain_bytes: u64) -> Option<u64> {
+        // A download is compressed, and takes about as much as the restored store.
+        let store_bytes = self.store.get().in_use_disk_bytes().min(chain_bytes);
+        let needed_bytes = if chosen.dir.is_some() { store_bytes } else { 2 * store_bytes };
+        (needed_bytes > disk_reserve::available_bytes(&self.dir)).then_some(needed_bytes)
+    }
+
+    fn restore(&self, chosen: &mut ChosenTarget, chain: ChainToVerify<'_>) -> Result<VerifyOutput, Fault> {
+        let work_dir = self.dir.join(WORK_DIR);
+        remove_work_dir(&work_dir).map_err(Fault::could_not_check)?;
+        std::fs::create_dir_all(&work_dir).map_err(Fault::could_not_check)?;
+        let restored = restore_in(&work_dir, chosen, chain);
+        remove_work_dir(&work_dir).map_err(Fault::could_not_check)?;
+        restored
+    }
+}
+
+impl Snapshot for StoreSnapshot {
+    fn revision(&self) -> Revision {
+        self.prepared.revision
+    }
+
+    fn index(&self) -> Index {
+        self.prepared.applied.index
+    }
+
+    fn file_bytes(&self) -> u64 {
+        self.prepared.file_bytes()
+    }
+
+    fn hash(&self) -> Option<MemberHash> {
+        hash(&self.store, self.prepared.revision.0)
+    }
+
+    fn write(self: Box<Self>, out: &mut dyn Write) -> Result<(), BackupError> {
+        let Self { prepared, store, current } = *self;
+        // The value files of a replaced store are deleted, which looks like corruption.
+        prepared.write(out).map(drop).map_err(|failure| match current.get() == store {
+            true => failure.into(),
+            false => BackupError::new(format!("a Raft snapshot has replaced the store during the backup: {failure}")),
+        })
+    }
+}
+
+fn restore_in(work_dir: &Path, chosen: &mut ChosenTarget, chain: ChainToVerify<'_>) -> Result<VerifyOutput, Fault> {
+    let ChainToVerify { backups, objects, keys } = chain;
+    let newest = backups.last().ok_or_else(|| Fault::could_not_check("the newest backup is gone"))?;
+    if let Some(dir) = &chosen.dir {
+        return verification::restore(dir.name(), &newest.id, work_dir, keys);
+    }
+    let copies = work_dir.join("copies");
+    std::fs::create_dir_all(&copies).map_err(Fault::could_not_check)?;
+    let keys = DecryptionKeys::of_files(keys);
+    fetch::copy(&mut *chosen.target, objects, backups, &copies, CopyForm::Compressed(&keys))?;
+    verification::restore(&copies, &newest.id, work_dir, "")
+}
+
+/// This member's HashKV at a revision. `None` if a compaction prevents it.
+fn hash(store: &Store, revision: i64) -> Option<MemberHash> {
+    // A restored store could not reproduce a hash from before the last compaction.
+    let hash_at = |at| store.hash_once(at).ok()?.filter(|hash| hash.compact_revision == store.compacted().0);
+    // At the compacted revision the store answers with such a hash, unless it is asked for the current revision.
+    let hash = hash_at(revision).or_else(|| (revision == store.revision().0).then(|| hash_at(0))?)?;
+    if revision > 0 && hash.hash_revision != revision {
+        return None;
+    }
+    let (revision, compacted) = (Revision(hash.hash_revision), Revision(hash.compact_revision));
+    Some(MemberHash { revision, compacted, hash: hash.hash })
+}

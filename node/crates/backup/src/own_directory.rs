@@ -1,0 +1,256 @@
+//! The directory of `--backup-dir`, as a member uses it: it writes only into the one that it has opened.
+//!
+//! A backup volume may come and go while the member runs, and must not be kept busy. So the directory is open only for
+//! one step, and its identity is remembered in between. Another directory under that name is listed, which reports the
+//! loss. Nothing is written or deleted there until [`may_adopt`] allows it, or an operator does.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use kuorum_base::command::{BackupAction, Command};
+use kuorum_base::files::pinned::{DirId, OpenDir};
+use kuorum_base::info;
+use parking_lot::Mutex;
+
+use crate::directory::DirectoryTarget;
+use crate::directory::cache::ListingCache;
+use crate::target::{Download, ListedObject, ObjectMeta, Target, TargetError, Upload, UploadReceipt};
+
+/// The name of the directory, and the identity of the one that this member writes into. Cheap to clone.
+#[derive(Clone)]
+pub struct BackupDir {
+    name: PathBuf,
+    cluster: u64,
+    /// `None` until the first listing.
+    // A lock, since the backup thread and the uploader of the tail both write.
+    adopted: Arc<Mutex<Option<DirId>>>,
+    /// The last listing, and the directory that it is of.
+    // A lock, since any thread with a target may list. It is not held during I/O.
+    cache: Arc<Mutex<Option<(DirId, ListingCache)>>>,
+}
+
+/// Another directory that has appeared under the name.
+#[derive(Clone, Copy, Debug)]
+struct Newcomer {
+    is_on_same_volume: bool,
+    has_own_backups: bool,
+    has_any_backups: bool,
+}
+
+/// The target for one step.
+pub(crate) struct OwnDirectory {
+    dir: BackupDir,
+    opened: Option<Opened>,
+}
+
+struct Opened {
+    dir: OpenDir,
+    target: DirectoryTarget,
+}
+
+struct OwnUpload<'a> {
+    upload: Box<dyn Upload + 'a>,
+    dir: &'a OpenDir,
+    name: &'a Path,
+}
+
+/// The real volume is back, or the directory was made anew. Anything else may be an empty mount point on the root disk,
+/// or another cluster's volume.
+fn may_adopt(found: Newcomer) -> bool {
+    found.has_own_backups || (found.is_on_same_volume && !found.has_any_backups)
+}
+
+impl BackupDir {
+    pub fn new(name: &Path, cluster: u64) -> Self {
+        Self { name: name.to_owned(), cluster, adopted: Arc::default(), cache: Arc::default() }
+    }
+
+    pub(crate) fn name(&self) -> &Path {
+        &self.name
+    }
+
+    /// Opens nothing yet.
+    pub(crate) fn target(&self) -> OwnDirectory {
+        OwnDirectory { dir: self.clone(), opened: None }
+    }
+
+    /// Records an operator's decision: the next listing adopts whichever directory it finds.
+    pub(crate) fn forget(&self) {
+        *self.adopted.lock() = None;
+    }
+
+    fn note_listing(&self, id: DirId, objects: &[ListedObject]) {
+        let mut adopted = self.adopted.lock();
+        let Some(former) = adopted.filter(|former| *former != id) else {
+            *adopted = Some(id);
+            return;
+        };
+        let found = Newcomer {
+            is_on_same_volume: former.device == id.device,
+            has_own_backups: objects.iter().any(|object| object.meta.cluster == self.cluster),
+            has_any_backups: !objects.is_empty(),
+        };
+        if may_adopt(found) {
+            info!(
+                "the path of the backups leads to another directory now, and backups continue there",
+                path = self.name
+            );
+            *adopted = Some(id);
+        }
+    }
+}
+
+impl OwnDirectory {
+    fn open_dir(&mut self) -> Result<(&mut Opened, &BackupDir), TargetError> {
+        // A directory that has lost its name during this step is no longer the target.
+        let opened = match self.opened.take().filter(|opened| opened.dir.displaced().is_none()) {
+            Some(opened) => opened,
+            None => {
+                let failure = |error| transient(format!("{}: {error}", self.dir.name.display()));
+                let dir = OpenDir::open(&self.dir.name).map_err(failure)?;
+                Opened { target: DirectoryTarget::new(&dir.path()), dir }
+            }
+        };
+        Ok((self.opened.insert(opened), &self.dir))
+    }
+
+    fn open_to_write(&mut self) -> Result<(&mut Opened, &Path), TargetError> {
+        let (opened, dir) = self.open_dir()?;
+        let id = opened.dir.id();
+        let is_adopted = || *dir.adopted.lock() == Some(id);
+        // A remount, or a network file system, may have renumbered the same directory.
+        if !is_adopted() {
+            let objects = opened.target.list().map_err(named_error(&opened.dir, &dir.name))?;
+            dir.note_listing(id, &objects);
+        }
+        if !is_adopted() {
+            return Err(transient(format!(
+                "{} was mounted over, unmounted or replaced, so nothing is written there: put the directory with the \
+                 backups back, or run `{}` to use this one",
+                dir.name.display(),
+                Command::Backup(BackupAction::AcceptLoss)
+            )));
+        }
+        Ok((opened, &dir.name))
+    }
+}
+
+impl Target for OwnDirectory {
+    fn begin(&mut self, meta: &ObjectMeta) -> Result<Box<dyn Upload + '_>, TargetError> {
+        let (Opened { dir, target }, name) = self.open_to_write()?;
+        let upload = target.begin(meta).map_err(named_error(dir, name))?;
+        Ok(Box::new(OwnUpload { upload, dir, name }))
+    }
+
+    fn list(&mut self) -> Result<Vec<ListedObject>, TargetError> {
+        let (Opened { dir, target }, backup_dir) = self.open_dir()?;
+        let cached = backup_dir.cache.lock().take().filter(|(id, _)| *id == dir.id());
+        let mut cache = cached.map(|(_, cache)| cache).unwrap_or_default();
+        let objects = cache.list(target).map_err(named_error(dir, &backup_dir.name))?;
+        *backup_dir.cache.lock() = Some((dir.id(), cache));
+        backup_dir.note_listing(dir.id(), &objects);
+        Ok(objects)
+    }
+
+    fn open(&mut self, id: &str) -> Result<Box<dyn Download + '_>, TargetError> {
+        // Bit rot changes no timestamp. So a check of a backup has its metadata read again too.
+        if let Some((_, cache)) = &mut *self.dir.cache.lock() {
+            cache.forget(id);
+        }
+        DirectoryTarget::new(&self.dir.name).download(id)
+    }
+
+    fn recorded_hash(&self, id: &str) -> Option<String> {
+        DirectoryTarget::new(&self.dir.name).recorded_hash(id)
+    }
+
+    fn remove(&mut self, id: &str) -> Result<(), TargetError> {
+        let (Opened { dir, target }, name) = self.open_to_write()?;
+        target.remove(id).map_err(named_error(dir, name))
+    }
+}
+
+impl Upload for OwnUpload<'_> {
+    fn write(&mut self, chunk: &[u8]) -> Result<(), TargetError> {
+        self.upload.write(chunk).map_err(named_error(self.dir, self.name))
+    }
+
+    fn finish(self: Box<Self>, sha256: [u8; 32]) -> Result<UploadReceipt, TargetError> {
+        let Self { upload, dir, name } = *self;
+        let receipt = upload.finish(sha256).map_err(named_error(dir, name))?;
+        match dir.displaced() {
+            Some(displaced) => Err(transient(format!("{displaced} while a backup was written"))),
+            None => Ok(UploadReceipt { location: named(&receipt.location, dir, name), ..receipt }),
+        }
+    }
+
+    fn abort(self: Box<Self>) {
+        self.upload.abort();
+    }
+}
+
+/// Puts the operator's name of the directory in the place of its path for I/O.
+fn named(text: &str, dir: &OpenDir, name: &Path) -> String {
+    text.replace(&*dir.path().to_string_lossy(), name.to_string_lossy().trim_end_matches('/'))
+}
+
+fn named_error<'a>(dir: &'a OpenDir, name: &'a Path) -> impl Fn(TargetError) -> TargetError + 'a {
+    move |error| match error {
+        TargetError::Transient { text, retry_ms } => TargetError::Transient { text: named(&text, dir, name), retry_ms },
+        TargetError::Permanent(text) => TargetError::Permanent(named(&text, dir, name)),
+    }
+}
+
+fn transient(text: String) -> TargetError {
+    TargetError::Transient { text, retry_ms: 0 }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    const OWN: u64 = 7;
+
+    fn meta(id: &str, cluster: u64) -> ObjectMeta {
+        ObjectMeta { id: id.to_owned(), cluster, ..ObjectMeta::default() }
+    }
+
+    fn write(target: &mut dyn Target, id: &str, cluster: u64) -> Result<UploadReceipt, TargetError> {
+        target.begin(&meta(id, cluster))?.finish([0; 32])
+    }
+
+    #[test]
+    fn only_the_returning_volume_or_an_empty_directory_on_the_same_one_is_adopted() {
+        let foreign = Newcomer { is_on_same_volume: true, has_own_backups: false, has_any_backups: true };
+        let empty = Newcomer { has_any_backups: false, ..foreign };
+        assert!(may_adopt(empty) && may_adopt(Newcomer { has_own_backups: true, is_on_same_volume: false, ..foreign }));
+        assert!(!may_adopt(foreign) && !may_adopt(Newcomer { is_on_same_volume: false, ..empty }));
+    }
+
+    #[test]
+    fn nothing_changes_in_another_clusters_directory_until_an_operator_says_so() {
+        let home = tempfile::tempdir().unwrap();
+        let [name, other, moved] = ["backups", "other", "moved"].map(|name| home.path().join(name));
+        [&name, &other].into_iter().for_each(|dir| fs::create_dir(dir).unwrap());
+        write(&mut DirectoryTarget::new(&other), "theirs", OWN + 1).unwrap();
+        let dir = BackupDir::new(&name, OWN);
+        let mut target = dir.target();
+        target.list().unwrap();
+        assert_eq!(write(&mut target, "first", OWN).unwrap().location, name.join("first").display().to_string());
+
+        let upload = target.begin(&meta("second", OWN)).unwrap();
+        fs::rename(&name, &moved).unwrap();
+        fs::rename(&other, &name).unwrap();
+        assert!(upload.finish([0; 32]).is_err() && moved.join("second").exists());
+        assert_eq!(target.list().unwrap().len(), 1);
+        let refusal = write(&mut target, "third", OWN).unwrap_err().to_string();
+        assert!(refusal.contains("--accept-loss") && target.remove("theirs").is_err(), "{refusal}");
+        assert_eq!(fs::read_dir(&name).unwrap().count(), 1);
+
+        dir.forget();
+        target.list().unwrap();
+        write(&mut target, "third", OWN).unwrap();
+    }
+}

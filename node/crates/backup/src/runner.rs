@@ -1,0 +1,237 @@
+//! The `backup` thread and its loop. Each of its jobs has its own state, and the runner calls them in turn.
+//!
+//! Each step lists the target if needed, removes what is replaced ([`retention`]), and waits for this member's turn
+//! ([`scheduling`]). It then takes a backup ([`taking`]), checks the chain ([`verifying`]), and publishes the outcome
+//! ([`status`]). After each listing it tells the tail where the backups end ([`tailing`]). Increments go on during its
+//! long jobs ([`interim`]). A target that was replaced gets a marker ([`leaving`]).
+//!
+//! Nothing waits for this thread. A failed step is retried with exponential backoff. A member that was killed during an
+//! upload removes the partial backup, and starts again.
+
+mod branch;
+mod cataloging;
+mod findings;
+mod founding;
+mod interim;
+mod keys;
+mod leaving;
+mod listing;
+mod losses;
+mod other_side;
+mod rereading;
+mod retention;
+mod schedule;
+mod scheduling;
+mod status;
+mod tailing;
+mod taking;
+mod verifying;
+
+use std::sync::Arc;
+
+use crossbeam_channel::{Receiver, select};
+use kuorum_base::copy::pace;
+use kuorum_base::warn;
+use kuorum_policy::jobs::backup_plan::{BackupPlanner, POLL_INTERVAL, ScheduleClocks};
+use kuorum_state::policy::backup::{ExistingBackup, tip};
+use kuorum_store::mvcc::revision::Revision;
+use kuorum_wal::Index;
+
+use self::cataloging::TargetRecord;
+use self::findings::Corruption;
+use self::founding::OwnFounding;
+use self::interim::Interim;
+use self::keys::ChainKeys;
+use self::leaving::Leaving;
+use self::listing::Listing;
+use self::other_side::OtherSide;
+use self::retention::Retention;
+use self::schedule::Schedule;
+use self::scheduling::Pace;
+use self::tailing::Tailing;
+use self::verifying::Verifier;
+use crate::BackupRequest;
+use crate::context::Context;
+use crate::history::Branches;
+use crate::local_files::LocalPath;
+use crate::marker::Markers;
+use crate::selection::{ChosenTarget, TargetChoice};
+use crate::state::BackupState;
+use crate::status::Consent;
+use crate::tail::pieces::Pieces;
+use crate::writer::BackupError;
+
+pub(crate) struct BackupRunner {
+    deps: Arc<Context>,
+    state: BackupState,
+    schedule: Schedule,
+    clocks: ScheduleClocks,
+    listing: Listing,
+    own_founding: OwnFounding,
+    other_side: OtherSide,
+    record: TargetRecord,
+    pace: Pace,
+    verifier: Verifier,
+    corruption: Corruption,
+    tailing: Tailing,
+    keys: ChainKeys,
+    retention: Retention,
+    interim: Interim,
+    leaving: Leaving,
+}
+
+impl BackupRunner {
+    /// `dir` is this member's directory for the backup state.
+    pub(crate) fn new(deps: Arc<Context>, dir: &LocalPath, state: BackupState, planner: Option<BackupPlanner>) -> Self {
+        let runner = Self {
+            schedule: Schedule { of_flags: deps.settings.schedule, planner },
+            clocks: ScheduleClocks::resume(state.ageing_ms()),
+            listing: Listing::default(),
+            own_founding: OwnFounding::default(),
+            other_side: OtherSide::default(),
+            record: TargetRecord::open(dir),
+            pace: Pace::default(),
+            verifier: Verifier::default(),
+            corruption: Corruption::default(),
+            tailing: Tailing::default(),
+            keys: ChainKeys::new(&deps.settings.recipients),
+            retention: Retention::default(),
+            interim: Interim::default(),
+            leaving: Leaving::default(),
+            deps,
+            state,
+        };
+        if runner.state.loss().is_some() && !matches!(runner.deps.env.target(), TargetChoice::None) {
+            runner.publish_loss();
+        }
+        runner
+    }
+
+    /// Runs until the stop channel closes.
+    pub(crate) fn run(mut self, stop: &Receiver<()>) {
+        let (requests, lists) = (self.deps.handle.request_rx.clone(), self.deps.handle.list_rx.clone());
+        loop {
+            while let Some(request) = self.interim.deferred.take() {
+                self.serve_paced(request);
+            }
+            self.deps.handle.set_busy(false);
+            select! {
+                recv(stop) -> _ => return,
+                recv(requests) -> request => request.into_iter().for_each(|request| self.serve_paced(request)),
+                recv(lists) -> listed => if let Ok(listed) = listed {
+                    self.deps.handle.set_busy(true);
+                    self.list_for_operator();
+                    listed();
+                },
+                default(POLL_INTERVAL) => {}
+            }
+            pace::run(None, || self.poll());
+        }
+    }
+
+    fn serve_paced(&mut self, request: BackupRequest) {
+        self.deps.handle.set_busy(true);
+        pace::run(None, || self.serve(request));
+    }
+
+    /// Takes a step, unless a backoff is running.
+    pub(crate) fn poll(&mut self) {
+        // A backup from before the founding would lack `--initial-policies`.
+        if self.deps.env.is_founded() && self.now_ms() >= self.pace.retry_at_ms {
+            self.deps.handle.set_busy(true);
+            let outcome = self.step();
+            self.record_outcome(outcome);
+        } else if self.listing.listed_ms.is_some() {
+            // During a backoff a schedule may ask for a backup, which stays due, or raise a notice.
+            self.plan();
+        }
+        self.deps.handle.set_busy(false);
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.deps.now_ms()
+    }
+
+    fn list(&mut self, chosen: &mut ChosenTarget) -> Result<(), BackupError> {
+        self.record.begin_listing(&self.deps);
+        let claims = self.deps.handle.tail.claims();
+        let listed = self.listing.read(&mut *chosen.target, &mut self.state, &self.deps);
+        let took_ms = listed.inspect_err(|_| self.check_missing_dir(chosen))?;
+        self.tailing.follow_listing(chosen.settings, claims);
+        let all = self.all_backups();
+        self.state.record_first_listing(all.last().map(|backup| backup.id.as_str()))?;
+        self.listing.branch = self.choose_branch(&all)?;
+        self.select_branch(&all);
+        let branches = Branches::of(&self.listing.objects, None);
+        self.find_parent(&branches);
+        self.find_founding(&mut *chosen.target, &branches);
+        self.own_founding.is_overshadowed |= self.has_returned(&branches);
+        self.compare_other_side(&branches, &all)?;
+        let had_backups = self.state.newest().is_some();
+        self.state.set_target(&chosen.name, chosen.settings)?;
+        if had_backups && all.is_empty() && self.state.newest().is_none() {
+            warn!(
+                "the target's settings have changed, and it has none of the earlier backups",
+                target = chosen.name.as_str()
+            );
+        }
+        self.listing.postpone(self.now_ms(), self.deps.settings.schedule.increment_interval_ms, took_ms);
+        if self.is_behind_pieces() {
+            // They may be of another branch, which only a quorum can tell.
+            self.listing.repeat_soon();
+        }
+        self.retention.follow_listing();
+        self.note_fitting_chain()?;
+        self.update_catalog(Consent::default())?;
+        self.publish_tail();
+        self.follow_target(chosen)?;
+        self.check_gaps(&mut *chosen.target)?;
+        self.share_findings(&mut *chosen.target);
+        self.release_spool()
+    }
+
+    /// Releases spooled entries that no further backup needs. Those since the newest backup's base stay, because a full
+    /// backup in progress may begin between the two, see [`BackupRunner::take_full`].
+    fn release_spool(&self) -> Result<(), BackupError> {
+        let Some(newest) = &self.listing.newest else { return Ok(()) };
+        let before = self.listing.last_index(newest.base.as_ref().unwrap_or(&newest.id)).unwrap_or_default();
+        let before = self.interim.full_after.map_or(before, |full_after| before.min(full_after));
+        Ok(self.deps.spool.lock().release(before, Index::new(newest.index))?)
+    }
+
+    /// Recomputes the backups after a change to the cached listing.
+    fn refresh_backups(&mut self) {
+        self.listing.objects.sort_by(|one, other| one.meta.id.cmp(&other.meta.id));
+        self.listing.pieces = Pieces::of(&self.listing.objects);
+        self.select_branch(&self.all_backups());
+    }
+
+    /// Selects the backups of this member's branch.
+    fn select_branch(&mut self, all: &[ExistingBackup]) {
+        let mut backups: Vec<ExistingBackup> =
+            all.iter().filter(|backup| backup.branch == self.listing.branch).cloned().collect();
+        self.listing.markers = Markers::of(&self.listing.objects);
+        // The target may have refused the marker for a finding of this member.
+        crate::restore::revoke_verification(&mut backups, |id| self.is_corrupt(id));
+        if backups != self.listing.backups {
+            self.schedule.expire_plans();
+        }
+        self.listing.newest = tip(&backups).cloned();
+        self.clocks.track(&backups, self.now_ms(), self.deps.unix_ms(), self.listing.listed_ms);
+        self.listing.backups = backups;
+        let encrypted = self.listing.objects.iter().filter(|object| object.is_encrypted());
+        self.deps.handle.set_backups(&self.listing.backups, encrypted.map(|object| object.meta.id.clone()).collect());
+        self.compare_keys();
+        self.publish_corrupt();
+        self.follow_chain();
+    }
+
+    /// Whether this member took the newest backup, and so should take the next one.
+    fn owns_newest(&self) -> bool {
+        matches!((self.state.last_taken(), &self.listing.newest), (Some(taken), Some(newest)) if taken.id == newest.id)
+    }
+
+    fn revision(&self) -> Revision {
+        self.deps.env.revision()
+    }
+}

@@ -1,0 +1,62 @@
+//! The tails that a restore can use: one for each branch, after its most advanced backup.
+
+use std::collections::BTreeMap;
+
+use kuorum_state::policy::backup::ExistingBackup;
+
+use super::pieces::{LogPoint, PieceId, Pieces};
+use crate::history::origin::BackupOrigin;
+use crate::target::ListedObject;
+
+#[derive(Clone, Debug)]
+pub struct RestorableTail {
+    /// The backup that it continues.
+    pub base: ExistingBackup,
+    /// The pieces up to the first lost one, each as an increment of the one before.
+    pub pieces: Vec<ExistingBackup>,
+    /// The revision that the tail had reached, if a piece is lost.
+    pub hole: Option<i64>,
+}
+
+impl RestorableTail {
+    /// The last restore point.
+    pub fn end(&self) -> &ExistingBackup {
+        self.pieces.last().unwrap_or(&self.base)
+    }
+}
+
+/// `restorable` is sorted by id. `was_completed` tells a corrupt piece from an unfinished one.
+pub(crate) fn tails(
+    objects: &[ListedObject],
+    restorable: &[ExistingBackup],
+    was_completed: &dyn Fn(&str) -> bool,
+) -> Vec<RestorableTail> {
+    let mut bases: BTreeMap<u64, &ExistingBackup> = BTreeMap::new();
+    for backup in restorable {
+        let base = bases.entry(backup.branch).or_insert(backup);
+        *base = std::cmp::max_by_key(*base, backup, |backup| backup.order());
+    }
+    let all = Pieces::of(objects);
+    let corrupt = Vec::from_iter(objects.iter().filter(|object| !object.is_complete && was_completed(&object.meta.id)));
+    let tail_after = |base: &ExistingBackup| {
+        let start = LogPoint::at_end_of(objects.iter().find(|object| object.meta.id == base.id)?);
+        let (found, mut pieces) = (all.after(base.branch, start), Vec::<ExistingBackup>::new());
+        for piece in found.pieces {
+            pieces.push(piece.as_increment_of(&pieces.last().unwrap_or(base).id));
+        }
+        let end = pieces.last().unwrap_or(base);
+        let corrupt = corrupt.iter().filter_map(|object| revision_after(object, end, restorable));
+        let hole = corrupt.chain(found.stranded.map(|piece| piece.revision)).max();
+        (hole.is_some() || !pieces.is_empty()).then(|| RestorableTail { base: base.clone(), pieces, hole })
+    };
+    bases.into_values().filter_map(tail_after).collect()
+}
+
+/// The revision of a corrupt piece, if it would have continued after `end`.
+fn revision_after(piece: &ListedObject, end: &ExistingBackup, restorable: &[ExistingBackup]) -> Option<i64> {
+    let name = PieceId::parse(&piece.meta.id)?;
+    // Without its metadata, it belongs to the branch that was backed up last before it.
+    let before = || restorable.iter().rfind(|backup| backup.taken_ms <= name.taken_ms).map(|backup| backup.branch);
+    let branch = BackupOrigin::of(&piece.meta).map(|origin| origin.branch).or_else(before)?;
+    (branch == end.branch && name.revision.0 > end.revision).then_some(name.revision.0)
+}

@@ -1,0 +1,282 @@
+//! The policy in a snapshot: the plugins and the quota, in places that etcd and older builds ignore.
+//!
+//! ```text
+//! meta           kuorumPolicy -> the seal, in JSON    absent in the files of etcd and of older builds
+//! kuorumPolicy   the records of `SavedPolicy`, and the chunks of its components; absent if there are none
+//! ```
+//!
+//! The seal has a SHA-256 of the bucket, and the revision of the newest write. etcd keeps both as they are, however
+//! long it runs on the data. A newer write shows that it has, and that the policy is stale.
+
+mod report;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kuorum_proto::kuorum::v1::{PluginCommand, QuotaCommand};
+use kuorum_state::cluster::ClusterId;
+use kuorum_state::policy::plugins::SavedPolicy;
+use kuorum_store::external_sort::{ExternalSorter, SortedRecords};
+use kuorum_store::mvcc::revision::Revision;
+use kuorum_store::mvcc::{LastApplied, Store, StoreExport, StoreWriter};
+use kuorum_store::storage::StorageError;
+pub use report::{PolicyReport, PolicyState, RevisionReport};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+
+use super::bolt::{BoltReadError, BoltReader};
+use super::error::RestoreError;
+use super::etcd;
+use super::save::SnapshotError;
+
+/// The version of the seal and the records.
+const FORMAT: u32 = 1;
+/// Chunks that a restore writes in one batch: 4 MiB.
+const CHUNKS_PER_COMMIT: usize = 16;
+
+#[derive(Serialize, Deserialize)]
+struct Seal {
+    format: u32,
+    /// The revision of the newest write in the file. 0 for none.
+    revision: i64,
+    sha256: String,
+}
+
+/// A SHA-256 of records, in their order.
+#[derive(Default)]
+struct RecordsHash(Sha256);
+
+impl RecordsHash {
+    fn add(&mut self, key: &[u8], value: &[u8]) {
+        for part in [key, value] {
+            self.0.update((part.len() as u64).to_be_bytes());
+            self.0.update(part);
+        }
+    }
+
+    fn hex(self) -> String {
+        kuorum_base::hex(&self.0.finalize())
+    }
+}
+
+// ---- saving
+
+/// The records of the policy's bucket. Components may not fit into memory.
+pub(crate) enum PolicyRecords {
+    Sorted(SortedRecords),
+    /// The disk has no space for a copy. A record without a value is a chunk, which is read from the store.
+    Stored(BTreeMap<Vec<u8>, Option<Vec<u8>>>, Arc<StoreExport>),
+}
+
+/// Receives the key and the value of a record.
+type RecordVisitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<(), SnapshotError>;
+
+impl PolicyRecords {
+    /// Reads a store's policy. Large components wait in a file in `dir`, if that fits. `None` for an empty policy.
+    pub(crate) fn read(export: &Arc<StoreExport>, dir: &Path) -> Result<Option<Self>, SnapshotError> {
+        let policy = SavedPolicy::of_export(export)?;
+        let mut records: BTreeMap<_, _> =
+            policy.to_records().into_iter().map(|(key, value)| (key, Some(value))).collect();
+        if records.is_empty() {
+            return Ok(None);
+        }
+        records.extend(policy.chunk_keys().map(|key| (key, None)));
+        let (stored, mut sorter) = (Self::Stored(records, Arc::clone(export)), ExternalSorter::new(dir));
+        match stored.visit(&mut |key, value| Ok(sorter.push(key, &[value])?)).and_then(|()| Ok(sorter.finish()?)) {
+            Ok(sorted) => Ok(Some(Self::Sorted(sorted))),
+            Err(SnapshotError::Sorting(_)) => Ok(Some(stored)),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Visits the records in key order.
+    pub(crate) fn visit(&self, visit: RecordVisitor<'_>) -> Result<(), SnapshotError> {
+        const NO_CHUNK: StorageError = StorageError::CorruptRecord { what: "a plugin's component" };
+        match self {
+            Self::Sorted(records) => {
+                let mut records = records.records()?;
+                while let Some((key, value)) = records.next()? {
+                    visit(key, value)?;
+                }
+                Ok(())
+            }
+            Self::Stored(records, export) => records.iter().try_for_each(|(key, value)| match value {
+                Some(value) => visit(key, value),
+                None => visit(key, &export.sys_get(key)?.ok_or(NO_CHUNK)?),
+            }),
+        }
+    }
+}
+
+/// The seal of these records, in a file whose newest write has this revision.
+pub(crate) fn seal(records: Option<&PolicyRecords>, written: Revision) -> Result<Vec<u8>, SnapshotError> {
+    let mut hash = RecordsHash::default();
+    if let Some(records) = records {
+        records.visit(&mut |key, value| {
+            hash.add(key, value);
+            Ok(())
+        })?;
+    }
+    let seal = Seal { format: FORMAT, revision: written.0, sha256: hash.hex() };
+    Ok(serde_json::to_vec(&seal).expect("numbers and strings always serialize"))
+}
+
+// ---- restoring
+
+/// Whether a seal is that of an empty policy.
+pub(crate) fn is_empty(seal: &[u8]) -> bool {
+    serde_json::from_slice::<Seal>(seal).is_ok_and(|seal| seal.sha256 == RecordsHash::default().hex())
+}
+
+/// Whether Kuorum has made the newest write of a file with this seal. etcd may have run on the data since.
+pub(crate) fn is_current(seal: &[u8], written: Revision) -> bool {
+    serde_json::from_slice::<Seal>(seal).is_ok_and(|seal| seal.revision == written.0)
+}
+
+/// The policy of a file. Its chunks are in the file, or in the new store once they are copied.
+pub(crate) struct CarriedPolicy {
+    saved: SavedPolicy,
+    /// The revision of the newest write when the policy was saved.
+    written: Revision,
+    /// The first change of an incremental backup that could not be repeated.
+    fault: Option<String>,
+}
+
+fn damaged(reason: impl std::fmt::Display) -> RestoreError {
+    RestoreError::Policy(format!("the plugins and the quota in it are damaged ({reason}): take another file"))
+}
+
+fn unreadable(error: BoltReadError) -> RestoreError {
+    match error {
+        BoltReadError::File { .. } | BoltReadError::Page { .. } => damaged(error),
+        error => error.into(),
+    }
+}
+
+impl CarriedPolicy {
+    /// Reads and checks a file's policy, and passes each chunk to `on_chunk`. `None` if the file has no policy.
+    pub(crate) fn read(
+        reader: &BoltReader,
+        mut on_chunk: impl FnMut(&[u8], &[u8]) -> Result<(), StorageError>,
+    ) -> Result<Option<Self>, RestoreError> {
+        let root = reader.root()?;
+        let meta = root.bucket(etcd::META.as_bytes())?.ok_or(RestoreError::NotEtcd)?;
+        let bucket = root.bucket(etcd::POLICY.as_bytes()).map_err(unreadable)?;
+        let seal: Seal = match (meta.get(etcd::POLICY_SEAL)?, &bucket) {
+            (Some(seal), _) => serde_json::from_slice(&seal).map_err(|_| damaged("their checksum can't be read"))?,
+            (None, Some(_)) => return Err(damaged("they have no checksum")),
+            (None, None) => return Ok(None),
+        };
+        if seal.format != FORMAT {
+            let text = format!("the plugins and the quota in it have format {}: run a newer build", seal.format);
+            return Err(RestoreError::Policy(text));
+        }
+        let (mut hash, mut records, mut chunk_keys) = (RecordsHash::default(), Vec::new(), Vec::new());
+        for record in bucket.iter().flat_map(|bucket| bucket.records()) {
+            let record = record.map_err(unreadable)?;
+            hash.add(&record.key, &record.value);
+            if SavedPolicy::is_chunk(&record.key) {
+                on_chunk(&record.key, &record.value)?;
+                chunk_keys.push(record.key.to_vec());
+            } else {
+                // Copies the record. A slice would keep a page of the file in memory.
+                records.push((Bytes::copy_from_slice(&record.key), Bytes::copy_from_slice(&record.value)));
+            }
+        }
+        if hash.hex() != seal.sha256 {
+            return Err(damaged("they do not match their checksum"));
+        }
+        let saved = SavedPolicy::from_records(records).ok_or_else(|| damaged("a record can't be read"))?;
+        let mut expected: Vec<Vec<u8>> = saved.chunk_keys().collect();
+        expected.sort_unstable();
+        if expected != chunk_keys {
+            return Err(damaged("a component is incomplete"));
+        }
+        Ok(Some(Self { saved, written: Revision(seal.revision), fault: None }))
+    }
+
+    /// Like [`CarriedPolicy::read`], and copies the chunks into a new store.
+    pub(crate) fn copy(
+        reader: &BoltReader,
+        writer: &mut StoreWriter,
+        applied: LastApplied,
+    ) -> Result<Option<Self>, RestoreError> {
+        let mut count = 0_usize;
+        Self::read(reader, |key, chunk| {
+            writer.sys_put(key, chunk.to_vec());
+            count += 1;
+            if count.is_multiple_of(CHUNKS_PER_COMMIT) {
+                writer.commit(applied)?;
+            }
+            Ok(())
+        })
+    }
+
+    /// The state of the policy in a file whose newest write has this revision.
+    pub(crate) fn state(&self, written: Revision) -> PolicyState {
+        if written == self.written { PolicyState::Current } else { self.stale() }
+    }
+
+    pub(crate) fn stale(&self) -> PolicyState {
+        PolicyState::Stale { saved_at: self.written }
+    }
+
+    /// Describes the policy as it was saved.
+    pub(crate) fn report(&self, state: PolicyState) -> PolicyReport {
+        PolicyReport::of(&self.saved, state)
+    }
+
+    /// Repeats a change of the plugins. Returns the chunks to write and to remove.
+    pub(crate) fn replay_plugin(&mut self, command: PluginCommand) -> Vec<(Vec<u8>, Option<Vec<u8>>)> {
+        self.saved.replay_plugin(command).unwrap_or_else(|error| {
+            self.fault.get_or_insert_with(|| format!("a change in an incremental backup does not fit: {error}"));
+            Vec::new()
+        })
+    }
+
+    pub(crate) fn replay_quota(&mut self, command: QuotaCommand) {
+        self.saved.replay_quota(command);
+    }
+
+    /// Switches off what must not run unasked, and adds the policy to the open batch. The chunks must be committed.
+    ///
+    /// Returns the cluster id with the policy mixed in. So members that would differ in their policies refuse each
+    /// other, and so does one that an older build restored.
+    pub(crate) fn install(
+        mut self,
+        state: PolicyState,
+        store: &Store,
+        writer: &mut StoreWriter,
+        cluster_id: ClusterId,
+    ) -> Result<(PolicyReport, ClusterId), RestoreError> {
+        if let Some(fault) = self.fault {
+            return Err(damaged(fault));
+        }
+        let mut report = self.report(state);
+        for revision in &mut report.revisions {
+            if revision.decide(store, state)? {
+                self.saved.switch_off(&revision.name, revision.number);
+            }
+            if revision.are_notices_paused {
+                self.saved.pause_notices(&revision.name);
+            }
+        }
+        self.saved.drop_pending_backups();
+        if state != PolicyState::Current {
+            self.saved.reset_quota();
+        }
+        self.saved.drop_uploads().iter().for_each(|key| writer.sys_remove(key));
+        let (records, mut hash) = (self.saved.to_store_records(), RecordsHash::default());
+        if records.is_empty() {
+            return Ok((report, cluster_id));
+        }
+        for (key, record) in records {
+            hash.add(&key, &record);
+            writer.sys_put(&key, record);
+        }
+        let digest = u64::from_be_bytes(hash.0.finalize()[..8].try_into().expect("a quarter of 32 bytes"));
+        Ok((report, cluster_id.restored([digest, 0, 0])))
+    }
+}

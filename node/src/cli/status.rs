@@ -17,7 +17,7 @@ use kuorum_client::exit_code;
 use kuorum_client::output::{self, OutputFormat};
 use kuorum_client::units::{size_text, time_text};
 use kuorum_diagnosis::{sentence_of, state_of};
-use kuorum_lifecycle::member_state::{Phase, SetAsideCopy};
+use kuorum_member::member_state::{Phase, SetAsideCopy};
 use kuorum_proto::kuorum::v1::{
     Backup, CertificateStatus, ClusterAlarm, ClusterEvent, ClusterStatusResponse, MemberReport, MemberStatus,
     PolicyStatus, Problem, Severity,

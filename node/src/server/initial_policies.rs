@@ -19,7 +19,7 @@ use kuorum_base::clock::Stopwatch;
 use kuorum_base::{info, metrics, warn};
 use kuorum_config::{Config, MetricsDetail};
 use kuorum_lifecycle::dir::{Marker, MemberDir};
-use kuorum_lifecycle::takeover_layout::LEGACY_DIR;
+use kuorum_member::takeover_layout::LEGACY_DIR;
 use kuorum_policy_file::initial::InitialPolicies;
 use kuorum_snapshot::DATABASE_FILE;
 use kuorum_state::cluster::Member;

@@ -67,10 +67,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kuorum_base::budget::{Budget, BudgetUse};
-use kuorum_lifecycle::member_state::SharedMemberState;
 use kuorum_lifecycle::running::LocalNode;
 use kuorum_lifecycle::standing::StandingWatch;
 use kuorum_maintenance::background::DiskHandle;
+use kuorum_member::member_state::SharedMemberState;
 use kuorum_net::tls::MemberTls;
 use kuorum_policy::jobs::{FlagPolicies, JobContext};
 use kuorum_policy::loaded_plugins::LoadedPlugins;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use http_body_util::Full;
 use hyper::{Request, Response, StatusCode, Uri, Version};
-use kuorum_lifecycle::member_state::{self, MemberState};
+use kuorum_member::member_state::{self, MemberState};
 use kuorum_net::http1;
 use kuorum_net::tls::{self, TlsCredentials};
 use tokio::net::{TcpStream, UnixStream};

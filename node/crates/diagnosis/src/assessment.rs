@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use kuorum_lifecycle::advice::label;
-use kuorum_lifecycle::member_state::MemberState;
+use kuorum_member::member_state::MemberState;
 use kuorum_proto::kuorum::v1::{
     Backup, ClusterAlarm, ClusterStatusResponse, MemberReport, MemberStatus, PluginMode, PolicyStatus, Severity,
 };

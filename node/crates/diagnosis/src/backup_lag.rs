@@ -1,7 +1,7 @@
 //! The age of the oldest write that no backup has, and the problems that follow from it.
 
 use kuorum_base::command::{BackupAction, Command};
-use kuorum_lifecycle::member_state::BackupReach;
+use kuorum_member::member_state::BackupReach;
 use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::Severity::{Note, Warning};
 use kuorum_proto::kuorum::v1::{BackupReport, ClusterStatusResponse, MemberStatus, PolicyStatus, Problem};
@@ -95,7 +95,7 @@ fn reports(status: &ClusterStatusResponse) -> impl Iterator<Item = (&MemberStatu
 
 #[cfg(test)]
 mod tests {
-    use kuorum_lifecycle::member_state::MemberState;
+    use kuorum_member::member_state::MemberState;
     use kuorum_proto::kuorum::v1::MemberReport;
 
     use super::*;

@@ -1,7 +1,7 @@
 //! Says why the voter with the highest `--leader-priority` does not lead. The leader tells its reason.
 
 use kuorum_base::command::Command;
-use kuorum_lifecycle::leadership::{Cause, TRANSFERS_MAX, WINDOW_MS};
+use kuorum_member::leadership::{Cause, TRANSFERS_MAX, WINDOW_MS};
 use kuorum_proto::kuorum::v1::Severity::Note;
 use kuorum_proto::kuorum::v1::{ClusterStatusResponse, Problem};
 

@@ -5,8 +5,8 @@
 
 use kuorum_base::command::{Command, PodName};
 use kuorum_lifecycle::advice::{self, Advice, Comparison, Survivor, label};
-use kuorum_lifecycle::member_state::{MemberState, Phase};
-use kuorum_lifecycle::pod::{Pod, are_siblings};
+use kuorum_member::member_state::{MemberState, Phase};
+use kuorum_member::pod::{Pod, are_siblings};
 
 const GUIDE: &str = "\"Run with Helm\"";
 pub(crate) const TWO_HISTORIES: &str = "stop the clients, decide which side is right, and follow \"Two histories\" in \

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use kuorum_base::clock::date;
 use kuorum_base::command::Command;
-use kuorum_lifecycle::member_state::{MemberState, Phase};
+use kuorum_member::member_state::{MemberState, Phase};
 use kuorum_proto::kuorum::v1::Severity::{Critical, Note, Warning};
 use kuorum_proto::kuorum::v1::{ClusterAlarm, ClusterStatusResponse, MemberReport, MemberStatus, Problem};
 use kuorum_state::alarm::LOW_DISKS;
@@ -444,7 +444,7 @@ fn of_builds(remedies: &Remedies<'_>) -> Option<Problem> {
 
 #[cfg(test)]
 mod tests {
-    use kuorum_lifecycle::member_state::{Coverage, SetAsideCopy};
+    use kuorum_member::member_state::{Coverage, SetAsideCopy};
     use kuorum_proto::kuorum::v1::{AppliedRevision, Backup, BackupReport, PluginStanding, PolicyStatus};
     use kuorum_proto::kuorum::v1::{PluginHealth, PluginMode};
 

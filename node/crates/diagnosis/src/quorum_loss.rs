@@ -3,7 +3,7 @@
 use kuorum_base::clock::date;
 use kuorum_base::command::{self, Command};
 use kuorum_lifecycle::advice::{self, Addition, Advice, Comparison, Step, Survivor, advise};
-use kuorum_lifecycle::member_state::{BackupEnd, BackupSource, MemberState, Phase};
+use kuorum_member::member_state::{BackupEnd, BackupSource, MemberState, Phase};
 use kuorum_proto::kuorum::v1::Severity::Critical;
 use kuorum_proto::kuorum::v1::{MemberStatus, Problem};
 

@@ -1,8 +1,8 @@
 //! Decides whether an install or an upgrade of the Helm chart is complete, by what the pods say of themselves.
 
 use kuorum_base::command::{Command, PodName};
-use kuorum_lifecycle::member_state::{MemberState, Phase};
-use kuorum_lifecycle::pod::are_siblings;
+use kuorum_member::member_state::{MemberState, Phase};
+use kuorum_member::pod::are_siblings;
 use serde::Deserialize;
 
 /// The release as the chart has rendered it.
@@ -122,9 +122,9 @@ impl Rollout {
 
 #[cfg(test)]
 mod tests {
-    use kuorum_lifecycle::history::History;
-    use kuorum_lifecycle::member_state::{DataSummary, Standby};
-    use kuorum_lifecycle::pod::Pod;
+    use kuorum_member::history::History;
+    use kuorum_member::member_state::{DataSummary, Standby};
+    use kuorum_member::pod::Pod;
     use kuorum_state::cluster::{ClusterId, Member, MemberId};
 
     use super::*;

@@ -3,7 +3,7 @@
 use kuorum_base::command::{self, Command};
 use kuorum_lifecycle::advice::label;
 use kuorum_lifecycle::dir::Marker;
-use kuorum_lifecycle::member_state::MemberState;
+use kuorum_member::member_state::MemberState;
 use kuorum_proto::kuorum::v1::Severity::{Critical, Note, Warning};
 use kuorum_proto::kuorum::v1::{MemberStatus, Problem};
 use kuorum_state::cluster::{Feature, Member};

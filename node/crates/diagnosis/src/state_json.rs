@@ -1,6 +1,6 @@
 //! Reads the state that a member has told.
 
-use kuorum_lifecycle::member_state::MemberState;
+use kuorum_member::member_state::MemberState;
 use kuorum_proto::kuorum::v1::MemberStatus;
 
 /// `None` if the member has told no state, or one that only a later build can read.

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use kuorum_base::command::Command;
 use kuorum_lifecycle::advice::are_split;
-use kuorum_lifecycle::member_state::{Coverage, MemberState, Obstacle, Phase, SetAsideCopy};
+use kuorum_member::member_state::{Coverage, MemberState, Obstacle, Phase, SetAsideCopy};
 use kuorum_proto::kuorum::v1::Severity::{Critical, Note, Warning};
 use kuorum_proto::kuorum::v1::{AppliedRevision, ClusterStatusResponse, MemberStatus, Problem};
 

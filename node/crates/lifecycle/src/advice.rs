@@ -5,11 +5,11 @@
 
 mod steps;
 
+use kuorum_member::history::Relation;
+use kuorum_member::member_state::{BackupEnd, BackupReach, DataSummary, MemberState, Phase};
 use kuorum_state::cluster::{BOOTSTRAP_TERM, Member, MemberId};
 
 pub use self::steps::{Addition, Step, is_standby, steps};
-use crate::history::Relation;
-use crate::member_state::{BackupEnd, BackupReach, DataSummary, MemberState, Phase};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Advice {
@@ -211,11 +211,11 @@ fn best_of_each_history<'a>(holders: &[Holder<'a>]) -> Vec<Holder<'a>> {
 
 #[cfg(test)]
 mod tests {
-    use crate::member_state::BackupSource;
+    use kuorum_member::history::{DirectoryId, History};
+    use kuorum_member::member_state::BackupSource;
     use kuorum_state::cluster::ClusterId;
 
     use super::*;
-    use crate::history::{DirectoryId, History};
 
     /// A member of the voters n1 to n`voters`, without a leader.
     fn holder(id: u64, voters: u64, last_term: u64, last_index: u64) -> MemberState {

@@ -16,13 +16,13 @@ use std::process::{ExitCode, Stdio};
 use kuorum_base::child;
 use kuorum_base::clock::throttle;
 use kuorum_base::files::removal;
+use kuorum_member::member_state::{CopyRevision, Coverage};
 use kuorum_store::mvcc::{Store, StoreExport};
 use rustix::process::{Resource, Signal};
 
 pub use self::decision::{Content, Settings, Summary, Version, decide};
 use self::listing::Head;
 pub use self::listing::{summary, versions};
-use crate::member_state::{CopyRevision, Coverage};
 use crate::salvage::{self, Salvage, SalvageError, SalvageSource, WalFault};
 
 /// The hidden first argument that makes the binary list a copy.

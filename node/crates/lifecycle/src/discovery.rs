@@ -12,9 +12,9 @@ mod registry;
 use anyhow::Result;
 use kuorum_base::{info, warn};
 use kuorum_config::{self as config, Config, Discovery};
+use kuorum_member::flags::identity_from_flags;
 
 use crate::dir::{Marker, MemberDir, has_wal};
-use crate::flags::identity_from_flags;
 use crate::peers::http::new_runtime;
 
 /// Completes the configuration with the discovered members.

@@ -3,13 +3,12 @@
 
 use bytes::Bytes;
 use kuorum_base::failpoint::{Failpoint, is_enabled};
+use kuorum_member::history::{History, Relation};
+use kuorum_member::member_state::Coverage;
 use kuorum_state::fingerprint::LogFingerprint;
 use kuorum_store::mvcc::Store;
 use kuorum_store::mvcc::history::{HistoryLimit, Wanted};
 use kuorum_store::mvcc::query::RangeQuery;
-
-use crate::history::{History, Relation};
-use crate::member_state::Coverage;
 
 /// The keys that one read of [`has_other_keys`] returns.
 const PAGE_KEYS_MAX: i64 = 4_096;
@@ -93,10 +92,10 @@ pub fn has_other_keys(store: &Store, successor: &Store) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use kuorum_member::history::DirectoryId;
     use kuorum_state::cluster::{ClusterId, MemberId};
 
     use super::*;
-    use crate::history::DirectoryId;
 
     #[test]
     fn a_copy_is_deleted_only_if_an_undisputed_cluster_of_its_history_has_all_of_it() {

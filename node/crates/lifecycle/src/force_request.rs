@@ -16,12 +16,12 @@ use anyhow::{Result, bail, ensure};
 use kuorum_base::clock::{Stopwatch, unix_ms};
 use kuorum_base::warn;
 use kuorum_config::{Config, Options};
+use kuorum_member::member_state::MemberState;
 use serde::{Deserialize, Serialize};
 
 use crate::advice::{Advice, Survivor, advise};
 use crate::dir::{Marker, MemberDir};
 use crate::error::FileError;
-use crate::member_state::MemberState;
 use crate::peers::poll;
 
 /// How often the member and the command read the request.
@@ -171,11 +171,11 @@ fn await_outcome(dir: &MemberDir) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use kuorum_member::history::History;
+    use kuorum_member::member_state::{DataSummary, Phase};
     use kuorum_state::cluster::{ClusterId, Member, MemberId};
 
     use super::*;
-    use crate::history::History;
-    use crate::member_state::{DataSummary, Phase};
 
     /// One of five voters, without a leader.
     fn survivor(name: &str, id: u64, last_index: u64) -> MemberState {

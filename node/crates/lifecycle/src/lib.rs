@@ -3,7 +3,7 @@
 //! Each decision is a pure function, which the server and the simulation share. When in doubt, a member keeps its data,
 //! waits, and says why. This crate knows nothing of clients and their requests.
 //!
-//! - [`dir`] owns the data directory, its markers, and every deletion in it. [`history`] tells foundings apart.
+//! - [`dir`] owns the data directory, its markers, and every deletion in it.
 //! - [`plan`] decides what a start does. [`start`] executes that, with [`open`], [`restore`], [`rebuild`], [`force`]
 //!   and [`takeover`]. [`peers`] has its requests to other members. [`force_request`] asks a running member for a
 //!   forced start.
@@ -11,12 +11,10 @@
 //! - [`salvage`] reads whatever a corrupt directory holds. [`coverage`] proves with it that the cluster has all of a
 //!   copy.
 //! - [`standing`] and [`second_cluster`] notice that a running member's peers dispute its place. [`dropped`] decides
-//!   whether it then serves on. [`high_water`] is what it remembers of the other side.
-//! - [`member_state`] is what a member says of itself, and [`pod`] where it runs. [`advice`] makes of that what to do
-//!   without a quorum.
+//!   whether it then serves on.
+//! - [`advice`] says what to do without a quorum, from the states that the members report.
 //! - [`repair`], [`give_up`], [`divergence`], [`exit`] and [`replacement`] decide how a running member heals and
 //!   leaves. [`running`] executes that.
-//! - [`leadership`] decides when `--leader-priority` moves the leader.
 
 pub mod advice;
 pub mod called;
@@ -29,19 +27,13 @@ pub mod dropped;
 pub mod error;
 pub mod exit;
 pub mod fault;
-pub mod flags;
 pub mod force;
 pub mod force_request;
 pub mod give_up;
 pub mod hashes;
-pub mod high_water;
-pub mod history;
-pub mod leadership;
-pub mod member_state;
 pub mod open;
 pub mod peers;
 pub mod plan;
-pub mod pod;
 pub mod rebuild;
 pub mod recovery;
 pub mod repair;
@@ -54,5 +46,4 @@ pub mod second_cluster;
 pub mod standing;
 pub mod start;
 pub mod takeover;
-pub mod takeover_layout;
 pub mod wait_log;

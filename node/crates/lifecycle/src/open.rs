@@ -18,6 +18,9 @@ use std::thread;
 use anyhow::{Context as _, Result, bail};
 use kuorum_base::warn;
 use kuorum_config::Config;
+use kuorum_member::flags::{identity_from_flags, level_max, log_options, members_from_flags, url_texts};
+use kuorum_member::history::{DirectoryId, History};
+use kuorum_member::member_state::DataSummary;
 use kuorum_raft::snapshot_transfer;
 use kuorum_state::cluster::{
     self, BOOTSTRAP_TERM, ClusterId, Feature, Fence, Level, Member, MemberId, MemberIdentity, Members,
@@ -34,9 +37,6 @@ use self::fit::StoreFit;
 use crate::dir::current::{self, StoreInUse};
 use crate::dir::{self, Marker, MemberDir, fence, known_peers};
 use crate::error::{CorruptionError, FileError};
-use crate::flags::{identity_from_flags, level_max, log_options, members_from_flags, url_texts};
-use crate::history::{DirectoryId, History};
-use crate::member_state::DataSummary;
 use crate::peers::members::is_known_here;
 use crate::recovery;
 
@@ -359,7 +359,7 @@ fn open_store(
 
 #[cfg(test)]
 mod tests {
-    use crate::flags::tests::config;
+    use kuorum_member::testing::config;
 
     use super::*;
 

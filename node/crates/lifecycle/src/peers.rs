@@ -9,10 +9,9 @@ pub(crate) mod poll;
 use std::time::Duration;
 
 use axum::http::HeaderName;
+use kuorum_member::history::History;
 use kuorum_state::cluster::MemberId;
 use serde::{Deserialize, Serialize};
-
-use crate::history::History;
 
 /// The header with the cluster id, in hexadecimal.
 pub const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");

@@ -32,6 +32,7 @@ mod situation;
 mod tests;
 
 use kuorum_base::failpoint::{Failpoint, is_enabled};
+use kuorum_member::history::{History, Relation};
 use kuorum_raft::consensus::effects::LogConflict;
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 
@@ -41,7 +42,6 @@ pub use self::forcing::{Caller, ForceAttempt, ForceFlag, ForcedRole};
 pub use self::situation::{
     Backups, ClusterView, Directory, Flags, FoundBackups, FounderSlot, OwnData, Peer, PeerAnswer, Shortage, Situation,
 };
-use crate::history::{History, Relation};
 
 /// How often in a row the data may be unreadable before it counts as corrupt. The server tries once a second.
 pub const UNREADABLE_ATTEMPTS_MAX: u32 = 15;

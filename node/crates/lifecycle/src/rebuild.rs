@@ -13,12 +13,13 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use kuorum_config::{Config, Options, Url};
+use kuorum_member::flags;
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 
 use crate::dir::{Marker, MemberDir, RebuildProgress, known_peers};
 use crate::peers::{QUICK_TIMEOUT, joining, poll};
 use crate::plan::{self, Blocker, Peer, Plan, Rebuild, RebuildRequest};
-use crate::{discovery, flags, takeover};
+use crate::{discovery, takeover};
 
 pub(crate) enum Outcome {
     Rebuilt(MemberId),

@@ -27,6 +27,8 @@ use kuorum_base::command::Command;
 use kuorum_base::{info, warn};
 use kuorum_config::place::Place;
 use kuorum_config::{Config, Options, RestoreConfig};
+use kuorum_member::flags::{check_can_bootstrap, identity_from_flags, level_max, members_from_flags, ttl_seconds_min};
+use kuorum_member::takeover_layout;
 use kuorum_snapshot::encryption::DecryptionKeys;
 use kuorum_snapshot::{PolicyReport, RestoreSource, RestoreSummary, RestoreTarget};
 use kuorum_state::cluster::{ClusterId, Feature, MemberIdentity, Members, RESTORED_TERM};
@@ -37,10 +39,8 @@ use kuorum_wal::{Disk, FileDisk, HardState, Index, Log, LogEntry, LogError, LogO
 
 pub(crate) use self::automatic_bump::AutomaticBump;
 use crate::dir::{self, DOWNLOAD, FirstStart, Marker, MemberDir, STORE_TEMPORARY, current, fence};
-use crate::flags::{check_can_bootstrap, identity_from_flags, level_max, members_from_flags, ttl_seconds_min};
 use crate::open::record_founder;
 use crate::plan::Blocker;
-use crate::takeover_layout;
 use crate::wait_log::log_cluster_mismatch;
 
 const ENTRIES_PER_APPEND: usize = 64;
@@ -533,7 +533,7 @@ mod tests {
         }
         let clear_after = |data_dir_id: u64| {
             let flags = [format!("--data-dir={}", dir.path().display()), format!("--wal-dir={}", wal_dir.display())];
-            let dir = MemberDir::of(&crate::flags::tests::config(&[&flags[0], &flags[1]]));
+            let dir = MemberDir::of(&kuorum_member::testing::config(&[&flags[0], &flags[1]]));
             dir.write(Marker::Restoring, format!("{data_dir_id}")).unwrap();
             dir.discard_unfinished_restore().unwrap();
         };
@@ -552,7 +552,7 @@ mod tests {
         for (is_first_start, was_cut_short) in [(false, false), (false, true), (true, false), (true, true)] {
             let home = tempfile::tempdir().unwrap();
             let flags = ["--data-dir", home.path().to_str().unwrap(), "--restore-from", "builtin:backup-dir"];
-            let config = crate::flags::tests::config(&flags);
+            let config = kuorum_member::testing::config(&flags);
             let (dir, from) = (MemberDir::of(&config), config.restore.as_ref().unwrap());
             dir.make().unwrap();
             if was_cut_short {
@@ -582,7 +582,7 @@ mod tests {
     fn a_stale_marker_clears_no_member_that_has_run() {
         let dir = tempfile::tempdir().unwrap();
         let config =
-            crate::flags::tests::config(&["--data-dir", dir.path().to_str().unwrap(), "--restore-from", "gone.db"]);
+            kuorum_member::testing::config(&["--data-dir", dir.path().to_str().unwrap(), "--restore-from", "gone.db"]);
         let member_dir = dir.path().join("member");
         fs::create_dir_all(member_dir.join(current::FIRST)).unwrap();
         let (metadata, initial) =
@@ -600,7 +600,7 @@ mod tests {
         let is_taken = |entries: &[&str]| {
             let dir = tempfile::tempdir().unwrap();
             entries.iter().for_each(|entry| fs::create_dir_all(dir.path().join(entry)).unwrap());
-            check_is_new(&crate::flags::tests::config(&["--data-dir", dir.path().to_str().unwrap()])).is_ok()
+            check_is_new(&kuorum_member::testing::config(&["--data-dir", dir.path().to_str().unwrap()])).is_ok()
         };
         assert!(
             is_taken(&["member"])

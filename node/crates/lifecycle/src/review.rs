@@ -8,6 +8,7 @@ use kuorum_base::backoff::Backoff;
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::files::pinned;
 use kuorum_base::{info, warn};
+use kuorum_member::member_state::{Coverage, SetAsideCopy, SharedMemberState};
 use kuorum_proto::etcdserverpb::AlarmType;
 use kuorum_raft::consensus::RaftHandle;
 use kuorum_state::alarm::Alarms;
@@ -17,7 +18,6 @@ use crate::coverage::{self, Comparison};
 use crate::dir::{MemberDir, SetAside};
 use crate::disposal::{self, Disposal, Evidence};
 use crate::error::FileError;
-use crate::member_state::{Coverage, SetAsideCopy, SharedMemberState};
 use crate::standing::StandingWatch;
 use crate::wait_log::WaitLog;
 

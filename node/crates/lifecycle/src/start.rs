@@ -15,6 +15,9 @@ use anyhow::{Result, bail};
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::{info, warn};
 use kuorum_config::{Config, Options, RestoreConfig};
+use kuorum_member::flags;
+use kuorum_member::high_water::HighWater;
+use kuorum_member::member_state::{Phase, SharedMemberState};
 use kuorum_state::cluster::{ClusterId, MemberIdentity};
 use kuorum_store::mvcc::MvccLimits;
 
@@ -26,8 +29,6 @@ pub use self::signpost::Signpost;
 use crate::dir::{self, FirstStart, LOCK_TIMEOUT, Marker, MemberDir, known_peers};
 use crate::dropped::Dropped;
 use crate::error::Removed;
-use crate::high_water::HighWater;
-use crate::member_state::{Phase, SharedMemberState};
 use crate::peers::{QUICK_TIMEOUT, joining, poll};
 use crate::plan::{
     self, Backups, Blocker, Directory, Flags, ForceFlag, Peer, PeerAnswer, Plan, Situation, high_water_of,
@@ -35,7 +36,7 @@ use crate::plan::{
 use crate::restore::{AutomaticBump, FirstRestore, Restored};
 use crate::running::{reconcile, standby};
 use crate::wait_log::{WaitLog, log_cluster_mismatch};
-use crate::{flags, force, open, rebuild, restore, review};
+use crate::{force, open, rebuild, restore, review};
 
 /// How long a member that waits anyway gives its peers to answer.
 const POLL_TIMEOUT: Duration = Duration::from_secs(3);

@@ -31,6 +31,7 @@ use anyhow::{Context as _, Result, bail};
 use kuorum_base::files::pinned;
 use kuorum_base::{info, warn};
 use kuorum_config::{Config, Predecessor};
+use kuorum_member::takeover_layout::{LEGACY_DIR, STAGING};
 use kuorum_snapshot::{DATABASE_FILE, EtcdDataDir, RestoreError, RestoreSource, RestoreSummary, SnapshotStatus};
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 use kuorum_store::mvcc::LastApplied;
@@ -41,7 +42,6 @@ use crate::dir::{self, LOCK_TIMEOUT, Marker, MemberDir, current};
 use crate::error::CorruptionError;
 use crate::restore::{self, InitialRaftState, RestoreInput};
 use crate::salvage::SalvageSource;
-use crate::takeover_layout::{LEGACY_DIR, STAGING};
 
 /// The memory for entries that etcd had already applied. They are kept for members that were stopped earlier. The limit
 /// equals that of a running member's Raft log.

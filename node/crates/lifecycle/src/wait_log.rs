@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::warn;
+use kuorum_member::member_state::Obstacle;
 use kuorum_state::cluster::ClusterId;
-
-use crate::member_state::Obstacle;
 
 /// The least time between two lines about a wait, and the time after which the same line is repeated.
 const LOG_PAUSE: Duration = Duration::from_secs(2);

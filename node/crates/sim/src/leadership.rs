@@ -6,7 +6,7 @@
 use std::fmt::Write as _;
 use std::ops::Range;
 
-use kuorum_lifecycle::leadership::{
+use kuorum_member::leadership::{
     Choice, Decision, Fitness, Preference, TRANSFERS_MAX, Transfer, View, Voter, WINDOW_MS,
 };
 use kuorum_state::cluster::MemberId;

@@ -14,8 +14,8 @@ use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
 use std::ops::Range;
 
-use kuorum_lifecycle::history::History;
 use kuorum_lifecycle::replacement::quorum;
+use kuorum_member::history::History;
 use kuorum_state::cluster::MemberId;
 
 use self::machine::{Data, Machine, Stage};

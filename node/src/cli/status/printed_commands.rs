@@ -4,7 +4,7 @@ use kuorum_base::command::{self, PodName};
 use kuorum_client::connection::ClusterEndpoints;
 use kuorum_client::login::{Login, USER_VARIABLE};
 use kuorum_diagnosis::state_of;
-use kuorum_lifecycle::pod;
+use kuorum_member::pod;
 use kuorum_proto::kuorum::v1::ClusterStatusResponse;
 
 /// The circumstances of this command.

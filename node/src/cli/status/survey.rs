@@ -13,7 +13,7 @@ use kuorum_client::output;
 use kuorum_client::probe::{self, Answer, Probe};
 use kuorum_client::race::{Candidate, Finish, race};
 use kuorum_diagnosis::{assess_states, commits_writes, reassess, split_brain_with};
-use kuorum_lifecycle::member_state::Phase;
+use kuorum_member::member_state::Phase;
 use kuorum_proto::kuorum::v1::monitor_client::MonitorClient;
 use kuorum_proto::kuorum::v1::{ClusterStatusRequest, ClusterStatusResponse, Problem, Severity};
 use tokio::time::sleep;

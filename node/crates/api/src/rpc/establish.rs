@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use hyper::Version;
 use kuorum_base::debug;
-use kuorum_lifecycle::member_state;
+use kuorum_member::member_state;
 use kuorum_net::tls::{TlsCredentials, address};
 use kuorum_raft::transport::{self, MAGIC};
 use rustls::server::Acceptor;

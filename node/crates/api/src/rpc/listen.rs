@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kuorum_config::{ListenConfig, Scheme, Url};
-use kuorum_lifecycle::member_state::SharedMemberState;
+use kuorum_member::member_state::SharedMemberState;
 use kuorum_net::tls::MemberTls;
 use rustix::net::sockopt::set_ipv6_v6only;
 use tokio::net::{TcpListener, TcpSocket};

@@ -15,7 +15,7 @@ use hyper::StatusCode;
 use kuorum_base::budget::Budget;
 use kuorum_base::files::FileLimits;
 use kuorum_base::warn;
-use kuorum_lifecycle::member_state::{MemberState, Phase, SharedMemberState};
+use kuorum_member::member_state::{MemberState, Phase, SharedMemberState};
 use tokio::net::TcpStream;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;

@@ -21,7 +21,7 @@ use kuorum_base::copy;
 use kuorum_base::{files, metrics};
 use kuorum_diagnosis::Observation;
 pub(super) use kuorum_lifecycle::advice::label;
-use kuorum_lifecycle::member_state::Phase;
+use kuorum_member::member_state::Phase;
 use kuorum_plugin_host::LastBackup;
 use kuorum_policy::jobs::history_hold;
 use kuorum_policy::loaded_plugins::refusals::caller_name;

@@ -1,10 +1,10 @@
 //! Plans the steps from a lost quorum back to a whole cluster. `kuorum status` words them, and the simulated operator
 //! takes them.
 
+use kuorum_member::member_state::{BackupEnd, DataSummary, MemberState, Phase};
 use kuorum_state::cluster::Member;
 
 use super::{Comparison, Survivor, label};
-use crate::member_state::{BackupEnd, DataSummary, MemberState, Phase};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {

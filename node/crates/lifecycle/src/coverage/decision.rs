@@ -8,11 +8,10 @@
 use std::collections::BTreeSet;
 use std::iter::Peekable;
 
+use kuorum_member::member_state::Coverage;
 use kuorum_state::fingerprint::LogFingerprint;
 use kuorum_store::mvcc::revision::ChangeId;
 use serde::{Deserialize, Serialize};
-
-use crate::member_state::Coverage;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Version {

@@ -8,6 +8,7 @@ use std::io::{self, BufRead, Read, Write};
 
 use bytes::{Buf as _, Bytes};
 use kuorum_base::clock::throttle;
+use kuorum_member::member_state::CopyRevision;
 use kuorum_state::auth::{self, AuthState};
 use kuorum_state::fingerprint::{self, LogFingerprint};
 use kuorum_state::policy::epoch;
@@ -20,7 +21,6 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::decision::{Content, Settings, Summary, Version};
-use crate::member_state::CopyRevision;
 use crate::salvage::{Findings, WalFault};
 
 /// The head has 40 bytes for each user and role.

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
+pub use kuorum_member::layout::{FIRST, is_store};
 use kuorum_store::storage::StorageError;
 use kuorum_wal::{Index, SnapshotMark, Term};
 use serde::de::IgnoredAny;
@@ -15,9 +16,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{Marker, MemberDir};
 use crate::error::{CorruptionError, FileError};
-
-/// The name of a member's first store.
-pub const FIRST: &str = "store";
 
 #[derive(Serialize, Deserialize)]
 struct CurrentFile {
@@ -98,11 +96,6 @@ pub fn read(dir: &MemberDir) -> Result<StoreInUse> {
         }
     };
     Ok(current)
-}
-
-/// Whether a name is that of a store's directory.
-pub fn is_store(name: &str) -> bool {
-    name == FIRST || name.strip_prefix("store-").is_some_and(|index| u64::from_str_radix(index, 16).is_ok())
 }
 
 /// Whether a directory entry belongs to a store.

@@ -17,10 +17,10 @@ use anyhow::{Context as _, Result, bail};
 use kuorum_base::files::{self, ballast};
 use kuorum_base::info;
 use kuorum_config::Config;
+use kuorum_member::flags::level_max;
 use kuorum_state::cluster::{Fence, Level};
 
 use super::{LOCK, MemberDir};
-use crate::flags::level_max;
 
 /// The name of the directory until it replaces the file.
 pub(super) const TEMPORARY: &str = "lock.new";
@@ -97,8 +97,9 @@ mod tests {
     use std::io::ErrorKind;
     use std::time::Duration;
 
+    use kuorum_member::testing::config;
+
     use super::*;
-    use crate::flags::tests::config;
 
     #[test]
     fn the_fence_stops_older_builds_and_stays_a_lock() {

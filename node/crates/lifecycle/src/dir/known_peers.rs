@@ -6,12 +6,12 @@
 
 use kuorum_base::warn;
 use kuorum_config::{Config, Url};
+use kuorum_member::history::History;
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity, Members};
 use serde::{Deserialize, Serialize};
 
 use super::{Marker, MemberDir};
 use crate::error::FileError;
-use crate::history::History;
 use crate::plan::Peer;
 
 /// The content of [`Marker::History`].

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result};
 use kuorum_base::warn;
 use kuorum_config::Config;
+use kuorum_member::flags::log_options;
 use kuorum_state::cluster::MemberIdentity;
 use kuorum_wal::{FileDisk, HardState, Log};
 use rustix::process::geteuid;
@@ -23,7 +24,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{CopyRecord, Marker, MemberDir, known_peers, make_dir, names, new_wal_metadata};
 use crate::error::{FileError, at};
-use crate::flags::log_options;
 use crate::plan::ForceFlag;
 
 pub(crate) enum RebuildProgress {
@@ -144,11 +144,11 @@ impl MemberDir {
 
 #[cfg(test)]
 mod tests {
+    use kuorum_member::testing::config;
     use kuorum_state::cluster::{ClusterId, MemberId};
     use kuorum_wal::{LogOptions, Term};
 
     use super::*;
-    use crate::flags::tests::config;
 
     const IDENTITY: MemberIdentity = MemberIdentity { cluster_id: ClusterId(7), member_id: MemberId(8) };
     const SEGMENT: &str = "0000000000000000-0000000000000000.wal";

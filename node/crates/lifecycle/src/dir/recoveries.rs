@@ -12,13 +12,13 @@ use std::os::unix::fs::MetadataExt as _;
 
 use kuorum_base::files::pinned;
 use kuorum_base::warn;
+use kuorum_member::high_water::HighWater;
 use kuorum_snapshot::parent::Parent;
 use kuorum_state::cluster::ClusterId;
 
 use super::{Marker, MemberDir};
 use crate::dropped::Dropped;
 use crate::error::{FileError, at};
-use crate::high_water::HighWater;
 use crate::plan::ForceFlag;
 
 const USED: &str = "used";

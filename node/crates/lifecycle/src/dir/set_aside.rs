@@ -15,14 +15,14 @@ use std::path::{Path, PathBuf};
 
 use kuorum_base::files::{self, ballast, disk_reserve};
 use kuorum_base::warn;
+use kuorum_member::history::History;
+use kuorum_member::member_state::{CopyRevision, Coverage};
 use kuorum_raft::snapshot_transfer::checkpoint_name;
 use serde::{Deserialize, Serialize};
 
 use super::removal::is_wal_file;
 use super::{Marker, MemberDir, create_private, crosses_file_systems, names, replace_file, sync_dir};
 use crate::error::{FileError, at};
-use crate::history::History;
-use crate::member_state::{CopyRevision, Coverage};
 use crate::plan::Shortage;
 
 pub(super) const PREFIX: &str = "set-aside";

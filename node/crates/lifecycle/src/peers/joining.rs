@@ -8,6 +8,7 @@ use axum::http::{Request, Response, StatusCode};
 use bytes::Bytes;
 use kuorum_base::info;
 use kuorum_config::{Config, Options, Url};
+use kuorum_member::flags::url_texts;
 use kuorum_net::tls::TlsCredentials;
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 
@@ -15,7 +16,6 @@ use super::http::{self, refusal, send_request, within};
 use super::members::{RemoteCluster, fetch_members, find, query_any};
 use super::{CLUSTER_ID, JOIN_TIMEOUT, REPLACE, ReplaceRequest};
 use crate::dir::{Marker, MemberDir, RebuildProgress, known_peers};
-use crate::flags::url_texts;
 use crate::plan::Blocker;
 
 /// The attempts to have this member re-added, and the delay between them. The others may need a while to notice that it

@@ -7,6 +7,7 @@ use axum::http::{Request, Response, StatusCode};
 use bytes::Bytes;
 use futures::future::select_ok;
 use kuorum_config::{Config, Url};
+use kuorum_member::flags::{are_same, is_same_address};
 use kuorum_net::tls::TlsCredentials;
 use kuorum_raft::transport::handshake::Handshake;
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
@@ -15,7 +16,6 @@ use serde::Deserialize;
 use super::http::{self, send_request, within};
 use super::{CLUSTER_ID, QUICK_TIMEOUT};
 use crate::called::Called;
-use crate::flags::{are_same, is_same_address};
 
 /// How many of the URLs that a caller claims are queried.
 pub(crate) const CALLER_URLS_MAX: usize = 4;

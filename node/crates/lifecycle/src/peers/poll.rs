@@ -7,6 +7,9 @@ use axum::http::{Request, Response, StatusCode};
 use bytes::Bytes;
 use futures::future::{join, join_all};
 use kuorum_config::{Config, Url};
+use kuorum_member::flags::{identity_from_flags, url_texts};
+use kuorum_member::history::History;
+use kuorum_member::member_state::{self, MemberState, Phase};
 use kuorum_net::tls::TlsCredentials;
 use kuorum_state::cluster::{ClusterId, MemberId};
 use serde::{Deserialize, Serialize};
@@ -15,9 +18,6 @@ use super::http::{self, refusal, send_request, within};
 use super::members::RemoteCluster;
 use super::{CLUSTER_ID, FORCED, ForcedNotice, QUICK_TIMEOUT, REMOVED, STANDBY_CALL};
 use crate::dir::known_peers;
-use crate::flags::{identity_from_flags, url_texts};
-use crate::history::History;
-use crate::member_state::{self, MemberState, Phase};
 use crate::plan::{ClusterView, FounderSlot, Peer, PeerAnswer};
 
 /// How many URLs are asked that only the answers name.

@@ -2,10 +2,10 @@
 
 use kuorum_base::command::Command;
 use kuorum_base::files::pinned;
+use kuorum_member::member_state::Obstacle;
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 
 use super::situation::{FoundBackups, Shortage};
-use crate::member_state::Obstacle;
 
 const REBUILD: &str = "`kuorum member rebuild` with the flags that it is started with";
 

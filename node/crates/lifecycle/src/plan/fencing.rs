@@ -1,9 +1,9 @@
 //! Decides whom a failover, or the way back from one, stops even with a quorum.
 
+use kuorum_member::history::{History, Relation};
 use kuorum_state::cluster::MemberId;
 
 use super::{OwnData, Peer};
-use crate::history::{History, Relation};
 
 /// Whether the history that another member tells excludes this one, whatever its quorum.
 pub fn is_fenced(own: &OwnData, teller: Option<MemberId>, told: &History) -> bool {
@@ -55,10 +55,10 @@ pub(super) fn overrules(later: &History, earlier: &History) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use kuorum_member::history::ForcedStart;
     use kuorum_state::cluster::ClusterId;
 
     use super::*;
-    use crate::history::ForcedStart;
 
     const VOTER: MemberId = MemberId(1);
     const STANDBY: MemberId = MemberId(2);

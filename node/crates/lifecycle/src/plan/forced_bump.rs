@@ -1,10 +1,10 @@
 //! Decides how far `--notify-clients` raises the revision of a forced member.
 
 use kuorum_config::NOTIFY_BUMP;
+use kuorum_member::high_water::HighWater;
 use kuorum_snapshot::bump;
 
 use super::{ForcedRole, Peer, PeerAnswer};
-use crate::high_water::HighWater;
 
 /// The facts from which `--notify-clients` takes the bump of a forced start.
 #[derive(Clone, Copy, Debug)]

@@ -4,11 +4,11 @@
 //! directory records what became of it. An operator asks anew by a start without the flag, or by deleting that record.
 
 use kuorum_base::failpoint::{Failpoint, is_enabled};
+use kuorum_member::high_water::HighWater;
+use kuorum_member::history::ForcedStart;
 use kuorum_state::cluster::MemberId;
 
 use super::{Blocker, ClusterView, OwnData, Peer, PeerAnswer, Plan, Situation, Standing, sides, standing};
-use crate::high_water::HighWater;
-use crate::history::ForcedStart;
 
 /// For how long the others must show no quorum. Voters that have just started elect a leader in this time.
 const SILENCE_MS_MIN: u64 = 5_000;

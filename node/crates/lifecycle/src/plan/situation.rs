@@ -1,11 +1,11 @@
 //! All that the planner knows, as plain data.
 
+use kuorum_member::high_water::HighWater;
+use kuorum_member::history::{History, Relation};
 use kuorum_raft::consensus::effects::LogConflict;
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 
 use super::forcing::ForceAttempt;
-use crate::high_water::HighWater;
-use crate::history::{History, Relation};
 
 #[derive(Clone, Copy)]
 pub struct Situation<'a> {

@@ -1,7 +1,8 @@
 //! Single situations with their plans, and the rules that hold in every combination.
 
+use kuorum_member::history::DirectoryId;
+
 use super::*;
-use crate::history::DirectoryId;
 
 const OWN: MemberId = MemberId(1);
 const CLUSTER: ClusterId = ClusterId(7);

@@ -8,11 +8,11 @@ use std::time::Duration;
 use anyhow::{Result, bail, ensure};
 use kuorum_base::clock::Stopwatch;
 use kuorum_config::Config;
+use kuorum_member::member_state::{MemberState, Phase};
 
 use crate::advice::are_split;
 use crate::dir::MemberDir;
 use crate::dropped::Dropped;
-use crate::member_state::{MemberState, Phase};
 use crate::peers::poll;
 
 /// How long a member may take to learn that it was dropped, to start anew, and to open its data.
@@ -92,12 +92,12 @@ pub(super) fn await_release(config: &Config) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use kuorum_member::history::History;
+    use kuorum_member::member_state::{DataSummary, Obstacle};
+    use kuorum_member::pod::Pod;
     use kuorum_state::cluster::{ClusterId, MemberId};
 
     use super::*;
-    use crate::history::History;
-    use crate::member_state::{DataSummary, Obstacle};
-    use crate::pod::Pod;
 
     fn pod(id: u64, phase: Phase, forced_out: &[u64]) -> MemberState {
         let dropped = Vec::from_iter(forced_out.iter().copied().map(MemberId));

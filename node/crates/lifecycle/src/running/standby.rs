@@ -9,13 +9,13 @@ use std::time::Duration;
 use kuorum_base::clock::{Stopwatch, unix_ms};
 use kuorum_base::warn;
 use kuorum_config::{Config, Url};
+use kuorum_member::member_state::{SharedMemberState, Standby};
 use kuorum_proto::membershippb::{Attributes, ClusterMemberAttrSetRequest};
 use kuorum_state::admission::{Admitted, Admitter};
 use kuorum_state::cluster::{Feature, Member};
 
 use super::local_node::LocalNode;
 use crate::dir::{Marker, MemberDir};
-use crate::member_state::{SharedMemberState, Standby};
 use crate::peers::poll;
 use crate::wait_log::WaitLog;
 

@@ -4,13 +4,13 @@ use std::fmt;
 
 use anyhow::Result;
 use kuorum_base::warn;
+use kuorum_member::high_water::HighWater;
+use kuorum_member::member_state::Obstacle;
 
 use super::inspection::{Inspection, Opened};
 use super::{READ_RETRY_DELAY, Start, StartParts, Step};
 use crate::dir::{Marker, MemberDir};
 use crate::force::{self, Force};
-use crate::high_water::HighWater;
-use crate::member_state::Obstacle;
 use crate::open::DataDir;
 use crate::plan::{Blocker, Caller, Directory, ForceAttempt, ForceFlag, ForcedBump, ForcedRole, Peer, high_water_of};
 

@@ -5,6 +5,8 @@ use std::io::{self, Write as _};
 use anyhow::Result;
 use kuorum_base::warn;
 use kuorum_config::{Config, Url};
+use kuorum_member::flags;
+use kuorum_member::member_state::DataSummary;
 use kuorum_state::cluster::Member;
 use parking_lot::Mutex;
 
@@ -13,11 +15,10 @@ use crate::dir::{LOCK_TIMEOUT, Listing, Marker, MemberDir, current, fence, known
 use crate::dropped::Dropped;
 use crate::error::{CorruptionError, fault_of};
 use crate::fault::Fault;
-use crate::member_state::DataSummary;
 use crate::open::{self, DataDir};
 use crate::plan::{Blocker, Directory, ForceFlag, ForcedRole, OwnData};
 use crate::takeover::{self, DataLocation};
-use crate::{discovery, flags, force, hashes, restore, second_cluster};
+use crate::{discovery, force, hashes, restore, second_cluster};
 
 /// Set while the data directory is being opened. Some corruption makes the engine panic, which then becomes an error
 /// message.

@@ -2,12 +2,12 @@
 
 use anyhow::Result;
 use kuorum_config::{Config, Options, Url};
+use kuorum_member::flags::{is_same_address, url_texts};
 use kuorum_state::cluster::{Member, Members};
 use kuorum_state::command::Command;
 
 use crate::dir::Marker;
 use crate::dropped::Dropped;
-use crate::flags::{is_same_address, url_texts};
 use crate::force::add_logged_members;
 use crate::open::DataDir;
 use crate::plan::ForcedRole;

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use kuorum_base::clock::Stopwatch;
 use kuorum_config::Config;
+use kuorum_member::member_state::DataSummary;
 use kuorum_raft::transport::handshake::Handshake;
 use parking_lot::Mutex;
 
-use crate::member_state::DataSummary;
 use crate::peers::poll::WaitingFounder;
 use crate::plan::{Caller, Directory};
 

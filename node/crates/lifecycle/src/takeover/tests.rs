@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::flags::tests::config;
-use crate::takeover_layout::check_source;
+use kuorum_member::takeover_layout::check_source;
+use kuorum_member::testing::config;
 
 use super::*;
 

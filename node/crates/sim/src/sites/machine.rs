@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kuorum_lifecycle::dropped::{self, Dropped, Side};
-use kuorum_lifecycle::high_water::HighWater;
-use kuorum_lifecycle::history::History;
 use kuorum_lifecycle::plan::{
     self, Backups, Blocker, Caller, ClusterView, Directory, Flags, ForceAttempt, ForceFlag, ForcedBump, ForcedRole,
     FounderSlot, OwnData, Peer, PeerAnswer, Plan, Situation, Standing, fencing, high_water_of,
 };
+use kuorum_member::high_water::HighWater;
+use kuorum_member::history::History;
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 
 use super::{Log, Seat, Sites, voters};

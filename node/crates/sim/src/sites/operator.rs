@@ -1,8 +1,8 @@
 //! The operator, who recovers at any moment, rightly or not.
 
 use kuorum_config::NOTIFY_BUMP;
-use kuorum_lifecycle::history::{DirectoryId, History};
 use kuorum_lifecycle::plan::ForceFlag;
+use kuorum_member::history::{DirectoryId, History};
 use kuorum_snapshot::bump;
 use kuorum_state::cluster::{ClusterId, MemberId};
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use kuorum_base::clock::unix_ms;
 use kuorum_base::metrics;
 use kuorum_diagnosis::{CODES, OpenProblem, ProblemChange, open_problems, reported_problems, state_of};
-use kuorum_lifecycle::member_state::MemberState;
+use kuorum_member::member_state::MemberState;
 use kuorum_proto::kuorum::v1::{
     ClusterStatusRequest, ClusterStatusResponse, LoadPoint, MemberStatus, Problem, Severity,
 };

@@ -1,11 +1,11 @@
-//! Carries out `--leader-priority`: gives the members' reports to [`kuorum_lifecycle::leadership`], and transfers
+//! Carries out `--leader-priority`: gives the members' reports to [`kuorum_member::leadership`], and transfers
 //! leadership when that says so.
 
 use kuorum_base::clock::now_ms;
 use kuorum_base::{info, metrics, warn};
 use kuorum_diagnosis::state_of;
-use kuorum_lifecycle::leadership::{Choice, Decision, Delay, Fitness, Preference, View, Voter};
-use kuorum_lifecycle::member_state::Leadership;
+use kuorum_member::leadership::{Choice, Decision, Delay, Fitness, Preference, View, Voter};
+use kuorum_member::member_state::Leadership;
 use kuorum_proto::kuorum::v1::{ClusterStatusResponse, MemberStatus, ReportRequest};
 use kuorum_raft::consensus::handle::RaftStatus;
 use kuorum_state::cluster::MemberId;

@@ -1,8 +1,8 @@
 //! The [`MemberState`] of a member that takes part in Raft: what its start has published, with the present figures.
 
 use kuorum_backup::ListedReach;
-use kuorum_lifecycle::history::History;
-use kuorum_lifecycle::member_state::{BackupEnd, BackupReach, BackupSource, DataSummary, MemberState, Phase};
+use kuorum_member::history::History;
+use kuorum_member::member_state::{BackupEnd, BackupReach, BackupSource, DataSummary, MemberState, Phase};
 
 use super::{Node, serves_reads};
 

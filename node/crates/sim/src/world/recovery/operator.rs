@@ -2,8 +2,8 @@
 
 use kuorum_lifecycle::advice::{self, Advice, Step, Survivor};
 use kuorum_lifecycle::divergence::UNKNOWN_MEMBER;
-use kuorum_lifecycle::member_state::{MemberState, Phase};
 use kuorum_lifecycle::plan::{Blocker, DirNames};
+use kuorum_member::member_state::{MemberState, Phase};
 use kuorum_state::cluster::ClusterId;
 
 use super::volume::{self, Backup, Rebuilding};

@@ -3,7 +3,7 @@
 
 use kuorum_lifecycle::coverage;
 use kuorum_lifecycle::disposal::{self, Disposal, Evidence};
-use kuorum_lifecycle::member_state::Coverage;
+use kuorum_member::member_state::Coverage;
 use kuorum_store::mvcc::Store;
 use kuorum_store::storage::StorageError;
 

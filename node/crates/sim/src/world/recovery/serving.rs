@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use kuorum_lifecycle::dropped::Dropped;
-use kuorum_lifecycle::history::DirectoryId;
 use kuorum_lifecycle::plan::{self, Blocker, OwnData, Standing};
 use kuorum_lifecycle::running::reconcile::surplus::UnlistedLearners;
 use kuorum_lifecycle::standing::{Place, must_exit};
+use kuorum_member::history::DirectoryId;
 use kuorum_proto::etcdserverpb::alarm_request::AlarmAction;
 use kuorum_proto::etcdserverpb::{AlarmRequest, AlarmType};
 use kuorum_proto::membershippb::{Attributes, ClusterMemberAttrSetRequest};

@@ -1,14 +1,14 @@
 //! A starting machine: looks at its volume, asks [`plan::plan`], and executes the answer. It may crash after each step.
 
 use kuorum_lifecycle::dropped::Dropped;
-use kuorum_lifecycle::high_water::HighWater;
-use kuorum_lifecycle::history::History;
-use kuorum_lifecycle::member_state::Coverage;
 use kuorum_lifecycle::plan::{
     self, Backups, Blocker, ClusterView, Directory, Flags, ForceAttempt, FoundBackups, FounderSlot, OwnData, Peer,
     PeerAnswer, Plan, Rebuild, Shortage, Situation,
 };
 use kuorum_lifecycle::{force, recovery};
+use kuorum_member::high_water::HighWater;
+use kuorum_member::history::History;
+use kuorum_member::member_state::Coverage;
 use kuorum_state::cluster::{ClusterId, Member, MemberId, MemberIdentity};
 
 use super::lone_founder::lone_identity;

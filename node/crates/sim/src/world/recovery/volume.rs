@@ -1,9 +1,9 @@
 //! What a machine's disk holds: a member's files, the markers beside them, and the copies that were set aside.
 
 use kuorum_lifecycle::dropped::Dropped;
-use kuorum_lifecycle::history::History;
-use kuorum_lifecycle::member_state::{Coverage, DataSummary};
 use kuorum_lifecycle::recovery;
+use kuorum_member::history::History;
+use kuorum_member::member_state::{Coverage, DataSummary};
 use kuorum_raft::consensus::effects::LogConflict;
 use kuorum_state::apply::EntryOrigin;
 use kuorum_state::cluster::{ClusterId, MemberIdentity};

@@ -108,7 +108,7 @@ impl History {
         if self.directories.iter().any(has_twin) { Relation::Other } else { Relation::Unknown }
     }
 
-    pub(crate) fn remember(&mut self, directory: DirectoryId) {
+    pub fn remember(&mut self, directory: DirectoryId) {
         if self.directories.contains(&directory) {
             return;
         }

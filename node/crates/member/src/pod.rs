@@ -22,7 +22,7 @@ pub struct Pod {
 
 impl Pod {
     /// `None` unless the member has `--auto-join`, and the name of its pod.
-    pub(crate) fn of(config: &Config, options: &Options) -> Option<Self> {
+    pub fn of(config: &Config, options: &Options) -> Option<Self> {
         let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
         let name = &config.member.name;
         if !options.auto_join || variable(NAME_VARIABLE)? != *name {

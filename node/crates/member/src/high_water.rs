@@ -18,7 +18,7 @@ impl HighWater {
         Self { revision: self.revision.max(other.revision), generation: self.generation.max(other.generation) }
     }
 
-    pub(crate) fn is_worth_saving_over(self, saved: Self) -> bool {
+    pub fn is_worth_saving_over(self, saved: Self) -> bool {
         self.generation > saved.generation || self.revision.saturating_sub(saved.revision) > REVISIONS_UNSAVED_MAX
     }
 }

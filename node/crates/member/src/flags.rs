@@ -28,7 +28,7 @@ pub fn identity_from_flags(config: &Config) -> MemberIdentity {
 }
 
 /// The members of a new cluster with these flags. Each member publishes its name once it has started.
-pub(crate) fn members_from_flags(config: &Config) -> Vec<Member> {
+pub fn members_from_flags(config: &Config) -> Vec<Member> {
     let member = |urls: &Vec<Url>| {
         let peer_urls = url_texts(urls);
         Member::unstarted(MemberId::at_bootstrap(&peer_urls, &config.cluster.token), peer_urls, false)
@@ -39,7 +39,7 @@ pub(crate) fn members_from_flags(config: &Config) -> Vec<Member> {
 }
 
 /// Refuses to bootstrap with flags that describe no valid cluster.
-pub(crate) fn check_can_bootstrap(config: &Config) -> Result<()> {
+pub fn check_can_bootstrap(config: &Config) -> Result<()> {
     let cluster = &config.cluster;
     let resolves_alike = || resolve_alike(&cluster.advertise_peer_urls, &cluster.initial[&config.member.name]);
     let elsewhere = cluster.elsewhere.as_ref().filter(|_| !resolves_alike());
@@ -58,7 +58,7 @@ pub fn warn_if_unfit(config: &Config) {
 }
 
 /// Warns a member that restores encrypted backups, and would go on to write plaintext ones.
-pub(crate) fn warn_if_encryption_ends(config: &Config, options: &Options) {
+pub fn warn_if_encryption_ends(config: &Config, options: &Options) {
     let has_identity = config.restore.as_ref().is_some_and(|restore| restore.identity.is_some());
     let has_target = config.backup.dir.is_some() || options.backup_to.is_some();
     if has_identity && has_target && config.backup.recipients.is_empty() {
@@ -82,7 +82,7 @@ pub fn request_timeout(config: &Config) -> Duration {
     REQUEST_TIMEOUT + 2 * config.raft.election_timeout
 }
 
-pub(crate) fn log_options(config: &Config) -> LogOptions {
+pub fn log_options(config: &Config) -> LogOptions {
     LogOptions { unsafe_no_fsync: !config.member.fsync, ..LogOptions::default() }
 }
 
@@ -91,7 +91,7 @@ pub fn url_texts(urls: &[Url]) -> Vec<String> {
 }
 
 /// Whether two lists contain the same URLs.
-pub(crate) fn are_same(one: &[Url], other: &[Url], is_same: impl Fn(&Url, &Url) -> bool) -> bool {
+pub fn are_same(one: &[Url], other: &[Url], is_same: impl Fn(&Url, &Url) -> bool) -> bool {
     let is_in = |urls: &[Url], url: &Url| urls.iter().any(|known| is_same(known, url));
     one.len() == other.len() && one.iter().all(|url| is_in(other, url)) && other.iter().all(|url| is_in(one, url))
 }
@@ -113,7 +113,7 @@ fn resolve_alike(one: &[Url], other: &[Url]) -> bool {
     false
 }
 
-pub(crate) fn is_same_address(one: &Url, other: &Url) -> bool {
+pub fn is_same_address(one: &Url, other: &Url) -> bool {
     one.is_same_endpoint(other) || shares_address(one, other)
 }
 
@@ -131,18 +131,9 @@ fn addresses(url: &Url) -> Vec<IpAddr> {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
-    use kuorum_config::Command;
-
+mod tests {
     use super::*;
-
-    /// Parses these command-line arguments.
-    pub(crate) fn config(arguments: &[&str]) -> Config {
-        match kuorum_config::parse(arguments.iter().map(Into::into), std::iter::empty()) {
-            Ok(Command::Serve(config, _)) => *config,
-            other => panic!("{arguments:?} gave {other:?}"),
-        }
-    }
+    use crate::testing::config;
 
     #[test]
     fn urls_share_an_address_if_host_and_port_resolve_alike() {

@@ -10,11 +10,11 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail, ensure};
 use clap::{Args, Subcommand, ValueEnum};
+use kuorum_backup::restore_input::is_plugin;
 use kuorum_backup::{Inventory, RestorePoint, RestoreRequest, Spelling};
 use kuorum_client::access::ClusterFlags;
 use kuorum_client::backups;
 use kuorum_client::usage::UsageError;
-use kuorum_lifecycle::restore::is_plugin;
 use kuorum_plugin_tools::arguments::PluginSetup;
 use kuorum_plugin_tools::local_target::{self, LocalTarget};
 use kuorum_proto::kuorum::v1::BackupTakeRequest;

@@ -14,11 +14,12 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use kuorum_backup::Spelling;
+use kuorum_backup::restore_input::{self, RestoreInput};
 use kuorum_client::access::ClusterFlags;
 use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_client::usage::UsageError;
 use kuorum_config::{Command, Config, Options, RestoreConfig, RestoreMoment};
-use kuorum_lifecycle::restore::{self, RestoreInput};
+use kuorum_lifecycle::restore;
 use kuorum_plugin_tools::arguments::PluginSetup;
 use kuorum_plugin_tools::local_target::{self, LocalTarget};
 use kuorum_snapshot::encryption::DecryptionKeys;
@@ -239,7 +240,7 @@ pub(super) fn execute(command: SnapshotCommand) -> Result<()> {
                 without_policy: false,
             };
             let restored =
-                restore_and_remove(|| restore::open_snapshot(&from, None, Spelling::Short), &verify.work_dir())?;
+                restore_and_remove(|| restore_input::open_snapshot(&from, None, Spelling::Short), &verify.work_dir())?;
             say_policy(&restored.policy, common.write_out);
             output::restored(&restored, common.write_out)
         }
@@ -259,7 +260,7 @@ fn restore(arguments: &RestoreArgs) -> Result<RestoreSummary> {
     let from = config.restore.as_ref().context("no snapshot is named")?;
     // The restore is a server's code, and would print lines of its log.
     kuorum_base::logging::set_level(kuorum_base::logging::Level::Warn);
-    let restored = if restore::is_plugin(&from.file) {
+    let restored = if restore_input::is_plugin(&from.file) {
         restore_from_plugin(&config, &options, from, arguments)?
     } else if work_dir.is_some() {
         bail!("--work-dir is for a backup-target plugin, and {} is not one", from.file.display())
@@ -268,7 +269,7 @@ fn restore(arguments: &RestoreArgs) -> Result<RestoreSummary> {
         restore::into_new_dir(&config, &options, from, arguments.spelling())?
     };
     restored.report().iter().for_each(|line| super::say(line));
-    if options.has_automatic_bump && from.file.is_file() && !restore::is_plugin(&from.file) {
+    if options.has_automatic_bump && from.file.is_file() && !restore_input::is_plugin(&from.file) {
         super::say(
             "A snapshot tells nothing of later recoveries. If there was one, its revisions will be used again: \
              instead, start the members with --restore-from and their --backup-to, or give a higher --bump-revision",
@@ -319,5 +320,5 @@ pub(super) fn restore_and_remove<'a>(
     work_dir: &Path,
 ) -> Result<RestoreSummary> {
     let scratch = ScratchDir::within(work_dir)?;
-    restore::store_alone(&parse_server_flags(Vec::new())?.0, open()?, &scratch.0)
+    restore_input::store_alone(&parse_server_flags(Vec::new())?.0, open()?, &scratch.0)
 }

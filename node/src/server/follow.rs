@@ -28,13 +28,13 @@ use std::{fmt, thread};
 
 use anyhow::{Context as _, Result, bail};
 use kuorum_api::rpc::{self, BoundListeners};
+use kuorum_backup::restore_input::{self, InitialRaftState, RestoreInput};
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::files::disk_reserve;
 use kuorum_base::{info, logging, metrics, warn};
 use kuorum_config::{Config, FollowMode, MetricsDetail, TokenConfig};
 use kuorum_lifecycle::dir::{self, Marker, MemberDir, current};
 use kuorum_lifecycle::open::{self, DataDir};
-use kuorum_lifecycle::restore::{self, InitialRaftState, RestoreInput};
 use kuorum_lifecycle::start::Opened;
 use kuorum_lifecycle::takeover::move_in::DirMove;
 use kuorum_lifecycle::takeover::{self, DataLocation};
@@ -441,7 +441,12 @@ fn convert(
     };
     let (incoming, initial) = read().with_context(|| database.0.display().to_string())?;
     check_flags(config, &initial)?;
-    restore::make_store(config, RestoreInput { incoming, name: &database.0, bump_revision: 0 }, &initial, member_dir)?;
+    restore_input::make_store(
+        config,
+        RestoreInput { incoming, name: &database.0, bump_revision: 0 },
+        &initial,
+        member_dir,
+    )?;
     Ok(initial)
 }
 

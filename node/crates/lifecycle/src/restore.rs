@@ -14,53 +14,39 @@
 
 mod automatic_bump;
 
-use std::fs::{self, File};
-use std::io::Read as _;
+use std::fs::{self};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use kuorum_backup::{BackupPlace, BackupReader, Founders, RestorePoint, RestoreRequest, Spelling, Target};
+use kuorum_backup::restore_input::{
+    InitialRaftState, RestoreInput, input_of, is_backups, is_plugin, keys_of, make_store, open_snapshot, request_of,
+};
+use kuorum_backup::{BackupPlace, BackupReader, Founders, Spelling, Target};
 use kuorum_base::clock::date;
-use kuorum_base::command::Command;
 use kuorum_base::{info, warn};
-use kuorum_config::place::Place;
 use kuorum_config::{Config, Options, RestoreConfig};
-use kuorum_member::flags::{check_can_bootstrap, identity_from_flags, level_max, members_from_flags, ttl_seconds_min};
+use kuorum_member::flags::check_can_bootstrap;
 use kuorum_member::takeover_layout;
-use kuorum_snapshot::encryption::DecryptionKeys;
-use kuorum_snapshot::{PolicyReport, RestoreSource, RestoreSummary, RestoreTarget};
-use kuorum_state::cluster::{ClusterId, Feature, MemberIdentity, Members, RESTORED_TERM};
-use kuorum_store::mvcc::filter::CompactionFloor;
-use kuorum_store::mvcc::{self, LastApplied, MvccOptions, Store};
-use kuorum_store::storage::{self, Storage, StorageError};
-use kuorum_wal::{Disk, FileDisk, HardState, Index, Log, LogEntry, LogError, LogOptions, Metadata};
+use kuorum_snapshot::{PolicyReport, RestoreSource, RestoreSummary};
+use kuorum_state::cluster::{ClusterId, Feature, RESTORED_TERM};
+use kuorum_store::storage::{self};
+use kuorum_wal::{Disk, FileDisk, Index, Log, LogError, LogOptions, Metadata};
 
 pub(crate) use self::automatic_bump::AutomaticBump;
+use self::automatic_bump::with_bump;
 use crate::dir::{self, DOWNLOAD, FirstStart, Marker, MemberDir, STORE_TEMPORARY, current, fence};
 use crate::open::record_founder;
 use crate::plan::Blocker;
 use crate::wait_log::log_cluster_mismatch;
 
 const ENTRIES_PER_APPEND: usize = 64;
-/// The value cache of a store that is only scanned, and so reads hardly any value twice.
-const SCAN_CACHE_BYTES: u64 = 4 << 20;
-/// The first bytes of a component.
-const COMPONENT_MAGIC: &[u8; 4] = b"\0asm";
 /// The name of the restore's marker while it is written.
 const MARKER_TEMPORARY: &str = "restoring.tmp";
 
 /// Starts the plugin that a restore names, and calls [`download`] with it.
 pub type Download<'a> = dyn Fn(&RestoreConfig, &Path) -> Result<RestoreSource> + 'a;
-
-/// The source of a new store's content.
-pub struct RestoreInput<'a> {
-    pub incoming: RestoreSource,
-    /// The file or directory, for errors.
-    pub name: &'a Path,
-    pub bump_revision: u64,
-}
 
 /// The state that a restore arrives at, without the extra revisions that pass earlier recoveries. The same source and
 /// the same flags give the same one.
@@ -82,38 +68,6 @@ pub(crate) struct FirstRestore<'a> {
     pub(crate) is_stale: &'a dyn Fn(Restored) -> bool,
 }
 
-/// The initial Raft state and membership of a restored member.
-pub struct InitialRaftState {
-    pub identity: MemberIdentity,
-    /// Whether the cluster is new. Its id then depends on the snapshot.
-    pub is_new_cluster: bool,
-    pub members: Members,
-    /// The store's applied index and term.
-    pub applied: LastApplied,
-    /// The entry that precedes the first one in the WAL.
-    pub before: LastApplied,
-    pub entries: Vec<LogEntry>,
-    pub hard_state: HardState,
-}
-
-impl InitialRaftState {
-    /// The initial state of a new cluster, whose members come from the flags.
-    fn of_new_cluster(config: &Config) -> Self {
-        let members = Members::new(members_from_flags(config));
-        // One entry for each member, as in the Raft log of a new etcd cluster.
-        let applied = LastApplied { index: Index::new(members.list().len() as u64), term: RESTORED_TERM };
-        Self {
-            identity: identity_from_flags(config),
-            is_new_cluster: true,
-            members,
-            applied,
-            before: applied,
-            entries: Vec::new(),
-            hard_state: HardState { term: RESTORED_TERM, vote: 0, commit: applied.index },
-        }
-    }
-}
-
 /// Restores a snapshot into the new data directory that `config` names. A failed restore leaves nothing behind.
 pub fn into_new_dir(
     config: &Config,
@@ -123,7 +77,7 @@ pub fn into_new_dir(
 ) -> Result<RestoreSummary> {
     check_is_new(config)?;
     let source = open_snapshot(from, Some(&Founders::of(&config.cluster)), spelling)?;
-    let source = source.with_bump(config, options.has_automatic_bump.then(AutomaticBump::default));
+    let source = with_bump(source, config, options.has_automatic_bump.then(AutomaticBump::default));
     in_new_dir(config, |data_dir_id| make_marked(config, source, InitialRaftState::of_new_cluster(config), data_dir_id))
 }
 
@@ -137,7 +91,7 @@ pub fn download_into_new_dir(
     check_is_new(config)?;
     in_new_dir(config, |data_dir_id| {
         let source = input_of(from, download(from, &MemberDir::of(config).path().join(DOWNLOAD))?);
-        let source = source.with_bump(config, options.has_automatic_bump.then(AutomaticBump::default));
+        let source = with_bump(source, config, options.has_automatic_bump.then(AutomaticBump::default));
         make_marked(config, source, InitialRaftState::of_new_cluster(config), data_dir_id)
     })
 }
@@ -233,23 +187,6 @@ fn has_only(dir: &Path, names: &[&str]) -> bool {
     fs::read_dir(dir).is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(is_named)))
 }
 
-/// Restores a store without a WAL into `dir`, to verify its source.
-pub fn store_alone(config: &Config, source: RestoreInput<'_>, dir: &Path) -> Result<RestoreSummary> {
-    make_store(config, source, &InitialRaftState::of_new_cluster(config), dir)
-}
-
-/// Opens the store that [`store_alone`] has left in `dir`, for scans.
-pub fn open_alone(config: &Config, dir: &Path) -> Result<Store, StorageError> {
-    let floor = CompactionFloor::new();
-    let storage = Storage::open(&dir.join(STORE_TEMPORARY), floor.filters())?;
-    let options = MvccOptions { value_cache_bytes: SCAN_CACHE_BYTES, ..mvcc_options(config, dir) };
-    Ok(mvcc::open(storage, floor, options)?.0)
-}
-
-fn mvcc_options(config: &Config, member_dir: &Path) -> MvccOptions {
-    MvccOptions::new(member_dir.join("index"), config.compaction.batch_revisions_max)
-}
-
 /// Refuses to take a member that has served for a restore that was cut short. A careless copy may have left the marker.
 pub(crate) fn check_marker_is_current(dir: &MemberDir) -> Result<()> {
     let has_served = || dir.read_wal().is_some_and(|log| log.hard_state.term > RESTORED_TERM);
@@ -280,7 +217,7 @@ pub(crate) fn at_first_start(
             }
             false => open_snapshot(from, Some(&Founders::of(&config.cluster)), Spelling::Restore)?,
         };
-        let restored = begin(config, source.with_bump(config, guards.bump), &initial)?;
+        let restored = begin(config, with_bump(source, config, guards.bump), &initial)?;
         if let Some(others) = guards.running.filter(|others| *others != restored.cluster_id) {
             log_cluster_mismatch(restored.cluster_id, others);
             bail!(Blocker::OtherData { others, local: restored.cluster_id }.text(&dir.names()));
@@ -336,16 +273,6 @@ pub fn warn_of_plugins(policy: &PolicyReport) {
     }
 }
 
-/// Whether the source of a restore is a backup-target plugin: a URL, `builtin:NAME`, or a file with a component.
-pub fn is_plugin(source: &Path) -> bool {
-    let mut magic = [0; COMPONENT_MAGIC.len()];
-    matches!(Place::parse(source), Ok(Place::Url(_)))
-        || source.as_os_str().as_encoded_bytes().starts_with(b"builtin:")
-        || source.is_file()
-            && File::open(source).and_then(|mut file| file.read_exact(&mut magic)).is_ok()
-            && magic == *COMPONENT_MAGIC
-}
-
 /// Downloads the backups that a restore needs into `dir`, and opens them there.
 pub fn download(
     target: &mut dyn Target,
@@ -358,54 +285,6 @@ pub fn download(
     dir::make_dir(dir)?;
     let reader = BackupReader::new(BackupPlace::Plugin { target, downloads: dir }, keys);
     Ok(reader.restore(request_of(from, spelling), Some(&Founders::of(&config.cluster)))?)
-}
-
-fn request_of(from: &RestoreConfig, spelling: Spelling) -> RestoreRequest {
-    RestoreRequest { point: from.moment.into(), cluster: from.cluster, spelling }
-}
-
-fn keys_of(from: &RestoreConfig, spelling: Spelling) -> Result<DecryptionKeys> {
-    let keys = DecryptionKeys::read(from.identity.as_deref()).map_err(anyhow::Error::msg)?;
-    Ok(keys.named_by(spelling.flag("identity")))
-}
-
-fn input_of(from: &RestoreConfig, incoming: RestoreSource) -> RestoreInput<'_> {
-    let incoming = if from.without_policy { incoming.without_policy() } else { incoming };
-    RestoreInput { incoming, name: &from.file, bump_revision: from.bump_revision }
-}
-
-/// Opens what `from` names: a snapshot file, a directory of backups, or a stopped etcd's data directory.
-/// `founders` are those of the new cluster, if one is to be made.
-pub fn open_snapshot<'a>(
-    from: &'a RestoreConfig,
-    founders: Option<&Founders>,
-    spelling: Spelling,
-) -> Result<RestoreInput<'a>> {
-    let source = |incoming| input_of(from, incoming);
-    let context = || from.file.display().to_string();
-    if is_plugin(&from.file) {
-        let source = &context();
-        bail!("{source} is a plugin, and no snapshot: `{}` checks its backups", Command::BackupVerify { source });
-    }
-    takeover_layout::check_source(&from.file)?;
-    let (wanted, keys) = (request_of(from, spelling), keys_of(from, spelling)?);
-    if is_backups(&from.file) {
-        let reader = BackupReader::new(BackupPlace::Directory(&from.file), keys);
-        return reader.restore(wanted, founders).with_context(context).map(source);
-    }
-    if wanted.point != RestorePoint::Newest {
-        bail!("{}: a point in time can be chosen only from a directory of backups", context());
-    }
-    let opened = match from.skip_hash_check {
-        true => RestoreSource::open(&from.file, true, &keys),
-        false => RestoreSource::open_for_restore(&from.file, &keys),
-    };
-    opened.with_context(context).map(source)
-}
-
-/// Whether the source of a restore is a directory of backups, and not the data directory of an etcd.
-pub fn is_backups(source: &Path) -> bool {
-    source.is_dir() && !source.join("member").exists()
 }
 
 /// Creates the store and the WAL of a member that has neither.
@@ -471,23 +350,6 @@ fn finish(
     dir.sync()?;
     dir.remove(Marker::Restoring)?;
     Ok(restored)
-}
-
-/// Builds a store under its temporary name.
-pub fn make_store(
-    config: &Config,
-    source: RestoreInput<'_>,
-    initial: &InitialRaftState,
-    member_dir: &Path,
-) -> Result<RestoreSummary> {
-    let InitialRaftState { identity, is_new_cluster, applied, ref members, .. } = *initial;
-    let target = RestoreTarget { identity, is_new_cluster, members, applied, ttl_seconds_min: ttl_seconds_min(config) };
-    let temporary = member_dir.join(STORE_TEMPORARY);
-    // The members of a cluster that goes on must be able to return to older builds.
-    let has_value_files = is_new_cluster && level_max(config).require(Feature::ValueFiles).is_ok();
-    let options = MvccOptions { has_value_files, ..mvcc_options(config, member_dir) };
-    let restored = source.incoming.restore(&target, source.bump_revision, member_dir, &temporary, options);
-    restored.with_context(|| source.name.display().to_string())
 }
 
 /// Creates a WAL with the initial state. Durable on return.
@@ -588,7 +450,8 @@ mod tests {
         let (metadata, initial) =
             (Metadata { node_id: 1, cluster_id: 1, data_dir: 7 }, InitialRaftState::of_new_cluster(&config));
         let mut log = make_wal(&config.member.wal_dir(), metadata, LogOptions::default(), &initial).unwrap();
-        log.append(&[], Some(&HardState { term: kuorum_wal::Term::new(9), ..initial.hard_state }), true).unwrap();
+        log.append(&[], Some(&kuorum_wal::HardState { term: kuorum_wal::Term::new(9), ..initial.hard_state }), true)
+            .unwrap();
         drop(log);
         MemberDir::of(&config).write(Marker::Restoring, "7").unwrap();
         let refusal = check_marker_is_current(&MemberDir::of(&config)).unwrap_err().to_string();

@@ -12,6 +12,7 @@ mod signpost;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use kuorum_backup::restore_input;
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::{info, warn};
 use kuorum_config::{Config, Options, RestoreConfig};
@@ -381,7 +382,7 @@ impl Start<'_> {
         self.parts.state.update(|state| (state.phase, state.obstacle) = (Phase::Starting, None));
         let identity = match (plan, &config.restore) {
             (Plan::Restore { running }, Some(from)) => {
-                if self.parts.options.restore_settings.is_some() && !restore::is_plugin(&from.file) {
+                if self.parts.options.restore_settings.is_some() && !restore_input::is_plugin(&from.file) {
                     bail!("--restore-settings is for a backup-target plugin, and {} is not one", from.file.display());
                 }
                 return self.restore(config, from, *running);
@@ -473,7 +474,7 @@ fn flags_of(config: &Config, options: &Options) -> Flags {
         restores_backups: config
             .restore
             .as_ref()
-            .is_some_and(|from| restore::is_backups(&from.file) || restore::is_plugin(&from.file)),
+            .is_some_and(|from| restore_input::is_backups(&from.file) || restore_input::is_plugin(&from.file)),
         founder: flags::identity_from_flags(config),
         founder_count: config.cluster.initial.len(),
         has_others: known_peers::has_others(config),

@@ -28,6 +28,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
+use kuorum_backup::restore_input::{InitialRaftState, RestoreInput};
 use kuorum_base::files::pinned;
 use kuorum_base::{info, warn};
 use kuorum_config::{Config, Predecessor};
@@ -40,7 +41,7 @@ use kuorum_wal::{HardState, Recovered, Term};
 use self::move_in::DirMove;
 use crate::dir::{self, LOCK_TIMEOUT, Marker, MemberDir, current};
 use crate::error::CorruptionError;
-use crate::restore::{self, InitialRaftState, RestoreInput};
+use crate::restore;
 use crate::salvage::SalvageSource;
 
 /// The memory for entries that etcd had already applied. They are kept for members that were stopped earlier. The limit

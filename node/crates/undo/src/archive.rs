@@ -14,10 +14,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
+use kuorum_backup::restore_input::{is_backups, is_plugin};
 use kuorum_base::logging;
 use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_client::usage::{UsageError, cluster_id};
-use kuorum_lifecycle::restore::{is_backups, is_plugin};
 use kuorum_plugin_tools::arguments::PluginSetup;
 use kuorum_plugin_tools::local_target;
 use kuorum_policy_file::builtin;

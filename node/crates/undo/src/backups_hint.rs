@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use kuorum_api::service::keys::source_flags::plugin_flags;
 use kuorum_backup::Inventory;
+use kuorum_backup::source_flags::plugin_flags;
 use kuorum_base::command::Command;
 use kuorum_client::backups::{self, MemberBackupLists};
 use kuorum_policy_file::builtin;

@@ -11,7 +11,6 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::Bytes;
-use kuorum_api::service::keys::bursts::Write;
 use kuorum_base::command::WriteKinds;
 use kuorum_base::progress::Progress;
 use kuorum_client::output::key_text;
@@ -19,6 +18,7 @@ use kuorum_proto::etcdserverpb::WatchCreateRequest;
 use kuorum_proto::etcdserverpb::watch_create_request::FilterType;
 use kuorum_proto::mvccpb::event::EventType;
 use kuorum_proto::mvccpb::{Event, KeyValue};
+use kuorum_store::bursts::Write;
 use kuorum_store::external_sort::ExternalSorter;
 use kuorum_store::mvcc::change_log::KeyChange;
 use kuorum_store::mvcc::record;

@@ -10,13 +10,13 @@ use std::path::PathBuf;
 
 use anyhow::{Result, anyhow};
 use clap::Args;
-use kuorum_api::service::keys::bursts::Kind;
 use kuorum_base::clock::date;
 use kuorum_base::command::{Command, Keys, KeysRestore, PastPoint, WriteKinds};
 use kuorum_client::access::ClusterFlags;
 use kuorum_client::output::{self, OutputFormat, key_text};
 use kuorum_client::units::positive;
 use kuorum_proto::kuorum::v1::LogEntry;
+use kuorum_store::bursts::Kind;
 use serde_json::{Value, json};
 
 use super::Invocation;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use bytes::Bytes;
-use kuorum_api::service::keys::bursts::{directory, shared_bytes};
+use kuorum_store::bursts::{directory, shared_bytes};
 
 use super::plan::{KeyAction, Step};
 

@@ -6,11 +6,11 @@ use std::path::PathBuf;
 
 use anyhow::{Result, bail};
 use clap::Args;
+use kuorum_backup::restore_input::{RestoreInput, is_plugin};
 use kuorum_backup::{BackupPlace, BackupReader, CHILD_FLAG, Inventory, RestorePoint, RestoreRequest, Spelling};
 use kuorum_client::output;
 use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_client::usage::{UsageError, cluster_id};
-use kuorum_lifecycle::restore::{RestoreInput, is_plugin};
 use kuorum_plugin_tools::arguments::PluginSetup;
 use kuorum_plugin_tools::local_target::{self, LocalTarget};
 use kuorum_snapshot::encryption::DecryptionKeys;

@@ -11,12 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use kuorum_backup::restore_input::InitialRaftState;
 use kuorum_base::clock::Stopwatch;
 use kuorum_config::Config;
 use kuorum_lifecycle::dir::{MemberDir, current, fence, new_wal_metadata};
 use kuorum_lifecycle::open::DataDir;
 use kuorum_lifecycle::recovery;
-use kuorum_lifecycle::restore::{self, InitialRaftState};
+use kuorum_lifecycle::restore;
 use kuorum_member::flags::ttl_seconds_min;
 use kuorum_snapshot::{LiveDatabase, LiveState, is_unsupported};
 use kuorum_state::apply::{Applier, EntryOrigin};

@@ -3,14 +3,12 @@
 //! A range read is refused unless the caller may read all of it. These calls instead leave out what the caller may not
 //! read.
 
-pub mod bursts;
 mod children;
 mod diff;
 mod history;
 mod log;
 mod moment;
 mod search;
-pub mod source_flags;
 mod steps;
 
 use bytes::Bytes;

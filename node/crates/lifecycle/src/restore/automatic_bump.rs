@@ -1,11 +1,11 @@
 //! Makes a restore with `--notify-clients` begin above all earlier recoveries, and agree with the other founders.
 
+use kuorum_backup::restore_input::RestoreInput;
 use kuorum_config::Config;
 use kuorum_snapshot::bump;
 use kuorum_state::cluster::ClusterId;
 use kuorum_store::mvcc::revision::Revision;
 
-use super::RestoreInput;
 use crate::peers::{QUICK_TIMEOUT, poll};
 use crate::plan::{FounderSlot, Peer};
 
@@ -17,19 +17,21 @@ pub(crate) struct AutomaticBump {
     pub(crate) running: Option<ClusterId>,
 }
 
-impl RestoreInput<'_> {
-    pub(super) fn with_bump(self, config: &Config, automatic: Option<AutomaticBump>) -> Self {
-        let Some(AutomaticBump { highest_known, running }) = automatic else { return self };
-        let highest_known = highest_known.max(self.incoming.highest_revision);
-        let config = config.clone();
-        let extra_bump = move |base: ClusterId, revision: Revision| {
-            let own = bump::extra(revision.0, highest_known);
-            // The highest revision may be that of founders who were faster, and have taken a backup since.
-            let running = if own > 0 { running.or_else(|| awaiting_cluster(&config)) } else { running };
-            running.and_then(|cluster| bump::extra_of(cluster, base)).unwrap_or(own)
-        };
-        Self { incoming: self.incoming.with_extra_bump(Box::new(extra_bump)), ..self }
-    }
+pub(super) fn with_bump<'a>(
+    input: RestoreInput<'a>,
+    config: &Config,
+    automatic: Option<AutomaticBump>,
+) -> RestoreInput<'a> {
+    let Some(AutomaticBump { highest_known, running }) = automatic else { return input };
+    let highest_known = highest_known.max(input.incoming.highest_revision);
+    let config = config.clone();
+    let extra_bump = move |base: ClusterId, revision: Revision| {
+        let own = bump::extra(revision.0, highest_known);
+        // The highest revision may be that of founders who were faster, and have taken a backup since.
+        let running = if own > 0 { running.or_else(|| awaiting_cluster(&config)) } else { running };
+        running.and_then(|cluster| bump::extra_of(cluster, base)).unwrap_or(own)
+    };
+    RestoreInput { incoming: input.incoming.with_extra_bump(Box::new(extra_bump)), ..input }
 }
 
 /// `None` also if the peers can't be asked. They then refuse this member if its bump differs.

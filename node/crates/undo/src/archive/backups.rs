@@ -7,13 +7,13 @@ use std::path::Path;
 use std::rc::Rc;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use kuorum_backup::restore_input::{RestoreInput, is_plugin};
 use kuorum_backup::{
     BackupPlace, BackupReader, HashTiming, Inventory, RestorePoint, RestoreRequest, Route, Segment, Spelling,
 };
 use kuorum_base::clock::unix_ms;
 use kuorum_client::usage::UsageError;
 use kuorum_config::place::Place;
-use kuorum_lifecycle::restore::{RestoreInput, is_plugin};
 use kuorum_plugin_tools::local_target::LocalTarget;
 use kuorum_snapshot::encryption::DecryptionKeys;
 use kuorum_snapshot::{HistoryReader, RestoreSource};

@@ -8,10 +8,10 @@ use std::io;
 use std::rc::Rc;
 
 use anyhow::Result;
-use kuorum_api::service::keys::bursts::Write;
 use kuorum_backup::{HashTiming, RestorePoint, Segment};
 use kuorum_proto::kuorum::v1::BackupCluster;
 use kuorum_snapshot::{DatedRevisions, HistoryReader};
+use kuorum_store::bursts::Write;
 use kuorum_store::mvcc::Store;
 use kuorum_store::mvcc::revision::{ChangeId, Revision};
 

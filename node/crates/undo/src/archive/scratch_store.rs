@@ -8,10 +8,10 @@ use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use kuorum_backup::restore_input::{self, RestoreInput};
 use kuorum_client::output;
 use kuorum_client::scratch_dir::{KEPT_DAYS_MAX, ScratchDir};
 use kuorum_config::Config;
-use kuorum_lifecycle::restore::{self, RestoreInput};
 use kuorum_store::mvcc::Store;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -81,7 +81,7 @@ impl Workspace {
         let dir = self.new_dir()?;
         let config = default_config();
         let members = source.incoming.member_ids().with_context(|| source.name.display().to_string())?;
-        let restored = restore::store_alone(&config, source, &dir.0)?;
+        let restored = restore_input::store_alone(&config, source, &dir.0)?;
         let facts = StoreFacts {
             revision: restored.revision.0,
             hash: restored.hash,
@@ -89,7 +89,7 @@ impl Workspace {
             is_partial: restored.is_partial,
             members: members.into_iter().map(|id| id.0).collect(),
         };
-        Ok(ScratchStore { store: restore::open_alone(&config, &dir.0)?, facts, dir })
+        Ok(ScratchStore { store: restore_input::open_alone(&config, &dir.0)?, facts, dir })
     }
 
     /// Keeps a new store, if there is a `--work-dir`. A failure costs only the time of the next command, so it is a
@@ -149,7 +149,7 @@ fn default_config() -> Config {
 
 fn open_intact(dir: &ScratchDir) -> Result<(Store, StoreFacts)> {
     let facts: StoreFacts = read_record(dir)?;
-    let store = restore::open_alone(&default_config(), &dir.0)?;
+    let store = restore_input::open_alone(&default_config(), &dir.0)?;
     let is_intact = store.revision().0 == facts.revision && store.hash(0)?.hash == facts.hash;
     ensure!(is_intact, "{} has changed", dir.root().display());
     Ok((store, facts))

@@ -6,9 +6,9 @@ use std::{fs, io};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use kuorum_backup::Spelling;
+use kuorum_backup::restore_input;
 use kuorum_client::usage::UsageError;
 use kuorum_config::{RestoreConfig, RestoreMoment};
-use kuorum_lifecycle::restore;
 
 use super::scratch_store::{Label, ScratchStore};
 use super::{Archive, ArchiveRequest, Origin};
@@ -65,7 +65,7 @@ fn kept_or_built(request: ArchiveRequest<'_>) -> Result<ScratchStore> {
         bump_revision: 0,
         without_policy: true,
     };
-    let built = restore::open_snapshot(&config, None, Spelling::Short).and_then(|source| workspace.build(source));
+    let built = restore_input::open_snapshot(&config, None, Spelling::Short).and_then(|source| workspace.build(source));
     // This also explains any error of the restore.
     ensure!(
         current_label()? == label,

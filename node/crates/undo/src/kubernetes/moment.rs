@@ -4,11 +4,11 @@
 //! then, too.
 
 use anyhow::{Result, anyhow, bail};
-use kuorum_api::service::keys::bursts::shared_bytes;
 use kuorum_base::clock::date;
 use kuorum_client::output::key_text;
 use kuorum_proto::mvccpb::Event;
 use kuorum_proto::mvccpb::event::EventType;
+use kuorum_store::bursts::shared_bytes;
 use kuorum_store::mvcc::key_range::KeyRange;
 
 use super::object::{self, Object};

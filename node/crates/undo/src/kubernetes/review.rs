@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use bytes::Bytes;
-use kuorum_api::service::keys::bursts::shared_bytes;
 use kuorum_client::output::key_text;
 use kuorum_proto::mvccpb::KeyValue;
+use kuorum_store::bursts::shared_bytes;
 
 use super::moment::before_deletion;
 use super::object::{self, Object, Pod};

@@ -3,13 +3,13 @@
 use std::ops::RangeInclusive;
 
 use anyhow::{Result, bail};
-use kuorum_api::service::keys::bursts::{self, CERTAIN_MS_MAX, LogPage, Write};
 use kuorum_backup::describe_cluster;
 use kuorum_base::clock::date;
 use kuorum_client::output;
 use kuorum_client::usage::UsageError;
 use kuorum_proto::kuorum::v1::LogEntry;
 use kuorum_snapshot::DatedRevisions;
+use kuorum_store::bursts::{self, CERTAIN_MS_MAX, LogPage, Write};
 use kuorum_store::mvcc::change_log::KeyChange;
 use kuorum_store::mvcc::revision::Revision;
 

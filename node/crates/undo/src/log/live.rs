@@ -2,13 +2,13 @@
 
 use anyhow::{Result, bail};
 use bytes::Bytes;
-use kuorum_api::service::keys::bursts;
 use kuorum_base::clock::date;
 use kuorum_base::progress::Progress;
 use kuorum_proto::etcdserverpb::RangeRequest;
 use kuorum_proto::kuorum::v1::keys_client::KeysClient;
 use kuorum_proto::kuorum::v1::{HistoryRequest, LogEntry, LogRequest, MomentRequest, MomentResponse};
 use kuorum_proto::mvccpb::event::EventType;
+use kuorum_store::bursts;
 
 use super::{End, Log, Query, keep_newest};
 use crate::arguments::{Moment, Selection};

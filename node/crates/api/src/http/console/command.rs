@@ -10,6 +10,7 @@ use axum::body::Body;
 use axum::http::{Response, StatusCode};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use kuorum_backup::source_flags;
 use kuorum_base::command::{
     BackupSource, ClusterRestore, Command, Keys, KeysRestore, PastPoint, PluginAction, WriteKinds,
 };
@@ -21,7 +22,6 @@ use serde_json::json;
 use serde_json::value::RawValue;
 
 use crate::http::gateway::{self, from_json};
-use crate::service::keys::source_flags;
 
 /// A request has a key in base64, and the settings of a plugin.
 const REQUEST_BYTES_MAX: usize = 128 << 10;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use kuorum_proto::kuorum::v1::{LogEntry, LogRequest, LogResponse};
 use kuorum_state::policy::timeline::{Present, Timeline};
+use kuorum_store::bursts::{LogPage, Write};
 use kuorum_store::mvcc::Store;
 use kuorum_store::mvcc::change_log::{ChangeLogPosition, KeyChange};
 use kuorum_store::mvcc::key_ranges::KeyRanges;
@@ -14,7 +15,6 @@ use kuorum_store::mvcc::query::BadRevision;
 use kuorum_store::mvcc::revision::{ChangeId, Revision};
 use kuorum_store::storage::StorageError;
 
-use super::bursts::{LogPage, Write};
 use super::moment::{present, uncertainty_ms};
 use super::steps::{self, ScanProgress, SteppedScan};
 use super::{limit_of, visible_below};

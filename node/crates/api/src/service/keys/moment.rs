@@ -7,10 +7,10 @@ use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::{MomentRequest, MomentResponse};
 use kuorum_state::policy::timeline::{Present, ResolvedTime, RevisionTimes};
 use kuorum_state::refusal::Refusal;
+use kuorum_store::bursts::CERTAIN_MS_MAX;
 use kuorum_store::mvcc::query::BadRevision;
 use kuorum_store::mvcc::revision::Revision;
 
-use super::bursts::CERTAIN_MS_MAX;
 use crate::service::caller::Caller;
 use crate::service::{Node, Result};
 

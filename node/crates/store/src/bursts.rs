@@ -19,17 +19,18 @@ use std::cmp::Reverse;
 
 use bytes::Bytes;
 use kuorum_proto::kuorum::v1::LogEntry;
-use kuorum_store::mvcc::Store;
-use kuorum_store::mvcc::change_log::KeyChange;
-use kuorum_store::mvcc::revision::Revision;
-use kuorum_store::storage::StorageError;
 
 pub use self::keys::{directory, shared_bytes};
 pub use self::time::may_reach;
-use super::PAGE_BYTES_MAX;
+use crate::mvcc::Store;
+use crate::mvcc::change_log::KeyChange;
+use crate::mvcc::revision::Revision;
+use crate::storage::StorageError;
 
 /// The log shows whole seconds. A time that may be off by more is uncertain.
 pub const CERTAIN_MS_MAX: u64 = 1_000;
+/// The most bytes of a page of bursts.
+const PAGE_BYTES_MAX: usize = 1 << 20;
 /// The most requests that are grouped at once, and the most bytes of their prefixes.
 const REQUESTS_MAX: usize = 65_536;
 const REQUEST_BYTES_MAX: usize = 8 << 20;
@@ -126,7 +127,7 @@ impl LogPage {
     }
 
     /// The newest bursts. Also the revision at which the next page begins, if not all fitted.
-    pub(super) fn finish(self, limit: usize) -> (Vec<LogEntry>, Option<i64>) {
+    pub fn finish(self, limit: usize) -> (Vec<LogEntry>, Option<i64>) {
         self.first_bursts(limit, PAGE_BYTES_MAX)
     }
 

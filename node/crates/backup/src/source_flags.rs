@@ -7,7 +7,7 @@ use kuorum_proto::kuorum::v1::{PluginLimits, PluginRevision};
 const BUILTIN: &str = "builtin:";
 
 /// The name of a built-in plugin, or else the file that `kuorum plugin export` writes.
-pub(crate) fn component(name: &str, source: &str) -> String {
+pub fn component(name: &str, source: &str) -> String {
     if source.starts_with(BUILTIN) { source.to_owned() } else { format!("{name}.wasm") }
 }
 

@@ -9,11 +9,11 @@ use kuorum_api::service::Node;
 use kuorum_base::clock::now_ms;
 use kuorum_base::{logging, warn};
 use kuorum_config::{AutoCompaction, Config};
+use kuorum_external::ExternalConfig;
 use kuorum_lifecycle::dir::MemberDir;
 use kuorum_lifecycle::running::comparison::{self, CheckIntervals};
 use kuorum_maintenance::background::scheduler::{self, Scheduler};
 use kuorum_maintenance::background::{space, timers};
-use kuorum_plugin_host::ExternalConfig;
 use kuorum_policy::jobs::{client_compactions, compaction_plan, notices, quota};
 use kuorum_state::policy::compaction::{AutoCompactionMode, CompactionSchedule};
 

@@ -21,7 +21,7 @@ const OWNERS: &[&str] = &[
     "backup",
     // Unix sockets, and the files that a plugin has been granted.
     "api/rpc/listener",
-    "plugin-host/external/directory",
+    "external/directory",
     // Logs, caches, reports and scratch directories.
     "base/logging/rotation",
     "api/audit/writer",

@@ -26,7 +26,7 @@ const CYCLES: [(&str, &str); 2] =
     [("raft/apply_thread", "raft/consensus"), ("raft/snapshot_transfer", "raft/consensus")];
 
 /// Crates that are one component. Their files share the types of `lib.rs` and may import each other.
-const FLAT: [&str; 4] = ["config", "wal", "plugin-host", "sim"];
+const FLAT: [&str; 5] = ["config", "wal", "external", "plugin-host", "sim"];
 
 /// The crates in the order of the table in `ARCHITECTURE.md`, highest first.
 fn layers() -> Vec<String> {

@@ -1,7 +1,7 @@
 //! The flags with which a command reads the backups behind a loaded plugin. `kuorum keys` and the console print them.
 //! The words in capitals are placeholders.
 
-use kuorum_plugin_host::NoticeFormat;
+use kuorum_external::NoticeFormat;
 use kuorum_proto::kuorum::v1::{PluginLimits, PluginRevision};
 
 const BUILTIN: &str = "builtin:";

@@ -7,6 +7,7 @@ pub const KEY_BYTES_MAX: usize = 30 << 10;
 pub const EXTERNAL_GRANTS_MAX: usize = 16;
 /// The longest state of a periodic plugin, in bytes of JSON.
 pub const PLUGIN_STATE_BYTES_MAX: usize = 16 << 10;
+const PLUGIN_NAME_CHARS_MAX: usize = 63;
 /// The most prefixes that may have a limit.
 pub(crate) const PREFIX_LIMITS_MAX: usize = 256;
 /// The longest prefix that may have a limit, in bytes.
@@ -21,4 +22,19 @@ pub fn check_prefix_limits<'a>(prefixes: impl ExactSizeIterator<Item = &'a [u8]>
         Some(bytes) => Err(format!("a prefix with a limit has {bytes} bytes, and may have {PREFIX_BYTES_MAX}")),
         None => Ok(()),
     }
+}
+
+/// Checks that a plugin can have this name. The error is one sentence.
+pub fn check_plugin_name(text: &str) -> Result<(), String> {
+    let is_part = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    let is_name = text.len() <= PLUGIN_NAME_CHARS_MAX
+        && text.bytes().next().is_some_and(|first| first.is_ascii_lowercase())
+        && text.bytes().all(is_part);
+    if is_name {
+        return Ok(());
+    }
+    let rest_max = PLUGIN_NAME_CHARS_MAX - 1;
+    Err(format!(
+        "name {text:?} must be a lower-case letter followed by up to {rest_max} lower-case letters, digits or dashes"
+    ))
 }

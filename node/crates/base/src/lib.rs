@@ -10,6 +10,7 @@
 //! - [`position`], [`method`] and [`bounds`]: types and constants that layers share without depending on each other
 //! - [`command`]: the commands that advice prints
 //! - [`size`]: sizes as text
+//! - [`text`]: foreign text as one line
 //! - [`url_secrets`]: keeps the passwords of URLs out of errors and log lines
 //! - [`backoff`]: the delays between retries
 //! - [`child`]: the node's own binary as a child process
@@ -42,6 +43,7 @@ pub mod progress;
 #[cfg(any(test, feature = "testing"))]
 pub mod seed;
 pub mod size;
+pub mod text;
 pub mod url_secrets;
 
 /// Bytes in lower-case hexadecimal.

@@ -10,12 +10,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use kuorum_base::machine::memory_bytes;
 use kuorum_base::metrics;
+use kuorum_base::text::one_line;
 use kuorum_proto::kuorum::v1::LeaseTtl;
 use parking_lot::Mutex;
 use wasmtime::Store;
 
 use super::bindings::exports::kuorum::policy::admission::{self as wit, Guest};
-use super::compile::one_line;
+pub use super::bindings::exports::kuorum::policy::admission::{Code, Space};
+pub use super::bindings::kuorum::policy::types::Ctx;
 use super::guard_quarantine::Thread;
 use super::host_calls::backup_status::LastBackup;
 use super::host_calls::delete_impact::{DeleteBound, DeletedKeys, Impact};
@@ -24,9 +26,6 @@ use super::limits::SETUP;
 use super::manifest::InlineValue;
 use super::{PolicyKind, PreparedInner, PreparedPlugin, engine, ticker};
 use crate::host_calls::backup_status::BackupStatus;
-
-pub use super::bindings::exports::kuorum::policy::admission::{Code, Space};
-pub use super::bindings::kuorum::policy::types::Ctx;
 
 /// Warm instances per plugin. A node has one I/O worker per core, and each makes one call at a time.
 const WARM_MAX: usize = 16;

@@ -1,10 +1,10 @@
 //! The part of an error message that says what to do: about a foreign import, an exhausted limit, or a trap.
 
+use kuorum_base::text::one_line;
 use wasmparser::{Parser, Payload};
 use wasmtime::Trap;
 
 use super::admission::Op;
-use super::compile::one_line;
 use super::instance::PluginFailure;
 use super::limits::{DEADLINE_MS_MAX, FUEL_MAX, MEMORY_BYTES_MAX};
 

@@ -1,10 +1,11 @@
 //! Calls backup schedule plugins, which decide when to back up and what to delete. Each call gets a new instance.
 
+use kuorum_base::text::one_line;
+
+pub use super::bindings::exports::kuorum::policy::backup_schedule::{Action, Backup, Input, Plan};
 use super::host_calls::backup_rules::ScheduleInput;
 use super::instance::{self, CallCost, CallKind, CallResult, LiveInstance, PluginFailure};
 use super::{ClusterMember, PluginState, PolicyKind, PreparedPlugin};
-
-pub use super::bindings::exports::kuorum::policy::backup_schedule::{Action, Backup, Input, Plan};
 
 /// Backups that a plan may delete at a time.
 const DELETE_MAX: usize = 1_024;
@@ -48,7 +49,7 @@ impl PreparedPlugin {
             guest.call_plan_backup(store, input)
         })?;
         plan.delete.truncate(DELETE_MAX);
-        plan.reason = super::compile::one_line(&plan.reason);
+        plan.reason = one_line(&plan.reason);
         store.data_mut().accept_state()?;
         Ok((plan, spent))
     }

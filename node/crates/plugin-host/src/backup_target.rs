@@ -11,20 +11,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use kuorum_base::text::one_line;
+use kuorum_external::HttpFailure;
+use kuorum_external::TEST_ID_PREFIX;
 use sha2::{Digest, Sha256};
 use wasmtime::Store;
 use wasmtime::component::ResourceAny;
 
+pub use super::bindings::exports::kuorum::policy::backup_target::MetaParam as BackupMeta;
 use super::bindings::exports::kuorum::policy::backup_target::{Guest, Object, Stored};
 use super::bindings::kuorum::policy::types;
-use super::compile::one_line;
 use super::engine;
-use super::external::HttpFailure;
 use super::instance::{self, CallKind, CallResult, HostState, LiveInstance, PluginFailure};
 use super::limits::SETUP;
 use super::{PolicyKind, PreparedPlugin};
-
-pub use super::bindings::exports::kuorum::policy::backup_target::MetaParam as BackupMeta;
 
 /// Bytes that one call may copy between plugin and host: one part of an upload, or a listing. Each backup in a listing
 /// takes about 250.
@@ -34,8 +34,6 @@ const PIECE_BYTES_MAX: usize = 1 << 20;
 /// Pauses before the retries of a call that failed transiently. A restore needs thousands of calls.
 const RETRY_PAUSES: [Duration; 3] = [Duration::from_millis(500), Duration::from_secs(3), Duration::from_secs(8)];
 
-/// The beginning of the id of each test backup. No member takes such an object for a backup.
-pub const TEST_ID_PREFIX: &str = "kuorum-plugin-test";
 const TRIAL_CONTENT: &[u8] = b"Kuorum has tried this backup target. This object is no backup, and may be deleted.";
 const CONFUSES_IDS: &str = "it hands out another object for an id that it does not have, so a removal could delete \
     everything: build it with the current SDK, or mend the prefix of its listing";

@@ -1,11 +1,12 @@
 //! Calls compaction plugins, which decide what to compact and which members to defragment.
 
+use kuorum_base::text::one_line;
+
+pub use super::bindings::exports::kuorum::policy::compaction::{Input, LastRun, Mark, MemberSpace, Plan};
 use super::host_calls::diagnostics::Warning;
 use super::instance::{self, CallCost, CallKind, CallResult, LiveInstance, PluginFailure};
 use super::{PluginState, PolicyKind, PreparedPlugin};
 use crate::host_calls::backup_status::{BackupStatus, LastBackup};
-
-pub use super::bindings::exports::kuorum::policy::compaction::{Input, LastRun, Mark, MemberSpace, Plan};
 
 /// A plugin's plan, and the cost of making it.
 #[derive(Debug)]
@@ -58,7 +59,7 @@ impl PreparedPlugin {
             template.plugin.warnings.add(Warning { line: 0, text: FUTURE_REVISION.to_owned() });
         }
         plan.defragment.truncate(DEFRAGMENT_MAX);
-        plan.reason = super::compile::one_line(&plan.reason);
+        plan.reason = one_line(&plan.reason);
         store.data_mut().accept_state()?;
         Ok(CompactionResult { plan, spent })
     }

@@ -22,6 +22,7 @@ use std::time::Duration;
 use kuorum_base::child::{self, limit};
 use kuorum_base::machine::{self, Machine, memory_bytes};
 use kuorum_base::metrics;
+use kuorum_base::text::one_line;
 use rustix::process::{Resource, Signal};
 use wasmtime::component::Component;
 use wit_component::ComponentEncoder;
@@ -247,17 +248,6 @@ fn code_or_error(status: ExitStatus, output: Vec<u8>, errors: &[u8]) -> Result<V
         Some(signal) => Err(CompileError::OverLimit(format!("the compiler was ended by signal {}", signal.as_raw()))),
         None => Err(CompileError::Refused(stderr_line)),
     }
-}
-
-/// Joins several lines into one, without control characters, and cuts it at 1,024 bytes.
-pub(super) fn one_line(text: &str) -> String {
-    let mut line = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join(" ");
-    if line.contains(char::is_control) {
-        line = line.replace(char::is_control, " ");
-    }
-    let end = line.floor_char_boundary(line.len().min(1024));
-    line.truncate(end);
-    line
 }
 
 /// The main function of the child. It sets its limits, reads the file from stdin, compiles it and writes the code to

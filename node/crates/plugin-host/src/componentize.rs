@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use kuorum_base::text::one_line;
 use wasi_preview1_component_adapter_provider::{
     WASI_SNAPSHOT_PREVIEW1_ADAPTER_NAME as PREVIEW_1, WASI_SNAPSHOT_PREVIEW1_REACTOR_ADAPTER as ADAPTER,
 };
@@ -11,7 +12,7 @@ use wit_component::{ComponentEncoder, StringEncoding, embed_component_metadata};
 use wit_parser::Resolve;
 
 use super::PACKAGE;
-use super::compile::{encode_component, one_line};
+use super::compile::encode_component;
 
 const WIT: &str = include_str!("../../../../plugin-sdk/wit/policy.wit");
 

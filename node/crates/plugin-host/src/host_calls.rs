@@ -7,6 +7,7 @@
 pub(super) mod backup_rules;
 pub(super) mod backup_status;
 mod calendar;
+mod conversions;
 pub(super) mod delete_impact;
 pub(super) mod diagnostics;
 pub(super) mod files;
@@ -24,14 +25,13 @@ pub(super) mod wasi;
 
 use std::time::Duration;
 
+use kuorum_base::text::one_line;
+use kuorum_base::warn;
 pub(super) use log::LogRateLimit;
 pub use log::PluginLogListener;
 pub(super) use metrics::UserMetrics;
 
-use kuorum_base::warn;
-
 use super::bindings::kuorum::policy::types;
-use super::compile::one_line;
 use super::engine;
 use super::instance::{CallKind, HostState};
 

@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 use ::metrics::Histogram;
 use bytes::Bytes;
 use kuorum_base::metrics;
+use kuorum_base::text::one_line;
+use kuorum_external::{ExternalAccess, HttpFailure, ReadAhead, RequestPacer};
 use kuorum_proto::kuorum::v1::{LeaseTtl, PluginNotice};
 use rustix::time::{ClockId, clock_gettime};
 use wasmtime::component::{Instance, InstancePre, ResourceTable};
@@ -22,10 +24,8 @@ use super::bindings::exports::kuorum::policy::{
     admission, backup_schedule, backup_target, compaction, lifecycle, quota,
 };
 use super::bindings::kuorum::policy::types;
-use super::compile::one_line;
 use super::deadline::CallDeadline;
 use super::engine;
-use super::external::{ExternalAccess, HttpFailure, ReadAhead, RequestPacer};
 use super::host_calls::backup_rules::ScheduleInput;
 use super::host_calls::delete_impact::CountedDeletes;
 use super::host_calls::diagnostics::Warnings;

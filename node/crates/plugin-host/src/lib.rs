@@ -29,7 +29,6 @@ mod compile;
 mod componentize;
 mod deadline;
 mod engine;
-mod external;
 mod guard_quarantine;
 mod host_calls;
 mod inspect;
@@ -58,6 +57,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use kuorum_base::text::one_line;
 use kuorum_proto::kuorum::v1::{PluginHttpGrant, PluginOutside};
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
@@ -68,52 +68,50 @@ pub use self::admission::{AdmissionInput, AdmissionResult, Code, Ctx, Op, Space,
 pub use self::author::{MemoryKv, TestInstance, describe_component, make_component};
 pub use self::backup_target::{
     BackupMeta, CachedFile, CachedFiles, ListedBackup, PluginDownload, PluginListing, PluginRemover, PluginUpload,
-    TEST_ID_PREFIX, TriedTarget,
+    TriedTarget,
 };
 /// The input and result types of backup schedule plugins.
 pub mod backups {
     pub use super::backup_schedule::{Action, Backup, Input, Plan};
 }
-pub use self::bindings::kuorum::policy::membership::Member as ClusterMember;
-pub use self::breaker::BreakerState;
-pub use self::call_history::{CallHistory, DELIVERY, PREPARATION};
-pub use self::compaction::{CompactionResult, Input, LastRun, Mark, MemberSpace, Plan};
-pub use self::compile::{COMPILE_ARGUMENT, Compiler, Urgency, compile_child};
-pub use self::external::{AwsSettings, ExternalConfig, Listings, NoticeFormat, Provider};
-pub use self::host_calls::PluginLogListener;
-pub use self::host_calls::backup_status::LastBackup;
-pub use self::host_calls::delete_impact::{AssumedImpacts, DeleteBound, DeletedKeys, Impact};
-pub use self::host_calls::notices::{is_same_notice, notices_text};
-pub use self::host_calls::state::PluginState;
-pub use self::inspect::{Interfaces, read_interfaces};
-pub use self::instance::{CallCost, FieldProblem, PluginFailure, with_cpu_ms};
-pub use self::kv::{KvError, KvPair, KvReader};
-pub use self::limits::{PluginLimits, RequestedLimits};
-pub use self::manifest::{Manifest, ManifestKey, MatchRule, OnFailure, OpKind, check_name};
-pub use self::public_failure::public_failure;
-pub use self::rules::MatchRules;
-pub use self::sample_request::{SampleRequest, Surroundings};
-pub use self::scope::PluginScope;
-pub use self::script::{SCRIPT_MARK, is_script};
-
 use kuorum_base::clock::throttle;
 use kuorum_base::{debug, info, metrics, warn};
+use kuorum_external::{ExternalAccess, ExternalConfig};
 
 use self::admission::InstancePool;
 use self::bindings::exports::kuorum::policy as exports;
+pub use self::bindings::kuorum::policy::membership::Member as ClusterMember;
+pub use self::breaker::BreakerState;
 use self::breaker::CircuitBreaker;
 use self::cache::{CacheLookup, CodeCache, SharedCode};
-use self::compile::{CompileError, one_line};
+pub use self::call_history::{CallHistory, DELIVERY, PREPARATION};
+pub use self::compaction::{CompactionResult, Input, LastRun, Mark, MemberSpace, Plan};
+use self::compile::CompileError;
+pub use self::compile::{COMPILE_ARGUMENT, Compiler, Urgency, compile_child};
 use self::engine::WasmRuntime;
-use self::external::ExternalAccess;
 use self::guard_quarantine::GuardQuarantine;
+pub use self::host_calls::PluginLogListener;
+pub use self::host_calls::backup_status::LastBackup;
+pub use self::host_calls::delete_impact::{AssumedImpacts, DeleteBound, DeletedKeys, Impact};
 use self::host_calls::diagnostics::{Warning, Warnings};
+pub use self::host_calls::notices::{is_same_notice, notices_text};
+pub use self::host_calls::state::PluginState;
 use self::host_calls::{LogRateLimit, UserMetrics, wasi};
+pub use self::inspect::{Interfaces, read_interfaces};
+pub use self::instance::{CallCost, FieldProblem, PluginFailure, with_cpu_ms};
 use self::instance::{CallResult, HostState, InstanceTemplate, LiveInstance, RevisionShared};
+pub use self::kv::{KvError, KvPair, KvReader};
+pub use self::limits::{PluginLimits, RequestedLimits};
 use self::limits::{SETUP, TotalMemory};
 use self::manifest::InlineValue;
+pub use self::manifest::{Manifest, ManifestKey, MatchRule, OnFailure, OpKind};
+pub use self::public_failure::public_failure;
+pub use self::rules::MatchRules;
 use self::rules::Prefixes;
+pub use self::sample_request::{SampleRequest, Surroundings};
+pub use self::scope::PluginScope;
 use self::script::Script;
+pub use self::script::{SCRIPT_MARK, is_script};
 use self::slowness::Slowness;
 
 /// The WIT package of the plugin interface, and its version.
@@ -292,7 +290,8 @@ impl PluginHost {
         let manifest = Manifest::parse(&inspected.manifest).map_err(PrepareError::Manifest)?;
         let limits = manifest.allow(&revision.grants, &revision.limits).map_err(PrepareError::Manifest)?;
         manifest.allow_external(&revision.external).map_err(PrepareError::Manifest)?;
-        let access = self.external.resolve(&revision.external, &manifest).map_err(PrepareError::Grant)?;
+        let access =
+            self.external.resolve(&revision.external, &manifest.requested_methods()).map_err(PrepareError::Grant)?;
         let script = is_script(&revision.component).then(|| Script::parse(&revision.component));
         let script = script.transpose().map_err(PrepareError::File)?;
         let file = if script.is_some() { &script::ENGINE[..] } else { &revision.component };

@@ -4,12 +4,12 @@ mod external;
 
 use std::fmt;
 
+use kuorum_base::bounds::check_plugin_name;
+use kuorum_base::text::one_line;
 use serde::de::{self, Deserializer, Visitor};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::external::{RequestedDirectory, RequestedServer};
-
-use super::compile::one_line;
 use super::limits::{PluginLimits, RequestedLimits};
 
 pub(super) const SECTION: &str = "kuorum-manifest";
@@ -19,7 +19,6 @@ const WRITTEN_KEYS: &[u8] = b"{written}";
 
 /// A manifest is a page of text. Anything longer is refused.
 const MANIFEST_BYTES_MAX: usize = 64 * 1024;
-const NAME_CHARS_MAX: usize = 63;
 const TEXT_BYTES_MAX: usize = 1024;
 const RULES_MAX: usize = 64;
 const PREFIXES_MAX: usize = 64;
@@ -168,6 +167,10 @@ impl<'de> Deserialize<'de> for ManifestKey {
 }
 
 impl Manifest {
+    pub fn requested_methods(&self) -> kuorum_external::RequestedMethods {
+        self.http.iter().map(|server| (server.name.clone(), server.methods.clone())).collect()
+    }
+
     /// Reads and checks the text of the section. The error is one sentence for the author.
     pub(crate) fn parse(bytes: &[u8]) -> Result<Self, String> {
         if bytes.len() > MANIFEST_BYTES_MAX {
@@ -211,7 +214,7 @@ impl Manifest {
     }
 
     fn check(&self) -> Result<(), String> {
-        check_name(&self.name)?;
+        check_plugin_name(&self.name)?;
         for (field, text) in [("version", &self.version), ("description", &self.description)] {
             if text.len() > TEXT_BYTES_MAX {
                 return Err(format!("{field} has {} bytes, {TEXT_BYTES_MAX} at most", text.len()));
@@ -278,21 +281,6 @@ fn check_prefix(field: &str, prefix: &ManifestKey) -> Result<(), String> {
         0..=PREFIX_BYTES_MAX => Ok(()),
         bytes => Err(format!("{field} holds a prefix of {bytes} bytes, {PREFIX_BYTES_MAX} at most")),
     }
-}
-
-/// Checks that a plugin can have this name. The error is one sentence.
-pub fn check_name(text: &str) -> Result<(), String> {
-    let is_part = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-    let is_name = text.len() <= NAME_CHARS_MAX
-        && text.bytes().next().is_some_and(|first| first.is_ascii_lowercase())
-        && text.bytes().all(is_part);
-    if is_name {
-        return Ok(());
-    }
-    let rest_max = NAME_CHARS_MAX - 1;
-    Err(format!(
-        "name {text:?} must be a lower-case letter followed by up to {rest_max} lower-case letters, digits or dashes"
-    ))
 }
 
 #[cfg(test)]

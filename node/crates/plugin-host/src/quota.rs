@@ -1,14 +1,14 @@
 //! Calls quota plugins, which decide the alarm level and the limits on prefixes.
 
 use kuorum_base::bounds;
+use kuorum_base::text::one_line;
 use kuorum_proto::kuorum::v1::PluginNotice;
-
-use super::instance::{self, CallCost, CallKind, CallResult, LiveInstance, PluginFailure};
-use super::{PluginState, PolicyKind, PreparedPlugin};
 
 pub use super::bindings::exports::kuorum::policy::quota::{
     Alarm, Decision, Input, MemberUsage, PrefixLimit, PrefixUsage,
 };
+use super::instance::{self, CallCost, CallKind, CallResult, LiveInstance, PluginFailure};
+use super::{PluginState, PolicyKind, PreparedPlugin};
 
 /// The name of the notice for NOSPACE, beside those that a plugin raises itself.
 const NOSPACE_NOTICE: &str = "KuorumPolicyNoSpace";
@@ -45,7 +45,7 @@ impl PreparedPlugin {
         })?;
         bounds::check_prefix_limits(decision.limits.iter().map(|limit| &limit.prefix[..]))
             .map_err(PluginFailure::Permanent)?;
-        decision.reason = super::compile::one_line(&decision.reason);
+        decision.reason = one_line(&decision.reason);
         // A plugin with notices of its own chooses when to warn. But nobody may miss that puts are refused.
         let name = if self.0.raises_notices { NOSPACE_NOTICE } else { self.name() };
         if (!self.0.raises_notices || decision.alarm == Alarm::Nospace) && self.receivers().next().is_some() {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use kuorum_client::usage::{UsageError, redact};
-use kuorum_plugin_host::ExternalConfig;
+use kuorum_external::ExternalConfig;
 use kuorum_proto::kuorum::v1::{PluginFilesGrant, PluginHttpGrant, PluginOutside};
 use serde_json::{Value, json};
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use kuorum_client::output::{self, OutputFormat};
-use kuorum_plugin_host::{PolicyKind, SCRIPT_MARK, check_name};
+use kuorum_plugin_host::{PolicyKind, SCRIPT_MARK};
 use serde_json::json;
 
 use super::arguments::NewArgs;
@@ -125,7 +125,7 @@ impl Template {
 pub(super) fn create(output: OutputFormat, new: &NewArgs) -> Result<()> {
     let NewArgs { name, kind, lang, path, sdk } = new;
     let path = path.as_deref().unwrap_or(Path::new(name));
-    check_name(name).map_err(|problem| anyhow!(problem))?;
+    kuorum_base::bounds::check_plugin_name(name).map_err(|problem| anyhow!(problem))?;
     let (sdk, files) = match lang {
         Language::Rust => for_rust(new, path)?,
         _ if sdk.is_some() => bail!("--sdk is for Rust: a project in another language always gets a copy"),

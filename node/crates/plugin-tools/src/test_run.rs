@@ -19,11 +19,11 @@ use kuorum_client::code_cache::CodeCacheDir;
 use kuorum_client::exit_code;
 use kuorum_client::output::{self, OutputFormat, key_text};
 use kuorum_client::scratch_dir::ScratchDir;
+use kuorum_external::Listings;
 use kuorum_plugin_host::quota::{Alarm, Decision, PrefixLimit};
 use kuorum_plugin_host::{
-    CallCost, Compiler, FieldProblem, Listings, Manifest, Op, Plan, PluginFailure, PluginHost, PluginSource,
-    PluginState, PolicyKind, PrepareError, PreparedPlugin, TestInstance, Verdict, backups, describe_component,
-    notices_text,
+    CallCost, Compiler, FieldProblem, Manifest, Op, Plan, PluginFailure, PluginHost, PluginSource, PluginState,
+    PolicyKind, PrepareError, PreparedPlugin, TestInstance, Verdict, backups, describe_component, notices_text,
 };
 use kuorum_policy_file::content::{read, source};
 use kuorum_policy_file::{unmatched, wildcard};

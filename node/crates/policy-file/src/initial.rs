@@ -9,7 +9,8 @@ use anyhow::{Context as _, Result};
 use kuorum_base::{files, warn};
 use kuorum_client::block_on;
 use kuorum_client::connection::MemberConnection;
-use kuorum_plugin_host::{ExternalConfig, PolicyKind};
+use kuorum_external::ExternalConfig;
+use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::{Plugin, PluginMode, QuotaSize};
 use kuorum_state::policy::plugins::TrustedKeys;
 

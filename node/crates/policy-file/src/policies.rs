@@ -10,9 +10,10 @@ use kuorum_client::code_cache::CodeCacheDir;
 use kuorum_client::output;
 use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_config::place::{Place, Service};
+use kuorum_external::ExternalConfig;
 use kuorum_plugin_host::{
-    Compiler, ExternalConfig, Manifest, MemoryKv, PluginHost, PluginScope, PluginSource, PolicyKind, PrepareError,
-    PreparedPlugin, RequestedLimits,
+    Compiler, Manifest, MemoryKv, PluginHost, PluginScope, PluginSource, PolicyKind, PrepareError, PreparedPlugin,
+    RequestedLimits,
 };
 use kuorum_proto::kuorum::v1::{PluginLoad, PluginMode, PluginOutside, QuotaSize};
 use kuorum_state::policy::plugins::{COMPONENT_BYTES_MAX, PluginChangeError, TrustedKeys, check_load};

@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Error, Result, bail, ensure};
 use bytes::Bytes;
 use kuorum_config::place::{BackupUrl, Place, Service};
-use kuorum_plugin_host::{AwsSettings, ExternalConfig, Manifest, PluginScope, PluginSource, PolicyKind, Provider};
+use kuorum_external::{AwsSettings, ExternalConfig, Provider};
+use kuorum_plugin_host::{Manifest, PluginScope, PluginSource, PolicyKind};
 use kuorum_proto::kuorum::v1::{PluginFilesGrant, PluginHttpGrant, PluginLimits, PluginOutside};
 use kuorum_state::policy::plugins::TrustedKeys;
 use serde_json::{Map, Value};
@@ -154,7 +155,8 @@ impl UrlTarget {
         let manifest = Manifest::of_file(&component).map_err(Error::msg)?;
         manifest.allow_external(&granted).map_err(Error::msg)?;
         // A directory may be mounted later.
-        external.check(&PluginOutside { files: Vec::new(), ..granted.clone() }, &manifest).map_err(Error::msg)?;
+        let servers = PluginOutside { files: Vec::new(), ..granted.clone() };
+        external.resolve(&servers, &manifest.requested_methods()).map_err(Error::msg)?;
         let config = Value::from(config).to_string();
         let source = content::source(&manifest, component, config, granted, PluginLimits::default());
         Ok(Self { source: PluginSource { grants: Vec::new(), ..source }, external })

@@ -1,10 +1,10 @@
 //! `diagnostics`: likely mistakes in a plugin, which its runtime or the host has found.
 
+use kuorum_base::text::one_line;
 use kuorum_base::warn;
 use parking_lot::Mutex;
 
 use crate::bindings::kuorum::policy::diagnostics::Host;
-use crate::compile::one_line;
 use crate::instance::HostState;
 
 const WARNINGS_MAX: usize = 16;

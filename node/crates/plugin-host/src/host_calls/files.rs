@@ -1,19 +1,19 @@
 //! `files`: files in the directories that a plugin was granted.
 
+use kuorum_external::{FsError, GrantedDirectory};
 use wasmtime::component::Resource;
 
-use crate::bindings::kuorum::policy::files::{Entry, FsError, Host, HostWriter};
-use crate::external::GrantedDirectory;
+use crate::bindings::kuorum::policy::files::{self, Entry, Host, HostWriter};
 use crate::instance::HostState;
 
 /// A file that is being written. `None` once it is committed.
 #[expect(unreachable_pub, reason = "the generated code exports it again, from a module that nobody else sees")]
-pub struct Writer(Option<crate::external::Writer>);
+pub struct Writer(Option<kuorum_external::Writer>);
 
 /// The overhead that is charged for each entry of a listing.
 const ENTRY_BYTES: usize = 32;
 
-type FsResult<T> = wasmtime::Result<Result<T, FsError>>;
+type FsResult<T> = wasmtime::Result<Result<T, files::FsError>>;
 
 impl HostState {
     /// Runs an operation in a granted directory. It is denied if there is no such grant.
@@ -29,16 +29,16 @@ impl HostState {
     }
 
     /// Logs an error that an operator can do something about.
-    fn logged<T>(&self, path: &str, done: Result<T, FsError>) -> Result<T, FsError> {
+    fn logged<T>(&self, path: &str, done: Result<T, FsError>) -> Result<T, files::FsError> {
         let problem = match &done {
-            Ok(_) | Err(FsError::NotFound | FsError::Exists) => return done,
+            Ok(_) | Err(FsError::NotFound | FsError::Exists) => return done.map_err(Into::into),
             Err(FsError::Denied) => "it is not granted, or not allowed there",
             Err(FsError::NoSpace) => "the disk is full",
             Err(FsError::TooLarge) => "it is too large",
             Err(FsError::Io) => "the disk fails",
         };
         self.log_io_error("a plugin can't use a file", &format!("{path:?}: {problem}"));
-        done
+        done.map_err(Into::into)
     }
 }
 
@@ -62,7 +62,7 @@ impl Host for HostState {
         let under = self.plugin.access.test_storage.as_ref().map_or(&*under, |test| test.listed_prefix(&under));
         let entries = self.in_directory(&grant, under, |directory| directory.list(under))?;
         self.count_copied(entries.iter().flatten().map(|entry| entry.path.len() + ENTRY_BYTES).sum())?;
-        Ok(entries)
+        Ok(entries.map(|entries| entries.into_iter().map(Entry::from).collect()))
     }
 
     fn remove(&mut self, grant: String, path: String) -> FsResult<()> {
@@ -74,7 +74,7 @@ impl Host for HostState {
 impl HostWriter for HostState {
     fn append(&mut self, writer: Resource<Writer>, chunk: Vec<u8>) -> FsResult<()> {
         self.count_host_call(chunk.len())?;
-        let append = |state: &mut Self| -> FsResult<()> {
+        let append = |state: &mut Self| -> wasmtime::Result<Result<(), FsError>> {
             let file = state.writers.get_mut(&writer)?.0.as_mut();
             Ok(file.map_or(Err(FsError::Denied), |file| file.append(&chunk)))
         };
@@ -84,7 +84,7 @@ impl HostWriter for HostState {
 
     fn commit(&mut self, writer: Resource<Writer>) -> FsResult<()> {
         self.count_host_call(0)?;
-        let Some(file) = self.writers.get_mut(&writer)?.0.take() else { return Ok(Err(FsError::Denied)) };
+        let Some(file) = self.writers.get_mut(&writer)?.0.take() else { return Ok(Err(files::FsError::Denied)) };
         let done = self.external_io(|_| file.commit())?.unwrap_or(Err(FsError::Denied));
         Ok(self.logged("a file that is written", done))
     }

@@ -5,12 +5,12 @@
     reason = "the generated code exports the resources again, from a module that nobody else sees"
 )]
 
+use kuorum_external::{HttpFailure, Request, StreamedDownload, StreamedUpload, UploadError};
 use wasmtime::component::Resource;
 
 use super::outbound_http::{label, only_targets};
 use crate::bindings::kuorum::policy::http_stream::{Host, HostRequestBody, HostResponseBody, RequestHead, StreamError};
-use crate::bindings::kuorum::policy::outbound_http::{HttpError, Request, Response};
-use crate::external::{HttpFailure, StreamedDownload, StreamedUpload, UploadError};
+use crate::bindings::kuorum::policy::outbound_http::{self, HttpError, Response};
 use crate::instance::HostState;
 
 pub struct RequestBody {
@@ -43,7 +43,8 @@ impl Host for HostState {
         }
     }
 
-    fn download(&mut self, request: Request) -> StreamResult<(Response, Resource<ResponseBody>)> {
+    fn download(&mut self, request: outbound_http::Request) -> StreamResult<(Response, Resource<ResponseBody>)> {
+        let request = Request::from(request);
         let opened = self.with_server(&request, |_, server| {
             let (response, download) = StreamedDownload::open(server, &request)?;
             Ok((response, ResponseBody { label: label(server, &request), download }))

@@ -1,10 +1,10 @@
 //! `notices`: adds notices to the result of a periodic call. Nothing is sent from here.
 
+use kuorum_base::text::one_line;
 use kuorum_proto::kuorum::v1::PluginNotice;
 use wasmtime::Error;
 
 use crate::bindings::kuorum::policy::notices::{Host, Severity};
-use crate::compile::one_line;
 use crate::instance::{CallKind, HostState};
 
 const NOTICES_MAX: usize = 16;

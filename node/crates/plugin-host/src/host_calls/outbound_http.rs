@@ -2,13 +2,18 @@
 
 use std::sync::Arc;
 
+use kuorum_external::{GrantedServer, HttpFailure, Request, Response};
+
 use super::bytes_of;
-use crate::bindings::kuorum::policy::outbound_http::{Host, HttpError, Request, Response};
-use crate::external::{GrantedServer, HttpFailure};
+use crate::bindings::kuorum::policy::outbound_http::{self, Host, HttpError};
 use crate::instance::{CallKind, HostState};
 
 impl Host for HostState {
-    fn send(&mut self, request: Request) -> wasmtime::Result<Result<Response, HttpError>> {
+    fn send(
+        &mut self,
+        request: outbound_http::Request,
+    ) -> wasmtime::Result<Result<outbound_http::Response, HttpError>> {
+        let request = Request::from(request);
         match self.with_server(&request, |state, server| state.read_ahead.send(server, &request))? {
             Ok(response) => self.received(response).map(Ok),
             Err(failure) => Ok(Err(self.http_failed(failure))),
@@ -45,17 +50,17 @@ impl HostState {
     }
 
     /// Records a response that the plugin gets.
-    pub(super) fn received(&mut self, response: Response) -> wasmtime::Result<Response> {
+    pub(super) fn received(&mut self, response: Response) -> wasmtime::Result<outbound_http::Response> {
         self.call.backoff.after(&response);
         self.call.http_failure = None;
         self.count_copied(bytes_of(&response.headers) + response.body.len())?;
-        Ok(response)
+        Ok(response.into())
     }
 
     /// Logs and records a failure. Returns its kind, which is all that the plugin learns.
     pub(super) fn http_failed(&mut self, failure: HttpFailure) -> HttpError {
         self.log_io_error("a plugin's HTTP request failed", &failure.text);
-        self.call.http_failure.insert(failure).error
+        self.call.http_failure.insert(failure).error.into()
     }
 }
 

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 
 use kuorum_base::bounds::EXTERNAL_GRANTS_MAX;
+use kuorum_base::bounds::check_plugin_name;
+use kuorum_external::{BaseUrl, NoticeFormat};
 use kuorum_proto::kuorum::v1::{PluginHttpGrant, PluginOutside};
 use serde::Deserialize;
 
-use super::{Manifest, check_name};
+use super::Manifest;
 use crate::PolicyKind;
-use crate::external::{BaseUrl, NoticeFormat};
 
 /// The methods that a plugin may request. CONNECT would open a tunnel, and TRACE would reflect credentials.
 const METHODS: [&str; 14] = [
@@ -65,7 +66,7 @@ impl Manifest {
         }
         self.http.iter().try_for_each(RequestedServer::check)?;
         for requested in &self.files {
-            check_name(&requested.name).map_err(|problem| format!("files: {problem}"))?;
+            check_plugin_name(&requested.name).map_err(|problem| format!("files: {problem}"))?;
         }
         let duplicate = first_duplicate(self.http.iter().map(|requested| &requested.name));
         match duplicate.or_else(|| first_duplicate(self.files.iter().map(|requested| &requested.name))) {
@@ -159,7 +160,7 @@ fn first_duplicate<'a>(mut names: impl Iterator<Item = &'a String>) -> Option<&'
 
 impl RequestedServer {
     fn check(&self) -> Result<(), String> {
-        check_name(&self.name).map_err(|problem| format!("http: {problem}"))?;
+        check_plugin_name(&self.name).map_err(|problem| format!("http: {problem}"))?;
         let describe = |problem: String| format!("the server {:?}: {problem}", self.name);
         if self.methods.is_empty() {
             return Err(describe("methods is empty".to_owned()));
@@ -197,8 +198,9 @@ fn is_host(host: &str, base_url: &BaseUrl) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use kuorum_proto::kuorum::v1::{PluginFilesGrant, PluginHttpGrant};
+
+    use super::*;
 
     fn manifest(tables: &str) -> Result<Manifest, String> {
         Manifest::parse_toml(&format!("name = \"a\"\nversion = \"1\"\n{tables}")).map(|(manifest, _)| manifest)

@@ -8,7 +8,8 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, ensure};
 use kuorum_base::clock::Stopwatch;
 use kuorum_client::output;
-use kuorum_plugin_host::{PluginFailure, PreparedPlugin, TEST_ID_PREFIX};
+use kuorum_external::TEST_ID_PREFIX;
+use kuorum_plugin_host::{PluginFailure, PreparedPlugin};
 use sha2::{Digest as _, Sha256};
 
 use super::TargetTestFlags;

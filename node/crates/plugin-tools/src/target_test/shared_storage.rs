@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use kuorum_plugin_host::{Listings, PreparedPlugin};
+use kuorum_external::Listings;
+use kuorum_plugin_host::PreparedPlugin;
 
 use super::TestBackup;
 use crate::grants::LocalGrants;

@@ -16,9 +16,9 @@ use bytes::Bytes;
 use crossbeam_channel::{Receiver, after, never, select};
 use kuorum_base::backoff::Backoff;
 use kuorum_base::{debug, info, warn};
+use kuorum_external::ExternalConfig;
 use kuorum_plugin_host::{
-    Compiler, ExternalConfig, KvReader, PluginHost, PluginScope, PluginSource, PolicyKind, PreparedPlugin,
-    RequestedLimits, Urgency,
+    Compiler, KvReader, PluginHost, PluginScope, PluginSource, PolicyKind, PreparedPlugin, RequestedLimits, Urgency,
 };
 use kuorum_proto::kuorum::v1::{PluginAck, PluginAcknowledge, PluginMode, PluginRevision, plugin_command};
 use kuorum_raft::consensus::RaftHandle;

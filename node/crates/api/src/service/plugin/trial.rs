@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kuorum_plugin_host::{PluginFailure, PluginScope, PolicyKind, PreparedPlugin, TEST_ID_PREFIX, TriedTarget};
+use kuorum_external::TEST_ID_PREFIX;
+use kuorum_plugin_host::{PluginFailure, PluginScope, PolicyKind, PreparedPlugin, TriedTarget};
 use kuorum_policy::jobs::trial::Trial;
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginLoad, PluginLoadRequest, PluginRevision, PluginTrialPlan, PluginTrialRequest, PluginTrialResponse,

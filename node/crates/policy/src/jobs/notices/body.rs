@@ -1,7 +1,7 @@
 //! The JSON that a receiver gets.
 
 use kuorum_base::clock::date;
-use kuorum_plugin_host::NoticeFormat;
+use kuorum_external::NoticeFormat;
 use kuorum_proto::kuorum::v1::{OutgoingNotice, PluginNotice};
 use serde_json::{Value, json};
 

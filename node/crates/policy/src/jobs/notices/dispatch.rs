@@ -8,7 +8,8 @@
 #[cfg(test)]
 mod tests;
 
-use kuorum_plugin_host::{NoticeFormat, is_same_notice};
+use kuorum_external::NoticeFormat;
+use kuorum_plugin_host::is_same_notice;
 use kuorum_proto::kuorum::v1::{NoticeOutbox, OutgoingNotice, PluginHttpGrant, PluginNotice};
 
 use super::body::ALERT_LIFE_MS;

@@ -1,0 +1,212 @@
+//! The profiles in `~/.aws/config` and `~/.aws/credentials`. reqsign parses and merges them.
+//!
+//! The files are read here, since reqsign would take an unreadable one for an empty one.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use kuorum_base::files;
+use reqsign_aws_v4::{Credential as AccessKey, SharedConfig};
+use reqsign_core::{Context, FileRead};
+
+use super::hosts::{DUALSTACK_VARIABLE, FIPS_VARIABLE};
+use super::sources::{METADATA_ENDPOINT, METADATA_MODE};
+use crate::credentials::check_value;
+use crate::{EnvLookup, issuer};
+
+pub(super) const CONFIG_VARIABLE: &str = "AWS_CONFIG_FILE";
+pub(super) const CREDENTIALS_VARIABLE: &str = "AWS_SHARED_CREDENTIALS_FILE";
+const KEY_SETTINGS: [&str; 3] = ["aws_access_key_id", "aws_secret_access_key", "aws_session_token"];
+const ROLE_SETTINGS: [&str; 4] = ["role_arn", "source_profile", "credential_source", "web_identity_token_file"];
+/// These need a person or another program, and a member runs unattended.
+const UNSUPPORTED_SETTINGS: [&str; 5] =
+    ["credential_process", "sso_session", "sso_start_url", "sso_account_id", "login_session"];
+/// The settings that stand in for a variable that is not set.
+const DEFAULTS: [(&str, &str); 7] = [
+    ("AWS_DEFAULT_REGION", "region"),
+    ("AWS_ENDPOINT_URL", "endpoint_url"),
+    ("AWS_CA_BUNDLE", "ca_bundle"),
+    (FIPS_VARIABLE, "use_fips_endpoint"),
+    (DUALSTACK_VARIABLE, "use_dualstack_endpoint"),
+    (METADATA_ENDPOINT, "ec2_metadata_service_endpoint"),
+    (METADATA_MODE, "ec2_metadata_service_endpoint_mode"),
+];
+
+#[derive(Clone)]
+pub(super) struct ProfileFiles {
+    config: PathBuf,
+    credentials: PathBuf,
+}
+
+/// The settings under one name in both files. A missing profile has none.
+pub(super) struct Profile {
+    pub(super) files: ProfileFiles,
+    settings: reqsign_aws_v4::Profile,
+}
+
+/// The content of both files, as reqsign reads them.
+struct Texts {
+    config: String,
+    credentials: String,
+}
+
+/// The profile that the environment names.
+pub(super) fn named(env: EnvLookup<'_>) -> Option<String> {
+    env("AWS_PROFILE").or_else(|| env("AWS_DEFAULT_PROFILE"))
+}
+
+impl ProfileFiles {
+    fn of(env: EnvLookup<'_>) -> Self {
+        let home = env("HOME").map(PathBuf::from).or_else(std::env::home_dir).unwrap_or_else(|| "/".into());
+        let path = |variable: &str, usual: &str| {
+            let path = env(variable).unwrap_or_else(|| usual.to_owned());
+            path.strip_prefix("~/").map_or_else(|| PathBuf::from(&path), |rest| home.join(rest))
+        };
+        Self {
+            config: path(CONFIG_VARIABLE, "~/.aws/config"),
+            credentials: path(CREDENTIALS_VARIABLE, "~/.aws/credentials"),
+        }
+    }
+
+    /// The variables that name a file which does not exist, or can't be reached.
+    pub(super) fn dangling_variables(&self, env: EnvLookup<'_>) -> Vec<&'static str> {
+        let files = [(CONFIG_VARIABLE, &self.config), (CREDENTIALS_VARIABLE, &self.credentials)].into_iter();
+        files
+            .filter(|(variable, path)| env(variable).is_some() && !path.exists())
+            .map(|(variable, _)| variable)
+            .collect()
+    }
+
+    /// The error names the file, and quotes none of it.
+    pub(super) fn load(&self, name: &str) -> Result<Profile, String> {
+        let config = read(&self.config)?;
+        let credentials = read(&self.credentials)?;
+
+        // reqsign does not say which file is invalid, so the first is also parsed alone.
+        let alone = Texts { config: config.clone(), credentials: String::new() };
+        alone.parse(name).map_err(|error| describe(&self.config, &error))?;
+        let settings =
+            Texts { config, credentials }.parse(name).map_err(|error| describe(&self.credentials, &error))?;
+        Ok(Profile { files: self.clone(), settings })
+    }
+}
+
+impl Profile {
+    /// Loads the profile with this name, or the one that the environment names, or the default one.
+    pub(super) fn select(name: Option<String>, env: EnvLookup<'_>) -> Result<Self, String> {
+        ProfileFiles::of(env).load(name.or_else(|| named(env)).as_deref().unwrap_or("default"))
+    }
+
+    pub(super) fn name(&self) -> &str {
+        self.settings.name()
+    }
+
+    /// An empty setting counts as missing. Quotes around a value are dropped.
+    pub(super) fn get(&self, setting: &str) -> Option<String> {
+        let value = self.settings.get(setting)?;
+        let unquoted = ['"', '\''].into_iter().find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote));
+        let value = unquoted.unwrap_or(value);
+        (!value.is_empty()).then(|| value.to_owned())
+    }
+
+    /// The setting that stands in for a variable.
+    pub(super) fn default_of(&self, variable: &str) -> Option<String> {
+        let (_, setting) = DEFAULTS.iter().find(|(known, _)| *known == variable)?;
+        self.get(setting)
+    }
+
+    /// Whether it says anything about an identity, even if that is incomplete or not supported.
+    pub(super) fn has_identity(&self) -> bool {
+        let mut settings = KEY_SETTINGS.iter().chain(&ROLE_SETTINGS).chain(&UNSUPPORTED_SETTINGS);
+        settings.any(|setting| self.settings.get(setting).is_some())
+    }
+
+    pub(super) fn key(&self) -> Result<Option<AccessKey>, String> {
+        for setting in KEY_SETTINGS {
+            check_value(setting, &self.get(setting)).map_err(|problem| format!("{self}: {problem}"))?;
+        }
+        match KEY_SETTINGS.map(|setting| self.get(setting)) {
+            [Some(access_key_id), Some(secret_access_key), session_token] => {
+                Ok(Some(AccessKey { access_key_id, secret_access_key, session_token, expires_in: None }))
+            }
+            [None, None, _] => Ok(None),
+            _ => Err(format!("{self} has only one of aws_access_key_id and aws_secret_access_key: set both")),
+        }
+    }
+
+    pub(super) fn require_key(&self) -> Result<(), String> {
+        if self.key()?.is_some() {
+            return Ok(());
+        }
+        self.refuse_any_of(&UNSUPPORTED_SETTINGS)?;
+        Err(format!("{self} is missing, or has neither a key nor role_arn: check its name, or run `aws configure`"))
+    }
+
+    pub(super) fn refuse_any_of(&self, settings: &[&str]) -> Result<(), String> {
+        let Some(setting) = settings.iter().find(|setting| self.get(setting).is_some()) else { return Ok(()) };
+        Err(format!(
+            "{self} has {setting}, which is not supported: use a profile with a key or a role, or for one command set \
+             the variables that `aws configure export-credentials --format env` prints"
+        ))
+    }
+}
+
+impl fmt::Display for Profile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let ProfileFiles { config, credentials } = &self.files;
+        write!(f, "the AWS profile {:?} in {} and {}", self.name(), credentials.display(), config.display())
+    }
+}
+
+impl Texts {
+    fn parse(self, profile: &str) -> reqsign_core::Result<reqsign_aws_v4::Profile> {
+        let shared =
+            SharedConfig::new().with_profile(profile).with_config_file("config").with_credentials_file("credentials");
+        issuer::complete(shared.load(&Context::new().with_file_read(self)))
+    }
+}
+
+impl FileRead for Texts {
+    async fn file_read(&self, path: &str) -> reqsign_core::Result<Vec<u8>> {
+        let text = if path == "config" { &self.config } else { &self.credentials };
+        Ok(text.clone().into_bytes())
+    }
+}
+
+impl fmt::Debug for Texts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Texts").finish_non_exhaustive()
+    }
+}
+
+fn read(path: &Path) -> Result<String, String> {
+    // A service often may not enter its home directory. /dev/null is the usual way to turn a file off.
+    if !path.exists() || path == Path::new("/dev/null") {
+        return Ok(String::new());
+    }
+    let text = files::named::read_text(path).map_err(|error| describe(path, &error))?;
+    Ok(unindent(&text))
+}
+
+/// The AWS CLI accepts indented settings, and reqsign does not. Only a deeper line continues a setting.
+fn unindent(text: &str) -> String {
+    let mut unindented = String::new();
+    let mut setting_depth = None;
+    for line in text.lines() {
+        let content = line.trim_start();
+        let depth = line.len() - content.len();
+        let is_comment = content.is_empty() || content.starts_with(['#', ';']);
+        if is_comment || setting_depth.is_some_and(|outer| depth > outer) {
+            unindented += line;
+        } else {
+            unindented += content;
+            setting_depth = (!content.starts_with('[')).then_some(depth);
+        }
+        unindented.push('\n');
+    }
+    unindented
+}
+
+fn describe(path: &Path, error: &dyn fmt::Display) -> String {
+    format!("the AWS profiles in {}: {error}", path.display())
+}

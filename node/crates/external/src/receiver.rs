@@ -1,0 +1,82 @@
+//! The receivers of notices. The host posts to them with a grant's credentials, and no plugin can reach them.
+
+use kuorum_base::text::one_line;
+use kuorum_proto::kuorum::v1::PluginHttpGrant;
+
+use crate::messages::Request;
+use crate::{ExternalConfig, GrantedServer};
+
+const ALERTS_PATH: &str = "/api/v2/alerts";
+const ALERTMANAGER: &str = "alertmanager";
+
+/// The API of a receiver. The name of its grant selects it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum NoticeFormat {
+    Json,
+    Alertmanager,
+}
+
+impl NoticeFormat {
+    pub fn of(grant: &PluginHttpGrant) -> Option<Self> {
+        Self::named(&grant.name)
+    }
+
+    /// Whether a grant has a name such as `alertmanager-2`.
+    pub fn is_further_alertmanager(name: &str) -> bool {
+        name.strip_prefix(ALERTMANAGER).is_some_and(|rest| rest.starts_with('-'))
+            && kuorum_base::bounds::check_plugin_name(name).is_ok()
+    }
+
+    pub fn named(name: &str) -> Option<Self> {
+        match name {
+            "webhook" => Some(Self::Json),
+            ALERTMANAGER => Some(Self::Alertmanager),
+            _ if Self::is_further_alertmanager(name) => Some(Self::Alertmanager),
+            _ => None,
+        }
+    }
+}
+
+impl ExternalConfig {
+    /// Checks that this member has the credentials of a receiver. Nothing is sent.
+    pub fn check_receiver(&self, grant: &PluginHttpGrant) -> Result<(), String> {
+        self.server(grant, Vec::new()).map(drop)
+    }
+
+    /// The secret that the credentials of a receiver append to its URL.
+    fn secret_path(&self, grant: &PluginHttpGrant) -> Result<Option<String>, String> {
+        let file = self.credentials.as_ref().filter(|_| !grant.credentials.is_empty());
+        Ok(file.map(|file| file.get(&grant.credentials)).transpose()?.and_then(|entry| entry.secret_path.clone()))
+    }
+
+    /// Posts JSON to a receiver, and blocks up to the timeout of its credentials. The error is one line without the
+    /// path, which may be a secret.
+    pub fn post_notice(&self, grant: &PluginHttpGrant, json: String) -> Result<(), String> {
+        let server: GrantedServer = self.server(grant, vec!["POST".to_owned()])?;
+        let secret_path = self.secret_path(grant)?;
+        let path = match NoticeFormat::of(grant) {
+            Some(NoticeFormat::Alertmanager) if secret_path.is_some() => {
+                return Err(format!(
+                    "{}: secret_path is only for a webhook: remove it from the credentials",
+                    grant.name
+                ));
+            }
+            _ if let Some(secret) = &secret_path => {
+                let slash = if secret.starts_with('?') && server.path().is_empty() { "/" } else { "" };
+                format!("{}{slash}{secret}", server.path())
+            }
+            Some(NoticeFormat::Alertmanager) => format!("{}{ALERTS_PATH}", server.path().trim_end_matches(ALERTS_PATH)),
+            _ if grant.url.ends_with('/') || server.path().is_empty() => format!("{}/", server.path()),
+            Some(NoticeFormat::Json) | None => server.path().to_owned(),
+        };
+        let headers = vec![("content-type".to_owned(), "application/json".to_owned())];
+        let request =
+            Request { grant: grant.name.clone(), method: "POST".to_owned(), path, headers, body: json.into_bytes() };
+        let problem = match server.send(&request) {
+            Ok(response) if (200..300).contains(&response.status) => return Ok(()),
+            Ok(response) => format!("it answers with the status {}", response.status),
+            Err(failure) => failure.text,
+        };
+        Err(one_line(&format!("{} at {}: {problem}", grant.name, server.authority())))
+    }
+}

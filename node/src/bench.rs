@@ -86,7 +86,7 @@ impl Member {
             .store
             .visit_within(&query, &mut ReadBudget::UNBOUNDED.clone(), &mut kvs)
             .expect("the benches read what is there");
-        let (_, _, bytes) = RangeEncoder::new(ResponseHeader::default(), kvs, end).pieces();
+        let (_, _, bytes) = RangeEncoder::new(ResponseHeader::default(), kvs, end).chunks();
         bytes
     }
 }

@@ -4,7 +4,7 @@
 //!
 //! - `follow` keeps a copy of a running etcd until it takes its place. `inherited_quota` keeps the headroom that etcd
 //!   had.
-//! - `founding` raises the feature level of a new cluster, and `initial_policies` gives it its plugins.
+//! - `bootstrap` raises the feature level of a new cluster, and `initial_policies` gives it its plugins.
 //! - `restore_target` runs the plugin that `--restore-from` names. `restart` starts a member anew in the same
 //!   process.
 //! - `handles` holds the handles that the threads share. `saved_logins` keeps tokens across a restart.
@@ -16,8 +16,8 @@ mod api;
 mod background;
 mod backup_survey;
 mod backups;
+mod bootstrap;
 mod follow;
-mod founding;
 mod handles;
 mod inherited_quota;
 mod initial_policies;
@@ -38,7 +38,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use backup_survey::FoundingSurvey;
+use backup_survey::BootstrapSurvey;
 use crossbeam_channel::Sender;
 use handles::SharedHandles;
 use kuorum_api::audit::AuditLog;
@@ -54,12 +54,12 @@ use kuorum_config::{self as config, Config, MetricsDetail, Options, Url};
 use kuorum_lifecycle::dir::MemberDir;
 use kuorum_lifecycle::error::Removed;
 use kuorum_lifecycle::force_request;
+use kuorum_lifecycle::membership::REMOVAL_TEXT;
 use kuorum_lifecycle::open::DataDir;
 use kuorum_lifecycle::peers::http::new_runtime;
 pub(crate) use kuorum_lifecycle::recovery;
 use kuorum_lifecycle::review::Review;
 use kuorum_lifecycle::running::{departure, reconcile, standby};
-use kuorum_lifecycle::standing::REMOVAL_TEXT;
 use kuorum_lifecycle::start::{self, Opened, StartParts};
 use kuorum_member::flags::{level_max, ttl_seconds_min, url_texts};
 use kuorum_member::member_state::SharedMemberState;
@@ -116,7 +116,7 @@ fn serve(config: &Config, options: &Options) -> Result<()> {
     release_ballast(config);
     let (mvcc_limits, watch_limits) = store::limits(options);
     let open = |listeners: &rpc::BoundListeners| {
-        let survey = FoundingSurvey::new(config, &plugins, policies.as_ref());
+        let survey = BootstrapSurvey::new(config, &plugins, policies.as_ref());
         open(config, options, mvcc_limits, listeners, &member_state, &survey, &plugins)
     };
     let (listeners, Opened { location, data }) = match listeners {
@@ -191,7 +191,7 @@ fn open(
     limits: MvccLimits,
     listeners: &rpc::BoundListeners,
     state: &SharedMemberState,
-    survey: &FoundingSurvey<'_>,
+    survey: &BootstrapSurvey<'_>,
     plugins: &plugins::PluginSettings,
 ) -> Result<Opened> {
     let parts = StartParts {
@@ -202,7 +202,7 @@ fn open(
         survey_backups: &|restored| survey.run(restored),
         highest_backed_up: &|| survey.highest_revision(),
         download: &|from, dir| RestoreTarget::new(config, options, plugins).download(from, dir),
-        while_unavailable: &|signpost, work| listeners.while_unavailable(state, signpost, work),
+        while_unavailable: &|startup_responder, work| listeners.while_unavailable(state, startup_responder, work),
     };
     let forced = start::run_if_requested(&parts)?;
     if options.auto_join {
@@ -216,14 +216,14 @@ fn open(
 fn start_healing(config: &Config, options: &Options, handles: &SharedHandles) -> Result<()> {
     let state = &handles.state;
     let links = &handles.links;
-    links.standing.clone().start(config, options)?;
+    links.membership.clone().start(config, options)?;
     departure::start_scrub(&handles.local, handles.wal.clone())?;
     let review = Review {
         dir: MemberDir::of(config),
         store: state.store.clone(),
         consensus: links.handle.clone(),
         alarms: state.alarms.clone(),
-        standing: links.standing.clone(),
+        membership: links.membership.clone(),
         state: handles.member_state.clone(),
     };
     review.start()?;

@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use anyhow::{Result, bail, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use kuorum_backup::restore_input::is_plugin;
-use kuorum_backup::{Inventory, RestorePoint, RestoreRequest, Spelling};
+use kuorum_backup::{FlagStyle, Inventory, RestorePoint, RestoreRequest};
 use kuorum_client::access::ClusterFlags;
 use kuorum_client::backups;
 use kuorum_client::usage::UsageError;
@@ -137,7 +137,7 @@ pub(super) fn execute(mut command: BackupCommand) -> Result<()> {
 
 /// The reason why a restore of the newest state is refused, by the listing alone. `None` without a backup, too.
 fn refusal_of(inventory: &Inventory) -> Option<String> {
-    let request = RestoreRequest { point: RestorePoint::Newest, cluster: None, spelling: Spelling::Restore };
+    let request = RestoreRequest { point: RestorePoint::Newest, cluster: None, flag_style: FlagStyle::Restore };
     let refusal = kuorum_backup::route_in(inventory, request).err().filter(|_| !inventory.items.is_empty());
     refusal.map(|refusal| refusal.text)
 }

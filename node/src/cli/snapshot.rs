@@ -13,7 +13,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, bail};
 use clap::{Args, Subcommand, ValueEnum};
-use kuorum_backup::Spelling;
+use kuorum_backup::FlagStyle;
 use kuorum_backup::restore_input::{self, RestoreInput};
 use kuorum_client::access::ClusterFlags;
 use kuorum_client::scratch_dir::ScratchDir;
@@ -176,8 +176,8 @@ pub(super) struct RestoreArgs {
 
 impl RestoreArgs {
     /// Advice keeps to the older names only for a user of those.
-    fn spelling(&self) -> Spelling {
-        if self.restore_from.is_empty() { Spelling::Short } else { Spelling::Restore }
+    fn flag_style(&self) -> FlagStyle {
+        if self.restore_from.is_empty() { FlagStyle::Short } else { FlagStyle::Restore }
     }
 
     /// The flags with which a server would restore at its first start.
@@ -240,7 +240,7 @@ pub(super) fn execute(command: SnapshotCommand) -> Result<()> {
                 without_policy: false,
             };
             let restored =
-                restore_and_remove(|| restore_input::open_snapshot(&from, None, Spelling::Short), &verify.work_dir())?;
+                restore_and_remove(|| restore_input::open_snapshot(&from, None, FlagStyle::Short), &verify.work_dir())?;
             say_policy(&restored.policy, common.write_out);
             output::restored(&restored, common.write_out)
         }
@@ -266,7 +266,7 @@ fn restore(arguments: &RestoreArgs) -> Result<RestoreSummary> {
         bail!("--work-dir is for a backup-target plugin, and {} is not one", from.file.display())
     } else {
         local_target::refuse_flags(&from.file, plugin)?;
-        restore::into_new_dir(&config, &options, from, arguments.spelling())?
+        restore::into_new_dir(&config, &options, from, arguments.flag_style())?
     };
     restored.report().iter().for_each(|line| super::say(line));
     if options.has_automatic_bump && from.file.is_file() && !restore_input::is_plugin(&from.file) {
@@ -298,7 +298,7 @@ fn restore_from_plugin(
             config,
             from,
             dir,
-            arguments.spelling(),
+            arguments.flag_style(),
         )
     })
 }

@@ -28,7 +28,7 @@ use tokio::sync::watch;
 use super::handles::SharedHandles;
 use super::inherited_quota::InheritedQuota;
 use super::initial_policies::PendingPolicies;
-use super::{founding, saved_logins, signals, store, url_texts};
+use super::{bootstrap, saved_logins, signals, store, url_texts};
 
 /// How often a start logs that it is still waiting for a leader and for WAL replay. The start itself has no timeout.
 const START_LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -77,8 +77,8 @@ pub(super) fn node(
             },
             state: handles.member_state.clone(),
             lifecycle: Arc::clone(&handles.local),
-            forced_out: links.standing.history().forced_out,
-            standing: links.standing.clone(),
+            forced_out: links.membership.history().forced_out,
+            membership: links.membership.clone(),
             tls: handles.tls.clone(),
             disk: store.disk_handle.clone(),
         },
@@ -134,8 +134,8 @@ pub(super) fn start(
     let options = rpc::RpcOptions::new(config, audit);
     let quota = InheritedQuota::find(MemberDir::of(config), node);
     let (server, opener) = rpc::serve(Arc::clone(node), listeners, handles.links.reply_router.clone(), &options)?;
-    if let Some(founder) = handles.links.lone_founder.clone() {
-        founder.watch(config, &node.store)?;
+    if let Some(initial_member) = handles.links.lone_bootstrap.clone() {
+        initial_member.watch(config, &node.store)?;
     }
     publish_attributes(config, data_dir_id, node, opener, policies, quota);
     Ok(server)
@@ -198,7 +198,7 @@ fn publish_attributes(
             if checks {
                 comparison::check_before_serving(&node.own.lifecycle, node.own.tls.peers.clone());
             }
-            founding::raise_level(&node);
+            bootstrap::raise_level(&node);
             service::alarms::review_at_start(&node);
             saved_logins::settle(&node);
             // From the first request on, a signal must let calls in flight end, and flush the store.

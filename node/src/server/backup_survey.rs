@@ -5,7 +5,9 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use kuorum_backup::{BackupSurvey, Founders, ListedObject, OwnBackups, PluginTarget, Target as _, TargetError, Wanted};
+use kuorum_backup::{
+    BackupSurvey, InitialMembers, ListedObject, OwnBackups, PluginTarget, Target as _, TargetError, Wanted,
+};
 use kuorum_base::clock::date;
 use kuorum_base::warn;
 use kuorum_config::Config;
@@ -13,14 +15,14 @@ use kuorum_lifecycle::plan::{Backups, FoundBackups};
 use kuorum_lifecycle::restore::Restored;
 use kuorum_plugin_host::PreparedPlugin;
 use kuorum_policy_file::initial::InitialPolicies;
-use kuorum_policy_file::policies::{TrialHost, WantedPlugin};
+use kuorum_policy_file::policies::{PreflightHost, WantedPlugin};
 
 use super::plugins::PluginSettings;
 
 /// How long a recovery waits for a listing. The target may be lost too, and a lost mount hangs for ever.
 const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(super) struct FoundingSurvey<'a> {
+pub(super) struct BootstrapSurvey<'a> {
     config: &'a Config,
     settings: &'a PluginSettings,
     plugin: Option<&'a WantedPlugin>,
@@ -31,10 +33,10 @@ pub(super) struct FoundingSurvey<'a> {
 
 struct RunningTarget {
     target: PluginTarget,
-    _host: TrialHost,
+    _host: PreflightHost,
 }
 
-impl<'a> FoundingSurvey<'a> {
+impl<'a> BootstrapSurvey<'a> {
     pub(super) fn new(config: &'a Config, settings: &'a PluginSettings, policies: Option<&'a InitialPolicies>) -> Self {
         let plugin = policies.and_then(InitialPolicies::backup_target);
         Self { config, settings, plugin, of_policies: Cell::default(), of_url: Cell::default() }
@@ -43,11 +45,11 @@ impl<'a> FoundingSurvey<'a> {
     /// Surveys the plugin, and the place of the flags if that has nothing. Blocks. `restored` is the result of a
     /// restore.
     pub(super) fn run(&self, restored: Option<Restored>) -> Backups {
-        let founders = Founders::of(&self.config.cluster);
+        let initial_members = InitialMembers::of(&self.config.cluster);
         let wanted = match restored {
-            None => Wanted::OfFounders(&founders),
+            None => Wanted::OfInitialMembers(&initial_members),
             Some(Restored { cluster, revision, snapshot_revision }) => {
-                Wanted::AfterRestore { founders: &founders, cluster, revision, snapshot_revision }
+                Wanted::AfterRestore { initial_members: &initial_members, cluster, revision, snapshot_revision }
             }
         };
         let in_plugin = self.plugin.and_then(|plugin| {
@@ -95,7 +97,7 @@ impl<'a> FoundingSurvey<'a> {
     fn list_plugin(
         &self,
         kept: &Cell<Option<RunningTarget>>,
-        prepare: impl FnOnce(&mut TrialHost) -> Result<PreparedPlugin>,
+        prepare: impl FnOnce(&mut PreflightHost) -> Result<PreparedPlugin>,
     ) -> Result<Vec<ListedObject>> {
         let running = self.running(kept, prepare)?;
         let mut target = running.target.another().expect("a plugin has any number of instances");
@@ -107,19 +109,19 @@ impl<'a> FoundingSurvey<'a> {
     fn running(
         &self,
         kept: &Cell<Option<RunningTarget>>,
-        prepare: impl FnOnce(&mut TrialHost) -> Result<PreparedPlugin>,
+        prepare: impl FnOnce(&mut PreflightHost) -> Result<PreparedPlugin>,
     ) -> Result<RunningTarget> {
         if let Some(running) = kept.take() {
             return Ok(running);
         }
-        let mut host = TrialHost::start(Some(&self.settings.external))?;
+        let mut host = PreflightHost::start(Some(&self.settings.external))?;
         Ok(RunningTarget { target: PluginTarget::new(prepare(&mut host)?), _host: host })
     }
 
     fn survey_plugin(
         &self,
         kept: &Cell<Option<RunningTarget>>,
-        prepare: impl FnOnce(&mut TrialHost) -> Result<PreparedPlugin>,
+        prepare: impl FnOnce(&mut PreflightHost) -> Result<PreparedPlugin>,
         wanted: Wanted<'_>,
     ) -> BackupSurvey {
         let mut running = match self.running(kept, prepare) {
@@ -132,7 +134,7 @@ impl<'a> FoundingSurvey<'a> {
     }
 }
 
-fn prepare(host: &mut TrialHost, plugin: &WantedPlugin) -> Result<PreparedPlugin> {
+fn prepare(host: &mut PreflightHost, plugin: &WantedPlugin) -> Result<PreparedPlugin> {
     host.prepare(plugin)?.map_err(|error| anyhow!("{error}"))
 }
 
@@ -151,7 +153,7 @@ fn describe(place: &str, wanted: Wanted<'_>, found: BackupSurvey) -> Option<Back
         newest: format!("revision {revision} from {}, which --restore-cluster={label} selects", date::exact(taken_ms)),
     };
     match (found, wanted) {
-        (BackupSurvey::Own(own, label), Wanted::OfFounders(_)) => Some(Backups::Own(summary(own, label))),
+        (BackupSurvey::Own(own, label), Wanted::OfInitialMembers(_)) => Some(Backups::Own(summary(own, label))),
         (BackupSurvey::Own(own, label), Wanted::AfterRestore { .. }) => {
             Some(Backups::AheadOfRestore(summary(own, label)))
         }

@@ -1,7 +1,7 @@
 //! Starts the backup threads.
 
 use crossbeam_channel::Receiver;
-use kuorum_backup::{BackupDir, BackupParts, BackupSettings, BackupTargets, BackupThreads, Founders};
+use kuorum_backup::{BackupDir, BackupParts, BackupSettings, BackupTargets, BackupThreads, InitialMembers};
 use kuorum_config::{BackupConfig, Config, Options};
 use kuorum_lifecycle::dir::MemberDir;
 use kuorum_state::policy::backup::BuiltinBackupSchedule;
@@ -25,7 +25,7 @@ pub(super) fn start(
         tail_interval_ms: options.backup_tail_interval.map(millis),
         restored_from: MemberDir::of(config).restored_from(cluster_id),
         has_restore_flag: config.restore.is_some(),
-        founders: Founders::of(&config.cluster),
+        initial_members: InitialMembers::of(&config.cluster),
         wal_end: handles.wal_end,
     };
     let parts = BackupParts {

@@ -26,7 +26,7 @@ use kuorum_state::cluster::Member;
 use kuorum_state::refusal::Refusal;
 
 use super::plugins::PluginSettings;
-use super::{founding, new_runtime};
+use super::{bootstrap, new_runtime};
 
 /// Failed attempts of a leader that reaches all founders. After that many, the member exits.
 const ATTEMPTS_MAX: u32 = 3;
@@ -45,7 +45,7 @@ pub(super) fn read(config: &Config, settings: &PluginSettings) -> Result<Option<
     let has_data = member_dir.has_stores().unwrap_or(true)
         || member_dir.has_wal().unwrap_or(true)
         || data_dir.join(LEGACY_DIR).exists()
-        || [Marker::Rebuilding, Marker::Damaged, Marker::GivenUp].into_iter().any(|marker| member_dir.has(marker));
+        || [Marker::Rebuilding, Marker::Corrupt, Marker::GivenUp].into_iter().any(|marker| member_dir.has(marker));
     let is_restored = member_dir.has(Marker::NeverStarted) || (config.restore.is_some() && !has_data);
     if is_restored || member_dir.path().join("snap").join(DATABASE_FILE).exists() {
         warn!(
@@ -108,7 +108,7 @@ impl PendingPolicies {
         loop {
             let waits_for = match progress(node) {
                 Progress::Stopped => return Ok(false),
-                Progress::Founded => break self.compare(node),
+                Progress::Bootstrapped => break self.compare(node),
                 Progress::Waiting(what) => what,
                 Progress::Due => {
                     let Err(error) = self.apply(node, opener)? else { break };
@@ -138,7 +138,7 @@ impl PendingPolicies {
             none => none.insert(read_file(&self.path, &self.settings)?),
         };
         let runtime = new_runtime()?;
-        if !founding::try_raise_level(node, &runtime) {
+        if !bootstrap::try_raise_level(node, &runtime) {
             return Ok(Err(anyhow::anyhow!("the feature level could not be raised")));
         }
         let before_step = |step: &str| {
@@ -173,7 +173,7 @@ impl PendingPolicies {
 
 enum Progress {
     /// A member has been ready for clients.
-    Founded,
+    Bootstrapped,
     /// This member leads, and reaches all founders.
     Due,
     Waiting(String),
@@ -186,8 +186,8 @@ fn progress(node: &Node) -> Progress {
         Err(Refusal::Stopped) => return Progress::Stopped,
         Err(_) => return Progress::Waiting("a leader".to_owned()),
     }
-    if node.members.is_founded() {
-        return Progress::Founded;
+    if node.members.is_bootstrapped() {
+        return Progress::Bootstrapped;
     }
     let members = node.members.list();
     let is_missing = |member: &&Member| {

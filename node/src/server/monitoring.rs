@@ -12,7 +12,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, select};
 use hyper::{Request, Response, StatusCode};
 use kuorum_api::service::Node;
 use kuorum_api::service::monitor::events::EventLog;
-use kuorum_api::service::monitor::{Monitor, Sighting};
+use kuorum_api::service::monitor::{Monitor, ProbeResult};
 use kuorum_base::warn;
 use kuorum_client::units::time_text;
 use kuorum_config::{AutoCompaction, Config, Url};
@@ -120,12 +120,12 @@ pub(super) async fn probe_peers(node: &Node) {
         tokio::time::sleep(PROBE_INTERVAL).await;
         let others = node.members.list().into_iter().filter(|member| member.id != node.header_fields.member_id);
         futures::future::join_all(others.map(|member| async move {
-            let sighting = match node.peers.transport.connected_for(member.id) {
-                Some(_) => Sighting::Nothing,
+            let probe_result = match node.peers.transport.connected_for(member.id) {
+                Some(_) => ProbeResult::Nothing,
                 None => look_at(node, &member).await.unwrap_or_default(),
             };
-            let runs_etcd = sighting == Sighting::Etcd;
-            if node.monitor.note(member.id, sighting) != Sighting::Etcd && runs_etcd {
+            let runs_etcd = probe_result == ProbeResult::Etcd;
+            if node.monitor.note(member.id, probe_result) != ProbeResult::Etcd && runs_etcd {
                 warn!("a member still runs etcd; stop it, and start Kuorum with the same flags", name = member.name);
             }
         }))
@@ -133,7 +133,7 @@ pub(super) async fn probe_peers(node: &Node) {
     }
 }
 
-async fn look_at(node: &Node, member: &Member) -> Option<Sighting> {
+async fn look_at(node: &Node, member: &Member) -> Option<ProbeResult> {
     let response = get(node, member, member_state::ROUTE).await?;
     let state = match response.status() {
         StatusCode::OK => serde_json::from_slice(response.body()).ok()?,
@@ -151,10 +151,10 @@ async fn look_at(node: &Node, member: &Member) -> Option<Sighting> {
         _ => {
             // Only etcd has the endpoint with which its peers probe it.
             let probed = get(node, member, "/raft/probing").await?;
-            return probed.body().starts_with(br#"{"OK":"#).then_some(Sighting::Etcd);
+            return probed.body().starts_with(br#"{"OK":"#).then_some(ProbeResult::Etcd);
         }
     };
-    Some(Sighting::Member(Box::new(state)))
+    Some(ProbeResult::Member(Box::new(state)))
 }
 
 async fn get(node: &Node, member: &Member, path: &str) -> Option<Response<Bytes>> {

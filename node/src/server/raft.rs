@@ -13,9 +13,9 @@ use kuorum_base::machine;
 use kuorum_base::{fatal, info, warn};
 use kuorum_config::Config;
 use kuorum_lifecycle::dir::{MemberDir, known_peers};
+use kuorum_lifecycle::membership::{Exits, MembershipWatch};
 use kuorum_lifecycle::open::DataDir;
-use kuorum_lifecycle::second_cluster::LoneFounder;
-use kuorum_lifecycle::standing::{Exits, StandingWatch};
+use kuorum_lifecycle::second_cluster::LoneBootstrap;
 use kuorum_member::member_state::SharedMemberState;
 use kuorum_net::tls::TlsCredentials;
 use kuorum_raft::apply_thread;
@@ -54,8 +54,8 @@ pub(super) struct RaftLinks {
     pub(super) peers: Peers,
     pub(super) peer_rpcs: PeerRpcs,
     pub(super) snapshot_receiver: SnapshotReceiver,
-    pub(super) lone_founder: Option<LoneFounder>,
-    pub(super) standing: StandingWatch,
+    pub(super) lone_bootstrap: Option<LoneBootstrap>,
+    pub(super) membership: MembershipWatch,
     /// Notified when this member is removed from the cluster.
     pub(super) removed: Arc<Notify>,
 }
@@ -86,9 +86,9 @@ impl RaftLinks {
             on_removal: Box::new(move || notified.notify_one()),
             on_exclusion: Box::new(move || restart::in_place(&running)),
         };
-        let standing = StandingWatch::new(data, handle.clone(), state, exits);
-        let told = standing.clone();
-        let lone_founder = LoneFounder::of(config, data);
+        let membership = MembershipWatch::new(data, handle.clone(), state, exits);
+        let told = membership.clone();
+        let lone_bootstrap = LoneBootstrap::of(config, data);
         let peer_handler = RaftPeerHandler::new(
             Arc::clone(&inbox),
             Arc::new(peer_rpcs.clone()),
@@ -96,12 +96,12 @@ impl RaftLinks {
             Box::new(move |by, reason, detail| told.refused(by, reason, detail)),
         )
         .with_fence(data.fence.clone())
-        .with_lone_calls(lone_founder.as_ref().map(|founder| founder.caller.clone()));
+        .with_lone_calls(lone_bootstrap.as_ref().map(|initial_member| initial_member.caller.clone()));
         let urls = url_texts(&config.cluster.advertise_peer_urls);
-        let forced_out = standing.history().forced_out;
+        let forced_out = membership.history().forced_out;
         let local = LocalMember { data_dir: data.id, urls, credentials, fence: data.fence.clone(), forced_out };
         let peers = Peers::new(data.identity, local, data.members.clone(), Arc::new(peer_handler));
-        standing.attach(peers.clone());
+        membership.attach(peers.clone());
         peers.sync_members()?;
         Ok(Self {
             handle,
@@ -111,8 +111,8 @@ impl RaftLinks {
             peers,
             peer_rpcs,
             snapshot_receiver,
-            lone_founder,
-            standing,
+            lone_bootstrap,
+            membership,
             removed,
         })
     }
@@ -196,7 +196,7 @@ fn driver(config: &Config, handles: &SharedHandles, recovered: Recovered, applie
 pub(super) fn members_changed(config: &Config, handles: &SharedHandles) -> Box<dyn Fn() + Send> {
     let (members, member_id) = (handles.state.members.clone(), handles.header_fields.member_id);
     let peers = handles.links.peers.clone();
-    let (dir, standing) = (MemberDir::of(config), handles.links.standing.clone());
+    let (dir, membership) = (MemberDir::of(config), handles.links.membership.clone());
     let own = MemberIdentity { cluster_id: handles.header_fields.cluster_id, member_id };
     known_peers::record(&dir, &members, own);
     let changed = move || {
@@ -204,9 +204,9 @@ pub(super) fn members_changed(config: &Config, handles: &SharedHandles) -> Box<d
             fatal!("a thread can't be started", error = error.to_string());
         }
         known_peers::record(&dir, &members, own);
-        standing.history();
+        membership.history();
         if members.was_removed(member_id) {
-            standing.leave("it has applied its removal");
+            membership.leave("it has applied its removal");
         }
     };
     Box::new(changed)

@@ -6,11 +6,11 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow};
-use kuorum_backup::{PluginTarget, Spelling};
+use kuorum_backup::{FlagStyle, PluginTarget};
 use kuorum_client::block_on;
 use kuorum_config::{Config, Options, RestoreConfig};
 use kuorum_lifecycle::restore;
-use kuorum_policy_file::policies::{TrialHost, WantedPlugin};
+use kuorum_policy_file::policies::{PreflightHost, WantedPlugin};
 use kuorum_policy_file::url_target::UrlTarget;
 use kuorum_snapshot::RestoreSource;
 
@@ -37,13 +37,13 @@ impl<'a> RestoreTarget<'a> {
     pub(super) fn download(&self, from: &RestoreConfig, dir: &Path) -> Result<RestoreSource> {
         let PluginSettings { external, trusted_keys, .. } = self.plugins;
         if let Some(target) = UrlTarget::of(&from.file, external, trusted_keys)? {
-            let mut host = TrialHost::within(dir, external)?;
+            let mut host = PreflightHost::within(dir, external)?;
             return restore::download(
                 &mut PluginTarget::new(host.prepare_url(&target)?),
                 self.config,
                 from,
                 dir,
-                Spelling::Restore,
+                FlagStyle::Restore,
             );
         }
         let file = self.file.context(
@@ -53,8 +53,8 @@ impl<'a> RestoreTarget<'a> {
         let wanted = block_on(WantedPlugin::of_component(file, &from.file))?;
         wanted.check_signature(&self.plugins.trusted_keys)?;
         // Only the data volume may be writable, and the next start removes this directory after a kill.
-        let host = TrialHost::within(dir, &self.plugins.external)?;
+        let host = PreflightHost::within(dir, &self.plugins.external)?;
         let prepared = host.prepare(&wanted)?.map_err(|error| anyhow!("{}: {error}", wanted.place))?;
-        restore::download(&mut PluginTarget::new(prepared), self.config, from, dir, Spelling::Restore)
+        restore::download(&mut PluginTarget::new(prepared), self.config, from, dir, FlagStyle::Restore)
     }
 }

@@ -1,7 +1,7 @@
 //! Client connections, and gRPC on them. The handlers are in [`crate::service`].
 //!
 //! - [`listen`] binds the listeners. The I/O workers ([`serve`]) are single-threaded runtimes, one per core.
-//! - [`lobby`] holds clients until the member serves them. Only a [`state_request`] is answered before that.
+//! - [`pending_connections`] holds clients until the member serves them. Only a [`state_request`] is answered before that.
 //! - [`connection_slots`] limits connections, [`establish`] does the TLS handshake, and [`client`] counts buffered
 //!   bytes.
 //! - [`connection`] separates gRPC from HTTP endpoints ([`crate::http`]).
@@ -35,10 +35,10 @@ mod inbound;
 mod io_workers;
 mod listen;
 mod listener;
-mod lobby;
 mod outbound;
 mod partial;
 mod peek;
+mod pending_connections;
 mod rejections;
 mod reply;
 mod request_body;

@@ -67,8 +67,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kuorum_base::budget::{Budget, BudgetUse};
+use kuorum_lifecycle::membership::MembershipWatch;
 use kuorum_lifecycle::running::LocalNode;
-use kuorum_lifecycle::standing::StandingWatch;
 use kuorum_maintenance::background::DiskHandle;
 use kuorum_member::member_state::SharedMemberState;
 use kuorum_net::tls::MemberTls;
@@ -155,7 +155,7 @@ pub struct OwnMember {
     pub lifecycle: Arc<LocalNode>,
     /// The members that --force-new-cluster has dropped on this one.
     pub forced_out: Vec<kuorum_state::cluster::MemberId>,
-    pub standing: StandingWatch,
+    pub membership: MembershipWatch,
     pub tls: MemberTls,
     pub disk: DiskHandle,
 }

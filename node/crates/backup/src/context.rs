@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use crate::environment::Environment;
 use crate::spool::Spool;
 use crate::status::BackupHandle;
-use crate::survey::{Founders, lower_half};
+use crate::survey::{InitialMembers, lower_half};
 
 /// The member's identity, and its flags.
 pub struct BackupSettings {
@@ -28,7 +28,7 @@ pub struct BackupSettings {
     /// Whether `--restore-from` is set.
     pub has_restore_flag: bool,
     /// The founders that this member's flags name.
-    pub founders: Founders,
+    pub initial_members: InitialMembers,
     /// The last index of the Raft log when the data directory was opened.
     pub wal_end: Index,
 }

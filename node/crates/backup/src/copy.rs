@@ -22,11 +22,11 @@ use std::time::Duration;
 use kuorum_base::clock::{Stopwatch, date, unix_ms};
 use kuorum_policy::backup_id::BackupId;
 
-pub use self::place::Place;
+pub use self::place::CopyLocation;
 use self::run::{Run, is_backup};
 pub use self::transfer::OnCall;
 use self::transfer::{READING, READING_BACK, Transfer};
-use crate::tail::pieces::PieceId;
+use crate::tail::segments::SegmentId;
 use crate::target::{ListedObject, PAGE_OBJECTS};
 
 /// How long a finding is good for. Then a corrupt backup is read and reported again.
@@ -46,8 +46,8 @@ pub struct CopySettings {
 pub struct CopyReport {
     pub copied: Vec<CopiedBackup>,
     pub deleted: Vec<String>,
-    pub copied_pieces: usize,
-    pub removed_pieces: usize,
+    pub copied_segments: usize,
+    pub removed_segments: usize,
     /// Expired backups that stay until the source has a new one.
     pub held: usize,
     /// The last point that a restore of the destination reaches, in the branches of the source.
@@ -104,8 +104,8 @@ enum Notice {
 }
 
 pub struct Copier<'a> {
-    source: Place<'a>,
-    destination: Place<'a>,
+    source: CopyLocation<'a>,
+    destination: CopyLocation<'a>,
     settings: CopySettings,
     findings: Findings,
     findings_since: Stopwatch,
@@ -114,7 +114,7 @@ pub struct Copier<'a> {
 }
 
 impl<'a> Copier<'a> {
-    pub fn new(source: Place<'a>, destination: Place<'a>, settings: CopySettings) -> Self {
+    pub fn new(source: CopyLocation<'a>, destination: CopyLocation<'a>, settings: CopySettings) -> Self {
         let (findings, findings_since) = (Findings::default(), Stopwatch::start());
         Self { source, destination, settings, findings, findings_since, known: None }
     }
@@ -179,7 +179,7 @@ fn newest(objects: &[ListedObject]) -> Option<NewestCopy> {
     objects.iter().rev().filter(|object| object.is_complete).find_map(|object| {
         let id = &object.meta.id;
         let of_backup = BackupId::parse(id).filter(|_| is_backup(id)).map(|name| name.taken_ms);
-        let taken_ms = of_backup.or_else(|| Some(PieceId::parse(id)?.taken_ms))?;
+        let taken_ms = of_backup.or_else(|| Some(SegmentId::parse(id)?.taken_ms))?;
         Some(NewestCopy { revision: object.meta.revision, taken_ms })
     })
 }

@@ -41,7 +41,7 @@ pub trait Environment: Send + Sync {
     fn members(&self) -> Vec<Peer>;
     fn member_names(&self) -> Vec<String>;
     /// False until a new cluster has its `--initial-policies`.
-    fn is_founded(&self) -> bool;
+    fn is_bootstrapped(&self) -> bool;
     fn policy_epoch(&self) -> u64;
     /// `None` below the feature level at which the catalog is replicated.
     fn catalog(&self) -> Option<Arc<BackupCatalog>>;

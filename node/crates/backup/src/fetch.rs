@@ -65,7 +65,7 @@ pub fn fetch(target: &mut dyn Target, request: RestoreRequest, dir: &Path) -> Re
     let objects = target.list().map_err(|error| error.to_string())?;
     let inventory = inventory_in(target, &objects, request.cluster);
     let route = route_in(&inventory, request).map_err(|refusal| refusal.text)?;
-    warn_of_others(&inventory, &route, request.spelling);
+    warn_of_others(&inventory, &route, request.flag_style);
     // An increment of another chain would count as broken without its bases.
     let listed = complete_backups(&objects, None);
     let mut wanted: BTreeMap<&str, &ExistingBackup> = BTreeMap::new();

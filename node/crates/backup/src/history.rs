@@ -5,7 +5,7 @@
 //! `--force-new-cluster`. Each side of a fork is a *branch*, and a history that has not forked has one.
 //!
 //! Each backup names its branch, see [`origin`], and each member finds the one that it [continues](continuation). Two
-//! branches of a cluster id share a history if they name a common data directory, or the same [`Founding::began_ms`].
+//! branches of a cluster id share a history if they name a common data directory, or the same [`Bootstrap::began_ms`].
 //!
 //! A branch that began with a restore or a forced start names its parent, see [`lineage`].
 //!
@@ -25,9 +25,9 @@ use kuorum_snapshot::parent::Parent;
 use kuorum_state::policy::backup::{CLOCK_SKEW_MS_MAX, ExistingBackup};
 
 use self::names::MemberNames;
-use self::origin::{BackupOrigin, Beginning, Founding};
+use self::origin::{BackupOrigin, Beginning, Bootstrap};
 use crate::restore::{complete_backups, markers};
-use crate::tail::pieces::Pieces;
+use crate::tail::segments::Segments;
 use crate::target::{ListedObject, ObjectMeta};
 
 /// The revision of a store to which no key was ever written.
@@ -42,8 +42,8 @@ pub(crate) struct Branch {
     pub(crate) newest: ExistingBackup,
     /// The id of the newest verification marker.
     pub(crate) marker: Option<String>,
-    /// Each [`Founding::founder`]. Empty if older builds have taken all full backups.
-    pub(crate) founders: BTreeSet<u32>,
+    /// Each [`Bootstrap::initial_member`]. Empty if older builds have taken all full backups.
+    pub(crate) initial_members: BTreeSet<u32>,
     /// The dates of its backups and pieces, sorted.
     dates_ms: Vec<u64>,
     began_ms: u64,
@@ -62,7 +62,7 @@ impl Branch {
             cluster,
             newest: first.clone(),
             marker: None,
-            founders: BTreeSet::new(),
+            initial_members: BTreeSet::new(),
             dates_ms: Vec::new(),
             began_ms: first.taken_ms,
             beginning: None,
@@ -86,10 +86,10 @@ impl Branch {
             self.parent = Some(parent);
             self.first_revision_min = self.first_revision_min.max(parent.bumped_revision());
         }
-        let Some(Founding { founder, beginning, began_ms }) = origin.founding else { return };
+        let Some(Bootstrap { initial_member, beginning, began_ms }) = origin.bootstrap else { return };
         self.began_ms = if self.beginning.is_some() { self.began_ms.min(began_ms) } else { began_ms };
         self.beginning = self.beginning.max(Some(beginning));
-        self.founders.insert(founder);
+        self.initial_members.insert(initial_member);
     }
 
     /// Takes the names of a later object, unless it only had less room.
@@ -130,7 +130,7 @@ impl Branch {
 }
 
 /// The branches that descend from one founding or one restore.
-pub(crate) struct History {
+pub(crate) struct BranchTree {
     branches: BTreeSet<u64>,
     /// `None` before the first backup.
     pub(crate) began_ms: Option<u64>,
@@ -169,13 +169,13 @@ impl Branches {
                 branch.add_names(metas[marker]);
             }
         }
-        let pieces = Pieces::of(objects);
+        let segments = Segments::of(objects);
         for branch in branches.values_mut() {
             if !failpoint::is_enabled(Failpoint::RehearsalSucceeds) {
-                branch.dates_ms.extend(pieces.of_branch(branch.id).map(|piece| piece.taken_ms));
+                branch.dates_ms.extend(segments.of_branch(branch.id).map(|segment| segment.taken_ms));
             }
             branch.dates_ms.sort_unstable();
-            if let Some(last) = pieces.last(branch.id).filter(|last| !last.is_covered_by(&branch.newest)) {
+            if let Some(last) = segments.last(branch.id).filter(|last| !last.is_covered_by(&branch.newest)) {
                 branch.newest = last.as_increment_of(&branch.newest.id);
             }
         }
@@ -191,25 +191,25 @@ impl Branches {
     }
 
     /// The history of a running cluster, which has these data directories and continues this branch.
-    pub(crate) fn history_of_cluster(&self, cluster: u64, directories: &[u32], continued: u64) -> History {
+    pub(crate) fn history_of_cluster(&self, cluster: u64, directories: &[u32], continued: u64) -> BranchTree {
         self.history(|branch| branch.cluster == cluster && (branch.has_any_of(directories) || branch.id == continued))
     }
 
-    fn history(&self, is_member: impl Fn(&Branch) -> bool) -> History {
+    fn history(&self, is_member: impl Fn(&Branch) -> bool) -> BranchTree {
         let (mut members, mut others): (Vec<&Branch>, Vec<&Branch>) = self.iter().partition(|branch| is_member(branch));
         let mut visited = 0;
         while let Some(member) = members.get(visited).copied() {
             members.extend(others.extract_if(.., |other| member.shares_history_with(other)));
             visited += 1;
         }
-        History {
+        BranchTree {
             branches: members.iter().map(|branch| branch.id).collect(),
             began_ms: members.iter().map(|branch| branch.began_ms).min(),
             beginning: members.iter().filter_map(|branch| branch.beginning).max(),
         }
     }
 
-    /// The [`Founding::began_ms`] of a new history. It is later than all that the target has, whatever the clock says.
+    /// The [`Bootstrap::began_ms`] of a new history. It is later than all that the target has, whatever the clock says.
     pub(crate) fn next_beginning_ms(&self, now_ms: u64) -> u64 {
         let last_ms = |branch: &Branch| branch.began_ms.max(branch.newest.taken_ms);
         self.iter().map(|branch| last_ms(branch).saturating_add(1)).fold(now_ms, u64::max)
@@ -268,7 +268,7 @@ impl Branches {
     }
 
     /// The branches with data whose histories began before this one.
-    pub(crate) fn earlier_than(&self, history: &History) -> Vec<&Branch> {
+    pub(crate) fn earlier_than(&self, history: &BranchTree) -> Vec<&Branch> {
         let is_earlier = |other: &Branch| history.began_ms.is_none_or(|began_ms| other.began_ms < began_ms);
         self.iter()
             .filter(|other| !history.branches.contains(&other.id) && !other.is_empty() && is_earlier(other))
@@ -290,7 +290,7 @@ impl Branches {
         let is_ahead = |other: &Branch| other.newest.revision > branch.newest.revision;
         earlier.retain(|other| match history.beginning {
             Some(Beginning::Accepted) => false,
-            Some(Beginning::Founded) => true,
+            Some(Beginning::Bootstrapped) => true,
             None if branch.first_revision_min == 0 => {
                 is_ahead(other) || (is_twin(other) && !other.directories.is_empty())
             }
@@ -340,11 +340,11 @@ pub(crate) mod tests {
 
     #[test]
     fn a_branch_that_began_empty_has_a_rival_whatever_its_cluster_id_and_revision() {
-        for founded in ["a 1 +h9+m9+f1+e9", "a 70 +h9+m9+f1+e9", "c 70 +h9+m9+f7+e9"] {
-            assert_eq!(rival(&[REAL, founded]), Some(1), "{founded}");
-            assert_eq!(rival(&[RESTORED, founded]), Some(2), "{founded}");
-            assert_eq!(rival(&[REAL, RESTORED, "a 3 +h3+m3+f1+e3", founded]), Some(2), "{founded}");
-            assert_eq!(rival(&["a 1 +h1+m1+f1+e1", founded]), None, "{founded}");
+        for bootstrapped in ["a 1 +h9+m9+f1+e9", "a 70 +h9+m9+f1+e9", "c 70 +h9+m9+f7+e9"] {
+            assert_eq!(rival(&[REAL, bootstrapped]), Some(1), "{bootstrapped}");
+            assert_eq!(rival(&[RESTORED, bootstrapped]), Some(2), "{bootstrapped}");
+            assert_eq!(rival(&[REAL, RESTORED, "a 3 +h3+m3+f1+e3", bootstrapped]), Some(2), "{bootstrapped}");
+            assert_eq!(rival(&["a 1 +h1+m1+f1+e1", bootstrapped]), None, "{bootstrapped}");
         }
     }
 

@@ -15,7 +15,7 @@ use crate::gap::{self, BackupGap};
 use crate::history::Branches;
 use crate::marker::{Marker, MarkerId, MarkerKind};
 use crate::restore::{complete_backups, markers};
-use crate::tail::pieces::{LogPoint, Piece, PieceId};
+use crate::tail::segments::{LogPoint, Segment, SegmentId};
 use crate::tail::{self, RestorableTail};
 use crate::target::ListedObject;
 
@@ -140,7 +140,7 @@ impl Link {
     /// Ranks the objects that continue `last`. The own chain comes first, and of its increments the newest. Pieces come
     /// last, since members soon remove them. One that begins right there has proved that it continues the same log.
     pub(crate) fn preference(&self, last: &Self) -> impl Ord + '_ {
-        let is_increment = PieceId::parse(&self.backup.id).is_none();
+        let is_increment = SegmentId::parse(&self.backup.id).is_none();
         let adjoins = self.start.index() == last.backup.index;
         (self.follows(last).then_some(&self.backup.id), is_increment, adjoins, self.position(), &self.backup.id)
     }
@@ -171,14 +171,14 @@ fn links(items: &[InventoryItem], objects: &BTreeMap<&str, &ListedObject>) -> Ve
         checksum: ends[&backup.id].checksum,
     };
     let branches: BTreeSet<u64> = complete().map(|backup| backup.branch).collect();
-    let pieces =
-        objects.values().filter_map(|object| Piece::of(object)).filter(|piece| branches.contains(&piece.branch));
-    let of_piece = |piece: Piece| Link {
-        backup: piece.as_increment_of(""),
-        start: Start::After(piece.after),
-        checksum: piece.end.checksum,
+    let segments =
+        objects.values().filter_map(|object| Segment::of(object)).filter(|segment| branches.contains(&segment.branch));
+    let of_segment = |segment: Segment| Link {
+        backup: segment.as_increment_of(""),
+        start: Start::After(segment.after),
+        checksum: segment.end.checksum,
     };
-    let mut links: Vec<Link> = complete().map(of_backup).chain(pieces.map(of_piece)).collect();
+    let mut links: Vec<Link> = complete().map(of_backup).chain(segments.map(of_segment)).collect();
     links.sort_by(|one, other| one.backup.id.cmp(&other.backup.id));
     links
 }
@@ -187,7 +187,7 @@ fn links(items: &[InventoryItem], objects: &BTreeMap<&str, &ListedObject>) -> Ve
 pub fn highest_revision(objects: &[ListedObject]) -> i64 {
     let revision_of = |id: &str| match BackupId::parse(id) {
         Some(backup) => Some(backup.revision),
-        None => MarkerId::parse(id).map(|marker| marker.revision).or_else(|| Some(PieceId::parse(id)?.revision)),
+        None => MarkerId::parse(id).map(|marker| marker.revision).or_else(|| Some(SegmentId::parse(id)?.revision)),
     };
     objects.iter().filter_map(|object| revision_of(&object.meta.id)).max().map_or(0, |revision| revision.0)
 }

@@ -76,9 +76,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 pub use context::BackupSettings;
-pub use copy::{CopiedBackup, Copier, CopyReport, CopySettings, NewestCopy, OnCall, Place};
+pub use copy::{CopiedBackup, Copier, CopyLocation, CopyReport, CopySettings, NewestCopy, OnCall};
 pub use decision::moving::Move;
-pub use decision::reading::{NoRoute, RestorePoint, RestoreRequest, Route, Spelling};
+pub use decision::reading::{FlagStyle, NoRoute, RestorePoint, RestoreRequest, Route};
 pub use fetch::fetch;
 pub use gap::BackupGap;
 pub use history::Branches;
@@ -104,7 +104,7 @@ pub use scrub::{check, check_hashes, check_unread};
 pub use selection::BackupTargets;
 pub use state::{ForcePoint, LaterWrites};
 pub use status::{BackupHandle, BackupRequest, Consent, ListedReach, TakenBackup};
-pub use survey::{BackupSurvey, Founders, OwnBackups, Wanted, list_dir, survey, survey_dir};
+pub use survey::{BackupSurvey, InitialMembers, OwnBackups, Wanted, list_dir, survey, survey_dir};
 pub use tail::{RestorableTail, TailHandle, TailStatus};
 pub use target::{ListedObject, Target, TargetError};
 pub use verification::{CHILD_FLAG, prepare_child};
@@ -215,7 +215,9 @@ impl BackupThreads {
 
 /// Whether this is the id of a backup, of a marker or of a piece.
 fn is_own_id(id: &str) -> bool {
-    BackupId::parse(id).is_some() || marker::MarkerId::parse(id).is_some() || tail::pieces::PieceId::parse(id).is_some()
+    BackupId::parse(id).is_some()
+        || marker::MarkerId::parse(id).is_some()
+        || tail::segments::SegmentId::parse(id).is_some()
 }
 
 /// Treats the removal of a missing file as a success.

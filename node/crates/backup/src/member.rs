@@ -114,8 +114,8 @@ impl Environment for Member {
         self.members.list().into_iter().map(|member| member.name).collect()
     }
 
-    fn is_founded(&self) -> bool {
-        self.members.is_founded()
+    fn is_bootstrapped(&self) -> bool {
+        self.members.is_bootstrapped()
     }
 
     fn policy_epoch(&self) -> u64 {

@@ -14,13 +14,13 @@ use kuorum_snapshot::fault::{Fault, FaultKind};
 use kuorum_snapshot::{RestoreError, RestoreSource};
 use kuorum_state::policy::backup::ExistingBackup;
 
-use crate::decision::reading::{NoRoute, Reading, RestorePoint, RestoreRequest, Route, Spelling, Unreadable};
+use crate::decision::reading::{FlagStyle, NoRoute, Reading, RestorePoint, RestoreRequest, Route, Unreadable};
 use crate::directory::DirectoryTarget;
 use crate::fetch::{self, CopyForm};
 use crate::inventory::Inventory;
 use crate::replay::{BackupFiles, HashTiming};
 use crate::restore;
-use crate::survey::Founders;
+use crate::survey::InitialMembers;
 use crate::target::{ListedObject, Target};
 
 /// The most routes that are tried. Each lacks at least one object of those before.
@@ -99,7 +99,7 @@ pub fn find_route(
 }
 
 /// Warns if a route is of one of several clusters. Its own ancestors and descendants on the same machines do not count.
-pub fn warn_of_others(inventory: &Inventory, route: &Route, spelling: Spelling) {
+pub fn warn_of_others(inventory: &Inventory, route: &Route, flag_style: FlagStyle) {
     let branches = &inventory.all_branches;
     let Some(chosen) = branches.get(route.chain[0].branch) else { return };
     let mut others = Vec::new();
@@ -114,7 +114,7 @@ pub fn warn_of_others(inventory: &Inventory, route: &Route, spelling: Spelling) 
             "there are backups of several clusters; name another one if this is not the one that you mean",
             restored = branches.label(chosen.id),
             others = others.join(", "),
-            flag = spelling.flag("cluster")
+            flag = flag_style.flag("cluster")
         );
     }
 }
@@ -132,20 +132,20 @@ impl<'a> BackupReader<'a> {
     }
 
     /// Opens the backups for a restore. The error says which backup is unusable, or which restore points exist.
-    /// `founders` are those of the cluster that is to be restored.
+    /// `initial_members` are those of the cluster that is to be restored.
     pub fn restore(
         mut self,
         request: RestoreRequest,
-        founders: Option<&Founders>,
+        initial_members: Option<&InitialMembers>,
     ) -> Result<RestoreSource, RestoreError> {
         let found = find_route(&mut self, request, unix_ms());
         let (route, inventory) = found.map_err(|refusal| RestoreError::Backups(refusal.text))?;
         let branch = route.chain[0].branch;
-        if let Some(founders) = founders {
+        if let Some(initial_members) = initial_members {
             let reading = Reading { inventory: &inventory, request, unreadable: &[], unix_ms: unix_ms() };
-            reading.check_is_own(branch, founders).map_err(RestoreError::Backups)?;
+            reading.check_is_own(branch, initial_members).map_err(RestoreError::Backups)?;
         }
-        warn_of_others(&inventory, &route, request.spelling);
+        warn_of_others(&inventory, &route, request.flag_style);
         if let Some(moved) = inventory.move_of(branch) {
             warn!("this is not the newest state that was backed up", reason = moved.to_string());
         }

@@ -106,9 +106,9 @@ pub(crate) fn total_bytes<'a>(backups: impl IntoIterator<Item = &'a ExistingBack
 
 /// The inventory of a plugin's listing. An incomplete backup counts as unfinished, unless others build on it.
 pub fn inventory_of(objects: &[ListedObject], cluster: Option<u64>) -> Inventory {
-    let damaged = objects.iter().filter(|object| folders::is_damaged(object));
-    let damaged: BTreeSet<&str> = damaged.map(|object| object.meta.id.as_str()).collect();
-    Inventory::new(objects, cluster, &|id| damaged.contains(id))
+    let corrupt = objects.iter().filter(|object| folders::is_corrupt(object));
+    let corrupt: BTreeSet<&str> = corrupt.map(|object| object.meta.id.as_str()).collect();
+    Inventory::new(objects, cluster, &|id| corrupt.contains(id))
 }
 
 /// Like [`inventory_of`], and reads from the target where its clusters have moved to.

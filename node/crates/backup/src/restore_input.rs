@@ -21,7 +21,7 @@ use kuorum_store::mvcc::{self, LastApplied, MvccOptions, Store};
 use kuorum_store::storage::{Storage, StorageError};
 use kuorum_wal::{HardState, Index, LogEntry};
 
-use crate::{BackupPlace, BackupReader, Founders, RestorePoint, RestoreRequest, Spelling};
+use crate::{BackupPlace, BackupReader, FlagStyle, InitialMembers, RestorePoint, RestoreRequest};
 
 /// The value cache of a store that is only scanned, and so reads hardly any value twice.
 const SCAN_CACHE_BYTES: u64 = 4 << 20;
@@ -78,13 +78,13 @@ pub fn is_plugin(source: &Path) -> bool {
             && magic == *COMPONENT_MAGIC
 }
 
-pub fn request_of(from: &RestoreConfig, spelling: Spelling) -> RestoreRequest {
-    RestoreRequest { point: from.moment.into(), cluster: from.cluster, spelling }
+pub fn request_of(from: &RestoreConfig, flag_style: FlagStyle) -> RestoreRequest {
+    RestoreRequest { point: from.moment.into(), cluster: from.cluster, flag_style }
 }
 
-pub fn keys_of(from: &RestoreConfig, spelling: Spelling) -> Result<DecryptionKeys> {
+pub fn keys_of(from: &RestoreConfig, flag_style: FlagStyle) -> Result<DecryptionKeys> {
     let keys = DecryptionKeys::read(from.identity.as_deref()).map_err(anyhow::Error::msg)?;
-    Ok(keys.named_by(spelling.flag("identity")))
+    Ok(keys.named_by(flag_style.flag("identity")))
 }
 
 pub fn input_of(from: &RestoreConfig, incoming: RestoreSource) -> RestoreInput<'_> {
@@ -93,11 +93,11 @@ pub fn input_of(from: &RestoreConfig, incoming: RestoreSource) -> RestoreInput<'
 }
 
 /// Opens what `from` names: a snapshot file, a directory of backups, or a stopped etcd's data directory.
-/// `founders` are those of the new cluster, if one is to be made.
+/// `initial_members` are those of the new cluster, if one is to be made.
 pub fn open_snapshot<'a>(
     from: &'a RestoreConfig,
-    founders: Option<&Founders>,
-    spelling: Spelling,
+    initial_members: Option<&InitialMembers>,
+    flag_style: FlagStyle,
 ) -> Result<RestoreInput<'a>> {
     let source = |incoming| input_of(from, incoming);
     let context = || from.file.display().to_string();
@@ -106,10 +106,10 @@ pub fn open_snapshot<'a>(
         bail!("{source} is a plugin, and no snapshot: `{}` checks its backups", Command::BackupVerify { source });
     }
     takeover_layout::check_source(&from.file)?;
-    let (wanted, keys) = (request_of(from, spelling), keys_of(from, spelling)?);
+    let (wanted, keys) = (request_of(from, flag_style), keys_of(from, flag_style)?);
     if is_backups(&from.file) {
         let reader = BackupReader::new(BackupPlace::Directory(&from.file), keys);
-        return reader.restore(wanted, founders).with_context(context).map(source);
+        return reader.restore(wanted, initial_members).with_context(context).map(source);
     }
     if wanted.point != RestorePoint::Newest {
         bail!("{}: a point in time can be chosen only from a directory of backups", context());

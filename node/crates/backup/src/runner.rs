@@ -8,10 +8,10 @@
 //! Nothing waits for this thread. A failed step is retried with exponential backoff. A member that was killed during an
 //! upload removes the partial backup, and starts again.
 
+mod bootstrap;
 mod branch;
 mod cataloging;
 mod findings;
-mod founding;
 mod interim;
 mod keys;
 mod leaving;
@@ -37,9 +37,9 @@ use kuorum_state::policy::backup::{ExistingBackup, tip};
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Index;
 
+use self::bootstrap::OwnBootstrap;
 use self::cataloging::TargetRecord;
 use self::findings::Corruption;
-use self::founding::OwnFounding;
 use self::interim::Interim;
 use self::keys::ChainKeys;
 use self::leaving::Leaving;
@@ -47,7 +47,7 @@ use self::listing::Listing;
 use self::other_side::OtherSide;
 use self::retention::Retention;
 use self::schedule::Schedule;
-use self::scheduling::Pace;
+use self::scheduling::NextRunTimes;
 use self::tailing::Tailing;
 use self::verifying::Verifier;
 use crate::BackupRequest;
@@ -58,7 +58,7 @@ use crate::marker::Markers;
 use crate::selection::{ChosenTarget, TargetChoice};
 use crate::state::BackupState;
 use crate::status::Consent;
-use crate::tail::pieces::Pieces;
+use crate::tail::segments::Segments;
 use crate::writer::BackupError;
 
 pub(crate) struct BackupRunner {
@@ -67,10 +67,10 @@ pub(crate) struct BackupRunner {
     schedule: Schedule,
     clocks: ScheduleClocks,
     listing: Listing,
-    own_founding: OwnFounding,
+    own_bootstrap: OwnBootstrap,
     other_side: OtherSide,
     record: TargetRecord,
-    pace: Pace,
+    pace: NextRunTimes,
     verifier: Verifier,
     corruption: Corruption,
     tailing: Tailing,
@@ -87,10 +87,10 @@ impl BackupRunner {
             schedule: Schedule { of_flags: deps.settings.schedule, planner },
             clocks: ScheduleClocks::resume(state.ageing_ms()),
             listing: Listing::default(),
-            own_founding: OwnFounding::default(),
+            own_bootstrap: OwnBootstrap::default(),
             other_side: OtherSide::default(),
             record: TargetRecord::open(dir),
-            pace: Pace::default(),
+            pace: NextRunTimes::default(),
             verifier: Verifier::default(),
             corruption: Corruption::default(),
             tailing: Tailing::default(),
@@ -137,7 +137,7 @@ impl BackupRunner {
     /// Takes a step, unless a backoff is running.
     pub(crate) fn poll(&mut self) {
         // A backup from before the founding would lack `--initial-policies`.
-        if self.deps.env.is_founded() && self.now_ms() >= self.pace.retry_at_ms {
+        if self.deps.env.is_bootstrapped() && self.now_ms() >= self.pace.retry_at_ms {
             self.deps.handle.set_busy(true);
             let outcome = self.step();
             self.record_outcome(outcome);
@@ -164,8 +164,8 @@ impl BackupRunner {
         self.select_branch(&all);
         let branches = Branches::of(&self.listing.objects, None);
         self.find_parent(&branches);
-        self.find_founding(&mut *chosen.target, &branches);
-        self.own_founding.is_overshadowed |= self.has_returned(&branches);
+        self.find_bootstrap(&mut *chosen.target, &branches);
+        self.own_bootstrap.is_overshadowed |= self.has_returned(&branches);
         self.compare_other_side(&branches, &all)?;
         let had_backups = self.state.newest().is_some();
         self.state.set_target(&chosen.name, chosen.settings)?;
@@ -176,7 +176,7 @@ impl BackupRunner {
             );
         }
         self.listing.postpone(self.now_ms(), self.deps.settings.schedule.increment_interval_ms, took_ms);
-        if self.is_behind_pieces() {
+        if self.is_behind_segments() {
             // They may be of another branch, which only a quorum can tell.
             self.listing.repeat_soon();
         }
@@ -202,7 +202,7 @@ impl BackupRunner {
     /// Recomputes the backups after a change to the cached listing.
     fn refresh_backups(&mut self) {
         self.listing.objects.sort_by(|one, other| one.meta.id.cmp(&other.meta.id));
-        self.listing.pieces = Pieces::of(&self.listing.objects);
+        self.listing.segments = Segments::of(&self.listing.objects);
         self.select_branch(&self.all_backups());
     }
 

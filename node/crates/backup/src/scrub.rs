@@ -47,7 +47,7 @@ pub fn check(dir: &Path, keys: DecryptionKeys) -> Result<(Inventory, Vec<Fault>)
     };
     let mut faults = listed_faults(&inventory);
     faults.extend(whole_backups(&inventory).filter_map(|backup| fault_of("backup", backup)));
-    faults.extend(pieces(&inventory).filter_map(|piece| fault_of("piece", piece)));
+    faults.extend(segments(&inventory).filter_map(|segment| fault_of("piece", segment)));
     Ok((inventory, faults))
 }
 
@@ -60,7 +60,7 @@ pub fn check_unread(
     let objects = sorted_listing(target)?;
     let inventory = inventory_of(&objects, None);
     let read = BTreeSet::from_iter(read.iter().map(|backup| &backup.id));
-    let all = whole_backups(&inventory).chain(pieces(&inventory));
+    let all = whole_backups(&inventory).chain(segments(&inventory));
     let unread = Vec::from_iter(all.filter(|backup| !read.contains(&backup.id)).cloned());
     let mut failed = fetch::copy_readable(target, &objects, &unread, Path::new(""), CopyForm::Discarded(keys))?;
 
@@ -84,7 +84,7 @@ pub fn check_hashes(target: &mut dyn Target, cluster: Option<u64>) -> Result<Vec
     let backups = complete_backups(&objects, cluster);
     let inventory = inventory_of(&objects, cluster);
     let hashes = Hashes::of(&objects);
-    let newest = newest_chain(&backups).into_iter().chain(pieces(&inventory));
+    let newest = newest_chain(&backups).into_iter().chain(segments(&inventory));
     Ok(newest.filter_map(|backup| hashes.check(target, &backup.id)).collect())
 }
 
@@ -128,6 +128,6 @@ fn whole_backups(inventory: &Inventory) -> impl Iterator<Item = &ExistingBackup>
     inventory.items.iter().filter(|item| item.fault.is_none()).map(|item| &item.backup)
 }
 
-fn pieces(inventory: &Inventory) -> impl Iterator<Item = &ExistingBackup> {
-    inventory.tails.iter().flat_map(|tail| &tail.pieces)
+fn segments(inventory: &Inventory) -> impl Iterator<Item = &ExistingBackup> {
+    inventory.tails.iter().flat_map(|tail| &tail.segments)
 }

@@ -24,7 +24,7 @@ const MARKER_BYTES_MAX: u64 = 4 << 10;
 
 /// The members that a member's flags would found a cluster with, ordered by name.
 #[derive(Clone, Debug)]
-pub struct Founders(Vec<MemberId>);
+pub struct InitialMembers(Vec<MemberId>);
 
 /// The end of a branch of this cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -50,10 +50,15 @@ pub enum BackupSurvey {
 #[derive(Clone, Copy)]
 pub enum Wanted<'a> {
     /// Those of any cluster that was founded or restored with these founders.
-    OfFounders(&'a Founders),
+    OfInitialMembers(&'a InitialMembers),
     /// Those that show that a restore with this result is a leftover of an earlier one. `snapshot_revision` is that of
     /// its source, unless it restores backups. The id and the revision are those without [extra revisions](bump).
-    AfterRestore { founders: &'a Founders, cluster: ClusterId, revision: i64, snapshot_revision: Option<i64> },
+    AfterRestore {
+        initial_members: &'a InitialMembers,
+        cluster: ClusterId,
+        revision: i64,
+        snapshot_revision: Option<i64>,
+    },
 }
 
 /// Surveys the directory of `--backup-dir`. Blocks, and needs no running member.
@@ -76,13 +81,15 @@ pub fn survey(target: &mut dyn Target, wanted: Wanted<'_>) -> BackupSurvey {
         Err(error) => return BackupSurvey::Unreadable(error.to_string()),
     };
     let own = match wanted {
-        Wanted::OfFounders(founders) => Verifiers::default().own(target, founders, branches.iter().collect()),
-        Wanted::AfterRestore { founders, cluster, revision, snapshot_revision } => {
+        Wanted::OfInitialMembers(initial_members) => {
+            Verifiers::default().own(target, initial_members, branches.iter().collect())
+        }
+        Wanted::AfterRestore { initial_members, cluster, revision, snapshot_revision } => {
             // The snapshot may have been saved again since, or other flags have changed. A cluster that was founded has
             // had no restore, so this one is what the operator asks for.
             let last = branches
                 .iter()
-                .filter(|branch| founders.are_named_by(branch))
+                .filter(|branch| initial_members.are_named_by(branch))
                 .max_by_key(|branch| branch.newest.taken_ms);
             let is_past_snapshot = |branch: &&Branch| {
                 branch.is_restored() && snapshot_revision.is_some_and(|revision| branch.newest.revision > revision)
@@ -99,13 +106,13 @@ pub fn survey(target: &mut dyn Target, wanted: Wanted<'_>) -> BackupSurvey {
         .map_or(BackupSurvey::Nothing, |branch| BackupSurvey::Own(OwnBackups::of(branch), branches.label(branch.id)))
 }
 
-impl From<Vec<MemberId>> for Founders {
+impl From<Vec<MemberId>> for InitialMembers {
     fn from(ids: Vec<MemberId>) -> Self {
         Self(ids)
     }
 }
 
-impl Founders {
+impl InitialMembers {
     pub fn of(flags: &ClusterConfig) -> Self {
         let id = |urls: &Vec<Url>| {
             let texts: Vec<String> = urls.iter().map(|url| url.text().to_owned()).collect();
@@ -124,7 +131,7 @@ impl Founders {
     }
 
     pub(crate) fn are_named_by(&self, branch: &Branch) -> bool {
-        branch.cluster == self.cluster().0 || self.0.iter().any(|id| branch.founders.contains(&lower_half(id.0)))
+        branch.cluster == self.cluster().0 || self.0.iter().any(|id| branch.initial_members.contains(&lower_half(id.0)))
     }
 }
 
@@ -150,19 +157,19 @@ impl Verifiers {
     pub(crate) fn own<'a>(
         &mut self,
         target: &mut dyn Target,
-        founders: &Founders,
+        initial_members: &InitialMembers,
         mut branches: Vec<&'a Branch>,
     ) -> Vec<&'a Branch> {
         self.0.retain(|id, _| branches.iter().any(|branch| branch.id == *id));
         branches.retain(|branch| {
-            founders.are_named_by(branch)
-                || self.verifier(target, branch).is_some_and(|member| founders.0.contains(&member))
+            initial_members.are_named_by(branch)
+                || self.verifier(target, branch).is_some_and(|member| initial_members.0.contains(&member))
         });
         branches
     }
 
     fn verifier(&mut self, target: &mut dyn Target, branch: &Branch) -> Option<MemberId> {
-        let marker = branch.marker.as_deref().filter(|_| branch.founders.is_empty())?;
+        let marker = branch.marker.as_deref().filter(|_| branch.initial_members.is_empty())?;
         if !self.0.contains_key(&branch.id) && self.0.len() < MARKERS_MAX {
             // Its cluster may just have replaced the marker. The next listing names the new one.
             self.0.insert(branch.id, read_verifier(target, marker).ok()?);
@@ -188,8 +195,8 @@ mod tests {
     use crate::history::tests::listing;
     use crate::restore::tests::{name, object};
 
-    fn founders() -> Founders {
-        Founders(vec![MemberId(0xf1), MemberId(0xf2)])
+    fn initial_members() -> InitialMembers {
+        InitialMembers(vec![MemberId(0xf1), MemberId(0xf2)])
     }
 
     /// Surveys a directory with these full backups. A marker of the first one has this text.
@@ -203,7 +210,7 @@ mod tests {
             upload.write(marker.as_bytes()).unwrap();
             upload.finish([0; 32]).unwrap();
         }
-        match survey_dir(dir.path(), Wanted::OfFounders(&founders())) {
+        match survey_dir(dir.path(), Wanted::OfInitialMembers(&initial_members())) {
             BackupSurvey::Nothing => None,
             BackupSurvey::Own(own, _) => Some((own.revision, own.branch)),
             BackupSurvey::Unreadable(reason) => panic!("{reason}"),
@@ -212,12 +219,12 @@ mod tests {
 
     #[test]
     fn own_backups_are_those_of_a_founding_or_a_restore_with_the_same_flags() {
-        let founded = |rest: &str| format!("{} {rest}", founders().cluster());
+        let bootstrapped = |rest: &str| format!("{} {rest}", initial_members().cluster());
         assert_eq!(check(&[], "{}"), None);
         assert_eq!(check(&["b 50 +h1+m1+f77+e1"], r#"{"member":"f1"}"#), None, "another cluster shares the place");
-        assert_eq!(check(&[&founded("50 +h1+m1"), "b 70 +h2+m2+f77+e2"], "{}"), Some((50, 1)));
-        assert_eq!(check(&[&founded("50 +h1+m1+ff1+e1"), "b 40 +h2+m2+ff2+r2"], "{}"), Some((40, 2)));
-        assert_eq!(check(&["b 40 +h2+m2+ff1+r2", &founded("2 +h3+m3+ff1+e3")], "{}"), Some((40, 2)));
+        assert_eq!(check(&[&bootstrapped("50 +h1+m1"), "b 70 +h2+m2+f77+e2"], "{}"), Some((50, 1)));
+        assert_eq!(check(&[&bootstrapped("50 +h1+m1+ff1+e1"), "b 40 +h2+m2+ff2+r2"], "{}"), Some((40, 2)));
+        assert_eq!(check(&["b 40 +h2+m2+ff1+r2", &bootstrapped("2 +h3+m3+ff1+e3")], "{}"), Some((40, 2)));
     }
 
     #[test]
@@ -228,7 +235,8 @@ mod tests {
 
     #[test]
     fn a_missing_directory_is_unreadable() {
-        let found = survey_dir(&tempfile::tempdir().unwrap().path().join("gone"), Wanted::OfFounders(&founders()));
+        let found =
+            survey_dir(&tempfile::tempdir().unwrap().path().join("gone"), Wanted::OfInitialMembers(&initial_members()));
         assert!(matches!(&found, BackupSurvey::Unreadable(reason) if reason.contains("gone")), "{found:?}");
     }
 }

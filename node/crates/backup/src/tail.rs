@@ -7,16 +7,16 @@
 //!
 //! A piece is a small object with the next blocks of the spool. Its upload lists nothing, and waits for no other work.
 //! Pieces are in no catalog, and are never merged: the next increment has the same entries, and they are then removed.
-//! A restore appends the [`pieces`] that continue the newest backup.
+//! A restore appends the [`segments`] that continue the newest backup.
 //!
 //! One member uploads, by a [turn](crate::decision::tail_turn) of its own. The `backup` thread tells it where the
-//! backups end, and does the [`upkeep`].
+//! backups end, and does the [`continuity`].
 
 mod age;
+pub(crate) mod continuity;
 mod handle;
-pub(crate) mod pieces;
 mod restorable;
-pub(crate) mod upkeep;
+pub(crate) mod segments;
 mod uploader;
 
 pub(crate) use age::AgeMeter;

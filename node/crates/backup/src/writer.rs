@@ -191,7 +191,7 @@ impl<'a> BackupWriter<'a> {
     }
 
     /// Writes a piece of the tail, in the format of an increment.
-    pub(crate) fn piece(&mut self, mut meta: ObjectMeta, slice: &SpoolSlice) -> Result<UploadReceipt, BackupError> {
+    pub(crate) fn segment(&mut self, mut meta: ObjectMeta, slice: &SpoolSlice) -> Result<UploadReceipt, BackupError> {
         let header = IncrementHeader { cluster: self.cluster, member_hash: None };
         let content = |out: &mut UploadWriter<'_>| {
             increment::write_header(out, header)?;

@@ -39,7 +39,7 @@ pub enum Failpoint {
     /// Data that was set aside is deleted although the cluster lacks some of it.
     UnprovedDeletion,
     /// Members without data found an empty cluster beside its backups.
-    FoundingBesideBackups,
+    BootstrapBesideBackups,
     /// Members are compared only by their hashes at the newest revision, which one that lacks writes never reaches.
     LowerRevisionEscapes,
     /// A member that takes the place of a removed one counts against the learner limit.

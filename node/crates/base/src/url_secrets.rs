@@ -28,8 +28,8 @@ pub fn redacted(text: &str) -> Cow<'_, str> {
         return Cow::Borrowed(text);
     }
     let mut safe = String::with_capacity(text.len());
-    for piece in text.split_inclusive(char::is_whitespace) {
-        let word = piece.trim_end().trim_end_matches(CLOSERS);
+    for chunk in text.split_inclusive(char::is_whitespace) {
+        let word = chunk.trim_end().trim_end_matches(CLOSERS);
         match location_start(word) {
             Some(start) => {
                 safe.push_str(&word[..start]);
@@ -37,7 +37,7 @@ pub fn redacted(text: &str) -> Cow<'_, str> {
             }
             None => safe.push_str(word),
         }
-        safe.push_str(&piece[word.len()..]);
+        safe.push_str(&chunk[word.len()..]);
     }
     Cow::Owned(safe)
 }

@@ -25,6 +25,7 @@ pub struct SecurityConfig {
     /// The server certificate. Without it TLS is not served, unless `self_signed` is set.
     pub own: Option<CertificateFiles>,
     /// The client certificate for outgoing connections, if it differs from `own`.
+    #[doc(alias = "client_certificate")]
     pub when_calling: Option<CertificateFiles>,
     /// The CA file. If set, every incoming connection needs a certificate that one of its CAs has signed.
     pub authorities: Option<PathBuf>,
@@ -41,6 +42,7 @@ pub struct SecurityConfig {
     /// The server name to verify on outgoing connections, instead of the host in the URL.
     pub called_as: Option<String>,
     /// Skips the verification of server certificates (Go: `InsecureSkipVerify`).
+    #[doc(alias = "insecure_skip_verify")]
     pub believes_anyone: bool,
     /// TLS 1.2 cipher suites by their IANA numbers. Empty enables all. As in Go, TLS 1.3 suites can't be chosen.
     pub suites: Vec<u16>,

@@ -77,7 +77,7 @@ fn config(settings: &mut Settings) -> Result<Config> {
     let auth = auth::auth(settings)?;
     let audit = audit::audit(settings)?;
     let member = member(settings)?;
-    warn_of_slips(settings, &member, &compaction);
+    warn_of_likely_mistakes(settings, &member, &compaction);
     let tls = security::security(settings, &member.data_dir, &listen)?;
     Ok(Config {
         member,
@@ -343,7 +343,7 @@ fn raft(settings: &Settings) -> Result<RaftConfig> {
 }
 
 /// Warns of settings that etcd accepts, and that are seldom meant.
-fn warn_of_slips(settings: &mut Settings, member: &MemberConfig, compaction: &CompactionConfig) {
+fn warn_of_likely_mistakes(settings: &mut Settings, member: &MemberConfig, compaction: &CompactionConfig) {
     if !member.fsync {
         settings.warn("with --unsafe-no-fsync, a crash of the machine loses acknowledged writes", Vec::new());
     }

@@ -34,7 +34,7 @@ pub(crate) fn find(remedies: &Remedies<'_>, report: &MemberReport) -> Vec<Proble
         .filter_map(|policy| Some(Subject { remedies, report, policy, standing: standing_of(report, policy)? }));
     subjects
         .flat_map(|subject| {
-            [subject.failing().or_else(|| subject.failed_request()), subject.unposted(), subject.slip()]
+            [subject.failing().or_else(|| subject.failed_request()), subject.unposted(), subject.script_warning()]
         })
         .flatten()
         .collect()
@@ -147,7 +147,7 @@ impl Subject<'_> {
     }
 
     /// Most members find the same slips, so only the first reports them.
-    fn slip(&self) -> Option<Problem> {
+    fn script_warning(&self) -> Option<Problem> {
         let mut standings =
             self.remedies.status.members.iter().filter_map(|member| standing_of(member.report.as_ref()?, self.policy));
         let first = standings

@@ -109,7 +109,7 @@ pub(crate) fn quorum_steps(own: &MemberState, pod: &Pod, states: &[MemberState])
 /// The advice for a pod that a forced start has dropped, or that runs beside another side. `None` for any other member.
 pub(crate) fn for_conflict(state: &MemberState) -> Option<String> {
     let pod = state.pod.as_ref()?.named(&state.name);
-    if state.obstacle.as_ref()?.is_dropped {
+    if state.wait_report.as_ref()?.is_dropped {
         return Some(format!(
             "{}; but if this side is the right one, see \"Two histories\" in \"The Helm chart\"",
             rejoin(pod)

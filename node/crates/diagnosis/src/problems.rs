@@ -68,7 +68,7 @@ pub(crate) fn find(status: &ClusterStatusResponse, endpoint: &str, outsiders: &[
     all.extend(of_voters(remedies));
     all.extend(leader_priority::find(remedies));
     all.extend(leader_priority::of_unknown_names(status));
-    all.extend(standby::of_founders(remedies));
+    all.extend(standby::of_initial_members(remedies));
     all.extend(backup_problems::of_cluster(remedies));
     all.extend(backup_lag::problems(remedies));
     all.extend(of_builds(remedies));
@@ -225,7 +225,7 @@ fn of_silent(remedies: &Remedies<'_>, member: &MemberStatus, state: Option<&Memb
         return Some(problem(Warning, "runs-etcd", text, "stop etcd there, and start Kuorum with the same flags"));
     }
     match state.map(|state| state.phase) {
-        Some(_) if state.is_some_and(|state| state.obstacle.is_some()) => None,
+        Some(_) if state.is_some_and(|state| state.wait_report.is_some()) => None,
         None => Some(problem(Warning, "member-unreachable", "does not answer", for_unreachable(remedies, member))),
         // Without a serving member, nobody has tried to reach it.
         Some(Phase::NoLeader | Phase::Running) => (remedies.status.member_id != 0).then(|| {

@@ -82,7 +82,8 @@ fn steps_of(remedies: &Remedies<'_>, survivor: &Survivor, states: &[MemberState]
 
 /// Whether a member knows that `--force-new-cluster` has dropped it, and no member of the forced cluster has answered.
 fn has_missed_force(states: &[MemberState]) -> bool {
-    let dropped = states.iter().filter(|state| state.obstacle.as_ref().is_some_and(|obstacle| obstacle.is_dropped));
+    let dropped =
+        states.iter().filter(|state| state.wait_report.as_ref().is_some_and(|wait_report| wait_report.is_dropped));
     let told = || states.iter().filter_map(|state| state.data.as_ref());
     let mut ids = dropped.filter_map(|state| Some(state.data.as_ref()?.member));
     ids.any(|id| told().all(|data| !data.history.removed.contains(&id)))
@@ -266,7 +267,7 @@ fn step_text(remedies: &Remedies<'_>, survivor: &Survivor, step: &Step) -> Strin
         }
         Step::Verify(backups) => verify_text(name, backups),
         Step::Restore { backups, peer_urls } => {
-            restore_text(survivor, &state, backups, &founding_flags(name, peer_urls, notify))
+            restore_text(survivor, &state, backups, &bootstrap_flags(name, peer_urls, notify))
         }
         Step::RemoveFlags => {
             let status = remedies.at(own, Command::Status);
@@ -327,16 +328,16 @@ fn verify_text(name: &str, backups: &BackupEnd) -> String {
 }
 
 /// The flags with which a member founds a cluster of one.
-fn founding_flags(name: &str, peer_urls: &[String], notify: &str) -> String {
+fn bootstrap_flags(name: &str, peer_urls: &[String], notify: &str) -> String {
     let alone = Vec::from_iter(peer_urls.iter().map(|url| format!("{name}={url}"))).join(",");
     format!("{} --initial-cluster-state=new {notify}", command::flag("initial-cluster", &alone))
 }
 
 /// The backups may have been in a directory that an earlier step has emptied.
-fn restore_text(survivor: &Survivor, state: &MemberState, backups: &BackupEnd, founding_flags: &str) -> String {
+fn restore_text(survivor: &Survivor, state: &MemberState, backups: &BackupEnd, bootstrap_flags: &str) -> String {
     let name = &survivor.name;
     let suffix = copy_suffix(survivor, state);
-    let flags = format!("--restore-cluster={:x} {founding_flags}", backups.history);
+    let flags = format!("--restore-cluster={:x} {bootstrap_flags}", backups.history);
     let added = match &backups.source {
         BackupSource::Directory(dir) => {
             let in_moved = |path: &String| {

@@ -85,8 +85,8 @@ impl Rollout {
         }
 
         let status = pod.exec(Command::Status);
-        if let Some(obstacle) = &state.obstacle {
-            return Some(format!("{name} waits: {}; see `{status}`", obstacle.reason));
+        if let Some(wait_report) = &state.wait_report {
+            return Some(format!("{name} waits: {}; see `{status}`", wait_report.reason));
         }
         let is_in_raft = matches!(state.phase, Phase::NoLeader | Phase::Running);
         let Some(data) = state.data.as_ref().filter(|data| is_in_raft && data.last_index > 0) else {

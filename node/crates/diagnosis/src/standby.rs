@@ -34,11 +34,11 @@ pub(crate) fn problems(remedies: &Remedies<'_>, member: &MemberStatus, state: Op
 }
 
 /// Voters that return without their data can't know of a failover.
-pub(crate) fn of_founders(remedies: &Remedies<'_>) -> Option<Problem> {
+pub(crate) fn of_initial_members(remedies: &Remedies<'_>) -> Option<Problem> {
     let status = remedies.status;
     status.members.iter().find(|member| member.is_standby && remedies.commits)?;
-    let founders = voters(status).filter(|voter| state_of(voter).is_some_and(|state| state.may_found));
-    let names = Vec::from_iter(founders.map(|voter| voter.name.as_str())).join(", ");
+    let initial_members = voters(status).filter(|voter| state_of(voter).is_some_and(|state| state.may_bootstrap));
+    let names = Vec::from_iter(initial_members.map(|voter| voter.name.as_str())).join(", ");
     let text = format!("if the first site loses its data, {names} may found a second cluster beside the standby");
     let advice = "set --initial-cluster-state=existing on them; this note ends at their next start";
     (!names.is_empty()).then(|| problem(Note, "may-found", text, advice))

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use kuorum_base::command::Command;
 use kuorum_lifecycle::advice::are_split;
-use kuorum_member::member_state::{Coverage, MemberState, Obstacle, Phase, SetAsideCopy};
+use kuorum_member::member_state::{Coverage, MemberState, Phase, SetAsideCopy, WaitReport};
 use kuorum_proto::kuorum::v1::Severity::{Critical, Note, Warning};
 use kuorum_proto::kuorum::v1::{AppliedRevision, ClusterStatusResponse, MemberStatus, Problem};
 
@@ -75,18 +75,20 @@ fn of_wait(state: &MemberState) -> Option<Problem> {
         Phase::Corrupt => "runs with corrupt data, and waits",
         Phase::Excluded => "runs with data that its peers do not accept, and waits",
         Phase::Starting => "is starting",
-        Phase::NoLeader | Phase::Running if state.obstacle.is_some() => "is in conflict with a peer",
+        Phase::NoLeader | Phase::Running if state.wait_report.is_some() => "is in conflict with a peer",
         Phase::NoLeader | Phase::Running => return None,
     };
-    let found = match &state.obstacle {
-        Some(Obstacle { reason, remedy, is_split_brain: true, .. }) => problem(Critical, "split-brain", reason, remedy),
+    let found = match &state.wait_report {
+        Some(WaitReport { reason, remedy, is_split_brain: true, .. }) => {
+            problem(Critical, "split-brain", reason, remedy)
+        }
         // Clients that still have the old endpoints write to that cluster.
-        Some(Obstacle { reason, remedy, .. })
+        Some(WaitReport { reason, remedy, .. })
             if state.phase == Phase::Running && !state.failed_over_from.is_empty() =>
         {
             problem(Critical, "split-brain", reason, remedy)
         }
-        Some(Obstacle { reason, remedy, .. }) => {
+        Some(WaitReport { reason, remedy, .. }) => {
             problem(Warning, "member-waiting", format!("{text}: {reason}"), remedy)
         }
         None => problem(Warning, "member-waiting", text, "keep its data directory; its log says what it waits for"),

@@ -24,7 +24,7 @@ use crate::early_response::EarlyResponse;
 use crate::https;
 use crate::messages::{HttpError, Response};
 use crate::proxy::AbsoluteForm;
-use crate::read_ahead::PIECES_MAX;
+use crate::read_ahead::CHUNKS_MAX;
 use crate::stall::StallLimits;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -253,8 +253,8 @@ impl HttpClient {
 
     /// Makes an agent for one upload. Its connection is new, since a streamed body can't be sent again if an idle one
     /// turns out to be closed.
-    pub(crate) fn upload_agent(&self, is_cut_short: Arc<AtomicBool>) -> Agent {
-        let early = EarlyResponse { is_tunnelled: self.settings.tunnel.is_some(), is_cut_short };
+    pub(crate) fn upload_agent(&self, is_interrupted: Arc<AtomicBool>) -> Agent {
+        let early = EarlyResponse { is_tunnelled: self.settings.tunnel.is_some(), is_interrupted };
         self.settings.agent(https::connector(self.settings.tls.clone()).chain(early))
     }
 
@@ -313,8 +313,8 @@ impl AgentSettings {
             .allow_non_standard_methods(true)
             .user_agent("kuorum")
             .max_response_header_size(RESPONSE_HEADER_BYTES_MAX)
-            .max_idle_connections(PIECES_MAX + 1)
-            .max_idle_connections_per_host(PIECES_MAX + 1)
+            .max_idle_connections(CHUNKS_MAX + 1)
+            .max_idle_connections_per_host(CHUNKS_MAX + 1)
             .timeout_connect(Some(CONNECT_TIMEOUT))
             .timeout_global(Some(self.timeout))
             .build();

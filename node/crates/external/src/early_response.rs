@@ -23,13 +23,13 @@ pub(crate) struct EarlyResponse {
     /// Whether requests go through a CONNECT tunnel. The connection to the proxy is made by the same connectors.
     pub(crate) is_tunnelled: bool,
     /// Set once output is discarded.
-    pub(crate) is_cut_short: Arc<AtomicBool>,
+    pub(crate) is_interrupted: Arc<AtomicBool>,
 }
 
 #[derive(Debug)]
 pub(crate) struct Listening<T> {
     inner: T,
-    is_cut_short: Arc<AtomicBool>,
+    is_interrupted: Arc<AtomicBool>,
     polled_at: Instant,
     /// Whether there is input that ureq has not seen.
     has_unseen: bool,
@@ -42,8 +42,8 @@ impl<T: Transport> Connector<T> for EarlyResponse {
         if self.is_tunnelled && details.config.proxy().is_none() {
             return Ok(inner.map(Either::A));
         }
-        let (is_cut_short, polled_at) = (Arc::clone(&self.is_cut_short), clock::now());
-        Ok(inner.map(|inner| Either::B(Listening { inner, is_cut_short, polled_at, has_unseen: false })))
+        let (is_interrupted, polled_at) = (Arc::clone(&self.is_interrupted), clock::now());
+        Ok(inner.map(|inner| Either::B(Listening { inner, is_interrupted, polled_at, has_unseen: false })))
     }
 }
 
@@ -56,7 +56,7 @@ impl<T: Transport> Listening<T> {
         self.polled_at = clock::now();
         let mut lines = self.inner.buffers().input().split(|byte| *byte == b'\n');
         let is_final = lines.any(|line| matches!(line.strip_prefix(b"HTTP/1."), Some([_, b' ', b'2'..=b'5', ..])));
-        self.is_cut_short.store(is_final, Ordering::Relaxed);
+        self.is_interrupted.store(is_final, Ordering::Relaxed);
         is_final
     }
 }
@@ -68,7 +68,7 @@ impl<T: Transport> Transport for Listening<T> {
 
     fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), ureq::Error> {
         let is_due = clock::now().saturating_duration_since(self.polled_at) >= POLL_INTERVAL;
-        if self.is_cut_short.load(Ordering::Relaxed) || (is_due && self.poll(POLL_WAIT)) {
+        if self.is_interrupted.load(Ordering::Relaxed) || (is_due && self.poll(POLL_WAIT)) {
             return Ok(());
         }
         self.inner

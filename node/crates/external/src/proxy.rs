@@ -101,9 +101,9 @@ impl<T: Transport> Transport for Forwarded<T> {
         let (method, rest) =
             output[..amount].split_at(output[..amount].iter().take_while(|byte| **byte != b'/').count());
         let (head, capacity) = ([method, self.origin.as_bytes(), rest].concat(), output.len());
-        head.chunks(capacity).try_for_each(|piece| {
-            self.inner.buffers().output()[..piece.len()].copy_from_slice(piece);
-            self.inner.transmit_output(piece.len(), timeout)
+        head.chunks(capacity).try_for_each(|chunk| {
+            self.inner.buffers().output()[..chunk.len()].copy_from_slice(chunk);
+            self.inner.transmit_output(chunk.len(), timeout)
         })
     }
 

@@ -14,9 +14,9 @@ use crate::messages::{Request, Response};
 use crate::server::GrantedServer;
 
 /// Prefetched ranges in flight per download. With 1 MiB each and a round trip of 30 ms, that allows 280 MB a second.
-pub(crate) const PIECES_MAX: usize = 8;
+pub(crate) const CHUNKS_MAX: usize = 8;
 /// Threads that prefetch from one server, for all instances. Those of a dropped download count until they end.
-const THREADS_MAX: usize = 4 * PIECES_MAX;
+const THREADS_MAX: usize = 4 * CHUNKS_MAX;
 
 type HttpOutcome = Result<Response, HttpFailure>;
 
@@ -53,7 +53,7 @@ impl ReadAhead {
         let mut download = match before.filter(is_same_object) {
             Some(retried) if retried.last == range => retried,
             Some(next) if next.last.end == range.start => {
-                RangeDownload { last: range, window: (2 * next.window).clamp(2, PIECES_MAX), ..next }
+                RangeDownload { last: range, window: (2 * next.window).clamp(2, CHUNKS_MAX), ..next }
             }
             _ => RangeDownload { request: bare, last: range, window: 0, pending: VecDeque::new() },
         };
@@ -81,11 +81,11 @@ impl RangeDownload {
     }
 
     fn prefetch(&mut self, server: &Arc<GrantedServer>, object_bytes: u64) {
-        let piece_bytes = self.last.end - self.last.start;
+        let chunk_bytes = self.last.end - self.last.start;
         // Each thread holds a reference to the server.
         while self.pending.len() < self.window && Arc::strong_count(server) <= THREADS_MAX {
             let start = self.pending.back().map_or(self.last.end, |(range, _)| range.end);
-            let Some(end) = start.checked_add(piece_bytes).filter(|_| start < object_bytes) else { return };
+            let Some(end) = start.checked_add(chunk_bytes).filter(|_| start < object_bytes) else { return };
             let (server, mut request) = (Arc::clone(server), self.request.clone());
             request.headers.push(("range".to_owned(), format!("bytes={start}-{}", end - 1)));
             let thread = std::thread::Builder::new().name("read-ahead".to_owned());

@@ -264,8 +264,8 @@ pub(crate) mod tests {
     use crate::download::StreamedDownload;
     use crate::messages::HttpError;
 
-    /// Takes one request, answers it with `pieces`, a tenth of a second apart, and returns it.
-    pub(crate) fn serve(pieces: Vec<String>) -> (u16, JoinHandle<String>) {
+    /// Takes one request, answers it with `chunks`, a tenth of a second apart, and returns it.
+    pub(crate) fn serve(chunks: Vec<String>) -> (u16, JoinHandle<String>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let served = std::thread::spawn(move || {
@@ -276,9 +276,9 @@ pub(crate) mod tests {
                 let length = stream.read(&mut bytes).unwrap();
                 request.extend_from_slice(&bytes[..length]);
             }
-            for piece in pieces {
+            for chunk in chunks {
                 // The client may have gone.
-                stream.write_all(piece.as_bytes()).ok();
+                stream.write_all(chunk.as_bytes()).ok();
                 std::thread::sleep(Duration::from_millis(100));
             }
             String::from_utf8(request).unwrap()

@@ -48,7 +48,7 @@ pub struct StreamedUpload {
     outcome: Receiver<Result<Response, HttpFailure>>,
     thread: Option<JoinHandle<()>>,
     /// Whether the server has answered before it had the whole body.
-    is_cut_short: Arc<AtomicBool>,
+    is_interrupted: Arc<AtomicBool>,
     wait: Duration,
     length: Option<u64>,
     written: u64,
@@ -62,7 +62,7 @@ struct ChunkReader {
     has_ended: bool,
     /// The bytes that are still due, if the length is known.
     left: Option<u64>,
-    is_cut_short: Arc<AtomicBool>,
+    is_interrupted: Arc<AtomicBool>,
 }
 
 impl StreamedUpload {
@@ -83,15 +83,15 @@ impl StreamedUpload {
         });
         let client = authorized.client();
         let request = client.request(&head.method, &authorized.target, &authorized.headers)?;
-        let is_cut_short = Arc::<AtomicBool>::default();
-        let (agent, wait) = (client.upload_agent(Arc::clone(&is_cut_short)), client.timeout() + GRACE);
+        let is_interrupted = Arc::<AtomicBool>::default();
+        let (agent, wait) = (client.upload_agent(Arc::clone(&is_interrupted)), client.timeout() + GRACE);
         let ((sender, chunks), (done, outcome)) = (bounded(0), bounded(1));
         let mut body = ChunkReader {
             chunks,
             chunk: Cursor::default(),
             has_ended: false,
             left: length,
-            is_cut_short: Arc::clone(&is_cut_short),
+            is_interrupted: Arc::clone(&is_interrupted),
         };
         let thread_agent = agent.clone();
         let thread = std::thread::Builder::new().name("upload".to_owned()).spawn(move || {
@@ -107,7 +107,7 @@ impl StreamedUpload {
         let thread =
             thread.map_err(|error| HttpFailure::new(HttpError::Connect, format!("no thread starts: {error}")))?;
         let (chunks, thread) = (Some(sender), Some(thread));
-        Ok(Self { agent, chunks, outcome, thread, is_cut_short, wait, length, written: 0, last_byte: None })
+        Ok(Self { agent, chunks, outcome, thread, is_interrupted, wait, length, written: 0, last_byte: None })
     }
 
     pub fn write(&mut self, mut chunk: Vec<u8>) -> Result<(), UploadError> {
@@ -152,7 +152,7 @@ impl StreamedUpload {
             self.outcome.recv_timeout(self.wait).map_err(|_| failed(HttpError::Timeout, "no response in time"))?;
         match outcome.map_err(UploadError::Failed)? {
             response if response.status >= 300 => Err(UploadError::Refused(response)),
-            response if self.is_cut_short.load(Ordering::Relaxed) => Err(too_early(&response)),
+            response if self.is_interrupted.load(Ordering::Relaxed) => Err(too_early(&response)),
             response => Ok(response),
         }
     }
@@ -190,7 +190,7 @@ impl ChunkReader {
 
 impl Read for ChunkReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        let count = if self.is_cut_short.load(Ordering::Relaxed) {
+        let count = if self.is_interrupted.load(Ordering::Relaxed) {
             // ureq insists on the announced length. The transport discards these bytes.
             self.left.map_or(0, |left| out.len().min(usize::try_from(left).unwrap_or(usize::MAX)))
         } else {

@@ -65,11 +65,11 @@ struct Holder<'a> {
 
 impl Holder<'_> {
     fn is_undisputed(self) -> bool {
-        self.state.phase != Phase::Excluded && self.state.obstacle.is_none()
+        self.state.phase != Phase::Excluded && self.state.wait_report.is_none()
     }
 
     fn has_forked(self) -> bool {
-        self.state.obstacle.as_ref().is_some_and(|obstacle| obstacle.is_split_brain)
+        self.state.wait_report.as_ref().is_some_and(|wait_report| wait_report.is_split_brain)
     }
 }
 
@@ -242,7 +242,7 @@ mod tests {
         state
     }
 
-    fn refounded(state: MemberState) -> MemberState {
+    fn bootstrapped_again(state: MemberState) -> MemberState {
         changed(state, |history| history.directories.iter_mut().for_each(|directory| directory.random += 100))
     }
 
@@ -350,7 +350,7 @@ mod tests {
 
     #[test]
     fn terms_of_two_histories_are_not_compared() {
-        assert_eq!(check(&[holder(1, 3, 2, 90), refounded(holder(2, 3, 7, 9))]), r#"choose ["n2", "n1"]"#);
+        assert_eq!(check(&[holder(1, 3, 2, 90), bootstrapped_again(holder(2, 3, 7, 9))]), r#"choose ["n2", "n1"]"#);
         let forced = |id, other| changed(holder(id, 3, 3, 5), |history| history.removed = vec![MemberId(other)]);
         assert_eq!(check(&[forced(1, 2), forced(2, 1)]), r#"choose ["n1", "n2"]"#);
     }
@@ -367,7 +367,7 @@ mod tests {
         let forced = running(changed(holder(1, 3, 3, 5), |history| history.forced_out = vec![MemberId(2)]));
         let joined = changed(holder(3, 3, 3, 5), |history| history.removed = vec![MemberId(2)]);
         assert!(are_split(&running(holder(2, 3, 2, 5)), &forced) && !are_split(&holder(2, 3, 2, 5), &forced));
-        assert!(are_split(&forced, &refounded(holder(3, 3, 2, 5))) && !are_split(&forced, &running(joined)));
+        assert!(are_split(&forced, &bootstrapped_again(holder(3, 3, 2, 5))) && !are_split(&forced, &running(joined)));
     }
 
     #[test]

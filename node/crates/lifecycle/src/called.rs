@@ -15,9 +15,9 @@ pub struct Called {
 
 impl Called {
     /// Whether it is the lone founder with these ids, before that lost its data.
-    pub fn is(self, founder: MemberIdentity) -> bool {
-        let is_same_cluster = self.identity.cluster_id == founder.cluster_id;
-        match self.identity.member_id == founder.member_id {
+    pub fn is(self, initial_member: MemberIdentity) -> bool {
+        let is_same_cluster = self.identity.cluster_id == initial_member.cluster_id;
+        match self.identity.member_id == initial_member.member_id {
             _ if is_enabled(Failpoint::SecondClusterServes) => false,
             // Another cluster may only be waiting for a member with this URL.
             true => is_same_cluster || self.has_started,

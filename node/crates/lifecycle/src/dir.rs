@@ -146,8 +146,8 @@ impl MemberDir {
     }
 
     /// Records corruption for the next start. If that fails, the corruption is found again.
-    pub fn mark_damaged(&self, finding: &str) {
-        if let Err(error) = self.write(Marker::Damaged, format!("{}\n", pinned::with_names(finding))) {
+    pub fn mark_corrupt(&self, finding: &str) {
+        if let Err(error) = self.write(Marker::Corrupt, format!("{}\n", pinned::with_names(finding))) {
             warn!("the corruption can't be recorded for the next start", error = error.to_string());
         }
     }

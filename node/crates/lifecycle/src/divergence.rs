@@ -36,7 +36,7 @@ pub enum HashReply {
     /// The hash, and the compacted revision at which it was computed.
     Hash { hash: u32, compacted: i64 },
     /// The member can't read its own data.
-    Damaged(String),
+    Corrupt(String),
     /// The member did not answer, or has not reached the revision.
     Nothing,
 }
@@ -126,7 +126,7 @@ pub fn compare_hashes(replies: &[(MemberId, HashReply)]) -> Agreement {
             HashReply::Hash { hash, compacted } => {
                 by_compacted.entry(*compacted).or_default().entry(*hash).or_default().push(*member);
             }
-            HashReply::Damaged(_) => minority.push(*member),
+            HashReply::Corrupt(_) => minority.push(*member),
             HashReply::Nothing => {}
         }
     }

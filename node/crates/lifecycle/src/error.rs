@@ -68,7 +68,7 @@ pub(crate) fn fault_of(error: &anyhow::Error) -> Option<Fault> {
     });
     let is_corrupt = error.chain().any(|cause| {
         cause.is::<CorruptionError>()
-            || cause.downcast_ref().is_some_and(LogError::is_damage)
+            || cause.downcast_ref().is_some_and(LogError::is_corruption)
             || cause.downcast_ref().is_some_and(StorageError::is_corruption)
     });
     if is_unreadable { Some(Fault::ReadError) } else { is_corrupt.then_some(Fault::Corruption) }

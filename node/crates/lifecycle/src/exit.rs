@@ -101,7 +101,7 @@ pub enum TurnSource {
 
 /// Why a member stays.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Obstacle {
+pub enum StayReason {
     NoHealthyVoter,
     /// The quorum needs the member. These voters are not healthy.
     Quorum(Vec<String>),
@@ -119,7 +119,7 @@ pub enum Obstacle {
     },
 }
 
-impl fmt::Display for Obstacle {
+impl fmt::Display for StayReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NoHealthyVoter => f.write_str("no other voter serves intact data"),
@@ -194,50 +194,50 @@ impl VoterSurvey {
     }
 
     /// Checks that the voters that stay are a quorum.
-    fn check(&self, turn: Turn) -> Result<(), Obstacle> {
+    fn check(&self, turn: Turn) -> Result<(), StayReason> {
         let healthy = self.count(Health::Healthy);
         if healthy + self.count(Health::Corrupt) < self.quorum() {
             let missing = self.others.iter().filter(|voter| voter.health != Health::Healthy);
-            return Err(Obstacle::Quorum(missing.map(|voter| voter.name.clone()).collect()));
+            return Err(StayReason::Quorum(missing.map(|voter| voter.name.clone()).collect()));
         }
-        if healthy < self.quorum() && turn == Turn::NotHeld { Err(Obstacle::TurnTaken) } else { Ok(()) }
+        if healthy < self.quorum() && turn == Turn::NotHeld { Err(StayReason::TurnTaken) } else { Ok(()) }
     }
 
     /// Like [`VoterSurvey::check`], for a stop.
-    fn check_stop(&self, turn: Turn) -> Result<(), Obstacle> {
+    fn check_stop(&self, turn: Turn) -> Result<(), StayReason> {
         let reachable = || self.others.iter().filter(|voter| voter.health != Health::Unreachable);
         let is_down = reachable().all(|voter| voter.is_stopping) || reachable().count() + 1 < self.quorum();
         match self.check(turn) {
             Err(_) if !self.is_voter => Ok(()),
-            Err(_) if is_down => Err(Obstacle::ClusterDown),
+            Err(_) if is_down => Err(StayReason::ClusterDown),
             checked => checked,
         }
     }
 }
 
 /// Keeps a member whose rebuild would only wait for disk space. It serves more by staying.
-pub fn check_room(shortage: Option<Shortage>) -> Result<(), Obstacle> {
-    shortage.map_or(Ok(()), |Shortage { dir, needed_bytes, .. }| Err(Obstacle::NoRoom { dir, needed_bytes }))
+pub fn check_room(shortage: Option<Shortage>) -> Result<(), StayReason> {
+    shortage.map_or(Ok(()), |Shortage { dir, needed_bytes, .. }| Err(StayReason::NoRoom { dir, needed_bytes }))
 }
 
 /// Decides whether to announce the exit.
-pub fn begin(purpose: Purpose, survey: &VoterSurvey) -> Result<TurnSource, Obstacle> {
+pub fn begin(purpose: Purpose, survey: &VoterSurvey) -> Result<TurnSource, StayReason> {
     match purpose {
         Purpose::Stop if survey.check_stop(Turn::NotHeld).is_ok() => Ok(TurnSource::Unneeded),
         Purpose::Stop => survey.check_stop(Turn::Held).map(|()| TurnSource::Own),
         Purpose::Rebuild => {
             let healthy = survey.others.iter().filter(|voter| voter.health == Health::Healthy);
-            let voter = healthy.min_by_key(|voter| voter.is_stopping).ok_or(Obstacle::NoHealthyVoter)?;
+            let voter = healthy.min_by_key(|voter| voter.is_stopping).ok_or(StayReason::NoHealthyVoter)?;
             Ok(TurnSource::Voter(voter.id))
         }
     }
 }
 
 /// Decides whether to exit, by a survey from after the announcement and the request for the turn.
-pub fn conclude(purpose: Purpose, survey: &VoterSurvey, turn: Turn) -> Result<(), Obstacle> {
+pub fn conclude(purpose: Purpose, survey: &VoterSurvey, turn: Turn) -> Result<(), StayReason> {
     match purpose {
         Purpose::Stop => survey.check_stop(turn),
-        Purpose::Rebuild if turn == Turn::NotHeld => Err(Obstacle::TurnTaken),
+        Purpose::Rebuild if turn == Turn::NotHeld => Err(StayReason::TurnTaken),
         // A voter of an older build overlooks announcements when it consents.
         Purpose::Rebuild if survey.count(Health::Leaving) > 0 => grant(survey, turn),
         Purpose::Rebuild => Ok(()),
@@ -246,9 +246,9 @@ pub fn conclude(purpose: Purpose, survey: &VoterSurvey, turn: Turn) -> Result<()
 
 /// Decides for another member whether it may exit for a rebuild. The voter proposes the lease only if the turn would
 /// suffice, and then decides by a new survey, since the previous holder may have left just now.
-pub fn grant(survey: &VoterSurvey, turn: Turn) -> Result<(), Obstacle> {
+pub fn grant(survey: &VoterSurvey, turn: Turn) -> Result<(), StayReason> {
     survey.check(turn)?;
-    if survey.count(Health::Healthy) == 0 { Err(Obstacle::NoHealthyVoter) } else { Ok(()) }
+    if survey.count(Health::Healthy) == 0 { Err(StayReason::NoHealthyVoter) } else { Ok(()) }
 }
 
 /// The attempts of a member that was told to stop.
@@ -259,8 +259,8 @@ pub struct StopWait {
 
 impl StopWait {
     /// Takes the reason why an attempt has failed. Returns whether the member exits all the same.
-    pub fn gives_way(&mut self, obstacle: &Obstacle, now_ms: u64) -> bool {
-        if matches!(obstacle, Obstacle::ClusterDown | Obstacle::Unconnected) {
+    pub fn gives_way(&mut self, stay_reason: &StayReason, now_ms: u64) -> bool {
+        if matches!(stay_reason, StayReason::ClusterDown | StayReason::Unconnected) {
             return self.needed_at_ms.is_none_or(|needed| now_ms.saturating_sub(needed) >= DOWN_MS_MIN);
         }
         self.needed_at_ms = Some(now_ms);

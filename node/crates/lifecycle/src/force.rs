@@ -73,7 +73,7 @@ pub(crate) fn run(config: &Config, mut data: DataDir, force: &Force<'_>) -> Resu
     drop_applied_entries(&mut data.log, &mut data.recovered, mark)?;
     second_cluster::forget(&data.dir, data.identity)?;
     // The other members may never return, so later starts must not depend on them.
-    data.dir.remove(Marker::Damaged)?;
+    data.dir.remove(Marker::Corrupt)?;
     data.dir.remove(Marker::Rebuilding)?;
     data.dir.remove(Marker::Standby)?;
     data.dir.remove(Marker::Dropped)?;

@@ -64,12 +64,12 @@ impl ForceRequest {
         now_ms.abs_diff(self.made_ms) < AGE_MS_MAX
     }
 
-    /// Whether a start is to be forced. `is_cut_short` says that a forced start has begun to change the data. No other
+    /// Whether a start is to be forced. `is_interrupted` says that a forced start has begun to change the data. No other
     /// start can open it then, so the age of the request does not count.
-    pub(crate) fn is_due(&self, now_ms: u64, is_cut_short: bool) -> bool {
+    pub(crate) fn is_due(&self, now_ms: u64, is_interrupted: bool) -> bool {
         match self.progress {
             Progress::Requested => self.is_fresh(now_ms),
-            Progress::Begun => self.is_fresh(now_ms) || is_cut_short,
+            Progress::Begun => self.is_fresh(now_ms) || is_interrupted,
             Progress::Done | Progress::Refused(_) => false,
         }
     }
@@ -203,8 +203,8 @@ mod tests {
 
     #[test]
     fn a_request_acts_late_only_to_complete_a_start_that_was_cut_short() {
-        let is_due = |progress, now_ms, is_cut_short| {
-            ForceRequest { made_ms: AGE_MS_MAX, progress }.is_due(now_ms, is_cut_short)
+        let is_due = |progress, now_ms, is_interrupted| {
+            ForceRequest { made_ms: AGE_MS_MAX, progress }.is_due(now_ms, is_interrupted)
         };
         let (soon, late, clock_set_back) = (2 * AGE_MS_MAX - 1, 2 * AGE_MS_MAX, 0);
         assert!(is_due(Progress::Requested, soon, false) && is_due(Progress::Begun, soon, false));

@@ -98,7 +98,7 @@ async fn request_at(
                 return Ok(HashReply::Hash { hash, compacted: compact_revision });
             }
             StatusCode::BAD_REQUEST if text.contains("future revision") => tokio::time::sleep(BEHIND_RETRY_DELAY).await,
-            StatusCode::INTERNAL_SERVER_ERROR => return Ok(HashReply::Damaged(text.trim().to_owned())),
+            StatusCode::INTERNAL_SERVER_ERROR => return Ok(HashReply::Corrupt(text.trim().to_owned())),
             _ => bail!("{}", text.trim()),
         }
     }
@@ -111,7 +111,7 @@ pub(crate) fn reply_of(hash: Result<KvHash, ReadError>) -> HashReply {
         Ok(hash) => HashReply::Hash { hash: hash.hash, compacted: hash.compact_revision },
         // A read error may pass.
         Err(ReadError::Storage(error)) if error.is_corruption() && !error.is_unreadable() => {
-            HashReply::Damaged(error.to_string())
+            HashReply::Corrupt(error.to_string())
         }
         Err(_) => HashReply::Nothing,
     }

@@ -10,7 +10,7 @@
 //! - [`review`] compares data that was set aside with the cluster's, and [`disposal`] decides whether it may go.
 //! - [`salvage`] reads whatever a corrupt directory holds. [`coverage`] proves with it that the cluster has all of a
 //!   copy.
-//! - [`standing`] and [`second_cluster`] notice that a running member's peers dispute its place. [`dropped`] decides
+//! - [`membership`] and [`second_cluster`] notice that a running member's peers dispute its place. [`dropped`] decides
 //!   whether it then serves on.
 //! - [`advice`] says what to do without a quorum, from the states that the members report.
 //! - [`repair`], [`give_up`], [`divergence`], [`exit`] and [`replacement`] decide how a running member heals and
@@ -31,6 +31,7 @@ pub mod force;
 pub mod force_request;
 pub mod give_up;
 pub mod hashes;
+pub mod membership;
 pub mod open;
 pub mod peers;
 pub mod plan;
@@ -43,7 +44,6 @@ pub mod review;
 pub mod running;
 pub mod salvage;
 pub mod second_cluster;
-pub mod standing;
 pub mod start;
 pub mod takeover;
 pub mod wait_log;

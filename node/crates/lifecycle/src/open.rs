@@ -74,9 +74,9 @@ impl DataDir {
         let has_store = dir.has_store(&store_name)?;
         let (mut log, mut recovered) = open_wal(config, &dir, None)?;
         if !has_store {
-            begin_if_founder(config, &dir, &mut log, &mut recovered)?;
+            begin_if_initial_member(config, &dir, &mut log, &mut recovered)?;
         }
-        let (founders, founded_at) = founders(config, &recovered);
+        let (initial_members, bootstrapped_at) = initial_members(config, &recovered);
         let Metadata { node_id, cluster_id, data_dir: id } = recovered.metadata;
         let identity = MemberIdentity { cluster_id: ClusterId(cluster_id), member_id: MemberId(node_id) };
         let received = mark.filter(|mark| mark.index > recovered.snapshot.index);
@@ -91,9 +91,9 @@ impl DataDir {
                 members
             }
             None => {
-                applied = founded_at;
+                applied = bootstrapped_at;
                 fit.check_position(applied, &Members::new(Vec::new()))?;
-                recovery::bootstrap_store(&store, &mut writer, identity, founders, applied)?
+                recovery::bootstrap_store(&store, &mut writer, identity, initial_members, applied)?
             }
         };
         if let Some(mark) = received {
@@ -174,17 +174,18 @@ impl DataDir {
 }
 
 /// Records that this member founds a cluster. Call it before the cluster's first entries are written.
-pub(crate) fn record_founder(config: &Config, dir: &MemberDir) -> Result<(), FileError> {
-    dir.write(Marker::Founder, level_max(config).to_record())
+pub(crate) fn record_initial_member(config: &Config, dir: &MemberDir) -> Result<(), FileError> {
+    dir.write(Marker::InitialMember, level_max(config).to_record())
 }
 
 /// The level at which this member meant to found its cluster. 0 if it is no founder.
 fn founder_level(config: &Config, dir: &MemberDir) -> Result<Level, FileError> {
     // Without a readable level, the operator finalizes.
-    let level = dir.read(Marker::Founder)?.and_then(|record| Level::from_record(record.as_bytes())).unwrap_or_default();
+    let level =
+        dir.read(Marker::InitialMember)?.and_then(|record| Level::from_record(record.as_bytes())).unwrap_or_default();
     if level > level_max(config) {
         // Otherwise a later start without --max-feature-level would finalize unasked.
-        record_founder(config, dir)?;
+        record_initial_member(config, dir)?;
     }
     Ok(level.min(level_max(config)))
 }
@@ -196,7 +197,7 @@ pub(crate) fn check_is_not_overlaid(member_dir: &MemberDir) -> Result<()> {
     if !is_marked && !member_dir.has(Marker::NeverStarted) {
         return Ok(());
     }
-    let restored = [current::FIRST, Marker::NeverStarted.name(), Marker::Founder.name()];
+    let restored = [current::FIRST, Marker::NeverStarted.name(), Marker::InitialMember.name()];
     let is_made_at_start = |name: &str| name == dir::BACKUP || (current::is_known(name) && !restored.contains(&name));
     if let Some(name) = dir::names(member_dir.path())?.into_iter().find(|name| is_made_at_start(name)) {
         bail!(
@@ -211,12 +212,12 @@ pub(crate) fn check_is_not_overlaid(member_dir: &MemberDir) -> Result<()> {
 
 /// The initial members and applied index of an empty store, if the WAL begins with this cluster's founding entries.
 /// Otherwise no member is known until the WAL is applied.
-fn founders(config: &Config, recovered: &Recovered) -> (Vec<Member>, LastApplied) {
-    let founders = members_from_flags(config);
+fn initial_members(config: &Config, recovered: &Recovered) -> (Vec<Member>, LastApplied) {
+    let initial_members = members_from_flags(config);
     let begins = |members: &[Member]| recovered.entries.starts_with(&bootstrap_entries(members));
-    let index = Index::new(founders.len() as u64);
-    if recovered.hard_state.commit >= index && begins(&founders) {
-        return (founders, LastApplied { index, term: BOOTSTRAP_TERM });
+    let index = Index::new(initial_members.len() as u64);
+    if recovered.hard_state.commit >= index && begins(&initial_members) {
+        return (initial_members, LastApplied { index, term: BOOTSTRAP_TERM });
     }
     (Vec::new(), LastApplied::default())
 }
@@ -258,8 +259,10 @@ pub fn check_own_urls(config: &Config, identity: MemberIdentity, members: &Membe
 fn open_wal(config: &Config, member_dir: &MemberDir, mark: Option<&SnapshotMark>) -> Result<(Log, Recovered)> {
     let wal_dir = member_dir.wal_dir();
     if !member_dir.has_wal()? {
-        let lost =
-            FileDisk::open_to_read(wal_dir).ok().and_then(|disk| Log::read(&disk).err()).filter(LogError::is_damage);
+        let lost = FileDisk::open_to_read(wal_dir)
+            .ok()
+            .and_then(|disk| Log::read(&disk).err())
+            .filter(LogError::is_corruption);
         let found = format!(
             "{}: no WAL, but a store: acknowledged writes may be missing. {}",
             wal_dir.display(),
@@ -277,7 +280,7 @@ fn open_wal(config: &Config, member_dir: &MemberDir, mark: Option<&SnapshotMark>
             segment = torn.file,
             offset = torn.offset,
             bytes = torn.bytes,
-            damage = torn.damage
+            corruption = torn.corruption
         );
     }
     for name in recovered.foreign.iter().filter(|name| !dir::is_known_beside_wal(name)) {
@@ -287,15 +290,18 @@ fn open_wal(config: &Config, member_dir: &MemberDir, mark: Option<&SnapshotMark>
 }
 
 /// Writes the cluster's first entries into the empty WAL of a founder.
-fn begin_if_founder(config: &Config, dir: &MemberDir, log: &mut Log, recovered: &mut Recovered) -> Result<()> {
+fn begin_if_initial_member(config: &Config, dir: &MemberDir, log: &mut Log, recovered: &mut Recovered) -> Result<()> {
     let is_new = recovered.entries.is_empty() && recovered.hard_state == HardState::default();
-    let (founder, Metadata { node_id, cluster_id, .. }) = (identity_from_flags(config), recovered.metadata);
+    let (initial_member, Metadata { node_id, cluster_id, .. }) = (identity_from_flags(config), recovered.metadata);
     // A late member of a restored cluster has a founder's id, and another cluster id.
-    if !is_new || node_id != founder.member_id.0 || cluster_id != founder.cluster_id.0 || config.cluster.joins_existing
+    if !is_new
+        || node_id != initial_member.member_id.0
+        || cluster_id != initial_member.cluster_id.0
+        || config.cluster.joins_existing
     {
         return Ok(());
     }
-    record_founder(config, dir)?;
+    record_initial_member(config, dir)?;
     let begun = recovery::bootstrap_wal(log, &members_from_flags(config));
     (recovered.entries, recovered.hard_state) = begun.with_context(|| dir.wal_dir().display().to_string())?;
     Ok(())

@@ -21,27 +21,27 @@
 //! its data directory, and loses it with the directory. It goes on waiting until all have agreed, because they need its
 //! answers.
 
-mod blocker;
+#[cfg(test)]
+mod bootstrap_tests;
 pub mod fencing;
 mod forced_bump;
 mod forcing;
-#[cfg(test)]
-mod founding_tests;
 mod situation;
 #[cfg(test)]
 mod tests;
+mod wait_reason;
 
 use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_member::history::{History, Relation};
 use kuorum_raft::consensus::effects::LogConflict;
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 
-pub use self::blocker::{Blocker, DirNames};
 pub use self::forced_bump::{ForcedBump, high_water_of};
 pub use self::forcing::{Caller, ForceAttempt, ForceFlag, ForcedRole};
 pub use self::situation::{
-    Backups, ClusterView, Directory, Flags, FoundBackups, FounderSlot, OwnData, Peer, PeerAnswer, Shortage, Situation,
+    Backups, ClusterView, Directory, Flags, FoundBackups, InitialSlot, OwnData, Peer, PeerAnswer, Shortage, Situation,
 };
+pub use self::wait_reason::{DirNames, WaitReason};
 
 /// How often in a row the data may be unreadable before it counts as corrupt. The server tries once a second.
 pub const UNREADABLE_ATTEMPTS_MAX: u32 = 15;
@@ -72,10 +72,10 @@ pub enum Plan {
     FinishRebuild(MemberIdentity),
     /// Its cluster has removed this member: exit without an error, so that no supervisor starts it again.
     Leave(MemberId),
-    Wait(Blocker),
-    Refuse(Blocker),
+    Wait(WaitReason),
+    Refuse(WaitReason),
     /// Record durably that `--force-new-cluster` was refused, and refuse.
-    RefuseForce(Blocker),
+    RefuseForce(WaitReason),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -95,7 +95,7 @@ pub enum RebuildRequest {
 
 /// The place of a member that has data, by its peers' answers.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Standing {
+pub enum MembershipStatus {
     /// Nobody disputes its place.
     Member,
     /// Its own cluster has removed it.
@@ -106,7 +106,7 @@ pub enum Standing {
     /// A failover, or the way back from one, has excluded it.
     Fenced,
     /// It keeps its data, and goes on in Raft: its side may be the right one.
-    Disputed(Blocker),
+    Disputed(WaitReason),
 }
 
 impl Plan {
@@ -117,9 +117,11 @@ impl Plan {
             other => other.own_data().map(|own| &own.history),
         };
         let ids = match self {
-            Self::Refuse(Blocker::OtherData { others, local } | Blocker::OtherFounders { others, local, .. })
-            | Self::Wait(Blocker::ListedElsewhere { others, local, .. }) => (*local, *others),
-            Self::Wait(Blocker::OtherHistory { cluster, .. } | Blocker::ForeignVolume { cluster, .. }) => {
+            Self::Refuse(
+                WaitReason::OtherData { others, local } | WaitReason::OtherInitialMembers { others, local, .. },
+            )
+            | Self::Wait(WaitReason::ListedElsewhere { others, local, .. }) => (*local, *others),
+            Self::Wait(WaitReason::OtherHistory { cluster, .. } | WaitReason::ForeignVolume { cluster, .. }) => {
                 (own?.cluster, *cluster)
             }
             _ => return None,
@@ -136,9 +138,9 @@ pub fn needs_peers(directory: &Directory, flags: &Flags) -> bool {
         Directory::Intact(_) => flags.auto_join || flags.force_new,
         // An excluded member follows the revision of the other side, for the way back.
         Directory::Moved(_) | Directory::InConflict(..) | Directory::Dropped(_) => true,
-        Directory::ForceCutShort(_) => flags.force_new,
+        Directory::ForceInterrupted(_) => flags.force_new,
         Directory::Removed(_) | Directory::Corrupt { .. } | Directory::Unreadable { .. } => flags.heals(),
-        Directory::RestoreCutShort => flags.joins_by_itself(),
+        Directory::RestoreInterrupted => flags.joins_by_itself(),
         Directory::Replaced(_) | Directory::SecondCluster { .. } => false,
     }
 }
@@ -154,22 +156,22 @@ pub fn needs_backups(directory: &Directory, flags: &Flags, peers: &[Peer]) -> bo
 pub fn plan(situation: &Situation<'_>) -> Plan {
     let plan = by_directory(situation);
     if matches!(plan, Plan::Rebuild(_))
-        && let Some(blocker) = as_former_voter(situation.peers)
+        && let Some(wait_reason) = as_former_voter(situation.peers)
     {
-        return Plan::Wait(blocker);
+        return Plan::Wait(wait_reason);
     }
     plan
 }
 
 /// After a failover, only an operator brings a former voter back. If it failed again, the second site would lose its
 /// quorum.
-fn as_former_voter(peers: &[Peer]) -> Option<Blocker> {
+fn as_former_voter(peers: &[Peer]) -> Option<WaitReason> {
     if is_enabled(Failpoint::FormerVoterReturns) {
         return None;
     }
     let keeps_it_out = |cluster: &ClusterView| cluster.has_failed_over_from_own_url && !cluster.lists_own_url;
     let (url, _) = members(peers).into_iter().find(|(_, cluster)| keeps_it_out(cluster))?;
-    Some(Blocker::FormerVoter { url: url.to_owned() })
+    Some(WaitReason::FormerVoter { url: url.to_owned() })
 }
 
 fn by_directory(situation: &Situation<'_>) -> Plan {
@@ -178,25 +180,25 @@ fn by_directory(situation: &Situation<'_>) -> Plan {
         Directory::Intact(own) => with_data(situation, own),
         Directory::Moved(own) => after_move(situation, own),
         Directory::InConflict(own, _) | Directory::Dropped(own) if flags.force_new => with_data(situation, own),
-        Directory::Dropped(_) => Plan::Wait(Blocker::Dropped),
+        Directory::Dropped(_) => Plan::Wait(WaitReason::Dropped),
         Directory::InConflict(own, conflict) => in_conflict(situation, own, *conflict),
-        Directory::ForceCutShort(own) if flags.force_new => match forcing::plan(situation, own) {
-            Plan::RefuseForce(_) => Plan::RefuseForce(Blocker::ForceCutShort),
+        Directory::ForceInterrupted(own) if flags.force_new => match forcing::plan(situation, own) {
+            Plan::RefuseForce(_) => Plan::RefuseForce(WaitReason::ForceInterrupted),
             plan => plan,
         },
-        Directory::ForceCutShort(_) => Plan::Refuse(Blocker::ForceCutShort),
+        Directory::ForceInterrupted(_) => Plan::Refuse(WaitReason::ForceInterrupted),
         Directory::Empty { has_agreed } if flags.joins_by_itself() => join_by_itself(situation, *has_agreed),
         Directory::Empty { .. } => as_the_flags_say(situation),
         Directory::Replaced(identity) => Plan::FinishRebuild(*identity),
-        Directory::RestoreCutShort => after_cut_short_restore(situation),
-        Directory::SecondCluster { finding } => Plan::Refuse(Blocker::SecondCluster { finding: finding.clone() }),
+        Directory::RestoreInterrupted => after_interrupted_restore(situation),
+        Directory::SecondCluster { finding } => Plan::Refuse(WaitReason::SecondCluster { finding: finding.clone() }),
         Directory::Removed(own) => after_removal(situation, own),
         Directory::Unreadable { finding, attempts, .. } if *attempts < UNREADABLE_ATTEMPTS_MAX => {
-            Plan::Wait(Blocker::Unreadable { finding: finding.clone() })
+            Plan::Wait(WaitReason::Unreadable { finding: finding.clone() })
         }
         Directory::Corrupt { finding, history } | Directory::Unreadable { finding, history, .. } => match flags {
-            Flags { has_others: false, .. } => Plan::Refuse(Blocker::CorruptAlone { finding: finding.clone() }),
-            flags if !flags.heals() => Plan::Refuse(Blocker::Corrupt { finding: finding.clone() }),
+            Flags { has_others: false, .. } => Plan::Refuse(WaitReason::CorruptAlone { finding: finding.clone() }),
+            flags if !flags.heals() => Plan::Refuse(WaitReason::Corrupt { finding: finding.clone() }),
             _ => rebuild(situation, history.as_ref(), finding.clone()),
         },
     }
@@ -204,15 +206,15 @@ fn by_directory(situation: &Situation<'_>) -> Plan {
 
 /// Only members of the same history count. And one that `--force-new-cluster` has dropped may have the only copy of
 /// writes.
-pub fn standing(own: &OwnData, peers: &[Peer]) -> Standing {
+pub fn membership(own: &OwnData, peers: &[Peer]) -> MembershipStatus {
     let Sides { related, other } = sides(&own.history, peers);
     if related.iter().any(|(_, cluster)| fencing::is_fenced(own, cluster.member, &cluster.history)) {
-        return Standing::Fenced;
+        return MembershipStatus::Fenced;
     }
     let has_dropped_it =
         |told: &History| told.forced_out.contains(&own.member) && !fencing::overrules(&own.history, told);
     if let Some((url, _)) = related.iter().find(|(_, cluster)| has_dropped_it(&cluster.history)) {
-        return Standing::Disputed(Blocker::ForcedOut { url: (*url).to_owned() });
+        return MembershipStatus::Disputed(WaitReason::ForcedOut { url: (*url).to_owned() });
     }
     let has_removed = |cluster: &ClusterView| cluster.history.removed.contains(&own.member);
     let (dropped, related): (Vec<_>, Vec<_>) =
@@ -220,27 +222,28 @@ pub fn standing(own: &OwnData, peers: &[Peer]) -> Standing {
     // A copy of the directory at other peer URLs disturbs nobody.
     let is_rival = |cluster: &ClusterView| cluster.has_quorum && (cluster.lists_own_url || has_removed(cluster));
     if let Some((url, _)) = dropped.into_iter().find(|(_, cluster)| is_rival(cluster)) {
-        return Standing::Disputed(Blocker::DroppedQuorum { url: url.to_owned() });
+        return MembershipStatus::Disputed(WaitReason::DroppedQuorum { url: url.to_owned() });
     }
     let is_counted_on = related.iter().any(|(_, cluster)| cluster.has_quorum && !has_removed(cluster));
     if related.iter().any(|(_, cluster)| has_removed(cluster)) && !is_counted_on {
         let is_replaced = related.iter().any(|(_, cluster)| has_removed(cluster) && cluster.lists_own_url);
-        return if is_replaced { Standing::Replaced } else { Standing::Removed };
+        return if is_replaced { MembershipStatus::Replaced } else { MembershipStatus::Removed };
     }
-    other.map_or(Standing::Member, Standing::Disputed)
+    other.map_or(MembershipStatus::Member, MembershipStatus::Disputed)
 }
 
 /// The standing of a member whose own cluster is whole, by the answers of callers from another one. As after a restore,
 /// the former members may have elected a leader again.
-pub fn beside_callers(own: &OwnData, callers: &[Peer]) -> Standing {
+pub fn beside_callers(own: &OwnData, callers: &[Peer]) -> MembershipStatus {
     let is_rival = |cluster: &ClusterView| {
         cluster.has_quorum && cluster.lists_own_url && cluster.history.cluster != own.history.cluster
     };
     match members(callers).into_iter().find(|(_, cluster)| is_rival(cluster)) {
-        Some((url, cluster)) => {
-            Standing::Disputed(Blocker::RivalQuorum { url: url.to_owned(), cluster: cluster.history.cluster })
-        }
-        None => Standing::Member,
+        Some((url, cluster)) => MembershipStatus::Disputed(WaitReason::RivalQuorum {
+            url: url.to_owned(),
+            cluster: cluster.history.cluster,
+        }),
+        None => MembershipStatus::Member,
     }
 }
 
@@ -248,10 +251,15 @@ fn with_data(situation: &Situation<'_>, own: &OwnData) -> Plan {
     if situation.flags.force_new {
         return forcing::plan(situation, own);
     }
-    match standing(own, situation.peers) {
-        Standing::Removed | Standing::Replaced if situation.flags.auto_join => after_removal(situation, own),
-        Standing::Fenced => Plan::RecordDrop,
-        Standing::Member | Standing::Removed | Standing::Replaced | Standing::Disputed(_) => Plan::Serve,
+    match membership(own, situation.peers) {
+        MembershipStatus::Removed | MembershipStatus::Replaced if situation.flags.auto_join => {
+            after_removal(situation, own)
+        }
+        MembershipStatus::Fenced => Plan::RecordDrop,
+        MembershipStatus::Member
+        | MembershipStatus::Removed
+        | MembershipStatus::Replaced
+        | MembershipStatus::Disputed(_) => Plan::Serve,
     }
 }
 
@@ -261,7 +269,7 @@ fn after_move(situation: &Situation<'_>, own: &OwnData) -> Plan {
         |cluster: &ClusterView| cluster.lists_own_url && own.history.relation(&cluster.history) == Relation::Other;
     match members(situation.peers).into_iter().find(|(_, cluster)| is_foreign(cluster)) {
         Some((url, cluster)) => {
-            Plan::Wait(Blocker::ForeignVolume { url: url.to_owned(), cluster: cluster.history.cluster })
+            Plan::Wait(WaitReason::ForeignVolume { url: url.to_owned(), cluster: cluster.history.cluster })
         }
         None => with_data(situation, own),
     }
@@ -270,12 +278,12 @@ fn after_move(situation: &Situation<'_>, own: &OwnData) -> Plan {
 /// A removal is an operator's decision. Only another one undoes it.
 fn after_removal(situation: &Situation<'_>, own: &OwnData) -> Plan {
     let Situation { flags, peers, .. } = *situation;
-    let is_wanted = flags.is_desired || standing(own, peers) == Standing::Replaced;
+    let is_wanted = flags.is_desired || membership(own, peers) == MembershipStatus::Replaced;
     if flags.joins_by_itself() && (is_wanted || is_enabled(Failpoint::RemovedMemberReturns)) {
         return rebuild(situation, Some(&own.history), format!("member {} was removed", own.member));
     }
     // The flag asks for a cluster, so its failure is an error.
-    if flags.force_new { Plan::Refuse(Blocker::Removed(own.member)) } else { Plan::Leave(own.member) }
+    if flags.force_new { Plan::Refuse(WaitReason::Removed(own.member)) } else { Plan::Leave(own.member) }
 }
 
 /// Either side may be the one that was rolled back. So a member gives way only to a quorum, and serves again once the
@@ -289,7 +297,7 @@ fn in_conflict(situation: &Situation<'_>, own: &OwnData, conflict: LogConflict) 
     }
     let LogConflict::Fork(leader) = conflict else { return with_data(situation, own) };
     match serving.or_else(|| related.iter().find(|(_, cluster)| cluster.member == Some(leader))) {
-        Some((url, _)) => Plan::Wait(Blocker::Fork { url: (*url).to_owned() }),
+        Some((url, _)) => Plan::Wait(WaitReason::Fork { url: (*url).to_owned() }),
         None => with_data(situation, own),
     }
 }
@@ -298,7 +306,7 @@ fn in_conflict(situation: &Situation<'_>, own: &OwnData, conflict: LogConflict) 
 fn rebuild(situation: &Situation<'_>, history: Option<&History>, reason: String) -> Plan {
     let Situation { flags, peers, .. } = *situation;
     if !flags.has_others {
-        return Plan::Refuse(Blocker::CorruptAlone { finding: reason });
+        return Plan::Refuse(WaitReason::CorruptAlone { finding: reason });
     }
     let related = match history.map(|history| sides(history, peers)) {
         // Without --auto-join the request may go to any member, so none may be of another history.
@@ -309,7 +317,7 @@ fn rebuild(situation: &Situation<'_>, history: Option<&History>, reason: String)
         None => members(peers),
     };
     if let Some(shortage) = situation.shortage {
-        return Plan::Wait(Blocker::NoRoom { finding: reason, shortage: shortage.clone() });
+        return Plan::Wait(WaitReason::NoRoom { finding: reason, shortage: shortage.clone() });
     }
     if !flags.auto_join {
         return Plan::Rebuild(Rebuild { reason: Some(reason), request: RebuildRequest::InPlace });
@@ -323,10 +331,10 @@ pub(crate) fn join_as_learner(peers: &[Peer]) -> Plan {
 }
 
 fn ask_for_place(peers: &[Peer], running: &[Running<'_>], reason: Option<String>) -> Plan {
-    let Some((_, first)) = running.first() else { return Plan::Wait(Blocker::NoLeader { answers: answers(peers) }) };
+    let Some((_, first)) = running.first() else { return Plan::Wait(WaitReason::NoLeader { answers: answers(peers) }) };
     for (url, cluster) in running {
         if let Some((other_url, _)) = running.iter().find(|(_, other)| cluster.is_apart_from(other)) {
-            return Plan::Wait(Blocker::TwoClusters { urls: [(*url).to_owned(), (*other_url).to_owned()] });
+            return Plan::Wait(WaitReason::TwoClusters { urls: [(*url).to_owned(), (*other_url).to_owned()] });
         }
     }
     let urls = running.iter().map(|(url, _)| (*url).to_owned()).collect();
@@ -334,13 +342,13 @@ fn ask_for_place(peers: &[Peer], running: &[Running<'_>], reason: Option<String>
 }
 
 /// The member founds nothing, since it was meant to have data. But the others may have completed their restores.
-fn after_cut_short_restore(situation: &Situation<'_>) -> Plan {
+fn after_interrupted_restore(situation: &Situation<'_>) -> Plan {
     let Situation { flags, peers, .. } = *situation;
     let running = members(peers);
     if flags.joins_by_itself() && flags.has_others && (flags.joins_existing || !running.is_empty()) {
         return ask_for_place(peers, &running, None);
     }
-    Plan::Refuse(Blocker::RestoreCutShort)
+    Plan::Refuse(WaitReason::RestoreInterrupted)
 }
 
 /// An empty directory with `--auto-join`.
@@ -348,15 +356,15 @@ fn join_by_itself(situation: &Situation<'_>, has_agreed: bool) -> Plan {
     let Situation { flags, peers, .. } = *situation;
     let running = members(peers);
     if flags.joins_existing && !flags.has_others {
-        return Plan::Refuse(Blocker::NothingToJoin);
+        return Plan::Refuse(WaitReason::NothingToJoin);
     }
     if !running.is_empty() || flags.joins_existing {
-        let is_awaited = running.iter().all(|(_, cluster)| cluster.founder == FounderSlot::Unstarted);
-        let may_found = has_agreed && is_awaited && !flags.joins_existing;
-        return if may_found { found(flags, &running) } else { ask_for_place(peers, &running, None) };
+        let is_awaited = running.iter().all(|(_, cluster)| cluster.initial_member == InitialSlot::Unstarted);
+        let may_bootstrap = has_agreed && is_awaited && !flags.joins_existing;
+        return if may_bootstrap { found(flags, &running) } else { ask_for_place(peers, &running, None) };
     }
-    if let Some(blocker) = beside_backups(situation.backups) {
-        return Plan::Wait(blocker);
+    if let Some(wait_reason) = beside_backups(situation.backups) {
+        return Plan::Wait(wait_reason);
     }
     let have_agreed = peers.iter().all(|peer| matches!(peer.answer, PeerAnswer::Waiting { has_agreed: true, .. }));
     if has_agreed && have_agreed {
@@ -368,16 +376,16 @@ fn join_by_itself(situation: &Situation<'_>, has_agreed: bool) -> Plan {
         return Plan::Agree;
     }
     let silent = peers.iter().filter(|peer| !matches!(peer.answer, PeerAnswer::Waiting { .. }));
-    Plan::Wait(Blocker::Founders { answers: answers(silent), caller: caller.map(str::to_owned) })
+    Plan::Wait(WaitReason::InitialMembers { answers: answers(silent), caller: caller.map(str::to_owned) })
 }
 
 /// The reason to found no empty or outdated cluster.
-fn beside_backups(backups: &Backups) -> Option<Blocker> {
+fn beside_backups(backups: &Backups) -> Option<WaitReason> {
     match backups {
-        _ if is_enabled(Failpoint::FoundingBesideBackups) => None,
-        Backups::Own(found) => Some(Blocker::OwnBackups(found.clone())),
-        Backups::AheadOfRestore(found) => Some(Blocker::StaleRestore(found.clone())),
-        Backups::Unreadable(reason) => Some(Blocker::UnreadableBackups { reason: reason.clone() }),
+        _ if is_enabled(Failpoint::BootstrapBesideBackups) => None,
+        Backups::Own(found) => Some(WaitReason::OwnBackups(found.clone())),
+        Backups::AheadOfRestore(found) => Some(WaitReason::StaleRestore(found.clone())),
+        Backups::Unreadable(reason) => Some(WaitReason::UnreadableBackups { reason: reason.clone() }),
         Backups::None => None,
     }
 }
@@ -386,27 +394,27 @@ fn beside_backups(backups: &Backups) -> Option<Blocker> {
 /// starting too.
 fn as_the_flags_say(situation: &Situation<'_>) -> Plan {
     let flags = situation.flags;
-    if flags.force_new && flags.founder_count > 1 && !flags.restores {
-        return Plan::Refuse(Blocker::NothingToForce);
+    if flags.force_new && flags.initial_member_count > 1 && !flags.restores {
+        return Plan::Refuse(WaitReason::NothingToForce);
     }
     if flags.joins_existing {
         return Plan::JoinAsAdded;
     }
     // A --force-new-cluster that was left in the flags does not ask for an empty cluster.
-    if let Some(blocker) = beside_backups(situation.backups) {
-        return Plan::Wait(blocker);
+    if let Some(wait_reason) = beside_backups(situation.backups) {
+        return Plan::Wait(wait_reason);
     }
     let answering = situation.peers.iter().filter_map(|peer| Some((peer.url.as_str(), peer.cluster()?)));
-    let running: Vec<Running<'_>> = answering.filter(|_| flags.founder_count > 1).collect();
-    let MemberIdentity { cluster_id, member_id } = flags.founder;
+    let running: Vec<Running<'_>> = answering.filter(|_| flags.initial_member_count > 1).collect();
+    let MemberIdentity { cluster_id, member_id } = flags.initial_member;
     for (_, cluster) in &running {
-        match cluster.founder {
+        match cluster.initial_member {
             // An empty start could lose writes that this member has acknowledged.
-            FounderSlot::Started => return Plan::Refuse(Blocker::AlreadyBootstrapped(member_id)),
-            FounderSlot::Absent if cluster.history.cluster == cluster_id => {
-                return Plan::Refuse(Blocker::NotListed(flags.founder));
+            InitialSlot::Started => return Plan::Refuse(WaitReason::AlreadyBootstrapped(member_id)),
+            InitialSlot::Absent if cluster.history.cluster == cluster_id => {
+                return Plan::Refuse(WaitReason::NotListed(flags.initial_member));
             }
-            FounderSlot::Absent | FounderSlot::Unstarted => {}
+            InitialSlot::Absent | InitialSlot::Unstarted => {}
         }
     }
     beside_other_cluster(situation).unwrap_or_else(|| found(flags, &running))
@@ -414,35 +422,35 @@ fn as_the_flags_say(situation: &Situation<'_>) -> Plan {
 
 /// The plan for a founder whose peers belong to a cluster that does not await it.
 fn beside_other_cluster(situation: &Situation<'_>) -> Option<Plan> {
-    let local = situation.flags.founder.cluster_id;
+    let local = situation.flags.initial_member.cluster_id;
     situation.peers.iter().find_map(|peer| {
         let url = peer.url.clone();
         let (others, lists_it) = match &peer.answer {
             PeerAnswer::Holding(cluster, _) => (*cluster, true),
-            PeerAnswer::Member(cluster) if cluster.founder == FounderSlot::Absent && cluster.lists_asked_url => {
+            PeerAnswer::Member(cluster) if cluster.initial_member == InitialSlot::Absent && cluster.lists_asked_url => {
                 (cluster.history.cluster, cluster.lists_own_url)
             }
             PeerAnswer::Member(_) | PeerAnswer::Silent(_) | PeerAnswer::Waiting { .. } => return None,
         };
         if lists_it {
-            return Some(Plan::Wait(Blocker::ListedElsewhere { url, others, local }));
+            return Some(Plan::Wait(WaitReason::ListedElsewhere { url, others, local }));
         }
         // That peer has restored with another list, and will never be part of this cluster.
-        situation.flags.restores.then_some(Plan::Refuse(Blocker::OtherFounders { url, others, local }))
+        situation.flags.restores.then_some(Plan::Refuse(WaitReason::OtherInitialMembers { url, others, local }))
     })
 }
 
 /// Takes a founder's id. Members that run already must have begun with the same data.
 fn found(flags: &Flags, running: &[Running<'_>]) -> Plan {
     let awaiting =
-        running.iter().map(|(_, cluster)| *cluster).filter(|cluster| cluster.founder == FounderSlot::Unstarted);
+        running.iter().map(|(_, cluster)| *cluster).filter(|cluster| cluster.initial_member == InitialSlot::Unstarted);
     let awaiting = awaiting.max_by_key(|cluster| cluster.has_served);
-    let local = flags.founder.cluster_id;
+    let local = flags.initial_member.cluster_id;
     match awaiting.map(|cluster| (cluster.history.cluster, cluster.has_served)) {
         // The others may have added their own backups since they were restored, or deleted the old ones.
         Some((others, true)) if flags.restores_backups && others != local => Plan::JoinRestored(others),
         running if flags.restores => Plan::Restore { running: running.map(|(cluster, _)| cluster) },
-        Some((others, _)) if others != local => Plan::Refuse(Blocker::OtherData { others, local }),
+        Some((others, _)) if others != local => Plan::Refuse(WaitReason::OtherData { others, local }),
         Some(_) | None => Plan::Found,
     }
 }
@@ -454,13 +462,13 @@ type Running<'a> = (&'a str, &'a ClusterView);
 struct Sides<'a> {
     related: Vec<Running<'a>>,
     /// Names one that is not.
-    other: Option<Blocker>,
+    other: Option<WaitReason>,
 }
 
 fn sides<'a>(own: &History, peers: &'a [Peer]) -> Sides<'a> {
     let (related, other): (Vec<_>, Vec<_>) =
         members(peers).into_iter().partition(|(_, cluster)| own.relation(&cluster.history) != Relation::Other);
-    let other = other.first().map(|(url, cluster)| Blocker::OtherHistory {
+    let other = other.first().map(|(url, cluster)| WaitReason::OtherHistory {
         url: (*url).to_owned(),
         cluster: cluster.history.cluster,
         revision: cluster.revision,

@@ -18,7 +18,7 @@ use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 
 use crate::dir::{Marker, MemberDir, RebuildProgress, known_peers};
 use crate::peers::{QUICK_TIMEOUT, joining, poll};
-use crate::plan::{self, Blocker, Peer, Plan, Rebuild, RebuildRequest};
+use crate::plan::{self, Peer, Plan, Rebuild, RebuildRequest, WaitReason};
 use crate::{discovery, takeover};
 
 pub(crate) enum Outcome {
@@ -33,10 +33,10 @@ pub(crate) enum Outcome {
 /// One sentence that says what prevents it. Nothing is moved before the others have agreed.
 pub fn on_command(config: &Config, options: &Options) -> Result<MemberId> {
     let reason = "`kuorum member rebuild` was run".to_owned();
-    let refusal = |blocker: Blocker| blocker.text(&MemberDir::of(config).names());
+    let refusal = |wait_reason: WaitReason| wait_reason.text(&MemberDir::of(config).names());
     flags::check_can_bootstrap(config)?;
     if !known_peers::has_others(config) {
-        bail!(refusal(Blocker::CorruptAlone { finding: "this member can't be rebuilt".to_owned() }));
+        bail!(refusal(WaitReason::CorruptAlone { finding: "this member can't be rebuilt".to_owned() }));
     }
     if options.auto_join {
         running_pod::await_release(config)?;
@@ -47,7 +47,7 @@ pub fn on_command(config: &Config, options: &Options) -> Result<MemberId> {
         return locked.finish(identity, &[]);
     }
     if let Some(shortage) = locked.dir.shortage_for_rebuild() {
-        bail!(refusal(Blocker::NoRoom { finding: "nothing was changed".to_owned(), shortage }));
+        bail!(refusal(WaitReason::NoRoom { finding: "nothing was changed".to_owned(), shortage }));
     }
     let peers = poll::poll(&locked.config, QUICK_TIMEOUT)?;
     let mut clusters = Vec::from_iter(peers.iter().filter_map(Peer::member));
@@ -63,7 +63,7 @@ pub fn on_command(config: &Config, options: &Options) -> Result<MemberId> {
             Plan::Rebuild(Rebuild { request: RebuildRequest::AsLearner { cluster, urls }, .. }) => {
                 insist_as_learner(&locked.config, options, cluster, &urls)?
             }
-            Plan::Wait(blocker) => bail!(refusal(blocker)),
+            Plan::Wait(wait_reason) => bail!(refusal(wait_reason)),
             other => unreachable!("{other:?} is no plan of a learner"),
         }
     } else {
@@ -72,7 +72,7 @@ pub fn on_command(config: &Config, options: &Options) -> Result<MemberId> {
         }
         joining::request_in_place(&locked.config, &locked.dir)?
     };
-    let reason = locked.dir.read(Marker::Damaged)?.unwrap_or(reason);
+    let reason = locked.dir.read(Marker::Corrupt)?.unwrap_or(reason);
     locked.dir.record_new_id(identity, Some(reason))?;
     locked.finish(identity, &peers)
 }

@@ -34,8 +34,8 @@ pub fn open_wal(
 }
 
 /// Writes the first entries of a new cluster, which add the founding members.
-pub fn bootstrap_wal(log: &mut Log, founders: &[Member]) -> Result<(Vec<LogEntry>, HardState), LogError> {
-    let entries = bootstrap_entries(founders);
+pub fn bootstrap_wal(log: &mut Log, initial_members: &[Member]) -> Result<(Vec<LogEntry>, HardState), LogError> {
+    let entries = bootstrap_entries(initial_members);
     let hard_state = HardState { term: BOOTSTRAP_TERM, vote: 0, commit: Index::new(entries.len() as u64) };
     log.append(&entries, Some(&hard_state), true)?;
     Ok((entries, hard_state))
@@ -47,10 +47,10 @@ pub fn bootstrap_store(
     store: &Store,
     writer: &mut StoreWriter,
     identity: MemberIdentity,
-    founders: Vec<Member>,
+    initial_members: Vec<Member>,
     applied: LastApplied,
 ) -> Result<Members, StorageError> {
-    let members = Members::new(founders);
+    let members = Members::new(initial_members);
     for (name, record) in members.to_records() {
         writer.sys_put(name, record);
     }

@@ -108,7 +108,7 @@ pub enum Step {
 
 /// Why there is no next step now.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Obstacle {
+pub enum ReplaceWaitReason {
     /// No member has the peer URLs of a first request for a rebuild.
     NotFound,
     /// This member has a peer URL of the request, and another name. Members that have swapped addresses keep their
@@ -138,15 +138,15 @@ impl Role {
 
 impl Replacement {
     /// Finds the members whose place a request takes.
-    pub fn requested(request: &Request<'_>, roster: &Roster) -> Result<Self, Obstacle> {
+    pub fn requested(request: &Request<'_>, roster: &Roster) -> Result<Self, ReplaceWaitReason> {
         let is_at_urls = |member: &&Member| member.peer_urls.iter().any(|url| request.peer_urls.contains(url));
         let old = Vec::from_iter(roster.members().filter(is_at_urls));
         let is_other = |member: &&&Member| member.has_started() && ![member.name.as_str(), ""].contains(&request.name);
         if let Some(other) = old.iter().find(is_other) {
-            return Err(Obstacle::OtherName(other.id));
+            return Err(ReplaceWaitReason::OtherName(other.id));
         }
         let procedure = match (request.kind, old.first()) {
-            (RequestKind::Rebuild, None) => return Err(Obstacle::NotFound),
+            (RequestKind::Rebuild, None) => return Err(ReplaceWaitReason::NotFound),
             // Only on a retry: a member that has just started may have voted before it is listed as started.
             (RequestKind::RebuildAgain, Some(added)) if !added.has_started() => {
                 let procedure = Procedure::Rebuild(Role::Voter);
@@ -169,7 +169,7 @@ impl Replacement {
         Self { procedure: Procedure::Handover, old: Vec::from_iter(old), new, address }
     }
 
-    pub fn next(&self, roster: &Roster) -> Result<Step, Obstacle> {
+    pub fn next(&self, roster: &Roster) -> Result<Step, ReplaceWaitReason> {
         let Some(new) = self.new.and_then(|id| roster.seat(id)) else {
             let role = match self.procedure {
                 Procedure::Rebuild(role) | Procedure::Join(role) => role,
@@ -182,13 +182,13 @@ impl Replacement {
         }
         let Some(old) = self.old_seats(roster).next() else { return Ok(Step::Done(new.member.id)) };
         if new.presence != Presence::Up {
-            return Err(Obstacle::NewVoterDown(new.member.id));
+            return Err(ReplaceWaitReason::NewVoterDown(new.member.id));
         }
         roster.removal(old.member.id)
     }
 
     /// The step after [`Step::Await`].
-    pub fn when_ready(&self, learner: MemberId, roster: &Roster) -> Result<Step, Obstacle> {
+    pub fn when_ready(&self, learner: MemberId, roster: &Roster) -> Result<Step, ReplaceWaitReason> {
         Ok(self.make_room(roster)?.unwrap_or(Step::Promote(learner)))
     }
 
@@ -197,25 +197,29 @@ impl Replacement {
     }
 
     /// Checks that the cluster can take the new member. Returns the removal of an old one if that has to come first.
-    fn make_room(&self, roster: &Roster) -> Result<Option<Step>, Obstacle> {
+    fn make_room(&self, roster: &Roster) -> Result<Option<Step>, ReplaceWaitReason> {
         let old = self.old_seats(roster).next();
         let is_address_taken = old.is_some() && self.address == Address::Same;
         if !is_address_taken && self.has_room(roster) {
             return Ok(None);
         }
         if let Some(running) = self.old_seats(roster).find(|old| old.presence != Presence::Down) {
-            return Err(if is_address_taken { Obstacle::StillRuns(running.member.id) } else { Obstacle::TooFewVoters });
+            return Err(if is_address_taken {
+                ReplaceWaitReason::StillRuns(running.member.id)
+            } else {
+                ReplaceWaitReason::TooFewVoters
+            });
         }
-        let old = old.ok_or(Obstacle::TooFewVoters)?.member.id;
+        let old = old.ok_or(ReplaceWaitReason::TooFewVoters)?.member.id;
         if self.procedure == Procedure::Handover
             && self.new.is_none()
             && roster.members().any(|member| member.is_learner && !member.is_standby())
         {
-            return Err(Obstacle::OtherLearners(old));
+            return Err(ReplaceWaitReason::OtherLearners(old));
         }
         // These voters are also a quorum of the cluster that has the new member in the old one's place.
         if roster.voters_up() < quorum(roster.voters().count()) {
-            return Err(Obstacle::QuorumNeeds(old));
+            return Err(ReplaceWaitReason::QuorumNeeds(old));
         }
         roster.removal(old).map(Some)
     }
@@ -236,10 +240,10 @@ impl Replacement {
 
 impl Roster {
     /// The removal of a member, if the voters that stay and are up are a quorum.
-    pub fn removal(&self, id: MemberId) -> Result<Step, Obstacle> {
+    pub fn removal(&self, id: MemberId) -> Result<Step, ReplaceWaitReason> {
         let staying = || self.voters().filter(|voter| voter.member.id != id);
         let up = staying().filter(|voter| voter.presence == Presence::Up).count();
-        if up >= quorum(staying().count()) { Ok(Step::Remove(id)) } else { Err(Obstacle::QuorumNeeds(id)) }
+        if up >= quorum(staying().count()) { Ok(Step::Remove(id)) } else { Err(ReplaceWaitReason::QuorumNeeds(id)) }
     }
 
     pub fn seat(&self, id: MemberId) -> Option<&Seat> {

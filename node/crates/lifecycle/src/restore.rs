@@ -23,7 +23,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use kuorum_backup::restore_input::{
     InitialRaftState, RestoreInput, input_of, is_backups, is_plugin, keys_of, make_store, open_snapshot, request_of,
 };
-use kuorum_backup::{BackupPlace, BackupReader, Founders, Spelling, Target};
+use kuorum_backup::{BackupPlace, BackupReader, FlagStyle, InitialMembers, Target};
 use kuorum_base::clock::date;
 use kuorum_base::{info, warn};
 use kuorum_config::{Config, Options, RestoreConfig};
@@ -37,8 +37,8 @@ use kuorum_wal::{Disk, FileDisk, Index, Log, LogError, LogOptions, Metadata};
 pub(crate) use self::automatic_bump::AutomaticBump;
 use self::automatic_bump::with_bump;
 use crate::dir::{self, DOWNLOAD, FirstStart, Marker, MemberDir, STORE_TEMPORARY, current, fence};
-use crate::open::record_founder;
-use crate::plan::Blocker;
+use crate::open::record_initial_member;
+use crate::plan::WaitReason;
 use crate::wait_log::log_cluster_mismatch;
 
 const ENTRIES_PER_APPEND: usize = 64;
@@ -73,10 +73,10 @@ pub fn into_new_dir(
     config: &Config,
     options: &Options,
     from: &RestoreConfig,
-    spelling: Spelling,
+    flag_style: FlagStyle,
 ) -> Result<RestoreSummary> {
     check_is_new(config)?;
-    let source = open_snapshot(from, Some(&Founders::of(&config.cluster)), spelling)?;
+    let source = open_snapshot(from, Some(&InitialMembers::of(&config.cluster)), flag_style)?;
     let source = with_bump(source, config, options.has_automatic_bump.then(AutomaticBump::default));
     in_new_dir(config, |data_dir_id| make_marked(config, source, InitialRaftState::of_new_cluster(config), data_dir_id))
 }
@@ -143,12 +143,12 @@ fn in_pinned_dir(
 /// Marks the locked directory, and runs `restore` with the id from [`mark`]. A failure leaves nothing behind, except
 /// the marker of an earlier restore that was cut short.
 fn attempt(dir: &MemberDir, restore: impl FnOnce(u64) -> Result<RestoreSummary>) -> Result<RestoreSummary> {
-    let was_cut_short = dir.has(Marker::Restoring);
+    let was_interrupted = dir.has(Marker::Restoring);
     let restored = mark(dir).and_then(restore);
     // Best effort: the next start finds the download and the marker.
     dir.discard_download().ok();
     if restored.is_err() {
-        if was_cut_short { dir.discard_restored_files() } else { dir.discard_unfinished_restore() }.ok();
+        if was_interrupted { dir.discard_restored_files() } else { dir.discard_unfinished_restore() }.ok();
     }
     restored
 }
@@ -215,12 +215,12 @@ pub(crate) fn at_first_start(
                 let downloaded = download(from, &dir.path().join(DOWNLOAD));
                 input_of(from, downloaded.with_context(|| from.file.display().to_string())?)
             }
-            false => open_snapshot(from, Some(&Founders::of(&config.cluster)), Spelling::Restore)?,
+            false => open_snapshot(from, Some(&InitialMembers::of(&config.cluster)), FlagStyle::Restore)?,
         };
         let restored = begin(config, with_bump(source, config, guards.bump), &initial)?;
         if let Some(others) = guards.running.filter(|others| *others != restored.cluster_id) {
             log_cluster_mismatch(restored.cluster_id, others);
-            bail!(Blocker::OtherData { others, local: restored.cluster_id }.text(&dir.names()));
+            bail!(WaitReason::OtherData { others, local: restored.cluster_id }.text(&dir.names()));
         }
         let is_snapshot = !is_plugin(&from.file) && !is_backups(&from.file);
         let result = Restored {
@@ -279,12 +279,12 @@ pub fn download(
     config: &Config,
     from: &RestoreConfig,
     dir: &Path,
-    spelling: Spelling,
+    flag_style: FlagStyle,
 ) -> Result<RestoreSource> {
-    let keys = keys_of(from, spelling)?;
+    let keys = keys_of(from, flag_style)?;
     dir::make_dir(dir)?;
     let reader = BackupReader::new(BackupPlace::Plugin { target, downloads: dir }, keys);
-    Ok(reader.restore(request_of(from, spelling), Some(&Founders::of(&config.cluster)))?)
+    Ok(reader.restore(request_of(from, flag_style), Some(&InitialMembers::of(&config.cluster)))?)
 }
 
 /// Creates the store and the WAL of a member that has neither.
@@ -324,7 +324,7 @@ fn make_marked(
 fn begin(config: &Config, source: RestoreInput<'_>, initial: &InitialRaftState) -> Result<RestoreSummary> {
     let dir = MemberDir::of(config);
     if initial.is_new_cluster {
-        record_founder(config, &dir)?;
+        record_initial_member(config, &dir)?;
     }
     make_store(config, source, initial, dir.path())
 }
@@ -411,13 +411,13 @@ mod tests {
 
     #[test]
     fn a_download_is_marked_and_a_failed_one_keeps_only_an_earlier_marker() {
-        for (is_first_start, was_cut_short) in [(false, false), (false, true), (true, false), (true, true)] {
+        for (is_first_start, was_interrupted) in [(false, false), (false, true), (true, false), (true, true)] {
             let home = tempfile::tempdir().unwrap();
             let flags = ["--data-dir", home.path().to_str().unwrap(), "--restore-from", "builtin:backup-dir"];
             let config = kuorum_member::testing::config(&flags);
             let (dir, from) = (MemberDir::of(&config), config.restore.as_ref().unwrap());
             dir.make().unwrap();
-            if was_cut_short {
+            if was_interrupted {
                 dir.write(Marker::Restoring, "7").unwrap();
             }
             let download = |_: &RestoreConfig, to: &Path| {
@@ -436,7 +436,7 @@ mod tests {
                 false => download_into_new_dir(&config, &Options::default(), from, &download).err(),
             };
             assert!(format!("{:#}", failure.unwrap()).ends_with("unreachable"));
-            assert_eq!((dir.has(Marker::Restoring), dir.path().join(DOWNLOAD).exists()), (was_cut_short, false));
+            assert_eq!((dir.has(Marker::Restoring), dir.path().join(DOWNLOAD).exists()), (was_interrupted, false));
         }
     }
 

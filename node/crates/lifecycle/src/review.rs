@@ -18,7 +18,7 @@ use crate::coverage::{self, Comparison};
 use crate::dir::{MemberDir, SetAside};
 use crate::disposal::{self, Disposal, Evidence};
 use crate::error::FileError;
-use crate::standing::StandingWatch;
+use crate::membership::MembershipWatch;
 use crate::wait_log::WaitLog;
 
 const TICK: Duration = Duration::from_secs(1);
@@ -32,7 +32,7 @@ pub struct Review {
     pub store: CurrentStore,
     pub consensus: RaftHandle,
     pub alarms: Alarms,
-    pub standing: StandingWatch,
+    pub membership: MembershipWatch,
     pub state: SharedMemberState,
 }
 
@@ -92,7 +92,7 @@ impl Review {
         copy.record.revision = revision.or(copy.record.revision);
         match disposal::decide(Evidence {
             copy: copy.record.history.as_ref(),
-            cluster: &self.standing.history(),
+            cluster: &self.membership.history(),
             coverage,
             is_alarm_raised: was_alarm_raised || is_alarm_raised(),
         }) {

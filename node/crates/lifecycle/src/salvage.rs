@@ -21,7 +21,7 @@ use kuorum_state::fingerprint::LogFingerprint;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::salvage::{Base, Unnamed, UnreadableRange};
 use kuorum_store::mvcc::{LastApplied, MvccOptions, Store};
-use kuorum_store::storage::{FileDamage, StorageError};
+use kuorum_store::storage::{FileCorruption, StorageError};
 use kuorum_wal::{Index, WalCorruption};
 
 pub use self::error::SalvageError;
@@ -51,7 +51,7 @@ pub struct Findings {
     pub base: Base,
     pub ranges: Vec<UnreadableRange>,
     /// The corruption in tables that have no versions.
-    pub other_corruption: Vec<FileDamage>,
+    pub other_corruption: Vec<FileCorruption>,
     pub unnamed: Unnamed,
     /// Whether the tables are from different times.
     pub is_stale: bool,
@@ -129,7 +129,7 @@ fn rebuild(remains: &Remains, base: Base, applied: LastApplied, dir: &Path) -> R
     let draft = corrupt_store.draft(base, &dir.join("store"), options, &placeholder)?;
     let restored = fill::from_wal(&draft, wal, applied.index)?;
     let has_read_errors =
-        draft.has_read_errors || wal.has_read_errors() || corrupt_store.damage().any(FileDamage::is_read_error);
+        draft.has_read_errors || wal.has_read_errors() || corrupt_store.corruption().any(FileCorruption::is_read_error);
     let has_placeholders = draft.lost.len() > restored.count;
     let ((store, mut writer), unnamed) = (draft.open()?, corrupt_store.unnamed(base));
     let mut lost_settings = match base {
@@ -152,7 +152,7 @@ fn rebuild(remains: &Remains, base: Base, applied: LastApplied, dir: &Path) -> R
         store: remains.store_dir.clone(),
         other_stores: remains.other_stores.clone(),
         base,
-        other_corruption: corrupt_store.damage().skip(ranges.len()).filter(|_| has_store).cloned().collect(),
+        other_corruption: corrupt_store.corruption().skip(ranges.len()).filter(|_| has_store).cloned().collect(),
         ranges: if has_store { ranges } else { Vec::new() },
         unnamed,
         is_stale: corrupt_store.is_stale(),

@@ -28,7 +28,7 @@ use crate::dir::{Marker, MemberDir};
 use crate::error::FileError;
 use crate::open::DataDir;
 use crate::peers::members::other_members_of_caller;
-use crate::plan::Blocker;
+use crate::plan::WaitReason;
 
 const DEFAULT_TOKEN: &str = "etcd-cluster";
 /// The calls that wait to be checked. Further ones are dropped, and their callers try again.
@@ -40,7 +40,7 @@ const CHECK_PAUSE: Duration = Duration::from_millis(100);
 
 /// A member that has founded a cluster of one on an empty directory, and has never had another member.
 #[derive(Clone)]
-pub struct LoneFounder {
+pub struct LoneBootstrap {
     identity: MemberIdentity,
     members: Members,
     /// Whether an earlier start may have served clients.
@@ -61,23 +61,23 @@ pub(crate) fn finding(dir: &MemberDir) -> Result<Option<String>, FileError> {
 
 /// Records the operator's decision that a cluster of one stands, whoever calls (--force-new-cluster).
 pub(crate) fn forget(dir: &MemberDir, identity: MemberIdentity) -> Result<(), FileError> {
-    if !is_founded_alone(identity) {
+    if !is_bootstrapped_alone(identity) {
         return Ok(());
     }
-    dir.remove(Marker::Founder)?;
+    dir.remove(Marker::InitialMember)?;
     dir.remove(Marker::SecondCluster)
 }
 
-impl LoneFounder {
+impl LoneBootstrap {
     pub fn of(config: &Config, data: &DataDir) -> Option<Self> {
         let unapplied = || data.recovered.entries.iter().filter(|entry| entry.index > data.applied.index);
         // After a crash the store may lack members that the WAL adds.
-        let is_lone = is_founded_alone(data.identity)
-            && data.dir.has(Marker::Founder)
+        let is_lone = is_bootstrapped_alone(data.identity)
+            && data.dir.has(Marker::InitialMember)
             && has_been_alone(&data.members, data.identity)
             && unapplied().all(|entry| entry.kind == EntryKind::Normal);
         // A member publishes its name before it serves. An election appends an empty entry.
-        let has_served = data.members.is_founded() || unapplied().any(|entry| !entry.data.is_empty());
+        let has_served = data.members.is_bootstrapped() || unapplied().any(|entry| !entry.data.is_empty());
         let (caller, calls) = crossbeam_channel::bounded(CALLS_MAX);
         let has_moved = data.has_moved(config);
         is_lone.then_some(Self {
@@ -134,11 +134,11 @@ impl LoneFounder {
 
     fn exit(&self, config: &Config, store: &CurrentStore, call: &Handshake, urls: &[String]) -> ! {
         if self.has_moved {
-            let blocker =
-                Blocker::ForeignVolume { url: urls.first().cloned().unwrap_or_default(), cluster: call.cluster };
+            let wait_reason =
+                WaitReason::ForeignVolume { url: urls.first().cloned().unwrap_or_default(), cluster: call.cluster };
             fatal!(
                 "the member exits, since its volume is another cluster's",
-                error = blocker.text(&MemberDir::of(config).names())
+                error = wait_reason.text(&MemberDir::of(config).names())
             );
         }
         let urls = urls.join(",");
@@ -164,12 +164,12 @@ impl LoneFounder {
         }
         fatal!(
             "the member exits, so that it does not serve as a second cluster",
-            error = Blocker::SecondCluster { finding }.text(&MemberDir::of(config).names())
+            error = WaitReason::SecondCluster { finding }.text(&MemberDir::of(config).names())
         )
     }
 }
 
-fn is_founded_alone(identity: MemberIdentity) -> bool {
+fn is_bootstrapped_alone(identity: MemberIdentity) -> bool {
     identity.cluster_id == ClusterId::of(&[identity.member_id])
 }
 

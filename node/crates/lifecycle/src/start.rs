@@ -7,7 +7,7 @@ mod forced;
 mod inspection;
 mod requested;
 mod role;
-mod signpost;
+mod startup_responder;
 
 use std::time::Duration;
 
@@ -26,13 +26,13 @@ use self::forced::ForceRefused;
 use self::inspection::Inspection;
 pub use self::inspection::{Opened, exit_if_opening, mark_if_corrupt};
 pub use self::requested::run_if_requested;
-pub use self::signpost::Signpost;
+pub use self::startup_responder::StartupResponder;
 use crate::dir::{self, FirstStart, LOCK_TIMEOUT, Marker, MemberDir, known_peers};
 use crate::dropped::Dropped;
 use crate::error::Removed;
 use crate::peers::{QUICK_TIMEOUT, joining, poll};
 use crate::plan::{
-    self, Backups, Blocker, Directory, Flags, ForceFlag, Peer, PeerAnswer, Plan, Situation, high_water_of,
+    self, Backups, Directory, Flags, ForceFlag, Peer, PeerAnswer, Plan, Situation, WaitReason, high_water_of,
 };
 use crate::restore::{AutomaticBump, FirstRestore, Restored};
 use crate::running::{reconcile, standby};
@@ -49,7 +49,7 @@ const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a look at the backup target, or at the free space, is good for.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a founder still answers. The others would otherwise wait for the end of its restore.
-const FOUNDING_LINGER: Duration = Duration::from_millis(750);
+const BOOTSTRAP_LINGER: Duration = Duration::from_millis(750);
 
 pub struct StartParts<'a> {
     pub config: &'a Config,
@@ -65,7 +65,7 @@ pub struct StartParts<'a> {
     pub while_unavailable: &'a WhileUnavailable<'a>,
 }
 
-pub type WhileUnavailable<'a> = dyn Fn(&Signpost, &mut dyn FnMut()) -> std::io::Result<()> + 'a;
+pub type WhileUnavailable<'a> = dyn Fn(&StartupResponder, &mut dyn FnMut()) -> std::io::Result<()> + 'a;
 
 /// The outcome of one plan.
 enum Step {
@@ -80,10 +80,10 @@ enum Step {
 /// # Errors
 /// One sentence that says what prevents the start, and what to do.
 pub fn run(parts: &StartParts<'_>) -> Result<Opened> {
-    let signpost = Signpost::new(parts.config);
+    let startup_responder = StartupResponder::new(parts.config);
     let mut start = Start {
         parts,
-        signpost: &signpost,
+        startup_responder: &startup_responder,
         inspection: None,
         first_start: None,
         has_made_data: false,
@@ -107,7 +107,7 @@ pub fn run(parts: &StartParts<'_>) -> Result<Opened> {
 
 struct Start<'a> {
     parts: &'a StartParts<'a>,
-    signpost: &'a Signpost,
+    startup_responder: &'a StartupResponder,
     /// The last look at the directory, unless it has to be repeated.
     inspection: Option<Inspection>,
     first_start: Option<FirstStart>,
@@ -151,8 +151,8 @@ impl Start<'_> {
 
     /// Repeats plans until one does something. Meanwhile the member tells its state to those who ask.
     fn wait(&mut self) -> Result<Step> {
-        let (parts, signpost, mut step) = (self.parts, self.signpost, Ok(Step::Waited));
-        (parts.while_unavailable)(signpost, &mut || {
+        let (parts, startup_responder, mut step) = (self.parts, self.startup_responder, Ok(Step::Waited));
+        (parts.while_unavailable)(startup_responder, &mut || {
             while matches!(step, Ok(Step::Waited)) {
                 step = self.step();
             }
@@ -171,7 +171,7 @@ impl Start<'_> {
             // A volume was mounted meanwhile.
             self.first_start = None;
         }
-        self.signpost.describe(&inspection.directory);
+        self.startup_responder.describe(&inspection.directory);
         let (phase, is_intact) = (
             waiting_phase(&inspection.directory),
             matches!(inspection.directory, Directory::Intact(_) | Directory::Moved(_)),
@@ -186,7 +186,7 @@ impl Start<'_> {
             state.force_flag_file = state.has_leftover_force.then(|| dir.force_flag_file());
             // Without a quorum, the first request to the peers already takes seconds.
             if !is_intact && state.phase != phase {
-                (state.phase, state.obstacle) = (phase, None);
+                (state.phase, state.wait_report) = (phase, None);
             }
         });
         Ok(inspection)
@@ -214,8 +214,8 @@ impl Start<'_> {
             directory,
             flags: &flags,
             peers: &peers,
-            earlier_peers: self.earlier_peers.as_deref().filter(|_| self.signpost.has_listened()),
-            caller: self.signpost.recent_caller().as_deref(),
+            earlier_peers: self.earlier_peers.as_deref().filter(|_| self.startup_responder.has_listened()),
+            caller: self.startup_responder.recent_caller().as_deref(),
             backups: &backups,
             shortage: needs_room.then(|| MemberDir::of(config).shortage_for_rebuild()).flatten().as_ref(),
             force: &self.force_attempt(&inspection),
@@ -241,7 +241,7 @@ impl Start<'_> {
         {
             log_cluster_mismatch(local, others);
         }
-        if matches!(plan, Plan::RecordDrop | Plan::Wait(Blocker::Dropped) | Plan::RefuseForce(_)) {
+        if matches!(plan, Plan::RecordDrop | Plan::Wait(WaitReason::Dropped) | Plan::RefuseForce(_)) {
             MemberDir::of(config).raise_high_water(high_water_of(peers));
         }
         match plan {
@@ -251,13 +251,15 @@ impl Start<'_> {
                 // The data was closed for a rebuild that is no longer planned.
                 None => Ok(Step::Acted),
             },
-            Plan::Leave(member) => Err(Removed(Blocker::Removed(member).text(&MemberDir::of(config).names())).into()),
-            Plan::Refuse(blocker) => bail!(blocker.text(&MemberDir::of(self.parts.config).names())),
-            Plan::RefuseForce(blocker) => {
-                self.record_refusal(&MemberDir::of(config), &blocker);
-                Err(ForceRefused(blocker.obstacle(&MemberDir::of(config).names())).into())
+            Plan::Leave(member) => {
+                Err(Removed(WaitReason::Removed(member).text(&MemberDir::of(config).names())).into())
             }
-            Plan::Wait(blocker) => Ok(self.pause(&blocker, inspection)),
+            Plan::Refuse(wait_reason) => bail!(wait_reason.text(&MemberDir::of(self.parts.config).names())),
+            Plan::RefuseForce(wait_reason) => {
+                self.record_refusal(&MemberDir::of(config), &wait_reason);
+                Err(ForceRefused(wait_reason.wait_report(&MemberDir::of(config).names())).into())
+            }
+            Plan::Wait(wait_reason) => Ok(self.pause(&wait_reason, inspection)),
             Plan::RecordDrop => {
                 MemberDir::of(config).record_drop(Dropped::Excluded)?;
                 Ok(Step::Acted)
@@ -272,7 +274,9 @@ impl Start<'_> {
                 inspection.close();
                 let reason = planned.reason.clone();
                 match rebuild::execute(self.parts.config, self.parts.options, planned, peers)? {
-                    rebuild::Outcome::NotAdded(answers) => Ok(self.pause(&Blocker::NoLeader { answers }, inspection)),
+                    rebuild::Outcome::NotAdded(answers) => {
+                        Ok(self.pause(&WaitReason::NoLeader { answers }, inspection))
+                    }
                     rebuild::Outcome::Rebuilt(member) => {
                         if let Some(reason) = reason {
                             warn!(
@@ -315,7 +319,7 @@ impl Start<'_> {
             );
         }
         self.parts.state.update(|state| {
-            (state.phase, state.obstacle, state.data) = (Phase::Starting, None, Some(data.summary()));
+            (state.phase, state.wait_report, state.data) = (Phase::Starting, None, Some(data.summary()));
             state.has_restored = config.restore.is_some() && self.has_made_data;
             state.standby = self.parts.options.is_standby.then(|| standby::saved(&data.dir));
             state.failed_over_from = force::failed_over_from(&data.dir);
@@ -324,8 +328,8 @@ impl Start<'_> {
         Ok(Step::Done(Box::new(Opened { location, data })))
     }
 
-    fn pause(&mut self, blocker: &Blocker, mut inspection: Inspection) -> Step {
-        let phase = if matches!(blocker, Blocker::ProbingQuorum { .. }) {
+    fn pause(&mut self, wait_reason: &WaitReason, mut inspection: Inspection) -> Step {
+        let phase = if matches!(wait_reason, WaitReason::ProbingQuorum { .. }) {
             self.probing.get_or_insert_with(Stopwatch::start);
             Phase::Starting
         } else {
@@ -334,11 +338,11 @@ impl Start<'_> {
             waiting_phase(&inspection.directory)
         };
         let names = MemberDir::of(self.parts.config).names();
-        if !matches!(blocker, Blocker::Founders { answers, caller: None } if answers.is_empty()) {
-            self.log.say_with_remedy(blocker.headline(), &blocker.obstacle(&names));
+        if !matches!(wait_reason, WaitReason::InitialMembers { answers, caller: None } if answers.is_empty()) {
+            self.log.say_with_remedy(wait_reason.headline(), &wait_reason.wait_report(&names));
         }
-        let obstacle = blocker.without_backup_target().obstacle(&names);
-        self.parts.state.update(|state| (state.phase, state.obstacle) = (phase, Some(obstacle)));
+        let wait_report = wait_reason.without_backup_target().wait_report(&names);
+        self.parts.state.update(|state| (state.phase, state.wait_report) = (phase, Some(wait_report)));
         let is_unreadable = matches!(inspection.directory, Directory::Unreadable { .. });
         std::thread::sleep(if is_unreadable { READ_RETRY_DELAY } else { POLL_INTERVAL });
         inspection.is_outdated = is_unreadable;
@@ -367,10 +371,10 @@ impl Start<'_> {
 
     /// Gives an empty directory its WAL, and for a restore its store.
     fn make_first_data(&mut self, config: &Config, plan: &Plan, peers: &[Peer]) -> Result<()> {
-        let (dir, founder) = (MemberDir::of(config), flags::identity_from_flags(config));
+        let (dir, initial_member) = (MemberDir::of(config), flags::identity_from_flags(config));
         if dir.has(Marker::Agreement) {
             warn!("auto-join: founding a new cluster, since no founder had data", restores = config.restore.is_some());
-            std::thread::sleep(FOUNDING_LINGER);
+            std::thread::sleep(BOOTSTRAP_LINGER);
         }
         let _lock = dir.lock(LOCK_TIMEOUT)?;
         if dir.has_wal()? {
@@ -379,7 +383,7 @@ impl Start<'_> {
         }
         self.has_made_data = true;
         self.first_start.iter_mut().for_each(|first| first.has_made_data = true);
-        self.parts.state.update(|state| (state.phase, state.obstacle) = (Phase::Starting, None));
+        self.parts.state.update(|state| (state.phase, state.wait_report) = (Phase::Starting, None));
         let identity = match (plan, &config.restore) {
             (Plan::Restore { running }, Some(from)) => {
                 if self.parts.options.restore_settings.is_some() && !restore_input::is_plugin(&from.file) {
@@ -394,15 +398,15 @@ impl Start<'_> {
                     "restore-from" = from.file,
                     "cluster-id" = cluster_id.to_string()
                 );
-                MemberIdentity { cluster_id: *cluster_id, ..founder }
+                MemberIdentity { cluster_id: *cluster_id, ..initial_member }
             }
             (Plan::JoinAsAdded, _) => joining::fetch_identity(config)?,
-            _ => founder,
+            _ => initial_member,
         };
         dir.clear_stores()?;
         dir.remove(Marker::ForcedOut)?;
         match plan {
-            Plan::JoinRestored(_) => open::record_founder(config, &dir)?,
+            Plan::JoinRestored(_) => open::record_initial_member(config, &dir)?,
             Plan::Found if config.plugins.initial_policies.is_some() => dir.write(Marker::InitialPolicies, "")?,
             _ => {}
         }
@@ -456,11 +460,11 @@ fn waiting_phase(directory: &Directory) -> Phase {
         Directory::Intact(_)
         | Directory::Moved(_)
         | Directory::InConflict(..)
-        | Directory::ForceCutShort(_)
+        | Directory::ForceInterrupted(_)
         | Directory::Dropped(_)
         | Directory::Removed(_)
         | Directory::SecondCluster { .. } => Phase::Excluded,
-        Directory::Empty { .. } | Directory::Replaced(_) | Directory::RestoreCutShort => Phase::NoData,
+        Directory::Empty { .. } | Directory::Replaced(_) | Directory::RestoreInterrupted => Phase::NoData,
     }
 }
 
@@ -475,8 +479,8 @@ fn flags_of(config: &Config, options: &Options) -> Flags {
             .restore
             .as_ref()
             .is_some_and(|from| restore_input::is_backups(&from.file) || restore_input::is_plugin(&from.file)),
-        founder: flags::identity_from_flags(config),
-        founder_count: config.cluster.initial.len(),
+        initial_member: flags::identity_from_flags(config),
+        initial_member_count: config.cluster.initial.len(),
         has_others: known_peers::has_others(config),
         is_desired: reconcile::is_desired(config, options),
     }

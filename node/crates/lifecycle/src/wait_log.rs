@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::warn;
-use kuorum_member::member_state::Obstacle;
+use kuorum_member::member_state::WaitReport;
 use kuorum_state::cluster::ClusterId;
 
 /// The least time between two lines about a wait, and the time after which the same line is repeated.
@@ -28,7 +28,7 @@ impl WaitLog {
         }
     }
 
-    pub fn say_with_remedy(&mut self, message: &str, Obstacle { reason, remedy, .. }: &Obstacle) {
+    pub fn say_with_remedy(&mut self, message: &str, WaitReport { reason, remedy, .. }: &WaitReport) {
         if self.is_due(reason) {
             warn!(message, reason = reason.as_str(), remedy = remedy.as_str());
         }

@@ -13,7 +13,7 @@ pub enum Marker {
     /// With `--auto-join`: it has seen all founders without data, and has not started since.
     Agreement,
     /// It is a founder. Holds the highest feature level of the build that made it.
-    Founder,
+    InitialMember,
     /// A restore has made the directory, and no member has started on it.
     NeverStarted,
     /// A restore runs, so the store and the WAL are unusable. Holds the new WAL's data directory id.
@@ -23,7 +23,7 @@ pub enum Marker {
     /// Holds the progress of a rebuild.
     Rebuilding,
     /// The data is corrupt. Holds the finding.
-    Damaged,
+    Corrupt,
     /// The Raft log conflicts with a leader's. For a fork, holds that leader's id in hex.
     Conflict,
     /// Holds the index of the entry that this member has given up.
@@ -75,12 +75,12 @@ pub enum Marker {
 /// start.
 const MARKER_NAMES: [(Marker, &str); 30] = [
     (Marker::NeverStarted, "index-0"),
-    (Marker::Founder, "index-00"),
+    (Marker::InitialMember, "index-00"),
     (Marker::Agreement, "founding"),
     (Marker::Restoring, "restoring"),
     (Marker::RestoredFrom, "restored-from"),
     (Marker::Rebuilding, "rebuilding"),
-    (Marker::Damaged, "damaged"),
+    (Marker::Corrupt, "damaged"),
     (Marker::Conflict, "conflict"),
     (Marker::GivenUp, "given-up"),
     (Marker::SecondCluster, "second-cluster"),

@@ -169,10 +169,10 @@ impl Preference {
         let Some(term) = view.leads_in else { return Decision::Stay };
         let own = view.voters.iter().find(|voter| voter.id == view.own).map_or(u32::MAX, |own| own.priority);
         let mut candidates = Vec::from_iter(view.voters.iter().filter(|voter| voter.priority > own));
-        candidates.sort_by_key(|voter| (Reverse(voter.priority), self.obstacle(voter, view).is_some(), voter.id));
+        candidates.sort_by_key(|voter| (Reverse(voter.priority), self.wait_cause(voter, view).is_some(), voter.id));
         let mut first_delay = None;
         for voter in candidates {
-            let Some(cause) = self.obstacle(voter, view) else {
+            let Some(cause) = self.wait_cause(voter, view) else {
                 let id = TransferId { term, leader_ms: view.now_ms };
                 self.learn(&[Transfer { id, to: voter.name.clone(), age_ms: 0 }], view.now_ms);
 
@@ -209,7 +209,7 @@ impl Preference {
         self.fit_since_ms = fit.map(|voter| (voter.id, since_ms(voter))).collect();
     }
 
-    fn obstacle(&self, voter: &Voter, view: &View) -> Option<Cause> {
+    fn wait_cause(&self, voter: &Voter, view: &View) -> Option<Cause> {
         if self.is_overruled(voter, view) {
             return Some(Cause::MovedByHand);
         }

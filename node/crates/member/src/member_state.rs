@@ -27,7 +27,8 @@ pub struct MemberState {
     /// `None` without data that opens.
     pub data: Option<DataSummary>,
     /// Why the member waits, or is in conflict with a peer.
-    pub obstacle: Option<Obstacle>,
+    #[serde(rename = "obstacle")]
+    pub wait_report: Option<WaitReport>,
     pub set_aside: Vec<SetAsideCopy>,
     /// The absolute path of the data directory, and that of `--wal-dir` if it lies outside.
     #[serde(default)]
@@ -51,8 +52,8 @@ pub struct MemberState {
     #[serde(default)]
     pub takes_notify_clients: bool,
     /// Whether its flags let it found a cluster if it loses its data.
-    #[serde(default)]
-    pub may_found: bool,
+    #[serde(default, rename = "may_found")]
+    pub may_bootstrap: bool,
     /// `None` without `--standby`.
     #[serde(default)]
     pub standby: Option<Standby>,
@@ -149,7 +150,7 @@ impl MemberState {
 
     /// Whether it takes part in Raft, and has found peers of another side.
     pub fn is_in_conflict(&self) -> bool {
-        matches!(self.phase, Phase::NoLeader | Phase::Running) && self.obstacle.is_some()
+        matches!(self.phase, Phase::NoLeader | Phase::Running) && self.wait_report.is_some()
     }
 
     pub fn has_url_of(&self, peer_urls: &[String]) -> bool {
@@ -182,8 +183,8 @@ impl MemberState {
     #[must_use]
     pub fn without_findings(mut self) -> Self {
         let hidden = || "the member's log has the details".to_owned();
-        if let (Phase::Corrupt, Some(obstacle)) = (self.phase, &mut self.obstacle) {
-            obstacle.reason = hidden();
+        if let (Phase::Corrupt, Some(wait_report)) = (self.phase, &mut self.wait_report) {
+            wait_report.reason = hidden();
         }
         for copy in &mut self.set_aside {
             copy.reason = hidden();
@@ -226,7 +227,7 @@ pub struct DataSummary {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Obstacle {
+pub struct WaitReport {
     /// It may quote keys only in the phase [`Phase::Corrupt`].
     pub reason: String,
     pub remedy: String,
@@ -302,7 +303,7 @@ impl SharedMemberState {
             paths,
             peer_urls,
             takes_notify_clients: true,
-            may_found: !config.cluster.joins_existing,
+            may_bootstrap: !config.cluster.joins_existing,
             standby: options.is_standby.then(Standby::default),
             pod: Pod::of(config, options),
             ..MemberState::default()
@@ -344,7 +345,7 @@ mod tests {
         let coverage = Coverage::Unproved(finding());
         let state = MemberState {
             phase: Phase::Corrupt,
-            obstacle: Some(Obstacle {
+            wait_report: Some(WaitReport {
                 reason: finding(),
                 remedy: "salvage it".into(),
                 is_split_brain: false,

@@ -75,9 +75,9 @@ impl PreparedPlugin {
     }
 
     /// The same for a trial on a member. Its calls leave no log lines and no metrics.
-    pub fn trial_instance(&self) -> CallResult<TestInstance<'_>> {
+    pub fn preflight_instance(&self) -> CallResult<TestInstance<'_>> {
         let mut live = self.0.template.instantiate(SETUP)?;
-        live.store.data_mut().is_trial = true;
+        live.store.data_mut().is_preflight = true;
         self.0.template.configure(&mut live, SETUP)?;
         Ok(TestInstance { prepared: self, live, is_used: false })
     }
@@ -133,8 +133,8 @@ impl TestInstance<'_> {
     ) -> CallResult<AdmissionResult> {
         let mut outcome = self.admission_once(input, impacts);
         if is_exhausted(self.is_used, &outcome) {
-            let is_trial = self.live.store.data().is_trial;
-            *self = if is_trial { self.prepared.trial_instance() } else { self.prepared.test_instance() }?;
+            let is_preflight = self.live.store.data().is_preflight;
+            *self = if is_preflight { self.prepared.preflight_instance() } else { self.prepared.test_instance() }?;
             outcome = self.admission_once(input, impacts);
         }
         self.is_used = outcome.is_ok();

@@ -30,11 +30,11 @@ use super::{PolicyKind, PreparedPlugin};
 /// takes about 250.
 const CALL_BYTES_MAX: usize = 64 << 20;
 /// The largest piece of a backup that one call writes or reads.
-const PIECE_BYTES_MAX: usize = 1 << 20;
+const CHUNK_BYTES_MAX: usize = 1 << 20;
 /// Pauses before the retries of a call that failed transiently. A restore needs thousands of calls.
 const RETRY_PAUSES: [Duration; 3] = [Duration::from_millis(500), Duration::from_secs(3), Duration::from_secs(8)];
 
-const TRIAL_CONTENT: &[u8] = b"Kuorum has tried this backup target. This object is no backup, and may be deleted.";
+const PREFLIGHT_CONTENT: &[u8] = b"Kuorum has tried this backup target. This object is no backup, and may be deleted.";
 const CONFUSES_IDS: &str = "it hands out another object for an id that it does not have, so a removal could delete \
     everything: build it with the current SDK, or mend the prefix of its listing";
 
@@ -136,16 +136,16 @@ impl PreparedPlugin {
     /// plugin's health. The error is a sentence.
     pub fn try_target(&self, random: u64) -> Result<TriedTarget, String> {
         let id = &format!("{TEST_ID_PREFIX}-{random:016x}");
-        let (size_hint_bytes, format) = (TRIAL_CONTENT.len() as u64, "test");
+        let (size_hint_bytes, format) = (PREFLIGHT_CONTENT.len() as u64, "test");
         let meta = BackupMeta { id, base: None, revision: 1, raft_index: 1, cluster: 1, size_hint_bytes, format };
         let write = || {
-            let mut upload = self.trial_target()?.begin(meta)?;
-            upload.write(TRIAL_CONTENT)?;
-            upload.finish(&Sha256::digest(TRIAL_CONTENT).into())
+            let mut upload = self.preflight_target()?.begin(meta)?;
+            upload.write(PREFLIGHT_CONTENT)?;
+            upload.finish(&Sha256::digest(PREFLIGHT_CONTENT).into())
         };
         let location = write().map_err(|failure| format!("it can't store a test backup: {}", failure.reason()))?;
         let backups = self.find_test_backup(id);
-        let remove = || self.trial_target()?.invoke(|store, guest| guest.call_remove(store, id));
+        let remove = || self.preflight_target()?.invoke(|store, guest| guest.call_remove(store, id));
         let undeleted = self.check_removals().and_then(|()| remove()).err();
         match undeleted {
             Some(PluginFailure::Permanent(text)) if text == CONFUSES_IDS => Err(text),
@@ -155,15 +155,15 @@ impl PreparedPlugin {
 
     /// Lists and reads a test backup. Returns the number of real backups.
     fn find_test_backup(&self, id: &str) -> Result<usize, String> {
-        let list = || self.trial_target()?.invoke(|store, guest| guest.call_list_objects(store));
+        let list = || self.preflight_target()?.invoke(|store, guest| guest.call_list_objects(store));
         let listed = list().map_err(|failure| format!("it can't list its backups: {}", failure.reason()))?;
         if !listed.iter().any(|object| object.meta.id == id && object.complete) {
             return Err("it takes a test backup, and does not list it".to_owned());
         }
         let read = || {
-            let (mut download, mut content) = (self.trial_target()?.open(id)?, Vec::new());
-            while content.len() <= TRIAL_CONTENT.len() {
-                match download.read(PIECE_BYTES_MAX)? {
+            let (mut download, mut content) = (self.preflight_target()?.open(id)?, Vec::new());
+            while content.len() <= PREFLIGHT_CONTENT.len() {
+                match download.read(CHUNK_BYTES_MAX)? {
                     chunk if chunk.is_empty() => break,
                     chunk => content.extend(chunk),
                 }
@@ -171,7 +171,7 @@ impl PreparedPlugin {
             Ok(content)
         };
         match read().map_err(|failure: PluginFailure| format!("it can't read a test backup: {}", failure.reason()))? {
-            content if content == TRIAL_CONTENT => Ok(listed.iter().filter(|object| is_backup(object)).count()),
+            content if content == PREFLIGHT_CONTENT => Ok(listed.iter().filter(|object| is_backup(object)).count()),
             _ => Err("a test backup comes back as something else".to_owned()),
         }
     }
@@ -182,7 +182,7 @@ impl PreparedPlugin {
         if self.0.removes_safely.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let read_absent = || self.trial_target()?.open(&format!("{TEST_ID_PREFIX}-absent"))?.read(1);
+        let read_absent = || self.preflight_target()?.open(&format!("{TEST_ID_PREFIX}-absent"))?.read(1);
         let mut answer = read_absent();
         if let Err(PluginFailure::Transient { .. }) = answer {
             // If the storage answers a listing, then this may be the plugin's way to say that there is no such id.
@@ -206,9 +206,9 @@ impl PreparedPlugin {
         ty.imports(instance_pre.engine()).any(|(name, _)| name == wanted)
     }
 
-    fn trial_target(&self) -> CallResult<TargetInstance> {
+    fn preflight_target(&self) -> CallResult<TargetInstance> {
         let mut target = self.target()?;
-        target.live.store.data_mut().is_trial = true;
+        target.live.store.data_mut().is_preflight = true;
         Ok(target)
     }
 
@@ -250,7 +250,7 @@ impl TargetInstance {
             let outcome = self.invoke(&call);
             match (&outcome, pauses.next()) {
                 (Err(PluginFailure::Transient { .. }), Some(pause))
-                    if !self.live.store.data().call.backoff.has_retried() && !self.live.store.data().is_trial =>
+                    if !self.live.store.data().call.backoff.has_retried() && !self.live.store.data().is_preflight =>
                 {
                     std::thread::sleep(pause);
                 }
@@ -270,7 +270,7 @@ impl TargetInstance {
         let (outcome, _) = template.run(&mut live.store, template.plugin.limits.budget(), |store| call(store, guest));
         let http_failure = live.store.data().call.http_failure.as_ref();
         let outcome = outcome.and_then(|result| result.map_err(|failure| with_http_cause(failure, http_failure)));
-        if !live.store.data().is_trial {
+        if !live.store.data().is_preflight {
             prepared.record_outcome(PolicyKind::BackupTarget, outcome.as_ref().err());
             template.plugin.counts.backup_calls.increment(1);
         }
@@ -306,10 +306,10 @@ impl PluginRemover {
 
 impl PluginUpload {
     pub fn write(&mut self, bytes: &[u8]) -> CallResult<()> {
-        for piece in bytes.chunks(PIECE_BYTES_MAX) {
+        for chunk in bytes.chunks(CHUNK_BYTES_MAX) {
             let (upload, offset) = (self.upload, self.bytes);
-            self.target.invoke(|store, guest| guest.upload().call_write(store, upload, offset, piece))?;
-            self.bytes += piece.len() as u64;
+            self.target.invoke(|store, guest| guest.upload().call_write(store, upload, offset, chunk))?;
+            self.bytes += chunk.len() as u64;
         }
         Ok(())
     }
@@ -344,7 +344,7 @@ impl Drop for PluginUpload {
 impl PluginDownload {
     /// Returns up to `max` of the next bytes, and none at the end.
     pub fn read(&mut self, max: usize) -> CallResult<Vec<u8>> {
-        let max = u32::try_from(max.min(PIECE_BYTES_MAX)).expect("a piece is small");
+        let max = u32::try_from(max.min(CHUNK_BYTES_MAX)).expect("a piece is small");
         let (download, offset) = (self.download, self.bytes);
         let bytes =
             self.target.invoke_with_retries(|store, guest| guest.download().call_read(store, download, offset, max))?;

@@ -88,7 +88,7 @@ impl PreparedPlugin {
         let surroundings =
             Surroundings { ctx: input.ctx, space: input.space, last_verified_backup: input.last_verified_backup };
         let answers = |request: &SampleRequest| {
-            request.with(surroundings, |input| self.trial_instance()?.admission(input)).is_ok()
+            request.with(surroundings, |input| self.preflight_instance()?.admission(input)).is_ok()
         };
         self.0.quarantine.answered.get().is_some_and(answers)
             || self.generated_requests().next().as_ref().is_some_and(answers)

@@ -160,7 +160,7 @@ pub(super) struct HostState {
     /// Whether a call has used `state` or `members`.
     pub(super) has_used_state: bool,
     /// Its calls leave no log lines and no metrics.
-    pub(super) is_trial: bool,
+    pub(super) is_preflight: bool,
     /// `None` between calls.
     running: Option<RunningCall>,
 }
@@ -190,7 +190,7 @@ impl HostState {
             state: PluginState::default(),
             members: Vec::new(),
             has_used_state: false,
-            is_trial: false,
+            is_preflight: false,
             running: None,
         }
     }
@@ -552,7 +552,7 @@ impl InstanceTemplate {
         let memory_bytes = store.data().limiter.memory_bytes();
         let (outcome, spent) = self.run(store, self.plugin.limits.budget(), call);
         let outcome = outcome.map_err(|failure| store.data().with_symptom(failure, memory_bytes));
-        if !store.data().is_trial {
+        if !store.data().is_preflight {
             seconds.record(spent.elapsed.as_secs_f64());
             if store.data().call.kind == CallKind::Admission {
                 self.plugin.slowness.record(spent.elapsed);

@@ -14,14 +14,14 @@ pub(super) const TICK: Duration = Duration::from_millis(1);
 const SLOW_TICK_MS: u32 = 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Pace {
+enum TickRate {
     Parked,
     Slow,
     /// Each [`TICK`].
     Fast,
 }
 
-impl Pace {
+impl TickRate {
     const ALL: [Self; 3] = [Self::Parked, Self::Slow, Self::Fast];
 }
 
@@ -51,17 +51,17 @@ impl EpochTicker {
     /// Asks for a tick within this deadline. The call must have set its epoch deadline before.
     #[inline]
     pub(super) fn request_tick(&self, deadline_ms: u32) {
-        self.request(if deadline_ms < SLOW_TICK_MS { Pace::Fast } else { Pace::Slow });
+        self.request(if deadline_ms < SLOW_TICK_MS { TickRate::Fast } else { TickRate::Slow });
     }
 
     pub(super) fn hold(self: &Arc<Self>) -> TickerHold {
         self.holds.fetch_add(1, Ordering::SeqCst);
-        self.request(Pace::Fast);
+        self.request(TickRate::Fast);
         TickerHold(Arc::clone(self))
     }
 
     #[inline]
-    fn request(&self, pace: Pace) {
+    fn request(&self, pace: TickRate) {
         // Only the first call of a period writes, so that I/O workers share the cache line.
         if self.wanted.load(Ordering::SeqCst) < pace as u8 {
             self.wanted.fetch_max(pace as u8, Ordering::SeqCst);
@@ -91,24 +91,24 @@ impl EpochTicker {
     pub(super) fn run(&self, tick: impl Fn()) {
         while !self.stopped.load(Ordering::SeqCst) {
             match self.begin_period() {
-                Pace::Parked => {
+                TickRate::Parked => {
                     std::thread::park();
                     continue;
                 }
-                Pace::Slow => std::thread::park_timeout(SLOW_TICK_MS * TICK),
-                Pace::Fast => std::thread::sleep(TICK),
+                TickRate::Slow => std::thread::park_timeout(SLOW_TICK_MS * TICK),
+                TickRate::Fast => std::thread::sleep(TICK),
             }
             tick();
         }
     }
 
     /// Takes the requests so far, and returns the pace that serves them.
-    fn begin_period(&self) -> Pace {
-        let wanted = self.wanted.swap(Pace::Parked as u8, Ordering::SeqCst);
-        let pace = if self.holds.load(Ordering::SeqCst) > 0 { Pace::Fast as u8 } else { wanted };
+    fn begin_period(&self) -> TickRate {
+        let wanted = self.wanted.swap(TickRate::Parked as u8, Ordering::SeqCst);
+        let pace = if self.holds.load(Ordering::SeqCst) > 0 { TickRate::Fast as u8 } else { wanted };
         self.pace.store(pace, Ordering::SeqCst);
         // A request since the swap may have seen the pace of the last period.
-        Pace::ALL[usize::from(pace.max(self.wanted.load(Ordering::SeqCst)))]
+        TickRate::ALL[usize::from(pace.max(self.wanted.load(Ordering::SeqCst)))]
     }
 }
 
@@ -119,26 +119,26 @@ mod tests {
     #[test]
     fn it_parks_after_one_period_without_a_call() {
         let ticker = EpochTicker::default();
-        assert_eq!(ticker.begin_period(), Pace::Parked);
+        assert_eq!(ticker.begin_period(), TickRate::Parked);
         (0..3).for_each(|_| ticker.request_tick(100));
-        assert_eq!([ticker.begin_period(), ticker.begin_period()], [Pace::Slow, Pace::Parked]);
+        assert_eq!([ticker.begin_period(), ticker.begin_period()], [TickRate::Slow, TickRate::Parked]);
     }
 
     #[test]
     fn a_short_deadline_gets_a_fast_tick() {
         let ticker = EpochTicker::default();
         [100, SLOW_TICK_MS - 1, 100].into_iter().for_each(|deadline_ms| ticker.request_tick(deadline_ms));
-        assert_eq!([ticker.begin_period(), ticker.begin_period()], [Pace::Fast, Pace::Parked]);
+        assert_eq!([ticker.begin_period(), ticker.begin_period()], [TickRate::Fast, TickRate::Parked]);
     }
 
     #[test]
     fn it_ticks_fast_until_the_last_hold_ends() {
         let ticker = Arc::new(EpochTicker::default());
         for hold in [ticker.hold(), ticker.hold()] {
-            assert_eq!([ticker.begin_period(), ticker.begin_period()], [Pace::Fast; 2]);
+            assert_eq!([ticker.begin_period(), ticker.begin_period()], [TickRate::Fast; 2]);
             drop(hold);
         }
-        assert_eq!(ticker.begin_period(), Pace::Parked);
+        assert_eq!(ticker.begin_period(), TickRate::Parked);
     }
 
     #[test]

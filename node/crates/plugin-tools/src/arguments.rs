@@ -12,10 +12,10 @@ use kuorum_client::units::{duration, positive};
 use kuorum_client::usage::{UsageError, prefix};
 use kuorum_plugin_host::PolicyKind;
 use kuorum_policy_file::content::{ComponentLocation, ConfigFlags, location};
+use kuorum_policy_file::preflight::PreflightFlags;
 use kuorum_policy_file::preview::{DryRunFlag, LossFlag};
 use kuorum_policy_file::registry::Reference;
 use kuorum_policy_file::rollout::wait;
-use kuorum_policy_file::trial::TrialFlags;
 use kuorum_proto::kuorum::v1::PluginLimits;
 
 use super::apply::ApplyArgs;
@@ -321,7 +321,7 @@ pub(super) struct LoadArgs {
     #[arg(long, value_name = "SECONDS", default_value = "60", value_parser = wait)]
     pub(super) wait: Duration,
     #[command(flatten)]
-    pub(super) trial: TrialFlags,
+    pub(super) preflight: PreflightFlags,
     #[command(flatten)]
     pub(super) run: DryRunFlag,
 }
@@ -380,7 +380,7 @@ pub(super) struct ActivateArgs {
     #[command(flatten)]
     pub(super) set: SetModeArgs,
     #[command(flatten)]
-    pub(super) trial: TrialFlags,
+    pub(super) preflight: PreflightFlags,
     #[command(flatten)]
     pub(super) loss: LossFlag,
 }

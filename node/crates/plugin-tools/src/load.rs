@@ -18,9 +18,9 @@ use kuorum_policy_file::diff::{self, FieldChange};
 use kuorum_policy_file::effects::{Change, InForce, Scope};
 use kuorum_policy_file::loading::{self, is_ready, label, state, upload};
 use kuorum_policy_file::plan::{self, ClusterState};
+use kuorum_policy_file::preflight::{FailurePolicy, Subject, TriedRevision};
 use kuorum_policy_file::preview::{DRY_RUN, Preview};
 use kuorum_policy_file::rollout::read_plugins;
-use kuorum_policy_file::trial::{Stakes, Subject, TriedRevision};
 use kuorum_policy_file::{builtin, policies, registry, unmatched, wildcard};
 use kuorum_proto::kuorum::v1::{
     PluginHttpGrant, PluginLoad, PluginLoadProgress, PluginMode, PluginOutside, PluginPreparation, PluginRevision,
@@ -173,8 +173,9 @@ impl Attempt<'_> {
         let (mut after, started) = (InForce::of(self.state), (content.clone(), self.kinds.clone()));
         after.0.insert(content.name.clone(), started.clone());
         let change = Change { state: self.state, after, started: vec![started], scope: Scope::Load };
-        let subjects = Vec::from_iter(revision.map(|revision| Subject::new(&content.name, revision, Stakes::Load)));
-        Preview::of(connection, &change, subjects, self.load.trial).await
+        let subjects =
+            Vec::from_iter(revision.map(|revision| Subject::new(&content.name, revision, FailurePolicy::Load)));
+        Preview::of(connection, &change, subjects, self.load.preflight).await
     }
 
     fn candidate(&self, content: &PluginLoad) -> Option<&PluginRevision> {

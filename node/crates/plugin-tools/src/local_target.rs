@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use kuorum_backup::{Inventory, PluginTarget, RestorePoint, RestoreRequest, Spelling, Target};
+use kuorum_backup::{FlagStyle, Inventory, PluginTarget, RestorePoint, RestoreRequest, Target};
 use kuorum_base::logging::Level;
 use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_client::usage::UsageError;
@@ -98,7 +98,7 @@ impl LocalTarget {
     /// Copies the backups that the newest state needs into a directory. Returns their ids.
     pub fn fetch(&mut self, to: &Path) -> Result<Vec<String>> {
         fs::create_dir_all(to).with_context(|| to.display().to_string())?;
-        let wanted = RestoreRequest { point: RestorePoint::Newest, cluster: None, spelling: Spelling::Restore };
+        let wanted = RestoreRequest { point: RestorePoint::Newest, cluster: None, flag_style: FlagStyle::Restore };
         kuorum_backup::fetch(&mut self.target, wanted, to).map_err(anyhow::Error::msg)
     }
 }

@@ -8,9 +8,9 @@ use kuorum_client::output::{self, OutputFormat, mode_text};
 use kuorum_plugin_host::PolicyKind;
 use kuorum_policy_file::effects::{Change, InForce, Scope};
 use kuorum_policy_file::plan::{self, ClusterState};
+use kuorum_policy_file::preflight::{FailurePolicy, PreflightFlags, Subject, TriedRevision};
 use kuorum_policy_file::preview::{DRY_RUN, DryRunFlag, Preview};
 use kuorum_policy_file::rollout::{await_limits, read_plugins, read_state, release_history};
-use kuorum_policy_file::trial::{Stakes, Subject, TrialFlags, TriedRevision};
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginChangeResponse, PluginInspectRequest, PluginMember, PluginMode, PluginRemove, PluginRemoveRequest,
     PluginRevision, PluginRollback, PluginRollbackRequest, PluginSetMode, PluginSetModeRequest, plugin_command,
@@ -28,7 +28,7 @@ struct ModeChange<'a> {
     name: &'a str,
     before: ClusterState,
     run: DryRunFlag,
-    trial: TrialFlags,
+    preflight: PreflightFlags,
     accepts_loss: bool,
 }
 
@@ -46,7 +46,7 @@ pub(super) async fn activate(
 ) -> Result<()> {
     let SetModeArgs { revision, change: flags } = &args.set;
     let change = ModeChange {
-        trial: args.trial,
+        preflight: args.preflight,
         accepts_loss: args.loss.accept_loss,
         ..ModeChange::begin(connection, output, &flags.name, flags.run).await?
     };
@@ -152,7 +152,7 @@ impl<'a> ModeChange<'a> {
             // The fate of the history depends on how full the store is.
             before = read_state(connection).await?;
         }
-        Ok(Self { output, name, before, run, trial: TrialFlags::default(), accepts_loss: false })
+        Ok(Self { output, name, before, run, preflight: PreflightFlags::default(), accepts_loss: false })
     }
 
     fn plugin(&self) -> Option<&Plugin> {
@@ -222,13 +222,13 @@ impl<'a> ModeChange<'a> {
     fn subject(&self, request: &Request, after: Option<&Plugin>) -> Option<Subject> {
         let number = after.and_then(enforced)?.number;
         let is_new = self.plugin().and_then(enforced).is_none_or(|old| old.number != number);
-        let stakes = match request {
+        let failure_policy = match request {
             Request::SetMode(set) if set.mode() != PluginMode::Enforce => return None,
-            Request::SetMode(_) if is_new || self.run.dry_run || self.trial.force => Stakes::Enforcement,
+            Request::SetMode(_) if is_new || self.run.dry_run || self.preflight.force => FailurePolicy::Enforcement,
             // A second run changes nothing, so it has nothing to refuse. A rollback is the way out of an emergency.
-            Request::SetMode(_) | Request::Rollback(_) | Request::Remove(_) => Stakes::Nothing,
+            Request::SetMode(_) | Request::Rollback(_) | Request::Remove(_) => FailurePolicy::Nothing,
         };
-        Some(Subject::new(self.name, TriedRevision::Loaded(number), stakes))
+        Some(Subject::new(self.name, TriedRevision::Loaded(number), failure_policy))
     }
 
     /// The effect of a change that leaves the plugin as `plugin`.
@@ -251,7 +251,7 @@ impl<'a> ModeChange<'a> {
         subjects: Vec<Subject>,
     ) -> Result<Preview> {
         let change = self.effect(plugin);
-        let mut preview = Preview::of(connection, &change, subjects, self.trial).await?;
+        let mut preview = Preview::of(connection, &change, subjects, self.preflight).await?;
         let ended = self.plugin().and_then(enforced).filter(|_| change.started.is_empty());
         preview.warnings.extend(ended.zip(plugin.and_then(|plugin| plugin.candidate.as_ref())).map(
             |(ended, candidate)| {

@@ -3,7 +3,7 @@
 use kuorum_base::hex;
 use kuorum_client::output::{keys, mode_text, status_of};
 use kuorum_plugin_host::PluginState;
-use kuorum_policy_file::trial::notice_json;
+use kuorum_policy_file::preflight::notice_json;
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginAck, PluginBackupFailure, PluginCallFailure, PluginChange, PluginHealth, PluginLimits, PluginOutside,
     PluginRevision, PluginStanding, StoredPluginState,

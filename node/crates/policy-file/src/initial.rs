@@ -53,9 +53,9 @@ impl InitialPolicies {
             let mut connection = MemberConnection::over_socket(socket, CALL_TIMEOUT).await?;
             let state = rollout::read_state(&mut connection).await?;
             // The keys that a plugin reads can only be written once the cluster serves.
-            let trial = super::trial::TrialFlags { force: true };
+            let preflight = super::preflight::PreflightFlags { force: true };
             let flags =
-                RolloutFlags { trial, expected_epoch: None, allow_missing_members: false, wait: PREPARE_TIMEOUT };
+                RolloutFlags { preflight, expected_epoch: None, allow_missing_members: false, wait: PREPARE_TIMEOUT };
             let plan = Plan::of(&self.0, &state, Unnamed::Remove);
             let rollout = Rollout { flags, before_step, on_preview: &|_| () };
             for warning in rollout.run(&mut connection, &self.0, &plan).await?.preview.warnings {

@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use super::effects::{self, Change, InForce, Scope};
 use super::policies::{Policies, WantedPlugin};
-use crate::trial::{Stakes, Subject, TriedRevision};
+use crate::preflight::{FailurePolicy, Subject, TriedRevision};
 
 #[derive(Default)]
 pub struct ClusterState {
@@ -153,14 +153,15 @@ impl<'a> Plan<'a> {
     pub fn subjects(&self, loaded: &[(String, u64)]) -> Vec<Subject> {
         let subject = |plan: &PluginPlan<'_>| {
             let WantedPlugin { content, component, mode, place, .. } = plan.wanted;
-            let stakes = if *mode == PluginMode::Enforce { Stakes::Enforcement } else { Stakes::Load };
+            let failure_policy =
+                if *mode == PluginMode::Enforce { FailurePolicy::Enforcement } else { FailurePolicy::Load };
             let revision = match (loaded.iter().find(|(name, _)| name == plan.name()), plan.target) {
                 (Some((_, number)), _) => TriedRevision::Loaded(*number),
                 (None, Some(target)) if *mode != PluginMode::Enforce || target.mode() == *mode => return None,
                 (None, Some(target)) => TriedRevision::Loaded(target.number),
                 (None, None) => TriedRevision::Unloaded(Box::new(content.clone()), component.clone()),
             };
-            Some(Subject { place: Some(place.clone()), ..Subject::new(plan.name(), revision, stakes) })
+            Some(Subject { place: Some(place.clone()), ..Subject::new(plan.name(), revision, failure_policy) })
         };
         self.plugins.iter().filter_map(subject).collect()
     }

@@ -174,13 +174,13 @@ fn missing_grants(
 }
 
 /// A plugin host outside a member. Its plugins run for as long as it lives.
-pub struct TrialHost {
+pub struct PreflightHost {
     host: PluginHost,
     resolves_grants: bool,
     _cache: Option<CodeCacheDir>,
 }
 
-impl TrialHost {
+impl PreflightHost {
     /// Grants of servers and directories are resolved only with a member's `external`.
     pub fn start(external: Option<&ExternalConfig>) -> Result<Self> {
         // A container may have no writable directory for temporary files.
@@ -227,14 +227,14 @@ pub fn try_out_url(url: &str, target: &UrlTarget) -> Result<()> {
         return Ok(());
     }
     let source = PluginSource { external: PluginOutside::default(), ..target.source.clone() };
-    match TrialHost::start(None)?.host.prepare(&source) {
+    match PreflightHost::start(None)?.host.prepare(&source) {
         Err(error @ PrepareError::Config(_)) => bail!("{url}: {error}"),
         // The member prepares it again, and reports any other failure.
         Ok(_) | Err(_) => Ok(()),
     }
 }
 
-/// Checks plugins on a [`TrialHost`]. A member passes its `external`. A command passes none, and uses the user's cache
+/// Checks plugins on a [`PreflightHost`]. A member passes its `external`. A command passes none, and uses the user's cache
 /// of compiled code, since the script engine takes seconds to compile.
 pub fn try_out<'a>(plugins: impl Iterator<Item = &'a WantedPlugin>, external: Option<&ExternalConfig>) -> Result<()> {
     let plugins: Vec<_> = plugins.filter(|wanted| wanted.component.is_some()).collect();
@@ -242,8 +242,8 @@ pub fn try_out<'a>(plugins: impl Iterator<Item = &'a WantedPlugin>, external: Op
         return Ok(());
     }
     let host = match external {
-        Some(_) => TrialHost::start(external)?,
-        None => TrialHost::with_cache(CodeCacheDir::open().ok(), None)?,
+        Some(_) => PreflightHost::start(external)?,
+        None => PreflightHost::with_cache(CodeCacheDir::open().ok(), None)?,
     };
     for wanted in plugins {
         let place = &wanted.place;

@@ -11,7 +11,7 @@ use kuorum_plugin_host::PolicyKind;
 use serde_json::Value;
 
 use crate::effects::{Change, InForce, Scope};
-use crate::trial::{Stakes, Subject, TrialFlags, Tried, TriedRevision};
+use crate::preflight::{FailurePolicy, PreflightFlags, Subject, Tried, TriedRevision};
 
 /// The last words of a dry run.
 pub const DRY_RUN: &str = "dry run: nothing was changed";
@@ -33,7 +33,7 @@ pub struct LossFlag {
 
 #[derive(Default)]
 pub struct Preview {
-    trials: Vec<Tried>,
+    preflights: Vec<Tried>,
     pub warnings: Vec<String>,
 }
 
@@ -46,7 +46,7 @@ impl Preview {
         connection: &MemberConnection,
         change: &Change<'_>,
         mut subjects: Vec<Subject>,
-        flags: TrialFlags,
+        flags: PreflightFlags,
     ) -> Result<Self> {
         if let Some(loss) = change.unaccepted_loss().filter(|_| !flags.force) {
             bail!(loss);
@@ -66,7 +66,7 @@ impl Preview {
                 }
             }
             preview.warnings.append(&mut tried.warnings);
-            preview.trials.push(tried);
+            preview.preflights.push(tried);
         }
         preview.warnings.extend(change.warnings());
         Ok(preview)
@@ -74,7 +74,7 @@ impl Preview {
 
     /// Whether a plugin is enforced against an objection.
     pub fn is_forced(&self, name: &str) -> bool {
-        self.trials.iter().any(|tried| tried.name == name && tried.is_forced)
+        self.preflights.iter().any(|tried| tried.name == name && tried.is_forced)
     }
 
     pub fn show(&self, format: OutputFormat) {
@@ -83,7 +83,7 @@ impl Preview {
 
     /// Leaves out the warnings that are shown already.
     pub fn show_except(&self, format: OutputFormat, shown: &[String]) {
-        let lines = self.trials.iter().flat_map(Tried::lines);
+        let lines = self.preflights.iter().flat_map(Tried::lines);
         lines.filter(|_| format == OutputFormat::Table).for_each(|line| output::say(&line));
         output::warn(&Vec::from_iter(self.warnings.iter().filter(|warning| !shown.contains(warning)).cloned()));
     }
@@ -91,8 +91,8 @@ impl Preview {
     /// Adds its fields to a command's JSON.
     pub fn add_to(&self, mut value: Value, is_dry_run: bool) -> Value {
         value["warnings"] = self.warnings.clone().into();
-        value["first_plans"] = self.trials.iter().flat_map(Tried::plans_json).collect();
-        value["existing_keys"] = self.trials.iter().filter_map(Tried::keys_json).collect();
+        value["first_plans"] = self.preflights.iter().flat_map(Tried::plans_json).collect();
+        value["existing_keys"] = self.preflights.iter().filter_map(Tried::keys_json).collect();
         value["dry_run"] = is_dry_run.into();
         value
     }
@@ -105,7 +105,7 @@ fn successors(Change { state, after, scope, .. }: &Change<'_>) -> Vec<Subject> {
         let name = &after.decider(kind)?.name;
         let is_new = before.0.contains_key(name) && before.decider(kind).is_none_or(|old| old.name != *name);
         let current = state.get(name)?.current.as_ref().filter(|_| is_new && *scope != Scope::Load)?;
-        Some(Subject::new(name, TriedRevision::Loaded(current.number), Stakes::Nothing))
+        Some(Subject::new(name, TriedRevision::Loaded(current.number), FailurePolicy::Nothing))
     };
     PolicyKind::ALL.into_iter().filter(|kind| *kind != PolicyKind::Admission).filter_map(successor).collect()
 }

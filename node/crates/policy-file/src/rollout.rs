@@ -21,7 +21,7 @@ use kuorum_state::policy::plugins::PluginChangeError;
 use super::effects::InForce;
 use super::plan::{self, ClusterState, Plan, PluginPlan, Step};
 use super::policies::Policies;
-use super::trial::TrialFlags;
+use super::preflight::PreflightFlags;
 use super::{diff, loading};
 use crate::preview::Preview;
 
@@ -47,13 +47,13 @@ pub struct RolloutFlags {
     #[arg(long, value_name = "SECONDS", default_value = "60", value_parser = wait)]
     pub wait: Duration,
     #[command(flatten)]
-    pub trial: TrialFlags,
+    pub preflight: PreflightFlags,
 }
 
 impl RolloutFlags {
     /// Previews a plan without loading anything.
     pub async fn dry_run(&self, connection: &MemberConnection, plan: &Plan<'_>) -> Result<Preview> {
-        let mut preview = Preview::of(connection, &plan.change(), plan.subjects(&[]), self.trial).await?;
+        let mut preview = Preview::of(connection, &plan.change(), plan.subjects(&[]), self.preflight).await?;
         if !self.allow_missing_members && plan.plugins.iter().any(PluginPlan::needs_load) {
             let waits = |name| {
                 format!("member {name} does not answer; without a voter, the change needs --allow-missing-members")
@@ -215,7 +215,7 @@ impl Rollout<'_> {
         for plugin in plan.plugins.iter().filter(|plugin| plugin.needs_load()) {
             self.prepare(connection, plugin, loaded).await?;
         }
-        let preview = Preview::of(connection, &plan.change(), plan.subjects(loaded), self.flags.trial).await;
+        let preview = Preview::of(connection, &plan.change(), plan.subjects(loaded), self.flags.preflight).await;
         preview.inspect(self.on_preview).map_err(|error| anyhow!("{error:#}; no mode was changed"))
     }
 

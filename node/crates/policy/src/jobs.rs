@@ -9,13 +9,13 @@ pub mod client_compactions;
 pub mod compaction_plan;
 mod forecast;
 pub mod history_hold;
-mod keys_trial;
+mod keys_preflight;
 pub mod notices;
 pub(crate) mod periodic_plugins;
 mod plugin_state;
+pub mod preflight;
 pub mod preparation;
 pub mod quota;
-pub mod trial;
 
 use std::time::Instant;
 

@@ -284,12 +284,12 @@ impl Peers {
             return Ok(());
         }
         let guests = links.values().filter(|links| links.is_guest).count();
-        let obstacle = match guests {
+        let reason = match guests {
             _ if hello.peer_urls.is_empty() => "it does not say where it can be answered",
             GUESTS_MAX.. => "too many others that are not known either are connected",
             _ => return Ok(()),
         };
-        Err((RefusalReason::UnknownMember, format!("member {} is not known here, and {obstacle}", hello.from)))
+        Err((RefusalReason::UnknownMember, format!("member {} is not known here, and {reason}", hello.from)))
     }
 
     /// Checks a peer again that was accepted before this member's log had its data directory id, as just after a start.

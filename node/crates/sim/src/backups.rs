@@ -55,7 +55,7 @@ struct Params {
     write_permille: u64,
     fault_permille: u64,
     call_fault_permille: u64,
-    damages_objects: bool,
+    corrupts_objects: bool,
     jumps_clocks: bool,
     encrypts: bool,
     /// False if the members lack the disk space to verify a backup.
@@ -132,7 +132,7 @@ impl Params {
             write_permille: random.pick(&[15, 150, 600]),
             fault_permille: random.pick(&[5, 20, 50]),
             call_fault_permille: random.pick(&[0, 0, 20, 80]),
-            damages_objects: random.permille(600),
+            corrupts_objects: random.permille(600),
             jumps_clocks: random.permille(300),
             encrypts: random.permille(350),
             verifies: random.permille(500),

@@ -1,7 +1,7 @@
 //! The invariants that must hold after every step, whatever happens to the members.
 //!
 //! Each invariant is one method. The world calls it with its observations, and ends the run at the first violation.
-//! Expected values come from the [`History`], never from a member.
+//! Expected values come from the [`ClientOperations`], never from a member.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::Usage;
 use kuorum_wal::{Index, LogEntry, Term};
 
-use crate::history::{CommandOutcome, History};
+use crate::history::{ClientOperations, CommandOutcome};
 use crate::replies;
 
 /// A violated invariant, as a sentence.
@@ -42,7 +42,7 @@ pub(super) struct ObservedRead<'a> {
 }
 
 pub(super) struct Checker {
-    pub(super) history: History,
+    pub(super) history: ClientOperations,
     /// The leader of each term.
     leaders: BTreeMap<Term, u64>,
     /// The hash of the whole store after each entry, and the member that reported it first.
@@ -57,7 +57,7 @@ pub(super) struct Checker {
 impl Checker {
     pub(super) fn new() -> Self {
         Self {
-            history: History::new(),
+            history: ClientOperations::new(),
             leaders: BTreeMap::new(),
             hashes: BTreeMap::new(),
             known_revision: 1,

@@ -70,7 +70,7 @@ struct ModelLease {
     promised_until_us: u64,
 }
 
-pub(super) struct History {
+pub(super) struct ClientOperations {
     /// Entry 1 is the first.
     entries: Vec<LogEntry>,
     /// The revisions after each entry.
@@ -90,7 +90,7 @@ pub(super) struct History {
     changed: bool,
 }
 
-impl History {
+impl ClientOperations {
     pub(super) fn new() -> Self {
         Self {
             entries: Vec::new(),

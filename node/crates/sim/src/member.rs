@@ -94,12 +94,12 @@ pub(super) enum ProcessEnd {
 }
 
 impl MemberFiles {
-    /// Creates a founding member, whose WAL begins with the founding entries, or a joining one if `founders` is empty.
+    /// Creates a founding member, whose WAL begins with the founding entries, or a joining one if `initial_members` is empty.
     /// The store gets the member's ids.
-    pub(super) fn new(id: u64, founders: &[u64], plan: &RunParams) -> Self {
+    pub(super) fn new(id: u64, initial_members: &[u64], plan: &RunParams) -> Self {
         let files = Self::without_wal(MemoryEngine::default());
         let mut log = files.create_wal(id, plan);
-        let listed: Vec<Listed> = founders.iter().map(|id| listed(*id)).collect();
+        let listed: Vec<Listed> = initial_members.iter().map(|id| listed(*id)).collect();
         let mut applied = LastApplied::default();
         if !listed.is_empty() {
             recovery::bootstrap_wal(&mut log, &listed).expect("a new disk takes a write");
@@ -107,19 +107,19 @@ impl MemberFiles {
         }
         let (store, mut writer, _) =
             snapshots::open(&files.directory, plan.mvcc_limits).expect("a new store is intact");
-        let founded = recovery::bootstrap_store(&store, &mut writer, identity(id), listed, applied);
-        founded.expect("a store in memory never fails");
+        let bootstrapped = recovery::bootstrap_store(&store, &mut writer, identity(id), listed, applied);
+        bootstrapped.expect("a store in memory never fails");
         files
     }
 
     /// Creates a founding member with the records of another cluster's store. Its WAL begins after them.
-    pub(super) fn restored(id: u64, founders: &[u64], records: MemoryEngine, plan: &RunParams) -> Self {
+    pub(super) fn restored(id: u64, initial_members: &[u64], records: MemoryEngine, plan: &RunParams) -> Self {
         let files = Self::without_wal(records);
         let (store, mut writer, applied) =
             snapshots::open(&files.directory, plan.mvcc_limits).expect("a backup is intact");
         writer.sys_remove(alarm::RECORD_KEY);
         writer.sys_remove(kuorum_state::fingerprint::RECORD_KEY);
-        let listed = founders.iter().map(|id| listed(*id)).collect();
+        let listed = initial_members.iter().map(|id| listed(*id)).collect();
         let members = recovery::bootstrap_store(&store, &mut writer, identity(id), listed, applied);
         let mark = members.expect("a store in memory never fails").snapshot_mark(applied.index, applied.term);
         let hard_state = HardState { term: applied.term, vote: 0, commit: applied.index };

@@ -12,10 +12,10 @@ use kuorum_state::command::Command;
 use kuorum_wal::Index;
 
 use crate::checker::{Violation, show};
-use crate::history::History;
+use crate::history::ClientOperations;
 
 /// Compares the reply to an entry with the model.
-pub(super) fn check(history: &History, index: Index, reply: &Reply) -> Result<(), Violation> {
+pub(super) fn check(history: &ClientOperations, index: Index, reply: &Reply) -> Result<(), Violation> {
     let entry = history.entry(index);
     let revision = |index| history.after(index).map_or(0, |after| after.revision);
     let checker = ReplyChecker { history, index, before: revision(index - 1), after: revision(index) };
@@ -47,7 +47,7 @@ pub(super) fn check(history: &History, index: Index, reply: &Reply) -> Result<()
 }
 
 struct ReplyChecker<'a> {
-    history: &'a History,
+    history: &'a ClientOperations,
     index: Index,
     /// Revisions before and after the entry.
     before: i64,

@@ -39,7 +39,7 @@ const REACH_SEEDS: usize = 1_000;
 /// Each failpoint of recovery, and words of the violation that it must cause within so many seeds.
 const RECOVERY_FAILPOINTS: [(Failpoint, &str); 7] = [
     (Failpoint::UnprovedDeletion, "the last copy of the acknowledged write"),
-    (Failpoint::FoundingBesideBackups, "founds an empty cluster beside its backups"),
+    (Failpoint::BootstrapBesideBackups, "founds an empty cluster beside its backups"),
     (Failpoint::LowerRevisionEscapes, "no member reports it"),
     (Failpoint::ReplacementOverLearnerLimit, "can't be added again"),
     (Failpoint::RemovedMemberReturns, "returns by itself"),

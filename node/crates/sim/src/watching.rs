@@ -8,7 +8,7 @@ use kuorum_state::watch::{WatchRequests, WatchResponses};
 
 use crate::checker::Violation;
 use crate::client::{TargetMember, range};
-use crate::history::{History, KeyChange, is_in};
+use crate::history::{ClientOperations, KeyChange, is_in};
 use crate::member::ProcessId;
 use crate::plan::RunParams;
 use crate::random::Random;
@@ -62,7 +62,7 @@ impl WatchClient {
     }
 
     /// Opens a stream to a member, and resumes the watches there.
-    pub(super) fn open(&mut self, peer: &TargetMember<'_>, history: &History, random: &mut Random) {
+    pub(super) fn open(&mut self, peer: &TargetMember<'_>, history: &ClientOperations, random: &mut Random) {
         let (requests, responses) = peer.process.hub.open();
         for (number, watch) in (1..).zip(&mut self.watches) {
             watch.is_created = false;
@@ -90,7 +90,7 @@ impl WatchClient {
     }
 
     /// Receives and checks up to `most` responses.
-    pub(super) fn poll(&mut self, most: usize, history: &History) -> Result<(), Violation> {
+    pub(super) fn poll(&mut self, most: usize, history: &ClientOperations) -> Result<(), Violation> {
         for _ in 0..most {
             let Some(stream) = &mut self.stream else { return Ok(()) };
             let Some(response) = stream.responses.next().now_or_never() else { return Ok(()) };
@@ -109,7 +109,7 @@ impl WatchClient {
     }
 
     /// Checks that all changes have been delivered.
-    pub(super) fn check_complete(&self, history: &History) -> Result<(), Violation> {
+    pub(super) fn check_complete(&self, history: &ClientOperations) -> Result<(), Violation> {
         let Some(stream) = &self.stream else { return Ok(()) };
         let owed = self.watches.iter().filter(|watch| watch.is_created).find_map(|watch| watch.next(history));
         match owed.map(|position| &history.changes[position]) {
@@ -118,7 +118,7 @@ impl WatchClient {
         }
     }
 
-    fn take(&mut self, response: &WatchResponse, history: &History) -> Result<(), Violation> {
+    fn take(&mut self, response: &WatchResponse, history: &ClientOperations) -> Result<(), Violation> {
         if response.watch_id == -1 {
             return self.watches.iter_mut().try_for_each(|watch| watch.take(response, history));
         }
@@ -126,7 +126,7 @@ impl WatchClient {
     }
 
     /// Only a compaction ends a watch.
-    fn canceled(&mut self, response: &WatchResponse, history: &History) -> Result<(), Violation> {
+    fn canceled(&mut self, response: &WatchResponse, history: &ClientOperations) -> Result<(), Violation> {
         let watch = self.watch(response.watch_id)?;
         let compacted = response.compact_revision;
         if watch.next_revision >= compacted || compacted > history.compacted() {
@@ -150,7 +150,7 @@ impl SimWatch {
         Self { key, end, previous, next_revision: 0, position: 0, is_created: false }
     }
 
-    pub(super) fn take(&mut self, response: &WatchResponse, history: &History) -> Result<(), Violation> {
+    pub(super) fn take(&mut self, response: &WatchResponse, history: &ClientOperations) -> Result<(), Violation> {
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         if revision > history.revision() {
             return Err(format!("tells watchers of revision {revision}, which nobody has committed"));
@@ -173,7 +173,7 @@ impl SimWatch {
     }
 
     /// Checks a progress notification: every change up to its revision must have been delivered.
-    fn progress(&mut self, revision: i64, history: &History) -> Result<(), Violation> {
+    fn progress(&mut self, revision: i64, history: &ClientOperations) -> Result<(), Violation> {
         if let Some(owed) = self.next(history).map(|position| &history.changes[position])
             && owed.revision <= revision
         {
@@ -188,7 +188,7 @@ impl SimWatch {
         Ok(())
     }
 
-    fn event(&mut self, event: &Event, history: &History) -> Result<(), Violation> {
+    fn event(&mut self, event: &Event, history: &ClientOperations) -> Result<(), Violation> {
         let Some(position) = self.next(history) else {
             return Err(format!("told a watcher of a change that there was not: {event:?}"));
         };
@@ -201,7 +201,7 @@ impl SimWatch {
         Ok(())
     }
 
-    fn is_previous_of(&self, event: &Event, change: &KeyChange, history: &History) -> bool {
+    fn is_previous_of(&self, event: &Event, change: &KeyChange, history: &ClientOperations) -> bool {
         match &event.prev_kv {
             None => !self.previous || change.before.is_none() || change.revision - 1 < history.compacted(),
             shown => self.previous && *shown == change.before,
@@ -209,13 +209,13 @@ impl SimWatch {
     }
 
     /// The index of the next change that this watch must receive.
-    fn next(&self, history: &History) -> Option<usize> {
+    fn next(&self, history: &ClientOperations) -> Option<usize> {
         let rest = history.changes.iter().enumerate().skip(self.position);
         rest.into_iter().find(|(_, change)| is_in(&change.key, &self.key, &self.end)).map(|(position, _)| position)
     }
 }
 
-fn first_from(history: &History, revision: i64) -> usize {
+fn first_from(history: &ClientOperations, revision: i64) -> usize {
     history.changes.partition_point(|change| change.revision < revision)
 }
 
@@ -238,8 +238,8 @@ mod tests {
     use super::*;
 
     /// Keys "a" and "b" in turn, at revisions 2 to 5.
-    fn history() -> History {
-        let mut history = History::new();
+    fn history() -> ClientOperations {
+        let mut history = ClientOperations::new();
         for index in 1..=4_u64 {
             let key = if index % 2 == 1 { "a" } else { "b" };
             let put = Command::Put(PutRequest { key: key.into(), ..PutRequest::default() });
@@ -259,13 +259,13 @@ mod tests {
         WatchResponse { header, events: events.to_vec(), ..WatchResponse::default() }
     }
 
-    fn event(history: &History, position: usize) -> Event {
+    fn event(history: &ClientOperations, position: usize) -> Event {
         let change = &history.changes[position];
         Event { r#type: EventType::Put.into(), kv: change.now.clone(), prev_kv: change.before.clone() }
     }
 
     /// A watch of "a" that begins before everything.
-    fn watch(history: &History) -> SimWatch {
+    fn watch(history: &ClientOperations) -> SimWatch {
         let mut watch = SimWatch::new("a".into(), Bytes::new(), true);
         watch.take(&WatchResponse { created: true, ..response(1, &[]) }, history).unwrap();
         watch

@@ -188,8 +188,8 @@ impl World {
     pub(super) fn run(&mut self) -> Result<(), Violation> {
         let plan = self.plan.clone();
         self.note(format_args!("{plan:?}"));
-        let founders: Vec<_> = self.ids().into_iter().map(listed).collect();
-        for entry in bootstrap_entries(&founders) {
+        let initial_members: Vec<_> = self.ids().into_iter().map(listed).collect();
+        for entry in bootstrap_entries(&initial_members) {
             self.checker.committed(0, &entry, 0)?;
         }
         if self.plan.closes_ports {

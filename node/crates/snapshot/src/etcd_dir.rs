@@ -96,7 +96,11 @@ impl EtcdDataDir {
         let mut history = V2History::default();
         let log = read(disk, index, &mut |item| history.observe(item)).map_err(|error| {
             let text = format!("{}, {error}", wal_dir.display());
-            if error.is_damage() || error.is_unreadable() { RestoreError::Wal(text) } else { RestoreError::NoWal(text) }
+            if error.is_corruption() || error.is_unreadable() {
+                RestoreError::Wal(text)
+            } else {
+                RestoreError::NoWal(text)
+            }
         })?;
         if log.metadata.data_dir != 0 {
             return Err(RestoreError::NoWal(format!(

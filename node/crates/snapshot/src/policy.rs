@@ -144,13 +144,13 @@ pub(crate) struct CarriedPolicy {
     fault: Option<String>,
 }
 
-fn damaged(reason: impl std::fmt::Display) -> RestoreError {
+fn corrupt(reason: impl std::fmt::Display) -> RestoreError {
     RestoreError::Policy(format!("the plugins and the quota in it are damaged ({reason}): take another file"))
 }
 
 fn unreadable(error: BoltReadError) -> RestoreError {
     match error {
-        BoltReadError::File { .. } | BoltReadError::Page { .. } => damaged(error),
+        BoltReadError::File { .. } | BoltReadError::Page { .. } => corrupt(error),
         error => error.into(),
     }
 }
@@ -165,8 +165,8 @@ impl CarriedPolicy {
         let meta = root.bucket(etcd::META.as_bytes())?.ok_or(RestoreError::NotEtcd)?;
         let bucket = root.bucket(etcd::POLICY.as_bytes()).map_err(unreadable)?;
         let seal: Seal = match (meta.get(etcd::POLICY_SEAL)?, &bucket) {
-            (Some(seal), _) => serde_json::from_slice(&seal).map_err(|_| damaged("their checksum can't be read"))?,
-            (None, Some(_)) => return Err(damaged("they have no checksum")),
+            (Some(seal), _) => serde_json::from_slice(&seal).map_err(|_| corrupt("their checksum can't be read"))?,
+            (None, Some(_)) => return Err(corrupt("they have no checksum")),
             (None, None) => return Ok(None),
         };
         if seal.format != FORMAT {
@@ -186,13 +186,13 @@ impl CarriedPolicy {
             }
         }
         if hash.hex() != seal.sha256 {
-            return Err(damaged("they do not match their checksum"));
+            return Err(corrupt("they do not match their checksum"));
         }
-        let saved = SavedPolicy::from_records(records).ok_or_else(|| damaged("a record can't be read"))?;
+        let saved = SavedPolicy::from_records(records).ok_or_else(|| corrupt("a record can't be read"))?;
         let mut expected: Vec<Vec<u8>> = saved.chunk_keys().collect();
         expected.sort_unstable();
         if expected != chunk_keys {
-            return Err(damaged("a component is incomplete"));
+            return Err(corrupt("a component is incomplete"));
         }
         Ok(Some(Self { saved, written: Revision(seal.revision), fault: None }))
     }
@@ -252,7 +252,7 @@ impl CarriedPolicy {
         cluster_id: ClusterId,
     ) -> Result<(PolicyReport, ClusterId), RestoreError> {
         if let Some(fault) = self.fault {
-            return Err(damaged(fault));
+            return Err(corrupt(fault));
         }
         let mut report = self.report(state);
         for revision in &mut report.revisions {

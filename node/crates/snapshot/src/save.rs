@@ -43,7 +43,7 @@ pub struct PreparedSnapshot {
     pub revision: Revision,
     /// The last Raft entry in this snapshot.
     pub applied: LastApplied,
-    history: History,
+    history: KeyBucketSource,
     /// The bucket of the policy, if there is one.
     policy: Option<PolicyRecords>,
     /// All other buckets.
@@ -54,7 +54,7 @@ pub struct PreparedSnapshot {
 }
 
 /// The source of the bucket `key`: the MVCC history in revision order.
-struct History {
+struct KeyBucketSource {
     versions: Versions,
     revision: Revision,
     compacted: Revision,
@@ -154,7 +154,7 @@ impl PreparedSnapshot {
             placeholder.is_none() || sorted_as == SortedAs::Values,
             "zeros would hide a placeholder from the layout"
         );
-        let history = History { versions, revision, compacted, placeholder };
+        let history = KeyBucketSource { versions, revision, compacted, placeholder };
         let (mut layout, mut written) = (FileLayout::default(), Revision(0));
         layout.bucket(etcd::KEY);
         history.visit(LargeValues::Zeroed, is_wanted, &mut |key, value| {
@@ -257,7 +257,7 @@ fn cancellation_check(is_wanted: &dyn Fn() -> bool) -> impl FnMut() -> Result<()
     }
 }
 
-impl History {
+impl KeyBucketSource {
     /// Makes the records of the bucket `key`.
     fn visit(
         &self,

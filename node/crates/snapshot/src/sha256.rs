@@ -101,7 +101,7 @@ mod tests {
         let bytes = Vec::from_iter((0..=250).cycle().take(3 * THREAD_AFTER_BYTES));
         let (mut hash, mut done) = (StreamHash::default(), 0);
         for end in [0, 1_000, THREAD_AFTER_BYTES + 3 * CHUNK_BYTES + 7, bytes.len()] {
-            bytes[done..end].chunks(100_003).for_each(|piece| hash.update(piece));
+            bytes[done..end].chunks(100_003).for_each(|chunk| hash.update(chunk));
             done = end;
             assert_eq!(hash.get()[..], sha2::Sha256::digest(&bytes[..end])[..]);
         }

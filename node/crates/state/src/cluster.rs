@@ -205,7 +205,7 @@ impl Members {
     }
 
     /// Whether any member has started. None does before `--initial-policies` are in force.
-    pub fn is_founded(&self) -> bool {
+    pub fn is_bootstrapped(&self) -> bool {
         self.0.read().members.iter().any(Member::has_started)
     }
 

@@ -69,7 +69,7 @@ pub struct ExternalSorter {
     dir: PathBuf,
     buffered: SortBuffer,
     limits: SortLimits,
-    pace: Pace,
+    pace: SyncMode,
     runs: Vec<Run>,
 }
 
@@ -85,7 +85,7 @@ struct SortLimits {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Pace {
+enum SyncMode {
     /// The file is synced in small steps, so that its write-back does not stall a WAL.
     Paced,
     Unpaced,
@@ -112,7 +112,7 @@ struct RunWriter<'a> {
     plain_blocks: Option<u32>,
     /// A block has shrunk enough if it has lost its size, divided by this.
     saving_divisor: usize,
-    pace: Pace,
+    pace: SyncMode,
 }
 
 /// Records in one buffer, with their positions.
@@ -150,7 +150,7 @@ impl ExternalSorter {
 
     /// A sorter for work beside which no member serves. Its file is never synced, so it may never reach the disk.
     pub fn unpaced(dir: &Path) -> Self {
-        Self { pace: Pace::Unpaced, ..Self::with_limits(dir, UNPACED_LIMITS) }
+        Self { pace: SyncMode::Unpaced, ..Self::with_limits(dir, UNPACED_LIMITS) }
     }
 
     /// The directory of the file.
@@ -159,7 +159,7 @@ impl ExternalSorter {
     }
 
     fn with_limits(dir: &Path, limits: SortLimits) -> Self {
-        Self { dir: dir.to_owned(), buffered: SortBuffer::default(), limits, pace: Pace::Paced, runs: Vec::new() }
+        Self { dir: dir.to_owned(), buffered: SortBuffer::default(), limits, pace: SyncMode::Paced, runs: Vec::new() }
     }
 
     /// Adds a record. Its value is the concatenation of the parts in `value`.
@@ -290,7 +290,7 @@ impl<'a> RunWriter<'a> {
             disk_reserve::check(self.dir, self.checked - self.written.end)?;
         }
         self.file.write_all_at(stored, self.written.end)?;
-        if self.pace == Pace::Paced && end / SYNC_BYTES > self.written.end / SYNC_BYTES {
+        if self.pace == SyncMode::Paced && end / SYNC_BYTES > self.written.end / SYNC_BYTES {
             self.file.sync_data()?;
         }
         self.written.end = end;
@@ -579,7 +579,7 @@ mod tests {
         const VALUE_BYTES: usize = 1_000;
         let written_runs = |runs: u32| {
             let (dir, before) = (tempfile::tempdir().unwrap(), written_bytes());
-            let mut sorter = ExternalSorter { pace: Pace::Unpaced, ..small_sorter(dir.path(), 1, 8) };
+            let mut sorter = ExternalSorter { pace: SyncMode::Unpaced, ..small_sorter(dir.path(), 1, 8) };
             let noise = crate::storage::tests::Noise(1).bytes(runs as usize * VALUE_BYTES);
             for (key, value) in (0..runs).rev().zip(noise.chunks(VALUE_BYTES)) {
                 sorter.push(&key.to_be_bytes(), &[value]).unwrap();
@@ -648,7 +648,7 @@ mod tests {
             common_bytes in 0..12_usize,
         ) {
             let dir = tempfile::tempdir().unwrap();
-            let pace = if is_paced { Pace::Paced } else { Pace::Unpaced };
+            let pace = if is_paced { SyncMode::Paced } else { SyncMode::Unpaced };
             let mut sorter = ExternalSorter { pace, ..small_sorter(dir.path(), run_bytes, runs_max) };
             // Some values are longer than one block, and some do not compress.
             let noise = crate::storage::tests::Noise(1).bytes(300 * 300);

@@ -56,14 +56,14 @@ use self::fjall_engine::RunningEngine;
 pub use self::garbage::UnscannedHistory;
 pub(crate) use self::garbage::{Census, ObsoleteRecords, TableSize};
 pub use self::limits::StorageLimits;
-pub use self::remains::FileDamage;
+pub use self::remains::FileCorruption;
 #[cfg(feature = "fuzz")]
 pub use self::values::fuzz;
 pub use self::values::{
-    CollectionStats, DamagedValue, LARGE_BYTES, MEDIUM_BYTES, ValueSource, ValueThreshold, is_large,
+    CollectionStats, CorruptValue, LARGE_BYTES, MEDIUM_BYTES, ValueSource, ValueThreshold, is_large,
 };
 use self::values::{
-    KnownDamage, Layout, MovedAddresses, Pointer, SupersededBytes, Tolerance, ValueFiles, ValueReader, VersionName,
+    KnownCorruption, Layout, MovedAddresses, Pointer, SupersededBytes, Tolerance, ValueFiles, ValueReader, VersionName,
 };
 use self::view::{FjallView, MergedScan};
 
@@ -472,8 +472,8 @@ impl Storage {
         }
     }
 
-    pub(crate) fn damage(&self) -> &KnownDamage {
-        dispatch!(Engine, &self.0, |engine| engine.damage())
+    pub(crate) fn corruption(&self) -> &KnownCorruption {
+        dispatch!(Engine, &self.0, |engine| engine.corruption())
     }
 
     /// Whether a read met corruption since the last call.

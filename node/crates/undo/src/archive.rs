@@ -26,9 +26,9 @@ use kuorum_store::mvcc::Store;
 use kuorum_store::storage::StorageError;
 use rustix::io::Errno;
 
-pub(super) use self::history::{History, HistoryPart, HistorySink, Section};
+pub(super) use self::history::{ArchivedChanges, HistoryPart, HistorySink, Section};
 use self::scratch_store::{ScratchStore, Workspace};
-use super::arguments::Moment;
+use super::arguments::PointInTime;
 use super::cluster::Cluster;
 use super::source::Warnings;
 
@@ -78,7 +78,7 @@ pub(super) struct Archive {
 #[derive(Clone, Copy)]
 pub(super) struct ArchiveSource<'a> {
     pub(super) flags: &'a ArchiveFlags,
-    pub(super) moment: Moment,
+    pub(super) point_in_time: PointInTime,
     pub(super) work_dir: Option<&'a Path>,
     /// Its backups are preferred if several clusters share the target.
     pub(super) live_cluster: Option<&'a Cluster>,
@@ -90,7 +90,7 @@ pub(super) struct ArchiveSource<'a> {
 struct ArchiveRequest<'a> {
     from: &'a Path,
     flags: &'a ArchiveFlags,
-    moment: Moment,
+    point_in_time: PointInTime,
     workspace: &'a Workspace,
     live_cluster: Option<&'a Cluster>,
     warnings: &'a Warnings,
@@ -109,12 +109,12 @@ impl ArchiveSource<'_> {
     }
 
     /// Lets `read` go through the source's history. `None` without `--from`.
-    pub(super) fn with_history<T>(self, read: impl FnOnce(History<'_>) -> Result<T>) -> Result<Option<T>> {
-        self.with(|request| read(History::open(request)?))
+    pub(super) fn with_history<T>(self, read: impl FnOnce(ArchivedChanges<'_>) -> Result<T>) -> Result<Option<T>> {
+        self.with(|request| read(ArchivedChanges::open(request)?))
     }
 
     fn with<T>(self, open: impl FnOnce(ArchiveRequest<'_>) -> Result<T>) -> Result<Option<T>> {
-        let Self { flags, moment, work_dir, live_cluster, warnings } = self;
+        let Self { flags, point_in_time, work_dir, live_cluster, warnings } = self;
         let Some(from) = &flags.from else { return flags.refuse_without_source().map(|()| None) };
         let from = &local_target::checked_place(from)?;
         if !is_plugin(from) {
@@ -129,7 +129,7 @@ impl ArchiveSource<'_> {
         }
         logging::use_plain_lines();
         let workspace = Workspace::new(work_dir, warnings.clone());
-        let request = ArchiveRequest { from, flags, moment, workspace: &workspace, live_cluster, warnings };
+        let request = ArchiveRequest { from, flags, point_in_time, workspace: &workspace, live_cluster, warnings };
         open(request).map(Some).map_err(|error| match is_disk_full(&error) {
             true => anyhow!(
                 "{} has no space to restore {}: name a directory on a larger disk by --work-dir",

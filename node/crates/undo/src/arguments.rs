@@ -85,7 +85,7 @@ impl Selection {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Moment {
+pub(super) enum PointInTime {
     Newest,
     Revision(i64),
     /// Unix time in milliseconds.
@@ -114,32 +114,38 @@ pub(super) struct PastFlags {
 }
 
 impl PastFlags {
-    pub(super) fn moment(&self) -> Result<Moment, UsageError> {
+    pub(super) fn point_in_time(&self) -> Result<PointInTime, UsageError> {
         check_work_dir(self.work_dir.as_deref())?;
         match (self.time, self.revision) {
-            (None, None) => Ok(Moment::Newest),
-            (Some(at_ms), None) => Ok(Moment::Time(at_ms)),
-            (None, Some(revision)) => Ok(Moment::Revision(revision)),
+            (None, None) => Ok(PointInTime::Newest),
+            (Some(at_ms), None) => Ok(PointInTime::Time(at_ms)),
+            (None, Some(revision)) => Ok(PointInTime::Revision(revision)),
             (Some(_), Some(_)) => Err(UsageError("--time and --revision name one moment: leave one out".to_owned())),
         }
     }
 
     pub(super) fn archive_source<'a>(
         &'a self,
-        moment: Moment,
+        point_in_time: PointInTime,
         live_cluster: Option<&'a Cluster>,
         warnings: &'a Warnings,
     ) -> ArchiveSource<'a> {
-        ArchiveSource { flags: &self.archive, moment, work_dir: self.work_dir.as_deref(), live_cluster, warnings }
+        ArchiveSource {
+            flags: &self.archive,
+            point_in_time,
+            work_dir: self.work_dir.as_deref(),
+            live_cluster,
+            warnings,
+        }
     }
 
-    /// Like [`Self::moment`], for a command that compares with the present.
-    pub(super) fn earlier_moment(&self) -> Result<Moment, UsageError> {
-        match self.moment()? {
-            Moment::Newest if self.archive.from.is_none() => Err(UsageError(
+    /// Like [`Self::point_in_time`], for a command that compares with the present.
+    pub(super) fn earlier_point(&self) -> Result<PointInTime, UsageError> {
+        match self.point_in_time()? {
+            PointInTime::Newest if self.archive.from.is_none() => Err(UsageError(
                 "name a moment with --time or --revision; `kuorum keys log` helps to find it".to_owned(),
             )),
-            moment => Ok(moment),
+            point_in_time => Ok(point_in_time),
         }
     }
 }

@@ -14,7 +14,7 @@ use kuorum_policy_file::builtin;
 use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
 use kuorum_proto::kuorum::v1::{Backup, BackupListResponse, PluginInspectRequest, PluginRevision};
 
-use super::arguments::Moment;
+use super::arguments::PointInTime;
 use super::cluster::Cluster;
 use super::command::CommandLine;
 
@@ -49,8 +49,8 @@ enum Reach {
 }
 
 impl BackupsHint {
-    /// [`Moment::Newest`] stands for a moment that is not known.
-    pub(super) fn of(cluster: &Cluster, moment: Moment) -> Self {
+    /// [`PointInTime::Newest`] stands for a moment that is not known.
+    pub(super) fn of(cluster: &Cluster, point_in_time: PointInTime) -> Self {
         let Ok(lists) = backups::list(cluster.endpoints()) else { return Self::Unknown };
         let inspect = |name: &str| {
             let request =
@@ -66,7 +66,7 @@ impl BackupsHint {
             let name = |inventory: Inventory| inventory.cluster_names().remove(&listed_branch(&lists, &inventory)?);
             inventory.and_then(name).unwrap_or(cluster.id())
         };
-        hint(&lists, moment, cluster_name, inspect)
+        hint(&lists, point_in_time, cluster_name, inspect)
     }
 
     /// Adds the flags that read the backups.
@@ -127,11 +127,11 @@ fn answers(lists: &MemberBackupLists) -> impl Iterator<Item = (Option<&String>, 
     others.chain([(None, &lists.own)])
 }
 
-fn reach(list: &BackupListResponse, moment: Moment) -> Reach {
-    let (wanted, position): (i64, fn(i64, u64) -> i64) = match moment {
-        Moment::Newest => return Reach::Doubtful,
-        Moment::Revision(revision) => (revision, |revision, _| revision),
-        Moment::Time(at_ms) => (at_ms.cast_signed(), |_, taken_ms| taken_ms.cast_signed()),
+fn reach(list: &BackupListResponse, point_in_time: PointInTime) -> Reach {
+    let (wanted, position): (i64, fn(i64, u64) -> i64) = match point_in_time {
+        PointInTime::Newest => return Reach::Doubtful,
+        PointInTime::Revision(revision) => (revision, |revision, _| revision),
+        PointInTime::Time(at_ms) => (at_ms.cast_signed(), |_, taken_ms| taken_ms.cast_signed()),
     };
     let end = |backup: &Backup| position(backup.revision, backup.taken_ms);
     let restorable = || list.backups.iter().filter(|backup| !list.unrestorable.contains(&backup.id));
@@ -169,14 +169,14 @@ fn placeholders_text(words: &[String]) -> String {
 /// for members of older builds.
 fn hint(
     lists: &MemberBackupLists,
-    moment: Moment,
+    point_in_time: PointInTime,
     cluster_name: impl FnOnce(&str) -> u64,
     inspect: impl FnOnce(&str) -> Option<PluginRevision>,
 ) -> BackupsHint {
     // Members may have directories of their own. On a tie the last one wins, which is the member that was asked.
     let newest_ms = |list: &BackupListResponse| list.backups.iter().map(|backup| backup.taken_ms).max();
     let with_target = answers(lists).filter(|(_, list)| list.target.is_some());
-    let best = with_target.max_by_key(|(_, list)| (reach(list, moment), newest_ms(list)));
+    let best = with_target.max_by_key(|(_, list)| (reach(list, point_in_time), newest_ms(list)));
     let Some((member, list @ BackupListResponse { target: Some(target), backups, .. })) = best else {
         let have_all_answered = lists.others.iter().all(|(_, answer)| answer.is_ok());
         return if have_all_answered { BackupsHint::NoBackups } else { BackupsHint::Unknown };
@@ -196,7 +196,7 @@ fn hint(
     if target.is_encrypted || backups.iter().any(|backup| backup.is_encrypted == Some(true)) {
         flags.push(("--identity", "FILE".to_owned()));
     }
-    let reach = reach(list, moment);
+    let reach = reach(list, point_in_time);
     let others = answers(lists).filter(|(_, other)| reach != Reach::Covers && !other.backups.is_empty());
     let directories = others.filter_map(|(_, other)| Some(other.target.as_ref()?.directory.clone()));
     let others: BTreeSet<String> =
@@ -228,7 +228,7 @@ mod tests {
     /// `None` stands for a member that does not answer.
     fn check(own: BackupListResponse, other: Option<BackupListResponse>, revision: Option<PluginRevision>) -> String {
         let others = vec![("other".to_owned(), other.ok_or_else(|| anyhow!("down")))];
-        match hint(&MemberBackupLists { own, others }, Moment::Newest, |_| 0xc1, |_| revision) {
+        match hint(&MemberBackupLists { own, others }, PointInTime::Newest, |_| 0xc1, |_| revision) {
             BackupsHint::Found(location) => location.words.join(" "),
             hint @ (BackupsHint::NoBackups | BackupsHint::Unknown) => format!("{hint:?}"),
         }
@@ -280,9 +280,9 @@ mod tests {
                 "/a",
             ),
         ] {
-            for moment in [Moment::Revision(revision), Moment::Time(revision.unsigned_abs() * 10)] {
+            for point_in_time in [PointInTime::Revision(revision), PointInTime::Time(revision.unsigned_abs() * 10)] {
                 let expected = format!("{lead}: kuorum keys get key --endpoints h:1 --from {path} --cluster c1");
-                assert_eq!(hint(&lists, moment, |_| 0xc1, |_| None).advice(&line), expected);
+                assert_eq!(hint(&lists, point_in_time, |_| 0xc1, |_| None).advice(&line), expected);
             }
         }
     }

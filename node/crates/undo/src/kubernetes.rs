@@ -14,10 +14,10 @@
 
 mod encoding;
 mod graph;
-mod moment;
 mod object;
 mod order;
 mod pods;
+mod point_in_time;
 mod review;
 mod survey;
 #[cfg(test)]
@@ -33,10 +33,10 @@ use kuorum_base::progress::Progress;
 use kuorum_store::mvcc::key_range::KeyRange;
 use kuorum_store::mvcc::key_ranges::KeyRanges;
 
-pub(super) use self::moment::check_moment;
 use self::object::Object;
 pub(super) use self::order::Order;
 pub(super) use self::pods::PodChoice;
+pub(super) use self::point_in_time::check_point_in_time;
 pub(super) use self::review::{Review, Verdict};
 pub(super) use self::survey::Survey;
 use super::arguments::Selection;

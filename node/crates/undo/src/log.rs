@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 
 use super::Invocation;
 use super::archive::{ArchiveFlags, ArchiveSource};
-use super::arguments::{self, KeyFlags, Moment, Selection};
+use super::arguments::{self, KeyFlags, PointInTime, Selection};
 use super::cluster::Cluster;
 use super::command::CommandLine;
 use super::source::{Warnings, is_unimplemented};
@@ -96,14 +96,16 @@ pub(super) fn execute(arguments: &LogArgs, invocation: &Invocation) -> Result<()
     let (line, warnings) = (&invocation.line, &Warnings::default());
     let source = ArchiveSource {
         flags: archive,
-        moment: Moment::Newest,
+        point_in_time: PointInTime::Newest,
         work_dir: work_dir.as_deref(),
         live_cluster: None,
         warnings,
     };
     let log = match source.with_history(|history| archived::read(history, &query, line, warnings))? {
         Some(log) => log,
-        None => live::read(&Cluster::open(&arguments.connection, invocation)?, &query, line).map_err(explain_lack)?,
+        None => {
+            live::read(&Cluster::open(&arguments.connection, invocation)?, &query, line).map_err(explain_missing)?
+        }
     };
     match arguments.output {
         OutputFormat::Table => log.print(&query),
@@ -112,7 +114,7 @@ pub(super) fn execute(arguments: &LogArgs, invocation: &Invocation) -> Result<()
     Ok(())
 }
 
-fn explain_lack(error: anyhow::Error) -> anyhow::Error {
+fn explain_missing(error: anyhow::Error) -> anyhow::Error {
     match is_unimplemented(&error) {
         true => {
             anyhow!("the member is an etcd or an older Kuorum, and lacks the calls for log: name an upgraded member")

@@ -24,7 +24,7 @@ pub(super) struct OtherCluster {
 /// by default, and the cluster has gone on.
 pub(super) fn check(source: &Source<'_>, cluster: &Cluster, keys: KeyRange<'_>) -> Result<Option<OtherCluster>> {
     let other = other_cluster(source, cluster, keys)?;
-    if other.is_none() && source.origin().is_some() && !source.is_moment_named() {
+    if other.is_none() && source.origin().is_some() && !source.is_point_named() {
         let end = source.revision();
         let current = cluster.revision()?;
         if current > end {

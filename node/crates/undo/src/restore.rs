@@ -19,7 +19,7 @@ pub(super) use self::flags::RestoreArgs;
 use self::flags::Subject;
 use self::planner::{Planner, SpanFindings};
 use self::quota::Fit;
-use super::arguments::{Moment, Selection};
+use super::arguments::{PointInTime, Selection};
 use super::changes::ChangeSorter;
 use super::cluster::{self, Cluster};
 use super::command::CommandLine;
@@ -70,12 +70,12 @@ pub(super) fn execute(arguments: &RestoreArgs, invocation: &Invocation) -> Resul
     let subject = arguments.subject()?;
     let asked = match subject {
         // The refusal then names the moment before the deletion.
-        Subject::Objects(_) => arguments.past.moment()?,
-        Subject::Keys { .. } => arguments.past.earlier_moment()?,
+        Subject::Objects(_) => arguments.past.point_in_time()?,
+        Subject::Keys { .. } => arguments.past.earlier_point()?,
     };
     let cluster = Cluster::open(&arguments.past.connection, invocation)?;
     let unfinished = resume::find(cluster.id(), &invocation.line);
-    let moment = unfinished.map_or(asked, |run| Moment::Revision(run.revision));
+    let point_in_time = unfinished.map_or(asked, |run| PointInTime::Revision(run.revision));
     let mut line = invocation.line.clone();
     if let Some(Run { revision, planned_at, .. }) = unfinished {
         output::say(&format!(
@@ -86,8 +86,8 @@ pub(super) fn execute(arguments: &RestoreArgs, invocation: &Invocation) -> Resul
         line = line.with("--planned-at", planned_at);
     }
     let planned_at = unfinished.map(|run| run.planned_at).or(arguments.planned_at);
-    let journal = match (moment, planned_at) {
-        (Moment::Revision(revision), Some(planned_at)) if arguments.reverse => Journal::read(
+    let journal = match (point_in_time, planned_at) {
+        (PointInTime::Revision(revision), Some(planned_at)) if arguments.reverse => Journal::read(
             Run { cluster_id: cluster.id(), revision, planned_at },
             &arguments.identity(&subject, arguments.mode()),
         ),
@@ -99,14 +99,14 @@ pub(super) fn execute(arguments: &RestoreArgs, invocation: &Invocation) -> Resul
         bail!("--planned-at {planned_at} is in the future: the cluster is at revision {current}");
     }
     let restore = Restore { arguments, subject, cluster: &cluster, invocation, planned_at, is_planned, journal };
-    restore.run(moment).map_err(|error| source::point_to_backups(error, &cluster, moment, &line))
+    restore.run(point_in_time).map_err(|error| source::point_to_backups(error, &cluster, point_in_time, &line))
 }
 
 impl<'a> Restore<'a> {
-    fn run(&self, moment: Moment) -> Result<ExitCode> {
+    fn run(&self, point_in_time: PointInTime) -> Result<ExitCode> {
         let arguments = self.arguments;
         let work = ScratchDir::within(&arguments.work_dir())?;
-        let (source, sorter) = self.open(moment, &work)?;
+        let (source, sorter) = self.open(point_in_time, &work)?;
         let (line, mut warnings) = self.check_origin(&source)?;
         let mut prepared = self.prepare(&source, sorter, work, &mut warnings)?;
         let Prepared { run, survey, verdict, fit, .. } = &prepared;
@@ -177,17 +177,17 @@ impl<'a> Restore<'a> {
     }
 
     /// Also returns the sorter for the changes of a span, unless the journal stands in for them.
-    fn open(&self, moment: Moment, work: &ScratchDir) -> Result<(Source<'a>, Option<ChangeSorter>)> {
+    fn open(&self, point_in_time: PointInTime, work: &ScratchDir) -> Result<(Source<'a>, Option<ChangeSorter>)> {
         let past = &self.arguments.past;
-        match (moment, &self.subject, self.arguments.span()) {
-            (Moment::Revision(revision), ..) if self.journal.is_some() => {
+        match (point_in_time, &self.subject, self.arguments.span()) {
+            (PointInTime::Revision(revision), ..) if self.journal.is_some() => {
                 Ok((Source::unread(self.cluster, revision, past), None))
             }
             (_, Subject::Keys { from, .. }, Some(span)) => {
                 let sorter = ChangeSorter::new(from.clone(), span, &work.0);
                 Source::of_span(past, span, self.cluster, sorter).map(|(source, sorter)| (source, Some(sorter)))
             }
-            (_, _, _) => Ok((Source::open(past, moment, Some(self.cluster))?, None)),
+            (_, _, _) => Ok((Source::open(past, point_in_time, Some(self.cluster))?, None)),
         }
     }
 
@@ -292,7 +292,7 @@ impl<'a> Restore<'a> {
 
     /// An etcd or an older release does not say.
     fn may_be_compacted(&self) -> Result<bool> {
-        Ok(!source::find_moment(self.cluster, MomentRequest::default())?.is_some_and(|found| found.keeps_history))
+        Ok(!source::find_point(self.cluster, MomentRequest::default())?.is_some_and(|found| found.keeps_history))
     }
 
     /// Refuses to write from another cluster without a confirmation. Returns the command line that has it, and the

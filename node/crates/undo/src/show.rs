@@ -12,7 +12,7 @@ use kuorum_proto::mvccpb::KeyValue;
 use serde_json::{Value, json};
 
 use super::Invocation;
-use super::arguments::{KeyFlags, Moment, PastFlags, Selection, refuse_idle_work_dir};
+use super::arguments::{KeyFlags, PastFlags, PointInTime, Selection, refuse_idle_work_dir};
 use super::cluster::{Cluster, Fields, ReadAt};
 use super::cursor::{Cursor, first_key};
 use super::origin;
@@ -128,11 +128,11 @@ pub(super) fn get(GetArgs { keys, raw, past }: &GetArgs, invocation: &Invocation
 pub(super) fn diff(arguments: &DiffArgs, invocation: &Invocation) -> Result<()> {
     let past = &arguments.past;
     let selection = arguments.keys.resolve()?;
-    let moment = arguments.past.earlier_moment()?;
+    let point_in_time = arguments.past.earlier_point()?;
     refuse_idle_work_dir(past.work_dir.as_deref(), &past.archive)?;
     let cluster = Cluster::open(&past.connection, invocation)?;
-    let compare = || compare(&Source::open(past, moment, Some(&cluster))?, &cluster, &selection, arguments);
-    compare().map_err(|error| source::point_to_backups(error, &cluster, moment, &invocation.line))
+    let compare = || compare(&Source::open(past, point_in_time, Some(&cluster))?, &cluster, &selection, arguments);
+    compare().map_err(|error| source::point_to_backups(error, &cluster, point_in_time, &invocation.line))
 }
 
 fn compare(source: &Source<'_>, cluster: &Cluster, selection: &Selection, arguments: &DiffArgs) -> Result<()> {
@@ -191,14 +191,14 @@ fn compare(source: &Source<'_>, cluster: &Cluster, selection: &Selection, argume
 
 /// Runs a command that needs the cluster only for its history.
 fn read(past: &PastFlags, invocation: &Invocation, show: impl FnOnce(&Source<'_>) -> Result<()>) -> Result<()> {
-    let moment: Moment = past.moment()?;
+    let point_in_time: PointInTime = past.point_in_time()?;
     refuse_idle_work_dir(past.work_dir.as_deref(), &past.archive)?;
     if past.archive.from.is_some() {
-        return show(&Source::open(past, moment, None)?);
+        return show(&Source::open(past, point_in_time, None)?);
     }
     let cluster = Cluster::open(&past.connection, invocation)?;
-    let shown = Source::open(past, moment, Some(&cluster)).and_then(|source| show(&source));
-    shown.map_err(|error| source::point_to_backups(error, &cluster, moment, &invocation.line))
+    let shown = Source::open(past, point_in_time, Some(&cluster)).and_then(|source| show(&source));
+    shown.map_err(|error| source::point_to_backups(error, &cluster, point_in_time, &invocation.line))
 }
 
 /// Says which moment was chosen. That goes to standard error, so that standard output has only keys.

@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use tonic::Code;
 
 use super::archive::{Archive, Origin};
-use super::arguments::{Moment, PastFlags};
+use super::arguments::{PastFlags, PointInTime};
 use super::backups_hint::BackupsHint;
 use super::changes::{ChangeSorter, Span};
 use super::cluster::{self, Cluster, Fields, ReadAt};
@@ -44,7 +44,7 @@ pub(super) struct Source<'a> {
     uncertainty_ms: u64,
     /// For people.
     name: String,
-    is_moment_named: bool,
+    is_point_named: bool,
     pub(super) warnings: Warnings,
 }
 
@@ -67,7 +67,7 @@ impl Warnings {
 }
 
 enum Keys<'a> {
-    History(&'a Cluster),
+    ArchivedChanges(&'a Cluster),
     Archive(Box<Archive>),
 }
 
@@ -85,23 +85,23 @@ impl std::error::Error for BeforeHistory {}
 
 impl<'a> Source<'a> {
     /// Opens what the flags name. Only `--from` does without a cluster.
-    pub(super) fn open(flags: &PastFlags, moment: Moment, cluster: Option<&'a Cluster>) -> Result<Self> {
+    pub(super) fn open(flags: &PastFlags, point_in_time: PointInTime, cluster: Option<&'a Cluster>) -> Result<Self> {
         let warnings = Warnings::default();
-        let archive = flags.archive_source(moment, cluster, &warnings).open()?;
+        let archive = flags.archive_source(point_in_time, cluster, &warnings).open()?;
         let Some((archive, from)) = archive.zip(flags.archive.from.as_ref()) else {
-            return Self::history(cluster.expect("a command without --from has connected"), moment, warnings);
+            return Self::history(cluster.expect("a command without --from has connected"), point_in_time, warnings);
         };
         let revision = archive.revision;
         let at_ms = archive.at_ms;
         let name = from.display().to_string();
-        let is_moment_named = moment != Moment::Newest;
+        let is_point_named = point_in_time != PointInTime::Newest;
         Ok(Self {
             keys: Keys::Archive(Box::new(archive)),
             revision,
             at_ms,
             uncertainty_ms: 0,
             name,
-            is_moment_named,
+            is_point_named,
             warnings,
         })
     }
@@ -115,52 +115,60 @@ impl<'a> Source<'a> {
         sorter: ChangeSorter,
     ) -> Result<(Self, ChangeSorter)> {
         let Some(from) = &flags.archive.from else {
-            return Ok((Self::open(flags, Moment::Revision(span.after), Some(cluster))?, sorter));
+            return Ok((Self::open(flags, PointInTime::Revision(span.after), Some(cluster))?, sorter));
         };
-        let compacted = find_moment(cluster, MomentRequest::default())?.map_or(0, |found| found.compact_revision);
+        let compacted = find_point(cluster, MomentRequest::default())?.map_or(0, |found| found.compact_revision);
         let through = if span.needs_later_deletes() { span.through.max(compacted) } else { span.through };
         let warnings = Warnings::default();
-        let source = flags.archive_source(Moment::Revision(span.through), Some(cluster), &warnings);
+        let source = flags.archive_source(PointInTime::Revision(span.through), Some(cluster), &warnings);
         let read = source.with_history(|mut history| history.read(span.after, through, sorter))?;
         let (sorter, archive) = read.expect("there is a --from");
         sorter.check_whole()?;
         let keys = Keys::Archive(Box::new(archive.expect("a store had the span")));
         let name = from.display().to_string();
         Ok((
-            Self { keys, revision: span.after, at_ms: None, uncertainty_ms: 0, name, is_moment_named: true, warnings },
+            Self { keys, revision: span.after, at_ms: None, uncertainty_ms: 0, name, is_point_named: true, warnings },
             sorter,
         ))
     }
 
-    fn history(cluster: &'a Cluster, moment: Moment, warnings: Warnings) -> Result<Self> {
-        let MomentResponse { revision, at_ms, uncertainty_ms, .. } = match moment {
-            Moment::Time(at_ms) => revision_at(cluster, at_ms, &warnings)?,
-            Moment::Newest | Moment::Revision(_) => {
+    fn history(cluster: &'a Cluster, point_in_time: PointInTime, warnings: Warnings) -> Result<Self> {
+        let MomentResponse { revision, at_ms, uncertainty_ms, .. } = match point_in_time {
+            PointInTime::Time(at_ms) => revision_at(cluster, at_ms, &warnings)?,
+            PointInTime::Newest | PointInTime::Revision(_) => {
                 let current = cluster.revision()?;
-                let revision = if let Moment::Revision(revision) = moment { revision } else { current };
+                let revision = if let PointInTime::Revision(revision) = point_in_time { revision } else { current };
                 if revision > current {
                     bail!("revision {revision} is in the future: the cluster is at revision {current}");
                 }
-                let found = find_moment(cluster, MomentRequest { at_ms: 0, revision })?;
+                let found = find_point(cluster, MomentRequest { at_ms: 0, revision })?;
                 MomentResponse { revision, ..found.unwrap_or_default() }
             }
         };
         let at_ms = Some(at_ms).filter(|at_ms| *at_ms > 0);
         let name = "the live history".to_owned();
-        let is_moment_named = moment != Moment::Newest;
-        Ok(Self { keys: Keys::History(cluster), revision, at_ms, uncertainty_ms, name, is_moment_named, warnings })
+        let is_point_named = point_in_time != PointInTime::Newest;
+        Ok(Self {
+            keys: Keys::ArchivedChanges(cluster),
+            revision,
+            at_ms,
+            uncertainty_ms,
+            name,
+            is_point_named,
+            warnings,
+        })
     }
 
     /// False if the source's newest revision is read for want of `--time` and `--revision`.
-    pub(super) fn is_moment_named(&self) -> bool {
-        self.is_moment_named
+    pub(super) fn is_point_named(&self) -> bool {
+        self.is_point_named
     }
 
     /// The revision up to which the source's history is compacted. Below 1 if it is whole.
     pub(super) fn compacted(&self) -> Result<i64> {
         Ok(match &self.keys {
-            Keys::History(cluster) => {
-                find_moment(cluster, MomentRequest::default())?.map_or(0, |found| found.compact_revision)
+            Keys::ArchivedChanges(cluster) => {
+                find_point(cluster, MomentRequest::default())?.map_or(0, |found| found.compact_revision)
             }
             Keys::Archive(archive) => archive.store.compacted().0,
         })
@@ -174,12 +182,12 @@ impl<'a> Source<'a> {
             .as_ref()
             .map_or_else(|| "the live history".to_owned(), |from| from.display().to_string());
         Self {
-            keys: Keys::History(cluster),
+            keys: Keys::ArchivedChanges(cluster),
             revision,
             at_ms: None,
             uncertainty_ms: 0,
             name,
-            is_moment_named: true,
+            is_point_named: true,
             warnings: Warnings::default(),
         }
     }
@@ -191,7 +199,7 @@ impl<'a> Source<'a> {
     /// The revision that [`Self::scan`] reads. It is a later one if backups were read for a span.
     pub(super) fn scanned_revision(&self) -> i64 {
         match &self.keys {
-            Keys::History(_) => self.revision,
+            Keys::ArchivedChanges(_) => self.revision,
             Keys::Archive(archive) => archive.revision,
         }
     }
@@ -203,14 +211,14 @@ impl<'a> Source<'a> {
     /// The cluster that backups or a snapshot are of. `None` for the live history.
     pub(super) fn origin(&self) -> Option<&Origin> {
         match &self.keys {
-            Keys::History(_) => None,
+            Keys::ArchivedChanges(_) => None,
             Keys::Archive(archive) => Some(&archive.origin),
         }
     }
 
     pub(super) fn scan(&self, range: KeyRange<'_>, fields: Fields) -> Box<dyn Iterator<Item = Result<KeyValue>> + '_> {
         match &self.keys {
-            Keys::History(cluster) => Box::new(cluster.scan(range, ReadAt::Revision(self.revision), fields)),
+            Keys::ArchivedChanges(cluster) => Box::new(cluster.scan(range, ReadAt::Revision(self.revision), fields)),
             Keys::Archive(archive) => Box::new(scan_store(&archive.store, range, archive.revision, fields)),
         }
     }
@@ -223,7 +231,7 @@ impl<'a> Source<'a> {
     /// Like [`Self::versions`], up to a later revision.
     pub(super) fn versions_through(&self, key: &[u8], revision: i64) -> Result<Vec<Event>> {
         match &self.keys {
-            Keys::History(cluster) => live_versions(cluster, key, revision),
+            Keys::ArchivedChanges(cluster) => live_versions(cluster, key, revision),
             Keys::Archive(archive) if revision < archive.store.compacted().0 => Err(BeforeHistory.into()),
             Keys::Archive(archive) => {
                 let versions = archive.store.versions(key, Some(Revision(revision)), VERSIONS_MAX as usize);
@@ -263,13 +271,13 @@ pub(super) fn is_unimplemented(error: &anyhow::Error) -> bool {
     cluster::refusal(error).is_some_and(|status| status.code() == Code::Unimplemented)
 }
 
-pub(super) fn moment(cluster: &Cluster, request: MomentRequest) -> Result<MomentResponse> {
+pub(super) fn point_in_time(cluster: &Cluster, request: MomentRequest) -> Result<MomentResponse> {
     cluster.call(async |service| KeysClient::new(service).moment(request).await)
 }
 
-/// Like [`moment`], but returns `None` if the server lacks the call.
-pub(super) fn find_moment(cluster: &Cluster, request: MomentRequest) -> Result<Option<MomentResponse>> {
-    match moment(cluster, request) {
+/// Like [`point_in_time`], but returns `None` if the server lacks the call.
+pub(super) fn find_point(cluster: &Cluster, request: MomentRequest) -> Result<Option<MomentResponse>> {
+    match point_in_time(cluster, request) {
         Err(error) if is_unimplemented(&error) => Ok(None),
         found => found.map(Some),
     }
@@ -277,7 +285,7 @@ pub(super) fn find_moment(cluster: &Cluster, request: MomentRequest) -> Result<O
 
 /// Finds the newest revision that is known to have existed at a time.
 fn revision_at(cluster: &Cluster, at_ms: u64, warnings: &Warnings) -> Result<MomentResponse> {
-    let Some(found) = find_moment(cluster, MomentRequest { at_ms: at_ms.max(1), revision: 0 })? else {
+    let Some(found) = find_point(cluster, MomentRequest { at_ms: at_ms.max(1), revision: 0 })? else {
         bail!(
             "the server is an etcd or an older release of Kuorum, and can't find the revision of a time: use --revision"
         );
@@ -315,23 +323,23 @@ pub(super) fn is_too_old(error: &anyhow::Error) -> bool {
 pub(super) fn point_to_backups(
     error: anyhow::Error,
     cluster: &Cluster,
-    moment: Moment,
+    point_in_time: PointInTime,
     line: &CommandLine,
 ) -> anyhow::Error {
     if !is_too_old(&error) {
         return error;
     }
-    let (problem, line) = match moment {
-        Moment::Revision(revision) => {
+    let (problem, line) = match point_in_time {
+        PointInTime::Revision(revision) => {
             (format!("revision {revision} is compacted"), line.without(&["--time"]).with("--revision", revision))
         }
-        Moment::Time(at_ms) => {
+        PointInTime::Time(at_ms) => {
             let time = date::exact(at_ms);
             (format!("the history at {time} is compacted or unknown"), line.with("--time", time))
         }
-        Moment::Newest => return anyhow!("a compaction has overtaken the read: run the command again"),
+        PointInTime::Newest => return anyhow!("a compaction has overtaken the read: run the command again"),
     };
-    let begins = match find_moment(cluster, MomentRequest::default()).ok().flatten() {
+    let begins = match find_point(cluster, MomentRequest::default()).ok().flatten() {
         Some(MomentResponse { compact_revision, oldest_ms, .. }) if oldest_ms > 0 => {
             format!(
                 " The history has revision {} on, and times from {}.",
@@ -344,7 +352,7 @@ pub(super) fn point_to_backups(
     };
     // The user has not seen a plan from that source.
     let line = line.without(&["--yes"]);
-    anyhow!("{problem}.{begins} {}", BackupsHint::of(cluster, moment).advice(&line))
+    anyhow!("{problem}.{begins} {}", BackupsHint::of(cluster, point_in_time).advice(&line))
 }
 
 fn scan_store<'a>(

@@ -86,8 +86,8 @@ impl LiveWal {
                     (self.offset, self.chain, bytes) = (scanner.offset, layout.crc, bytes + layout.end);
                 }
                 (ScanResult::End | ScanResult::Invalid(_), None) => break,
-                (ScanResult::Invalid(damage), Some((next, _))) => {
-                    return Err(recovery::corrupt(&scanner, damage, format!("segment {next} follows it")));
+                (ScanResult::Invalid(corruption), Some((next, _))) => {
+                    return Err(recovery::corrupt(&scanner, corruption, format!("segment {next} follows it")));
                 }
                 (ScanResult::End, Some(_)) => {
                     self.segments.pop_front();
@@ -102,14 +102,14 @@ impl LiveWal {
     /// Checks that nothing but a torn write follows the records that were read. The writer must have ended.
     pub fn check_end(&self) -> Result<(), LogError> {
         let mut scanner = self.scanner()?;
-        let damage = match scanner.peek()? {
+        let corruption = match scanner.peek()? {
             ScanResult::End if self.offset > 0 => None,
-            ScanResult::Invalid(damage) if self.offset > 0 => Some(damage),
+            ScanResult::Invalid(corruption) if self.offset > 0 => Some(corruption),
             ScanResult::End | ScanResult::Invalid(_) | ScanResult::Record(_) => {
                 return Err(self.inconsistent("the WAL does not end here"));
             }
         };
-        recovery::classify_tail(&mut scanner, damage, &self.newest).map(drop)
+        recovery::classify_tail(&mut scanner, corruption, &self.newest).map(drop)
     }
 
     fn scanner(&self) -> Result<SegmentScanner, LogError> {
@@ -252,7 +252,7 @@ mod tests {
         file.write_at(&whole, 0).unwrap();
         file.write_at(&[9], start as u64 + 100).unwrap();
         assert_eq!(indexes(&mut live), [0; 0]);
-        assert!(live.check_end().unwrap_err().is_damage(), "an intact record follows the invalid one");
+        assert!(live.check_end().unwrap_err().is_corruption(), "an intact record follows the invalid one");
 
         file.write_at(&whole, 0).unwrap();
         assert_eq!(indexes(&mut live), [3, 4]);

@@ -127,7 +127,7 @@ impl Reader {
                     rescan.offset = scanner.offset;
                     scanner = match rescan.peek()? {
                         ScanResult::Record(_) => rescan,
-                        ScanResult::Invalid(damage) => return Err(corrupt(rescan.name, rescan.offset, damage)),
+                        ScanResult::Invalid(corruption) => return Err(corrupt(rescan.name, rescan.offset, corruption)),
                         ScanResult::End => {
                             segment += 1;
                             self.scan(segment, rescan.chain)?
@@ -187,7 +187,7 @@ impl Reader {
                     scanner = self.scan(segment, scanner.chain)?;
                     continue;
                 }
-                ScanResult::Invalid(damage) => return Err(corrupt(scanner.name, scanner.offset, damage)),
+                ScanResult::Invalid(corruption) => return Err(corrupt(scanner.name, scanner.offset, corruption)),
             };
             let is_entry = layout.kind == RecordKind::Entry;
             let entry = if is_entry { record::decode_entry(scanner.data(&layout)) } else { None };
@@ -228,6 +228,6 @@ impl Reader {
     }
 }
 
-fn corrupt(file: String, offset: u64, damage: &'static str) -> LogError {
-    LogError::Corrupt { file, offset, damage, evidence: "it was intact when it was written".into() }
+fn corrupt(file: String, offset: u64, corruption: &'static str) -> LogError {
+    LogError::Corrupt { file, offset, corruption, evidence: "it was intact when it was written".into() }
 }

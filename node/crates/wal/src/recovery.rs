@@ -47,7 +47,7 @@ pub struct TornTail {
     pub file: String,
     pub offset: u64,
     pub bytes: u64,
-    pub damage: &'static str,
+    pub corruption: &'static str,
 }
 
 /// The state that the WAL needs to resume writing.
@@ -134,19 +134,21 @@ pub(super) fn recover(disk: &dyn Disk, limit: Option<EntryLimit<'_>>) -> Result<
     let mut torn_end = None;
     for (position, (name, file)) in names.iter().zip(files).enumerate() {
         let mut scanner = SegmentScanner::new(Arc::clone(&file), name.to_string(), chain)?;
-        let damage = replay.segment(&mut scanner, name.sequence)?;
-        if let Some(previous) = segments.last().filter(|_| damage == Some(BROKEN_CHAIN) && scanner.offset == 0) {
+        let corruption = replay.segment(&mut scanner, name.sequence)?;
+        if let Some(previous) = segments.last().filter(|_| corruption == Some(BROKEN_CHAIN) && scanner.offset == 0) {
             return Err(previous.not_continued_by(name));
         }
-        match (names.get(position + 1), damage) {
-            (Some(next), Some(damage)) => return Err(corrupt(&scanner, damage, format!("segment {next} follows it"))),
+        match (names.get(position + 1), corruption) {
+            (Some(next), Some(corruption)) => {
+                return Err(corrupt(&scanner, corruption, format!("segment {next} follows it")));
+            }
             (Some(_), None) => {}
-            (None, damage) if !replay.header_is_read => {
+            (None, corruption) if !replay.header_is_read => {
                 let evidence = "its header was synced before it got its name".to_owned();
-                return Err(corrupt(&scanner, damage.unwrap_or("no records"), evidence));
+                return Err(corrupt(&scanner, corruption.unwrap_or("no records"), evidence));
             }
             (None, _) if is_live => {}
-            (None, damage) => torn_tail = classify_tail(&mut scanner, damage, &replay.newest)?,
+            (None, corruption) => torn_tail = classify_tail(&mut scanner, corruption, &replay.newest)?,
         }
         if torn_tail.is_some() {
             torn_end = Some(scanner.frame_end()?.unwrap_or(scanner.offset + record::FRAME_ALIGN as u64));
@@ -182,7 +184,7 @@ impl ReadSegment {
         LogError::Corrupt {
             file: self.name.to_string(),
             offset: self.end,
-            damage: "it ends early, as after a cut or after an archive was unpacked over a used directory",
+            corruption: "it ends early, as after a cut or after an archive was unpacked over a used directory",
             evidence: format!("segment {next} does not continue it"),
         }
     }
@@ -213,32 +215,32 @@ fn list(disk: &dyn Disk) -> Result<(Vec<SegmentName>, Vec<String>), LogError> {
     if segments.is_empty() { Err(LogError::Missing) } else { Ok((segments, foreign)) }
 }
 
-pub(super) fn corrupt(scanner: &SegmentScanner, damage: &'static str, evidence: String) -> LogError {
-    LogError::Corrupt { file: scanner.name.clone(), offset: scanner.offset, damage, evidence }
+pub(super) fn corrupt(scanner: &SegmentScanner, corruption: &'static str, evidence: String) -> LogError {
+    LogError::Corrupt { file: scanner.name.clone(), offset: scanner.offset, corruption, evidence }
 }
 
 /// Classifies the bytes after the last good record of the last segment. Returns the torn tail, or an error for
 /// corruption.
 pub(super) fn classify_tail(
     scanner: &mut SegmentScanner,
-    damage: Option<&'static str>,
+    corruption: Option<&'static str>,
     newest: &NewestSeen,
 ) -> Result<Option<TornTail>, LogError> {
     let used = scanner.last_used()?;
     if used == scanner.offset {
         return Ok(None);
     }
-    let damage = damage.unwrap_or("zeros before the end");
+    let corruption = corruption.unwrap_or("zeros before the end");
     let until = (used + ZEROS_READ_BYTES).min(scanner.size);
     let mut rest = vec![0; usize::try_from(until - scanner.offset).unwrap_or(usize::MAX)];
     let count = read(&*scanner.file, &scanner.name, &mut rest, scanner.offset)?;
     rest.truncate(count);
     let offset = scanner.offset;
     match torn_write::classify(&rest, offset, scanner.chain.unwrap_or(0), newest) {
-        TailKind::Torn => Ok(Some(TornTail { file: scanner.name.clone(), offset, bytes: used - offset, damage })),
+        TailKind::Torn => Ok(Some(TornTail { file: scanner.name.clone(), offset, bytes: used - offset, corruption })),
         TailKind::Corrupt { later } => {
             let evidence = format!("a record at offset {} was written after it", offset + later as u64);
-            Err(corrupt(scanner, damage, evidence))
+            Err(corrupt(scanner, corruption, evidence))
         }
     }
 }
@@ -336,7 +338,7 @@ impl WalReplay<'_> {
                 ScanResult::Record(layout) => layout,
                 ScanResult::End if !self.header_is_read => return Ok(Some("no records")),
                 ScanResult::End => return Ok(None),
-                ScanResult::Invalid(damage) => return Ok(Some(damage)),
+                ScanResult::Invalid(corruption) => return Ok(Some(corruption)),
             };
             let expected = [RecordKind::Crc, RecordKind::Metadata].get(usize::try_from(count).unwrap_or(2));
             if expected.is_some_and(|kind| *kind != layout.kind) {
@@ -351,7 +353,7 @@ impl WalReplay<'_> {
             }
             match self.record(scanner, &layout, sequence) {
                 Ok(()) => {}
-                Err(Invalid(damage)) => return Ok(Some(damage)),
+                Err(Invalid(corruption)) => return Ok(Some(corruption)),
                 Err(RecordError::Inconsistent(reason)) => {
                     return Err(LogError::Inconsistent { file: scanner.name.clone(), offset: scanner.offset, reason });
                 }

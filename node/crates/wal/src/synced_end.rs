@@ -87,9 +87,9 @@ pub(super) fn judge(synced: Option<&SyncedEnd>, found: &FoundEnd) -> Result<Opti
     if found.end >= synced.end {
         return Ok(None);
     }
-    let lost = |damage| {
+    let lost = |corruption| {
         let evidence = format!("{END_NAME} says that it was synced up to offset {}", synced.end);
-        Err(LogError::Corrupt { file: found.segment.to_string(), offset: found.end, damage, evidence })
+        Err(LogError::Corrupt { file: found.segment.to_string(), offset: found.end, corruption, evidence })
     };
     if found.file_bytes < synced.end {
         let is_torn = found.end >= synced.last_write && found.torn_end.is_some();

@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use clap::{Args, FromArgMatches as _};
 use crossbeam_channel::{Receiver, RecvTimeoutError, TryRecvError};
 use kuorum_backup::restore_input::is_plugin;
-use kuorum_backup::{Copier, CopyReport, CopySettings, NewestCopy, Place};
+use kuorum_backup::{Copier, CopyLocation, CopyReport, CopySettings, NewestCopy};
 use kuorum_base::backoff;
 use kuorum_base::clock::{Stopwatch, date};
 use kuorum_client::usage::UsageError;
@@ -237,8 +237,8 @@ fn open(path: &Path, setup: &PluginSetup, access: Access) -> Result<Option<Local
     local_target::refuse_flags(path, setup).map(|()| None)
 }
 
-fn place<'a>(path: &'a Path, plugin: &'a mut Option<LocalTarget>) -> Place<'a> {
-    plugin.as_mut().map_or(Place::Directory(path), |plugin| Place::Plugin(plugin.target()))
+fn place<'a>(path: &'a Path, plugin: &'a mut Option<LocalTarget>) -> CopyLocation<'a> {
+    plugin.as_mut().map_or(CopyLocation::Directory(path), |plugin| CopyLocation::Plugin(plugin.target()))
 }
 
 /// The pause before the next run. It grows with the listing, so that the requests of an hour do not.
@@ -252,8 +252,8 @@ fn time_text(time: Duration) -> String {
 }
 
 fn has_news(report: &CopyReport) -> bool {
-    let CopyReport { copied, deleted, copied_pieces, removed_pieces, warnings, .. } = report;
-    copied.len() + deleted.len() + copied_pieces + removed_pieces + warnings.len() > 0 || problems(report).is_some()
+    let CopyReport { copied, deleted, copied_segments, removed_segments, warnings, .. } = report;
+    copied.len() + deleted.len() + copied_segments + removed_segments + warnings.len() > 0 || problems(report).is_some()
 }
 
 /// All that fails the command, on one line.
@@ -270,13 +270,13 @@ fn show(report: &CopyReport, format: BackupFormat) {
     if format == BackupFormat::Json {
         return output::json(&to_json(report));
     }
-    let CopyReport { copied, deleted, copied_pieces, removed_pieces, held, newest, .. } = report;
+    let CopyReport { copied, deleted, copied_segments, removed_segments, held, newest, .. } = report;
     copied
         .iter()
         .for_each(|backup| output::line(&format!("Copied {} ({}).", backup.id, units::size_text(backup.bytes))));
     deleted.iter().for_each(|id| output::line(&format!("Deleted {id}.")));
-    if copied_pieces + removed_pieces > 0 {
-        output::line(&format!("Pieces of the tail: {copied_pieces} copied, {removed_pieces} removed."));
+    if copied_segments + removed_segments > 0 {
+        output::line(&format!("Pieces of the tail: {copied_segments} copied, {removed_segments} removed."));
     }
     if *held > 0 {
         output::line(&format!("Expired backups that stay until the source has a new one: {held}."));
@@ -292,8 +292,8 @@ fn to_json(report: &CopyReport) -> Value {
     json!({
         "copied": copied,
         "deleted": report.deleted,
-        "copiedPieces": report.copied_pieces,
-        "removedPieces": report.removed_pieces,
+        "copiedPieces": report.copied_segments,
+        "removedPieces": report.removed_segments,
         "held": report.held,
         "newest": report.newest.map(|newest| json!({
             "revision": newest.revision,

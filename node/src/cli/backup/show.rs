@@ -36,27 +36,27 @@ struct ShownTail {
 
 impl ShownTail {
     fn of(tail: &RestorableTail) -> Option<Self> {
-        let last = tail.pieces.last()?;
-        let pieces = u32::try_from(tail.pieces.len()).unwrap_or(u32::MAX);
-        let bytes = tail.pieces.iter().map(|piece| piece.bytes).sum();
-        let tail = BackupTail { pieces, bytes, revision: last.revision, taken_ms: last.taken_ms };
+        let last = tail.segments.last()?;
+        let segments = u32::try_from(tail.segments.len()).unwrap_or(u32::MAX);
+        let bytes = tail.segments.iter().map(|segment| segment.bytes).sum();
+        let tail = BackupTail { pieces: segments, bytes, revision: last.revision, taken_ms: last.taken_ms };
         Some(Self { branch: Some(last.branch), tail })
     }
 
     fn json(&self) -> Value {
-        let BackupTail { pieces, bytes, revision, taken_ms } = self.tail;
+        let BackupTail { pieces: segments, bytes, revision, taken_ms } = self.tail;
         let branch = self.branch.map(hex);
         let taken = date::exact(taken_ms);
-        json!({ "history": branch, "pieces": pieces, "bytes": bytes, "revision": revision, "taken": taken })
+        json!({ "history": branch, "pieces": segments, "bytes": bytes, "revision": revision, "taken": taken })
     }
 
     /// `names` has the value of `--cluster` for each branch.
     fn sentence(&self, names: &BTreeMap<u64, u64>) -> String {
-        let BackupTail { pieces, bytes, revision, taken_ms } = self.tail;
+        let BackupTail { pieces: segments, bytes, revision, taken_ms } = self.tail;
         let name = self.branch.and_then(|branch| names.get(&branch)).filter(|_| names.len() > 1);
         let of = name.map(|name| format!(" of cluster {name:x}")).unwrap_or_default();
         format!(
-            "The tail{of} reaches revision {revision} at {} (pieces: {pieces}, bytes: {bytes})",
+            "The tail{of} reaches revision {revision} at {} (pieces: {segments}, bytes: {bytes})",
             date::exact(taken_ms)
         )
     }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use anyhow::{Result, bail};
 use clap::Args;
 use kuorum_backup::restore_input::{RestoreInput, is_plugin};
-use kuorum_backup::{BackupPlace, BackupReader, CHILD_FLAG, Inventory, RestorePoint, RestoreRequest, Spelling};
+use kuorum_backup::{BackupPlace, BackupReader, CHILD_FLAG, FlagStyle, Inventory, RestorePoint, RestoreRequest};
 use kuorum_client::output;
 use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_client::usage::{UsageError, cluster_id};
@@ -136,7 +136,7 @@ impl VerifyArgs {
         }
         let mut reader = BackupReader::new(place, self.verify.keys()?);
         let mut request =
-            RestoreRequest { point: RestorePoint::Newest, cluster: self.cluster, spelling: Spelling::Restore };
+            RestoreRequest { point: RestorePoint::Newest, cluster: self.cluster, flag_style: FlagStyle::Restore };
         let route = match reader.find(request) {
             Ok(route) => route,
             Err(refusal) => {
@@ -153,7 +153,7 @@ impl VerifyArgs {
         };
 
         if request.cluster.is_none() {
-            kuorum_backup::warn_of_others(inventory, &route, request.spelling);
+            kuorum_backup::warn_of_others(inventory, &route, request.flag_style);
         }
         let ids = BTreeSet::from_iter(route.chain.iter().map(|backup| &backup.id));
         let mut read = inventory.items.iter().filter(|item| ids.contains(&item.backup.id));

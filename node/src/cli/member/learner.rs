@@ -22,7 +22,7 @@ const LAG_ENTRIES_MAX: u64 = 1_000;
 const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Why a learner can't vote yet. As text, it follows the learner's name.
-pub(super) enum Lack {
+pub(super) enum NotReadyReason {
     Start,
     Response,
     /// With the Raft snapshot that is on its way to it.
@@ -35,7 +35,7 @@ pub(super) enum Lack {
     },
 }
 
-impl fmt::Display for Lack {
+impl fmt::Display for NotReadyReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Start => write!(f, "has not started, or is not reachable at its peer URL: see its log"),
@@ -49,18 +49,22 @@ impl fmt::Display for Lack {
 }
 
 /// Returns `None` if the learner is ready, as far as that shows from here. The leader checks again at the promotion.
-pub(super) async fn lack(cluster: &mut Cluster, learner: &Member, view: &View) -> Result<Option<Lack>, CallError> {
+pub(super) async fn not_ready(
+    cluster: &mut Cluster,
+    learner: &Member,
+    view: &View,
+) -> Result<Option<NotReadyReason>, CallError> {
     match (learner.name.is_empty(), view.responds(learner)) {
-        (true, false) => return Ok(Some(Lack::Start)),
-        (true, true) => return Ok(Some(Lack::Data(transfer_to(cluster, learner).await))),
-        (false, false) => return Ok(Some(Lack::Response)),
+        (true, false) => return Ok(Some(NotReadyReason::Start)),
+        (true, true) => return Ok(Some(NotReadyReason::Data(transfer_to(cluster, learner).await))),
+        (false, false) => return Ok(Some(NotReadyReason::Response)),
         (false, true) => {}
     }
     // The leader is content with 90% of all entries ever written, which can leave millions.
     match cluster.learner_status(learner).await {
-        LearnerStatus::Starting => return Ok(Some(Lack::Data(transfer_to(cluster, learner).await))),
+        LearnerStatus::Starting => return Ok(Some(NotReadyReason::Data(transfer_to(cluster, learner).await))),
         LearnerStatus::Applied(index) if view.commit_index.saturating_sub(index) > LAG_ENTRIES_MAX => {
-            return Ok(Some(Lack::Entries(view.commit_index - index)));
+            return Ok(Some(NotReadyReason::Entries(view.commit_index - index)));
         }
         LearnerStatus::Applied(_) | LearnerStatus::Unreachable => {}
     }
@@ -80,12 +84,12 @@ async fn transfer_to(cluster: &mut Cluster, learner: &Member) -> Option<CopyProg
     reports.flat_map(|report| report.copies).find(|copy| copy.receiver == learner.id)
 }
 
-fn unprepared(plugin: &Plugin, learner: u64) -> Option<Lack> {
+fn unprepared(plugin: &Plugin, learner: u64) -> Option<NotReadyReason> {
     let enforced = plugin.current.as_ref().filter(|revision| revision.mode() == PluginMode::Enforce)?;
     match enforced.acks.iter().find(|ack| ack.member_id == learner) {
-        None => Some(Lack::Plugin(plugin.name.clone())),
+        None => Some(NotReadyReason::Plugin(plugin.name.clone())),
         Some(ack) if ack.failure.is_empty() => None,
-        Some(ack) => Some(Lack::Preparation { plugin: plugin.name.clone(), failure: ack.failure.clone() }),
+        Some(ack) => Some(NotReadyReason::Preparation { plugin: plugin.name.clone(), failure: ack.failure.clone() }),
     }
 }
 
@@ -98,22 +102,24 @@ pub(super) struct WaitProgress {
 
 #[derive(Clone, Copy)]
 struct ShownWait {
-    reason: Discriminant<Lack>,
+    reason: Discriminant<NotReadyReason>,
     since: Stopwatch,
 }
 
 impl WaitProgress {
-    pub(super) fn show(&mut self, name: &str, lack: &Lack) {
+    pub(super) fn show(&mut self, name: &str, not_ready: &NotReadyReason) {
         let is_due = self.shown.is_none_or(|ShownWait { reason, since }| {
-            reason != discriminant(lack) || (self.bytes.is_none() && since.elapsed() >= REMINDER_INTERVAL)
+            reason != discriminant(not_ready) || (self.bytes.is_none() && since.elapsed() >= REMINDER_INTERVAL)
         });
         if is_due {
-            *self =
-                Self { shown: Some(ShownWait { reason: discriminant(lack), since: Stopwatch::start() }), bytes: None };
-            output::say(&format!("waiting: {name} {lack}"));
+            *self = Self {
+                shown: Some(ShownWait { reason: discriminant(not_ready), since: Stopwatch::start() }),
+                bytes: None,
+            };
+            output::say(&format!("waiting: {name} {not_ready}"));
         }
-        match lack {
-            Lack::Data(Some(copy)) => {
+        match not_ready {
+            NotReadyReason::Data(Some(copy)) => {
                 self.bytes.get_or_insert_with(|| Progress::new("catching up", copy.total_bytes)).set(copy.done_bytes);
             }
             // A transfer that failed begins anew.

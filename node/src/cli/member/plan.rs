@@ -8,7 +8,7 @@ use kuorum_base::command::Command;
 use kuorum_base::logging::escaped;
 use kuorum_client::usage::redact;
 use kuorum_lifecycle::replacement::resume::{self, Mistake, Named};
-use kuorum_lifecycle::replacement::{self, Address, Obstacle, Presence, Replacement, Roster, Seat};
+use kuorum_lifecycle::replacement::{self, Address, Presence, ReplaceWaitReason, Replacement, Roster, Seat};
 use kuorum_proto::etcdserverpb::Member;
 use kuorum_state::cluster::{self, MemberId};
 
@@ -139,8 +139,8 @@ impl Plan {
         Replacement::handover(old.map(|old| MemberId(old.id)), self.new_id.map(MemberId), address)
     }
 
-    fn worded<'a>(&self, step: Result<replacement::Step, Obstacle>, view: &'a View) -> Result<Step<'a>> {
-        Ok(match step.map_err(|obstacle| self.refusal(obstacle, view))? {
+    fn worded<'a>(&self, step: Result<replacement::Step, ReplaceWaitReason>, view: &'a View) -> Result<Step<'a>> {
+        Ok(match step.map_err(|wait_reason| self.refusal(wait_reason, view))? {
             replacement::Step::Add(_) => Step::Add,
             replacement::Step::Await(learner) => Step::Await(view.planned(learner)),
             replacement::Step::Promote(learner) => Step::Promote(view.planned(learner)),
@@ -149,33 +149,35 @@ impl Plan {
         })
     }
 
-    fn refusal(&self, obstacle: Obstacle, view: &View) -> Error {
+    fn refusal(&self, wait_reason: ReplaceWaitReason, view: &View) -> Error {
         let named = |id| label(view.planned(id));
-        match obstacle {
-            Obstacle::StillRuns(old) => {
+        match wait_reason {
+            ReplaceWaitReason::StillRuns(old) => {
                 anyhow!("{} still runs at {}: stop it first, or choose another peer URL", named(old), self.new.peer_url)
             }
-            Obstacle::TooFewVoters => anyhow!(
+            ReplaceWaitReason::TooFewVoters => anyhow!(
                 "another voter would put the quorum at risk, with no response from {}: start or replace that first",
                 labels(view.silent_voters())
             ),
-            Obstacle::QuorumNeeds(old) => anyhow!(
+            ReplaceWaitReason::QuorumNeeds(old) => anyhow!(
                 "removing {} would cost the quorum, with no response from {}: start that first",
                 named(old),
                 labels(view.silent_voters().filter(|voter| voter.id != old.0))
             ),
-            Obstacle::NewVoterDown(new) => anyhow!(
+            ReplaceWaitReason::NewVoterDown(new) => anyhow!(
                 "{} stays, because the new voter {} does not respond",
                 labels(self.old_in(view).into_iter()),
                 named(new)
             ),
-            Obstacle::OtherLearners(old) => anyhow!(
+            ReplaceWaitReason::OtherLearners(old) => anyhow!(
                 "the cluster has a learner already, {}: promote or remove it. If --max-learners allows another, run \
                  `{}`, then this command",
                 labels(view.learners()),
                 Command::MemberRemove { id: old.0 }
             ),
-            Obstacle::NotFound | Obstacle::OtherName(_) => unreachable!("{obstacle:?} refuses only a member's request"),
+            ReplaceWaitReason::NotFound | ReplaceWaitReason::OtherName(_) => {
+                unreachable!("{wait_reason:?} refuses only a member's request")
+            }
         }
     }
 

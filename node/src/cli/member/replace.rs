@@ -21,7 +21,7 @@ use kuorum_proto::etcdserverpb::{AlarmRequest, Member, MemberAddRequest, MemberP
 use serde_json::json;
 
 use super::cluster::{CallError, Cluster};
-use super::learner::{self, Lack, WaitProgress};
+use super::learner::{self, NotReadyReason, WaitProgress};
 use super::new_member::NewMember;
 use super::plan::{Plan, Step, View, label, labels};
 
@@ -157,8 +157,8 @@ impl Replacement {
             if self.learner_id.replace(learner.id).is_none() && learner.name.is_empty() {
                 self.print_start(learner, view);
             }
-            match learner::lack(&mut self.cluster, learner, view).await? {
-                Some(lack) => self.wait(&lack)?,
+            match learner::not_ready(&mut self.cluster, learner, view).await? {
+                Some(not_ready) => self.wait(&not_ready)?,
                 None => step = self.plan.when_ready(learner, view)?,
             }
         }
@@ -196,11 +196,11 @@ impl Replacement {
         Ok(())
     }
 
-    fn wait(&mut self, lack: &Lack) -> Result<()> {
+    fn wait(&mut self, not_ready: &NotReadyReason) -> Result<()> {
         if self.started.elapsed() >= self.timeout {
-            bail!("--timeout has passed after {} s: {} {lack}", self.timeout.as_secs(), self.plan.new.name);
+            bail!("--timeout has passed after {} s: {} {not_ready}", self.timeout.as_secs(), self.plan.new.name);
         }
-        self.progress.show(&self.plan.new.name, lack);
+        self.progress.show(&self.plan.new.name, not_ready);
         Ok(())
     }
 
@@ -209,7 +209,7 @@ impl Replacement {
         let promoted =
             self.cluster.voter.call(async |service| ClusterClient::new(service).member_promote(request).await);
         match promoted.await {
-            Err(error) if error.text.contains("in sync with leader") => return self.wait(&Lack::Data(None)),
+            Err(error) if error.text.contains("in sync with leader") => return self.wait(&NotReadyReason::Data(None)),
             promoted => promoted?,
         };
         self.learner_id = None;

@@ -12,7 +12,7 @@ use kuorum_lifecycle::dir::MemberDir;
 use kuorum_lifecycle::salvage::{self, Doubt, Findings, LeftOut, Restored, SalvageSource, WalReplay};
 use kuorum_snapshot::{HashingWriter, PreparedSnapshot};
 use kuorum_store::mvcc::salvage::{Base, Unnamed, UnreadableRange};
-use kuorum_store::storage::FileDamage;
+use kuorum_store::storage::FileCorruption;
 
 use super::{parse_server_flags, save};
 
@@ -88,10 +88,10 @@ fn store_lines(findings: &Findings) -> Vec<String> {
             "More keys may be missing or outdated there, and deleted ones may be back. They can't be named."
         }
     };
-    let range_text = |UnreadableRange { first, last, damage }: &UnreadableRange| {
+    let range_text = |UnreadableRange { first, last, corruption }: &UnreadableRange| {
         let first = first.as_deref().map_or_else(|| "the first key".to_owned(), key_text);
         let last = last.as_deref().map_or_else(|| "the last key".to_owned(), key_text);
-        format!("A table is corrupt from {first} to {last} ({}). {cost}", corruption_text(damage))
+        format!("A table is corrupt from {first} to {last} ({}). {cost}", corruption_text(corruption))
     };
     let mut lines: Vec<String> = findings.ranges.iter().map(range_text).collect();
     lines.extend(
@@ -117,7 +117,7 @@ fn store_lines(findings: &Findings) -> Vec<String> {
     lines
 }
 
-fn corruption_text(FileDamage { path, offset, what, .. }: &FileDamage) -> String {
+fn corruption_text(FileCorruption { path, offset, what, .. }: &FileCorruption) -> String {
     format!("{} at offset {offset}: {what}", path.display())
 }
 

@@ -55,7 +55,7 @@ impl HealthProbe {
                 node.alarms.corrupt().then(|| format!("alarm activated: {}", AlarmType::Corrupt.as_str_name()))
             }
             Self::SerializableRead => read(node, true).await.err(),
-            Self::LinearizableRead => read(node, false).await.err().or_else(|| founding_reason(node)),
+            Self::LinearizableRead => read(node, false).await.err().or_else(|| bootstrap_reason(node)),
             Self::NonLearner => node.is_learner().then(|| "not supported for learner".to_owned()),
             Self::AdmissionPlugins => node
                 .loaded_plugins
@@ -147,15 +147,15 @@ async fn health(State(node): State<Arc<Node>>, RawQuery(query): RawQuery) -> Res
         None if !serializable && node.consensus.status().leader.is_none() => Some("RAFT NO LEADER".to_owned()),
         None => read(&node, serializable).await.err().map(|reason| format!("RANGE ERROR:{reason}")),
     };
-    let failure = failure.or_else(|| founding_reason(&node).filter(|_| !serializable));
+    let failure = failure.or_else(|| bootstrap_reason(&node).filter(|_| !serializable));
     describe_health(failure.as_deref())
 }
 
 /// Fails readiness until a member of a new cluster has published its name. None does before the initial policies are in
 /// force.
-fn founding_reason(node: &Node) -> Option<String> {
-    let is_founded = node.members.is_founded();
-    (!is_founded).then(|| "the new cluster does not serve clients yet".to_owned())
+fn bootstrap_reason(node: &Node) -> Option<String> {
+    let is_bootstrapped = node.members.is_bootstrapped();
+    (!is_bootstrapped).then(|| "the new cluster does not serve clients yet".to_owned())
 }
 
 fn alarm_reason(alarms: &[AlarmMember], excluded: &[&str]) -> Option<&'static str> {

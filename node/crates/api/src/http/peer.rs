@@ -126,7 +126,7 @@ async fn forced(State(node): State<Arc<Node>>, headers: HeaderMap, body: Body) -
         return error(StatusCode::BAD_REQUEST, "the request names no forced member");
     };
     // An I/O worker never writes to the disk. The sender repeats its notice, so the result does not matter.
-    tokio::task::spawn_blocking(move || node.own.standing.take_notice(&notice)).await.ok();
+    tokio::task::spawn_blocking(move || node.own.membership.take_notice(&notice)).await.ok();
     plain_text(String::new())
 }
 
@@ -151,7 +151,7 @@ async fn replace(State(node): State<Arc<Node>>, headers: HeaderMap, body: Body) 
         };
         let is_listed = node.members.list().iter().any(|member| member.peer_urls == peer_urls);
         if is_standby && !is_listed && node.consensus.status().is_leader {
-            upgrade::finish_founding(&node).await.map_err(ReplaceError::Unchanged)?;
+            upgrade::finish_bootstrap(&node).await.map_err(ReplaceError::Unchanged)?;
         }
         let request = replacement::Request { name: &name, peer_urls: &peer_urls, kind };
         match is_standby {

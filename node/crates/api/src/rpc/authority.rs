@@ -146,7 +146,7 @@ mod tests {
     fn passed(flags: u8, block: &[u8], step: usize) -> Vec<u8> {
         let mut block = block.to_vec();
         let mut state = HeaderBlock::begin(flags);
-        block.chunks_mut(step).for_each(|piece| state.rewrite(piece));
+        block.chunks_mut(step).for_each(|chunk| state.rewrite(chunk));
         block
     }
 

@@ -105,11 +105,11 @@ mod tests {
         let large: Bytes = (0..=u8::MAX).cycle().take(COPIED_BYTES_MAX + 1).collect();
         for step in [1, 7, 1_000, 5_000] {
             let (mut batch, mut expected) = (EventBatch::new(), Vec::new());
-            for pieces in
+            for chunks in
                 [vec!["small".into()], vec![large.clone(), "x".into(), large.clone()], vec![large.clone()], vec![]]
             {
-                expected.extend([&b"head"[..], &pieces.concat()].concat());
-                batch.add([b"he", b"a", b"d"], &pieces.into_iter().collect());
+                expected.extend([&b"head"[..], &chunks.concat()].concat());
+                batch.add([b"he", b"a", b"d"], &chunks.into_iter().collect());
             }
             let mut written = Vec::new();
             while batch.has_remaining() {

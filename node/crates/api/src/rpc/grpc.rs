@@ -115,7 +115,7 @@ fn dispatch(call: Call, messages: Messages) -> ResponseFuture {
         Method::MemberPromote => unary(call, messages, cluster::member_promote),
         Method::PluginUpload => Box::pin(streams::upload(call, messages, Destination::Cluster, ComponentUpload::end)),
         Method::PluginTryUpload => {
-            Box::pin(streams::upload(call, messages, Destination::Trial, ComponentUpload::try_out))
+            Box::pin(streams::upload(call, messages, Destination::Preflight, ComponentUpload::try_out))
         }
         Method::PluginReleaseHistory => unary(call, messages, plugin::release_history),
         Method::PluginLoad => Box::pin(streams::root_server_stream(call, messages, LoadProgress::begin)),
@@ -133,12 +133,12 @@ fn dispatch(call: Call, messages: Messages) -> ResponseFuture {
         Method::QuotaShow => unary(call, messages, quota::show),
         Method::UpgradeStatus => unary(call, messages, upgrade::status),
         Method::UpgradeFinalize => unary(call, messages, upgrade::finalize),
-        Method::PluginTrial => unary(call, messages, plugin::trial::run),
+        Method::PluginTrial => unary(call, messages, plugin::preflight::run),
         Method::PluginDescribe => unary(call, messages, plugin::describe),
         Method::KeysChildren => unary(call, messages, keys::children),
         Method::KeysSearch => unary(call, messages, keys::search),
         Method::KeysHistory => unary(call, messages, keys::history),
-        Method::KeysMoment => unary(call, messages, keys::moment),
+        Method::KeysMoment => unary(call, messages, keys::point_in_time),
         Method::KeysLog => unary(call, messages, keys::log),
         Method::KeysDiff => unary(call, messages, keys::diff),
         Method::MonitorStatus => unary(call, messages, monitor::status),

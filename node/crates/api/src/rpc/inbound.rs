@@ -300,11 +300,11 @@ mod tests {
     fn joined(sent: &[u8], step: usize) -> Vec<u8> {
         let (mut frames, mut headers) = (FrameParser::Preface { seen: 0 }, HeaderBlock::Untouched);
         let mut left = Vec::new();
-        for piece in sent.chunks(step) {
-            let mut piece = piece.to_vec();
-            let Coalesced { len, .. } = frames.coalesce(&mut piece, &mut headers);
+        for chunk in sent.chunks(step) {
+            let mut chunk = chunk.to_vec();
+            let Coalesced { len, .. } = frames.coalesce(&mut chunk, &mut headers);
             assert!(len > 0, "a read of nothing would be the end");
-            left.extend_from_slice(&piece[..len]);
+            left.extend_from_slice(&chunk[..len]);
         }
         left
     }

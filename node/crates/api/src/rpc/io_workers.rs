@@ -29,8 +29,8 @@ use super::connection_slots::ConnectionSlots;
 use super::context::{ApiContext, RpcOptions, becomes_true};
 use super::listen::BoundListeners;
 use super::listener::{ListenEndpoint, Listener, ListenerRole};
-use super::lobby::{Lobby, next_socket};
 use super::partial::PartialRequests;
+use super::pending_connections::{PendingConnections, next_socket};
 use super::{connection, gateway};
 use crate::audit::AuditLog;
 use crate::service::{self, Node};
@@ -68,9 +68,11 @@ pub fn serve(
     mailboxes: Mailboxes,
     options: &RpcOptions,
 ) -> io::Result<(ApiServer, ClientOpener)> {
-    let lobby =
-        bound.lobby.take().map_or_else(|| Lobby::open(&bound.runtime, &bound.listeners, &node.own.state), Ok)?;
-    lobby.follow(&node);
+    let pending_connections = bound
+        .pending_connections
+        .take()
+        .map_or_else(|| PendingConnections::open(&bound.runtime, &bound.listeners, &node.own.state), Ok)?;
+    pending_connections.follow(&node);
     let (stopping, stop) = watch::channel(false);
     let (open, opened) = watch::channel(false);
     let (leaderless_sender, leaderless) = watch::channel(false);
@@ -109,7 +111,7 @@ pub fn serve(
     let opener = ClientOpener { open, worker: queues[0].clone(), addresses, console_urls };
     let acceptor = std::thread::Builder::new()
         .name("accept".into())
-        .spawn(move || accept_all(bound, lobby, &queues, stop, opened))?;
+        .spawn(move || accept_all(bound, pending_connections, &queues, stop, opened))?;
     Ok((ApiServer { stopping, acceptor, workers: threads, audit }, opener))
 }
 
@@ -177,7 +179,7 @@ impl ApiServer {
 
 fn accept_all(
     BoundListeners { runtime, listeners, .. }: BoundListeners,
-    mut lobby: Lobby,
+    mut pending_connections: PendingConnections,
     queues: &[SocketQueue],
     stop: watch::Receiver<bool>,
     opened: watch::Receiver<bool>,
@@ -193,9 +195,9 @@ fn accept_all(
             accepting.spawn(accept(listener, endpoint, queues.to_vec(), slots.clone()));
         }
         becomes_true(opened).await;
-        let held = lobby.close();
+        let held = pending_connections.close();
         for (listener, endpoint) in for_clients {
-            accepting.spawn(accept(listener, endpoint, queues.to_vec(), lobby.slots.clone()));
+            accepting.spawn(accept(listener, endpoint, queues.to_vec(), pending_connections.slots.clone()));
         }
         for (accepted, queue) in held.into_iter().zip(queues.iter().cycle()) {
             // Fails only if the worker has stopped.

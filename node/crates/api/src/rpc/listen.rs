@@ -15,7 +15,7 @@ use tokio::net::{TcpListener, TcpSocket};
 use tokio::runtime::{Builder, Runtime};
 
 use super::listener::{ListenEndpoint, Listener, ListenerRole};
-use super::lobby::Lobby;
+use super::pending_connections::PendingConnections;
 
 /// Connections that may wait to be accepted: a thousand clients that start at once are not turned away.
 const BACKLOG: u32 = 1024;
@@ -26,7 +26,7 @@ const BIND_PAUSE: Duration = Duration::from_millis(10);
 
 /// Listeners that are bound but do not serve yet.
 pub struct BoundListeners {
-    pub(super) lobby: Option<Lobby>,
+    pub(super) pending_connections: Option<PendingConnections>,
     /// The runtime that the listeners are registered with; it accepts for all of them.
     pub(super) runtime: Arc<Runtime>,
     pub(super) listeners: Vec<(Arc<Listener>, ListenEndpoint)>,
@@ -38,7 +38,7 @@ impl BoundListeners {
     /// # Errors
     /// If the OS can't start a thread.
     pub fn telling(mut self, state: &SharedMemberState) -> io::Result<Self> {
-        self.lobby = Some(Lobby::open(&self.runtime, &self.listeners, state)?);
+        self.pending_connections = Some(PendingConnections::open(&self.runtime, &self.listeners, state)?);
         Ok(self)
     }
 }
@@ -113,7 +113,7 @@ pub fn bind(listen: &ListenConfig, tls: &MemberTls) -> Result<BoundListeners, Bi
         }
     }
     drop(entered);
-    Ok(BoundListeners { lobby: None, runtime: Arc::new(runtime), listeners })
+    Ok(BoundListeners { pending_connections: None, runtime: Arc::new(runtime), listeners })
 }
 
 /// Retries while the port's previous owner exits.

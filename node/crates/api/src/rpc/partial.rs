@@ -172,7 +172,7 @@ pub(super) struct ReceiveDeadline {
 
 impl ReceiveDeadline {
     /// Waits for the next piece.
-    pub(super) async fn wait<T>(self, piece: impl Future<Output = T>) -> Result<T, RpcError> {
+    pub(super) async fn wait<T>(self, chunk: impl Future<Output = T>) -> Result<T, RpcError> {
         let must_abort = async {
             match &self.must_abort {
                 Some(must_abort) => must_abort.notified().await,
@@ -182,7 +182,7 @@ impl ReceiveDeadline {
         tokio::select! {
             biased;
             () = must_abort => Err(Refusal::BudgetExhausted.into()),
-            piece = timeout_at(self.deadline, piece) => piece.map_err(|_| RpcError::DeadlineExceeded),
+            chunk = timeout_at(self.deadline, chunk) => chunk.map_err(|_| RpcError::DeadlineExceeded),
         }
     }
 }

@@ -21,7 +21,7 @@ use tonic::Status;
 use super::client::{ClientState, OpenCall};
 use super::error::RpcError;
 use super::event_batch::EventBatch;
-use crate::service::encoded::{COUNTED_BYTES_MIN, EncodedResponse, PIECE_BYTES, split_pieces};
+use crate::service::encoded::{CHUNK_BYTES, COUNTED_BYTES_MIN, EncodedResponse, split_chunks};
 
 const CONTENT_TYPE_GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 const STATUS: HeaderName = HeaderName::from_static("grpc-status");
@@ -113,15 +113,15 @@ impl AsRef<[u8]> for TrackedBytes {
 }
 
 /// A small piece of a stream, which shares its reservation with others.
-struct SmallPiece(TrackedBytes);
+struct SmallChunk(TrackedBytes);
 
-impl AsRef<[u8]> for SmallPiece {
+impl AsRef<[u8]> for SmallChunk {
     fn as_ref(&self) -> &[u8] {
         &self.0.bytes
     }
 }
 
-impl Drop for SmallPiece {
+impl Drop for SmallChunk {
     fn drop(&mut self) {
         self.0.client.count_small(self.0.bytes.len(), true);
     }
@@ -137,8 +137,8 @@ impl Drop for TrackedBytes {
 pub(super) fn unary(response: EncodedResponse, client: &Arc<ClientState>) -> (Response<ReplyBody>, usize) {
     let EncodedResponse { bytes, mut first, mut rest, is_counted, lazy_rest } = response;
     if is_counted {
-        for piece in std::iter::once(&mut first).chain(&mut rest) {
-            *piece = tracked(std::mem::take(piece), client);
+        for slice in std::iter::once(&mut first).chain(&mut rest) {
+            *slice = tracked(std::mem::take(slice), client);
         }
     }
     let first = BodyChunk::Framed { header: header(bytes), sent: 0, message: first };
@@ -146,8 +146,8 @@ pub(super) fn unary(response: EncodedResponse, client: &Arc<ClientState>) -> (Re
         None => ReplyBody::Unary { first: Some(first), rest: rest.into_iter() },
         Some(lazy_rest) => {
             let client = Arc::clone(client);
-            let lazy_rest = lazy_rest.map(move |piece| match piece {
-                Ok(piece) => Ok(BodyChunk::Whole(tracked(piece, &client))),
+            let lazy_rest = lazy_rest.map(move |slice| match slice {
+                Ok(slice) => Ok(BodyChunk::Whole(tracked(slice, &client))),
                 Err(refusal) => Err(RpcError::from(refusal).status()),
             });
             ReplyBody::Stream(stream::iter([Ok(first)]).chain(lazy_rest).boxed())
@@ -210,7 +210,7 @@ impl Body for ReplyBody {
     ) -> Poll<Option<Result<Frame<BodyChunk>, axum::Error>>> {
         let (frame, last) = match &mut *self {
             Self::Unary { first, rest } => match first.take().or_else(|| rest.next().map(BodyChunk::Whole)) {
-                Some(piece) => (Frame::data(piece), false),
+                Some(slice) => (Frame::data(slice), false),
                 None => (Frame::trailers(ok_trailers()), true),
             },
             Self::Stream(messages) => match ready!(messages.poll_next_unpin(cx)) {
@@ -284,7 +284,7 @@ pub(crate) enum BodyChunk {
         message: Bytes,
     },
     /// None of them is empty.
-    Pieces(VecDeque<Bytes>),
+    Slices(VecDeque<Bytes>),
     Events(Box<EventBatch>),
 }
 
@@ -308,17 +308,17 @@ impl StreamAccount {
     /// Counts a chunk that no other stream shares.
     pub(super) fn track(&self, chunk: BodyChunk) -> BodyChunk {
         match chunk {
-            BodyChunk::Whole(bytes) if bytes.len() <= PIECE_BYTES => BodyChunk::Whole(self.track_bytes(bytes)),
-            BodyChunk::Whole(bytes) => BodyChunk::Pieces(self.in_pieces(self.client.budget.track(bytes)).collect()),
-            BodyChunk::Framed { header, sent, message } if message.len() <= PIECE_BYTES => {
+            BodyChunk::Whole(bytes) if bytes.len() <= CHUNK_BYTES => BodyChunk::Whole(self.track_bytes(bytes)),
+            BodyChunk::Whole(bytes) => BodyChunk::Slices(self.in_chunks(self.client.budget.track(bytes)).collect()),
+            BodyChunk::Framed { header, sent, message } if message.len() <= CHUNK_BYTES => {
                 BodyChunk::Framed { header, sent, message: self.track_bytes(message) }
             }
             BodyChunk::Framed { header, message, .. } => {
-                let message = self.in_pieces(self.client.budget.track(message));
-                BodyChunk::Pieces(std::iter::once(Bytes::copy_from_slice(&header)).chain(message).collect())
+                let message = self.in_chunks(self.client.budget.track(message));
+                BodyChunk::Slices(std::iter::once(Bytes::copy_from_slice(&header)).chain(message).collect())
             }
-            BodyChunk::Pieces(pieces) => {
-                BodyChunk::Pieces(pieces.into_iter().map(|piece| self.track_bytes(piece)).collect())
+            BodyChunk::Slices(slices) => {
+                BodyChunk::Slices(slices.into_iter().map(|slice| self.track_bytes(slice)).collect())
             }
             BodyChunk::Events(batch) => BodyChunk::Events(batch),
         }
@@ -330,12 +330,12 @@ impl StreamAccount {
         }
         self.client.count_queued(bytes.len());
         self.client.count_small(bytes.len(), false);
-        Bytes::from_owner(SmallPiece(TrackedBytes { bytes, client: Arc::clone(&self.client) }))
+        Bytes::from_owner(SmallChunk(TrackedBytes { bytes, client: Arc::clone(&self.client) }))
     }
 
     /// Splits bytes into pieces, which show a slow client's progress.
-    fn in_pieces(&self, bytes: Bytes) -> impl Iterator<Item = Bytes> {
-        split_pieces(bytes).map(|piece| always_tracked(piece, &self.client))
+    fn in_chunks(&self, bytes: Bytes) -> impl Iterator<Item = Bytes> {
+        split_chunks(bytes).map(|slice| always_tracked(slice, &self.client))
     }
 }
 
@@ -344,7 +344,7 @@ impl Buf for BodyChunk {
         match self {
             Self::Whole(bytes) => bytes.len(),
             Self::Framed { sent, message, .. } => HEADER_BYTES - sent + message.len(),
-            Self::Pieces(pieces) => pieces.iter().map(Bytes::len).sum(),
+            Self::Slices(slices) => slices.iter().map(Bytes::len).sum(),
             Self::Events(batch) => batch.remaining(),
         }
     }
@@ -354,7 +354,7 @@ impl Buf for BodyChunk {
             Self::Whole(bytes) => bytes,
             Self::Framed { header, sent, .. } if *sent < HEADER_BYTES => &header[*sent..],
             Self::Framed { message, .. } => message,
-            Self::Pieces(pieces) => pieces.front().map_or(&[], Bytes::as_ref),
+            Self::Slices(slices) => slices.front().map_or(&[], Bytes::as_ref),
             Self::Events(batch) => batch.chunk(),
         }
     }
@@ -368,16 +368,16 @@ impl Buf for BodyChunk {
                 *sent += of_header;
                 message.advance(count - of_header);
             }
-            Self::Pieces(pieces) => {
+            Self::Slices(slices) => {
                 let mut left = count;
-                while let Some(piece) = pieces.front_mut()
+                while let Some(slice) = slices.front_mut()
                     && left > 0
                 {
-                    let of_piece = left.min(piece.len());
-                    piece.advance(of_piece);
-                    left -= of_piece;
-                    if piece.is_empty() {
-                        pieces.pop_front();
+                    let of_slice = left.min(slice.len());
+                    slice.advance(of_slice);
+                    left -= of_slice;
+                    if slice.is_empty() {
+                        slices.pop_front();
                     }
                 }
             }
@@ -395,9 +395,9 @@ mod tests {
             let mut chunk = BodyChunk::framed(Bytes::from_static(b"message"));
             let mut written = Vec::new();
             while chunk.has_remaining() {
-                let piece = chunk.chunk().len().min(step);
-                written.extend_from_slice(&chunk.chunk()[..piece]);
-                chunk.advance(piece);
+                let slice = chunk.chunk().len().min(step);
+                written.extend_from_slice(&chunk.chunk()[..slice]);
+                chunk.advance(slice);
             }
             assert_eq!(written, b"\0\0\0\0\x07message", "in steps of {step}");
         }

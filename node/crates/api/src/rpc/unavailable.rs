@@ -13,7 +13,7 @@ use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use kuorum_base::budget::Budget;
 use kuorum_lifecycle::peers::STANDBY_CALL;
-use kuorum_lifecycle::start::Signpost;
+use kuorum_lifecycle::start::StartupResponder;
 use kuorum_member::member_state::{self, SharedMemberState};
 use kuorum_raft::transport::read_caller;
 use tokio::net::TcpStream;
@@ -34,7 +34,7 @@ const WAITING: &str = "the member waits, and has no leader: see its log, or `kuo
 
 impl BoundListeners {
     /// Runs `work`. Meanwhile the peer URLs answer [`member_state::ROUTE`] with `state`. Each other HTTP request gets
-    /// the status 503 and the answer of `signpost`. Raft connections are recorded there, and closed. The metrics
+    /// the status 503 and the answer of `startup_responder`. Raft connections are recorded there, and closed. The metrics
     /// URLs answer 503 too, so that a probe fails without its timeout.
     ///
     /// # Errors
@@ -42,7 +42,7 @@ impl BoundListeners {
     pub fn while_unavailable<T>(
         &self,
         state: &SharedMemberState,
-        signpost: &Signpost,
+        startup_responder: &StartupResponder,
         work: impl FnOnce() -> T,
     ) -> io::Result<T> {
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
@@ -54,7 +54,7 @@ impl BoundListeners {
                     move |accepted| async move {
                         match accepted {
                             Ok((socket, address)) => {
-                                let answer = answer(socket, address, endpoint, state, signpost);
+                                let answer = answer(socket, address, endpoint, state, startup_responder);
                                 drop(timeout(CONNECTION_TIMEOUT, answer).await);
                             }
                             Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
@@ -76,16 +76,16 @@ async fn answer(
     address: SocketAddr,
     endpoint: &ListenEndpoint,
     state: &SharedMemberState,
-    signpost: &Signpost,
+    startup_responder: &StartupResponder,
 ) -> Option<()> {
     let client = ClientState::new(address, endpoint.role, Budget::new(1));
     let socket = match establish(TcpStream::from_std(socket).ok()?, endpoint, &client).await? {
         Established::Http(socket, _) => socket,
         Established::StateRequest(_) => return None,
         Established::Peer(socket) => {
-            signpost.record_call(address.ip());
+            startup_responder.record_call(address.ip());
             let hello = tokio::task::spawn_blocking(|| read_caller(socket)).await.ok()??;
-            signpost.record_handshake(hello);
+            startup_responder.record_handshake(hello);
             return None;
         }
     };
@@ -94,11 +94,11 @@ async fn answer(
             return std::future::ready(Ok(unavailable_response(WAITING.to_owned())));
         }
         if request.uri().path() == STANDBY_CALL {
-            signpost.record_standby(address.ip());
+            startup_responder.record_standby(address.ip());
         }
         let response = match request.uri().path() {
             member_state::ROUTE => state_request::response(&state.get()),
-            _ => unavailable_response(signpost.answer()),
+            _ => unavailable_response(startup_responder.answer()),
         };
         std::future::ready(Ok::<_, Infallible>(response))
     });

@@ -40,7 +40,7 @@ async fn read_needed(node: &Node, caller: &Caller, write: &WriteRequest) -> Resu
         // Apply copes with what exceeds the limits.
         let mut meter = MEDIUM_LIMITS;
         needed.iter().try_for_each(|range| match store.range_within(&range.query, &mut meter) {
-            Err(ReadError::Storage(StorageError::DamagedValue(_))) if !range.is_whole => Ok(()),
+            Err(ReadError::Storage(StorageError::CorruptValue(_))) if !range.is_whole => Ok(()),
             Err(ReadError::Storage(error)) => Err(Refusal::unreadable(&error.to_string())),
             Ok(_) | Err(_) => Ok(()),
         })

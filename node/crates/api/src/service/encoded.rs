@@ -16,7 +16,7 @@ pub(crate) const COUNTED_BYTES_MIN: usize = 4 << 10;
 pub(super) const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
 /// Large messages are sent in pieces of this size. h2 asks for the next piece before the client has read the last, and
 /// pieces show how far the client has read.
-pub(crate) const PIECE_BYTES: usize = 64 << 10;
+pub(crate) const CHUNK_BYTES: usize = 64 << 10;
 
 pub(crate) struct EncodedResponse {
     /// The length of the whole message.
@@ -37,9 +37,9 @@ impl EncodedResponse {
             return Self { bytes, first: encoded, rest: Vec::new(), is_counted: false, lazy_rest: None };
         }
         // The slices share one reservation.
-        let mut pieces = split_pieces(counted(encoded, budget));
-        let first = pieces.next().unwrap_or_default();
-        Self { bytes, first, rest: pieces.collect(), is_counted: true, lazy_rest: None }
+        let mut chunks = split_chunks(counted(encoded, budget));
+        let first = chunks.next().unwrap_or_default();
+        Self { bytes, first, rest: chunks.collect(), is_counted: true, lazy_rest: None }
     }
 
     /// Makes a message of length `bytes` that begins with `first`. The rest is read at the client's pace.
@@ -57,25 +57,25 @@ impl EncodedResponse {
         Ok(Self { bytes, first, rest: Vec::new(), is_counted: false, lazy_rest: Some(lazy_rest) })
     }
 
-    pub(super) fn of_pieces(bytes: usize, mut first: Bytes, mut rest: Vec<Bytes>, budget: &Budget) -> Self {
+    pub(super) fn of_chunks(bytes: usize, mut first: Bytes, mut rest: Vec<Bytes>, budget: &Budget) -> Self {
         let is_counted = bytes >= COUNTED_BYTES_MIN;
         if is_counted {
             let mut reservation = budget.reserve(bytes);
-            for piece in std::iter::once(&mut first).chain(&mut rest) {
-                *piece = reservation.split(piece.len()).attach(std::mem::take(piece));
+            for chunk in std::iter::once(&mut first).chain(&mut rest) {
+                *chunk = reservation.split(chunk.len()).attach(std::mem::take(chunk));
             }
             // Slices show a slow client's progress. A piece's reservation is held until its last slice is sent.
-            let mut pieces = std::iter::once(first).chain(rest).flat_map(split_pieces);
-            (first, rest) = (pieces.next().unwrap_or_default(), pieces.collect());
+            let mut chunks = std::iter::once(first).chain(rest).flat_map(split_chunks);
+            (first, rest) = (chunks.next().unwrap_or_default(), chunks.collect());
         }
         Self { bytes, first, rest, is_counted, lazy_rest: None }
     }
 }
 
-/// Splits bytes into slices of [`PIECE_BYTES`].
-pub(crate) fn split_pieces(mut bytes: Bytes) -> impl Iterator<Item = Bytes> {
-    let next = move || bytes.split_to(bytes.len().min(PIECE_BYTES));
-    std::iter::repeat_with(next).take_while(|piece| !piece.is_empty())
+/// Splits bytes into slices of [`CHUNK_BYTES`].
+pub(crate) fn split_chunks(mut bytes: Bytes) -> impl Iterator<Item = Bytes> {
+    let next = move || bytes.split_to(bytes.len().min(CHUNK_BYTES));
+    std::iter::repeat_with(next).take_while(|chunk| !chunk.is_empty())
 }
 
 /// Counts bytes against the budget until they are sent, unless they are few.

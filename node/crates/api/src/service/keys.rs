@@ -7,7 +7,7 @@ mod children;
 mod diff;
 mod history;
 mod log;
-mod moment;
+mod point_in_time;
 mod search;
 mod steps;
 
@@ -22,7 +22,7 @@ pub(crate) use self::children::children;
 pub(crate) use self::diff::diff;
 pub(crate) use self::history::history;
 pub(crate) use self::log::log;
-pub(crate) use self::moment::moment;
+pub(crate) use self::point_in_time::point_in_time;
 pub(crate) use self::search::search;
 use super::authorization::{self, Authorization};
 use super::caller::Caller;

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::caller::Caller;
-use super::encoded::{EncodedResponse, counted, split_pieces};
+use super::encoded::{EncodedResponse, counted, split_chunks};
 use super::range_encoding::{EncodedKvs, KvsLength, RangeEncoder};
 use super::reads::run_with_budget;
 use super::thread_pool::{JobOwner, ThreadPool};
@@ -39,10 +39,10 @@ pub(super) async fn serve(node: &Arc<Node>, caller: &Arc<Caller>, query: RangeQu
     // `more` and `count` go before the KV pairs here. Protobuf ignores field order.
     let encoder =
         RangeEncoder::new(node.header_fields.header(source.summary.revision.0), EncodedKvs::default(), source.summary);
-    let (first, _, bytes) = encoder.pieces();
+    let (first, _, bytes) = encoder.chunks();
     let (bytes, length) = (bytes + source.length.bytes, source.length);
     let rest = UnsentRange { node: Arc::clone(node), caller: Arc::clone(caller), source, next: None, length };
-    EncodedResponse::of_stream(bytes, first, rest.pieces())
+    EncodedResponse::of_stream(bytes, first, rest.chunks())
 }
 
 /// A range whose length is known, and that can be read again.
@@ -127,11 +127,11 @@ struct UnsentRange {
 }
 
 impl UnsentRange {
-    fn pieces(self) -> BoxStream<'static, Result<Bytes>> {
+    fn chunks(self) -> BoxStream<'static, Result<Bytes>> {
         let parts = stream::unfold(Some(self), |rest: Option<Self>| async move {
             let mut rest = rest?;
             match rest.part().await {
-                Ok(pieces) => Some((pieces?.into_iter().map(Ok).collect::<Vec<_>>(), Some(rest))),
+                Ok(chunks) => Some((chunks?.into_iter().map(Ok).collect::<Vec<_>>(), Some(rest))),
                 Err(refusal) => Some((vec![Err(refusal)], None)),
             }
         });
@@ -150,13 +150,13 @@ impl UnsentRange {
                 RangePart { kvs: EncodedKvs::default(), length: KvsLength::default(), keys_max, last: Vec::new() };
             let MeasuredRange { pin, query, .. } = &*source;
             pin.visit(query, next.as_deref().unwrap_or(&query.key), &mut part)?;
-            let pieces =
-                part.kvs.into_pieces().into_iter().flat_map(|piece| split_pieces(counted(piece, &budget))).collect();
-            Ok::<_, ReadError>((pieces, part.length, part.last))
+            let chunks =
+                part.kvs.into_chunks().into_iter().flat_map(|chunk| split_chunks(counted(chunk, &budget))).collect();
+            Ok::<_, ReadError>((chunks, part.length, part.last))
         };
         // The response has begun, so it waits as long as its client does.
         let part = run_with_budget(&self.node, BudgetUse::LargeResponse, &self.caller, Duration::MAX, read).await?;
-        let (pieces, read, mut last) = part.map_err(refusal_of)?;
+        let (chunks, read, mut last) = part.map_err(refusal_of)?;
         // The smallest key after the last.
         last.push(0);
         self.next = Some(last);
@@ -165,7 +165,7 @@ impl UnsentRange {
         match left {
             [Some(keys), Some(bytes)] if read.keys > 0 && (keys > 0 || bytes == 0) => {
                 self.length = KvsLength { keys, bytes };
-                Ok(Some(pieces))
+                Ok(Some(chunks))
             }
             _ => Err(Refusal::Internal("a revision was read twice and was not the same".to_owned())),
         }
@@ -209,8 +209,8 @@ mod tests {
     fn a_shared_pass_runs_once_in_the_first_turn_of_any_of_its_clients() {
         let (pool, lengths) = (ThreadPool::start("test", 1, 0).unwrap(), RangeLengths::default());
         let (hold, held) = std::sync::mpsc::sync_channel::<()>(1);
-        let mut blocker = Box::pin(pool.run(JobOwner::CLUSTER, move || held.recv().is_err()));
-        assert!(blocker.as_mut().now_or_never().is_none());
+        let mut wait_reason = Box::pin(pool.run(JobOwner::CLUSTER, move || held.recv().is_err()));
+        assert!(wait_reason.as_mut().now_or_never().is_none());
         let passes = Arc::new(Mutex::new(Vec::new()));
         let ask = |(client, key): (u8, &'static str)| {
             let (query, passes) = (RangeQuery { key: key.into(), ..RangeQuery::default() }, Arc::clone(&passes));

@@ -40,7 +40,7 @@ use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::key_ranges::KeyRanges;
 use tokio::time::timeout;
 
-pub use self::health::{Monitor, Sighting};
+pub use self::health::{Monitor, ProbeResult};
 use super::activity::top::{self, Viewer};
 use super::backup::millis;
 use super::caller::Caller;
@@ -170,8 +170,9 @@ fn policies(node: &Node) -> Vec<PolicyStatus> {
     let plugins = node.plugins.list();
     let standings = node.loaded_plugins.statuses(&plugins);
     let policy = |(name, revision): (&str, &PluginRevision)| {
-        let standing = standings.iter().find(|standing| standing.name == name && standing.revision == revision.number);
-        let kinds = standing.map(|standing| standing.kinds.clone()).unwrap_or_default();
+        let membership =
+            standings.iter().find(|membership| membership.name == name && membership.revision == revision.number);
+        let kinds = membership.map(|membership| membership.kinds.clone()).unwrap_or_default();
         let has_previous = plugins.iter().any(|plugin| plugin.name == name && plugin.previous.is_some());
         let has_receivers = revision.outside.as_ref().is_some_and(|outside| !outside.http.is_empty());
         let are_notices_paused = has_receivers && node.plugins.are_notices_paused(name);

@@ -3,7 +3,7 @@
 //! Every change is proposed, and apply decides it ([`kuorum_state::policy::plugins`]).
 
 mod history;
-pub(crate) mod trial;
+pub(crate) mod preflight;
 pub(crate) mod upload;
 
 use std::sync::Arc;

@@ -28,7 +28,7 @@ const KV_VALUE: u32 = 5;
 const KV_LEASE: u32 = 6;
 
 /// The size of a piece. Larger ones gain nothing, and each piece costs an allocation.
-const PIECE_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 /// KV pairs up to this total size are copied behind the header instead of becoming a separate piece.
 const JOINED_BYTES_MAX: usize = 4 << 10;
 /// Spare capacity for the trailing fields, so that a single KV pair needs no second allocation.
@@ -70,7 +70,7 @@ impl EncodedKvs {
         encoded
     }
 
-    pub(super) fn into_pieces(self) -> Vec<Bytes> {
+    pub(super) fn into_chunks(self) -> Vec<Bytes> {
         let Self { mut full, last } = self;
         if !last.is_empty() {
             full.push(last.freeze());
@@ -83,11 +83,11 @@ impl EncodedKvs {
         if used + bytes <= self.last.capacity() {
             return;
         }
-        if used + bytes <= PIECE_BYTES {
+        if used + bytes <= CHUNK_BYTES {
             self.last.reserve((bytes + END_BYTES).max(used));
             return;
         }
-        let next = BytesMut::with_capacity((bytes + END_BYTES).max(PIECE_BYTES));
+        let next = BytesMut::with_capacity((bytes + END_BYTES).max(CHUNK_BYTES));
         let full = std::mem::replace(&mut self.last, next);
         if !full.is_empty() {
             self.full.push(full.freeze());
@@ -126,7 +126,7 @@ impl RangeEncoder {
     }
 
     /// Returns the first piece, the other pieces and the total length.
-    pub fn pieces(self) -> (Bytes, Vec<Bytes>, usize) {
+    pub fn chunks(self) -> (Bytes, Vec<Bytes>, usize) {
         let header_bytes = self.header.encoded_len();
         let joined_bytes = self.kvs.last.len().min(JOINED_BYTES_MAX);
         let mut first = BytesMut::with_capacity(header_bytes + joined_bytes + END_BYTES);
@@ -149,8 +149,8 @@ impl RangeEncoder {
     }
 
     pub(super) fn encoded(self, budget: &Budget) -> EncodedResponse {
-        let (first, rest, bytes) = self.pieces();
-        EncodedResponse::of_pieces(bytes, first, rest, budget)
+        let (first, rest, bytes) = self.chunks();
+        EncodedResponse::of_chunks(bytes, first, rest, budget)
     }
 }
 
@@ -241,7 +241,7 @@ mod tests {
             prop_assert_eq!(
                 (length.keys, length.bytes), (message.kvs.len(), message.encoded_len() - without_kvs.encoded_len())
             );
-            let (first, rest, bytes) = RangeEncoder::new(header, kvs, summary).pieces();
+            let (first, rest, bytes) = RangeEncoder::new(header, kvs, summary).chunks();
             let encoded = [&[first][..], &rest[..]].concat().concat();
             prop_assert_eq!(&encoded, &message.encode_to_vec());
             prop_assert_eq!(bytes, encoded.len());

@@ -63,7 +63,7 @@ pub(super) async fn inline<R: StoreRead>(node: &Node, caller: &Caller, read: &R)
         let mut meter = INLINE_LIMITS;
         let found = read.read(&node.store.get(), &mut meter);
         caller.record_read(INLINE_LIMITS.keys - meter.keys, INLINE_LIMITS.bytes - meter.bytes);
-        if matches!(found, Err(ReadError::Storage(StorageError::DamagedValue(_)))) {
+        if matches!(found, Err(ReadError::Storage(StorageError::CorruptValue(_)))) {
             // A thread of a pool may wait for a peer's copy.
             break;
         }

@@ -34,9 +34,9 @@ const READS_MAX: usize = 2;
 /// How long a snapshot waits for its permit to read the store.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bytes of the file in one message. With etcd's 32 KiB, the messages cost both ends more CPU than their bytes.
-const PIECE_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 /// Messages that may be queued for the client: 1 MiB.
-const PIECES_MAX: usize = 4;
+const CHUNKS_MAX: usize = 4;
 /// How often and how many times a full queue is polled. A client that reads nothing for a minute is cut off.
 const QUEUE_POLL: Duration = Duration::from_millis(2);
 const QUEUE_POLLS_MAX: u32 = 30_000;
@@ -71,7 +71,7 @@ impl SnapshotStream {
         let slot = node.transfers.snapshots.slots.take().await?;
         let read = timeout(READ_TIMEOUT, Arc::clone(&node.transfers.snapshots.reads).acquire_owned()).await;
         let read = read.map_err(|_| Refusal::NoStreamSlot)?.map_err(|_| Refusal::Stopped)?;
-        let (sender, messages) = mpsc::channel(PIECES_MAX);
+        let (sender, messages) = mpsc::channel(CHUNKS_MAX);
         let (ended, outcome) = oneshot::channel();
         // At the usual priority: on a saturated CPU a lower one gets a tenth of the time, and the client gives up.
         let send = move || {
@@ -147,12 +147,12 @@ fn write(
         revision = revision,
         "storage-version" = version
     );
-    let pieces = SnapshotChunker {
+    let chunks = SnapshotChunker {
         node,
         client,
         slot,
         version,
-        piece: BytesMut::new(),
+        chunk: BytesMut::new(),
         file_bytes: bytes,
         remaining_bytes: bytes,
         copy: RunningCopy::begin(CopyKind::Snapshot, bytes),
@@ -160,8 +160,8 @@ fn write(
         checked_ms: 0,
     };
     let begun = Instant::now();
-    let (mut pieces, hash) = snapshot.write(HashingWriter::new(pieces))?.finish();
-    let sent = pieces.flush().and_then(|()| pieces.send(Bytes::copy_from_slice(&hash)));
+    let (mut chunks, hash) = snapshot.write(HashingWriter::new(chunks))?.finish();
+    let sent = chunks.flush().and_then(|()| chunks.send(Bytes::copy_from_slice(&hash)));
     sent.map_err(|error| SnapshotError::Writing(error.into()))?;
     metrics::get().disk.snapshot_seconds.record(begun.elapsed().as_secs_f64());
     info!("successfully sent database snapshot to client", "total-bytes" = bytes, revision = revision);
@@ -175,7 +175,7 @@ struct SnapshotChunker<'a> {
     slot: &'a StreamSlot,
     /// The storage version.
     version: String,
-    piece: BytesMut,
+    chunk: BytesMut,
     file_bytes: u64,
     remaining_bytes: u64,
     copy: RunningCopy,
@@ -221,9 +221,9 @@ impl SnapshotChunker<'_> {
 
 impl Write for SnapshotChunker<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let taken = bytes.len().min(PIECE_BYTES - self.piece.len());
-        self.piece.extend_from_slice(&bytes[..taken]);
-        if self.piece.len() == PIECE_BYTES {
+        let taken = bytes.len().min(CHUNK_BYTES - self.chunk.len());
+        self.chunk.extend_from_slice(&bytes[..taken]);
+        if self.chunk.len() == CHUNK_BYTES {
             self.flush()?;
         }
         Ok(taken)
@@ -231,12 +231,12 @@ impl Write for SnapshotChunker<'_> {
 
     /// Sends the buffered bytes as a shorter piece.
     fn flush(&mut self) -> io::Result<()> {
-        if self.piece.is_empty() {
+        if self.chunk.is_empty() {
             return Ok(());
         }
-        let piece = std::mem::replace(&mut self.piece, BytesMut::with_capacity(PIECE_BYTES)).freeze();
-        self.remaining_bytes -= piece.len() as u64;
-        self.copy.add(piece.len() as u64);
-        self.send(piece)
+        let chunk = std::mem::replace(&mut self.chunk, BytesMut::with_capacity(CHUNK_BYTES)).freeze();
+        self.remaining_bytes -= chunk.len() as u64;
+        self.copy.add(chunk.len() as u64);
+        self.send(chunk)
     }
 }

@@ -75,7 +75,7 @@ pub(crate) async fn finalize(
 ///
 /// # Errors
 /// While a founder is unreachable.
-pub async fn prepare_founding(node: &Node) -> Result<Option<Admitted>> {
+pub async fn prepare_bootstrap(node: &Node) -> Result<Option<Admitted>> {
     let level = node.own.build.founder_level;
     if node.members.level() >= level || !node.members.removed().is_empty() {
         return Ok(None);
@@ -96,9 +96,9 @@ pub async fn prepare_founding(node: &Node) -> Result<Option<Admitted>> {
 
 /// Raises the level of a new cluster before a standby joins it. The level needs every member, and a standby that became
 /// unreachable would keep it at 0.
-pub(crate) async fn finish_founding(node: &Node) -> Result<()> {
+pub(crate) async fn finish_bootstrap(node: &Node) -> Result<()> {
     let waits = |_| Refusal::Invalid("a standby joins a new cluster only once all its founders run".to_owned());
-    if let Some(command) = prepare_founding(node).await.map_err(waits)? {
+    if let Some(command) = prepare_bootstrap(node).await.map_err(waits)? {
         node.consensus.propose(command).await?;
     }
     Ok(())
@@ -229,8 +229,8 @@ fn check_ready(members: &[UpgradeMember], level: Level) -> Result<(), LevelError
         };
         Some(format!("{} {advice}", label(member)))
     };
-    let obstacles: Vec<String> = members.iter().filter_map(obstacle).collect();
-    if obstacles.is_empty() { Ok(()) } else { Err(LevelError::NotReady(obstacles.join("; "))) }
+    let wait_reasons: Vec<String> = members.iter().filter_map(obstacle).collect();
+    if wait_reasons.is_empty() { Ok(()) } else { Err(LevelError::NotReady(wait_reasons.join("; "))) }
 }
 
 fn label(member: &UpgradeMember) -> String {
@@ -258,8 +258,8 @@ fn summarize(members: Vec<UpgradeMember>) -> UpgradeStatusResponse {
     let lagging = labels_of(&members, |build| build.level < level);
     let waiting = labels_of(&members, |build| build.conversion() == ValueConversion::WaitsForSpace);
     let next = match ready {
-        Err(obstacles) if is_final => obstacles.to_string(),
-        Err(obstacles) => format!("{obstacles}; then run `kuorum upgrade finalize`"),
+        Err(wait_reasons) if is_final => wait_reasons.to_string(),
+        Err(wait_reasons) => format!("{wait_reasons}; then run `kuorum upgrade finalize`"),
         Ok(()) if !lagging.is_empty() => {
             format!("wait until {lagging} has applied level {level}; if that lasts, replace it")
         }

@@ -12,7 +12,7 @@ use crate::target::{ListedObject, Target, TargetError, find};
 /// The file in a destination that a copy locks. It is no valid id, so no listing has it.
 const LOCK_FILE: &str = ".copy.lock";
 
-pub enum Place<'a> {
+pub enum CopyLocation<'a> {
     Directory(&'a Path),
     Plugin(&'a mut dyn Target),
 }
@@ -30,12 +30,12 @@ pub(super) struct Side<'a> {
     markers: Markers,
 }
 
-impl Place<'_> {
+impl CopyLocation<'_> {
     /// Whether both are one directory, under whatever paths.
-    pub fn is_same_directory(&self, other: &Place<'_>) -> bool {
-        let identity = |place: &Place<'_>| match place {
-            Place::Directory(path) => fs::metadata(path).ok().map(|dir| (dir.dev(), dir.ino())),
-            Place::Plugin(_) => None,
+    pub fn is_same_directory(&self, other: &CopyLocation<'_>) -> bool {
+        let identity = |place: &CopyLocation<'_>| match place {
+            CopyLocation::Directory(path) => fs::metadata(path).ok().map(|dir| (dir.dev(), dir.ino())),
+            CopyLocation::Plugin(_) => None,
         };
         identity(self).is_some_and(|one| identity(other) == Some(one))
     }
@@ -124,9 +124,9 @@ impl<'a> Side<'a> {
     }
 
     /// Whether this backup's folder has lost a part. Other layouts do not tell that from an unfinished upload.
-    pub(super) fn is_damaged(&self, id: &str) -> bool {
+    pub(super) fn is_corrupt(&self, id: &str) -> bool {
         let Storage::Directory(directory) = &self.storage else {
-            return find(&self.objects, id).is_some_and(folders::is_damaged);
+            return find(&self.objects, id).is_some_and(folders::is_corrupt);
         };
         // A member may have finished the backup since the listing.
         directory.object(id).is_ok_and(|found| found.is_some_and(|found| !found.is_complete))

@@ -22,7 +22,7 @@ use kuorum_state::policy::backup::{ExistingBackup, chain, deletable, tip};
 use crate::history::origin::BackupOrigin;
 use crate::marker::{Marker, MarkerKind};
 use crate::restore::{complete_backups, markers};
-use crate::tail::pieces::{Piece, PieceId};
+use crate::tail::segments::{Segment, SegmentId};
 use crate::target::{ListedObject, UNFINISHED_MS_MIN, find};
 
 /// A pause between two backups counts as at most one part in this many of the retention.
@@ -44,7 +44,7 @@ pub(super) struct CopyPlan {
     /// The backups and markers to copy, each after its base.
     pub(super) copy: Vec<ListedObject>,
     /// The pieces to copy afterwards.
-    pub(super) pieces: Vec<ListedObject>,
+    pub(super) segments: Vec<ListedObject>,
     /// The source's increments whose base is complete on neither side, and the markers of a lost newest backup.
     pub(super) orphans: Vec<ListedObject>,
     /// The destination's expired objects, each before its base.
@@ -102,14 +102,16 @@ pub(super) fn plan(situation: &Situation<'_>) -> CopyPlan {
     plan.copy = with_markers(std::mem::take(&mut plan.copy), &mut due, source);
     let settled = Vec::from_iter(restorable.iter().copied().filter(|backup| !situation.new.contains(&backup.id)));
     let (ends, expected_ends) = (ends(&settled), ends(&expected));
-    let is_needed = |piece: Piece| expected_ends.get(&piece.branch).is_some_and(|end| !piece.is_covered_by(end));
+    let is_needed =
+        |segment: Segment| expected_ends.get(&segment.branch).is_some_and(|end| !segment.is_covered_by(end));
     let missing = source.iter().filter(|object| !has(destination, &object.meta.id));
-    plan.pieces = missing.filter(|object| Piece::of(object).is_some_and(is_needed)).cloned().collect();
+    plan.segments = missing.filter(|object| Segment::of(object).is_some_and(is_needed)).cloned().collect();
     let advanced: BTreeSet<u64> =
         by_branch(&all).filter(|branch| is_advanced(situation, branch)).map(|branch| branch[0].branch).collect();
-    let is_covered = |piece: &Piece| ends.get(&piece.branch).is_some_and(|end| piece.is_covered_by(end));
-    let pieces = destination.iter().filter_map(Piece::of).filter(|piece| advanced.contains(&piece.branch));
-    plan.covered = pieces.filter(|piece| is_covered(piece) && !has(source, &piece.id)).map(|piece| piece.id).collect();
+    let is_covered = |segment: &Segment| ends.get(&segment.branch).is_some_and(|end| segment.is_covered_by(end));
+    let segments = destination.iter().filter_map(Segment::of).filter(|segment| advanced.contains(&segment.branch));
+    plan.covered =
+        segments.filter(|segment| is_covered(segment) && !has(source, &segment.id)).map(|segment| segment.id).collect();
     expire(&mut plan, situation, &all, &unwanted, &advanced);
     plan.expired.extend(abandoned(situation, &all, &advanced));
     CopyPlan { leads, ..plan }
@@ -265,7 +267,7 @@ fn abandoned(situation: &Situation<'_>, all: &[ExistingBackup], advanced: &BTree
     let doubtful_ms = others.map(|backup| backup.taken_ms.saturating_add(UNFINISHED_MS_MIN)).max().unwrap_or(0);
     let is_due = |object: &&ListedObject| {
         let id = &object.meta.id;
-        let taken_ms = BackupId::parse(id).map(|name| name.taken_ms).or_else(|| Some(PieceId::parse(id)?.taken_ms));
+        let taken_ms = BackupId::parse(id).map(|name| name.taken_ms).or_else(|| Some(SegmentId::parse(id)?.taken_ms));
         let Some(taken_ms) = taken_ms.filter(|taken_ms| *taken_ms < old_ms) else { return false };
         BackupOrigin::of(&object.meta).map_or(taken_ms > doubtful_ms, |origin| advanced.contains(&origin.branch))
     };

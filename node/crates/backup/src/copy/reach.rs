@@ -9,7 +9,7 @@ use super::plan::{by_branch, has, is_of_source, merged};
 use crate::inventory::{Inventory, InventoryItem};
 use crate::restore::complete_backups;
 use crate::tail::RestorableTail;
-use crate::tail::pieces::PieceId;
+use crate::tail::segments::SegmentId;
 use crate::target::ListedObject;
 
 pub(super) struct Reach<'a> {
@@ -61,18 +61,18 @@ impl<'a> Reach<'a> {
         ends.max_by_key(|end| end.taken_ms)
     }
 
-    /// `is_damaged` tells a corrupt piece in the source from an unfinished one.
-    pub(super) fn holes(&self, is_damaged: &dyn Fn(&str) -> bool) -> Vec<Hole> {
+    /// `is_corrupt` tells a corrupt piece in the source from an unfinished one.
+    pub(super) fn holes(&self, is_corrupt: &dyn Fn(&str) -> bool) -> Vec<Hole> {
         let mut both = merged(self.source, self.destination);
         let is_lost = |object: &&ListedObject| !object.is_complete && !has(self.destination, &object.meta.id);
         both.extend(self.source.iter().filter(is_lost).cloned());
         let hole = |tail: &RestorableTail| {
             let revision = tail.hole.filter(|_| self.own.contains(&tail.base.id))?;
-            let mut pieces = self.source.iter().filter_map(|object| PieceId::parse(&object.meta.id));
-            let is_in_source = pieces.any(|piece| piece.revision.0 == revision);
+            let mut segments = self.source.iter().filter_map(|object| SegmentId::parse(&object.meta.id));
+            let is_in_source = segments.any(|segment| segment.revision.0 == revision);
             Some(Hole { end: tail.end().clone(), revision, is_in_source })
         };
-        Inventory::new(&both, None, is_damaged).tails.iter().filter_map(hole).collect()
+        Inventory::new(&both, None, is_corrupt).tails.iter().filter_map(hole).collect()
     }
 
     pub(super) fn losses(&self, destination: &Inventory) -> Vec<Loss> {

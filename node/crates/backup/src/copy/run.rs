@@ -15,7 +15,7 @@ use crate::gap::describe_end;
 use crate::history::Branches;
 use crate::inventory::Inventory;
 use crate::successor;
-use crate::tail::pieces::PieceId;
+use crate::tail::segments::SegmentId;
 use crate::target::{ListedObject, TargetError, find};
 
 /// The objects that a destination may refuse before a run stops writing. One refusal may be about that object alone.
@@ -60,13 +60,13 @@ impl Run<'_, '_> {
             return Ok(());
         }
         self.delete_expired(&plan.expired)?;
-        self.remove_pieces(&plan.covered)
+        self.remove_segments(&plan.covered)
     }
 
     /// Reports how far a restore of the destination gets, and the chains there that no run can mend.
     pub(super) fn report_destination(&mut self) {
-        let is_damaged = |id: &str| self.findings.bad_copies.contains(id) || self.destination.is_damaged(id);
-        let inventory = Inventory::new(&self.destination.objects, None, &is_damaged);
+        let is_corrupt = |id: &str| self.findings.bad_copies.contains(id) || self.destination.is_corrupt(id);
+        let inventory = Inventory::new(&self.destination.objects, None, &is_corrupt);
         let reach = Reach::new(&self.source.objects, &self.destination.objects);
         self.report.newest = reach.newest(&inventory);
         for Loss { id, text, dependents, is_own } in reach.losses(&inventory) {
@@ -103,17 +103,17 @@ impl Run<'_, '_> {
 
     /// Leaves out the source's objects that are known to be corrupt, and reports those that have lost a part.
     fn leave_out_corrupt(&mut self) {
-        let mut damaged = Vec::new();
+        let mut corrupt = Vec::new();
         for object in &mut self.source.objects {
             let id = &object.meta.id;
             if self.findings.corrupt.contains(id) {
                 object.is_complete = false;
             } else if !object.is_complete && BackupId::parse(id).is_some() && !has(&self.destination.objects, id) {
-                damaged.push(id.clone());
+                corrupt.push(id.clone());
             }
         }
-        damaged.retain(|id| self.source.is_damaged(id));
-        damaged.iter().for_each(|id| self.fault(id, "is damaged in the source: a file of it is missing or cut short"));
+        corrupt.retain(|id| self.source.is_corrupt(id));
+        corrupt.iter().for_each(|id| self.fault(id, "is damaged in the source: a file of it is missing or cut short"));
     }
 
     /// Compares the copies that were never read back, or that are not listed like their originals.
@@ -196,9 +196,9 @@ impl Run<'_, '_> {
         let mut refused: BTreeSet<String> = BTreeSet::new();
         // Each repetition has taken an object out of the source's listing.
         'plan: loop {
-            let CopyPlan { copy, pieces, .. } = self.plan();
-            let pieces = if self.settings.copies_tail { pieces } else { Vec::new() };
-            for object in copy.iter().chain(&pieces) {
+            let CopyPlan { copy, segments, .. } = self.plan();
+            let segments = if self.settings.copies_tail { segments } else { Vec::new() };
+            for object in copy.iter().chain(&segments) {
                 let has_base = object.meta.base.as_ref().is_none_or(|base| has(&self.destination.objects, base));
                 if !has_base || refused.contains(&object.meta.id) || refused.len() == REFUSALS_MAX {
                     continue;
@@ -241,14 +241,14 @@ impl Run<'_, '_> {
         if is_backup(id) {
             self.report.copied.push(CopiedBackup { id: id.clone(), bytes: object.bytes });
         }
-        self.report.copied_pieces += usize::from(PieceId::parse(id).is_some());
+        self.report.copied_segments += usize::from(SegmentId::parse(id).is_some());
         Ok(Outcome::Copied)
     }
 
     /// Another copy may have stored the object first, or only the answer to this one was lost.
     fn after_refusal(&mut self, object: &ListedObject, reason: &str) -> Result<Outcome, Ended> {
-        let was_damaged = find(&self.destination.objects, &object.meta.id).is_some();
-        if !was_damaged && self.transfer.read(&mut self.destination, object, READING_BACK).is_ok() {
+        let was_corrupt = find(&self.destination.objects, &object.meta.id).is_some();
+        if !was_corrupt && self.transfer.read(&mut self.destination, object, READING_BACK).is_ok() {
             self.destination.set(object.clone());
             self.compare(object, object)?;
             return Ok(Outcome::Copied);
@@ -305,8 +305,8 @@ impl Run<'_, '_> {
         if !self.settings.copies_tail {
             return Vec::new();
         }
-        let is_damaged = |id: &str| self.findings.corrupt.contains(id) || self.source.is_damaged(id);
-        let mut holes = Reach::new(&self.source.objects, &self.destination.objects).holes(&is_damaged);
+        let is_corrupt = |id: &str| self.findings.corrupt.contains(id) || self.source.is_corrupt(id);
+        let mut holes = Reach::new(&self.source.objects, &self.destination.objects).holes(&is_corrupt);
         holes.retain(|hole| !self.findings.told.contains(&Notice::Hole(hole.end.id.clone())));
         holes
     }
@@ -371,7 +371,7 @@ impl Run<'_, '_> {
     }
 
     /// Removes pieces, the oldest first. If one is locked, the later ones are too.
-    fn remove_pieces(&mut self, ids: &[String]) -> Result<(), Ended> {
+    fn remove_segments(&mut self, ids: &[String]) -> Result<(), Ended> {
         if ids.len() > LOOK_UPS_MAX.max(self.report.pages as usize) {
             self.transfer.announce(READING_BACK).map_err(|_| Ended)?;
             self.destination.target().expect_removals();
@@ -381,7 +381,7 @@ impl Run<'_, '_> {
                 self.report.warnings.push(format!("a backup covers {id}, but it can't be removed: {error}"));
                 break;
             }
-            self.report.removed_pieces += 1;
+            self.report.removed_segments += 1;
         }
         Ok(())
     }
@@ -430,5 +430,5 @@ pub(super) fn is_backup(id: &str) -> bool {
 }
 
 fn is_ours(id: &str) -> bool {
-    BackupId::parse(id).is_some() || PieceId::parse(id).is_some()
+    BackupId::parse(id).is_some() || SegmentId::parse(id).is_some()
 }

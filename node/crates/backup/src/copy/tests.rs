@@ -6,7 +6,7 @@ use sha2::{Digest as _, Sha256};
 use super::*;
 use crate::encrypted;
 use crate::restore::tests::{name, object};
-use crate::tail::pieces::tests::piece;
+use crate::tail::segments::tests::segment;
 use crate::target::{Download, ObjectMeta, Target, TargetError, Upload, UploadReceipt};
 
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
@@ -131,8 +131,8 @@ impl Memory {
     }
 
     /// Adds the pieces between these entries.
-    fn with_pieces(mut self, ends: &[u64]) -> Self {
-        ends.windows(2).for_each(|pair| self.add(piece(pair[0], pair[1]).meta));
+    fn with_segments(mut self, ends: &[u64]) -> Self {
+        ends.windows(2).for_each(|pair| self.add(segment(pair[0], pair[1]).meta));
         self
     }
 
@@ -155,7 +155,7 @@ impl Memory {
 
 fn check_with(source: &mut Memory, destination: &mut Memory, keep_minutes: Option<u64>, on: OnCall<'_>) -> CopyReport {
     let settings = CopySettings { keep_ms: keep_minutes.map(|minutes| minutes * 60_000), copies_tail: true };
-    Copier::new(Place::Plugin(source), Place::Plugin(destination), settings).run(on)
+    Copier::new(CopyLocation::Plugin(source), CopyLocation::Plugin(destination), settings).run(on)
 }
 
 fn check(source: &mut Memory, destination: &mut Memory, keep_minutes: Option<u64>) -> CopyReport {
@@ -222,10 +222,10 @@ fn a_run_that_is_stopped_at_any_call_is_completed_by_the_next() {
 fn a_damaged_copy_makes_way_only_for_a_sound_one() {
     let (mut source, mut destination) = (Memory::with("fi"), Memory::with("fi"));
     destination.bytes_of(0).pop();
-    let damaged = destination.clone();
+    let corrupt = destination.clone();
     source.bytes_of(0)[0] ^= 1;
     assert_eq!(check(&mut source, &mut destination, None).faults.len(), 1);
-    assert_eq!(destination.contents(), damaged.contents());
+    assert_eq!(destination.contents(), corrupt.contents());
     source.bytes_of(0)[0] ^= 1;
     assert_eq!(check(&mut source, &mut destination, None).copied.len(), 1);
     assert_eq!(destination.contents(), source.contents());
@@ -254,32 +254,32 @@ fn nothing_is_deleted_unless_the_source_has_something_new() {
 #[test]
 fn pieces_are_copied_until_a_backup_covers_them() {
     let (mut source, mut destination) = (Memory::with("f"), Memory::default());
-    [piece(5, 10), piece(10, 15), piece(15, 25)].into_iter().for_each(|piece| source.add(piece.meta));
-    assert_eq!(check(&mut source, &mut destination, None).copied_pieces, 2);
+    [segment(5, 10), segment(10, 15), segment(15, 25)].into_iter().for_each(|segment| source.add(segment.meta));
+    assert_eq!(check(&mut source, &mut destination, None).copied_segments, 2);
     let report = check(&mut Memory::with("fi"), &mut destination, None);
-    assert_eq!(report.removed_pieces, 0, "a restore may have listed them");
+    assert_eq!(report.removed_segments, 0, "a restore may have listed them");
     let report = check(&mut Memory::with("fii"), &mut destination, None);
-    assert_eq!((report.removed_pieces, destination.objects.len()), (1, 4));
+    assert_eq!((report.removed_segments, destination.objects.len()), (1, 4));
 }
 
 #[test]
 fn the_removal_of_many_pieces_is_announced() {
     for (ends, announced) in [(&[10, 11, 12][..], 0), (&[10, 11, 12, 13, 14], 1)] {
-        let mut destination = Memory::with("fi").with_pieces(ends);
+        let mut destination = Memory::with("fi").with_segments(ends);
         let report = check(&mut Memory::with("fii"), &mut destination, None);
-        assert_eq!((report.removed_pieces, destination.announced_removals), (ends.len() - 1, announced));
+        assert_eq!((report.removed_segments, destination.announced_removals), (ends.len() - 1, announced));
     }
 }
 
 #[test]
 fn swapped_arguments_delete_nothing_and_bring_back_only_what_is_needed() {
-    let mut primary = Memory::with("fifififififi").without(&[1, 2, 3, 6]).with_pieces(&[10, 15]);
+    let mut primary = Memory::with("fifififififi").without(&[1, 2, 3, 6]).with_segments(&[10, 15]);
     let report = check(&mut Memory::with("fifififi"), &mut primary, None);
     assert_eq!(primary.revisions(), [3, 4, 5, 6, 7, 8, 9, 10, 11, 12]);
     assert!(report.warnings[1].contains("revision 12 against 8: are the two swapped?"), "{report:?}");
     let mut primary = primary.without(&[8]);
     let report = check(&mut Memory::with("fifififi"), &mut primary, Some(1));
-    assert_eq!((report.copied.len(), report.deleted.len(), report.removed_pieces), (1, 0, 0), "{report:?}");
+    assert_eq!((report.copied.len(), report.deleted.len(), report.removed_segments), (1, 0, 0), "{report:?}");
 }
 
 #[test]
@@ -301,12 +301,13 @@ fn a_branch_that_the_source_lacks_is_left_alone() {
 
 #[test]
 fn a_hole_in_the_tail_is_reported_once_and_ends_the_newest_copy() {
-    let missing = Memory::with("f").with_pieces(&[10, 12]).with_pieces(&[14, 16]);
-    let mut corrupt = Memory::with("f").with_pieces(&[10, 12, 14, 16]);
+    let missing = Memory::with("f").with_segments(&[10, 12]).with_segments(&[14, 16]);
+    let mut corrupt = Memory::with("f").with_segments(&[10, 12, 14, 16]);
     corrupt.bytes_of(2)[0] ^= 1;
     for mut source in [missing, corrupt] {
         let (mut destination, settings) = (Memory::default(), CopySettings { keep_ms: None, copies_tail: true });
-        let mut copier = Copier::new(Place::Plugin(&mut source), Place::Plugin(&mut destination), settings);
+        let mut copier =
+            Copier::new(CopyLocation::Plugin(&mut source), CopyLocation::Plugin(&mut destination), settings);
         let [first, second] = [(); 2].map(|()| copier.run(&|_| true));
         assert!(first.faults.last().unwrap().starts_with("the tail has a hole after revision 12"), "{first:?}");
         assert_eq!((first.newest.unwrap().revision, second.newest.unwrap().revision, second.faults.len()), (12, 12, 0));
@@ -315,7 +316,7 @@ fn a_hole_in_the_tail_is_reported_once_and_ends_the_newest_copy() {
 
 #[test]
 fn a_hole_that_a_backup_covers_meanwhile_is_no_fault() {
-    let mut source = Memory::with("f").with_pieces(&[20, 25]);
+    let mut source = Memory::with("f").with_segments(&[20, 25]);
     source.late.push(Memory::with("fi").objects.into_values().last().unwrap().0);
     let report = check(&mut source, &mut Memory::default(), None);
     assert_eq!((report.faults.len(), report.copied.len(), report.newest.unwrap().revision), (0, 2, 25), "{report:?}");
@@ -370,7 +371,8 @@ fn a_destination_that_refuses_deletions_is_not_read_back_again_and_again() {
             (Memory::with("fifififii"), Memory::with("fifififi").with_quirk(Quirk::Locked));
         source.late.push(Memory::with("fifififiii").objects.into_values().last().unwrap().0);
         let settings = CopySettings { keep_ms: Some(60_000), copies_tail: true };
-        let mut copier = Copier::new(Place::Plugin(&mut source), Place::Plugin(&mut destination), settings);
+        let mut copier =
+            Copier::new(CopyLocation::Plugin(&mut source), CopyLocation::Plugin(&mut destination), settings);
         (0..runs).for_each(|_| assert_eq!(copier.run(&|_| true).copied.len(), 1));
         destination.downloads
     };

@@ -130,7 +130,7 @@ mod tests {
 
     use super::*;
     use crate::restore::tests::{name, object};
-    use crate::{RestorePoint, RestoreRequest, Spelling, highest_revision, inventory_of, route_in};
+    use crate::{FlagStyle, RestorePoint, RestoreRequest, highest_revision, inventory_of, route_in};
 
     /// The index is its revision and its minute too.
     fn full(branch: u64, index: u64) -> ListedObject {
@@ -166,7 +166,7 @@ mod tests {
     #[test]
     fn a_marker_stops_only_a_restore_of_what_its_target_lacks() {
         let refusal = |objects: &[ListedObject], point, cluster| {
-            let request = RestoreRequest { point, cluster: Some(cluster), spelling: Spelling::Restore };
+            let request = RestoreRequest { point, cluster: Some(cluster), flag_style: FlagStyle::Restore };
             route_in(&inventory_of(objects, request.cluster), request).err().map(|refusal| refusal.text)
         };
         let objects = [full(1, 10), full(2, 11), marker(1, 20)];

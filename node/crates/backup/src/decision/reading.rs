@@ -21,8 +21,8 @@ pub use self::time::TimeCut;
 use crate::gap::describe_end;
 use crate::history::Doubt;
 use crate::inventory::{Inventory, InventoryItem, Link, Start};
-use crate::survey::Founders;
-use crate::tail::pieces::PieceId;
+use crate::survey::InitialMembers;
+use crate::tail::segments::SegmentId;
 
 const NO_FULL_BACKUP: &str = "there is no full backup";
 
@@ -58,12 +58,12 @@ pub struct RestoreRequest {
     pub point: RestorePoint,
     /// A cluster id or a branch id. With `None`, the backups must leave no doubt.
     pub cluster: Option<u64>,
-    pub spelling: Spelling,
+    pub flag_style: FlagStyle,
 }
 
 /// How the user's command spells its flags. Advice does the same.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Spelling {
+pub enum FlagStyle {
     /// `--restore-revision`, as on a member.
     Restore,
     /// `--revision`, as beside `--from`.
@@ -108,7 +108,7 @@ pub struct Reading<'a> {
     pub unix_ms: u64,
 }
 
-impl Spelling {
+impl FlagStyle {
     pub fn flag(self, name: &str) -> String {
         match self {
             Self::Restore => format!("--restore-{name}"),
@@ -127,7 +127,7 @@ impl Route {
 
 impl Unreadable {
     fn text(&self) -> String {
-        let noun = if PieceId::parse(&self.backup.id).is_some() { "piece" } else { "backup" };
+        let noun = if SegmentId::parse(&self.backup.id).is_some() { "piece" } else { "backup" };
         format!("{noun} {} can't be read: {}", self.backup.id, self.reason)
     }
 }
@@ -312,8 +312,8 @@ impl Reading<'_> {
         let Some(end) = route.last().map(|link| &link.backup) else { return true };
         let may_be_own = self.inventory.links.iter().all(|link| link.backup.branch == branch)
             || self.inventory.links_of(branch).any(|link| link.backup.id < lost.id);
-        let is_in_pieces = lost.revision == end.revision && PieceId::parse(&end.id).is_some();
-        may_be_own && (lost.revision > end.revision || lost.id > end.id && !is_in_pieces)
+        let is_in_segments = lost.revision == end.revision && SegmentId::parse(&end.id).is_some();
+        may_be_own && (lost.revision > end.revision || lost.id > end.id && !is_in_segments)
     }
 
     fn finish(&self, route: &[&Link]) -> Route {
@@ -338,10 +338,10 @@ impl Reading<'_> {
         let Some(end) = route.last().map(|link| &link.backup) else {
             return NoRoute { kind: shortfall.kind, ..format!("{shortfall}; nor can any other").into() };
         };
-        let (spelling, names) = (self.request.spelling, self.inventory.cluster_names());
+        let (flag_style, names) = (self.request.flag_style, self.inventory.cluster_names());
         let cluster = names.get(&end.branch).filter(|_| names.len() > 1);
-        let cluster = cluster.map(|name| format!(" {} {name:x}", spelling.flag("cluster"))).unwrap_or_default();
-        let flag = spelling.flag("revision");
+        let cluster = cluster.map(|name| format!(" {} {name:x}", flag_style.flag("cluster"))).unwrap_or_default();
+        let flag = flag_style.flag("revision");
         let remedy = self.unless_key_is_found(end);
         let text = format!("{shortfall}; {remedy}for the newest state before it, add {flag} {}{cluster}", end.revision);
         NoRoute { text, fallback: route.into_iter().map(|link| link.backup.clone()).collect(), kind: shortfall.kind }
@@ -410,27 +410,29 @@ impl Reading<'_> {
                 "the newest backup is unclear, since {} is dated in the future: check this machine's clock, or name a \
                  cluster by {}, or a revision ({} for this backup)",
                 newest.id,
-                self.request.spelling.flag("cluster"),
+                self.request.flag_style.flag("cluster"),
                 newest.revision
             ),
         })
     }
 
     fn choice(&self, one: u64, other: u64) -> String {
-        let flag = self.request.spelling.flag("cluster");
+        let flag = self.request.flag_style.flag("cluster");
         let branches = &self.inventory.all_branches;
         format!("name one by {flag}, such as {} or {}", branches.label(one), branches.label(other))
     }
 
     /// Refuses the backups of other machines, if the target has those of the member that restores too. A rehearsal
     /// looks like the successor of a cluster that has written nothing since.
-    pub(crate) fn check_is_own(&self, branch: u64, founders: &Founders) -> Result<(), String> {
+    pub(crate) fn check_is_own(&self, branch: u64, initial_members: &InitialMembers) -> Result<(), String> {
         let branches = &self.inventory.all_branches;
         let is_guessed = self.request.cluster.is_none() && self.request.point.last_revision().is_none();
-        let Some(chosen) = branches.get(branch).filter(|chosen| is_guessed && !chosen.founders.is_empty()) else {
+        let Some(chosen) = branches.get(branch).filter(|chosen| is_guessed && !chosen.initial_members.is_empty())
+        else {
             return Ok(());
         };
-        let own = Vec::from_iter(branches.iter().filter(|other| founders.are_named_by(other) && !other.is_empty()));
+        let own =
+            Vec::from_iter(branches.iter().filter(|other| initial_members.are_named_by(other) && !other.is_empty()));
         if own.iter().any(|own| own.cluster == chosen.cluster || branches.descends_from(own.id, chosen.id)) {
             return Ok(());
         }

@@ -18,8 +18,8 @@ use crate::catalog::Restorable;
 use crate::marker::{Marker, MarkerId, MarkerKind};
 use crate::restore::newest_chain;
 use crate::state::READ_BACKS_MAX;
-use crate::tail::pieces::{Piece, PieceId, Pieces};
-use crate::tail::upkeep::PIECES_MAX;
+use crate::tail::continuity::SEGMENTS_MAX;
+use crate::tail::segments::{Segment, SegmentId, Segments};
 use crate::target::{ListedObject, UNFINISHED_MS_MIN, find};
 
 /// The most increments that a member reads back for another writer. It must remember them all, or it would read them
@@ -41,7 +41,7 @@ pub(crate) enum Evidence {
 pub(crate) struct Situation<'a> {
     /// Those of this member's branch, sorted by id.
     pub(crate) backups: &'a [ExistingBackup],
-    pub(crate) pieces: &'a Pieces,
+    pub(crate) segments: &'a Segments,
     /// The backups that retention may delete.
     pub(crate) expired: &'a [String],
     pub(crate) evidence: &'a dyn Fn(&ExistingBackup) -> Evidence,
@@ -64,7 +64,7 @@ pub(crate) struct Removals {
     pub(crate) awaited: Option<String>,
     /// Each before its base.
     pub(crate) backups: Vec<String>,
-    pub(crate) pieces: Vec<String>,
+    pub(crate) segments: Vec<String>,
 }
 
 impl Removals {
@@ -86,8 +86,8 @@ impl Situation<'_> {
         let unread = self.backups.iter().filter(is_own_unread).chain(self.inherited());
         let Replaced { backups, awaited } = self.replaced_backups();
         let mut to_read = unread.map(|backup| backup.id.clone()).chain(awaited.clone()).collect();
-        let pieces = if self.is_in_doubt { Vec::new() } else { self.replaced_pieces(&mut to_read) };
-        Removals { to_read, awaited, backups, pieces }
+        let segments = if self.is_in_doubt { Vec::new() } else { self.replaced_segments(&mut to_read) };
+        Removals { to_read, awaited, backups, segments }
     }
 
     /// The backups of the newest chain that their writer may never read: it is gone, or has missed the target's answer.
@@ -152,52 +152,53 @@ impl Situation<'_> {
             .partition(|backup| restorable.full_of(&backup.id).is_some_and(|full| tainted.contains(full)));
         let Some(next) = intact.into_iter().min_by_key(|backup| backup.order()) else { return false };
         let has_detour = detoured.iter().any(|backup| backup.order() < next.order());
-        let has_pieces = self.pieces.of_branch(next.branch).any(|piece| piece.after.index < next.index);
+        let has_segments = self.segments.of_branch(next.branch).any(|segment| segment.after.index < next.index);
         let follows_gap = next.base.is_none() && next.revision > revision;
-        follows_gap && self.is_promised(next) && (has_detour || has_pieces || !self.is_settled(next))
+        follows_gap && self.is_promised(next) && (has_detour || has_segments || !self.is_settled(next))
     }
 
     fn is_promised(&self, backup: &ExistingBackup) -> bool {
         self.kept_since_ms.is_some_and(|since_ms| backup.taken_ms >= since_ms)
     }
 
-    fn replaced_pieces(&self, to_read: &mut BTreeSet<String>) -> Vec<String> {
+    fn replaced_segments(&self, to_read: &mut BTreeSet<String>) -> Vec<String> {
         let restorable = Restorable::of(self.backups);
         let settled = || self.backups.iter().filter(|backup| restorable.has(&backup.id) && self.is_settled(backup));
         // The last increment of the previous chain may reach further than the full backup that the tail continues.
         let Some((tip, last)) = tip(self.backups).zip(settled().max_by_key(|backup| backup.index)) else {
             return Vec::new();
         };
-        let own = self.pieces.of_branch(tip.branch);
-        let covered: Vec<&Piece> = own.filter(|piece| piece.is_covered_by(last) && piece.is_covered_by(tip)).collect();
-        let Some(first) = covered.iter().map(|piece| piece.after.index).min() else { return Vec::new() };
+        let own = self.segments.of_branch(tip.branch);
+        let covered: Vec<&Segment> =
+            own.filter(|segment| segment.is_covered_by(last) && segment.is_covered_by(tip)).collect();
+        let Some(first) = covered.iter().map(|segment| segment.after.index).min() else { return Vec::new() };
         let spans = self.increments_after(first);
         let sound = || settled().filter(|backup| self.of(backup) == Evidence::Sound);
         let sound_index = sound().map(|backup| backup.index).max();
         // Before the uploads pause, the newest state counts for more than the moments before a sound full backup.
-        let is_crowded = self.pieces.of_branch(tip.branch).count() >= PIECES_MAX / 2;
+        let is_crowded = self.segments.of_branch(tip.branch).count() >= SEGMENTS_MAX / 2;
         let spare_index = sound().filter(|backup| is_crowded && backup.base.is_none()).map(|full| full.index).max();
         let mut by_index = Vec::from_iter(self.backups.iter().filter(|backup| restorable.has(&backup.id)));
         by_index.sort_by_key(|backup| backup.index);
         let oldest_index = self.backups.iter().map(|backup| backup.index).min().unwrap_or(0);
         let mut replaced = Vec::new();
-        for piece in covered {
-            let parts = Vec::from_iter(spans.iter().filter(|span| span.overlaps(piece)));
+        for segment in covered {
+            let parts = Vec::from_iter(spans.iter().filter(|span| span.overlaps(segment)));
             let mut awaited = Vec::from_iter(parts.iter().map(|span| span.increment));
             awaited.retain(|increment| self.of(increment) != Evidence::Sound);
-            if awaited.is_empty() && Some(piece.end.index) > sound_index {
+            if awaited.is_empty() && Some(segment.end.index) > sound_index {
                 awaited.push(last);
             }
             let reach = |index: u64, span: &&Span<'_>| match span.after.is_some_and(|after| after <= index) {
                 true => index.max(span.increment.index),
                 false => index,
             };
-            let is_in_increments = parts.iter().fold(piece.after.index.max(oldest_index), reach) >= piece.end.index;
+            let is_in_increments = parts.iter().fold(segment.after.index.max(oldest_index), reach) >= segment.end.index;
             // The later pieces of a gap need the earlier ones, so all expire with the backup that ends it.
-            let next = by_index.get(by_index.partition_point(|backup| backup.index < piece.end.index));
+            let next = by_index.get(by_index.partition_point(|backup| backup.index < segment.end.index));
             let is_promised = next.is_some_and(|next| self.is_promised(next));
-            if awaited.is_empty() && (is_in_increments || !is_promised) || Some(piece.end.index) <= spare_index {
-                replaced.push(piece.id.clone());
+            if awaited.is_empty() && (is_in_increments || !is_promised) || Some(segment.end.index) <= spare_index {
+                replaced.push(segment.id.clone());
             }
             let readable = awaited.into_iter().filter(|backup| self.is_settled(backup) && self.can_read(backup));
             to_read.extend(readable.map(|backup| backup.id.clone()));
@@ -224,8 +225,8 @@ struct Span<'a> {
 }
 
 impl Span<'_> {
-    fn overlaps(&self, piece: &Piece) -> bool {
-        self.after < Some(piece.end.index) && piece.after.index < self.increment.index
+    fn overlaps(&self, segment: &Segment) -> bool {
+        self.after < Some(segment.end.index) && segment.after.index < self.increment.index
     }
 }
 
@@ -261,8 +262,8 @@ impl Remains {
         ids
     }
 
-    pub(crate) fn of_pieces(self, objects: &[ListedObject]) -> Vec<String> {
-        self.older_than(objects, UNFINISHED_MS_MIN, |id| Some(PieceId::parse(id)?.taken_ms))
+    pub(crate) fn of_segments(self, objects: &[ListedObject]) -> Vec<String> {
+        self.older_than(objects, UNFINISHED_MS_MIN, |id| Some(SegmentId::parse(id)?.taken_ms))
     }
 
     fn older_than(self, objects: &[ListedObject], age_ms: u64, taken_ms: fn(&str) -> Option<u64>) -> Vec<String> {
@@ -275,7 +276,7 @@ impl Remains {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tail::pieces::tests::piece;
+    use crate::tail::segments::tests::segment;
 
     /// Each backup is its last index, its kind, and the first letter of its evidence: `5iS` is a sound increment.
     /// Pieces end at 3, 5 and 7, and the retention begins at 7. Returns the indexes of the backups to read, in their
@@ -298,11 +299,11 @@ mod tests {
             b'C' => Evidence::Checkable,
             _ => Evidence::Unknowable,
         };
-        let pieces = &Pieces::of(&[piece(1, 3), piece(3, 5), piece(5, 7)]);
+        let segments = &Segments::of(&[segment(1, 3), segment(3, 5), segment(5, 7)]);
         let expired = &Vec::from_iter((0..expired).map(id_of));
         let removals = Situation {
             backups: &backups,
-            pieces,
+            segments,
             expired,
             evidence,
             settled_ms,
@@ -317,7 +318,7 @@ mod tests {
         (
             first.into_iter().chain(later).map(index).collect(),
             removals.backups.iter().map(index).collect(),
-            removals.pieces.len(),
+            removals.segments.len(),
         )
     }
 

@@ -12,7 +12,7 @@ use kuorum_base::backoff;
 use kuorum_policy::backup_id::BackupId;
 use kuorum_proto::kuorum::v1::TailProgress;
 
-use crate::tail::pieces::LogPoint;
+use crate::tail::segments::LogPoint;
 
 /// The time that a member gets to make progress before the next one takes over, in addition to the interval.
 const TAKEOVER_MS: u64 = 3_000;
@@ -55,7 +55,7 @@ pub(crate) struct Claims {
 
 /// The permission to upload one piece.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct PieceOrder {
+pub(crate) struct SegmentOrder {
     pub(crate) anchor: Anchor,
     pub(crate) after: LogPoint,
     /// True if this member has uploaded the piece that ends there.
@@ -65,7 +65,7 @@ pub(crate) struct PieceOrder {
 
 /// The outcome of an order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum PieceOutcome {
+pub(crate) enum SegmentOutcome {
     Uploaded {
         end: LogPoint,
         /// True if more entries wait.
@@ -82,7 +82,7 @@ pub(crate) enum PieceOutcome {
 
 /// A member's place in the order. The greatest one uploads.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Standing {
+struct Rank {
     is_able: bool,
     term: u64,
     is_follower: bool,
@@ -104,7 +104,7 @@ pub(crate) struct Turn {
     known_term: u64,
     is_leader: bool,
     /// The members that have answered in the last round. `None` before the first one.
-    peers: Option<Vec<Standing>>,
+    peers: Option<Vec<Rank>>,
     /// This member's last collected index in the recent rounds, the oldest first.
     collected: VecDeque<u64>,
     /// The earliest time of the next upload, and the attempts that have failed in a row.
@@ -151,7 +151,7 @@ impl Turn {
             saved_index: end.index,
             saved_checksum: end.checksum,
             collected_index,
-            is_able: self.standing().is_able,
+            is_able: self.rank().is_able,
         })
     }
 
@@ -167,7 +167,7 @@ impl Turn {
         for answer in answers.iter().filter(shares_tail).filter(|answer| answer.member_id != member) {
             self.grow(LogPoint { index: answer.saved_index, checksum: answer.saved_checksum }, now_ms);
             self.known_term = self.known_term.max(answer.term);
-            peers.push(Standing {
+            peers.push(Rank {
                 is_able: answer.is_able && answer.collected_index >= expected_index.unwrap_or(0),
                 term: answer.term,
                 is_follower: answer.member_id != leader,
@@ -184,16 +184,16 @@ impl Turn {
         }
     }
 
-    fn standing(&self) -> Standing {
+    fn rank(&self) -> Rank {
         let is_able =
             self.failures == 0 && self.anchor.is_some_and(|anchor| !anchor.is_crowded && !anchor.has_other_keys);
-        Standing { is_able, term: self.term, is_follower: !self.is_leader, member: Reverse(self.member) }
+        Rank { is_able, term: self.term, is_follower: !self.is_leader, member: Reverse(self.member) }
     }
 
     /// Whether this member uploads a piece now. `age_ms` is the age of the oldest write that no backup has.
-    pub(crate) fn order(&mut self, age_ms: u64, now_ms: u64) -> Option<PieceOrder> {
+    pub(crate) fn order(&mut self, age_ms: u64, now_ms: u64) -> Option<SegmentOrder> {
         let order = self.last_order().filter(|_| now_ms >= self.next_ms)?;
-        let own = self.standing();
+        let own = self.rank();
         let peers = self.peers.as_ref()?;
         let rank = peers.iter().filter(|peer| **peer > own).count() as u64;
         let waited_ms = age_ms.min(now_ms.saturating_sub(self.grew_ms));
@@ -203,23 +203,23 @@ impl Turn {
         // The term is chosen before the upload. So a slow upload that ends after a takeover does not undo it.
         let term = if self.term > self.known_term { self.term } else { self.known_term + 1 };
         self.next_ms = now_ms.saturating_add(self.interval_ms);
-        Some(PieceOrder { term, ..order })
+        Some(SegmentOrder { term, ..order })
     }
 
     /// The piece that a member uploads when it stops, whoever's turn it is.
-    pub(crate) fn last_order(&self) -> Option<PieceOrder> {
+    pub(crate) fn last_order(&self) -> Option<SegmentOrder> {
         let anchor = self.anchor.filter(|anchor| !anchor.is_crowded)?;
         let after = self.end(anchor);
-        Some(PieceOrder { anchor, after, follows_own: after == self.own, term: self.term })
+        Some(SegmentOrder { anchor, after, follows_own: after == self.own, term: self.term })
     }
 
-    pub(crate) fn record(&mut self, order: PieceOrder, outcome: PieceOutcome, now_ms: u64) {
+    pub(crate) fn record(&mut self, order: SegmentOrder, outcome: SegmentOutcome, now_ms: u64) {
         let is_same_tail = |now: Anchor| (now.branch, now.settings) == (order.anchor.branch, order.anchor.settings);
         if !self.anchor.is_some_and(is_same_tail) {
             return;
         }
         let retry_ms = match outcome {
-            PieceOutcome::Uploaded { end, is_cut } => {
+            SegmentOutcome::Uploaded { end, is_cut } => {
                 self.grow(end, now_ms);
                 self.own = end;
                 self.term = order.term;
@@ -227,9 +227,9 @@ impl Turn {
                 self.next_ms = if is_cut { now_ms } else { self.next_ms };
                 return;
             }
-            PieceOutcome::Empty => return self.next_ms = now_ms,
-            PieceOutcome::Unable => 0,
-            PieceOutcome::Failed { retry_ms } => u64::from(retry_ms).min(RETRY_AFTER_MS_MAX),
+            SegmentOutcome::Empty => return self.next_ms = now_ms,
+            SegmentOutcome::Unable => 0,
+            SegmentOutcome::Failed { retry_ms } => u64::from(retry_ms).min(RETRY_AFTER_MS_MAX),
         };
         let backoff_ms = backoff::doubled_ms(BACKOFF_MS, self.failures, BACKOFF_MS_MAX);
         self.next_ms = now_ms + backoff_ms.max(retry_ms);

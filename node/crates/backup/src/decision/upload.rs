@@ -42,7 +42,7 @@ const SLOT_SKEW_MS_MAX: u64 = 10_000;
 const LAG_MAX: u64 = 5_000;
 /// A tail of this many pieces is replaced by an increment, whatever the schedule says. That bounds listings and
 /// restores.
-const TAIL_PIECES_MAX: u64 = 1_000;
+const TAIL_SEGMENTS_MAX: u64 = 1_000;
 /// The member that takes the backups looks after the pieces. The others wait this many times as long.
 const STANDBY_FACTOR: u64 = 3;
 /// A tail is stalled once a write has waited this much longer than the interval. A takeover takes less.
@@ -116,7 +116,7 @@ pub(crate) enum ChainEnd {
 pub(crate) struct TailFacts {
     /// `None` if only other members upload pieces.
     pub(crate) interval_ms: Option<u64>,
-    pub(crate) pieces: u64,
+    pub(crate) segments: u64,
     /// The age of the oldest write that no backup has.
     pub(crate) unsaved_ms: u64,
     /// True if a piece is lost, or is encrypted for other keys than its chain.
@@ -182,7 +182,7 @@ impl Situation<'_> {
             (None, _) if self.trails_old_chain && self.owns_newest => due(Kind::Increment, Urgency::Now),
             (_, BackupAction::Full) => due(Kind::Full, Urgency::Scheduled),
             (_, BackupAction::Increment(_)) => due(next, Urgency::Scheduled),
-            _ if tail.pieces >= TAIL_PIECES_MAX * patience(self.owns_newest) => due(next, Urgency::Scheduled),
+            _ if tail.segments >= TAIL_SEGMENTS_MAX * patience(self.owns_newest) => due(next, Urgency::Scheduled),
             _ => None,
         }
     }
@@ -343,9 +343,9 @@ mod tests {
         assert_eq!(waits(None, Urgency::Soon), [Some(0), Some(6_014), Some(3_007), None]);
         let due = Due { kind: FULL, urgency: Urgency::Scheduled };
         assert_eq!(Situation { owns_newest: true, ..situation(Some(&newest)) }.wait_ms(due), Some(0));
-        let mut founding = situation(None);
-        founding.members[0].data_dir = 0;
-        assert_eq!(founding.wait_ms(founding.due(&BackupAction::Nothing).unwrap()), Some(PUBLICATION_MS));
+        let mut bootstrap = situation(None);
+        bootstrap.members[0].data_dir = 0;
+        assert_eq!(bootstrap.wait_ms(bootstrap.due(&BackupAction::Nothing).unwrap()), Some(PUBLICATION_MS));
     }
 
     #[test]

@@ -14,7 +14,7 @@ use super::origin::BackupOrigin;
 use crate::environment::Peer;
 use crate::state::BackupState;
 use crate::survey::lower_half;
-use crate::tail::pieces::{LogPoint, Pieces};
+use crate::tail::segments::{LogPoint, Segments};
 use crate::target::{ListedObject, find};
 
 /// The relation of a backup to this member's Raft log.
@@ -58,7 +58,7 @@ pub(crate) struct Evidence<'a> {
     pub(crate) directories: &'a [u32],
     pub(crate) state: &'a BackupState,
     pub(crate) objects: &'a [ListedObject],
-    pub(crate) pieces: &'a Pieces,
+    pub(crate) segments: &'a Segments,
     /// Compares the end of a backup or a piece with this member's Raft log.
     pub(crate) compare: &'a dyn Fn(LogPoint, Barrier) -> Relation,
 }
@@ -139,7 +139,7 @@ impl Evidence<'_> {
 
     /// Whether the pieces after a backup have entries that are not in this member's Raft log, as after a rollback.
     fn has_foreign_tail(&self, newest: &ExistingBackup) -> bool {
-        let last = self.pieces.last(newest.branch).filter(|last| !last.is_covered_by(newest));
+        let last = self.segments.last(newest.branch).filter(|last| !last.is_covered_by(newest));
         last.is_some_and(|last| (self.compare)(last.end, Barrier::ReadIndex) == Relation::Foreign)
     }
 }

@@ -24,7 +24,7 @@ pub struct Segment {
 impl Branch {
     /// Whether the two have run with the same peer URLs and token.
     pub(crate) fn has_flags_of(&self, other: &Self) -> bool {
-        self.cluster == other.cluster || !self.founders.is_disjoint(&other.founders)
+        self.cluster == other.cluster || !self.initial_members.is_disjoint(&other.initial_members)
     }
 }
 

@@ -8,7 +8,7 @@
 //! etcd-snapshot+h5f0c91d2a4e7b863+t9a41c07e+m1d0b77f3+m80e2c5a9+k6e01b2d4.age
 //! ```
 //!
-//! `k` is the digest of the [recipients](encrypted::Keys). A full backup also names its [`Founding`], such as
+//! `k` is the digest of the [recipients](encrypted::Keys). A full backup also names its [`Bootstrap`], such as
 //! `+f3c1e90ab+e1a2b3c4d5e6`, its [`Parent`] as `+p`, and its [members](super::names) as `+n`. Older builds ignore
 //! those. Increments leave them out, since some targets put the format and the base into a file name.
 //!
@@ -38,16 +38,16 @@ pub(crate) struct BackupOrigin {
     pub(crate) tail: Option<u32>,
     /// The lower 32 bits of the random ids of the members' data directories.
     pub(crate) members: Vec<u32>,
-    pub(crate) founding: Option<Founding>,
+    pub(crate) bootstrap: Option<Bootstrap>,
     pub(crate) parent: Option<Parent>,
 }
 
 /// The beginning of the [history](super) that a branch belongs to. Each full backup repeats it, so it
 /// outlasts retention.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Founding {
+pub(crate) struct Bootstrap {
     /// The lower 32 bits of a member id that follows from the cluster's flags.
-    pub(crate) founder: u32,
+    pub(crate) initial_member: u32,
     pub(crate) beginning: Beginning,
     /// The Unix time of the history's first backup, in milliseconds.
     pub(crate) began_ms: u64,
@@ -59,7 +59,7 @@ pub(crate) enum Beginning {
     /// With data that an operator has chosen.
     Restored,
     /// Without a restore.
-    Founded,
+    Bootstrapped,
     /// An operator has said that it replaces the earlier histories.
     Accepted,
 }
@@ -68,7 +68,7 @@ impl Beginning {
     fn prefix(self) -> char {
         match self {
             Self::Restored => 'r',
-            Self::Founded => 'e',
+            Self::Bootstrapped => 'e',
             Self::Accepted => 'a',
         }
     }
@@ -79,19 +79,19 @@ impl BackupOrigin {
         let values = |prefix: char| values(&meta.format, prefix);
         let numbers = |prefix: char| values(prefix).filter_map(|value| u32::from_str_radix(value, 16).ok());
         let branch = u64::from_str_radix(values('h').next()?, 16).ok()?;
-        let founding =
-            [Beginning::Restored, Beginning::Founded, Beginning::Accepted].into_iter().find_map(|beginning| {
+        let bootstrap =
+            [Beginning::Restored, Beginning::Bootstrapped, Beginning::Accepted].into_iter().find_map(|beginning| {
                 let began_ms = u64::from_str_radix(values(beginning.prefix()).next()?, 16).ok()?;
-                Some(Founding { founder: numbers('f').next()?, beginning, began_ms })
+                Some(Bootstrap { initial_member: numbers('f').next()?, beginning, began_ms })
             });
         let parent = values('p').next().and_then(Parent::parse);
-        Some(Self { branch, tail: numbers('t').next(), members: numbers('m').collect(), founding, parent })
+        Some(Self { branch, tail: numbers('t').next(), members: numbers('m').collect(), bootstrap, parent })
     }
 
     /// The members that fit into a format. The checksum chooses among more, so that a few backups name them all.
     fn named_members(&self) -> impl Iterator<Item = &u32> {
         let count = self.members.len();
-        let max = match (self.parent, self.founding) {
+        let max = match (self.parent, self.bootstrap) {
             (Some(_), _) => WITH_PARENT_MEMBERS_MAX,
             (None, Some(_)) => FULL_MEMBERS_MAX,
             (None, None) => INCREMENT_MEMBERS_MAX,
@@ -115,8 +115,8 @@ impl fmt::Display for BackupOrigin {
         if let Some(parent) = self.parent {
             write!(f, "+p{parent}")?;
         }
-        let Some(Founding { founder, beginning, began_ms }) = self.founding else { return Ok(()) };
-        write!(f, "+f{founder:x}+{}{began_ms:x}", beginning.prefix())
+        let Some(Bootstrap { initial_member, beginning, began_ms }) = self.bootstrap else { return Ok(()) };
+        write!(f, "+f{initial_member:x}+{}{began_ms:x}", beginning.prefix())
     }
 }
 
@@ -184,8 +184,9 @@ mod tests {
 
     #[test]
     fn an_origin_round_trips_through_a_format() {
-        let founding = Some(Founding { founder: 0xe, beginning: Beginning::Accepted, began_ms: 1 << 40 });
-        let origin = BackupOrigin { branch: u64::MAX, tail: Some(0xa), members: vec![1, 0xfe], founding, parent: None };
+        let bootstrap = Some(Bootstrap { initial_member: 0xe, beginning: Beginning::Accepted, began_ms: 1 << 40 });
+        let origin =
+            BackupOrigin { branch: u64::MAX, tail: Some(0xa), members: vec![1, 0xfe], bootstrap, parent: None };
         let of = |format: String| BackupOrigin::of(&ObjectMeta { format, ..object("a", None).meta });
         assert_eq!(of(format!("etcd-snapshot{origin}")), Some(origin.clone()));
         assert_eq!(of(format!("etcd-snapshot{origin}.age")), Some(origin));
@@ -196,19 +197,19 @@ mod tests {
     fn a_backup_of_nine_members_fits_into_a_file_name() {
         let (revision, members) = (999_999_999_999, Vec::from_iter(u32::MAX - 8..=u32::MAX));
         let (full, increment) = (name(1, revision, BackupKind::Full), name(2, revision, BackupKind::Increment));
-        let origin = |tail, founding| BackupOrigin {
+        let origin = |tail, bootstrap| BackupOrigin {
             branch: u64::MAX,
             tail: Some(tail),
             members: members.clone(),
-            founding,
+            bootstrap,
             parent: None,
         };
-        let founding = Founding { founder: u32::MAX, beginning: Beginning::Founded, began_ms: 1 << 41 };
+        let bootstrap = Bootstrap { initial_member: u32::MAX, beginning: Beginning::Bootstrapped, began_ms: 1 << 41 };
         let parent = Some(Parent { branch: Some(u64::MAX), revision, bump: revision.unsigned_abs() });
-        let restored = BackupOrigin { parent, ..origin(u32::MAX, Some(founding)) };
+        let restored = BackupOrigin { parent, ..origin(u32::MAX, Some(bootstrap)) };
         for (id, format, base) in [
             (&full, format!("etcd-snapshot{restored}"), ""),
-            (&full, format!("etcd-snapshot{}", origin(u32::MAX, Some(founding))), ""),
+            (&full, format!("etcd-snapshot{}", origin(u32::MAX, Some(bootstrap))), ""),
             (&increment, format!("{}{}", crate::increment::FORMAT, origin(u32::MAX, None)), &increment),
         ] {
             // The SDK names a blob in this way.

@@ -19,7 +19,7 @@ use crate::target::{ListedObject, ObjectMeta, Target as _, TargetError, check_id
 /// The beginning of the format of a file. The rest changes with its content.
 const FILE_FORMAT: &str = "kuorum-file-";
 /// The format in the listing of a folder that lacks a part.
-const DAMAGED_FORMAT: &str = "kuorum-damaged-folder";
+const CORRUPT_FORMAT: &str = "kuorum-damaged-folder";
 /// The downloads at a time. A week of backups has over a thousand folders.
 const DOWNLOADS_MAX: usize = 8;
 
@@ -56,8 +56,8 @@ pub(super) fn recorded_hash(plugin: &PreparedPlugin, id: &str) -> Option<String>
 }
 
 /// Whether an object is a folder that lacks a part. Its name shows that the backup was complete before it was copied.
-pub(crate) fn is_damaged(object: &ListedObject) -> bool {
-    object.meta.format == DAMAGED_FORMAT
+pub(crate) fn is_corrupt(object: &ListedObject) -> bool {
+    object.meta.format == CORRUPT_FORMAT
 }
 
 fn backup(cached: &CachedFiles, id: &str, bytes: u64) -> ListedObject {
@@ -67,7 +67,7 @@ fn backup(cached: &CachedFiles, id: &str, bytes: u64) -> ListedObject {
         Some(object) => object.meta,
         None => ObjectMeta { id: id.to_owned(), size_hint_bytes: bytes, ..ObjectMeta::default() },
     };
-    ListedObject { meta: ObjectMeta { format: DAMAGED_FORMAT.to_owned(), ..meta }, bytes, is_complete: false }
+    ListedObject { meta: ObjectMeta { format: CORRUPT_FORMAT.to_owned(), ..meta }, bytes, is_complete: false }
 }
 
 fn meta_file(cached: &CachedFiles, id: &str) -> Option<MetaFile> {

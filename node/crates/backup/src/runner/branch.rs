@@ -11,7 +11,7 @@ use crate::history::continuation::{Barrier, Continuation, Evidence, Relation};
 use crate::history::origin::BackupOrigin;
 use crate::state::{Fork, LaterWrites};
 use crate::survey::lower_half;
-use crate::tail::pieces::LogPoint;
+use crate::tail::segments::LogPoint;
 use crate::writer::BackupError;
 
 impl BackupRunner {
@@ -28,7 +28,7 @@ impl BackupRunner {
             directories: &deps.members(),
             state: &self.state,
             objects: &self.listing.objects,
-            pieces: &self.listing.pieces,
+            segments: &self.listing.segments,
             compare: &|end, barrier| deps.compare(end, barrier),
         };
         let branch = match evidence.continuation(all) {
@@ -95,7 +95,7 @@ impl BackupRunner {
     ) -> std::io::Result<()> {
         let of_backups =
             all.iter().filter(|backup| backup.branch == branch).map(|backup| (backup.index, backup.revision));
-        let of_tail = self.listing.pieces.last(branch).map(|last| (last.end.index, last.revision));
+        let of_tail = self.listing.segments.last(branch).map(|last| (last.end.index, last.revision));
         if let Some((_, revision)) = of_backups.chain(of_tail).max().filter(|(index, _)| lacks(Index::new(*index))) {
             warn!(
                 "the backups have writes that this member lacks; `kuorum status` says how to get them",
@@ -112,7 +112,7 @@ impl BackupRunner {
 impl Context {
     /// The origin of a backup that this member takes.
     pub(super) fn origin(&self, branch: u64, tail: Option<u32>) -> BackupOrigin {
-        BackupOrigin { branch, tail, members: self.members(), founding: None, parent: None }
+        BackupOrigin { branch, tail, members: self.members(), bootstrap: None, parent: None }
     }
 
     fn compare(&self, end: LogPoint, barrier: Barrier) -> Relation {

@@ -32,8 +32,8 @@ impl ChainKeys {
     }
 
     /// Whether a piece needs other keys than the chain, and an increment of this member would not.
-    pub(super) fn should_replace(&self, of_piece: Keys) -> bool {
-        !self.differ() && !self.own.may_open(of_piece)
+    pub(super) fn should_replace(&self, of_segment: Keys) -> bool {
+        !self.differ() && !self.own.may_open(of_segment)
     }
 }
 

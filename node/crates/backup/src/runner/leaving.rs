@@ -127,8 +127,8 @@ impl BackupRunner {
 
     fn newest_object(&self) -> Option<ExistingBackup> {
         let backup = self.listing.newest.as_ref()?;
-        match self.listing.pieces.last(self.listing.branch) {
-            Some(piece) if !piece.is_covered_by(backup) => Some(piece.as_increment_of(&backup.id)),
+        match self.listing.segments.last(self.listing.branch) {
+            Some(segment) if !segment.is_covered_by(backup) => Some(segment.as_increment_of(&backup.id)),
             Some(_) | None => Some(backup.clone()),
         }
     }

@@ -10,7 +10,7 @@ use kuorum_wal::Index;
 use crate::context::Context;
 use crate::marker::Markers;
 use crate::state::BackupState;
-use crate::tail::pieces::Pieces;
+use crate::tail::segments::Segments;
 use crate::target::{ListedObject, PAGE_OBJECTS, Target, find};
 use crate::writer::BackupError;
 
@@ -31,7 +31,7 @@ pub(super) struct Listing {
     /// Sorted by id.
     pub(super) objects: Vec<ListedObject>,
     /// The pieces among them.
-    pub(super) pieces: Pieces,
+    pub(super) segments: Segments,
     pub(super) markers: Markers,
     /// This member's branch, see [`crate::history::origin`].
     pub(super) branch: u64,
@@ -82,7 +82,7 @@ impl Listing {
                 state.forget_unfinished(&unfinished.id)?;
             }
         }
-        self.pieces = Pieces::of(&self.objects);
+        self.segments = Segments::of(&self.objects);
         Ok(took_ms)
     }
 

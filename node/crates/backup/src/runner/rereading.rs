@@ -8,9 +8,9 @@ use kuorum_state::policy::backup::ExistingBackup;
 
 use super::BackupRunner;
 use crate::content_check::find_corruption;
-use crate::decision::reading::{Reading, RestorePoint, RestoreRequest, Spelling};
+use crate::decision::reading::{FlagStyle, Reading, RestorePoint, RestoreRequest};
 use crate::restore::inventory_of;
-use crate::tail::upkeep;
+use crate::tail::continuity;
 use crate::target::{ListedObject, Target};
 
 /// An object that was not found intact.
@@ -23,12 +23,12 @@ impl BackupRunner {
     /// The ids that a restore of the newest state reads besides this chain: the tail, and perhaps the last increments
     /// of the previous chain.
     pub(super) fn rest_of_route(&self, chain: &[ExistingBackup]) -> Vec<String> {
-        if self.tailing.is_empty() && upkeep::base(&self.listing.backups) == self.listing.newest.as_ref() {
+        if self.tailing.is_empty() && continuity::base(&self.listing.backups) == self.listing.newest.as_ref() {
             return Vec::new();
         }
         let cluster = Some(self.listing.branch);
         let inventory = &inventory_of(&self.listing.objects, cluster);
-        let request = RestoreRequest { point: RestorePoint::Newest, cluster, spelling: Spelling::Restore };
+        let request = RestoreRequest { point: RestorePoint::Newest, cluster, flag_style: FlagStyle::Restore };
         let route = match (Reading { inventory, request, unreadable: &[], unix_ms: self.deps.unix_ms() }).route() {
             Ok(route) => route.chain,
             Err(refusal) => refusal.fallback,

@@ -70,14 +70,14 @@ impl BackupRunner {
         }
         let mut removals = self.read_replacements(chosen, expired.to_vec());
         let target = &mut *chosen.target;
-        let since_ms = self.own_founding.own_since_ms;
+        let since_ms = self.own_bootstrap.own_since_ms;
         let remains = self.owns_newest().then_some(Remains { since_ms, now_ms: self.clocks.retention.time_ms });
         if self.now_ms() >= self.retention.delete_at_ms {
             self.delete_backups(target, removals.backups, remains);
         }
         if self.now_ms() >= self.retention.remove_at_ms {
-            removals.pieces.extend(remains.iter().flat_map(|remains| remains.of_pieces(&self.listing.objects)));
-            self.remove_pieces(target, &removals.pieces);
+            removals.segments.extend(remains.iter().flat_map(|remains| remains.of_segments(&self.listing.objects)));
+            self.remove_segments(target, &removals.segments);
         }
         if removals.to_read.is_empty() && self.now_ms() >= self.retention.remove_at_ms {
             self.retention.refusal = None;
@@ -136,7 +136,7 @@ impl BackupRunner {
             self.deps.settings.schedule.increment_interval_ms.min(GRACE_MS_MAX) * patience(self.owns_newest());
         let situation = Situation {
             backups: &self.listing.backups,
-            pieces: &self.listing.pieces,
+            segments: &self.listing.segments,
             expired,
             evidence: &evidence,
             // The retention clock lags after an outage. A wrong wall clock only shortens the grace.
@@ -168,7 +168,7 @@ impl BackupRunner {
         Ok(self.state.write()?)
     }
 
-    fn remove_pieces(&mut self, target: &mut dyn Target, ids: &[String]) {
+    fn remove_segments(&mut self, target: &mut dyn Target, ids: &[String]) {
         if ids.len() as u64 > self.listing.pages() {
             target.expect_removals();
         }

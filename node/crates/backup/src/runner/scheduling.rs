@@ -18,7 +18,7 @@ const LIST_FRESH_MS: u64 = 1_000;
 
 /// The monotonic times that hold back the thread's next steps.
 #[derive(Default)]
-pub(super) struct Pace {
+pub(super) struct NextRunTimes {
     /// The earliest time at which a gap or a wrong date may trigger an early full backup.
     pub(super) new_chain_at_ms: u64,
     /// The time since which a backup has been due.
@@ -166,7 +166,7 @@ impl BackupRunner {
             failures: self.corruption.chains,
             is_uncheckable: self.verifier.failure.is_some_and(|failure| failure.calls_for_full(ages.full_ms)),
             tail: self.tailing.facts(deps),
-            is_overshadowed: self.own_founding.is_overshadowed,
+            is_overshadowed: self.own_bootstrap.is_overshadowed,
             owns_newest: self.owns_newest(),
             member: deps.settings.member_id,
             trails_old_chain: self.trails_old_chain(),

@@ -86,7 +86,7 @@ impl BackupRunner {
         // An entry that was just acknowledged may not be in the spool yet.
         self.deps.env.collect();
         if request.consent.new_history {
-            self.own_founding.accept();
+            self.own_bootstrap.accept();
         }
         let is_full = request.is_full || request.consent.new_history;
         let Some(newest) = self.listing.newest.clone().filter(|_| !is_full) else {

@@ -12,8 +12,8 @@ use crate::context::Context;
 use crate::decision::tail_turn::{Anchor, Claims};
 use crate::decision::upload::TailFacts;
 use crate::status::ListedReach;
-use crate::tail::pieces::{LogPoint, Tail};
-use crate::tail::upkeep::{self, MissingEnd, PIECES_MAX};
+use crate::tail::continuity::{self, MissingEnd, SEGMENTS_MAX};
+use crate::tail::segments::{LogPoint, Tail};
 
 #[derive(Default)]
 pub(super) struct Tailing {
@@ -68,7 +68,7 @@ impl Tailing {
     pub(super) fn facts(&self, deps: &Context) -> TailFacts {
         TailFacts {
             interval_ms: deps.settings.tail_interval_ms,
-            pieces: self.length as u64,
+            segments: self.length as u64,
             unsaved_ms: deps.handle.tail.status().age_ms,
             needs_repair: self.may_repair && (self.has_hole() || self.has_other_keys),
             is_distrusted: self.may_repair && self.distrusted.is_some(),
@@ -80,21 +80,22 @@ impl BackupRunner {
     /// Tells the `tail` thread and the operators where the backups end. Call it after each listing and each backup.
     pub(super) fn publish_tail(&mut self) {
         let Self { deps, listing, tailing, state, record, keys, .. } = self;
-        let base = upkeep::base(&listing.backups);
+        let base = continuity::base(&listing.backups);
         let start = base.and_then(|base| listing.object(&base.id)).map(LogPoint::at_end_of);
-        let tail = start.map(|start| listing.pieces.after(listing.branch, start));
+        let tail = start.map(|start| listing.segments.after(listing.branch, start));
         let listed_ms = listing.listed_ms.unwrap_or(0);
         let broken = tail.as_ref().filter(|tail| tailing.is_broken(tail, listing.branch, listed_ms));
         let hole = broken.map(|tail| tail.end.index);
         // A lost backup takes the base of the tail with it, and is reported by itself.
         if let Some(tail) = broken.filter(|_| hole != tailing.hole && state.loss().is_none()) {
-            let revision = tail.pieces.last().map_or(base.map_or(0, |base| base.revision), |last| last.revision);
+            let revision = tail.segments.last().map_or(base.map_or(0, |base| base.revision), |last| last.revision);
             metrics::get().backups().tail_failures.increment(1);
             error!("the target has lost a piece of the backup tail", "after-revision" = revision);
             deps.handle.tail.report_loss(format!("the target has lost the piece after revision {revision}"));
         }
-        (tailing.hole, tailing.length) = (hole, tail.as_ref().map_or(0, |tail| tail.pieces.len()));
-        tailing.has_other_keys = tail.iter().flat_map(|tail| &tail.pieces).any(|piece| keys.should_replace(piece.keys));
+        (tailing.hole, tailing.length) = (hole, tail.as_ref().map_or(0, |tail| tail.segments.len()));
+        tailing.has_other_keys =
+            tail.iter().flat_map(|tail| &tail.segments).any(|segment| keys.should_replace(segment.keys));
         tailing.distrusted.take_if(|index| listing.newest.as_ref().is_none_or(|newest| newest.index >= *index));
         // A member that misses other backups than its peers may write to another disk, such as the one below a mount
         // point.
@@ -108,10 +109,10 @@ impl BackupRunner {
             end: tail.end,
             has_hole: hole.is_some(),
             has_other_keys: keys.differ(),
-            is_crowded: listing.pieces.of_branch(listing.branch).count() >= PIECES_MAX,
+            is_crowded: listing.segments.of_branch(listing.branch).count() >= SEGMENTS_MAX,
         }));
         let reach = base.zip(tail.as_ref()).map_or(ListedReach::NoBackup, |(base, tail)| ListedReach::Until {
-            revision: tail.pieces.last().map_or(base.revision, |last| last.revision),
+            revision: tail.segments.last().map_or(base.revision, |last| last.revision),
             index: tail.end.index,
             branch: listing.branch,
         });
@@ -142,8 +143,9 @@ impl BackupRunner {
     }
 
     fn publish_clutter(&self) {
-        let count = self.listing.pieces.of_branch(self.listing.branch).count();
-        let crowded = (count >= PIECES_MAX).then(|| format!("the target has {count} pieces, so no more are uploaded"));
+        let count = self.listing.segments.of_branch(self.listing.branch).count();
+        let crowded =
+            (count >= SEGMENTS_MAX).then(|| format!("the target has {count} pieces, so no more are uploaded"));
         let refusal = self.retention.refusal.as_ref().map(|refusal| format!("old pieces can't be removed: {refusal}"));
         let text = crowded.into_iter().chain(refusal).reduce(|all, text| format!("{all}; {text}"));
         if let (None, Some(text)) = (self.deps.handle.tail.set_clutter(text.clone()), text) {
@@ -152,17 +154,17 @@ impl BackupRunner {
     }
 
     /// Whether the target has pieces with entries that this member has not applied.
-    pub(super) fn is_behind_pieces(&self) -> bool {
-        let last = self.listing.pieces.last(self.listing.branch);
+    pub(super) fn is_behind_segments(&self) -> bool {
+        let last = self.listing.segments.last(self.listing.branch);
         last.is_some_and(|last| last.end.index > self.deps.env.raft().applied.get())
     }
 }
 
 fn summary(tail: &Tail<'_>) -> Option<BackupTail> {
-    let last = tail.pieces.last()?;
+    let last = tail.segments.last()?;
     Some(BackupTail {
-        pieces: u32::try_from(tail.pieces.len()).unwrap_or(u32::MAX),
-        bytes: tail.pieces.iter().map(|piece| piece.bytes).sum(),
+        pieces: u32::try_from(tail.segments.len()).unwrap_or(u32::MAX),
+        bytes: tail.segments.iter().map(|segment| segment.bytes).sum(),
         revision: last.revision,
         taken_ms: last.taken_ms,
     })

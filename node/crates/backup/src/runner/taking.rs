@@ -105,7 +105,7 @@ impl BackupRunner {
         let kind = taken.kind.as_str();
         info!("backed up", kind = kind, revision = taken.revision, bytes = taken.bytes, path = taken.location.as_str());
         self.deps.handle.health.lock().succeeded(self.deps.unix_ms());
-        self.own_founding.is_overshadowed = false;
+        self.own_bootstrap.is_overshadowed = false;
         self.note_fitting_chain()?;
         self.update_catalog(Consent::default())?;
         self.publish_tail();
@@ -149,8 +149,8 @@ impl BackupRunner {
         let tip = BackupRef { id: id.to_string(), raft_index: index.get() };
         let tail = self.deps.checksum_at(index);
         let origin = BackupOrigin {
-            founding: self.own_founding.founding,
-            parent: self.own_founding.parent,
+            bootstrap: self.own_bootstrap.bootstrap,
+            parent: self.own_bootstrap.parent,
             ..self.deps.origin(self.listing.branch, tail)
         };
         self.begin(&tip)?;

@@ -8,7 +8,7 @@ use kuorum_proto::kuorum::v1::TailProgress;
 use kuorum_state::cluster::MemberId;
 use parking_lot::Mutex;
 
-use crate::decision::tail_turn::{Anchor, Claims, PieceOrder, PieceOutcome, Turn};
+use crate::decision::tail_turn::{Anchor, Claims, SegmentOrder, SegmentOutcome, Turn};
 use crate::environment::Clock;
 
 /// By this much the oldest write without a backup may be older than the interval. A takeover takes less.
@@ -213,7 +213,7 @@ impl TailHandle {
     }
 
     /// The piece that this member is to upload now.
-    pub(super) fn order(&self) -> Option<PieceOrder> {
+    pub(super) fn order(&self) -> Option<SegmentOrder> {
         let mut state = self.state.lock();
         let now_ms = self.now_ms();
         let age_ms = state.oldest?.age_at(now_ms);
@@ -222,17 +222,17 @@ impl TailHandle {
         Some(order)
     }
 
-    pub(super) fn last_order(&self) -> Option<PieceOrder> {
+    pub(super) fn last_order(&self) -> Option<SegmentOrder> {
         self.state.lock().turn.last_order()
     }
 
     /// Ends an order. `failure` says why it has failed.
-    pub(super) fn record(&self, order: PieceOrder, outcome: PieceOutcome, failure: Option<String>) {
+    pub(super) fn record(&self, order: SegmentOrder, outcome: SegmentOutcome, failure: Option<String>) {
         let mut state = self.state.lock();
         let now_ms = self.now_ms();
         state.turn.record(order, outcome, now_ms);
         state.upload_began_ms = None;
-        if outcome != PieceOutcome::Empty {
+        if outcome != SegmentOutcome::Empty {
             state.failure = failure.map(|text| Incident { text, until_ms: now_ms + FAILURE_MS });
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use kuorum_state::policy::backup::ExistingBackup;
 
-use super::pieces::{LogPoint, PieceId, Pieces};
+use super::segments::{LogPoint, SegmentId, Segments};
 use crate::history::origin::BackupOrigin;
 use crate::target::ListedObject;
 
@@ -13,7 +13,7 @@ pub struct RestorableTail {
     /// The backup that it continues.
     pub base: ExistingBackup,
     /// The pieces up to the first lost one, each as an increment of the one before.
-    pub pieces: Vec<ExistingBackup>,
+    pub segments: Vec<ExistingBackup>,
     /// The revision that the tail had reached, if a piece is lost.
     pub hole: Option<i64>,
 }
@@ -21,7 +21,7 @@ pub struct RestorableTail {
 impl RestorableTail {
     /// The last restore point.
     pub fn end(&self) -> &ExistingBackup {
-        self.pieces.last().unwrap_or(&self.base)
+        self.segments.last().unwrap_or(&self.base)
     }
 }
 
@@ -36,27 +36,27 @@ pub(crate) fn tails(
         let base = bases.entry(backup.branch).or_insert(backup);
         *base = std::cmp::max_by_key(*base, backup, |backup| backup.order());
     }
-    let all = Pieces::of(objects);
+    let all = Segments::of(objects);
     let corrupt = Vec::from_iter(objects.iter().filter(|object| !object.is_complete && was_completed(&object.meta.id)));
     let tail_after = |base: &ExistingBackup| {
         let start = LogPoint::at_end_of(objects.iter().find(|object| object.meta.id == base.id)?);
-        let (found, mut pieces) = (all.after(base.branch, start), Vec::<ExistingBackup>::new());
-        for piece in found.pieces {
-            pieces.push(piece.as_increment_of(&pieces.last().unwrap_or(base).id));
+        let (found, mut segments) = (all.after(base.branch, start), Vec::<ExistingBackup>::new());
+        for segment in found.segments {
+            segments.push(segment.as_increment_of(&segments.last().unwrap_or(base).id));
         }
-        let end = pieces.last().unwrap_or(base);
+        let end = segments.last().unwrap_or(base);
         let corrupt = corrupt.iter().filter_map(|object| revision_after(object, end, restorable));
-        let hole = corrupt.chain(found.stranded.map(|piece| piece.revision)).max();
-        (hole.is_some() || !pieces.is_empty()).then(|| RestorableTail { base: base.clone(), pieces, hole })
+        let hole = corrupt.chain(found.stranded.map(|segment| segment.revision)).max();
+        (hole.is_some() || !segments.is_empty()).then(|| RestorableTail { base: base.clone(), segments, hole })
     };
     bases.into_values().filter_map(tail_after).collect()
 }
 
 /// The revision of a corrupt piece, if it would have continued after `end`.
-fn revision_after(piece: &ListedObject, end: &ExistingBackup, restorable: &[ExistingBackup]) -> Option<i64> {
-    let name = PieceId::parse(&piece.meta.id)?;
+fn revision_after(segment: &ListedObject, end: &ExistingBackup, restorable: &[ExistingBackup]) -> Option<i64> {
+    let name = SegmentId::parse(&segment.meta.id)?;
     // Without its metadata, it belongs to the branch that was backed up last before it.
     let before = || restorable.iter().rfind(|backup| backup.taken_ms <= name.taken_ms).map(|backup| backup.branch);
-    let branch = BackupOrigin::of(&piece.meta).map(|origin| origin.branch).or_else(before)?;
+    let branch = BackupOrigin::of(&segment.meta).map(|origin| origin.branch).or_else(before)?;
     (branch == end.branch && name.revision.0 > end.revision).then_some(name.revision.0)
 }

@@ -10,9 +10,9 @@ use crossbeam_channel::{Receiver, RecvTimeoutError};
 use kuorum_base::{info, metrics, warn};
 use kuorum_wal::Index;
 
-use super::pieces::{LogPoint, Piece, PieceId};
+use super::segments::{LogPoint, Segment, SegmentId};
 use crate::context::Context;
-use crate::decision::tail_turn::{PieceOrder, PieceOutcome};
+use crate::decision::tail_turn::{SegmentOrder, SegmentOutcome};
 use crate::directory::DirectoryTarget;
 use crate::own_directory::BackupDir;
 use crate::spool::{Bookmark, SpoolSlice};
@@ -24,7 +24,7 @@ use crate::writer::{BackupError, BackupWriter};
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The size at which a piece ends. One request takes it, and the other members see progress while a backlog is
 /// uploaded.
-const PIECE_BYTES: u64 = 6 << 20;
+const SEGMENT_BYTES: u64 = 6 << 20;
 /// How long a member that stops waits for its last pieces.
 const LAST_UPLOAD_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -64,10 +64,10 @@ impl Uploader {
 
     pub(crate) fn upload_rest(&mut self) -> Result<(), BackupError> {
         let context = Arc::clone(&self.context);
-        let is_due = |order: &PieceOrder| context.spool.lock().last_change().get() > order.after.index;
+        let is_due = |order: &SegmentOrder| context.spool.lock().last_change().get() > order.after.index;
         while let Some(order) = context.handle.tail.last_order().filter(is_due) {
             let outcome = self.upload(order)?;
-            if !matches!(outcome, PieceOutcome::Uploaded { .. }) {
+            if !matches!(outcome, SegmentOutcome::Uploaded { .. }) {
                 return Err(BackupError::new("it lacks earlier writes, or its target is not ready"));
             }
             context.handle.tail.record(order, outcome, None);
@@ -89,8 +89,8 @@ impl Uploader {
         match self.upload(order) {
             Ok(outcome) => {
                 tail.record(order, outcome, None);
-                let PieceOutcome::Uploaded { is_cut, .. } = outcome else { return false };
-                metrics::get().backups().tail_pieces.increment(1);
+                let SegmentOutcome::Uploaded { is_cut, .. } = outcome else { return false };
+                metrics::get().backups().tail_segments.increment(1);
                 if std::mem::take(&mut self.has_failed) {
                     info!("uploads of the backup tail have resumed");
                 }
@@ -102,16 +102,16 @@ impl Uploader {
                     warn!("the backup tail can't be uploaded", reason = failure.to_string());
                 }
                 let text = format!("a piece can't be uploaded: {failure}");
-                tail.record(order, PieceOutcome::Failed { retry_ms: failure.retry_ms }, Some(text));
+                tail.record(order, SegmentOutcome::Failed { retry_ms: failure.retry_ms }, Some(text));
                 false
             }
         }
     }
 
-    fn upload(&mut self, order: PieceOrder) -> Result<PieceOutcome, BackupError> {
+    fn upload(&mut self, order: SegmentOrder) -> Result<SegmentOutcome, BackupError> {
         // The `backup` thread reports a plugin that can't be called. It also lists a new target before pieces go there.
         let chosen = self.context.env.target().ready().filter(|chosen| chosen.settings == order.anchor.settings);
-        let Some(mut chosen) = chosen else { return Ok(PieceOutcome::Unable) };
+        let Some(mut chosen) = chosen else { return Ok(SegmentOutcome::Unable) };
         // Pieces below the mount point of a missing disk would keep the other members from taking over.
         let newest = order.anchor.newest.to_string();
         if let Some(dir) =
@@ -125,9 +125,9 @@ impl Uploader {
             let is_behind_gap = spool.seen_through() > after && !spool.has_all_after(after);
             (spool.view_run_after(after), is_behind_gap, spool.checksum_at(after).filter(|_| !order.follows_own))
         };
-        let Some(slice) = view.slice(&mut self.bookmark, PIECE_BYTES).map_err(unreadable)? else {
+        let Some(slice) = view.slice(&mut self.bookmark, SEGMENT_BYTES).map_err(unreadable)? else {
             // Another member takes over, or else a full backup follows.
-            return Ok(if is_behind_gap { PieceOutcome::Unable } else { PieceOutcome::Empty });
+            return Ok(if is_behind_gap { SegmentOutcome::Unable } else { SegmentOutcome::Empty });
         };
         let own = LogPoint { checksum: own_checksum.and_then(|at| at.read()), ..order.after };
         if own.contradicts(order.after) {
@@ -135,8 +135,8 @@ impl Uploader {
         }
         let after = LogPoint { checksum: order.after.checksum.or(own.checksum), ..order.after };
         let end = LogPoint { index: slice.last.through.get(), checksum: Some(slice.checksum) };
-        self.write(&mut *chosen.target, Piece::format(order.anchor.branch, after, end), &slice)?;
-        Ok(PieceOutcome::Uploaded { end, is_cut: slice.is_cut })
+        self.write(&mut *chosen.target, Segment::format(order.anchor.branch, after, end), &slice)?;
+        Ok(SegmentOutcome::Uploaded { end, is_cut: slice.is_cut })
     }
 
     fn write(&self, target: &mut dyn Target, format: String, slice: &SpoolSlice) -> Result<(), BackupError> {
@@ -144,7 +144,7 @@ impl Uploader {
         let (cluster, revision) = (settings.cluster_id.0, slice.last.revision);
         let taken_ms = slice.last.at_ms.min(self.context.unix_ms());
         let meta = ObjectMeta {
-            id: PieceId { taken_ms, revision, nonce: lower_half(env.random()) }.to_string(),
+            id: SegmentId { taken_ms, revision, nonce: lower_half(env.random()) }.to_string(),
             base: None,
             revision: revision.0,
             raft_index: slice.last.through.get(),
@@ -152,7 +152,7 @@ impl Uploader {
             size_hint_bytes: slice.bytes(),
             format,
         };
-        BackupWriter::new(target, cluster, &settings.recipients, &|| true).piece(meta, slice).map(drop)
+        BackupWriter::new(target, cluster, &settings.recipients, &|| true).segment(meta, slice).map(drop)
     }
 }
 

@@ -29,18 +29,18 @@ struct Pin {
     name: PathBuf,
     descriptor: OwnedFd,
     /// `None` once it is released.
-    place: Option<Place>,
+    place: Option<DirLocation>,
 }
 
 /// An open directory, for one piece of work. It keeps its volume from being unmounted.
 pub struct OpenDir {
     descriptor: OwnedFd,
-    place: Place,
+    place: DirLocation,
 }
 
 /// Where a directory was found.
 #[derive(Clone)]
-struct Place {
+struct DirLocation {
     /// Absolute if possible: a relative name would not show a mount above the working directory.
     name: PathBuf,
     id: DirId,
@@ -79,7 +79,7 @@ impl OpenDir {
         let descriptor = OwnedFd::from(opened);
         let leads_to_it = |path: &Path| DirId::of(path).is_ok_and(|found| found == id);
         let name = path::absolute(name).ok().filter(|name| leads_to_it(name)).unwrap_or_else(|| name.to_owned());
-        Ok(Self { place: Place { name, id, has_link: leads_to_it(&link(&descriptor)) }, descriptor })
+        Ok(Self { place: DirLocation { name, id, has_link: leads_to_it(&link(&descriptor)) }, descriptor })
     }
 
     /// The path for I/O. It is valid for as long as this value lives.
@@ -96,7 +96,7 @@ impl OpenDir {
     }
 }
 
-impl Place {
+impl DirLocation {
     /// An error such as EIO says nothing about the name.
     fn displaced(&self, opened: &Path) -> Option<Displaced> {
         // Some file systems may renumber a directory.

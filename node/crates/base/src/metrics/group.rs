@@ -119,7 +119,7 @@ groups! {
     }
 
     RepairMetrics {
-        damaged_values: Gauge = gauge("kuorum_disk_damaged_values",
+        corrupt_values: Gauge = gauge("kuorum_disk_damaged_values",
             "Values in value files that this member can't read, and has not repaired yet."),
         repaired_values: Counter = counter("kuorum_disk_repaired_values_total",
             "Damaged values that were replaced with a peer's copy."),

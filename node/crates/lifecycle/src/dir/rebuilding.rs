@@ -80,7 +80,7 @@ impl MemberDir {
     pub(crate) fn finish_rebuild(&self, config: &Config, identity: MemberIdentity) -> Result<()> {
         let addition = self.addition()?.filter(|addition| addition.identity == identity);
         let reason = addition.context("the record of the rebuild is gone: start again")?.reason;
-        let reason = reason.or(self.read(Marker::Damaged)?).unwrap_or_else(|| "the member was rebuilt".to_owned());
+        let reason = reason.or(self.read(Marker::Corrupt)?).unwrap_or_else(|| "the member was rebuilt".to_owned());
         make_dir(&self.wal_dir)?;
         // The WAL directory may be that of another member by mistake, which holds its lock.
         let lock_wal = || FileDisk::open(&self.wal_dir).map_err(at(&self.wal_dir));
@@ -89,7 +89,7 @@ impl MemberDir {
         self.remove_derived()?;
         self.discard_empty_wal()?;
         let former = [
-            Marker::Damaged,
+            Marker::Corrupt,
             Marker::GivenUp,
             Marker::Agreement,
             Marker::Restoring,

@@ -51,7 +51,7 @@ impl MemberDir {
             &CopyRecord::new("it was left in an otherwise new data directory", None),
         )?;
         self.remove_derived()?;
-        [Marker::Restoring, Marker::Damaged, Marker::Rebuilding]
+        [Marker::Restoring, Marker::Corrupt, Marker::Rebuilding]
             .into_iter()
             .try_for_each(|marker| self.remove(marker))?;
         remove_entry(&self.path.join(PLUGINS))
@@ -174,7 +174,7 @@ impl MemberDir {
     pub(crate) fn retire_other_stores(&self, in_use: &str) -> Result<(), FileError> {
         self.stores()?.iter().filter(|name| *name != in_use).try_for_each(|name| self.retire_store(name))?;
         // A checkpoint that was being written when its store was removed outlives that store.
-        for name in names(&self.path)?.iter().filter(|name| *name != Marker::Founder.name()) {
+        for name in names(&self.path)?.iter().filter(|name| *name != Marker::InitialMember.name()) {
             if current::store_of_checkpoint(name).is_some_and(|store| store != in_use) {
                 remove_entry(&self.path.join(name))?;
             }

@@ -53,7 +53,7 @@ fn a_member_that_cannot_be_compared_is_not_named() {
 
 #[test]
 fn a_member_that_cannot_read_its_data_is_named() {
-    let corrupt = HashReply::Damaged(String::new());
+    let corrupt = HashReply::Corrupt(String::new());
     assert_eq!(by_hashes(&[hash(1), corrupt.clone(), HashReply::Nothing]), minority(&[2]));
     assert_eq!(by_hashes(&[corrupt]), minority(&[1]));
 }

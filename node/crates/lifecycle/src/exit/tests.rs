@@ -28,8 +28,8 @@ fn survey(letters: &str) -> VoterSurvey {
     VoterSurvey { is_voter: true, others: (1..).zip(letters.chars()).map(voter).collect() }
 }
 
-fn needs(names: &[&str]) -> Obstacle {
-    Obstacle::Quorum(names.iter().map(|name| (*name).to_owned()).collect())
+fn needs(names: &[&str]) -> StayReason {
+    StayReason::Quorum(names.iter().map(|name| (*name).to_owned()).collect())
 }
 
 #[test]
@@ -72,35 +72,35 @@ fn a_stop_waits_while_the_quorum_needs_the_member() {
         ("hu", Err(needs(&["u"]))),
         ("hL", Err(needs(&["L"]))),
         ("h", Err(needs(&[]))),
-        ("", Err(Obstacle::ClusterDown)),
-        ("uu", Err(Obstacle::ClusterDown)),
-        ("Hu", Err(Obstacle::ClusterDown)),
+        ("", Err(StayReason::ClusterDown)),
+        ("uu", Err(StayReason::ClusterDown)),
+        ("Hu", Err(StayReason::ClusterDown)),
     ] {
         assert_eq!(begin(Purpose::Stop, &survey(others)), expected, "{others}");
     }
-    assert_eq!(conclude(Purpose::Stop, &survey("hc"), Turn::NotHeld), Err(Obstacle::TurnTaken));
+    assert_eq!(conclude(Purpose::Stop, &survey("hc"), Turn::NotHeld), Err(StayReason::TurnTaken));
     assert_eq!(begin(Purpose::Stop, &VoterSurvey { is_voter: false, ..survey("huu") }), Ok(TurnSource::Unneeded));
 }
 
 #[test]
 fn a_member_that_was_needed_outlasts_a_cluster_that_seems_down() {
     let mut wait = StopWait::default();
-    assert!(wait.gives_way(&Obstacle::ClusterDown, 0));
+    assert!(wait.gives_way(&StayReason::ClusterDown, 0));
     assert!(!wait.gives_way(&needs(&["u"]), 1));
-    assert!(!wait.gives_way(&Obstacle::ClusterDown, DOWN_MS_MIN));
-    assert!(wait.gives_way(&Obstacle::ClusterDown, DOWN_MS_MIN + 1));
+    assert!(!wait.gives_way(&StayReason::ClusterDown, DOWN_MS_MIN));
+    assert!(wait.gives_way(&StayReason::ClusterDown, DOWN_MS_MIN + 1));
 }
 
 #[test]
 fn a_rebuild_needs_a_quorum_with_a_healthy_voter() {
-    assert_eq!(begin(Purpose::Rebuild, &survey("cc")), Err(Obstacle::NoHealthyVoter));
+    assert_eq!(begin(Purpose::Rebuild, &survey("cc")), Err(StayReason::NoHealthyVoter));
     // Its member list may be stale, so the voter counts.
     assert_eq!(begin(Purpose::Rebuild, &survey("uh")), Ok(TurnSource::Voter(MemberId(2))));
     assert_eq!(conclude(Purpose::Rebuild, &survey("uh"), Turn::Held), Ok(()));
     assert_eq!(conclude(Purpose::Rebuild, &survey("Lh"), Turn::Held), Err(needs(&["L"])));
     assert_eq!(grant(&survey("uh"), Turn::Held), Err(needs(&["u"])));
-    assert_eq!(grant(&survey("cc"), Turn::Held), Err(Obstacle::NoHealthyVoter));
-    assert_eq!(grant(&survey("hc"), Turn::NotHeld), Err(Obstacle::TurnTaken));
+    assert_eq!(grant(&survey("cc"), Turn::Held), Err(StayReason::NoHealthyVoter));
+    assert_eq!(grant(&survey("hc"), Turn::NotHeld), Err(StayReason::TurnTaken));
     assert_eq!(grant(&survey("hc"), Turn::Held), Ok(()));
     assert_eq!(grant(&survey("hh"), Turn::NotHeld), Ok(()));
 }

@@ -16,7 +16,7 @@ use super::http::{self, refusal, send_request, within};
 use super::members::{RemoteCluster, fetch_members, find, query_any};
 use super::{CLUSTER_ID, JOIN_TIMEOUT, REPLACE, ReplaceRequest};
 use crate::dir::{Marker, MemberDir, RebuildProgress, known_peers};
-use crate::plan::Blocker;
+use crate::plan::WaitReason;
 
 /// The attempts to have this member re-added, and the delay between them. The others may need a while to notice that it
 /// is down, or that they are healthy.
@@ -71,7 +71,7 @@ fn identity_among(config: &Config, others: &RemoteCluster) -> Result<MemberIdent
     }
     let local = local.expect("--initial-cluster names this member");
     if !local.client_urls.is_empty() {
-        bail!(Blocker::AlreadyBootstrapped(MemberId(local.id)).text(&MemberDir::of(config).names()));
+        bail!(WaitReason::AlreadyBootstrapped(MemberId(local.id)).text(&MemberDir::of(config).names()));
     }
     Ok(MemberIdentity { cluster_id: others.cluster_id, member_id: MemberId(local.id) })
 }

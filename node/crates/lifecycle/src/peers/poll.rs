@@ -18,7 +18,7 @@ use super::http::{self, refusal, send_request, within};
 use super::members::RemoteCluster;
 use super::{CLUSTER_ID, FORCED, ForcedNotice, QUICK_TIMEOUT, REMOVED, STANDBY_CALL};
 use crate::dir::known_peers;
-use crate::plan::{ClusterView, FounderSlot, Peer, PeerAnswer};
+use crate::plan::{ClusterView, InitialSlot, Peer, PeerAnswer};
 
 /// How many URLs are asked that only the answers name.
 const LEARNED_URLS_MAX: usize = 16;
@@ -27,7 +27,7 @@ const STATE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The answer of a founder without data.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct WaitingFounder {
+pub(crate) struct WaitingInitialMember {
     name: String,
     /// The id that its flags give the cluster.
     cluster: ClusterId,
@@ -36,7 +36,7 @@ pub(crate) struct WaitingFounder {
     pub(crate) has_agreed: bool,
 }
 
-impl WaitingFounder {
+impl WaitingInitialMember {
     pub(crate) fn new(config: &Config, nonce: u64) -> Self {
         let (name, cluster) = (config.member.name.clone(), identity_from_flags(config).cluster_id);
         Self { name, cluster, restores: config.restore.is_some(), nonce, has_agreed: false }
@@ -147,11 +147,11 @@ impl Asker<'_> {
         let told = state.data.filter(|data| data.history.cluster == listed.cluster_id);
         let (member, revision) = told.as_ref().map(|data| (data.member, data.revision)).unzip();
         let history = told.map_or_else(|| History::new(listed.cluster_id), |data| data.history);
-        let founder = identity_from_flags(self.config).member_id;
-        let founder = match listed.members.iter().find(|member| member.id == founder.0) {
-            None => FounderSlot::Absent,
-            Some(member) if member.client_urls.is_empty() => FounderSlot::Unstarted,
-            Some(_) => FounderSlot::Started,
+        let initial_member = identity_from_flags(self.config).member_id;
+        let initial_member = match listed.members.iter().find(|member| member.id == initial_member.0) {
+            None => InitialSlot::Absent,
+            Some(member) if member.client_urls.is_empty() => InitialSlot::Unstarted,
+            Some(_) => InitialSlot::Started,
         };
         let own_urls = url_texts(&self.config.cluster.advertise_peer_urls);
         let former_voters = state.failed_over_from.iter().filter(|former| !former.is_learner);
@@ -160,7 +160,7 @@ impl Asker<'_> {
         Ok(PeerAnswer::Member(ClusterView {
             member,
             history: History { removed, forced_out, ..history },
-            founder,
+            initial_member,
             has_served: listed.members.iter().any(|member| !member.client_urls.is_empty()),
             has_quorum: state.phase == Phase::Running,
             lists_asked_url: listed.has_url(url),
@@ -185,16 +185,17 @@ impl Asker<'_> {
 
     /// Reads the answer of a member without data, and checks who gave it. A stale DNS record may lead to any pod.
     fn waiting(&self, url: &Url, response: &Response<Bytes>) -> Result<PeerAnswer> {
-        let founder: WaitingFounder = serde_json::from_slice(response.body()).map_err(|_| refusal(response))?;
-        let own = WaitingFounder::new(self.config, 0);
+        let initial_member: WaitingInitialMember =
+            serde_json::from_slice(response.body()).map_err(|_| refusal(response))?;
+        let own = WaitingInitialMember::new(self.config, 0);
         ensure!(
-            founder.cluster == own.cluster && founder.restores == own.restores,
+            initial_member.cluster == own.cluster && initial_member.restores == own.restores,
             "it has no data, and would found another cluster: give all founders the same --initial-cluster, \
              --initial-cluster-token and --restore-from"
         );
-        let is_there = self.config.cluster.initial.get(&founder.name).is_some_and(|urls| urls.contains(url));
-        ensure!(is_there, "{:.100} answers there, unlike what --initial-cluster says", founder.name);
-        Ok(PeerAnswer::Waiting { nonce: founder.nonce, has_agreed: founder.has_agreed })
+        let is_there = self.config.cluster.initial.get(&initial_member.name).is_some_and(|urls| urls.contains(url));
+        ensure!(is_there, "{:.100} answers there, unlike what --initial-cluster says", initial_member.name);
+        Ok(PeerAnswer::Waiting { nonce: initial_member.nonce, has_agreed: initial_member.has_agreed })
     }
 
     async fn send(&self, url: &Url, request: axum::http::request::Builder) -> Result<Response<Bytes>> {

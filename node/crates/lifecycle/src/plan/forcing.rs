@@ -8,7 +8,7 @@ use kuorum_member::high_water::HighWater;
 use kuorum_member::history::ForcedStart;
 use kuorum_state::cluster::MemberId;
 
-use super::{Blocker, ClusterView, OwnData, Peer, PeerAnswer, Plan, Situation, Standing, sides, standing};
+use super::{ClusterView, MembershipStatus, OwnData, Peer, PeerAnswer, Plan, Situation, WaitReason, membership, sides};
 
 /// For how long the others must show no quorum. Voters that have just started elect a leader in this time.
 const SILENCE_MS_MIN: u64 = 5_000;
@@ -93,15 +93,15 @@ pub(super) fn plan(situation: &Situation<'_>, own: &OwnData) -> Plan {
     let Situation { force, peers, .. } = *situation;
     assert_ne!(force.flag, ForceFlag::Spent, "a start ignores a spent flag");
     if force.flag == ForceFlag::Refused && !is_enabled(Failpoint::RefusalForgotten) {
-        return Plan::Refuse(Blocker::ForceWasRefused);
+        return Plan::Refuse(WaitReason::ForceWasRefused);
     }
     if force.flag == ForceFlag::Used && force.role == ForcedRole::Alone {
-        return if standing(own, peers) == Standing::Fenced { Plan::RecordDrop } else { Plan::Force };
+        return if membership(own, peers) == MembershipStatus::Fenced { Plan::RecordDrop } else { Plan::Force };
     }
 
     for (url, cluster) in sides(&own.history, peers).related {
         if cluster.has_quorum && would_split(cluster, own, force.role) {
-            return Plan::RefuseForce(Blocker::QuorumServes { url: url.to_owned() });
+            return Plan::RefuseForce(WaitReason::QuorumServes { url: url.to_owned() });
         }
     }
     if matches!(force.role, ForcedRole::Alone | ForcedRole::Copy) {
@@ -109,13 +109,13 @@ pub(super) fn plan(situation: &Situation<'_>, own: &OwnData) -> Plan {
     }
 
     let silence_ms = if force.role.fences() { FENCING_SILENCE_MS_MIN } else { SILENCE_MS_MIN };
-    let wait = Plan::Wait(Blocker::ProbingQuorum { seconds: silence_ms / 1_000 });
+    let wait = Plan::Wait(WaitReason::ProbingQuorum { seconds: silence_ms / 1_000 });
     if force.listened_ms < silence_ms {
         return wait;
     }
     let one_way = force.callers.iter().filter_map(|caller| Some((caller.silent_ms, unanswered_url(caller, peers)?)));
     match one_way.min() {
-        Some((..=CALL_INTERVAL_MS_MAX, url)) => Plan::RefuseForce(Blocker::VoterCalls { url: url.to_owned() }),
+        Some((..=CALL_INTERVAL_MS_MAX, url)) => Plan::RefuseForce(WaitReason::VoterCalls { url: url.to_owned() }),
         Some((silent_ms, _)) if silent_ms < silence_ms => wait,
         Some(_) | None => Plan::Force,
     }

@@ -39,7 +39,7 @@ pub enum Directory {
     /// Its data is intact, and the last process has exited for this conflict.
     InConflict(OwnData, LogConflict),
     /// `--force-new-cluster` was interrupted. The store and the WAL may disagree about the members.
-    ForceCutShort(OwnData),
+    ForceInterrupted(OwnData),
     /// Its data is intact. `--force-new-cluster` on another member has excluded it.
     Dropped(OwnData),
     /// Its data is intact, and says that this member was removed.
@@ -57,7 +57,7 @@ pub enum Directory {
     /// A rebuild has got this id, and was interrupted.
     Replaced(MemberIdentity),
     /// A restore was interrupted, and the flags name no source.
-    RestoreCutShort,
+    RestoreInterrupted,
     /// It was founded by a member that had lost its data.
     SecondCluster {
         finding: String,
@@ -71,14 +71,14 @@ impl Directory {
             Self::Intact(own)
             | Self::Moved(own)
             | Self::InConflict(own, _)
-            | Self::ForceCutShort(own)
+            | Self::ForceInterrupted(own)
             | Self::Dropped(own)
             | Self::Removed(own) => Some(own),
             Self::Empty { .. }
             | Self::Corrupt { .. }
             | Self::Unreadable { .. }
             | Self::Replaced(_)
-            | Self::RestoreCutShort
+            | Self::RestoreInterrupted
             | Self::SecondCluster { .. } => None,
         }
     }
@@ -103,9 +103,9 @@ pub struct Flags {
     pub restores: bool,
     pub restores_backups: bool,
     /// The ids that this member would have as a founder.
-    pub founder: MemberIdentity,
+    pub initial_member: MemberIdentity,
     /// The members in `--initial-cluster`.
-    pub founder_count: usize,
+    pub initial_member_count: usize,
     /// Whether the flags or the directory name another member.
     pub has_others: bool,
     /// Whether `--desired-members` lists this member.
@@ -162,7 +162,7 @@ pub struct ClusterView {
     pub member: Option<MemberId>,
     /// An older build tells no directories.
     pub history: History,
-    pub founder: FounderSlot,
+    pub initial_member: InitialSlot,
     /// Whether any member has started, which takes a quorum.
     pub has_served: bool,
     /// Whether it knows a leader now. An older build does not tell.
@@ -187,7 +187,7 @@ impl ClusterView {
 
 /// How a cluster lists the id that the asking member would have as a founder.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum FounderSlot {
+pub enum InitialSlot {
     Absent,
     Unstarted,
     Started,

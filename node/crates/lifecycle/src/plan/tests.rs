@@ -13,8 +13,8 @@ const PLAIN: Flags = Flags {
     joins_existing: false,
     restores: false,
     restores_backups: false,
-    founder: MemberIdentity { cluster_id: CLUSTER, member_id: OWN },
-    founder_count: 3,
+    initial_member: MemberIdentity { cluster_id: CLUSTER, member_id: OWN },
+    initial_member_count: 3,
     has_others: true,
     is_desired: false,
 };
@@ -22,8 +22,8 @@ const AUTO: Flags = Flags { auto_join: true, ..PLAIN };
 const EMPTY: Directory = Directory::Empty { has_agreed: false };
 
 /// Foundings with the same flags differ in the ids of their directories.
-fn history(founding: u64) -> History {
-    History { directories: vec![DirectoryId { member: OWN, random: founding }], ..History::new(CLUSTER) }
+fn history(bootstrap: u64) -> History {
+    History { directories: vec![DirectoryId { member: OWN, random: bootstrap }], ..History::new(CLUSTER) }
 }
 
 fn own() -> OwnData {
@@ -38,7 +38,7 @@ fn serving(history: History) -> ClusterView {
     ClusterView {
         member: Some(MemberId(2)),
         history,
-        founder: FounderSlot::Started,
+        initial_member: InitialSlot::Started,
         has_served: true,
         has_quorum: true,
         lists_asked_url: true,
@@ -53,8 +53,8 @@ fn member(history: History) -> PeerAnswer {
     PeerAnswer::Member(serving(history))
 }
 
-fn removing(founding: u64) -> PeerAnswer {
-    member(History { removed: vec![OWN], ..history(founding) })
+fn removing(bootstrap: u64) -> PeerAnswer {
+    member(History { removed: vec![OWN], ..history(bootstrap) })
 }
 
 fn forced() -> PeerAnswer {
@@ -106,8 +106,14 @@ fn only_a_removal_by_its_own_undisputed_cluster_rebuilds_intact_data() {
     for answers in [[removing(2), removing(2)], [removing(1), forced()], [removing(1), member(history(1))]] {
         assert_eq!(check(&intact, &AUTO, &answers), Plan::Serve, "{answers:?}");
     }
-    assert!(matches!(standing(&own(), &peers(&[removing(2)])), Standing::Disputed(Blocker::OtherHistory { .. })));
-    assert!(matches!(standing(&own(), &peers(&[forced()])), Standing::Disputed(Blocker::ForcedOut { .. })));
+    assert!(matches!(
+        membership(&own(), &peers(&[removing(2)])),
+        MembershipStatus::Disputed(WaitReason::OtherHistory { .. })
+    ));
+    assert!(matches!(
+        membership(&own(), &peers(&[forced()])),
+        MembershipStatus::Disputed(WaitReason::ForcedOut { .. })
+    ));
 }
 
 #[test]
@@ -131,14 +137,14 @@ fn corrupt_data_is_replaced_only_by_its_own_history_and_with_room_for_both() {
         other => panic!("{other:?}"),
     };
     assert_eq!(asked(&[member(history(2)), member(history(1))]), ["peer-1"]);
-    assert!(matches!(check(&corrupt(), &AUTO, &[member(history(2))]), Plan::Wait(Blocker::OtherHistory { .. })));
+    assert!(matches!(check(&corrupt(), &AUTO, &[member(history(2))]), Plan::Wait(WaitReason::OtherHistory { .. })));
     let shortage = Shortage { dir: "d".into(), needed_bytes: 2, free_bytes: 1 };
     let cramped = plan_with(&corrupt(), &AUTO, &[member(history(1))], &Backups::None, Some(&shortage));
-    assert!(matches!(cramped, Plan::Wait(Blocker::NoRoom { .. })));
-    assert!(matches!(check(&corrupt(), &PLAIN, &[]), Plan::Refuse(Blocker::Corrupt { .. })));
+    assert!(matches!(cramped, Plan::Wait(WaitReason::NoRoom { .. })));
+    assert!(matches!(check(&corrupt(), &PLAIN, &[]), Plan::Refuse(WaitReason::Corrupt { .. })));
     assert!(matches!(
         check(&corrupt(), &Flags { has_others: false, ..AUTO }, &[]),
-        Plan::Refuse(Blocker::CorruptAlone { .. })
+        Plan::Refuse(WaitReason::CorruptAlone { .. })
     ));
 }
 
@@ -147,7 +153,7 @@ fn a_read_error_counts_as_corruption_only_if_it_lasts() {
     let after = |attempts| {
         check(&Directory::Unreadable { finding: "EIO".into(), history: None, attempts }, &AUTO, &[member(history(1))])
     };
-    assert!(matches!(after(UNREADABLE_ATTEMPTS_MAX - 1), Plan::Wait(Blocker::Unreadable { .. })));
+    assert!(matches!(after(UNREADABLE_ATTEMPTS_MAX - 1), Plan::Wait(WaitReason::Unreadable { .. })));
     assert!(matches!(after(UNREADABLE_ATTEMPTS_MAX), Plan::Rebuild(_)));
 }
 
@@ -158,11 +164,11 @@ fn no_empty_cluster_is_founded_beside_its_backups() {
     assert_eq!(check(&Directory::Empty { has_agreed: true }, &AUTO, &all_wait), Plan::Found);
     for has_agreed in [false, true] {
         let planned = plan_with(&Directory::Empty { has_agreed }, &AUTO, &all_wait, &backups, None);
-        assert!(matches!(planned, Plan::Wait(Blocker::OwnBackups { .. })));
+        assert!(matches!(planned, Plan::Wait(WaitReason::OwnBackups { .. })));
     }
-    let forced = Flags { force_new: true, founder_count: 1, ..AUTO };
+    let forced = Flags { force_new: true, initial_member_count: 1, ..AUTO };
     assert!(needs_backups(&EMPTY, &forced, &[]));
-    assert!(matches!(plan_with(&EMPTY, &forced, &[], &backups, None), Plan::Wait(Blocker::OwnBackups { .. })));
+    assert!(matches!(plan_with(&EMPTY, &forced, &[], &backups, None), Plan::Wait(WaitReason::OwnBackups { .. })));
     assert!(needs_backups(&EMPTY, &AUTO, &peers(&all_wait)) && !needs_backups(&EMPTY, &PLAIN, &[]));
 }
 
@@ -171,30 +177,30 @@ fn no_old_state_is_restored_beside_its_later_backups() {
     let ahead = Backups::AheadOfRestore(FoundBackups::default());
     for flags in [PLAIN, AUTO].map(|flags| Flags { restores: true, ..flags }) {
         let planned = plan_with(&Directory::Empty { has_agreed: true }, &flags, &[waiting(true)], &ahead, None);
-        assert!(needs_backups(&EMPTY, &flags, &[]) && matches!(planned, Plan::Wait(Blocker::StaleRestore { .. })));
+        assert!(needs_backups(&EMPTY, &flags, &[]) && matches!(planned, Plan::Wait(WaitReason::StaleRestore { .. })));
     }
 }
 
 #[test]
 fn nobody_founds_a_cluster_beside_a_member_that_lists_it() {
-    let other = ClusterView { founder: FounderSlot::Absent, ..serving(History::new(ClusterId(8))) };
+    let other = ClusterView { initial_member: InitialSlot::Absent, ..serving(History::new(ClusterId(8))) };
     let restores = Flags { restores: true, ..PLAIN };
     for answer in [PeerAnswer::Member(other.clone()), PeerAnswer::Holding(CLUSTER, Default::default())] {
         for flags in [PLAIN, restores.clone()] {
             let planned = check(&EMPTY, &flags, &[silent(), answer.clone()]);
-            assert!(matches!(planned, Plan::Wait(Blocker::ListedElsewhere { .. })), "{planned:?}");
+            assert!(matches!(planned, Plan::Wait(WaitReason::ListedElsewhere { .. })), "{planned:?}");
         }
     }
     let unrelated = [PeerAnswer::Member(ClusterView { lists_own_url: false, ..other })];
     assert_eq!(check(&EMPTY, &PLAIN, &unrelated), Plan::Found);
-    assert!(matches!(check(&EMPTY, &restores, &unrelated), Plan::Refuse(Blocker::OtherFounders { .. })));
+    assert!(matches!(check(&EMPTY, &restores, &unrelated), Plan::Refuse(WaitReason::OtherInitialMembers { .. })));
 }
 
 #[test]
 fn a_volume_waits_on_a_machine_that_another_cluster_counts_on() {
     let moved = Directory::Moved(own());
     for flags in [PLAIN, AUTO, Flags { force_new: true, ..PLAIN }] {
-        assert!(matches!(check(&moved, &flags, &[member(history(2))]), Plan::Wait(Blocker::ForeignVolume { .. })));
+        assert!(matches!(check(&moved, &flags, &[member(history(2))]), Plan::Wait(WaitReason::ForeignVolume { .. })));
     }
     assert_eq!(check(&moved, &PLAIN, &[member(history(1)), silent()]), Plan::Serve);
 }
@@ -202,7 +208,7 @@ fn a_volume_waits_on_a_machine_that_another_cluster_counts_on() {
 #[test]
 fn an_empty_member_does_not_choose_between_two_clusters() {
     for answers in [[member(history(1)), member(history(2))], [member(history(1)), forced()]] {
-        assert!(matches!(check(&EMPTY, &AUTO, &answers), Plan::Wait(Blocker::TwoClusters { .. })), "{answers:?}");
+        assert!(matches!(check(&EMPTY, &AUTO, &answers), Plan::Wait(WaitReason::TwoClusters { .. })), "{answers:?}");
     }
 }
 
@@ -211,7 +217,7 @@ fn a_member_is_not_forced_away_from_a_quorum_that_counts_on_it() {
     let force = |view: ClusterView| {
         check(&Directory::Intact(own()), &Flags { force_new: true, ..AUTO }, &[PeerAnswer::Member(view)])
     };
-    assert!(matches!(force(serving(history(1))), Plan::RefuseForce(Blocker::QuorumServes { .. })));
+    assert!(matches!(force(serving(history(1))), Plan::RefuseForce(WaitReason::QuorumServes { .. })));
     assert_eq!(force(ClusterView { has_quorum: false, ..serving(history(1)) }), Plan::Force);
     assert_eq!(force(ClusterView { lists_own_url: false, ..serving(history(1)) }), Plan::Force);
     assert_eq!(force(serving(history(2))), Plan::Force);
@@ -222,14 +228,14 @@ fn a_forced_member_reports_a_quorum_of_those_that_it_has_dropped() {
     let dropped = vec![MemberId(2), MemberId(3)];
     let joined = History { forced_out: dropped.clone(), ..history(1) };
     let own = OwnData { history: History { removed: dropped, ..joined.clone() }, ..own() };
-    let beside = |view| standing(&own, &peers(&[PeerAnswer::Member(view)]));
+    let beside = |view| membership(&own, &peers(&[PeerAnswer::Member(view)]));
     let removing = ClusterView { lists_own_url: false, ..serving(History { removed: vec![OWN], ..history(1) }) };
     for view in [serving(history(1)), removing] {
-        assert!(matches!(beside(view.clone()), Standing::Disputed(Blocker::DroppedQuorum { .. })));
-        assert_eq!(beside(ClusterView { has_quorum: false, ..view }), Standing::Member);
+        assert!(matches!(beside(view.clone()), MembershipStatus::Disputed(WaitReason::DroppedQuorum { .. })));
+        assert_eq!(beside(ClusterView { has_quorum: false, ..view }), MembershipStatus::Member);
     }
-    assert_eq!(beside(serving(joined)), Standing::Member);
-    assert_eq!(beside(ClusterView { lists_own_url: false, ..serving(history(1)) }), Standing::Member);
+    assert_eq!(beside(serving(joined)), MembershipStatus::Member);
+    assert_eq!(beside(ClusterView { lists_own_url: false, ..serving(history(1)) }), MembershipStatus::Member);
 }
 
 #[test]
@@ -244,30 +250,30 @@ fn a_member_in_conflict_gives_way_only_to_a_quorum() {
     }
     for (flags, answer) in [(PLAIN, member(history(1))), (PLAIN, alone(2)), (AUTO, alone(2))] {
         let answers = [answer];
-        assert!(matches!(check(&fork, &flags, &answers), Plan::Wait(Blocker::Fork { .. })));
+        assert!(matches!(check(&fork, &flags, &answers), Plan::Wait(WaitReason::Fork { .. })));
         assert_eq!(check(&short, &flags, &answers), Plan::Serve);
     }
 }
 
 #[test]
 fn an_interrupted_force_is_finished_or_refused() {
-    let (directory, forced) = (Directory::ForceCutShort(own()), Flags { force_new: true, ..AUTO });
+    let (directory, forced) = (Directory::ForceInterrupted(own()), Flags { force_new: true, ..AUTO });
     assert_eq!(check(&directory, &forced, &[silent()]), Plan::Force);
-    assert_eq!(check(&directory, &forced, &[member(history(1))]), Plan::RefuseForce(Blocker::ForceCutShort));
+    assert_eq!(check(&directory, &forced, &[member(history(1))]), Plan::RefuseForce(WaitReason::ForceInterrupted));
     for flags in [PLAIN, AUTO] {
-        assert_eq!(check(&directory, &flags, &[member(history(1))]), Plan::Refuse(Blocker::ForceCutShort));
+        assert_eq!(check(&directory, &flags, &[member(history(1))]), Plan::Refuse(WaitReason::ForceInterrupted));
     }
 }
 
 #[test]
 fn after_a_restore_that_was_cut_short_a_member_only_joins_a_cluster() {
-    let (directory, refusal) = (Directory::RestoreCutShort, Plan::Refuse(Blocker::RestoreCutShort));
+    let (directory, refusal) = (Directory::RestoreInterrupted, Plan::Refuse(WaitReason::RestoreInterrupted));
     assert_eq!(check(&directory, &PLAIN, &[member(history(1))]), refusal);
     assert_eq!(check(&directory, &AUTO, &[waiting(true), silent()]), refusal);
     let joined = check(&directory, &AUTO, &[member(history(1))]);
     assert!(matches!(joined, Plan::Rebuild(Rebuild { reason: None, request: RebuildRequest::AsLearner { .. } })));
     let waited = check(&directory, &Flags { joins_existing: true, ..AUTO }, &[silent()]);
-    assert!(matches!(waited, Plan::Wait(Blocker::NoLeader { .. })), "{waited:?}");
+    assert!(matches!(waited, Plan::Wait(WaitReason::NoLeader { .. })), "{waited:?}");
 }
 
 #[test]
@@ -280,7 +286,7 @@ fn in_every_combination_data_is_never_founded_over_and_no_plan_needs_an_answer_t
         Directory::Dropped(own()),
         corrupt(),
         Directory::Unreadable { finding: "EIO".into(), history: Some(history(1)), attempts: UNREADABLE_ATTEMPTS_MAX },
-        Directory::RestoreCutShort,
+        Directory::RestoreInterrupted,
         Directory::SecondCluster { finding: "lost".into() },
     ];
     let answers = [
@@ -310,11 +316,11 @@ fn in_every_combination_data_is_never_founded_over_and_no_plan_needs_an_answer_t
                     Plan::Agree | Plan::Found | Plan::Restore { .. } => assert!(is_empty && !has_member, "{case}"),
                     Plan::JoinAsAdded | Plan::JoinRestored(_) => assert!(is_empty, "{case}"),
                     _ if *directory == Directory::Dropped(own()) && !force_new => {
-                        assert_eq!(planned, Plan::Wait(Blocker::Dropped), "{case}");
+                        assert_eq!(planned, Plan::Wait(WaitReason::Dropped), "{case}");
                     }
                     Plan::Force if *directory == Directory::Dropped(own()) => {}
                     Plan::Serve | Plan::Force => assert!(matches!(directory, Directory::Intact(_)), "{case}"),
-                    Plan::Rebuild(_) if *directory == Directory::RestoreCutShort => {
+                    Plan::Rebuild(_) if *directory == Directory::RestoreInterrupted => {
                         assert!(auto_join && !force_new && has_member, "{case}");
                     }
                     Plan::Rebuild(_) => assert!(!force_new && (is_empty || has_related || !has_member), "{case}"),
@@ -353,18 +359,18 @@ fn a_failover_needs_ten_seconds_without_a_sign_of_the_voters() {
             force: &ForceAttempt { flag: ForceFlag::New, role: ForcedRole::Standby, listened_ms, callers },
         })
     };
-    let wait = Plan::Wait(Blocker::ProbingQuorum { seconds: 10 });
+    let wait = Plan::Wait(WaitReason::ProbingQuorum { seconds: 10 });
     assert_eq!([attempt(9_999, None), attempt(12_000, Some(9_999))], [wait.clone(), wait]);
     assert_eq!([attempt(10_000, None), attempt(12_000, Some(10_000))], [Plan::Force, Plan::Force]);
-    assert_eq!(attempt(10_000, Some(500)), Plan::RefuseForce(Blocker::VoterCalls { url: "peer-0".into() }));
+    assert_eq!(attempt(10_000, Some(500)), Plan::RefuseForce(WaitReason::VoterCalls { url: "peer-0".into() }));
 }
 
 #[test]
 fn only_the_log_of_a_waiting_member_names_its_backup_target() {
     let found = FoundBackups { place: "/secret".into(), newest: "revision 51".into() };
-    let unreadable = Blocker::UnreadableBackups { reason: "/secret: no permission".into() };
-    for blocker in [Blocker::OwnBackups(found.clone()), Blocker::StaleRestore(found), unreadable] {
-        assert!(blocker.text(&DirNames::default()).contains("/secret"));
-        assert!(!blocker.without_backup_target().text(&DirNames::default()).contains("/secret"));
+    let unreadable = WaitReason::UnreadableBackups { reason: "/secret: no permission".into() };
+    for wait_reason in [WaitReason::OwnBackups(found.clone()), WaitReason::StaleRestore(found), unreadable] {
+        assert!(wait_reason.text(&DirNames::default()).contains("/secret"));
+        assert!(!wait_reason.without_backup_target().text(&DirNames::default()).contains("/secret"));
     }
 }

@@ -41,7 +41,7 @@ fn decide(name: &str, states: &[MemberState], is_excluded: bool) -> Step {
     }
     if matches!(own.phase, Phase::NoData | Phase::Corrupt | Phase::Excluded) {
         // It names its obstacle only after it has closed its data.
-        return if own.obstacle.is_some() { Step::GoOn } else { Step::Wait };
+        return if own.wait_report.is_some() { Step::GoOn } else { Step::Wait };
     }
     if is_excluded {
         return Step::Wait;
@@ -93,7 +93,7 @@ pub(super) fn await_release(config: &Config) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use kuorum_member::history::History;
-    use kuorum_member::member_state::{DataSummary, Obstacle};
+    use kuorum_member::member_state::{DataSummary, WaitReport};
     use kuorum_member::pod::Pod;
     use kuorum_state::cluster::{ClusterId, MemberId};
 
@@ -114,10 +114,10 @@ mod tests {
         MemberState { name, phase, data: Some(data), pod: Some(Pod::default()), ..MemberState::default() }
     }
 
-    fn with_obstacle(state: MemberState) -> MemberState {
-        let obstacle =
-            Obstacle { reason: String::new(), remedy: String::new(), is_split_brain: false, is_dropped: false };
-        MemberState { obstacle: Some(obstacle), ..state }
+    fn with_wait_report(state: MemberState) -> MemberState {
+        let wait_report =
+            WaitReport { reason: String::new(), remedy: String::new(), is_split_brain: false, is_dropped: false };
+        MemberState { wait_report: Some(wait_report), ..state }
     }
 
     #[test]
@@ -128,14 +128,14 @@ mod tests {
         assert_eq!(decide("n1", &[pod(2, Phase::Running, &[1])], true), Step::Wait);
         assert_eq!(with(MemberState { data: None, ..pod(1, Phase::Starting, &[]) }, false), Step::Wait);
         assert_eq!(with(pod(1, Phase::Excluded, &[]), true), Step::Wait);
-        assert_eq!(with(with_obstacle(pod(1, Phase::Excluded, &[])), true), Step::GoOn);
+        assert_eq!(with(with_wait_report(pod(1, Phase::Excluded, &[])), true), Step::GoOn);
     }
 
     #[test]
     fn only_a_pod_that_has_found_its_conflict_is_told_to_leave() {
         let with = |own: MemberState| decide("n1", &[own, pod(2, Phase::Running, &[])], false);
         let forced = pod(1, Phase::Running, &[2]);
-        let in_conflict = with_obstacle(forced.clone());
+        let in_conflict = with_wait_report(forced.clone());
         assert_eq!(with(forced), Step::Wait);
         assert_eq!(with(in_conflict.clone()), Step::Exclude);
         assert_eq!(with(MemberState { pod: None, ..in_conflict }), Step::GoOn);

@@ -24,7 +24,7 @@ fn roster(text: &str) -> Roster {
 }
 
 /// The first step for the request of `c`, at the URLs of these hosts.
-fn check(roster: &Roster, hosts: &str, kind: RequestKind) -> Result<Step, Obstacle> {
+fn check(roster: &Roster, hosts: &str, kind: RequestKind) -> Result<Step, ReplaceWaitReason> {
     let peer_urls = Vec::from_iter(hosts.chars().map(url));
     Replacement::requested(&Request { name: "c", peer_urls: &peer_urls, kind }, roster)?.next(roster)
 }
@@ -34,14 +34,14 @@ fn only_a_quorum_removes_a_former_self_and_only_a_silent_one() {
     for kind in [RequestKind::Rebuild, RequestKind::RebuildAgain, RequestKind::Join] {
         for (members, hosts, expected) in [
             ("a b c!", "c", Ok(Step::Remove(MemberId(3)))),
-            ("a b! c!", "c", Err(Obstacle::QuorumNeeds(MemberId(3)))),
-            ("a b~ c!", "c", Err(Obstacle::QuorumNeeds(MemberId(3)))),
-            ("a b c! d!", "c", Err(Obstacle::QuorumNeeds(MemberId(3)))),
-            ("a b c~", "c", Err(Obstacle::StillRuns(MemberId(3)))),
-            ("a b! c!", "b", Err(Obstacle::OtherName(MemberId(2)))),
+            ("a b! c!", "c", Err(ReplaceWaitReason::QuorumNeeds(MemberId(3)))),
+            ("a b~ c!", "c", Err(ReplaceWaitReason::QuorumNeeds(MemberId(3)))),
+            ("a b c! d!", "c", Err(ReplaceWaitReason::QuorumNeeds(MemberId(3)))),
+            ("a b c~", "c", Err(ReplaceWaitReason::StillRuns(MemberId(3)))),
+            ("a b! c!", "b", Err(ReplaceWaitReason::OtherName(MemberId(2)))),
             // The second URL would fail the addition.
-            ("a b c! d! e", "cd", Err(Obstacle::OtherName(MemberId(4)))),
-            ("a b c! d?-", "cd", Err(Obstacle::StillRuns(MemberId(4)))),
+            ("a b c! d! e", "cd", Err(ReplaceWaitReason::OtherName(MemberId(4)))),
+            ("a b c! d?-", "cd", Err(ReplaceWaitReason::StillRuns(MemberId(4)))),
         ] {
             assert_eq!(check(&roster(members), hosts, kind), expected, "{members}: {kind:?}");
         }
@@ -50,9 +50,9 @@ fn only_a_quorum_removes_a_former_self_and_only_a_silent_one() {
 
 #[test]
 fn only_a_retry_takes_up_an_earlier_rebuild() {
-    assert_eq!(check(&roster("a b"), "c", RequestKind::Rebuild), Err(Obstacle::NotFound));
+    assert_eq!(check(&roster("a b"), "c", RequestKind::Rebuild), Err(ReplaceWaitReason::NotFound));
     assert_eq!(check(&roster("a b"), "c", RequestKind::RebuildAgain), Ok(Step::Add(Role::Voter)));
-    assert_eq!(check(&roster("a b d!"), "c", RequestKind::RebuildAgain), Err(Obstacle::TooFewVoters));
+    assert_eq!(check(&roster("a b d!"), "c", RequestKind::RebuildAgain), Err(ReplaceWaitReason::TooFewVoters));
     assert_eq!(check(&roster("a b c!-"), "c", RequestKind::RebuildAgain), Ok(Step::Done(MemberId(3))));
     assert_eq!(check(&roster("a b c!-"), "c", RequestKind::Rebuild), Ok(Step::Remove(MemberId(3))));
     assert_eq!(check(&roster("a b c!?-"), "c", RequestKind::Join), Ok(Step::Remove(MemberId(3))));
@@ -68,7 +68,7 @@ fn a_request_without_a_name_takes_any_member_at_its_urls() {
 #[test]
 fn a_member_that_is_new_to_the_cluster_counts_against_the_limit() {
     assert_eq!(check(&roster("a b~ d! s?"), "c", RequestKind::Join), Ok(Step::Add(Role::Learner)));
-    assert_eq!(check(&roster("a b! d!"), "c", RequestKind::Join), Err(Obstacle::TooFewVoters));
+    assert_eq!(check(&roster("a b! d!"), "c", RequestKind::Join), Err(ReplaceWaitReason::TooFewVoters));
 }
 
 #[test]

@@ -7,7 +7,7 @@ use kuorum_state::cluster::ClusterId;
 use kuorum_store::mvcc::revision::Revision;
 
 use crate::peers::{QUICK_TIMEOUT, poll};
-use crate::plan::{FounderSlot, Peer};
+use crate::plan::{InitialSlot, Peer};
 
 #[derive(Clone, Copy, Default)]
 pub(crate) struct AutomaticBump {
@@ -37,6 +37,7 @@ pub(super) fn with_bump<'a>(
 /// `None` also if the peers can't be asked. They then refuse this member if its bump differs.
 fn awaiting_cluster(config: &Config) -> Option<ClusterId> {
     let peers = poll::poll(config, QUICK_TIMEOUT).ok()?;
-    let awaiting = peers.iter().filter_map(Peer::member).find(|cluster| cluster.founder == FounderSlot::Unstarted)?;
+    let awaiting =
+        peers.iter().filter_map(Peer::member).find(|cluster| cluster.initial_member == InitialSlot::Unstarted)?;
     Some(awaiting.history.cluster)
 }

@@ -81,7 +81,7 @@ pub fn check_before_serving(node: &Arc<LocalNode>, credentials: TlsCredentials) 
     let (named, found) = (runtime.block_on(comparer.confirm()), hashes::inconsistency(node.id()));
     runtime.shutdown_background();
     if named.contains(&node.id()) {
-        node.handles.dir.mark_damaged(&found);
+        node.handles.dir.mark_corrupt(&found);
         fatal!(
             "the data differs from a quorum's; the member exits, and must be rebuilt from the others",
             error = found
@@ -264,7 +264,7 @@ impl Comparer {
         // A member that can't read its data has served none of it, so writes need not stop. Its scrub decides about its
         // exit.
         for (member, reply) in &mut replies {
-            if let HashReply::Damaged(reason) = reply {
+            if let HashReply::Corrupt(reason) = reply {
                 error!("a member can't read its data", "member-id" = member.to_string(), error = reason.as_str());
                 *reply = HashReply::Nothing;
             }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use kuorum_base::metrics;
 use kuorum_maintenance::background::scrub::{Findings, key_text};
 use kuorum_proto::kuorum::v1::EntryState;
-use kuorum_store::storage::DamagedValue;
+use kuorum_store::storage::CorruptValue;
 use kuorum_wal::Index;
 use parking_lot::Mutex;
 
@@ -32,15 +32,15 @@ pub struct Condition {
 struct Corruption {
     /// The scrub's findings, for people. Empty if there are none.
     findings: String,
-    blocked: Option<Blockage>,
+    blocked: Option<BlockedApply>,
     /// Whether the member wants a rebuild because of the alarm.
     is_alarmed: bool,
     /// Why it does not exit for a rebuild.
-    obstacle: Option<String>,
+    wait_report: Option<String>,
 }
 
 /// The entry at which this member's apply waits.
-pub(super) struct Blockage {
+pub(super) struct BlockedApply {
     pub(super) index: Index,
     pub(super) cause: String,
     /// `Waiting` or `GivenUp`. `NotReached` if the store has failed as a whole.
@@ -55,7 +55,9 @@ impl Condition {
     pub fn corruption(&self) -> String {
         let corruption = self.corruption.lock();
         let mut texts = corruption.texts();
-        texts.extend(corruption.obstacle.iter().map(|obstacle| format!("it waits to exit for a rebuild: {obstacle}")));
+        texts.extend(
+            corruption.wait_report.iter().map(|wait_report| format!("it waits to exit for a rebuild: {wait_report}")),
+        );
         texts.join("; ")
     }
 
@@ -82,7 +84,7 @@ impl Condition {
 
     /// Publishes the scrub's findings to the status, the readiness probe and the metrics.
     pub(super) fn set_findings(&self, findings: &Findings) {
-        let name = |value: &DamagedValue| {
+        let name = |value: &CorruptValue| {
             format!("\"{:.NAMED_KEY_CHARS_MAX$}\" at revision {}", key_text(value), value.revision)
         };
         let names_max = if findings.repair_failure.is_some() { NAMED_VALUES_MAX } else { EXAMPLE_VALUES_MAX };
@@ -98,11 +100,11 @@ impl Condition {
             clippy::cast_precision_loss,
             reason = "a gauge is a float; the store lists far fewer than 2^53 values"
         )]
-        metrics::get().repairs().damaged_values.set(findings.values.len() as f64);
+        metrics::get().repairs().corrupt_values.set(findings.values.len() as f64);
     }
 
-    pub(super) fn set_blocked(&self, blockage: Option<Blockage>) {
-        self.update(|corruption| corruption.blocked = blockage);
+    pub(super) fn set_blocked(&self, blocked_apply: Option<BlockedApply>) {
+        self.update(|corruption| corruption.blocked = blocked_apply);
     }
 
     pub(super) fn state_of_blocked(&self, index: Index) -> Option<EntryState> {
@@ -118,8 +120,8 @@ impl Condition {
     }
 
     /// Records why the member does not exit for a rebuild. Returns whether that is news.
-    pub(super) fn set_obstacle(&self, obstacle: &str) -> bool {
-        self.corruption.lock().obstacle.replace(obstacle.to_owned()).is_none_or(|last| last != obstacle)
+    pub(super) fn set_wait_report(&self, wait_report: &str) -> bool {
+        self.corruption.lock().wait_report.replace(wait_report.to_owned()).is_none_or(|last| last != wait_report)
     }
 
     pub(super) fn set_stopping(&self) {
@@ -135,14 +137,14 @@ impl Condition {
         let mut corruption = self.corruption.lock();
         change(&mut corruption);
         if corruption.texts().is_empty() {
-            corruption.obstacle = None;
+            corruption.wait_report = None;
         }
     }
 }
 
 impl Corruption {
     fn texts(&self) -> Vec<String> {
-        let blocked = |Blockage { index, cause, .. }: &Blockage| {
+        let blocked = |BlockedApply { index, cause, .. }: &BlockedApply| {
             format!("it applies no write from Raft entry {index} on: {cause}")
         };
         let findings = Some(self.findings.clone()).filter(|findings| !findings.is_empty());

@@ -17,7 +17,7 @@ use super::fetch;
 use super::local_node::{LocalNode, MemberAnswer, RepairRequest, Session};
 use crate::advice::label;
 use crate::exit::{
-    self, Answer, Obstacle, Purpose, TURN_LEASE, TURN_TTL_SECONDS, Turn, TurnSource, Voter, VoterSurvey,
+    self, Answer, Purpose, StayReason, TURN_LEASE, TURN_TTL_SECONDS, Turn, TurnSource, Voter, VoterSurvey,
 };
 
 /// How long an announced exit may take to be decided. The rest of the turn's TTL is for the exit itself.
@@ -49,22 +49,22 @@ pub fn start_scrub(node: &Arc<LocalNode>, wal: Reader) -> std::io::Result<()> {
 pub(super) fn exit_for_rebuild(node: &Arc<LocalNode>, found: &str) {
     assert!(!node.condition.corruption().is_empty(), "the others must know why this member leaves: {found}");
     let room = exit::check_room(node.handles.dir.shortage_for_rebuild());
-    let Err(obstacle) = room.and_then(|()| ask_to_leave(node, Purpose::Rebuild)) else {
-        node.handles.dir.mark_damaged(found);
+    let Err(stay_reason) = room.and_then(|()| ask_to_leave(node, Purpose::Rebuild)) else {
+        node.handles.dir.mark_corrupt(found);
         fatal!("the data is corrupt; the member exits, and must be rebuilt from the others", error = found);
     };
-    let reason = obstacle.to_string();
-    if node.condition.set_obstacle(&reason) {
+    let reason = stay_reason.to_string();
+    if node.condition.set_wait_report(&reason) {
         error!("the data is corrupt; the member waits to exit for a rebuild", reason = reason, error = found);
     }
 }
 
 /// Makes one attempt. After a success, the others no longer count on this member.
-pub(super) fn ask_to_leave(node: &Arc<LocalNode>, purpose: Purpose) -> Result<(), Obstacle> {
-    node.run(|session| async move { attempt(&session, purpose).await }).unwrap_or(Err(Obstacle::Unconnected))
+pub(super) fn ask_to_leave(node: &Arc<LocalNode>, purpose: Purpose) -> Result<(), StayReason> {
+    node.run(|session| async move { attempt(&session, purpose).await }).unwrap_or(Err(StayReason::Unconnected))
 }
 
-async fn attempt(session: &Session, purpose: Purpose) -> Result<(), Obstacle> {
+async fn attempt(session: &Session, purpose: Purpose) -> Result<(), StayReason> {
     let (node, consensus) = (&session.node, &session.node.handles.consensus);
     let before = survey(session, node.id()).await;
     if let Some(successor) = before.successor().filter(|_| consensus.status().is_leader) {
@@ -81,29 +81,29 @@ async fn attempt(session: &Session, purpose: Purpose) -> Result<(), Obstacle> {
         };
         exit::conclude(purpose, &survey(session, node.id()).await, turn)
     };
-    timeout(DECISION_TIMEOUT, decision).await.map_err(|_| Obstacle::Unanswered)??;
+    timeout(DECISION_TIMEOUT, decision).await.map_err(|_| StayReason::Unanswered)??;
     announcement.keep();
     Ok(())
 }
 
-async fn ask_for_turn(session: &Session, voter: MemberId) -> Result<Turn, Obstacle> {
+async fn ask_for_turn(session: &Session, voter: MemberId) -> Result<Turn, StayReason> {
     let member = session.node.id();
     match session.ask::<TurnResponse>(voter, RepairRequest::Turn(TurnRequest { member: member.0 })).await {
-        Ok(Some(TurnResponse { obstacle })) if obstacle.is_empty() => Ok(Turn::Held),
-        Ok(Some(TurnResponse { obstacle })) => Err(Obstacle::Refused(obstacle)),
+        Ok(Some(TurnResponse { obstacle: stay_reason })) if stay_reason.is_empty() => Ok(Turn::Held),
+        Ok(Some(TurnResponse { obstacle: stay_reason })) => Err(StayReason::Refused(stay_reason)),
         // Its build knows no turns.
         Ok(None) => grant(session, member).await.map(|()| Turn::Held),
-        Err(_) => Err(Obstacle::Unanswered),
+        Err(_) => Err(StayReason::Unanswered),
     }
 }
 
 /// Answers a corrupt peer's request for the turn. Poll it on an I/O worker.
 pub async fn serve(node: &Arc<LocalNode>, request: &TurnRequest) -> Result<TurnResponse, Refusal> {
     let granted = grant(&node.session().ok_or(Refusal::Stopped)?, MemberId(request.member)).await;
-    Ok(TurnResponse { obstacle: granted.err().map(|obstacle| obstacle.to_string()).unwrap_or_default() })
+    Ok(TurnResponse { obstacle: granted.err().map(|stay_reason| stay_reason.to_string()).unwrap_or_default() })
 }
 
-async fn grant(session: &Session, member: MemberId) -> Result<(), Obstacle> {
+async fn grant(session: &Session, member: MemberId) -> Result<(), StayReason> {
     exit::grant(&survey(session, member).await, Turn::Held)?;
     let turn = take_turn(&session.node).await;
     exit::grant(&survey(session, member).await, turn)

@@ -20,7 +20,7 @@ use kuorum_store::storage::StorageError;
 use kuorum_wal::Index;
 use tokio::time::timeout;
 
-use super::condition::Blockage;
+use super::condition::BlockedApply;
 use super::departure::exit_for_rebuild;
 use super::fetch::ANSWER_TIMEOUT;
 use super::local_node::{LocalNode, RepairRequest, Session};
@@ -72,7 +72,7 @@ impl UnreadableEntries {
             BlockedAt { index, entry: new(now_ms) }
         });
         let action = entry.handle(event, now_ms);
-        self.node.condition.set_blocked(Some(Blockage { index, cause: cause.to_owned(), state: entry.state() }));
+        self.node.condition.set_blocked(Some(BlockedApply { index, cause: cause.to_owned(), state: entry.state() }));
         action
     }
 
@@ -209,7 +209,11 @@ impl CorruptionHandler for UnreadableEntries {
             return;
         }
         let (index, cause) = (self.node.handles.consensus.status().applied.next(), error.to_string());
-        self.node.condition.set_blocked(Some(Blockage { index, cause: cause.clone(), state: EntryState::NotReached }));
+        self.node.condition.set_blocked(Some(BlockedApply {
+            index,
+            cause: cause.clone(),
+            state: EntryState::NotReached,
+        }));
         while self.pause() {
             exit_for_rebuild(&self.node, &cause);
         }

@@ -12,7 +12,7 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use kuorum_proto::kuorum::v1::{ValueRequest, ValueResponse};
 use kuorum_state::cluster::{Member, MemberId};
 use kuorum_state::refusal::Refusal;
-use kuorum_store::storage::DamagedValue;
+use kuorum_store::storage::CorruptValue;
 use tokio::time::{sleep, timeout};
 
 use super::local_node::{LocalNode, RepairRequest, Session};
@@ -21,7 +21,7 @@ use crate::repair::{ANSWER_MS_MAX, Fetch, Miss, Next, POLL_MS};
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_millis(ANSWER_MS_MAX);
 
 /// Asks the other members for all values concurrently. Returns one result for each.
-pub fn fetch(node: &Arc<LocalNode>, values: &[DamagedValue]) -> Vec<Option<Bytes>> {
+pub fn fetch(node: &Arc<LocalNode>, values: &[CorruptValue]) -> Vec<Option<Bytes>> {
     let wanted = values.to_vec();
     let copies =
         node.run(|session| async move { join_all(wanted.iter().map(|corrupt| first_copy(&session, corrupt))).await });
@@ -37,7 +37,7 @@ pub(super) fn has_peer_without_repair(node: &Arc<LocalNode>) -> bool {
     answers.into_iter().flatten().any(|answer| matches!(answer, Ok(Ok(false))))
 }
 
-async fn first_copy(session: &Session, corrupt: &DamagedValue) -> Option<Bytes> {
+async fn first_copy(session: &Session, corrupt: &CorruptValue) -> Option<Bytes> {
     let node = &session.node;
     let fetches = node.slow_peers.lock().fetches(&node.handles.members.list(), node.id(), node.now_ms());
     let mut copies = FuturesUnordered::from_iter(fetches.into_iter().map(|fetch| fetch_from(session, fetch, corrupt)));
@@ -49,7 +49,7 @@ async fn first_copy(session: &Session, corrupt: &DamagedValue) -> Option<Bytes> 
     None
 }
 
-async fn fetch_from(session: &Session, mut fetch: Fetch, corrupt: &DamagedValue) -> Option<Bytes> {
+async fn fetch_from(session: &Session, mut fetch: Fetch, corrupt: &CorruptValue) -> Option<Bytes> {
     loop {
         let miss = match request(session, fetch.peer, corrupt).await {
             Ok(copy) => return Some(copy),
@@ -63,7 +63,7 @@ async fn fetch_from(session: &Session, mut fetch: Fetch, corrupt: &DamagedValue)
     }
 }
 
-async fn request(session: &Session, peer: MemberId, corrupt: &DamagedValue) -> Result<Bytes, Miss> {
+async fn request(session: &Session, peer: MemberId, corrupt: &CorruptValue) -> Result<Bytes, Miss> {
     let request = ValueRequest { key: corrupt.key.clone(), revision: corrupt.revision, sub_revision: corrupt.sub };
     match timeout(ANSWER_TIMEOUT, session.ask::<ValueResponse>(peer, RepairRequest::Value(request))).await {
         Ok(Ok(Some(response))) if response.is_behind => Err(Miss::NotReady),

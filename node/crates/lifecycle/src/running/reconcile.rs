@@ -21,7 +21,7 @@ use super::condition::ALARM_TEXT;
 use super::departure::{ask_to_leave, exit_for_rebuild};
 use super::local_node::{LocalNode, MemberAnswer, Session};
 use super::replace;
-use crate::exit::{Obstacle, Purpose, StopWait};
+use crate::exit::{Purpose, StayReason, StopWait};
 use crate::wait_log::WaitLog;
 
 const TICK: Duration = Duration::from_secs(1);
@@ -189,16 +189,16 @@ pub fn wait_until_spare(node: &Arc<LocalNode>, mut is_forced: impl FnMut() -> bo
     node.condition.set_stopping();
     while !is_forced() {
         let Some(own) = node.handles.members.get(node.id()).filter(|own| !own.is_learner) else { return };
-        let Err(obstacle) = ask_to_leave(node, Purpose::Stop) else { return };
-        if wait.gives_way(&obstacle, node.now_ms()) {
+        let Err(stay_reason) = ask_to_leave(node, Purpose::Stop) else { return };
+        if wait.gives_way(&stay_reason, node.now_ms()) {
             return;
         }
-        if obstacle != Obstacle::ClusterDown {
+        if stay_reason != StayReason::ClusterDown {
             if let Some(record) = record.take() {
-                record(format!("{} puts off its stop for the quorum; {obstacle}", own.name));
+                record(format!("{} puts off its stop for the quorum; {stay_reason}", own.name));
             }
             let message = "auto-join: the stop waits, since the quorum needs this member; a second signal forces it";
-            log.say(message, obstacle.to_string());
+            log.say(message, stay_reason.to_string());
         }
         std::thread::sleep(Duration::from_millis(rand::random_range(EXIT_PAUSE_MS)));
     }

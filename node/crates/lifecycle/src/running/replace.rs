@@ -12,7 +12,9 @@ use kuorum_state::refusal::Refusal;
 
 use super::local_node::{CONNECTED_MIN, LocalNode};
 use super::standby;
-use crate::replacement::{NO_LEARNER_LIMIT, Obstacle, Presence, Replacement, Request, RequestKind, Roster, Seat, Step};
+use crate::replacement::{
+    NO_LEARNER_LIMIT, Presence, ReplaceWaitReason, Replacement, Request, RequestKind, Roster, Seat, Step,
+};
 
 /// The most steps of one request, and the pause while another change is pending. A new leader treats all its unapplied
 /// entries as pending.
@@ -70,7 +72,7 @@ impl Run<'_> {
         let (node, Request { name, peer_urls, kind }) = (self.node, self.request);
         self.check_can_plan().await?;
         let roster = roster(node);
-        match self.plan(&roster).map_err(|obstacle| self.refusal(obstacle, &roster))? {
+        match self.plan(&roster).map_err(|wait_reason| self.refusal(wait_reason, &roster))? {
             Step::Remove(old) => {
                 self.may_be_removed = true;
                 propose(node, MemberChange::Remove(old)).await?;
@@ -104,7 +106,7 @@ impl Run<'_> {
         }
         handles.consensus.read_barrier().await?;
         // The founders would take the name of a new member for the sign that the initial policies are in force.
-        if is_join && !handles.members.is_founded() {
+        if is_join && !handles.members.is_bootstrapped() {
             let text = "the new cluster serves no client yet; if a founder has lost its data since, move the \
                         directories of all founders away";
             return Err(Refusal::Invalid(text.to_owned()));
@@ -112,29 +114,31 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn plan(&mut self, roster: &Roster) -> Result<Step, Obstacle> {
+    fn plan(&mut self, roster: &Roster) -> Result<Step, ReplaceWaitReason> {
         let replacement = self.replacement.take().map_or_else(|| Replacement::requested(&self.request, roster), Ok)?;
         let step = self.replacement.insert(replacement).next(roster);
         // Only an addition lacks voters, and an earlier request has removed the member then.
-        self.may_be_removed |= step == Err(Obstacle::TooFewVoters);
+        self.may_be_removed |= step == Err(ReplaceWaitReason::TooFewVoters);
         step
     }
 
-    fn refusal(&self, obstacle: Obstacle, roster: &Roster) -> Refusal {
-        match obstacle {
-            Obstacle::NotFound => Refusal::MemberNotFound,
-            Obstacle::OtherName(id) => Refusal::Invalid(format!(
+    fn refusal(&self, wait_reason: ReplaceWaitReason, roster: &Roster) -> Refusal {
+        match wait_reason {
+            ReplaceWaitReason::NotFound => Refusal::MemberNotFound,
+            ReplaceWaitReason::OtherName(id) => Refusal::Invalid(format!(
                 "the cluster knows {}, member {id}, at the peer URLs of {}; correct them with `etcdctl member update` \
                  first",
                 roster.seat(id).map_or("", |seat| &seat.member.name),
                 self.request.name
             )),
-            Obstacle::StillRuns(id) if self.request.kind == RequestKind::Join => {
+            ReplaceWaitReason::StillRuns(id) if self.request.kind == RequestKind::Join => {
                 Refusal::Invalid(format!("member {id} still answers at these peer URLs"))
             }
-            Obstacle::StillRuns(id) => Refusal::Invalid(format!("member {id} is connected; stop it first")),
-            Obstacle::TooFewVoters | Obstacle::QuorumNeeds(_) | Obstacle::NewVoterDown(_) => Refusal::Unhealthy,
-            Obstacle::OtherLearners(_) => Refusal::TooManyLearners,
+            ReplaceWaitReason::StillRuns(id) => Refusal::Invalid(format!("member {id} is connected; stop it first")),
+            ReplaceWaitReason::TooFewVoters
+            | ReplaceWaitReason::QuorumNeeds(_)
+            | ReplaceWaitReason::NewVoterDown(_) => Refusal::Unhealthy,
+            ReplaceWaitReason::OtherLearners(_) => Refusal::TooManyLearners,
         }
     }
 }

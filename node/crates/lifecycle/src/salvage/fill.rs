@@ -44,7 +44,7 @@ struct Attempt {
 
 /// The store's place in the WAL.
 #[derive(Clone, Copy)]
-struct Place {
+struct WalPosition {
     applied: Index,
     revision: Revision,
     compacted: Revision,
@@ -66,7 +66,7 @@ pub(super) fn from_wal(draft: &DraftStore, wal: &WalRemains, applied: Index) -> 
         return Ok(restored);
     }
     let unbroken_from = wal.runs().iter().find(|run| run.contains(&applied)).map_or(applied.next(), |run| *run.start());
-    let place = Place { applied, revision: draft.revision, compacted: draft.compacted, unbroken_from };
+    let place = WalPosition { applied, revision: draft.revision, compacted: draft.compacted, unbroken_from };
     let by_key = || draft.lost.chunk_by(|one, other| one.key == other.key);
     let (mut attempts, mut wanted) = (attempts_of(by_key(), wal, applied)?, BTreeMap::new());
     // Each key's lost versions that no put supplies.
@@ -85,7 +85,7 @@ pub(super) fn from_wal(draft: &DraftStore, wal: &WalRemains, applied: Index) -> 
             }
         }
         let is_left = |lost: &&LostVersion| matches.binary_search_by(|found| lost.put.id.cmp(&found.id)).is_err();
-        left.insert(key, lost.iter().filter(|lost| lost.damaged.is_some()).filter(is_left).collect());
+        left.insert(key, lost.iter().filter(|lost| lost.corrupt.is_some()).filter(is_left).collect());
     }
     wal.visit::<SalvageError>(Index::new(0)..=Index::new(u64::MAX), &mut |entry| {
         let command = command_of(&entry);
@@ -108,7 +108,7 @@ pub(super) fn from_wal(draft: &DraftStore, wal: &WalRemains, applied: Index) -> 
 /// A transaction that compares with a lost value has it.
 fn take_equal<'a>(lost: &mut Vec<&'a LostVersion>, value: &Bytes) -> Option<&'a LostVersion> {
     let is_equal =
-        |lost: &&LostVersion| lost.damaged.as_ref().is_some_and(|corrupt| corrupt.is_equal(value) == Some(true));
+        |lost: &&LostVersion| lost.corrupt.as_ref().is_some_and(|corrupt| corrupt.is_equal(value) == Some(true));
     Some(lost.remove(lost.iter().position(is_equal)?))
 }
 
@@ -134,7 +134,7 @@ fn attempts_of<'a>(
 }
 
 /// Matches the puts of one key, newest first, with its attempts, oldest first.
-fn align(puts: &[PutSummary], mut attempts: &[Attempt], place: Place) -> Vec<Match> {
+fn align(puts: &[PutSummary], mut attempts: &[Attempt], place: WalPosition) -> Vec<Match> {
     let (mut matches, mut misses, mut is_in_step) = (Vec::new(), 0, true);
     for put in puts {
         let crc = put.crc.filter(|crc| *crc != CRC_RESIDUE);

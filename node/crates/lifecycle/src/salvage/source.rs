@@ -10,7 +10,7 @@ use kuorum_raft::snapshot_transfer::checkpoint_name;
 use kuorum_state::cluster::{self, MemberIdentity};
 use kuorum_state::fingerprint::{self, LogFingerprint};
 use kuorum_store::mvcc::revision::Revision;
-use kuorum_store::mvcc::salvage::{Base, DamagedStore};
+use kuorum_store::mvcc::salvage::{Base, CorruptStore};
 use kuorum_wal::{Disk, FileDisk, Index, MemDisk, WalCorruption, WalRemains};
 
 use super::SalvageError;
@@ -38,7 +38,7 @@ pub enum WalFault {
 }
 
 pub(super) struct Remains {
-    pub(super) store: DamagedStore,
+    pub(super) store: CorruptStore,
     pub(super) store_dir: Option<PathBuf>,
     pub(super) other_stores: Vec<PathBuf>,
     pub(super) wal: WalRemains,
@@ -156,9 +156,9 @@ fn store_names(member_dir: &Path) -> Result<Vec<(Index, String)>, SalvageError> 
 }
 
 /// The newest store that has a state record, or else the newest. One that is still being received has none.
-fn newest_store(member_dir: &Path, stores: &[(Index, String)]) -> Result<(String, DamagedStore), SalvageError> {
+fn newest_store(member_dir: &Path, stores: &[(Index, String)]) -> Result<(String, CorruptStore), SalvageError> {
     let read = |name: &str| {
-        let store = DamagedStore::read(&member_dir.join(name), &member_dir.join(checkpoint_name(name)))?;
+        let store = CorruptStore::read(&member_dir.join(name), &member_dir.join(checkpoint_name(name)))?;
         Ok::<_, SalvageError>((name.to_owned(), store))
     };
     let mut newest = None;
@@ -176,7 +176,7 @@ fn last_index(wal: &WalRemains) -> Index {
     wal.runs().last().map_or(wal.reached, |run| wal.reached.max(*run.end()))
 }
 
-fn judge_wal(store: &DamagedStore, wal: &WalRemains) -> Result<Option<WalFault>, SalvageError> {
+fn judge_wal(store: &CorruptStore, wal: &WalRemains) -> Result<Option<WalFault>, SalvageError> {
     let identity = store.sys_get(cluster::IDENTITY_KEY)?.and_then(|record| serde_json::from_slice(&record).ok());
     let is_of_another = identity.zip(wal.metadata).is_some_and(|(identity, metadata): (MemberIdentity, _)| {
         (identity.cluster_id.0, identity.member_id.0) != (metadata.cluster_id, metadata.node_id)

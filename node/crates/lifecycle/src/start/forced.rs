@@ -5,18 +5,20 @@ use std::fmt;
 use anyhow::Result;
 use kuorum_base::warn;
 use kuorum_member::high_water::HighWater;
-use kuorum_member::member_state::Obstacle;
+use kuorum_member::member_state::WaitReport;
 
 use super::inspection::{Inspection, Opened};
 use super::{READ_RETRY_DELAY, Start, StartParts, Step};
 use crate::dir::{Marker, MemberDir};
 use crate::force::{self, Force};
 use crate::open::DataDir;
-use crate::plan::{Blocker, Caller, Directory, ForceAttempt, ForceFlag, ForcedBump, ForcedRole, Peer, high_water_of};
+use crate::plan::{
+    Caller, Directory, ForceAttempt, ForceFlag, ForcedBump, ForcedRole, Peer, WaitReason, high_water_of,
+};
 
 /// The error of a forced start that has found other members running.
 #[derive(Debug)]
-pub(super) struct ForceRefused(pub(super) Obstacle);
+pub(super) struct ForceRefused(pub(super) WaitReport);
 
 impl fmt::Display for ForceRefused {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -29,10 +31,10 @@ impl std::error::Error for ForceRefused {}
 impl Start<'_> {
     pub(super) fn force_attempt(&self, inspection: &Inspection) -> ForceAttempt {
         let mut callers =
-            inspection.summary.as_ref().map(|data| self.signpost.calling_voters(data)).unwrap_or_default();
+            inspection.summary.as_ref().map(|data| self.startup_responder.calling_voters(data)).unwrap_or_default();
         // To an excluded member, its former standby is a voter.
         if inspection.forced_role == ForcedRole::Excluded
-            && let Some(silent_ms) = self.signpost.standby_silent_ms()
+            && let Some(silent_ms) = self.startup_responder.standby_silent_ms()
         {
             for standby in &inspection.standbys {
                 callers.push(Caller { member: standby.id, peer_urls: standby.peer_urls.clone(), silent_ms });
@@ -83,15 +85,15 @@ impl Start<'_> {
     /// Whether the same flags have done all that there is to do.
     fn is_repetition(&self, data: &DataDir, inspection: &Inspection) -> Result<bool> {
         let is_intact = matches!(inspection.directory, Directory::Intact(_) | Directory::Moved(_));
-        let is_settled = is_intact && !data.dir.has(Marker::Damaged);
+        let is_settled = is_intact && !data.dir.has(Marker::Corrupt);
         let is_alone = matches!(inspection.forced_role, ForcedRole::Alone | ForcedRole::Copy);
         Ok(self.parts.options.has_automatic_bump && is_settled && is_alone && data.dir.has_notified_in_place()?)
     }
 
     /// Returns only once the refusal is durable. After an exit without it, the next start could force the member.
-    pub(super) fn record_refusal(&mut self, dir: &MemberDir, blocker: &Blocker) {
+    pub(super) fn record_refusal(&mut self, dir: &MemberDir, wait_reason: &WaitReason) {
         while let Err(error) = dir.set_force_flag(ForceFlag::Refused) {
-            let reason = format!("{error}; {}", blocker.text(&dir.names()));
+            let reason = format!("{error}; {}", wait_reason.text(&dir.names()));
             self.log.say("the member waits, since it can't record that its start is refused", reason);
             std::thread::sleep(READ_RETRY_DELAY);
         }

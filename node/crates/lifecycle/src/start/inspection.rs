@@ -16,7 +16,7 @@ use crate::dropped::Dropped;
 use crate::error::{CorruptionError, fault_of};
 use crate::fault::Fault;
 use crate::open::{self, DataDir};
-use crate::plan::{Blocker, Directory, ForceFlag, ForcedRole, OwnData};
+use crate::plan::{Directory, ForceFlag, ForcedRole, OwnData, WaitReason};
 use crate::takeover::{self, DataLocation};
 use crate::{discovery, force, hashes, restore, second_cluster};
 
@@ -131,7 +131,7 @@ impl Inspection {
         // With --force-new-cluster no other member has the data.
         if let Some(directory) = marked_state(&dir)? {
             match directory {
-                Directory::Corrupt { finding, .. } if is_forced => warn!("the data is corrupt", damage = finding),
+                Directory::Corrupt { finding, .. } if is_forced => warn!("the data is corrupt", corruption = finding),
                 _ if is_forced => {}
                 directory => return Ok(directory),
             }
@@ -139,7 +139,7 @@ impl Inspection {
         self.config = discovery::with_members(&self.config)?;
         restore::check_marker_is_current(&dir)?;
         if dir.has(Marker::Restoring) && self.config.restore.is_none() {
-            return Ok(Directory::RestoreCutShort);
+            return Ok(Directory::RestoreInterrupted);
         }
         dir.discard_restored_files()?;
         let has_store = dir.has_store(&current::read(&dir)?.store)?;
@@ -180,7 +180,7 @@ impl Inspection {
         let has_moved = data.has_moved(&self.config);
         self.opened = Some(Opened { location, data });
         Ok(match conflict {
-            _ if dir.has(Marker::Forcing) => Directory::ForceCutShort(own),
+            _ if dir.has(Marker::Forcing) => Directory::ForceInterrupted(own),
             _ if dir.dropped()? == Some(Dropped::Excluded) => Directory::Dropped(own),
             Some(conflict) => Directory::InConflict(own, conflict),
             None if has_moved => Directory::Moved(own),
@@ -211,8 +211,8 @@ fn marked_state(dir: &MemberDir) -> Result<Option<Directory>> {
     if let Some(identity) = dir.unfinished_rebuild()? {
         return Ok(Some(Directory::Replaced(identity)));
     }
-    if let Some(text) = dir.read(Marker::Damaged)? {
-        let finding = format!("{}: {}", dir.marker_path(Marker::Damaged).display(), text.trim());
+    if let Some(text) = dir.read(Marker::Corrupt)? {
+        let finding = format!("{}: {}", dir.marker_path(Marker::Corrupt).display(), text.trim());
         return Ok(Some(Directory::Corrupt { finding, history: known_peers::last_history(dir) }));
     }
     Ok(second_cluster::finding(dir)?.map(|finding| Directory::SecondCluster { finding }))
@@ -221,7 +221,7 @@ fn marked_state(dir: &MemberDir) -> Result<Option<Directory>> {
 /// Records corruption that was found after the start, so that the next one detects it.
 pub fn mark_if_corrupt(config: &Config, error: anyhow::Error) -> anyhow::Error {
     if fault_of(&error) == Some(Fault::Corruption) && known_peers::has_others(config) {
-        MemberDir::of(config).mark_damaged(&format!("{error:#}"));
+        MemberDir::of(config).mark_corrupt(&format!("{error:#}"));
     }
     error
 }
@@ -232,14 +232,14 @@ pub fn exit_if_opening(panic: &str) {
     let dir = MemberDir::of(&config);
     let found = format!("the engine fails while it opens the store: {panic}");
     let finding = format!("{}: {found}", dir.data_dir().display());
-    let blocker = if known_peers::has_others(&config) {
-        dir.mark_damaged(&found);
-        Blocker::Corrupt { finding }
+    let wait_reason = if known_peers::has_others(&config) {
+        dir.mark_corrupt(&found);
+        WaitReason::Corrupt { finding }
     } else {
-        Blocker::CorruptAlone { finding }
+        WaitReason::CorruptAlone { finding }
     };
     kuorum_base::logging::flush();
-    let line = format!("kuorum: {}", blocker.text(&dir.names()));
+    let line = format!("kuorum: {}", wait_reason.text(&dir.names()));
     writeln!(io::stderr(), "{}", kuorum_base::logging::escaped(&line)).ok();
     std::process::exit(1);
 }

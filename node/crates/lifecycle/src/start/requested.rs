@@ -60,7 +60,7 @@ pub fn run_if_requested(parts: &StartParts<'_>) -> Result<Option<Opened>> {
 /// The remedy of a refusal speaks of the flag, which this operator has not used.
 fn reason_of(error: &anyhow::Error) -> String {
     match error.downcast_ref::<super::ForceRefused>() {
-        Some(super::ForceRefused(obstacle)) => format!("{}; see `kuorum status`", obstacle.reason),
+        Some(super::ForceRefused(wait_report)) => format!("{}; see `kuorum status`", wait_report.reason),
         None => format!("{error:#}"),
     }
 }

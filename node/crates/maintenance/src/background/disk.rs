@@ -157,7 +157,7 @@ impl Reclaimer<'_> {
             let (jobs, compactions) = (self.parts.jobs.clone(), self.parts.compactions.due().clone());
             let is_urgent = move || {
                 // The repair of a value waits for this work too.
-                let is_awaited = !jobs.is_empty() || !compactions.is_empty() || !store.damaged_values().is_empty();
+                let is_awaited = !jobs.is_empty() || !compactions.is_empty() || !store.corrupt_values().is_empty();
                 is_awaited || is_short_of_space(&store, admitter.quota_bytes())
             };
             // A failure is logged.

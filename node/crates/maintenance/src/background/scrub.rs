@@ -11,7 +11,7 @@ use std::time::Duration;
 use kuorum_base::clock::{Stopwatch, throttle};
 use kuorum_base::{error, info, metrics, warn};
 use kuorum_store::mvcc::{CurrentStore, Store};
-use kuorum_store::storage::{DamagedValue, StorageError};
+use kuorum_store::storage::{CorruptValue, StorageError};
 use kuorum_wal::{LogError, Reader};
 
 /// How often the thread looks for corruption that reads have met. Its other intervals are counted in these polls.
@@ -35,7 +35,7 @@ pub struct Findings {
     pub table: Option<String>,
     /// The table's error, if only a rebuild helps. A read error must have lasted, and has just occurred again.
     pub rebuild_reason: Option<String>,
-    pub values: Vec<DamagedValue>,
+    pub values: Vec<CorruptValue>,
     /// Why the last repair has left values corrupt.
     pub repair_failure: Option<RepairFailure>,
 }
@@ -140,8 +140,8 @@ impl Scrubber {
         self.is_scrub_due |= self.store.take_corruption_flag() || self.polls_since_scrub >= SCRUB_POLLS;
         self.check_wal();
         // A scrub takes minutes. Values that reads have met are reported and repaired before it.
-        let is_new = |value: &DamagedValue| !self.logged.contains(&(value.revision, value.sub));
-        self.is_scrub_put_off = !self.is_scrub_put_off && self.store.damaged_values().iter().any(is_new);
+        let is_new = |value: &CorruptValue| !self.logged.contains(&(value.revision, value.sub));
+        self.is_scrub_put_off = !self.is_scrub_put_off && self.store.corrupt_values().iter().any(is_new);
         // A scrub would end at the faulty table, so it waits until that has passed.
         match (self.store.rescue_deleted_tables(), self.table_fault.take()) {
             (_, Some(fault)) => self.check_again(fault),
@@ -165,7 +165,7 @@ impl Scrubber {
     fn scrub(&mut self) {
         (self.is_scrub_due, self.polls_since_scrub) = (false, 0);
         match self.store.scrub(&mut pause) {
-            Ok(()) if self.store.damaged_values().is_empty() => {
+            Ok(()) if self.store.corrupt_values().is_empty() => {
                 self.findings.values.clear();
                 info!("all tables of the store are intact");
             }
@@ -209,13 +209,13 @@ impl Scrubber {
         };
         self.findings.table = first(table, wal);
         self.findings.rebuild_reason =
-            first(table.filter(|fault| fault.needs_rebuild()), wal.filter(|error| error.is_damage()));
+            first(table.filter(|fault| fault.needs_rebuild()), wal.filter(|error| error.is_corruption()));
     }
 
     /// Updates the list of corrupt values, and logs the new ones.
     fn list_values(&mut self) {
-        let values = self.store.damaged_values();
-        let version = |value: &DamagedValue| (value.revision, value.sub);
+        let values = self.store.corrupt_values();
+        let version = |value: &CorruptValue| (value.revision, value.sub);
         for value in values.iter().filter(|value| !self.logged.contains(&version(value))) {
             error!("a value is damaged", key = key_text(value), revision = value.revision, error = value.cause);
             self.polls_until_repair = 0;
@@ -233,7 +233,7 @@ impl Scrubber {
         let mut reported = Stopwatch::start();
         let repaired = self.store.repair_values(&mut || {
             if reported.elapsed() >= POLL_INTERVAL {
-                self.findings.values = self.store.damaged_values();
+                self.findings.values = self.store.corrupt_values();
                 report(&self.findings);
                 reported = Stopwatch::start();
             }
@@ -262,7 +262,7 @@ fn pause(read_bytes: usize) {
 }
 
 /// The key of a corrupt value, for people.
-pub fn key_text(value: &DamagedValue) -> String {
+pub fn key_text(value: &CorruptValue) -> String {
     value.key.escape_ascii().to_string()
 }
 

@@ -81,7 +81,7 @@ impl HostState {
         let listener = plugin.listener.as_ref();
         let is_wanted = logging::is_enabled(level)
             || listener.is_some_and(|listener| level != logging::Level::Debug || listener.is_listening());
-        if self.is_trial || !is_wanted || !plugin.may_log() {
+        if self.is_preflight || !is_wanted || !plugin.may_log() {
             return;
         }
         let mut bytes_left = LINE_BYTES_MAX;

@@ -78,7 +78,7 @@ impl HostState {
     ) -> wasmtime::Result<()> {
         self.count_host_call(name.len() + bytes_of(&labels))?;
         let plugin = &self.plugin;
-        if !self.is_trial && !plugin.user_metrics.record(kind, &plugin.name, (name, labels), update) {
+        if !self.is_preflight && !plugin.user_metrics.record(kind, &plugin.name, (name, labels), update) {
             plugin.counts.series_refused.increment(1);
         }
         Ok(())

@@ -100,7 +100,7 @@ pub(super) fn warnings(tokens: &Tokens<'_>, kind: PolicyKind, manifest: &Manifes
         let text = text.or_else(|| lint.rounded_division(at));
         Some((at, text.or_else(|| lint.is_guard.then(|| lint.idle_guard(at, manifest))?)?))
     });
-    let all = found.chain(globals::slips(tokens, kind)).chain(omissions(tokens, kind, manifest));
+    let all = found.chain(globals::script_warnings(tokens, kind)).chain(omissions(tokens, kind, manifest));
     all.map(|(at, text)| Warning { line: tokens.all[at].line, text }).collect()
 }
 
@@ -246,8 +246,8 @@ impl<'a> Lint<'a> {
 /// The things that a script does without what they need.
 fn omissions(tokens: &Tokens<'_>, kind: PolicyKind, manifest: &Manifest) -> Vec<(usize, String)> {
     let mut all = Vec::new();
-    let mut check = |row: &[&str], is_slip: bool, text: &str| {
-        all.extend(tokens.find(row).filter(|_| is_slip).map(|at| (at, text.to_owned())))
+    let mut check = |row: &[&str], is_script_warning: bool, text: &str| {
+        all.extend(tokens.find(row).filter(|_| is_script_warning).map(|at| (at, text.to_owned())))
     };
     let has = |name| tokens.has(&[name]);
     let is_unused = matches!(tokens.places_of("defaults"), [at] if tokens.near(*at, -2) != "export");

@@ -15,7 +15,7 @@ use kuorum_state::policy::compaction::AutoCompactionMode;
 use serde::Deserialize;
 
 use super::recorded::RecordedLoad;
-use super::units::{DAY_MS, Moment, Rate, Size, Span, span_text};
+use super::units::{DAY_MS, Rate, Size, Span, UnixTime, span_text};
 
 pub(super) const HEADING: &str = "Load";
 
@@ -71,7 +71,7 @@ pub(super) struct LoadDescription {
     auto_compaction_retention: Option<Span>,
     /// The date or time at which the simulation begins (default: 2026-01-01).
     #[arg(long, value_name = "DATE")]
-    start: Option<Moment>,
+    start: Option<UnixTime>,
     /// Factors on the write rate, for equal parts of the UTC day.
     #[arg(skip)]
     daily: Option<Vec<Rate>>,

@@ -30,7 +30,7 @@ pub(super) struct Rate(pub(super) f64);
 /// A Unix time in milliseconds.
 #[derive(Clone, Copy, PartialEq, Debug, Deserialize)]
 #[serde(try_from = "Written")]
-pub(super) struct Moment(pub(super) u64);
+pub(super) struct UnixTime(pub(super) u64);
 
 /// A TOML value, which is parsed like a flag.
 #[derive(Deserialize)]
@@ -55,7 +55,7 @@ macro_rules! parsed_like_a_flag {
     )*};
 }
 
-parsed_like_a_flag!(Span, Size, Rate, Moment);
+parsed_like_a_flag!(Span, Size, Rate, UnixTime);
 
 impl FromStr for Span {
     type Err = String;
@@ -88,7 +88,7 @@ impl FromStr for Rate {
     }
 }
 
-impl FromStr for Moment {
+impl FromStr for UnixTime {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {

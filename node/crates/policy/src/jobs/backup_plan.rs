@@ -396,7 +396,7 @@ impl BackupPlanner {
         } else if is_changed {
             // A plugin that asks until it sees the backup needs no record. Each member's call would add another backup.
             let asks_again = || -> Result<bool, PluginFailure> {
-                let mut instance = prepared.trial_instance()?;
+                let mut instance = prepared.preflight_instance()?;
                 instance.set_state(state.clone());
                 instance.set_members(members);
                 Ok(discriminant(&instance.backup_schedule(input)?.0.action) == discriminant(&plan.action))

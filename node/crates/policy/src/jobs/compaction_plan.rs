@@ -158,7 +158,7 @@ impl PlanningStats {
 
     /// The revision that a plugin would compact to now. `None` if it compacts nothing or fails. The call has no effect.
     pub(super) fn would_compact_to(&self, context: &JobContext, plugin: &PreparedPlugin, ctx: Ctx) -> Option<Revision> {
-        let mut instance = plugin_state::trial_instance(context, plugin, PolicyKind::Compaction).ok()?;
+        let mut instance = plugin_state::preflight_instance(context, plugin, PolicyKind::Compaction).ok()?;
         let input = Input { last: None, ..self.input(context, ctx) };
         instance.compaction(&input, self.verified).ok()?.plan.compact_to.map(Revision)
     }

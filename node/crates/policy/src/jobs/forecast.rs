@@ -264,7 +264,7 @@ impl<'a> Forecast<'a> {
             return Ok(());
         }
         let state = self.instance.take().map(|used| used.state().clone());
-        let instance = self.instance.insert(plugin_state::trial_instance(self.context, plugin, kind)?);
+        let instance = self.instance.insert(plugin_state::preflight_instance(self.context, plugin, kind)?);
         if let Some(state) = state {
             instance.set_state(state);
         }

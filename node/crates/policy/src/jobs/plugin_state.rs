@@ -64,12 +64,12 @@ pub(super) fn commit(
 }
 
 /// Starts an instance whose calls have no effect. It has a copy of the stored state.
-pub(super) fn trial_instance<'a>(
+pub(super) fn preflight_instance<'a>(
     context: &JobContext,
     plugin: &'a PreparedPlugin,
     kind: PolicyKind,
 ) -> Result<TestInstance<'a>, PluginFailure> {
-    let mut instance = plugin.trial_instance()?;
+    let mut instance = plugin.preflight_instance()?;
     instance
         .set_state(PluginState(context.registry.stored_state(plugin.name(), plugin.revision(), kind.as_str()).json));
     if kind == PolicyKind::BackupSchedule {

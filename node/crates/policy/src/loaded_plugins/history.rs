@@ -19,7 +19,7 @@ const NAMES_MAX: usize = 2 * PLUGINS_MAX;
 
 // A lock, since every I/O worker adds refusals. An allowed write does not take it.
 #[derive(Default)]
-pub struct History(Mutex<BTreeMap<String, PluginLines>>);
+pub struct PluginLogHistory(Mutex<BTreeMap<String, PluginLines>>);
 
 #[derive(Default)]
 struct PluginLines {
@@ -38,7 +38,7 @@ struct Lines {
     dropped_ms: Option<i64>,
 }
 
-impl History {
+impl PluginLogHistory {
     pub(super) fn add(&self, line: PluginTailLine) {
         let mut plugins = self.0.lock();
         if plugins.len() >= NAMES_MAX && !plugins.contains_key(&line.plugin) {
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn a_flood_of_log_lines_is_bounded_and_told_and_spares_the_plans() {
-        let history = History::default();
+        let history = PluginLogHistory::default();
         (1..4).for_each(|at_ms| history.add(line(PluginTailWhat::Plan, at_ms, "nothing")));
         (4..1_000).for_each(|at_ms| history.add(line(PluginTailWhat::Log, at_ms, &format!("{at_ms:4000}"))));
         let PluginHistory { lines, gaps } = history.since("p", 0, None);
@@ -114,7 +114,7 @@ mod tests {
 
     #[test]
     fn the_plugins_that_are_silent_for_longest_are_forgotten() {
-        let history = History::default();
+        let history = PluginLogHistory::default();
         for at_ms in 0..1_000 {
             history.add(PluginTailLine { plugin: format!("p{at_ms}"), ..line(PluginTailWhat::Log, at_ms, "") });
         }

@@ -1,7 +1,7 @@
 //! The live feed of what plugins decide and log on this member, for `kuorum plugin tail`.
 //!
 //! No plugin waits for a listener. A slow listener loses the oldest lines and is told how many. Without listeners, an
-//! allowed write costs one atomic load. All other lines also go into the [`History`].
+//! allowed write costs one atomic load. All other lines also go into the [`PluginLogHistory`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
 
-use super::history::History;
+use super::history::PluginLogHistory;
 use super::refusals::{self, RefusalLog};
 use super::{ActivePlugin, Enforcement};
 
@@ -37,7 +37,7 @@ struct BroadcastState {
     // A lock, since every I/O worker sends lines. It is taken only while there are listeners, to update a small map.
     allowed: Mutex<AllowRateLimit>,
     shadow_denials: RefusalLog,
-    history: History,
+    history: PluginLogHistory,
     /// The plugin host, which writes log lines, does not know modes. A lock, since apply replaces the list.
     active: Mutex<Vec<ActiveMode>>,
 }
@@ -111,7 +111,7 @@ impl Broadcaster {
         *self.0.active.lock() = active.iter().map(mode).collect();
     }
 
-    pub fn history(&self) -> &History {
+    pub fn history(&self) -> &PluginLogHistory {
         &self.0.history
     }
 

@@ -32,7 +32,7 @@ pub(super) struct Object {
     pub(super) is_misdated: bool,
     /// The index before its first entry. `None` for a full backup and a marker.
     pub(super) after: Option<u64>,
-    pub(super) damage: Option<Damage>,
+    pub(super) damage: Option<Corruption>,
     /// Whether a member has read it while it was intact. Nobody can know of damage after that.
     pub(super) was_read: bool,
     /// The members that have read it twice in a row while it was damaged. A failed verification does not name the
@@ -41,7 +41,7 @@ pub(super) struct Object {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Damage {
+pub(super) enum Corruption {
     Lost,
     Corrupt,
 }
@@ -52,7 +52,7 @@ pub(super) enum View {
     Actual,
     /// Without the damage that came after a member had read the object.
     Knowable,
-    Undamaged,
+    Intact,
 }
 
 /// A member's calls to a bucket.
@@ -72,15 +72,15 @@ struct BucketUpload<'a> {
 struct BucketDownload(Bytes);
 
 impl Object {
-    pub(super) fn damage_in(&self, view: View) -> Option<Damage> {
+    pub(super) fn corruption_in(&self, view: View) -> Option<Corruption> {
         self.damage.filter(|_| view == View::Actual || view == View::Knowable && !self.was_read)
     }
 
     pub(super) fn bytes_in(&self, view: View) -> Option<Bytes> {
-        match self.damage_in(view) {
+        match self.corruption_in(view) {
             None => Some(self.bytes.clone()),
-            Some(Damage::Lost) => None,
-            Some(Damage::Corrupt) => {
+            Some(Corruption::Lost) => None,
+            Some(Corruption::Corrupt) => {
                 let mut bytes = self.bytes.to_vec();
                 *bytes.last_mut()? ^= 1;
                 Some(bytes.into())
@@ -103,7 +103,7 @@ impl Object {
 
 impl Bucket {
     pub(super) fn list(&self, view: View) -> Vec<ListedObject> {
-        let present = self.objects.values().filter(|object| object.damage_in(view) != Some(Damage::Lost));
+        let present = self.objects.values().filter(|object| object.corruption_in(view) != Some(Corruption::Lost));
         present.map(|object| object.listed.clone()).collect()
     }
 
@@ -164,11 +164,11 @@ impl Connection {
 
     fn store(&self, meta: ObjectMeta, bytes: Bytes, state: &mut State) -> Result<UploadReceipt, TargetError> {
         let (seat, id) = (self.host.seat, meta.id.clone());
-        if state.buckets[self.bucket].objects.get(&id).is_some_and(|known| known.damage != Some(Damage::Lost)) {
+        if state.buckets[self.bucket].objects.get(&id).is_some_and(|known| known.damage != Some(Corruption::Lost)) {
             return Err(TargetError::Transient { text: format!("{id} exists already"), retry_ms: 0 });
         }
-        let damage = (state.params.damages_objects && state.is_stormy() && state.random.permille(40))
-            .then(|| state.random.pick(&[Damage::Lost, Damage::Corrupt, Damage::Corrupt]));
+        let damage = (state.params.corrupts_objects && state.is_stormy() && state.random.permille(40))
+            .then(|| state.random.pick(&[Corruption::Lost, Corruption::Corrupt, Corruption::Corrupt]));
         let after = state.buckets[self.bucket].start_of(&meta);
         let ObjectMeta { base, raft_index, format, .. } = &meta;
         state.log(format_args!("{seat:?} writes {id} {after:?}..{raft_index} on {base:?} {format} {damage:?}"));

@@ -17,7 +17,7 @@ use kuorum_diagnosis::unsaved_age_ms;
 use kuorum_proto::kuorum::v1::{BackupReport, ClusterStatusResponse, MemberReport, MemberStatus};
 use kuorum_store::mvcc::revision::Revision;
 
-use super::bucket::{Damage, Object, View};
+use super::bucket::{Corruption, Object, View};
 use super::process::{Host, Process, Seat};
 use super::restore::{Attempt, Restored};
 use super::{EPOCH_MS, State, TICK_MS, World};
@@ -35,7 +35,7 @@ impl World {
         let is_due = state.is_stormy() && state.random.permille(CHECK_PERMILLE);
         let cluster = &state.clusters[number];
         let (bucket, is_spared) =
-            (cluster.bucket, cluster.is_spared && state.wrong_clock_ms == 0 && !state.params.damages_objects);
+            (cluster.bucket, cluster.is_spared && state.wrong_clock_ms == 0 && !state.params.corrupts_objects);
         let current = Vec::from_iter(processes.iter().filter(|process| {
             let Seat { cluster: own, member } = process.host.seat;
             own == number
@@ -57,7 +57,7 @@ impl World {
             state.violate(format!("without a fault, the backups are {age_ms} ms behind"));
         }
         if let (true, ListedReach::Until { branch, .. }) = (is_due, witness.handle.reach()) {
-            state.check_claim(Attempt::newest(bucket, View::Undamaged, Some(branch)), age_ms, since_ms);
+            state.check_claim(Attempt::newest(bucket, View::Intact, Some(branch)), age_ms, since_ms);
             state.try_restores(bucket, branch);
         }
     }
@@ -85,7 +85,7 @@ impl World {
             Ok(_) => state.count("a restore takes production unasked"),
             Err(_) => state.count("a restore asks for the cluster"),
         }
-        state.check_former_target(Attempt::newest(1 - attempt.bucket, View::Undamaged, branch));
+        state.check_former_target(Attempt::newest(1 - attempt.bucket, View::Intact, branch));
     }
 }
 
@@ -107,11 +107,11 @@ impl State {
     fn has_lost_hash(&self) -> bool {
         let objects = &self.buckets[self.clusters[self.production].bucket].objects;
         let markers =
-            objects.iter().filter(|(id, marker)| id.contains("-sha256-") && marker.damage != Some(Damage::Lost));
+            objects.iter().filter(|(id, marker)| id.contains("-sha256-") && marker.damage != Some(Corruption::Lost));
         let hashed = BTreeSet::from_iter(markers.filter_map(|(_, marker)| marker.listed.meta.base.as_ref()));
         objects.iter().any(|(id, object)| {
             let needs_marker = object.listed.meta.format.ends_with(".age") && !id.contains("-tail-");
-            needs_marker && object.damage == Some(Damage::Corrupt) && !hashed.contains(id)
+            needs_marker && object.damage == Some(Corruption::Corrupt) && !hashed.contains(id)
         })
     }
 
@@ -119,7 +119,7 @@ impl State {
         let objects = &self.buckets[attempt.bucket].objects;
         let has_backup = objects.values().any(|object| object.cluster == self.production && object.is_full());
         // A member compares the targets by what they list.
-        let has_loss = objects.values().any(|object| object.damage == Some(Damage::Lost));
+        let has_loss = objects.values().any(|object| object.damage == Some(Corruption::Lost));
         if !has_backup || has_loss || self.has_twin(self.production) {
             return;
         }
@@ -188,7 +188,7 @@ impl State {
         }
         let tag = format!("+h{branch:x}");
         let is_usable = |object: &Object| object.listed.meta.format.contains(&tag) && object.damage.is_none();
-        let best = self.moments(bucket, self.production, &is_usable).pop_last();
+        let best = self.points(bucket, self.production, &is_usable).pop_last();
         let Some(best) = best.filter(|_| !self.has_twin(self.production)) else { return };
         let best = self.clusters[self.production].entry(best).content.revision;
         match self.restore_as_advised(named) {
@@ -222,8 +222,9 @@ impl State {
 
     /// A restore may choose a cluster only if production has backed up no later write since that cluster began.
     fn check_unasked(&mut self, attempt: Attempt, chosen: usize) {
-        let objects =
-            || self.buckets[attempt.bucket].objects.values().filter(|object| object.damage_in(attempt.view).is_none());
+        let objects = || {
+            self.buckets[attempt.bucket].objects.values().filter(|object| object.corruption_in(attempt.view).is_none())
+        };
         let production = &self.clusters[self.production];
         let began_ms = objects().filter(|object| object.cluster == chosen).map(|object| object.written_ms).min();
         let own = || objects().filter(|object| object.cluster == self.production && !object.is_marker());
@@ -240,21 +241,21 @@ impl State {
     }
 
     /// The indexes of a cluster's log that some objects restore.
-    fn moments(&self, bucket: usize, cluster: usize, is_usable: &dyn Fn(&Object) -> bool) -> BTreeSet<u64> {
+    fn points(&self, bucket: usize, cluster: usize, is_usable: &dyn Fn(&Object) -> bool) -> BTreeSet<u64> {
         let objects = &self.buckets[bucket].objects;
         let is_listed =
-            |id: &String| objects.get(id).is_some_and(|base| base.damage != Some(Damage::Lost) || is_usable(base));
+            |id: &String| objects.get(id).is_some_and(|base| base.damage != Some(Corruption::Lost) || is_usable(base));
         let own =
             objects.values().filter(|object| object.cluster == cluster && !object.is_marker() && is_usable(object));
         // Only its base tells where an increment begins.
         let mut own = Vec::from_iter(own.filter(|object| object.listed.meta.base.as_ref().is_none_or(is_listed)));
         own.sort_by_key(|object| (object.after.unwrap_or(object.index()), !object.is_full()));
-        let mut moments = BTreeSet::from_iter(own.iter().filter(|object| object.is_full()).map(|full| full.index()));
+        let mut points = BTreeSet::from_iter(own.iter().filter(|object| object.is_full()).map(|full| full.index()));
         for (after, end) in own.iter().filter_map(|object| Some((object.after?, object.index()))) {
-            let first = (after..end).find(|index| moments.contains(index));
-            moments.extend(first.into_iter().flat_map(|first| first..=end));
+            let first = (after..end).find(|index| points.contains(index));
+            points.extend(first.into_iter().flat_map(|first| first..=end));
         }
-        moments
+        points
     }
 
     /// Call it before a member removes an object.
@@ -267,26 +268,26 @@ impl State {
         if object.cluster != seat.cluster {
             return self.violate(format!("{seat:?} removes {id} of cluster {}", object.cluster));
         }
-        let is_usable = |object: &Object| object.damage_in(View::Knowable).is_none();
+        let is_usable = |object: &Object| object.corruption_in(View::Knowable).is_none();
         // An upload may end at any time after the member has listed the target.
         let is_known = |object: &Object| {
             object.member == seat.member || object.written_ms < host.listed_ms.load(Ordering::Relaxed)
         };
-        let counts = |object: &Object| is_usable(object) && is_known(object) && object.damage != Some(Damage::Lost);
-        let before = self.moments(bucket, seat.cluster, &counts);
-        let after = self.moments(bucket, seat.cluster, &|other| is_usable(other) && other.listed.meta.id != id);
+        let counts = |object: &Object| is_usable(object) && is_known(object) && object.damage != Some(Corruption::Lost);
+        let before = self.points(bucket, seat.cluster, &counts);
+        let after = self.points(bucket, seat.cluster, &|other| is_usable(other) && other.listed.meta.id != id);
         // A member need not read all that stays before it deletes an expired backup. It must read a later state.
         let seems_usable = |other: &Object| {
-            is_usable(other) || other.damage == Some(Damage::Corrupt) && !other.finders.contains(&seat.member)
+            is_usable(other) || other.damage == Some(Corruption::Corrupt) && !other.finders.contains(&seat.member)
         };
-        let is_piece = object.after.is_some() && object.listed.meta.base.is_none();
-        let seeming = match is_piece {
+        let is_segment = object.after.is_some() && object.listed.meta.base.is_none();
+        let seeming = match is_segment {
             true => after.clone(),
-            false => self.moments(bucket, seat.cluster, &|other| seems_usable(other) && other.listed.meta.id != id),
+            false => self.points(bucket, seat.cluster, &|other| seems_usable(other) && other.listed.meta.id != id),
         };
         let cluster = &self.clusters[seat.cluster];
         let changes =
-            |moments: &BTreeSet<u64>| BTreeSet::from_iter(moments.iter().map(|index| cluster.last_change(*index)));
+            |points: &BTreeSet<u64>| BTreeSet::from_iter(points.iter().map(|index| cluster.last_change(*index)));
         let (before, after, seeming) = (changes(&before), changes(&after), changes(&seeming));
         let last_lost = before.difference(&seeming).last().or(before.last().filter(|last| Some(*last) > after.last()));
         let Some(&lost) = last_lost else { return self.count("a removal costs nothing") };

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use kuorum_state::policy::backup::{ExistingBackup, chain, tip};
 
-use super::bucket::{Damage, View};
+use super::bucket::{Corruption, View};
 use super::process::{Process, Seat};
 use super::{TICK_MS, World};
 
@@ -56,7 +56,7 @@ impl World {
             state.buckets[bucket]
                 .objects
                 .entry(victim.id.clone())
-                .and_modify(|object| object.damage = Some(Damage::Corrupt));
+                .and_modify(|object| object.damage = Some(Corruption::Corrupt));
             state.log(format_args!("{} is corrupt", victim.id));
             if victim.is_verified {
                 state.count("fault: a verified backup is corrupted");
@@ -87,10 +87,10 @@ impl World {
         if let Some(verified) = &status.last_verified {
             claimed.extend(chain(&status.backups, &verified.id).into_iter().flatten());
         }
-        let damaged =
+        let corrupt =
             claimed.iter().find(|backup| objects.get(&backup.id).is_some_and(|object| object.damage.is_some()));
-        if let Some(damaged) = damaged {
-            return state.violate(format!("after a day, {seat:?} relies on {}, which is damaged", damaged.id));
+        if let Some(corrupt) = corrupt {
+            return state.violate(format!("after a day, {seat:?} relies on {}, which is damaged", corrupt.id));
         }
         if status.problem.is_some() || status.read_ms.is_none_or(|read_ms| read_ms + DAY_MS < unix_ms) {
             let (read_ms, problem) = (status.read_ms, &status.problem);

@@ -6,7 +6,7 @@ use kuorum_backup::{BackupRequest, Consent, ListedReach, RestorePoint};
 use kuorum_state::cluster::{ClusterId, MemberId};
 use parking_lot::Mutex;
 
-use super::bucket::{Damage, View};
+use super::bucket::{Corruption, View};
 use super::cluster::{Cluster, Content, Entry, Member};
 use super::process::{Seat, Start};
 use super::restore::Attempt;
@@ -24,7 +24,7 @@ enum Fault {
     CutOff,
     Rebuild,
     Outage,
-    Damage,
+    Corruption,
     ClockJump,
     NewKey,
     NewTarget,
@@ -43,8 +43,8 @@ const FAULTS: [Fault; 18] = [
     Fault::CutOff,
     Fault::Rebuild,
     Fault::Outage,
-    Fault::Damage,
-    Fault::Damage,
+    Fault::Corruption,
+    Fault::Corruption,
     Fault::ClockJump,
     Fault::ClockJump,
     Fault::NewKey,
@@ -58,7 +58,7 @@ const FAULTS: [Fault; 18] = [
 ];
 
 impl State {
-    pub(super) fn founders(&self) -> Vec<MemberId> {
+    pub(super) fn initial_members(&self) -> Vec<MemberId> {
         (1..=self.params.members as u64).map(MemberId).collect()
     }
 
@@ -75,13 +75,15 @@ impl State {
         let production = self.clusters.get(self.production);
         let key = production.map_or(self.params.encrypts.then_some(0), |cluster| cluster.members[0].key);
         let bucket = production.map_or(0, |cluster| cluster.bucket);
-        let founded = ClusterId::of(&self.founders());
-        let id =
-            restored.map_or(founded, |content| founded.restored([content.revision.unsigned_abs(), content.digest, 0]));
+        let bootstrapped = ClusterId::of(&self.initial_members());
+        let id = restored.map_or(bootstrapped, |content| {
+            bootstrapped.restored([content.revision.unsigned_abs(), content.digest, 0])
+        });
         let content = restored.unwrap_or(Content::EMPTY);
         self.contents.insert(content);
         let first = Entry { change: None, committed_ms: self.now_ms, content, catalog: Arc::default() };
-        let members = self.founders().into_iter().map(|id| Member::new(id, self.random.next(), 1, key)).collect();
+        let members =
+            self.initial_members().into_iter().map(|id| Member::new(id, self.random.next(), 1, key)).collect();
         let is_spared = self.params.call_fault_permille == 0 && self.now_ms >= self.buckets[bucket].down_until_ms;
         Cluster {
             id,
@@ -104,13 +106,14 @@ impl State {
         Cluster { log, members: vec![copy], twin: None, is_spared: false, ..*original }
     }
 
-    fn damage_object(&mut self) {
+    fn corrupt_object(&mut self) {
         let bucket = self.clusters[self.production].bucket;
         let ids = Vec::from_iter(self.buckets[bucket].objects.keys().cloned());
         if ids.is_empty() {
             return;
         }
-        let (id, damage) = (&ids[self.random.index(ids.len())], self.random.pick(&[Damage::Lost, Damage::Corrupt]));
+        let (id, damage) =
+            (&ids[self.random.index(ids.len())], self.random.pick(&[Corruption::Lost, Corruption::Corrupt]));
         self.buckets[bucket]
             .objects
             .entry(id.clone())
@@ -203,7 +206,7 @@ impl World {
                 state.clusters.iter_mut().for_each(|cluster| cluster.is_spared = false);
                 state.count("fault: the target is down");
             }
-            Fault::Damage if params.damages_objects => state.damage_object(),
+            Fault::Corruption if params.corrupts_objects => state.corrupt_object(),
             Fault::ClockJump if params.jumps_clocks => state.jump_clock(seat),
             Fault::NewTarget => {
                 state.clusters[seat.cluster].bucket = 1 - bucket;
@@ -274,7 +277,7 @@ impl World {
         let done = Box::new(move |taken| *answer.lock() = Some(taken));
         thread.serve(BackupRequest { is_full, consent: Consent::default(), done });
         if let (Some(Ok(_)), ListedReach::Until { branch, .. }) = (outcome.lock().take(), process.handle.reach()) {
-            self.state().check_backup_now(seat, Attempt::newest(bucket, View::Undamaged, Some(branch)), key, revision);
+            self.state().check_backup_now(seat, Attempt::newest(bucket, View::Intact, Some(branch)), key, revision);
         }
     }
 

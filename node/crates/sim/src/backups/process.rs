@@ -87,7 +87,7 @@ impl World {
             tail_interval_ms: params.tail_interval_ms,
             restored_from: None,
             has_restore_flag: false,
-            founders: state.founders().into(),
+            initial_members: state.initial_members().into(),
             wal_end: Index::new(member.applied),
         };
         let forced_at = ForcePoint { index: member.applied, bumped: None, directories: vec![member.data_dir] };
@@ -276,7 +276,7 @@ impl Environment for Host {
         self.members().iter().map(|member| member.id.to_string()).collect()
     }
 
-    fn is_founded(&self) -> bool {
+    fn is_bootstrapped(&self) -> bool {
         true
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kuorum_backup::stepped::{self, Block, ChainToVerify, RouteSource, Unreadable, find_route};
-use kuorum_backup::{Inventory, NoRoute, RestorePoint, RestoreRequest, Route, Spelling, Target};
+use kuorum_backup::{FlagStyle, Inventory, NoRoute, RestorePoint, RestoreRequest, Route, Target};
 use kuorum_config::age::Recipient;
 use kuorum_snapshot::encryption::DecryptionKeys;
 use kuorum_snapshot::fault::Fault;
@@ -107,7 +107,7 @@ impl State {
     pub(super) fn restore(&mut self, attempt: Attempt) -> Result<Restored, NoRoute> {
         let Attempt { bucket, branch, point, .. } = attempt;
         let mut source = Source { bucket: &self.buckets[bucket], keyring: &mut self.keyring, attempt };
-        let request = RestoreRequest { point, cluster: branch, spelling: Spelling::Restore };
+        let request = RestoreRequest { point, cluster: branch, flag_style: FlagStyle::Restore };
         let found = find_route(&mut source, request, EPOCH_MS + self.now_ms);
         let outcome = found.and_then(|(route, _)| {
             let objects = route.chain.iter().map(|backup| source.read(backup)).collect::<Result<Vec<_>, _>>()?;

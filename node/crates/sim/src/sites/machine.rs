@@ -1,11 +1,11 @@
-//! A machine with its supervisor. It does what `start` and `StandingWatch` do with each decision.
+//! A machine with its supervisor. It does what `start` and `MembershipWatch` do with each decision.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use kuorum_lifecycle::dropped::{self, Dropped, Side};
 use kuorum_lifecycle::plan::{
-    self, Backups, Blocker, Caller, ClusterView, Directory, Flags, ForceAttempt, ForceFlag, ForcedBump, ForcedRole,
-    FounderSlot, OwnData, Peer, PeerAnswer, Plan, Situation, Standing, fencing, high_water_of,
+    self, Backups, Caller, ClusterView, Directory, Flags, ForceAttempt, ForceFlag, ForcedBump, ForcedRole, InitialSlot,
+    MembershipStatus, OwnData, Peer, PeerAnswer, Plan, Situation, WaitReason, fencing, high_water_of,
 };
 use kuorum_member::high_water::HighWater;
 use kuorum_member::history::History;
@@ -110,7 +110,7 @@ impl Sites {
                 if machine.data.as_ref().is_some_and(|data| data.seats.len() > 1) {
                     machine.force_flag = machine.force_flag.spent();
                 }
-                self.watch_standing(number)
+                self.watch_membership(number)
             }
         }
     }
@@ -118,15 +118,15 @@ impl Sites {
     fn start(&mut self, number: usize) -> Result<(), Violation> {
         let peers = self.poll(number);
         let plan = self.plan(number, &peers);
-        if matches!(plan, Plan::RecordDrop | Plan::Wait(Blocker::Dropped) | Plan::RefuseForce(_) | Plan::Force) {
+        if matches!(plan, Plan::RecordDrop | Plan::Wait(WaitReason::Dropped) | Plan::RefuseForce(_) | Plan::Force) {
             self.remember(number, &peers);
         }
         match plan {
             Plan::Serve => self.machines[number].stage = Stage::Serving,
             Plan::Force => self.force(number)?,
             Plan::RecordDrop => self.exclude(number)?,
-            Plan::RefuseForce(blocker) => {
-                self.note(format_args!("machine {number} is refused: {blocker:?}"));
+            Plan::RefuseForce(wait_reason) => {
+                self.note(format_args!("machine {number} is refused: {wait_reason:?}"));
                 self.machines[number].force_flag = ForceFlag::Refused;
                 self.machines[number].is_ordered = false;
                 self.stop(number, RESTART_MS);
@@ -161,8 +161,8 @@ impl Sites {
             joins_existing: true,
             restores: false,
             restores_backups: false,
-            founder: MemberIdentity { cluster_id: ClusterId(0), member_id: MemberId(0) },
-            founder_count: self.machines.len(),
+            initial_member: MemberIdentity { cluster_id: ClusterId(0), member_id: MemberId(0) },
+            initial_member_count: self.machines.len(),
             has_others: true,
             is_desired: false,
         };
@@ -200,7 +200,7 @@ impl Sites {
             Some(data) if machine.stage == Stage::Serving => PeerAnswer::Member(ClusterView {
                 member: Some(data.id),
                 history: data.history.clone(),
-                founder: FounderSlot::Absent,
+                initial_member: InitialSlot::Absent,
                 has_served: true,
                 has_quorum: self.has_quorum(number),
                 lists_asked_url: true,
@@ -274,7 +274,7 @@ impl Sites {
         Ok(())
     }
 
-    fn watch_standing(&mut self, number: usize) -> Result<(), Violation> {
+    fn watch_membership(&mut self, number: usize) -> Result<(), Violation> {
         let data = self.data(number).clone();
         for other in self.numbers() {
             let is_dialled = data.lists(other) || data.failed_over_from.contains(&other);
@@ -288,10 +288,10 @@ impl Sites {
         }
 
         let peers = self.poll(number);
-        let standing = plan::standing(&data.own(), &peers);
-        if matches!(standing, Standing::Fenced | Standing::Disputed(Blocker::ForcedOut { .. })) {
+        let membership = plan::membership(&data.own(), &peers);
+        if matches!(membership, MembershipStatus::Fenced | MembershipStatus::Disputed(WaitReason::ForcedOut { .. })) {
             self.remember(number, &peers);
-            self.note_drop(number, &standing)?;
+            self.note_drop(number, &membership)?;
         }
         if self.serving(number).is_none() {
             return Ok(());
@@ -303,20 +303,20 @@ impl Sites {
                 let told = HighWater { revision: data.revision, generation: data.history.generation() };
                 self.machines[other].high_water = self.machines[other].high_water.merge(told);
                 self.machines[other].known_logs.insert(data.log);
-                self.note_drop(other, &Standing::Fenced)?;
+                self.note_drop(other, &MembershipStatus::Fenced)?;
             }
         }
         Ok(())
     }
 
-    fn note_drop(&mut self, number: usize, standing: &Standing) -> Result<(), Violation> {
+    fn note_drop(&mut self, number: usize, membership: &MembershipStatus) -> Result<(), Violation> {
         let data = self.data(number);
         let has_quorum = self.has_quorum(number);
         let side = Side {
             voters: voters(&data.seats),
             connected_voters: if has_quorum { voters(&data.seats) } else { 1 },
             leaderless_ms: has_quorum.then_some(0),
-            is_fenced: *standing == Standing::Fenced,
+            is_fenced: *membership == MembershipStatus::Fenced,
             has_served_on: data.dropped.is_some(),
         };
         match dropped::decide(side) {

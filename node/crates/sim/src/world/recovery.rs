@@ -9,7 +9,7 @@
 //! |---|---|
 //! | `start`, `replace` | the start planner with `--force-new-cluster`, and the replacement planner |
 //! | `serving`, `review` | a running member's standing, and the disposal of what it has set aside |
-//! | `membership`, `lone_founder` | removed, surplus and dropped members; a machine whose flags name only itself |
+//! | `membership`, `lone_bootstrap` | removed, surplus and dropped members; a machine whose flags name only itself |
 //! | `values`, `departure`, `comparison` | repair and giving up, the exit protocol, and the comparison of members |
 //! | `volume`, `faults`, `operator` | what is on a disk, what happens to it, and who follows the advice |
 //! | `ledger` | the check that Kuorum never deletes the last copy of an acknowledged write |
@@ -23,7 +23,7 @@ mod departure;
 mod faults;
 mod healing;
 mod ledger;
-mod lone_founder;
+mod lone_bootstrap;
 mod membership;
 mod operator;
 mod replace;
@@ -37,7 +37,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use crossbeam_channel::Receiver;
-use kuorum_lifecycle::plan::Blocker;
+use kuorum_lifecycle::plan::WaitReason;
 use kuorum_raft::consensus::effects::LogConflict;
 use kuorum_raft::transport::handshake::RefusalReason;
 use kuorum_state::admission::Admitted;
@@ -141,13 +141,13 @@ struct Machine {
     is_full: bool,
     read_errors_until_ms: u64,
     /// Whether it has ever taken its founder's id.
-    has_founded: bool,
+    has_bootstrapped: bool,
     stage: Stage,
     start: Start,
     serving: Serving,
     order: Option<Order>,
     /// Why the member waits, refuses to start, or is disputed.
-    blocker: Option<Blocker>,
+    wait_reason: Option<WaitReason>,
     /// Whether a process has ended with an error since the operator last looked.
     has_failed: bool,
     /// Until then `--desired-members` does not list it.
@@ -412,14 +412,14 @@ impl World {
 }
 
 /// The id that a machine has as a founder.
-fn founder(number: usize) -> u64 {
+fn initial_member(number: usize) -> u64 {
     number as u64 + 1
 }
 
 fn urls(number: usize) -> Vec<String> {
-    peer_urls(founder(number))
+    peer_urls(initial_member(number))
 }
 
 fn name(number: usize) -> String {
-    format!("machine-{}", founder(number))
+    format!("machine-{}", initial_member(number))
 }

@@ -16,7 +16,7 @@ fn keys() -> DecryptionKeys {
 fn encrypt(plaintext: &[u8]) -> (Vec<u8>, FileKey) {
     let (mut encryptor, key) =
         Encryptor::new(&[OTHER_PUBLIC_KEY, PUBLIC_KEY].map(|key| Recipient::parse(key).unwrap()));
-    let mut file: Vec<u8> = plaintext.chunks(50_001).flat_map(|piece| encryptor.update(piece)).collect();
+    let mut file: Vec<u8> = plaintext.chunks(50_001).flat_map(|chunk| encryptor.update(chunk)).collect();
     file.extend(encryptor.finish());
     (file, key)
 }
@@ -79,12 +79,12 @@ fn any_length_is_read_at_any_offset_with_the_identity_or_the_file_key() {
         let file_keys = DecryptionKeys::parse(&format!("{}\n{key}\n", encrypt(b"another file").1)).unwrap();
         let plaintext = open(&file, &file_keys).unwrap();
         for first in [length.saturating_sub(1), 0, length.saturating_sub(CHUNK_BYTES / 2), length / 3] {
-            let mut piece = vec![0; (length - first).min(70_000)];
-            plaintext.read_exact_at(&mut piece, first as u64).unwrap();
-            assert_eq!(piece, expected[first..first + piece.len()], "{length} from {first}");
-            let read = plaintext.read_at(&mut piece, first as u64).unwrap();
+            let mut chunk = vec![0; (length - first).min(70_000)];
+            plaintext.read_exact_at(&mut chunk, first as u64).unwrap();
+            assert_eq!(chunk, expected[first..first + chunk.len()], "{length} from {first}");
+            let read = plaintext.read_at(&mut chunk, first as u64).unwrap();
             assert!(
-                (read > 0 || length == 0) && piece[..read] == expected[first..first + read],
+                (read > 0 || length == 0) && chunk[..read] == expected[first..first + read],
                 "{length} from {first}"
             );
         }

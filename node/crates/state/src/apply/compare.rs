@@ -108,7 +108,7 @@ fn holds_for_each(
         charged?;
         let corrupt = match visited {
             Ok(()) => return Ok(scan.holds()),
-            Err(StorageError::DamagedValue(corrupt)) if !needs_whole_value(compare) => corrupt,
+            Err(StorageError::CorruptValue(corrupt)) if !needs_whole_value(compare) => corrupt,
             Err(error) => return Err(error.into()),
         };
         // The cost and the outcome are those of a member that can read the value.
@@ -119,7 +119,7 @@ fn holds_for_each(
             Some(TargetUnion::Value(value)) => corrupt.is_equal(value),
             Some(_) | None => Some(false),
         };
-        let Some(is_equal) = is_equal else { return Err(StorageError::DamagedValue(corrupt).into()) };
+        let Some(is_equal) = is_equal else { return Err(StorageError::CorruptValue(corrupt).into()) };
         if !is_met(compare, if is_equal { Ordering::Equal } else { Ordering::Greater }) {
             return Ok(false);
         }

@@ -19,7 +19,7 @@
 //! `local`.
 
 mod local;
-mod moment;
+mod point_in_time;
 
 use std::sync::Arc;
 
@@ -30,7 +30,7 @@ use prost::Message as _;
 
 use self::local::LocalMarks;
 pub use self::local::{Observation, Replication};
-pub use self::moment::{Present, ResolvedTime, RevisionTimes};
+pub use self::point_in_time::{Present, ResolvedTime, RevisionTimes};
 
 /// The key of the record in the store's `sys` keyspace. The record is missing while there is no mark.
 pub(crate) const RECORD_KEY: &[u8] = b"timeline";

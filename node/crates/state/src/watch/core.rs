@@ -9,7 +9,7 @@
 //! not grow without bound, so its watchers become unsynced, and catch up when the outbox has drained.
 //!
 //! A watcher that keeps up gets one response for each revision, as from etcd. Revisions are packed only for one that is
-//! behind ([`Pace`]).
+//! behind ([`CatchUpState`]).
 //!
 //! All clients share this core, so none may occupy it for long. Each input costs O(log n) in the number of watchers.
 //! Only changes cost more, by the watchers that they match. Work that grows with a client's backlog is split over
@@ -48,7 +48,7 @@ use crate::watch::outbox::Outbox;
 use crate::watch::reads::{FinishedRead, StoreRead};
 use crate::watch::recent::{CachedChange, NoPrevious, RecentChanges};
 use crate::watch::stream::{ReleasedId, StreamOwner, WatchStream};
-use crate::watch::watcher::{Pace, ReadKind, SyncState, WatchId, WatchedKeys, Watcher, WatcherOptions};
+use crate::watch::watcher::{CatchUpState, ReadKind, SyncState, WatchId, WatchedKeys, Watcher, WatcherOptions};
 use crate::watch::{WatchLimits, WatchOptions};
 
 /// Bytes of watched keys, over all streams. Past that, each stream gets an equal share of the same amount again.
@@ -291,8 +291,8 @@ impl WatchCore {
         let mut from = revisions.start.max(watcher.start);
         while let Some(first) = changes.first_from(from) {
             if stream.full {
-                if watcher.pace == Pace::KeepsUp {
-                    watcher.pace = Pace::HeldBack;
+                if watcher.pace == CatchUpState::KeepsUp {
+                    watcher.pace = CatchUpState::HeldBack;
                 }
                 return (Some(changes.revision(first)), None);
             }
@@ -461,7 +461,7 @@ impl WatchCore {
             start,
             requested,
             state,
-            pace: if start > self.revision { Pace::KeepsUp } else { Pace::Replays },
+            pace: if start > self.revision { CatchUpState::KeepsUp } else { CatchUpState::Replays },
             created_ms: self.now_ms,
             prefetched: None,
             waits: None,

@@ -13,8 +13,8 @@ pub struct EventBytes(Layout);
 enum Layout {
     Whole(Bytes),
     /// `len` bytes, from `offset` in the piece `index` on. No piece is empty.
-    Pieces {
-        pieces: Arc<[Bytes]>,
+    Slices {
+        chunks: Arc<[Bytes]>,
         index: usize,
         offset: usize,
         len: usize,
@@ -28,9 +28,9 @@ impl From<Bytes> for EventBytes {
 }
 
 impl FromIterator<Bytes> for EventBytes {
-    fn from_iter<I: IntoIterator<Item = Bytes>>(pieces: I) -> Self {
-        let pieces: Arc<[Bytes]> = pieces.into_iter().filter(|piece| !piece.is_empty()).collect();
-        Self(Layout::Pieces { len: pieces.iter().map(Bytes::len).sum(), pieces, index: 0, offset: 0 })
+    fn from_iter<I: IntoIterator<Item = Bytes>>(chunks: I) -> Self {
+        let chunks: Arc<[Bytes]> = chunks.into_iter().filter(|chunk| !chunk.is_empty()).collect();
+        Self(Layout::Slices { len: chunks.iter().map(Bytes::len).sum(), chunks, index: 0, offset: 0 })
     }
 }
 
@@ -41,19 +41,19 @@ impl EventBytes {
         self.advance(count);
         match &mut first.0 {
             Layout::Whole(bytes) => bytes.truncate(count),
-            Layout::Pieces { len, .. } => *len = count,
+            Layout::Slices { len, .. } => *len = count,
         }
         first
     }
 
     /// The remaining bytes, piece by piece.
     pub fn slices(&self) -> impl Iterator<Item = &[u8]> {
-        let (pieces, mut offset, mut left) = match &self.0 {
+        let (chunks, mut offset, mut left) = match &self.0 {
             Layout::Whole(bytes) => (std::slice::from_ref(bytes), 0, bytes.len()),
-            Layout::Pieces { pieces, index, offset, len } => (&pieces[*index..], *offset, *len),
+            Layout::Slices { chunks, index, offset, len } => (&chunks[*index..], *offset, *len),
         };
-        pieces.iter().map_while(move |piece| {
-            let rest = &piece[std::mem::take(&mut offset)..];
+        chunks.iter().map_while(move |chunk| {
+            let rest = &chunk[std::mem::take(&mut offset)..];
             let slice = rest.get(..left).unwrap_or(rest);
             left -= slice.len();
             (!slice.is_empty()).then_some(slice)
@@ -65,7 +65,7 @@ impl Buf for EventBytes {
     fn remaining(&self) -> usize {
         match &self.0 {
             Layout::Whole(bytes) => bytes.len(),
-            Layout::Pieces { len, .. } => *len,
+            Layout::Slices { len, .. } => *len,
         }
     }
 
@@ -76,11 +76,11 @@ impl Buf for EventBytes {
     fn advance(&mut self, count: usize) {
         match &mut self.0 {
             Layout::Whole(bytes) => bytes.advance(count),
-            Layout::Pieces { pieces, index, offset, len } => {
+            Layout::Slices { chunks, index, offset, len } => {
                 *len = len.checked_sub(count).expect("nobody advances past the end");
                 *offset += count;
-                while let Some(piece) = pieces.get(*index).filter(|piece| piece.len() <= *offset) {
-                    (*index, *offset) = (*index + 1, *offset - piece.len());
+                while let Some(chunk) = chunks.get(*index).filter(|chunk| chunk.len() <= *offset) {
+                    (*index, *offset) = (*index + 1, *offset - chunk.len());
                 }
             }
         }

@@ -255,8 +255,8 @@ impl ScriptRunner {
         for plugins::ActiveRevision { name, revision } in parts.registry.active() {
             write!(out, "\nin force: {name} {}", revision.number)?;
         }
-        let pieces = parts.store.sys_scan(b"plugin-chunk/")?.len();
-        write!(out, "\n{pieces} pieces")?;
+        let chunks = parts.store.sys_scan(b"plugin-chunk/")?.len();
+        write!(out, "\n{chunks} pieces")?;
         Ok(out)
     }
 

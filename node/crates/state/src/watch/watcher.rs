@@ -109,7 +109,7 @@ pub(super) enum SyncState {
 
 /// Whether a watcher keeps up. A wait for the member, such as for a previous value, does not count against it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Pace {
+pub(super) enum CatchUpState {
     KeepsUp,
     /// Its outbox has been full since it was last synced.
     HeldBack,
@@ -117,7 +117,7 @@ pub(super) enum Pace {
     Replays,
 }
 
-impl Pace {
+impl CatchUpState {
     /// How a watcher gets the changes that it lacks, which are so many.
     pub(super) fn grouping(self, lacking: usize) -> Grouping {
         match self {
@@ -142,7 +142,7 @@ pub(super) struct Watcher {
     /// The start revision in the client's request. 0 for none.
     pub(super) requested: Revision,
     pub(super) state: SyncState,
-    pub(super) pace: Pace,
+    pub(super) pace: CatchUpState,
     /// Its position among the watchers for which previous values are prefetched.
     pub(super) prefetched: Option<GroupPosition>,
     /// Set when it has to wait for a read.

@@ -29,7 +29,7 @@ impl CurrentStore {
     /// Replaces the store and returns the old one.
     pub fn replace(&self, store: Store) -> Store {
         let mut current = self.0.write();
-        store.0.storage.damage().set_source(current.0.storage.damage().source());
+        store.0.storage.corruption().set_source(current.0.storage.corruption().source());
         std::mem::replace(&mut current, store)
     }
 }

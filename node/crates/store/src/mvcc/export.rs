@@ -62,7 +62,7 @@ impl StoreExport {
             check()?;
             let (key, record) = found?;
             let Some(pointer) = Pointer::of(&record) else { continue };
-            if values.is_known_damaged(pointer) {
+            if values.is_known_corrupt(pointer) {
                 // Without a good copy, the transfer would fail only after all other values.
                 with_value(&values, &key, record)?;
             }
@@ -70,7 +70,7 @@ impl StoreExport {
         }
         pointers.sort_unstable();
         pointers.dedup();
-        Ok(ValuesFirst { export: self, values, pointers: pointers.into_iter(), damaged: Vec::new() })
+        Ok(ValuesFirst { export: self, values, pointers: pointers.into_iter(), corrupt: Vec::new() })
     }
 
     fn versions(&self) -> impl Iterator<Item = Result<Record, StorageError>> + use<> {
@@ -120,7 +120,7 @@ pub struct ValuesFirst {
     export: StoreExport,
     values: ValueReader,
     pointers: std::vec::IntoIter<Pointer>,
-    damaged: Vec<Pointer>,
+    corrupt: Vec<Pointer>,
 }
 
 impl ValuesFirst {
@@ -132,7 +132,7 @@ impl ValuesFirst {
         {
             match self.values.pack(pointer, out, &mut plain) {
                 Ok(()) => bytes += u64::from(pointer.value_bytes),
-                Err(error) if error.is_corruption() => self.damaged.push(pointer),
+                Err(error) if error.is_corruption() => self.corrupt.push(pointer),
                 Err(error) => return Err(error),
             }
         }
@@ -142,7 +142,7 @@ impl ValuesFirst {
     /// The records. A damaged value was not packed. Its record has a good copy from a peer, or is an error.
     pub fn into_records(self) -> impl Iterator<Item = Result<(Keyspace, Record), StorageError>> {
         assert_eq!(self.pointers.len(), 0, "some values are not packed");
-        self.export.records(Inlined::Only(self.damaged))
+        self.export.records(Inlined::Only(self.corrupt))
     }
 }
 

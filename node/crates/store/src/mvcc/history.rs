@@ -25,7 +25,7 @@ pub struct HistoryLimit {
 
 /// Changes in order, and the revision at which to continue.
 #[derive(Debug)]
-pub struct History {
+pub struct ChangePage {
     pub changes: Vec<Change>,
     pub next: Revision,
 }
@@ -68,7 +68,7 @@ impl Store {
         through: Revision,
         limit: HistoryLimit,
         keep: &mut dyn FnMut(&[u8]) -> bool,
-    ) -> Result<History, ReadError> {
+    ) -> Result<ChangePage, ReadError> {
         if from < self.compacted() {
             return Err(self.compacted_error());
         }
@@ -84,7 +84,7 @@ impl HistoryView {
         through: Revision,
         limit: HistoryLimit,
         wanted: &mut dyn FnMut(&[u8]) -> Wanted,
-    ) -> Result<History, StorageError> {
+    ) -> Result<ChangePage, StorageError> {
         read(&self.view, self.from, through.min(*self.revisions.end()), limit, wanted)
     }
 
@@ -111,7 +111,7 @@ fn read(
     through: Revision,
     limit: HistoryLimit,
     wanted: &mut dyn FnMut(&[u8]) -> Wanted,
-) -> Result<History, StorageError> {
+) -> Result<ChangePage, StorageError> {
     let lowest = record::rev_key(ChangeId { main: from, sub: 0 });
     let highest = record::rev_key(ChangeId::end_of(through));
     let mut changes: Vec<Change> = Vec::new();
@@ -121,7 +121,7 @@ fn read(
         let (record_key, value) = found?;
         let (id, stored) = record::parse_rev_key(&record_key).zip(ChangeRecord::decode(&value)).ok_or(BAD_CHANGE)?;
         if id.main != last && records >= limit.records_max {
-            return Ok(History { changes, next: id.main });
+            return Ok(ChangePage { changes, next: id.main });
         }
         last = id.main;
         records += 1;
@@ -132,7 +132,7 @@ fn read(
         };
         if changes.last().is_none_or(|last| last.id.main != id.main) {
             if revisions == limit.revisions_max || (revisions > 0 && bytes >= limit.bytes_max) {
-                return Ok(History { changes, next: id.main });
+                return Ok(ChangePage { changes, next: id.main });
             }
             revisions += 1;
         }
@@ -140,7 +140,7 @@ fn read(
         bytes += change.kv.key.len() + change.kv.value.len() + previous_bytes;
         changes.push(change);
     }
-    Ok(History { changes, next: from.max(through.next()) })
+    Ok(ChangePage { changes, next: from.max(through.next()) })
 }
 
 fn load(view: &StorageView, id: ChangeId, stored: ChangeRecord) -> Result<Option<Change>, StorageError> {

@@ -174,12 +174,12 @@ mod tests {
         bytes[10_000] ^= 1;
         fs::write(&path, bytes).unwrap();
         let refused = transfer(&test.store, &mut |_| ()).unwrap_err();
-        assert!(matches!(refused, StorageError::DamagedValue(_)), "{refused}");
+        assert!(matches!(refused, StorageError::CorruptValue(_)), "{refused}");
         let mut frames = 0;
         assert!(transfer(&test.store, &mut |_| frames += 1).is_err() && frames == 0, "a retry fails at once");
         let values = test.values.clone();
-        test.store.0.storage.damage().set_source(Some(Arc::new(move |all| {
-            all.iter().map(|damaged| values.get(&damaged.key).cloned()).collect()
+        test.store.0.storage.corruption().set_source(Some(Arc::new(move |all| {
+            all.iter().map(|corrupt| values.get(&corrupt.key).cloned()).collect()
         })));
         let dir = transfer(&test.store, &mut |_| ()).unwrap();
         assert!(read(&open(dir.path()).unwrap().0).unwrap() == test.values);

@@ -25,11 +25,11 @@ impl StorePreview {
     /// If a manifest or a table of `sys` is corrupt, or can't be read.
     pub fn before_deletion(store: &Path, names: &[&[u8]]) -> Result<Option<Self>, StorageError> {
         let Some(sys) = remains::read_sys_if_tables_are_unlisted(store)? else { return Ok(None) };
-        if let Some(damage) = sys.damage.first() {
+        if let Some(corruption) = sys.corruption.first() {
             return Err(StorageError::CorruptFile {
-                path: damage.path.clone(),
-                offset: damage.offset,
-                what: damage.what,
+                path: corruption.path.clone(),
+                offset: corruption.offset,
+                what: corruption.what,
             });
         }
         let mut preview = Self { applied: LastApplied::default(), records: BTreeMap::new() };

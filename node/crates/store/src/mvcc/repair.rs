@@ -15,7 +15,7 @@ use crate::mvcc::record::{self, BAD_KV_KEY, StoredValue};
 use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::store::Store;
 use crate::storage::values::{Layout, Pointer};
-use crate::storage::{DamagedValue, Keyspace, StorageError, ValueSource};
+use crate::storage::{CorruptValue, Keyspace, StorageError, ValueSource};
 
 /// The bytes of values that a repair holds in memory, and commits together.
 const BATCH_BYTES: usize = 2 << 20;
@@ -25,7 +25,7 @@ const FETCHES_MAX: usize = 32;
 impl Store {
     /// Sets where reads and repairs get good copies of damaged values.
     pub fn set_value_source(&self, source: ValueSource) {
-        self.0.storage.damage().set_source(Some(source));
+        self.0.storage.corruption().set_source(Some(source));
     }
 
     /// The value of one version, for another member. It never calls the source. `None` if this store lacks the version.
@@ -46,38 +46,38 @@ impl Store {
     }
 
     /// The known damaged values that are neither repaired nor compacted.
-    pub fn damaged_values(&self) -> Vec<DamagedValue> {
-        let (damage, floor) = (self.0.storage.damage(), self.0.floor.get());
-        let mut known = damage.list();
-        known.retain(|(damaged, live_at)| {
+    pub fn corrupt_values(&self) -> Vec<CorruptValue> {
+        let (corruption, floor) = (self.0.storage.corruption(), self.0.floor.get());
+        let mut known = corruption.list();
+        known.retain(|(corrupt, live_at)| {
             // A value whose record can't be read counts as live.
-            let is_live = *live_at == Some(floor) || !matches!(self.live_record(damaged), Ok(None));
+            let is_live = *live_at == Some(floor) || !matches!(self.live_record(corrupt), Ok(None));
             match is_live {
-                true => damage.set_live_at(damaged, floor),
-                false => damage.forget(damaged),
+                true => corruption.set_live_at(corrupt, floor),
+                false => corruption.forget(corrupt),
             }
             is_live
         });
-        known.into_iter().map(|(damaged, _)| damaged).collect()
+        known.into_iter().map(|(corrupt, _)| corrupt).collect()
     }
 
     /// Replaces the known damaged values for which there is a good copy, and returns them. They are durable on return.
     /// It waits for a running compaction or defragmentation. A long repair calls `progress` after each full batch.
-    pub fn repair_values(&self, progress: &mut dyn FnMut()) -> Result<Vec<DamagedValue>, StorageError> {
+    pub fn repair_values(&self, progress: &mut dyn FnMut()) -> Result<Vec<CorruptValue>, StorageError> {
         if self.0.storage.has_unread_copy() {
             let _alone = self.0.rewriting.lock();
             self.0.storage.reload_unread_copies();
         }
         let (mut repaired, mut batch, mut batch_bytes) = (Vec::new(), Vec::new(), 0);
-        for group in fetch_groups(self.damaged_values()) {
+        for group in fetch_groups(self.corrupt_values()) {
             if batch_bytes >= BATCH_BYTES {
                 self.replace_values(std::mem::take(&mut batch), &mut repaired)?;
                 batch_bytes = 0;
                 progress();
             }
-            for (damaged, value) in self.good_copies(group) {
+            for (corrupt, value) in self.good_copies(group) {
                 batch_bytes += value.len();
-                batch.push((damaged, value));
+                batch.push((corrupt, value));
             }
         }
         self.replace_values(batch, &mut repaired)?;
@@ -90,21 +90,21 @@ impl Store {
     }
 
     /// The values of which this store or the source has a good copy, each with that copy.
-    fn good_copies(&self, values: Vec<DamagedValue>) -> Vec<(DamagedValue, Bytes)> {
+    fn good_copies(&self, values: Vec<CorruptValue>) -> Vec<(CorruptValue, Bytes)> {
         let mut copies = Vec::new();
         let mut missing = Vec::new();
-        for damaged in values {
+        for corrupt in values {
             // The value cache may have it, and an I/O error may have passed.
-            match self.stored_value(&damaged.key, damaged.revision, damaged.sub) {
-                Ok(Some(own)) if damaged.matches(&own) => copies.push((damaged, own)),
-                Ok(_) | Err(_) => missing.push(damaged),
+            match self.stored_value(&corrupt.key, corrupt.revision, corrupt.sub) {
+                Ok(Some(own)) if corrupt.matches(&own) => copies.push((corrupt, own)),
+                Ok(_) | Err(_) => missing.push(corrupt),
             }
         }
 
-        let fetched = self.0.storage.damage().fetch_all(&missing);
-        for (damaged, copy) in missing.into_iter().zip(fetched) {
+        let fetched = self.0.storage.corruption().fetch_all(&missing);
+        for (corrupt, copy) in missing.into_iter().zip(fetched) {
             if let Some(copy) = copy {
-                copies.push((damaged, copy));
+                copies.push((corrupt, copy));
             }
         }
         copies
@@ -112,8 +112,8 @@ impl Store {
 
     fn replace_values(
         &self,
-        copies: Vec<(DamagedValue, Bytes)>,
-        repaired: &mut Vec<DamagedValue>,
+        copies: Vec<(CorruptValue, Bytes)>,
+        repaired: &mut Vec<CorruptValue>,
     ) -> Result<(), StorageError> {
         if copies.is_empty() {
             return Ok(());
@@ -122,25 +122,25 @@ impl Store {
         // A physical compaction must not remove a record between its read and its commit, which would bring it back.
         let _alone = self.0.rewriting.lock();
         let (mut batch, first) = (self.0.storage.batch(), repaired.len());
-        for (damaged, value) in copies {
-            assert!(damaged.matches(&value), "the copy differs: {damaged}");
-            if let Some(record) = self.live_record(&damaged)? {
-                let key = record::kv_key(&damaged.key, ChangeId::of_damaged(&damaged));
+        for (corrupt, value) in copies {
+            assert!(corrupt.matches(&value), "the copy differs: {corrupt}");
+            if let Some(record) = self.live_record(&corrupt)? {
+                let key = record::kv_key(&corrupt.key, ChangeId::of_corrupt(&corrupt));
                 batch.put_version(&key, &Pointer::head_of(&record), &value);
-                repaired.push(damaged);
+                repaired.push(corrupt);
             }
         }
         batch.commit()?;
-        repaired[first..].iter().for_each(|damaged| self.0.storage.damage().forget(damaged));
+        repaired[first..].iter().for_each(|corrupt| self.0.storage.corruption().forget(corrupt));
         Ok(())
     }
 
     /// The record that points to a damaged value. `None` once the version is repaired or obsolete.
-    fn live_record(&self, damaged: &DamagedValue) -> Result<Option<Bytes>, StorageError> {
-        let id = ChangeId::of_damaged(damaged);
-        let record = self.0.storage.get(Keyspace::Kv, &record::kv_key(&damaged.key, id))?;
-        let is_live = !self.is_obsolete(&damaged.key, id)?;
-        Ok(record.filter(|record| is_live && Pointer::of(record) == Some(damaged.pointer)))
+    fn live_record(&self, corrupt: &CorruptValue) -> Result<Option<Bytes>, StorageError> {
+        let id = ChangeId::of_corrupt(corrupt);
+        let record = self.0.storage.get(Keyspace::Kv, &record::kv_key(&corrupt.key, id))?;
+        let is_live = !self.is_obsolete(&corrupt.key, id)?;
+        Ok(record.filter(|record| is_live && Pointer::of(record) == Some(corrupt.pointer)))
     }
 
     /// Whether a version is superseded at the floor, see [`super::filter`].
@@ -155,7 +155,7 @@ impl Store {
     }
 
     /// Verifies all tables and live values, and calls `pause` with the bytes read since the last call. Damaged values
-    /// are noted, see [`Store::damaged_values`]. A value file that was deleted while it was open, or whose index is
+    /// are noted, see [`Store::corrupt_values`]. A value file that was deleted while it was open, or whose index is
     /// damaged, is written anew.
     ///
     /// # Errors
@@ -165,7 +165,7 @@ impl Store {
         if self.0.storage.layout() == Layout::Inline {
             return Ok(());
         }
-        self.replace_damaged_files();
+        self.replace_corrupt_files();
         let mut failed = BTreeSet::new();
         for pointer in self.live_values(&mut |_, _| ())? {
             // A view for each value, so that garbage collection can delete files meanwhile.
@@ -176,7 +176,7 @@ impl Store {
                 Err(error) => return Err(error),
             }
         }
-        if failed.is_empty() { Ok(()) } else { self.note_damage(&failed) }
+        if failed.is_empty() { Ok(()) } else { self.note_corruption(&failed) }
     }
 
     /// Repeats the part of a scrub that has failed with this error.
@@ -201,28 +201,28 @@ impl Store {
         let has_deleted = self.0.storage.view().values().has_deleted_files();
         if has_deleted {
             warn!("another program has deleted a value file; what is still open of it is written again");
-            self.replace_damaged_files();
+            self.replace_corrupt_files();
         }
         has_deleted
     }
 
-    fn replace_damaged_files(&self) {
+    fn replace_corrupt_files(&self) {
         if !self.0.storage.view().values().are_files_intact() {
             self.collect_or_warn();
             // What is still only in a deleted file is lost at the next start, and so counts as damaged.
-            self.0.storage.view().values().close_damaged_files();
+            self.0.storage.view().values().close_corrupt_files();
         }
     }
 
     /// Finds the versions of these values, and notes those that still fail. A compaction may have freed the others.
-    fn note_damage(&self, failed: &BTreeSet<Pointer>) -> Result<(), StorageError> {
+    fn note_corruption(&self, failed: &BTreeSet<Pointer>) -> Result<(), StorageError> {
         let all = (Bound::Unbounded, Bound::Unbounded);
         long_scan::visit(&self.0.storage, Keyspace::Kv, all, &mut |view, record_key, record| {
             if let Some(pointer) = Pointer::of(record).filter(|pointer| failed.contains(pointer))
                 && let Err(cause) = view.values().check(pointer)
             {
                 let (prefix, id) = record::split_kv_key(record_key).ok_or(BAD_KV_KEY)?;
-                self.0.storage.damage().note(&DamagedValue::new(id.of(&record::unescape(prefix)), pointer, &cause));
+                self.0.storage.corruption().note(&CorruptValue::new(id.of(&record::unescape(prefix)), pointer, &cause));
             }
             Ok(())
         })
@@ -231,13 +231,13 @@ impl Store {
     /// Like [`Store::scrub`], and a damaged value is an error too.
     pub fn check_tables(&self, pause: &mut dyn FnMut(usize)) -> Result<(), StorageError> {
         self.scrub(pause)?;
-        self.damaged_values().into_iter().next().map_or(Ok(()), |first| Err(StorageError::DamagedValue(first.into())))
+        self.corrupt_values().into_iter().next().map_or(Ok(()), |first| Err(StorageError::CorruptValue(first.into())))
     }
 
     /// Whether a scrub is due: since the last call, a read or a merge has met new damage, or a value file was cut.
     pub fn take_corruption_flag(&self) -> bool {
         let storage = &self.0.storage;
-        storage.take_corruption_flag() | storage.damage().take_overflow() | storage.view().values().take_cut_files()
+        storage.take_corruption_flag() | storage.corruption().take_overflow() | storage.view().values().take_cut_files()
     }
 
     fn collect_or_warn(&self) {
@@ -248,13 +248,13 @@ impl Store {
 }
 
 /// Splits values into groups to fetch concurrently. A group ends at [`FETCHES_MAX`] values or at [`BATCH_BYTES`].
-fn fetch_groups(values: Vec<DamagedValue>) -> Vec<Vec<DamagedValue>> {
+fn fetch_groups(values: Vec<CorruptValue>) -> Vec<Vec<CorruptValue>> {
     let mut groups = Vec::new();
     let mut group = Vec::new();
     let mut group_bytes = 0;
-    for damaged in values {
-        group_bytes += damaged.pointer.value_bytes as usize;
-        group.push(damaged);
+    for corrupt in values {
+        group_bytes += corrupt.pointer.value_bytes as usize;
+        group.push(corrupt);
         if group.len() == FETCHES_MAX || group_bytes >= BATCH_BYTES {
             groups.push(std::mem::take(&mut group));
             group_bytes = 0;

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::storage::DamagedValue;
+use crate::storage::CorruptValue;
 use crate::storage::values::VersionName;
 
 /// A main revision. It grows by exactly one with every applied request that wrote.
@@ -48,7 +48,7 @@ impl ChangeId {
         VersionName { key, revision: self.main.0, sub: self.sub }
     }
 
-    pub(crate) fn of_damaged(damaged: &DamagedValue) -> Self {
-        Self { main: Revision(damaged.revision), sub: damaged.sub }
+    pub(crate) fn of_corrupt(corrupt: &CorruptValue) -> Self {
+        Self { main: Revision(corrupt.revision), sub: corrupt.sub }
     }
 }

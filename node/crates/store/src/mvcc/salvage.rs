@@ -19,10 +19,10 @@ use crate::mvcc::writer::{COMPACTED_RECORD, STATE_RECORD, StoreState};
 use crate::mvcc::{LastApplied, LoadedCheckpoint, Store, StoreWriter};
 use crate::storage::remains::{self, TreeRemains};
 use crate::storage::values::{Pointer, ValueRemains};
-use crate::storage::{FileDamage, Keyspace, Record, StorageError};
+use crate::storage::{FileCorruption, Keyspace, Record, StorageError};
 
 /// The verified files of a store.
-pub struct DamagedStore {
+pub struct CorruptStore {
     kv: TreeRemains,
     rev: TreeRemains,
     sys: TreeRemains,
@@ -70,7 +70,7 @@ pub struct UnreadableRange {
     /// The first and the last key, both inclusive. `None` stands for the beginning and the end of the store.
     pub first: Option<Vec<u8>>,
     pub last: Option<Vec<u8>>,
-    pub damage: FileDamage,
+    pub corruption: FileCorruption,
 }
 
 /// The versions that may be missing without a placeholder.
@@ -83,7 +83,7 @@ pub enum Unnamed {
     Keys,
 }
 
-impl DamagedStore {
+impl CorruptStore {
     /// Reads all tables. Any file may be missing, and so may the directory.
     ///
     /// # Errors
@@ -153,29 +153,32 @@ impl DamagedStore {
 
     /// Whether versions may be missing from the tables.
     pub fn has_lost_versions(&self) -> bool {
-        !self.kv.damage.is_empty() || self.lacks_versions
+        !self.kv.corruption.is_empty() || self.lacks_versions
     }
 
     /// Whether the tables of versions are intact, and older than the rest of the store.
     pub fn is_stale(&self) -> bool {
-        self.kv.damage.is_empty() && self.lacks_versions
+        self.kv.corruption.is_empty() && self.lacks_versions
     }
 
     /// Whether records of members, users, leases or plugins may be missing.
     pub fn has_lost_sys_records(&self) -> bool {
-        !self.sys.damage.is_empty() || self.recorded.state.is_none()
+        !self.sys.corruption.is_empty() || self.recorded.state.is_none()
     }
 
     /// The damage in all tables.
-    pub fn damage(&self) -> impl Iterator<Item = &FileDamage> {
-        [&self.kv, &self.rev, &self.sys].into_iter().flat_map(|tree| &tree.damage)
+    pub fn corruption(&self) -> impl Iterator<Item = &FileCorruption> {
+        [&self.kv, &self.rev, &self.sys].into_iter().flat_map(|tree| &tree.corruption)
     }
 
     pub fn unreadable_ranges(&self) -> Vec<UnreadableRange> {
         let key = |record_key: &Option<Bytes>| Some(record::unescape(record::split_kv_key(record_key.as_ref()?)?.0));
-        let range =
-            |gap: &FileDamage| UnreadableRange { first: key(&gap.after), last: key(&gap.before), damage: gap.clone() };
-        self.kv.damage.iter().map(range).collect()
+        let range = |gap: &FileCorruption| UnreadableRange {
+            first: key(&gap.after),
+            last: key(&gap.before),
+            corruption: gap.clone(),
+        };
+        self.kv.corruption.iter().map(range).collect()
     }
 
     /// The newest readable record of `sys` with this name.
@@ -256,7 +259,7 @@ impl DamagedStore {
         if base == Base::Empty || !self.has_lost_versions() {
             return Unnamed::Nothing;
         }
-        if self.lacks_changes || !self.rev.damage.is_empty() {
+        if self.lacks_changes || !self.rev.corruption.is_empty() {
             return Unnamed::Keys;
         }
         match (counters.retained > Revision::INITIAL.next(), self.checkpoint(&counters)) {

@@ -237,7 +237,7 @@ impl Store {
             match self.try_read(query, params, budget, sink) {
                 Ok(Some(read)) => return Ok(read),
                 Ok(None) => sink.restart(),
-                Err(ReadError::Storage(StorageError::DamagedValue(_))) if self.0.floor.get() != floor => sink.restart(),
+                Err(ReadError::Storage(StorageError::CorruptValue(_))) if self.0.floor.get() != floor => sink.restart(),
                 Err(error) => return Err(error),
             }
         }

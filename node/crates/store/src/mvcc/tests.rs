@@ -169,7 +169,7 @@ fn a_copy_whose_index_is_unreadable_at_the_start_is_used_once_it_can_be_read() {
     assert!(read(&test.store).is_err());
     fs::write(&path, bytes).unwrap();
     test.store.repair_values(&mut || ()).unwrap();
-    assert!(test.store.damaged_values().is_empty() && read(&test.store).unwrap() == test.values);
+    assert!(test.store.corrupt_values().is_empty() && read(&test.store).unwrap() == test.values);
 }
 
 #[test]

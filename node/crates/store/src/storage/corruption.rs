@@ -299,9 +299,9 @@ mod tests {
         let manifest = fs::read(keyspace.join(format!("v{}", manifest_number(&keyspace).unwrap()))).unwrap();
         let table = keyspace.join(format!("tables/{}", table_contents::listed_tables(&manifest).unwrap()[0].id));
         let original = fs::read(&table).unwrap();
-        let assert_named = |damage: &str| match read_all(&path) {
+        let assert_named = |corruption: &str| match read_all(&path) {
             Err(StorageError::CorruptFile { path, .. }) if path == table => {}
-            other => panic!("{damage}: {other:?}"),
+            other => panic!("{corruption}: {other:?}"),
         };
         for length in [0, 20, original.len() / 2, original.len() - 1] {
             fs::write(&table, &original[..length]).unwrap();

@@ -6,7 +6,7 @@ use std::{fmt, io};
 
 use kuorum_base::files::{self, disk_reserve, pinned};
 
-use super::DamagedValue;
+use super::CorruptValue;
 
 /// How often a read is tried before an I/O error counts as corruption. A disk has retried by itself before it reports
 /// one.
@@ -31,7 +31,7 @@ pub enum StorageError {
     /// No value file in this directory has the value of a version.
     MissingValue { path: PathBuf, address: u64 },
     /// A value is corrupt, missing or unreadable, and no other member has given a good copy.
-    DamagedValue(Box<DamagedValue>),
+    CorruptValue(Box<CorruptValue>),
     /// A record is malformed, missing or out of order.
     CorruptRecord { what: &'static str },
     /// The data is intact, and only a newer build can use it. `what` says what was found, and where.
@@ -65,7 +65,7 @@ impl fmt::Display for StorageError {
             Self::MissingValue { path, address } => {
                 write!(f, "{}: the store is corrupt: no file has the value at address {address}", name(path))
             }
-            Self::DamagedValue(damaged) => damaged.fmt(f),
+            Self::CorruptValue(corrupt) => corrupt.fmt(f),
             Self::CorruptRecord { what } => write!(f, "the store is corrupt: {what}"),
             Self::TooNew { what } => write!(f, "{what}, which this build of Kuorum does not know: run a newer build"),
         }
@@ -78,7 +78,7 @@ impl StorageError {
     /// Whether the disk failed to read. The error may be transient.
     pub fn is_unreadable(&self) -> bool {
         match self {
-            Self::DamagedValue(damaged) => damaged.is_unreadable,
+            Self::CorruptValue(corrupt) => corrupt.is_unreadable,
             Self::Io { source, .. } => files::is_unreadable(source),
             Self::Open { source, .. } | Self::Engine { source, .. } => {
                 io_cause(source).is_some_and(files::is_unreadable)
@@ -113,7 +113,7 @@ impl StorageError {
             Self::CorruptFile { .. }
             | Self::CorruptRecord { .. }
             | Self::MissingValue { .. }
-            | Self::DamagedValue(_) => true,
+            | Self::CorruptValue(_) => true,
             Self::Io { .. } | Self::ForeignFile { .. } | Self::NoSpace { .. } | Self::TooNew { .. } => false,
         }
     }

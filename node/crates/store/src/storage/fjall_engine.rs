@@ -33,7 +33,7 @@ use super::merging::MergeState;
 use super::space::SpaceState;
 use super::tables::{self, Tables};
 use super::trees::{KEYSPACES_DIR, TreeLimits, Trees, UNUSED_KEY};
-use super::values::{self, Appender, KnownDamage, Layout, Pointer, ValueDir, ValueDirOptions, ValueFiles};
+use super::values::{self, Appender, KnownCorruption, Layout, Pointer, ValueDir, ValueDirOptions, ValueFiles};
 use super::view::{FjallView, Sources};
 use super::write_back::WriteBack;
 use super::{
@@ -323,8 +323,8 @@ impl FjallEngine {
         }
     }
 
-    pub(super) fn damage(&self) -> &KnownDamage {
-        &self.values.damage
+    pub(super) fn corruption(&self) -> &KnownCorruption {
+        &self.values.corruption
     }
 
     pub(super) fn drop_changes(&self, below: &[u8]) -> Result<(), StorageError> {

@@ -14,7 +14,7 @@ pub struct StorageLimits {
     /// The smallest level that gets a [tier](super::tiers). A smaller one is rewritten within a second.
     pub(crate) tiered_bytes_min: u64,
     /// The most damaged values that are remembered. That is more than a file holds of values that do not compress.
-    pub(crate) damaged_values_max: usize,
+    pub(crate) corrupt_values_max: usize,
     /// The memory for one chunk of the changes that a start replays into the key index.
     pub(crate) replay_chunk_bytes: usize,
     /// The memory for the keys that one scan collects, in an export by revision.
@@ -28,7 +28,7 @@ impl StorageLimits {
         value_file_bytes: 64 << 20,
         unindexed_bytes_max: 32 << 20,
         tiered_bytes_min: 8 << 20,
-        damaged_values_max: 1 << 17,
+        corrupt_values_max: 1 << 17,
         replay_chunk_bytes: 4 << 20,
         export_window_bytes_max: 32 << 20,
     };
@@ -40,7 +40,7 @@ impl StorageLimits {
         value_file_bytes: 256 << 10,
         unindexed_bytes_max: 1 << 10,
         tiered_bytes_min: 128 << 10,
-        damaged_values_max: 64,
+        corrupt_values_max: 64,
         replay_chunk_bytes: 1 << 10,
         export_window_bytes_max: 1 << 10,
     };

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::batch::{self, LargeVersion};
-use super::values::KnownDamage;
+use super::values::KnownCorruption;
 use super::{Engine, FilterFactory, KeyBounds, Keyspace, Record, ScanOrder, Storage, StorageError};
 
 /// Records in one table of `rev`. Only whole tables are dropped.
@@ -30,7 +30,7 @@ type Writes = Vec<(Keyspace, Bytes, Option<Bytes>)>;
 /// The records of one member's store. They outlive the simulated process. Cheap to clone.
 // A lock, since the store and the simulation that cuts its power both hold the state.
 #[derive(Clone, Default)]
-pub struct MemoryEngine(Arc<Mutex<MemoryState>>, Arc<KnownDamage>);
+pub struct MemoryEngine(Arc<Mutex<MemoryState>>, Arc<KnownCorruption>);
 
 #[derive(Default)]
 struct MemoryState {
@@ -42,7 +42,7 @@ struct MemoryState {
     make_filter: Option<FilterFactory>,
     merges: u64,
     /// The revision whose value is damaged.
-    damaged: Option<i64>,
+    corrupt: Option<i64>,
     has_read_errors: bool,
 }
 
@@ -71,7 +71,7 @@ impl Storage {
         if state.has_read_errors {
             return Err(StorageError::Io { path: "memory".into(), source: std::io::Error::from_raw_os_error(EIO) });
         }
-        if state.damaged == Some(revision) { Err(StorageError::CorruptRecord { what: "a value" }) } else { Ok(()) }
+        if state.corrupt == Some(revision) { Err(StorageError::CorruptRecord { what: "a value" }) } else { Ok(()) }
     }
 }
 
@@ -101,13 +101,13 @@ impl MemoryEngine {
         self.0.lock().durable[keyspace as usize].keys().cloned().collect()
     }
 
-    pub fn damaged(&self) -> Option<i64> {
-        self.0.lock().damaged
+    pub fn corrupt(&self) -> Option<i64> {
+        self.0.lock().corrupt
     }
 
     /// Damages the value of one revision, or repairs it.
-    pub fn set_damaged(&self, revision: Option<i64>) {
-        self.0.lock().damaged = revision;
+    pub fn set_corrupt(&self, revision: Option<i64>) {
+        self.0.lock().corrupt = revision;
     }
 
     pub fn set_reads_fail(&self, has_read_errors: bool) {
@@ -115,7 +115,7 @@ impl MemoryEngine {
     }
 
     /// Stays empty, since no value is in a file.
-    pub(super) fn damage(&self) -> &KnownDamage {
+    pub(super) fn corruption(&self) -> &KnownCorruption {
         &self.1
     }
 

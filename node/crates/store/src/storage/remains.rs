@@ -2,7 +2,7 @@
 //!
 //! A manifest says which tables count and how new their records are. If it is lost, all tables count, and the caller
 //! ranks them. The journal of an earlier release counts too. A record that a lost block has replaced or removed comes
-//! back: the caller must judge that by the [`FileDamage`].
+//! back: the caller must judge that by the [`FileCorruption`].
 
 mod table;
 
@@ -26,7 +26,7 @@ const UNREADABLE: &str = "the disk can't read it (Input/output error)";
 
 /// A part of a store's files that can't be read.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct FileDamage {
+pub struct FileCorruption {
     pub path: PathBuf,
     pub offset: u64,
     pub what: &'static str,
@@ -44,13 +44,13 @@ pub(crate) struct TreeRemains {
     journal: Vec<InternalValue>,
     /// The first run from which on all tables are intact. `None` if the runs are not known.
     intact_from: Option<usize>,
-    pub(crate) damage: Vec<FileDamage>,
+    pub(crate) corruption: Vec<FileCorruption>,
 }
 
 /// Ranks a table that no manifest lists by one of its records. The table with the higher rank is newer.
 pub(crate) type Ranking = fn(&Record) -> Option<u64>;
 
-impl FileDamage {
+impl FileCorruption {
     fn new(path: &Path, offset: u64, what: &'static str) -> Self {
         Self { path: path.to_owned(), offset, what, after: None, before: None }
     }
@@ -96,10 +96,10 @@ fn with_journal(store: &Path, mut trees: [TreeRemains; 3]) -> Result<[TreeRemain
         let tree = (1..).zip(&mut trees).find(|(number, _)| *number == keyspace);
         tree.into_iter().for_each(|(_, tree)| tree.journal.push(record.clone()));
     });
-    let damage = match read {
-        Err(StorageError::CorruptFile { path, offset, what }) => Some(FileDamage::new(&path, offset, what)),
+    let corruption = match read {
+        Err(StorageError::CorruptFile { path, offset, what }) => Some(FileCorruption::new(&path, offset, what)),
         Err(StorageError::Io { path, source }) if files::is_unreadable(&source) => {
-            Some(FileDamage::new(&path, 0, UNREADABLE))
+            Some(FileCorruption::new(&path, 0, UNREADABLE))
         }
         Err(StorageError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => None,
         read => read.map(|()| None)?,
@@ -109,7 +109,7 @@ fn with_journal(store: &Path, mut trees: [TreeRemains; 3]) -> Result<[TreeRemain
         tree.journal.reverse();
         tree.journal.sort_by(|one, other| one.key.cmp(&other.key));
         tree.intact_from.take_if(|_| !tree.journal.is_empty());
-        tree.damage.extend(damage.clone());
+        tree.corruption.extend(corruption.clone());
     }
     Ok(trees)
 }
@@ -120,9 +120,9 @@ impl TreeRemains {
         let Some(listed) = tree.find_manifest(dir)? else { return tree.with_all_tables(dir, ranking) };
         tree.intact_from = Some(0);
         for listed in listed {
-            let (run, damaged) = (listed.run, tree.damage.len());
-            tree.tables.push(TableRemains::read(dir, listed, &mut tree.damage)?);
-            if tree.damage.len() > damaged {
+            let (run, corrupt) = (listed.run, tree.corruption.len());
+            tree.tables.push(TableRemains::read(dir, listed, &mut tree.corruption)?);
+            if tree.corruption.len() > corrupt {
                 tree.intact_from = Some(run + 1);
             }
         }
@@ -134,7 +134,7 @@ impl TreeRemains {
         let mut read = |path: PathBuf| match fs::read(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
             Err(error) if files::is_unreadable(&error) => {
-                self.damage.push(FileDamage::new(&path, 0, UNREADABLE));
+                self.corruption.push(FileCorruption::new(&path, 0, UNREADABLE));
                 Ok(Vec::new())
             }
             read => read.map_err(io_error(&path)),
@@ -151,10 +151,11 @@ impl TreeRemains {
     }
 
     fn with_all_tables(mut self, dir: &Path, ranking: Option<Ranking>) -> Result<Self, StorageError> {
-        self.damage.push(FileDamage::new(dir, 0, "the list of its tables is lost"));
+        self.corruption.push(FileCorruption::new(dir, 0, "the list of its tables is lost"));
         let (mut ranked, mut rank) = (Vec::new(), 0);
         for id in numbered_files(&dir.join(TABLES_DIR), "")? {
-            let table = TableRemains::read(dir, ListedTable { id, checksum: 0, seqno: 0, run: 0 }, &mut self.damage)?;
+            let table =
+                TableRemains::read(dir, ListedTable { id, checksum: 0, seqno: 0, run: 0 }, &mut self.corruption)?;
             if let Some(ranking) = ranking {
                 for record in table.records() {
                     let InternalValue { key, value } = record.map_err(read_error)?;

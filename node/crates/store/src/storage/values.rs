@@ -12,7 +12,7 @@
 
 mod appender;
 mod collection;
-mod damage;
+mod corruption;
 mod encoding;
 mod file;
 mod overlap;
@@ -39,8 +39,8 @@ use rustix::fs::{Advice, fadvise};
 pub(super) use self::appender::{Appender, UnsyncedFiles};
 pub use self::collection::CollectionStats;
 pub(crate) use self::collection::Tolerance;
-pub use self::damage::{DamagedValue, ValueSource};
-pub(crate) use self::damage::{KnownDamage, VersionName};
+pub use self::corruption::{CorruptValue, ValueSource};
+pub(crate) use self::corruption::{KnownCorruption, VersionName};
 pub(crate) use self::encoding::looks_random;
 use self::file::LoadedFiles;
 pub(super) use self::file::ValueFile;
@@ -115,7 +115,7 @@ pub(super) struct ValueDir {
     /// Replaced files, until no view has them. A view ends on any thread, which must not wait for the deletion.
     // A lock, since garbage collection adds files and the merge thread deletes them.
     retired: Mutex<Vec<Arc<ValueFile>>>,
-    pub(super) damage: KnownDamage,
+    pub(super) corruption: KnownCorruption,
     /// Whether the start has found files with the same addresses.
     pub(super) has_overlaps: bool,
     saw_corruption: Arc<AtomicBool>,
@@ -213,7 +213,7 @@ impl ValueDir {
             // The time keeps the name of a lost copy from being used again. Somebody may put that file back.
             generation: AtomicU64::new(generation.max(clock::unix_ms())),
             retired: Mutex::default(),
-            damage: KnownDamage::new(limits.damaged_values_max),
+            corruption: KnownCorruption::new(limits.corrupt_values_max),
             has_overlaps,
             saw_corruption,
         });
@@ -342,7 +342,7 @@ impl ValueReader {
     /// A record of `kv` with its value in place of its pointer. Other records stay as they are.
     ///
     /// # Errors
-    /// `DamagedValue` if neither a file nor the [`ValueSource`] has the value. An obsolete version may fail so too.
+    /// `CorruptValue` if neither a file nor the [`ValueSource`] has the value. An obsolete version may fail so too.
     pub(crate) fn inline(&self, name: VersionName<'_>, record: Bytes) -> Result<Bytes, StorageError> {
         let Some(pointer) = Pointer::of(&record) else { return Ok(record) };
         self.read_or_fetch(name, pointer, &Pointer::head_of(&record))
@@ -376,8 +376,8 @@ impl ValueReader {
         }
     }
 
-    pub(crate) fn is_known_damaged(&self, pointer: Pointer) -> bool {
-        self.0.as_ref().is_some_and(|(dir, _)| dir.damage.has(pointer))
+    pub(crate) fn is_known_corrupt(&self, pointer: Pointer) -> bool {
+        self.0.as_ref().is_some_and(|(dir, _)| dir.corruption.has(pointer))
     }
 
     pub(crate) fn has_files(&self) -> bool {
@@ -394,16 +394,16 @@ impl ValueReader {
     pub(crate) fn are_files_intact(&self) -> bool {
         let Some((dir, files)) = &self.0 else { return true };
         for file in files.0.iter().filter(|file| !dir.is_intact(file)) {
-            file.set_damaged();
+            file.set_corrupt();
         }
-        !files.0.iter().any(|file| file.is_damaged())
+        !files.0.iter().any(|file| file.is_corrupt())
     }
 
     /// Whether another program has deleted a file that is still open, or is not known to be damaged.
     pub(crate) fn has_deleted_files(&self) -> bool {
         let Some((dir, files)) = &self.0 else { return false };
         let mut deleted = files.0.iter().filter(|file| matches!(file.path.try_exists(), Ok(false)));
-        deleted.any(|file| !file.is_damaged() || dir.open.peek(&file.path).is_some())
+        deleted.any(|file| !file.is_corrupt() || dir.open.peek(&file.path).is_some())
     }
 
     /// Whether a file was cut that no earlier call has found.
@@ -412,15 +412,15 @@ impl ValueReader {
     }
 
     /// Later reads open damaged files by their names.
-    pub(crate) fn close_damaged_files(&self) {
+    pub(crate) fn close_corrupt_files(&self) {
         let Some((dir, files)) = &self.0 else { return };
-        files.0.iter().filter(|file| file.is_damaged()).for_each(|file| drop(dir.open.remove(&file.path)));
+        files.0.iter().filter(|file| file.is_corrupt()).for_each(|file| drop(dir.open.remove(&file.path)));
     }
 
     fn read_or_fetch(&self, name: VersionName<'_>, pointer: Pointer, prefix: &[u8]) -> Result<Bytes, StorageError> {
         self.read_or_note(name, pointer, prefix).or_else(|error| {
-            let StorageError::DamagedValue(damaged) = &error else { return Err(error) };
-            let value = self.parts()?.0.damage.fetch(damaged).ok_or(error)?;
+            let StorageError::CorruptValue(corrupt) = &error else { return Err(error) };
+            let value = self.parts()?.0.corruption.fetch(corrupt).ok_or(error)?;
             Ok([prefix, &value].concat().into())
         })
     }
@@ -431,10 +431,10 @@ impl ValueReader {
             if !cause.is_corruption() {
                 return cause;
             }
-            let damaged =
-                DamagedValue { stored: dir.read_stored(files, pointer), ..DamagedValue::new(name, pointer, &cause) };
-            dir.saw_corruption.fetch_or(dir.damage.note(&damaged), Ordering::Relaxed);
-            StorageError::DamagedValue(damaged.into())
+            let corrupt =
+                CorruptValue { stored: dir.read_stored(files, pointer), ..CorruptValue::new(name, pointer, &cause) };
+            dir.saw_corruption.fetch_or(dir.corruption.note(&corrupt), Ordering::Relaxed);
+            StorageError::CorruptValue(corrupt.into())
         })
     }
 

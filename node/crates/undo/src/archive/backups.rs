@@ -9,7 +9,7 @@ use std::rc::Rc;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use kuorum_backup::restore_input::{RestoreInput, is_plugin};
 use kuorum_backup::{
-    BackupPlace, BackupReader, HashTiming, Inventory, RestorePoint, RestoreRequest, Route, Segment, Spelling,
+    BackupPlace, BackupReader, FlagStyle, HashTiming, Inventory, RestorePoint, RestoreRequest, Route, Segment,
 };
 use kuorum_base::clock::unix_ms;
 use kuorum_client::usage::UsageError;
@@ -22,22 +22,22 @@ use kuorum_store::mvcc::revision::Revision;
 
 use super::scratch_store::{Label, ResolvedTime, ScratchStore};
 use super::{Archive, ArchiveRequest, Origin, is_disk_full};
-use crate::arguments::Moment;
+use crate::arguments::PointInTime;
 use crate::backups_hint;
 use crate::cluster::Cluster;
 
 pub(super) fn open(request: ArchiveRequest<'_>) -> Result<Archive> {
-    let moment = request.moment;
+    let point_in_time = request.point_in_time;
     let (mut reader, listing) = ArchiveReader::open(request)?;
-    let failure = match reader.read_moment(&listing) {
+    let failure = match reader.read_point(&listing) {
         Ok(archive) => return Ok(archive),
         Err(failure) => failure,
     };
-    let Moment::Revision(revision) = moment else { return Err(failure) };
+    let PointInTime::Revision(revision) = point_in_time else { return Err(failure) };
     let Some(full) = listing.inventory.full_after(revision).filter(|_| !is_disk_full(&failure)) else {
         return Err(failure);
     };
-    let has_chain = listing.route_to(moment).is_ok();
+    let has_chain = listing.route_to(point_in_time).is_ok();
     match reader.read_history_of(&listing, full, revision) {
         Ok(archive) if has_chain => {
             request.warnings.add(format!("{failure:#}; the history in backup {} is read instead", full.id));
@@ -69,11 +69,11 @@ fn explain_no_backups(from: &Path) -> String {
     }
 }
 
-fn point_of(moment: Moment) -> RestorePoint {
-    match moment {
-        Moment::Newest => RestorePoint::Newest,
-        Moment::Revision(revision) => RestorePoint::Revision(Revision(revision)),
-        Moment::Time(at_ms) => RestorePoint::Time(at_ms),
+fn point_of(point_in_time: PointInTime) -> RestorePoint {
+    match point_in_time {
+        PointInTime::Newest => RestorePoint::Newest,
+        PointInTime::Revision(revision) => RestorePoint::Revision(Revision(revision)),
+        PointInTime::Time(at_ms) => RestorePoint::Time(at_ms),
     }
 }
 
@@ -84,7 +84,7 @@ enum Wanted<'a> {
         branch: u64,
     },
     /// A revision in the MVCC history of a later full backup.
-    History {
+    ArchivedChanges {
         full: &'a ExistingBackup,
         revision: i64,
     },
@@ -113,14 +113,14 @@ impl<'a> ArchiveReader<'a> {
 
     /// Finds a full backup of the branch that has the moment.
     pub(super) fn find_branch(&self, listing: &Listing) -> Result<ExistingBackup> {
-        let ArchiveRequest { from, moment, flags, warnings, .. } = self.request;
-        let full = match (listing.route_to(moment), moment) {
+        let ArchiveRequest { from, point_in_time, flags, warnings, .. } = self.request;
+        let full = match (listing.route_to(point_in_time), point_in_time) {
             (Ok(mut route), _) => route.chain.remove(0),
             (Err(refusal), _) => {
-                let fallback = match moment {
-                    Moment::Revision(revision) => listing.inventory.full_after(revision),
+                let fallback = match point_in_time {
+                    PointInTime::Revision(revision) => listing.inventory.full_after(revision),
                     // The log names the revisions that it lacks.
-                    Moment::Newest | Moment::Time(_) => {
+                    PointInTime::Newest | PointInTime::Time(_) => {
                         let items = listing.inventory.items.iter().filter(|item| item.fault.is_none());
                         let full = items.map(|item| &item.backup).rfind(|backup| backup.base.is_none());
                         full.filter(|_| listing.inventory.cluster_names().len() == 1)
@@ -146,7 +146,7 @@ impl<'a> ArchiveReader<'a> {
     }
 
     fn list(&mut self) -> Result<Listing> {
-        let ArchiveRequest { from, flags, live_cluster, moment, .. } = self.request;
+        let ArchiveRequest { from, flags, live_cluster, point_in_time, .. } = self.request;
         let objects = self.plugin.as_mut().map(|plugin| plugin.target().list()).transpose();
         let objects = objects.with_context(|| from.display().to_string())?;
         let mut inventory_of = |cluster| match self.plugin.as_mut().zip(objects.as_ref()) {
@@ -160,16 +160,16 @@ impl<'a> ArchiveReader<'a> {
         let mut inventory = if cluster.is_some() { Rc::new(inventory_of(cluster)?) } else { Rc::clone(&all) };
         let latest = inventory.latest_branch(unix_ms()).filter(|_| cluster.is_some());
         let line = latest.map(|branch| all.all_branches.line(branch)).unwrap_or_default();
-        if let Some(ancestor) = inventory.ancestor_with(point_of(moment), unix_ms()) {
+        if let Some(ancestor) = inventory.ancestor_with(point_of(point_in_time), unix_ms()) {
             inventory = Rc::new(inventory_of(Some(ancestor))?);
         }
         Ok(Listing { inventory, cluster, line, all })
     }
 
-    fn read_moment(&mut self, listing: &Listing) -> Result<Archive> {
-        let ArchiveRequest { from, moment, .. } = self.request;
+    fn read_point(&mut self, listing: &Listing) -> Result<Archive> {
+        let ArchiveRequest { from, point_in_time, .. } = self.request;
         let refused = |refusal| anyhow!("{}: {refusal}{}", from.display(), self.live_branch_text(listing));
-        let route = listing.route_to(moment).map_err(refused)?;
+        let route = listing.route_to(point_in_time).map_err(refused)?;
         self.read_chain(listing, &route.chain)
     }
 
@@ -186,19 +186,19 @@ impl<'a> ArchiveReader<'a> {
 
     /// Replays a chain up to the moment, unless that store is kept.
     fn read_chain(&mut self, listing: &Listing, chain: &[ExistingBackup]) -> Result<Archive> {
-        let ArchiveRequest { flags, moment, workspace, .. } = self.request;
+        let ArchiveRequest { flags, point_in_time, workspace, .. } = self.request;
         let full = &chain[0];
         let last = &chain[chain.len() - 1];
         let time_label = |at_ms: u64| Label::new("time", &(self.label(full, last.revision), &last.id, at_ms));
-        let (time_label, known) = match moment {
-            Moment::Newest => (None, Some(ResolvedTime { revision: last.revision, at_ms: Some(last.taken_ms) })),
-            Moment::Revision(revision) => (None, Some(ResolvedTime { revision, at_ms: None })),
-            Moment::Time(at_ms) => (Some(time_label(at_ms)), workspace.kept_time(&time_label(at_ms))),
+        let (time_label, known) = match point_in_time {
+            PointInTime::Newest => (None, Some(ResolvedTime { revision: last.revision, at_ms: Some(last.taken_ms) })),
+            PointInTime::Revision(revision) => (None, Some(ResolvedTime { revision, at_ms: None })),
+            PointInTime::Time(at_ms) => (Some(time_label(at_ms)), workspace.kept_time(&time_label(at_ms))),
         };
         let (built, at_ms) = match known.and_then(|known| workspace.kept(&self.label(full, known.revision))) {
             Some(kept) => (kept, known.and_then(|known| known.at_ms)),
             None => {
-                let mut built = self.build(Wanted::Point { point: point_of(moment), branch: full.branch })?;
+                let mut built = self.build(Wanted::Point { point: point_of(point_in_time), branch: full.branch })?;
                 let resolved = ResolvedTime { revision: built.store.revision().0, at_ms: built.facts.at_ms };
                 workspace.keep(&mut built, &self.label(full, resolved.revision));
                 time_label.iter().for_each(|label| workspace.keep_time(label, resolved));
@@ -226,7 +226,7 @@ impl<'a> ArchiveReader<'a> {
         let built = match workspace.kept(&label) {
             Some(kept) => kept,
             None => {
-                let mut built = self.build(Wanted::History { full, revision })?;
+                let mut built = self.build(Wanted::ArchivedChanges { full, revision })?;
                 workspace.keep(&mut built, &label);
                 built
             }
@@ -264,10 +264,10 @@ impl<'a> ArchiveReader<'a> {
         let mut reader = BackupReader::new(place, keys).with_hash_timing(timing);
         let (route, point) = match wanted {
             Wanted::Point { point, branch } => {
-                let request = RestoreRequest { point, cluster: Some(branch), spelling: Spelling::Short };
+                let request = RestoreRequest { point, cluster: Some(branch), flag_style: FlagStyle::Short };
                 (reader.find(request).map_err(|refusal| refusal.text), point)
             }
-            Wanted::History { full, .. } => (reader.find_full(full), RestorePoint::Newest),
+            Wanted::ArchivedChanges { full, .. } => (reader.find_full(full), RestorePoint::Newest),
         };
         let route = route.map_err(anyhow::Error::msg).with_context(name)?;
         if route.chain.is_empty() {
@@ -277,7 +277,7 @@ impl<'a> ArchiveReader<'a> {
         route.passed_over.iter().for_each(|fault| warnings.add(format!("{fault}; other backups are read instead")));
         let source = reader.open(route, point).with_context(name)?;
         let source = history.into_iter().fold(source, RestoreSource::read_by);
-        if let Wanted::History { revision, .. } = wanted {
+        if let Wanted::ArchivedChanges { revision, .. } = wanted {
             check_not_compacted(source.compacted().with_context(name)?, revision)?;
         }
         workspace.build(RestoreInput { incoming: source.without_policy(), name: from, bump_revision: 0 }).map(Some)
@@ -289,9 +289,9 @@ fn check_not_compacted(compacted: Revision, revision: i64) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn backups_and_pieces(inventory: &Inventory) -> impl Iterator<Item = &ExistingBackup> {
+pub(super) fn backups_and_segments(inventory: &Inventory) -> impl Iterator<Item = &ExistingBackup> {
     let Inventory { items, tails, .. } = inventory;
-    items.iter().map(|item| &item.backup).chain(tails.iter().flat_map(|tail| &tail.pieces))
+    items.iter().map(|item| &item.backup).chain(tails.iter().flat_map(|tail| &tail.segments))
 }
 
 /// The backups in the target at one moment.
@@ -307,8 +307,8 @@ pub(super) struct Listing {
 
 impl Listing {
     /// Refuses a moment after the newest backup too.
-    fn route_to(&self, moment: Moment) -> Result<Route> {
-        let request = RestoreRequest { point: point_of(moment), cluster: None, spelling: Spelling::Short };
+    fn route_to(&self, point_in_time: PointInTime) -> Result<Route> {
+        let request = RestoreRequest { point: point_of(point_in_time), cluster: None, flag_style: FlagStyle::Short };
         let mut refusal =
             match (kuorum_backup::route_in(&self.inventory, request).map_err(|refusal| refusal.text), self.cluster) {
                 (Ok(route), _) => return Ok(route),
@@ -317,11 +317,15 @@ impl Listing {
                 }
                 (Err(refusal), _) if !self.inventory.moves.is_empty() => refusal,
                 // A quiet store has no backup of later times.
-                (Err(refusal), _) if self.ends_before(moment) && matches!(moment, Moment::Time(_)) => format!(
-                    "{refusal}; if nothing was written since, leave out --time to read that state; if there are \
+                (Err(refusal), _)
+                    if self.ends_before(point_in_time) && matches!(point_in_time, PointInTime::Time(_)) =>
+                {
+                    format!(
+                        "{refusal}; if nothing was written since, leave out --time to read that state; if there are \
                      newer writes and the cluster still runs, `kuorum backup now` adds them"
-                ),
-                (Err(refusal), _) if self.ends_before(moment) => {
+                    )
+                }
+                (Err(refusal), _) if self.ends_before(point_in_time) => {
                     format!(
                         "{refusal}, which lacks the later writes; if the cluster still runs, `kuorum backup now` adds \
                      them, also after a compaction: run it, and then this command again"
@@ -338,14 +342,14 @@ impl Listing {
     }
 
     /// Whether the backups are sound, and all older than the moment.
-    fn ends_before(&self, moment: Moment) -> bool {
-        let is_earlier = |backup: &ExistingBackup| match moment {
-            Moment::Newest => false,
-            Moment::Revision(revision) => backup.revision < revision,
-            Moment::Time(at_ms) => backup.taken_ms < at_ms,
+    fn ends_before(&self, point_in_time: PointInTime) -> bool {
+        let is_earlier = |backup: &ExistingBackup| match point_in_time {
+            PointInTime::Newest => false,
+            PointInTime::Revision(revision) => backup.revision < revision,
+            PointInTime::Time(at_ms) => backup.taken_ms < at_ms,
         };
         self.inventory.items.last().is_some_and(|item| item.fault.is_none())
-            && backups_and_pieces(&self.inventory).all(is_earlier)
+            && backups_and_segments(&self.inventory).all(is_earlier)
     }
 
     /// The line that has this state of a branch: that of the wanted cluster if it has inherited the state.

@@ -15,9 +15,9 @@ use kuorum_store::bursts::Write;
 use kuorum_store::mvcc::Store;
 use kuorum_store::mvcc::revision::{ChangeId, Revision};
 
-use super::backups::{ArchiveReader, Listing, backups_and_pieces};
+use super::backups::{ArchiveReader, Listing, backups_and_segments};
 use super::{Archive, ArchiveRequest, is_disk_full, snapshot};
-use crate::arguments::Moment;
+use crate::arguments::PointInTime;
 
 pub(crate) trait HistorySink: 'static {
     /// Gets the parts in their order. A part begins later than the one before ends if the source has a gap.
@@ -36,7 +36,7 @@ pub(crate) struct HistoryPart<'a> {
     times: &'a [DatedRevisions],
 }
 
-pub(crate) struct History<'a>(Kind<'a>);
+pub(crate) struct ArchivedChanges<'a>(Kind<'a>);
 
 enum Kind<'a> {
     Backups(Box<Backups<'a>>),
@@ -99,15 +99,15 @@ impl HistoryPart<'_> {
     }
 }
 
-impl<'a> History<'a> {
+impl<'a> ArchivedChanges<'a> {
     pub(super) fn open(request: ArchiveRequest<'a>) -> Result<Self> {
         if !request.has_backups() {
-            let archive = snapshot::open(ArchiveRequest { moment: Moment::Newest, ..request })?;
+            let archive = snapshot::open(ArchiveRequest { point_in_time: PointInTime::Newest, ..request })?;
             return Ok(Self(Kind::Snapshot(Some(Box::new(archive)))));
         }
         let (reader, listing) = ArchiveReader::open(request)?;
         let full = reader.find_branch(&listing)?;
-        let revision = if let Moment::Revision(revision) = request.moment { revision } else { i64::MAX };
+        let revision = if let PointInTime::Revision(revision) = request.point_in_time { revision } else { i64::MAX };
         let line = listing.line_with(full.branch, revision);
         assert!(!line.is_empty(), "the branch of backup {} is listed", full.id);
         Ok(Self(Kind::Backups(Box::new(Backups { reader, listing, line }))))
@@ -161,7 +161,7 @@ impl<'a> History<'a> {
 
 impl Backups<'_> {
     fn sections(&self, segment: Segment) -> Vec<Section> {
-        let own = || backups_and_pieces(&self.listing.all).filter(|backup| backup.branch == segment.branch);
+        let own = || backups_and_segments(&self.listing.all).filter(|backup| backup.branch == segment.branch);
         let mut fulls = Vec::from_iter(own().filter(|backup| backup.base.is_none()));
         fulls.sort_by_key(|full| std::cmp::Reverse((full.revision, full.taken_ms)));
         // An ancestor's backups may end before the last revision that was inherited. That is a gap.

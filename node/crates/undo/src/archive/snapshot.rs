@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use kuorum_backup::Spelling;
+use kuorum_backup::FlagStyle;
 use kuorum_backup::restore_input;
 use kuorum_client::usage::UsageError;
 use kuorum_config::{RestoreConfig, RestoreMoment};
 
 use super::scratch_store::{Label, ScratchStore};
 use super::{Archive, ArchiveRequest, Origin};
-use crate::arguments::Moment;
+use crate::arguments::PointInTime;
 use crate::source::revisions_text;
 
 /// The directories of an etcd data directory that a restore reads.
@@ -20,10 +20,10 @@ const ETCD_DIRS: [&str; 2] = ["member/snap", "member/wal"];
 
 pub(super) fn open(request: ArchiveRequest<'_>) -> Result<Archive> {
     let name = request.from.display();
-    let wanted = match request.moment {
-        Moment::Newest => None,
-        Moment::Revision(revision) => Some(revision),
-        Moment::Time(_) => bail!(
+    let wanted = match request.point_in_time {
+        PointInTime::Newest => None,
+        PointInTime::Revision(revision) => Some(revision),
+        PointInTime::Time(_) => bail!(
             "{name} is a snapshot, which records no times: give --revision N instead of --time; `kuorum keys list` \
              without either prints its last revision"
         ),
@@ -65,7 +65,8 @@ fn kept_or_built(request: ArchiveRequest<'_>) -> Result<ScratchStore> {
         bump_revision: 0,
         without_policy: true,
     };
-    let built = restore_input::open_snapshot(&config, None, Spelling::Short).and_then(|source| workspace.build(source));
+    let built =
+        restore_input::open_snapshot(&config, None, FlagStyle::Short).and_then(|source| workspace.build(source));
     // This also explains any error of the restore.
     ensure!(
         current_label()? == label,

@@ -49,7 +49,7 @@ pub(super) enum Owner {
 
 /// The state of an owner, as the garbage collector will find it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Standing {
+pub(super) enum OwnerState {
     Gone,
     /// It was never deleted.
     Intact,
@@ -105,18 +105,18 @@ impl Entry {
         }
     }
 
-    pub(super) fn standings<'a>(&'a self, entries: &'a [Entry]) -> impl Iterator<Item = Standing> + 'a {
+    pub(super) fn standings<'a>(&'a self, entries: &'a [Entry]) -> impl Iterator<Item = OwnerState> + 'a {
         let of_live = |live: &Live| match live.create_revision <= self.mod_revision {
-            _ if live.is_terminating => Standing::Gone,
-            true => Standing::Intact,
-            false => Standing::Restored,
+            _ if live.is_terminating => OwnerState::Gone,
+            true => OwnerState::Intact,
+            false => OwnerState::Restored,
         };
         self.owners.iter().map(move |owner| match owner {
-            Owner::Inside(index) if entries[*index].returns() => Standing::Returning(*index),
-            Owner::Inside(index) if entries[*index].is_replaced() => Standing::Gone,
-            Owner::Inside(index) => entries[*index].live.as_ref().map_or(Standing::Gone, of_live),
+            Owner::Inside(index) if entries[*index].returns() => OwnerState::Returning(*index),
+            Owner::Inside(index) if entries[*index].is_replaced() => OwnerState::Gone,
+            Owner::Inside(index) => entries[*index].live.as_ref().map_or(OwnerState::Gone, of_live),
             Owner::Outside(live) => of_live(live),
-            Owner::Missing => Standing::Gone,
+            Owner::Missing => OwnerState::Gone,
         })
     }
 }
@@ -155,7 +155,7 @@ pub(super) fn omit_disposed(entries: &mut [Entry]) {
         let entry = &entries[index];
         let controller = entry.references().iter().position(|reference| reference.controller);
         let is_controlled = controller.is_some_and(|at| {
-            matches!(entry.owners[at], Owner::Inside(_)) && entry.standings(entries).nth(at) == Some(Standing::Intact)
+            matches!(entry.owners[at], Owner::Inside(_)) && entry.standings(entries).nth(at) == Some(OwnerState::Intact)
         });
         if is_controlled && entry.is_disposable() {
             entries[index].omit(Omission::Disposed);
@@ -169,7 +169,9 @@ pub(super) fn omit_ownerless(entries: &mut [Entry]) {
     let mut unchecked: Vec<usize> = (0..entries.len()).collect();
     while let Some(index) = unchecked.pop() {
         let entry = &entries[index];
-        if entry.returns() && !entry.owners.is_empty() && entry.standings(entries).all(|owner| owner == Standing::Gone)
+        if entry.returns()
+            && !entry.owners.is_empty()
+            && entry.standings(entries).all(|owner| owner == OwnerState::Gone)
         {
             entries[index].omit(Omission::Ownerless);
             unchecked.extend(&dependents[index]);
@@ -181,8 +183,8 @@ pub(super) fn omit_ownerless(entries: &mut [Entry]) {
 pub(super) fn dependents(entries: &[Entry]) -> Vec<Vec<usize>> {
     let mut dependents = vec![Vec::new(); entries.len()];
     for (index, entry) in entries.iter().enumerate().filter(|(_, entry)| entry.returns()) {
-        for standing in entry.standings(entries) {
-            if let Standing::Returning(owner) = standing {
+        for owner_state in entry.standings(entries) {
+            if let OwnerState::Returning(owner) = owner_state {
                 dependents[owner].push(index);
             }
         }

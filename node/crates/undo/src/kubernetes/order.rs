@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::graph::{self, Entry, Standing};
+use super::graph::{self, Entry, OwnerState};
 use super::{DEFINITIONS, NAMESPACES, SERVICES, Scope};
 
 /// The time for controllers to see the writes before. Their watches usually lag by milliseconds.
@@ -115,7 +115,7 @@ impl Level {
             ("deployments" | "statefulsets" | "daemonsets" | "cronjobs" | "controllers", None) => Self::Undecoded(1),
             ("replicasets" | "jobs", None) => Self::Undecoded(2),
             (_, None) => Self::Undecoded(3),
-            (_, Some(_)) => Self::Decoded(entry.standings(entries).any(|owner| owner == Standing::Restored).into()),
+            (_, Some(_)) => Self::Decoded(entry.standings(entries).any(|owner| owner == OwnerState::Restored).into()),
         }
     }
 

@@ -12,9 +12,9 @@ use kuorum_client::output::key_text;
 use kuorum_proto::mvccpb::KeyValue;
 use kuorum_store::bursts::shared_bytes;
 
-use super::moment::before_deletion;
 use super::object::{self, Object, Pod};
 use super::pods::{PODS, PodChoice, ReturningPods};
+use super::point_in_time::before_deletion;
 use super::warnings::{UNCHECKED_RESTORE, list, unreadable_now};
 use super::{DEFAULT_ROOT, DEFINITIONS, NAMESPACES, Scope, ScopeKind, encoding};
 use crate::arguments::Selection;

@@ -4,9 +4,9 @@ use rand::prelude::*;
 use serde_json::{Value, json};
 
 use super::graph::{self, Entry, Live, Omission};
-use super::moment::before_deletion;
 use super::object::{self, Service, Volume};
 use super::order::{DISCOVERY_PAUSE, PAUSE};
+use super::point_in_time::before_deletion;
 use super::*;
 
 const ENCRYPTED: &str = "k8s:enc:aescbc:v1:key1:secret:text";

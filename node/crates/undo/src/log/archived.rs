@@ -14,7 +14,7 @@ use kuorum_store::mvcc::change_log::KeyChange;
 use kuorum_store::mvcc::revision::Revision;
 
 use super::{End, Log, Query, keep_newest};
-use crate::archive::{History, HistoryPart, HistorySink, Section};
+use crate::archive::{ArchivedChanges, HistoryPart, HistorySink, Section};
 use crate::arguments::Selection;
 use crate::command::CommandLine;
 use crate::source::{Warnings, revisions_text};
@@ -36,7 +36,12 @@ struct Rows {
     gaps: Vec<RangeInclusive<i64>>,
 }
 
-pub(super) fn read(mut history: History<'_>, query: &Query, line: &CommandLine, warnings: &Warnings) -> Result<Log> {
+pub(super) fn read(
+    mut history: ArchivedChanges<'_>,
+    query: &Query,
+    line: &CommandLine,
+    warnings: &Warnings,
+) -> Result<Log> {
     let line = history.cluster_name().map_or_else(|| line.clone(), |name| line.with("--cluster", format!("{name:x}")));
     let sections = history.sections();
     if query.since.is_some() && sections.iter().any(|section| section.taken_ms == 0) {

@@ -11,17 +11,18 @@ use kuorum_proto::mvccpb::event::EventType;
 use kuorum_store::bursts;
 
 use super::{End, Log, Query, keep_newest};
-use crate::arguments::{Moment, Selection};
+use crate::arguments::{PointInTime, Selection};
 use crate::backups_hint::BackupsHint;
 use crate::cluster::{self, Cluster};
 use crate::command::CommandLine;
-use crate::source::moment;
+use crate::source::point_in_time;
 
 /// The most entries that a member returns in one page.
 const PAGE_ENTRIES_MAX: u32 = 1_000;
 
 pub(super) fn read(cluster: &Cluster, query: &Query, line: &CommandLine) -> Result<Log> {
-    let start = moment(cluster, MomentRequest { at_ms: query.since.map_or(0, |since| since.max(1)), revision: 0 })?;
+    let start =
+        point_in_time(cluster, MomentRequest { at_ms: query.since.map_or(0, |since| since.max(1)), revision: 0 })?;
     if let Some(since) = query.since.filter(|since| *since > start.now_ms) {
         bail!(
             "--since {} is in the future: the member's clock is at {}",
@@ -36,14 +37,14 @@ pub(super) fn read(cluster: &Cluster, query: &Query, line: &CommandLine) -> Resu
         Selection::Prefix { prefix, .. } => reader.bursts(prefix)?,
     };
     let has_more = keep_newest(&mut entries, query.limit);
-    let MomentResponse { compact_revision, oldest_ms, .. } = moment(cluster, MomentRequest::default())?;
+    let MomentResponse { compact_revision, oldest_ms, .. } = point_in_time(cluster, MomentRequest::default())?;
     let mut end = End { compact_revision, oldest_ms, text: String::new(), next: None };
     end.text = match compact_revision {
         0 => "The live history is complete: nothing is compacted.".to_owned(),
         _ => format!("The live history begins after revision {compact_revision} ({}).", date::text(oldest_ms)),
     };
     if after < compact_revision {
-        let hint = BackupsHint::of(cluster, Moment::Revision(compact_revision));
+        let hint = BackupsHint::of(cluster, PointInTime::Revision(compact_revision));
         let may_be_cut = entries.iter().any(|entry| bursts::may_reach(entry, compact_revision, oldest_ms));
         let cut = if may_be_cut { " The oldest rows may have begun before that." } else { "" };
         end.text = format!("{}{cut} Earlier writes are only in backups. {}", end.text, hint.advice(line));
@@ -114,7 +115,7 @@ impl LogReader<'_> {
         if entries.len() <= self.limit {
             return Ok(false);
         }
-        let at_ms = self.moment_of(next)?.at_ms;
+        let at_ms = self.point_of(next)?.at_ms;
         Ok(entries.iter().filter(|entry| !bursts::may_reach(entry, next, at_ms)).count() > self.limit)
     }
 
@@ -143,7 +144,7 @@ impl LogReader<'_> {
                     continue;
                 }
                 is_after_delete = is_delete;
-                let MomentResponse { at_ms, uncertainty_ms, .. } = self.moment_of(kv.mod_revision)?;
+                let MomentResponse { at_ms, uncertainty_ms, .. } = self.point_of(kv.mod_revision)?;
                 entries.push(LogEntry {
                     first_revision: kv.mod_revision,
                     last_revision: kv.mod_revision,
@@ -162,7 +163,7 @@ impl LogReader<'_> {
         Ok(entries)
     }
 
-    fn moment_of(&self, revision: i64) -> Result<MomentResponse> {
-        moment(self.cluster, MomentRequest { at_ms: 0, revision })
+    fn point_of(&self, revision: i64) -> Result<MomentResponse> {
+        point_in_time(self.cluster, MomentRequest { at_ms: 0, revision })
     }
 }

@@ -213,7 +213,7 @@ fn read(restore: &Restore<'_>, source: &Source<'_>, mut copy: SpoolWriter) -> Re
         _ if restore.journal.is_some() => return copy.finish(),
         Subject::Keys { from, .. } => from,
         Subject::Objects(scope) => {
-            kubernetes::check_moment(source, scope, restore.cluster, &restore.invocation.line)?;
+            kubernetes::check_point_in_time(source, scope, restore.cluster, &restore.invocation.line)?;
             kubernetes::copy(source, scope, &mut copy)?;
             return copy.finish();
         }

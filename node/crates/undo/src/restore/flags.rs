@@ -8,7 +8,7 @@ use kuorum_base::command::WriteKinds;
 use kuorum_client::output;
 use kuorum_client::usage::{self, UsageError};
 
-use crate::arguments::{self, KeyFlags, Moment, PastFlags, Selection};
+use crate::arguments::{self, KeyFlags, PastFlags, PointInTime, Selection};
 use crate::changes::Span;
 use crate::kubernetes::{self, PodChoice, Scope, ScopeKind};
 use crate::plan::Mode;
@@ -117,7 +117,7 @@ impl RestoreArgs {
 
     /// Call it after [`Self::subject`], which checks the flags.
     pub(super) fn span(&self) -> Option<Span> {
-        let Ok(Moment::Revision(after)) = self.past.moment() else { return None };
+        let Ok(PointInTime::Revision(after)) = self.past.point_in_time() else { return None };
         let kinds = match (self.deletes, self.puts) {
             (true, false) => WriteKinds::Deletes,
             (false, true) => WriteKinds::Puts,
@@ -143,7 +143,9 @@ impl RestoreArgs {
 
     pub(super) fn subject(&self) -> Result<Subject, UsageError> {
         let refused = |text: &str| Err(UsageError(text.to_owned()));
-        if self.reverse && (self.planned_at.is_none() || !matches!(self.past.moment()?, Moment::Revision(_))) {
+        if self.reverse
+            && (self.planned_at.is_none() || !matches!(self.past.point_in_time()?, PointInTime::Revision(_)))
+        {
             return refused(
                 "--reverse needs --revision and --planned-at: use the command that the restore has printed",
             );
@@ -175,13 +177,15 @@ impl RestoreArgs {
     }
 
     fn check_span(&self) -> Result<(), UsageError> {
-        let problem = match (self.through, self.past.moment()?) {
+        let problem = match (self.through, self.past.point_in_time()?) {
             (None, _) if self.deletes || self.puts || self.keep_new => {
                 "--deletes, --puts and --keep-new need --through"
             }
             (None, _) => return Ok(()),
-            (Some(_), Moment::Newest | Moment::Time(_)) => "--through needs --revision: `kuorum keys log` prints both",
-            (Some(through), Moment::Revision(after)) if through <= after => {
+            (Some(_), PointInTime::Newest | PointInTime::Time(_)) => {
+                "--through needs --revision: `kuorum keys log` prints both"
+            }
+            (Some(through), PointInTime::Revision(after)) if through <= after => {
                 "--through must be later than --revision, which is the last revision to keep"
             }
             (_, _) if self.to_prefix.is_some() => "--through undoes writes in their place: it takes no --to-prefix",

@@ -8,7 +8,7 @@ use kuorum_store::mvcc::key_ranges::KeyRanges;
 use super::Restore;
 use super::copy::PastCopy;
 use super::flags::Subject;
-use crate::arguments::Moment;
+use crate::arguments::PointInTime;
 use crate::backups_hint::BackupsHint;
 use crate::changes::Change;
 use crate::cluster::{Fields, ReadAt};
@@ -115,12 +115,15 @@ impl<'a> Planner<'a> {
     /// Opens `--from` at the revision of the plan, for a reverse that finds it compacted.
     fn backups_at_plan(&self, ranges: &KeyRanges) -> Result<Source<'a>> {
         let Restore { arguments, cluster, invocation, .. } = self.restore;
-        let moment = Moment::Revision(self.planned_at);
+        let point_in_time = PointInTime::Revision(self.planned_at);
         let problem = format!("revision {}, which has the keys from before the restore, is compacted", self.planned_at);
         if arguments.past.archive.from.is_none() {
-            bail!("{problem}. {}", BackupsHint::of(cluster, moment).advice(&invocation.line.without(&["--yes"])));
+            bail!(
+                "{problem}. {}",
+                BackupsHint::of(cluster, point_in_time).advice(&invocation.line.without(&["--yes"]))
+            );
         }
-        let backups = Source::open(&arguments.past, moment, Some(cluster));
+        let backups = Source::open(&arguments.past, point_in_time, Some(cluster));
         let backups = backups.with_context(|| format!("{problem}, so --from must be backups that have it"))?;
         if let Some(other) = origin::other_cluster(&backups, cluster, super::hull(ranges))? {
             bail!("{problem}, and {}: name this cluster's backups by --from", other.warning);

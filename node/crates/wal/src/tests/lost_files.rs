@@ -28,7 +28,7 @@ fn all_files(disk: &MemDisk) -> Vec<Option<Vec<u8>>> {
 fn assert_refused(disk: &MemDisk, named: &str) {
     let before = all_files(disk);
     let error = open(disk, ROOMY).err().expect("the WAL opens");
-    assert!(error.is_damage() && error.to_string().contains(named), "{named}: {error}");
+    assert!(error.is_corruption() && error.to_string().contains(named), "{named}: {error}");
     assert!(all_files(disk) == before, "a refused WAL was changed");
 }
 
@@ -177,7 +177,7 @@ fn a_cut_in_an_open_wal_is_reported_until_its_segment_is_released() {
     for count in [1, 40] {
         append(&mut log, 1, count);
         let error = reader.rescue_deleted_segments().unwrap_err();
-        assert!(error.is_damage() && error.to_string().contains(&name), "{error}");
+        assert!(error.is_corruption() && error.to_string().contains(&name), "{error}");
     }
     let mark = SnapshotMark { index: log.last_index(), term: Term::new(1), ..SnapshotMark::default() };
     log.mark_snapshot(&mark).unwrap();

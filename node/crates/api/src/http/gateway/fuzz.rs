@@ -55,7 +55,7 @@ fn written(message: &MessageDescriptor, encoded: &[u8], step: usize) -> Option<V
     encoded
         .chunks(step)
         .chain(encoded.is_empty().then_some(encoded))
-        .try_for_each(|piece| writer.push(piece, &mut json))
+        .try_for_each(|chunk| writer.push(chunk, &mut json))
         .ok()?;
     Some(json)
 }

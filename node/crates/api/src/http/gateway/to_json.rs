@@ -233,8 +233,8 @@ mod tests {
             let mut out = Vec::new();
             let mut writer = JsonWriter::new(messages_of(method).1, bytes.len(), &mut out);
             writer.push(&[], &mut out).unwrap();
-            for piece in bytes.chunks(step) {
-                writer.push(piece, &mut out).unwrap();
+            for chunk in bytes.chunks(step) {
+                writer.push(chunk, &mut out).unwrap();
             }
             assert!(writer.is_done());
             assert_eq!(String::from_utf8(out).unwrap(), expected, "in pieces of {step}");

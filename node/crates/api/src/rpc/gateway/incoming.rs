@@ -93,9 +93,9 @@ impl AsyncWrite for CountedSocket {
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        pieces: &[IoSlice<'_>],
+        chunks: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.connection).poll_write_vectored(cx, pieces)
+        Pin::new(&mut self.connection).poll_write_vectored(cx, chunks)
     }
 
     fn is_write_vectored(&self) -> bool {

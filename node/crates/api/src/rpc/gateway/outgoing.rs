@@ -18,7 +18,7 @@ use crate::rpc::client::ClientState;
 use crate::rpc::reply;
 
 /// The steps in which a slow client's progress is counted.
-const PIECE_BYTES_MAX: usize = 64 << 10;
+const CHUNK_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Framing {
@@ -100,13 +100,13 @@ impl OutgoingFrame {
         let mut header = Vec::new();
         self.header.format(self.payload.iter().map(|part| part.len() as u64).sum(), &mut header)?;
         let mut header = Bytes::from(header);
-        let mut pieces = Vec::new();
+        let mut chunks = Vec::new();
         for part in self.payload {
-            pieces.extend(part.chunks(PIECE_BYTES_MAX).map(|piece| reply::tracked(part.slice_ref(piece), client)));
+            chunks.extend(part.chunks(CHUNK_BYTES_MAX).map(|chunk| reply::tracked(part.slice_ref(chunk), client)));
         }
-        for piece in pieces {
+        for chunk in chunks {
             // The header goes out with the first piece.
-            socket.write_all_buf(&mut std::mem::take(&mut header).chain(piece)).await?;
+            socket.write_all_buf(&mut std::mem::take(&mut header).chain(chunk)).await?;
         }
         socket.write_all(&header).await?;
         Ok(socket.flush().await?)

@@ -61,7 +61,7 @@ impl JsonResponse {
         let mut begun = Vec::new();
         while begun.len() < BUFFERED_BYTES_MAX {
             match self.next().await? {
-                Some(piece) => begun.extend_from_slice(&piece),
+                Some(slice) => begun.extend_from_slice(&slice),
                 None => return Ok(succeeded(begun)),
             }
         }
@@ -88,8 +88,8 @@ impl JsonResponse {
                 Err(status) => Some((error_body(&status).line().into(), None)),
             }
         });
-        let pieces = stream::iter([first]).chain(rest).flat_map(|piece| stream::iter(split_after_newlines(piece)));
-        succeeded(Body::from_stream(pieces.map(Ok::<_, io::Error>)))
+        let slices = stream::iter([first]).chain(rest).flat_map(|slice| stream::iter(split_after_newlines(slice)));
+        succeeded(Body::from_stream(slices.map(Ok::<_, io::Error>)))
     }
 
     /// The next piece of JSON. `None` at the end.
@@ -117,16 +117,16 @@ impl JsonResponse {
 
     fn write(&mut self, mut chunk: BodyChunk, out: &mut Vec<u8>) -> Result<(), MalformedMessage> {
         while chunk.has_remaining() {
-            let piece = chunk.chunk();
+            let slice = chunk.chunk();
             let taken = match &mut self.writer {
                 Some(writer) => {
-                    let taken = piece.len().min(writer.missing_bytes());
-                    writer.push(&piece[..taken], out)?;
+                    let taken = slice.len().min(writer.missing_bytes());
+                    writer.push(&slice[..taken], out)?;
                     taken
                 }
                 None => {
-                    let taken = piece.len().min(HEADER_BYTES - self.header.len());
-                    self.header.extend_from_slice(&piece[..taken]);
+                    let taken = slice.len().min(HEADER_BYTES - self.header.len());
+                    self.header.extend_from_slice(&slice[..taken]);
                     self.begin_message(out)?;
                     taken
                 }
@@ -170,12 +170,12 @@ pub(super) fn refused(status: &Status) -> Response<Body> {
 
 /// Splits text after each newline. Some clients parse each HTTP chunk as one message.
 fn split_after_newlines(mut text: Bytes) -> Vec<Bytes> {
-    let mut pieces = Vec::new();
+    let mut slices = Vec::new();
     while let Some(end) = text.iter().position(|byte| *byte == b'\n') {
-        pieces.push(text.split_to(end + 1));
+        slices.push(text.split_to(end + 1));
     }
-    pieces.extend((!text.is_empty()).then_some(text));
-    pieces
+    slices.extend((!text.is_empty()).then_some(text));
+    slices
 }
 
 #[cfg(test)]

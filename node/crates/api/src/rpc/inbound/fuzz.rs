@@ -35,11 +35,11 @@ pub fn check(input: &[u8]) -> bool {
 
 fn rewritten(sent: &[u8], step: usize) -> Vec<u8> {
     let (mut frames, mut headers, mut out) = (FrameParser::Preface { seen: 0 }, HeaderBlock::Untouched, Vec::new());
-    for piece in sent.chunks(step) {
-        let mut piece = piece.to_vec();
-        let Coalesced { len, .. } = frames.coalesce(&mut piece, &mut headers);
+    for chunk in sent.chunks(step) {
+        let mut chunk = chunk.to_vec();
+        let Coalesced { len, .. } = frames.coalesce(&mut chunk, &mut headers);
         assert!(len > 0, "a read of nothing would be the end");
-        out.extend_from_slice(&piece[..len]);
+        out.extend_from_slice(&chunk[..len]);
     }
     out
 }

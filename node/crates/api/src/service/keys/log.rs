@@ -15,7 +15,7 @@ use kuorum_store::mvcc::query::BadRevision;
 use kuorum_store::mvcc::revision::{ChangeId, Revision};
 use kuorum_store::storage::StorageError;
 
-use super::moment::{present, uncertainty_ms};
+use super::point_in_time::{present, uncertainty_ms};
 use super::steps::{self, ScanProgress, SteppedScan};
 use super::{limit_of, visible_below};
 use crate::service::caller::Caller;

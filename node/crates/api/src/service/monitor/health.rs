@@ -49,12 +49,12 @@ struct LastSeen {
     current_at_ms: Option<u64>,
     load: Vec<LoadPoint>,
     load_reported_ms: u64,
-    sighting: Sighting,
+    probe_result: ProbeResult,
 }
 
 /// The answer at the peer URL of a member that is not connected.
 #[derive(Clone, PartialEq, Eq, Default)]
-pub enum Sighting {
+pub enum ProbeResult {
     #[default]
     Nothing,
     Etcd,
@@ -91,8 +91,8 @@ impl Monitor {
     }
 
     /// Returns what was noted before.
-    pub fn note(&self, member: MemberId, sighting: Sighting) -> Sighting {
-        std::mem::replace(&mut self.memory.lock().members.entry(member.0).or_default().sighting, sighting)
+    pub fn note(&self, member: MemberId, probe_result: ProbeResult) -> ProbeResult {
+        std::mem::replace(&mut self.memory.lock().members.entry(member.0).or_default().probe_result, probe_result)
     }
 
     /// `None` before the first assessment.
@@ -109,10 +109,10 @@ impl Monitor {
             let last = known.entry(member.id).or_default();
             last.seen_ms = if member.is_reachable { now_ms } else { last.seen_ms };
             member.seen_ms = last.seen_ms;
-            match &last.sighting {
-                Sighting::Etcd if !member.is_reachable => member.runs_etcd = true,
-                Sighting::Member(state) if !member.is_reachable => member.state_json = state.to_json(),
-                Sighting::Nothing | Sighting::Etcd | Sighting::Member(_) => {}
+            match &last.probe_result {
+                ProbeResult::Etcd if !member.is_reachable => member.runs_etcd = true,
+                ProbeResult::Member(state) if !member.is_reachable => member.state_json = state.to_json(),
+                ProbeResult::Nothing | ProbeResult::Etcd | ProbeResult::Member(_) => {}
             }
             last.listed_ms.get_or_insert(now_ms);
             match state_of(member).and_then(|state| state.standby).filter(|_| member.is_learner) {

@@ -20,7 +20,7 @@ use crate::service::caller::Caller;
 use crate::service::stream_slots::StreamSlot;
 use crate::service::{Node, Result, authorization};
 
-use super::{propose, trial};
+use super::{preflight, propose};
 
 /// Copies of a component that may be on disk at once: in the WAL and in the store's files.
 const DISK_COPIES_MAX: u64 = 3;
@@ -30,7 +30,7 @@ pub(crate) enum Destination {
     /// It is proposed chunk by chunk.
     Cluster,
     /// It stays in this member's memory.
-    Trial,
+    Preflight,
 }
 
 /// A component that is being received.
@@ -155,7 +155,7 @@ impl ComponentUpload {
         let component = self.verified_rest()?;
         let missing = || Refusal::Invalid("the first message must have the content of the revision to try".to_owned());
         let content = PluginLoadRequest { sha256: self.sha256, ..self.content.ok_or_else(missing)? };
-        trial::run_unloaded(&self.node, &self.caller, content, component).await
+        preflight::run_unloaded(&self.node, &self.caller, content, component).await
     }
 
     /// Verifies length and hash. Returns the bytes that are not proposed yet, unless the cluster has the component.

@@ -39,7 +39,7 @@ pub(in crate::service) struct Candidate {
 
 /// The key as the call last saw it.
 #[derive(Clone, Copy)]
-struct Sighting {
+struct ObservedKey {
     /// The revision of the read.
     revision: i64,
     mod_revision: i64,
@@ -48,7 +48,7 @@ struct Sighting {
 /// A wait for the key ahead, which has ended.
 #[derive(Clone, Copy)]
 struct EndedWait {
-    before: Sighting,
+    before: ObservedKey,
     /// The revision of the deletion.
     until: i64,
 }
@@ -74,7 +74,7 @@ enum Stage {
     /// Waits for the deletion of the key ahead.
     Wait {
         ahead: Bytes,
-        own: Sighting,
+        own: ObservedKey,
     },
     /// Reads from the history how the key was deleted during a wait.
     Trace(EndedWait),
@@ -255,7 +255,7 @@ impl Candidate {
         else {
             return wait.map_or(Stage::Lost, Stage::Trace);
         };
-        let own = Sighting { revision: revision_of(response), mod_revision };
+        let own = ObservedKey { revision: revision_of(response), mod_revision };
         match found(response, 1) {
             Some(ahead) => Stage::Wait { ahead: QueueKey::of(ahead).key, own },
             None if self.ownership == Ownership::Since(mod_revision) => Stage::Won(response.header),

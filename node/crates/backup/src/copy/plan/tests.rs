@@ -5,7 +5,7 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 use crate::restore::tests::{name, object};
-use crate::tail::pieces::tests::piece;
+use crate::tail::segments::tests::segment;
 
 const MINUTE_MS: u64 = 60_000;
 
@@ -76,15 +76,15 @@ fn an_increment_waits_for_its_base_and_a_marker_follows_its_backup() {
 fn a_piece_goes_only_when_a_backup_at_the_destination_covers_it() {
     let full = backup(1, 10, 10, None);
     let increment = backup(1, 20, 20, Some(&full.meta.id));
-    let source = sorted(vec![full.clone(), increment.clone(), piece(10, 15), piece(15, 20), piece(20, 25)]);
-    let behind = check(&source, &sorted(vec![full.clone(), piece(10, 15)]), None);
-    assert_eq!((behind.pieces, behind.covered), (vec![piece(20, 25)], vec![]));
-    let broken = check(&[], &sorted(vec![increment.clone(), piece(10, 15)]), None);
+    let source = sorted(vec![full.clone(), increment.clone(), segment(10, 15), segment(15, 20), segment(20, 25)]);
+    let behind = check(&source, &sorted(vec![full.clone(), segment(10, 15)]), None);
+    assert_eq!((behind.segments, behind.covered), (vec![segment(20, 25)], vec![]));
+    let broken = check(&[], &sorted(vec![increment.clone(), segment(10, 15)]), None);
     assert_eq!(broken, CopyPlan::default(), "the increment can't be restored");
     let later = backup(1, 22, 22, Some(&increment.meta.id));
-    let ahead = sorted(vec![full.clone(), increment.clone(), later.clone(), piece(10, 15), piece(20, 25)]);
-    let (source, new) = (sorted(vec![full, increment, later.clone(), piece(20, 25)]), [later]);
-    assert_eq!(check_after(&new, &source, &ahead, None).covered, ids(&[piece(10, 15)]));
+    let ahead = sorted(vec![full.clone(), increment.clone(), later.clone(), segment(10, 15), segment(20, 25)]);
+    let (source, new) = (sorted(vec![full, increment, later.clone(), segment(20, 25)]), [later]);
+    assert_eq!(check_after(&new, &source, &ahead, None).covered, ids(&[segment(10, 15)]));
     assert_eq!(check_after(&new, &ahead, &ahead, None).covered, ids(&[]), "the source still needs it");
     assert_eq!(check(&source, &ahead, None).covered, ids(&[]), "a restore may have listed it before this run");
 }
@@ -117,7 +117,7 @@ fn remains_stay_if_they_may_belong_to_another_branch() {
 fn only_a_newer_backup_of_the_same_branch_allows_a_deletion() {
     let own = fulls(&[10, 20, 30, 40, 50, 60, 70, 80]);
     let other = [backup(2, 90, 1, None)];
-    let destination = sorted([&own[..], &[piece(1, 2)]].concat());
+    let destination = sorted([&own[..], &[segment(1, 2)]].concat());
     let source = [&own[..], &other].concat();
     for new in [&other[..], &own[..1], &own[6..7]] {
         let plan = check_after(new, &source, &destination, Some(1));

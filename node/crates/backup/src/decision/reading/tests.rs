@@ -4,7 +4,7 @@ use super::*;
 use crate::gap::BackupGap;
 use crate::history::tests::listing;
 use crate::restore::tests::{name, object};
-use crate::tail::pieces::tests::piece;
+use crate::tail::segments::tests::segment;
 use crate::target::ListedObject;
 
 const MINUTE_MS: u64 = 60_000;
@@ -19,7 +19,7 @@ fn revision(revision: i64) -> RestorePoint {
 }
 
 fn reading(inventory: &Inventory, point: RestorePoint) -> Reading<'_> {
-    let request = RestoreRequest { point, cluster: None, spelling: Spelling::Short };
+    let request = RestoreRequest { point, cluster: None, flag_style: FlagStyle::Short };
     Reading { inventory, request, unreadable: &[], unix_ms: DAY_MS }
 }
 
@@ -136,16 +136,16 @@ fn a_restore_point_is_reached_by_the_newest_chain_that_has_it() {
 #[test]
 fn pieces_continue_the_newest_backup_and_a_lost_one_is_named() {
     let full = of(1, &name(10, 10, BackupKind::Full), None);
-    let whole = [full, piece(5, 9), piece(9, 12), piece(12, 15), piece(15, 18)];
+    let whole = [full, segment(5, 9), segment(9, 12), segment(12, 15), segment(15, 18)];
     let minute = |minute: u64| RestorePoint::Time(minute * 60_000);
     let points = [RestorePoint::Newest, revision(10), revision(12), revision(18), minute(12), minute(13)];
     assert_eq!(points.map(|point| chain_shape(&inventory(&whole), point).unwrap().1), [4, 2, 3, 4, 2, 3]);
     let refused = chain_shape(&inventory(&whole), revision(19)).unwrap_err();
     assert!(refused.ends_with("is revision 18 at 1970-01-01T00:18:00Z"), "{refused}");
-    let mut damaged = whole[..4].to_vec();
-    damaged[3].is_complete = false;
-    assert_eq!(chain_shape(&Inventory::new(&damaged, None, &|_| false), RestorePoint::Newest), Ok((10, 2)));
-    for objects in [[&whole[..3], &whole[4..]].concat(), damaged] {
+    let mut corrupt = whole[..4].to_vec();
+    corrupt[3].is_complete = false;
+    assert_eq!(chain_shape(&Inventory::new(&corrupt, None, &|_| false), RestorePoint::Newest), Ok((10, 2)));
+    for objects in [[&whole[..3], &whole[4..]].concat(), corrupt] {
         let inventory = inventory(&objects);
         let refused = chain_shape(&inventory, RestorePoint::Newest).unwrap_err();
         assert!(refused.ends_with("add --revision 12"), "{refused}");
@@ -248,9 +248,9 @@ fn a_newest_backup_from_the_future_is_named_if_another_branch_may_be_meant() {
 
 #[test]
 fn a_piece_from_the_future_hides_no_write() {
-    let mut ahead = piece(12, 15);
+    let mut ahead = segment(12, 15);
     ahead.meta.id = ahead.meta.id.replace("19700101", "19700301");
-    let objects = [of(1, &name(10, 10, BackupKind::Full), None), piece(9, 12), ahead, piece(15, 18)];
+    let objects = [of(1, &name(10, 10, BackupKind::Full), None), segment(9, 12), ahead, segment(15, 18)];
     assert_eq!(revisions(&route_without(&objects, &[]).unwrap()), [10, 12, 15, 18]);
 }
 
@@ -275,7 +275,8 @@ fn a_corrupt_full_backup_is_passed_over_by_the_chain_before_it() {
 #[test]
 fn pieces_stand_in_for_a_corrupt_increment() {
     let ids = [name(10, 10, BackupKind::Full), name(16, 15, BackupKind::Increment)];
-    let objects = [of(1, &ids[0], None), of(1, &ids[1], Some(&ids[0])), piece(9, 12), piece(12, 15), piece(15, 18)];
+    let objects =
+        [of(1, &ids[0], None), of(1, &ids[1], Some(&ids[0])), segment(9, 12), segment(12, 15), segment(15, 18)];
     assert_eq!(revisions(&route_without(&objects, &[]).unwrap()), [10, 15, 18]);
     let route = route_without(&objects, &[1]).unwrap();
     assert_eq!((revisions(&route), route.passed_over.len()), (vec![10, 12, 15, 18], 1));
@@ -288,7 +289,7 @@ fn pieces_stand_in_for_a_corrupt_increment() {
 fn a_rehearsal_is_not_taken_for_the_successor_of_a_cluster_whose_tail_goes_on() {
     let mut objects = listing(&["a 10 +h1+m1+f1+e1", "b 10 +h2+m2+f1+r2"]);
     assert_eq!(route_without(&objects, &[]).unwrap().chain[0].branch, 2);
-    objects.push(piece(100, 103));
+    objects.push(segment(100, 103));
     let refused = route_without(&objects, &[]).unwrap_err().text;
     assert!(refused.contains("by --cluster, such as b (") && refused.contains(") or a ("), "{refused}");
 }

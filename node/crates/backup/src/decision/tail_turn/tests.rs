@@ -6,8 +6,8 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
-use crate::tail::pieces::Pieces;
-use crate::tail::pieces::tests::piece;
+use crate::tail::segments::Segments;
+use crate::tail::segments::tests::segment;
 use crate::target::ListedObject;
 
 const TICK_MS: u64 = 50;
@@ -40,7 +40,7 @@ enum Fault {
 }
 
 struct Upload {
-    order: PieceOrder,
+    order: SegmentOrder,
     through: u64,
     done_tick: u64,
 }
@@ -62,10 +62,10 @@ impl Member {
     fn upload(&mut self, tick: u64, random: &mut StdRng, target: &mut Vec<ListedObject>) {
         let has_ended = |upload: &mut Upload| upload.done_tick <= tick && self.fault != Fault::Hangs;
         if let Some(Upload { order, through, .. }) = self.upload.take_if(has_ended) {
-            target.push(piece(order.after.index, through));
+            target.push(segment(order.after.index, through));
             let outcome = match self.fault {
-                Fault::LosesResponses => PieceOutcome::Failed { retry_ms: 0 },
-                _ => PieceOutcome::Uploaded { end: LogPoint { index: through, checksum: None }, is_cut: false },
+                Fault::LosesResponses => SegmentOutcome::Failed { retry_ms: 0 },
+                _ => SegmentOutcome::Uploaded { end: LogPoint { index: through, checksum: None }, is_cut: false },
             };
             self.turn.record(order, outcome, tick * TICK_MS);
         }
@@ -108,8 +108,8 @@ fn simulate(seed: u64, interval_ms: u64, fault: Fault) -> (u64, u64) {
             member.upload(tick, random, &mut target);
         }
         if target.len() > count {
-            let pieces = Pieces::of(&target);
-            let tail = pieces.after(1, ANCHOR.end);
+            let segments = Segments::of(&target);
+            let tail = segments.after(1, ANCHOR.end);
             assert_eq!(tail.stranded, None, "seed {seed}, {fault:?}: a hole");
             restorable = tail.end.index;
         }
@@ -127,10 +127,10 @@ fn one_member_uploads_and_another_takes_over_within_seconds() {
     for seed in 0..24 {
         for fault in faults {
             let interval_ms = if seed % 4 == 0 { 600 } else { 2_000 };
-            let (age_ms, pieces) = simulate(seed, interval_ms, fault);
+            let (age_ms, segments) = simulate(seed, interval_ms, fault);
             let age_ms_max = if fault == Fault::None { interval_ms + 1_000 } else { 10_000 };
             assert!(age_ms <= age_ms_max, "seed {seed}, {fault:?}: a write waited for {age_ms} ms");
-            assert!(pieces <= TICKS * TICK_MS / interval_ms + 8, "seed {seed}, {fault:?}: {pieces} pieces");
+            assert!(segments <= TICKS * TICK_MS / interval_ms + 8, "seed {seed}, {fault:?}: {segments} pieces");
         }
     }
 }

@@ -19,7 +19,7 @@ struct Statement<'a> {
     functions: Range<usize>,
 }
 
-pub(super) fn slips(tokens: &Tokens<'_>, kind: PolicyKind) -> Vec<(usize, String)> {
+pub(super) fn script_warnings(tokens: &Tokens<'_>, kind: PolicyKind) -> Vec<(usize, String)> {
     let statements = statements(tokens);
     let mut all = Vec::new();
     for at in statements.iter().flat_map(|statement| statement.head.clone()) {

@@ -9,7 +9,7 @@ fn lint(source: &str) -> Vec<String> {
     warnings.iter().map(|warning| format!("{}: {}", warning.line - 6, warning.text)).collect()
 }
 
-const SLIPS: [(&str, &str); 34] = [
+const SCRIPT_WARNINGS: [(&str, &str); 34] = [
     ("it.value_bytes > 4", "1: there is no field value_bytes: did you mean valueBytes?"),
     ("`a\n${b?.taken_ms}`", "2: there is no field taken_ms: did you mean takenMs?"),
     ("/[/']/.test(op.kye)", "did you mean key?"),
@@ -54,7 +54,7 @@ const SLIPS: [(&str, &str); 34] = [
 
 #[test]
 fn a_slip_is_named_with_its_line() {
-    for (source, expected) in SLIPS {
+    for (source, expected) in SCRIPT_WARNINGS {
         assert!(matches!(&lint(source)[..], [warning] if warning.contains(expected)), "{source}: {:?}", lint(source));
     }
 }
@@ -84,7 +84,7 @@ fn sound_code_has_no_warning() {
 #[test]
 #[ignore = "slow"]
 fn a_warning_about_broken_text_has_a_line_of_that_text() {
-    for (source, _) in SLIPS {
+    for (source, _) in SCRIPT_WARNINGS {
         for (at, insert) in
             (0..source.len()).flat_map(|at| ["é", "`", "/[", "\\", "}", "/*", "'"].map(|insert| (at, insert)))
         {

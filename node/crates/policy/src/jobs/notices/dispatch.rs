@@ -46,11 +46,11 @@ pub(super) struct Batch {
 pub(super) struct Dispatch {
     outbox: NoticeOutbox,
     /// One for each receiver in the outbox.
-    paces: Vec<Pace>,
+    paces: Vec<SendRate>,
 }
 
 #[derive(Default)]
-struct Pace {
+struct SendRate {
     receiver: PluginHttpGrant,
     failures: usize,
     backoff: FailureStreak,
@@ -103,14 +103,16 @@ impl Dispatch {
                 // News gets attempts of its own.
                 Some(pace) if !before.contains(known) => pace.failures = pace.failures.min(1),
                 Some(_) => {}
-                None => self.paces.extend(known.receiver.clone().map(|receiver| Pace { receiver, ..Pace::default() })),
+                None => self
+                    .paces
+                    .extend(known.receiver.clone().map(|receiver| SendRate { receiver, ..SendRate::default() })),
             }
         }
     }
 
     /// The batches to post at this monotonic time. A batch stays due until its outcome is reported.
     pub(super) fn due(&self, now_ms: u64) -> Vec<Batch> {
-        let is_tried = |pace: &&Pace| pace.failures < ATTEMPTS_MAX || pace.is_alertmanager();
+        let is_tried = |pace: &&SendRate| pace.failures < ATTEMPTS_MAX || pace.is_alertmanager();
         let ready = self.paces.iter().filter(is_tried).filter(|pace| now_ms >= pace.retry_at_ms);
         let batches = ready.filter_map(|pace| {
             let is_stale =
@@ -158,7 +160,7 @@ impl Dispatch {
     }
 }
 
-impl Pace {
+impl SendRate {
     fn is_alertmanager(&self) -> bool {
         NoticeFormat::of(&self.receiver) == Some(NoticeFormat::Alertmanager)
     }

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use kuorum_lifecycle::exit::{
-    self, Answer, Obstacle, Purpose, StopWait, TURN_LEASE, TURN_TTL_SECONDS, Turn, TurnSource, Voter, VoterSurvey,
+    self, Answer, Purpose, StayReason, StopWait, TURN_LEASE, TURN_TTL_SECONDS, Turn, TurnSource, Voter, VoterSurvey,
 };
 use kuorum_lifecycle::replacement::quorum;
 use kuorum_proto::etcdserverpb::LeaseGrantRequest;
@@ -48,7 +48,7 @@ impl World {
         if let Some(purpose) = purpose.filter(|_| is_due) {
             match self.announce(number, purpose) {
                 Ok(announced) => self.machine(number).serving.departure.announced = Some(announced),
-                Err(obstacle) => self.stay(number, &obstacle),
+                Err(stay_reason) => self.stay(number, &stay_reason),
             }
         }
         Ok(())
@@ -61,7 +61,7 @@ impl World {
             || (self.recovery.mode == Mode::AutoJoin && self.alarmed(number) == [self.id_at(number)])
     }
 
-    fn announce(&mut self, number: usize, purpose: Purpose) -> Result<Announcement, Obstacle> {
+    fn announce(&mut self, number: usize, purpose: Purpose) -> Result<Announcement, StayReason> {
         let own = self.id_at(number);
         let process = self.serving_process(number);
         let survey = self.survey(number, own);
@@ -72,7 +72,7 @@ impl World {
             TurnSource::Unneeded => (own, None),
             TurnSource::Own => (own, self.take_turn(number)),
             TurnSource::Voter(voter) => {
-                let judge = self.linked(number, voter).ok_or(Obstacle::Unanswered)?;
+                let judge = self.linked(number, voter).ok_or(StayReason::Unanswered)?;
                 exit::grant(&self.survey(judge, own), Turn::Held)?;
                 (voter, self.take_turn(judge))
             }
@@ -98,7 +98,7 @@ impl World {
         };
         let own = self.id_at(number);
         let purpose = announced.purpose;
-        let decided = self.linked(number, announced.judge).ok_or(Obstacle::Unanswered).and_then(|judge| {
+        let decided = self.linked(number, announced.judge).ok_or(StayReason::Unanswered).and_then(|judge| {
             let turn = match purpose {
                 Purpose::Stop => turn,
                 Purpose::Rebuild => exit::grant(&self.survey(judge, own), turn).map(|()| Turn::Held)?,
@@ -107,8 +107,8 @@ impl World {
         });
         match decided {
             Ok(judge) => self.check_is_spare(judge, own)?,
-            Err(obstacle) => {
-                self.stay(number, &obstacle);
+            Err(stay_reason) => {
+                self.stay(number, &stay_reason);
                 return Ok(());
             }
         }
@@ -132,16 +132,16 @@ impl World {
         Ok(())
     }
 
-    fn stay(&mut self, number: usize, obstacle: &Obstacle) {
+    fn stay(&mut self, number: usize, stay_reason: &StayReason) {
         self.count_at(
             number,
-            if *obstacle == Obstacle::TurnTaken { "stay: the turn is taken" } else { "stay: it is needed" },
+            if *stay_reason == StayReason::TurnTaken { "stay: the turn is taken" } else { "stay: it is needed" },
         );
         let now_ms = self.now_ms();
         let pause_ms = self.random.within(PAUSE_MS);
         let departure = &mut self.machine(number).serving.departure;
         departure.next_attempt_ms = now_ms + pause_ms;
-        if departure.stop.as_mut().is_some_and(|wait| wait.gives_way(obstacle, now_ms)) {
+        if departure.stop.as_mut().is_some_and(|wait| wait.gives_way(stay_reason, now_ms)) {
             self.count_at(number, "exit: a stop of a cluster that is down");
             self.halt(number, ProcessEnd::Stopped);
         }

@@ -29,7 +29,7 @@ enum VolumeFault {
     Rollback,
     CorruptionAtStart,
     CorruptionAtRunTime,
-    DamagedValue,
+    CorruptValue,
     ReadErrors,
     Force,
     Stop,
@@ -48,7 +48,7 @@ const FAULTS: [VolumeFault; 15] = [
     VolumeFault::Rollback,
     VolumeFault::CorruptionAtStart,
     VolumeFault::CorruptionAtRunTime,
-    VolumeFault::DamagedValue,
+    VolumeFault::CorruptValue,
     VolumeFault::ReadErrors,
     VolumeFault::Force,
     VolumeFault::Force,
@@ -102,7 +102,7 @@ impl World {
             VolumeFault::Force => self.force_one(hit[0]),
             VolumeFault::Retire if self.numbers().len() > 1 => self.retire(hit[0]),
             VolumeFault::LossOfFirstMember => self.lose_first_member(hit[0]),
-            VolumeFault::DamagedValue | VolumeFault::ReadErrors if self.answering(hit[0]).is_some() => {
+            VolumeFault::CorruptValue | VolumeFault::ReadErrors if self.answering(hit[0]).is_some() => {
                 self.use_value(hit[0])
             }
             _ => {}
@@ -177,7 +177,7 @@ impl World {
                 self.serving_data(number).is_corrupt = true;
                 "fault: corrupt at run time"
             }
-            VolumeFault::DamagedValue if runs => {
+            VolumeFault::CorruptValue if runs => {
                 self.corrupt_value(number);
                 "fault: damaged value"
             }
@@ -217,7 +217,7 @@ impl World {
     /// With `--auto-join`, the manual asks for all members in the flags.
     fn lose_first_member(&mut self, number: usize) {
         let may_name_only_itself = self.recovery.mode != Mode::AutoJoin && self.numbers().len() > 1;
-        if may_name_only_itself && self.machine(number).has_founded {
+        if may_name_only_itself && self.machine(number).has_bootstrapped {
             self.machine(number).names_only_itself = true;
         }
         self.strike_machine(number, VolumeFault::Loss);

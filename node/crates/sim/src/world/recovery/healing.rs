@@ -3,11 +3,11 @@
 //! With `--auto-join` and an intact quorum nobody helps. Otherwise an operator does, who knows only what members
 //! report. So members that differ in silence stay so, and fail the run.
 
-use kuorum_lifecycle::plan::Blocker;
+use kuorum_lifecycle::plan::WaitReason;
 use kuorum_lifecycle::replacement::quorum;
 use kuorum_state::cluster::Member;
 
-use super::{Lineage, Mode, Stage, World, founder};
+use super::{Lineage, Mode, Stage, World, initial_member};
 use crate::checker::Violation;
 
 const POLL_MS: u64 = 1_000;
@@ -34,8 +34,11 @@ impl World {
         loop {
             self.run_until(self.now_ms() + POLL_MS)?;
             // A member that was removed is meant to stay away, until an operator wants it back.
-            has_left |=
-                self.recovery.machines.iter().any(|machine| matches!(machine.blocker, Some(Blocker::Removed(_))));
+            has_left |= self
+                .recovery
+                .machines
+                .iter()
+                .any(|machine| matches!(machine.wait_reason, Some(WaitReason::Removed(_))));
             // A minority that was rolled back may still make the history fork.
             let is_unaided = is_intact
                 && (self.recovery.has_desired_list || !has_left)
@@ -92,7 +95,7 @@ impl World {
 
     fn check_healed(&mut self) -> Result<(), Violation> {
         for number in self.numbers() {
-            self.check_is_well(number).map_err(|fault| format!("machine {} {fault}", founder(number)))?;
+            self.check_is_well(number).map_err(|fault| format!("machine {} {fault}", initial_member(number)))?;
         }
         let state = |number: usize| {
             let process = self.serving_process(number);
@@ -108,7 +111,7 @@ impl World {
         if let Some((number, other)) =
             self.numbers().map(|number| (number, state(number))).find(|(_, other)| *other != first)
         {
-            return Err(format!("the machines 1 and {} differ: {first:?}, {other:?}", founder(number)));
+            return Err(format!("the machines 1 and {} differ: {first:?}, {other:?}", initial_member(number)));
         }
         if self.recovery.lineage == Lineage::Single { self.check_ordinary(Self::check_calm) } else { Ok(()) }
     }
@@ -116,7 +119,7 @@ impl World {
     fn check_is_well(&self, number: usize) -> Result<(), Violation> {
         let machine = &self.recovery.machines[number];
         let Some(process) = self.process_at(number).filter(|_| machine.serving.is_published) else {
-            return Err(format!("does not serve: {:?}, {:?}, {:?}", machine.stage, machine.order, machine.blocker));
+            return Err(format!("does not serve: {:?}, {:?}, {:?}", machine.stage, machine.order, machine.wait_reason));
         };
         let members = process.members().list();
         let is_full_voter = |member: &Member| !member.is_learner && self.linked(number, member.id).is_some();
@@ -128,10 +131,14 @@ impl World {
         }
         if self.wants_rebuild(number)
             || process.alarms.corrupt()
-            || machine.blocker.is_some()
+            || machine.wait_reason.is_some()
             || machine.order.is_some()
         {
-            return Err(format!("is corrupt, alarmed or disputed: {:?}, {:?}", self.alarmed(number), machine.blocker));
+            return Err(format!(
+                "is corrupt, alarmed or disputed: {:?}, {:?}",
+                self.alarmed(number),
+                machine.wait_reason
+            ));
         }
         if self.has_pending_copy(number) { Err("has not reviewed what it has set aside".to_owned()) } else { Ok(()) }
     }

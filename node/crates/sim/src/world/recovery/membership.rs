@@ -10,7 +10,7 @@ use kuorum_lifecycle::running::reconcile::surplus::{RunState, SurplusDecision};
 use kuorum_state::admission::Admitter;
 use kuorum_state::cluster::{Member, MemberChange, MemberId};
 
-use super::{Stage, World, founder, urls};
+use super::{Stage, World, initial_member, urls};
 use crate::checker::Violation;
 use crate::member::ProcessEnd;
 
@@ -68,7 +68,7 @@ impl World {
         roster.seat(id).is_some() && roster.removal(id).is_ok()
     }
 
-    /// Does what `StandingWatch` does when a member learns that it was dropped. Returns whether it leaves Raft.
+    /// Does what `MembershipWatch` does when a member learns that it was dropped. Returns whether it leaves Raft.
     pub(super) fn learn_drop(&mut self, number: usize) -> Result<bool, Violation> {
         if self.serving_data(number).dropped.is_some() {
             return Ok(false);
@@ -89,10 +89,10 @@ impl World {
         let is_minority = connected_voters < quorum(voters.len());
         match decision {
             Dropped::Serving if is_minority => {
-                Err(format!("machine {} was dropped without a quorum, and votes", founder(number)))
+                Err(format!("machine {} was dropped without a quorum, and votes", initial_member(number)))
             }
             Dropped::Excluded if !is_minority && leaderless_ms == Some(0) => {
-                Err(format!("machine {} leaves a majority that serves", founder(number)))
+                Err(format!("machine {} leaves a majority that serves", initial_member(number)))
             }
             Dropped::Serving => {
                 self.count_at(number, "dropped: a majority serves on");

@@ -2,7 +2,7 @@
 
 use kuorum_lifecycle::advice::{self, Advice, Step, Survivor};
 use kuorum_lifecycle::divergence::UNKNOWN_MEMBER;
-use kuorum_lifecycle::plan::{Blocker, DirNames};
+use kuorum_lifecycle::plan::{DirNames, WaitReason};
 use kuorum_member::member_state::{MemberState, Phase};
 use kuorum_state::cluster::ClusterId;
 
@@ -27,7 +27,7 @@ impl World {
                 || machine.serving.values.blocked.is_some()
                 || !self.alarmed(number).is_empty()
         };
-        machine.blocker.is_some() || machine.has_failed || (self.process_at(number).is_some() && is_unwell())
+        machine.wait_reason.is_some() || machine.has_failed || (self.process_at(number).is_some() && is_unwell())
     }
 
     /// Looks at the cluster once. `looks` counts those that have found a problem since the last new beginning.
@@ -79,7 +79,7 @@ impl World {
             name: name(number),
             phase,
             data: data.filter(|_| phase != Phase::Corrupt).map(|data| data.summary(self.plan.mvcc_limits)),
-            obstacle: machine.blocker.as_ref().map(|blocker| blocker.obstacle(&DirNames::default())),
+            wait_report: machine.wait_reason.as_ref().map(|wait_reason| wait_reason.wait_report(&DirNames::default())),
             peer_urls: urls(number),
             ..MemberState::default()
         })
@@ -88,7 +88,7 @@ impl World {
     /// Returns whether any member has waited for room.
     fn enlarge_disks(&mut self, reporting: &[usize]) -> bool {
         let waits = |number: &usize| {
-            matches!(self.recovery.machines[*number].blocker, Some(Blocker::NoRoom { .. }))
+            matches!(self.recovery.machines[*number].wait_reason, Some(WaitReason::NoRoom { .. }))
                 || (self.process_at(*number).is_some() && self.wants_rebuild(*number))
         };
         let full =
@@ -213,6 +213,6 @@ impl World {
 
     fn stop(&mut self, number: usize) {
         self.halt(number, ProcessEnd::Stopped);
-        (self.machine(number).order, self.machine(number).blocker) = (None, None);
+        (self.machine(number).order, self.machine(number).wait_reason) = (None, None);
     }
 }

@@ -1,7 +1,9 @@
 //! A machine asks a running member for a new id, and that member proposes the steps of [`Replacement`].
 
-use kuorum_lifecycle::plan::{Blocker, RebuildRequest};
-use kuorum_lifecycle::replacement::{Obstacle, Presence, Replacement, Request, RequestKind, Roster, Seat, Step};
+use kuorum_lifecycle::plan::{RebuildRequest, WaitReason};
+use kuorum_lifecycle::replacement::{
+    Presence, ReplaceWaitReason, Replacement, Request, RequestKind, Roster, Seat, Step,
+};
 use kuorum_proto::etcdserverpb::AlarmType;
 use kuorum_proto::etcdserverpb::alarm_request::AlarmAction;
 use kuorum_state::admission::Admitter;
@@ -9,7 +11,7 @@ use kuorum_state::cluster::{Member, MemberChange, MemberId, MemberIdentity};
 use kuorum_state::refusal::Refusal;
 
 use super::volume::Rebuilding;
-use super::{Asked, World, founder, name, urls};
+use super::{Asked, World, initial_member, name, urls};
 use crate::checker::Violation;
 
 /// The default of `--max-learners`.
@@ -39,7 +41,7 @@ impl World {
     /// `kuorum member rebuild`, after `member add` if the cluster does not list the machine.
     pub(super) fn rebuild_on_command(&mut self, number: usize) {
         if let Some(shortage) = self.shortage(number) {
-            return self.block(number, Blocker::NoRoom { finding: String::new(), shortage });
+            return self.block(number, WaitReason::NoRoom { finding: String::new(), shortage });
         }
         let peers = self.poll(number);
         if peers.iter().filter_map(|peer| peer.member()).any(|cluster| !cluster.lists_own_url) {
@@ -60,13 +62,13 @@ impl World {
                     asked.contains(&urls(*server)[0])
                         && self.data_at(*server).is_some_and(|data| data.identity.cluster_id == *cluster)
                         && process.leader_term().is_some()
-                        && process.members().is_founded()
+                        && process.members().is_bootstrapped()
                 }
             }
         };
         let servers = Vec::from_iter(self.numbers().filter(accepts));
         if servers.is_empty() {
-            return self.block(number, Blocker::NoLeader { answers: String::new() });
+            return self.block(number, WaitReason::NoLeader { answers: String::new() });
         }
         let server = self.random.pick(&servers);
         let kind = match (request, self.machine(number).volume.rebuilding) {
@@ -89,9 +91,12 @@ impl World {
         match (asking.asked.poll(self.now_ms()), asking.awaited) {
             (None, _) => self.machine(number).start.asking = Some(asking),
             (Some(Err(Refusal::TooManyLearners)), Awaited::Addition { follows_removal: true, .. }) => {
-                return Err(format!("the member of machine {} was removed, and can't be added again", founder(number)));
+                return Err(format!(
+                    "the member of machine {} was removed, and can't be added again",
+                    initial_member(number)
+                ));
             }
-            (Some(Err(refusal)), _) => self.block(number, Blocker::NoLeader { answers: refusal.to_string() }),
+            (Some(Err(refusal)), _) => self.block(number, WaitReason::NoLeader { answers: refusal.to_string() }),
             (Some(Ok(_)), _) if self.may_crash(number) => {}
             (Some(Ok(_)), Awaited::Barrier | Awaited::Removal) => self.propose_step(number, asking),
             (Some(Ok(_)), Awaited::Addition { id, .. }) => self.record_new_id(number, server, id),
@@ -121,8 +126,10 @@ impl World {
             }
             Ok(Step::Done(id)) => return self.record_new_id(number, server, id),
             Ok(step @ (Step::Await(_) | Step::Promote(_))) => unreachable!("{step:?} is a step of a handover"),
-            Err(Obstacle::NotFound) => return self.fail(number, "exit: no member is at its peer URL"),
-            Err(obstacle) => return self.block(number, Blocker::NoLeader { answers: format!("{obstacle:?}") }),
+            Err(ReplaceWaitReason::NotFound) => return self.fail(number, "exit: no member is at its peer URL"),
+            Err(wait_reason) => {
+                return self.block(number, WaitReason::NoLeader { answers: format!("{wait_reason:?}") });
+            }
         };
         if asking.kind != RequestKind::Join {
             self.machine(number).volume.rebuilding = Rebuilding::Requested;

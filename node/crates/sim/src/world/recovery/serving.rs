@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use kuorum_lifecycle::dropped::Dropped;
-use kuorum_lifecycle::plan::{self, Blocker, OwnData, Standing};
+use kuorum_lifecycle::membership::{OwnMembership, must_exit};
+use kuorum_lifecycle::plan::{self, MembershipStatus, OwnData, WaitReason};
 use kuorum_lifecycle::running::reconcile::surplus::UnlistedLearners;
-use kuorum_lifecycle::standing::{Place, must_exit};
 use kuorum_member::history::DirectoryId;
 use kuorum_proto::etcdserverpb::alarm_request::AlarmAction;
 use kuorum_proto::etcdserverpb::{AlarmRequest, AlarmType};
@@ -63,7 +63,7 @@ impl World {
             self.disarm_if_ordered(number);
             self.comparison_turn(number)?;
             self.remove_surplus(number)?;
-            if let Some(exit) = self.watch_standing(number)? {
+            if let Some(exit) = self.watch_membership(number)? {
                 self.fail(number, exit);
                 return Ok(());
             }
@@ -163,8 +163,8 @@ impl World {
         alarmed.into_iter().for_each(|member| self.propose_alarm(number, AlarmAction::Deactivate, member));
     }
 
-    /// Does what `StandingWatch` does. Returns the reason if the member must exit.
-    fn watch_standing(&mut self, number: usize) -> Result<Option<&'static str>, Violation> {
+    /// Does what `MembershipWatch` does. Returns the reason if the member must exit.
+    fn watch_membership(&mut self, number: usize) -> Result<Option<&'static str>, Violation> {
         let member = self.id_at(number);
         let has_leader = self.has_leader(number);
         if has_leader {
@@ -179,21 +179,23 @@ impl World {
             self.serving_data(number).dropped.take_if(|dropped| *dropped == Dropped::Serving);
         }
         let polls = is_any_absent || !has_leader || !own.history.forced_out.is_empty();
-        let standing = if polls { plan::standing(&own, &self.poll(number)) } else { Standing::Member };
-        match &standing {
-            Standing::Disputed(blocker) => self.block(number, blocker.clone()),
-            Standing::Fenced => return Err("a member without a standby is fenced".to_owned()),
-            Standing::Member | Standing::Removed | Standing::Replaced => self.machine(number).blocker = None,
+        let membership = if polls { plan::membership(&own, &self.poll(number)) } else { MembershipStatus::Member };
+        match &membership {
+            MembershipStatus::Disputed(wait_reason) => self.block(number, wait_reason.clone()),
+            MembershipStatus::Fenced => return Err("a member without a standby is fenced".to_owned()),
+            MembershipStatus::Member | MembershipStatus::Removed | MembershipStatus::Replaced => {
+                self.machine(number).wait_reason = None
+            }
         }
         let knows_removal = own.history.removed.contains(&member);
-        let is_removed = matches!(standing, Standing::Removed | Standing::Replaced);
+        let is_removed = matches!(membership, MembershipStatus::Removed | MembershipStatus::Replaced);
         if is_removed && self.recovery.mode == Mode::AutoJoin && !has_leader && !knows_removal {
             return Ok(Some("exit: removed"));
         }
         let dialled =
             others.iter().filter_map(|other| self.machine_of(other.id.0)).filter(|to| self.can_dial(number, *to));
         let refusals = Vec::from_iter(dialled.filter_map(|to| self.refusal(number, to)));
-        let is_dropped = matches!(standing, Standing::Disputed(Blocker::ForcedOut { .. }))
+        let is_dropped = matches!(membership, MembershipStatus::Disputed(WaitReason::ForcedOut { .. }))
             || refusals.contains(&RefusalReason::ForcedOut);
         if is_dropped && self.learn_drop(number)? {
             return Ok(Some("dropped: it leaves Raft"));
@@ -205,11 +207,12 @@ impl World {
         if has_leader {
             *reports = 0;
         }
-        let place = Place {
+        let place = OwnMembership {
             has_served: own.history.directories.contains(&directory),
             has_leader,
             knows_removal,
-            is_disputed: matches!(standing, Standing::Disputed(_)) || refusals.contains(&RefusalReason::ForcedOut),
+            is_disputed: matches!(membership, MembershipStatus::Disputed(_))
+                || refusals.contains(&RefusalReason::ForcedOut),
             removal_reports: *reports,
         };
         Ok(refusals.into_iter().any(|reason| must_exit(reason, place)).then_some("exit: refused by a peer"))

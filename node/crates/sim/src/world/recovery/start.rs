@@ -2,8 +2,8 @@
 
 use kuorum_lifecycle::dropped::Dropped;
 use kuorum_lifecycle::plan::{
-    self, Backups, Blocker, ClusterView, Directory, Flags, ForceAttempt, FoundBackups, FounderSlot, OwnData, Peer,
-    PeerAnswer, Plan, Rebuild, Shortage, Situation,
+    self, Backups, ClusterView, Directory, Flags, ForceAttempt, FoundBackups, InitialSlot, OwnData, Peer, PeerAnswer,
+    Plan, Rebuild, Shortage, Situation, WaitReason,
 };
 use kuorum_lifecycle::{force, recovery};
 use kuorum_member::high_water::HighWater;
@@ -11,11 +11,11 @@ use kuorum_member::history::History;
 use kuorum_member::member_state::Coverage;
 use kuorum_state::cluster::{ClusterId, Member, MemberId, MemberIdentity};
 
-use super::lone_founder::lone_identity;
+use super::lone_bootstrap::lone_identity;
 use super::membership::check_stays_away;
 use super::replace::Asking;
 use super::volume::{Data, Rebuilding, SetAside};
-use super::{BackupTarget, Lineage, Mode, Order, Stage, World, founder, urls};
+use super::{BackupTarget, Lineage, Mode, Order, Stage, World, initial_member, urls};
 use crate::checker::Violation;
 use crate::member::{MemberFiles, ProcessEnd, SimMember, identity};
 use crate::snapshots;
@@ -74,12 +74,13 @@ impl World {
         });
         let is_beside_backups = has_backups && flags.auto_join && peers.iter().all(|peer| peer.member().is_none());
         if plan == Plan::Found && is_beside_backups {
-            return Err(format!("machine {} founds an empty cluster beside its backups", founder(number)));
+            return Err(format!("machine {} founds an empty cluster beside its backups", initial_member(number)));
         }
         check_stays_away(&plan, &directory, &flags, &peers)?;
-        let lists_it = |cluster: &ClusterView| cluster.lists_own_url && cluster.founder != FounderSlot::Unstarted;
+        let lists_it =
+            |cluster: &ClusterView| cluster.lists_own_url && cluster.initial_member != InitialSlot::Unstarted;
         if matches!(plan, Plan::Found | Plan::Restore { .. }) && peers.iter().filter_map(Peer::member).any(lists_it) {
-            return Err(format!("machine {} founds a cluster beside a member that lists it", founder(number)));
+            return Err(format!("machine {} founds a cluster beside a member that lists it", initial_member(number)));
         }
         if plan::needs_peers(&directory, &flags) {
             self.machine(number).start.earlier_peers = Some(peers);
@@ -111,7 +112,7 @@ impl World {
     /// The answer of a dropped member that waits. Its list has every machine.
     fn holding(&self, number: usize) -> Option<PeerAnswer> {
         let machine = &self.recovery.machines[number];
-        let is_waiting = machine.stage == Stage::Starting && machine.blocker == Some(Blocker::Dropped);
+        let is_waiting = machine.stage == Stage::Starting && machine.wait_reason == Some(WaitReason::Dropped);
         self.data_at(number)
             .filter(|_| is_waiting)
             .map(|data| PeerAnswer::Holding(data.identity.cluster_id, HighWater::default()))
@@ -133,12 +134,12 @@ impl World {
     }
 
     /// Publishes why the member waits or refuses.
-    pub(super) fn block(&mut self, number: usize, blocker: Blocker) {
-        let known = self.machine(number).blocker.as_ref().map(std::mem::discriminant);
-        if known != Some(std::mem::discriminant(&blocker)) {
-            self.count_at(number, label(&blocker));
+    pub(super) fn block(&mut self, number: usize, wait_reason: WaitReason) {
+        let known = self.machine(number).wait_reason.as_ref().map(std::mem::discriminant);
+        if known != Some(std::mem::discriminant(&wait_reason)) {
+            self.count_at(number, label(&wait_reason));
         }
-        self.machine(number).blocker = Some(blocker);
+        self.machine(number).wait_reason = Some(wait_reason);
     }
 
     fn inspect(&mut self, number: usize) -> Directory {
@@ -172,7 +173,7 @@ impl World {
             return Directory::Removed(own);
         }
         match data.conflict {
-            _ if data.is_forcing => Directory::ForceCutShort(own),
+            _ if data.is_forcing => Directory::ForceInterrupted(own),
             _ if data.dropped == Some(Dropped::Excluded) => Directory::Dropped(own),
             Some(conflict) => Directory::InConflict(own, conflict),
             None => Directory::Intact(own),
@@ -191,8 +192,8 @@ impl World {
             joins_existing: false,
             restores,
             restores_backups: restores,
-            founder: if is_alone { lone_identity(number) } else { identity(founder(number)) },
-            founder_count: if is_alone { 1 } else { count },
+            initial_member: if is_alone { lone_identity(number) } else { identity(initial_member(number)) },
+            initial_member_count: if is_alone { 1 } else { count },
             has_others: count > 1 && !self.knows_no_peer(number),
             is_desired: self.is_desired(number),
         }
@@ -208,10 +209,10 @@ impl World {
         Some(ClusterView {
             member: Some(self.id_at(other)),
             history,
-            founder: match members.iter().find(|member| member.id.0 == founder(number)) {
-                None => FounderSlot::Absent,
-                Some(member) if member.has_started() => FounderSlot::Started,
-                Some(_) => FounderSlot::Unstarted,
+            initial_member: match members.iter().find(|member| member.id.0 == initial_member(number)) {
+                None => InitialSlot::Absent,
+                Some(member) if member.has_started() => InitialSlot::Started,
+                Some(_) => InitialSlot::Unstarted,
             },
             has_served: members.iter().any(Member::has_started),
             has_quorum: process.raft_state().leader.is_some(),
@@ -227,17 +228,17 @@ impl World {
         match plan {
             Plan::Serve => return self.serve(number),
             Plan::Force => return self.force(number),
-            Plan::Wait(blocker) => {
-                self.block(number, blocker);
+            Plan::Wait(wait_reason) => {
+                self.block(number, wait_reason);
                 return Ok(());
             }
             Plan::Leave(member) => {
-                self.block(number, Blocker::Removed(member));
+                self.block(number, WaitReason::Removed(member));
                 self.fail(number, "plan: leave");
                 return Ok(());
             }
-            Plan::Refuse(blocker) | Plan::RefuseForce(blocker) => {
-                self.block(number, blocker);
+            Plan::Refuse(wait_reason) | Plan::RefuseForce(wait_reason) => {
+                self.block(number, wait_reason);
                 self.machine(number).order = None;
                 self.fail(number, "plan: refuse");
                 return Ok(());
@@ -255,7 +256,7 @@ impl World {
             Plan::Restore { running } => self.restore(number, running)?,
             Plan::JoinRestored(cluster_id) => {
                 self.count_at(number, "plan: join a restored cluster");
-                self.begin_empty(number, MemberIdentity { cluster_id, member_id: MemberId(founder(number)) });
+                self.begin_empty(number, MemberIdentity { cluster_id, member_id: MemberId(initial_member(number)) });
             }
             Plan::FinishRebuild(identity) => self.finish_rebuild(number, identity),
             Plan::JoinAsAdded => {
@@ -276,22 +277,24 @@ impl World {
         self.member(former).is_gone = true;
         self.members.entry(id).or_insert_with(|| SimMember::new(id, files.clone())).mount(files);
         let machine = self.machine(number);
-        (machine.member, machine.stage, machine.blocker) = (id, Stage::Serving, None);
+        (machine.member, machine.stage, machine.wait_reason) = (id, Stage::Serving, None);
         machine.volume.has_agreed = false;
         self.launch(id)
     }
 
     fn found(&mut self, number: usize) -> Result<(), Violation> {
-        if std::mem::replace(&mut self.machine(number).has_founded, true) {
+        if std::mem::replace(&mut self.machine(number).has_bootstrapped, true) {
             self.count_at(number, "plan: found anew");
             self.break_lineage(Lineage::Forked)?;
         } else {
             self.count_at(number, "plan: found");
         }
-        let id = founder(number);
+        let id = initial_member(number);
         let flags = self.flags(number);
-        let founders = if flags.founder_count == 1 { vec![id] } else { Vec::from_iter(self.numbers().map(founder)) };
-        let data = Data::new(flags.founder, self.random.next(), MemberFiles::new(id, &founders, &self.plan));
+        let initial_members =
+            if flags.initial_member_count == 1 { vec![id] } else { Vec::from_iter(self.numbers().map(initial_member)) };
+        let data =
+            Data::new(flags.initial_member, self.random.next(), MemberFiles::new(id, &initial_members, &self.plan));
         self.machine(number).volume.data = Some(data);
         Ok(())
     }
@@ -304,9 +307,9 @@ impl World {
         }
         self.count_at(number, "plan: restore");
         self.break_lineage(Lineage::Forked)?;
-        let id = founder(number);
-        let founders = Vec::from_iter(self.numbers().map(founder));
-        let files = MemberFiles::restored(id, &founders, backup.records.copy(), &self.plan);
+        let id = initial_member(number);
+        let initial_members = Vec::from_iter(self.numbers().map(initial_member));
+        let files = MemberFiles::restored(id, &initial_members, backup.records.copy(), &self.plan);
         let identity = MemberIdentity { cluster_id: backup.cluster, member_id: MemberId(id) };
         self.machine(number).volume.data = Some(Data::new(identity, self.random.next(), files));
         Ok(())
@@ -409,24 +412,24 @@ enum Forced {
     Crashed,
 }
 
-fn label(blocker: &Blocker) -> &'static str {
-    match blocker {
-        Blocker::Founders { .. } => "blocker: founders",
-        Blocker::NoLeader { .. } => "blocker: no leader",
-        Blocker::OwnBackups { .. } => "blocker: own backups",
-        Blocker::TwoClusters { .. } => "blocker: two clusters",
-        Blocker::OtherHistory { .. } => "blocker: other history",
-        Blocker::ForcedOut { .. } => "blocker: forced out",
-        Blocker::DroppedQuorum { .. } => "blocker: a dropped quorum serves",
-        Blocker::Dropped => "blocker: dropped",
-        Blocker::SecondCluster { .. } => "blocker: second cluster",
-        Blocker::ListedElsewhere { .. } => "blocker: listed elsewhere",
-        Blocker::Fork { .. } => "blocker: fork",
-        Blocker::NoRoom { .. } => "blocker: no room",
-        Blocker::Unreadable { .. } => "blocker: unreadable",
-        Blocker::Corrupt { .. } | Blocker::CorruptAlone { .. } => "blocker: corrupt",
-        Blocker::AlreadyBootstrapped(_) => "blocker: already bootstrapped",
-        Blocker::QuorumServes { .. } => "blocker: a quorum serves",
+fn label(wait_reason: &WaitReason) -> &'static str {
+    match wait_reason {
+        WaitReason::InitialMembers { .. } => "blocker: founders",
+        WaitReason::NoLeader { .. } => "blocker: no leader",
+        WaitReason::OwnBackups { .. } => "blocker: own backups",
+        WaitReason::TwoClusters { .. } => "blocker: two clusters",
+        WaitReason::OtherHistory { .. } => "blocker: other history",
+        WaitReason::ForcedOut { .. } => "blocker: forced out",
+        WaitReason::DroppedQuorum { .. } => "blocker: a dropped quorum serves",
+        WaitReason::Dropped => "blocker: dropped",
+        WaitReason::SecondCluster { .. } => "blocker: second cluster",
+        WaitReason::ListedElsewhere { .. } => "blocker: listed elsewhere",
+        WaitReason::Fork { .. } => "blocker: fork",
+        WaitReason::NoRoom { .. } => "blocker: no room",
+        WaitReason::Unreadable { .. } => "blocker: unreadable",
+        WaitReason::Corrupt { .. } | WaitReason::CorruptAlone { .. } => "blocker: corrupt",
+        WaitReason::AlreadyBootstrapped(_) => "blocker: already bootstrapped",
+        WaitReason::QuorumServes { .. } => "blocker: a quorum serves",
         _ => "blocker: other",
     }
 }

@@ -32,22 +32,22 @@ impl World {
 
     pub(super) fn corrupt_value(&mut self, number: usize) {
         let version = self.current_version(number);
-        self.serving_data(number).files.directory.records().set_damaged(version.map(|revision| revision.0));
+        self.serving_data(number).files.directory.records().set_corrupt(version.map(|revision| revision.0));
         self.recovery.has_corrupt_values = true;
     }
 
     pub(super) fn corrupt_version(&self, number: usize) -> Option<Revision> {
-        self.data_at(number)?.files.directory.records().damaged().map(Revision)
+        self.data_at(number)?.files.directory.records().corrupt().map(Revision)
     }
 
     pub(super) fn values_turn(&mut self, number: usize) -> Result<(), Violation> {
         let records = self.serving_data(number).files.directory.records();
         let now_ms = self.now_ms();
         records.set_reads_fail(now_ms < self.machine(number).read_errors_until_ms);
-        if let Some(version) = records.damaged().map(Revision)
+        if let Some(version) = records.corrupt().map(Revision)
             && (self.current_version(number) != Some(version) || self.fetch(number, version))
         {
-            records.set_damaged(None);
+            records.set_corrupt(None);
         }
         self.resolve_entry(number)
     }

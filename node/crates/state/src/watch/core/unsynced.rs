@@ -18,7 +18,7 @@ use crate::watch::groups::WatcherGroups;
 use crate::watch::outbox::GUARANTEED_BYTES;
 use crate::watch::recent::{CachedChange, NoPrevious};
 use crate::watch::stream::WatchStream;
-use crate::watch::watcher::{Pace, ReadKind, ReadWait, SyncState, Watcher};
+use crate::watch::watcher::{CatchUpState, ReadKind, ReadWait, SyncState, Watcher};
 
 /// A response, or a run of them, ends with the revision that brings it to this size. gRPC clients accept up to 4 MiB by
 /// default.
@@ -263,7 +263,7 @@ impl WatchCore {
             return Some(StoppedWatcher { next, number, failure: failure? });
         }
         watcher.state = SyncState::Synced(self.synced.insert(number, &watcher.watched));
-        watcher.pace = Pace::KeepsUp;
+        watcher.pace = CatchUpState::KeepsUp;
         self.streams.get_mut(&watcher.stream).expect("it is behind").unsynced.remove(&number);
         None
     }

@@ -196,8 +196,8 @@ mod tests {
             Ok(())
         };
         versions.visit(LargeValues::Zeroed, &mut add).unwrap();
-        let damaged = versions.visit(LargeValues::Read, &mut add).unwrap_err();
-        assert!(matches!(damaged.downcast_ref(), Some(StorageError::DamagedValue(_))), "{damaged}");
+        let corrupt = versions.visit(LargeValues::Read, &mut add).unwrap_err();
+        assert!(matches!(corrupt.downcast_ref(), Some(StorageError::CorruptValue(_))), "{corrupt}");
         assert_eq!(sizes, [VALUE_BYTES; KEYS as usize]);
     }
 }

@@ -479,8 +479,8 @@ impl LeafBuilder {
         self.offsets.push(offset);
         self.has_leases |= has_lease(value);
         varint::push(&mut self.page, head.len() + tail.len());
-        for piece in [head, tail, value] {
-            self.page.extend_from_slice(piece);
+        for chunk in [head, tail, value] {
+            self.page.extend_from_slice(chunk);
         }
     }
 

@@ -31,7 +31,7 @@ fn get(store: &Store, key: &Bytes) -> Result<Bytes, ReadError> {
 
 fn source(values: &Values) -> ValueSource {
     let values = values.clone();
-    Arc::new(move |all| all.iter().map(|damaged| values.get(&damaged.key).cloned()).collect())
+    Arc::new(move |all| all.iter().map(|corrupt| values.get(&corrupt.key).cloned()).collect())
 }
 
 /// A store in which the value of the key "7" is damaged, and that value.
@@ -51,12 +51,12 @@ fn damage_is_named_and_ends_once_the_key_is_overwritten_and_compacted() {
     test.store.scrub(&mut |_| ()).unwrap();
     get(&test.store, &"7".into()).unwrap_err();
     assert!(!test.store.take_corruption_flag());
-    assert!(matches!(&test.store.damaged_values()[..], [damaged] if damaged.matches(&value)));
+    assert!(matches!(&test.store.corrupt_values()[..], [corrupt] if corrupt.matches(&value)));
     assert_eq!(test.store.repair_values(&mut || ()).unwrap(), []);
     test.put(7);
-    assert_eq!(test.store.damaged_values().len(), 1);
+    assert_eq!(test.store.corrupt_values().len(), 1);
     test.churn(0);
-    assert_eq!(test.store.damaged_values(), []);
+    assert_eq!(test.store.corrupt_values(), []);
     test.store.check_tables(&mut |_| ()).unwrap();
 }
 
@@ -70,9 +70,9 @@ fn an_equal_checksum_alone_does_not_make_a_value_equal() {
     let mut test = TestStore::new(true);
     test.put_value(7, own.clone());
     let test = test.reopen(|dir| flip(dir, &own));
-    let Err(ReadError::Storage(StorageError::DamagedValue(damaged))) = get(&test.store, &"7".into()) else { panic!() };
-    assert!(damaged.matches(&other));
-    assert_eq!([&own, &other, &own.slice(1..)].map(|value| damaged.is_equal(value)), [Some(true), None, Some(false)]);
+    let Err(ReadError::Storage(StorageError::CorruptValue(corrupt))) = get(&test.store, &"7".into()) else { panic!() };
+    assert!(corrupt.matches(&other));
+    assert_eq!([&own, &other, &own.slice(1..)].map(|value| corrupt.is_equal(value)), [Some(true), None, Some(false)]);
 }
 
 #[test]
@@ -119,9 +119,9 @@ fn a_repair_fetches_many_values_in_one_round_trip() {
 fn large_values_are_fetched_in_smaller_groups() {
     let (test, _) = with_flipped_bit();
     test.store.scrub(&mut |_| ()).unwrap();
-    let mut damaged = test.store.damaged_values().remove(0);
-    damaged.pointer.value_bytes = 1 << 20;
-    assert_eq!(Vec::from_iter(fetch_groups(vec![damaged; 5]).iter().map(Vec::len)), [2, 2, 1]);
+    let mut corrupt = test.store.corrupt_values().remove(0);
+    corrupt.pointer.value_bytes = 1 << 20;
+    assert_eq!(Vec::from_iter(fetch_groups(vec![corrupt; 5]).iter().map(Vec::len)), [2, 2, 1]);
 }
 
 #[test]
@@ -202,12 +202,12 @@ fn a_damaged_value_file_costs_only_its_damaged_values_and_the_scrub_names_them()
         .unwrap();
         let (store, _) = open(dir.path()).unwrap();
         store.scrub(&mut |_| ()).unwrap();
-        let damaged: Vec<_> = store.damaged_values().into_iter().map(|damaged| damaged.key).collect();
+        let corrupt: Vec<_> = store.corrupt_values().into_iter().map(|corrupt| corrupt.key).collect();
         for (key, value) in &values {
-            assert!(get(&store, key).ok().map_or(damaged.contains(key), |found| found == value), "round {round}");
+            assert!(get(&store, key).ok().map_or(corrupt.contains(key), |found| found == value), "round {round}");
         }
-        assert!(damaged.len() < if round % 20 < 2 { 64 } else { 15 }, "round {round}: {damaged:?}");
-        whole += usize::from(damaged.is_empty());
+        assert!(corrupt.len() < if round % 20 < 2 { 64 } else { 15 }, "round {round}: {corrupt:?}");
+        whole += usize::from(corrupt.is_empty());
         store.set_value_source(source(&values));
         store.repair_values(&mut || ()).unwrap();
         drop(store);

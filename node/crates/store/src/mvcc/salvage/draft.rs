@@ -6,7 +6,7 @@ use std::path::Path;
 use bytes::Bytes;
 
 use super::versions::{self, FoundVersion, Versions};
-use super::{Base, DamagedStore};
+use super::{Base, CorruptStore};
 use crate::mvcc::compaction::RETAINED_RECORD;
 use crate::mvcc::filter::CompactionFloor;
 use crate::mvcc::record::{self, BAD_KV_KEY, BAD_VERSION, PutMetadata, StoredValue};
@@ -14,7 +14,7 @@ use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::writer::{STATE_RECORD, StoreState};
 use crate::mvcc::{MvccOptions, Store, StoreWriter, startup};
 use crate::storage::values::{Pointer, ValueRead};
-use crate::storage::{BulkLoad, DamagedValue, EngineOptions, Keyspace, Record, Storage, StorageError};
+use crate::storage::{BulkLoad, CorruptValue, EngineOptions, Keyspace, Record, Storage, StorageError};
 
 /// A store with the versions and the `sys` records of a base, and without changes.
 pub struct DraftStore {
@@ -34,7 +34,7 @@ pub struct LostVersion {
     pub key: Vec<u8>,
     pub put: PutSummary,
     /// The remains of a value from a value file.
-    pub damaged: Option<Box<DamagedValue>>,
+    pub corrupt: Option<Box<CorruptValue>>,
 }
 
 /// A put without its value.
@@ -66,13 +66,13 @@ impl PutSummary {
 
 /// Gives each version its value or a placeholder.
 struct ValueLoader<'a> {
-    store: &'a DamagedStore,
+    store: &'a CorruptStore,
     placeholder: &'a [u8],
     lost: Vec<LostVersion>,
     has_read_errors: bool,
 }
 
-impl DamagedStore {
+impl CorruptStore {
     /// Copies a base to `path`. A lost value is replaced by `placeholder`, and zeros up to its length.
     pub fn draft(
         &self,
@@ -118,20 +118,20 @@ impl ValueLoader<'_> {
                 let head_bytes = record_key.len() + record::encode_head(Some(metadata)).len();
                 let value_bytes = (record_bytes as usize).saturating_sub(head_bytes);
                 let put = PutSummary { id, value_bytes, crc: None, metadata };
-                LostVersion { key: record::unescape(prefix), put, damaged: None }
+                LostVersion { key: record::unescape(prefix), put, corrupt: None }
             }
             FoundVersion::Stored(record) => {
                 let Some(pointer) = Pointer::of(&record) else { return Ok(record) };
                 let key = record::unescape(prefix);
-                let damaged = match self.store.values.value(id.of(&key), pointer)? {
+                let corrupt = match self.store.values.value(id.of(&key), pointer)? {
                     ValueRead::Intact(value) => return Ok([Pointer::head_of(&record), value].concat().into()),
-                    ValueRead::Corrupt(damaged) => damaged,
-                    ValueRead::Unreadable(damaged) => {
+                    ValueRead::Corrupt(corrupt) => corrupt,
+                    ValueRead::Unreadable(corrupt) => {
                         self.has_read_errors = true;
-                        damaged
+                        corrupt
                     }
                 };
-                LostVersion { key, put: PutSummary::of(id, &record).ok_or(BAD_VERSION)?, damaged: Some(damaged.into()) }
+                LostVersion { key, put: PutSummary::of(id, &record).ok_or(BAD_VERSION)?, corrupt: Some(corrupt.into()) }
             }
         };
         let zeros = vec![0; lost.put.value_bytes.saturating_sub(self.placeholder.len())];

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use super::{Base, DamagedStore, Unnamed};
+use super::{Base, CorruptStore, Unnamed};
 use crate::external_sort::{ExternalSorter, SortedRecords};
 use crate::mvcc::LoadedCheckpoint;
 use crate::mvcc::filter::CompactionFloor;
@@ -40,7 +40,7 @@ pub(super) struct Versions<'a> {
 }
 
 /// Sorts all changes, and the current versions of the checkpoint, by the record keys of their versions.
-pub(super) fn sort_known(store: &DamagedStore, base: Base, dir: &Path) -> Result<SortedRecords, StorageError> {
+pub(super) fn sort_known(store: &CorruptStore, base: Base, dir: &Path) -> Result<SortedRecords, StorageError> {
     let failed = |source| StorageError::Io { path: dir.to_owned(), source };
     let (mut sorter, counters) = (ExternalSorter::new(dir), store.counters(base));
     if !store.has_lost_versions() {
@@ -72,7 +72,7 @@ pub(super) fn sort_known(store: &DamagedStore, base: Base, dir: &Path) -> Result
 impl<'a> Versions<'a> {
     /// `known` comes from [`sort_known`] with the same base and directory.
     pub(super) fn new(
-        store: &'a DamagedStore,
+        store: &'a CorruptStore,
         base: Base,
         known: &'a SortedRecords,
         dir: &'a Path,

@@ -17,7 +17,7 @@ use lsm_tree::table::block::{BlockType, Header};
 use lsm_tree::table::{Block, DataBlock};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{FileDamage, UNREADABLE};
+use super::{FileCorruption, UNREADABLE};
 use crate::storage::error::{StorageError, io_error};
 use crate::storage::table_contents::{self, ListedTable};
 use crate::storage::trees::TABLES_DIR;
@@ -39,8 +39,12 @@ pub(super) struct TableRemains {
 }
 
 impl TableRemains {
-    /// Finds the intact blocks, and adds the rest to `damage`.
-    pub(super) fn read(tree: &Path, listed: ListedTable, damage: &mut Vec<FileDamage>) -> Result<Self, StorageError> {
+    /// Finds the intact blocks, and adds the rest to `corruption`.
+    pub(super) fn read(
+        tree: &Path,
+        listed: ListedTable,
+        corruption: &mut Vec<FileCorruption>,
+    ) -> Result<Self, StorageError> {
         let path = tree.join(TABLES_DIR).join(listed.id.to_string());
         let mut table = Self { path, listed, seqno: None, blocks: Vec::new() };
         let read = File::open(&table.path).and_then(|file| {
@@ -49,14 +53,18 @@ impl TableRemains {
             Ok((bytes, unreadable))
         });
         match read {
-            Ok((bytes, None)) => damage.extend(table.find_blocks(&bytes)),
+            Ok((bytes, None)) => corruption.extend(table.find_blocks(&bytes)),
             Ok((bytes, Some(_))) => {
-                damage.extend(table.find_blocks(&bytes).into_iter().map(|gap| FileDamage { what: UNREADABLE, ..gap }));
+                corruption.extend(
+                    table.find_blocks(&bytes).into_iter().map(|gap| FileCorruption { what: UNREADABLE, ..gap }),
+                );
             }
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                damage.push(FileDamage::new(&table.path, 0, "the file is missing"));
+                corruption.push(FileCorruption::new(&table.path, 0, "the file is missing"));
             }
-            Err(error) if files::is_unreadable(&error) => damage.push(FileDamage::new(&table.path, 0, UNREADABLE)),
+            Err(error) if files::is_unreadable(&error) => {
+                corruption.push(FileCorruption::new(&table.path, 0, UNREADABLE))
+            }
             Err(error) => return Err(io_error(&table.path)(error)),
         }
         Ok(table)
@@ -87,9 +95,9 @@ impl TableRemains {
     }
 
     /// Returns the gaps between the intact blocks.
-    fn find_blocks(&mut self, bytes: &[u8]) -> Vec<FileDamage> {
+    fn find_blocks(&mut self, bytes: &[u8]) -> Vec<FileCorruption> {
         let data_end = table_contents::data_end(bytes).and_then(|end| usize::try_from(end).ok());
-        let (mut gaps, mut offset, mut last_key) = (Vec::<FileDamage>::new(), 0, None::<Bytes>);
+        let (mut gaps, mut offset, mut last_key) = (Vec::<FileCorruption>::new(), 0, None::<Bytes>);
         while data_end.is_none_or(|end| offset < end) {
             let rest = &bytes[offset.min(bytes.len())..];
             let length = match header(rest) {
@@ -111,7 +119,10 @@ impl TableRemains {
                 self.blocks.push((offset as u64, length));
             } else if open_gap.is_none() {
                 let what = if length > rest.len() { "the file is cut short" } else { "checksum mismatch" };
-                gaps.push(FileDamage { after: last_key.clone(), ..FileDamage::new(&self.path, offset as u64, what) });
+                gaps.push(FileCorruption {
+                    after: last_key.clone(),
+                    ..FileCorruption::new(&self.path, offset as u64, what)
+                });
             }
             if length > rest.len() {
                 break;

@@ -90,7 +90,7 @@ impl Appender {
         add_file: &mut dyn FnMut(Arc<ValueFile>),
     ) -> Result<Vec<Pointer>, StorageError> {
         let (file, opened) =
-            match self.newest.clone().filter(|(file, _)| file.bytes() < self.dir.file_bytes && !file.is_damaged()) {
+            match self.newest.clone().filter(|(file, _)| file.bytes() < self.dir.file_bytes && !file.is_corrupt()) {
                 Some(newest) => newest,
                 None => self.create(add_file)?,
             };
@@ -151,7 +151,7 @@ impl UnsyncedFiles {
     fn restore(&self, file: &ValueFile, opened: &File) -> Result<(), StorageError> {
         warn!("a value file was deleted while it was written, and is restored", path = file.path.to_path_buf());
         // Later values go to a new file.
-        file.set_damaged();
+        file.set_corrupt();
         let (temporary, bytes) = (self.dir.path.join(RESTORED_NAME), file.bytes());
         let copy = || {
             self.dir.restore_dir()?;

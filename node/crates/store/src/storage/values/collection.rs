@@ -129,7 +129,7 @@ impl FjallEngine {
     fn punch_holes(&self, marked: &MarkedFile) -> bool {
         // Older views keep their own list of files. Without them, only the new list and `marked` have this one.
         self.publish(|sources| sources.value_files = sources.value_files.replaced(&[], None));
-        if marked.file.is_damaged() || !self.await_release(|| Arc::strong_count(&marked.file) == 2) {
+        if marked.file.is_corrupt() || !self.await_release(|| Arc::strong_count(&marked.file) == 2) {
             return false;
         }
         let Ok(opened) = File::options().write(true).open(&marked.file.path) else { return false };
@@ -223,7 +223,7 @@ fn plan(
         if marked.follows_lost_values {
             close(&mut group);
         }
-        if lacks_values && marked.file.is_damaged() && marked.file.copy.is_some() {
+        if lacks_values && marked.file.is_corrupt() && marked.file.copy.is_some() {
             // It may hold the only bytes of a value that its index has lost.
             close(&mut group);
         } else if marked.live.is_empty() {
@@ -245,7 +245,7 @@ fn postpone(files: &mut [MarkedFile], superseded: &SupersededBytes) {
     let facts = |marked: &MarkedFile| FileFacts {
         live_bytes: marked.live_bytes,
         // A damaged file must be replaced at once.
-        superseded_bytes: if marked.file.is_damaged() { 0 } else { superseded.in_file_at(marked.file.start) },
+        superseded_bytes: if marked.file.is_corrupt() { 0 } else { superseded.in_file_at(marked.file.start) },
         garbage_bytes: marked.file.value_bytes().saturating_sub(marked.live_bytes),
         is_due: marked.is_wasteful,
     };
@@ -274,7 +274,7 @@ fn mark(file: &Arc<ValueFile>, pointers: &[Pointer], tolerance: Tolerance) -> Ma
         Tolerance::HalfOfAll | Tolerance::Half => 2,
         Tolerance::Percent => PERCENT_DIVISOR,
     };
-    let is_wasteful = exceeds(divisor) || file.is_damaged();
+    let is_wasteful = exceeds(divisor) || file.is_corrupt();
     MarkedFile { file: Arc::clone(file), live, live_bytes, is_wasteful, is_postponed: false, follows_lost_values }
 }
 

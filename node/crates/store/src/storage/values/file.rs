@@ -52,7 +52,7 @@ pub(in crate::storage) struct ValueFile {
     /// The bytes that a defragmentation would free, as of the last garbage collection.
     pub(super) garbage_bytes: AtomicU64,
     /// Whether it has lost its name or its index.
-    is_damaged: AtomicBool,
+    is_corrupt: AtomicBool,
     /// Whether it was found to be shorter than it was written.
     was_cut: AtomicBool,
 }
@@ -104,17 +104,17 @@ impl ValueFile {
             bytes: bytes.into(),
             copy,
             garbage_bytes: 0.into(),
-            is_damaged: false.into(),
+            is_corrupt: false.into(),
             was_cut: false.into(),
         }
     }
 
-    pub(super) fn is_damaged(&self) -> bool {
-        self.is_damaged.load(Ordering::Relaxed)
+    pub(super) fn is_corrupt(&self) -> bool {
+        self.is_corrupt.load(Ordering::Relaxed)
     }
 
-    pub(super) fn set_damaged(&self) {
-        if !self.is_damaged.swap(true, Ordering::Relaxed) {
+    pub(super) fn set_corrupt(&self) {
+        if !self.is_corrupt.swap(true, Ordering::Relaxed) {
             warn!(
                 "a value file is missing, or its index is corrupt; it will be replaced",
                 path = self.path.to_path_buf()
@@ -140,7 +140,7 @@ impl ValueFile {
     /// Reads the index of a copy again.
     pub(super) fn is_index_intact(&self) -> bool {
         let read = |path: &Path| File::open(path).and_then(|file| StoredIndex::read(&file));
-        self.copy.is_none() || read(&self.path).map_or_else(|error| !is_damage(&error), |index| index.is_intact)
+        self.copy.is_none() || read(&self.path).map_or_else(|error| !is_corruption(&error), |index| index.is_intact)
     }
 
     pub(super) fn bytes(&self) -> u64 {
@@ -203,13 +203,13 @@ impl ValueFile {
         };
         let bytes = fs::metadata(&path).map_err(io_error(&path))?.len();
         let index = match File::open(&path).and_then(|file| StoredIndex::read(&file)) {
-            Err(error) if is_damage(&error) => StoredIndex::default(),
+            Err(error) if is_corruption(&error) => StoredIndex::default(),
             read => read.map_err(io_error(&path))?,
         };
         let StoredIndex { start, end, extents, is_intact } = index;
         let file = Self::copied(dir, start, bytes, CopyIndex { generation, end, extents: extents.into() });
         if !is_intact {
-            file.set_damaged();
+            file.set_corrupt();
         }
         Ok(Some(file))
     }
@@ -278,14 +278,14 @@ impl StoredIndex {
             |index: &Self| index.is_intact || index.extents.first().is_some_and(|first| first.offset == 0);
         match read(count) {
             Ok(index) if begins_right(&index) || counted == count => Ok(index),
-            Err(error) if !is_damage(&error) => Err(error),
+            Err(error) if !is_corruption(&error) => Err(error),
             Ok(_) | Err(_) => read(counted).map(|index| Self { is_intact: false, ..index }),
         }
     }
 }
 
 /// Whether a read failed for a fault of the file, and not for one of this process, such as a lack of descriptors.
-fn is_damage(error: &io::Error) -> bool {
+fn is_corruption(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::NotFound | ErrorKind::UnexpectedEof)
         || is_unreadable(error)
 }
@@ -321,11 +321,11 @@ impl ValueFiles {
             found.extend(file.cut(current.map_or(u64::MAX, |synced| synced.end))?);
         }
         let generation = found.iter().map(ValueFile::generation).max().unwrap_or(0);
-        let damaged = found.extract_if(.., |file| file.is_damaged()).collect();
+        let corrupt = found.extract_if(.., |file| file.is_corrupt()).collect();
         let has_overlaps = found.iter().any(|file| overlap::is_contested(file, &found));
         let intact_end = found.iter().map(|file| file.addresses().end).max();
         let choice = overlap::choose(found.into_iter().map(|file| Candidate { file, held: Vec::new() }).collect());
-        let files = Self::assemble(choice.kept.into_iter().map(|kept| kept.file).collect(), damaged);
+        let files = Self::assemble(choice.kept.into_iter().map(|kept| kept.file).collect(), corrupt);
         // The addresses of a lost file are not used again.
         let ends = [files.0.last().map(|file| file.addresses().end), intact_end, synced.map(|synced| synced.end)];
         Ok(LoadedFiles { files, generation, end: ends.into_iter().flatten().max().unwrap_or(0), has_overlaps })
@@ -342,14 +342,14 @@ impl ValueFiles {
     }
 
     /// Orders the files that [`overlap::choose`] has kept, and fits the copies with a damaged index between them.
-    pub(super) fn assemble(mut kept: Vec<ValueFile>, damaged: Vec<ValueFile>) -> Self {
+    pub(super) fn assemble(mut kept: Vec<ValueFile>, corrupt: Vec<ValueFile>) -> Self {
         kept.sort_by_key(|file| file.start);
         for pair in kept.windows(2).filter(|pair| pair[0].copy.is_none()) {
             // A failed write has left bytes that have no addresses.
             pair[0].bytes.fetch_min(pair[1].start - pair[0].start, Ordering::Release);
         }
         let mut files: Vec<_> = kept.into_iter().map(Arc::new).collect();
-        for file in damaged {
+        for file in corrupt {
             files.push(Arc::new(file.with_plausible_extents(&files)));
         }
         Self::new(files)

@@ -99,7 +99,7 @@ impl FjallEngine {
     pub(in crate::storage) fn settle_overlaps(&self, live: &[Pointer]) -> Result<(), StorageError> {
         assert!(live.is_sorted(), "the live pointers are not in the order of their addresses");
         let mut found = ValueFiles::list(&self.values.path)?;
-        let damaged = found.extract_if(.., |file| file.is_damaged()).collect();
+        let corrupt = found.extract_if(.., |file| file.is_corrupt()).collect();
         let held = |file| if is_contested(file, &found) { self.values.held_by(file, live) } else { Ok(Vec::new()) };
         let held = found.iter().map(held).collect::<Result<Vec<_>, _>>()?;
         let choice = choose(found.into_iter().zip(held).map(|(file, held)| Candidate { file, held }).collect());
@@ -117,7 +117,7 @@ impl FjallEngine {
             let next = starts.iter().copied().filter(|start| *start > file.start).min();
             kept.extend(file.cut(next.unwrap_or(u64::MAX))?);
         }
-        self.publish(|sources| sources.value_files = ValueFiles::assemble(kept, damaged));
+        self.publish(|sources| sources.value_files = ValueFiles::assemble(kept, corrupt));
         Ok(())
     }
 
@@ -125,7 +125,7 @@ impl FjallEngine {
     pub(in crate::storage) fn reload_unread_copies(&self) {
         let files = self.sources().value_files.clone();
         for unread in files.0.iter().filter(|file| file.is_unread_copy() && file.is_index_intact()) {
-            let Some(loaded) = unread.load_again().filter(|loaded| !loaded.is_damaged()) else { continue };
+            let Some(loaded) = unread.load_again().filter(|loaded| !loaded.is_corrupt()) else { continue };
             self.publish(|sources| {
                 let files = &mut sources.value_files;
                 if !files.0.iter().any(|other| overlap(&other.addresses(), &loaded.addresses())) {

@@ -19,7 +19,7 @@ use crate::storage::fjall_engine::FjallEngine;
 /// LZ4 shrinks nothing by a larger factor. That bounds what a wrong pointer can allocate.
 const RATIO_MAX: u32 = 255;
 const MALFORMED: StorageError = StorageError::CorruptRecord { what: "received values are cut short or out of order" };
-const DAMAGED: StorageError = StorageError::CorruptRecord { what: "a received value fails its checksum" };
+const CORRUPT: StorageError = StorageError::CorruptRecord { what: "a received value fails its checksum" };
 
 /// Maps the sender's addresses to the receiver's.
 #[derive(Default)]
@@ -108,7 +108,7 @@ fn unpack(mut packed: &[u8], mut end: u64) -> Result<Vec<(Pointer, Encoded<'_>)>
         let is_in_order = pointer.address >= end && !stored.is_empty();
         end = pointer.address.checked_add(stored.len() as u64).filter(|_| is_in_order).ok_or(MALFORMED)?;
         if !is_intact(pointer, stored, &mut plain) {
-            return Err(DAMAGED);
+            return Err(CORRUPT);
         }
         let Pointer { value_bytes, crc, .. } = pointer;
         values.push((pointer, Encoded { stored: Cow::Borrowed(stored), value_bytes, crc }));

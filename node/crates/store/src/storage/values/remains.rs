@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use kuorum_base::files;
 
-use super::{DamagedValue, Pointer, VALUES_DIR, ValueFile, VersionName};
+use super::{CorruptValue, Pointer, VALUES_DIR, ValueFile, VersionName};
 use crate::storage::error::{StorageError, corrupt_file, io_error};
 
 pub(crate) struct ValueRemains {
@@ -25,9 +25,9 @@ pub(crate) struct ValueRemains {
 
 pub(crate) enum ValueRead {
     Intact(Vec<u8>),
-    Corrupt(DamagedValue),
+    Corrupt(CorruptValue),
     /// The disk has failed the read, which may succeed later.
-    Unreadable(DamagedValue),
+    Unreadable(CorruptValue),
 }
 
 impl ValueRemains {
@@ -42,7 +42,7 @@ impl ValueRemains {
             files.extend(ValueFile::load(&dir, name.to_str().unwrap_or_default())?);
         }
         let mut has_unreadable_copy = false;
-        for file in files.iter_mut().filter(|file| file.is_damaged()) {
+        for file in files.iter_mut().filter(|file| file.is_corrupt()) {
             match File::open(&file.path).and_then(|mut opened| io::copy(&mut opened, &mut io::sink())) {
                 Err(error) if files::is_unreadable(&error) => has_unreadable_copy = true,
                 Err(error) => return Err(io_error(&file.path)(error)),
@@ -55,15 +55,15 @@ impl ValueRemains {
 
     /// Whether a value can only be in a copy whose index is corrupt.
     pub(crate) fn needs_search(&self, pointer: Pointer) -> bool {
-        self.files.iter().any(ValueFile::is_damaged)
-            && self.files.iter().all(|file| file.is_damaged() || file.offset_of(pointer).is_none())
+        self.files.iter().any(ValueFile::is_corrupt)
+            && self.files.iter().all(|file| file.is_corrupt() || file.offset_of(pointer).is_none())
     }
 
     /// Looks for these values in the copies whose index is corrupt. A copy has its values in the order of their
     /// addresses.
     pub(crate) fn search(&mut self, mut pointers: Vec<Pointer>) {
         pointers.sort_unstable();
-        for (position, file) in self.files.iter().enumerate().filter(|(_, file)| file.is_damaged()) {
+        for (position, file) in self.files.iter().enumerate().filter(|(_, file)| file.is_corrupt()) {
             let mut next = 0;
             for pointer in &pointers {
                 let is_there = |offset: &u64| {
@@ -81,19 +81,19 @@ impl ValueRemains {
         let found = self.found.get(&pointer).map(|(position, offset)| (&self.files[*position], *offset));
         let claims = self.files.iter().filter_map(|file| Some((file, file.offset_of(pointer)?)));
         let missing = StorageError::MissingValue { path: self.dir.clone(), address: pointer.address };
-        let missing = DamagedValue::new(name, pointer, &missing);
+        let missing = CorruptValue::new(name, pointer, &missing);
         let mut read =
             if self.has_unreadable_copy { ValueRead::Unreadable(missing) } else { ValueRead::Corrupt(missing) };
         for (file, offset) in found.into_iter().chain(claims) {
-            let damaged = |what| DamagedValue::new(name, pointer, &corrupt_file(&file.path, offset, what));
+            let corrupt = |what| CorruptValue::new(name, pointer, &corrupt_file(&file.path, offset, what));
             read = match read_stored(file, offset, pointer) {
                 Ok(stored) => match decode(&stored, pointer) {
                     Some(value) => return Ok(ValueRead::Intact(value)),
-                    None => ValueRead::Corrupt(DamagedValue { stored: Some(stored), ..damaged("checksum mismatch") }),
+                    None => ValueRead::Corrupt(CorruptValue { stored: Some(stored), ..corrupt("checksum mismatch") }),
                 },
-                Err(error) if files::is_unreadable(&error) => ValueRead::Unreadable(damaged("the disk can't read it")),
+                Err(error) if files::is_unreadable(&error) => ValueRead::Unreadable(corrupt("the disk can't read it")),
                 Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
-                    ValueRead::Corrupt(damaged("the file is too short"))
+                    ValueRead::Corrupt(corrupt("the file is too short"))
                 }
                 Err(error) => return Err(io_error(&file.path)(error)),
             };

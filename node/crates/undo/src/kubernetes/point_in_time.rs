@@ -15,7 +15,7 @@ use super::object::{self, Object};
 use super::warnings::list;
 use super::{NAMESPACES, Scope};
 use crate::archive::Origin;
-use crate::arguments::{Moment, Selection};
+use crate::arguments::{PointInTime, Selection};
 use crate::backups_hint::BackupsHint;
 use crate::cluster::{self, Cluster, Fields, ReadAt};
 use crate::command::CommandLine;
@@ -41,7 +41,12 @@ struct Check<'a> {
 }
 
 /// Fails unless the source has the namespace, and its deletion had not begun. `line` is the present command.
-pub(crate) fn check_moment(source: &Source<'_>, scope: &Scope, cluster: &Cluster, line: &CommandLine) -> Result<()> {
+pub(crate) fn check_point_in_time(
+    source: &Source<'_>,
+    scope: &Scope,
+    cluster: &Cluster,
+    line: &CommandLine,
+) -> Result<()> {
     check_permission(scope, cluster)?;
     let line = line.without(&["--time", "--revision", "--planned-at", "--yes"]);
     let check = Check { source, scope, cluster, line };
@@ -49,7 +54,7 @@ pub(crate) fn check_moment(source: &Source<'_>, scope: &Scope, cluster: &Cluster
     let revision = source.revision();
     let found = source.scan(KeyRange::One(&key), Fields::All).next().transpose()?;
     if let Some(kv) = found.as_ref().filter(|kv| object::may_hide_deletion(kv))
-        && (source.is_moment_named() || source.origin().is_some())
+        && (source.is_point_named() || source.origin().is_some())
         && !has_objects(source, scope)?
     {
         bail!(
@@ -59,9 +64,9 @@ pub(crate) fn check_moment(source: &Source<'_>, scope: &Scope, cluster: &Cluster
         );
     }
     let state = match found.as_ref().map(|kv| Object::decode(&kv.value).and_then(|object| object.deletion_ms)) {
-        Some(None) if source.is_moment_named() => return Ok(()),
-        Some(None) if source.origin().is_some() => return check.warn_of_better_moments(),
-        Some(None) => return Err(check.ask_for_moment()?),
+        Some(None) if source.is_point_named() => return Ok(()),
+        Some(None) if source.origin().is_some() => return check.warn_of_better_points(),
+        Some(None) => return Err(check.ask_for_point()?),
         Some(Some(_)) => "was being deleted",
         None => "was gone",
     };
@@ -81,7 +86,7 @@ pub(crate) fn check_moment(source: &Source<'_>, scope: &Scope, cluster: &Cluster
 
 impl Check<'_> {
     /// The refusal of the live cluster's present state, from which nothing is missing.
-    fn ask_for_moment(&self) -> Result<anyhow::Error> {
+    fn ask_for_point(&self) -> Result<anyhow::Error> {
         let versions = self.live_versions()?;
         let scope = self.scope;
         Ok(match last_deletion(&versions) {
@@ -95,7 +100,7 @@ impl Check<'_> {
     }
 
     /// The end of backups or a snapshot may be long before the deletion, or after the namespace was created again.
-    fn warn_of_better_moments(&self) -> Result<()> {
+    fn warn_of_better_points(&self) -> Result<()> {
         let Self { source, scope, cluster, line } = self;
         let is_same = origin::other_cluster(source, cluster, scope.all_keys().range())?.is_none();
         let live = if is_same { self.live_versions()? } else { Vec::new() };
@@ -143,7 +148,7 @@ impl Check<'_> {
                 )
             }
             (false, None) => {
-                let advice = BackupsHint::of(self.cluster, Moment::Revision(revision)).advice(&line);
+                let advice = BackupsHint::of(self.cluster, PointInTime::Revision(revision)).advice(&line);
                 format!("The history before its deletion is compacted. {advice}")
             }
         }
@@ -159,7 +164,7 @@ impl Check<'_> {
         }
         let log = self.line.log_of(&Selection::Key(self.scope.key())).with_switch("--deletes");
         let advice = match self.source.origin() {
-            None => BackupsHint::of(self.cluster, Moment::Revision(compacted)).advice(&log),
+            None => BackupsHint::of(self.cluster, PointInTime::Revision(compacted)).advice(&log),
             Some(Origin::Cluster(_)) => format!("Find it in their log: {log}"),
             Some(Origin::Members(_) | Origin::Unknown) => {
                 return Ok("If it was deleted earlier, name an earlier snapshot or backups with --from".to_owned());

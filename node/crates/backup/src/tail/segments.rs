@@ -25,7 +25,7 @@ use crate::target::ListedObject;
 const FORMAT: &str = "kuorum-tail-1";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct PieceId {
+pub(crate) struct SegmentId {
     /// The time at which its last entry was applied.
     pub(crate) taken_ms: u64,
     pub(crate) revision: Revision,
@@ -43,7 +43,7 @@ pub(crate) struct LogPoint {
 
 /// A complete piece. It has the entries after `after`, up to `end`.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Piece {
+pub(crate) struct Segment {
     pub(crate) id: String,
     pub(crate) branch: u64,
     pub(crate) after: LogPoint,
@@ -56,20 +56,20 @@ pub(crate) struct Piece {
 
 /// The complete pieces of a listing, of all branches. They are sorted by their start.
 #[derive(Default)]
-pub(crate) struct Pieces(Vec<Piece>);
+pub(crate) struct Segments(Vec<Segment>);
 
 /// The pieces that follow a backup.
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) struct Tail<'a> {
     /// Those that continue it without a hole, in the order of replay.
-    pub(crate) pieces: Vec<&'a Piece>,
+    pub(crate) segments: Vec<&'a Segment>,
     /// The end of the last one, or else of the backup.
     pub(crate) end: LogPoint,
     /// The last piece behind a hole.
-    pub(crate) stranded: Option<&'a Piece>,
+    pub(crate) stranded: Option<&'a Segment>,
 }
 
-impl PieceId {
+impl SegmentId {
     pub(crate) fn parse(id: &str) -> Option<Self> {
         let [taken, revision, "tail", nonce] = id.split('-').collect::<Vec<_>>()[..] else { return None };
         Some(Self {
@@ -80,7 +80,7 @@ impl PieceId {
     }
 }
 
-impl fmt::Display for PieceId {
+impl fmt::Display for SegmentId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-r{}-tail-{:08x}", date::compact(self.taken_ms), self.revision.0, self.nonce)
     }
@@ -98,10 +98,10 @@ impl LogPoint {
     }
 }
 
-impl Piece {
+impl Segment {
     /// `None` for any other object, and for a piece that is not complete.
     pub(crate) fn of(object: &ListedObject) -> Option<Self> {
-        let name = PieceId::parse(&object.meta.id).filter(|_| object.is_complete)?;
+        let name = SegmentId::parse(&object.meta.id).filter(|_| object.is_complete)?;
         let format = Some(object.meta.format.as_str()).filter(|format| format.split('+').next() == Some(FORMAT))?;
         let after = LogPoint {
             index: u64::from_str_radix(origin::values(format, 's').next()?, 16).ok()?,
@@ -121,7 +121,7 @@ impl Piece {
 
     /// The format of a piece that lies between these points.
     pub(crate) fn format(branch: u64, after: LogPoint, end: LogPoint) -> String {
-        let origin = BackupOrigin { branch, tail: end.checksum, members: Vec::new(), founding: None, parent: None };
+        let origin = BackupOrigin { branch, tail: end.checksum, members: Vec::new(), bootstrap: None, parent: None };
         let previous = after.checksum.map(|checksum| format!("+p{checksum:x}")).unwrap_or_default();
         format!("{FORMAT}{origin}+s{:x}{previous}", after.index)
     }
@@ -146,36 +146,36 @@ impl Piece {
     }
 }
 
-impl Pieces {
+impl Segments {
     pub(crate) fn of(objects: &[ListedObject]) -> Self {
-        let mut pieces: Vec<Piece> = objects.iter().filter_map(Piece::of).collect();
-        pieces.sort_by_key(|piece| piece.after.index);
-        Self(pieces)
+        let mut segments: Vec<Segment> = objects.iter().filter_map(Segment::of).collect();
+        segments.sort_by_key(|segment| segment.after.index);
+        Self(segments)
     }
 
-    pub(crate) fn of_branch(&self, branch: u64) -> impl Iterator<Item = &Piece> {
-        self.0.iter().filter(move |piece| piece.branch == branch)
+    pub(crate) fn of_branch(&self, branch: u64) -> impl Iterator<Item = &Segment> {
+        self.0.iter().filter(move |segment| segment.branch == branch)
     }
 
     /// The piece of a branch that reaches furthest.
-    pub(crate) fn last(&self, branch: u64) -> Option<&Piece> {
-        self.of_branch(branch).max_by_key(|piece| (piece.end.index, &piece.id))
+    pub(crate) fn last(&self, branch: u64) -> Option<&Segment> {
+        self.of_branch(branch).max_by_key(|segment| (segment.end.index, &segment.id))
     }
 
     /// The pieces that follow a backup of this branch, which ends at `start`.
     pub(crate) fn after(&self, branch: u64, start: LogPoint) -> Tail<'_> {
         let mut unseen = self.of_branch(branch).peekable();
-        let (mut pieces, mut end, mut candidates) = (Vec::new(), start, Vec::<&Piece>::new());
+        let (mut segments, mut end, mut candidates) = (Vec::new(), start, Vec::<&Segment>::new());
         loop {
-            candidates.extend(std::iter::from_fn(|| unseen.next_if(|piece| piece.after.index <= end.index)));
-            candidates.retain(|piece| piece.end.index > end.index && !piece.after.contradicts(end));
+            candidates.extend(std::iter::from_fn(|| unseen.next_if(|segment| segment.after.index <= end.index)));
+            candidates.retain(|segment| segment.end.index > end.index && !segment.after.contradicts(end));
             // A piece that begins right here has proved that it continues the same log.
-            let rank = |piece: &&&Piece| (piece.after.index == end.index, piece.end.index);
+            let rank = |segment: &&&Segment| (segment.after.index == end.index, segment.end.index);
             let Some(next) = candidates.iter().max_by_key(rank) else { break };
-            pieces.push(*next);
+            segments.push(*next);
             end = next.end;
         }
-        Tail { pieces, end, stranded: self.last(branch).filter(|last| last.end.index > end.index) }
+        Tail { segments, end, stranded: self.last(branch).filter(|last| last.end.index > end.index) }
     }
 }
 
@@ -185,41 +185,44 @@ pub(crate) mod tests {
     use crate::restore::tests::object;
 
     /// A piece of branch 1, taken at the minute of its last index. Each entry adds a revision.
-    pub(crate) fn piece(after: u64, through: u64) -> ListedObject {
+    pub(crate) fn segment(after: u64, through: u64) -> ListedObject {
         let point = |index| LogPoint { index, checksum: None };
-        piece_between(point(after), point(through))
+        segment_between(point(after), point(through))
     }
 
-    fn piece_between(after: LogPoint, end: LogPoint) -> ListedObject {
+    fn segment_between(after: LogPoint, end: LogPoint) -> ListedObject {
         let nonce = u32::try_from(after.index).unwrap();
-        let id = PieceId { taken_ms: end.index * 60_000, revision: Revision(end.index.cast_signed()), nonce };
+        let id = SegmentId { taken_ms: end.index * 60_000, revision: Revision(end.index.cast_signed()), nonce };
         let mut object = object(&id.to_string(), None);
-        (object.meta.raft_index, object.meta.format) = (end.index, Piece::format(1, after, end));
+        (object.meta.raft_index, object.meta.format) = (end.index, Segment::format(1, after, end));
         object
     }
 
     /// The ends of the pieces that follow entry 10, and the end of the last one behind a hole.
     fn check(objects: &[ListedObject]) -> (Vec<u64>, Option<u64>) {
-        let pieces = Pieces::of(objects);
-        let tail = pieces.after(1, LogPoint { index: 10, checksum: Some(1) });
-        (tail.pieces.iter().map(|piece| piece.end.index).collect(), tail.stranded.map(|piece| piece.end.index))
+        let segments = Segments::of(objects);
+        let tail = segments.after(1, LogPoint { index: 10, checksum: Some(1) });
+        (
+            tail.segments.iter().map(|segment| segment.end.index).collect(),
+            tail.stranded.map(|segment| segment.end.index),
+        )
     }
 
     #[test]
     fn a_piece_round_trips_through_its_metadata() {
         let (after, end) = (LogPoint { index: 3, checksum: Some(0xf) }, LogPoint { index: 9, checksum: Some(7) });
-        let mut object = piece_between(after, end);
+        let mut object = segment_between(after, end);
         object.meta.format += ".age";
-        let piece = Piece::of(&object).unwrap();
-        assert_eq!((piece.after, piece.end, piece.branch, piece.revision), (after, end, 1, 9));
-        assert_eq!(piece.id, "19700101T000900000Z-r9-tail-00000003");
-        assert_eq!(kuorum_policy::backup_id::BackupId::parse(&piece.id), None);
-        assert_eq!(Piece::of(&ListedObject { is_complete: false, ..object }), None);
+        let segment = Segment::of(&object).unwrap();
+        assert_eq!((segment.after, segment.end, segment.branch, segment.revision), (after, end, 1, 9));
+        assert_eq!(segment.id, "19700101T000900000Z-r9-tail-00000003");
+        assert_eq!(kuorum_policy::backup_id::BackupId::parse(&segment.id), None);
+        assert_eq!(Segment::of(&ListedObject { is_complete: false, ..object }), None);
     }
 
     #[test]
     fn pieces_may_overlap_and_end_at_a_hole() {
-        let check = |spans: &[(u64, u64)]| check(&Vec::from_iter(spans.iter().map(|span| piece(span.0, span.1))));
+        let check = |spans: &[(u64, u64)]| check(&Vec::from_iter(spans.iter().map(|span| segment(span.0, span.1))));
         assert_eq!(check(&[(2, 8), (8, 10)]), (vec![], None));
         assert_eq!(check(&[(14, 20), (8, 14), (8, 12)]), (vec![14, 20], None));
         assert_eq!(check(&[(10, 12), (9, 15), (15, 16)]), (vec![12, 15, 16], None));
@@ -229,7 +232,7 @@ pub(crate) mod tests {
     #[test]
     fn a_piece_of_another_log_continues_nothing() {
         let point = |index, checksum| LogPoint { index, checksum: Some(checksum) };
-        let objects = [piece_between(point(10, 1), point(12, 2)), piece_between(point(12, 3), point(15, 4))];
+        let objects = [segment_between(point(10, 1), point(12, 2)), segment_between(point(12, 3), point(15, 4))];
         assert_eq!(check(&objects), (vec![12], Some(15)));
     }
 }

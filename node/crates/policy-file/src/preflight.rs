@@ -24,7 +24,7 @@ const URGENT_TIMEOUT: Duration = Duration::from_secs(5);
 const COMPILE_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Args, Clone, Copy, Debug, Default)]
-pub struct TrialFlags {
+pub struct PreflightFlags {
     /// Proceed even if a plugin fails its trial, or changes its kind.
     #[arg(long)]
     pub force: bool,
@@ -34,7 +34,7 @@ pub struct TrialFlags {
 pub struct Subject {
     pub(crate) name: String,
     pub(crate) revision: TriedRevision,
-    pub(crate) stakes: Stakes,
+    pub(crate) failure_policy: FailurePolicy,
     /// Where the operator has named it, for messages.
     pub(crate) place: Option<String>,
 }
@@ -47,7 +47,7 @@ pub enum TriedRevision {
 
 /// The step that a failed trial stops.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Stakes {
+pub enum FailurePolicy {
     Enforcement,
     /// A load, if only another revision can mend the failure.
     Load,
@@ -65,20 +65,20 @@ pub(crate) struct Tried {
 }
 
 impl Subject {
-    pub fn new(name: &str, revision: TriedRevision, stakes: Stakes) -> Self {
-        Self { name: name.to_owned(), revision, stakes, place: None }
+    pub fn new(name: &str, revision: TriedRevision, failure_policy: FailurePolicy) -> Self {
+        Self { name: name.to_owned(), revision, failure_policy, place: None }
     }
 
-    pub(crate) async fn try_on(self, connection: &MemberConnection, flags: TrialFlags) -> Result<Tried> {
+    pub(crate) async fn try_on(self, connection: &MemberConnection, flags: PreflightFlags) -> Result<Tried> {
         let PluginTrialResponse { plans, warnings, objections, may_load, existing_keys } =
             self.ask(connection).await.unwrap_or_else(|error| PluginTrialResponse {
                 objections: vec![format!("it could not be tried: {error:#}")],
                 ..PluginTrialResponse::default()
             });
-        let Self { name, revision, stakes, place } = self;
+        let Self { name, revision, failure_policy, place } = self;
         let named = |text: &String| format!("{name}: {text}");
-        let is_deferred = stakes == Stakes::Load && may_load;
-        let is_objected = !objections.is_empty() && stakes != Stakes::Nothing && !is_deferred;
+        let is_deferred = failure_policy == FailurePolicy::Load && may_load;
+        let is_objected = !objections.is_empty() && failure_policy != FailurePolicy::Nothing && !is_deferred;
         if is_objected && !flags.force {
             output::warn(&Vec::from_iter(warnings.iter().map(named)));
             let which = match revision {
@@ -95,7 +95,7 @@ impl Subject {
 
     async fn ask(&self, connection: &MemberConnection) -> Result<PluginTrialResponse> {
         let mut connection = connection.clone();
-        connection.timeout += if self.stakes == Stakes::Nothing { URGENT_TIMEOUT } else { TIMEOUT };
+        connection.timeout += if self.failure_policy == FailurePolicy::Nothing { URGENT_TIMEOUT } else { TIMEOUT };
         let response = match &self.revision {
             TriedRevision::Loaded(revision) => {
                 let request = PluginTrialRequest { name: self.name.clone(), revision: *revision };

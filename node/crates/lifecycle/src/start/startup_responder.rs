@@ -10,7 +10,7 @@ use kuorum_member::member_state::DataSummary;
 use kuorum_raft::transport::handshake::Handshake;
 use parking_lot::Mutex;
 
-use crate::peers::poll::WaitingFounder;
+use crate::peers::poll::WaitingInitialMember;
 use crate::plan::{Caller, Directory};
 
 /// How long no member must have called before a founder agrees. One that runs dials twice a second.
@@ -19,7 +19,7 @@ const QUIET_MIN: Duration = Duration::from_secs(2);
 const CALLERS_MAX: usize = 32;
 
 // Locks, since the thread that accepts connections reads the answer and sees the calls.
-pub struct Signpost {
+pub struct StartupResponder {
     config: Config,
     nonce: u64,
     answer: Mutex<String>,
@@ -38,7 +38,7 @@ struct LastCall {
     since: Stopwatch,
 }
 
-impl Signpost {
+impl StartupResponder {
     pub(super) fn new(config: &Config) -> Self {
         let last_call = Mutex::new(LastCall { from: None, since: Stopwatch::start() });
         Self {
@@ -112,14 +112,14 @@ impl Signpost {
                     .to_owned()
             }
             Directory::Empty { has_agreed } => {
-                let mut founder = WaitingFounder::new(&self.config, self.nonce);
-                founder.has_agreed = *has_agreed;
-                serde_json::to_string(&founder).expect("numbers and texts are always JSON")
+                let mut initial_member = WaitingInitialMember::new(&self.config, self.nonce);
+                initial_member.has_agreed = *has_agreed;
+                serde_json::to_string(&initial_member).expect("numbers and texts are always JSON")
             }
             Directory::InConflict(..) => "its Raft log conflicts with a leader's".to_owned(),
             Directory::Dropped(_) => "--force-new-cluster has dropped it".to_owned(),
             Directory::Intact(_) => "it is starting".to_owned(),
-            Directory::RestoreCutShort => "its restore was cut short".to_owned(),
+            Directory::RestoreInterrupted => "its restore was cut short".to_owned(),
             _ => "its data is corrupt, or it was removed".to_owned(),
         };
     }

@@ -23,7 +23,7 @@ const PAGE_KEYS: usize = 32;
 const EXAMPLES_MAX: usize = 3;
 const SHOWN_CHARS_MAX: usize = 200;
 
-pub(super) struct KeysTrial<'a> {
+pub(super) struct KeysPreflight<'a> {
     pub(super) plugin: &'a PreparedPlugin,
     pub(super) store: &'a CurrentStore,
     pub(super) leases: &'a Leases,
@@ -37,7 +37,7 @@ struct Share {
     keys: u64,
 }
 
-impl<'a> KeysTrial<'a> {
+impl<'a> KeysPreflight<'a> {
     /// `None` if the plugin checks no put. The error is a sentence.
     pub(super) fn run(&self) -> Result<Option<PluginKeysTrial>, String> {
         let (prefixes, began) = (self.plugin.put_prefixes(), Stopwatch::start());
@@ -87,7 +87,7 @@ impl<'a> KeysTrial<'a> {
         loop {
             let used = instance.take();
             let may_remember = used.is_some() && self.plugin.may_keep_state();
-            let mut asked = used.map_or_else(|| self.plugin.trial_instance(), Ok)?;
+            let mut asked = used.map_or_else(|| self.plugin.preflight_instance(), Ok)?;
             let verdict = request.with(self.surroundings, |input| asked.admission(input))?.verdict;
             if !(may_remember && matches!(verdict, Verdict::Deny { .. })) {
                 *instance = Some(asked);

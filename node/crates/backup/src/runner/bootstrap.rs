@@ -12,7 +12,7 @@ use kuorum_state::cluster::{ClusterId, MemberId};
 
 use super::BackupRunner;
 use crate::context::Context;
-use crate::history::origin::{Beginning, Founding};
+use crate::history::origin::{Beginning, Bootstrap};
 use crate::history::{Branch, Branches};
 use crate::restore::complete_backups;
 use crate::status::ListedCluster;
@@ -20,9 +20,9 @@ use crate::survey::{OwnBackups, Verifiers, lower_half};
 use crate::target::Target;
 
 #[derive(Default)]
-pub(super) struct OwnFounding {
+pub(super) struct OwnBootstrap {
     /// The founding that the next full backup names. `None` before the first listing.
-    pub(super) founding: Option<Founding>,
+    pub(super) bootstrap: Option<Bootstrap>,
     /// The parent that it names.
     pub(super) parent: Option<Parent>,
     /// Backups before this Unix time in milliseconds may belong to another history.
@@ -34,10 +34,10 @@ pub(super) struct OwnFounding {
     verifiers: Verifiers,
 }
 
-impl OwnFounding {
+impl OwnBootstrap {
     /// Lets the next full backup record that an operator has accepted this history.
     pub(super) fn accept(&mut self) {
-        self.founding = self.founding.map(|founding| Founding { beginning: Beginning::Accepted, ..founding });
+        self.bootstrap = self.bootstrap.map(|bootstrap| Bootstrap { beginning: Beginning::Accepted, ..bootstrap });
     }
 }
 
@@ -48,9 +48,9 @@ impl BackupRunner {
         let listed = branches.get(self.listing.branch).and_then(|own| own.parent);
         let forced =
             self.state.forced_fork().and_then(|fork| Some(Parent { branch: Some(fork.parent), ..fork.point.bumped? }));
-        self.own_founding.parent = listed.or(forced).or(self.deps.settings.restored_from);
+        self.own_bootstrap.parent = listed.or(forced).or(self.deps.settings.restored_from);
         if let Some(highest) = branches.reused_revision(self.listing.branch)
-            && !std::mem::replace(&mut self.own_founding.has_reported_reuse, true)
+            && !std::mem::replace(&mut self.own_bootstrap.has_reported_reuse, true)
         {
             warn!(
                 "this cluster began below the revisions of an earlier one in its backup target: restart any client \
@@ -71,28 +71,28 @@ impl BackupRunner {
 
     /// Works out this cluster's founding from the cached listing, and publishes an earlier history that it does not
     /// continue.
-    pub(super) fn find_founding(&mut self, target: &mut dyn Target, branches: &Branches) {
-        let Self { deps, listing, own_founding, state, .. } = self;
+    pub(super) fn find_bootstrap(&mut self, target: &mut dyn Target, branches: &Branches) {
+        let Self { deps, listing, own_bootstrap, state, .. } = self;
         let mut directories = deps.members();
         // The backups may name only members that a forced start has dropped.
         directories
             .extend(state.forced_fork().into_iter().flat_map(|fork| fork.point.directories.clone()).map(lower_half));
         let history = branches.history_of_cluster(deps.settings.cluster_id.0, &directories, listing.branch);
-        let founding = Founding {
-            founder: deps.settings.founders.first(),
+        let bootstrap = Bootstrap {
+            initial_member: deps.settings.initial_members.first(),
             beginning: history.beginning.unwrap_or_else(|| deps.beginning()),
             began_ms: history.began_ms.unwrap_or_else(|| branches.next_beginning_ms(deps.unix_ms())),
         };
-        own_founding.is_overshadowed = branches.is_overshadowed(listing.branch, deps.unix_ms());
+        own_bootstrap.is_overshadowed = branches.is_overshadowed(listing.branch, deps.unix_ms());
         let shared = branches
             .get(listing.branch)
-            .filter(|own| own_founding.is_overshadowed || branches.overlapping(own, deps.unix_ms()).next().is_some());
+            .filter(|own| own_bootstrap.is_overshadowed || branches.overlapping(own, deps.unix_ms()).next().is_some());
         deps.handle.update(|status| status.shared_as = shared.map(|own| branches.name_of(own)));
         let earlier = branches.earlier_than(&history);
-        own_founding.own_since_ms = if earlier.is_empty() { 0 } else { founding.began_ms };
-        own_founding.founding = Some(founding);
-        let own = match founding.beginning {
-            Beginning::Founded => own_founding.verifiers.own(target, &deps.settings.founders, earlier),
+        own_bootstrap.own_since_ms = if earlier.is_empty() { 0 } else { bootstrap.began_ms };
+        own_bootstrap.bootstrap = Some(bootstrap);
+        let own = match bootstrap.beginning {
+            Beginning::Bootstrapped => own_bootstrap.verifiers.own(target, &deps.settings.initial_members, earlier),
             // The target was out of reach at the start. Clients may have raised the revision past the earlier one
             // since.
             Beginning::Restored if deps.settings.has_restore_flag => {
@@ -126,8 +126,8 @@ impl Context {
     /// How this cluster began. Only a founding has the id that follows from the founders alone.
     fn beginning(&self) -> Beginning {
         let members: Vec<MemberId> = self.env.members().iter().map(|member| member.id).collect();
-        let is_founded =
-            [self.settings.founders.cluster(), ClusterId::of(&members)].contains(&self.settings.cluster_id);
-        if is_founded { Beginning::Founded } else { Beginning::Restored }
+        let is_bootstrapped =
+            [self.settings.initial_members.cluster(), ClusterId::of(&members)].contains(&self.settings.cluster_id);
+        if is_bootstrapped { Beginning::Bootstrapped } else { Beginning::Restored }
     }
 }

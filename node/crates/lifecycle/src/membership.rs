@@ -25,7 +25,7 @@ use crate::dropped::{self, Dropped, Side};
 use crate::open::DataDir;
 use crate::peers::members::{CALLER_URLS_MAX, listed_with};
 use crate::peers::{ForcedNotice, QUICK_TIMEOUT, poll};
-use crate::plan::{self, Blocker, ClusterView, OwnData, Peer, Standing, fencing, high_water_of};
+use crate::plan::{self, ClusterView, MembershipStatus, OwnData, Peer, WaitReason, fencing, high_water_of};
 use crate::wait_log::WaitLog;
 
 /// Start scripts wait for this text of etcd's.
@@ -39,7 +39,7 @@ const ABSENT_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A member's own place when a peer refuses its connection.
 #[derive(Clone, Copy, Debug)]
-pub struct Place {
+pub struct OwnMembership {
     /// Whether a quorum has ever recorded its data directory.
     pub has_served: bool,
     pub has_leader: bool,
@@ -51,7 +51,7 @@ pub struct Place {
 }
 
 /// Whether a refusal ends the process.
-pub fn must_exit(reason: RefusalReason, place: Place) -> bool {
+pub fn must_exit(reason: RefusalReason, place: OwnMembership) -> bool {
     match reason {
         // Data that has served is not lost: the other member is of another founding.
         RefusalReason::Wiped => !place.has_served,
@@ -75,7 +75,7 @@ pub struct Exits {
 
 /// Cheap to clone.
 #[derive(Clone)]
-pub struct StandingWatch(Arc<Shared>);
+pub struct MembershipWatch(Arc<Shared>);
 
 struct Shared {
     dir: MemberDir,
@@ -110,7 +110,7 @@ struct DropReport {
     heard: HighWater,
 }
 
-impl StandingWatch {
+impl MembershipWatch {
     pub fn new(data: &DataDir, consensus: RaftHandle, state: SharedMemberState, exits: Exits) -> Self {
         let watch = Self(Arc::new(Shared {
             dir: data.dir.clone(),
@@ -176,7 +176,7 @@ impl StandingWatch {
             }
             _ => {}
         }
-        let place = Place {
+        let place = OwnMembership {
             has_served: self.history().directories.contains(own),
             has_leader,
             knows_removal: members.was_removed(own.member),
@@ -239,7 +239,7 @@ impl StandingWatch {
     }
 
     fn exclude(&self) -> ! {
-        let reason = Blocker::Dropped.text(&self.0.dir.names());
+        let reason = WaitReason::Dropped.text(&self.0.dir.names());
         if let Err(error) = self.0.dir.record_drop(Dropped::Excluded) {
             fatal!(
                 "the member is excluded, and can't record that: keep it stopped",
@@ -294,10 +294,10 @@ impl StandingWatch {
                 if matches!(self.0.dir.dropped(), Ok(Some(Dropped::Excluded))) {
                     self.exclude();
                 }
-                let Some(standing) = self.find_standing(&config, &mut polled) else { continue };
-                self.publish(&standing, &mut log);
+                let Some(membership) = self.find_membership_status(&config, &mut polled) else { continue };
+                self.publish(&membership, &mut log);
                 if auto_join && !self.0.has_leader.load(Ordering::Relaxed) {
-                    self.follow_removal(&standing);
+                    self.follow_removal(&membership);
                 }
             }
         };
@@ -305,7 +305,7 @@ impl StandingWatch {
     }
 
     /// `None` if it is too early to ask the peers again.
-    fn find_standing(&self, config: &Config, polled: &mut Stopwatch) -> Option<Standing> {
+    fn find_membership_status(&self, config: &Config, polled: &mut Stopwatch) -> Option<MembershipStatus> {
         let members = &self.0.members;
         let data = self.own_data();
         let has_leader = self.look_for_leader();
@@ -327,16 +327,19 @@ impl StandingWatch {
         }
         // Credentials that can't be read are reported where they are reloaded.
         let answers = poll::poll_at(config, &urls, QUICK_TIMEOUT).unwrap_or_default();
-        let standing = plan::standing(&data, &answers);
-        if matches!(standing, Standing::Fenced | Standing::Disputed(Blocker::ForcedOut { .. })) {
-            self.note_drop(DropReport { is_fenced: standing == Standing::Fenced, heard: high_water_of(&answers) });
+        let membership = plan::membership(&data, &answers);
+        if matches!(membership, MembershipStatus::Fenced | MembershipStatus::Disputed(WaitReason::ForcedOut { .. })) {
+            self.note_drop(DropReport {
+                is_fenced: membership == MembershipStatus::Fenced,
+                heard: high_water_of(&answers),
+            });
         }
         self.fence(config, data, &answers);
-        if !has_leader && standing == Standing::Member {
+        if !has_leader && membership == MembershipStatus::Member {
             self.introduce_unknown(config, self.peers(), &answers);
         }
         *polled = Stopwatch::start();
-        Some(standing)
+        Some(membership)
     }
 
     /// Tells the members that this side has fenced, and that still run.
@@ -351,28 +354,30 @@ impl StandingWatch {
     }
 
     /// `None` while a rival that was found is not to be asked again.
-    fn ask_foreign_caller(&self, config: &Config, data: &OwnData, polled: &mut Stopwatch) -> Option<Standing> {
+    fn ask_foreign_caller(&self, config: &Config, data: &OwnData, polled: &mut Stopwatch) -> Option<MembershipStatus> {
         if polled.elapsed() < ABSENT_POLL_INTERVAL {
-            return (!self.0.has_rival.load(Ordering::Relaxed)).then_some(Standing::Member);
+            return (!self.0.has_rival.load(Ordering::Relaxed)).then_some(MembershipStatus::Member);
         }
         let caller = self.peers().take_foreign_caller();
         let urls = Vec::from_iter(caller.iter().filter_map(|text| Url::parse(text).ok()).take(CALLER_URLS_MAX));
-        let mut standing = Standing::Member;
+        let mut membership = MembershipStatus::Member;
         if !urls.is_empty() {
-            standing = plan::beside_callers(data, &poll::poll_at(config, &urls, QUICK_TIMEOUT).unwrap_or_default());
+            membership = plan::beside_callers(data, &poll::poll_at(config, &urls, QUICK_TIMEOUT).unwrap_or_default());
             *polled = Stopwatch::start();
         }
-        self.0.has_rival.store(standing != Standing::Member, Ordering::Relaxed);
-        Some(standing)
+        self.0.has_rival.store(membership != MembershipStatus::Member, Ordering::Relaxed);
+        Some(membership)
     }
 
-    fn follow_removal(&self, standing: &Standing) {
-        match standing {
+    fn follow_removal(&self, membership: &MembershipStatus) {
+        match membership {
             // It leaves in any case.
             _ if self.0.members.was_removed(self.0.own.member) => {}
-            Standing::Removed => self.leave("its peers say so"),
-            Standing::Replaced => fatal!(REMOVAL_TEXT, reason = "it was added again, and joins anew at its next start"),
-            Standing::Member | Standing::Fenced | Standing::Disputed(_) => {}
+            MembershipStatus::Removed => self.leave("its peers say so"),
+            MembershipStatus::Replaced => {
+                fatal!(REMOVAL_TEXT, reason = "it was added again, and joins anew at its next start")
+            }
+            MembershipStatus::Member | MembershipStatus::Fenced | MembershipStatus::Disputed(_) => {}
         }
     }
 
@@ -393,17 +398,20 @@ impl StandingWatch {
         }
     }
 
-    fn publish(&self, standing: &Standing, log: &mut WaitLog) {
-        let obstacle = match standing {
-            Standing::Disputed(blocker) => {
-                let obstacle = blocker.obstacle(&self.0.dir.names());
-                log.say_with_remedy(blocker.headline(), &obstacle);
-                Some(obstacle)
+    fn publish(&self, membership: &MembershipStatus, log: &mut WaitLog) {
+        let wait_report = match membership {
+            MembershipStatus::Disputed(wait_reason) => {
+                let wait_report = wait_reason.wait_report(&self.0.dir.names());
+                log.say_with_remedy(wait_reason.headline(), &wait_report);
+                Some(wait_report)
             }
-            Standing::Member | Standing::Removed | Standing::Replaced | Standing::Fenced => None,
+            MembershipStatus::Member
+            | MembershipStatus::Removed
+            | MembershipStatus::Replaced
+            | MembershipStatus::Fenced => None,
         };
-        self.0.is_disputed.store(obstacle.is_some(), Ordering::Relaxed);
-        self.0.state.update(|state| state.obstacle = obstacle);
+        self.0.is_disputed.store(wait_report.is_some(), Ordering::Relaxed);
+        self.0.state.update(|state| state.wait_report = wait_report);
     }
 }
 
@@ -423,7 +431,7 @@ mod tests {
 
     #[test]
     fn a_member_stays_while_its_side_may_be_the_right_one() {
-        let cut_off = Place {
+        let cut_off = OwnMembership {
             has_served: true,
             has_leader: false,
             knows_removal: false,
@@ -431,11 +439,11 @@ mod tests {
             removal_reports: 40,
         };
         assert!(must_exit(RefusalReason::Removed, cut_off));
-        assert!(!must_exit(RefusalReason::Removed, Place { removal_reports: 39, ..cut_off }));
-        assert!(!must_exit(RefusalReason::Removed, Place { has_leader: true, ..cut_off }));
-        assert!(!must_exit(RefusalReason::Removed, Place { is_disputed: true, ..cut_off }));
+        assert!(!must_exit(RefusalReason::Removed, OwnMembership { removal_reports: 39, ..cut_off }));
+        assert!(!must_exit(RefusalReason::Removed, OwnMembership { has_leader: true, ..cut_off }));
+        assert!(!must_exit(RefusalReason::Removed, OwnMembership { is_disputed: true, ..cut_off }));
         assert!(!must_exit(RefusalReason::ForcedOut, cut_off));
         assert!(!must_exit(RefusalReason::Wiped, cut_off));
-        assert!(must_exit(RefusalReason::Wiped, Place { has_served: false, ..cut_off }));
+        assert!(must_exit(RefusalReason::Wiped, OwnMembership { has_served: false, ..cut_off }));
     }
 }

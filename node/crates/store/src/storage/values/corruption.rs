@@ -17,7 +17,7 @@ const SHOWN_KEY_BYTES_MAX: usize = 256;
 
 /// Fetches good copies of values concurrently, and returns one result for each. It is called on the thread that reads,
 /// and may block it.
-pub type ValueSource = Arc<dyn Fn(&[DamagedValue]) -> Vec<Option<Bytes>> + Send + Sync>;
+pub type ValueSource = Arc<dyn Fn(&[CorruptValue]) -> Vec<Option<Bytes>> + Send + Sync>;
 
 /// The version that a value belongs to, as clients and other members know it.
 #[derive(Clone, Copy)]
@@ -29,7 +29,7 @@ pub(crate) struct VersionName<'a> {
 
 /// A value that fails its checksum or can't be read.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct DamagedValue {
+pub struct CorruptValue {
     pub key: Bytes,
     pub revision: i64,
     pub sub: u32,
@@ -44,16 +44,16 @@ pub struct DamagedValue {
 
 // Locks, since any thread reads values. They are held for map operations only.
 #[derive(Default)]
-pub(crate) struct KnownDamage {
+pub(crate) struct KnownCorruption {
     /// Each with the floor at which its version was last found live.
-    values: Mutex<BTreeMap<Pointer, (DamagedValue, Option<i64>)>>,
+    values: Mutex<BTreeMap<Pointer, (CorruptValue, Option<i64>)>>,
     /// 0 by default, for an engine without value files.
     values_max: usize,
     has_overflowed: AtomicBool,
     source: RwLock<Option<ValueSource>>,
 }
 
-impl DamagedValue {
+impl CorruptValue {
     pub(crate) fn new(name: VersionName<'_>, pointer: Pointer, cause: &StorageError) -> Self {
         let VersionName { key, revision, sub } = name;
         let (is_unreadable, cause) = (cause.is_unreadable(), cause.to_string());
@@ -83,7 +83,7 @@ impl DamagedValue {
     }
 }
 
-impl fmt::Display for DamagedValue {
+impl fmt::Display for CorruptValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (shown, rest) = self.key.split_at(self.key.len().min(SHOWN_KEY_BYTES_MAX));
         let (key, more) = (shown.escape_ascii(), if rest.is_empty() { "" } else { "..." });
@@ -91,22 +91,22 @@ impl fmt::Display for DamagedValue {
     }
 }
 
-impl KnownDamage {
+impl KnownCorruption {
     pub(super) fn new(values_max: usize) -> Self {
         Self { values_max, ..Self::default() }
     }
 
     /// Returns whether the damage is new, and was remembered.
-    pub(crate) fn note(&self, damaged: &DamagedValue) -> bool {
+    pub(crate) fn note(&self, corrupt: &CorruptValue) -> bool {
         let mut values = self.values.lock();
-        if values.contains_key(&damaged.pointer) {
+        if values.contains_key(&corrupt.pointer) {
             return false;
         }
         if values.len() == self.values_max {
             self.has_overflowed.store(true, Ordering::Relaxed);
             return false;
         }
-        values.insert(damaged.pointer, (DamagedValue { stored: None, ..damaged.clone() }, None));
+        values.insert(corrupt.pointer, (CorruptValue { stored: None, ..corrupt.clone() }, None));
         true
     }
 
@@ -115,16 +115,16 @@ impl KnownDamage {
     }
 
     /// The values in the order of their addresses, each with the floor at which it was last found live.
-    pub(crate) fn list(&self) -> Vec<(DamagedValue, Option<i64>)> {
+    pub(crate) fn list(&self) -> Vec<(CorruptValue, Option<i64>)> {
         self.values.lock().values().cloned().collect()
     }
 
-    pub(crate) fn set_live_at(&self, damaged: &DamagedValue, floor: i64) {
-        self.values.lock().entry(damaged.pointer).and_modify(|(_, live_at)| *live_at = Some(floor));
+    pub(crate) fn set_live_at(&self, corrupt: &CorruptValue, floor: i64) {
+        self.values.lock().entry(corrupt.pointer).and_modify(|(_, live_at)| *live_at = Some(floor));
     }
 
-    pub(crate) fn forget(&self, damaged: &DamagedValue) {
-        self.values.lock().remove(&damaged.pointer);
+    pub(crate) fn forget(&self, corrupt: &CorruptValue) {
+        self.values.lock().remove(&corrupt.pointer);
     }
 
     /// Whether damage was left out of the list, and would fit now. Returns true once.
@@ -141,17 +141,17 @@ impl KnownDamage {
     }
 
     /// A verified copy from the source.
-    pub(crate) fn fetch(&self, damaged: &DamagedValue) -> Option<Bytes> {
-        self.fetch_all(std::slice::from_ref(damaged)).remove(0)
+    pub(crate) fn fetch(&self, corrupt: &CorruptValue) -> Option<Bytes> {
+        self.fetch_all(std::slice::from_ref(corrupt)).remove(0)
     }
 
     /// A verified copy of each value that the source has.
-    pub(crate) fn fetch_all(&self, damaged: &[DamagedValue]) -> Vec<Option<Bytes>> {
-        let Some(source) = self.source() else { return vec![None; damaged.len()] };
-        let mut copies = source(damaged);
-        assert_eq!(copies.len(), damaged.len(), "the source has one result for each value");
-        for (copy, damaged) in copies.iter_mut().zip(damaged) {
-            copy.take_if(|copy| !damaged.matches(copy));
+    pub(crate) fn fetch_all(&self, corrupt: &[CorruptValue]) -> Vec<Option<Bytes>> {
+        let Some(source) = self.source() else { return vec![None; corrupt.len()] };
+        let mut copies = source(corrupt);
+        assert_eq!(copies.len(), corrupt.len(), "the source has one result for each value");
+        for (copy, corrupt) in copies.iter_mut().zip(corrupt) {
+            copy.take_if(|copy| !corrupt.matches(copy));
         }
         copies
     }

@@ -35,7 +35,7 @@ use crate::service::monitor::own_state;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// A handle to the lobby's thread. Dropping it closes the held connections.
-pub(super) struct Lobby {
+pub(super) struct PendingConnections {
     /// The slots of all client connections, also after the lobby has closed.
     pub(super) slots: ConnectionSlots,
     node: Arc<OnceLock<Arc<Node>>>,
@@ -51,7 +51,7 @@ struct Reception {
     closing: watch::Receiver<bool>,
 }
 
-impl Lobby {
+impl PendingConnections {
     pub(super) fn open(
         runtime: &Arc<Runtime>,
         listeners: &[(Arc<Listener>, ListenEndpoint)],
@@ -91,7 +91,7 @@ impl Lobby {
     }
 }
 
-impl Drop for Lobby {
+impl Drop for PendingConnections {
     fn drop(&mut self) {
         self.close();
     }

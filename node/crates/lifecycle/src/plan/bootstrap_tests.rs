@@ -12,14 +12,14 @@ const FLAGS: Flags = Flags {
     joins_existing: false,
     restores: false,
     restores_backups: false,
-    founder: MemberIdentity { cluster_id: CLUSTER, member_id: MemberId(1) },
-    founder_count: 3,
+    initial_member: MemberIdentity { cluster_id: CLUSTER, member_id: MemberId(1) },
+    initial_member_count: 3,
     has_others: true,
     is_desired: false,
 };
 
 #[derive(Default)]
-struct Founder {
+struct InitialMember {
     nonce: u64,
     has_agreed: bool,
     has_data: bool,
@@ -29,7 +29,7 @@ struct Founder {
     poll: Vec<Peer>,
 }
 
-impl Founder {
+impl InitialMember {
     fn answer(&self) -> PeerAnswer {
         if !self.has_data {
             return PeerAnswer::Waiting { nonce: self.nonce, has_agreed: self.has_agreed };
@@ -38,7 +38,7 @@ impl Founder {
         PeerAnswer::Member(ClusterView {
             member: None,
             history: History::new(CLUSTER),
-            founder: FounderSlot::Unstarted,
+            initial_member: InitialSlot::Unstarted,
             has_served: false,
             has_quorum: false,
             lists_asked_url: true,
@@ -75,31 +75,34 @@ impl Founder {
 /// Returns whether all founders have data in the end. Of 20 steps, `losses` lose a directory.
 fn run(seed: u64, losses: u32) -> bool {
     let mut random = StdRng::seed_from_u64(seed);
-    let mut all: [Founder; 3] = Default::default();
+    let mut all: [InitialMember; 3] = Default::default();
     for nonce in 1..400 {
         let own = random.random_range(0..3);
-        let Founder { has_agreed, has_data, has_lost_votes, .. } = all[own];
+        let InitialMember { has_agreed, has_data, has_lost_votes, .. } = all[own];
         match random.random_range(0..20) {
             drawn if drawn < losses => {
-                all[own] = Founder { nonce, has_lost_votes: has_lost_votes || has_data, ..Founder::default() };
+                all[own] =
+                    InitialMember { nonce, has_lost_votes: has_lost_votes || has_data, ..InitialMember::default() };
             }
             _ if has_data => {}
-            19 if nonce < 100 => all[own] = Founder { nonce, has_agreed, has_lost_votes, ..Founder::default() },
+            19 if nonce < 100 => {
+                all[own] = InitialMember { nonce, has_agreed, has_lost_votes, ..InitialMember::default() }
+            }
             _ if all[own].poll.len() < 2 => {
                 let answer = all[(own + 1 + all[own].poll.len()) % 3].answer();
                 let is_lost = nonce < 200 && random.random_ratio(1, 8);
                 all[own].hear(if is_lost { PeerAnswer::Silent(String::new()) } else { answer });
             }
             _ => {
-                let founds = all[own].step() == Plan::Found;
-                assert!(!(founds && has_lost_votes), "seed {seed}: founder {own} has taken its id again");
+                let bootstraps = all[own].step() == Plan::Found;
+                assert!(!(bootstraps && has_lost_votes), "seed {seed}: founder {own} has taken its id again");
             }
         }
-        if all.iter().all(|founder| !founder.has_data) {
-            all.iter_mut().for_each(|founder| founder.has_lost_votes = false);
+        if all.iter().all(|initial_member| !initial_member.has_data) {
+            all.iter_mut().for_each(|initial_member| initial_member.has_lost_votes = false);
         }
     }
-    all.iter().all(|founder| founder.has_data)
+    all.iter().all(|initial_member| initial_member.has_data)
 }
 
 #[test]
@@ -111,10 +114,10 @@ fn all_founders_get_there_and_none_takes_an_id_that_may_have_voted() {
 
 #[test]
 fn a_restart_between_two_polls_proves_nothing() {
-    let mut founder = Founder::default();
+    let mut initial_member = InitialMember::default();
     let agrees = [1, 2, 2].map(|nonce| {
-        founder.hear(PeerAnswer::Waiting { nonce, has_agreed: true });
-        founder.step() == Plan::Agree
+        initial_member.hear(PeerAnswer::Waiting { nonce, has_agreed: true });
+        initial_member.step() == Plan::Agree
     });
     assert_eq!(agrees, [false, false, true]);
 }

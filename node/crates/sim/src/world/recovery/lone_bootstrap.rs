@@ -3,12 +3,12 @@
 use kuorum_lifecycle::called::Called;
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 
-use super::{World, founder, name, urls};
+use super::{World, initial_member, name, urls};
 use crate::checker::Violation;
 
 /// The ids of the cluster of one that a machine would found.
 pub(super) fn lone_identity(number: usize) -> MemberIdentity {
-    let member_id = MemberId(founder(number));
+    let member_id = MemberId(initial_member(number));
     MemberIdentity { cluster_id: ClusterId::of(&[member_id]), member_id }
 }
 
@@ -20,7 +20,7 @@ impl World {
         self.recovery.machines[number].names_only_itself && remembers_none
     }
 
-    /// Does what `LoneFounder` does with the calls of running members. Returns whether the member must exit.
+    /// Does what `LoneBootstrap` does with the calls of running members. Returns whether the member must exit.
     pub(super) fn is_second_cluster(&mut self, number: usize) -> Result<bool, Violation> {
         let own = lone_identity(number);
         if self.serving_data(number).identity != own || !self.others(number).is_empty() {
@@ -44,7 +44,10 @@ impl World {
         }));
         let is_found = called.iter().any(|called| called.is(own));
         if !is_found && called.iter().any(|called| called.has_started) {
-            return Err(format!("machine {} serves as a second cluster, although its peer calls", founder(number)));
+            return Err(format!(
+                "machine {} serves as a second cluster, although its peer calls",
+                initial_member(number)
+            ));
         }
         self.serving_data(number).is_second_cluster = is_found;
         Ok(is_found)

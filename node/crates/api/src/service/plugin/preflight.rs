@@ -1,4 +1,4 @@
-//! The RPCs `Trial` and `TryUpload`: what a revision would do if it were enforced.
+//! The RPCs `Preflight` and `TryUpload`: what a revision would do if it were enforced.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kuorum_external::TEST_ID_PREFIX;
 use kuorum_plugin_host::{PluginFailure, PluginScope, PolicyKind, PreparedPlugin, TriedTarget};
-use kuorum_policy::jobs::trial::Trial;
+use kuorum_policy::jobs::preflight::Preflight;
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginLoad, PluginLoadRequest, PluginRevision, PluginTrialPlan, PluginTrialRequest, PluginTrialResponse,
 };
@@ -71,9 +71,10 @@ async fn try_prepared(node: &Arc<Node>, caller: &Caller, prepared: PreparedPlugi
     if prepared.kinds().contains(&PolicyKind::BackupSchedule) {
         backup::refresh(node, LIST_TIMEOUT).await;
     }
-    let trial = Trial::of(node.job_context(), node, prepared.clone(), node.backups.handle.status().backups).await;
+    let preflight =
+        Preflight::of(node.job_context(), node, prepared.clone(), node.backups.handle.status().backups).await;
     let leases = node.leases.clone();
-    let mut response = node.pools.long.run(JobOwner::of(node, caller), move || trial.run(&leases)).await?;
+    let mut response = node.pools.long.run(JobOwner::of(node, caller), move || preflight.run(&leases)).await?;
     response.warnings.extend(unposted.map(|refusal| refusal.to_string()));
     if prepared.kinds().contains(&PolicyKind::BackupTarget) {
         try_target(node, caller, prepared, &mut response).await?;

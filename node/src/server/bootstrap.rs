@@ -45,7 +45,7 @@ pub(super) fn raise_level(node: &Arc<Node>) {
 
 /// Makes one attempt. Returns whether nothing is left to do.
 pub(super) fn try_raise_level(node: &Node, runtime: &Runtime) -> bool {
-    match runtime.block_on(upgrade::prepare_founding(node)) {
+    match runtime.block_on(upgrade::prepare_bootstrap(node)) {
         Ok(Some(command)) => node.consensus.propose_and_wait(command, node.request_timeout).is_ok(),
         Ok(None) => true,
         Err(_) => false,

@@ -2,7 +2,7 @@
 
 use kuorum_base::command::Command;
 use kuorum_base::files::pinned;
-use kuorum_member::member_state::Obstacle;
+use kuorum_member::member_state::WaitReport;
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 
 use super::situation::{FoundBackups, Shortage};
@@ -20,10 +20,10 @@ pub struct DirNames {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Blocker {
+pub enum WaitReason {
     /// No cluster runs, and not all founders say that they have no data. `answers` is empty if they only need another
     /// poll.
-    Founders {
+    InitialMembers {
         answers: String,
         caller: Option<String>,
     },
@@ -40,7 +40,7 @@ pub enum Blocker {
         local: ClusterId,
     },
     /// The founder at this URL is in another cluster, which does not have this member.
-    OtherFounders {
+    OtherInitialMembers {
         url: String,
         others: ClusterId,
         local: ClusterId,
@@ -98,8 +98,8 @@ pub enum Blocker {
     SecondCluster {
         finding: String,
     },
-    RestoreCutShort,
-    ForceCutShort,
+    RestoreInterrupted,
+    ForceInterrupted,
     AlreadyBootstrapped(MemberId),
     NotListed(MemberIdentity),
     OtherData {
@@ -126,11 +126,11 @@ pub enum Blocker {
     },
 }
 
-impl Blocker {
+impl WaitReason {
     /// The message of its log line.
     pub fn headline(&self) -> &'static str {
         match self {
-            Self::Founders { .. } => "auto-join: waiting for a running member, or for all founders",
+            Self::InitialMembers { .. } => "auto-join: waiting for a running member, or for all founders",
             Self::NoLeader { .. } => "auto-join: waiting for a leader with a quorum to add this member",
             Self::OtherHistory { .. }
             | Self::ForcedOut { .. }
@@ -141,9 +141,9 @@ impl Blocker {
         }
     }
 
-    pub fn obstacle(&self, names: &DirNames) -> Obstacle {
+    pub fn wait_report(&self, names: &DirNames) -> WaitReport {
         let is_split_brain = matches!(self, Self::Fork { .. } | Self::DroppedQuorum { .. } | Self::RivalQuorum { .. });
-        Obstacle {
+        WaitReport {
             reason: pinned::with_names(&self.reason(names)).into_owned(),
             remedy: self.remedy(names),
             is_split_brain,
@@ -166,7 +166,7 @@ impl Blocker {
 
     /// The reason and the remedy in one line.
     pub fn text(&self, names: &DirNames) -> String {
-        let Obstacle { reason, remedy, .. } = self.obstacle(names);
+        let WaitReport { reason, remedy, .. } = self.wait_report(names);
         format!("{reason}; {remedy}")
     }
 
@@ -174,7 +174,7 @@ impl Blocker {
     fn reason(&self, names: &DirNames) -> String {
         let dir = &names.data_dir;
         match self {
-            Self::Founders { answers, caller } => {
+            Self::InitialMembers { answers, caller } => {
                 let caller = caller.iter().map(|from| format!("a member of a cluster calls from {from}"));
                 let reasons = Vec::from_iter(caller.chain((!answers.is_empty()).then(|| answers.clone())));
                 if reasons.is_empty() { "no founder has data".to_owned() } else { reasons.join("; ") }
@@ -191,7 +191,7 @@ impl Blocker {
                 "{dir} has no data, and the member at {url} has this one in its cluster {others}: a founding would \
                  make a second cluster"
             ),
-            Self::OtherFounders { url, others, .. } => format!(
+            Self::OtherInitialMembers { url, others, .. } => format!(
                 "--initial-cluster names the member at {url}, but that one is in cluster {others}, which does not have \
                  this member"
             ),
@@ -241,8 +241,8 @@ impl Blocker {
                 format!("{dir}: the member has been permanently removed from the cluster, where it was member {member}")
             }
             Self::SecondCluster { finding } => format!("{dir}: {finding}"),
-            Self::ForceCutShort => format!("{dir}: a start with --force-new-cluster was cut short"),
-            Self::RestoreCutShort => format!("{dir}: a restore into this directory was cut short"),
+            Self::ForceInterrupted => format!("{dir}: a start with --force-new-cluster was cut short"),
+            Self::RestoreInterrupted => format!("{dir}: a restore into this directory was cut short"),
             Self::AlreadyBootstrapped(member) => {
                 format!("member {member} has already been bootstrapped, and its data directory {dir} is gone or empty")
             }
@@ -284,10 +284,12 @@ impl Blocker {
         let salvage = format!("`{salvage}`");
         let allow_force = Command::RemoveFile { path: &names.force_flag_file };
         match self {
-            Self::Founders { caller: Some(_), .. } => "name it in --initial-cluster, or stop it. If it is a standby, \
+            Self::InitialMembers { caller: Some(_), .. } => {
+                "name it in --initial-cluster, or stop it. If it is a standby, \
                 `kuorum status` on it has the steps; once it is stopped, restart this member"
-                .into(),
-            Self::Founders { .. } => "start the other members, and check that every volume is mounted; if a \
+                    .into()
+            }
+            Self::InitialMembers { .. } => "start the other members, and check that every volume is mounted; if a \
                 certificate is refused, replace its file, which needs no restart"
                 .into(),
             Self::NoLeader { .. } => {
@@ -309,9 +311,11 @@ impl Blocker {
                  --initial-cluster, --initial-cluster-token and --restore-from. If a new cluster is intended, stop \
                  that member"
             ),
-            Self::OtherFounders { .. } => "stop all members, move the data that they have restored away, and start \
+            Self::OtherInitialMembers { .. } => {
+                "stop all members, move the data that they have restored away, and start \
                 them with one and the same --initial-cluster, which names them all"
-                .into(),
+                    .into()
+            }
             Self::ForeignVolume { .. } => format!(
                 "stop this member, and attach its own volume. If that is lost and this one is to be reused, run \
                  {REBUILD}, which sets this data aside"
@@ -369,11 +373,11 @@ impl Blocker {
                  --force-new-cluster first. If a new cluster is intended, stop the others, and start this member once \
                  with --force-new-cluster"
             ),
-            Self::ForceCutShort => format!(
+            Self::ForceInterrupted => format!(
                 "if the other members have a quorum, run {REBUILD}, which sets this data aside. Otherwise run \
                  `{allow_force}`, and start with --force-new-cluster again"
             ),
-            Self::RestoreCutShort => "restore again, with --restore-from".into(),
+            Self::RestoreInterrupted => "restore again, with --restore-from".into(),
             Self::AlreadyBootstrapped(member) => format!(
                 "put the directory back, or run {REBUILD}. By hand: run `{}`, add it anew with `etcdctl member add`, \
                  and start it with --initial-cluster-state=existing",

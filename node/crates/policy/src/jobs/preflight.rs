@@ -20,7 +20,7 @@ use kuorum_store::mvcc::revision::Revision;
 use super::backup_plan::{ScheduleClocks, ids_text};
 use super::compaction_plan::{MemberRpcs, PlanningStats};
 use super::forecast::{self, DAY_MS, Forecast, Steps};
-use super::keys_trial::KeysTrial;
+use super::keys_preflight::KeysPreflight;
 use super::{JobContext, plugin_state, quota};
 
 /// No call with a generated request begins after this time.
@@ -30,7 +30,7 @@ const GENERATED_BACKUPS: u64 = 10;
 const FORGETS_INCREMENTS: &str = "it deletes only full backups, so the increment that ends each chain keeps them, and \
     the target grows: delete their increments too, or take `delete` from the helper for schedules";
 
-pub struct Trial {
+pub struct Preflight {
     context: JobContext,
     plugin: PreparedPlugin,
     /// Only for a plugin of their kind, since all members are asked.
@@ -41,7 +41,7 @@ pub struct Trial {
 
 type Planned = Result<PluginTrialPlan, PluginFailure>;
 
-impl Trial {
+impl Preflight {
     /// Collects the input.
     pub async fn of(
         context: JobContext,
@@ -146,7 +146,7 @@ impl Trial {
             Surroundings { ctx, space, last_verified_backup: self.context.loaded_plugins.last_verified_backup() };
         let (mut first_failure, mut has_answered) = (None, false);
         for request in self.plugin.generated_requests().take_while(|_| began.elapsed() < GENERATED_TIME_MAX) {
-            match request.with(surroundings, |input| self.plugin.trial_instance()?.admission(input)) {
+            match request.with(surroundings, |input| self.plugin.preflight_instance()?.admission(input)) {
                 Ok(_) => has_answered = true,
                 Err(failure) => {
                     first_failure
@@ -154,7 +154,7 @@ impl Trial {
                 }
             }
         }
-        match (KeysTrial { plugin: &self.plugin, store: &self.context.store, leases, surroundings }).run() {
+        match (KeysPreflight { plugin: &self.plugin, store: &self.context.store, leases, surroundings }).run() {
             Ok(keys) => response.existing_keys = keys,
             Err(problem) => response.warnings.push(problem),
         }
@@ -174,7 +174,7 @@ impl Trial {
     }
 
     fn plan(&self, kind: PolicyKind, ctx: Ctx, backups: &[ExistingBackup]) -> Planned {
-        let mut instance = plugin_state::trial_instance(&self.context, &self.plugin, kind)?;
+        let mut instance = plugin_state::preflight_instance(&self.context, &self.plugin, kind)?;
         let plan = match kind {
             PolicyKind::Compaction => self.plan_compaction(&mut instance, ctx),
             PolicyKind::Quota => self.plan_quota(&mut instance, ctx),

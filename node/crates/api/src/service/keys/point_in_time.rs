@@ -14,7 +14,7 @@ use kuorum_store::mvcc::revision::Revision;
 use crate::service::caller::Caller;
 use crate::service::{Node, Result};
 
-pub(crate) async fn moment(node: Arc<Node>, _: Arc<Caller>, request: MomentRequest) -> Result<MomentResponse> {
+pub(crate) async fn point_in_time(node: Arc<Node>, _: Arc<Caller>, request: MomentRequest) -> Result<MomentResponse> {
     if request.revision < 0 || (request.revision > 0 && request.at_ms > 0) {
         return Err(Refusal::Invalid("a moment is either a time or a positive revision; set only one".to_owned()));
     }

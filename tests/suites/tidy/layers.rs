@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 
-use super::{Source, sources, workspace};
+use super::{PURE, Source, sources, workspace};
 
 /// Libraries that only one crate may depend on, so that they can be replaced.
 const OWNERS: [(&str, &str); 5] = [
@@ -160,6 +160,32 @@ fn cycles_of(sources: &[Source]) -> BTreeSet<(String, String)> {
 #[test]
 fn the_modules_of_a_crate_form_no_cycle() {
     assert_eq!(cycles_of(&sources()), BTreeSet::new());
+}
+
+/// Returns the imports by which a pure module of `backup` reaches a module that is not pure. Since every pure module
+/// is checked, none can reach I/O through another.
+fn impure_imports_of(sources: &[Source]) -> BTreeSet<(String, String)> {
+    let mut imports: BTreeSet<_> = sources.iter().flat_map(imports_of).collect();
+    imports.retain(|(from, _)| from.starts_with("backup/") && PURE.contains(&from.as_str()));
+    imports.retain(|(_, to)| !PURE.contains(&to.as_str()));
+    imports
+}
+
+#[test]
+fn the_pure_modules_of_backup_import_only_pure_modules() {
+    assert_eq!(impure_imports_of(&sources()), BTreeSet::new());
+}
+
+#[test]
+fn an_impure_import_is_seen() {
+    let check = |path: &str, text: &str| {
+        impure_imports_of(&[Source::of_text(&format!("node/crates/backup/src/{path}"), text)]).len()
+    };
+    assert_eq!(check("decision/reading.rs", "use crate::directory::DirectoryTarget;"), 1);
+    assert_eq!(check("history.rs", "use crate::{marker, spool::Spool};"), 1);
+    assert_eq!(check("inventory.rs", "use crate::BackupReader;"), 1, "the crate's root re-exports I/O");
+    assert_eq!(check("decision/reading.rs", "use crate::inventory::Inventory;"), 0);
+    assert_eq!(check("reader.rs", "use crate::directory::DirectoryTarget;"), 0);
 }
 
 /// The files below a top module of `api`, rewritten as if its children were the top modules of the crate.

@@ -152,13 +152,21 @@ const EDGES: [Edge; 8] = [
     },
 ];
 
-/// Modules whose result depends on their input alone.
+/// Modules whose result depends on their input alone. Those of `backup` may import no other module of that crate.
 const PURE: &[&str] = &[
     "api/service/wait_queue/candidate",
     "api/service/wait_queue/removal",
+    "backup/block",
+    "backup/catalog",
+    "backup/cluster_view",
     "backup/decision",
+    "backup/format",
+    "backup/gap",
     "backup/history",
     "backup/inventory",
+    "backup/marker",
+    "backup/restore_point",
+    "backup/target",
     "snapshot/bump",
     "base/copy/controller",
     "diagnosis",

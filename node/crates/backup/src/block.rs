@@ -136,6 +136,11 @@ impl Block {
     }
 }
 
+/// The checksum of an entry, see [`crate::spool::SpoolEnd::tail`].
+pub(crate) fn checksum((index, data): &(Index, Bytes)) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(&index.get().to_le_bytes()), data)
+}
+
 /// Makes a frame of these parts.
 pub(crate) fn frame(parts: &[&[u8]]) -> Vec<u8> {
     let mut frame = [&[0; FRAME_BYTES][..], &parts.concat()].concat();

@@ -2,7 +2,7 @@
 //!
 //! A server passes its [own](crate::member). The simulation passes others, and so runs the same code.
 
-use std::io::{self, Write};
+use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -10,17 +10,17 @@ use kuorum_base::clock;
 use kuorum_base::copy::pace::Steps;
 use kuorum_proto::kuorum::v1::{BackupCatalog, BackupCatalogCommand};
 use kuorum_snapshot::fault::Fault;
-use kuorum_state::cluster::MemberId;
 use kuorum_state::policy::backup::ExistingBackup;
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::revision::Revision;
-use kuorum_wal::Index;
 
+pub use crate::cluster_view::{Peer, RaftView};
 use crate::increment::MemberHash;
 use crate::selection::{ChosenTarget, TargetChoice, TargetLabel};
 use crate::target::{ListedObject, Target};
 use crate::verification::VerifyOutput;
 use crate::writer::BackupError;
+pub use crate::writer::snapshot::Snapshot;
 
 pub trait Clock: Send + Sync {
     /// Monotonic time since the process started.
@@ -71,32 +71,6 @@ pub trait Environment: Send + Sync {
     fn lacks_space(&self, chosen: &ChosenTarget, chain_bytes: u64) -> Option<u64>;
     /// Restores a chain into a temporary store.
     fn restore(&self, chosen: &mut ChosenTarget, chain: ChainToVerify<'_>) -> Result<VerifyOutput, Fault>;
-}
-
-/// The store at one revision, for a full backup.
-pub trait Snapshot: Send {
-    fn revision(&self) -> Revision;
-    fn index(&self) -> Index;
-    fn file_bytes(&self) -> u64;
-    /// The HashKV at its revision. `None` if a compaction prevents it.
-    fn hash(&self) -> Option<MemberHash>;
-    fn write(self: Box<Self>, out: &mut dyn Write) -> Result<(), BackupError>;
-}
-
-#[derive(Clone, Copy)]
-pub struct RaftView {
-    pub committed: Index,
-    pub applied: Index,
-    pub leader: Option<MemberId>,
-}
-
-/// A member of the cluster, this one included.
-#[derive(Clone, Copy)]
-pub struct Peer {
-    pub id: MemberId,
-    pub is_learner: bool,
-    /// The random id of its data directory. 0 until it has published that.
-    pub data_dir: u64,
 }
 
 #[derive(Clone, Copy)]

@@ -25,8 +25,7 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use crate::content_check::TrailingHash;
 use crate::decision::reading::{RestoreRequest, Unreadable};
 use crate::directory::DirectoryTarget;
-use crate::reader::{route_in, warn_of_others};
-use crate::restore::{complete_backups, inventory_in, total_bytes};
+use crate::restore::{complete_backups, inventory_in, route_in, total_bytes, warn_of_others};
 use crate::stream::{DownloadReader, UploadWriter};
 use crate::target::{self, ListedObject, ObjectMeta, Target, TargetError};
 

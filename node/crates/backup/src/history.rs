@@ -14,8 +14,11 @@
 
 pub(crate) mod continuation;
 pub(crate) mod lineage;
+pub(crate) mod listing;
+pub(crate) mod moves;
 pub(crate) mod names;
 pub(crate) mod origin;
+pub(crate) mod segments;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -26,8 +29,8 @@ use kuorum_state::policy::backup::{CLOCK_SKEW_MS_MAX, ExistingBackup};
 
 use self::names::MemberNames;
 use self::origin::{BackupOrigin, Beginning, Bootstrap};
-use crate::restore::{complete_backups, markers};
-use crate::tail::segments::Segments;
+use crate::history::listing::{complete_backups, markers};
+use crate::history::segments::Segments;
 use crate::target::{ListedObject, ObjectMeta};
 
 /// The revision of a store to which no key was ever written.

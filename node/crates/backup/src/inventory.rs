@@ -3,20 +3,22 @@
 //! A target can lose a backup, or a part of one. The chain is then broken from there on. A restore may still find a
 //! way around it, see [`crate::decision::reading`].
 
+pub(crate) mod tails;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use kuorum_policy::backup_id::{BackupId, BackupKind};
 use kuorum_state::policy::backup::ExistingBackup;
 
-use crate::decision::moving::{self, Move};
-use crate::decision::reading::RestorePoint;
+use self::tails::RestorableTail;
 use crate::gap::{self, BackupGap};
 use crate::history::Branches;
+use crate::history::listing::{complete_backups, markers};
+use crate::history::moves::{self, Move};
+use crate::history::segments::{LogPoint, Segment, SegmentId};
 use crate::marker::{Marker, MarkerId, MarkerKind};
-use crate::restore::{complete_backups, markers};
-use crate::tail::segments::{LogPoint, Segment, SegmentId};
-use crate::tail::{self, RestorableTail};
+use crate::restore_point::RestorePoint;
 use crate::target::ListedObject;
 
 /// A backup that a target has, or should have.
@@ -226,12 +228,12 @@ impl Inventory {
         items.extend(gone.filter_map(|(marker, base)| InventoryItem::lost(base, cluster_of(marker), None)));
         let inventory = Self::of(items, &objects_by_id);
         Self {
-            moves: moving::moves(objects, &branches),
+            moves: moves::moves(objects, &branches),
             branches,
             all_branches,
             highest_revision: highest_revision(objects),
             markers: objects.iter().filter_map(Marker::of).map(|marker| (marker.id.to_string(), marker.base)).collect(),
-            tails: tail::tails(objects, &inventory.restorable, was_completed),
+            tails: tails::tails(objects, &inventory.restorable, was_completed),
             ..inventory
         }
     }

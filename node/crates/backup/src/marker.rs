@@ -15,10 +15,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use kuorum_policy::backup_id::{BackupId, BackupKind};
+use kuorum_state::policy::backup::ExistingBackup;
 use kuorum_store::mvcc::revision::Revision;
 
-use crate::decision::moving::SuccessorEnd;
-use crate::encrypted;
+use crate::format;
 use crate::target::ListedObject;
 
 const ID_END: &str = "-proof";
@@ -97,13 +97,37 @@ impl Marker {
     /// `None` for any other object, and for a marker that is not complete.
     pub(crate) fn of(object: &ListedObject) -> Option<Self> {
         let id = MarkerId::parse(&object.meta.id).filter(|_| object.is_complete)?;
-        let sha256 = encrypted::hash_in(&object.meta.format).map(str::to_owned);
+        let sha256 = format::hash_in(&object.meta.format).map(str::to_owned);
         Some(Self {
             id,
             base: object.meta.base.clone()?,
             sha256,
             successor: SuccessorEnd::in_format(&object.meta.format),
         })
+    }
+}
+
+/// How far the successor reaches. It prints as a part of the marker's format.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct SuccessorEnd {
+    pub(crate) branch: u64,
+    pub(crate) index: u64,
+}
+
+impl SuccessorEnd {
+    pub(crate) fn at(newest: &ExistingBackup) -> Self {
+        Self { branch: newest.branch, index: newest.index }
+    }
+
+    pub(crate) fn in_format(format: &str) -> Option<Self> {
+        let number = |prefix| u64::from_str_radix(format::values(format, prefix).next()?, 16).ok();
+        Some(Self { branch: number('b')?, index: number('i')? })
+    }
+}
+
+impl fmt::Display for SuccessorEnd {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "+b{:x}+i{:x}", self.branch, self.index)
     }
 }
 
@@ -152,7 +176,7 @@ mod tests {
     fn markers_that_disagree_give_no_hash() {
         let marker = |digit: &str| {
             let mut marker = object("19700101T000001234Z-r7-sha256-proof", Some("base"));
-            marker.meta.format = format!("json{}", encrypted::hash_part(&digit.repeat(64)));
+            marker.meta.format = format!("json{}", format::hash_part(&digit.repeat(64)));
             marker
         };
         assert_eq!(Markers::of(&[marker("a"), marker("a")]).sha256("base"), Some(&*"a".repeat(32)));

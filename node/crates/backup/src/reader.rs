@@ -14,12 +14,12 @@ use kuorum_snapshot::fault::{Fault, FaultKind};
 use kuorum_snapshot::{RestoreError, RestoreSource};
 use kuorum_state::policy::backup::ExistingBackup;
 
-use crate::decision::reading::{FlagStyle, NoRoute, Reading, RestorePoint, RestoreRequest, Route, Unreadable};
+use crate::decision::reading::{NoRoute, Reading, RestorePoint, RestoreRequest, Route, Unreadable};
 use crate::directory::DirectoryTarget;
 use crate::fetch::{self, CopyForm};
 use crate::inventory::Inventory;
 use crate::replay::{BackupFiles, HashTiming};
-use crate::restore;
+use crate::restore::{self, warn_of_others};
 use crate::survey::InitialMembers;
 use crate::target::{ListedObject, Target};
 
@@ -53,11 +53,6 @@ pub struct BackupReader<'a> {
     sound: BTreeSet<String>,
     /// The last full backup that has, by id.
     full: Option<(String, RestoreSource)>,
-}
-
-/// The route by the listing alone.
-pub fn route_in(inventory: &Inventory, request: RestoreRequest) -> Result<Route, NoRoute> {
-    Reading { inventory, request, unreadable: &[], unix_ms: unix_ms() }.route()
 }
 
 /// Tries routes until one can be read. If it has to refuse after that, it has read the state that it offers instead.
@@ -98,27 +93,6 @@ pub fn find_route(
     Err(Fault { kind, text }.into())
 }
 
-/// Warns if a route is of one of several clusters. Its own ancestors and descendants on the same machines do not count.
-pub fn warn_of_others(inventory: &Inventory, route: &Route, flag_style: FlagStyle) {
-    let branches = &inventory.all_branches;
-    let Some(chosen) = branches.get(route.chain[0].branch) else { return };
-    let mut others = Vec::new();
-    for other in inventory.branches.iter().filter(|other| other.id != chosen.id) {
-        let is_on_line = branches.descends_from(chosen.id, other.id) || branches.descends_from(other.id, chosen.id);
-        if !is_on_line || !chosen.has_flags_of(other) {
-            others.push(branches.label(other.id));
-        }
-    }
-    if !others.is_empty() {
-        warn!(
-            "there are backups of several clusters; name another one if this is not the one that you mean",
-            restored = branches.label(chosen.id),
-            others = others.join(", "),
-            flag = flag_style.flag("cluster")
-        );
-    }
-}
-
 impl<'a> BackupReader<'a> {
     pub fn new(place: BackupPlace<'a>, keys: DecryptionKeys) -> Self {
         let files = BackupFiles::new(DirectoryTarget::new(place.dir()), keys);
@@ -143,7 +117,7 @@ impl<'a> BackupReader<'a> {
         let branch = route.chain[0].branch;
         if let Some(initial_members) = initial_members {
             let reading = Reading { inventory: &inventory, request, unreadable: &[], unix_ms: unix_ms() };
-            reading.check_is_own(branch, initial_members).map_err(RestoreError::Backups)?;
+            reading.check_is_own(branch, |other| initial_members.are_named_by(other)).map_err(RestoreError::Backups)?;
         }
         warn_of_others(&inventory, &route, request.flag_style);
         if let Some(moved) = inventory.move_of(branch) {

@@ -17,13 +17,13 @@ mod heads;
 use std::collections::VecDeque;
 use std::io::{self, BufReader, Write};
 
-use bytes::Bytes;
 pub(crate) use heads::{Bookmark, SpoolSlice};
 use kuorum_policy::jobs::backup_plan::SPOOL_BYTES_MAX;
 use kuorum_state::apply::tap::is_plugin_state;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Index;
 
+pub(crate) use crate::block::checksum;
 use crate::block::{self, Block, UNKNOWN_REVISION};
 use crate::local_files::LocalPath;
 
@@ -359,11 +359,6 @@ impl SpoolEnd {
             written: last_write.map_or(self.written, |(index, _)| *index),
         }
     }
-}
-
-/// The checksum of an entry, see [`SpoolEnd::tail`].
-pub(crate) fn checksum((index, data): &(Index, Bytes)) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&index.get().to_le_bytes()), data)
 }
 
 /// Receives each block, both encoded and decoded.

@@ -9,6 +9,7 @@ use kuorum_state::policy::backup::ExistingBackup;
 use kuorum_wal::Index;
 use serde::{Deserialize, Serialize};
 
+use crate::decision::removal::READ_BACKS_MAX;
 use crate::local_files::LocalPath;
 use crate::selection::TargetLabel;
 
@@ -155,9 +156,6 @@ pub(crate) enum ReadBack {
     Sound,
     Corrupt,
 }
-
-/// The most entries of `read_backs`. An increment needs one only until its pieces are removed.
-pub(crate) const READ_BACKS_MAX: usize = 128;
 
 /// How many invalid backups are remembered. The target has been asked to remove them.
 const INVALID_MAX: usize = 16;

@@ -16,7 +16,7 @@ use crate::environment::{Clock, SystemClock};
 use crate::health::BackupHealth;
 use crate::state::LaterWrites;
 use crate::survey::OwnBackups;
-use crate::tail::TailHandle;
+use crate::tail_handle::TailHandle;
 use crate::work::Work;
 
 /// Requests that may wait for the backup thread.

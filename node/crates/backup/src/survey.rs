@@ -13,6 +13,7 @@ use kuorum_snapshot::bump;
 use kuorum_state::cluster::{ClusterId, MemberId};
 
 use crate::directory::DirectoryTarget;
+pub(crate) use crate::history::origin::lower_half;
 use crate::history::{Branch, Branches};
 use crate::stream::DownloadReader;
 use crate::target::{ListedObject, Target, TargetError};
@@ -139,12 +140,6 @@ impl OwnBackups {
     pub(crate) fn of(branch: &Branch) -> Self {
         Self { revision: branch.newest.revision, taken_ms: branch.newest.taken_ms, branch: branch.id }
     }
-}
-
-/// The short form of a random id or a hash, for the origin of a backup.
-#[expect(clippy::cast_possible_truncation, reason = "half of a random number is enough")]
-pub(crate) fn lower_half(number: u64) -> u32 {
-    number as u32
 }
 
 /// The member that has verified each branch of an older build. A plugin's downloads cost money, so each marker is read

@@ -14,13 +14,11 @@
 
 mod age;
 pub(crate) mod continuity;
-mod handle;
-mod restorable;
-pub(crate) mod segments;
 mod uploader;
 
 pub(crate) use age::AgeMeter;
-pub use handle::{TailHandle, TailStatus};
-pub use restorable::RestorableTail;
-pub(crate) use restorable::tails;
 pub(crate) use uploader::Uploader;
+
+pub(crate) use crate::history::segments;
+pub use crate::inventory::tails::RestorableTail;
+pub use crate::tail_handle::{TailHandle, TailStatus};

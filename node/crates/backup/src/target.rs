@@ -18,6 +18,9 @@ pub(crate) const PAGE_OBJECTS: usize = 1_000;
 /// The minimum age at which the remains of an upload are removed, whoever began it.
 pub(crate) const UNFINISHED_MS_MIN: u64 = 86_400_000;
 
+/// Ends the format of an encrypted backup.
+pub(crate) const ENCRYPTED_SUFFIX: &str = ".age";
+
 /// Storage for backups.
 pub trait Target: Send {
     /// Begins a backup. It counts as complete only after [`Upload::finish`].
@@ -94,7 +97,7 @@ pub struct ListedObject {
 
 impl ListedObject {
     pub(crate) fn is_encrypted(&self) -> bool {
-        self.meta.format.ends_with(crate::encrypted::SUFFIX)
+        self.meta.format.ends_with(ENCRYPTED_SUFFIX)
     }
 }
 

@@ -1,5 +1,7 @@
 //! Writes backups to a target.
 
+pub(crate) mod snapshot;
+
 use std::cell::Cell;
 use std::fmt;
 use std::io::{self, Write as _};
@@ -10,8 +12,8 @@ use kuorum_snapshot::encryption::FileKey;
 use kuorum_snapshot::sha256::Sha256;
 use kuorum_store::storage::StorageError;
 
+use self::snapshot::Snapshot;
 use crate::encrypted::{self, EncryptedUpload, Keys};
-use crate::environment::Snapshot;
 use crate::history::names::MemberNames;
 use crate::history::origin::BackupOrigin;
 use crate::increment::{self, IncrementHeader};

@@ -177,7 +177,7 @@ fn a_marker_shows_a_changed_byte_in_an_encrypted_backup() {
     let ciphertext = include_bytes!("../../testdata/encrypted-backups/20261226T010418482Z-r3-increment/backup");
     let mut source = Memory::with("f");
     let (meta, bytes) = source.objects.values_mut().next().unwrap();
-    meta.format += encrypted::SUFFIX;
+    meta.format += crate::target::ENCRYPTED_SUFFIX;
     *bytes = ciphertext.to_vec();
     let mut marker = object(&meta.id.replace("-full", "-sha256-proof"), Some(&meta.id)).meta;
     marker.format = format!("json{}", encrypted::hash_part(&kuorum_base::hex(&Sha256::digest(ciphertext))));

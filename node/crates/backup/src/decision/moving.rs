@@ -4,32 +4,14 @@
 //! and counts while its own target reaches less far. So a cluster that returns need not delete it, no clock matters,
 //! and it says nothing about the other clusters in the target.
 
-use std::fmt;
-
-use kuorum_base::clock::date;
 use kuorum_state::policy::backup::ExistingBackup;
 
-use crate::history::{Branches, origin};
-use crate::marker::{MarkerId, MarkerKind};
-use crate::restore::complete_backups;
+use crate::history::Branches;
+use crate::history::listing::complete_backups;
+pub use crate::history::moves::Move;
+pub(crate) use crate::history::moves::moves;
+pub(crate) use crate::marker::SuccessorEnd;
 use crate::target::{ListedObject, find};
-
-/// How far the successor reaches. It prints as a part of the marker's format.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct SuccessorEnd {
-    pub(crate) branch: u64,
-    pub(crate) index: u64,
-}
-
-/// A marker that counts: the newer backups of a branch are in another target.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Move {
-    pub(crate) marker: MarkerId,
-    pub(crate) end: SuccessorEnd,
-    cluster: u64,
-    /// `None` until the marker is downloaded, and if that fails.
-    pub(crate) place: Option<String>,
-}
 
 /// The facts about a target that a member has left.
 pub(crate) struct Departure<'a> {
@@ -74,61 +56,13 @@ impl Departure<'_> {
     }
 }
 
-/// The markers that count, one for each branch at most. So does one whose content is damaged.
-pub(crate) fn moves(objects: &[ListedObject], branches: &Branches) -> Vec<Move> {
-    let mut moves = Vec::from_iter(objects.iter().filter_map(Move::of));
-    moves.retain(|moved| moved.end.is_ahead_of(branches));
-    moves.sort_by_key(|moved| (moved.end.branch, moved.end.index, moved.marker.at_ms));
-    moves.reverse();
-    moves.dedup_by_key(|moved| moved.end.branch);
-    moves
-}
-
-impl SuccessorEnd {
-    pub(crate) fn at(newest: &ExistingBackup) -> Self {
-        Self { branch: newest.branch, index: newest.index }
-    }
-
-    pub(crate) fn in_format(format: &str) -> Option<Self> {
-        let number = |prefix| u64::from_str_radix(origin::values(format, prefix).next()?, 16).ok();
-        Some(Self { branch: number('b')?, index: number('i')? })
-    }
-
-    fn is_ahead_of(self, branches: &Branches) -> bool {
-        branches.get(self.branch).is_some_and(|own| own.newest.index < self.index)
-    }
-}
-
-impl fmt::Display for SuccessorEnd {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "+b{:x}+i{:x}", self.branch, self.index)
-    }
-}
-
-impl Move {
-    fn of(object: &ListedObject) -> Option<Self> {
-        let marker = MarkerId::parse(&object.meta.id).filter(|id| id.kind == MarkerKind::Moved)?;
-        let end = SuccessorEnd::in_format(&object.meta.format)?;
-        Some(Self { marker, end, cluster: object.meta.cluster, place: None })
-    }
-}
-
-impl fmt::Display for Move {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "cluster {:x} left this target by {}, ", self.cluster, date::text(self.marker.at_ms))?;
-        match &self.place {
-            Some(place) => write!(f, "and its newer backups went to {place}"),
-            None => write!(f, "and the marker {} that names the next one can't be read", self.marker),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use kuorum_policy::backup_id::BackupKind;
     use kuorum_store::mvcc::revision::Revision;
 
     use super::*;
+    use crate::marker::{MarkerId, MarkerKind};
     use crate::restore::tests::{name, object};
     use crate::{FlagStyle, RestorePoint, RestoreRequest, highest_revision, inventory_of, route_in};
 

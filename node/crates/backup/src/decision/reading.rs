@@ -14,43 +14,16 @@ mod time;
 use kuorum_base::failpoint::{self, Failpoint};
 use kuorum_snapshot::fault::{Fault, FaultKind};
 use kuorum_state::policy::backup::ExistingBackup;
-use kuorum_store::mvcc::revision::Revision;
 
 pub use self::seam::Seam;
 pub use self::time::TimeCut;
 use crate::gap::describe_end;
-use crate::history::Doubt;
+use crate::history::segments::SegmentId;
+use crate::history::{Branch, Doubt};
 use crate::inventory::{Inventory, InventoryItem, Link, Start};
-use crate::survey::InitialMembers;
-use crate::tail::segments::SegmentId;
+pub use crate::restore_point::RestorePoint;
 
 const NO_FULL_BACKUP: &str = "there is no full backup";
-
-/// The point in a store's history to restore.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum RestorePoint {
-    /// The end of the newest backup.
-    Newest,
-    Revision(Revision),
-    /// Unix time in milliseconds.
-    Time(u64),
-    /// For a reader of the history: the earliest revisions of this span that one route has. It may begin later and end
-    /// earlier. The request must name a branch.
-    Span {
-        after: Revision,
-        through: Revision,
-    },
-}
-
-impl RestorePoint {
-    /// The revision past which a replay does not go.
-    pub(crate) fn last_revision(self) -> Option<Revision> {
-        match self {
-            Self::Revision(last) | Self::Span { through: last, .. } => Some(last),
-            Self::Newest | Self::Time(_) => None,
-        }
-    }
-}
 
 /// A restore point, and the cluster that it belongs to.
 #[derive(Clone, Copy, Debug)]
@@ -424,15 +397,14 @@ impl Reading<'_> {
 
     /// Refuses the backups of other machines, if the target has those of the member that restores too. A rehearsal
     /// looks like the successor of a cluster that has written nothing since.
-    pub(crate) fn check_is_own(&self, branch: u64, initial_members: &InitialMembers) -> Result<(), String> {
+    pub(crate) fn check_is_own(&self, branch: u64, has_own_flags: impl Fn(&Branch) -> bool) -> Result<(), String> {
         let branches = &self.inventory.all_branches;
         let is_guessed = self.request.cluster.is_none() && self.request.point.last_revision().is_none();
         let Some(chosen) = branches.get(branch).filter(|chosen| is_guessed && !chosen.initial_members.is_empty())
         else {
             return Ok(());
         };
-        let own =
-            Vec::from_iter(branches.iter().filter(|other| initial_members.are_named_by(other) && !other.is_empty()));
+        let own = Vec::from_iter(branches.iter().filter(|other| has_own_flags(other) && !other.is_empty()));
         if own.iter().any(|own| own.cluster == chosen.cluster || branches.descends_from(own.id, chosen.id)) {
             return Ok(());
         }

@@ -14,14 +14,15 @@ use kuorum_base::failpoint::{self, Failpoint};
 use kuorum_policy::backup_id::BackupId;
 use kuorum_state::policy::backup::{ExistingBackup, chain_from, deletable, tip};
 
+use super::tail_turn::SEGMENTS_MAX;
 use crate::catalog::Restorable;
+use crate::history::listing::newest_chain;
+use crate::history::segments::{Segment, SegmentId, Segments};
 use crate::marker::{Marker, MarkerId, MarkerKind};
-use crate::restore::newest_chain;
-use crate::state::READ_BACKS_MAX;
-use crate::tail::continuity::SEGMENTS_MAX;
-use crate::tail::segments::{Segment, SegmentId, Segments};
 use crate::target::{ListedObject, UNFINISHED_MS_MIN, find};
 
+/// The most entries of `read_backs`. An increment needs one only until its pieces are removed.
+pub(crate) const READ_BACKS_MAX: usize = 128;
 /// The most increments that a member reads back for another writer. It must remember them all, or it would read them
 /// without end. Earlier ones were read while they were the last.
 const INHERITED_MAX: usize = READ_BACKS_MAX / 4;
@@ -276,7 +277,7 @@ impl Remains {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tail::segments::tests::segment;
+    use crate::history::segments::tests::segment;
 
     /// Each backup is its last index, its kind, and the first letter of its evidence: `5iS` is a sound increment.
     /// Pieces end at 3, 5 and 7, and the retention begins at 7. Returns the indexes of the backups to read, in their

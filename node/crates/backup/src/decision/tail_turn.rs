@@ -12,8 +12,10 @@ use kuorum_base::backoff;
 use kuorum_policy::backup_id::BackupId;
 use kuorum_proto::kuorum::v1::TailProgress;
 
-use crate::tail::segments::LogPoint;
+use crate::history::segments::LogPoint;
 
+/// With this many pieces in the target no more are uploaded, since they would push backups out of the listing.
+pub(crate) const SEGMENTS_MAX: usize = 10_000;
 /// The time that a member gets to make progress before the next one takes over, in addition to the interval.
 const TAKEOVER_MS: u64 = 3_000;
 /// A member lags if it lacks entries that this one had so many rounds of questions ago.

@@ -23,8 +23,8 @@ use kuorum_policy::jobs::backup_plan::URGENT_BYTES;
 use kuorum_state::cluster::MemberId;
 use kuorum_state::policy::backup::{BackupAction, BackupAges, BuiltinBackupSchedule, ExistingBackup};
 
-use crate::encrypted::Keys;
-use crate::environment::{Peer, RaftView};
+use crate::cluster_view::{Peer, RaftView};
+use crate::format::Keys;
 
 /// The time without progress that a member gets before the next one takes over.
 const TURN_MS: u64 = 30_000;

@@ -10,11 +10,9 @@ use std::collections::BTreeSet;
 use kuorum_state::cluster::MemberId;
 use kuorum_state::policy::backup::{ExistingBackup, newest_full, tip};
 
-use super::origin::BackupOrigin;
-use crate::environment::Peer;
-use crate::state::BackupState;
-use crate::survey::lower_half;
-use crate::tail::segments::{LogPoint, Segments};
+use super::origin::{BackupOrigin, lower_half};
+use crate::cluster_view::Peer;
+use crate::history::segments::{LogPoint, Segments};
 use crate::target::{ListedObject, find};
 
 /// The relation of a backup to this member's Raft log.
@@ -51,12 +49,26 @@ pub(crate) enum Continuation {
     Forked { foreign: String },
 }
 
+/// The facts that a member has recorded about its earlier backups.
+pub(crate) struct RecordedState<'a> {
+    /// The branch that the member has continued so far.
+    pub(crate) branch: Option<u64>,
+    /// True after `--force-new-cluster`.
+    pub(crate) is_forced: bool,
+    /// The id and the last Raft index of the last backup that the member took.
+    pub(crate) last_taken: Option<(&'a str, u64)>,
+    /// Returns true for a branch that the member has left.
+    pub(crate) has_left: &'a dyn Fn(u64) -> bool,
+    /// Returns true for the id of a full backup that is known to come from the member's Raft log.
+    pub(crate) shares_log_with: &'a dyn Fn(&str) -> bool,
+}
+
 pub(crate) struct Evidence<'a> {
     pub(crate) member: MemberId,
     pub(crate) members: &'a [Peer],
     /// The members' data directories, as an origin names them.
     pub(crate) directories: &'a [u32],
-    pub(crate) state: &'a BackupState,
+    pub(crate) state: RecordedState<'a>,
     pub(crate) objects: &'a [ListedObject],
     pub(crate) segments: &'a Segments,
     /// Compares the end of a backup or a piece with this member's Raft log.
@@ -66,10 +78,10 @@ pub(crate) struct Evidence<'a> {
 impl Evidence<'_> {
     /// `all` has the backups of every branch with this cluster's id.
     pub(crate) fn continuation(&self, all: &[ExistingBackup]) -> Continuation {
-        let recorded = self.state.branch();
+        let recorded = self.state.branch;
         let (mut best, mut left) = (None::<Candidate>, None);
         let branches: BTreeSet<u64> = all.iter().map(|backup| backup.branch).collect();
-        for branch in branches.iter().copied().filter(|branch| !self.state.has_left(*branch)) {
+        for branch in branches.iter().copied().filter(|branch| !(self.state.has_left)(*branch)) {
             let backups: Vec<ExistingBackup> = all.iter().filter(|backup| backup.branch == branch).cloned().collect();
             let (Some(full), Some(newest)) = (newest_full(&backups), tip(&backups)) else { continue };
             let is_recorded = recorded == Some(branch);
@@ -114,16 +126,16 @@ impl Evidence<'_> {
     fn may_adopt(&self, full: &ExistingBackup, newest: &ExistingBackup) -> bool {
         match self.origin_of(&newest.id) {
             Some(origin) => self.directories.iter().any(|member| origin.members.contains(member)),
-            None => self.state.shares_log_with(&full.id),
+            None => (self.state.shares_log_with)(&full.id),
         }
     }
 
     fn relation(&self, backup: &ExistingBackup, barrier: Barrier) -> Relation {
-        let last_taken = self.state.last_taken();
+        let last_taken = self.state.last_taken;
         let origin = self.origin_of(&backup.id);
         let end = LogPoint { index: backup.index, checksum: origin.as_ref().and_then(|origin| origin.tail) };
         // A copy of this member may have chosen the same id, so the log counts for more.
-        let has_own_id = last_taken.is_some_and(|last_taken| last_taken.id == backup.id);
+        let has_own_id = last_taken.is_some_and(|(id, _)| id == backup.id);
         match (self.compare)(end, if has_own_id { Barrier::None } else { barrier }) {
             Relation::Unknown if has_own_id => return Relation::Own,
             Relation::Unknown => {}
@@ -132,8 +144,8 @@ impl Evidence<'_> {
         // Only a copy of this single member's data directory can have taken the backup.
         let is_alone = self.members.len() == 1;
         let is_of_copy = is_alone && origin.is_none_or(|origin| origin.members == self.directories);
-        let is_later = last_taken.is_none_or(|last_taken| backup.index > last_taken.raft_index);
-        let is_suspect = self.state.is_forced() || (is_of_copy && self.state.branch().is_some());
+        let is_later = last_taken.is_none_or(|(_, index)| backup.index > index);
+        let is_suspect = self.state.is_forced || (is_of_copy && self.state.branch.is_some());
         if is_later && is_suspect { Relation::Foreign } else { Relation::Unknown }
     }
 

@@ -3,7 +3,7 @@
 //! Some targets put the format into a file name. So a full backup has as many names as fit, and its verification
 //! marker, whose name is shorter, repeats them.
 
-use super::origin::values;
+use crate::format::values;
 use crate::target::ObjectMeta;
 
 /// A file name has 255 bytes. The rest is for the affixes of an unfinished upload.

@@ -8,7 +8,7 @@
 //! etcd-snapshot+h5f0c91d2a4e7b863+t9a41c07e+m1d0b77f3+m80e2c5a9+k6e01b2d4.age
 //! ```
 //!
-//! `k` is the digest of the [recipients](encrypted::Keys). A full backup also names its [`Bootstrap`], such as
+//! `k` is the digest of the [recipients](crate::format::Keys). A full backup also names its [`Bootstrap`], such as
 //! `+f3c1e90ab+e1a2b3c4d5e6`, its [`Parent`] as `+p`, and its [members](super::names) as `+n`. Older builds ignore
 //! those. Increments leave them out, since some targets put the format and the base into a file name.
 //!
@@ -21,7 +21,7 @@ use std::fmt;
 use kuorum_snapshot::parent::Parent;
 use kuorum_state::policy::backup::ExistingBackup;
 
-use crate::encrypted;
+use crate::format::values;
 use crate::target::ObjectMeta;
 
 /// The most members that an origin names, by what else it has. Some targets put the format and the base into a
@@ -101,10 +101,10 @@ impl BackupOrigin {
     }
 }
 
-/// The values in a format that have this prefix.
-pub(crate) fn values(format: &str, prefix: char) -> impl Iterator<Item = &str> {
-    let format = format.strip_suffix(encrypted::SUFFIX).unwrap_or(format);
-    format.split('+').skip(1).filter_map(move |part| part.strip_prefix(prefix))
+/// The short form of a random id or a hash, for the origin of a backup.
+#[expect(clippy::cast_possible_truncation, reason = "half of a random number is enough")]
+pub(crate) fn lower_half(number: u64) -> u32 {
+    number as u32
 }
 
 impl fmt::Display for BackupOrigin {
@@ -179,7 +179,7 @@ mod tests {
     use kuorum_policy::backup_id::BackupKind;
 
     use super::*;
-    use crate::restore::complete_backups;
+    use crate::history::listing::complete_backups;
     use crate::restore::tests::{name, object};
 
     #[test]

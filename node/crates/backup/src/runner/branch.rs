@@ -7,7 +7,7 @@ use kuorum_wal::Index;
 use super::BackupRunner;
 use crate::context::Context;
 use crate::history::Branches;
-use crate::history::continuation::{Barrier, Continuation, Evidence, Relation};
+use crate::history::continuation::{Barrier, Continuation, Evidence, RecordedState, Relation};
 use crate::history::origin::BackupOrigin;
 use crate::state::{Fork, LaterWrites};
 use crate::survey::lower_half;
@@ -26,7 +26,13 @@ impl BackupRunner {
             member: deps.settings.member_id,
             members: &deps.env.members(),
             directories: &deps.members(),
-            state: &self.state,
+            state: RecordedState {
+                branch: self.state.branch(),
+                is_forced: self.state.is_forced(),
+                last_taken: self.state.last_taken().map(|backup| (backup.id.as_str(), backup.raft_index)),
+                has_left: &|branch| self.state.has_left(branch),
+                shares_log_with: &|full| self.state.shares_log_with(full),
+            },
             objects: &self.listing.objects,
             segments: &self.listing.segments,
             compare: &|end, barrier| deps.compare(end, barrier),

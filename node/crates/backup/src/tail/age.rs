@@ -3,8 +3,8 @@
 use kuorum_wal::Index;
 use parking_lot::Mutex;
 
-use super::handle::{OldestWrite, TailHandle, TargetState};
 use crate::spool::{Bookmark, Spool};
+use crate::tail_handle::{OldestWrite, TailHandle, TargetState};
 
 #[derive(Default)]
 pub(crate) struct AgeMeter {

@@ -3,9 +3,7 @@
 use kuorum_state::policy::backup::ExistingBackup;
 
 use crate::catalog::Restorable;
-
-/// With this many pieces in the target no more are uploaded, since they would push backups out of the listing.
-pub(crate) const SEGMENTS_MAX: usize = 10_000;
+pub(crate) use crate::decision::tail_turn::SEGMENTS_MAX;
 
 /// How long another member's piece may be absent from a listing. NFS caches a directory for up to a minute.
 const LISTING_LAG_MS_MAX: u64 = 60_000;

@@ -3,9 +3,8 @@
 //! A copy of a data directory writes to the original's branch until one of them notices. The listing shows a difference
 //! only where one object ends and the next begins.
 
-use crate::block::Block;
+use crate::block::{Block, checksum};
 use crate::inventory::{Link, Start};
-use crate::spool::checksum;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Seam {

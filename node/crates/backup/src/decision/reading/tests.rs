@@ -1,10 +1,11 @@
 use kuorum_policy::backup_id::{BackupId, BackupKind};
+use kuorum_store::mvcc::revision::Revision;
 
 use super::*;
 use crate::gap::BackupGap;
+use crate::history::segments::tests::segment;
 use crate::history::tests::listing;
 use crate::restore::tests::{name, object};
-use crate::tail::segments::tests::segment;
 use crate::target::ListedObject;
 
 const MINUTE_MS: u64 = 60_000;

@@ -6,8 +6,8 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
-use crate::tail::segments::Segments;
-use crate::tail::segments::tests::segment;
+use crate::history::segments::Segments;
+use crate::history::segments::tests::segment;
 use crate::target::ListedObject;
 
 const TICK_MS: u64 = 50;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use kuorum_state::policy::backup::ExistingBackup;
 
-use super::segments::{LogPoint, SegmentId, Segments};
 use crate::history::origin::BackupOrigin;
+use crate::history::segments::{LogPoint, SegmentId, Segments};
 use crate::target::ListedObject;
 
 #[derive(Clone, Debug)]

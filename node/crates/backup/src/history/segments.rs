@@ -17,8 +17,8 @@ use kuorum_base::clock::date;
 use kuorum_state::policy::backup::ExistingBackup;
 use kuorum_store::mvcc::revision::Revision;
 
-use crate::encrypted::Keys;
-use crate::history::origin::{self, BackupOrigin};
+use crate::format::{self, Keys};
+use crate::history::origin::BackupOrigin;
 use crate::target::ListedObject;
 
 /// The beginning of `meta.format` for a piece. Its bytes are those of an increment.
@@ -104,8 +104,8 @@ impl Segment {
         let name = SegmentId::parse(&object.meta.id).filter(|_| object.is_complete)?;
         let format = Some(object.meta.format.as_str()).filter(|format| format.split('+').next() == Some(FORMAT))?;
         let after = LogPoint {
-            index: u64::from_str_radix(origin::values(format, 's').next()?, 16).ok()?,
-            checksum: origin::values(format, 'p').find_map(|value| u32::from_str_radix(value, 16).ok()),
+            index: u64::from_str_radix(format::values(format, 's').next()?, 16).ok()?,
+            checksum: format::values(format, 'p').find_map(|value| u32::from_str_radix(value, 16).ok()),
         };
         Some(Self {
             id: object.meta.id.clone(),

@@ -1,0 +1,53 @@
+//! The branches whose newer backups are in another target.
+
+use std::fmt;
+
+use kuorum_base::clock::date;
+
+use super::Branches;
+use crate::marker::{MarkerId, MarkerKind, SuccessorEnd};
+use crate::target::ListedObject;
+
+/// A marker that counts: the newer backups of a branch are in another target.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Move {
+    pub(crate) marker: MarkerId,
+    pub(crate) end: SuccessorEnd,
+    cluster: u64,
+    /// `None` until the marker is downloaded, and if that fails.
+    pub(crate) place: Option<String>,
+}
+
+/// The markers that count, one for each branch at most. So does one whose content is damaged.
+pub(crate) fn moves(objects: &[ListedObject], branches: &Branches) -> Vec<Move> {
+    let mut moves = Vec::from_iter(objects.iter().filter_map(Move::of));
+    moves.retain(|moved| moved.end.is_ahead_of(branches));
+    moves.sort_by_key(|moved| (moved.end.branch, moved.end.index, moved.marker.at_ms));
+    moves.reverse();
+    moves.dedup_by_key(|moved| moved.end.branch);
+    moves
+}
+
+impl SuccessorEnd {
+    pub(crate) fn is_ahead_of(self, branches: &Branches) -> bool {
+        branches.get(self.branch).is_some_and(|own| own.newest.index < self.index)
+    }
+}
+
+impl Move {
+    fn of(object: &ListedObject) -> Option<Self> {
+        let marker = MarkerId::parse(&object.meta.id).filter(|id| id.kind == MarkerKind::Moved)?;
+        let end = SuccessorEnd::in_format(&object.meta.format)?;
+        Some(Self { marker, end, cluster: object.meta.cluster, place: None })
+    }
+}
+
+impl fmt::Display for Move {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "cluster {:x} left this target by {}, ", self.cluster, date::text(self.marker.at_ms))?;
+        match &self.place {
+            Some(place) => write!(f, "and its newer backups went to {place}"),
+            None => write!(f, "and the marker {} that names the next one can't be read", self.marker),
+        }
+    }
+}

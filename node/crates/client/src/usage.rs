@@ -62,7 +62,7 @@ pub fn suggestion(error: &clap::Error) -> Option<String> {
 /// Parses a key prefix, and warns if it looks like a glob.
 pub fn prefix(flag: &str, text: &str) -> Result<Bytes, String> {
     warn_of_wildcard(flag, text.as_bytes());
-    Ok(ManifestKey::parse(text)?.0.into())
+    Ok(ManifestKey::parse(text).map_err(|error| error.to_string())?.0.into())
 }
 
 /// Warns about a prefix such as `/config/*`. A `*` is a literal character, so it matches next to nothing.

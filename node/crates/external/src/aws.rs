@@ -27,6 +27,7 @@ pub(crate) use self::signer::{SigV4Signer, UnsignedRequest};
 use self::sources::Sources;
 use crate::EnvLookup;
 use crate::credentials::Credential;
+use crate::error::ConfigError;
 
 const SOURCES: &str = r#"from = "environment", "web-identity", "container", "profile" or "instance-role""#;
 
@@ -64,8 +65,8 @@ enum KeySource {
 }
 
 impl AwsConfig {
-    /// Checks that the fields fit together. The error is a sentence.
-    pub(crate) fn validate(&self) -> Result<(), String> {
+    /// Checks that the fields fit together.
+    pub(crate) fn validate(&self) -> Result<(), ConfigError> {
         use KeySource::{Container, File, InstanceRole, WebIdentity};
         let source = self.source()?;
         let fields: [(&str, bool, &[KeySource]); 7] = [
@@ -79,7 +80,7 @@ impl AwsConfig {
         ];
         if let Some((name, ..)) = fields.iter().find(|(_, is_set, sources)| *is_set && !sources.contains(&source)) {
             let from = self.from.as_ref().map_or("without `from`".to_owned(), |from| format!("with from = {from:?}"));
-            return Err(format!("aws.{name} has no effect {from}; remove it"));
+            return Err(ConfigError::Invalid(format!("aws.{name} has no effect {from}; remove it")));
         }
         for (name, value) in [
             ("aws.access_key_id", &self.access_key_id),
@@ -91,9 +92,9 @@ impl AwsConfig {
         }
         match (source, self.access_key_id.as_deref(), self.secret_access_key.as_deref(), &self.region) {
             (File, None | Some(""), ..) | (File, _, None | Some(""), _) => {
-                Err(format!("aws needs access_key_id and secret_access_key, or {SOURCES}"))
+                Err(ConfigError::Invalid(format!("aws needs access_key_id and secret_access_key, or {SOURCES}")))
             }
-            (File, _, _, None) => Err("aws needs a region".to_owned()),
+            (File, _, _, None) => Err(ConfigError::Invalid("aws needs a region".to_owned())),
             _ => Ok(()),
         }
     }
@@ -102,7 +103,7 @@ impl AwsConfig {
         self.secret_access_key.is_some()
     }
 
-    fn source(&self) -> Result<KeySource, String> {
+    fn source(&self) -> Result<KeySource, ConfigError> {
         match self.from.as_deref() {
             None => Ok(KeySource::File),
             Some("environment") => Ok(KeySource::Environment),
@@ -110,18 +111,20 @@ impl AwsConfig {
             Some("container") => Ok(KeySource::Container),
             Some("profile") => Ok(KeySource::Profile),
             Some("instance-role") => Ok(KeySource::InstanceRole),
-            Some(_) => Err(format!("aws takes {SOURCES}")),
+            Some(_) => Err(ConfigError::Invalid(format!("aws takes {SOURCES}"))),
         }
     }
 
-    /// Resolves the key source without sending a request. `entry` holds this table. The error is a sentence.
-    pub(crate) fn signer(&self, entry: &Credential, env: EnvLookup<'_>) -> Result<SigV4Signer, String> {
+    /// Resolves the key source without sending a request. `entry` holds this table.
+    pub(crate) fn signer(&self, entry: &Credential, env: EnvLookup<'_>) -> Result<SigV4Signer, ConfigError> {
         let source = self.source()?;
         let profile = (source == KeySource::Profile).then(|| Profile::select(self.profile.clone(), env)).transpose()?;
         let env = &|variable: &str| env(variable).or_else(|| profile.as_ref()?.default_of(variable));
 
         let region = self.region.clone().or_else(|| env("AWS_REGION")).or_else(|| env("AWS_DEFAULT_REGION"));
-        let region = region.ok_or("its credentials have no aws.region, and AWS_REGION is not set")?;
+        let region = region.ok_or_else(|| {
+            ConfigError::Invalid("its credentials have no aws.region, and AWS_REGION is not set".to_owned())
+        })?;
         let service = self.service.clone().unwrap_or_else(|| "s3".to_owned());
         if let Some(keys) = self.discovered.clone() {
             return Ok(SigV4Signer { region, service, keys });
@@ -144,11 +147,11 @@ impl AwsConfig {
     }
 }
 
-/// Reads a Boolean variable. The error is a sentence.
-fn is_enabled(variable: &str, env: EnvLookup<'_>) -> Result<bool, String> {
+/// Reads a Boolean variable.
+fn is_enabled(variable: &str, env: EnvLookup<'_>) -> Result<bool, ConfigError> {
     match env(variable).map(|value| value.to_ascii_lowercase()).as_deref() {
         None | Some("false" | "0") => Ok(false),
         Some("true" | "1") => Ok(true),
-        Some(other) => Err(format!("{variable} is {other:?}: set it to true or false")),
+        Some(other) => Err(ConfigError::Invalid(format!("{variable} is {other:?}: set it to true or false"))),
     }
 }

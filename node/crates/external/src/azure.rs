@@ -22,6 +22,7 @@ use crate::EnvLookup;
 use crate::base_url::RequestTarget;
 use crate::client::HttpFailure;
 use crate::credentials::{Credential, check_value};
+use crate::error::ConfigError;
 use crate::messages::Response;
 
 const SAS_VARIABLE: &str = "AZURE_STORAGE_SAS_TOKEN";
@@ -80,12 +81,12 @@ pub(crate) enum AzureLogin {
 }
 
 impl AzureConfig {
-    /// The first source that the environment has, and its name. The error is a sentence.
+    /// The first source that the environment has, and its name.
     pub(crate) fn of_environment(
         account: &str,
         container: &str,
         env: EnvLookup<'_>,
-    ) -> Result<(Self, &'static str), String> {
+    ) -> Result<(Self, &'static str), ConfigError> {
         let (login, name) = if let Some(sas) = env(SAS_VARIABLE) {
             (EnvironmentLogin::Sas(sas), "AZURE_STORAGE_SAS_TOKEN in the environment")
         } else if let Some(key) = env(account_key::VARIABLE) {
@@ -98,26 +99,28 @@ impl AzureConfig {
         } else if env(SECRET_VARIABLE).is_some() {
             (EnvironmentLogin::Identity(IdentityKind::ClientSecret), "Azure client secret")
         } else {
-            return Err(format!(
+            return Err(ConfigError::Invalid(format!(
                 "the environment has no credentials: set {SAS_VARIABLE} or {}, the variables of workload identity, \
                  {SECRET_VARIABLE}, or {CHOICE_VARIABLE}={MANAGED_CHOICE} for this machine's managed identity",
                 account_key::VARIABLE
-            ));
+            )));
         };
         Ok((Self { of_environment: Some(login), ..Self::default() }, name))
     }
 
-    /// Checks that the fields fit together. The error is a sentence.
-    pub(crate) fn validate(&self) -> Result<(), String> {
+    /// Checks that the fields fit together.
+    pub(crate) fn validate(&self) -> Result<(), ConfigError> {
         use IdentityKind::{ClientSecret, Managed, Workload};
         let kind = self.identity_kind()?;
         match (&self.sas, &self.sas_file, kind) {
             (Some(sas), None, None) => drop(SasToken::parse(sas, "azure.sas")?),
             (None, Some(path), None) if path.to_string_lossy().contains("sig=") => {
-                return Err("azure.sas_file is the path of a file; the token itself goes into azure.sas".to_owned());
+                return Err(ConfigError::Invalid(
+                    "azure.sas_file is the path of a file; the token itself goes into azure.sas".to_owned(),
+                ));
             }
             (None, Some(_), None) | (None, None, Some(_)) => {}
-            _ => return Err(SOURCES.to_owned()),
+            _ => return Err(no_single_source()),
         }
 
         for (name, value, kinds) in [
@@ -129,7 +132,7 @@ impl AzureConfig {
         ] {
             if value.is_some() && kind.is_none_or(|kind| !kinds.contains(&kind)) {
                 let source = self.from.as_ref().map_or("a SAS token".to_owned(), |from| format!("from = {from:?}"));
-                return Err(format!("azure.{name} has no effect with {source}; remove it"));
+                return Err(ConfigError::Invalid(format!("azure.{name} has no effect with {source}; remove it")));
             }
         }
         check_value("azure.client_secret", &self.client_secret)
@@ -139,8 +142,8 @@ impl AzureConfig {
         self.sas.is_some() || self.client_secret.is_some()
     }
 
-    /// Resolves the source without sending a request. `entry` holds this table. The error is a sentence.
-    pub(crate) fn login(&self, entry: &Credential, env: EnvLookup<'_>) -> Result<AzureLogin, String> {
+    /// Resolves the source without sending a request. `entry` holds this table.
+    pub(crate) fn login(&self, entry: &Credential, env: EnvLookup<'_>) -> Result<AzureLogin, ConfigError> {
         let kind = match &self.of_environment {
             Some(EnvironmentLogin::Sas(sas)) => {
                 return Ok(AzureLogin::Sas(SasSource::inline(SasToken::parse(sas, SAS_VARIABLE)?)));
@@ -152,19 +155,26 @@ impl AzureConfig {
         Ok(match (&self.sas, &self.sas_file) {
             (Some(sas), _) => AzureLogin::Sas(SasSource::inline(SasToken::parse(sas, "azure.sas")?)),
             (None, Some(path)) => AzureLogin::Sas(SasSource::file(path.clone())),
-            (None, None) => AzureLogin::Identity(Box::new(Identity::new(kind.ok_or(SOURCES)?, self, entry, env)?)),
+            (None, None) => {
+                AzureLogin::Identity(Box::new(Identity::new(kind.ok_or_else(no_single_source)?, self, entry, env)?))
+            }
         })
     }
 
-    fn identity_kind(&self) -> Result<Option<IdentityKind>, String> {
+    fn identity_kind(&self) -> Result<Option<IdentityKind>, ConfigError> {
         match self.from.as_deref() {
             None => Ok(None),
             Some("workload-identity") => Ok(Some(IdentityKind::Workload)),
             Some("client-secret") => Ok(Some(IdentityKind::ClientSecret)),
             Some("managed-identity") => Ok(Some(IdentityKind::Managed)),
-            Some(_) => Err(SOURCES.to_owned()),
+            Some(_) => Err(no_single_source()),
         }
     }
+}
+
+/// Returns the error for a table that does not name exactly one known source.
+fn no_single_source() -> ConfigError {
+    ConfigError::Invalid(SOURCES.to_owned())
 }
 
 impl AzureLogin {
@@ -186,7 +196,7 @@ impl AzureLogin {
             Self::AccountKey(key) => Arc::new(key.sign(clock::unix_ms()).map_err(HttpFailure::no_credentials)?),
             Self::Identity(identity) => return identity.add_to(headers).map(|()| None),
         };
-        token.add_to(target).map_err(HttpFailure::denied)?;
+        token.add_to(target)?;
         Ok(Some(token))
     }
 
@@ -216,7 +226,7 @@ mod tests {
             ("sas = 's3cret=='", "azure.sas is no SAS token"),
             ("sas_file = 'sv=1&sig=s3cret'", "the token itself goes into azure.sas"),
         ] {
-            let error = toml::from_str::<AzureConfig>(table).unwrap().validate().unwrap_err();
+            let error = toml::from_str::<AzureConfig>(table).unwrap().validate().unwrap_err().to_string();
             assert!(error.contains(part) && !error.contains("s3cret"), "{error}");
         }
     }

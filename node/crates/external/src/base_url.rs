@@ -5,6 +5,8 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
+use crate::error::UrlError;
+
 const HOST_BYTES_MAX: usize = 253;
 
 /// A server and a path prefix on it.
@@ -27,41 +29,35 @@ pub(crate) struct RequestTarget {
 }
 
 impl BaseUrl {
-    /// Parses a base URL. The error is a sentence.
-    pub fn parse(url: &str) -> Result<Self, String> {
+    /// Parses a base URL.
+    pub fn parse(url: &str) -> Result<Self, UrlError> {
         let (is_https, rest) = match (url.strip_prefix("https://"), url.strip_prefix("http://")) {
             (Some(rest), _) => (true, rest),
             (None, Some(rest)) => (false, rest),
-            (None, None) => return Err("the URL of a server begins with https:// or http://".to_owned()),
+            (None, None) => return Err(UrlError::Scheme),
         };
         let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
         if authority.contains('@') {
-            // The text may hold a password, so it is not repeated.
-            return Err("the URL of a server has no user in it: credentials have a file of their own".to_owned());
+            return Err(UrlError::HasUser);
         }
         if path.contains('?') {
-            // The query may hold a signature, so it is not repeated.
-            return Err("the URL of a server has no query: a SAS token goes into the credentials file, and so does \
-                a webhook's secret, as secret_path"
-                .to_owned());
+            return Err(UrlError::HasQuery);
         }
-        // The path of a webhook is a secret too.
-        let wrong = |what: &str| format!("the URL has no {what}: a server is written as https://host:port/path");
-        let (host, port) = split_port(authority).ok_or_else(|| wrong("valid port"))?;
-        let host = host_of(host).ok_or_else(|| wrong("valid host"))?;
+        let (host, port) = split_port(authority).ok_or(UrlError::Port)?;
+        let host = host_of(host).ok_or(UrlError::Host)?;
         let path = if path.is_empty() { "/" } else { path };
-        let prefix = canonical_path(path).ok_or_else(|| wrong("valid path"))?.trim_end_matches('/').to_owned();
+        let prefix = canonical_path(path).ok_or(UrlError::Path)?.trim_end_matches('/').to_owned();
         let port = port.unwrap_or(if is_https { 443 } else { 80 });
         Ok(Self { is_https, host, port, prefix })
     }
 
     /// Parses the URL of a single request, which may have a query.
-    pub(crate) fn parse_request_url(url: &str) -> Result<(Self, RequestTarget), String> {
+    pub(crate) fn parse_request_url(url: &str) -> Result<(Self, RequestTarget), UrlError> {
         let host_start = url.find("://").map_or(0, |at| at + "://".len());
         let (origin, rest) = url.split_at(url[host_start..].find(['/', '?']).map_or(url.len(), |at| host_start + at));
         let base = Self::parse(origin)?;
         let target = base.target(&format!("/{}", rest.trim_start_matches('/')));
-        Ok((base, target.ok_or_else(|| format!("the path or query at {origin} is not valid"))?))
+        Ok((base, target.ok_or_else(|| UrlError::RequestTarget { origin: origin.to_owned() })?))
     }
 
     pub fn scheme(&self) -> &'static str {
@@ -240,9 +236,9 @@ mod tests {
         ] {
             assert!(BaseUrl::parse(wrong).is_err(), "{wrong}");
         }
-        let refused = BaseUrl::parse("https://me:secret@a").unwrap_err();
+        let refused = BaseUrl::parse("https://me:secret@a").unwrap_err().to_string();
         assert!(refused.contains("no user") && !refused.contains("secret"), "{refused}");
-        let refused = BaseUrl::parse("https://a/b?sv=1&sig=hush").unwrap_err();
+        let refused = BaseUrl::parse("https://a/b?sv=1&sig=hush").unwrap_err().to_string();
         assert!(refused.contains("no query") && !refused.contains("hush"), "{refused}");
     }
 

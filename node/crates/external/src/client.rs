@@ -1,6 +1,7 @@
 //! An HTTP client for one server. It follows no redirect, and each request has a timeout. Only a streamed body is
 //! unbounded.
 
+use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -21,6 +22,7 @@ use ureq::{Agent, AsSendBody, Body, Proxy, ProxyProtocol, SendBody, http};
 use crate::base_url::{BaseUrl, RequestTarget};
 use crate::clock;
 use crate::early_response::EarlyResponse;
+use crate::error::ConfigError;
 use crate::https;
 use crate::messages::{HttpError, Response};
 use crate::proxy::AbsoluteForm;
@@ -96,18 +98,26 @@ impl HttpFailure {
         if self.lacks_credentials { self } else { Self { text: format!("{request}: {}", self.text), ..self } }
     }
 
-    pub fn denied(text: impl Into<String>) -> Self {
-        Self::new(HttpError::Denied, text)
+    pub fn denied(reason: impl fmt::Display) -> Self {
+        Self::new(HttpError::Denied, reason.to_string())
     }
 
-    pub(crate) fn no_credentials(text: String) -> Self {
-        Self { lacks_credentials: true, ..Self::denied(text) }
+    pub(crate) fn no_credentials(reason: impl fmt::Display) -> Self {
+        Self { lacks_credentials: true, ..Self::denied(reason) }
     }
 }
 
+impl fmt::Display for HttpFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+impl std::error::Error for HttpFailure {}
+
 impl HttpClient {
-    /// Builds the client without connecting. The error is a sentence.
-    pub(crate) fn new(base_url: &BaseUrl, route: &HttpRoute<'_>) -> Result<Self, String> {
+    /// Builds the client without connecting.
+    pub(crate) fn new(base_url: &BaseUrl, route: &HttpRoute<'_>) -> Result<Self, ConfigError> {
         let is_https = base_url.scheme() == "https";
         let is_proxy_https = route.proxy.as_ref().is_some_and(|proxy| proxy.protocol() == ProxyProtocol::Https);
         let mut settings = AgentSettings {
@@ -236,7 +246,7 @@ impl HttpClient {
         for (name, value) in self.headers.iter().chain(headers) {
             built = built.header(name, value);
         }
-        built.body(()).map_err(|error| HttpFailure::denied(error.to_string()))
+        built.body(()).map_err(HttpFailure::denied)
     }
 
     /// Sends a request, and returns before the response's body is read. The timeout applies to each read of that body.
@@ -350,9 +360,9 @@ pub(crate) fn header<'a>(headers: &'a [(String, String)], name: &str) -> Option<
     headers.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
 }
 
-fn tls_config(route: &HttpRoute<'_>) -> Result<Arc<ClientConfig>, String> {
+fn tls_config(route: &HttpRoute<'_>) -> Result<Arc<ClientConfig>, ConfigError> {
     let security = SecurityConfig { authorities: route.ca_file.map(Path::to_owned), ..SecurityConfig::default() };
-    let credentials = TlsCredentials::load(&security).map_err(|problem| format!("the CA file {problem}"))?;
+    let credentials = TlsCredentials::load(&security).map_err(|error| ConfigError::CaFile(error.into()))?;
     Ok(match route.keeps_system_cas {
         true => credentials.for_outgoing_with_system_cas(),
         false => credentials.for_outgoing(&[]),

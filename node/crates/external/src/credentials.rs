@@ -31,6 +31,7 @@ use serde::Deserialize;
 use crate::aws::{self, AwsConfig, ReportedLocation};
 use crate::azure::AzureConfig;
 use crate::base_url::BaseUrl;
+use crate::error::ConfigError;
 use crate::{EnvLookup, MetadataOutage, proxy};
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -129,7 +130,7 @@ struct BasicAuth {
 }
 
 impl CredentialSource {
-    pub(crate) fn get(&self) -> Result<Arc<Credential>, String> {
+    pub(crate) fn get(&self) -> Result<Arc<Credential>, ConfigError> {
         match self {
             Self::Entry { file, name } => file.get(name),
             Self::Environment { credential, .. } => Ok(Arc::clone(credential)),
@@ -139,13 +140,13 @@ impl CredentialSource {
 
 impl CredentialsFile {
     /// Reads the file. The error names it.
-    pub(crate) fn open(path: &Path) -> Result<Self, String> {
+    pub(crate) fn open(path: &Path) -> Result<Self, ConfigError> {
         let read = read(path)?;
         Ok(Self(Arc::new(SharedFile { path: path.to_owned(), read: Mutex::new(read) })))
     }
 
-    /// Returns an entry, after reloading the file if it has changed. The error is a sentence.
-    pub(crate) fn get(&self, name: &str) -> Result<Arc<Credential>, String> {
+    /// Returns an entry, after reloading the file if it has changed.
+    pub(crate) fn get(&self, name: &str) -> Result<Arc<Credential>, ConfigError> {
         let SharedFile { path, read: loaded } = &*self.0;
         let mut loaded = loaded.lock();
         let version = fs::metadata(path).ok().map(|metadata| FileVersion::of(&metadata));
@@ -153,13 +154,20 @@ impl CredentialsFile {
             match read(path) {
                 Ok(read) => *loaded = read,
                 Err(error) if loaded.refused.as_ref() != Some(&version) => {
-                    warn!("plugin credentials are not reloaded; the previous ones stay in use", error = error);
+                    warn!(
+                        "plugin credentials are not reloaded; the previous ones stay in use",
+                        error = error.to_string()
+                    );
                     loaded.refused = Some(version);
                 }
                 Err(_) => {}
             }
         }
-        loaded.entries.get(name).cloned().ok_or_else(|| format!("{} has no entry {name:?}", path.display()))
+        loaded
+            .entries
+            .get(name)
+            .cloned()
+            .ok_or_else(|| ConfigError::Invalid(format!("{} has no entry {name:?}", path.display())))
     }
 }
 
@@ -175,27 +183,33 @@ impl FileVersion {
     }
 }
 
-fn read(path: &Path) -> Result<LoadedFile, String> {
-    let describe = |problem: String| format!("the credentials of plugins in {}: {problem}", path.display());
-    let file = files::named::open(path).map_err(|error| describe(error.to_string()))?;
-    let metadata = file.metadata().map_err(|error| describe(error.to_string()))?;
+/// Reads and validates the file. The error names the file.
+fn read(path: &Path) -> Result<LoadedFile, ConfigError> {
+    read_entries(path).map_err(|error| error.within(format!("the credentials of plugins in {}", path.display())))
+}
+
+fn read_entries(path: &Path) -> Result<LoadedFile, ConfigError> {
+    let file = files::named::open(path).map_err(ConfigError::Io)?;
+    let metadata = file.metadata().map_err(ConfigError::Io)?;
     // The mode of a Kubernetes Secret says little: it is 0644 by default, and only the pod has the read-only mount.
     let is_mounted_read_only = fstatvfs(&file).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY));
     let mode = if is_mounted_read_only { 0 } else { metadata.mode() };
     if mode & WRITABLE_BY_OTHERS != 0 {
-        return Err(describe("others can change the file; run chmod 600 on it, or mount it read-only".to_owned()));
+        return Err(ConfigError::Invalid(
+            "others can change the file; run chmod 600 on it, or mount it read-only".to_owned(),
+        ));
     }
     if metadata.len() > FILE_BYTES_MAX {
-        return Err(describe(format!("the file has more than {} MiB", FILE_BYTES_MAX >> 20)));
+        return Err(ConfigError::Invalid(format!("the file has more than {} MiB", FILE_BYTES_MAX >> 20)));
     }
     let mut bytes = Vec::new();
     let text = file.take(FILE_BYTES_MAX).read_to_end(&mut bytes).and_then(|_| files::text::decode(&bytes));
-    let text = text.map_err(|error| describe(error.to_string()))?;
+    let text = text.map_err(ConfigError::Io)?;
     let entries: BTreeMap<String, Credential> =
-        toml::from_str(&text).map_err(|error| describe(describe_toml_error(&text, &error)))?;
-    entries
-        .iter()
-        .try_for_each(|(name, entry)| entry.validate().map_err(|problem| describe(format!("[{name}]: {problem}"))))?;
+        toml::from_str(&text).map_err(|error| ConfigError::Invalid(describe_toml_error(&text, &error)))?;
+    for (name, entry) in &entries {
+        entry.validate().map_err(|error| error.within(format!("[{name}]")))?;
+    }
     if mode & READABLE_BY_ALL != 0 && entries.values().any(Credential::has_secret) {
         warn!("every user of this machine can read the credentials of plugins", path = path.display().to_string());
     }
@@ -229,23 +243,23 @@ fn describe_toml_error(text: &str, error: &toml::de::Error) -> String {
 
 /// Refuses a value with control characters, such as the newline that a template or `echo` leaves. The error omits the
 /// value.
-pub(crate) fn check_value(name: &str, value: &Option<String>) -> Result<(), String> {
+pub(crate) fn check_value(name: &str, value: &Option<String>) -> Result<(), ConfigError> {
     match value {
         Some(value) if value.contains(char::is_control) => {
-            Err(format!("{name} has a line break or a control character; remove it"))
+            Err(ConfigError::Invalid(format!("{name} has a line break or a control character; remove it")))
         }
         _ => Ok(()),
     }
 }
 
 impl Credential {
-    /// The credentials that a provider's usual variables give, for one server. The error is a sentence.
+    /// The credentials that a provider's usual variables give, for one server.
     pub(crate) fn of_environment(
         server: &str,
         provider: Provider<'_>,
         outage: MetadataOutage,
         env: EnvLookup<'_>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ConfigError> {
         BaseUrl::parse(server)?;
         let mut credential = Self { server: server.to_owned(), ..Self::default() };
         match provider {
@@ -261,20 +275,26 @@ impl Credential {
                     credential.source_name = Some("WEBDAV_USER in the environment".to_owned());
                 }
                 (None, None) => {}
-                _ => return Err("only one of WEBDAV_USER and WEBDAV_PASSWORD is set: set both".to_owned()),
+                _ => {
+                    return Err(ConfigError::Invalid(
+                        "only one of WEBDAV_USER and WEBDAV_PASSWORD is set: set both".to_owned(),
+                    ));
+                }
             },
         }
         Ok(credential)
     }
 
-    fn validate(&self) -> Result<(), String> {
+    fn validate(&self) -> Result<(), ConfigError> {
         BaseUrl::parse(&self.server)?;
         check_value("bearer", &self.bearer)?;
         if let Some(secret) = &self.secret_path {
             let is_valid = |path: &str| BaseUrl::parse("https://host").is_ok_and(|any| any.target(path).is_some());
             let is_query = secret.starts_with('?') && is_valid(&format!("/{secret}"));
             if !is_valid(secret) && !is_query {
-                return Err("secret_path must be the end of a URL, from a / or a ? on, without spaces or #".to_owned());
+                return Err(ConfigError::Invalid(
+                    "secret_path must be the end of a URL, from a / or a ? on, without spaces or #".to_owned(),
+                ));
             }
         }
         self.aws.iter().try_for_each(AwsConfig::validate)?;
@@ -285,7 +305,7 @@ impl Credential {
         let kinds = [self.bearer.is_some(), self.basic.is_some(), self.aws.is_some(), self.azure.is_some()];
         match kinds.iter().filter(|is_there| **is_there).count() {
             0 | 1 => Ok(()),
-            _ => Err("it has more than one of bearer, basic, aws and azure".to_owned()),
+            _ => Err(ConfigError::Invalid("it has more than one of bearer, basic, aws and azure".to_owned())),
         }
     }
 
@@ -297,11 +317,15 @@ impl Credential {
         has_token || self.basic.is_some() || has_proxy_login || has_aws_secret || has_sas
     }
 
-    /// Checks that these credentials may be sent to a URL. The error is a sentence.
-    pub(crate) fn check(&self, base_url: &BaseUrl) -> Result<(), String> {
+    /// Checks that these credentials may be sent to a URL.
+    pub(crate) fn check(&self, base_url: &BaseUrl) -> Result<(), ConfigError> {
         match BaseUrl::parse(&self.server)?.is_same_server(base_url) {
             true => Ok(()),
-            false => Err(format!("its credentials are for {}, and not for {}", self.server, base_url.authority())),
+            false => Err(ConfigError::Invalid(format!(
+                "its credentials are for {}, and not for {}",
+                self.server,
+                base_url.authority()
+            ))),
         }
     }
 
@@ -337,7 +361,7 @@ mod tests {
         assert_eq!(token(), "three");
         write(&path, "[a]\nserver = \"https://a\"\nbearer = \"fo", 0o600);
         assert_eq!(token(), "three");
-        assert!(credentials.get("b").err().unwrap().ends_with("has no entry \"b\""));
+        assert!(credentials.get("b").err().unwrap().to_string().ends_with("has no entry \"b\""));
         let base_url = |url: &str| BaseUrl::parse(url).unwrap();
         credentials.get("a").unwrap().check(&base_url("https://a/bucket")).unwrap();
         for other in ["http://a", "https://a:444", "https://b"] {
@@ -416,7 +440,7 @@ mod tests {
             ),
         ] {
             write(&path, text, mode);
-            let error = CredentialsFile::open(&path).err().unwrap();
+            let error = CredentialsFile::open(&path).err().unwrap().to_string();
             assert!(error.contains(part) && !error.contains("s3cret") && !error.contains('\n'), "{error}");
         }
     }

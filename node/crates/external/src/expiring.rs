@@ -11,6 +11,7 @@ use kuorum_base::{clock, files, warn};
 use parking_lot::Mutex;
 
 use crate::client::HttpFailure;
+use crate::error::ConfigError;
 
 /// Credentials are refreshed this long before they expire, or after half of their lifetime if that is later.
 pub(crate) const REFRESH_BEFORE_MS: u64 = 300_000;
@@ -78,11 +79,13 @@ impl<T> ExpiringCache<T> {
 }
 
 /// Reads a token, without the white space around it. Call it for each use, since the kubelet rotates such files.
-pub(crate) fn read_token(path: &Path) -> Result<String, String> {
+pub(crate) fn read_token(path: &Path) -> Result<String, ConfigError> {
     match files::named::read_text(path) {
-        Ok(text) if text.trim().is_empty() => Err(format!("the token file {} is empty", path.display())),
+        Ok(text) if text.trim().is_empty() => {
+            Err(ConfigError::Invalid(format!("the token file {} is empty", path.display())))
+        }
         Ok(text) => Ok(text.trim().to_owned()),
-        Err(error) => Err(format!("the token file {}: {error}", path.display())),
+        Err(error) => Err(ConfigError::Io(error).within(format!("the token file {}", path.display()))),
     }
 }
 

@@ -21,6 +21,7 @@ use crate::base_url::{BaseUrl, RequestTarget, percent_encode};
 use crate::client::{HttpClient, HttpFailure, HttpRoute, header_pairs};
 use crate::clock;
 use crate::credentials::Credential;
+use crate::error::ConfigError;
 use crate::messages::{HttpError, Response};
 use crate::{EnvLookup, proxy, xml_element};
 
@@ -56,18 +57,18 @@ struct Exchange {
 }
 
 impl Issuer {
-    /// An issuer on the network, which may be behind a proxy. Sends no request. The error is a sentence.
-    pub(crate) fn remote(url: &str, entry: &Credential, env: EnvLookup<'_>) -> Result<Self, String> {
+    /// An issuer on the network, which may be behind a proxy. Sends no request.
+    pub(crate) fn remote(url: &str, entry: &Credential, env: EnvLookup<'_>) -> Result<Self, ConfigError> {
         let proxy = proxy::choose(&server_of(url)?, entry.proxy.as_deref(), env)?;
         Self::new(url, entry, proxy)
     }
 
     /// An agent or metadata service of this machine. A proxy would reach its own, and get another identity.
-    pub(crate) fn local(url: &str, entry: &Credential) -> Result<Self, String> {
+    pub(crate) fn local(url: &str, entry: &Credential) -> Result<Self, ConfigError> {
         Self::new(url, entry, None)
     }
 
-    fn new(url: &str, entry: &Credential, proxy: Option<Proxy>) -> Result<Self, String> {
+    fn new(url: &str, entry: &Credential, proxy: Option<Proxy>) -> Result<Self, ConfigError> {
         let base_url = server_of(url)?;
         let route = HttpRoute {
             proxy,
@@ -110,7 +111,7 @@ impl Issuer {
             Ok(Some(credential)) => Ok(credential),
             Ok(None) => Err(HttpFailure::denied("a setting of the identity is empty")),
             Err(error) if error.kind() == reqsign_core::ErrorKind::Unexpected => Err(transient(error.to_string())),
-            Err(error) => Err(HttpFailure::denied(error.to_string())),
+            Err(error) => Err(HttpFailure::denied(error)),
         }
     }
 }
@@ -181,9 +182,9 @@ fn refusal(response: &Response, secrets: &[String]) -> HttpFailure {
     HttpFailure::denied(text)
 }
 
-fn server_of(url: &str) -> Result<BaseUrl, String> {
-    let (base_url, _) =
-        BaseUrl::parse_request_url(url).map_err(|problem| format!("the endpoint for credentials: {problem}"))?;
+fn server_of(url: &str) -> Result<BaseUrl, ConfigError> {
+    let (base_url, _) = BaseUrl::parse_request_url(url)
+        .map_err(|error| ConfigError::Url(error).within("the endpoint for credentials"))?;
     Ok(base_url)
 }
 

@@ -21,6 +21,7 @@ mod credentials;
 mod directory;
 mod download;
 mod early_response;
+mod error;
 mod expiring;
 mod https;
 mod issuer;
@@ -48,13 +49,12 @@ pub use self::credentials::Provider;
 use self::credentials::{Credential, CredentialSource, CredentialsFile};
 pub use self::directory::{GrantedDirectory, Writer};
 pub use self::download::StreamedDownload;
+pub use self::error::{ConfigError, GrantError, UrlError};
 pub use self::messages::{Entry, FsError, HttpError, Request, Response};
 pub use self::read_ahead::ReadAhead;
-pub use self::receiver::NoticeFormat;
+pub use self::receiver::{NoticeError, NoticeFormat};
 pub use self::server::GrantedServer;
-pub use self::test_storage::Listings;
-pub use self::test_storage::TestStorage;
-pub use self::test_storage::{ForeignDelete, TEST_ID_PREFIX};
+pub use self::test_storage::{ForeignDelete, Listings, TEST_ID_PREFIX, TestStorage};
 pub use self::upload::{StreamedUpload, UploadError};
 
 /// The HTTP methods that a manifest asks for, by the name of the server.
@@ -95,7 +95,7 @@ pub struct ExternalConfig {
 
 impl ExternalConfig {
     /// Reads the credentials file, if there is one. The error names the file and what is wrong with it.
-    pub fn open(credentials: Option<&Path>, directories: BTreeMap<String, PathBuf>) -> Result<Self, String> {
+    pub fn open(credentials: Option<&Path>, directories: BTreeMap<String, PathBuf>) -> Result<Self, ConfigError> {
         Ok(Self { credentials: credentials.map(CredentialsFile::open).transpose()?, directories, ..Self::default() })
     }
 
@@ -118,8 +118,8 @@ impl ExternalConfig {
     }
 
     /// Adds the credentials from a provider's usual sources, for one server. May wait some seconds for EC2's instance
-    /// metadata. The error is a sentence.
-    pub fn with_environment(self, server: &str, provider: Provider<'_>) -> Result<Self, String> {
+    /// metadata.
+    pub fn with_environment(self, server: &str, provider: Provider<'_>) -> Result<Self, ConfigError> {
         let credential = Credential::of_environment(server, provider, self.metadata_outage, &env_var)?;
         let source = CredentialSource::Environment { credential: Arc::new(credential), location: Arc::default() };
         Ok(Self { of_environment: Some(source), ..self })
@@ -138,43 +138,50 @@ impl ExternalConfig {
     /// Resolves the grants that a plugin has asked for. The error describes the first that this member cannot provide.
     ///
     /// A receiver of notices is resolved at each post. A policy must go on deciding without it.
-    pub fn resolve(&self, granted: &PluginOutside, requested: &RequestedMethods) -> Result<ExternalAccess, String> {
+    pub fn resolve(&self, granted: &PluginOutside, requested: &RequestedMethods) -> Result<ExternalAccess, GrantError> {
         let server = |grant: &PluginHttpGrant| {
             let methods = requested.get(&grant.name)?;
             Some(self.server(grant, methods.clone()).map(|server| (grant.name.clone(), Arc::new(server))))
         };
         let directory = |grant: &PluginFilesGrant| Ok((grant.name.clone(), self.directory(grant)?));
         Ok(ExternalAccess {
-            servers: granted.http.iter().filter_map(server).collect::<Result<_, String>>()?,
-            directories: granted.files.iter().map(directory).collect::<Result<_, String>>()?,
+            servers: granted.http.iter().filter_map(server).collect::<Result<_, GrantError>>()?,
+            directories: granted.files.iter().map(directory).collect::<Result<_, GrantError>>()?,
             test_storage: self.test_storage.clone(),
         })
     }
 
-    fn server(&self, grant: &PluginHttpGrant, methods: Vec<String>) -> Result<GrantedServer, String> {
-        let PluginHttpGrant { name, url, credentials } = grant;
-        let describe = |problem: String| format!("the server {name:?} can't be reached from this member: {problem}");
-        let base_url = BaseUrl::parse(url).map_err(describe)?;
-        let secrets = match credentials.as_str() {
-            "" => self.of_environment.clone(),
-            entry => {
-                let known = self.credentials.as_ref().ok_or_else(|| {
-                    describe(format!("it has no credentials {entry:?}, since --plugin-credentials names no file"))
-                })?;
-                known.get(entry).and_then(|found| found.check(&base_url)).map_err(describe)?;
-                Some(CredentialSource::Entry { file: known.clone(), name: entry.to_owned() })
-            }
-        };
-        GrantedServer::new(base_url, methods, secrets).map_err(describe)
+    fn server(&self, grant: &PluginHttpGrant, methods: Vec<String>) -> Result<GrantedServer, GrantError> {
+        self.open_server(grant, methods).map_err(|source| GrantError::Server { name: grant.name.clone(), source })
     }
 
-    fn directory(&self, grant: &PluginFilesGrant) -> Result<GrantedDirectory, String> {
+    fn open_server(&self, grant: &PluginHttpGrant, methods: Vec<String>) -> Result<GrantedServer, ConfigError> {
+        let base_url = BaseUrl::parse(&grant.url)?;
+        let secrets = match grant.credentials.as_str() {
+            "" => self.of_environment.clone(),
+            entry => {
+                let Some(file) = &self.credentials else {
+                    return Err(ConfigError::Invalid(format!(
+                        "it has no credentials {entry:?}, since --plugin-credentials names no file"
+                    )));
+                };
+                file.get(entry)?.check(&base_url)?;
+                Some(CredentialSource::Entry { file: file.clone(), name: entry.to_owned() })
+            }
+        };
+        GrantedServer::new(base_url, methods, secrets)
+    }
+
+    fn directory(&self, grant: &PluginFilesGrant) -> Result<GrantedDirectory, GrantError> {
         let PluginFilesGrant { name, directory } = grant;
-        let describe = |problem: String| format!("the directory {name:?} can't be used on this member: {problem}");
-        let path = self.directories.get(directory).ok_or_else(|| {
-            describe(format!("it has no directory {directory:?}; name it with --plugin-dirs {directory}=PATH"))
-        })?;
-        GrantedDirectory::open(path).map_err(|error| describe(format!("{}: {error}", path.display())))
+        let Some(path) = self.directories.get(directory) else {
+            return Err(GrantError::UnknownDirectory { name: name.clone(), directory: directory.clone() });
+        };
+        GrantedDirectory::open(path).map_err(|source| GrantError::OpenDirectory {
+            name: name.clone(),
+            path: path.clone(),
+            source,
+        })
     }
 }
 

@@ -11,12 +11,17 @@ use ureq::{Proxy, ProxyProtocol};
 
 use crate::EnvLookup;
 use crate::base_url::BaseUrl;
+use crate::error::ConfigError;
 
 /// The value of `proxy` that turns the environment's proxies off.
 pub(crate) const NONE: &str = "none";
 
-/// Chooses the proxy for a server. `configured` is the `proxy` of its credentials. The error is a sentence.
-pub(crate) fn choose(server: &BaseUrl, configured: Option<&str>, env: EnvLookup<'_>) -> Result<Option<Proxy>, String> {
+/// Chooses the proxy for a server. `configured` is the `proxy` of its credentials.
+pub(crate) fn choose(
+    server: &BaseUrl,
+    configured: Option<&str>,
+    env: EnvLookup<'_>,
+) -> Result<Option<Proxy>, ConfigError> {
     if let Some(configured) = configured {
         return (configured != NONE).then(|| parse("proxy", configured)).transpose();
     }
@@ -30,11 +35,13 @@ pub(crate) fn choose(server: &BaseUrl, configured: Option<&str>, env: EnvLookup<
 }
 
 /// Reads the URL of a proxy. Without a scheme it is `http://`.
-pub(crate) fn parse(name: &str, url: &str) -> Result<Proxy, String> {
+pub(crate) fn parse(name: &str, url: &str) -> Result<Proxy, ConfigError> {
     let is_http = |proxy: &Proxy| matches!(proxy.protocol(), ProxyProtocol::Http | ProxyProtocol::Https);
     let proxy = Proxy::new(url).ok().filter(is_http);
     proxy.ok_or_else(|| {
-        format!("{name} must be http://[USER:PASSWORD@]HOST:PORT or https://...; SOCKS is not supported")
+        ConfigError::Invalid(format!(
+            "{name} must be http://[USER:PASSWORD@]HOST:PORT or https://...; SOCKS is not supported"
+        ))
     })
 }
 
@@ -126,7 +133,7 @@ mod tests {
     use super::*;
 
     /// The host of the proxy that is chosen. Nothing is sent.
-    fn check(url: &str, configured: Option<&str>, set: &[(&str, &str)]) -> Result<Option<String>, String> {
+    fn check(url: &str, configured: Option<&str>, set: &[(&str, &str)]) -> Result<Option<String>, ConfigError> {
         let env = |name: &str| set.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned());
         Ok(choose(&BaseUrl::parse(url).unwrap(), configured, &env)?.map(|proxy| proxy.host().to_owned()))
     }
@@ -144,8 +151,9 @@ mod tests {
         ] {
             assert_eq!(check(url, configured, &set).unwrap().as_deref(), expected, "{url}");
         }
-        assert_eq!(check("https://s3.example", None, &set[2..]), Ok(None));
-        let refused = check("https://s3.example", None, &[("HTTPS_PROXY", "socks5://a:s3cret@b:1")]).unwrap_err();
+        assert_eq!(check("https://s3.example", None, &set[2..]).unwrap(), None);
+        let refused =
+            check("https://s3.example", None, &[("HTTPS_PROXY", "socks5://a:s3cret@b:1")]).unwrap_err().to_string();
         assert!(refused.starts_with("HTTPS_PROXY must be") && !refused.contains("s3cret"), "{refused}");
     }
 
@@ -167,6 +175,6 @@ mod tests {
             let is_direct = |host: &str| check(&format!("https://{host}"), None, &set).unwrap().is_none();
             assert!(is_direct(covered) && !is_direct(other), "{list}");
         }
-        assert_eq!(check("https://a", None, &[("HTTPS_PROXY", "proxy:1"), ("NO_PROXY", "*")]), Ok(None));
+        assert_eq!(check("https://a", None, &[("HTTPS_PROXY", "proxy:1"), ("NO_PROXY", "*")]).unwrap(), None);
     }
 }

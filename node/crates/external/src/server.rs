@@ -19,6 +19,7 @@ use crate::azure::{AzureLogin, SasToken};
 use crate::base_url::{BaseUrl, RequestTarget};
 use crate::client::{HttpClient, HttpFailure, HttpRoute};
 use crate::credentials::{Credential, CredentialSource};
+use crate::error::ConfigError;
 use crate::messages::{Request, Response};
 use crate::{env_var, proxy, webdav};
 
@@ -64,17 +65,16 @@ pub(crate) struct AuthorizedRequest {
 }
 
 impl GrantedServer {
-    /// The error is a sentence that says why the server can't be reached from here.
     pub(crate) fn new(
         base_url: BaseUrl,
         methods: Vec<String>,
         secrets: Option<CredentialSource>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ConfigError> {
         if secrets.is_none() && !base_url.is_confidential() {
             let server = base_url.authority();
-            return Err(format!(
+            return Err(ConfigError::Invalid(format!(
                 "http is for this machine alone, unless an entry of the credentials is for http://{server}"
-            ));
+            )));
         }
         let location = match &secrets {
             Some(CredentialSource::Environment { location, .. }) => Arc::clone(location),
@@ -124,7 +124,7 @@ impl GrantedServer {
     /// Checks a request against the grant, and adds the credentials. `body` is `None` if it is streamed.
     pub(crate) fn authorize(&self, request: &Request, body: Option<&[u8]>) -> Result<AuthorizedRequest, HttpFailure> {
         let mut target = self.check(request)?;
-        let mut headers = webdav::confine(&self.base_url, &request.headers).map_err(HttpFailure::denied)?;
+        let mut headers = webdav::confine(&self.base_url, &request.headers)?;
         let session = self.session().map_err(HttpFailure::no_credentials)?;
         let (method, authority) = (request.method.as_str(), &session.base_url.authority());
         let added =
@@ -150,7 +150,7 @@ impl GrantedServer {
     }
 
     /// Returns the session. Makes a new one if the credentials or the bucket's region have changed.
-    fn session(&self) -> Result<Arc<ServerSession>, String> {
+    fn session(&self) -> Result<Arc<ServerSession>, ConfigError> {
         let credential = self.secrets.as_ref().map(CredentialSource::get).transpose()?;
         let ca_file = credential.as_ref().and_then(|credential| credential.ca_file.as_deref());
         let ca_mtime = ca_file.and_then(|file| std::fs::metadata(file).ok()?.modified().ok());
@@ -411,7 +411,11 @@ pub(crate) mod tests {
         assert_eq!(server.send(&request("GET", "/a", &[])).unwrap_err().error, HttpError::Connect);
         let open = BaseUrl::parse("http://example.com").unwrap();
         assert!(
-            GrantedServer::new(open, Vec::new(), None).err().unwrap().starts_with("http is for this machine alone")
+            GrantedServer::new(open, Vec::new(), None)
+                .err()
+                .unwrap()
+                .to_string()
+                .starts_with("http is for this machine alone")
         );
     }
 

@@ -4,17 +4,19 @@
 //! sent as a canonical absolute URL, which some servers demand.
 
 use crate::base_url::BaseUrl;
+use crate::client::HttpFailure;
 
-/// Returns the headers as they are sent. The error is a sentence.
-pub(crate) fn confine(grant: &BaseUrl, headers: &[(String, String)]) -> Result<Vec<(String, String)>, String> {
+/// Returns the headers as they are sent.
+pub(crate) fn confine(grant: &BaseUrl, headers: &[(String, String)]) -> Result<Vec<(String, String)>, HttpFailure> {
     let confine = |(name, value): &(String, String)| {
         let confined = match name.to_ascii_lowercase().as_str() {
             "destination" => granted_url(grant, value),
             "if" => conditions(grant, value),
             _ => Some(value.clone()),
         };
-        let confined =
-            confined.ok_or_else(|| format!("the header {name}: {value:?} is invalid, or leads out of the grant"))?;
+        let confined = confined.ok_or_else(|| {
+            HttpFailure::denied(format!("the header {name}: {value:?} is invalid, or leads out of the grant"))
+        })?;
         Ok((name.clone(), confined))
     };
     headers.iter().map(confine).collect()

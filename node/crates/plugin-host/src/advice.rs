@@ -112,7 +112,7 @@ mod tests {
             ("other", "can't be made a component"),
         ] {
             let module = wat::parse_str(format!(r#"(module (import "{from}" "now" (func)))"#)).unwrap();
-            let refusal = make_component(&module, "{}").unwrap_err();
+            let refusal = make_component(&module, "{}").unwrap_err().to_string();
             assert!(refusal.contains(from) && refusal.contains(cure), "{refusal}");
         }
     }

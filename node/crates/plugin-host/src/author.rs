@@ -21,6 +21,7 @@ use super::limits::SETUP;
 use super::manifest::{self, Manifest};
 use super::quota::{self, QuotaResult};
 use super::{PolicyKind, PreparedPlugin, backups, check_interfaces, componentize, inspect};
+use crate::error::FileError;
 use crate::{ClusterMember, LastBackup, PluginState};
 
 /// The id of a custom section.
@@ -28,14 +29,18 @@ const CUSTOM: u8 = 0;
 
 /// Adds a manifest to a core module with the interface embedded, or to a component without a manifest, which some
 /// toolchains emit. Returns the component.
-pub fn make_component(module: &[u8], manifest: &str) -> Result<Vec<u8>, String> {
+pub fn make_component(module: &[u8], manifest: &str) -> Result<Vec<u8>, FileError> {
     let mut component = match module {
         component if Parser::is_component(component) => match inspect::inspect(component) {
-            Ok(_) => return Err("the file has a manifest already: it can be loaded as it is".to_owned()),
+            Ok(_) => {
+                return Err(FileError::Invalid(
+                    "the file has a manifest already: it can be loaded as it is".to_owned(),
+                ));
+            }
             Err(_) => component.to_vec(),
         },
         module if Parser::is_core_wasm(module) => componentize::of_module(module)?,
-        _ => return Err("the file is no wasm module: it does not begin as one".to_owned()),
+        _ => return Err(FileError::Invalid("the file is no wasm module: it does not begin as one".to_owned())),
     };
     let name = manifest::SECTION.as_bytes();
     let mut section = Vec::with_capacity(manifest.len() + name.len() + 2);
@@ -49,13 +54,14 @@ pub fn make_component(module: &[u8], manifest: &str) -> Result<Vec<u8>, String> 
     Ok(component)
 }
 
-/// Reads the manifest and the kinds of a component without compiling it, and checks that they fit each other. The error
-/// is one sentence.
-pub fn describe_component(component: &[u8]) -> Result<(Manifest, Vec<PolicyKind>), String> {
+/// Reads the manifest and the kinds of a component without compiling it, and checks that they fit each other.
+pub fn describe_component(component: &[u8]) -> Result<(Manifest, Vec<PolicyKind>), FileError> {
     let inspected = inspect::inspect(component)?;
     let manifest = Manifest::parse(&inspected.manifest)?;
     if inspected.format == inspect::WasmFormat::CoreModule {
-        return Err("the file is a core module, not a component: build it with `kuorum plugin build`".to_owned());
+        return Err(FileError::Invalid(
+            "the file is a core module, not a component: build it with `kuorum plugin build`".to_owned(),
+        ));
     }
     let kinds = check_interfaces(component, &manifest)?;
     Ok((manifest, kinds))
@@ -240,14 +246,16 @@ mod tests {
         let component = make_component(&module(), MANIFEST).unwrap();
         let (manifest, kinds) = describe_component(&component).unwrap();
         assert_eq!((manifest.version.as_str(), kinds.as_slice()), ("2", &[PolicyKind::Admission][..]));
-        assert!(make_component(b"#!/bin/sh", MANIFEST).unwrap_err().contains("is no wasm module"));
-        assert!(make_component(&component, MANIFEST).unwrap_err().contains("has a manifest already"));
+        assert!(make_component(b"#!/bin/sh", MANIFEST).unwrap_err().to_string().contains("is no wasm module"));
+        assert!(make_component(&component, MANIFEST).unwrap_err().to_string().contains("has a manifest already"));
         let bare = crate::compile::encode_component(&module()).unwrap();
         assert_eq!(make_component(&bare, MANIFEST).unwrap(), component);
-        assert!(describe_component(&TestPlugin::new("built").file()).unwrap_err().contains("is a core module"));
+        assert!(
+            describe_component(&TestPlugin::new("built").file()).unwrap_err().to_string().contains("is a core module")
+        );
         let without_rules = r#"{"name":"built","version":"2"}"#;
         let component = make_component(&module(), without_rules).unwrap();
-        assert!(describe_component(&component).unwrap_err().contains("has no [admission]"));
+        assert!(describe_component(&component).unwrap_err().to_string().contains("has no [admission]"));
     }
 
     #[test]

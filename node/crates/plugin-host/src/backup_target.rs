@@ -7,13 +7,13 @@
 //! A call may block for minutes, so it must run on a background thread.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kuorum_base::text::one_line;
-use kuorum_external::HttpFailure;
-use kuorum_external::TEST_ID_PREFIX;
+use kuorum_external::{HttpFailure, TEST_ID_PREFIX};
 use sha2::{Digest, Sha256};
 use wasmtime::Store;
 use wasmtime::component::ResourceAny;
@@ -46,6 +46,33 @@ pub struct TriedTarget {
     /// Why the test backup is still there.
     pub undeleted: Option<PluginFailure>,
 }
+
+/// The reason why a backup target fails its preflight check.
+#[derive(Debug)]
+pub enum TargetCheckError {
+    Store(PluginFailure),
+    List(PluginFailure),
+    NotListed,
+    Read(PluginFailure),
+    WrongContent,
+    /// See [`PreparedPlugin::check_removals`].
+    ConfusesIds,
+}
+
+impl fmt::Display for TargetCheckError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Store(failure) => write!(f, "it can't store a test backup: {}", failure.reason()),
+            Self::List(failure) => write!(f, "it can't list its backups: {}", failure.reason()),
+            Self::NotListed => f.write_str("it takes a test backup, and does not list it"),
+            Self::Read(failure) => write!(f, "it can't read a test backup: {}", failure.reason()),
+            Self::WrongContent => f.write_str("a test backup comes back as something else"),
+            Self::ConfusesIds => f.write_str(CONFUSES_IDS),
+        }
+    }
+}
+
+impl std::error::Error for TargetCheckError {}
 
 /// A backup in a plugin's listing.
 pub type ListedBackup = Object;
@@ -133,8 +160,8 @@ impl PreparedPlugin {
     }
 
     /// Writes, lists, reads and deletes a small test backup. Its calls are not retried, and do not count towards the
-    /// plugin's health. The error is a sentence.
-    pub fn try_target(&self, random: u64) -> Result<TriedTarget, String> {
+    /// plugin's health.
+    pub fn try_target(&self, random: u64) -> Result<TriedTarget, TargetCheckError> {
         let id = &format!("{TEST_ID_PREFIX}-{random:016x}");
         let (size_hint_bytes, format) = (PREFLIGHT_CONTENT.len() as u64, "test");
         let meta = BackupMeta { id, base: None, revision: 1, raft_index: 1, cluster: 1, size_hint_bytes, format };
@@ -143,22 +170,23 @@ impl PreparedPlugin {
             upload.write(PREFLIGHT_CONTENT)?;
             upload.finish(&Sha256::digest(PREFLIGHT_CONTENT).into())
         };
-        let location = write().map_err(|failure| format!("it can't store a test backup: {}", failure.reason()))?;
+        let location = write().map_err(TargetCheckError::Store)?;
         let backups = self.find_test_backup(id);
         let remove = || self.preflight_target()?.invoke(|store, guest| guest.call_remove(store, id));
-        let undeleted = self.check_removals().and_then(|()| remove()).err();
-        match undeleted {
-            Some(PluginFailure::Permanent(text)) if text == CONFUSES_IDS => Err(text),
-            undeleted => Ok(TriedTarget { location, backups: backups?, undeleted }),
-        }
+        let undeleted = match self.confuses_ids() {
+            Ok(true) => return Err(TargetCheckError::ConfusesIds),
+            Ok(false) => remove().err(),
+            Err(failure) => Some(failure),
+        };
+        Ok(TriedTarget { location, backups: backups?, undeleted })
     }
 
     /// Lists and reads a test backup. Returns the number of real backups.
-    fn find_test_backup(&self, id: &str) -> Result<usize, String> {
+    fn find_test_backup(&self, id: &str) -> Result<usize, TargetCheckError> {
         let list = || self.preflight_target()?.invoke(|store, guest| guest.call_list_objects(store));
-        let listed = list().map_err(|failure| format!("it can't list its backups: {}", failure.reason()))?;
+        let listed = list().map_err(TargetCheckError::List)?;
         if !listed.iter().any(|object| object.meta.id == id && object.complete) {
-            return Err("it takes a test backup, and does not list it".to_owned());
+            return Err(TargetCheckError::NotListed);
         }
         let read = || {
             let (mut download, mut content) = (self.preflight_target()?.open(id)?, Vec::new());
@@ -170,17 +198,25 @@ impl PreparedPlugin {
             }
             Ok(content)
         };
-        match read().map_err(|failure: PluginFailure| format!("it can't read a test backup: {}", failure.reason()))? {
+        match read().map_err(TargetCheckError::Read)? {
             content if content == PREFLIGHT_CONTENT => Ok(listed.iter().filter(|object| is_backup(object)).count()),
-            _ => Err("a test backup comes back as something else".to_owned()),
+            _ => Err(TargetCheckError::WrongContent),
         }
     }
 
     /// Refuses a plugin that takes other objects for the one with an id. Those of older SDKs do if their storage
     /// ignores the prefix of a listing, and would then remove all that it holds. A revision is checked once.
     pub fn check_removals(&self) -> CallResult<()> {
+        if self.confuses_ids()? {
+            return Err(PluginFailure::Permanent(CONFUSES_IDS.to_owned()));
+        }
+        Ok(())
+    }
+
+    /// Returns whether the plugin reads content for an id that does not exist.
+    fn confuses_ids(&self) -> CallResult<bool> {
         if self.0.removes_safely.load(Ordering::Relaxed) {
-            return Ok(());
+            return Ok(false);
         }
         let read_absent = || self.preflight_target()?.open(&format!("{TEST_ID_PREFIX}-absent"))?.read(1);
         let mut answer = read_absent();
@@ -190,11 +226,11 @@ impl PreparedPlugin {
             answer = read_absent();
         }
         match answer {
-            Ok(bytes) if !bytes.is_empty() => Err(PluginFailure::Permanent(CONFUSES_IDS.to_owned())),
+            Ok(bytes) if !bytes.is_empty() => Ok(true),
             Err(failure @ (PluginFailure::Quarantined | PluginFailure::OutOfMemory { .. })) => Err(failure),
             Ok(_) | Err(_) => {
                 self.0.removes_safely.store(true, Ordering::Relaxed);
-                Ok(())
+                Ok(false)
             }
         }
     }

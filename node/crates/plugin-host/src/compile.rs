@@ -30,6 +30,7 @@ use wit_component::ComponentEncoder;
 use super::advice;
 use super::engine;
 use super::inspect::{self, FILE_BYTES_MAX, WasmFormat};
+use crate::error::FileError;
 
 /// The hidden first argument that makes the binary run as the plugin compiler.
 pub const COMPILE_ARGUMENT: &str = "plugin-compile";
@@ -127,7 +128,7 @@ impl Compiler {
                 Ok(code.expect("the last attempt has no timeout"))
             }
             #[cfg(any(test, feature = "testing"))]
-            Self::InProcess => compile_file(file).map_err(CompileError::Refused),
+            Self::InProcess => compile_file(file).map_err(|error| CompileError::Refused(error.to_string())),
         }
     }
 }
@@ -254,18 +255,18 @@ fn code_or_error(status: ExitStatus, output: Vec<u8>, errors: &[u8]) -> Result<V
 /// stdout. `args` are the arguments after the first.
 pub fn compile_child(mut args: impl Iterator<Item = OsString>) -> ExitCode {
     let lowered = lower_priority(args.next().as_deref().and_then(OsStr::to_str));
-    let outcome = lowered.and_then(|()| set_rlimits()).map_err(|error| error.to_string()).and_then(|()| {
+    let outcome = lowered.and_then(|()| set_rlimits()).map_err(FileError::Io).and_then(|()| {
         let mut file = Vec::new();
         let read = io::stdin().lock().take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut file);
-        read.map_err(|error| error.to_string())?;
-        limit(Resource::Cpu, CPU_FACTOR * cpu_seconds(file.len())).map_err(|error| error.to_string())?;
+        read.map_err(FileError::Io)?;
+        limit(Resource::Cpu, CPU_FACTOR * cpu_seconds(file.len())).map_err(FileError::Io)?;
         let code = compile_file(&file)?;
-        io::stdout().lock().write_all(&code).map_err(|error| error.to_string())
+        io::stdout().lock().write_all(&code).map_err(FileError::Io)
     });
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(problem) => {
-            eprintln!("{}", one_line(&problem));
+            eprintln!("{}", one_line(&problem.to_string()));
             ExitCode::FAILURE
         }
     }
@@ -308,28 +309,28 @@ fn run_when_idle() -> io::Result<()> {
 }
 
 /// Compiles a component. A core module is made a component first.
-fn compile_file(file: &[u8]) -> Result<Vec<u8>, String> {
+fn compile_file(file: &[u8]) -> Result<Vec<u8>, FileError> {
     let encoded;
     let component = match inspect::inspect(file)?.format {
         WasmFormat::Component => file,
-        WasmFormat::Script => return Err("a script is not compiled".to_owned()),
+        WasmFormat::Script => return Err(FileError::Invalid("a script is not compiled".to_owned())),
         WasmFormat::CoreModule => {
             encoded = encode_component(file)?;
             &encoded
         }
     };
-    let engine = engine::compiler().map_err(|error| format!("{error:#}"))?;
+    let engine = engine::compiler().map_err(FileError::Compile)?;
     let compiled = Component::new(&engine, component).and_then(|component| component.serialize());
-    compiled.map_err(|error| format!("{error:#}"))
+    compiled.map_err(FileError::Compile)
 }
 
 /// Makes a component from a core module with the interface embedded.
-pub(super) fn encode_component(module: &[u8]) -> Result<Vec<u8>, String> {
+pub(super) fn encode_component(module: &[u8]) -> Result<Vec<u8>, FileError> {
     let encoder = ComponentEncoder::default().validate(true).module(module);
     encoder.and_then(|mut encoder| encoder.encode()).map_err(|error| {
-        advice::for_module(module).unwrap_or_else(|| {
+        FileError::Invalid(advice::for_module(module).unwrap_or_else(|| {
             format!("the file is a core module that can't be made a component of kuorum:policy: {error:#}")
-        })
+        }))
     })
 }
 

@@ -13,10 +13,11 @@ use wit_parser::Resolve;
 
 use super::PACKAGE;
 use super::compile::encode_component;
+use crate::error::FileError;
 
 const WIT: &str = include_str!("../../../../plugin-sdk/wit/policy.wit");
 
-pub(super) fn of_module(module: &[u8]) -> Result<Vec<u8>, String> {
+pub(super) fn of_module(module: &[u8]) -> Result<Vec<u8>, FileError> {
     let (mut items, mut has_wit) = (BTreeSet::new(), false);
     // The encoder reports what can't be parsed.
     for payload in Parser::new(0).parse_all(module).map_while(Result::ok) {
@@ -57,5 +58,7 @@ pub(super) fn of_module(module: &[u8]) -> Result<Vec<u8>, String> {
         }
         ComponentEncoder::default().validate(true).module(&module)?.adapter(PREVIEW_1, ADAPTER)?.encode()
     };
-    encode().map_err(|error| one_line(&format!("the module can't be made a component of kuorum:policy: {error:#}")))
+    encode().map_err(|error| {
+        FileError::Invalid(one_line(&format!("the module can't be made a component of kuorum:policy: {error:#}")))
+    })
 }

@@ -13,6 +13,7 @@ use wasmtime::{
     Trap,
 };
 
+use super::error::EngineError;
 use super::limits::{CORE_INSTANCES_MAX, MEMORIES_MAX, MEMORY_BYTES_MAX, TABLE_ELEMENTS_MAX, TABLES_MAX};
 use super::ticker::EpochTicker;
 
@@ -62,9 +63,8 @@ impl WasmRuntime {
         Arc::clone(&self.ticker)
     }
 
-    /// Checks that an endless loop is interrupted at its deadline. Retries, since a busy machine may be late. The error
-    /// says what happened instead.
-    pub(super) fn self_test(&self) -> Result<Duration, String> {
+    /// Checks that an endless loop is interrupted at its deadline. Retries, since a busy machine may be late.
+    pub(super) fn self_test(&self) -> Result<Duration, EngineError> {
         let mut tested = self.test();
         for _ in 1..SELF_TESTS {
             tested = tested.or_else(|_| self.test());
@@ -72,8 +72,8 @@ impl WasmRuntime {
         tested
     }
 
-    fn test(&self) -> Result<Duration, String> {
-        let module = Module::new(&self.engine, ENDLESS_LOOP).map_err(|error| format!("{error:#}"))?;
+    fn test(&self) -> Result<Duration, EngineError> {
+        let module = Module::new(&self.engine, ENDLESS_LOOP).map_err(EngineError::SelfTest)?;
         let mut store = Store::new(&self.engine, StoreLimits::default());
         let run = store
             .set_fuel(SELF_TEST_FUEL)
@@ -82,17 +82,18 @@ impl WasmRuntime {
                 Linker::new(&self.engine).instantiate(&mut store, &module)
             })
             .and_then(|instance| instance.get_typed_func::<(), ()>(&mut store, "run"))
-            .map_err(|error| format!("{error:#}"))?;
+            .map_err(EngineError::SelfTest)?;
         let _hold = self.ticker.hold();
         let started = now();
         let outcome = run.call(&mut store, ());
         let took = started.elapsed();
-        match outcome.map_err(|error| error.downcast_ref::<Trap>().copied()) {
-            Err(Some(Trap::Interrupt)) if took <= SELF_TEST_MAX => Ok(took),
-            Err(Some(Trap::Interrupt | Trap::OutOfFuel)) => {
-                Err(format!("a call of {SELF_TEST_DEADLINE_MS} ms was stopped after {} ms only", took.as_millis()))
+        let error = outcome.err();
+        match error.as_ref().and_then(|error| error.downcast_ref::<Trap>()) {
+            Some(Trap::Interrupt) if took <= SELF_TEST_MAX => Ok(took),
+            Some(Trap::Interrupt | Trap::OutOfFuel) => {
+                Err(EngineError::LateInterrupt { deadline_ms: SELF_TEST_DEADLINE_MS, took })
             }
-            other => Err(format!("an endless loop ended with {other:?}")),
+            _ => Err(EngineError::NotInterrupted(error)),
         }
     }
 }

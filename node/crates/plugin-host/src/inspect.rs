@@ -15,6 +15,7 @@ use wasmparser::{
 use super::limits::{MEMORIES_MAX, MEMORY_BYTES_MAX, TABLE_ELEMENTS_MAX, TABLES_MAX};
 use super::manifest;
 use super::script::{SCRIPT_MARK, Script, is_script};
+use crate::error::FileError;
 
 /// A component of CPython with its libraries has 18 MB.
 pub(super) const FILE_BYTES_MAX: usize = 64 << 20;
@@ -91,10 +92,10 @@ struct FileTotals {
     uses_state: bool,
 }
 
-/// Inspects the file. The error is one sentence.
-pub(super) fn inspect(bytes: &[u8]) -> Result<Inspected, String> {
+/// Inspects the file.
+pub(super) fn inspect(bytes: &[u8]) -> Result<Inspected, FileError> {
     if bytes.len() > FILE_BYTES_MAX {
-        return Err(format!("the file has {} bytes, {FILE_BYTES_MAX} at most", bytes.len()));
+        return Err(FileError::Invalid(format!("the file has {} bytes, {FILE_BYTES_MAX} at most", bytes.len())));
     }
     let format = if Parser::is_component(bytes) {
         WasmFormat::Component
@@ -113,17 +114,20 @@ pub(super) fn inspect(bytes: &[u8]) -> Result<Inspected, String> {
             uses_state: script.uses_state(),
         });
     } else {
-        return Err(format!(
+        return Err(FileError::Invalid(format!(
             "the file is no wasm component: it does not begin as one; a script begins with its manifest in \
              \"{SCRIPT_MARK}\", in UTF-8, as `kuorum plugin new --lang js` writes it"
-        ));
+        )));
     };
     let mut totals = FileTotals::default();
     for payload in Parser::new(0).parse_all(bytes) {
-        totals.add(payload.map_err(parse_error)?)?;
+        totals.add(payload.map_err(FileError::Corrupt)?)?;
     }
     let manifest = totals.manifest.ok_or_else(|| {
-        format!("the file has no section \"{}\": build it with `kuorum plugin build`", manifest::SECTION)
+        FileError::Invalid(format!(
+            "the file has no section \"{}\": build it with `kuorum plugin build`",
+            manifest::SECTION
+        ))
     })?;
     Ok(Inspected {
         format,
@@ -137,20 +141,15 @@ pub(super) fn inspect(bytes: &[u8]) -> Result<Inspected, String> {
     })
 }
 
-/// wasmparser's messages say what and where ("unexpected end-of-file (at offset 0x1f)").
-fn parse_error(error: BinaryReaderError) -> String {
-    format!("the file is corrupt or truncated: {error}")
-}
-
-fn at_most<T: PartialOrd + std::fmt::Display>(what: &str, count: T, max: T) -> Result<(), String> {
+fn at_most<T: PartialOrd + std::fmt::Display>(what: &str, count: T, max: T) -> Result<(), FileError> {
     if count > max {
-        return Err(format!("it is too complex: {count} {what}, {max} at most"));
+        return Err(FileError::Invalid(format!("it is too complex: {count} {what}, {max} at most")));
     }
     Ok(())
 }
 
 impl FileTotals {
-    fn add(&mut self, payload: Payload<'_>) -> Result<(), String> {
+    fn add(&mut self, payload: Payload<'_>) -> Result<(), FileError> {
         match payload {
             Payload::ModuleSection { .. } | Payload::ComponentSection { .. } => {
                 self.modules += 1;
@@ -180,7 +179,7 @@ impl FileTotals {
                 Ok(CoreType::Module(declarations)) => declarations.into_iter().try_for_each(|declaration| {
                     if let ModuleTypeDeclaration::Type(group) = declaration { check_types(Ok(group)) } else { Ok(()) }
                 }),
-                Err(error) => Err(parse_error(error)),
+                Err(error) => Err(FileError::Corrupt(error)),
             }),
             Payload::FunctionSection(functions) => {
                 self.functions += functions.count() as usize;
@@ -190,21 +189,22 @@ impl FileTotals {
             Payload::CodeSectionEntry(body) => {
                 let number = self.function;
                 self.function += 1;
-                check_function(&body).map_err(|problem| format!("function {number} is too complex: {problem}"))
+                check_function(&body).map_err(|error| FileError::ComplexFunction { number, source: Box::new(error) })
             }
             Payload::MemorySection(memories) => {
-                memories.into_iter().try_for_each(|memory| self.add_memory(&memory.map_err(parse_error)?))
+                memories.into_iter().try_for_each(|memory| self.add_memory(&memory.map_err(FileError::Corrupt)?))
             }
             Payload::TableSection(tables) => {
-                tables.into_iter().try_for_each(|table| self.add_table(&table.map_err(parse_error)?.ty))
+                tables.into_iter().try_for_each(|table| self.add_table(&table.map_err(FileError::Corrupt)?.ty))
             }
             Payload::CustomSection(section) if section.name() == manifest::SECTION => {
                 // The outermost section comes first in the file. A different second one may be a mistake, so it is
                 // refused.
                 match self.manifest.replace(section.data().to_vec()) {
-                    Some(first) if first != section.data() => {
-                        Err(format!("the file has two different sections \"{}\"", manifest::SECTION))
-                    }
+                    Some(first) if first != section.data() => Err(FileError::Invalid(format!(
+                        "the file has two different sections \"{}\"",
+                        manifest::SECTION
+                    ))),
                     _ => Ok(()),
                 }
             }
@@ -212,8 +212,8 @@ impl FileTotals {
         }
     }
 
-    fn add_export(&mut self, name: Result<&str, BinaryReaderError>) -> Result<(), String> {
-        let name = name.map_err(parse_error)?;
+    fn add_export(&mut self, name: Result<&str, BinaryReaderError>) -> Result<(), FileError> {
+        let name = name.map_err(FileError::Corrupt)?;
         let interface = name.split('#').next().unwrap_or(name);
         if interface.starts_with(super::PACKAGE) {
             self.interfaces.insert(interface.to_owned());
@@ -221,8 +221,8 @@ impl FileTotals {
         at_most("interfaces", self.interfaces.len(), INTERFACES_MAX)
     }
 
-    fn add_import(&mut self, name: Result<&str, BinaryReaderError>) -> Result<(), String> {
-        let name = name.map_err(parse_error)?;
+    fn add_import(&mut self, name: Result<&str, BinaryReaderError>) -> Result<(), FileError> {
+        let name = name.map_err(FileError::Corrupt)?;
         self.imports_wasi |= name.starts_with("wasi");
         self.uses_helpers |= HELPERS.iter().any(|helper| name == super::interface(helper));
         self.uses_state |= name == super::interface("state") || name == super::interface("membership");
@@ -231,14 +231,14 @@ impl FileTotals {
         Ok(())
     }
 
-    fn add_memory(&mut self, memory: &MemoryType) -> Result<(), String> {
+    fn add_memory(&mut self, memory: &MemoryType) -> Result<(), FileError> {
         self.memories += 1;
         at_most("memories", self.memories, MEMORIES_MAX as usize)?;
         let page_bytes = memory.page_size_log2.map_or(PAGE_BYTES, |log2| 1_u64.checked_shl(log2).unwrap_or(PAGE_BYTES));
         at_most("bytes of memory from the start", memory.initial.saturating_mul(page_bytes), MEMORY_BYTES_MAX)
     }
 
-    fn add_table(&mut self, table: &TableType) -> Result<(), String> {
+    fn add_table(&mut self, table: &TableType) -> Result<(), FileError> {
         self.tables += 1;
         at_most("tables", self.tables, TABLES_MAX as usize)?;
         at_most("table elements from the start", table.initial, TABLE_ELEMENTS_MAX as u64)
@@ -247,13 +247,15 @@ impl FileTotals {
 
 /// Accepts only plain function types. Subtypes belong to the Wasm GC proposal, which is disabled for plugins. A host
 /// that compiled them anyway could be made to abort (CVE-2026-140416).
-fn check_types(group: Result<RecGroup, BinaryReaderError>) -> Result<(), String> {
-    for ty in group.map_err(parse_error)?.into_types() {
+fn check_types(group: Result<RecGroup, BinaryReaderError>) -> Result<(), FileError> {
+    for ty in group.map_err(FileError::Corrupt)?.into_types() {
         let CompositeInnerType::Func(function) = &ty.composite_type.inner else {
-            return Err("it has types of garbage collection, which plugins do not have".to_owned());
+            return Err(FileError::Invalid("it has types of garbage collection, which plugins do not have".to_owned()));
         };
         if !ty.is_final || ty.supertype_idx.is_some() {
-            return Err("it has a function type that can have subtypes, which plugins do not have".to_owned());
+            return Err(FileError::Invalid(
+                "it has a function type that can have subtypes, which plugins do not have".to_owned(),
+            ));
         }
         at_most("parameters of a function or block", function.params().len(), PARAMETERS_MAX)?;
         at_most("results of a function or block", function.results().len(), RESULTS_MAX)?;
@@ -262,15 +264,15 @@ fn check_types(group: Result<RecGroup, BinaryReaderError>) -> Result<(), String>
 }
 
 /// Checks a function's complexity. The caller prefixes the error with the function's number.
-fn check_function(body: &FunctionBody<'_>) -> Result<(), String> {
-    let excess = |what: &str, count: u64, max: u64| Err(format!("{count} {what}, {max} at most"));
+fn check_function(body: &FunctionBody<'_>) -> Result<(), FileError> {
+    let excess = |what: &str, count: u64, max: u64| Err(FileError::Invalid(format!("{count} {what}, {max} at most")));
     let bytes = body.range().len();
     if bytes > FUNCTION_BYTES_MAX {
         return excess("bytes", bytes as u64, FUNCTION_BYTES_MAX as u64);
     }
     let mut locals = 0_u64;
-    for group in body.get_locals_reader().map_err(parse_error)? {
-        locals += u64::from(group.map_err(parse_error)?.0);
+    for group in body.get_locals_reader().map_err(FileError::Corrupt)? {
+        locals += u64::from(group.map_err(FileError::Corrupt)?.0);
     }
     if locals > LOCALS_MAX {
         return excess("locals", locals, LOCALS_MAX);
@@ -281,10 +283,10 @@ fn check_function(body: &FunctionBody<'_>) -> Result<(), String> {
     }
     let looped_uses_max = LOOPED_USES_FREE + LOOPED_USES_PER_BYTE * bytes as u64;
     if looped_uses > looped_uses_max {
-        return Err(format!(
+        return Err(FileError::Invalid(format!(
             "its {bytes} bytes use locals {looped_uses} times, counted once for each loop around, {looped_uses_max} at \
              most"
-        ));
+        )));
     }
     Ok(())
 }
@@ -296,14 +298,14 @@ struct ControlFlowStats {
     looped_uses: u64,
 }
 
-fn flow_of(body: &FunctionBody<'_>) -> Result<ControlFlowStats, String> {
+fn flow_of(body: &FunctionBody<'_>) -> Result<ControlFlowStats, FileError> {
     let mut flow = ControlFlowStats::default();
     // One entry for each enclosing block, which says whether it is a loop. There are never more entries than the code
     // has bytes.
     let mut enclosing = Vec::new();
     let mut loops = 0_u64;
-    for operator in body.get_operators_reader().map_err(parse_error)? {
-        match operator.map_err(parse_error)? {
+    for operator in body.get_operators_reader().map_err(FileError::Corrupt)? {
+        match operator.map_err(FileError::Corrupt)? {
             Operator::Block { .. } | Operator::If { .. } | Operator::TryTable { .. } => enclosing.push(false),
             Operator::Loop { .. } => {
                 enclosing.push(true);
@@ -327,8 +329,8 @@ pub struct Interfaces {
     pub exports: Vec<String>,
 }
 
-/// Reads the names without compiling the component. The error is one sentence.
-pub fn read_interfaces(component: &[u8]) -> Result<Interfaces, String> {
+/// Reads the names without compiling the component.
+pub fn read_interfaces(component: &[u8]) -> Result<Interfaces, FileError> {
     if is_script(component) {
         return Ok(Interfaces { imports: Vec::new(), exports: Vec::from_iter(inspect(component)?.interfaces) });
     }
@@ -336,12 +338,12 @@ pub fn read_interfaces(component: &[u8]) -> Result<Interfaces, String> {
     // Modules and components in the component have imports and exports too.
     let mut depth = 0_usize;
     for payload in Parser::new(0).parse_all(component) {
-        match payload.map_err(parse_error)? {
+        match payload.map_err(FileError::Corrupt)? {
             Payload::ModuleSection { .. } | Payload::ComponentSection { .. } => depth += 1,
             Payload::End(_) => depth = depth.saturating_sub(1),
             Payload::ComponentImportSection(imports) if depth == 0 => {
                 for import in imports {
-                    let import = import.map_err(parse_error)?;
+                    let import = import.map_err(FileError::Corrupt)?;
                     if !matches!(import.ty, ComponentTypeRef::Type(_)) {
                         interfaces.imports.push(import.name.name.to_owned());
                     }
@@ -349,7 +351,7 @@ pub fn read_interfaces(component: &[u8]) -> Result<Interfaces, String> {
             }
             Payload::ComponentExportSection(exports) if depth == 0 => {
                 for export in exports {
-                    interfaces.exports.push(export.map_err(parse_error)?.name.name.to_owned());
+                    interfaces.exports.push(export.map_err(FileError::Corrupt)?.name.name.to_owned());
                 }
             }
             _ => {}

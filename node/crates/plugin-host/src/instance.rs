@@ -26,6 +26,7 @@ use super::bindings::exports::kuorum::policy::{
 use super::bindings::kuorum::policy::types;
 use super::deadline::CallDeadline;
 use super::engine;
+use super::error::FileError;
 use super::host_calls::backup_rules::ScheduleInput;
 use super::host_calls::delete_impact::CountedDeletes;
 use super::host_calls::diagnostics::Warnings;
@@ -491,7 +492,7 @@ impl InstanceTemplate {
     }
 
     /// Type-checks the exported functions of each kind.
-    pub(super) fn check_exports(&self, kinds: &[PolicyKind], live: &mut LiveInstance) -> Result<(), String> {
+    pub(super) fn check_exports(&self, kinds: &[PolicyKind], live: &mut LiveInstance) -> Result<(), FileError> {
         let LiveInstance { store, instance, .. } = live;
         let instance_pre = &self.instance_pre;
         for kind in kinds {
@@ -507,7 +508,7 @@ impl InstanceTemplate {
                 PolicyKind::BackupSchedule => load!(backup_schedule),
                 PolicyKind::BackupTarget => load!(backup_target),
             };
-            checked.map_err(|error| one_line(&format!("{}: {error:#}", kind.as_str())))?;
+            checked.map_err(|error| FileError::Invalid(one_line(&format!("{}: {error:#}", kind.as_str()))))?;
         }
         Ok(())
     }

@@ -29,6 +29,7 @@ mod compile;
 mod componentize;
 mod deadline;
 mod engine;
+mod error;
 mod guard_quarantine;
 mod host_calls;
 mod inspect;
@@ -68,7 +69,7 @@ pub use self::admission::{AdmissionInput, AdmissionResult, Code, Ctx, Op, Space,
 pub use self::author::{MemoryKv, TestInstance, describe_component, make_component};
 pub use self::backup_target::{
     BackupMeta, CachedFile, CachedFiles, ListedBackup, PluginDownload, PluginListing, PluginRemover, PluginUpload,
-    TriedTarget,
+    TargetCheckError, TriedTarget,
 };
 /// The input and result types of backup schedule plugins.
 pub mod backups {
@@ -76,7 +77,7 @@ pub mod backups {
 }
 use kuorum_base::clock::throttle;
 use kuorum_base::{debug, info, metrics, warn};
-use kuorum_external::{ExternalAccess, ExternalConfig};
+use kuorum_external::{ExternalAccess, ExternalConfig, GrantError};
 
 use self::admission::InstancePool;
 use self::bindings::exports::kuorum::policy as exports;
@@ -89,6 +90,7 @@ pub use self::compaction::{CompactionResult, Input, LastRun, Mark, MemberSpace, 
 use self::compile::CompileError;
 pub use self::compile::{COMPILE_ARGUMENT, Compiler, Urgency, compile_child};
 use self::engine::WasmRuntime;
+pub use self::error::{EngineError, FileError, ManifestError};
 use self::guard_quarantine::GuardQuarantine;
 pub use self::host_calls::PluginLogListener;
 pub use self::host_calls::backup_status::LastBackup;
@@ -173,16 +175,16 @@ pub struct PluginSource {
 #[derive(Debug)]
 pub enum PrepareError {
     /// The file is corrupt, too complex, or does not compile.
-    File(String),
+    File(FileError),
     /// The manifest is wrong, or the name, the grants or the limits do not fit it.
-    Manifest(String),
+    Manifest(ManifestError),
     /// The component targets another WIT world: an import or an export does not fit.
-    World(String),
+    World(FileError),
     /// Instantiation, `validate-config` or `configure` failed.
     Start(PluginFailure),
     Config(Vec<FieldProblem>),
     /// This member cannot provide a granted server or directory. This may be transient.
-    Grant(String),
+    Grant(GrantError),
     /// Compiling or loading failed for a local reason. This may be transient.
     Member(String),
 }
@@ -204,7 +206,9 @@ impl PrepareError {
 impl fmt::Display for PrepareError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::File(text) | Self::Manifest(text) | Self::World(text) | Self::Grant(text) => f.write_str(text),
+            Self::File(source) | Self::World(source) => write!(f, "{source}"),
+            Self::Manifest(source) => write!(f, "{source}"),
+            Self::Grant(source) => write!(f, "{source}"),
             Self::Start(PluginFailure::Internal(text)) => write!(f, "the plugin does not start: {text}"),
             Self::Start(failure) => write!(f, "the plugin does not start: {failure}"),
             Self::Config(problems) => {
@@ -248,18 +252,17 @@ pub struct PluginHost {
 type Digest = [u8; 32];
 
 impl PluginHost {
-    /// Starts the engine and tests that it enforces deadlines. Compiled code is cached in `cache_dir`. The error is for
-    /// the operator.
-    pub fn start(cache_dir: &Path, compiler: Compiler, reader: Arc<dyn KvReader>) -> Result<Self, String> {
-        let runtime = WasmRuntime::start().map_err(|error| format!("the plugin engine does not start: {error:#}"))?;
-        let took = runtime.self_test().map_err(|problem| format!("the plugin engine is not safe: {problem}"))?;
+    /// Starts the engine and tests that it enforces deadlines. Compiled code is cached in `cache_dir`.
+    pub fn start(cache_dir: &Path, compiler: Compiler, reader: Arc<dyn KvReader>) -> Result<Self, EngineError> {
+        let runtime = WasmRuntime::start().map_err(EngineError::Start)?;
+        let took = runtime.self_test()?;
         debug!("an endless loop was stopped in time", took = took);
         let fingerprint = engine::fingerprint(runtime.engine());
         let cache = CodeCache::open(cache_dir, fingerprint);
         let shared_code = SharedCode::from_environment(fingerprint);
         let mut linker = Linker::new(runtime.engine());
         bindings::AnyPlugin::add_to_linker::<HostState, HasSelf<HostState>>(&mut linker, |state| state)
-            .map_err(|error| format!("the host functions can't be linked: {error:#}"))?;
+            .map_err(EngineError::Link)?;
         Ok(Self {
             runtime,
             linker,
@@ -373,7 +376,7 @@ impl PluginHost {
         }
         let began = engine::now();
         let code = self.compile(file, urgency).map_err(|error| match error {
-            CompileError::Refused(text) | CompileError::OverLimit(text) => PrepareError::File(text),
+            CompileError::Refused(text) | CompileError::OverLimit(text) => PrepareError::File(FileError::Invalid(text)),
             CompileError::Transient(text) => PrepareError::Member(text),
             CompileError::Io(error) => PrepareError::Member(error.to_string()),
         })?;
@@ -381,7 +384,9 @@ impl PluginHost {
         info!("compiled a plugin", bytes = file.len(), compiled_bytes = code.len(), took = took);
         let component = self.load_code(&code).map_err(|error| match instance::is_os_error(&error) {
             true => PrepareError::Member(format!("{error:#}")),
-            false => PrepareError::File(one_line(&format!("this host can't run the component: {error:#}"))),
+            false => PrepareError::File(FileError::Invalid(one_line(&format!(
+                "this host can't run the component: {error:#}"
+            )))),
         })?;
         if let Err(error) = self.cache.put(file, &code) {
             warn!("compiled code can't be cached, and will be recompiled", error = error.to_string());
@@ -453,7 +458,9 @@ impl PluginHost {
         component: &Component,
         kinds: &[PolicyKind],
     ) -> Result<InstanceTemplate, PrepareError> {
-        let world = |error: wasmtime::Error| PrepareError::World(one_line(&format!("the component: {error:#}")));
+        let world = |error: wasmtime::Error| {
+            PrepareError::World(FileError::Invalid(one_line(&format!("the component: {error:#}"))))
+        };
         let mut linker = self.linker.clone();
         wasi::link(&mut linker, component).map_err(world)?;
         let instance_pre: InstancePre<HostState> = linker.instantiate_pre(component).map_err(world)?;
@@ -510,29 +517,31 @@ fn is_provided(interface: &str) -> bool {
     (interface.starts_with(PACKAGE) && interface.ends_with(VERSION)) || wasi::has(interface)
 }
 
-fn foreign_import(name: &str) -> String {
+fn foreign_import(name: &str) -> FileError {
     let advice = advice::for_import(name).map(|advice| format!(": {advice}")).unwrap_or_default();
-    format!("the component imports {name}, which this host does not have{advice}")
+    FileError::Invalid(format!("the component imports {name}, which this host does not have{advice}"))
 }
 
 /// The kinds that a component with these exports implements.
-fn kinds_of(exported: &[String]) -> Result<Vec<PolicyKind>, String> {
+fn kinds_of(exported: &[String]) -> Result<Vec<PolicyKind>, FileError> {
     let exports = |name: &str| exported.iter().any(|exported| *exported == interface(name));
     if !exports("lifecycle") {
         let lifecycle = interface("lifecycle");
-        return Err(format!("the component does not export {lifecycle}: it is no plugin of this interface"));
+        return Err(FileError::Invalid(format!(
+            "the component does not export {lifecycle}: it is no plugin of this interface"
+        )));
     }
     let kinds: Vec<PolicyKind> = PolicyKind::ALL.into_iter().filter(|kind| exports(kind.as_str())).collect();
     if kinds.is_empty() {
-        return Err("the component exports no policy interface".to_owned());
+        return Err(FileError::Invalid("the component exports no policy interface".to_owned()));
     }
     Ok(kinds)
 }
 
 impl Manifest {
     /// Reads the manifest of a component or a core module without compiling it. Checks a component's imports and
-    /// exports too. The error is one sentence.
-    pub fn of_file(file: &[u8]) -> Result<Self, String> {
+    /// exports too.
+    pub fn of_file(file: &[u8]) -> Result<Self, FileError> {
         let inspected = inspect::inspect(file)?;
         let manifest = Self::parse(&inspected.manifest)?;
         if inspected.format != inspect::WasmFormat::CoreModule {
@@ -541,12 +550,12 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// Checks that the manifest requests every granted prefix. Returns the effective limits. The error is one sentence.
-    pub fn allow(&self, grants: &[impl AsRef<[u8]>], limits: &RequestedLimits) -> Result<PluginLimits, String> {
+    /// Checks that the manifest requests every granted prefix. Returns the effective limits.
+    pub fn allow(&self, grants: &[impl AsRef<[u8]>], limits: &RequestedLimits) -> Result<PluginLimits, ManifestError> {
         let requested = Prefixes::of(self.kv_read.iter().map(|prefix| prefix.0.as_slice()));
         if let Some(grant) = grants.iter().find(|grant| !requested.cover(grant.as_ref())) {
             let grant = grant.as_ref().escape_ascii();
-            return Err(format!("the grant \"{grant}\" is not among what kv_read asks for"));
+            return Err(ManifestError::Invalid(format!("the grant \"{grant}\" is not among what kv_read asks for")));
         }
         PluginLimits::resolve(limits, &self.limits)
     }
@@ -559,7 +568,7 @@ impl Manifest {
 }
 
 /// Checks a component's imports and exports without compiling it. Returns its kinds.
-fn check_interfaces(component: &[u8], manifest: &Manifest) -> Result<Vec<PolicyKind>, String> {
+fn check_interfaces(component: &[u8], manifest: &Manifest) -> Result<Vec<PolicyKind>, FileError> {
     let interfaces = read_interfaces(component)?;
     let kinds = kinds_of(&interfaces.exports)?;
     if let Some(foreign) = interfaces.imports.iter().find(|name| !is_provided(name)) {
@@ -569,13 +578,19 @@ fn check_interfaces(component: &[u8], manifest: &Manifest) -> Result<Vec<PolicyK
     Ok(kinds)
 }
 
-fn check_kinds(kinds: &[PolicyKind], manifest: &Manifest) -> Result<(), String> {
+fn check_kinds(kinds: &[PolicyKind], manifest: &Manifest) -> Result<(), ManifestError> {
     if manifest.quota.is_some() && !kinds.contains(&PolicyKind::Quota) {
-        return Err("the manifest has [quota], and the component does not export it".to_owned());
+        return Err(ManifestError::Invalid(
+            "the manifest has [quota], and the component does not export it".to_owned(),
+        ));
     }
     match (kinds.contains(&PolicyKind::Admission), &manifest.admission) {
-        (true, None) => Err("the manifest has no [admission], and the component exports admission".to_owned()),
-        (false, Some(_)) => Err("the manifest has [admission], and the component does not export it".to_owned()),
+        (true, None) => Err(ManifestError::Invalid(
+            "the manifest has no [admission], and the component exports admission".to_owned(),
+        )),
+        (false, Some(_)) => {
+            Err(ManifestError::Invalid("the manifest has [admission], and the component does not export it".to_owned()))
+        }
         (true, Some(_)) | (false, None) => Ok(()),
     }
 }
@@ -652,7 +667,7 @@ impl PreparedPlugin {
     }
 
     /// Why this member could not post to some of them.
-    pub fn receiver_problems(&self) -> impl Iterator<Item = String> {
+    pub fn receiver_problems(&self) -> impl Iterator<Item = GrantError> {
         self.receivers().filter_map(|receiver| self.0.external.check_receiver(receiver).err())
     }
 

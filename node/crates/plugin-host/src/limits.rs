@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use wasmtime::ResourceLimiter;
 
 use super::advice::Limit;
+use crate::error::ManifestError;
 
 /// About 10 ms of a slow plugin, and 20 ms of a script. A check written in Rust uses a few thousand.
 pub(super) const FUEL_DEFAULT: u64 = 20_000_000;
@@ -84,7 +85,7 @@ pub(super) struct CallBudget {
 
 impl PluginLimits {
     /// Combines both. The operator's limits override the manifest's. The error names the limit that is out of range.
-    pub(super) fn resolve(operator: &RequestedLimits, manifest: &RequestedLimits) -> Result<Self, String> {
+    pub(super) fn resolve(operator: &RequestedLimits, manifest: &RequestedLimits) -> Result<Self, ManifestError> {
         let fuel = operator.fuel.or(manifest.fuel).unwrap_or(FUEL_DEFAULT);
         let memory_bytes = operator.memory_bytes.or(manifest.memory_bytes).unwrap_or(MEMORY_BYTES_DEFAULT);
         let deadline_ms = operator.deadline_ms.or(manifest.deadline_ms).unwrap_or(DEADLINE_MS_DEFAULT);
@@ -99,10 +100,10 @@ impl PluginLimits {
     }
 }
 
-fn check_range(name: &str, requested: u64, max: u64) -> Result<(), String> {
+fn check_range(name: &str, requested: u64, max: u64) -> Result<(), ManifestError> {
     match requested {
         1.. if requested <= max => Ok(()),
-        _ => Err(format!("limits.{name} is {requested}, and must be from 1 to {max}")),
+        _ => Err(ManifestError::Invalid(format!("limits.{name} is {requested}, and must be from 1 to {max}"))),
     }
 }
 
@@ -296,9 +297,14 @@ mod tests {
     #[test]
     fn a_limit_beyond_the_greatest_is_named() {
         let requested = RequestedLimits { deadline_ms: Some(60_000), ..RequestedLimits::default() };
-        let error = PluginLimits::resolve(&RequestedLimits::default(), &requested).unwrap_err();
+        let error = PluginLimits::resolve(&RequestedLimits::default(), &requested).unwrap_err().to_string();
         assert_eq!(error, "limits.deadline_ms is 60000, and must be from 1 to 10000");
         let none = RequestedLimits { fuel: Some(0), ..RequestedLimits::default() };
-        assert!(PluginLimits::resolve(&none, &RequestedLimits::default()).unwrap_err().starts_with("limits.fuel is 0"));
+        assert!(
+            PluginLimits::resolve(&none, &RequestedLimits::default())
+                .unwrap_err()
+                .to_string()
+                .starts_with("limits.fuel is 0")
+        );
     }
 }

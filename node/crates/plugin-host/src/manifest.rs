@@ -5,12 +5,12 @@ mod external;
 use std::fmt;
 
 use kuorum_base::bounds::check_plugin_name;
-use kuorum_base::text::one_line;
 use serde::de::{self, Deserializer, Visitor};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::external::{RequestedDirectory, RequestedServer};
 use super::limits::{PluginLimits, RequestedLimits};
+use crate::error::ManifestError;
 
 pub(super) const SECTION: &str = "kuorum-manifest";
 /// In `kv_read`, asks for the old values of the keys that a request writes. It looks like a prefix, so that older hosts
@@ -136,13 +136,15 @@ impl fmt::Debug for ManifestKey {
 
 impl ManifestKey {
     /// Parses a key in manifest notation.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, ManifestError> {
         let Some(digits) = text.strip_prefix("hex:") else {
             return Ok(Self(text.as_bytes().to_vec()));
         };
         let byte = |pair: &[u8]| u8::try_from(digit(pair[0])? * 16 + digit(*pair.get(1)?)?).ok();
         let bytes: Option<Vec<u8>> = digits.as_bytes().chunks(2).map(byte).collect();
-        bytes.map(Self).ok_or_else(|| format!("{text:?} is no key: behind \"hex:\" stand pairs of hexadecimal digits"))
+        bytes.map(Self).ok_or_else(|| {
+            ManifestError::Invalid(format!("{text:?} is no key: behind \"hex:\" stand pairs of hexadecimal digits"))
+        })
     }
 }
 
@@ -171,14 +173,17 @@ impl Manifest {
         self.http.iter().map(|server| (server.name.clone(), server.methods.clone())).collect()
     }
 
-    /// Reads and checks the text of the section. The error is one sentence for the author.
-    pub(crate) fn parse(bytes: &[u8]) -> Result<Self, String> {
+    /// Reads and checks the text of the section.
+    pub(crate) fn parse(bytes: &[u8]) -> Result<Self, ManifestError> {
         if bytes.len() > MANIFEST_BYTES_MAX {
-            return Err(format!("the manifest has {} bytes, {MANIFEST_BYTES_MAX} at most", bytes.len()));
+            return Err(ManifestError::Invalid(format!(
+                "the manifest has {} bytes, {MANIFEST_BYTES_MAX} at most",
+                bytes.len()
+            )));
         }
         let manifest: Self =
-            serde_json::from_slice(bytes).map_err(|error| format!("the manifest: {}", one_line(&error.to_string())))?;
-        manifest.check().map_err(|problem| format!("the manifest: {problem}"))?;
+            serde_json::from_slice(bytes).map_err(|error| ManifestError::Json(error).within("the manifest"))?;
+        manifest.check().map_err(|error| error.within("the manifest"))?;
         Ok(manifest.with_written_keys())
     }
 
@@ -187,20 +192,13 @@ impl Manifest {
         self
     }
 
-    /// Reads `plugin.toml`, which an author writes. Returns it with the text of its section. The error is one sentence,
-    /// with the line if it is known.
-    pub fn parse_toml(text: &str) -> Result<(Self, String), String> {
-        let describe = |error| Self::toml_error(text, &error);
+    /// Reads `plugin.toml`, which an author writes. Returns it with the text of its section.
+    pub fn parse_toml(text: &str) -> Result<(Self, String), ManifestError> {
+        let describe = |error| ManifestError::of_toml(text, error);
         let manifest: Self = toml::from_str(text).map_err(describe)?;
         manifest.check()?;
         let section: serde_json::Value = toml::from_str(text).map_err(describe)?;
         Ok((manifest.with_written_keys(), section.to_string()))
-    }
-
-    pub(super) fn toml_error(text: &str, error: &toml::de::Error) -> String {
-        let line = error.span().map(|span| text.bytes().take(span.start).filter(|byte| *byte == b'\n').count() + 1);
-        let what = one_line(error.message());
-        line.map_or(what.clone(), |line| format!("line {line}: {what}"))
     }
 
     /// The admission rules. Empty for a plugin of other kinds.
@@ -213,15 +211,18 @@ impl Manifest {
         self.quota.as_ref().map_or(&[][..], |quota| &quota.prefixes)
     }
 
-    fn check(&self) -> Result<(), String> {
-        check_plugin_name(&self.name)?;
+    fn check(&self) -> Result<(), ManifestError> {
+        check_plugin_name(&self.name).map_err(ManifestError::Invalid)?;
         for (field, text) in [("version", &self.version), ("description", &self.description)] {
             if text.len() > TEXT_BYTES_MAX {
-                return Err(format!("{field} has {} bytes, {TEXT_BYTES_MAX} at most", text.len()));
+                return Err(ManifestError::Invalid(format!(
+                    "{field} has {} bytes, {TEXT_BYTES_MAX} at most",
+                    text.len()
+                )));
             }
         }
         if self.version.is_empty() {
-            return Err("version is empty".to_owned());
+            return Err(ManifestError::Invalid("version is empty".to_owned()));
         }
         check_prefixes("kv_read", &self.kv_read)?;
         check_prefixes("quota.prefixes", self.quota_prefixes())?;
@@ -232,17 +233,22 @@ impl Manifest {
 }
 
 impl AdmissionManifest {
-    fn check(&self) -> Result<(), String> {
+    fn check(&self) -> Result<(), ManifestError> {
         if !(1..=RULES_MAX).contains(&self.rules.len()) {
-            return Err(format!("admission.match has {} rules, and must have 1 to {RULES_MAX}", self.rules.len()));
+            return Err(ManifestError::Invalid(format!(
+                "admission.match has {} rules, and must have 1 to {RULES_MAX}",
+                self.rules.len()
+            )));
         }
         if let InlineValue::First(bytes) = self.value
             && !(1..=VALUE_INLINE_BYTES_MAX).contains(&bytes)
         {
-            return Err(format!("admission.value.first is {bytes}, and must be 1 to {VALUE_INLINE_BYTES_MAX}"));
+            return Err(ManifestError::Invalid(format!(
+                "admission.value.first is {bytes}, and must be 1 to {VALUE_INLINE_BYTES_MAX}"
+            )));
         }
         self.rules.iter().enumerate().try_for_each(|(index, rule)| {
-            rule.check().map_err(|problem| format!("admission.match[{index}]: {problem}"))
+            rule.check().map_err(|error| error.within(format!("admission.match[{index}]")))
         })
     }
 }
@@ -253,33 +259,38 @@ impl MatchRule {
         self.ops.contains(&kind) || kind == OpKind::Delete && self.ops.contains(&OpKind::PlainDelete)
     }
 
-    fn check(&self) -> Result<(), String> {
+    fn check(&self) -> Result<(), ManifestError> {
         let with_keys = self.ops.iter().any(|op| *op != OpKind::LeaseGrant);
         match &self.prefix {
-            _ if self.ops.is_empty() => Err("ops is empty".to_owned()),
-            None if with_keys => {
-                Err("a rule of puts or deletes needs a prefix; an empty one stands for all keys".to_owned())
-            }
-            Some(_) if self.ops.contains(&OpKind::LeaseGrant) => {
-                Err("a lease grant has no key: give it a rule of its own, without a prefix".to_owned())
-            }
+            _ if self.ops.is_empty() => Err(ManifestError::Invalid("ops is empty".to_owned())),
+            None if with_keys => Err(ManifestError::Invalid(
+                "a rule of puts or deletes needs a prefix; an empty one stands for all keys".to_owned(),
+            )),
+            Some(_) if self.ops.contains(&OpKind::LeaseGrant) => Err(ManifestError::Invalid(
+                "a lease grant has no key: give it a rule of its own, without a prefix".to_owned(),
+            )),
             Some(prefix) => check_prefix("prefix", prefix),
             None => Ok(()),
         }
     }
 }
 
-fn check_prefixes(field: &str, prefixes: &[ManifestKey]) -> Result<(), String> {
+fn check_prefixes(field: &str, prefixes: &[ManifestKey]) -> Result<(), ManifestError> {
     if prefixes.len() > PREFIXES_MAX {
-        return Err(format!("{field} names {} prefixes, {PREFIXES_MAX} at most", prefixes.len()));
+        return Err(ManifestError::Invalid(format!(
+            "{field} names {} prefixes, {PREFIXES_MAX} at most",
+            prefixes.len()
+        )));
     }
     prefixes.iter().try_for_each(|prefix| check_prefix(field, prefix))
 }
 
-fn check_prefix(field: &str, prefix: &ManifestKey) -> Result<(), String> {
+fn check_prefix(field: &str, prefix: &ManifestKey) -> Result<(), ManifestError> {
     match prefix.0.len() {
         0..=PREFIX_BYTES_MAX => Ok(()),
-        bytes => Err(format!("{field} holds a prefix of {bytes} bytes, {PREFIX_BYTES_MAX} at most")),
+        bytes => {
+            Err(ManifestError::Invalid(format!("{field} holds a prefix of {bytes} bytes, {PREFIX_BYTES_MAX} at most")))
+        }
     }
 }
 
@@ -288,7 +299,7 @@ mod tests {
     use super::*;
 
     fn refused(text: &str, part: &str) {
-        let error = Manifest::parse(text.as_bytes()).unwrap_err();
+        let error = Manifest::parse(text.as_bytes()).unwrap_err().to_string();
         assert!(error.contains(part), "{error}");
         assert!(!error.contains('\n'), "{error}");
     }
@@ -360,7 +371,7 @@ mod tests {
 
     #[test]
     fn an_author_is_told_the_line() {
-        let mistake = |text: &str| Manifest::parse_toml(text).unwrap_err();
+        let mistake = |text: &str| Manifest::parse_toml(text).unwrap_err().to_string();
         let unknown = mistake("name = \"a\"\nversion = \"1\"\ncolour = 1\n");
         assert!(unknown.starts_with("line 3: unknown field `colour`"), "{unknown}");
         let broken = mistake("name = \"a\"\nversion = 1 2\n");

@@ -1,6 +1,7 @@
 //! What a plugin's file says about it before it is compiled.
 
 use super::{Manifest, MatchRules, OnFailure, Op, OpKind, PolicyKind, inspect, interface};
+use crate::error::FileError;
 
 /// The requests and kinds that a plugin handles, as known from its file before it is compiled.
 pub struct PluginScope {
@@ -18,8 +19,8 @@ pub struct PluginScope {
 }
 
 impl PluginScope {
-    /// Reads the manifest of a file. The error is for the operator.
-    pub fn of(file: &[u8]) -> Result<Self, String> {
+    /// Reads the manifest of a file.
+    pub fn of(file: &[u8]) -> Result<Self, FileError> {
         let inspected = inspect::inspect(file)?;
         let is_exported = |kind: &PolicyKind| inspected.interfaces.contains(&interface(kind.as_str()));
         let kinds = PolicyKind::ALL.into_iter().filter(is_exported).collect();

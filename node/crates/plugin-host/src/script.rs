@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use self::tokens::Tokens;
 use super::host_calls::diagnostics::Warning;
 use super::{Manifest, PolicyKind};
+use crate::error::{FileError, ManifestError};
 
 pub const SCRIPT_MARK: &str = "/* kuorum";
 const SCRIPT_BYTES_MAX: usize = 1 << 20;
@@ -77,34 +78,44 @@ fn widen_deletes(manifest: &mut Value) {
 }
 
 impl<'a> Script<'a> {
-    /// Reads the manifest of a file for which [`is_script`] holds. The error is one sentence.
-    pub(super) fn parse(file: &'a [u8]) -> Result<Self, String> {
+    /// Reads the manifest of a file for which [`is_script`] holds.
+    pub(super) fn parse(file: &'a [u8]) -> Result<Self, FileError> {
         if file.len() > SCRIPT_BYTES_MAX {
-            return Err(format!("the script has {} bytes, {SCRIPT_BYTES_MAX} at most", file.len()));
+            return Err(FileError::Invalid(format!("the script has {} bytes, {SCRIPT_BYTES_MAX} at most", file.len())));
         }
         let no_text = |at: usize| {
-            format!("line {} is not UTF-8 text: save the script so", file[..at].split(|byte| *byte == b'\n').count())
+            let line = file[..at].split(|byte| *byte == b'\n').count();
+            FileError::Invalid(format!("line {line} is not UTF-8 text: save the script so"))
         };
         let source = str::from_utf8(file).map_err(|error| no_text(error.valid_up_to()))?;
         source.find('\0').map_or(Ok(()), |at| Err(no_text(at)))?;
         let source = source.trim_start_matches('\u{feff}');
         let (above, rest) = source.split_at(manifest_start(source.as_bytes()).unwrap_or(0));
-        let (header, _) =
-            rest.split_once("*/").ok_or("the manifest at the top of the script has no end: close it with */")?;
+        let (header, _) = rest.split_once("*/").ok_or_else(|| {
+            FileError::Invalid("the manifest at the top of the script has no end: close it with */".to_owned())
+        })?;
         // The lines keep their numbers.
         let header =
             above.replace(|character| !matches!(character, '\n' | '\r'), " ") + &header.replacen(SCRIPT_MARK, "", 1);
         let header = header.replace("\r\n", "\n").replace('\r', "\n");
         let mut manifest: serde_json::Map<String, Value> =
-            toml::from_str(&header).map_err(|error| Manifest::toml_error(&header, &error))?;
+            toml::from_str(&header).map_err(|error| ManifestError::of_toml(&header, error))?;
         let named = manifest.remove("kind").unwrap_or_default();
         let kind = PolicyKind::ALL.into_iter().find(|kind| named == kind.as_str() && *kind != PolicyKind::BackupTarget);
-        let kind = kind
-            .ok_or(r#"the script's manifest needs kind = "admission", "compaction", "quota" or "backup-schedule""#)?;
+        let kind = kind.ok_or_else(|| {
+            FileError::Invalid(
+                r#"the script's manifest needs kind = "admission", "compaction", "quota" or "backup-schedule""#
+                    .to_owned(),
+            )
+        })?;
         let is_strict = manifest.remove("strict").map_or(Some(false), |strict| strict.as_bool());
-        let is_strict = is_strict.ok_or("the script's manifest: strict must be true or false")?;
+        let is_strict = is_strict
+            .ok_or_else(|| FileError::Invalid("the script's manifest: strict must be true or false".to_owned()))?;
         if let Some(name) = manifest.keys().find(|name| spelling::nearest(name, &["strict"]).is_some()) {
-            return Err(format!("the script's manifest: {}", spelling::unknown("field", name, &["strict"])));
+            return Err(FileError::Invalid(format!(
+                "the script's manifest: {}",
+                spelling::unknown("field", name, &["strict"])
+            )));
         }
         manifest.entry("version").or_insert(json!("0"));
         if let Some(limits) =
@@ -120,7 +131,7 @@ impl<'a> Script<'a> {
         }
         // An error of the JSON text would name a place that is not in the file.
         serde_json::from_value::<Manifest>(manifest.clone())
-            .map_err(|error| format!("the script's manifest: {error}"))?;
+            .map_err(|error| ManifestError::Json(error).within("the script's manifest"))?;
         Ok(Self {
             source,
             tokens: Tokens::of(source),
@@ -257,7 +268,7 @@ mod tests {
             ("*/", "*/\n\0", "line 5 is not UTF-8"),
             ("kuorum", "", "a script begins with"),
         ] {
-            let refusal = describe_component(script.replace(from, to).as_bytes()).unwrap_err();
+            let refusal = describe_component(script.replace(from, to).as_bytes()).unwrap_err().to_string();
             assert!(refusal.contains(why), "{refusal}");
         }
     }

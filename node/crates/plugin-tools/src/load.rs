@@ -12,7 +12,9 @@ use kuorum_base::hex;
 use kuorum_client::connection::MemberConnection;
 use kuorum_client::exit_code;
 use kuorum_client::output::{self, OutputFormat};
-use kuorum_plugin_host::{Manifest, PluginScope, PolicyKind, RequestedLimits, describe_component, read_interfaces};
+use kuorum_plugin_host::{
+    FileError, Manifest, PluginScope, PolicyKind, RequestedLimits, describe_component, read_interfaces,
+};
 use kuorum_policy_file::content::{ComponentLocation, ConfigFlags, fetch, read, read_signature};
 use kuorum_policy_file::diff::{self, FieldChange};
 use kuorum_policy_file::effects::{Change, InForce, Scope};
@@ -72,7 +74,7 @@ pub(super) async fn load(
 /// A component with its source, its manifest and its kinds.
 async fn read_component(location: &ComponentLocation) -> Result<(Bytes, String, Manifest, Vec<PolicyKind>)> {
     let (component, source) = fetch(location).await?;
-    let in_component = |problem: String| anyhow!("{location}: {problem}");
+    let in_component = |problem: FileError| anyhow!("{location}: {problem}");
     let manifest = Manifest::of_file(&component).map_err(in_component)?;
     let scope = PluginScope::of(&component).map_err(in_component)?;
     Ok((component, source, manifest, PolicyKind::ALL.into_iter().filter(|kind| scope.declares(*kind)).collect()))
@@ -206,8 +208,10 @@ impl Attempt<'_> {
         }
         let limits = content.limits.unwrap_or_default();
         let limits = RequestedLimits::set(limits.fuel, limits.memory_bytes, limits.deadline_ms);
-        manifest.allow(&content.kv_read, &limits).map_err(in_component)?;
-        manifest.allow_external(content.outside.get_or_insert_default()).map_err(in_component)?;
+        manifest.allow(&content.kv_read, &limits).map_err(|error| in_component(error.to_string()))?;
+        manifest
+            .allow_external(content.outside.get_or_insert_default())
+            .map_err(|error| in_component(error.to_string()))?;
         content.outside.take_if(|outside| *outside == PluginOutside::default());
         Ok(content)
     }
@@ -315,7 +319,7 @@ fn inherit(content: &mut PluginLoad, kept: &PluginLoad, manifest: &Manifest, kin
 /// Pushes a component to a registry, after the checks that a member makes before it compiles one.
 pub(super) async fn push(output: OutputFormat, push: &PushArgs) -> Result<()> {
     let PushArgs { component: path, to } = push;
-    let in_component = |problem: String| anyhow!("{}: {problem}", path.display());
+    let in_component = |problem: FileError| anyhow!("{}: {problem}", path.display());
     let component = read(path)?;
     let (manifest, _) = describe_component(&component).map_err(in_component)?;
     let interfaces = read_interfaces(&component).map_err(in_component)?;

@@ -60,7 +60,7 @@ impl LocalTarget {
 
     pub fn open_for(access: Access, path: &Path, setup: &PluginSetup) -> Result<Self> {
         let grants = setup.local_grants()?;
-        let in_file = |problem: String| anyhow!("{}: {problem}", path.display());
+        let in_file = |problem: &dyn std::error::Error| anyhow!("{}: {problem}", path.display());
         let limits: PluginLimits = setup.limits.into();
         let (source, external) = match UrlTarget::of(path, &grants.open()?, &TrustedKeys::default())? {
             Some(_) if setup.config != ConfigFlags::default() || grants.granted != PluginOutside::default() => {
@@ -72,17 +72,17 @@ impl LocalTarget {
             }
             None => {
                 let component = read(path)?;
-                let (manifest, _) = describe_component(&component).map_err(in_file)?;
+                let (manifest, _) = describe_component(&component).map_err(|error| in_file(&error))?;
                 (source(&manifest, component, setup.config.text()?, grants.granted.clone(), limits), grants.open()?)
             }
         };
         let source = if access == Access::Read { builtin::for_reading(source)? } else { source };
         let scratch = ScratchDir::new()?;
         init_logging(Level::Warn)?;
-        let mut host =
-            PluginHost::start(&scratch.0, Compiler::own_binary(), Arc::new(MemoryKv::default())).map_err(in_file)?;
+        let mut host = PluginHost::start(&scratch.0, Compiler::own_binary(), Arc::new(MemoryKv::default()))
+            .map_err(|error| in_file(&error))?;
         host.set_external(external);
-        let prepared = host.prepare(&source).map_err(|problem| in_file(problem.to_string()))?;
+        let prepared = host.prepare(&source).map_err(|error| in_file(&error))?;
         Ok(Self { target: PluginTarget::new(prepared), _host: host, _scratch: scratch })
     }
 

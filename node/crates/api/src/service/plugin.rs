@@ -292,8 +292,8 @@ pub(crate) async fn describe(
     request: PluginDescribeRequest,
 ) -> Result<PluginDescribeResponse> {
     let describe = |component: &Bytes| {
-        let manifest = Manifest::of_file(component).map_err(Refusal::InvalidPlugin)?;
-        let scope = PluginScope::of(component).map_err(Refusal::InvalidPlugin)?;
+        let manifest = Manifest::of_file(component).map_err(invalid_plugin)?;
+        let scope = PluginScope::of(component).map_err(invalid_plugin)?;
         Ok(PluginDescribeResponse {
             has_notices: PolicyKind::ALL.into_iter().any(|kind| kind.is_periodic() && scope.declares(kind)),
             kv_read_asked: manifest.kv_read.iter().map(|prefix| prefix.0.clone().into()).collect(),
@@ -353,10 +353,10 @@ async fn check_file(node: &Arc<Node>, load: &PluginLoad, caller: &Caller, compon
         let component = &component[..];
         let limits = load.limits.unwrap_or_default();
         let limits = RequestedLimits::set(limits.fuel, limits.memory_bytes, limits.deadline_ms);
-        let manifest = Manifest::of_file(component).map_err(Refusal::InvalidPlugin)?;
-        manifest.allow(&load.kv_read, &limits).map_err(Refusal::InvalidPlugin)?;
+        let manifest = Manifest::of_file(component).map_err(invalid_plugin)?;
+        manifest.allow(&load.kv_read, &limits).map_err(invalid_plugin)?;
         let outside = load.outside.unwrap_or_default();
-        manifest.allow_external(&outside).map_err(Refusal::InvalidPlugin)?;
+        manifest.allow_external(&outside).map_err(invalid_plugin)?;
         trusted_keys.check(component, &load.signature).map_err(Refusal::NotTrusted)?;
         let receivers =
             Vec::from_iter(outside.http.iter().filter(|grant| manifest.server_names().all(|name| name != grant.name)));
@@ -366,7 +366,7 @@ async fn check_file(node: &Arc<Node>, load: &PluginLoad, caller: &Caller, compon
             (!receivers.is_empty()).then_some(Feature::Notices),
             has_replica.then_some(Feature::SeveralAlertmanagers),
         ];
-        Ok::<_, Refusal>((PluginScope::of(component).map_err(Refusal::InvalidPlugin)?, features))
+        Ok::<_, Refusal>((PluginScope::of(component).map_err(invalid_plugin)?, features))
     };
     let (scope, features) = node.pools.long.run(JobOwner::of(node, caller), check).await??;
     for feature in features.into_iter().flatten() {
@@ -538,4 +538,9 @@ impl PluginTail {
     pub(crate) async fn next(&mut self) -> Option<PluginTailLine> {
         self.listener.next().await
     }
+}
+
+/// Refuses a request because of an error in the file, manifest or grants of its plugin.
+fn invalid_plugin(error: impl std::error::Error) -> Refusal {
+    Refusal::InvalidPlugin(error.to_string())
 }

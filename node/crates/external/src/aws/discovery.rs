@@ -17,6 +17,7 @@ use super::{AwsConfig, is_enabled};
 use crate::client::HttpFailure;
 use crate::clock;
 use crate::credentials::Credential;
+use crate::error::ConfigError;
 use crate::messages::HttpError;
 use crate::{EnvLookup, MetadataOutage, env_var};
 
@@ -43,8 +44,8 @@ enum Found {
 }
 
 impl AwsSettings {
-    /// Reads the profile too, unless variables give the credentials. The error is a sentence.
-    pub fn load() -> Result<Self, String> {
+    /// Reads the profile too, unless variables give the credentials.
+    pub fn load() -> Result<Self, ConfigError> {
         match Found::first(&env_var)? {
             Found::Profile(profile) => Ok(Self { profile: Some(*profile) }),
             Found::Key | Found::WebIdentity | Found::Container => Ok(Self::default()),
@@ -60,19 +61,21 @@ impl AwsSettings {
         self.get("AWS_ENDPOINT_URL_S3").or_else(|| self.get("AWS_ENDPOINT_URL"))
     }
 
-    /// AWS's own endpoint of S3. The error is a sentence.
-    pub fn aws_endpoint(&self, region: &str) -> Result<String, String> {
+    /// AWS's own endpoint of S3.
+    pub fn aws_endpoint(&self, region: &str) -> Result<String, ConfigError> {
         if let Some(profile) = &self.profile
             && (profile.get("services").is_some() || profile.get("s3").is_some_and(|s3| s3.contains("endpoint_url")))
         {
-            return Err(format!("{profile} has endpoints for single services, which are not read: add ?endpoint=URL"));
+            return Err(ConfigError::Invalid(format!(
+                "{profile} has endpoints for single services, which are not read: add ?endpoint=URL"
+            )));
         }
         hosts::endpoint(Service::S3, region, &|name| self.get(name))
     }
 
     /// Whether AWS's own endpoint needs the bucket in its host name, as those for FIPS do.
     pub fn needs_virtual_host(&self) -> bool {
-        is_enabled(FIPS_VARIABLE, &|name| self.get(name)) == Ok(true)
+        is_enabled(FIPS_VARIABLE, &|name| self.get(name)).unwrap_or(false)
     }
 
     fn get(&self, variable: &str) -> Option<String> {
@@ -81,7 +84,7 @@ impl AwsSettings {
 }
 
 impl Found {
-    fn first(env: EnvLookup<'_>) -> Result<Self, String> {
+    fn first(env: EnvLookup<'_>) -> Result<Self, ConfigError> {
         let is_set = |variable: &str| env(variable).is_some();
         if is_set("AWS_ACCESS_KEY_ID") || is_set("AWS_SECRET_ACCESS_KEY") {
             return Ok(Self::Key);
@@ -96,13 +99,13 @@ impl Found {
     }
 }
 
-/// Puts the first source that is present into `entry`. Only the instance role needs a request. The error is a sentence.
+/// Puts the first source that is present into `entry`. Only the instance role needs a request.
 pub(crate) fn discover(
     entry: &mut Credential,
     region: &str,
     outage: MetadataOutage,
     env: EnvLookup<'_>,
-) -> Result<(), String> {
+) -> Result<(), ConfigError> {
     let found = Found::first(env)?;
     let env = &|variable: &str| match &found {
         Found::Profile(profile) => env(variable).or_else(|| profile.default_of(variable)),
@@ -134,7 +137,7 @@ pub(crate) fn discover(
     Ok(())
 }
 
-fn probe_instance_role(sources: &Sources<'_>, outage: MetadataOutage) -> Result<Keys, String> {
+fn probe_instance_role(sources: &Sources<'_>, outage: MetadataOutage) -> Result<Keys, ConfigError> {
     let keys = sources.instance_role()?;
     let Err(HttpFailure { text, .. }) = fetch_with_retries(&keys) else { return Ok(keys) };
 
@@ -145,7 +148,7 @@ fn probe_instance_role(sources: &Sources<'_>, outage: MetadataOutage) -> Result<
         warn!("no AWS credentials are set, and the instance role has no key; backups fail until it has", error = text);
         return Ok(keys);
     }
-    Err(text)
+    Err(ConfigError::Invalid(text))
 }
 
 fn fetch_with_retries(keys: &Keys) -> Result<(), HttpFailure> {
@@ -165,10 +168,10 @@ fn is_ec2() -> bool {
     vendors.any(|vendor| vendor.to_ascii_lowercase().contains("amazon"))
 }
 
-fn nothing_found(profile: &Profile, of_instance_role: &str) -> String {
-    format!(
+fn nothing_found(profile: &Profile, of_instance_role: &ConfigError) -> ConfigError {
+    ConfigError::Invalid(format!(
         "the environment has no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, set AWS_PROFILE, or \
          attach a role; tried those variables, web identity (IRSA), the container endpoint (ECS, Pod Identity), \
          {profile}, and the EC2 instance role ({of_instance_role})"
-    )
+    ))
 }

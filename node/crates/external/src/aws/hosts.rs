@@ -2,6 +2,7 @@
 
 use super::is_enabled;
 use crate::EnvLookup;
+use crate::error::ConfigError;
 
 pub(super) const FIPS_VARIABLE: &str = "AWS_USE_FIPS_ENDPOINT";
 pub(super) const DUALSTACK_VARIABLE: &str = "AWS_USE_DUALSTACK_ENDPOINT";
@@ -12,15 +13,17 @@ pub(super) enum Service {
     Sts,
 }
 
-/// The URL of a service in a region. The error is a sentence.
-pub(super) fn endpoint(service: Service, region: &str, env: EnvLookup<'_>) -> Result<String, String> {
+/// The URL of a service in a region.
+pub(super) fn endpoint(service: Service, region: &str, env: EnvLookup<'_>) -> Result<String, ConfigError> {
     if !is_aws_region(region) {
-        return Err(format!("{region:?} is no region of AWS: name one such as eu-west-1, or name an endpoint"));
+        return Err(ConfigError::Invalid(format!(
+            "{region:?} is no region of AWS: name one such as eu-west-1, or name an endpoint"
+        )));
     }
     let is_fips = is_enabled(FIPS_VARIABLE, env)?;
     let is_dualstack = is_enabled(DUALSTACK_VARIABLE, env)?;
     if is_fips && region.starts_with("cn-") {
-        return Err(format!("{region} has no FIPS endpoints: unset {FIPS_VARIABLE}"));
+        return Err(ConfigError::Invalid(format!("{region} has no FIPS endpoints: unset {FIPS_VARIABLE}")));
     }
 
     let fips = if is_fips { "-fips" } else { "" };
@@ -86,8 +89,8 @@ mod tests {
             ("us-east-2", &[fips, dual], "s3-fips.dualstack.us-east-2.amazonaws.com", "sts-fips.us-east-2.api.aws"),
             ("us-gov-west-1", &[fips], "s3-fips.us-gov-west-1.amazonaws.com", "sts.us-gov-west-1.amazonaws.com"),
         ] {
-            assert_eq!(endpoint(Service::S3, region, &env_of(set)), Ok(format!("https://{s3}")));
-            assert_eq!(endpoint(Service::Sts, region, &env_of(set)), Ok(format!("https://{sts}")));
+            assert_eq!(endpoint(Service::S3, region, &env_of(set)).unwrap(), format!("https://{s3}"));
+            assert_eq!(endpoint(Service::Sts, region, &env_of(set)).unwrap(), format!("https://{sts}"));
         }
         for (region, set) in [("auto", dual), ("cn-north-1", fips), ("us-east-1", (FIPS_VARIABLE, "yes"))] {
             assert!(endpoint(Service::S3, region, &env_of(&[set])).is_err(), "{region}");

@@ -122,7 +122,7 @@ impl KeyProvider {
                 metadata.fetch(&provider, None).map_err(with_metadata_advice)?
             }
         };
-        with_expiry(key, clock::unix_ms()).map_err(transient)
+        with_expiry(key, clock::unix_ms())
     }
 }
 
@@ -164,13 +164,17 @@ fn with_metadata_advice(mut failure: HttpFailure) -> HttpFailure {
 }
 
 /// Checks an issued key. The cache takes over its expiry, since reqsign would not sign in a key's last seconds.
-fn with_expiry(mut key: AccessKey, now_ms: u64) -> Result<Expiring<AccessKey>, String> {
+fn with_expiry(mut key: AccessKey, now_ms: u64) -> Result<Expiring<AccessKey>, HttpFailure> {
     if key.access_key_id.is_empty() || key.secret_access_key.is_empty() {
-        return Err("its response has no AccessKeyId or no SecretAccessKey".to_owned());
+        return Err(transient("its response has no AccessKeyId or no SecretAccessKey"));
     }
-    let expires_ms = key.expires_in.take().map(issuer::unix_ms).ok_or("its response has no Expiration")?;
+    let expires_ms =
+        key.expires_in.take().map(issuer::unix_ms).ok_or_else(|| transient("its response has no Expiration"))?;
     if expires_ms <= now_ms {
-        return Err(format!("its key expired at {}; check this machine's clock", clock::date::text(expires_ms)));
+        return Err(transient(format!(
+            "its key expired at {}; check this machine's clock",
+            clock::date::text(expires_ms)
+        )));
     }
     key.session_token.take_if(|token| token.is_empty());
     Ok(Expiring::new(key, now_ms, expires_ms))
@@ -188,8 +192,8 @@ mod tests {
                 AccessKey { access_key_id: "a".into(), secret_access_key: "b".into(), session_token: None, expires_in };
             with_expiry(key, 60_000).map(|issued| issued.refresh_ms)
         };
-        assert_eq!(refresh_ms(3_600_000), Ok(3_300_000));
-        assert_eq!(refresh_ms(180_000), Ok(120_000));
-        assert!(refresh_ms(59_000).unwrap_err().contains("check this machine's clock"));
+        assert_eq!(refresh_ms(3_600_000).unwrap(), 3_300_000);
+        assert_eq!(refresh_ms(180_000).unwrap(), 120_000);
+        assert!(refresh_ms(59_000).unwrap_err().text.contains("check this machine's clock"));
     }
 }

@@ -12,6 +12,7 @@ use reqsign_core::{Context, FileRead};
 use super::hosts::{DUALSTACK_VARIABLE, FIPS_VARIABLE};
 use super::sources::{METADATA_ENDPOINT, METADATA_MODE};
 use crate::credentials::check_value;
+use crate::error::ConfigError;
 use crate::{EnvLookup, issuer};
 
 pub(super) const CONFIG_VARIABLE: &str = "AWS_CONFIG_FILE";
@@ -78,22 +79,23 @@ impl ProfileFiles {
     }
 
     /// The error names the file, and quotes none of it.
-    pub(super) fn load(&self, name: &str) -> Result<Profile, String> {
+    pub(super) fn load(&self, name: &str) -> Result<Profile, ConfigError> {
         let config = read(&self.config)?;
         let credentials = read(&self.credentials)?;
 
         // reqsign does not say which file is invalid, so the first is also parsed alone.
         let alone = Texts { config: config.clone(), credentials: String::new() };
-        alone.parse(name).map_err(|error| describe(&self.config, &error))?;
-        let settings =
-            Texts { config, credentials }.parse(name).map_err(|error| describe(&self.credentials, &error))?;
+        alone.parse(name).map_err(|error| in_file(&self.config, ConfigError::Invalid(error.to_string())))?;
+        let settings = Texts { config, credentials }
+            .parse(name)
+            .map_err(|error| in_file(&self.credentials, ConfigError::Invalid(error.to_string())))?;
         Ok(Profile { files: self.clone(), settings })
     }
 }
 
 impl Profile {
     /// Loads the profile with this name, or the one that the environment names, or the default one.
-    pub(super) fn select(name: Option<String>, env: EnvLookup<'_>) -> Result<Self, String> {
+    pub(super) fn select(name: Option<String>, env: EnvLookup<'_>) -> Result<Self, ConfigError> {
         ProfileFiles::of(env).load(name.or_else(|| named(env)).as_deref().unwrap_or("default"))
     }
 
@@ -121,33 +123,37 @@ impl Profile {
         settings.any(|setting| self.settings.get(setting).is_some())
     }
 
-    pub(super) fn key(&self) -> Result<Option<AccessKey>, String> {
+    pub(super) fn key(&self) -> Result<Option<AccessKey>, ConfigError> {
         for setting in KEY_SETTINGS {
-            check_value(setting, &self.get(setting)).map_err(|problem| format!("{self}: {problem}"))?;
+            check_value(setting, &self.get(setting)).map_err(|error| error.within(self.to_string()))?;
         }
         match KEY_SETTINGS.map(|setting| self.get(setting)) {
             [Some(access_key_id), Some(secret_access_key), session_token] => {
                 Ok(Some(AccessKey { access_key_id, secret_access_key, session_token, expires_in: None }))
             }
             [None, None, _] => Ok(None),
-            _ => Err(format!("{self} has only one of aws_access_key_id and aws_secret_access_key: set both")),
+            _ => Err(ConfigError::Invalid(format!(
+                "{self} has only one of aws_access_key_id and aws_secret_access_key: set both"
+            ))),
         }
     }
 
-    pub(super) fn require_key(&self) -> Result<(), String> {
+    pub(super) fn require_key(&self) -> Result<(), ConfigError> {
         if self.key()?.is_some() {
             return Ok(());
         }
         self.refuse_any_of(&UNSUPPORTED_SETTINGS)?;
-        Err(format!("{self} is missing, or has neither a key nor role_arn: check its name, or run `aws configure`"))
+        Err(ConfigError::Invalid(format!(
+            "{self} is missing, or has neither a key nor role_arn: check its name, or run `aws configure`"
+        )))
     }
 
-    pub(super) fn refuse_any_of(&self, settings: &[&str]) -> Result<(), String> {
+    pub(super) fn refuse_any_of(&self, settings: &[&str]) -> Result<(), ConfigError> {
         let Some(setting) = settings.iter().find(|setting| self.get(setting).is_some()) else { return Ok(()) };
-        Err(format!(
+        Err(ConfigError::Invalid(format!(
             "{self} has {setting}, which is not supported: use a profile with a key or a role, or for one command set \
              the variables that `aws configure export-credentials --format env` prints"
-        ))
+        )))
     }
 }
 
@@ -179,12 +185,12 @@ impl fmt::Debug for Texts {
     }
 }
 
-fn read(path: &Path) -> Result<String, String> {
+fn read(path: &Path) -> Result<String, ConfigError> {
     // A service often may not enter its home directory. /dev/null is the usual way to turn a file off.
     if !path.exists() || path == Path::new("/dev/null") {
         return Ok(String::new());
     }
-    let text = files::named::read_text(path).map_err(|error| describe(path, &error))?;
+    let text = files::named::read_text(path).map_err(|error| in_file(path, ConfigError::Io(error)))?;
     Ok(unindent(&text))
 }
 
@@ -207,6 +213,6 @@ fn unindent(text: &str) -> String {
     unindented
 }
 
-fn describe(path: &Path, error: &dyn fmt::Display) -> String {
-    format!("the AWS profiles in {}: {error}", path.display())
+fn in_file(path: &Path, error: ConfigError) -> ConfigError {
+    error.within(format!("the AWS profiles in {}", path.display()))
 }

@@ -1,4 +1,4 @@
-//! Builds a source of access keys from its fields and variables. Sends no request. Each error is a sentence.
+//! Builds a source of access keys from its fields and variables. Sends no request.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
@@ -13,6 +13,7 @@ use super::profile::Profile;
 use super::{AwsConfig, is_enabled};
 use crate::EnvLookup;
 use crate::credentials::Credential;
+use crate::error::ConfigError;
 use crate::expiring::REFRESH_BEFORE_MS;
 use crate::issuer::Issuer;
 
@@ -41,13 +42,13 @@ pub(super) struct Sources<'a> {
 }
 
 impl Sources<'_> {
-    pub(super) fn environment(&self) -> Result<Keys, String> {
+    pub(super) fn environment(&self) -> Result<Keys, ConfigError> {
         let id = self.required("AWS_ACCESS_KEY_ID")?;
         let secret = self.required("AWS_SECRET_ACCESS_KEY")?;
         Ok(Keys::fixed(id, secret, (self.env)("AWS_SESSION_TOKEN")))
     }
 
-    pub(super) fn web_identity(&self) -> Result<Keys, String> {
+    pub(super) fn web_identity(&self) -> Result<Keys, ConfigError> {
         let arn = self.aws.role_arn.clone().map_or_else(|| self.required("AWS_ROLE_ARN"), Ok)?;
         let named = || self.required("AWS_WEB_IDENTITY_TOKEN_FILE").map(PathBuf::from);
         let token_file = self.aws.token_file.clone().map_or_else(named, Ok)?;
@@ -55,22 +56,27 @@ impl Sources<'_> {
         Ok(Keys::rotating(KeyProvider::WebIdentity { role, token_file }))
     }
 
-    pub(super) fn container(&self) -> Result<Keys, String> {
+    pub(super) fn container(&self) -> Result<Keys, ConfigError> {
         let Self { aws, env, .. } = self;
         let relative = env("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI");
         let url = (aws.endpoint.clone())
             .or_else(|| relative.map(|path| format!("http://{ECS}/{}", path.trim_start_matches('/'))))
             .or_else(|| env("AWS_CONTAINER_CREDENTIALS_FULL_URI"))
-            .ok_or("neither AWS_CONTAINER_CREDENTIALS_FULL_URI nor AWS_CONTAINER_CREDENTIALS_RELATIVE_URI is set")?;
+            .ok_or_else(|| {
+                ConfigError::Invalid(
+                    "neither AWS_CONTAINER_CREDENTIALS_FULL_URI nor AWS_CONTAINER_CREDENTIALS_RELATIVE_URI is set"
+                        .to_owned(),
+                )
+            })?;
         let mut agent = Issuer::local(&url, self.entry)?;
         agent.normalize = complete_container_key;
 
         let is_known = agent.base_url.host().parse().is_ok_and(|address| AGENTS.contains(&address));
         if !is_known && !agent.base_url.is_confidential() {
             let server = agent.base_url.authority();
-            return Err(format!(
+            return Err(ConfigError::Invalid(format!(
                 "the container endpoint {server} must have https, or be on loopback or the agent of ECS or EKS"
-            ));
+            )));
         }
 
         let token_file =
@@ -79,10 +85,10 @@ impl Sources<'_> {
         Ok(Keys::rotating(KeyProvider::Container { agent, token_file, token }))
     }
 
-    pub(super) fn instance_role(&self) -> Result<Keys, String> {
+    pub(super) fn instance_role(&self) -> Result<Keys, ConfigError> {
         let Self { aws, env, .. } = self;
         if is_enabled(METADATA_DISABLED, env)? {
-            return Err(format!("{METADATA_DISABLED} turns instance metadata off"));
+            return Err(ConfigError::Invalid(format!("{METADATA_DISABLED} turns instance metadata off")));
         }
         let is_ipv6 = env(METADATA_MODE).is_some_and(|mode| mode.eq_ignore_ascii_case("ipv6"));
         let usual = if is_ipv6 { "http://[fd00:ec2::254]" } else { "http://169.254.169.254" };
@@ -93,12 +99,12 @@ impl Sources<'_> {
         Ok(Keys::rotating(KeyProvider::InstanceRole(metadata)))
     }
 
-    pub(super) fn profile(&self, profile: &Profile) -> Result<Keys, String> {
+    pub(super) fn profile(&self, profile: &Profile) -> Result<Keys, ConfigError> {
         self.chained_profile(profile, 0)
     }
 
     /// `roles` counts the profiles that led here by `source_profile`.
-    fn chained_profile(&self, profile: &Profile, roles: usize) -> Result<Keys, String> {
+    fn chained_profile(&self, profile: &Profile, roles: usize) -> Result<Keys, ConfigError> {
         // As in the AWS CLI, the key of a source profile comes before its role. So a profile can be its own source.
         let ends_chain = roles > 0 && profile.key()?.is_some();
         let Some(arn) = profile.get("role_arn").filter(|_| !ends_chain) else {
@@ -108,7 +114,9 @@ impl Sources<'_> {
         };
         profile.refuse_any_of(&["mfa_serial"])?;
         if roles == ROLES_MAX {
-            return Err(format!("{profile} is in a cycle of source_profile, or follows {ROLES_MAX} other roles"));
+            return Err(ConfigError::Invalid(format!(
+                "{profile} is in a cycle of source_profile, or follows {ROLES_MAX} other roles"
+            )));
         }
 
         let role = self.role(arn, profile.get("role_session_name"))?;
@@ -121,30 +129,34 @@ impl Sources<'_> {
             (None, Some("EcsContainer")) => self.container()?,
             (None, Some("Ec2InstanceMetadata")) => self.instance_role()?,
             _ => {
-                return Err(format!(
+                return Err(ConfigError::Invalid(format!(
                     "{profile} has role_arn, so it needs either source_profile, or credential_source with Environment, \
                      EcsContainer or Ec2InstanceMetadata"
-                ));
+                )));
             }
         };
         Ok(Keys::rotating(KeyProvider::AssumedRole { role, source, external_id: profile.get("external_id") }))
     }
 
-    fn role(&self, arn: String, session_name: Option<String>) -> Result<Role, String> {
+    fn role(&self, arn: String, session_name: Option<String>) -> Result<Role, ConfigError> {
         let Self { aws, entry, region, env } = *self;
         let named = aws.endpoint.clone().or_else(|| env("AWS_ENDPOINT_URL_STS")).or_else(|| env("AWS_ENDPOINT_URL"));
         let url = named.map_or_else(|| hosts::endpoint(Service::Sts, region, env), Ok)?;
         let sts = Issuer::remote(&url, entry, env)?;
         if !sts.base_url.is_confidential() && aws.endpoint.is_none() {
-            return Err(format!("STS at {} needs https, unless aws.endpoint names it", sts.base_url.authority()));
+            return Err(ConfigError::Invalid(format!(
+                "STS at {} needs https, unless aws.endpoint names it",
+                sts.base_url.authority()
+            )));
         }
         let session_name = session_name.unwrap_or_else(|| "kuorum".to_owned());
         Ok(Role { sts, region: region.to_owned(), arn, session_name })
     }
 
-    fn required(&self, name: &str) -> Result<String, String> {
-        (self.env)(name)
-            .ok_or_else(|| format!("its credentials need the environment variable {name}, which is not set"))
+    fn required(&self, name: &str) -> Result<String, ConfigError> {
+        (self.env)(name).ok_or_else(|| {
+            ConfigError::Invalid(format!("its credentials need the environment variable {name}, which is not set"))
+        })
     }
 }
 

@@ -24,7 +24,7 @@ fn home_with(config: &str, credentials: &str) -> TempDir {
 }
 
 /// The name and the keys of the source that a URL gets.
-fn found(home: &TempDir, set: &[(&str, &str)]) -> Result<(String, Arc<Keys>), String> {
+fn found(home: &TempDir, set: &[(&str, &str)]) -> Result<(String, Arc<Keys>), ConfigError> {
     let no_metadata = [("AWS_EC2_METADATA_DISABLED", "true"), (sources::METADATA_ENDPOINT, "http://127.0.0.1:1")];
     let set = [set, &no_metadata, &[("HOME", home.path().to_str().unwrap())]].concat();
     let mut entry = Credential::default();
@@ -32,14 +32,14 @@ fn found(home: &TempDir, set: &[(&str, &str)]) -> Result<(String, Arc<Keys>), St
     Ok((entry.source_name.unwrap(), entry.aws.unwrap().discovered.unwrap()))
 }
 
-fn signer(table: &str, set: &[(&str, &str)]) -> Result<SigV4Signer, String> {
+fn signer(table: &str, set: &[(&str, &str)]) -> Result<SigV4Signer, ConfigError> {
     let aws: AwsConfig = toml::from_str(table).unwrap();
     aws.validate()?;
     aws.signer(&Credential::default(), &env_of(set))
 }
 
 /// The URL that keys would be fetched from. Nothing is sent.
-fn issuer_url(table: &str, set: &[(&str, &str)]) -> Result<String, String> {
+fn issuer_url(table: &str, set: &[(&str, &str)]) -> Result<String, ConfigError> {
     let keys = signer(&format!("region = 'eu-west-1'\n{table}"), set)?.keys;
     let Keys::Rotating { provider, .. } = &*keys else { panic!("{table}") };
     match &**provider {
@@ -104,16 +104,16 @@ fn a_profile_that_can_not_be_used_is_an_error() {
         (&format!("{ROLE}credential_source = Ec2InstanceMetadata"), "turns instance metadata off"),
     ] {
         let home = home_with(&format!("[default]\n{settings}"), "");
-        let error = found(&home, &[("AWS_ENDPOINT_URL_STS", "http://127.0.0.1:1")]).err().unwrap();
+        let error = found(&home, &[("AWS_ENDPOINT_URL_STS", "http://127.0.0.1:1")]).err().unwrap().to_string();
         assert!(error.contains(words) && !error.contains("s3cret"), "{error}");
     }
-    let error = found(&home_with("", &format!("[default]\n{KEY}")), &[OPS]).err().unwrap();
+    let error = found(&home_with("", &format!("[default]\n{KEY}")), &[OPS]).err().unwrap().to_string();
     assert!(error.starts_with("the AWS profile \"ops\"") && error.contains("is missing"), "{error}");
 }
 
 #[test]
 fn without_credentials_the_error_lists_all_sources() {
-    let error = found(&home_with("[default]\nregion = eu-west-1", ""), &[]).err().unwrap();
+    let error = found(&home_with("[default]\nregion = eu-west-1", ""), &[]).err().unwrap().to_string();
     for source in ["AWS_ACCESS_KEY_ID", "IRSA", "ECS", ".aws/credentials", "role (AWS_EC2_METADATA_DISABLED"] {
         assert!(error.contains(source), "{error}");
     }
@@ -144,9 +144,14 @@ fn sts_is_that_of_the_region_unless_another_is_named() {
     assert_eq!(issuer_url(table, &pod).unwrap(), "https://sts.eu-west-1.amazonaws.com");
     let plain = [pod[0], pod[1], ("AWS_ENDPOINT_URL", "https://a"), ("AWS_ENDPOINT_URL_STS", "http://b")];
     assert_eq!(issuer_url(table, &plain[..3]).unwrap(), "https://a");
-    assert_eq!(issuer_url(table, &plain).unwrap_err(), "STS at b needs https, unless aws.endpoint names it");
+    assert_eq!(
+        issuer_url(table, &plain).unwrap_err().to_string(),
+        "STS at b needs https, unless aws.endpoint names it"
+    );
     assert_eq!(issuer_url(&format!("{table}\nendpoint = 'http://c/sts/'"), &plain).unwrap(), "http://c/sts/");
-    assert!(issuer_url(table, &pod[..1]).unwrap_err().contains("AWS_WEB_IDENTITY_TOKEN_FILE, which is not set"));
+    assert!(
+        issuer_url(table, &pod[..1]).unwrap_err().to_string().contains("AWS_WEB_IDENTITY_TOKEN_FILE, which is not set")
+    );
 }
 
 #[test]
@@ -156,10 +161,10 @@ fn a_container_endpoint_without_tls_is_on_loopback_or_a_known_agent() {
     assert_eq!(issuer_url(table, &relative).unwrap(), "http://169.254.170.2/v2/credentials/id");
     let full = |uri| issuer_url(table, &[("AWS_CONTAINER_CREDENTIALS_FULL_URI", uri)]);
     for uri in ["http://169.254.170.23/v1", "http://[fd00:ec2::23]/v1", "http://[::1]:8/?a=b", "https://a/b"] {
-        assert_eq!(full(uri).as_deref(), Ok(uri));
+        assert_eq!(full(uri).unwrap(), uri);
     }
-    assert!(full("http://a/b").unwrap_err().contains("must have https"));
-    assert!(issuer_url(table, &[]).unwrap_err().starts_with("neither AWS_CONTAINER_"));
+    assert!(full("http://a/b").unwrap_err().to_string().contains("must have https"));
+    assert!(issuer_url(table, &[]).unwrap_err().to_string().starts_with("neither AWS_CONTAINER_"));
 }
 
 #[test]

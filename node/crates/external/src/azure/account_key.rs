@@ -7,6 +7,7 @@ use reqsign_crypto_rustcrypto::RustCryptoProvider;
 
 use super::SasToken;
 use crate::base_url::percent_encode;
+use crate::error::ConfigError;
 use crate::issuer::timestamp;
 
 pub(super) const VARIABLE: &str = "AZURE_STORAGE_KEY";
@@ -29,13 +30,14 @@ pub(crate) struct AccountKey {
 
 impl AccountKey {
     /// The error quotes none of the key.
-    pub(super) fn parse(text: &str, account: &str, container: &str) -> Result<Self, String> {
-        STANDARD.decode(text).map_err(|_| format!("{VARIABLE} is no account key, which is in Base64"))?;
+    pub(super) fn parse(text: &str, account: &str, container: &str) -> Result<Self, ConfigError> {
+        STANDARD
+            .decode(text)
+            .map_err(|_| ConfigError::Invalid(format!("{VARIABLE} is no account key, which is in Base64")))?;
         Ok(Self { key: text.to_owned(), account: account.to_owned(), container: container.to_owned() })
     }
 
-    /// The error is a sentence.
-    pub(super) fn sign(&self, now_ms: u64) -> Result<SasToken, String> {
+    pub(super) fn sign(&self, now_ms: u64) -> Result<SasToken, ConfigError> {
         let start_ms = now_ms.saturating_sub(BACKDATED_MS);
         let signature = ServiceSharedAccessSignature::new(
             self.account.clone(),
@@ -47,7 +49,8 @@ impl AccountKey {
         let pairs = signature.with_start(timestamp(start_ms)).with_version(VERSION).token(&RustCryptoProvider::new());
 
         let mut query = String::new();
-        for (name, value) in pairs.map_err(|error| format!("{VARIABLE} signs no SAS token: {error}"))? {
+        let pairs = pairs.map_err(|error| ConfigError::Invalid(format!("{VARIABLE} signs no SAS token: {error}")))?;
+        for (name, value) in pairs {
             query += &format!("&{name}=");
             percent_encode(value.as_bytes(), &mut query);
         }

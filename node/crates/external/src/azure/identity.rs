@@ -12,6 +12,7 @@ use super::{AzureConfig, IdentityKind, SECRET_VARIABLE, TOKEN_FILE_VARIABLE};
 use crate::EnvLookup;
 use crate::client::HttpFailure;
 use crate::credentials::Credential;
+use crate::error::ConfigError;
 use crate::expiring::{Expiring, ExpiringCache, read_token};
 use crate::issuer::{self, Issuer, transient};
 use crate::messages::HttpError;
@@ -44,23 +45,25 @@ enum Proof {
 }
 
 impl Identity {
-    /// Sends no request. The error is a sentence.
+    /// Sends no request.
     pub(super) fn new(
         kind: IdentityKind,
         azure: &AzureConfig,
         entry: &Credential,
         env: EnvLookup<'_>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ConfigError> {
         let advice = if kind == IdentityKind::Workload { AKS_ADVICE } else { "" };
         let required = |value: Option<String>, field: &str, variable: &str| {
             let missing = || format!("its credentials have no azure.{field}, and {variable} is not set{advice}");
-            value.or_else(|| env(variable)).ok_or_else(missing)
+            value.or_else(|| env(variable)).ok_or_else(|| ConfigError::Invalid(missing()))
         };
         let of_application = || {
             let client = required(azure.client_id.clone(), "client_id", CLIENT_VARIABLE)?;
             let tenant = required(azure.tenant_id.clone(), "tenant_id", TENANT_VARIABLE)?;
             if tenant.is_empty() || !tenant.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte)) {
-                return Err(format!("the tenant id {tenant:?} is neither a GUID nor a domain name"));
+                return Err(ConfigError::Invalid(format!(
+                    "the tenant id {tenant:?} is neither a GUID nor a domain name"
+                )));
             }
             let mut issuer = authority(azure, entry, env)?;
             issuer.variables.extend([(CLIENT_VARIABLE.to_owned(), client), (TENANT_VARIABLE.to_owned(), tenant)]);
@@ -130,7 +133,7 @@ impl Proof {
     }
 }
 
-fn authority(azure: &AzureConfig, entry: &Credential, env: EnvLookup<'_>) -> Result<Issuer, String> {
+fn authority(azure: &AzureConfig, entry: &Credential, env: EnvLookup<'_>) -> Result<Issuer, ConfigError> {
     let host = azure.endpoint.clone().or_else(|| env("AZURE_AUTHORITY_HOST"));
     let host = host.as_deref().unwrap_or(AUTHORITY).trim_end_matches('/');
     // Azure's SDKs take a host without a scheme.
@@ -139,13 +142,15 @@ fn authority(azure: &AzureConfig, entry: &Credential, env: EnvLookup<'_>) -> Res
     let mut issuer = Issuer::remote(&format!("{scheme}{host}"), entry, env)?;
     if !issuer.base_url.is_confidential() && azure.endpoint.is_none() {
         let server = issuer.base_url.authority();
-        return Err(format!("the authority {server} needs https, unless azure.endpoint names it"));
+        return Err(ConfigError::Invalid(format!(
+            "the authority {server} needs https, unless azure.endpoint names it"
+        )));
     }
     issuer.normalize = unquote_lifetime;
     Ok(issuer)
 }
 
-fn metadata_service(azure: &AzureConfig, entry: &Credential, env: EnvLookup<'_>) -> Result<Issuer, String> {
+fn metadata_service(azure: &AzureConfig, entry: &Credential, env: EnvLookup<'_>) -> Result<Issuer, ConfigError> {
     let named = azure.endpoint.clone().or_else(|| env(METADATA_VARIABLE));
     // App Service and Container Apps have an agent of their own.
     let agent = env("IDENTITY_ENDPOINT");
@@ -187,7 +192,7 @@ mod tests {
     use crate::tests::env_of;
 
     /// The URL that tokens would be fetched from. Nothing is sent.
-    fn url(table: &str, set: &[(&str, &str)]) -> Result<String, String> {
+    fn url(table: &str, set: &[(&str, &str)]) -> Result<String, ConfigError> {
         let azure = toml::from_str(table).unwrap();
         Ok(Identity::new(IdentityKind::Workload, &azure, &Credential::default(), &env_of(set))?.issuer.url)
     }
@@ -200,9 +205,12 @@ mod tests {
         for host in ["https://a/", "https://a", "a"] {
             assert_eq!(at("", host).unwrap(), "https://a");
         }
-        assert_eq!(at("", "http://a").unwrap_err(), "the authority a needs https, unless azure.endpoint names it");
+        assert_eq!(
+            at("", "http://a").unwrap_err().to_string(),
+            "the authority a needs https, unless azure.endpoint names it"
+        );
         assert_eq!(at("endpoint = 'http://b'", "a").unwrap(), "http://b");
-        assert!(at("tenant_id = 'u/v'", "a").unwrap_err().contains("neither a GUID"));
-        assert!(url("", &pod[..2]).unwrap_err().contains("AZURE_FEDERATED_TOKEN_FILE is not set; on AKS"));
+        assert!(at("tenant_id = 'u/v'", "a").unwrap_err().to_string().contains("neither a GUID"));
+        assert!(url("", &pod[..2]).unwrap_err().to_string().contains("AZURE_FEDERATED_TOKEN_FILE is not set; on AKS"));
     }
 }

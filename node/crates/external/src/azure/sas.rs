@@ -8,6 +8,8 @@ use kuorum_base::{clock, warn};
 use parking_lot::Mutex;
 
 use crate::base_url::{RequestTarget, percent_decode, percent_encode};
+use crate::client::HttpFailure;
+use crate::error::ConfigError;
 use crate::expiring::read_token;
 
 /// The shortest part of a signature that is redacted. A run of six letters hardly occurs in other text by chance.
@@ -46,8 +48,10 @@ struct TokenInUse {
 impl SasToken {
     /// Parses a token as the portal and `az` print it: alone, after `?` or a URL, or in quotes. The error quotes none
     /// of it.
-    pub(super) fn parse(text: &str, place: &str) -> Result<Self, String> {
-        let wrong = |why: &str| format!("{place} is no SAS token, since {why}; write all of it, as in sv=...&sig=...");
+    pub(super) fn parse(text: &str, place: &str) -> Result<Self, ConfigError> {
+        let wrong = |why: &str| {
+            ConfigError::Invalid(format!("{place} is no SAS token, since {why}; write all of it, as in sv=...&sig=..."))
+        };
         let text = text.trim().trim_matches(['"', '\'']);
         let mut token =
             Self { place: place.to_owned(), query: String::new(), signature: String::new(), expires_ms: None };
@@ -74,11 +78,11 @@ impl SasToken {
         }
     }
 
-    /// Appends the token to a query. The error is a sentence.
-    pub(super) fn add_to(&self, target: &mut RequestTarget) -> Result<(), String> {
+    /// Appends the token to a query.
+    pub(super) fn add_to(&self, target: &mut RequestTarget) -> Result<(), HttpFailure> {
         let is_own = |name: &&str| names(&self.query).any(|own| own.eq_ignore_ascii_case(name));
         if let Some(name) = names(&target.query).find(is_own) {
-            return Err(format!("the query parameter {name} is not for plugins"));
+            return Err(HttpFailure::denied(format!("the query parameter {name} is not for plugins")));
         }
         target.query += if target.query.is_empty() { "" } else { "&" };
         target.query += &self.query;
@@ -131,8 +135,8 @@ impl SasSource {
         Self { file: Some(path), current: Mutex::new(None) }
     }
 
-    /// Returns the token. If its file has become invalid, the previous token stays in use. The error is a sentence.
-    pub(super) fn current(&self) -> Result<Arc<SasToken>, String> {
+    /// Returns the token. If its file has become invalid, the previous token stays in use.
+    pub(super) fn current(&self) -> Result<Arc<SasToken>, ConfigError> {
         let (mut current, now_ms) = (self.current.lock(), clock::unix_ms());
         let read = |path: &PathBuf| SasToken::parse(&read_token(path)?, &path.display().to_string());
         match (self.file.as_ref().map(read), current.as_mut()) {
@@ -142,7 +146,7 @@ impl SasSource {
             (Some(Err(error)), None) => return Err(error),
             (Some(Err(error)), Some(known)) => {
                 if !std::mem::replace(&mut known.is_stale, true) {
-                    warn!("a SAS token is not reloaded; the previous one stays in use", error = error);
+                    warn!("a SAS token is not reloaded; the previous one stays in use", error = error.to_string());
                 }
             }
         }
@@ -196,7 +200,7 @@ mod tests {
             (TOKEN.replace('&', "&amp;"), TOKEN.replace("%2B", "\n"), format!("{TOKEN}&{TOKEN}"));
         for text in ["", "sv=1", "sig=s3cret", "s3cret==", "AccountName=a;AccountKey=s3cret", &escaped, &broken, &twice]
         {
-            let error = SasToken::parse(text, "a").err().unwrap();
+            let error = SasToken::parse(text, "a").err().unwrap().to_string();
             assert!(error.starts_with("a is no SAS token") && !error.contains("s3cret"), "{error}");
         }
     }
@@ -218,7 +222,7 @@ mod tests {
             std::fs::write(&path, text).unwrap();
             source.current().map(|token| token.signature.clone())
         };
-        assert!(after("\n").unwrap_err().ends_with("sas is empty"));
+        assert!(after("\n").unwrap_err().to_string().ends_with("sas is empty"));
         assert_eq!(after("\u{feff}?sv=1&sig=first1\r\n").unwrap(), "first1");
         assert_eq!(after("sv=1&si").unwrap(), "first1");
         assert_eq!(after("sv=1&sig=second").unwrap(), "second");

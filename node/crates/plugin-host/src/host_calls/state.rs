@@ -1,5 +1,7 @@
 //! `state`: the value that a periodic plugin keeps between its calls. The caller of the plugin stores it.
 
+use std::fmt;
+
 use kuorum_base::bounds::PLUGIN_STATE_BYTES_MAX;
 use serde_json::Value;
 
@@ -12,6 +14,29 @@ const DEPTH_MAX: usize = 64;
 /// A plugin's state, as JSON text. Empty if it has none.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct PluginState(pub String);
+
+/// The reason why the state that a call has set is refused.
+#[derive(Debug)]
+enum StateError {
+    TooLarge { bytes: usize },
+    NotJson(serde_json::Error),
+    TooDeep,
+}
+
+impl fmt::Display for StateError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::TooLarge { bytes } => {
+                let kib = PLUGIN_STATE_BYTES_MAX >> 10;
+                write!(f, "its new state is too large: it has {bytes} bytes, and the limit is {kib} KiB")
+            }
+            Self::NotJson(source) => write!(f, "its new state is not JSON: {source}"),
+            Self::TooDeep => write!(f, "its new state is nested more than {DEPTH_MAX} levels deep"),
+        }
+    }
+}
+
+impl std::error::Error for StateError {}
 
 impl PluginState {
     /// The state with this value. `null` is none.
@@ -28,14 +53,13 @@ impl PluginState {
     }
 
     /// Takes the text that a call has set. Other spacing or another order of keys is no change.
-    fn update(&mut self, json: String) -> Result<(), String> {
+    fn update(&mut self, json: String) -> Result<(), StateError> {
         if json.len() > PLUGIN_STATE_BYTES_MAX {
-            let kib = PLUGIN_STATE_BYTES_MAX >> 10;
-            return Err(format!("is too large: it has {} bytes, and the limit is {kib} KiB", json.len()));
+            return Err(StateError::TooLarge { bytes: json.len() });
         }
-        let value: Value = serde_json::from_str(&json).map_err(|error| format!("is not JSON: {error}"))?;
+        let value: Value = serde_json::from_str(&json).map_err(StateError::NotJson)?;
         if depth(&value) > DEPTH_MAX {
-            return Err(format!("is nested more than {DEPTH_MAX} levels deep"));
+            return Err(StateError::TooDeep);
         }
         if value.is_null() {
             self.0.clear();
@@ -59,7 +83,7 @@ impl HostState {
     pub(crate) fn accept_state(&mut self) -> CallResult<()> {
         let Some(json) = self.call.next_state.take() else { return Ok(()) };
         self.state.update(json).map_err(|problem| {
-            PluginFailure::Permanent(format!("its new state {problem}; its plan is dropped, and the last state stays"))
+            PluginFailure::Permanent(format!("{problem}; its plan is dropped, and the last state stays"))
         })
     }
 
@@ -102,7 +126,7 @@ mod tests {
             ("{a}".to_owned(), "line 1 column 2"),
             ("[".repeat(65) + &"]".repeat(65), "more than 64 levels"),
         ] {
-            let problem = state.update(json).unwrap_err();
+            let problem = state.update(json).unwrap_err().to_string();
             assert!(problem.contains(why), "{problem}");
             assert_eq!(state.0, FIRST);
         }

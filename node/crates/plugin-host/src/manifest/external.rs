@@ -10,6 +10,7 @@ use serde::Deserialize;
 
 use super::Manifest;
 use crate::PolicyKind;
+use crate::error::ManifestError;
 
 /// The methods that a plugin may request. CONNECT would open a tunnel, and TRACE would reflect credentials.
 const METHODS: [&str; 14] = [
@@ -58,48 +59,54 @@ pub struct RequestedDirectory {
 }
 
 impl Manifest {
-    pub(super) fn check_external(&self) -> Result<(), String> {
+    pub(super) fn check_external(&self) -> Result<(), ManifestError> {
         for (table, count) in [("http", self.http.len()), ("files", self.files.len())] {
             if count > EXTERNAL_GRANTS_MAX {
-                return Err(format!("there are {count} tables [[{table}]], {EXTERNAL_GRANTS_MAX} at most"));
+                return Err(ManifestError::Invalid(format!(
+                    "there are {count} tables [[{table}]], {EXTERNAL_GRANTS_MAX} at most"
+                )));
             }
         }
         self.http.iter().try_for_each(RequestedServer::check)?;
         for requested in &self.files {
-            check_plugin_name(&requested.name).map_err(|problem| format!("files: {problem}"))?;
+            check_plugin_name(&requested.name).map_err(|problem| ManifestError::Invalid(problem).within("files"))?;
         }
         let duplicate = first_duplicate(self.http.iter().map(|requested| &requested.name));
         match duplicate.or_else(|| first_duplicate(self.files.iter().map(|requested| &requested.name))) {
-            Some(name) => Err(format!("{name:?} is asked for twice")),
+            Some(name) => Err(ManifestError::Invalid(format!("{name:?} is asked for twice"))),
             None => Ok(()),
         }
     }
 
     /// Checks that the manifest requests every granted server and directory. A receiver of notices needs no request.
-    /// The error is one sentence.
-    pub fn allow_external(&self, granted: &PluginOutside) -> Result<(), String> {
+    pub fn allow_external(&self, granted: &PluginOutside) -> Result<(), ManifestError> {
         for grant in &granted.http {
             let requested = self.http.iter().find(|requested| requested.name == grant.name);
             match (requested, NoticeFormat::of(grant)) {
                 (Some(requested), _) => requested.admits(&BaseUrl::parse(&grant.url)?)?,
                 (None, Some(_)) => drop(BaseUrl::parse(&grant.url)?),
                 (None, None) if self.http.is_empty() => {
-                    return Err(format!("the plugin asks for no server {:?}: {RECEIVERS}", grant.name));
+                    return Err(ManifestError::Invalid(format!(
+                        "the plugin asks for no server {:?}: {RECEIVERS}",
+                        grant.name
+                    )));
                 }
-                (None, None) => return Err(format!("the plugin asks for no server {:?}", grant.name)),
+                (None, None) => {
+                    return Err(ManifestError::Invalid(format!("the plugin asks for no server {:?}", grant.name)));
+                }
             }
         }
         for grant in &granted.files {
             if !self.files.iter().any(|requested| requested.name == grant.name) {
-                return Err(format!("the plugin asks for no directory {:?}", grant.name));
+                return Err(ManifestError::Invalid(format!("the plugin asks for no directory {:?}", grant.name)));
             }
         }
         let duplicate = first_duplicate(granted.http.iter().map(|grant| &grant.name));
         match duplicate.or_else(|| first_duplicate(granted.files.iter().map(|grant| &grant.name))) {
-            Some(name) if NoticeFormat::named(name) == Some(NoticeFormat::Alertmanager) => {
-                Err(format!("{name:?} is granted twice: name further ones alertmanager-2, alertmanager-3 and so on"))
-            }
-            Some(name) => Err(format!("{name:?} is granted twice")),
+            Some(name) if NoticeFormat::named(name) == Some(NoticeFormat::Alertmanager) => Err(ManifestError::Invalid(
+                format!("{name:?} is granted twice: name further ones alertmanager-2, alertmanager-3 and so on"),
+            )),
+            Some(name) => Err(ManifestError::Invalid(format!("{name:?} is granted twice"))),
             None => Ok(()),
         }
     }
@@ -159,28 +166,32 @@ fn first_duplicate<'a>(mut names: impl Iterator<Item = &'a String>) -> Option<&'
 }
 
 impl RequestedServer {
-    fn check(&self) -> Result<(), String> {
-        check_plugin_name(&self.name).map_err(|problem| format!("http: {problem}"))?;
-        let describe = |problem: String| format!("the server {:?}: {problem}", self.name);
+    fn check(&self) -> Result<(), ManifestError> {
+        check_plugin_name(&self.name).map_err(|problem| ManifestError::Invalid(problem).within("http"))?;
+        self.check_fields().map_err(|error| error.within(format!("the server {:?}", self.name)))
+    }
+
+    fn check_fields(&self) -> Result<(), ManifestError> {
         if self.methods.is_empty() {
-            return Err(describe("methods is empty".to_owned()));
+            return Err(ManifestError::Invalid("methods is empty".to_owned()));
         }
         if let Some(other) = self.methods.iter().find(|method| !METHODS.contains(&method.as_str())) {
-            return Err(describe(format!("methods may have {}, not {other:?}", METHODS.join(", "))));
+            return Err(ManifestError::Invalid(format!("methods may have {}, not {other:?}", METHODS.join(", "))));
         }
         let (scheme, host) = (self.scheme.as_deref().unwrap_or("https"), self.host.as_deref().unwrap_or("host"));
         let path = self.path_prefix.as_deref().unwrap_or_default();
-        let base_url = BaseUrl::parse(&format!("{scheme}://{host}{path}")).map_err(describe)?;
+        let base_url = BaseUrl::parse(&format!("{scheme}://{host}{path}"))?;
         match is_host(host, &base_url) {
             true => Ok(()),
-            false => Err(describe(format!("{host:?} is no host"))),
+            false => Err(ManifestError::Invalid(format!("{host:?} is no host"))),
         }
     }
 
     /// Checks that a granted URL meets the manifest's constraints.
-    fn admits(&self, base_url: &BaseUrl) -> Result<(), String> {
-        let describe =
-            |what: &str, requested: &str| Err(format!("the server {:?} must have the {what} {requested}", self.name));
+    fn admits(&self, base_url: &BaseUrl) -> Result<(), ManifestError> {
+        let describe = |what: &str, requested: &str| {
+            Err(ManifestError::Invalid(format!("the server {:?} must have the {what} {requested}", self.name)))
+        };
         match self {
             Self { scheme: Some(scheme), .. } if scheme != base_url.scheme() => describe("scheme", scheme),
             Self { host: Some(host), .. } if !is_host(host, base_url) => describe("host", host),
@@ -202,7 +213,7 @@ mod tests {
 
     use super::*;
 
-    fn manifest(tables: &str) -> Result<Manifest, String> {
+    fn manifest(tables: &str) -> Result<Manifest, ManifestError> {
         Manifest::parse_toml(&format!("name = \"a\"\nversion = \"1\"\n{tables}")).map(|(manifest, _)| manifest)
     }
 
@@ -221,8 +232,8 @@ mod tests {
         open.allow_external(&files).unwrap();
         assert_eq!(open.external_not_granted(&files), ["store"]);
         let duplicate = PluginOutside { http: Vec::new(), files: vec![directory.clone(), directory] };
-        assert_eq!(open.allow_external(&duplicate).unwrap_err(), "\"backups\" is granted twice");
-        let other = open.allow_external(&http("other", "https://s3.example")).unwrap_err();
+        assert_eq!(open.allow_external(&duplicate).unwrap_err().to_string(), "\"backups\" is granted twice");
+        let other = open.allow_external(&http("other", "https://s3.example")).unwrap_err().to_string();
         assert_eq!(other, "the plugin asks for no server \"other\"");
 
         let table = "[[http]]\nname = \"hook\"\nmethods = [\"POST\"]\nscheme = \"https\"\nhost = \"api.example\"\nport \
@@ -236,7 +247,7 @@ mod tests {
             ("https://api.example/v1", "port 8443"),
             ("https://api.example:8443/v10", "path /v1"),
         ] {
-            let refused = closed.allow_external(&http("hook", url)).unwrap_err();
+            let refused = closed.allow_external(&http("hook", url)).unwrap_err().to_string();
             assert_eq!(refused, format!("the server \"hook\" must have the {what}"));
         }
     }
@@ -250,7 +261,7 @@ mod tests {
             ("[[http]]\nname = \"a\"\nmethods = [\"GET\"]\nhost = \"a/b@c\"\n", "the server \"a\": "),
             ("[[files]]\nname = \"b\"\n[[files]]\nname = \"b\"\n", "\"b\" is asked for twice"),
         ] {
-            let problem = manifest(table).unwrap_err();
+            let problem = manifest(table).unwrap_err().to_string();
             assert!(problem.contains(part), "{problem}");
         }
     }

@@ -129,7 +129,9 @@ impl Notifier {
         let post = move || {
             for notice in notices {
                 let outcome = external.post_notice(&grant, body::of(&notice, cluster_id, unix_ms()).to_string());
-                if report.send(outcome.clone().map(|()| notice)).is_err() || outcome.is_err() {
+                let has_failed = outcome.is_err();
+                let outcome = outcome.map(|()| notice).map_err(|error| error.to_string());
+                if report.send(outcome).is_err() || has_failed {
                     return;
                 }
             }

@@ -75,7 +75,7 @@ impl Preflight {
                 }
             }
         }
-        response.objections.extend(self.plugin.receiver_problems());
+        response.objections.extend(self.plugin.receiver_problems().map(|error| error.to_string()));
         response.may_load = response.objections.is_empty();
         self.try_guard(own, leases, &mut response);
         response.warnings.extend(self.idle_notices().map(str::to_owned));

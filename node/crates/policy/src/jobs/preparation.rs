@@ -219,7 +219,7 @@ impl Preparer {
                 (self.parts.on_update)();
             }
             // The preparation will fail for the same reason, and that is acknowledged.
-            Err(error) => debug!("a plugin's manifest can't be read", plugin = name, error = error),
+            Err(error) => debug!("a plugin's manifest can't be read", plugin = name, error = error.to_string()),
         }
     }
 
@@ -312,7 +312,7 @@ impl Preparer {
             none => {
                 let reader = Arc::clone(&self.parts.reader);
                 let host = PluginHost::start(&self.parts.cache_dir, Compiler::own_binary(), reader)
-                    .map_err(PrepareFailure::transient)?;
+                    .map_err(|error| PrepareFailure::transient(error.to_string()))?;
                 let host = none.insert(host);
                 host.set_listener(Arc::new(self.parts.loaded_plugins.broadcaster().clone()));
                 host

@@ -93,7 +93,10 @@ async fn try_target(
     target: PreparedPlugin,
     response: &mut PluginTrialResponse,
 ) -> Result<()> {
-    let tried = node.pools.long.run(JobOwner::of(node, caller), move || target.try_target(rand::random()));
+    let tried = node
+        .pools
+        .long
+        .run(JobOwner::of(node, caller), move || target.try_target(rand::random()).map_err(|error| error.to_string()));
     let late = || {
         let seconds = TARGET_TIMEOUT.as_secs();
         Ok(Err(format!(

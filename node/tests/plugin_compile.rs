@@ -40,7 +40,7 @@ fn an_error_is_one_line() {
     let module = r#"(module (@custom "kuorum-manifest" "{}") (import "env" "time" (func)))"#;
     let module = wat::parse_str(module).unwrap();
     for (file, part) in [
-        (b"no component".to_vec(), "the file is no wasm component"),
+        (b"no component".to_vec(), "the file is not a wasm component"),
         (truncated, "the file is corrupt or truncated"),
         (module, "the module imports time from env, which this host does not have"),
     ] {

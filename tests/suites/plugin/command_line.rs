@@ -132,9 +132,9 @@ async fn files_that_are_no_plugins_are_refused_before_they_are_uploaded() {
     let asks = json!({"name": "guard", "version": "1", "limits": {"fuel": 0}, "admission": {"match": [{"ops": ["put"], "prefix": ""}]}});
     let unknown = json!({"name": "guard", "version": "1", "colour": "red"});
     let files: [(&str, Vec<u8>, &[&str], &str); 9] = [
-        ("text", b"a plugin".to_vec(), &[], "no wasm component"),
+        ("text", b"a plugin".to_vec(), &[], "not a wasm component"),
         ("empty", Vec::new(), &[], "is empty"),
-        ("head", bytes[..5].to_vec(), &[], "no wasm component"),
+        ("head", bytes[..5].to_vec(), &[], "not a wasm component"),
         ("cut", bytes[..bytes.len() / 2].to_vec(), &[], "corrupt or truncated"),
         ("module", b"\0asm\x01\0\0\0".to_vec(), &[], "no section \"kuorum-manifest\""),
         ("unknown", golden.clone().with_manifest(&unknown).bytes().to_vec(), &[], "unknown field `colour`"),

@@ -70,7 +70,7 @@ async fn a_call_that_breaks_is_refused_alone() {
         ("memory", &[fuel, time, trap]),
         ("recursion", &[trap]),
         ("host-calls", &[fuel, time, trap]),
-        ("transient", &["it says that it can't answer now: not now"]),
+        ("transient", &["it reports a temporary error: not now"]),
     ] {
         let refused = misbehaves(act, "closed", &[]).await.expect_err(act);
         let head = "kuorum: plugin probe, which is enforced, did not answer: ";
@@ -134,12 +134,12 @@ async fn files_that_are_no_plugins_are_refused() {
     let foreign = "(component (import \"wasi:cli/run@0.2.0\" (func)))";
     for (name, file, why) in [
         ("empty", PluginFile::of(Vec::new()), "is empty"),
-        ("text", PluginFile::of(b"not a plugin".to_vec()), "the file is no wasm component"),
+        ("text", PluginFile::of(b"not a plugin".to_vec()), "the file is not a wasm component"),
         ("truncated", PluginFile::of(bytes[..bytes.len() / 2].to_vec()), "the file is corrupt or truncated"),
         ("no-manifest", PluginFile::of(bytes[..8].to_vec()), "the file has no section \"kuorum-manifest\""),
-        ("foreign", of(foreign), "it is no plugin of this interface"),
+        ("foreign", of(foreign), "it is not a Kuorum plugin"),
         ("bomb", bomb, "use locals 2500500 times"),
-        ("table", of("(module (table 4000000000 funcref))"), "4000000000 table elements from the start"),
+        ("table", of("(module (table 4000000000 funcref))"), "4000000000 initial table elements"),
     ] {
         let path = write_file(&cluster, name, &file);
         let deadline = Deadline::after(BOUND);

@@ -94,7 +94,9 @@ impl AwsConfig {
             (File, None | Some(""), ..) | (File, _, None | Some(""), _) => {
                 Err(ConfigError::Invalid(format!("aws needs access_key_id and secret_access_key, or {SOURCES}")))
             }
-            (File, _, _, None) => Err(ConfigError::Invalid("aws needs a region".to_owned())),
+            (File, _, _, None) => {
+                Err(ConfigError::Invalid("aws needs a region: set aws.region, such as \"eu-west-1\"".to_owned()))
+            }
             _ => Ok(()),
         }
     }
@@ -111,7 +113,7 @@ impl AwsConfig {
             Some("container") => Ok(KeySource::Container),
             Some("profile") => Ok(KeySource::Profile),
             Some("instance-role") => Ok(KeySource::InstanceRole),
-            Some(_) => Err(ConfigError::Invalid(format!("aws takes {SOURCES}"))),
+            Some(_) => Err(ConfigError::Invalid(format!("aws.from is not valid: aws takes {SOURCES}"))),
         }
     }
 

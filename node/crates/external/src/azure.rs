@@ -189,7 +189,7 @@ impl AzureLogin {
         let mut pairs = target.query.split('&').map(str::to_ascii_lowercase);
         let header = names.find(|name| HEADERS_BEYOND.contains(&name.as_str()));
         if let Some(beyond) = header.or_else(|| pairs.find(|pair| OPERATIONS_BEYOND.contains(&pair.as_str()))) {
-            return Err(HttpFailure::denied(format!("{beyond} is not for plugins")));
+            return Err(HttpFailure::denied(format!("{beyond} is not allowed for plugins")));
         }
         let token = match self {
             Self::Sas(source) => source.current().map_err(HttpFailure::no_credentials)?,
@@ -223,7 +223,7 @@ mod tests {
             ("from = 'managed-identity'\nclient_secret = 's3cret'", "azure.client_secret has no effect"),
             ("sas = 'sv=1&sig=s3cret'\nsas_file = 'a'", "azure takes one of"),
             ("sas = 'sv=1&sig=s3cret'\nclient_id = 'a'", "azure.client_id has no effect"),
-            ("sas = 's3cret=='", "azure.sas is no SAS token"),
+            ("sas = 's3cret=='", "azure.sas is not a SAS token"),
             ("sas_file = 'sv=1&sig=s3cret'", "the token itself goes into azure.sas"),
         ] {
             let error = toml::from_str::<AzureConfig>(table).unwrap().validate().unwrap_err().to_string();
@@ -264,7 +264,7 @@ mod tests {
         for (query, header) in [("SIG=a", "x"), ("comp=ACL", "x"), ("", "X-Ms-Rename-Source")] {
             let mut target = RequestTarget { path: "/a".to_owned(), query: query.to_owned() };
             let failure = login.authorize(&mut target, &mut vec![(header.to_owned(), String::new())]).err().unwrap();
-            assert!(failure.text.ends_with("is not for plugins"), "{failure:?}");
+            assert!(failure.text.ends_with("is not allowed for plugins"), "{failure:?}");
         }
     }
 }

@@ -180,7 +180,10 @@ impl HttpClient {
         // A write may conflict with its own first attempt. Then its outcome is unknown, and the server is only slow.
         if attempt.is_repetition && !head.method().is_safe() && matches!(response.status, 409 | 412 | 423) {
             self.stalls.record(&head, body.len(), clock::now().saturating_duration_since(began));
-            return Err(HttpFailure::new(HttpError::Timeout, "it got no response, and its repetition met a conflict"));
+            return Err(HttpFailure::new(
+                HttpError::Timeout,
+                "the request got no response, and its retry met a conflict; the first attempt may have succeeded",
+            ));
         }
         Ok(response)
     }

@@ -293,7 +293,7 @@ impl Credential {
             let is_query = secret.starts_with('?') && is_valid(&format!("/{secret}"));
             if !is_valid(secret) && !is_query {
                 return Err(ConfigError::Invalid(
-                    "secret_path must be the end of a URL, from a / or a ? on, without spaces or #".to_owned(),
+                    "secret_path must be the end of a URL: begin it with / or ?, and use no spaces or #".to_owned(),
                 ));
             }
         }
@@ -305,7 +305,9 @@ impl Credential {
         let kinds = [self.bearer.is_some(), self.basic.is_some(), self.aws.is_some(), self.azure.is_some()];
         match kinds.iter().filter(|is_there| **is_there).count() {
             0 | 1 => Ok(()),
-            _ => Err(ConfigError::Invalid("it has more than one of bearer, basic, aws and azure".to_owned())),
+            _ => Err(ConfigError::Invalid(
+                "the entry has more than one of bearer, basic, aws and azure: keep one".to_owned(),
+            )),
         }
     }
 
@@ -421,10 +423,10 @@ mod tests {
                 0o600,
                 "aws needs access_key_id and",
             ),
-            ("[a]\nserver = \"https://a/b?sv=1&sig=s3cret\"\n", 0o600, "[a]: the URL of a server has no query"),
+            ("[a]\nserver = \"https://a/b?sv=1&sig=s3cret\"\n", 0o600, "[a]: the URL must not contain a query"),
             ("[a]\nserver = \"https://a\"\nazure = \"sv=1&sig=s3cret\"\n", 0o600, "line 3: azure must be a table"),
             ("[a]\nserver = \"https://a\"\nazure.sas = sv=1&sig=s3cret\n", 0o600, "line 3"),
-            ("[a]\nserver = \"https://a\"\nazure.sas = \"sig=s3cret\"\n", 0o600, "[a]: azure.sas is no SAS token"),
+            ("[a]\nserver = \"https://a\"\nazure.sas = \"sig=s3cret\"\n", 0o600, "[a]: azure.sas is not a SAS token"),
             ("[a]\nbearer = \"s3cret\"\n", 0o600, "missing field `server`"),
             (
                 "[a]\nserver = \"https://a\"\nbearer = [\"s3cret\"]\n",
@@ -432,7 +434,7 @@ mod tests {
                 "line 3: bearer must be a string in quotes",
             ),
             ("[a]\nserver = \"https://a\"\ntoken = \"s3cret\"\n", 0o600, "line 3: unknown field `token`"),
-            ("[a]\nserver = \"https://me:s3cret@a\"\n", 0o600, "[a]: the URL of a server has no user"),
+            ("[a]\nserver = \"https://me:s3cret@a\"\n", 0o600, "[a]: the URL must not contain a user"),
             (
                 "[a]\nserver = \"https://a\"\nbearer = \"s3cret\"\nbasic = { user = \"\", password = \"s3cret\" }\n",
                 0o600,

@@ -81,7 +81,7 @@ impl GrantedDirectory {
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
         match File::open(path)?.metadata()?.is_dir() {
             true => Ok(Self { path: path.into(), last_sweep: Arc::default() }),
-            false => Err(io::Error::new(io::ErrorKind::NotADirectory, "it is no directory")),
+            false => Err(io::Error::new(io::ErrorKind::NotADirectory, "it is not a directory")),
         }
     }
 

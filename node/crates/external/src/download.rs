@@ -36,7 +36,7 @@ impl StreamedDownload {
     fn open_once(server: &GrantedServer, request: &Request) -> Result<(Response, Option<Self>), HttpFailure> {
         let Request { method, body, .. } = request;
         if !METHODS.contains(&method.as_str()) {
-            return Err(HttpFailure::denied(format!("only the response to {} is streamed", METHODS.join(" or "))));
+            return Err(HttpFailure::denied(format!("only the response to {} can be streamed", METHODS.join(" or "))));
         }
         let request = server.authorize(request, Some(body))?;
         let client = request.client();

@@ -59,7 +59,7 @@ impl fmt::Display for UrlError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const ADVICE: &str = "write it as https://host:port/path";
         match self {
-            Self::Scheme => f.write_str("the URL has no scheme: use one that begins with https:// or http://"),
+            Self::Scheme => f.write_str("the URL is not valid: use one that begins with https:// or http://"),
             Self::HasUser => {
                 f.write_str("the URL must not contain a user or password: put them into the credentials file")
             }

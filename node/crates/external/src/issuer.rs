@@ -109,7 +109,7 @@ impl Issuer {
         }
         match outcome {
             Ok(Some(credential)) => Ok(credential),
-            Ok(None) => Err(HttpFailure::denied("a setting of the identity is empty")),
+            Ok(None) => Err(HttpFailure::denied("a setting of the identity, such as its role or client id, is empty")),
             Err(error) if error.kind() == reqsign_core::ErrorKind::Unexpected => Err(transient(error.to_string())),
             Err(error) => Err(HttpFailure::denied(error)),
         }
@@ -120,7 +120,7 @@ impl HttpSend for Exchange {
     async fn http_send(&self, request: http::Request<Bytes>) -> reqsign_core::Result<http::Response<Bytes>> {
         self.send(&request).map(http::Response::new).map_err(|failure| {
             *self.failure.lock() = Some(failure);
-            reqsign_core::Error::unexpected("the request has failed")
+            reqsign_core::Error::unexpected("the request failed")
         })
     }
 }

@@ -73,7 +73,8 @@ impl GrantedServer {
         if secrets.is_none() && !base_url.is_confidential() {
             let server = base_url.authority();
             return Err(ConfigError::Invalid(format!(
-                "http is for this machine alone, unless an entry of the credentials is for http://{server}"
+                "plain http is allowed only for loopback: use https, or add an entry with \
+                 server = \"http://{server}\" to the credentials file"
             )));
         }
         let location = match &secrets {
@@ -141,12 +142,26 @@ impl GrantedServer {
             return Err(HttpFailure::denied(format!("the method {method:?} is not granted")));
         }
         if let Some(name) = headers::refused(headers) {
-            return Err(HttpFailure::denied(format!("the header {name:?} is not for plugins, or is there twice")));
+            return Err(HttpFailure::denied(format!(
+                "the header {name:?} is not allowed for plugins, or is set twice"
+            )));
         }
         if headers.len() > HEADERS_MAX {
-            return Err(HttpFailure::denied(format!("a request has {HEADERS_MAX} headers at most")));
+            return Err(HttpFailure::denied(format!("the request has more than {HEADERS_MAX} headers")));
         }
-        self.base_url.target(path).ok_or_else(|| HttpFailure::denied(format!("the path {path:?} is not granted")))
+        self.base_url.target(path).ok_or_else(|| self.path_refusal(path))
+    }
+
+    /// Describes a path that is ambiguous, or lies outside of the granted URL.
+    fn path_refusal(&self, path: &str) -> HttpFailure {
+        let granted = self.base_url.prefix();
+        if path.starts_with(granted) {
+            return HttpFailure::denied(format!("the path {path:?} is not granted"));
+        }
+        HttpFailure::denied(format!(
+            "the path {path:?} is not granted, since it is outside of {granted}: remove {granted} from the server's \
+             URL, or configure the plugin to use that path"
+        ))
     }
 
     /// Returns the session. Makes a new one if the credentials or the bucket's region have changed.
@@ -390,6 +405,13 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn the_refusal_of_a_path_names_what_to_remove_from_the_url() {
+        let dir = tempfile::tempdir().unwrap();
+        let failure = server(&dir, 1, 60).send(&request("GET", "/b", &[])).unwrap_err();
+        assert!(failure.text.contains("remove /a from the server's URL"), "{failure}");
+    }
+
+    #[test]
     fn requests_beyond_the_grant_are_not_sent() {
         let dir = tempfile::tempdir().unwrap();
         let server = server(&dir, 1, 60);
@@ -415,7 +437,7 @@ pub(crate) mod tests {
                 .err()
                 .unwrap()
                 .to_string()
-                .starts_with("http is for this machine alone")
+                .starts_with("plain http is allowed only for loopback")
         );
     }
 

@@ -69,7 +69,10 @@ impl StreamedUpload {
     /// Checks a request, whose own body is not used. The connection is made with the first chunk.
     pub fn open(server: &GrantedServer, head: &Request, length: Option<u64>) -> Result<Self, HttpFailure> {
         if length.is_some_and(|length| length > LENGTH_MAX) {
-            return Err(HttpFailure::new(HttpError::TooLarge, "a body of known length has 1 TiB at most"));
+            return Err(HttpFailure::new(
+                HttpError::TooLarge,
+                "the announced length of the body is above the limit of 1 TiB",
+            ));
         }
         let mut authorized = server.authorize(head, None)?;
         if authorized.is_signed() && length.is_none() {
@@ -104,15 +107,15 @@ impl StreamedUpload {
             // The upload may have been dropped.
             done.send(response.map(|response| authorized.screen(response))).ok();
         });
-        let thread =
-            thread.map_err(|error| HttpFailure::new(HttpError::Connect, format!("no thread starts: {error}")))?;
+        let thread = thread
+            .map_err(|error| HttpFailure::new(HttpError::Connect, format!("the upload thread can't start: {error}")))?;
         let (chunks, thread) = (Some(sender), Some(thread));
         Ok(Self { agent, chunks, outcome, thread, is_interrupted, wait, length, written: 0, last_byte: None })
     }
 
     pub fn write(&mut self, mut chunk: Vec<u8>) -> Result<(), UploadError> {
         if chunk.len() > CHUNK_BYTES_MAX {
-            return Err(failed(HttpError::TooLarge, "a write has 1 MiB at most"));
+            return Err(failed(HttpError::TooLarge, "one write to the body is above the limit of 1 MiB"));
         }
         self.written += chunk.len() as u64;
         match self.length {
@@ -141,7 +144,7 @@ impl StreamedUpload {
         match chunks.send_timeout(chunk, self.wait) {
             Ok(()) => Ok(()),
             Err(SendTimeoutError::Timeout(_)) => {
-                Err(failed(HttpError::Timeout, "the server takes the body too slowly"))
+                Err(failed(HttpError::Timeout, "the server reads the body too slowly"))
             }
             Err(SendTimeoutError::Disconnected(_)) => self.response().and_then(|early| Err(too_early(&early))),
         }

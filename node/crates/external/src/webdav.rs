@@ -15,7 +15,9 @@ pub(crate) fn confine(grant: &BaseUrl, headers: &[(String, String)]) -> Result<V
             _ => Some(value.clone()),
         };
         let confined = confined.ok_or_else(|| {
-            HttpFailure::denied(format!("the header {name}: {value:?} is invalid, or leads out of the grant"))
+            HttpFailure::denied(format!(
+                "the header {name}: {value:?} is invalid, or points outside of the granted URL"
+            ))
         })?;
         Ok((name.clone(), confined))
     };

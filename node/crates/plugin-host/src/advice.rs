@@ -12,8 +12,8 @@ const WASM_BINDGEN: &str = "that is wasm-bindgen, which calls JavaScript. It usu
     or wasm_js), uuid (js, v4), chrono (wasmbind, a default feature) or time (wasm-bindgen). `cargo tree --target \
     wasm32-unknown-unknown -e features -i wasm-bindgen` shows which. Turn that feature off, with default-features = \
     false. A call's ctx has the time and a random seed";
-const WASI: &str = "it has the interfaces of wasi:cli 0.2, and `kuorum plugin build` adapts a module of preview 1 to \
-    them. For HTTP and files, use the SDK's host calls";
+const WASI: &str = "the host offers only the interfaces of wasi:cli 0.2, and `kuorum plugin build` adapts a module of \
+    preview 1 to them. For HTTP and files, use the SDK's host calls";
 const UNDEFINED: &str = "no linked code defines that function. A dependency probably needs a C library or JavaScript: \
     replace it, or turn that feature off";
 

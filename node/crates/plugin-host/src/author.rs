@@ -40,7 +40,7 @@ pub fn make_component(module: &[u8], manifest: &str) -> Result<Vec<u8>, FileErro
             Err(_) => component.to_vec(),
         },
         module if Parser::is_core_wasm(module) => componentize::of_module(module)?,
-        _ => return Err(FileError::Invalid("the file is no wasm module: it does not begin as one".to_owned())),
+        _ => return Err(FileError::Invalid("the file is not a wasm module: it has no WebAssembly header".to_owned())),
     };
     let name = manifest::SECTION.as_bytes();
     let mut section = Vec::with_capacity(manifest.len() + name.len() + 2);
@@ -246,7 +246,7 @@ mod tests {
         let component = make_component(&module(), MANIFEST).unwrap();
         let (manifest, kinds) = describe_component(&component).unwrap();
         assert_eq!((manifest.version.as_str(), kinds.as_slice()), ("2", &[PolicyKind::Admission][..]));
-        assert!(make_component(b"#!/bin/sh", MANIFEST).unwrap_err().to_string().contains("is no wasm module"));
+        assert!(make_component(b"#!/bin/sh", MANIFEST).unwrap_err().to_string().contains("is not a wasm module"));
         assert!(make_component(&component, MANIFEST).unwrap_err().to_string().contains("has a manifest already"));
         let bare = crate::compile::encode_component(&module()).unwrap();
         assert_eq!(make_component(&bare, MANIFEST).unwrap(), component);

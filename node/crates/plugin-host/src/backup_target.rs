@@ -35,8 +35,8 @@ const CHUNK_BYTES_MAX: usize = 1 << 20;
 const RETRY_PAUSES: [Duration; 3] = [Duration::from_millis(500), Duration::from_secs(3), Duration::from_secs(8)];
 
 const PREFLIGHT_CONTENT: &[u8] = b"Kuorum has tried this backup target. This object is no backup, and may be deleted.";
-const CONFUSES_IDS: &str = "it hands out another object for an id that it does not have, so a removal could delete \
-    everything: build it with the current SDK, or mend the prefix of its listing";
+const CONFUSES_IDS: &str = "the plugin returns another object for an id that does not exist, so a removal could delete \
+    everything: build it with the current SDK, or fix the prefix of its listing";
 
 /// A target that has stored a test backup, listed it and handed it back.
 pub struct TriedTarget {
@@ -64,9 +64,9 @@ impl fmt::Display for TargetCheckError {
         match self {
             Self::Store(failure) => write!(f, "it can't store a test backup: {}", failure.reason()),
             Self::List(failure) => write!(f, "it can't list its backups: {}", failure.reason()),
-            Self::NotListed => f.write_str("it takes a test backup, and does not list it"),
+            Self::NotListed => f.write_str("it stored a test backup, but does not list it"),
             Self::Read(failure) => write!(f, "it can't read a test backup: {}", failure.reason()),
-            Self::WrongContent => f.write_str("a test backup comes back as something else"),
+            Self::WrongContent => f.write_str("it stored a test backup, but returns different content for it"),
             Self::ConfusesIds => f.write_str(CONFUSES_IDS),
         }
     }
@@ -363,7 +363,9 @@ impl PluginUpload {
         if self.target.prepared.check_removals().is_ok() {
             self.target.invoke(|store, guest| guest.call_remove(store, &self.id)).ok();
         }
-        Err(PluginFailure::Permanent("it says that it keeps something else than it was handed".to_owned()))
+        Err(PluginFailure::Permanent(
+            "the id, size or checksum of the stored backup differs from what was uploaded".to_owned(),
+        ))
     }
 }
 
@@ -380,12 +382,15 @@ impl Drop for PluginUpload {
 impl PluginDownload {
     /// Returns up to `max` of the next bytes, and none at the end.
     pub fn read(&mut self, max: usize) -> CallResult<Vec<u8>> {
-        let max = u32::try_from(max.min(CHUNK_BYTES_MAX)).expect("a piece is small");
+        let max = u32::try_from(max.min(CHUNK_BYTES_MAX)).expect("a chunk is small");
         let (download, offset) = (self.download, self.bytes);
         let bytes =
             self.target.invoke_with_retries(|store, guest| guest.download().call_read(store, download, offset, max))?;
         if bytes.len() > max as usize {
-            return Err(PluginFailure::Internal(format!("it returned {} bytes, and {max} were wanted", bytes.len())));
+            return Err(PluginFailure::Internal(format!(
+                "it returned {} bytes for a read of at most {max}",
+                bytes.len()
+            )));
         }
         self.bytes += bytes.len() as u64;
         Ok(bytes)

@@ -230,17 +230,18 @@ fn code_or_error(status: ExitStatus, output: Vec<u8>, errors: &[u8]) -> Result<V
     }
     let stderr_line = one_line(&String::from_utf8_lossy(errors));
     match status.signal().and_then(Signal::from_named_raw) {
-        Some(Signal::XCPU) => {
-            Err(CompileError::OverLimit("compiling it took more processor time than its size allows".to_owned()))
-        }
-        Some(Signal::KILL) => {
-            Err(CompileError::Transient("the compiler was killed, as it is when the machine lacks memory".to_owned()))
-        }
+        Some(Signal::XCPU) => Err(CompileError::OverLimit(
+            "compiling it took more processor time than is allowed for a file of its size".to_owned(),
+        )),
+        Some(Signal::KILL) => Err(CompileError::Transient(
+            "the compiler was killed, probably because the machine is out of memory".to_owned(),
+        )),
         // Rust aborts when an allocation fails.
         Some(Signal::ABORT) => {
             let bytes_max = address_space_bytes_max();
             let text = format!(
-                "the compiler was aborted, as it is when it needs more than {bytes_max} bytes of memory: {stderr_line}"
+                "the compiler was aborted, probably because it needs more than {bytes_max} bytes of memory: \
+                 {stderr_line}"
             );
             // Transient if this member's limit is reduced: members with more memory may succeed.
             let is_reduced = bytes_max < ADDRESS_SPACE_BYTES_MAX;

@@ -68,7 +68,7 @@ impl HostState {
         self.call.copied_bytes = self.call.copied_bytes.saturating_add(copied_bytes);
         if self.call.copied_bytes > bytes_max {
             let mib = bytes_max >> 20;
-            return Err(wasmtime::Error::msg(format!("its calls of the host moved more than {mib} MiB")));
+            return Err(wasmtime::Error::msg(format!("its host calls copied more than {mib} MiB")));
         }
         Ok(())
     }

@@ -95,7 +95,10 @@ struct FileTotals {
 /// Inspects the file.
 pub(super) fn inspect(bytes: &[u8]) -> Result<Inspected, FileError> {
     if bytes.len() > FILE_BYTES_MAX {
-        return Err(FileError::Invalid(format!("the file has {} bytes, {FILE_BYTES_MAX} at most", bytes.len())));
+        return Err(FileError::Invalid(format!(
+            "the file has {} bytes, and the limit is {FILE_BYTES_MAX}",
+            bytes.len()
+        )));
     }
     let format = if Parser::is_component(bytes) {
         WasmFormat::Component
@@ -115,7 +118,7 @@ pub(super) fn inspect(bytes: &[u8]) -> Result<Inspected, FileError> {
         });
     } else {
         return Err(FileError::Invalid(format!(
-            "the file is no wasm component: it does not begin as one; a script begins with its manifest in \
+            "the file is not a wasm component or a script; a script begins with its manifest in \
              \"{SCRIPT_MARK}\", in UTF-8, as `kuorum plugin new --lang js` writes it"
         )));
     };
@@ -143,7 +146,7 @@ pub(super) fn inspect(bytes: &[u8]) -> Result<Inspected, FileError> {
 
 fn at_most<T: PartialOrd + std::fmt::Display>(what: &str, count: T, max: T) -> Result<(), FileError> {
     if count > max {
-        return Err(FileError::Invalid(format!("it is too complex: {count} {what}, {max} at most")));
+        return Err(FileError::Invalid(format!("the file is too complex: {count} {what}, and the limit is {max}")));
     }
     Ok(())
 }
@@ -235,13 +238,13 @@ impl FileTotals {
         self.memories += 1;
         at_most("memories", self.memories, MEMORIES_MAX as usize)?;
         let page_bytes = memory.page_size_log2.map_or(PAGE_BYTES, |log2| 1_u64.checked_shl(log2).unwrap_or(PAGE_BYTES));
-        at_most("bytes of memory from the start", memory.initial.saturating_mul(page_bytes), MEMORY_BYTES_MAX)
+        at_most("bytes of initial memory", memory.initial.saturating_mul(page_bytes), MEMORY_BYTES_MAX)
     }
 
     fn add_table(&mut self, table: &TableType) -> Result<(), FileError> {
         self.tables += 1;
         at_most("tables", self.tables, TABLES_MAX as usize)?;
-        at_most("table elements from the start", table.initial, TABLE_ELEMENTS_MAX as u64)
+        at_most("initial table elements", table.initial, TABLE_ELEMENTS_MAX as u64)
     }
 }
 
@@ -250,11 +253,13 @@ impl FileTotals {
 fn check_types(group: Result<RecGroup, BinaryReaderError>) -> Result<(), FileError> {
     for ty in group.map_err(FileError::Corrupt)?.into_types() {
         let CompositeInnerType::Func(function) = &ty.composite_type.inner else {
-            return Err(FileError::Invalid("it has types of garbage collection, which plugins do not have".to_owned()));
+            return Err(FileError::Invalid(
+                "the file has types of garbage collection (Wasm GC), which plugins can't use".to_owned(),
+            ));
         };
         if !ty.is_final || ty.supertype_idx.is_some() {
             return Err(FileError::Invalid(
-                "it has a function type that can have subtypes, which plugins do not have".to_owned(),
+                "the file has a function type that can have subtypes, which plugins can't use".to_owned(),
             ));
         }
         at_most("parameters of a function or block", function.params().len(), PARAMETERS_MAX)?;
@@ -265,7 +270,8 @@ fn check_types(group: Result<RecGroup, BinaryReaderError>) -> Result<(), FileErr
 
 /// Checks a function's complexity. The caller prefixes the error with the function's number.
 fn check_function(body: &FunctionBody<'_>) -> Result<(), FileError> {
-    let excess = |what: &str, count: u64, max: u64| Err(FileError::Invalid(format!("{count} {what}, {max} at most")));
+    let excess =
+        |what: &str, count: u64, max: u64| Err(FileError::Invalid(format!("{count} {what}, and the limit is {max}")));
     let bytes = body.range().len();
     if bytes > FUNCTION_BYTES_MAX {
         return excess("bytes", bytes as u64, FUNCTION_BYTES_MAX as u64);
@@ -284,8 +290,8 @@ fn check_function(body: &FunctionBody<'_>) -> Result<(), FileError> {
     let looped_uses_max = LOOPED_USES_FREE + LOOPED_USES_PER_BYTE * bytes as u64;
     if looped_uses > looped_uses_max {
         return Err(FileError::Invalid(format!(
-            "its {bytes} bytes use locals {looped_uses} times, counted once for each loop around, {looped_uses_max} at \
-             most"
+            "its {bytes} bytes use locals {looped_uses} times, counted once for each enclosing loop, and the limit \
+             is {looped_uses_max}"
         )));
     }
     Ok(())

@@ -295,9 +295,9 @@ impl std::fmt::Display for PluginFailure {
             }
             Self::Trapped { backtrace, .. } if backtrace.is_empty() => f.write_str(&self.brief()),
             Self::Trapped { backtrace, .. } => write!(f, "{} ({backtrace})", self.brief()),
-            Self::Internal(text) => write!(f, "it says that it is broken: {text}"),
-            Self::Transient { text, .. } => write!(f, "it says that it can't answer now: {text}"),
-            Self::Permanent(text) => write!(f, "it says that it can't answer: {text}"),
+            Self::Internal(text) => write!(f, "it reports an internal error: {text}"),
+            Self::Transient { text, .. } => write!(f, "it reports a temporary error: {text}"),
+            Self::Permanent(text) => write!(f, "it reports an error: {text}"),
             Self::NotImplemented => f.write_str("it does not implement this kind of policy"),
         }
     }

@@ -528,7 +528,7 @@ fn kinds_of(exported: &[String]) -> Result<Vec<PolicyKind>, FileError> {
     if !exports("lifecycle") {
         let lifecycle = interface("lifecycle");
         return Err(FileError::Invalid(format!(
-            "the component does not export {lifecycle}: it is no plugin of this interface"
+            "the component does not export {lifecycle}: it is not a Kuorum plugin, or was built for another version"
         )));
     }
     let kinds: Vec<PolicyKind> = PolicyKind::ALL.into_iter().filter(|kind| exports(kind.as_str())).collect();
@@ -555,7 +555,9 @@ impl Manifest {
         let requested = Prefixes::of(self.kv_read.iter().map(|prefix| prefix.0.as_slice()));
         if let Some(grant) = grants.iter().find(|grant| !requested.cover(grant.as_ref())) {
             let grant = grant.as_ref().escape_ascii();
-            return Err(ManifestError::Invalid(format!("the grant \"{grant}\" is not among what kv_read asks for")));
+            return Err(ManifestError::Invalid(format!(
+                "the grant \"{grant}\" is not among what kv_read asks for: remove it, or add it to kv_read in the manifest"
+            )));
         }
         PluginLimits::resolve(limits, &self.limits)
     }

@@ -143,7 +143,9 @@ impl ManifestKey {
         let byte = |pair: &[u8]| u8::try_from(digit(pair[0])? * 16 + digit(*pair.get(1)?)?).ok();
         let bytes: Option<Vec<u8>> = digits.as_bytes().chunks(2).map(byte).collect();
         bytes.map(Self).ok_or_else(|| {
-            ManifestError::Invalid(format!("{text:?} is no key: behind \"hex:\" stand pairs of hexadecimal digits"))
+            ManifestError::Invalid(format!(
+                "{text:?} is not a valid key: write pairs of hexadecimal digits after \"hex:\""
+            ))
         })
     }
 }
@@ -177,7 +179,7 @@ impl Manifest {
     pub(crate) fn parse(bytes: &[u8]) -> Result<Self, ManifestError> {
         if bytes.len() > MANIFEST_BYTES_MAX {
             return Err(ManifestError::Invalid(format!(
-                "the manifest has {} bytes, {MANIFEST_BYTES_MAX} at most",
+                "the manifest has {} bytes, and the limit is {MANIFEST_BYTES_MAX}",
                 bytes.len()
             )));
         }
@@ -216,7 +218,7 @@ impl Manifest {
         for (field, text) in [("version", &self.version), ("description", &self.description)] {
             if text.len() > TEXT_BYTES_MAX {
                 return Err(ManifestError::Invalid(format!(
-                    "{field} has {} bytes, {TEXT_BYTES_MAX} at most",
+                    "{field} has {} bytes, and the limit is {TEXT_BYTES_MAX}",
                     text.len()
                 )));
             }
@@ -278,7 +280,7 @@ impl MatchRule {
 fn check_prefixes(field: &str, prefixes: &[ManifestKey]) -> Result<(), ManifestError> {
     if prefixes.len() > PREFIXES_MAX {
         return Err(ManifestError::Invalid(format!(
-            "{field} names {} prefixes, {PREFIXES_MAX} at most",
+            "{field} names {} prefixes, and the limit is {PREFIXES_MAX}",
             prefixes.len()
         )));
     }
@@ -288,9 +290,9 @@ fn check_prefixes(field: &str, prefixes: &[ManifestKey]) -> Result<(), ManifestE
 fn check_prefix(field: &str, prefix: &ManifestKey) -> Result<(), ManifestError> {
     match prefix.0.len() {
         0..=PREFIX_BYTES_MAX => Ok(()),
-        bytes => {
-            Err(ManifestError::Invalid(format!("{field} holds a prefix of {bytes} bytes, {PREFIX_BYTES_MAX} at most")))
-        }
+        bytes => Err(ManifestError::Invalid(format!(
+            "{field} holds a prefix of {bytes} bytes, and the limit is {PREFIX_BYTES_MAX}"
+        ))),
     }
 }
 
@@ -333,8 +335,8 @@ mod tests {
         refused(r#"{"name":"a","version":"1","colour":1}"#, "unknown field `colour`");
         refused(r#"{"name":"a"}"#, "missing field `version`");
         refused(r#"{"name":"A","version":"1"}"#, "name \"A\" must be");
-        refused(r#"{"name":"a","version":"1","kv_read":["hex:0"]}"#, "\"hex:0\" is no key");
-        refused(r#"{"name":"a","version":"1","kv_read":["hex:+1"]}"#, "\"hex:+1\" is no key");
+        refused(r#"{"name":"a","version":"1","kv_read":["hex:0"]}"#, "\"hex:0\" is not a valid key");
+        refused(r#"{"name":"a","version":"1","kv_read":["hex:+1"]}"#, "\"hex:+1\" is not a valid key");
         refused(
             r#"{"name":"a","version":"1","limits":{"fuel":0}}"#,
             "limits.fuel is 0, and must be from 1 to 5000000000",
@@ -343,7 +345,7 @@ mod tests {
         let prefixes = vec![r#""/a/""#; 65].join(",");
         refused(
             &format!(r#"{{"name":"a","version":"1","quota":{{"prefixes":[{prefixes}]}}}}"#),
-            "quota.prefixes names 65 prefixes, 64 at most",
+            "quota.prefixes names 65 prefixes, and the limit is 64",
         );
         let admission = |rest: &str| format!(r#"{{"name":"a","version":"1","admission":{{{rest}}}}}"#);
         refused(&admission(r#""match":[]"#), "admission.match has 0 rules");

@@ -30,7 +30,7 @@ mod tests {
             ("SyntaxError: 'hunter2', at parse (a.js:9:2), at check (a.js:4:1)", "an error at guard.js:9,"),
             ("Error: guard.js:4711:1, at guard.js:3:1", "an error at guard.js:3,"),
             ("guard.js threw guard.js:4711:1; throw an Error to see the line", "an error,"),
-            ("it says that it can't answer: hunter2", "an error,"),
+            ("it reports an error: hunter2", "an error,"),
         ] {
             assert_eq!(public_failure("guard", text), format!("{kept} which kuorum plugin inspect shows"));
         }

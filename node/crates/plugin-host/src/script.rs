@@ -81,11 +81,14 @@ impl<'a> Script<'a> {
     /// Reads the manifest of a file for which [`is_script`] holds.
     pub(super) fn parse(file: &'a [u8]) -> Result<Self, FileError> {
         if file.len() > SCRIPT_BYTES_MAX {
-            return Err(FileError::Invalid(format!("the script has {} bytes, {SCRIPT_BYTES_MAX} at most", file.len())));
+            return Err(FileError::Invalid(format!(
+                "the script has {} bytes, and the limit is {SCRIPT_BYTES_MAX}",
+                file.len()
+            )));
         }
         let no_text = |at: usize| {
             let line = file[..at].split(|byte| *byte == b'\n').count();
-            FileError::Invalid(format!("line {line} is not UTF-8 text: save the script so"))
+            FileError::Invalid(format!("line {line} is not UTF-8 text: save the script as UTF-8"))
         };
         let source = str::from_utf8(file).map_err(|error| no_text(error.valid_up_to()))?;
         source.find('\0').map_or(Ok(()), |at| Err(no_text(at)))?;

@@ -111,7 +111,7 @@ fn a_wrong_receipt_is_detected() {
     // Its receipt is empty.
     let mut upload = target.begin(&meta("b2")).unwrap();
     upload.write(b"abc").unwrap();
-    refused(upload.finish([0; 32]), "says that it keeps something else");
+    refused(upload.finish([0; 32]), "differs from what was uploaded");
 }
 
 #[test]

@@ -67,7 +67,7 @@ impl AwsSettings {
             && (profile.get("services").is_some() || profile.get("s3").is_some_and(|s3| s3.contains("endpoint_url")))
         {
             return Err(ConfigError::Invalid(format!(
-                "{profile} has endpoints for single services, which are not read: add ?endpoint=URL"
+                "{profile} sets endpoints for single services, which Kuorum does not read: add ?endpoint=URL"
             )));
         }
         hosts::endpoint(Service::S3, region, &|name| self.get(name))
@@ -145,7 +145,10 @@ fn probe_instance_role(sources: &Sources<'_>, outage: MetadataOutage) -> Result<
     let has_service = (sources.env)(METADATA_ENDPOINT).is_some() || is_ec2();
     // A refusal may pass too: the service has no role while that is being replaced.
     if has_service && outage == MetadataOutage::Tolerated {
-        warn!("no AWS credentials are set, and the instance role has no key; backups fail until it has", error = text);
+        warn!(
+            "no AWS credentials are set, and the instance role has no key; backups fail until it has one",
+            error = text
+        );
         return Ok(keys);
     }
     Err(ConfigError::Invalid(text))

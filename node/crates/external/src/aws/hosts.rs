@@ -17,7 +17,7 @@ pub(super) enum Service {
 pub(super) fn endpoint(service: Service, region: &str, env: EnvLookup<'_>) -> Result<String, ConfigError> {
     if !is_aws_region(region) {
         return Err(ConfigError::Invalid(format!(
-            "{region:?} is no region of AWS: name one such as eu-west-1, or name an endpoint"
+            "{region:?} is not an AWS region: name one such as eu-west-1, or name an endpoint"
         )));
     }
     let is_fips = is_enabled(FIPS_VARIABLE, env)?;

@@ -99,7 +99,7 @@ impl KeyProvider {
         let key = match self {
             Self::Profile { files, name } => {
                 let key = files.load(name).and_then(|profile| profile.key()).map_err(HttpFailure::denied)?;
-                let key = key.ok_or_else(|| HttpFailure::denied("it no longer has aws_access_key_id"))?;
+                let key = key.ok_or_else(|| HttpFailure::denied("the profile no longer has aws_access_key_id"))?;
                 return Ok(Expiring::due_at_once(key, clock::unix_ms() + PROFILE_GRACE_MS));
             }
             Self::WebIdentity { role, token_file } => {

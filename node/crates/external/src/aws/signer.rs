@@ -52,7 +52,7 @@ impl SigV4Signer {
 
         let signer = RequestSigner::new(&self.service, &self.region).with_time(issuer::timestamp(clock::unix_ms()));
         signature_headers(&signer, &key, request)
-            .map_err(|error| HttpFailure::denied(format!("it can't be signed: {error}")))
+            .map_err(|error| HttpFailure::denied(format!("the request can't be signed: {error}")))
     }
 
     /// Discards a temporary key that the server reports as expired, whatever this member's clock says.

@@ -75,7 +75,8 @@ impl Sources<'_> {
         if !is_known && !agent.base_url.is_confidential() {
             let server = agent.base_url.authority();
             return Err(ConfigError::Invalid(format!(
-                "the container endpoint {server} must have https, or be on loopback or the agent of ECS or EKS"
+                "the container endpoint {server} must have https; plain http is allowed only for loopback and for \
+                 the ECS and EKS agents"
             )));
         }
 
@@ -115,7 +116,7 @@ impl Sources<'_> {
         profile.refuse_any_of(&["mfa_serial"])?;
         if roles == ROLES_MAX {
             return Err(ConfigError::Invalid(format!(
-                "{profile} is in a cycle of source_profile, or follows {ROLES_MAX} other roles"
+                "{profile} is in a cycle of source_profile, or in a chain of more than {ROLES_MAX} roles"
             )));
         }
 

@@ -31,9 +31,9 @@ pub(crate) struct AccountKey {
 impl AccountKey {
     /// The error quotes none of the key.
     pub(super) fn parse(text: &str, account: &str, container: &str) -> Result<Self, ConfigError> {
-        STANDARD
-            .decode(text)
-            .map_err(|_| ConfigError::Invalid(format!("{VARIABLE} is no account key, which is in Base64")))?;
+        STANDARD.decode(text).map_err(|_| {
+            ConfigError::Invalid(format!("{VARIABLE} is not a valid account key: copy the whole Base64 key again"))
+        })?;
         Ok(Self { key: text.to_owned(), account: account.to_owned(), container: container.to_owned() })
     }
 
@@ -49,7 +49,8 @@ impl AccountKey {
         let pairs = signature.with_start(timestamp(start_ms)).with_version(VERSION).token(&RustCryptoProvider::new());
 
         let mut query = String::new();
-        let pairs = pairs.map_err(|error| ConfigError::Invalid(format!("{VARIABLE} signs no SAS token: {error}")))?;
+        let pairs =
+            pairs.map_err(|error| ConfigError::Invalid(format!("{VARIABLE} can't sign a SAS token: {error}")))?;
         for (name, value) in pairs {
             query += &format!("&{name}=");
             percent_encode(value.as_bytes(), &mut query);

@@ -50,7 +50,9 @@ impl SasToken {
     /// of it.
     pub(super) fn parse(text: &str, place: &str) -> Result<Self, ConfigError> {
         let wrong = |why: &str| {
-            ConfigError::Invalid(format!("{place} is no SAS token, since {why}; write all of it, as in sv=...&sig=..."))
+            ConfigError::Invalid(format!(
+                "{place} is not a SAS token, since {why}; write all of it, as in sv=...&sig=..."
+            ))
         };
         let text = text.trim().trim_matches(['"', '\'']);
         let mut token =
@@ -59,7 +61,7 @@ impl SasToken {
         for pair in text.split_once('?').map_or(text, |(_, query)| query).split('&').filter(|pair| !pair.is_empty()) {
             let is_name = |name: &str| !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_lowercase());
             let pair = pair.split_once('=').filter(|(name, _)| is_name(name) && !names.contains(name));
-            let (name, value) = pair.ok_or_else(|| wrong("a parameter has no valid name, or is there twice"))?;
+            let (name, value) = pair.ok_or_else(|| wrong("a parameter's name is invalid or repeated"))?;
             let value = percent_decode(value.as_bytes()).and_then(|value| String::from_utf8(value).ok());
             let value = value.ok_or_else(|| wrong("it has white space or an invalid character"))?;
             token.query += &format!("{}{name}=", if names.is_empty() { "" } else { "&" });
@@ -74,7 +76,7 @@ impl SasToken {
         }
         match token.signature.len() >= REDACTED_BYTES_MIN && names.contains(&"sv") {
             true => Ok(token),
-            false => Err(wrong("it lacks sv or sig")),
+            false => Err(wrong("sv or sig is missing")),
         }
     }
 
@@ -82,7 +84,7 @@ impl SasToken {
     pub(super) fn add_to(&self, target: &mut RequestTarget) -> Result<(), HttpFailure> {
         let is_own = |name: &&str| names(&self.query).any(|own| own.eq_ignore_ascii_case(name));
         if let Some(name) = names(&target.query).find(is_own) {
-            return Err(HttpFailure::denied(format!("the query parameter {name} is not for plugins")));
+            return Err(HttpFailure::denied(format!("the query parameter {name} is not allowed for plugins")));
         }
         target.query += if target.query.is_empty() { "" } else { "&" };
         target.query += &self.query;
@@ -201,7 +203,7 @@ mod tests {
         for text in ["", "sv=1", "sig=s3cret", "s3cret==", "AccountName=a;AccountKey=s3cret", &escaped, &broken, &twice]
         {
             let error = SasToken::parse(text, "a").err().unwrap().to_string();
-            assert!(error.starts_with("a is no SAS token") && !error.contains("s3cret"), "{error}");
+            assert!(error.starts_with("a is not a SAS token") && !error.contains("s3cret"), "{error}");
         }
     }
 

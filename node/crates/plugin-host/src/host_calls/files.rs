@@ -32,10 +32,10 @@ impl HostState {
     fn logged<T>(&self, path: &str, done: Result<T, FsError>) -> Result<T, files::FsError> {
         let problem = match &done {
             Ok(_) | Err(FsError::NotFound | FsError::Exists) => return done.map_err(Into::into),
-            Err(FsError::Denied) => "it is not granted, or not allowed there",
+            Err(FsError::Denied) => "the directory is not granted, or the path is not permitted",
             Err(FsError::NoSpace) => "the disk is full",
-            Err(FsError::TooLarge) => "it is too large",
-            Err(FsError::Io) => "the disk fails",
+            Err(FsError::TooLarge) => "the file is too large",
+            Err(FsError::Io) => "the disk reports an I/O error",
         };
         self.log_io_error("a plugin can't use a file", &format!("{path:?}: {problem}"));
         done.map_err(Into::into)

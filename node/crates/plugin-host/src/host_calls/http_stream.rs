@@ -97,7 +97,7 @@ impl HostState {
             UploadError::Failed(failure) => StreamError::Failed(self.http_failed(failure.within(&label))),
             UploadError::Refused(response) => StreamError::Refused(self.received(response)?),
             UploadError::WrongLength { announced, written } => {
-                let text = format!("{label}: {announced} bytes were announced, and {written} written");
+                let text = format!("{label}: the plugin announced {announced} bytes, but wrote {written}");
                 self.http_failed(HttpFailure::denied(text));
                 StreamError::WrongLength
             }

@@ -216,7 +216,7 @@ impl HostState {
     fn fill_random(&mut self, bytes: &mut [u8]) -> Result<()> {
         // A target may encrypt, and must never repeat a nonce. Libraries seed their generators while it starts.
         if self.call.kind == CallKind::BackupTarget || (self.call.kind == CallKind::Setup && self.plugin.is_target) {
-            return SystemRandom::new().fill(bytes).map_err(|_| Error::msg("the OS gives no random bytes"));
+            return SystemRandom::new().fill(bytes).map_err(|_| Error::msg("the OS can't provide random bytes"));
         }
         for chunk in bytes.chunks_mut(size_of::<u64>()) {
             chunk.copy_from_slice(&self.wasi.random().to_le_bytes()[..chunk.len()]);

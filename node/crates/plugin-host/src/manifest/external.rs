@@ -63,7 +63,7 @@ impl Manifest {
         for (table, count) in [("http", self.http.len()), ("files", self.files.len())] {
             if count > EXTERNAL_GRANTS_MAX {
                 return Err(ManifestError::Invalid(format!(
-                    "there are {count} tables [[{table}]], {EXTERNAL_GRANTS_MAX} at most"
+                    "there are {count} tables [[{table}]], and the limit is {EXTERNAL_GRANTS_MAX}"
                 )));
             }
         }
@@ -183,7 +183,7 @@ impl RequestedServer {
         let base_url = BaseUrl::parse(&format!("{scheme}://{host}{path}"))?;
         match is_host(host, &base_url) {
             true => Ok(()),
-            false => Err(ManifestError::Invalid(format!("{host:?} is no host"))),
+            false => Err(ManifestError::Invalid(format!("{host:?} is not a valid host"))),
         }
     }
 

@@ -91,7 +91,7 @@ struct Lint<'a> {
 
 pub(super) fn warnings(tokens: &Tokens<'_>, kind: PolicyKind, manifest: &Manifest) -> Vec<Warning> {
     if tokens.all.len() > TOKENS_MAX {
-        let text = format!("the script has more than {TOKENS_MAX} tokens, so only its calls are checked for slips");
+        let text = format!("the script has more than {TOKENS_MAX} tokens, so only its calls are checked for mistakes");
         return vec![Warning { line: 0, text }];
     }
     let lint = Lint::new(tokens, kind);

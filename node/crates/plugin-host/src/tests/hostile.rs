@@ -53,7 +53,7 @@ fn deep_recursion_ends_at_the_stacks_end() {
 fn a_huge_table_is_refused_or_does_not_grow() {
     let test = TestHost::new();
     let refusal = test.refusal(&TestPlugin::new("huge-table").items("(table 4000000000 funcref)"));
-    assert_eq!(refusal, "it is too complex: 4000000000 table elements from the start, 100000 at most");
+    assert_eq!(refusal, "the file is too complex: 4000000000 initial table elements, and the limit is 100000");
     let guest = TestPlugin::new("growing-table")
         .items("(table $t 1 funcref)")
         .check("(if (i32.eq (table.grow $t (ref.null func) (i32.const 200000)) (i32.const -1)) (then unreachable))");
@@ -83,7 +83,7 @@ fn a_compile_bomb_is_refused_before_it_is_compiled() {
     // A branch passes as many values as its target takes.
     let values = "i32 ".repeat(1_000);
     let refusal = test.refusal(&TestPlugin::new("compile-bomb").items(&format!("(type (func (param {values})))")));
-    assert_eq!(refusal, "it is too complex: 1000 parameters of a function or block, 100 at most");
+    assert_eq!(refusal, "the file is too complex: 1000 parameters of a function or block, and the limit is 100");
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn a_plugin_that_becomes_slow_moves_off_the_io_worker() {
 #[test]
 fn function_types_with_subtypes_are_refused() {
     let test = TestHost::new();
-    let expected = "it has a function type that can have subtypes, which plugins do not have";
+    let expected = "the file has a function type that can have subtypes, which plugins can't use";
     for types in ["(type (sub (func)))", "(rec (type (sub (func (param i32)))) (type (func)))"] {
         assert_eq!(test.refusal(&TestPlugin::new("subtypes").items(types)), expected);
     }
@@ -175,7 +175,7 @@ fn function_types_with_subtypes_are_refused() {
         assert_eq!(prepare_text(&test, &format!("(component {manifest} {part})")), expected, "{part}");
     }
     let refusal = test.refusal(&TestPlugin::new("subtypes").items("(type (struct))"));
-    assert_eq!(refusal, "it has types of garbage collection, which plugins do not have");
+    assert_eq!(refusal, "the file has types of garbage collection (Wasm GC), which plugins can't use");
     let module = wat::parse_str("(module (type (sub (func))))").unwrap();
     let error = format!("{:#}", wasmtime::Module::new(test.host.runtime.engine(), module).unwrap_err());
     assert!(error.contains("gc proposal"), "{error}");
@@ -195,7 +195,8 @@ fn another_world_is_refused() {
     let refusal = prepare_text(&test, &format!("(component {manifest})"));
     assert_eq!(
         refusal,
-        "the component does not export kuorum:policy/lifecycle@0.1.0: it is no plugin of this interface"
+        "the component does not export kuorum:policy/lifecycle@0.1.0: it is not a Kuorum plugin, or was \
+         built for another version"
     );
     let lifecycle = r#"(instance $i) (export "kuorum:policy/lifecycle@0.1.0" (instance $i))"#;
     let refusal = prepare_text(&test, &format!("(component {manifest} {lifecycle})"));
@@ -205,7 +206,8 @@ fn another_world_is_refused() {
     let refusal = prepare_text(&test, &format!("(component {manifest} {wasi} {lifecycle} {compaction})"));
     assert_eq!(
         refusal,
-        "the component imports wasi:http/types@0.2.0, which this host does not have: it has the interfaces of wasi:cli \
+        "the component imports wasi:http/types@0.2.0, which this host does not have: the host offers only the \
+         interfaces of wasi:cli \
          0.2, and `kuorum plugin build` adapts a module of preview 1 to them. For HTTP and files, use the SDK's host \
          calls"
     );
@@ -229,7 +231,7 @@ fn a_file_that_is_cut_short_or_is_something_else_is_refused() {
     }
     revision.component = Bytes::from_static(b"#!/bin/sh\n");
     let refusal = test.host.prepare(&revision).err().unwrap().to_string();
-    assert!(refusal.starts_with("the file is no wasm component: it does not begin as one"), "{refusal}");
+    assert!(refusal.starts_with("the file is not a wasm component or a script"), "{refusal}");
     revision.component = Bytes::from_static(b"\0asm\x01\0\0\0");
     let refusal = test.host.prepare(&revision).err().unwrap().to_string();
     assert!(refusal.contains("no section \"kuorum-manifest\""), "{refusal}");
@@ -261,7 +263,7 @@ fn a_flood_of_host_calls_ends_the_call() {
     let flood = "(loop $again
         (call $log (i32.const 2) (i32.const 0) (i32.const 4000) (i32.const 0) (i32.const 0)) (br $again))";
     let text = trap_of(&test, &TestPlugin::new("byte-flood").check(flood));
-    assert!(text.contains("its calls of the host moved more than 16 MiB"), "{text}");
+    assert!(text.contains("its host calls copied more than 16 MiB"), "{text}");
 }
 
 #[test]
@@ -301,7 +303,10 @@ fn only_requested_access_is_granted() {
     let mut revision = TestPlugin::new("greedy").revision();
     revision.grants = vec![b"/secret/".to_vec()];
     let refusal = test.host.prepare(&revision).err().unwrap().to_string();
-    assert_eq!(refusal, "the grant \"/secret/\" is not among what kv_read asks for");
+    assert_eq!(
+        refusal,
+        "the grant \"/secret/\" is not among what kv_read asks for: remove it, or add it to kv_read in the manifest"
+    );
     let mut guest = TestPlugin::new("greedy");
     guest.limits.memory_bytes = Some(1 << 40);
     assert!(test.refusal(&guest).starts_with("limits.memory_bytes is 1099511627776"));

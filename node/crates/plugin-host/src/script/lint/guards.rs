@@ -91,7 +91,7 @@ impl Lint<'_> {
             ["op", "in", "ops", ..] | ["op", "in", _, ".", "ops"] => {
                 Some("`in` gives the positions of the operations: write for (const op of ops)")
             }
-            ["valueBytes", ".", "length" | "size", ..] => Some("valueBytes is the length: compare it itself"),
+            ["valueBytes", ".", "length" | "size", ..] => Some("valueBytes is the length: compare it directly"),
             ["lastVerifiedBackup", "(", ")", ".", "ageMs"] if near(5).starts_with('>') => {
                 Some("this is false while there is no backup: ask whether one is fresh, with <, and deny otherwise")
             }

@@ -81,7 +81,7 @@ pub(crate) enum AzureLogin {
 }
 
 impl AzureConfig {
-    /// The first source that the environment has, and its name.
+    /// Returns the first source that the environment has, and its name.
     pub(crate) fn of_environment(
         account: &str,
         container: &str,

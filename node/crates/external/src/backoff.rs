@@ -19,6 +19,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(4);
 /// The longest `Retry-After` that is obeyed.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
 
+/// Computes the pause before each request of one plugin call.
 #[derive(Default)]
 pub struct RequestPacer {
     /// The hash of the last request.
@@ -55,18 +56,19 @@ impl RequestPacer {
         (pause + jitter).max(least)
     }
 
+    /// Records a response. That of a busy server delays the next request.
     pub fn after(&mut self, response: &Response) {
         let seconds = header(&response.headers, "retry-after").and_then(|seconds| seconds.parse().ok());
         let least = Duration::from_secs(seconds.unwrap_or(0)).min(RETRY_AFTER_MAX);
         self.busy = matches!(response.status, 429 | 500 | 502..=599).then_some(least);
     }
 
-    /// Whether the last request was the same as the one before it.
+    /// Returns whether the last request was the same as the one before it.
     pub fn is_retry(&self) -> bool {
         self.is_retry
     }
 
-    /// Whether any request of this call was a retry.
+    /// Returns whether any request of this call was a retry.
     pub fn has_retried(&self) -> bool {
         self.has_retried
     }

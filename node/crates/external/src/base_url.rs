@@ -68,7 +68,7 @@ impl BaseUrl {
         &self.host
     }
 
-    /// The same URL with another host, which must be in lower case.
+    /// Returns this URL with another host, which must be in lower case.
     pub(crate) fn at_host(&self, host: String) -> Self {
         Self { host, ..self.clone() }
     }
@@ -77,22 +77,22 @@ impl BaseUrl {
         self.port
     }
 
-    /// The path prefix: empty, or segments that each begin with a slash.
+    /// Returns the path prefix: empty, or segments that each begin with a slash.
     pub(crate) fn prefix(&self) -> &str {
         &self.prefix
     }
 
-    /// Whether this URL's path prefix lies below `prefix`.
+    /// Returns whether this URL's path prefix lies below `prefix`.
     pub fn is_below(&self, prefix: &str) -> bool {
         canonical_path(prefix).is_some_and(|prefix| begins_with(&self.prefix, prefix.trim_end_matches('/')))
     }
 
-    /// Whether both have the same scheme, host and port.
+    /// Returns whether both URLs have the same scheme, host and port.
     pub(crate) fn is_same_server(&self, other: &Self) -> bool {
         (self.is_https, &self.host, self.port) == (other.is_https, &other.host, other.port)
     }
 
-    /// Whether traffic is safe from eavesdropping: TLS or loopback.
+    /// Returns whether traffic is safe from eavesdropping: TLS or loopback.
     pub(crate) fn is_confidential(&self) -> bool {
         self.is_https || self.is_loopback()
     }
@@ -101,7 +101,7 @@ impl BaseUrl {
         self.host == "localhost" || self.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
     }
 
-    /// Host and port, as the header `Host` has them.
+    /// Returns host and port, as the header `Host` has them.
     pub(crate) fn authority(&self) -> String {
         let host = if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() };
         match (self.is_https, self.port) {
@@ -118,7 +118,7 @@ impl BaseUrl {
     }
 }
 
-/// Whether a path is `prefix` or lies below it. "/ab" does not lie below "/a".
+/// Returns whether a path is `prefix` or lies below it. "/ab" does not lie below "/a".
 fn begins_with(path: &str, prefix: &str) -> bool {
     path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
@@ -237,9 +237,9 @@ mod tests {
             assert!(BaseUrl::parse(wrong).is_err(), "{wrong}");
         }
         let refused = BaseUrl::parse("https://me:secret@a").unwrap_err().to_string();
-        assert!(refused.contains("no user") && !refused.contains("secret"), "{refused}");
+        assert!(refused.contains("must not contain a user") && !refused.contains("secret"), "{refused}");
         let refused = BaseUrl::parse("https://a/b?sv=1&sig=hush").unwrap_err().to_string();
-        assert!(refused.contains("no query") && !refused.contains("hush"), "{refused}");
+        assert!(refused.contains("must not contain a query") && !refused.contains("hush"), "{refused}");
     }
 
     #[test]

@@ -30,7 +30,7 @@ use crate::read_ahead::CHUNKS_MAX;
 use crate::stall::StallLimits;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The size limit of a response. Backups are read in pieces of 1 MiB, and a listing of 1,000 objects is about half of
+/// The size limit of a response. Backups are read in chunks of 1 MiB, and a listing of 1,000 objects is about half of
 /// that.
 const RESPONSE_BYTES_MAX: u64 = 4 << 20;
 const RESPONSE_HEADER_BYTES_MAX: usize = 32 << 10;
@@ -84,7 +84,7 @@ pub struct HttpFailure {
     pub error: HttpError,
     /// A sentence for the operator.
     pub text: String,
-    /// Whether the request failed for lack of valid credentials. The plugin can't tell that from `error`.
+    /// Whether the request failed because no valid credentials were available. `error` does not show that.
     pub lacks_credentials: bool,
 }
 
@@ -136,8 +136,8 @@ impl HttpClient {
                 headers.push(("proxy-authorization".to_owned(), format!("Basic {login}")));
             }
             let scheme = if is_proxy_https { "https" } else { "http" };
-            let of_proxy = format!("{scheme}://{}:{}", proxy.host(), proxy.port());
-            settings.forwarded_origin = Some(std::mem::replace(&mut origin, of_proxy));
+            let proxy_origin = format!("{scheme}://{}:{}", proxy.host(), proxy.port());
+            settings.forwarded_origin = Some(std::mem::replace(&mut origin, proxy_origin));
         }
         let agent = settings.agent(https::connector(settings.tls.clone()));
         let ca_setting = route.ca_setting.unwrap_or("ca_file in the credentials file");
@@ -152,7 +152,7 @@ impl HttpClient {
         })
     }
 
-    /// The headers that the client adds by itself. One of them may be `Proxy-Authorization`.
+    /// Returns the headers that the client adds by itself. One of them may be `Proxy-Authorization`.
     pub(crate) fn headers(&self) -> &[(String, String)] {
         &self.headers
     }
@@ -188,7 +188,7 @@ impl HttpClient {
         Ok(response)
     }
 
-    /// Like [`Self::send`], with one attempt and its own timeout.
+    /// Sends a request once, with its own timeout, and waits for the whole response.
     pub(crate) fn send_once(
         &self,
         head: http::Request<()>,
@@ -345,12 +345,12 @@ fn read_whole(mut response: http::Response<Body>) -> Result<Response, ureq::Erro
     Ok(Response { body, ..head_of(&response) })
 }
 
-/// The status and headers of a response, with an empty body.
+/// Returns the status and headers of a response, with an empty body.
 pub(crate) fn head_of(response: &http::Response<Body>) -> Response {
     Response { status: response.status().as_u16(), headers: header_pairs(response.headers()), body: Vec::new() }
 }
 
-/// The headers whose values are text.
+/// Returns the headers whose values are text.
 pub(crate) fn header_pairs(headers: &http::HeaderMap) -> Vec<(String, String)> {
     let text = |(name, value): (&http::HeaderName, &http::HeaderValue)| {
         Some((name.as_str().to_owned(), value.to_str().ok()?.to_owned()))
@@ -358,7 +358,7 @@ pub(crate) fn header_pairs(headers: &http::HeaderMap) -> Vec<(String, String)> {
     headers.iter().filter_map(text).collect()
 }
 
-/// The value of a header, by its name in any case.
+/// Returns the value of a header, by its name in any case.
 pub(crate) fn header<'a>(headers: &'a [(String, String)], name: &str) -> Option<&'a str> {
     headers.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
 }

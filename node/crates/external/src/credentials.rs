@@ -253,7 +253,7 @@ pub(crate) fn check_value(name: &str, value: &Option<String>) -> Result<(), Conf
 }
 
 impl Credential {
-    /// The credentials that a provider's usual variables give, for one server.
+    /// Returns the credentials that a provider's usual variables give, for one server.
     pub(crate) fn of_environment(
         server: &str,
         provider: Provider<'_>,
@@ -331,7 +331,7 @@ impl Credential {
         }
     }
 
-    /// The value of the header `Authorization`, for `bearer` and `basic`.
+    /// Returns the value of the header `Authorization`, for `bearer` and `basic`.
     pub(crate) fn authorization(&self) -> Option<String> {
         let basic = |BasicAuth { user, password }: &BasicAuth| {
             format!("Basic {}", STANDARD.encode(format!("{user}:{password}")))

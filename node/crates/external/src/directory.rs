@@ -33,7 +33,7 @@ use crate::messages::{Entry, FsError};
 const DEPTH_MAX: usize = 8;
 /// Bytes of one path component: the file system limit. The name of an increment grows with the number of members.
 const NAME_BYTES_MAX: usize = 255;
-/// Bytes of a name that its temporary name repeats. The rest is room for the affixes and a unique number.
+/// Bytes of a name that its temporary name repeats. The rest is for the affixes and a unique number.
 const TEMP_STEM_BYTES_MAX: usize = 200;
 /// The pause between searches for stale temporary files. Each reads the whole directory, and a tail creates a file
 /// every few seconds.
@@ -109,7 +109,7 @@ impl GrantedDirectory {
         Ok(Writer { directory, file, unsynced: UnsyncedBytes::default(), temp, name: name.to_owned() })
     }
 
-    /// Reads a piece of a file. It is empty past the end.
+    /// Reads a chunk of a file. The chunk is empty past the end of the file.
     pub fn read(&self, path: &str, offset: u64, max: u32) -> FsResult<Vec<u8>> {
         let (parents, name) = parse(path)?;
         let directory = self.parent(&parents)?;
@@ -135,7 +135,7 @@ impl GrantedDirectory {
         Ok(listing.into_entries())
     }
 
-    /// Whether a folder is due for a sweep. If so, the sweep is recorded.
+    /// Returns whether a folder is due for a sweep. If so, the sweep is recorded.
     fn claim_sweep(&self, folder: &str, now: Instant) -> bool {
         let mut last = self.last_sweep.lock();
         let is_due = last.as_ref().is_none_or(|last| last.folder != folder || now >= last.at + SWEEP_PAUSE);

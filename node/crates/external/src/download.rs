@@ -16,6 +16,7 @@ const CHUNK_BYTES_MAX: u32 = 1 << 20;
 /// body can be redacted.
 const METHODS: [&str; 2] = ["GET", "PROPFIND"];
 
+/// A download in progress.
 pub struct StreamedDownload {
     request: AuthorizedRequest,
     body: BodyReader<'static>,

@@ -38,7 +38,7 @@ impl<T> Expiring<T> {
         Self { secret: Arc::new(secret), expires_ms, refresh_ms }
     }
 
-    /// A secret that is fetched for each use, and kept only in case that fails.
+    /// Wraps a secret that is fetched for each use, and kept only in case that fails.
     pub(crate) fn due_at_once(secret: T, expires_ms: u64) -> Self {
         Self { secret: Arc::new(secret), expires_ms, refresh_ms: 0 }
     }

@@ -57,13 +57,14 @@ struct Exchange {
 }
 
 impl Issuer {
-    /// An issuer on the network, which may be behind a proxy. Sends no request.
+    /// Makes an issuer on the network, which may be behind a proxy. Sends no request.
     pub(crate) fn remote(url: &str, entry: &Credential, env: EnvLookup<'_>) -> Result<Self, ConfigError> {
         let proxy = proxy::choose(&server_of(url)?, entry.proxy.as_deref(), env)?;
         Self::new(url, entry, proxy)
     }
 
-    /// An agent or metadata service of this machine. A proxy would reach its own, and get another identity.
+    /// Makes an issuer for an agent or metadata service of this machine. A proxy would reach its own, and get another
+    /// identity.
     pub(crate) fn local(url: &str, entry: &Credential) -> Result<Self, ConfigError> {
         Self::new(url, entry, None)
     }
@@ -188,12 +189,12 @@ fn server_of(url: &str) -> Result<BaseUrl, ConfigError> {
     Ok(base_url)
 }
 
-/// A failure after which a plugin tries again.
+/// Returns a failure after which a plugin tries again.
 pub(crate) fn transient(text: impl Into<String>) -> HttpFailure {
     HttpFailure::new(HttpError::Connect, text)
 }
 
-/// A context in which reqsign can sign, but has no network, files or variables.
+/// Returns a context in which reqsign can sign, but has no network, files or variables.
 pub(crate) fn offline_context() -> Context {
     Context::new().with_crypto(RustCryptoProvider::new())
 }

@@ -68,7 +68,7 @@ fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
 }
 
-/// The text of the first XML element of this name, in an error response.
+/// Returns the text of the first XML element of this name, in an error response.
 fn xml_element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
     let (_, rest) = xml.split_once(&format!("<{name}>"))?;
     Some(rest.split_once(&format!("</{name}>"))?.0.trim())
@@ -99,19 +99,20 @@ impl ExternalConfig {
         Ok(Self { credentials: credentials.map(CredentialsFile::open).transpose()?, directories, ..Self::default() })
     }
 
-    /// The same credentials file, with other directories.
+    /// Returns a configuration with this credentials file, and other directories.
     #[must_use]
     pub fn with_directories(&self, directories: BTreeMap<String, PathBuf>) -> Self {
         Self { directories, ..self.clone() }
     }
 
-    /// The same for `kuorum plugin test`: plugins can delete only what the test has written.
+    /// Adapts this configuration for `kuorum plugin test`: plugins can delete only what the test has written.
     #[must_use]
     pub fn for_test(self, listings: Listings) -> Self {
         Self { test_storage: Some(Arc::new(TestStorage::new(listings))), ..self }
     }
 
-    /// The same for a member with data, which must serve even if the machine's metadata service gives no key.
+    /// Adapts this configuration for a member with data, which must serve even if the machine's metadata service gives
+    /// no key.
     #[must_use]
     pub fn tolerating_metadata_outage(self) -> Self {
         Self { metadata_outage: MetadataOutage::Tolerated, ..self }

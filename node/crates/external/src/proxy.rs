@@ -45,7 +45,8 @@ pub(crate) fn parse(name: &str, url: &str) -> Result<Proxy, ConfigError> {
     })
 }
 
-/// Whether an entry of `NO_PROXY` covers a server: `*`, a CIDR range, or an address or domain with an optional port.
+/// Returns whether an entry of `NO_PROXY` covers a server: `*`, a CIDR range, or an address or domain with an optional
+/// port.
 fn covers(entry: &str, server: &BaseUrl) -> bool {
     let address = server.host().parse::<IpAddr>().ok();
     if let Some((network, bits)) = entry.split_once('/') {

@@ -1,6 +1,6 @@
 //! Read-ahead for a plugin that downloads an object range by range.
 //!
-//! A plugin waits for each response, so a download would cost a round trip for each piece. When an instance asks for
+//! A plugin waits for each response, so a download would cost a round trip for each chunk. When an instance asks for
 //! the range that follows its last one, the host fetches the next ranges in parallel. The plugin gets a prefetched
 //! response only for the very same request, and needs to know nothing of this. Any other request drops what was
 //! prefetched.
@@ -29,7 +29,7 @@ struct RangeDownload {
     request: Request,
     /// The last range that the plugin asked for.
     last: ByteRange,
-    /// How many pieces to prefetch. It grows with each piece, so that reading the head of an object wastes little.
+    /// How many chunks to prefetch. It grows with each chunk, so that reading the head of an object wastes little.
     window: usize,
     pending: VecDeque<(ByteRange, JoinHandle<HttpOutcome>)>,
 }
@@ -89,7 +89,7 @@ impl RangeDownload {
             let (server, mut request) = (Arc::clone(server), self.request.clone());
             request.headers.push(("range".to_owned(), format!("bytes={start}-{}", end - 1)));
             let thread = std::thread::Builder::new().name("read-ahead".to_owned());
-            // Without a thread the piece is fetched when the plugin asks for it.
+            // Without a thread the chunk is fetched when the plugin asks for it.
             let Ok(thread) = thread.spawn(move || server.send(&request)) else { return };
             self.pending.push_back((ByteRange { start, end }, thread));
         }
@@ -106,7 +106,7 @@ fn split(request: &Request) -> Option<(Request, ByteRange)> {
     (range.start < range.end).then_some((bare, range))
 }
 
-/// The size of the whole object, if the response is a part of it.
+/// Returns the size of the whole object, if the response is a part of it.
 fn object_bytes(response: &Response) -> Option<u64> {
     let (_, whole) = header(&response.headers, "content-range").filter(|_| response.status == 206)?.split_once('/')?;
     whole.parse().ok()

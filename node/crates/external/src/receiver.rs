@@ -60,7 +60,7 @@ impl NoticeFormat {
         Self::named(&grant.name)
     }
 
-    /// Whether a grant has a name such as `alertmanager-2`.
+    /// Returns whether a grant has a name such as `alertmanager-2`.
     pub fn is_further_alertmanager(name: &str) -> bool {
         name.strip_prefix(ALERTMANAGER).is_some_and(|rest| rest.starts_with('-'))
             && kuorum_base::bounds::check_plugin_name(name).is_ok()
@@ -82,7 +82,7 @@ impl ExternalConfig {
         self.server(grant, Vec::new()).map(drop)
     }
 
-    /// The secret that the credentials of a receiver append to its URL.
+    /// Returns the secret that the credentials of a receiver append to its URL.
     fn secret_path(&self, grant: &PluginHttpGrant) -> Result<Option<String>, ConfigError> {
         let file = self.credentials.as_ref().filter(|_| !grant.credentials.is_empty());
         Ok(file.map(|file| file.get(&grant.credentials)).transpose()?.and_then(|entry| entry.secret_path.clone()))

@@ -2,7 +2,7 @@
 //!
 //! The plugin chooses method, path, most headers and the body. The host checks them against the grant, adds
 //! credentials, and sends the request to that server only: redirects are not followed. A total timeout bounds each
-//! request, however slowly the server responds. A streamed body has that timeout for each piece, see [`super::upload`]
+//! request, however slowly the server responds. A streamed body has that timeout for each chunk, see [`super::upload`]
 //! and [`super::download`].
 //!
 //! If S3 reports that the bucket is in another region, the request is sent again for that region.
@@ -65,6 +65,7 @@ pub(crate) struct AuthorizedRequest {
 }
 
 impl GrantedServer {
+    /// Builds the client for a server, without connecting. Refuses plain HTTP beyond loopback without credentials.
     pub(crate) fn new(
         base_url: BaseUrl,
         methods: Vec<String>,
@@ -85,12 +86,12 @@ impl GrantedServer {
         server.session().map(|_| server)
     }
 
-    /// Host and port.
+    /// Returns the host and port that requests go to.
     pub fn authority(&self) -> String {
         self.location.get().map_or_else(|| self.base_url.authority(), |location| location.base_url.authority())
     }
 
-    /// The path of the granted URL.
+    /// Returns the path of the granted URL.
     pub fn path(&self) -> &str {
         self.base_url.prefix()
     }
@@ -105,7 +106,7 @@ impl GrantedServer {
         Ok(response)
     }
 
-    /// It changes when S3 refuses a request for its region.
+    /// Returns the location of the bucket that S3 has reported. It changes when S3 refuses a request for its region.
     pub(crate) fn reported_location(&self) -> Option<BucketLocation> {
         self.location.get()
     }
@@ -205,7 +206,7 @@ impl AuthorizedRequest {
         &self.session.client
     }
 
-    /// Whether the request is signed with SigV4.
+    /// Returns whether the request is signed with SigV4.
     pub(crate) fn is_signed(&self) -> bool {
         self.session.signer.is_some()
     }
@@ -242,7 +243,7 @@ impl AuthorizedRequest {
 }
 
 impl ServerSession {
-    /// The authentication headers for a request.
+    /// Returns the authentication headers for a request.
     fn headers(&self, request: &UnsignedRequest<'_>) -> Result<Vec<(String, String)>, HttpFailure> {
         if let Some(signer) = &self.signer {
             return signer.sign(request);
@@ -252,7 +253,7 @@ impl ServerSession {
     }
 }
 
-/// Whether a 200 holds an error of S3, which may send its status before it knows the outcome.
+/// Returns whether a 200 holds an error of S3, which may send its status before it knows the outcome.
 fn is_late_error(response: &Response) -> bool {
     let body = response.body.trim_ascii_start();
     let is_xml = response.status == 200 && (body.starts_with(b"<?xml") || body.starts_with(b"<Error"));

@@ -20,7 +20,7 @@ const IDEMPOTENT_METHODS: [&str; 6] = ["GET", "HEAD", "OPTIONS", "PROPFIND", "PU
 pub(crate) struct StallLimits(Mutex<Duration>);
 
 impl StallLimits {
-    /// The silence that ends each early attempt. Empty if the request is sent only once.
+    /// Returns the silence that ends each early attempt. Empty if the request is sent only once.
     pub(crate) fn of(&self, head: &http::Request<()>, body_bytes: usize, timeout: Duration) -> Vec<Duration> {
         let Some(body_bytes) = repeatable_bytes(head, body_bytes) else { return Vec::new() };
         let first = (SILENCE_MIN + TIME_PER_BYTE * body_bytes).max(*self.0.lock() * 2);
@@ -36,7 +36,7 @@ impl StallLimits {
     }
 }
 
-/// The size of the body, if the request is small and may be repeated.
+/// Returns the size of the body, if the request is small and may be repeated.
 fn repeatable_bytes(head: &http::Request<()>, body_bytes: usize) -> Option<u32> {
     if !IDEMPOTENT_METHODS.contains(&head.method().as_str()) {
         return None;

@@ -18,6 +18,7 @@ pub enum Listings {
     TooMuch,
 }
 
+/// The paths that a plugin under test has written, and how its directories answer listings.
 pub struct TestStorage {
     listings: Listings,
     // A lock, since all instances of a plugin share it.

@@ -1,10 +1,10 @@
 //! A request whose body a plugin writes across many calls.
 //!
-//! ureq pulls a body from a reader, so each upload has a thread. The plugin hands it one chunk at a time, and waits
+//! ureq pulls a body from a reader, so each upload has a thread. The plugin passes it one chunk at a time, and waits
 //! while the previous one is being sent.
 //!
 //! Only `finish` lets the server see a complete request. Until then the last byte of a body of known length is held
-//! back, and a chunked one lacks its terminator. Dropping the upload closes the connection and joins the thread.
+//! back, and a chunked one has no terminator. Dropping the upload closes the connection and joins the thread.
 
 use std::io::{self, Cursor, Read};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::server::GrantedServer;
 
 /// The largest chunk of one write.
 const CHUNK_BYTES_MAX: usize = 1 << 20;
-/// The longest announced body, 1 TiB. After an early response the rest is skipped piece by piece, which takes seconds.
+/// The longest announced body, 1 TiB. After an early response the rest is skipped chunk by chunk, which takes seconds.
 const LENGTH_MAX: u64 = 1 << 40;
 /// An upload that the plugin leaves alone for this long is broken off.
 const IDLE_MAX: Duration = Duration::from_secs(300);
@@ -125,7 +125,7 @@ impl StreamedUpload {
             Some(announced) if self.written == announced => self.last_byte = chunk.pop().or(self.last_byte),
             Some(_) | None => {}
         }
-        if chunk.is_empty() { Ok(()) } else { self.hand_over(chunk) }
+        if chunk.is_empty() { Ok(()) } else { self.send_chunk(chunk) }
     }
 
     /// Ends the body, and waits for the response.
@@ -135,11 +135,11 @@ impl StreamedUpload {
         }
         // A body of known length ends with its last byte.
         let end = Vec::from_iter(self.last_byte.take());
-        self.hand_over(end)?;
+        self.send_chunk(end)?;
         self.response()
     }
 
-    fn hand_over(&self, chunk: Vec<u8>) -> Result<(), UploadError> {
+    fn send_chunk(&self, chunk: Vec<u8>) -> Result<(), UploadError> {
         let chunks = self.chunks.as_ref().expect("only drop takes the sender");
         match chunks.send_timeout(chunk, self.wait) {
             Ok(()) => Ok(()),

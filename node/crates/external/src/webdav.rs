@@ -24,7 +24,7 @@ pub(crate) fn confine(grant: &BaseUrl, headers: &[(String, String)]) -> Result<V
     headers.iter().map(confine).collect()
 }
 
-/// The absolute URL for a path or a URL. `None` if the grant does not cover it.
+/// Returns the absolute URL for a path or a URL. `None` if the grant does not cover it.
 fn granted_url(grant: &BaseUrl, reference: &str) -> Option<String> {
     let target = match reference.starts_with('/') {
         true => grant.target(reference)?,

@@ -92,7 +92,7 @@ impl<'a> Op<'a> {
         }
     }
 
-    /// The id of a put's lease.
+    /// Returns the id of a put's lease.
     pub fn lease(&self) -> Option<i64> {
         match *self {
             Self::Put { lease, .. } => Some(lease).filter(|lease| *lease != 0),
@@ -100,7 +100,7 @@ impl<'a> Op<'a> {
         }
     }
 
-    /// The keys of a delete of either kind. `None` for other operations.
+    /// Returns the keys of a delete of either kind. `None` for other operations.
     pub fn deleted(&self) -> Option<DeletedKeys<'a>> {
         match *self {
             Self::Delete { key, range_end } | Self::PlainDelete { key, range_end } => {
@@ -142,7 +142,7 @@ impl Code {
         all.into_iter().find(|code| code.as_str() == name)
     }
 
-    /// The name of the code in the plugin interface.
+    /// Returns the name of the code in the plugin interface.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::PermissionDenied => "permission-denied",
@@ -211,7 +211,7 @@ impl InstancePool {
         }
     }
 
-    /// All slots, beginning with that of the calling thread.
+    /// Returns all slots, beginning with that of the calling thread.
     fn slots(&self) -> impl Iterator<Item = &Mutex<Option<WarmInstance>>> {
         static THREADS: AtomicUsize = AtomicUsize::new(0);
         thread_local! {
@@ -240,15 +240,15 @@ fn warm(template: &InstanceTemplate, mut live: LiveInstance) -> CallResult<WarmI
 }
 
 impl PreparedPlugin {
-    /// Whether the plugin must be called for a request with this operation. Costs two comparisons.
+    /// Returns whether the plugin must be called for a request with this operation. Costs two comparisons.
     #[inline]
     pub fn matches(&self, op: &Op<'_>) -> bool {
         self.0.rules.match_op(op)
     }
 
-    /// Whether a call may take more than about ten milliseconds, too long for an I/O worker. That includes starting a
-    /// new instance after a trap, and the control requests before a quarantine.
-    /// Based on the plugin's limits and its recent call times.
+    /// Returns whether a call may take more than about ten milliseconds, too long for an I/O worker. That includes
+    /// starting a new instance after a trap, and the control requests before a quarantine. Based on the plugin's limits
+    /// and its recent call times.
     #[inline]
     pub fn may_take_long(&self) -> bool {
         self.0.may_take_long
@@ -256,13 +256,13 @@ impl PreparedPlugin {
             || self.breaker(PolicyKind::Admission).is_about_to_open()
     }
 
-    /// Whether the plugin can see more of a value than its first `bytes` bytes.
+    /// Returns whether the plugin can see more of a value than its first `bytes` bytes.
     pub fn sees_more_of_values_than(&self, bytes: usize) -> bool {
         let inline_bytes = self.0.inline_value.bytes_max().unwrap_or(0);
         self.0.reads_values || inline_bytes as usize > bytes
     }
 
-    /// Whether the plugin can ask what deletes would remove.
+    /// Returns whether the plugin can ask what deletes would remove.
     pub fn counts_deletes(&self) -> bool {
         self.0.counts_deletes
     }
@@ -301,10 +301,10 @@ impl PreparedPlugin {
         if outcome == Err(PluginFailure::StartsSlowly) {
             return outcome;
         }
-        let lacks_memory = matches!(outcome, Err(PluginFailure::OutOfMemory { .. }));
+        let is_out_of_memory = matches!(outcome, Err(PluginFailure::OutOfMemory { .. }));
         // Written only on change, since all I/O workers read it.
-        if inner.lacks_memory.load(Ordering::Relaxed) != lacks_memory {
-            inner.lacks_memory.store(lacks_memory, Ordering::Relaxed);
+        if inner.is_out_of_memory.load(Ordering::Relaxed) != is_out_of_memory {
+            inner.is_out_of_memory.store(is_out_of_memory, Ordering::Relaxed);
         }
         inner.template.plugin.counts.admissions.increment(1);
         outcome
@@ -315,14 +315,14 @@ impl PreparedPlugin {
         input: &AdmissionInput<'_>,
         start: impl FnOnce(&InstanceTemplate) -> CallResult<LiveInstance>,
     ) -> CallResult<AdmissionResult> {
-        let PreparedInner { template, lacks_memory, .. } = &*self.0;
+        let PreparedInner { template, is_out_of_memory, .. } = &*self.0;
         if let Some(outcome) = self.check_warm(input) {
             return outcome;
         }
         let mut live = start(template);
         // If other plugins keep the memory, waiting calls would occupy every thread of the pool. So only the first
         // waits.
-        let waits = !lacks_memory.load(Ordering::Relaxed);
+        let waits = !is_out_of_memory.load(Ordering::Relaxed);
         let timeout_ms = if waits { template.plugin.limits.deadline_ms } else { 0 };
         let (began, timeout) = (engine::now(), Duration::from_millis(timeout_ms.into()));
         // Other calls may release memory soon. This polls, since a notification would slow down every call. An I/O
@@ -419,13 +419,13 @@ impl Verdict {
     }
 }
 
-/// Whether to retry a failed call on a new instance. Some languages never free memory, so earlier calls can exhaust an
-/// instance through no fault of this request.
+/// Returns whether to retry a failed call on a new instance. Some languages never free memory, so earlier calls can
+/// exhaust an instance through no fault of this request.
 pub(super) fn is_exhausted(is_used: bool, outcome: &CallResult<AdmissionResult>) -> bool {
     is_used && matches!(outcome, Err(PluginFailure::Trapped { .. } | PluginFailure::OutOfMemory { .. }))
 }
 
-/// The operation as the plugin sees it.
+/// Returns the operation as the plugin sees it.
 fn to_wit<'a>(op: &Op<'a>, inline_value: InlineValue) -> wit::Op<'a> {
     match *op {
         Op::Put { key, value, lease, prev_kv } => {

@@ -26,7 +26,7 @@ pub(super) enum Limit {
 }
 
 impl Limit {
-    /// The cure for a call that has reached this limit, whose value is `limit`.
+    /// Returns the advice for a call that has reached this limit, whose value is `limit`.
     pub(super) fn advice(self, limit: u64) -> String {
         let (key, max) = match self {
             Self::Fuel => ("fuel", FUEL_MAX),
@@ -47,8 +47,8 @@ impl Limit {
 }
 
 impl PluginFailure {
-    /// The end of this failure's message, for a request with these operations. It names the size of the largest value,
-    /// which is often the cause. Empty for other failures, and for a request without a value.
+    /// Returns the end of this failure's message, for a request with these operations. It names the size of the largest
+    /// value, which is often the cause. Empty for other failures, and for a request without a value.
     pub fn value_remark(&self, ops: &[Op<'_>]) -> String {
         let sizes = ops.iter().map(|op| if let Op::Put { value, .. } = op { value.len() } else { 0 });
         match (self, sizes.max()) {
@@ -70,7 +70,7 @@ pub(super) fn for_trap(trap: &Trap) -> Option<&'static str> {
     }
 }
 
-/// The cure for an import from this module or interface, if its origin is known.
+/// Returns the advice for an import from this module or interface, if its origin is known.
 pub(super) fn for_import(name: &str) -> Option<&'static str> {
     if name.starts_with("__wbindgen") || name == "wbg" || name.ends_with("_bg.js") {
         Some(WASM_BINDGEN)
@@ -81,7 +81,7 @@ pub(super) fn for_import(name: &str) -> Option<&'static str> {
     }
 }
 
-/// The error for a core module's first import of a known foreign origin.
+/// Returns the error for a core module's first import of a known foreign origin.
 pub(super) fn for_module(module: &[u8]) -> Option<String> {
     let section = Parser::new(0).parse_all(module).map_while(Result::ok).find_map(|payload| match payload {
         Payload::ImportSection(imports) => Some(imports),

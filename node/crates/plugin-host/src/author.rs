@@ -1,9 +1,8 @@
 //! Tools for plugin authors: build a component from a core module and a manifest, describe it, and call single
 //! instances of it against an in-memory store.
 //!
-//! The commands of `cli::plugin` use this, and a member uses the instances for trials.
-//! The checks are a node's own, so no member rejects the
-//! format of a plugin that passes here.
+//! The crate `plugin-tools` uses these for `kuorum plugin`, and a member uses the instances for preflight checks. The
+//! checks are a node's own, so no member rejects the format of a plugin that passes here.
 
 use std::collections::BTreeMap;
 
@@ -80,7 +79,7 @@ impl PreparedPlugin {
         Ok(TestInstance { prepared: self, live: self.0.template.start(SETUP)?, is_used: false })
     }
 
-    /// The same for a trial on a member. Its calls leave no log lines and no metrics.
+    /// Starts a configured instance for a preflight check on a member. Its calls leave no log lines and no metrics.
     pub fn preflight_instance(&self) -> CallResult<TestInstance<'_>> {
         let mut live = self.0.template.instantiate(SETUP)?;
         live.store.data_mut().is_preflight = true;
@@ -94,12 +93,12 @@ impl TestInstance<'_> {
         self.prepared
     }
 
-    /// The notices that the last call has raised.
+    /// Returns the notices that the last call has raised.
     pub fn notices(&self) -> &[PluginNotice] {
         self.live.notices()
     }
 
-    /// The state that the next periodic call gets. A successful call updates it.
+    /// Returns the state that the next periodic call gets. A successful call updates it.
     pub fn state(&self) -> &PluginState {
         &self.live.store.data().state
     }
@@ -113,7 +112,7 @@ impl TestInstance<'_> {
         self.live.store.data_mut().members = members;
     }
 
-    /// Whether a call has used the state or the members.
+    /// Returns whether a call has used the state or the members.
     pub fn has_used_state(&self) -> bool {
         self.live.store.data().has_used_state
     }
@@ -122,7 +121,7 @@ impl TestInstance<'_> {
         self.live.spent
     }
 
-    /// The memory that the instance has now.
+    /// Returns the memory that the instance has now.
     pub fn memory_bytes(&self) -> usize {
         self.live.store.data().limiter.memory_bytes()
     }

@@ -1,6 +1,6 @@
 //! Uploads, downloads, lists and deletes backups through backup target plugins.
 //!
-//! Each operation has its own instance, so a trap affects no other. The plugin's fuel and deadline apply to each piece
+//! Each operation has its own instance, so a trap affects no other. The plugin's fuel and deadline apply to each chunk
 //! of a backup separately. Time that the host spends on network and disk I/O does not count against the deadline, and
 //! has its own limit.
 //!
@@ -29,7 +29,7 @@ use super::{PolicyKind, PreparedPlugin};
 /// Bytes that one call may copy between plugin and host: one part of an upload, or a listing. Each backup in a listing
 /// takes about 250.
 const CALL_BYTES_MAX: usize = 64 << 20;
-/// The largest piece of a backup that one call writes or reads.
+/// The largest chunk of a backup that one call writes or reads.
 const CHUNK_BYTES_MAX: usize = 1 << 20;
 /// Pauses before the retries of a call that failed transiently. A restore needs thousands of calls.
 const RETRY_PAUSES: [Duration; 3] = [Duration::from_millis(500), Duration::from_secs(3), Duration::from_secs(8)];
@@ -38,7 +38,7 @@ const PREFLIGHT_CONTENT: &[u8] = b"Kuorum has tried this backup target. This obj
 const CONFUSES_IDS: &str = "the plugin returns another object for an id that does not exist, so a removal could delete \
     everything: build it with the current SDK, or fix the prefix of its listing";
 
-/// A target that has stored a test backup, listed it and handed it back.
+/// A target that has stored a test backup, listed it and read it back.
 pub struct TriedTarget {
     pub location: String,
     /// The backups that it had before.
@@ -126,7 +126,7 @@ impl PreparedPlugin {
         Ok(PluginListing { backups, requests: target.live.store.data().call.requests })
     }
 
-    /// Names the credentials for its server, such as "EC2 instance role". `None` if it has none.
+    /// Names the credentials for the plugin's server, such as "EC2 instance role". `None` if it has none.
     pub fn credentials_source(&self) -> Option<String> {
         self.0.credentials_source.clone()
     }
@@ -235,7 +235,7 @@ impl PreparedPlugin {
         }
     }
 
-    /// Whether the component imports `http-stream`.
+    /// Returns whether the component imports `http-stream`.
     pub fn streams_http(&self) -> bool {
         let instance_pre = &self.0.template.instance_pre;
         let (wanted, ty) = (super::interface("http-stream"), instance_pre.component().component_type());
@@ -314,7 +314,7 @@ impl TargetInstance {
     }
 }
 
-/// Whether an object is a full backup or an increment, and neither a marker nor a piece of the tail.
+/// Returns whether an object is a full backup or an increment, and neither a marker nor a tail segment.
 fn is_backup(object: &ListedBackup) -> bool {
     object.complete && ["-full", "-increment"].iter().any(|kind| object.meta.id.ends_with(kind))
 }
@@ -334,7 +334,7 @@ fn with_http_cause(mut failure: types::Failure, http_failure: Option<&HttpFailur
 }
 
 impl PluginRemover {
-    /// After a failure, the instance may be unusable.
+    /// Removes one backup. After a failure, the instance may be unusable.
     pub fn remove(&mut self, id: &str) -> CallResult<()> {
         self.0.invoke_with_retries(|store, guest| guest.call_remove(store, id))
     }

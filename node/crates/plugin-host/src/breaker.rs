@@ -42,8 +42,8 @@ struct Cooldown {
 }
 
 impl CircuitBreaker {
-    /// Whether a call is allowed. After `true` the caller must report the outcome. Reads the clock only if the breaker
-    /// is open.
+    /// Returns whether a call is allowed. After `true` the caller must report the outcome. Reads the clock only if the
+    /// breaker is open.
     #[inline]
     pub(super) fn permits(&self, now: impl FnOnce() -> Instant) -> bool {
         self.failures.load(Ordering::Relaxed) < FAILURES_MAX || self.begin_probe(now())
@@ -54,7 +54,7 @@ impl CircuitBreaker {
         self.failures.load(Ordering::Relaxed) >= FAILURES_MAX
     }
 
-    /// Whether the next failure would open it.
+    /// Returns whether the next failure would open the breaker.
     #[inline]
     pub(super) fn is_about_to_open(&self) -> bool {
         self.failures.load(Ordering::Relaxed) == FAILURES_MAX - 1

@@ -1,4 +1,4 @@
-//! What the calls of a revision came to on this member: the last failure of each kind, and the notices of the last
+//! The outcomes of a revision's calls on this member: the last failure of each kind, and the notices of the last
 //! answer.
 
 use std::collections::BTreeMap;
@@ -75,7 +75,7 @@ impl CallHistory {
         self.notices.lock().values().cloned().collect()
     }
 
-    /// The notices of the last answer of a kind.
+    /// Returns the notices of the last answer of a kind.
     pub fn notices_of(&self, kind: PolicyKind) -> Vec<PluginNotice> {
         self.notices.lock().get(kind.as_str()).map(|raised| raised.notices.clone()).unwrap_or_default()
     }

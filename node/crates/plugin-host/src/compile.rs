@@ -214,8 +214,8 @@ fn wait_for_end(child: &mut Child, timeout: Duration, memory_bytes: u64) -> Resu
     }
 }
 
-/// Whether a child has spent `timeout` without a CPU. Time in which it computes does not count, since a restart loses
-/// its work.
+/// Returns whether a child has spent `timeout` without a CPU. Time in which it computes does not count, since a restart
+/// loses its work.
 fn is_starved(age: Duration, cpu_time: Option<Duration>, timeout: Duration) -> bool {
     age.saturating_sub(cpu_time.unwrap_or_default()) >= timeout
 }
@@ -252,8 +252,8 @@ fn code_or_error(status: ExitStatus, output: Vec<u8>, errors: &[u8]) -> Result<V
     }
 }
 
-/// The main function of the child. It sets its limits, reads the file from stdin, compiles it and writes the code to
-/// stdout. `args` are the arguments after the first.
+/// Runs the child process. It sets its limits, reads the file from stdin, compiles it and writes the
+/// code to stdout. `args` are the arguments after the first.
 pub fn compile_child(mut args: impl Iterator<Item = OsString>) -> ExitCode {
     let lowered = lower_priority(args.next().as_deref().and_then(OsStr::to_str));
     let outcome = lowered.and_then(|()| set_rlimits()).map_err(FileError::Io).and_then(|()| {

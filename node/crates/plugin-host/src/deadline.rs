@@ -24,8 +24,8 @@ impl CallDeadline {
         Self { due, extension, extensions_left: EXTENSIONS_MAX, cpu: None }
     }
 
-    /// The time until the next check, or `None` to interrupt the call. `running` is its time so far, without the host's
-    /// network and disk I/O. `cpu` reads the thread's CPU time.
+    /// Returns the time until the next check, or `None` to interrupt the call. `running` is its time so far, without
+    /// the host's network and disk I/O. `cpu` reads the thread's CPU time.
     pub(super) fn time_left(&mut self, running: Duration, cpu: impl FnOnce() -> Duration) -> Option<Duration> {
         if running < self.due {
             return Some(self.due - running);

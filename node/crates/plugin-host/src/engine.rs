@@ -108,18 +108,19 @@ impl Drop for WasmRuntime {
     }
 }
 
-/// The engine that runs plugins. It compiles only the self-test, which must not start a thread for each core.
+/// Returns the engine that runs plugins. It compiles only the self-test, which must not start a thread for each core.
 fn runner(mut config: Config) -> wasmtime::Result<Engine> {
     Engine::new(config.parallel_compilation(false))
 }
 
-/// The engine of the compiler process. It has no pooling allocator, since it instantiates nothing and its address space
-/// is limited.
+/// Returns the engine of the compiler process. It has no pooling allocator, since it instantiates nothing and its
+/// address space is limited.
 pub(super) fn compiler() -> wasmtime::Result<Engine> {
     Engine::new(&configuration())
 }
 
-/// A hash of everything that compiled code and engine must agree on, such as the wasmtime version and CPU features.
+/// Returns a hash of everything that compiled code and engine must agree on, such as the wasmtime version and CPU
+/// features.
 pub(super) fn fingerprint(engine: &Engine) -> [u8; 32] {
     struct Sink(Sha256);
     impl std::hash::Hasher for Sink {

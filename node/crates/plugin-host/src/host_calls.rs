@@ -100,7 +100,7 @@ impl HostState {
     }
 }
 
-/// The bytes that are charged for a list of string pairs.
+/// Returns the bytes that are charged for a list of string pairs.
 fn bytes_of(pairs: &[(String, String)]) -> usize {
     pairs.iter().map(|(name, value)| name.len() + value.len() + 2 * STRING_OVERHEAD_BYTES).sum()
 }

@@ -51,7 +51,7 @@ pub(super) enum WasmFormat {
     Component,
     /// A core module with the interface in a custom section. It is converted to a component.
     CoreModule,
-    /// No Wasm, but JavaScript for the engine.
+    /// Not Wasm, but JavaScript for the engine.
     Script,
 }
 
@@ -64,11 +64,11 @@ pub(super) struct Inspected {
     /// Whether the file imports `delete-impact`.
     pub(super) counts_deletes: bool,
     pub(super) imports_wasi: bool,
-    /// Whether it uses anything that members of feature level 4 lack.
+    /// Whether the file uses anything that members of feature level 4 do not have.
     pub(super) uses_helpers: bool,
-    /// The same for feature level 6.
+    /// Whether the file uses anything that members of feature level 6 do not have.
     pub(super) uses_lease_helpers: bool,
-    /// Whether it uses its state, or asks for the members.
+    /// Whether the file uses its state, or asks for the members.
     pub(super) uses_state: bool,
 }
 

@@ -52,7 +52,7 @@ pub(super) struct RevisionShared {
     pub(super) name: String,
     /// The number of the revision.
     pub(super) number: u64,
-    /// Whether it is a script, or imports WASI.
+    /// Whether the plugin is a script, or imports WASI.
     pub(super) has_runtime: bool,
     pub(super) instructions_per_fuel: u64,
     /// The memory that an instance may have beyond its limit.
@@ -160,7 +160,7 @@ pub(super) struct HostState {
     pub(super) members: Vec<ClusterMember>,
     /// Whether a call has used `state` or `members`.
     pub(super) has_used_state: bool,
-    /// Its calls leave no log lines and no metrics.
+    /// Whether this is a preflight check, whose calls leave no log lines and no metrics.
     pub(super) is_preflight: bool,
     /// `None` between calls.
     running: Option<RunningCall>,
@@ -214,7 +214,7 @@ impl HostState {
         PluginFailure::Trapped { cause: format!("{cause}; {symptom} in this call"), backtrace }
     }
 
-    /// The epoch deadline callback. Interrupts the call, or says after how many ticks to check again.
+    /// Handles an epoch deadline. Interrupts the call, or says after how many ticks to check again.
     fn on_epoch_deadline(&mut self) -> UpdateDeadline {
         let Some(RunningCall { began, deadline, hold }) = &mut self.running else { return UpdateDeadline::Interrupt };
         hold.get_or_insert_with(|| self.plugin.ticker.hold());
@@ -248,7 +248,7 @@ pub(crate) type CallResult<T> = Result<T, PluginFailure>;
 pub enum PluginFailure {
     /// The circuit breaker is open.
     Quarantined,
-    /// The call has to move to a thread pool. An I/O worker can wait neither for a new instance nor for a damaged
+    /// The call has to move to a thread pool. An I/O worker can wait neither for a new instance nor for a corrupt
     /// value.
     StartsSlowly,
     OutOfFuel {
@@ -312,12 +312,12 @@ impl PluginFailure {
         }
     }
 
-    /// The failure to look up an instance's exported functions.
+    /// Converts an error in the lookup of an instance's exported functions.
     pub(super) fn of_export(error: wasmtime::Error) -> Self {
         Self::Trapped { cause: one_line(&format!("{error:#}")), backtrace: String::new() }
     }
 
-    /// The message for a sentence that already says that the plugin has failed.
+    /// Returns the message for a sentence that already says that the plugin has failed.
     pub fn reason(&self) -> String {
         match self {
             Self::Internal(text) | Self::Permanent(text) if !text.is_empty() => text.clone(),
@@ -325,7 +325,7 @@ impl PluginFailure {
         }
     }
 
-    /// The message without the backtrace.
+    /// Returns the message without the backtrace.
     pub fn brief(&self) -> String {
         match self {
             Self::Trapped { cause, .. } => format!("it trapped: {cause}"),
@@ -333,7 +333,7 @@ impl PluginFailure {
         }
     }
 
-    /// Whether the call faulted. Then its store is dropped, and the circuit breaker counts it.
+    /// Returns whether the call faulted. Then its store is dropped, and the circuit breaker counts it.
     pub(super) fn is_fault(&self) -> bool {
         match self {
             Self::OutOfFuel { .. }
@@ -425,7 +425,7 @@ impl LiveInstance {
         Ok(answer)
     }
 
-    /// The notices that the last call has raised.
+    /// Returns the notices that the last call has raised.
     pub(super) fn notices(&self) -> &[PluginNotice] {
         &self.store.data().call.notices
     }
@@ -571,7 +571,7 @@ pub(super) fn begin<'a>(store: &'a mut Store<HostState>, kind: CallKind, ctx: Op
     call
 }
 
-/// Whether the OS caused an error, for example by a lack of memory. Such an error may be transient.
+/// Returns whether the OS caused an error, for example because it is out of memory. Such an error may be transient.
 pub(super) fn is_os_error(error: &wasmtime::Error) -> bool {
     error.is::<std::io::Error>() || error.is::<rustix::io::Errno>()
 }

@@ -25,7 +25,7 @@ pub enum KvError {
 }
 
 /// The error that ends a call whose read has failed on an I/O worker. A thread pool repeats the call, since it may
-/// fetch a damaged value from a peer.
+/// fetch a corrupt value from a peer.
 #[derive(Debug)]
 pub(super) struct ReadNeedsPool;
 

@@ -3,13 +3,16 @@
 //! ```text
 //!             prepare: inspect -> cache or compile (child process) -> link -> start -> validate-config -> configure
 //!  revision -----------------------------------------------------------------------------------------> PreparedPlugin
-//!                                                                      admission: a warm instance   |  others: a new one
+//!                                                                      admission: a warm instance   | others: a new one
 //!                                         circuit breaker -> budget -> call -> result or failure <--+
 //! ```
 //!
 //! A plugin is untrusted code. Fuel, epoch interruption and a memory limit bound it, and it sees only its input and its
 //! grants. Every call ends in bounded time, with a result or a [`PluginFailure`]. A circuit breaker quarantines a
 //! plugin that keeps failing.
+//!
+//! The crate `external` does the HTTP and file I/O of plugins. `host_calls` only counts their calls, converts the
+//! types, and passes them on.
 //!
 //! Calls are synchronous, on the caller's thread. The host's only permanent thread is the epoch ticker. The host
 //! changes no replicated state. It knows nothing of modes, policy epochs, other members, or what a failure means for a
@@ -135,12 +138,12 @@ impl PolicyKind {
     pub const ALL: [Self; 5] =
         [Self::Compaction, Self::Quota, Self::Admission, Self::BackupSchedule, Self::BackupTarget];
 
-    /// Whether the host calls it by the clock, for a plan.
+    /// Returns whether the host calls it by the clock, for a plan.
     pub fn is_periodic(self) -> bool {
         matches!(self, Self::Compaction | Self::Quota | Self::BackupSchedule)
     }
 
-    /// The name of the kind's interface.
+    /// Returns the name of the kind's interface.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Compaction => "compaction",
@@ -190,12 +193,12 @@ pub enum PrepareError {
 }
 
 impl PrepareError {
-    /// Whether the cause is local to this member, so that requests wait for a retry.
+    /// Returns whether the cause is local to this member, so that requests wait for a retry.
     pub fn is_local(&self) -> bool {
         matches!(self, Self::Grant(_) | Self::Member(_) | Self::Start(PluginFailure::OutOfMemory { .. }))
     }
 
-    /// Whether a retry may succeed.
+    /// Returns whether a retry may succeed.
     pub fn is_transient(&self) -> bool {
         // On a busy machine a plugin may miss its startup deadline.
         let is_late = matches!(self, Self::Start(PluginFailure::OutOfTime { .. } | PluginFailure::Transient { .. }));
@@ -354,7 +357,7 @@ impl PluginHost {
             quarantine: GuardQuarantine::default(),
             history: CallHistory::default(),
             pool,
-            lacks_memory: AtomicBool::new(false),
+            is_out_of_memory: AtomicBool::new(false),
             is_script: is_script(&revision.component),
             removes_safely: AtomicBool::new(false),
             cached_files: Mutex::default(),
@@ -522,7 +525,7 @@ fn foreign_import(name: &str) -> FileError {
     FileError::Invalid(format!("the component imports {name}, which this host does not have{advice}"))
 }
 
-/// The kinds that a component with these exports implements.
+/// Returns the kinds that a component with these exports implements.
 fn kinds_of(exported: &[String]) -> Result<Vec<PolicyKind>, FileError> {
     let exports = |name: &str| exported.iter().any(|exported| *exported == interface(name));
     if !exports("lifecycle") {
@@ -556,13 +559,14 @@ impl Manifest {
         if let Some(grant) = grants.iter().find(|grant| !requested.cover(grant.as_ref())) {
             let grant = grant.as_ref().escape_ascii();
             return Err(ManifestError::Invalid(format!(
-                "the grant \"{grant}\" is not among what kv_read asks for: remove it, or add it to kv_read in the manifest"
+                "the grant \"{grant}\" is not among what kv_read asks for: remove it, or add it to kv_read in \
+                 the manifest"
             )));
         }
         PluginLimits::resolve(limits, &self.limits)
     }
 
-    /// Prefixes that the manifest requests and that these grants do not fully cover.
+    /// Returns the prefixes that the manifest requests and that these grants do not fully cover.
     pub fn not_granted(&self, grants: &[impl AsRef<[u8]>]) -> Vec<&[u8]> {
         let granted = Prefixes::of(grants.iter().map(AsRef::as_ref));
         self.kv_read.iter().map(|prefix| prefix.0.as_slice()).filter(|prefix| !granted.cover(prefix)).collect()
@@ -623,10 +627,10 @@ struct PreparedInner {
     /// Whether the plugin imports `backup-rules`, so that the input must be kept during a call.
     plans_by_rules: bool,
     pool: InstancePool,
-    /// Whether the last admission call failed for lack of memory. The next one then does not wait for memory.
-    lacks_memory: AtomicBool,
+    /// Whether the last admission call failed because no memory was left. The next one then does not wait for memory.
+    is_out_of_memory: AtomicBool,
     is_script: bool,
-    /// Whether a backup target is known to tell backups apart by their ids.
+    /// Whether a backup target is known to distinguish backups by their ids.
     removes_safely: AtomicBool,
     credentials_source: Option<String>,
     // A lock, since any thread may list a backup target. It is held to copy the pointer.
@@ -634,12 +638,12 @@ struct PreparedInner {
 }
 
 impl PreparedPlugin {
-    /// The name that it was loaded under.
+    /// Returns the name that the plugin was loaded under.
     pub fn name(&self) -> &str {
         &self.0.template.plugin.name
     }
 
-    /// The number of its revision. 0 for one that is only tried.
+    /// Returns the number of the revision. 0 for a revision in a preflight check.
     pub fn revision(&self) -> u64 {
         self.0.template.plugin.number
     }
@@ -648,27 +652,27 @@ impl PreparedPlugin {
         &self.0.manifest
     }
 
-    /// Every kind that the component exports, including any that this release does not call.
+    /// Returns every kind that the component exports, including any that this release does not call.
     pub fn kinds(&self) -> &[PolicyKind] {
         &self.0.kinds
     }
 
-    /// Whether it is a script, or imports WASI.
+    /// Returns whether the plugin is a script, or imports WASI.
     pub fn has_runtime(&self) -> bool {
         self.0.template.plugin.has_runtime
     }
 
-    /// Whether an instance may remember earlier calls. A script's never does.
+    /// Returns whether an instance may remember earlier calls. A script's never does.
     pub fn may_keep_state(&self) -> bool {
         !self.0.is_script
     }
 
-    /// The grants that its notices are posted to.
+    /// Returns the grants that the plugin's notices are posted to.
     pub fn receivers(&self) -> impl Iterator<Item = &PluginHttpGrant> {
         self.0.receivers.iter()
     }
 
-    /// Why this member could not post to some of them.
+    /// Returns an error for each receiver of notices that this member can't post to.
     pub fn receiver_problems(&self) -> impl Iterator<Item = GrantError> {
         self.receivers().filter_map(|receiver| self.0.external.check_receiver(receiver).err())
     }
@@ -677,7 +681,7 @@ impl PreparedPlugin {
         self.0.raises_notices
     }
 
-    /// The likely mistakes that its source, its grants and its calls so far have shown.
+    /// Returns the likely mistakes that the plugin's source, its grants and its calls so far have shown.
     pub fn warnings(&self) -> Vec<String> {
         self.0.template.plugin.warnings.texts()
     }
@@ -686,7 +690,7 @@ impl PreparedPlugin {
         &self.0.history
     }
 
-    /// The effective limits.
+    /// Returns the effective limits.
     pub fn limits(&self) -> PluginLimits {
         self.0.template.plugin.limits
     }
@@ -700,7 +704,7 @@ impl PreparedPlugin {
         self.0.template.plugin.may_log()
     }
 
-    /// The worst state among the circuit breakers of all kinds.
+    /// Returns the worst state among the circuit breakers of all kinds.
     pub fn health(&self) -> BreakerState {
         let now = engine::now();
         self.0.breakers.iter().map(|breaker| breaker.state(now)).max().expect("there are kinds")

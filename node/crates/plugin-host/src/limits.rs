@@ -54,7 +54,7 @@ pub struct RequestedLimits {
 }
 
 impl RequestedLimits {
-    /// The limits that an operator sets. 0 means unset.
+    /// Returns the limits that an operator sets. 0 means unset.
     pub fn set(fuel: u64, memory_bytes: u64, deadline_ms: u64) -> Self {
         let set = |limit: u64| (limit != 0).then_some(limit);
         Self {
@@ -84,7 +84,8 @@ pub(super) struct CallBudget {
 }
 
 impl PluginLimits {
-    /// Combines both. The operator's limits override the manifest's. The error names the limit that is out of range.
+    /// Returns the effective limits. The operator's limits override the manifest's. The error names the limit that is
+    /// out of range.
     pub(super) fn resolve(operator: &RequestedLimits, manifest: &RequestedLimits) -> Result<Self, ManifestError> {
         let fuel = operator.fuel.or(manifest.fuel).unwrap_or(FUEL_DEFAULT);
         let memory_bytes = operator.memory_bytes.or(manifest.memory_bytes).unwrap_or(MEMORY_BYTES_DEFAULT);
@@ -143,7 +144,7 @@ impl TotalMemory {
         sum.map(drop).ok_or(NoMemoryLeft { bytes_max: self.bytes_max })
     }
 
-    /// `None` if the sum exceeds the limit.
+    /// Adds `bytes` to `taken`. `None` if the sum exceeds the limit.
     fn sum(&self, taken: usize, bytes: usize) -> Option<usize> {
         taken.checked_add(bytes).filter(|sum| *sum <= self.bytes_max)
     }
@@ -186,7 +187,7 @@ impl StoreLimiter {
         self.memory_bytes
     }
 
-    /// Whether all plugins together use more than half of their memory limit.
+    /// Returns whether all plugins together use more than half of their memory limit.
     pub(super) fn is_memory_scarce(&self) -> bool {
         self.total.bytes.load(Ordering::Relaxed) > self.total.bytes_max / 2
     }
@@ -202,8 +203,8 @@ impl Drop for StoreLimiter {
     }
 }
 
-/// Whether the module's declared maximum allows this size. wasmtime checks that only after the limiter has counted the
-/// growth.
+/// Returns whether the module's declared maximum allows this size. wasmtime checks that only after the limiter has
+/// counted the growth.
 fn is_allowed(desired: usize, max: Option<usize>) -> bool {
     max.is_none_or(|max| desired <= max)
 }

@@ -105,7 +105,7 @@ pub(crate) enum InlineValue {
 }
 
 impl InlineValue {
-    /// The limit on inline bytes. `None` if no value is passed.
+    /// Returns the limit on inline bytes. `None` if no value is passed.
     pub(super) fn bytes_max(self) -> Option<u32> {
         match self {
             Self::None => None,
@@ -203,7 +203,7 @@ impl Manifest {
         Ok((manifest.with_written_keys(), section.to_string()))
     }
 
-    /// The admission rules. Empty for a plugin of other kinds.
+    /// Returns the admission rules. Empty for a plugin of other kinds.
     pub fn rules(&self) -> &[MatchRule] {
         self.admission.as_ref().map_or(&[][..], |admission| &admission.rules)
     }
@@ -256,7 +256,7 @@ impl AdmissionManifest {
 }
 
 impl MatchRule {
-    /// Whether the rule selects operations of this kind.
+    /// Returns whether the rule selects operations of this kind.
     pub fn selects(&self, kind: OpKind) -> bool {
         self.ops.contains(&kind) || kind == OpKind::Delete && self.ops.contains(&OpKind::PlainDelete)
     }

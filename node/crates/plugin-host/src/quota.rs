@@ -56,7 +56,7 @@ impl PreparedPlugin {
     }
 }
 
-/// The notice for an alarm. So a plugin needs no host call for it, which older members lack.
+/// Returns the notice for an alarm. So a plugin needs no host call for it, which older members do not have.
 fn alarm_notice(name: &str, decision: &Decision) -> Option<PluginNotice> {
     let (severity, state) = match decision.alarm {
         Alarm::None => return None,

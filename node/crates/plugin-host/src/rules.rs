@@ -68,7 +68,7 @@ impl Prefixes {
         Self { cover_all: minimal.first().is_some_and(|first| first.is_empty()), sorted: minimal }
     }
 
-    /// Whether `key` begins with one of the prefixes.
+    /// Returns whether `key` begins with one of the prefixes.
     #[inline]
     pub(super) fn cover(&self, key: &[u8]) -> bool {
         if self.cover_all {
@@ -78,8 +78,8 @@ impl Prefixes {
         after > 0 && key.starts_with(&self.sorted[after - 1])
     }
 
-    /// Whether the range from `start` to `end` can hold a key with one of the prefixes. As in etcd, an `end` of one
-    /// zero byte means all keys from `start` on.
+    /// Returns whether the range from `start` to `end` can hold a key with one of the prefixes. As in etcd, an `end` of
+    /// one zero byte means all keys from `start` on.
     fn overlap(&self, start: &[u8], end: &[u8]) -> bool {
         if self.cover(start) {
             return true;

@@ -1,4 +1,4 @@
-//! Requests that no client is waiting for: generated ones for a trial, and copies.
+//! Requests that no client is waiting for: generated ones for a preflight check, and copies.
 
 use bytes::Bytes;
 use kuorum_proto::kuorum::v1::LeaseTtl;
@@ -57,7 +57,7 @@ impl SampleRequest {
         }
     }
 
-    /// A put of an existing key, with its value and its lease.
+    /// Returns a put of an existing key, with its value and its lease.
     pub fn rewrite_of(pair: &KvPair, lease: LeaseTtl) -> Self {
         let put = SampleOp::Put { key: pair.key.to_vec(), value: pair.value.clone(), lease: pair.lease };
         Self { ops: vec![put], lease_ttls: vec![lease], ..Self::default() }
@@ -95,7 +95,7 @@ impl SampleRequest {
 }
 
 impl PreparedPlugin {
-    /// The prefixes under which it checks puts, in order. None begins with another.
+    /// Returns the prefixes under which the plugin checks puts, in order. None begins with another.
     pub fn put_prefixes(&self) -> Vec<&[u8]> {
         let rules = self.manifest().rules().iter().filter(|rule| rule.selects(OpKind::Put));
         let mut prefixes = Vec::from_iter(rules.map(|rule| rule.prefix.as_ref().map_or(&[][..], |prefix| &prefix.0)));
@@ -104,7 +104,8 @@ impl PreparedPlugin {
         prefixes
     }
 
-    /// Small requests for each rule of the manifest. The keys that the plugin mentions lead into more of its branches.
+    /// Returns small requests for each rule of the manifest. The keys that the plugin mentions lead into more of its
+    /// branches.
     pub fn generated_requests(&self) -> impl Iterator<Item = SampleRequest> {
         let ops = self.manifest().rules().iter().flat_map(|rule| {
             let prefix = rule.prefix.as_ref().map_or(&[][..], |prefix| &prefix.0);

@@ -43,38 +43,38 @@ impl PluginScope {
         })
     }
 
-    /// Whether the file imports `delete-impact`.
+    /// Returns whether the file imports `delete-impact`.
     pub fn counts_deletes(&self) -> bool {
         self.counts_deletes
     }
 
-    /// Whether the plugin matches plain deletes or counts deletes. Older builds enforce neither.
+    /// Returns whether the plugin matches plain deletes or counts deletes. Older builds enforce neither.
     pub fn guards_deletes(&self) -> bool {
         self.has_plain_deletes || self.counts_deletes
     }
 
-    /// Whether the file is a script or imports WASI. Older builds run neither.
+    /// Returns whether the file is a script or imports WASI. Older builds run neither.
     pub fn needs_runtime(&self) -> bool {
         self.needs_runtime
     }
 
-    /// Whether the file is a strict script, or uses the calls for time, backups or notices. Older builds have none of
-    /// them.
+    /// Returns whether the file is a strict script, or uses the calls for time, backups or notices. Older builds have
+    /// none of them.
     pub fn uses_helpers(&self) -> bool {
         self.uses_helpers
     }
 
-    /// Whether the file asks for the TTL of a lease, or is a script with another helper of that feature level.
+    /// Returns whether the file asks for the TTL of a lease, or is a script with another helper of that feature level.
     pub fn uses_lease_helpers(&self) -> bool {
         self.uses_lease_helpers
     }
 
-    /// Whether the file uses its state, or asks for the members.
+    /// Returns whether the file uses its state, or asks for the members.
     pub fn uses_state(&self) -> bool {
         self.uses_state
     }
 
-    /// Whether the file declares this kind.
+    /// Returns whether the file declares this kind.
     pub fn declares(&self, kind: PolicyKind) -> bool {
         match kind {
             // For admission the manifest decides, since it also says whether requests pass until the plugin is ready.
@@ -83,12 +83,12 @@ impl PluginScope {
         }
     }
 
-    /// Whether the plugin must be called for a request with this operation.
+    /// Returns whether the plugin must be called for a request with this operation.
     pub fn matches(&self, op: &Op<'_>) -> bool {
         self.rules.as_ref().is_some_and(|rules| rules.match_op(op))
     }
 
-    /// Whether matching requests pass when the plugin cannot be called.
+    /// Returns whether matching requests pass when the plugin cannot be called.
     pub fn fails_open(&self) -> bool {
         self.on_failure == OnFailure::Open
     }

@@ -38,7 +38,7 @@ pub(super) static ENGINE: LazyLock<Vec<u8>> = LazyLock::new(|| {
 pub(super) struct Script<'a> {
     source: &'a str,
     tokens: Tokens<'a>,
-    /// Whether a slip fails the call, and "delete" matches every delete.
+    /// Whether a script warning fails the call, and "delete" matches every delete.
     is_strict: bool,
     has_comment_above: bool,
     pub(super) kind: PolicyKind,
@@ -50,7 +50,7 @@ pub fn is_script(file: &[u8]) -> bool {
     manifest_start(file).is_some()
 }
 
-/// The position of the manifest. Only other comments may stand above it, such as a licence.
+/// Returns the position of the manifest. Only other comments may stand above it, such as a licence.
 fn manifest_start(file: &[u8]) -> Option<usize> {
     let mut rest = file.strip_prefix("\u{feff}".as_bytes()).unwrap_or(file).trim_ascii_start();
     while !rest.starts_with(SCRIPT_MARK.as_bytes()) {
@@ -64,7 +64,7 @@ fn manifest_start(file: &[u8]) -> Option<usize> {
     Some(file.len() - rest.len())
 }
 
-/// Whether a text is a window such as `Fri 16:00-Mon 06:00`. No other window has three words before its zone.
+/// Returns whether a text is a window such as `Fri 16:00-Mon 06:00`. No other window has three words before its zone.
 fn spans_days(text: &str) -> bool {
     let words = text.replace(", ", ",").split_whitespace().take_while(|word| *word != "in").count();
     words == 3 && calendar::calls::within(text, 0).is_ok()
@@ -145,7 +145,7 @@ impl<'a> Script<'a> {
         })
     }
 
-    /// Whether it uses anything that the engine of 0.2.0 lacks.
+    /// Returns whether the script uses anything that the engine of 0.2.0 does not have.
     pub(super) fn uses_helpers(&self) -> bool {
         let has_call = ["backups", "within", "localTime", "ms", "lastVerifiedBackup"]
             .iter()
@@ -155,7 +155,8 @@ impl<'a> Script<'a> {
         self.is_strict || self.has_comment_above || has_call || has_method || has_input || self.raises_notices()
     }
 
-    /// Whether it uses anything that members of feature level 6 lack. A name that is its own does not count.
+    /// Returns whether the script uses anything that members of feature level 6 do not have. A name that is its own
+    /// does not count.
     pub(super) fn uses_lease_helpers(&self) -> bool {
         let Self { tokens, kind, .. } = self;
         let is_field = |at: &usize| tokens.near(*at, -1) == "." && tokens.near(*at, -2) != "config";
@@ -166,7 +167,8 @@ impl<'a> Script<'a> {
         has_ttl || has_backup || has_long_window || tokens.has(&["kuorum", ".", "quotaShare"])
     }
 
-    /// Whether it plainly reads its state, or a schedule's members. Its trial finds any other use.
+    /// Returns whether the script plainly reads its state, or a schedule's members. Its preflight check finds any other
+    /// use.
     pub(super) fn uses_state(&self) -> bool {
         match self.kind {
             PolicyKind::Compaction => self.reads_input("planCompaction", "state"),
@@ -178,7 +180,8 @@ impl<'a> Script<'a> {
         }
     }
 
-    /// Whether a function reads a field of its first parameter. A variable or a setting of that name does not count.
+    /// Returns whether a function reads a field of its first parameter. A variable or a setting of that name does not
+    /// count.
     fn reads_input(&self, function: &str, field: &str) -> bool {
         let tokens = &self.tokens;
         let head = ["function", function, "("];
@@ -191,7 +194,7 @@ impl<'a> Script<'a> {
         pattern.any(|at| tokens.near(at, 0) == field && matches!(tokens.near(at, -1), "{" | ","))
     }
 
-    /// Whether a result may have the field `notice`.
+    /// Returns whether a result may have the field `notice`.
     pub(super) fn raises_notices(&self) -> bool {
         let fields = [
             &["notice", ":"][..],
@@ -205,12 +208,12 @@ impl<'a> Script<'a> {
         self.kind.is_periodic() && fields.iter().any(|field| self.tokens.has(field))
     }
 
-    /// The likely mistakes that its text shows.
+    /// Returns the likely mistakes that the script's text shows.
     pub(super) fn lint(&self, manifest: &Manifest) -> Vec<Warning> {
         lint::warnings(&self.tokens, self.kind, manifest)
     }
 
-    /// The first line with this quoted text, or 0.
+    /// Returns the first line with this quoted text, or 0.
     pub(super) fn line_of(&self, text: &str) -> u32 {
         (1..)
             .zip(self.source.lines())
@@ -218,12 +221,13 @@ impl<'a> Script<'a> {
             .map_or(0, |(number, _)| number)
     }
 
-    /// A script has no imports that would tell. The engine offers that call only if this holds.
+    /// Returns whether the script mentions `deleteImpact`. A script has no imports that would show it. The engine
+    /// offers that call only if this holds.
     pub(super) fn counts_deletes(&self) -> bool {
         self.source.contains("deleteImpact")
     }
 
-    /// The engine's configuration, which has the script and the script's own.
+    /// Returns the engine's configuration, which has the script and the script's own.
     pub(super) fn engine_config(&self, name: &str, config: &str) -> String {
         let (file, kind, counts_deletes) = (format!("{name}.js"), self.kind.as_str(), self.counts_deletes());
         json!({ "file": file, "kind": kind, "source": self.source, "config": config, "counts_deletes": counts_deletes,

@@ -203,7 +203,7 @@ impl<'a> SimulatedPlugin<'a> {
         Ok(SimulatedCall { outcome, notices, new_state, cpu_ms, work, is_assumed, quarantine })
     }
 
-    /// The answer that a new instance gives. Adds the cost of finding it to `work`.
+    /// Returns the answer that a new instance gives. Adds the cost of finding it to `work`.
     fn answer<R: Debug>(
         &mut self,
         work: &mut u64,
@@ -235,7 +235,7 @@ impl<'a> SimulatedPlugin<'a> {
 }
 
 impl FaultStreak {
-    /// The failure to assume, if this call is skipped.
+    /// Returns the failure to assume, if this call is skipped.
     fn skip(&mut self) -> Option<PluginFailure> {
         self.skips_left = self.skips_left.checked_sub(1)?;
         self.faults = self.faults.saturating_add(1);

@@ -279,7 +279,7 @@ fn a_second_preparation_takes_the_compiled_code_from_the_cache() {
 fn plugins_share_the_memory_and_those_that_are_off_have_none() {
     let mut test = TestHost::new();
     test.host.memory = Arc::new(TotalMemory::new(24 << 20));
-    // Each instance takes 16 MiB, so there is no room for two.
+    // Each instance takes 16 MiB, so two do not fit.
     let mut guest = TestPlugin::new("fills").configure("(drop (memory.grow (i32.const 256)))");
     // A call waits for memory until its deadline.
     guest.limits.deadline_ms = None;

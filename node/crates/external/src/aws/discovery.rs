@@ -44,7 +44,7 @@ enum Found {
 }
 
 impl AwsSettings {
-    /// Reads the profile too, unless variables give the credentials.
+    /// Loads the settings. Reads the profile too, unless variables give the credentials.
     pub fn load() -> Result<Self, ConfigError> {
         match Found::first(&env_var)? {
             Found::Profile(profile) => Ok(Self { profile: Some(*profile) }),
@@ -56,12 +56,12 @@ impl AwsSettings {
         self.get("AWS_REGION").or_else(|| self.get("AWS_DEFAULT_REGION"))
     }
 
-    /// The endpoint that replaces AWS's own.
+    /// Returns the endpoint that replaces AWS's own.
     pub fn custom_endpoint(&self) -> Option<String> {
         self.get("AWS_ENDPOINT_URL_S3").or_else(|| self.get("AWS_ENDPOINT_URL"))
     }
 
-    /// AWS's own endpoint of S3.
+    /// Returns AWS's own endpoint of S3.
     pub fn aws_endpoint(&self, region: &str) -> Result<String, ConfigError> {
         if let Some(profile) = &self.profile
             && (profile.get("services").is_some() || profile.get("s3").is_some_and(|s3| s3.contains("endpoint_url")))
@@ -73,7 +73,7 @@ impl AwsSettings {
         hosts::endpoint(Service::S3, region, &|name| self.get(name))
     }
 
-    /// Whether AWS's own endpoint needs the bucket in its host name, as those for FIPS do.
+    /// Returns whether AWS's own endpoint needs the bucket in its host name, as those for FIPS do.
     pub fn needs_virtual_host(&self) -> bool {
         is_enabled(FIPS_VARIABLE, &|name| self.get(name)).unwrap_or(false)
     }
@@ -171,10 +171,10 @@ fn is_ec2() -> bool {
     vendors.any(|vendor| vendor.to_ascii_lowercase().contains("amazon"))
 }
 
-fn nothing_found(profile: &Profile, of_instance_role: &ConfigError) -> ConfigError {
+fn nothing_found(profile: &Profile, instance_role_error: &ConfigError) -> ConfigError {
     ConfigError::Invalid(format!(
         "the environment has no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, set AWS_PROFILE, or \
          attach a role; tried those variables, web identity (IRSA), the container endpoint (ECS, Pod Identity), \
-         {profile}, and the EC2 instance role ({of_instance_role})"
+         {profile}, and the EC2 instance role ({instance_role_error})"
     ))
 }

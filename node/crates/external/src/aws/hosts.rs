@@ -13,7 +13,7 @@ pub(super) enum Service {
     Sts,
 }
 
-/// The URL of a service in a region.
+/// Returns the URL of a service in a region.
 pub(super) fn endpoint(service: Service, region: &str, env: EnvLookup<'_>) -> Result<String, ConfigError> {
     if !is_aws_region(region) {
         return Err(ConfigError::Invalid(format!(
@@ -38,7 +38,7 @@ pub(super) fn endpoint(service: Service, region: &str, env: EnvLookup<'_>) -> Re
     })
 }
 
-/// The same endpoint of S3 in another region. `None` unless both are AWS's own, in one domain.
+/// Returns the host of this S3 endpoint in another region. `None` unless both are AWS's own, in one domain.
 pub(super) fn s3_host_in(region: &str, host: &str) -> Option<String> {
     let (domain, _) = domains(region);
     let mut labels: Vec<&str> = host.strip_suffix(domain)?.strip_suffix('.')?.split('.').collect();
@@ -55,7 +55,7 @@ pub(super) fn s3_host_in(region: &str, host: &str) -> Option<String> {
     (is_s3 && is_aws_region(region)).then(|| format!("{}.{region}.{domain}", labels.join(".")))
 }
 
-/// The domain of a region, and that of its dual-stack endpoints other than S3's.
+/// Returns the domain of a region, and that of its dual-stack endpoints other than S3's.
 fn domains(region: &str) -> (&'static str, &'static str) {
     match region.split('-').next() {
         Some("cn") => ("amazonaws.com.cn", "api.amazonwebservices.com.cn"),
@@ -64,7 +64,7 @@ fn domains(region: &str) -> (&'static str, &'static str) {
     }
 }
 
-/// Whether a name has the form of `eu-west-1` or `us-gov-east-1`.
+/// Returns whether a name has the form of `eu-west-1` or `us-gov-east-1`.
 fn is_aws_region(name: &str) -> bool {
     let Some((area, number)) = name.rsplit_once('-') else { return false };
     let is_word = |word: &str| !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_lowercase());

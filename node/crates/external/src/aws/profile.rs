@@ -51,7 +51,7 @@ struct Texts {
     credentials: String,
 }
 
-/// The profile that the environment names.
+/// Returns the profile that the environment names.
 pub(super) fn named(env: EnvLookup<'_>) -> Option<String> {
     env("AWS_PROFILE").or_else(|| env("AWS_DEFAULT_PROFILE"))
 }
@@ -69,7 +69,7 @@ impl ProfileFiles {
         }
     }
 
-    /// The variables that name a file which does not exist, or can't be reached.
+    /// Returns the variables that name a file which does not exist, or can't be reached.
     pub(super) fn dangling_variables(&self, env: EnvLookup<'_>) -> Vec<&'static str> {
         let files = [(CONFIG_VARIABLE, &self.config), (CREDENTIALS_VARIABLE, &self.credentials)].into_iter();
         files
@@ -78,7 +78,7 @@ impl ProfileFiles {
             .collect()
     }
 
-    /// The error names the file, and quotes none of it.
+    /// Loads a profile from both files. The error names the file, and quotes none of it.
     pub(super) fn load(&self, name: &str) -> Result<Profile, ConfigError> {
         let config = read(&self.config)?;
         let credentials = read(&self.credentials)?;
@@ -103,7 +103,7 @@ impl Profile {
         self.settings.name()
     }
 
-    /// An empty setting counts as missing. Quotes around a value are dropped.
+    /// Returns a setting. An empty one counts as missing. Quotes around a value are dropped.
     pub(super) fn get(&self, setting: &str) -> Option<String> {
         let value = self.settings.get(setting)?;
         let unquoted = ['"', '\''].into_iter().find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote));
@@ -111,13 +111,13 @@ impl Profile {
         (!value.is_empty()).then(|| value.to_owned())
     }
 
-    /// The setting that stands in for a variable.
+    /// Returns the setting that stands in for a variable.
     pub(super) fn default_of(&self, variable: &str) -> Option<String> {
         let (_, setting) = DEFAULTS.iter().find(|(known, _)| *known == variable)?;
         self.get(setting)
     }
 
-    /// Whether it says anything about an identity, even if that is incomplete or not supported.
+    /// Returns whether the profile says anything about an identity, even if that is incomplete or not supported.
     pub(super) fn has_identity(&self) -> bool {
         let mut settings = KEY_SETTINGS.iter().chain(&ROLE_SETTINGS).chain(&UNSUPPORTED_SETTINGS);
         settings.any(|setting| self.settings.get(setting).is_some())
@@ -194,7 +194,8 @@ fn read(path: &Path) -> Result<String, ConfigError> {
     Ok(unindent(&text))
 }
 
-/// The AWS CLI accepts indented settings, and reqsign does not. Only a deeper line continues a setting.
+/// Removes the indentation of settings. The AWS CLI accepts indented settings, and reqsign does not. Only a deeper line
+/// continues a setting.
 fn unindent(text: &str) -> String {
     let mut unindented = String::new();
     let mut setting_depth = None;

@@ -26,7 +26,7 @@ pub(crate) struct BucketLocation {
 pub(crate) struct ReportedLocation(Mutex<Option<BucketLocation>>);
 
 impl BucketLocation {
-    /// The location that a response asks for, if it is another than that of the request.
+    /// Returns the location that a response asks for, if it is another than that of the request.
     pub(crate) fn reported(response: &Response, signed_region: &str, asked: &BaseUrl) -> Option<Self> {
         if !matches!(response.status, 301 | 307 | 400) {
             return None;

@@ -104,7 +104,7 @@ impl Sources<'_> {
         self.chained_profile(profile, 0)
     }
 
-    /// `roles` counts the profiles that led here by `source_profile`.
+    /// Builds the key source of a profile. `roles` counts the profiles that led here by `source_profile`.
     fn chained_profile(&self, profile: &Profile, roles: usize) -> Result<Keys, ConfigError> {
         // As in the AWS CLI, the key of a source profile comes before its role. So a profile can be its own source.
         let ends_chain = roles > 0 && profile.key()?.is_some();
@@ -161,7 +161,7 @@ impl Sources<'_> {
     }
 }
 
-/// A container endpoint may return a static key, without token and expiry. It is refreshed anyway.
+/// Adds a token and an expiry to the static key that a container endpoint may return, so that it is refreshed too.
 fn complete_container_key(fields: &mut Map<String, Value>) {
     fields.retain(|_, value| value.as_str().is_some_and(|text| !text.is_empty()));
     if let Some(token) = fields.remove("SessionToken") {

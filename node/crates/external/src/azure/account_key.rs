@@ -20,7 +20,7 @@ const LIFETIME_MS: u64 = 86_400_000;
 /// A SAS expiration policy demands a start. It lies in the past, since this machine's clock may be ahead.
 const BACKDATED_MS: u64 = 3_600_000;
 
-/// It has no `Debug`, so that no secret gets into a log.
+/// An account key, with the container that it signs for. It has no `Debug`, so that no secret gets into a log.
 pub(crate) struct AccountKey {
     /// In Base64.
     key: String,
@@ -29,7 +29,7 @@ pub(crate) struct AccountKey {
 }
 
 impl AccountKey {
-    /// The error quotes none of the key.
+    /// Parses a key in Base64. The error quotes none of the key.
     pub(super) fn parse(text: &str, account: &str, container: &str) -> Result<Self, ConfigError> {
         STANDARD.decode(text).map_err(|_| {
             ConfigError::Invalid(format!("{VARIABLE} is not a valid account key: copy the whole Base64 key again"))
@@ -37,6 +37,7 @@ impl AccountKey {
         Ok(Self { key: text.to_owned(), account: account.to_owned(), container: container.to_owned() })
     }
 
+    /// Signs a new SAS token for the container.
     pub(super) fn sign(&self, now_ms: u64) -> Result<SasToken, ConfigError> {
         let start_ms = now_ms.saturating_sub(BACKDATED_MS);
         let signature = ServiceSharedAccessSignature::new(

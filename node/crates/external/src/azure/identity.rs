@@ -45,7 +45,7 @@ enum Proof {
 }
 
 impl Identity {
-    /// Sends no request.
+    /// Reads the settings of an identity. Sends no request.
     pub(super) fn new(
         kind: IdentityKind,
         azure: &AzureConfig,
@@ -120,7 +120,7 @@ impl Identity {
 }
 
 impl Proof {
-    /// The advice after a refusal.
+    /// Returns the advice after a refusal.
     fn advice(&self) -> &'static str {
         match self {
             Self::FederatedToken(_) => {
@@ -167,7 +167,7 @@ fn metadata_service(azure: &AzureConfig, entry: &Credential, env: EnvLookup<'_>)
     Ok(issuer)
 }
 
-/// Some authorities give `expires_in` as a string.
+/// Makes `expires_in` a number, since some authorities give it as a string.
 fn unquote_lifetime(fields: &mut Map<String, Value>) {
     if let Some(lifetime) = fields.get_mut("expires_in")
         && let Some(seconds) = lifetime.as_str().and_then(|text| text.parse::<u64>().ok())

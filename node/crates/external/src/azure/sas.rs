@@ -109,7 +109,7 @@ impl SasToken {
         String::from_utf8_lossy(&redacted).into_owned()
     }
 
-    /// The sentence for a token that has expired.
+    /// Returns the sentence for a token that has expired.
     pub(crate) fn expiry(&self, now_ms: u64) -> Option<String> {
         let expired = clock::date::text(self.expires_ms.filter(|expires_ms| *expires_ms <= now_ms)?);
         let place = &self.place;

@@ -14,7 +14,8 @@ pub struct LastBackup {
 }
 
 impl LastBackup {
-    /// `None` for a backup that is dated in the future. It would count as fresh until then.
+    /// Returns the backup with its age. `None` for a backup that is dated in the future. It would count as fresh until
+    /// then.
     fn at(self, now_ms: u64) -> Option<VerifiedBackup> {
         let (Self { revision, taken_ms }, age_ms) = (self, now_ms.saturating_sub(self.taken_ms));
         (taken_ms.saturating_sub(now_ms) <= SKEW_MS_MAX).then_some(VerifiedBackup { revision, taken_ms, age_ms })

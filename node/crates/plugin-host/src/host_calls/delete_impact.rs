@@ -1,4 +1,4 @@
-//! `delete-impact`: tells an admission call how many keys and bytes the request's deletes would remove.
+//! `delete-impact`: reports to an admission call how many keys and bytes the request's deletes would remove.
 //!
 //! Each count leaves a [`DeleteBound`], which is proposed with the write and validated in apply. The bound is the
 //! plugin's limit, not the count, so writes to a range do not starve its delete while the range stays within the limit.
@@ -112,7 +112,7 @@ impl CountedDeletes {
         bounds.filter(|bound| !bound.deletes.is_empty() && bound.max != Impact::UNLIMITED).collect()
     }
 
-    /// The impact of one operation, or of all. The tightest of the limits that a call passes holds.
+    /// Returns the impact of one operation, or of all. The tightest of the limits that a call passes holds.
     fn impact(&mut self, op: Option<u32>, limit: Impact, store: &dyn KvReader) -> Result<Impact, KvError> {
         let (impact, mut bound) = match self.counts.remove(&op) {
             Some(known) => known,

@@ -11,7 +11,7 @@ const WARNINGS_MAX: usize = 16;
 
 #[derive(PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Warning {
-    /// 0 for none.
+    /// The line of the script, or 0 for none.
     pub(crate) line: u32,
     pub(crate) text: String,
 }
@@ -22,7 +22,7 @@ pub(crate) struct Warning {
 pub(crate) struct Warnings(Mutex<Vec<Warning>>);
 
 impl Warnings {
-    /// Returns whether it is new.
+    /// Adds a warning. Returns false if it is known, or if the list is full.
     pub(crate) fn add(&self, new: Warning) -> bool {
         let mut all = self.0.lock();
         let is_known = all.iter().any(|known| known.line == new.line && (new.line > 0 || known.text == new.text));

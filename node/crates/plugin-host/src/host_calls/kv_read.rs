@@ -36,7 +36,7 @@ impl HostState {
         self.call.written.binary_search_by(|written| written[..].cmp(key)).is_ok()
     }
 
-    /// Whether the key is in the read set already, or fits into it.
+    /// Returns whether the key is in the read set already, or fits into it.
     fn fits_read_set(&self, key: &[u8]) -> bool {
         let reads = &self.call.reads;
         let bytes: usize = reads.iter().map(|read| read.key.len()).sum();

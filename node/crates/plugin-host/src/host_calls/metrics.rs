@@ -51,12 +51,13 @@ fn is_name(text: &str) -> bool {
         && text.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_')
 }
 
-/// Whether a series name is valid. The excluded suffixes are those of a histogram's own series.
+/// Returns whether a series name is valid. The excluded suffixes are those of a histogram's own series.
 fn is_series(name: &str) -> bool {
     is_name(name) && !["_bucket", "_count", "_sum"].iter().any(|suffix| name.ends_with(suffix))
 }
 
-/// Whether these labels are valid. One invalid or duplicate label would make the whole `/metrics` response unparsable.
+/// Returns whether these labels are valid. One invalid or duplicate label would make the whole `/metrics` response
+/// unparsable.
 fn are_labels(labels: &Labels) -> bool {
     let is_label = |(name, value): &(String, String)| {
         is_name(name)

@@ -10,7 +10,7 @@ use crate::instance::{CallKind, HostState};
 const NOTICES_MAX: usize = 16;
 const NAME_BYTES_MAX: usize = 63;
 
-/// The end of a line about an answer with these notices.
+/// Returns the end of a line about an answer with these notices.
 pub fn notices_text(notices: &[PluginNotice]) -> String {
     notices
         .iter()
@@ -18,12 +18,12 @@ pub fn notices_text(notices: &[PluginNotice]) -> String {
         .collect()
 }
 
-/// Whether two notices differ at most in the figures of their texts. Those may change at every call.
+/// Returns whether two notices differ at most in the figures of their texts. Those may change at every call.
 pub fn is_same_notice(one: &PluginNotice, other: &PluginNotice) -> bool {
     one.name == other.name && one.severity == other.severity && words(&one.text).eq(words(&other.text))
 }
 
-/// The words of a text, without the figures at their starts. The digits in a name such as `etcd-2` stay.
+/// Returns the words of a text, without the figures at their starts. The digits in a name such as `etcd-2` stay.
 fn words(text: &str) -> impl Iterator<Item = &str> {
     let is_of_figure = |character: char| character.is_ascii_digit() || matches!(character, '.' | ',' | '-' | '+');
     text.split([' ', '(', '=']).map(move |word| word.trim_start_matches(is_of_figure))

@@ -64,7 +64,7 @@ impl HostState {
     }
 }
 
-/// The name of a request in messages.
+/// Returns the name of a request in messages.
 pub(super) fn label(server: &GrantedServer, request: &Request) -> String {
     format!("{} {} {}", request.method, server.authority(), request.path)
 }

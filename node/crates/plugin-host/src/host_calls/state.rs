@@ -39,12 +39,12 @@ impl fmt::Display for StateError {
 impl std::error::Error for StateError {}
 
 impl PluginState {
-    /// The state with this value. `null` is none.
+    /// Returns the state with this value. `null` is none.
     pub fn of_value(value: &Value) -> Self {
         if value.is_null() { Self::default() } else { Self(value.to_string()) }
     }
 
-    /// The state's value. Text that is no JSON becomes a string.
+    /// Returns the state's value. Text that is no JSON becomes a string.
     pub fn to_value(&self) -> Value {
         if self.0.is_empty() {
             return Value::Null;

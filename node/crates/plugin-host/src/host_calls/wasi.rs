@@ -54,7 +54,7 @@ pub(crate) struct WasiState {
 }
 
 impl WasiState {
-    /// A backup target's calls have no context, so its clocks stay at 1970.
+    /// Resets the state for a call. A backup target's calls have no context, so its clocks stay at 1970.
     pub(crate) fn begin(&mut self, ctx: Option<&Ctx>) {
         if let Some(ctx) = ctx {
             (self.now, self.seed, self.draws) = (Duration::from_millis(ctx.now_ms), ctx.seed, 0);
@@ -63,18 +63,18 @@ impl WasiState {
         self.errors.clear();
     }
 
-    /// The runtime's own words on a crash, if any.
+    /// Returns the runtime's own words on a crash, if any.
     pub(crate) fn errors(&self) -> String {
         // Go follows its message with the frames of its own runtime.
         String::from_utf8_lossy(&self.errors).split("\nruntime stack:").next().unwrap_or_default().to_owned()
     }
 
-    /// The lines of this call, if they are very many.
+    /// Returns the number of lines that this call has printed, if they are very many.
     pub(crate) fn flood(&self) -> Option<u32> {
         (self.lines >= FLOOD_LINES).then_some(self.lines)
     }
 
-    /// Go refuses a clock at 0.
+    /// Returns the monotonic time plus 1, since Go refuses a clock at 0.
     fn monotonic_ns(&self) -> u64 {
         u64::try_from(self.monotonic.as_nanos() + 1).unwrap_or(u64::MAX)
     }
@@ -120,7 +120,7 @@ pub(crate) fn link(linker: &mut Linker<HostState>, component: &Component) -> Res
     Ok(())
 }
 
-/// Returns the result, which is dropped if the function has none.
+/// Runs a WASI function. Returns its result, which is dropped if the function has none.
 fn call(
     mut store: StoreContextMut<'_, HostState>,
     interface: &str,
@@ -187,7 +187,7 @@ fn call(
     })
 }
 
-/// The error of a function for files or sockets.
+/// Returns the error of a function for files or sockets.
 fn denial(ty: &ComponentFunc) -> Option<Val> {
     let Type::Result(result) = ty.results().next()? else { return None };
     let Type::Enum(codes) = result.err()? else { return None };

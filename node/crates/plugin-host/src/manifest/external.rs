@@ -111,14 +111,14 @@ impl Manifest {
         }
     }
 
-    /// Whether the host posts the notices of a plugin of these kinds to a granted server.
+    /// Returns whether the host posts the notices of a plugin of these kinds to a granted server.
     pub fn is_receiver(&self, grant: &PluginHttpGrant, kinds: &[PolicyKind]) -> bool {
         let is_targets_own =
             kinds.contains(&PolicyKind::BackupTarget) && self.server_names().any(|name| name == grant.name);
         NoticeFormat::of(grant).is_some() && kinds.iter().any(|kind| kind.is_periodic()) && !is_targets_own
     }
 
-    /// The requests and grants that a plugin of these kinds can't use, each with its name and a sentence.
+    /// Returns the requests and grants that a plugin of these kinds can't use, each with its name and a sentence.
     pub(crate) fn unusable<'a>(&'a self, granted: &'a PluginOutside, kinds: &[PolicyKind]) -> Vec<(&'a str, String)> {
         let (is_periodic, mut all) = (kinds.iter().any(|kind| kind.is_periodic()), Vec::new());
         if !kinds.contains(&PolicyKind::BackupTarget) {
@@ -147,14 +147,14 @@ impl Manifest {
         all
     }
 
-    /// The names of the requested servers and directories that are not granted.
+    /// Returns the names of the requested servers and directories that are not granted.
     pub fn external_not_granted(&self, granted: &PluginOutside) -> Vec<&str> {
         let servers = self.server_names().filter(|name| !granted.http.iter().any(|grant| grant.name == *name));
         let directories = self.files.iter().map(|requested| requested.name.as_str());
         servers.chain(directories.filter(|name| !granted.files.iter().any(|grant| grant.name == *name))).collect()
     }
 
-    /// The names of the servers that the plugin asks to reach.
+    /// Returns the names of the servers that the plugin asks to reach.
     pub fn server_names(&self) -> impl Iterator<Item = &str> {
         self.http.iter().map(|requested| requested.name.as_str())
     }

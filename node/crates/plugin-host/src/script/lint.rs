@@ -1,4 +1,4 @@
-//! Finds the slips in a script's text that no call would show, or only a rare one.
+//! Finds the mistakes in a script's text that no call would show, or only a rare one.
 //!
 //! It goes by names, and knows no types. So it only warns, and changes no decision.
 
@@ -133,7 +133,7 @@ impl<'a> Lint<'a> {
         }
     }
 
-    /// The start of `a.b.c`, for the place of `c`.
+    /// Returns the start of `a.b.c`, for the place of `c`.
     fn root(&self, mut at: usize) -> usize {
         while self.tokens.near(at, -1) == "." && is_name(self.tokens.near(at, -2)) {
             at -= 2;
@@ -171,7 +171,7 @@ impl<'a> Lint<'a> {
         }
     }
 
-    /// A BigInt beside a Number.
+    /// Returns a warning about a BigInt beside a Number.
     fn mixed_numbers(&self, at: usize) -> Option<String> {
         let (name, root) = (self.tokens.near(at, 0), self.root(at));
         let is_bigint = BIGINTS.contains(&name);
@@ -208,8 +208,8 @@ impl<'a> Lint<'a> {
         })
     }
 
-    /// Whether a name is that of an input's field here. A plain word such as `revision` occurs in a script's own data
-    /// too.
+    /// Returns whether a name is that of an input's field here. A plain word such as `revision` occurs in a script's
+    /// own data too.
     fn is_of_input(&self, at: usize) -> bool {
         let (name, near) = (self.tokens.near(at, 0), |distance| self.tokens.near(at, distance));
         let is_distinct = name.contains(char::is_uppercase) || name == "lease";
@@ -243,7 +243,7 @@ impl<'a> Lint<'a> {
     }
 }
 
-/// The things that a script does without what they need.
+/// Returns warnings about missing declarations, such as a read without a prefix in `kv_read`.
 fn omissions(tokens: &Tokens<'_>, kind: PolicyKind, manifest: &Manifest) -> Vec<(usize, String)> {
     let mut all = Vec::new();
     let mut check = |row: &[&str], is_script_warning: bool, text: &str| {

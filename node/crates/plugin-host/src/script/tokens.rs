@@ -47,7 +47,7 @@ impl<'a> Tokens<'a> {
         tokens
     }
 
-    /// The text at a distance from a token. Empty beyond the ends.
+    /// Returns the text at a distance from a token. Empty beyond the ends.
     pub(super) fn near(&self, at: usize, distance: isize) -> &'a str {
         at.checked_add_signed(distance).and_then(|at| self.all.get(at)).map_or("", |token| token.text)
     }
@@ -56,7 +56,7 @@ impl<'a> Tokens<'a> {
         self.places.get(text).map_or(&[], Vec::as_slice)
     }
 
-    /// The first place of these tokens in a row.
+    /// Returns the first place of these tokens in a row.
     pub(super) fn find(&self, row: &[&str]) -> Option<usize> {
         self.places_of(row[0])
             .iter()
@@ -72,17 +72,17 @@ impl<'a> Tokens<'a> {
         self.places_of(name).iter().any(|at| DECLARATIONS.contains(&self.near(*at, -1)))
     }
 
-    /// The text of a string, without its quotes.
+    /// Returns the text of a string, without its quotes.
     pub(super) fn string(&self, at: usize) -> Option<&'a str> {
         self.near(at, 0).strip_prefix(['\'', '"', '`'])?.strip_suffix(['\'', '"', '`'])
     }
 
-    /// The innermost open bracket around a token.
+    /// Returns the innermost open bracket around a token.
     pub(super) fn opening(&self, at: usize) -> Option<usize> {
         (0..at).rfind(|earlier| self.all[*earlier].depth < self.all[at].depth)
     }
 
-    /// The bracket that closes this one.
+    /// Returns the bracket that closes this one.
     pub(super) fn closing(&self, at: usize) -> usize {
         (at + 1..self.all.len()).find(|later| self.all[*later].depth <= self.all[at].depth).unwrap_or(self.all.len())
     }
@@ -96,7 +96,7 @@ pub(super) fn is_name(text: &str) -> bool {
     text.starts_with(|first: char| is_word_part(first) && !first.is_ascii_digit())
 }
 
-/// The bytes of the token, comment or space at the start.
+/// Returns the length in bytes of the token, comment or space at the start.
 fn length_of(rest: &str, first: char, previous: &str) -> usize {
     let follows_value =
         previous != "return" && previous.ends_with(|last| is_word_part(last) || ")]'\"`".contains(last));
@@ -117,7 +117,8 @@ fn length_of(rest: &str, first: char, previous: &str) -> usize {
     end.unwrap_or(rest.len())
 }
 
-/// The bytes up to and with the first of these ends that is not escaped. The first character is skipped.
+/// Returns the length in bytes up to and with the first of these ends that is not escaped. The first character is
+/// skipped.
 fn end_of(text: &str, ends: &[&str]) -> usize {
     let mut characters = text.char_indices().skip(1);
     while let Some((at, character)) = characters.next() {
@@ -130,7 +131,7 @@ fn end_of(text: &str, ends: &[&str]) -> usize {
     text.len()
 }
 
-/// The bytes of a regular expression. A slash in a class does not end it.
+/// Returns the length in bytes of a regular expression. A slash in a class does not end it.
 fn end_of_pattern(text: &str) -> usize {
     let mut end = end_of(text, &["/", "[", "\n"]);
     while end < text.len() && text[..end].ends_with(['[', ']']) {

@@ -33,7 +33,7 @@ impl Lint<'_> {
         is_literal || (BIGINTS.contains(&name) && is_field && !self.own.contains(name))
     }
 
-    /// The first token of `a.b.c` or `(a - b)`, for the place of the last.
+    /// Returns the first token of `a.b.c` or `(a - b)`, for the place of the last.
     fn start_of_operand(&self, last: usize) -> usize {
         match self.tokens.near(last, 0) {
             ")" => last.checked_sub(1).and_then(|inside| self.tokens.opening(inside)).unwrap_or(last),
@@ -41,7 +41,7 @@ impl Lint<'_> {
         }
     }
 
-    /// The last token of `a.b.c`, for the place of the first.
+    /// Returns the last token of `a.b.c`, for the place of the first.
     fn end_of_operand(&self, mut at: usize) -> usize {
         while self.tokens.near(at, 1) == "." && is_name(self.tokens.near(at, 2)) {
             at += 2;
@@ -49,7 +49,7 @@ impl Lint<'_> {
         at
     }
 
-    /// Whether the expression, or the variable that it is assigned to, is compared with a fraction.
+    /// Returns whether the expression, or the variable that it is assigned to, is compared with a fraction.
     fn meets_fraction(&self, mut start: usize, mut end: usize) -> bool {
         let near = |at, distance| self.tokens.near(at, distance);
         if near(start, -1) == "(" && near(end, 1) == ")" {
@@ -65,7 +65,7 @@ impl Lint<'_> {
             || variable.is_some_and(|name| self.tokens.places_of(name).iter().any(|at| is_compared(*at, *at)))
     }
 
-    /// Whether a token is a literal such as 0.8, or a name that is given one.
+    /// Returns whether a token is a literal such as 0.8, or a name that is given one.
     fn is_fraction(&self, at: usize) -> bool {
         let is_literal = |at: usize| {
             let text = self.tokens.near(at, 0);

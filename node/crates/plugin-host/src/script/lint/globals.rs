@@ -71,7 +71,7 @@ fn statements<'a>(tokens: &Tokens<'a>) -> Vec<Statement<'a>> {
     starts.windows(2).map(statement).collect()
 }
 
-/// The statements whose functions a call can reach. What `configure` and the top level change stays.
+/// Returns the statements whose functions a call can reach. What `configure` and the top level change stays.
 fn called<'a>(tokens: &Tokens<'a>, mut statements: Vec<Statement<'a>>) -> Vec<Statement<'a>> {
     let (mut mentioned, mut called) = (BTreeSet::from(ENTRIES), Vec::new());
     while let Some(next) =
@@ -84,7 +84,7 @@ fn called<'a>(tokens: &Tokens<'a>, mut statements: Vec<Statement<'a>>) -> Vec<St
     called
 }
 
-/// Whether a variable, or a part of it, is changed at this place.
+/// Returns whether a variable, or a part of it, is changed at this place.
 fn is_changed(tokens: &Tokens<'_>, at: usize) -> bool {
     let mut end = at;
     loop {

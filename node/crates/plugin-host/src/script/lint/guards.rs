@@ -1,4 +1,4 @@
-//! Finds the slips that make a guard allow what it seems to refuse.
+//! Finds the mistakes that make a guard allow what it seems to refuse.
 
 use kuorum_plugin_support::spelling;
 
@@ -7,7 +7,7 @@ use crate::{Manifest, OpKind};
 
 const OP_TYPES: [(&str, OpKind); 3] =
     [("put", OpKind::Put), ("delete", OpKind::Delete), ("lease-grant", OpKind::LeaseGrant)];
-/// The methods of a string that tell something about a key.
+/// The methods of a string that test a key.
 const KEY_TESTS: [&str; 7] = ["startsWith", "endsWith", "includes", "indexOf", "match", "slice", "split"];
 
 impl Lint<'_> {
@@ -17,7 +17,7 @@ impl Lint<'_> {
             .or_else(|| self.missed_range(at, manifest).or_else(|| self.idle_idiom(at)).map(str::to_owned))
     }
 
-    /// A text that the type of an operation is compared with, and never has.
+    /// Returns a warning about a text that the type of an operation is compared with, and never has.
     fn wrong_type(&self, at: usize, manifest: &Manifest) -> Option<String> {
         let (text, names) = (self.tokens.string(at)?, OP_TYPES.map(|(name, _)| name));
         let field =
@@ -38,7 +38,7 @@ impl Lint<'_> {
         })
     }
 
-    /// The place of `b` for that of the text in `a.b === 'text'`, `switch (a.b) { case 'text'` or
+    /// Returns the place of `b` for that of the text in `a.b === 'text'`, `switch (a.b) { case 'text'` or
     /// `['text'].includes(a.b)`.
     fn compared_field(&self, at: usize) -> Option<usize> {
         let tokens = self.tokens;
@@ -103,7 +103,7 @@ impl Lint<'_> {
     }
 }
 
-/// Whether a text is like `1h` or `4KiB`.
+/// Returns whether a text is like `1h` or `4KiB`.
 fn has_unit(text: &str) -> bool {
     let unit = text.trim_start_matches(|character: char| character.is_ascii_digit());
     unit.len() < text.len() && !unit.is_empty() && unit.chars().all(char::is_alphabetic)

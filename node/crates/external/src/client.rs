@@ -85,17 +85,17 @@ pub struct HttpFailure {
     /// A sentence for the operator.
     pub text: String,
     /// Whether the request failed because no valid credentials were available. `error` does not show that.
-    pub lacks_credentials: bool,
+    pub is_credentials_error: bool,
 }
 
 impl HttpFailure {
-    pub fn new(error: HttpError, text: impl Into<String>) -> Self {
-        Self { error, text: text.into(), lacks_credentials: false }
+    pub(crate) fn new(error: HttpError, text: impl Into<String>) -> Self {
+        Self { error, text: text.into(), is_credentials_error: false }
     }
 
     /// Puts the name of the request before the text, if the request is at fault.
     pub fn within(self, request: &str) -> Self {
-        if self.lacks_credentials { self } else { Self { text: format!("{request}: {}", self.text), ..self } }
+        if self.is_credentials_error { self } else { Self { text: format!("{request}: {}", self.text), ..self } }
     }
 
     pub fn denied(reason: impl fmt::Display) -> Self {
@@ -103,7 +103,7 @@ impl HttpFailure {
     }
 
     pub(crate) fn no_credentials(reason: impl fmt::Display) -> Self {
-        Self { lacks_credentials: true, ..Self::denied(reason) }
+        Self { is_credentials_error: true, ..Self::denied(reason) }
     }
 }
 

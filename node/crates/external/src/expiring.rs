@@ -65,7 +65,7 @@ impl<T> ExpiringCache<T> {
         };
         let (text, now_ms) = (one_line(&format!("no {}: {text}", self.name)), now_ms());
         let Some(old) = cached.as_mut().filter(|old| now_ms < old.expires_ms) else {
-            return Err(HttpFailure { error, text, lacks_credentials: true });
+            return Err(HttpFailure { error, text, is_credentials_error: true });
         };
         warn!("temporary credentials are not refreshed", expires = clock::date::text(old.expires_ms), error = text);
         old.refresh_ms = (now_ms + REFRESH_RETRY_MS).min(old.expires_ms);

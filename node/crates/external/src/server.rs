@@ -97,7 +97,7 @@ impl GrantedServer {
     }
 
     /// Sends a request and waits for the response.
-    pub fn send(&self, request: &Request) -> Result<Response, HttpFailure> {
+    pub(crate) fn send(&self, request: &Request) -> Result<Response, HttpFailure> {
         let location = self.reported_location();
         let response = self.send_once(request)?;
         if response.status >= 300 && self.reported_location() != location {

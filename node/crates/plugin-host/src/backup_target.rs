@@ -324,7 +324,7 @@ fn with_http_cause(mut failure: types::Failure, http_failure: Option<&HttpFailur
     if let (types::Failure::Transient((text, _)) | types::Failure::Permanent(text), Some(http_failure)) =
         (&mut failure, http_failure)
     {
-        *text = if http_failure.lacks_credentials {
+        *text = if http_failure.is_credentials_error {
             http_failure.text.clone()
         } else {
             format!("{text} ({})", http_failure.text)

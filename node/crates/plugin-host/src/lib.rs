@@ -3,7 +3,7 @@
 //! ```text
 //!             prepare: inspect -> cache or compile (child process) -> link -> start -> validate-config -> configure
 //!  revision -----------------------------------------------------------------------------------------> PreparedPlugin
-//!                                                                      admission: a warm instance   | others: a new one
+//!                                                                     admission: a warm instance    | others: new ones
 //!                                         circuit breaker -> budget -> call -> result or failure <--+
 //! ```
 //!

@@ -288,7 +288,7 @@ async fn a_download_that_breaks_off_ends_no_chain() {
     let fails = Arc::clone(&is_down);
     back_up_to(&bucket.server.relay(move |line| !is_download(line) || !fails.load(Ordering::Relaxed)), &mut member);
     member.start_ready().await;
-    eventually!(member.log().contains("its download has failed"), "nobody is told: {}", member.log_tail());
+    eventually!(member.log().contains("its download failed"), "nobody is told: {}", member.log_tail());
     eventually!(status(&member, "json").contains("backup-unverified"), "{}", status(&member, "table"));
     is_down.store(false, Ordering::Relaxed);
     eventually!(member.log().contains("verified backup"), "it is not repeated: {}", member.log_tail());

@@ -582,7 +582,7 @@ async fn unreadable_backup() {
 
     site.set(0, "unreadable", true);
     clock.jump_to(23 * HOUR_S);
-    site.cluster.members[0].wait_for_log("its download has failed");
+    site.cluster.members[0].wait_for_log("its download failed");
     clock.jump_to(25 * HOUR_S);
     site.sees(&["backup-unverified"]).await;
     site.set(0, "unreadable", false);

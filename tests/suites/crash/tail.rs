@@ -101,7 +101,7 @@ async fn a_lost_piece_is_named_by_a_restore_and_replaced_by_a_member() {
 
     member.start_ready().await;
     eventually!(every = POLL, target.list()["trouble"].is_null(), "{}", member.log_tail());
-    assert!(status(&member)["problems"].to_string().contains(&format!("lost the piece after revision {whole}")));
+    assert!(status(&member)["problems"].to_string().contains(&format!("lost the tail segment after revision {whole}")));
     assert_eq!(target.value(&[]).await, "stranded");
 
     // Nothing in the target shows that the last piece is gone. The member that uploaded it knows.

@@ -25,9 +25,9 @@ pub struct BackupSettings {
     pub tail_interval_ms: Option<u64>,
     /// `None` unless this member has restored the cluster itself.
     pub restored_from: Option<Parent>,
-    /// Whether `--restore-from` is set.
+    /// True if `--restore-from` is set.
     pub has_restore_flag: bool,
-    /// The founders that this member's flags name.
+    /// The initial members that this member's flags name.
     pub initial_members: InitialMembers,
     /// The last index of the Raft log when the data directory was opened.
     pub wal_end: Index,
@@ -37,7 +37,7 @@ pub(crate) struct Context {
     pub(crate) settings: BackupSettings,
     pub(crate) env: Arc<dyn Environment>,
     pub(crate) handle: BackupHandle,
-    // A lock, since the backup and tail threads read what the collect thread writes. They read no segment under it.
+    // A lock, since the backup and tail threads read what the collect thread writes. They read no file under it.
     pub(crate) spool: Arc<Mutex<Spool>>,
 }
 
@@ -50,26 +50,30 @@ impl Context {
         self.handle.clock.unix_ms()
     }
 
+    /// Returns true if this member is the cluster's only member.
     pub(crate) fn is_alone(&self) -> bool {
         self.env.members().len() == 1
     }
 
-    /// The checksum of the last change up to this entry. `None` if the spool lacks it.
+    /// Returns the checksum of the last change up to this Raft index. `None` if the spool does not have that change.
     pub(crate) fn checksum_at(&self, index: Index) -> Option<u32> {
         // On a busy machine the collect thread may not have run since the entry was applied.
         self.env.collect();
-        let place = self.spool.lock().checksum_at(index);
-        place?.read()
+
+        // The file is read after the lock is released.
+        let location = self.spool.lock().checksum_at(index)?;
+        location.read()
     }
 
-    /// The random ids of the members' data directories, ordered by member id.
+    /// Returns the random ids of the members' data directories, ordered by member id. Skips members that have not
+    /// published theirs.
     pub(crate) fn data_dirs(&self) -> Vec<u64> {
         let mut members = self.env.members();
         members.sort_by_key(|member| member.id);
-        members.iter().map(|member| member.data_dir).filter(|number| *number != 0).collect()
+        members.iter().map(|member| member.data_dir).filter(|id| *id != 0).collect()
     }
 
-    /// The data directories, as a backup's origin names them.
+    /// Returns the ids of the members' data directories in the short form that a backup's origin stores.
     pub(crate) fn members(&self) -> Vec<u32> {
         self.data_dirs().into_iter().map(lower_half).collect()
     }

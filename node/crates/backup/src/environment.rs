@@ -1,6 +1,6 @@
-//! All that the backup threads take from outside, besides their target: the time, local files, and the member.
+//! The interface through which the backup threads reach the clock and their member.
 //!
-//! A server passes its [own](crate::member). The simulation passes others, and so runs the same code.
+//! A server passes its [own implementation](crate::member). The simulation passes another, and so runs the same code.
 
 use std::io;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::writer::BackupError;
 pub use crate::writer::snapshot::Snapshot;
 
 pub trait Clock: Send + Sync {
-    /// Monotonic time since the process started.
+    /// Returns the monotonic time since the process started.
     fn now_ms(&self) -> u64;
     fn unix_ms(&self) -> u64;
 }
@@ -40,39 +40,46 @@ pub trait Environment: Send + Sync {
     fn read_index(&self) -> Result<(), Refusal>;
     fn members(&self) -> Vec<Peer>;
     fn member_names(&self) -> Vec<String>;
-    /// False until a new cluster has its `--initial-policies`.
+    /// Returns false until a new cluster has its `--initial-policies`.
     fn is_bootstrapped(&self) -> bool;
+    /// Returns a number that changes whenever the enforced policies change.
     fn policy_epoch(&self) -> u64;
-    /// `None` below the feature level at which the catalog is replicated.
+    /// Returns the replicated catalog of backups. `None` below the feature level at which it is replicated.
     fn catalog(&self) -> Option<Arc<BackupCatalog>>;
+    /// Proposes a change of the catalog, and waits until it is applied.
     fn change_catalog(&self, command: BackupCatalogCommand) -> Result<(), Refusal>;
 
+    /// Returns the target that backups go to now.
     fn target(&self) -> TargetChoice;
-    /// The target of `--backup-to`, even while a plugin overrides it.
+    /// Returns the target of `--backup-to`, even while a plugin overrides it.
     fn flag_target(&self) -> Option<TargetLabel>;
     /// Opens a target that is no longer in force. `None` if its plugin is removed, or is not ready.
     fn reopen_target(&self, label: &TargetLabel) -> Option<Box<dyn Target>>;
 
+    /// Starts to collect applied entries in the spool.
     fn start_collecting(&self);
-    /// Drops what was collected, too.
+    /// Stops collecting entries, and drops those that were collected.
     fn stop_collecting(&self) -> io::Result<()>;
     /// Spools the entries applied since the last call.
     fn collect(&self);
-    /// Waits some seconds at most for the spool to reach this revision.
+    /// Waits for the spool to reach this revision, but only for a few seconds.
     fn await_collected(&self, revision: Revision);
 
     fn revision(&self) -> Revision;
     fn store_bytes(&self) -> u64;
-    /// The current HashKV. `None` if a compaction prevents it.
+    /// Returns the current HashKV. `None` if a compaction prevents it.
     fn hash(&self, steps: &Steps) -> Option<MemberHash>;
+    /// Prepares a snapshot of the store at its current revision.
     fn snapshot(&self) -> Result<Box<dyn Snapshot>, BackupError>;
 
-    /// The free space that the verification of a chain of this size needs, if the disk has less.
+    /// Returns the disk space that verifying a chain of `chain_bytes` needs, if less is free. `None` if there is
+    /// enough.
     fn lacks_space(&self, chosen: &ChosenTarget, chain_bytes: u64) -> Option<u64>;
     /// Restores a chain into a temporary store.
     fn restore(&self, chosen: &mut ChosenTarget, chain: ChainToVerify<'_>) -> Result<VerifyOutput, Fault>;
 }
 
+/// A chain of backups, with all that a test restore needs to read it.
 #[derive(Clone, Copy)]
 pub struct ChainToVerify<'a> {
     pub backups: &'a [ExistingBackup],

@@ -17,11 +17,15 @@
 //! point. So nothing depends on the MVCC history in the store: clients compact it every few minutes, and no compaction
 //! waits for a backup.
 //!
+//! The tap hands each applied entry to the collector, which appends it to the spool. The tail is the entries after the
+//! newest backup, uploaded as small tail segments. A branch is the backups of one Raft log. A marker is a small object
+//! in the target that records a fact about a backup, such as "verified" or "corrupt".
+//!
 //! Backups may be encrypted to age recipients, see [`kuorum_snapshot::encryption`].
 //!
 //! An increment needs every entry since its base. Each member collects entries as it applies them, so it can take over
 //! from a member that fails. If an entry is missing, the next backup is a full one, and the [`gap`] is reported. Each
-//! backup names its [origin](history::origin), which tells clusters with the same id apart.
+//! backup names its [origin](history::origin), which distinguishes clusters with the same id.
 //!
 //! The threads and the restore only gather facts and act. The [`decision`]s are pure functions. This crate
 //! changes replicated state only through proposals. It knows nothing of connections or of the gRPC services.
@@ -112,6 +116,7 @@ pub use survey::{BackupSurvey, InitialMembers, OwnBackups, Wanted, list_dir, sur
 pub use tail::{RestorableTail, TailHandle, TailStatus};
 pub use target::{ListedObject, Target, TargetError};
 pub use verification::{CHILD_FLAG, prepare_child};
+pub use writer::BackupError;
 
 use self::collector::Collector;
 use self::context::Context;
@@ -152,6 +157,7 @@ pub fn start(
     admitter: Admitter,
 ) -> io::Result<BackupThreads> {
     let BackupParts { settings, store, consensus, members, targets, registry, handle, stop } = parts;
+
     let files = LocalPath::on_disk(&dir);
     let spool = Arc::new(Mutex::new(Spool::new(files.join(SPOOL_DIR))));
     let tail = handle.tail.clone();
@@ -169,39 +175,55 @@ pub fn start(
     let env =
         Member { store, consensus, members, targets, registry, stop: stop.clone(), collector: collector.clone(), dir };
     let context = Arc::new(Context { settings, env: Arc::new(env), handle, spool });
+
     let uploader = Uploader::enable(&context);
-    uploader.clone().map(|uploader| uploader.start(stop.clone())).transpose()?;
+    if let Some(uploader) = uploader.clone() {
+        uploader.start(stop.clone())?;
+    }
     let threads = BackupThreads { collector: collector.clone(), uploader };
     std::thread::Builder::new().name("backup".into()).spawn(move || {
         let state = recover(&context, &files, Some(&collector.wal));
         if let Err(error) = collector.start(stop.clone()) {
             collector.wal.retain_after(None);
-            warn!("changes are collected only when backups are listed or taken", error = error.to_string());
+            warn!(
+                "the thread that collects changes for incremental backups failed to start, so backups may have gaps: \
+                 restart this member",
+                error = error.to_string()
+            );
         }
-        // A killed process leaves a restored store there. The next verification reports it if it can't be removed.
+
+        // A killed verification leaves its restored store behind. If the removal fails, the next verification
+        // reports that.
         verification::remove_work_dir(&files.path.join(verification::WORK_DIR)).ok();
         BackupRunner::new(context, &files, state, Some(planner)).run(&stop);
     })?;
     Ok(threads)
 }
 
-/// Loads the spool and the backup state, without what a rollback of the data directory has undone. Only the WAL shows
-/// that.
+/// Loads the spool and the backup state. If `wal` shows that the data directory was rolled back, drops what the
+/// rollback has undone. Failures are only logged.
 fn recover(context: &Context, dir: &LocalPath, wal: Option<&Reader>) -> BackupState {
     let mut spool = context.spool.lock();
     let mut state = BackupState::read(dir);
     if let Err(error) = spool.load() {
         warn!("the changes that were collected for backups can't be read", error = error.to_string());
     }
-    if let Some(wal) = wal.map(|reader| WalAtStart { reader, end: context.settings.wal_end })
-        && let Err(error) = rollback::forget_undone(&mut spool, &mut state, &wal, context.env.members().len())
-    {
-        warn!("the rollback can't be recorded in the backup state", error = error.to_string());
+
+    if let Some(reader) = wal {
+        let wal = WalAtStart { reader, end: context.settings.wal_end };
+        let member_count = context.env.members().len();
+        if let Err(error) = rollback::forget_undone(&mut spool, &mut state, &wal, member_count) {
+            warn!(
+                "the rollback of the data directory can't be recorded in the backup state: check this member's disk",
+                error = error.to_string()
+            );
+        }
     }
     state
 }
 
-/// Makes the backups of a forced member begin a new branch. `dir` holds its backup state. No thread may run yet.
+/// Records `--force-new-cluster`, so that this member's backups begin a new branch. `dir` holds the backup state. Call
+/// it before the threads start.
 pub fn record_force(dir: &Path, point: ForcePoint) -> io::Result<()> {
     std::fs::create_dir_all(dir)?;
     BackupState::read(&LocalPath::on_disk(dir)).set_forced(point)
@@ -213,11 +235,14 @@ impl BackupThreads {
         self.collector.collect();
         // If the sync fails, the next start reads the entries from the WAL.
         self.collector.sync().ok();
-        self.uploader.into_iter().for_each(Uploader::finish);
+
+        if let Some(uploader) = self.uploader {
+            uploader.finish();
+        }
     }
 }
 
-/// Whether this is the id of a backup, of a marker or of a piece.
+/// Returns true if `id` is the id of a backup, a marker or a tail segment.
 fn is_own_id(id: &str) -> bool {
     BackupId::parse(id).is_some()
         || marker::MarkerId::parse(id).is_some()
@@ -226,5 +251,8 @@ fn is_own_id(id: &str) -> bool {
 
 /// Treats the removal of a missing file as a success.
 fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
-    removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    match removed {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        other => other,
+    }
 }

@@ -1,4 +1,4 @@
-//! A server as the [`Environment`] of its backups.
+//! Implements [`Environment`] for a real server.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -39,6 +39,7 @@ const RAFT_TIMEOUT: Duration = Duration::from_secs(2);
 const COLLECT_POLL: Duration = Duration::from_millis(20);
 const COLLECT_POLLS_MAX: u32 = 250;
 
+/// The parts of the server that the backup threads need.
 pub struct BackupParts {
     pub settings: BackupSettings,
     pub store: CurrentStore,
@@ -63,6 +64,7 @@ pub(crate) struct Member {
     pub(crate) dir: PathBuf,
 }
 
+/// A prepared snapshot. `store` is the store that it reads, and `current` shows whether that was replaced since.
 struct StoreSnapshot {
     prepared: PreparedSnapshot,
     store: Store,
@@ -79,19 +81,21 @@ impl Environment for Member {
     }
 
     fn run_beside(&self, steps: &Steps, work: &mut (dyn FnMut() + Send), meanwhile: &mut dyn FnMut()) {
-        let has_run = std::thread::scope(|scope| {
+        let was_spawned = std::thread::scope(|scope| {
+            // Nothing is sent. The channel closes when the work ends, or if its thread can't be spawned.
             let (running, ended) = crossbeam_channel::bounded::<()>(0);
-            let run = || {
+            let spawned = std::thread::Builder::new().name("backup-work".into()).spawn_scoped(scope, || {
                 let _running = running;
                 pace::run(Some(steps), &mut *work);
-            };
-            let spawned = std::thread::Builder::new().name("backup-work".into()).spawn_scoped(scope, run);
+            });
+
             while ended.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 meanwhile();
             }
             spawned.is_ok()
         });
-        if !has_run {
+
+        if !was_spawned {
             pace::run(Some(steps), work);
         }
     }
@@ -124,7 +128,7 @@ impl Environment for Member {
 
     fn catalog(&self) -> Option<Arc<BackupCatalog>> {
         let is_replicated = self.members.level().require(Feature::BackupCatalog).is_ok();
-        is_replicated.then(|| self.registry.catalog().get())
+        if is_replicated { Some(self.registry.catalog().get()) } else { None }
     }
 
     fn change_catalog(&self, command: BackupCatalogCommand) -> Result<(), Refusal> {
@@ -174,7 +178,7 @@ impl Environment for Member {
     }
 
     fn hash(&self, steps: &Steps) -> Option<MemberHash> {
-        pace::run(Some(steps), || hash(&self.store.get(), 0))
+        pace::run(Some(steps), || reproducible_hash(&self.store.get(), 0))
     }
 
     fn snapshot(&self) -> Result<Box<dyn Snapshot>, BackupError> {
@@ -184,16 +188,20 @@ impl Environment for Member {
     }
 
     fn lacks_space(&self, chosen: &ChosenTarget, chain_bytes: u64) -> Option<u64> {
-        // A download is compressed, and takes about as much as the restored store.
-        let store_bytes = self.store.get().in_use_disk_bytes().min(chain_bytes);
-        let needed_bytes = if chosen.dir.is_some() { store_bytes } else { 2 * store_bytes };
-        (needed_bytes > disk_reserve::available_bytes(&self.dir)).then_some(needed_bytes)
+        let restored_bytes = self.store.get().in_use_disk_bytes().min(chain_bytes);
+        // A chain that is not in a directory is downloaded first. The download is compressed, and takes about as much
+        // disk space as the restored store.
+        let needed_bytes = if chosen.dir.is_some() { restored_bytes } else { 2 * restored_bytes };
+
+        let available_bytes = disk_reserve::available_bytes(&self.dir);
+        if needed_bytes > available_bytes { Some(needed_bytes) } else { None }
     }
 
     fn restore(&self, chosen: &mut ChosenTarget, chain: ChainToVerify<'_>) -> Result<VerifyOutput, Fault> {
         let work_dir = self.dir.join(WORK_DIR);
         remove_work_dir(&work_dir).map_err(Fault::could_not_check)?;
         std::fs::create_dir_all(&work_dir).map_err(Fault::could_not_check)?;
+
         let restored = restore_in(&work_dir, chosen, chain);
         remove_work_dir(&work_dir).map_err(Fault::could_not_check)?;
         restored
@@ -214,41 +222,60 @@ impl Snapshot for StoreSnapshot {
     }
 
     fn hash(&self) -> Option<MemberHash> {
-        hash(&self.store, self.prepared.revision.0)
+        reproducible_hash(&self.store, self.prepared.revision.0)
     }
 
     fn write(self: Box<Self>, out: &mut dyn Write) -> Result<(), BackupError> {
         let Self { prepared, store, current } = *self;
-        // The value files of a replaced store are deleted, which looks like corruption.
-        prepared.write(out).map(drop).map_err(|failure| match current.get() == store {
-            true => failure.into(),
-            false => BackupError::new(format!("a Raft snapshot has replaced the store during the backup: {failure}")),
-        })
+        match prepared.write(out) {
+            Ok(_) => Ok(()),
+            Err(error) if current.get() == store => Err(BackupError::Snapshot(error)),
+            // The value files of a replaced store are deleted, which looks like corruption.
+            Err(error) => Err(BackupError::StoreReplaced(error)),
+        }
     }
 }
 
+/// Restores a chain into `work_dir`, in a child process.
 fn restore_in(work_dir: &Path, chosen: &mut ChosenTarget, chain: ChainToVerify<'_>) -> Result<VerifyOutput, Fault> {
     let ChainToVerify { backups, objects, keys } = chain;
     let newest = backups.last().ok_or_else(|| Fault::could_not_check("the newest backup is gone"))?;
     if let Some(dir) = &chosen.dir {
         return verification::restore(dir.name(), &newest.id, work_dir, keys);
     }
+
+    // The child process gets a directory, so the chain is downloaded and decrypted first.
     let copies = work_dir.join("copies");
     std::fs::create_dir_all(&copies).map_err(Fault::could_not_check)?;
     let keys = DecryptionKeys::of_files(keys);
     fetch::copy(&mut *chosen.target, objects, backups, &copies, CopyForm::Compressed(&keys))?;
+
     verification::restore(&copies, &newest.id, work_dir, "")
 }
 
-/// This member's HashKV at a revision. `None` if a compaction prevents it.
-fn hash(store: &Store, revision: i64) -> Option<MemberHash> {
-    // A restored store could not reproduce a hash from before the last compaction.
-    let hash_at = |at| store.hash_once(at).ok()?.filter(|hash| hash.compact_revision == store.compacted().0);
-    // At the compacted revision the store answers with such a hash, unless it is asked for the current revision.
-    let hash = hash_at(revision).or_else(|| (revision == store.revision().0).then(|| hash_at(0))?)?;
-    if revision > 0 && hash.hash_revision != revision {
+/// Returns the store's HashKV at `revision`, where 0 means the current revision. `None` if a compaction prevents a hash
+/// that a restored store can reproduce.
+fn reproducible_hash(store: &Store, revision: i64) -> Option<MemberHash> {
+    let mut hash = hash_since_compaction(store, revision);
+    if hash.is_none() && revision == store.revision().0 {
+        // At the compacted revision, the store returns a hash from before the compaction, unless it is asked for the
+        // current revision.
+        hash = hash_since_compaction(store, 0);
+    }
+
+    // A write may have raised the current revision meanwhile.
+    hash.filter(|hash| revision <= 0 || hash.revision.0 == revision)
+}
+
+/// Returns the store's HashKV at `revision`. `None` if hashing fails, or if the hash predates the last compaction.
+fn hash_since_compaction(store: &Store, revision: i64) -> Option<MemberHash> {
+    let hash = store.hash_once(revision).ok()??;
+    if hash.compact_revision != store.compacted().0 {
         return None;
     }
-    let (revision, compacted) = (Revision(hash.hash_revision), Revision(hash.compact_revision));
-    Some(MemberHash { revision, compacted, hash: hash.hash })
+    Some(MemberHash {
+        revision: Revision(hash.hash_revision),
+        compacted: Revision(hash.compact_revision),
+        hash: hash.hash,
+    })
 }

@@ -2,8 +2,8 @@
 //!
 //! Each step lists the target if needed, removes what is replaced ([`retention`]), and waits for this member's turn
 //! ([`scheduling`]). It then takes a backup ([`taking`]), checks the chain ([`verifying`]), and publishes the outcome
-//! ([`status`]). After each listing it tells the tail where the backups end ([`tailing`]). Increments go on during its
-//! long jobs ([`interim`]). A target that was replaced gets a marker ([`leaving`]).
+//! ([`status`]). After each listing it reports to the tail where the backups end ([`tailing`]). Increments go on during
+//! its long jobs ([`interim`]). A target that was replaced gets a marker ([`leaving`]).
 //!
 //! Nothing waits for this thread. A failed step is retried with exponential backoff. A member that was killed during an
 //! upload removes the partial backup, and starts again.
@@ -61,6 +61,7 @@ use crate::status::Consent;
 use crate::tail::segments::Segments;
 use crate::writer::BackupError;
 
+/// The state of the `backup` thread.
 pub(crate) struct BackupRunner {
     deps: Arc<Context>,
     state: BackupState,
@@ -81,7 +82,7 @@ pub(crate) struct BackupRunner {
 }
 
 impl BackupRunner {
-    /// `dir` is this member's directory for the backup state.
+    /// Makes the runner. `dir` is this member's directory for the backup state.
     pub(crate) fn new(deps: Arc<Context>, dir: &LocalPath, state: BackupState, planner: Option<BackupPlanner>) -> Self {
         let runner = Self {
             schedule: Schedule { of_flags: deps.settings.schedule, planner },
@@ -101,34 +102,42 @@ impl BackupRunner {
             deps,
             state,
         };
+
+        // A loss that was known before the restart is reported at once, unless backups are off now.
         if runner.state.loss().is_some() && !matches!(runner.deps.env.target(), TargetChoice::None) {
             runner.publish_loss();
         }
         runner
     }
 
-    /// Runs until the stop channel closes.
+    /// Serves operators' requests and takes regular steps, until the stop channel closes.
     pub(crate) fn run(mut self, stop: &Receiver<()>) {
-        let (requests, lists) = (self.deps.handle.request_rx.clone(), self.deps.handle.list_rx.clone());
+        let backup_requests = self.deps.handle.request_rx.clone();
+        let list_requests = self.deps.handle.list_rx.clone();
         loop {
             while let Some(request) = self.interim.deferred.take() {
                 self.serve_paced(request);
             }
             self.deps.handle.set_busy(false);
+
             select! {
                 recv(stop) -> _ => return,
-                recv(requests) -> request => request.into_iter().for_each(|request| self.serve_paced(request)),
-                recv(lists) -> listed => if let Ok(listed) = listed {
+                recv(backup_requests) -> request => if let Ok(request) = request {
+                    self.serve_paced(request);
+                },
+                recv(list_requests) -> on_listed => if let Ok(on_listed) = on_listed {
                     self.deps.handle.set_busy(true);
                     self.list_for_operator();
-                    listed();
+                    on_listed();
                 },
                 default(POLL_INTERVAL) => {}
             }
+
             pace::run(None, || self.poll());
         }
     }
 
+    /// Serves an operator's request for a backup, at the pace of background work.
     fn serve_paced(&mut self, request: BackupRequest) {
         self.deps.handle.set_busy(true);
         pace::run(None, || self.serve(request));
@@ -136,11 +145,11 @@ impl BackupRunner {
 
     /// Takes a step, unless a backoff is running.
     pub(crate) fn poll(&mut self) {
-        // A backup from before the founding would lack `--initial-policies`.
+        // A backup from before the end of the bootstrap would not have the `--initial-policies`.
         if self.deps.env.is_bootstrapped() && self.now_ms() >= self.pace.retry_at_ms {
             self.deps.handle.set_busy(true);
             let outcome = self.step();
-            self.record_outcome(outcome);
+            self.record_outcome(outcome.as_ref().err());
         } else if self.listing.listed_ms.is_some() {
             // During a backoff a schedule may ask for a backup, which stays due, or raise a notice.
             self.plan();
@@ -152,36 +161,52 @@ impl BackupRunner {
         self.deps.now_ms()
     }
 
+    /// Lists the target, and updates all that depends on the listing: this member's branch, the catalog, the status,
+    /// the tail and the spool. It may also write markers, and increments that fill gaps.
     fn list(&mut self, chosen: &mut ChosenTarget) -> Result<(), BackupError> {
+        // Other members change the catalog and the tail meanwhile. The listing is compared with their earlier state.
         self.record.begin_listing(&self.deps);
         let claims = self.deps.handle.tail.claims();
-        let listed = self.listing.read(&mut *chosen.target, &mut self.state, &self.deps);
-        let took_ms = listed.inspect_err(|_| self.check_missing_dir(chosen))?;
+        let took_ms = match self.listing.read(&mut *chosen.target, &mut self.state, &self.deps) {
+            Ok(took_ms) => took_ms,
+            Err(error) => {
+                self.report_missing_dir(chosen);
+                return Err(error);
+            }
+        };
         self.tailing.follow_listing(chosen.settings, claims);
+
         let all = self.all_backups();
         self.state.record_first_listing(all.last().map(|backup| backup.id.as_str()))?;
         self.listing.branch = self.choose_branch(&all)?;
         self.select_branch(&all);
+
         let branches = Branches::of(&self.listing.objects, None);
         self.find_parent(&branches);
         self.find_bootstrap(&mut *chosen.target, &branches);
-        self.own_bootstrap.is_overshadowed |= self.has_returned(&branches);
+        if self.has_returned_to_target(&branches) {
+            self.own_bootstrap.is_overshadowed = true;
+        }
         self.compare_other_side(&branches, &all)?;
+
         let had_backups = self.state.newest().is_some();
         self.state.set_target(&chosen.name, chosen.settings)?;
-        if had_backups && all.is_empty() && self.state.newest().is_none() {
+        let is_new_target = had_backups && self.state.newest().is_none();
+        if is_new_target && all.is_empty() {
             warn!(
                 "the target's settings have changed, and it has none of the earlier backups",
                 target = chosen.name.as_str()
             );
         }
-        self.listing.postpone(self.now_ms(), self.deps.settings.schedule.increment_interval_ms, took_ms);
+
+        self.listing.schedule_next(self.now_ms(), self.deps.settings.schedule.increment_interval_ms, took_ms);
         if self.is_behind_segments() {
-            // They may be of another branch, which only a quorum can tell.
+            // The segments may belong to another branch. Only a later listing with a quorum can show that.
             self.listing.repeat_soon();
         }
+
         self.retention.follow_listing();
-        self.note_fitting_chain()?;
+        self.record_matching_recipients()?;
         self.update_catalog(Consent::default())?;
         self.publish_tail();
         self.follow_target(chosen)?;
@@ -190,13 +215,18 @@ impl BackupRunner {
         self.release_spool()
     }
 
-    /// Releases spooled entries that no further backup needs. Those since the newest backup's base stay, because a full
-    /// backup in progress may begin between the two, see [`BackupRunner::take_full`].
+    /// Releases the spooled entries that no further backup needs.
     fn release_spool(&self) -> Result<(), BackupError> {
         let Some(newest) = &self.listing.newest else { return Ok(()) };
-        let before = self.listing.last_index(newest.base.as_ref().unwrap_or(&newest.id)).unwrap_or_default();
-        let before = self.interim.full_after.map_or(before, |full_after| before.min(full_after));
-        Ok(self.deps.spool.lock().release(before, Index::new(newest.index))?)
+
+        // The entries since the newest backup's base stay, because a running full backup may begin between the two.
+        let base_id = newest.base.as_ref().unwrap_or(&newest.id);
+        let mut keep_after = self.listing.last_index(base_id).unwrap_or_default();
+        if let Some(full_after) = self.interim.full_after {
+            keep_after = keep_after.min(full_after);
+        }
+
+        Ok(self.deps.spool.lock().release(keep_after, Index::new(newest.index))?)
     }
 
     /// Recomputes the backups after a change to the cached listing.
@@ -206,27 +236,30 @@ impl BackupRunner {
         self.select_branch(&self.all_backups());
     }
 
-    /// Selects the backups of this member's branch.
+    /// Caches the backups of this member's branch out of `all`, and publishes what follows from them.
     fn select_branch(&mut self, all: &[ExistingBackup]) {
         let mut backups: Vec<ExistingBackup> =
             all.iter().filter(|backup| backup.branch == self.listing.branch).cloned().collect();
         self.listing.markers = Markers::of(&self.listing.objects);
-        // The target may have refused the marker for a finding of this member.
+        // This member may know of corruption that the listing does not show, if the target refused the marker.
         crate::restore::revoke_verification(&mut backups, |id| self.is_corrupt(id));
+
         if backups != self.listing.backups {
             self.schedule.expire_plans();
         }
         self.listing.newest = tip(&backups).cloned();
         self.clocks.track(&backups, self.now_ms(), self.deps.unix_ms(), self.listing.listed_ms);
         self.listing.backups = backups;
+
         let encrypted = self.listing.objects.iter().filter(|object| object.is_encrypted());
-        self.deps.handle.set_backups(&self.listing.backups, encrypted.map(|object| object.meta.id.clone()).collect());
+        let encrypted_ids = encrypted.map(|object| object.meta.id.clone()).collect();
+        self.deps.handle.set_backups(&self.listing.backups, encrypted_ids);
         self.compare_keys();
         self.publish_corrupt();
         self.follow_chain();
     }
 
-    /// Whether this member took the newest backup, and so should take the next one.
+    /// Returns true if this member took the newest backup, and so should take the next one.
     fn owns_newest(&self) -> bool {
         matches!((self.state.last_taken(), &self.listing.newest), (Some(taken), Some(newest)) if taken.id == newest.id)
     }

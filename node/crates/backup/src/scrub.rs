@@ -18,8 +18,8 @@ use crate::replay::BackupFiles;
 use crate::restore::{complete_backups, inventory, inventory_of, newest_chain, unreadable};
 use crate::target::{ListedObject, Target, find};
 
-/// Reads all backups in a directory and verifies their checksums. Returns them, and a fault for each corrupt or missing
-/// one.
+/// Reads all backups and tail segments in a directory, and verifies their checksums. Returns the inventory, and a fault
+/// for each object that is missing or can't be verified.
 ///
 /// # Errors
 /// When the directory can't be read.
@@ -29,29 +29,50 @@ pub fn check(dir: &Path, keys: DecryptionKeys) -> Result<(Inventory, Vec<Fault>)
     let mut directory = DirectoryTarget::for_reading(dir).map_err(unreadable)?;
     let objects = directory.list().map_err(unreadable)?;
     let hashes = Hashes::of(&objects);
-    let mut fault_of = |noun: &str, backup: &ExistingBackup| {
-        let checked = match backup.base {
-            None => files.open_full(&backup.id).map(drop),
-            Some(_) => files.check_increment(&backup.id).map_err(RestoreError::Open),
-        };
-        // A running member removes old backups and pieces.
-        let error = checked.err().filter(|_| files.was_completed(&backup.id))?;
-        let kind = error.fault_kind();
-        if kind == FaultKind::KeyMissing
-            && let Some(fault) = hashes.check(&mut directory, &backup.id)
-        {
-            return Some(fault);
-        }
-        let reason = if let RestoreError::Open(cause) = error { cause.to_string() } else { error.to_string() };
-        Some(Fault { kind, text: format!("{noun} {}: {reason}", backup.id) })
-    };
+
     let mut faults = listed_faults(&inventory);
-    faults.extend(whole_backups(&inventory).filter_map(|backup| fault_of("backup", backup)));
-    faults.extend(segments(&inventory).filter_map(|segment| fault_of("piece", segment)));
+    for backup in whole_backups(&inventory) {
+        faults.extend(check_file(&files, &mut directory, &hashes, backup, "backup"));
+    }
+    for segment in segments(&inventory) {
+        faults.extend(check_file(&files, &mut directory, &hashes, segment, "tail segment"));
+    }
     Ok((inventory, faults))
 }
 
-/// Like [`check`], for a plugin's target. Leaves out the objects that a restore has `read`, and stores nothing.
+/// Reads the file of one backup or tail segment, and returns its fault. `None` if the file is intact, or was deleted
+/// meanwhile. The fault's text calls the file `noun`.
+fn check_file(
+    files: &BackupFiles,
+    directory: &mut DirectoryTarget,
+    hashes: &Hashes<'_>,
+    backup: &ExistingBackup,
+    noun: &str,
+) -> Option<Fault> {
+    let checked = match backup.base {
+        None => files.open_full(&backup.id).map(drop),
+        Some(_) => files.check_increment(&backup.id).map_err(RestoreError::Open),
+    };
+    let Err(error) = checked else { return None };
+    if !files.was_completed(&backup.id) {
+        // A running member deletes old backups and tail segments.
+        return None;
+    }
+
+    let kind = error.fault_kind();
+    if kind == FaultKind::KeyMissing
+        && let Some(corruption) = hashes.check(directory, &backup.id)
+    {
+        return Some(corruption);
+    }
+
+    let reason = if let RestoreError::Open(cause) = error { cause.to_string() } else { error.to_string() };
+    Some(Fault { kind, text: format!("{noun} {}: {reason}", backup.id) })
+}
+
+/// Downloads the backups and tail segments of a plugin's target, and verifies their checksums. Skips those that a
+/// restore has already `read`, and stores nothing. Returns a fault for each object that is missing or can't be
+/// verified.
 pub fn check_unread(
     target: &mut dyn Target,
     read: &[ExistingBackup],
@@ -59,26 +80,32 @@ pub fn check_unread(
 ) -> Result<Vec<Fault>, Fault> {
     let objects = sorted_listing(target)?;
     let inventory = inventory_of(&objects, None);
-    let read = BTreeSet::from_iter(read.iter().map(|backup| &backup.id));
+    let read_ids: BTreeSet<&String> = read.iter().map(|backup| &backup.id).collect();
     let all = whole_backups(&inventory).chain(segments(&inventory));
-    let unread = Vec::from_iter(all.filter(|backup| !read.contains(&backup.id)).cloned());
-    let mut failed = fetch::copy_readable(target, &objects, &unread, Path::new(""), CopyForm::Discarded(keys))?;
+    let unread: Vec<ExistingBackup> = all.filter(|backup| !read_ids.contains(&backup.id)).cloned().collect();
 
+    let mut failed = fetch::copy_readable(target, &objects, &unread, Path::new(""), CopyForm::Discarded(keys))?;
     if !failed.is_empty() {
-        // A running member removes old backups and pieces.
-        let left = sorted_listing(target)?;
-        failed.retain(|failed| find(&left, &failed.backup.id).is_some());
+        // A running member deletes old backups and tail segments.
+        let remaining = sorted_listing(target)?;
+        failed.retain(|failed| find(&remaining, &failed.backup.id).is_some());
     }
+
     let mut faults = listed_faults(&inventory);
     let hashes = Hashes::of(&objects);
     for Unreadable { backup, reason } in failed {
-        let corruption = if reason.kind == FaultKind::KeyMissing { hashes.check(target, &backup.id) } else { None };
-        faults.push(corruption.unwrap_or_else(|| reason.in_backup(&backup.id)));
+        if reason.kind == FaultKind::KeyMissing
+            && let Some(corruption) = hashes.check(target, &backup.id)
+        {
+            faults.push(corruption);
+        } else {
+            faults.push(reason.in_backup(&backup.id));
+        }
     }
     Ok(faults)
 }
 
-/// Looks for corruption in the newest chain and its tail, without a key.
+/// Checks the SHA-256 of the newest chain and of the tail, which needs no key. Returns a fault for each corrupt object.
 pub fn check_hashes(target: &mut dyn Target, cluster: Option<u64>) -> Result<Vec<Fault>, Fault> {
     let objects = sorted_listing(target)?;
     let backups = complete_backups(&objects, cluster);
@@ -94,7 +121,7 @@ fn sorted_listing(target: &mut dyn Target) -> Result<Vec<ListedObject>, Fault> {
     Ok(objects)
 }
 
-/// The recorded hashes of a listing. They tell a corrupt age header from one for another key.
+/// The recorded hashes of a listing. They show whether an age header is corrupt, or is only meant for another key.
 struct Hashes<'a> {
     objects: &'a [ListedObject],
     markers: Markers,
@@ -105,25 +132,36 @@ impl<'a> Hashes<'a> {
         Self { objects, markers: Markers::of(objects) }
     }
 
-    /// Returns a fault only if the object is proven corrupt.
+    /// Reads an object, and returns a fault if it is proven corrupt. `None` if it is intact, or can't be checked.
     fn check(&self, target: &mut dyn Target, id: &str) -> Option<Fault> {
         let recorded = target.recorded_hash(id);
         let sha256 = recorded.as_deref().or(self.markers.sha256(id));
-        let reason = find_corruption(target, find(self.objects, id)?, sha256).ok()??;
-        Some(Fault::corrupt(reason).in_backup(id))
+        let object = find(self.objects, id)?;
+
+        match find_corruption(target, object, sha256) {
+            Ok(Some(reason)) => Some(Fault::corrupt(reason).in_backup(id)),
+            Ok(None) | Err(_) => None,
+        }
     }
 }
 
-/// The losses that a listing shows.
+/// Returns the faults that the listing alone shows: incomplete backups, and missing tail segments.
 fn listed_faults(inventory: &Inventory) -> Vec<Fault> {
-    let lost = inventory.items.iter().filter_map(|item| item.fault.as_ref());
-    let mut faults = Vec::from_iter(lost.map(|fault| Fault::corrupt(format!("backup {fault}"))));
-    for tail in inventory.tails.iter().filter(|tail| tail.hole.is_some()) {
-        faults.push(Fault::corrupt(format!("the piece after {} is lost", tail.end().id)));
+    let mut faults = Vec::new();
+    for item in &inventory.items {
+        if let Some(fault) = &item.fault {
+            faults.push(Fault::corrupt(format!("backup {fault}")));
+        }
+    }
+    for tail in &inventory.tails {
+        if tail.hole.is_some() {
+            faults.push(Fault::corrupt(format!("the tail segment after {} is lost", tail.end().id)));
+        }
     }
     faults
 }
 
+/// Returns the backups in which the listing shows no fault.
 fn whole_backups(inventory: &Inventory) -> impl Iterator<Item = &ExistingBackup> {
     inventory.items.iter().filter(|item| item.fault.is_none()).map(|item| &item.backup)
 }

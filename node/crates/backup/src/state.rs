@@ -1,8 +1,12 @@
 //! The backup state that a member persists across restarts, in `notes.json`.
+//!
+//! A setter that returns `io::Result` writes the file before it returns. To fork means to begin a new
+//! [branch](crate::history) of backups.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::{fmt, io};
 
+use kuorum_base::command::{BackupAction, Command};
 use kuorum_policy::backup_id::{BackupId, BackupKind};
 use kuorum_snapshot::parent::Parent;
 use kuorum_state::policy::backup::ExistingBackup;
@@ -37,12 +41,13 @@ pub(crate) struct LostBackups {
 
 impl fmt::Display for LostBackups {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let count = self.count.max(1);
+        let accept_loss = Command::Backup(BackupAction::AcceptLoss);
         write!(
             f,
-            "backup {} is missing, or one that it builds on ({} in all can't be restored): mount the disk or bring the \
-             backups back, or run `kuorum backup now --accept-loss` for this member",
-            self.id,
-            self.count.max(1)
+            "backup {} is missing, or a backup that it builds on ({count} in all can't be restored): mount the disk or \
+             put the backups back. If they are gone for good, run `{accept_loss}` for this member",
+            self.id
         )
     }
 }
@@ -54,14 +59,15 @@ pub struct LaterWrites {
     pub revision: i64,
 }
 
-/// The state from which `--force-new-cluster` has gone on.
+/// The state from which `--force-new-cluster` started the new cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ForcePoint {
     /// The last index of the Raft log.
     pub index: u64,
-    /// Only a bump applies that log at once, and so knows its revision. It knows no branch.
+    /// The state before a revision bump, without a branch. `None` without a bump: only a bump applies the Raft log at
+    /// once, and so knows its revision.
     pub bumped: Option<Parent>,
-    /// The ids of the data directories that the history has had.
+    /// The ids of all data directories that the cluster has had.
     pub directories: Vec<u64>,
 }
 
@@ -75,6 +81,7 @@ pub(crate) struct Fork {
     pub(crate) seen_revision: i64,
 }
 
+/// A target that this member uses, or has used.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct UsedTarget {
     pub(crate) label: TargetLabel,
@@ -88,7 +95,7 @@ struct StateFile {
     tip: Option<BackupRef>,
     /// The backup that is being written. A process that was killed leaves it behind.
     unfinished: Option<BackupRef>,
-    /// The full backup that was being written when an increment took that place.
+    /// The full backup that was being written when an interim increment became `unfinished`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     unfinished_full: Option<BackupRef>,
     /// The retention clock when the last backup was begun, as Unix time in milliseconds.
@@ -117,10 +124,10 @@ struct StateFile {
     force_point: Option<ForcePoint>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     fork: Option<Fork>,
-    /// The branches that it has left then, the newest first.
+    /// The branches that this member left at its last fork, the newest first.
     #[serde(default, rename = "left_histories")]
     left_branches: Vec<u64>,
-    /// The writes that it has left behind then, until an operator accepts their loss.
+    /// The writes that this member left behind at a fork, until an operator accepts their loss.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     later_writes: Option<LaterWrites>,
     /// The revision of the last full backup up to which this member checked for gaps.
@@ -132,7 +139,7 @@ struct StateFile {
     loss: Option<LostBackups>,
     /// The digest of the target's settings.
     settings: Option<u64>,
-    /// Recent targets, the last one first: that digest, and the id of the catalog.
+    /// The digest of the settings and the id of the catalog for each recent target, the last one first.
     #[serde(default)]
     catalogs: VecDeque<(u64, u64)>,
     /// The digest of this member's recipients, when it last saw a chain for them in this target.
@@ -143,15 +150,16 @@ struct StateFile {
     /// The target that gets a marker when another replaces it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     used: Option<UsedTarget>,
-    /// The former targets that may still lack that marker, the last one first.
+    /// The former targets that may still need that marker, the last one first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     unmarked: Vec<UsedTarget>,
 }
 
+/// What this member knows about the content of a backup in the target.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum ReadBack {
-    /// It is not read yet, and should have this SHA-256, in hex.
+    /// The backup is not read back yet. It should have this SHA-256, in hex.
     Written(String),
     Sound,
     Corrupt,
@@ -187,25 +195,28 @@ impl BackupState {
         self.content.branch
     }
 
+    /// Records the branch of this member's backups. A change of branch restarts the check for gaps.
     pub(crate) fn set_branch(&mut self, branch: u64) -> io::Result<()> {
         self.update(|content| {
-            if content.branch.replace(branch).is_some_and(|before| before != branch) {
+            let previous = content.branch.replace(branch);
+            if previous.is_some_and(|previous| previous != branch) {
                 content.gaps_noticed = None;
             }
         })
     }
 
+    /// Returns true from `--force-new-cluster` until this member's next backup.
     pub(crate) fn is_forced(&self) -> bool {
         self.content.is_forced
     }
 
-    /// Records `--force-new-cluster`: backups by other members may have entries that this member lacks, and no entry
-    /// records a revision bump.
+    /// Records `--force-new-cluster`, which requires a new branch. Other members' backups may have entries that this
+    /// member does not have, and no entry records a revision bump.
     pub(crate) fn set_forced(&mut self, point: ForcePoint) -> io::Result<()> {
         self.update(|content| {
             content.is_forced = true;
             content.must_fork = true;
-            // The backups know nothing of what has followed an earlier point.
+            // An earlier point stays, because no backup has what followed it.
             content.force_point.get_or_insert(point);
         })
     }
@@ -214,7 +225,7 @@ impl BackupState {
         self.content.force_point.as_ref()
     }
 
-    /// `None` unless the present branch has begun with a forced start of this member.
+    /// Returns the fork at which the present branch began. `None` unless a forced start of this member began it.
     pub(crate) fn forced_fork(&self) -> Option<&Fork> {
         self.content.fork.as_ref().filter(|fork| Some(fork.child) == self.content.branch)
     }
@@ -232,14 +243,24 @@ impl BackupState {
         self.update(|content| content.must_fork = true)
     }
 
-    /// Begins a new branch, and leaves the present one and those of these backups. They are sorted by id.
+    /// Begins a new branch. Records that this member has left its present branch, and the branches of `backups`, which
+    /// must be sorted by id.
     pub(crate) fn fork(&mut self, branch: u64, backups: &[ExistingBackup]) -> io::Result<()> {
         self.update(|content| {
-            let listed = backups.iter().rev().map(|backup| backup.branch);
-            let mut seen = BTreeSet::new();
-            let left = content.branch.replace(branch).into_iter().chain(listed).filter(|id| seen.insert(*id));
-            content.left_branches = left.take(LEFT_BRANCHES_MAX).collect();
-            (content.must_fork, content.gaps_noticed) = (false, None);
+            let mut left_branches = Vec::new();
+            if let Some(previous) = content.branch {
+                left_branches.push(previous);
+            }
+            for backup in backups.iter().rev() {
+                if left_branches.len() < LEFT_BRANCHES_MAX && !left_branches.contains(&backup.branch) {
+                    left_branches.push(backup.branch);
+                }
+            }
+
+            content.branch = Some(branch);
+            content.left_branches = left_branches;
+            content.must_fork = false;
+            content.gaps_noticed = None;
             content.force_point = None;
         })
     }
@@ -252,11 +273,12 @@ impl BackupState {
         self.update(|content| content.later_writes = later_writes)
     }
 
+    /// Returns true if this member left the branch at its last fork.
     pub(crate) fn has_left(&self, branch: u64) -> bool {
         self.content.left_branches.contains(&branch)
     }
 
-    /// Whether this member has taken or begun a backup with entries after this index.
+    /// Returns true if this member has taken or begun a backup with entries after this index.
     pub(crate) fn has_backup_after(&self, index: Index) -> bool {
         let StateFile { tip, unfinished, unfinished_full, .. } = &self.content;
         [tip, unfinished, unfinished_full].into_iter().flatten().any(|backup| backup.raft_index > index.get())
@@ -271,6 +293,7 @@ impl BackupState {
         })
     }
 
+    /// Returns the revision of the last full backup up to which this member has checked for gaps.
     pub(crate) fn gaps_checked(&self) -> Option<i64> {
         self.content.gaps_noticed
     }
@@ -279,13 +302,21 @@ impl BackupState {
         self.update(|content| content.gaps_noticed = Some(revision))
     }
 
-    /// Records the target. A new target is not expected to have the backups of the previous one. A plugin's new
-    /// revision with the same settings is the same target.
+    /// Records the target's name, and the digest of its settings. For a new target, forgets what was known about the
+    /// backups in the previous one. A plugin's new revision with the same settings is the same target.
     pub(crate) fn set_target(&mut self, target: &str, settings: u64) -> io::Result<()> {
         self.update(|content| {
-            let is_renamed = content.place.replace(target.to_owned()).is_some_and(|before| before != target);
-            if content.settings.replace(settings).map_or(is_renamed, |before| before != settings) {
-                (content.newest, content.loss, content.recipients) = (None, None, None);
+            let previous_name = content.place.replace(target.to_owned());
+            let previous_settings = content.settings.replace(settings);
+            let is_new_target = match previous_settings {
+                Some(previous_settings) => previous_settings != settings,
+                None => previous_name.is_some_and(|name| name != target),
+            };
+
+            if is_new_target {
+                content.newest = None;
+                content.loss = None;
+                content.recipients = None;
                 content.read_backs.clear();
             }
         })
@@ -295,21 +326,25 @@ impl BackupState {
         self.content.place.as_deref()
     }
 
-    /// Records the present target, and returns whether it replaces another. `assumed` is taken for the previous one if
-    /// none is recorded.
+    /// Records the present target. Returns true if it replaces another target, which then needs a marker. If no
+    /// previous target is recorded, `assumed` counts as the previous one.
     pub(crate) fn use_target(&mut self, present: UsedTarget, assumed: Option<UsedTarget>) -> io::Result<bool> {
         let previous = self.content.used.clone().or(assumed);
-        let left = previous.filter(|previous| !previous.label.is_same_target(&present.label));
-        let has_changed = left.is_some();
+        let replaced = previous.filter(|previous| !previous.label.is_same_target(&present.label));
+        let has_changed = replaced.is_some();
+
         self.update(|content| {
             content.unmarked.retain(|former| !former.label.is_same_target(&present.label));
-            content.unmarked.splice(..0, left);
+            if let Some(replaced) = replaced {
+                content.unmarked.insert(0, replaced);
+            }
             content.unmarked.truncate(TARGETS_MAX);
             content.used = Some(present);
         })?;
         Ok(has_changed)
     }
 
+    /// Returns the former targets that may still need a marker which names their successor.
     pub(crate) fn unmarked(&self) -> &[UsedTarget] {
         &self.content.unmarked
     }
@@ -318,10 +353,14 @@ impl BackupState {
         self.update(|content| content.unmarked.retain(|other| other != former))
     }
 
+    /// Returns the id of the present target's catalog. `None` if none is recorded.
     pub(crate) fn catalog(&self) -> Option<u64> {
-        self.content.catalogs.iter().find(|(settings, _)| Some(*settings) == self.content.settings).map(|(_, id)| *id)
+        let present = self.content.settings?;
+        let (_, id) = self.content.catalogs.iter().find(|(settings, _)| *settings == present)?;
+        Some(*id)
     }
 
+    /// Records the id of the present target's catalog.
     pub(crate) fn set_catalog(&mut self, id: u64) -> io::Result<()> {
         self.update(|content| {
             let settings = content.settings.unwrap_or_default();
@@ -331,6 +370,7 @@ impl BackupState {
         })
     }
 
+    /// Returns the id of the newest backup that this member has seen in the present target.
     pub(crate) fn newest(&self) -> Option<&str> {
         self.content.newest.as_deref()
     }
@@ -347,6 +387,7 @@ impl BackupState {
         self.update(|content| content.loss = loss)
     }
 
+    /// Returns the digest of this member's recipients, as of the last time that the newest chain matched them.
     pub(crate) fn recipients(&self) -> Option<u32> {
         self.content.recipients
     }
@@ -363,30 +404,47 @@ impl BackupState {
         self.content.read_backs.iter()
     }
 
-    /// Remembers it, and the next change of the state writes it. If there is no room, the oldest sound increment goes
-    /// first.
+    /// Remembers what is known about a backup's content. The next write of the state persists it.
     pub(crate) fn note_read_back(&mut self, id: &str, read_back: ReadBack) {
-        let known = &mut self.content.read_backs;
-        if known.len() >= READ_BACKS_MAX && !known.contains_key(id) {
-            let is_full = |id: &str| BackupId::parse(id).is_some_and(|name| name.kind == BackupKind::Full);
-            let older = known.iter().take(READ_BACKS_MAX / 2);
-            let victim = older.min_by_key(|(id, known)| (**known != ReadBack::Sound, is_full(id)));
-            known.remove(&victim.expect("the map is full").0.clone());
+        let read_backs = &self.content.read_backs;
+        if read_backs.len() >= READ_BACKS_MAX && !read_backs.contains_key(id) {
+            self.evict_read_back();
         }
-        known.insert(id.to_owned(), read_back);
+        self.content.read_backs.insert(id.to_owned(), read_back);
     }
 
+    /// Forgets one of the older read-backs. A sound backup goes before others, and an increment before a full backup.
+    fn evict_read_back(&mut self) {
+        let older_half = self.content.read_backs.iter().take(READ_BACKS_MAX / 2);
+        let least_needed = older_half.min_by_key(|(id, read_back)| {
+            let is_sound = **read_back == ReadBack::Sound;
+            let is_full = BackupId::parse(id).is_some_and(|id| id.kind == BackupKind::Full);
+            (!is_sound, is_full)
+        });
+
+        let (id, _) = least_needed.expect("the map is full");
+        let id = id.clone();
+        self.content.read_backs.remove(&id);
+    }
+
+    /// Returns the newest backup that this member took.
     pub(crate) fn last_taken(&self) -> Option<&BackupRef> {
         self.content.tip.as_ref()
     }
 
-    /// The backups that were begun, and that no thread is writing. A full one comes last, since it begins the newer
-    /// chain.
+    /// Returns the backups that were begun, and that no thread is writing. A full backup comes last, since it begins
+    /// the newer chain.
     pub(crate) fn interrupted(&self) -> Vec<BackupRef> {
-        let begun = self.content.unfinished.iter().chain(&self.content.unfinished_full);
-        begun.filter(|backup| Some(&backup.id) != self.running.as_ref()).cloned().collect()
+        let begun = [&self.content.unfinished, &self.content.unfinished_full].into_iter().flatten();
+        begun.filter(|backup| !self.is_running(&backup.id)).cloned().collect()
     }
 
+    /// Returns true if another thread is writing this backup now.
+    pub(crate) fn is_running(&self, id: &str) -> bool {
+        self.running.as_deref() == Some(id)
+    }
+
+    /// Records which full backup another thread is writing. This is not persisted.
     pub(crate) fn set_running(&mut self, id: Option<&str>) {
         self.running = id.map(str::to_owned);
     }
@@ -399,6 +457,7 @@ impl BackupState {
         self.content.needs_full
     }
 
+    /// Returns true if the target refused this backup's upload. The target may list the backup all the same.
     pub(crate) fn is_invalid(&self, backup: &str) -> bool {
         self.content.invalid.iter().any(|invalid| invalid == backup)
     }
@@ -410,15 +469,14 @@ impl BackupState {
         self.write()
     }
 
-    /// Whether a backup without an origin belongs to the branch of this member's Raft log.
-    ///
-    /// A cluster that lost all its data and was bootstrapped again with the same flags has the same id, and counts its
-    /// entries from 1 again. So chains begun before this member's first listing may belong to another branch.
+    /// Returns true if the chain of this full backup, which names no origin, comes from this member's Raft log. A
+    /// cluster that lost all its data and was bootstrapped again has the same id, and counts its entries from 1 again.
+    /// So only chains begun after this member's first listing count.
     pub(crate) fn shares_log_with(&self, full: &str) -> bool {
         self.content.found.as_deref().is_some_and(|found| full > found)
     }
 
-    /// Call it with the newest backup after each listing. Only the first call counts.
+    /// Records the newest backup of this member's first listing. Later calls do nothing.
     pub(crate) fn record_first_listing(&mut self, newest: Option<&str>) -> io::Result<()> {
         if self.content.found.is_some() {
             return Ok(());
@@ -427,21 +485,27 @@ impl BackupState {
         self.write()
     }
 
-    /// Call it before a backup is written.
+    /// Records that a backup is about to be written, so that a restart can clean up after it.
     pub(crate) fn begin(&mut self, backup: &BackupRef, ageing_ms: u64) -> io::Result<()> {
-        let before = self.content.unfinished.replace(backup.clone());
-        if let Some(full) = before.filter(|before| Some(&before.id) == self.running.as_ref()) {
-            self.content.unfinished_full = Some(full);
+        let previous = self.content.unfinished.replace(backup.clone());
+        if let Some(previous) = previous
+            && self.is_running(&previous.id)
+        {
+            // This is an interim increment. The running full backup must stay on record too.
+            self.content.unfinished_full = Some(previous);
         }
+
         self.content.ageing_ms = ageing_ms;
         self.write()
     }
 
-    /// Call it once a backup is complete.
+    /// Records that a backup is complete, and is now the newest that this member took.
     pub(crate) fn finish(&mut self, backup: BackupRef, is_full: bool) -> io::Result<()> {
         self.clear_unfinished(&backup.id);
         self.content.tip = Some(backup);
-        self.content.needs_full &= !is_full;
+        if is_full {
+            self.content.needs_full = false;
+        }
         self.content.is_forced = false;
         self.write()
     }
@@ -465,6 +529,7 @@ impl BackupState {
         if self.content == before { Ok(()) } else { self.write() }
     }
 
+    /// Replaces the state file with the present state.
     pub(crate) fn write(&self) -> io::Result<()> {
         self.path.replace(&serde_json::to_vec(&self.content).expect("numbers and strings always serialize"))
     }

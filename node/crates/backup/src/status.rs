@@ -18,6 +18,7 @@ use crate::state::LaterWrites;
 use crate::survey::OwnBackups;
 use crate::tail_handle::TailHandle;
 use crate::work::Work;
+use crate::writer::BackupError;
 
 /// Requests that may wait for the backup thread.
 const REQUESTS_MAX: usize = 8;
@@ -27,7 +28,7 @@ const STEP_MS_MAX: u64 = 7_200_000;
 /// A request for a listing does not wait for a step that has run this long.
 const BUSY_MS: u64 = 1_000;
 
-/// Called once the listing is refreshed.
+/// A callback that runs once the listing is refreshed.
 pub(crate) type ListCallback = Box<dyn FnOnce() + Send>;
 
 /// An operator's request for a backup.
@@ -38,10 +39,10 @@ pub struct BackupRequest {
     pub done: Box<dyn FnOnce(BackupOutcome) + Send>,
 }
 
-/// A backup, and the number of held backups that the request has released. An error is one sentence.
-type BackupOutcome = Result<(TakenBackup, u32), String>;
+/// The backup that an operator's request got, and the number of held backups that the request released.
+type BackupOutcome = Result<(TakenBackup, u32), BackupError>;
 
-/// The things that an operator agrees to.
+/// What an operator agrees to with the `--accept-*` flags of `kuorum backup now`.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub struct Consent {
     /// The lost backups are no longer reported.
@@ -97,46 +98,46 @@ pub enum ListedReach {
 #[derive(PartialEq, Debug)]
 pub struct ListedCluster {
     pub summary: BackupCluster,
-    /// Empty for this member's own.
+    /// The backups of an ancestor. Empty for this member's own cluster.
     pub backups: Vec<ExistingBackup>,
 }
 
-/// The last known status.
+/// The backup status, as the backup thread last published it.
 #[derive(Clone, Default, PartialEq, Debug)]
 pub struct BackupStatus {
     /// The complete backups, the oldest first.
     pub backups: Vec<ExistingBackup>,
-    /// The newest verified one, unless its chain was replaced and has not been read for a day.
+    /// The newest verified backup. `None` if its chain was replaced and has not been read for a day.
     pub last_verified: Option<ExistingBackup>,
     /// False until the first listing since the start. Until then `backups` is empty, whatever the target has.
     pub has_listed: bool,
-    /// The ids of those that are encrypted.
+    /// The ids of the encrypted objects in the target.
     pub encrypted: Arc<BTreeSet<String>>,
-    /// The pieces after the newest one, as of the last listing.
+    /// The tail segments after the newest backup, as of the last listing.
     pub tail: Option<BackupTail>,
-    /// The end of those pieces, or else of the newest backup.
+    /// The end of those segments, or else of the newest backup.
     reach: ListedReach,
     /// Why a due backup is missing.
     pub problem: Option<String>,
     /// A message about backups that the target has lost.
     pub loss: Option<String>,
-    /// The cluster's own earlier backups, if it was founded anew beside them.
+    /// The cluster's own earlier backups, if it was bootstrapped again beside them.
     pub earlier_history: Option<OwnBackups>,
-    /// The backups that the present schedule would delete, and that an earlier one has kept.
+    /// The number of backups that an earlier schedule has kept, and that the present schedule would delete.
     pub held: u32,
     /// True if this member writes plaintext to a target that has encrypted backups.
     pub lacks_recipients: bool,
-    /// Why this member's recipients may not open the newest chain.
+    /// Why the keys of this member's recipients may not decrypt the newest chain.
     pub keys_trouble: Option<&'static str>,
     /// The listed backups that a member has found corrupt.
     pub corrupt: Vec<String>,
     /// Why the target has not deleted expired backups at this member's last attempt.
     pub delete_refusal: Option<String>,
-    /// A former target that lacks the marker which names the present one, and the reason.
+    /// A former target that still needs the marker which names the present target, and the reason.
     pub unmarked_target: Option<String>,
     /// Why this member could not check the newest chain.
     pub check_failure: Option<String>,
-    /// Whether the target has refused to hand out that chain for a long time.
+    /// True if downloads of that chain have failed for a long time.
     pub is_unreadable: bool,
     /// The Unix time at which a member last read that chain, and found it intact.
     pub read_ms: Option<u64>,
@@ -148,25 +149,29 @@ pub struct BackupStatus {
     pub shared_as: Option<u64>,
     /// This cluster, and then its ancestors.
     pub lineage: Arc<[ListedCluster]>,
+    /// When a listing last showed new writes of members that this member can't reach, or has dropped.
     pub(crate) other_side_grown_at_ms: Option<u64>,
-    /// Whether the last step has failed.
+    /// True if the last step failed.
     pub(crate) has_failed: bool,
     /// When the backup thread began its current step. The thread may hang on a disk, so other threads must detect that.
     step_began_ms: Option<u64>,
 }
 
 impl BackupStatus {
+    /// Returns why a due backup is missing. A step that hangs is reported in place of any older problem.
     fn problem(&self, now_ms: u64) -> Option<String> {
         let step_ms = self.step_began_ms.map_or(0, |began_ms| now_ms.saturating_sub(began_ms));
         if step_ms < STEP_MS_MAX {
             return self.problem.clone();
         }
-        Some(format!("a backup or its verification has been running for {} hours", step_ms / 3_600_000))
+
+        let hours = step_ms / 3_600_000;
+        Some(format!("a backup or its verification has been running for {hours} hours"))
     }
 }
 
 impl BackupHandle {
-    /// `started` is the start of monotonic time in this process.
+    /// Makes a handle. `started` is the start of monotonic time in this process.
     pub fn new(started: Instant) -> Self {
         Self::with_clock(Arc::new(SystemClock(started)))
     }
@@ -174,14 +179,25 @@ impl BackupHandle {
     pub(crate) fn with_clock(clock: Arc<dyn Clock>) -> Self {
         let (requests, request_rx) = crossbeam_channel::bounded(REQUESTS_MAX);
         let (lists, list_rx) = crossbeam_channel::bounded(REQUESTS_MAX);
-        let (status, health, tail) = (Arc::default(), Arc::default(), TailHandle::new(Arc::clone(&clock)));
-        Self { requests, request_rx, lists, list_rx, status, health, tail, work: Arc::default(), clock }
+        let tail = TailHandle::new(Arc::clone(&clock));
+        Self {
+            requests,
+            request_rx,
+            lists,
+            list_rx,
+            status: Arc::default(),
+            health: Arc::default(),
+            tail,
+            work: Arc::default(),
+            clock,
+        }
     }
 
-    /// Requests a fresh listing of the target. Drops `on_listed` if the backup thread is busy.
+    /// Requests a fresh listing of the target. Drops `on_listed` without a call if the backup thread is busy.
     pub fn refresh(&self, on_listed: ListCallback) {
-        let began_ms = self.status.lock().step_began_ms;
-        if began_ms.is_none_or(|began_ms| self.clock.now_ms().saturating_sub(began_ms) < BUSY_MS) {
+        let step_began_ms = self.status.lock().step_began_ms;
+        let is_busy = step_began_ms.is_some_and(|began_ms| self.clock.now_ms().saturating_sub(began_ms) >= BUSY_MS);
+        if !is_busy {
             // If the queue is full, the caller uses the last listing.
             self.lists.try_send(on_listed).ok();
         }
@@ -192,86 +208,100 @@ impl BackupHandle {
         self.requests.try_send(request).map_err(TrySendError::into_inner)
     }
 
+    /// Returns a copy of the status, with the problem as of now.
     pub fn status(&self) -> BackupStatus {
         let status = self.status.lock();
         BackupStatus { problem: status.problem(self.clock.now_ms()), ..status.clone() }
     }
 
-    /// Whether this member's backups through a target plugin fail.
+    /// Returns this member's report for the health of a target plugin: its failure, lost backups and the tail's
+    /// progress.
     pub fn health(&self) -> BackupHealthResponse {
         let loss = self.status.lock().loss.clone().unwrap_or_default();
         BackupHealthResponse { loss, tail: self.tail.progress(), ..self.health.lock().report() }
     }
 
-    /// The progress of this member's backups, for the others.
+    /// Returns the progress of this member's running backups, for the other members.
     pub fn work(&self, member_id: u64) -> BackupWork {
         self.work.report(member_id, self.status.lock().has_failed)
     }
 
-    /// Whether this member waits for its turn, and so needs to [`hear`](Self::hear) of the others.
+    /// Returns true if this member waits for its turn, and so needs to [`hear`](Self::hear) the others' progress.
     pub fn is_waiting(&self) -> bool {
         self.work.is_waiting()
     }
 
-    /// Takes the progress of the other members. `do_all_tell` is false while one may be of an older build.
-    pub fn hear(&self, others: &[BackupWork], do_all_tell: bool) {
-        self.work.hear(others, do_all_tell, self.clock.now_ms());
+    /// Records the progress of the other members. `do_all_report` is false while a member may run an older build, which
+    /// reports no progress.
+    pub fn hear(&self, others: &[BackupWork], do_all_report: bool) {
+        self.work.hear(others, do_all_report, self.clock.now_ms());
     }
 
-    /// The number of complete backups.
+    /// Returns the number of complete backups.
     pub fn count(&self) -> usize {
         self.status.lock().backups.len()
     }
 
+    /// Returns the number of backups that only an operator's consent allows to delete.
     pub(crate) fn held(&self) -> u32 {
         self.status.lock().held
     }
 
+    /// Returns true if the status reports something that an operator's [`Consent`] would end.
     pub(crate) fn awaits_consent(&self) -> bool {
         let status = self.status.lock();
         status.held > 0 || status.loss.is_some() || status.earlier_history.is_some()
     }
 
-    /// Returns the previous count.
+    /// Publishes the number of held backups, and returns the previous number.
     pub(crate) fn set_held(&self, held: u32) -> u32 {
         metrics::get().backups().held.set(held);
         std::mem::replace(&mut self.status.lock().held, held)
     }
 
-    /// Why a due backup is missing.
+    /// Returns why a due backup is missing. `None` if all is well.
     pub(crate) fn problem(&self) -> Option<String> {
         self.status.lock().problem(self.clock.now_ms())
     }
 
-    /// The backup thread calls this with `true` before each step, and with `false` after it.
+    /// Records that the backup thread begins a step (`true`) or has ended one (`false`).
     pub(crate) fn set_busy(&self, is_busy: bool) {
-        self.status.lock().step_began_ms = is_busy.then(|| self.clock.now_ms());
+        let began_ms = if is_busy { Some(self.clock.now_ms()) } else { None };
+        self.status.lock().step_began_ms = began_ms;
     }
 
+    /// Publishes the listed backups in the metrics, the plugin health and the status.
     pub(crate) fn set_backups(&self, backups: &[ExistingBackup], encrypted: BTreeSet<String>) {
         let metrics = metrics::get().backups();
-        let verified = backups.iter().filter(|backup| backup.is_verified).max_by_key(|backup| backup.order());
         let last = backups.iter().max_by_key(|backup| backup.order());
         if let Some(last) = last {
             metrics.last.set(last.taken_ms, last.revision, last.bytes);
         }
-        match verified {
+
+        let last_verified = backups.iter().filter(|backup| backup.is_verified).max_by_key(|backup| backup.order());
+        match last_verified {
             Some(verified) => metrics.last_verified.set(verified.taken_ms, verified.revision, verified.bytes),
-            // The last one may have been found corrupt.
+            // A backup that was verified earlier may have been found corrupt since.
             None => metrics.last_verified.set(0, 0, 0),
         }
-        self.health.lock().listed(last.map_or(0, |backup| backup.taken_ms));
-        let (backups, mut status) = (backups.to_vec(), self.status.lock());
-        (status.backups, status.encrypted) = (backups, Arc::new(encrypted));
+
+        self.health.lock().record_listed(last.map_or(0, |backup| backup.taken_ms));
+
+        let backups = backups.to_vec();
+        let mut status = self.status.lock();
+        status.backups = backups;
+        status.encrypted = Arc::new(encrypted);
         status.has_listed = true;
     }
 
     pub(crate) fn set_listed_tail(&self, tail: Option<BackupTail>, reach: ListedReach) {
         let mut status = self.status.lock();
-        (status.tail, status.reach) = (tail, reach);
+        status.tail = tail;
+        status.reach = reach;
     }
 
-    /// The time since a listing showed new writes of members that this one can't reach, or has dropped.
+    /// Returns the time since a listing last showed new writes of members that this member can't reach, or has dropped.
+    /// `None` if no listing has shown any.
     pub fn other_side_silent_ms(&self) -> Option<u64> {
         self.status.lock().other_side_grown_at_ms.map(|at_ms| self.clock.now_ms().saturating_sub(at_ms))
     }
@@ -293,7 +323,7 @@ impl BackupHandle {
         self.status.lock().loss = loss;
     }
 
-    /// Returns the previous value.
+    /// Publishes the backups of an earlier history, and returns the previous value.
     pub(crate) fn set_earlier_history(&self, backups: Option<OwnBackups>) -> Option<OwnBackups> {
         std::mem::replace(&mut self.status.lock().earlier_history, backups)
     }

@@ -32,7 +32,7 @@ pub struct VerifyOutput {
     pub verified_revision: i64,
 }
 
-/// The output of that command if it fails.
+/// The output of `kuorum backup verify` if the verification fails.
 #[derive(Deserialize)]
 struct FailureOutput {
     verdict: FaultKind,
@@ -45,48 +45,65 @@ pub(crate) fn restore(dir: &Path, id: &str, work_dir: &Path, keys: &str) -> Resu
     command.args(["backup", "verify", "--output=json", CHILD_FLAG, id]);
     command.arg("--work-dir").arg(work_dir).arg(dir);
     let mut child = command.spawn().map_err(Fault::could_not_check)?;
+
     // If the child exits before reading the keys, its stderr says why.
     child.stdin.take().expect("stdin is piped").write_all(keys.as_bytes()).ok();
-    outcome_of(&child::wait_paced(child).map_err(Fault::could_not_check)?)
+
+    let output = child::wait_paced(child).map_err(Fault::could_not_check)?;
+    parse_outcome(&output)
 }
 
-/// A child that ends without a verdict has proved nothing. The OOM killer may have ended it.
-fn outcome_of(output: &Output) -> Result<VerifyOutput, Fault> {
+/// Reads the outcome of a test restore from the output of its child process.
+fn parse_outcome(output: &Output) -> Result<VerifyOutput, Fault> {
     if output.status.success() {
         return serde_json::from_slice(&output.stdout).map_err(Fault::could_not_check);
     }
     if let Ok(FailureOutput { verdict, reason }) = serde_json::from_slice(&output.stdout) {
         return Err(Fault { kind: verdict, text: reason });
     }
+
+    // A child that ends without a verdict proves nothing about the backup. The OOM killer may have ended it.
     let stderr = String::from_utf8_lossy(&output.stderr);
-    let text = format!("the process of the test restore has ended with {} {}", output.status, stderr.trim());
+    let text = format!("the process that test-restores the backup ended with {} {}", output.status, stderr.trim());
     Err(Fault::could_not_check(text.trim_end()))
 }
 
-/// Lowers the child process's priority and makes it die with the member. It leaves the member's reserve on the disk of
-/// `work_dir` alone. Call it on the thread that does the work.
+/// Prepares the child process: it dies with the member, runs at a lower priority, and leaves the member's reserve of
+/// disk space at `work_dir` free. Call it on the thread that does the work.
 pub fn prepare_child(work_dir: &Path) -> io::Result<()> {
     child::attach()?;
     child::inherit_disk_reserve(work_dir);
     throttle::lower_priority_by(throttle::NICENESS)?;
-    // That keeps the work on one thread. The member stops the whole process for each rest.
+    // Yielding keeps the work on one thread. The member paces the work by pausing the whole process.
     throttle::enable_yielding();
     Ok(())
 }
 
-/// Whether a restored backup is known to match the member's data. False if a compaction prevented the comparison.
+/// Returns true if a restored backup is proven to match the member's data, and false if a compaction prevented the
+/// comparison.
+///
+/// # Errors
+/// A corruption fault if the hashes differ.
 pub(crate) fn is_equal(restored: &VerifyOutput, expected: Option<MemberHash>) -> Result<bool, Fault> {
-    let position = (restored.revision, restored.compacted);
-    let comparable = expected.filter(|expected| (expected.revision.0, expected.compacted.0) == position);
-    if comparable.is_some_and(|expected| expected.hash != restored.hash) {
-        return Err(Fault::corrupt(format!("backup {} differs from this member's data", restored.id)));
+    if let Some(expected) = expected
+        && expected.revision.0 == restored.revision
+        && expected.compacted.0 == restored.compacted
+    {
+        if expected.hash != restored.hash {
+            return Err(Fault::corrupt(format!("backup {} differs from this member's data", restored.id)));
+        }
+        return Ok(true);
     }
-    Ok(comparable.is_some() || restored.verified_revision > 0)
+
+    // The restore itself compares the hashes that the increments carry.
+    Ok(restored.verified_revision > 0)
 }
 
 /// The directory for the restore, below this member's backup state directory.
 pub(crate) const WORK_DIR: &str = "work";
 
+/// Deletes the directory of a test restore, with all that is in it. A missing directory is not an error.
 pub(crate) fn remove_work_dir(work_dir: &Path) -> io::Result<()> {
+    assert!(work_dir.ends_with(WORK_DIR), "{} is not the directory of a test restore", work_dir.display());
     crate::ignore_not_found(removal::remove_dir_all(work_dir))
 }

@@ -1,6 +1,7 @@
-//! Tells the other members that a backup makes progress, and remembers what they tell.
+//! Reports the progress of this member's backups to the other members, and remembers their reports.
 //!
-//! A member that waits for its turn leaves a backup to one that makes progress with it, however long that takes.
+//! A member that waits for its turn leaves a backup to a member that makes progress with it, however long that takes.
+//! Progress is a counter of steps, which grows while a backup runs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,16 +17,16 @@ use crate::decision::upload::{Kind, PeerWork};
 pub(crate) struct Work {
     full: OwnWork,
     increment: OwnWork,
-    /// Whether a backup is due, and this member waits for its turn.
+    /// True if a backup is due, and this member waits for its turn.
     is_waiting: AtomicBool,
     // A lock, since an I/O worker writes and the backup thread reads. It is held for map operations.
-    heard: Mutex<Heard>,
+    reports: Mutex<PeerReports>,
 }
 
 #[derive(Default)]
 struct OwnWork {
     steps: Steps,
-    /// The guards that are alive.
+    /// The number of [`RunningWork`] guards that are alive.
     running: Arc<AtomicU32>,
 }
 
@@ -36,18 +37,36 @@ pub(crate) struct RunningWork {
 }
 
 #[derive(Default)]
-struct Heard {
-    do_all_tell: bool,
-    /// The running backups of the others, by member id and kind.
+struct PeerReports {
+    /// False while a member may run an older build, which reports no progress.
+    do_all_report: bool,
+    /// The running backups of the other members, by member id and kind.
     running: BTreeMap<(u64, Kind), LastStep>,
 }
 
 struct LastStep {
     steps: u64,
-    heard_ms: u64,
+    /// When this count of steps was first reported.
+    reported_ms: u64,
+}
+
+impl OwnWork {
+    /// Returns the count of steps, or 0 if no backup is running.
+    fn running_steps(&self) -> u64 {
+        if self.running.load(Ordering::Relaxed) == 0 { 0 } else { self.steps.get() }
+    }
+}
+
+impl PeerReports {
+    /// Returns the time since any other member last made progress with a backup of this kind. `None` if none runs one.
+    fn idle_ms(&self, kind: Kind, now_ms: u64) -> Option<u64> {
+        let of_kind = self.running.iter().filter(|((_, running_kind), _)| *running_kind == kind);
+        of_kind.map(|(_, last)| now_ms.saturating_sub(last.reported_ms)).min()
+    }
 }
 
 impl Work {
+    /// Shows a backup of this kind as running, until the returned guard is dropped.
     pub(crate) fn begin(&self, kind: Kind) -> RunningWork {
         let OwnWork { steps, running } = if kind == Kind::Full { &self.full } else { &self.increment };
         steps.add();
@@ -55,11 +74,13 @@ impl Work {
         RunningWork { steps: steps.clone(), running: Arc::clone(running) }
     }
 
-    /// An attempt after a failure is not told. Otherwise a member whose backups always fail late would keep the turn.
+    /// Returns this member's progress, for the other members. 0 steps mean that no such backup is running.
     pub(crate) fn report(&self, member_id: u64, has_failed: bool) -> BackupWork {
-        let [full_steps, increment_steps] = [&self.full, &self.increment]
-            .map(|own| if has_failed || own.running.load(Ordering::Relaxed) == 0 { 0 } else { own.steps.get() });
-        BackupWork { member_id, full_steps, increment_steps }
+        if has_failed {
+            // A retry is not reported. Otherwise a member whose backups always fail late would keep the turn.
+            return BackupWork { member_id, full_steps: 0, increment_steps: 0 };
+        }
+        BackupWork { member_id, full_steps: self.full.running_steps(), increment_steps: self.increment.running_steps() }
     }
 
     pub(crate) fn set_waiting(&self, is_waiting: bool) {
@@ -70,34 +91,32 @@ impl Work {
         self.is_waiting.load(Ordering::Relaxed)
     }
 
-    /// Takes the answers of other members. One that does not answer is no longer heard to make progress.
-    pub(crate) fn hear(&self, answers: &[BackupWork], do_all_tell: bool, now_ms: u64) {
-        let mut heard = self.heard.lock();
-        heard.do_all_tell = do_all_tell;
+    /// Records the progress that other members report. A member that does not answer counts as making no progress.
+    pub(crate) fn hear(&self, answers: &[BackupWork], do_all_report: bool, now_ms: u64) {
+        let mut reports = self.reports.lock();
+        reports.do_all_report = do_all_report;
+
         for answer in answers {
             for (kind, steps) in [(Kind::Full, answer.full_steps), (Kind::Increment, answer.increment_steps)] {
                 let key = (answer.member_id, kind);
                 if steps == 0 {
-                    heard.running.remove(&key);
-                } else if heard.running.get(&key).is_none_or(|last| last.steps != steps) {
-                    heard.running.insert(key, LastStep { steps, heard_ms: now_ms });
+                    reports.running.remove(&key);
+                } else if reports.running.get(&key).is_none_or(|last| last.steps != steps) {
+                    reports.running.insert(key, LastStep { steps, reported_ms: now_ms });
                 }
             }
         }
     }
 
-    /// `is_member` tells the ids that are still in the cluster.
+    /// Returns how long ago the other members last made progress. Forgets the ids for which `is_member` is false.
     pub(crate) fn of_peers(&self, now_ms: u64, is_member: impl Fn(u64) -> bool) -> PeerWork {
-        let mut heard = self.heard.lock();
-        heard.running.retain(|(member, _), _| is_member(*member));
-        let idle_ms = |wanted: Kind| {
-            let of_kind = heard.running.iter().filter(|((_, kind), _)| *kind == wanted);
-            of_kind.map(|(_, last)| now_ms.saturating_sub(last.heard_ms)).min()
-        };
+        let mut reports = self.reports.lock();
+        reports.running.retain(|(member, _), _| is_member(*member));
+
         PeerWork {
-            do_all_tell: heard.do_all_tell,
-            full_idle_ms: idle_ms(Kind::Full),
-            increment_idle_ms: idle_ms(Kind::Increment),
+            do_all_tell: reports.do_all_report,
+            full_idle_ms: reports.idle_ms(Kind::Full, now_ms),
+            increment_idle_ms: reports.idle_ms(Kind::Increment, now_ms),
         }
     }
 }
@@ -113,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_running_backup_that_takes_steps_is_heard_to_make_progress() {
+    fn only_a_running_backup_that_takes_steps_counts_as_making_progress() {
         let (own, other) = (Work::default(), Work::default());
         let idle_ms = |now_ms, has_failed| {
             other.hear(&[own.report(7, has_failed)], true, now_ms);

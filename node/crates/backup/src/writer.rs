@@ -1,4 +1,4 @@
-//! Writes backups to a target.
+//! Writes full backups, increments, tail segments and markers to a target.
 
 pub(crate) mod snapshot;
 
@@ -8,6 +8,7 @@ use std::io::{self, Write as _};
 
 use kuorum_base::copy::{CopyKind, RunningCopy};
 use kuorum_config::age::Recipient;
+use kuorum_snapshot::SnapshotError;
 use kuorum_snapshot::encryption::FileKey;
 use kuorum_snapshot::sha256::Sha256;
 use kuorum_store::storage::StorageError;
@@ -20,7 +21,7 @@ use crate::increment::{self, IncrementHeader};
 use crate::marker::Marker;
 use crate::spool::{SpoolRun, SpoolSlice};
 use crate::state::BackupRef;
-use crate::stream::{MemoryUpload, UploadWriter, target_error};
+use crate::stream::{MemoryUpload, UploadWriter};
 use crate::target::{ListedObject, ObjectMeta, Target, TargetError, Upload, UploadReceipt};
 
 /// The beginning of `meta.format` for a full backup.
@@ -29,53 +30,80 @@ const SNAPSHOT_FORMAT: &str = "etcd-snapshot";
 const HASH_BYTES: u64 = 32;
 
 /// The reason why a backup was not taken. A later attempt may succeed.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct BackupError {
-    text: String,
-    /// The earliest time for the next attempt, from now. 0 leaves it to the caller.
-    pub(crate) retry_ms: u32,
-    /// Whether reading the spool failed.
-    pub(crate) is_spool_error: bool,
-    /// Whether the target definitely has no valid backup, as opposed to an unknown outcome.
-    pub(crate) is_permanent: bool,
+#[derive(Debug)]
+pub enum BackupError {
+    /// A call to the target failed.
+    Target(TargetError),
+    /// The spool can't be read, so it can't serve an increment.
+    Spool(io::Error),
+    /// Other I/O on this member failed.
+    Io(io::Error),
+    /// The store can't be read.
+    Storage(StorageError),
+    /// The snapshot for a full backup can't be prepared or written.
+    Snapshot(SnapshotError),
+    /// A Raft snapshot replaced the store while a full backup was reading it.
+    StoreReplaced(SnapshotError),
+    /// A cause that callers only report. The text is for people.
+    Other(String),
 }
 
 impl BackupError {
+    /// Makes an error that callers only report.
     pub fn new(text: impl Into<String>) -> Self {
-        Self { text: text.into(), retry_ms: 0, is_spool_error: false, is_permanent: false }
+        Self::Other(text.into())
+    }
+
+    /// Returns the delay that the target asks for before the next attempt. 0 leaves the delay to the caller.
+    pub(crate) fn retry_ms(&self) -> u32 {
+        if let Self::Target(TargetError::Transient { retry_ms, .. }) = self { *retry_ms } else { 0 }
+    }
+
+    /// Returns true if the target refused the call for good. After other errors, the outcome of an upload is unknown.
+    pub(crate) fn is_permanent(&self) -> bool {
+        matches!(self, Self::Target(TargetError::Permanent(_)))
     }
 }
 
 impl fmt::Display for BackupError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&kuorum_base::files::pinned::with_names(&self.text))
+        let text = match self {
+            Self::Target(error) => error.to_string(),
+            Self::Spool(error) | Self::Io(error) => error.to_string(),
+            Self::Storage(error) => error.to_string(),
+            Self::Snapshot(error) => error.to_string(),
+            Self::StoreReplaced(error) => format!("a Raft snapshot has replaced the store during the backup: {error}"),
+            Self::Other(text) => text.clone(),
+        };
+        f.write_str(&kuorum_base::files::pinned::with_names(&text))
     }
 }
 
 impl From<TargetError> for BackupError {
     fn from(error: TargetError) -> Self {
-        match error {
-            TargetError::Transient { text, retry_ms } => Self { retry_ms, ..Self::new(text) },
-            TargetError::Permanent(text) => Self { is_permanent: true, ..Self::new(text) },
-        }
+        Self::Target(error)
     }
 }
 
 impl From<io::Error> for BackupError {
     fn from(error: io::Error) -> Self {
-        target_error(error).into()
+        // Uploads and downloads are streams, which wrap the target's errors in I/O errors.
+        match error.downcast::<TargetError>() {
+            Ok(error) => Self::Target(error),
+            Err(error) => Self::Io(error),
+        }
     }
 }
 
-impl From<kuorum_snapshot::SnapshotError> for BackupError {
-    fn from(failure: kuorum_snapshot::SnapshotError) -> Self {
-        Self::new(failure.to_string())
+impl From<SnapshotError> for BackupError {
+    fn from(error: SnapshotError) -> Self {
+        Self::Snapshot(error)
     }
 }
 
 impl From<StorageError> for BackupError {
     fn from(error: StorageError) -> Self {
-        Self::new(error.to_string())
+        Self::Storage(error)
     }
 }
 
@@ -86,16 +114,16 @@ pub(crate) struct BackupWriter<'a> {
     /// The age recipients that backups are encrypted to.
     recipients: &'a [Recipient],
     pub(crate) record: UploadRecord,
-    /// Full backups and markers have them.
+    /// The names of the cluster's members. Full backups and markers carry them.
     pub(crate) names: MemberNames,
     /// Called for each chunk. Stops the backup by returning false.
     on_progress: &'a dyn Fn() -> bool,
 }
 
-/// The facts of an upload, also of one that has failed.
+/// What is known about an upload, even about a failed one.
 #[derive(Default)]
 pub(crate) struct UploadRecord {
-    /// Whether the upload has begun, so that the target may have a partial backup.
+    /// True if the upload has begun, so that the target may have a partial backup.
     pub(crate) has_begun: bool,
     /// The file key of the backup, if it was encrypted.
     pub(crate) key: Option<FileKey>,
@@ -105,7 +133,7 @@ pub(crate) struct UploadRecord {
     pub(crate) written: Option<ListedObject>,
 }
 
-/// Notes the hash that an upload is finished with.
+/// An upload that remembers the SHA-256 with which it is finished.
 struct HashedUpload<'a> {
     upload: Box<dyn Upload + 'a>,
     sha256: &'a Cell<[u8; 32]>,
@@ -167,7 +195,7 @@ impl<'a> BackupWriter<'a> {
         })
     }
 
-    /// Writes an increment of a run of entries.
+    /// Writes `backup`, an increment on top of `base` that holds the entries of `run`.
     pub(crate) fn increment(
         &mut self,
         (base, backup): (&BackupRef, &BackupRef),
@@ -180,39 +208,36 @@ impl<'a> BackupWriter<'a> {
             revision: run.end.revision.0,
             raft_index: backup.raft_index,
             cluster: self.cluster,
-            size_hint_bytes: run.bytes().map_err(|error| BackupError { is_spool_error: true, ..error.into() })?,
+            size_hint_bytes: run.bytes().map_err(BackupError::Spool)?,
             format: format!("{}{origin}", increment::FORMAT),
         };
         self.write_backup(meta, Some(CopyKind::Increment), |out| {
             increment::write_header(out, header)?;
-            let mut is_written = true;
-            let visited = run.visit(&mut |bytes, _| out.write_all(bytes).inspect_err(|_| is_written = false));
-            visited.map_err(|error| BackupError { is_spool_error: is_written, ..BackupError::from(error) })?;
+            copy_entries(run, out)?;
             Ok(increment::write_trailer(out)?)
         })
     }
 
-    /// Writes a piece of the tail, in the format of an increment.
+    /// Writes a tail segment that holds the entries of `slice`. A segment has the format of an increment.
     pub(crate) fn segment(&mut self, mut meta: ObjectMeta, slice: &SpoolSlice) -> Result<UploadReceipt, BackupError> {
         let header = IncrementHeader { cluster: self.cluster, member_hash: None };
-        let content = |out: &mut UploadWriter<'_>| {
-            increment::write_header(out, header)?;
-            slice.copy_to(out)?;
-            Ok(increment::write_trailer(out)?)
-        };
         if self.recipients.is_empty() {
-            return self.write_backup(meta, None, content);
+            return self.write_backup(meta, None, |out| write_segment_content(out, header, slice));
         }
 
-        // A piece is small. It is encrypted first, so that its format can have the hash that checks it without a key.
+        // A segment is small, so it is encrypted in memory first. Its metadata can then carry the hash of the
+        // ciphertext, which lets a member check the segment without a key.
         let mut ciphertext = Vec::new();
         let (upload, _) = EncryptedUpload::new(Box::new(MemoryUpload(&mut ciphertext)), self.recipients);
-        write(Box::new(upload), &|_| true, content)?;
+        write_or_abort(Box::new(upload), &|_| true, |out| write_segment_content(out, header, slice))?;
+
         let mut hash = Sha256::default();
         hash.update(&ciphertext);
         meta.format += &encrypted::hash_part(&kuorum_base::hex(&hash.get()));
         meta.format += &Keys::of_recipients(self.recipients).suffix();
-        write(self.target.begin(&meta)?, &|_| (self.on_progress)(), |out| Ok(out.write_all(&ciphertext)?))
+
+        let upload = self.target.begin(&meta)?;
+        write_or_abort(upload, &|_| (self.on_progress)(), |out| Ok(out.write_all(&ciphertext)?))
     }
 
     /// Writes a marker, which is never encrypted. `text` is JSON, for people.
@@ -229,36 +254,49 @@ impl<'a> BackupWriter<'a> {
             format: format!("json{hash_part}{successor}"),
         };
         self.names.append_to(&mut meta, "");
+
         let upload = self.target.begin(&meta)?;
-        let receipt = write(upload, &|_| (self.on_progress)(), |out| Ok(out.write_all(text.as_bytes())?))?;
+        let receipt = write_or_abort(upload, &|_| (self.on_progress)(), |out| Ok(out.write_all(text.as_bytes())?))?;
         self.record_written(meta, &receipt);
         Ok(())
     }
 
-    /// With a `kind`, operators see its progress.
+    /// Uploads what `content` writes, encrypted if there are recipients, and fills in `self.record`. With a
+    /// `copy_kind`, operators see the progress of the upload.
     fn write_backup(
         &mut self,
         mut meta: ObjectMeta,
-        kind: Option<CopyKind>,
+        copy_kind: Option<CopyKind>,
         content: impl FnOnce(&mut UploadWriter<'_>) -> Result<(), BackupError>,
     ) -> Result<UploadReceipt, BackupError> {
         meta.format += &Keys::of_recipients(self.recipients).suffix();
-        let copy = kind.map(|kind| RunningCopy::begin(kind, meta.size_hint_bytes));
-        let on_progress = |bytes| {
-            copy.iter().for_each(|copy| copy.set(bytes));
-            (self.on_progress)()
-        };
+        let copy = copy_kind.map(|kind| RunningCopy::begin(kind, meta.size_hint_bytes));
+
+        // The hash is taken after encryption, so it covers the bytes that the target stores.
         let sha256 = Cell::new([0; 32]);
-        let upload = Box::new(HashedUpload { upload: self.target.begin(&meta)?, sha256: &sha256 });
+        let hashed = HashedUpload { upload: self.target.begin(&meta)?, sha256: &sha256 };
         self.record.has_begun = true;
-        let (upload, key): (Box<dyn Upload + '_>, _) = if self.recipients.is_empty() {
-            (upload, None)
-        } else {
+
+        let mut upload: Box<dyn Upload + '_> = Box::new(hashed);
+        let mut file_key = None;
+        if !self.recipients.is_empty() {
             let (encrypted, key) = EncryptedUpload::new(upload, self.recipients);
-            (Box::new(encrypted), Some(key))
-        };
-        let receipt = write(upload, &on_progress, content)?;
-        self.record.key = key;
+            upload = Box::new(encrypted);
+            file_key = Some(key);
+        }
+
+        let receipt = write_or_abort(
+            upload,
+            &|bytes| {
+                if let Some(copy) = &copy {
+                    copy.set(bytes);
+                }
+                (self.on_progress)()
+            },
+            content,
+        )?;
+
+        self.record.key = file_key;
         self.record.sha256 = Some(sha256.get());
         self.record_written(meta, &receipt);
         Ok(receipt)
@@ -269,7 +307,34 @@ impl<'a> BackupWriter<'a> {
     }
 }
 
-fn write(
+/// Copies the entries of `run` to the upload. An error says whether the spool or the upload failed.
+fn copy_entries(run: &SpoolRun, out: &mut UploadWriter<'_>) -> Result<(), BackupError> {
+    let mut upload_failed = false;
+    let copied = run.visit(&mut |bytes, _| {
+        let written = out.write_all(bytes);
+        upload_failed |= written.is_err();
+        written
+    });
+
+    match copied {
+        Ok(_) => Ok(()),
+        Err(error) if upload_failed => Err(error.into()),
+        Err(error) => Err(BackupError::Spool(error)),
+    }
+}
+
+fn write_segment_content(
+    out: &mut UploadWriter<'_>,
+    header: IncrementHeader,
+    slice: &SpoolSlice,
+) -> Result<(), BackupError> {
+    increment::write_header(out, header)?;
+    slice.copy_to(out)?;
+    Ok(increment::write_trailer(out)?)
+}
+
+/// Runs `content` to fill the upload, and then finishes the upload. Aborts the upload if `content` fails.
+fn write_or_abort(
     upload: Box<dyn Upload + '_>,
     on_progress: &dyn Fn(u64) -> bool,
     content: impl FnOnce(&mut UploadWriter<'_>) -> Result<(), BackupError>,

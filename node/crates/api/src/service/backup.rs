@@ -82,7 +82,8 @@ pub(crate) async fn take(
         Consent { loss: request.accept_loss, retention: request.accept_retention, new_history: request.accept_history };
     let request = BackupRequest { is_full: request.full, consent, done };
     node.backups.handle.request(request).map_err(|_| Refusal::TooManyRequests)?;
-    let (taken, released) = outcome.await.map_err(|_| Refusal::Stopped)?.map_err(Refusal::Invalid)?;
+    let outcome = outcome.await.map_err(|_| Refusal::Stopped)?;
+    let (taken, released) = outcome.map_err(|error| Refusal::Invalid(error.to_string()))?;
     let TakenBackup { id, revision, bytes, location, .. } = taken;
     let taken_ms = BackupId::parse(&id).map_or(0, |name| name.taken_ms);
     let backup = Backup { id, revision, taken_ms, bytes, ..Backup::default() };

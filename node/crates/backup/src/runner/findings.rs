@@ -1,7 +1,7 @@
-//! The knowledge about single backups: their SHA-256, and which are corrupt.
+//! Findings about single backups: the SHA-256 of each, and which are corrupt.
 //!
-//! A member records its own in the backup state, and shares it by [markers](crate::marker). So it outlasts that
-//! member.
+//! A member records its own findings in the backup state. It also writes them to the target as
+//! [markers](crate::marker), so that they outlast the member. A pass marker says that a chain was found intact.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -25,39 +25,44 @@ const CHAINS_MAX: usize = 17;
 pub(super) struct Corruption {
     /// The first corrupt backup of the newest chain. That chain is the newest again if the target loses its successor.
     pub(super) first: Option<String>,
-    /// Counts that chain, and the corrupt ones right before it that were never found intact.
+    /// The number of corrupt chains in a row: the newest, and those right before it that were never found intact.
     pub(super) chains: u32,
 }
 
 impl BackupRunner {
+    /// Returns true if this member or a marker in the target knows the backup to be corrupt.
     pub(super) fn is_corrupt(&self, id: &str) -> bool {
         self.state.read_back(id) == Some(&ReadBack::Corrupt) || self.listing.markers.has(id, MarkerKind::Corrupt)
     }
 
-    /// Whether a backup is corrupt, or one of its bases.
+    /// Returns true if the backup is corrupt, or a backup that it builds on is.
     pub(super) fn is_in_corrupt_chain(&self, id: &str) -> bool {
-        chain(&self.listing.backups, id).into_iter().flatten().any(|backup| self.is_corrupt(&backup.id))
+        let Some(chain) = chain(&self.listing.backups, id) else { return false };
+        chain.iter().any(|backup| self.is_corrupt(&backup.id))
     }
 
-    /// Whether no increment may build on the newest chain.
+    /// Returns true if the next backup must be a full one, because no increment may build on the newest chain.
     pub(super) fn needs_full(&self) -> bool {
         self.state.needs_full() || self.corruption.first.is_some()
     }
 
-    /// The SHA-256 that an object should have, or its leading digits.
+    /// Returns the SHA-256 that an object should have, or its leading digits, in hex. `None` if nobody has recorded it.
     pub(super) fn expected_hash(&self, target: &dyn Target, object: &ListedObject) -> Option<String> {
         let id = &object.meta.id;
         if let Some(ReadBack::Written(sha256)) = self.state.read_back(id) {
             return Some(sha256.clone());
         }
+
         let listed = self.listing.markers.sha256(id).or(encrypted::hash_in(&object.meta.format));
         target.recorded_hash(id).or(listed.map(str::to_owned))
     }
 
-    /// Records a proof that a backup is corrupt. That ends its chain, and nothing else does.
+    /// Records that a backup is proven corrupt, and marks it in the target. Only such a proof ends a chain.
     pub(super) fn record_corrupt(&mut self, target: &mut dyn Target, id: &str, reason: &str) -> io::Result<()> {
         metrics::get().backups().failures.increment(1);
-        error!("the target has corrupted a backup", id = id, reason = reason);
+        error!("a backup is corrupt in the target: check the target's storage", id = id, reason = reason);
+
+        // The finding takes effect even if the state file can't be written.
         self.state.note_read_back(id, ReadBack::Corrupt);
         let saved = self.state.write();
         self.refresh_backups();
@@ -65,25 +70,31 @@ impl BackupRunner {
         saved
     }
 
-    /// Call it when the backups have changed.
+    /// Works out which listed backups are corrupt, and publishes them. Call it when the backups have changed.
     pub(super) fn publish_corrupt(&mut self) {
         let ids = self.listing.backups.iter().map(|backup| &backup.id);
-        let corrupt = BTreeSet::from_iter(ids.filter(|id| self.is_corrupt(id)).cloned());
-        self.corruption = if corrupt.is_empty() { Corruption::default() } else { self.count_chains(&corrupt) };
-        self.deps.handle.update(|status| status.corrupt = Vec::from_iter(corrupt));
+        let corrupt: BTreeSet<String> = ids.filter(|id| self.is_corrupt(id)).cloned().collect();
+
+        self.corruption = if corrupt.is_empty() { Corruption::default() } else { self.count_corrupt_chains(&corrupt) };
+        self.deps.handle.update(|status| status.corrupt = corrupt.into_iter().collect());
     }
 
-    fn count_chains(&self, corrupt: &BTreeSet<String>) -> Corruption {
+    /// Counts the chains in a row that have one of the `corrupt` backups, from the newest chain backwards.
+    fn count_corrupt_chains(&self, corrupt: &BTreeSet<String>) -> Corruption {
         let backups = &self.listing.backups;
-        let mut fulls = Vec::from_iter(backups.iter().filter(|backup| backup.base.is_none()));
+        let mut fulls: Vec<&ExistingBackup> = backups.iter().filter(|backup| backup.base.is_none()).collect();
         fulls.sort_by_key(|full| full.order());
 
         let mut corruption = Corruption::default();
         for full in fulls.into_iter().rev().take(CHAINS_MAX) {
             let chain = chain_from(backups, full);
-            let Some(first) = chain.iter().find(|backup| corrupt.contains(&backup.id)) else { break };
-            corruption.first.get_or_insert_with(|| first.id.clone());
-            let was_intact = self.passes_of(chain).next().is_some();
+            let Some(first_corrupt) = chain.iter().find(|backup| corrupt.contains(&backup.id)) else { break };
+            if corruption.first.is_none() {
+                corruption.first = Some(first_corrupt.id.clone());
+            }
+
+            // A chain that was once intact ends the row. It counts only if it is the newest.
+            let was_intact = self.pass_markers(chain).next().is_some();
             if was_intact {
                 corruption.chains = corruption.chains.max(1);
                 break;
@@ -93,8 +104,8 @@ impl BackupRunner {
         corruption
     }
 
-    /// The markers that say that a chain was intact.
-    pub(super) fn passes_of<'a>(
+    /// Returns the markers which say that the chain was found intact.
+    pub(super) fn pass_markers<'a>(
         &'a self,
         chain: impl IntoIterator<Item = &'a ExistingBackup>,
     ) -> impl Iterator<Item = &'a Marker> {
@@ -102,7 +113,8 @@ impl BackupRunner {
         markers.filter(|marker| marker.id.kind.is_pass())
     }
 
-    /// Writes the markers that the target lacks. After a failure, the next listing tries again.
+    /// Writes a marker for each finding of this member that the target does not have yet. After a failure, the next
+    /// listing tries again.
     pub(super) fn share_findings(&mut self, target: &mut dyn Target) {
         let mut missing = Vec::new();
         for (id, read_back) in self.state.read_backs() {
@@ -111,7 +123,7 @@ impl BackupRunner {
                 ReadBack::Corrupt if !self.listing.markers.has(id, MarkerKind::Corrupt) => {
                     missing.push(self.new_marker(MarkerKind::Corrupt, id, object.meta.revision));
                 }
-                // A plain backup ends with its hash.
+                // An unencrypted backup ends with its own hash, so it needs no marker.
                 ReadBack::Written(sha256) if object.is_encrypted() && !self.has_hash(target, id, sha256) => {
                     let marker = self.new_marker(MarkerKind::Sha256, id, object.meta.revision);
                     missing.push(Marker { sha256: Some(sha256.clone()), ..marker });
@@ -123,18 +135,23 @@ impl BackupRunner {
         for marker in missing {
             let id = marker.base.clone();
             if let Err(failure) = self.write_marker(target, marker, json!({})) {
-                warn!("the marker of a backup can't be written", id = id, error = failure.to_string());
+                warn!(
+                    "the result of a backup's check can't be written to the target",
+                    id = id,
+                    error = failure.to_string()
+                );
                 return;
             }
         }
     }
 
+    /// Returns true if the target already has a record of the backup's SHA-256, in a marker or of its own.
     fn has_hash(&self, target: &dyn Target, id: &str, sha256: &str) -> bool {
         let mut marked = self.listing.markers.of_backup(id).iter().filter_map(|marker| marker.sha256.as_ref());
         marked.any(|digits| sha256.starts_with(digits)) || target.recorded_hash(id).is_some()
     }
 
-    /// Records that a chain is intact, and removes the markers that this one supersedes.
+    /// Writes a pass marker for a chain that was found intact, and deletes the markers that the new one supersedes.
     pub(super) fn mark_chain(
         &mut self,
         target: &mut dyn Target,
@@ -142,13 +159,23 @@ impl BackupRunner {
         kind: MarkerKind,
         content: Value,
     ) -> Result<(), BackupError> {
-        assert!(kind.is_pass(), "{kind:?} is about one backup");
+        assert!(kind.is_pass(), "a {kind:?} marker is about one backup, and not about a chain");
         let last = chain.last().expect("a chain has a full backup");
-        let is_superseded = |old: &&Marker| kind == MarkerKind::Verified || old.id.kind == MarkerKind::Read;
-        let superseded = Vec::from_iter(self.passes_of(chain).filter(is_superseded).map(|old| old.id.to_string()));
-        self.write_marker(target, self.new_marker(kind, &last.id, last.revision), content)?;
-        // A leftover marker is harmless.
-        self.remove(target, &superseded);
+
+        let mut superseded = Vec::new();
+        for old in self.pass_markers(chain) {
+            // Markers of corruption and of hashes must stay as long as their backup.
+            assert!(old.id.kind.is_pass(), "marker {} is not a pass marker, and must not be deleted", old.id);
+            // A verification proves more than a read, so a read supersedes only reads.
+            if kind == MarkerKind::Verified || old.id.kind == MarkerKind::Read {
+                superseded.push(old.id.to_string());
+            }
+        }
+
+        let marker = self.new_marker(kind, &last.id, last.revision);
+        self.write_marker(target, marker, content)?;
+        // A refusal is ignored, because a leftover marker is harmless.
+        self.delete_objects(target, &superseded);
         Ok(())
     }
 
@@ -157,7 +184,8 @@ impl BackupRunner {
         Marker { id, base: base.to_owned(), sha256: None, successor: None }
     }
 
-    /// `content` is a JSON object, for people.
+    /// Writes a marker under an id that is not in use. `content` is a JSON object for people, and gets this member's
+    /// id.
     fn write_marker(
         &mut self,
         target: &mut dyn Target,
@@ -168,7 +196,8 @@ impl BackupRunner {
         while self.listing.object(&marker.id.to_string()).is_some() {
             marker.id.at_ms += 1;
         }
+
         content["member"] = self.deps.settings.member_id.to_string().into();
-        self.write(target, "", |writer| writer.marker(&marker, &content.to_string()))
+        self.upload(target, "", |writer| writer.marker(&marker, &content.to_string()))
     }
 }

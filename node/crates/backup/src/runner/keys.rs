@@ -1,4 +1,4 @@
-//! Compares this member's recipients with those of the newest chain. New ones begin a new chain.
+//! Compares this member's age recipients with those of the newest chain. New recipients begin a new chain.
 
 use std::io;
 
@@ -9,15 +9,15 @@ use crate::decision::upload;
 use crate::encrypted::Keys;
 use crate::restore::newest_chain;
 
-const OTHER_KEYS: &str = "has recipients whose keys do not open the newest chain of backups";
-const UNKNOWN_KEYS: &str = "continues a chain of backups whose recipients an older build did not record: if \
-                            --backup-recipients has changed since, the new keys do not open it";
+const OTHER_KEYS: &str = "has --backup-recipients whose keys can't decrypt the newest backups";
+const UNKNOWN_KEYS: &str = "adds to backups whose recipients an older release did not record: if \
+                            --backup-recipients has changed since, the new keys can't decrypt them";
 
 pub(super) struct ChainKeys {
     pub(super) own: Keys,
-    /// Those of the newest full backup.
+    /// The keys of the newest full backup.
     of_full: Option<Keys>,
-    /// Whether this member may continue the newest chain.
+    /// True if this member's keys allow it to continue the newest chain.
     pub(super) fit: bool,
 }
 
@@ -26,37 +26,51 @@ impl ChainKeys {
         Self { own: Keys::of_recipients(recipients), of_full: None, fit: true }
     }
 
-    /// Whether this member's pieces would need other keys than the chain, or none.
+    /// Returns true if this member encrypts for other keys than the newest chain, or only one of the two is encrypted.
     pub(super) fn differ(&self) -> bool {
         self.of_full.is_some_and(|of_full| !self.own.may_equal(of_full))
     }
 
-    /// Whether a piece needs other keys than the chain, and an increment of this member would not.
+    /// Returns true if an increment of this member should replace a tail segment: the segment needs other keys than the
+    /// chain, and the increment would not.
     pub(super) fn should_replace(&self, of_segment: Keys) -> bool {
         !self.differ() && !self.own.may_open(of_segment)
     }
 }
 
 impl BackupRunner {
-    /// Call it when the backups have changed.
+    /// Compares this member's keys with those of the newest chain, and publishes any mismatch. Call it when the backups
+    /// have changed.
     pub(super) fn compare_keys(&mut self) {
-        let backups = &self.listing.backups;
-        let chain = newest_chain(backups);
-        let keys = || chain.iter().filter_map(|backup| self.listing.object(&backup.id)).map(Keys::of);
-        self.keys.of_full = keys().next();
-        self.keys.fit = upload::fits_chain(self.keys.own, keys());
-        let is_unknown = self.keys.own != Keys::Plain && self.keys.of_full == Some(Keys::Encrypted(None));
-        let trouble = (!self.keys.fit).then_some(OTHER_KEYS).or(is_unknown.then_some(UNKNOWN_KEYS));
+        let chain = newest_chain(&self.listing.backups);
+        let objects = chain.iter().filter_map(|backup| self.listing.object(&backup.id));
+        let chain_keys: Vec<Keys> = objects.map(Keys::of).collect();
+        self.keys.of_full = chain_keys.first().copied();
+        self.keys.fit = upload::fits_chain(self.keys.own, chain_keys.into_iter());
+
+        let trouble = if !self.keys.fit {
+            Some(OTHER_KEYS)
+        } else if self.keys.own != Keys::Plain && self.keys.of_full == Some(Keys::Encrypted(None)) {
+            Some(UNKNOWN_KEYS)
+        } else {
+            None
+        };
         let lacks_recipients = self.lacks_recipients();
-        self.deps.handle.update(|status| (status.keys_trouble, status.lacks_recipients) = (trouble, lacks_recipients));
+        self.deps.handle.update(|status| {
+            status.keys_trouble = trouble;
+            status.lacks_recipients = lacks_recipients;
+        });
     }
 
-    /// Records that this member's recipients are no longer new.
-    pub(super) fn note_fitting_chain(&mut self) -> io::Result<()> {
-        let has_own_chain = self.keys.fit && self.listing.newest.is_some();
-        if has_own_chain { self.state.set_recipients(self.keys.own.digest()) } else { Ok(()) }
+    /// Records this member's recipients once the newest chain matches them. They then no longer count as new.
+    pub(super) fn record_matching_recipients(&mut self) -> io::Result<()> {
+        if self.keys.fit && self.listing.newest.is_some() {
+            self.state.set_recipients(self.keys.own.digest())?;
+        }
+        Ok(())
     }
 
+    /// Returns true if this member writes plaintext to a target that has encrypted backups.
     pub(super) fn lacks_recipients(&self) -> bool {
         self.keys.own == Keys::Plain && self.listing.objects.iter().any(|object| object.is_encrypted())
     }

@@ -1,7 +1,8 @@
-//! Puts a [marker](crate::decision::moving) into each target that this member has left.
+//! Puts a [marker](crate::decision::moving) into each target that this member has left. The marker names the new
+//! target, so that nobody restores an old state by mistake.
 //!
-//! Every member does so, since each may have a directory of its own. The backup state has the targets that still lack
-//! one. A failure there never fails a backup.
+//! Every member does so, since each may have a directory of its own. The backup state lists the former targets that
+//! still need a marker. A failure in a former target never fails a backup.
 
 use std::io;
 use std::sync::Arc;
@@ -33,7 +34,7 @@ const TIME_DIVISOR: u64 = 4;
 pub(super) struct Leaving {
     /// A handle to the present target. It outlasts the removal of its plugin.
     present: Option<(TargetLabel, Box<dyn Target>)>,
-    /// One for each unmarked target of the backup state.
+    /// The attempts to mark each former target that the backup state lists.
     former: Vec<FormerTarget>,
 }
 
@@ -41,7 +42,7 @@ pub(super) struct Leaving {
 struct FormerTarget {
     used: UsedTarget,
     handle: Option<Box<dyn Target>>,
-    /// The newest object of the present target, when that was last found not to be ahead.
+    /// The id of the present target's newest object, when that object was last found not to be ahead of this target.
     compared_with: Option<String>,
     failures: u32,
     failure: Option<String>,
@@ -49,38 +50,43 @@ struct FormerTarget {
 }
 
 impl BackupRunner {
-    /// Records which target is in use. Call it after each listing.
+    /// Records which target is in use, and which former targets need a marker. Call it after each listing.
     pub(super) fn follow_target(&mut self, chosen: &ChosenTarget) -> io::Result<()> {
-        let catalog = self.listing.newest.as_ref().map(|_| self.record.target.id);
+        let catalog = if self.listing.newest.is_some() { Some(self.record.target.id) } else { None };
         // An older build, or another member, may have used the flag's target.
-        let of_flag = self.deps.env.flag_target().map(|label| UsedTarget { label, catalog: None });
-        let has_changed = self.state.use_target(UsedTarget { label: chosen.label.clone(), catalog }, of_flag)?;
+        let flag_target = self.deps.env.flag_target().map(|label| UsedTarget { label, catalog: None });
+        let has_changed = self.state.use_target(UsedTarget { label: chosen.label.clone(), catalog }, flag_target)?;
 
-        let Leaving { present, former } = &mut self.leaving;
-        former.retain(|former| self.state.unmarked().contains(&former.used));
+        let leaving = &mut self.leaving;
+        leaving.former.retain(|former| self.state.unmarked().contains(&former.used));
         for used in self.state.unmarked() {
-            if former.iter().all(|former| former.used != *used) {
-                let handle = present.take_if(|(label, _)| *label == used.label).map(|(_, handle)| handle);
-                former.push(FormerTarget { used: used.clone(), handle, ..FormerTarget::default() });
+            if leaving.former.iter().any(|former| former.used == *used) {
+                continue;
             }
+            // The target that was just left keeps its handle, since its plugin may be removed by now.
+            let just_left = leaving.present.take_if(|(label, _)| *label == used.label);
+            let handle = just_left.map(|(_, handle)| handle);
+            leaving.former.push(FormerTarget { used: used.clone(), handle, ..FormerTarget::default() });
         }
+
         if has_changed {
-            for former in former {
+            for former in &mut leaving.former {
                 former.compared_with = None;
             }
         }
-        *present = chosen.target.another().map(|handle| (chosen.label.clone(), handle));
+        leaving.present = chosen.target.another().map(|handle| (chosen.label.clone(), handle));
         Ok(())
     }
 
-    /// Whether this cluster has returned to a marked target, and a backup would end the marker.
-    pub(super) fn has_returned(&self, branches: &Branches) -> bool {
+    /// Returns true if this cluster has returned to a target that it had marked as left, and a backup would now cancel
+    /// that marker.
+    pub(super) fn has_returned_to_target(&self, branches: &Branches) -> bool {
         let moves = moving::moves(&self.listing.objects, branches);
         let own = moves.iter().find(|moved| moved.end.branch == self.listing.branch);
         own.is_some_and(|moved| moved.end.index <= self.deps.env.raft().applied.get())
     }
 
-    /// Makes one attempt that is due, and publishes the failures.
+    /// Tries to mark one former target, if an attempt is due. Publishes the first failure among the former targets.
     pub(super) fn mark_former_target(&mut self, chosen: &ChosenTarget) -> io::Result<()> {
         if !self.tailing.is_listed(chosen.settings) {
             return Ok(());
@@ -94,7 +100,7 @@ impl BackupRunner {
         {
             let mut former = self.leaving.former.remove(due);
             let is_settled = self.try_marking(&mut former, &chosen.label, &newest);
-            // A listing during the attempt has added it again.
+            // A listing during the attempt may have added the target again.
             self.leaving.former.retain(|other| other.used != former.used);
             if is_settled {
                 self.state.forget_unmarked(&former.used)?;
@@ -108,7 +114,7 @@ impl BackupRunner {
         Ok(())
     }
 
-    /// Starts the attempts anew, since an operator may have mended a target.
+    /// Restarts the attempts to mark former targets, since an operator may have repaired one.
     pub(super) fn retry_marking(&mut self) {
         for former in &mut self.leaving.former {
             former.failures = 0;
@@ -116,7 +122,7 @@ impl BackupRunner {
         }
     }
 
-    /// Gives up the targets that have failed, with an operator's consent.
+    /// Forgets the former targets that could not be marked. Call it only with an operator's consent.
     pub(super) fn give_up_marking(&mut self) -> io::Result<()> {
         for former in self.leaving.former.extract_if(.., |former| former.failure.is_some()) {
             self.state.forget_unmarked(&former.used)?;
@@ -125,6 +131,8 @@ impl BackupRunner {
         Ok(())
     }
 
+    /// Returns the last tail segment, as an increment, if it reaches past the newest backup. Otherwise returns that
+    /// backup. `None` if there is no backup.
     fn newest_object(&self) -> Option<ExistingBackup> {
         let backup = self.listing.newest.as_ref()?;
         match self.listing.segments.last(self.listing.branch) {
@@ -133,17 +141,20 @@ impl BackupRunner {
         }
     }
 
-    /// Returns whether the target needs no further attempt.
+    /// Tries once to write the marker into a former target. Returns true if that target needs no further attempt.
     fn try_marking(&mut self, former: &mut FormerTarget, present: &TargetLabel, newest: &ExistingBackup) -> bool {
         let deps = Arc::clone(&self.deps);
         let label = former.used.label.clone();
         let has_same_backups = former.used.catalog == Some(self.record.target.id);
+
         if label.identity.is_none() && deps.env.flag_target().as_ref() != Some(&label) {
             // This may be a copy of a member, whose flag was changed to keep it away from the real backups.
             if !has_same_backups {
-                let message = "the flags no longer name the former backup target, so it gets no marker: a restore \
-                               from there gives an old state";
-                warn!(message, former = label.place);
+                warn!(
+                    "the flags no longer name the former backup target, so it can't be marked as outdated: restore \
+                     only from the present target",
+                    former = label.place
+                );
             }
             return true;
         }
@@ -151,7 +162,11 @@ impl BackupRunner {
         let started_ms = self.now_ms();
         match self.beside_increments(&Steps::default(), || former.mark(&deps, present, newest)) {
             Ok(Marking::Write { .. }) => {
-                info!("marked the former backup target", former = label.place, target = present.place.as_str());
+                info!(
+                    "marked the former backup target as outdated",
+                    former = label.place,
+                    target = present.place.as_str()
+                );
                 true
             }
             Ok(Marking::Needless) => true,
@@ -171,18 +186,23 @@ impl BackupRunner {
 }
 
 impl FormerTarget {
+    /// Returns true if an attempt to mark this target is due. `newest` is the present target's newest object.
     fn is_due(&self, newest: &ExistingBackup, now_ms: u64) -> bool {
-        self.failures < ATTEMPTS_MAX && now_ms >= self.retry_at_ms && self.compared_with.as_ref() != Some(&newest.id)
+        let is_already_compared = self.compared_with.as_ref() == Some(&newest.id);
+        self.failures < ATTEMPTS_MAX && now_ms >= self.retry_at_ms && !is_already_compared
     }
 
+    /// Lists this former target, decides whether it needs a marker now, and writes the marker if so. Returns the
+    /// decision.
     fn mark(&mut self, deps: &Context, present: &TargetLabel, newest: &ExistingBackup) -> Result<Marking, BackupError> {
         let mut reopened = deps.env.reopen_target(&self.used.label);
         let Some(target) = reopened.as_mut().or(self.handle.as_mut()) else {
-            return Err(BackupError::new("its plugin is removed, or is not ready on this member"));
+            return Err(BackupError::new("the target's plugin is removed, or is not ready on this member"));
         };
+
         let mut objects = target.list()?;
         if objects.is_empty() && self.used.catalog.is_some() {
-            return Err(BackupError::new("it lists none of its backups, and may not be mounted"));
+            return Err(BackupError::new("the target is empty, but had backups: check that it is mounted"));
         }
         objects.sort_by(|one, other| one.meta.id.cmp(&other.meta.id));
 
@@ -190,21 +210,26 @@ impl FormerTarget {
         if let Marking::Write { base } = &marking {
             let id = MarkerId { at_ms: deps.unix_ms(), revision: Revision(newest.revision), kind: MarkerKind::Moved };
             let marker = Marker { id, base: base.clone(), sha256: None, successor: Some(SuccessorEnd::at(newest)) };
-            let goes_on = || !deps.env.is_stopping();
-            let mut writer = BackupWriter::new(&mut **target, deps.settings.cluster_id.0, &[], &goes_on);
+            let should_continue = || !deps.env.is_stopping();
+            let mut writer = BackupWriter::new(&mut **target, deps.settings.cluster_id.0, &[], &should_continue);
             writer.marker(&marker, &successor::content(&present.place))?;
         }
         Ok(marking)
     }
 
+    /// Schedules the next attempt after a failure. Logs only the first failure and the last.
     fn record_failure(&mut self, error: &BackupError, started_ms: u64, now_ms: u64) {
-        let pause_ms = (PAUSE_MS_MIN << self.failures).max((now_ms - started_ms) * TIME_DIVISOR);
-        self.retry_at_ms = now_ms + pause_ms.min(PAUSE_MS_MAX);
+        let backoff_ms = PAUSE_MS_MIN << self.failures;
+        let took_ms = now_ms - started_ms;
+        let pause_ms = backoff_ms.max(took_ms * TIME_DIVISOR).min(PAUSE_MS_MAX);
+        self.retry_at_ms = now_ms + pause_ms;
         self.failures += 1;
+
         let place = self.used.label.place.as_str();
         if self.failure.is_none() || self.failures == ATTEMPTS_MAX {
             warn!(
-                "the former backup target can't be marked, so a restore from there gives an old state",
+                "the former backup target can't be marked as outdated, so a restore from there gives old data without \
+                 a warning: make that target reachable",
                 former = place,
                 error = error.to_string(),
                 "attempts-left" = u64::from(ATTEMPTS_MAX - self.failures)

@@ -3,6 +3,8 @@
 //! Listing many backups is slow, and costs a request for each page. So a longer listing is repeated less often, and the
 //! requests of an hour do not grow with the number of backups. This member's own changes update the cache.
 
+use std::io;
+
 use kuorum_base::warn;
 use kuorum_state::policy::backup::ExistingBackup;
 use kuorum_wal::Index;
@@ -30,7 +32,7 @@ const TOOK_MS_MAX: u64 = 60_000;
 pub(super) struct Listing {
     /// Sorted by id.
     pub(super) objects: Vec<ListedObject>,
-    /// The pieces among them.
+    /// The tail segments among the objects.
     pub(super) segments: Segments,
     pub(super) markers: Markers,
     /// This member's branch, see [`crate::history::origin`].
@@ -39,8 +41,9 @@ pub(super) struct Listing {
     pub(super) backups: Vec<ExistingBackup>,
     /// The last backup of the newest chain.
     pub(super) newest: Option<ExistingBackup>,
-    /// When the target was last listed, and when to list it again.
+    /// When the target was last listed. `None` before the first listing.
     pub(super) listed_ms: Option<u64>,
+    /// When to list the target again.
     pub(super) list_at_ms: u64,
     /// The earliest time of the next listing for an operator.
     pub(super) operator_list_at_ms: u64,
@@ -49,8 +52,8 @@ pub(super) struct Listing {
 }
 
 impl Listing {
-    /// Reads the objects, and settles this member's interrupted backup. Returns the milliseconds that the target took,
-    /// up to [`TOOK_MS_MAX`].
+    /// Lists the target into the cache, and cleans up after this member's interrupted backups. Returns the milliseconds
+    /// that the listing took, up to [`TOOK_MS_MAX`].
     pub(super) fn read(
         &mut self,
         target: &mut dyn Target,
@@ -60,54 +63,69 @@ impl Listing {
         let started_ms = deps.now_ms();
         let listed = target.list();
         let took_ms = (deps.now_ms() - started_ms).min(TOOK_MS_MAX);
+        // A failed listing delays the next one for an operator too.
         self.operator_list_at_ms = started_ms + took_ms * OPERATOR_LIST_DIVISOR;
+
         self.objects = listed?;
         self.requests = target.listing_requests();
         self.objects.sort_by(|one, other| one.meta.id.cmp(&other.meta.id));
         self.objects.retain(|object| !state.is_invalid(&object.meta.id));
-        // This member stopped while writing that backup, or does not know whether the upload completed.
-        for unfinished in state.interrupted() {
-            let found = self.objects.iter().find(|object| object.meta.id == unfinished.id);
-            if found.is_some_and(|found| found.is_complete) {
-                // Keep it: other backups may build on it.
-                let is_full = found.is_some_and(|found| found.meta.base.is_none());
-                state.finish(unfinished, is_full)?;
-            } else {
-                if let Err(error) = target.remove(&unfinished.id) {
-                    // Some targets forbid removal. They still get new backups.
-                    let (id, error) = (unfinished.id.as_str(), error.to_string());
-                    warn!("an interrupted backup can't be removed", id = id, error = error);
-                }
-                self.objects.retain(|object| object.meta.id != unfinished.id);
-                state.forget_unfinished(&unfinished.id)?;
+
+        // This member stopped while writing these backups, or does not know whether their uploads completed.
+        for interrupted in state.interrupted() {
+            match self.objects.iter().find(|object| object.meta.id == interrupted.id) {
+                // A complete backup stays, because other backups may build on it.
+                Some(object) if object.is_complete => state.finish(interrupted, object.meta.base.is_none())?,
+                Some(_) | None => self.delete_interrupted(target, state, &interrupted.id)?,
             }
         }
+
         self.segments = Segments::of(&self.objects);
         Ok(took_ms)
     }
 
-    /// Sets the time of the next listing, after one that took `took_ms`.
-    pub(super) fn postpone(&mut self, now_ms: u64, interval_ms: u64, took_ms: u64) {
+    /// Deletes what an interrupted backup has left in the target, and forgets that backup.
+    fn delete_interrupted(&mut self, target: &mut dyn Target, state: &mut BackupState, id: &str) -> io::Result<()> {
+        assert!(!state.is_running(id), "backup {id} is still being written, and must not be deleted");
+        if let Err(error) = target.remove(id) {
+            // Some targets forbid deletion. They still get new backups.
+            warn!("an interrupted backup can't be removed", id = id, error = error.to_string());
+        }
+
+        self.objects.retain(|object| object.meta.id != id);
+        state.forget_unfinished(id)
+    }
+
+    /// Records a listing that took `took_ms`, and sets the time of the next. `interval_ms` is the backup interval.
+    pub(super) fn schedule_next(&mut self, now_ms: u64, interval_ms: u64, took_ms: u64) {
+        self.listed_ms = Some(now_ms);
+
         let pause_ms = interval_ms.clamp(LIST_INTERVAL_MS_MIN, LIST_INTERVAL_MS_MAX) * self.pages();
-        (self.listed_ms, self.list_at_ms) = (Some(now_ms), now_ms + pause_ms.max(took_ms * LIST_TIME_DIVISOR));
+        // Listing a slow target may take at most 1% of the time.
+        let delay_ms = pause_ms.max(took_ms * LIST_TIME_DIVISOR);
+        self.list_at_ms = now_ms + delay_ms;
     }
 
+    /// Returns the cost of the last listing in pages, which is at least 1.
     pub(super) fn pages(&self) -> u64 {
-        let of_objects = self.objects.len().div_ceil(PAGE_OBJECTS).max(1) as u64;
-        of_objects.max(self.requests.saturating_sub(EXTRA_REQUESTS_MAX).into())
+        let pages_of_objects = self.objects.len().div_ceil(PAGE_OBJECTS).max(1) as u64;
+        // A server may send many pages that show no object.
+        let pages_requested = u64::from(self.requests.saturating_sub(EXTRA_REQUESTS_MAX));
+        pages_of_objects.max(pages_requested)
     }
 
-    /// Brings the next listing forward.
+    /// Brings the next listing forward to the shortest interval that its number of pages allows.
     pub(super) fn repeat_soon(&mut self) {
-        self.list_at_ms = self.list_at_ms.min(self.listed_ms.unwrap_or(0) + LIST_INTERVAL_MS_MIN * self.pages());
+        let soon_ms = self.listed_ms.unwrap_or(0) + LIST_INTERVAL_MS_MIN * self.pages();
+        self.list_at_ms = self.list_at_ms.min(soon_ms);
     }
 
-    /// The same, however long the listing is.
+    /// Brings the next listing forward to a minute after the last, however many pages it has.
     pub(super) fn repeat_within_a_minute(&mut self) {
         self.list_at_ms = self.list_at_ms.min(self.listed_ms.unwrap_or(0) + LIST_INTERVAL_MS_MAX);
     }
 
-    /// Whether a listing before each backup would exceed the rate of requests, if backups are this far apart.
+    /// Returns true if a listing before each backup would cost too many requests, with backups `interval_ms` apart.
     pub(super) fn is_too_long_for(&self, interval_ms: u64) -> bool {
         self.pages() > 1
             && self.listed_ms.is_some_and(|listed_ms| listed_ms.saturating_add(interval_ms) < self.list_at_ms)
@@ -117,7 +135,7 @@ impl Listing {
         find(&self.objects, id)
     }
 
-    /// The last Raft index in a backup, whichever member took it.
+    /// Returns the last Raft index in a listed backup, whichever member took it.
     pub(super) fn last_index(&self, id: &str) -> Option<Index> {
         Some(Index::new(self.object(id)?.meta.raft_index))
     }

@@ -1,4 +1,5 @@
-//! Reads backups and pieces, and checks their SHA-256. That needs no key and no disk space, so any member can do it.
+//! Reads backups and tail segments back from the target, and checks their SHA-256. That needs no key and no disk space,
+//! so any member can do it.
 
 use std::collections::BTreeSet;
 
@@ -20,39 +21,47 @@ pub(super) struct Finding {
 }
 
 impl BackupRunner {
-    /// The ids that a restore of the newest state reads besides this chain: the tail, and perhaps the last increments
-    /// of the previous chain.
+    /// Returns the ids that a restore of the newest state reads besides `chain`: the tail segments, and perhaps the
+    /// last increments of the previous chain.
     pub(super) fn rest_of_route(&self, chain: &[ExistingBackup]) -> Vec<String> {
         if self.tailing.is_empty() && continuity::base(&self.listing.backups) == self.listing.newest.as_ref() {
             return Vec::new();
         }
+
         let cluster = Some(self.listing.branch);
         let inventory = &inventory_of(&self.listing.objects, cluster);
         let request = RestoreRequest { point: RestorePoint::Newest, cluster, flag_style: FlagStyle::Restore };
-        let route = match (Reading { inventory, request, unreadable: &[], unix_ms: self.deps.unix_ms() }).route() {
+        let reading = Reading { inventory, request, unreadable: &[], unix_ms: self.deps.unix_ms() };
+        let route = match reading.route() {
             Ok(route) => route.chain,
             Err(refusal) => refusal.fallback,
         };
 
-        let in_chain = BTreeSet::from_iter(chain.iter().map(|backup| &backup.id));
+        let in_chain: BTreeSet<&String> = chain.iter().map(|backup| &backup.id).collect();
         let own = route.into_iter().filter(|backup| backup.branch == self.listing.branch);
         own.map(|backup| backup.id).filter(|id| !in_chain.contains(id)).collect()
     }
 
-    /// Reads those of these objects that are still listed. Stops at the first that the target does not hand out.
+    /// Reads those of the objects that are still listed, and returns a finding for each that is not proven intact.
+    /// Stops at the first download that fails.
     pub(super) fn reread(&mut self, target: &mut dyn Target, ids: &[String]) -> Vec<Finding> {
-        let listed = ids.iter().filter_map(|id| self.listing.object(id));
-        let objects = Vec::from_iter(listed.map(|object| (object.clone(), self.expected_hash(target, object))));
+        let mut objects = Vec::new();
+        for id in ids {
+            if let Some(object) = self.listing.object(id) {
+                objects.push((object.clone(), self.expected_hash(target, object)));
+            }
+        }
         if objects.is_empty() {
             return Vec::new();
         }
+
         self.beside_increments(&Steps::default(), || {
             let mut findings = Vec::new();
             for (object, sha256) in objects {
-                let Err(fault) = check(target, &object, sha256.as_deref()) else { continue };
-                let is_unread = fault.kind == FaultKind::CouldNotCheck;
+                let Err(fault) = check_object(target, &object, sha256.as_deref()) else { continue };
+                let has_download_failed = fault.kind == FaultKind::CouldNotCheck;
                 findings.push(Finding { id: object.meta.id, fault });
-                if is_unread {
+                if has_download_failed {
                     break;
                 }
             }
@@ -61,12 +70,14 @@ impl BackupRunner {
     }
 }
 
-fn check(target: &mut dyn Target, object: &ListedObject, sha256: Option<&str>) -> Result<(), Fault> {
+/// Downloads an object, and checks its SHA-256. An encrypted object can be checked only against a known `sha256`.
+fn check_object(target: &mut dyn Target, object: &ListedObject, sha256: Option<&str>) -> Result<(), Fault> {
     if let Some(reason) = find_corruption(target, object, sha256).map_err(Fault::could_not_check)? {
         return Err(Fault::corrupt(reason));
     }
+
     if sha256.is_none() && object.is_encrypted() {
-        let text = "it is encrypted, and no member knows its key or its SHA-256".to_owned();
+        let text = "the file is encrypted, and no member has its key or its SHA-256 to check it".to_owned();
         return Err(Fault { kind: FaultKind::KeyMissing, text });
     }
     Ok(())

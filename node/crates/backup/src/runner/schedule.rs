@@ -14,6 +14,7 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
+    /// Returns the backup to take and the backups to delete, as the schedule in force sees it.
     pub(super) fn plan(&mut self, input: PlanInput<'_>) -> BackupPlan {
         match &mut self.planner {
             Some(planner) => planner.plan(input),
@@ -21,20 +22,25 @@ impl Schedule {
         }
     }
 
-    /// The rule of retention. `None` while a plugin that may be a schedule is being prepared.
+    /// Returns the retention rule in force. `None` while a plugin that may be a schedule is being prepared.
     pub(super) fn rule(&self) -> Option<Rule> {
-        let table = self.planner.as_ref().map(|planner| planner.plugins.table());
-        match table.as_ref().and_then(|table| table.decider(PolicyKind::BackupSchedule)) {
-            None => Some(Rule::Native { keep_ms: self.of_flags.keep_ms }),
+        let rule_of_flags = Rule::Native { keep_ms: self.of_flags.keep_ms };
+        let Some(planner) = &self.planner else { return Some(rule_of_flags) };
+
+        let table = planner.plugins.table();
+        match table.decider(PolicyKind::BackupSchedule) {
+            None => Some(rule_of_flags),
             Some(plugin) if matches!(plugin.readiness(), Readiness::Preparing) => None,
             Some(plugin) => Some(Rule::Plugin(plugin.rule_digest())),
         }
     }
 
-    pub(super) fn is_of_flags(&self) -> bool {
+    /// Returns true if the flags set the schedule, and no plugin does.
+    pub(super) fn follows_flags(&self) -> bool {
         matches!(self.rule(), Some(Rule::Native { .. }))
     }
 
+    /// Returns the name of the schedule plugin, if its last call failed.
     pub(super) fn failing_plugin(&self) -> Option<String> {
         self.planner.as_ref()?.failing_plugin()
     }
@@ -43,15 +49,24 @@ impl Schedule {
         self.planner.as_ref()?.full_due_since_ms()
     }
 
+    /// Makes the schedule plugin plan again, because the backups have changed.
     pub(super) fn expire_plans(&mut self) {
-        self.planner.iter_mut().for_each(BackupPlanner::expire_plans);
+        if let Some(planner) = &mut self.planner {
+            planner.expire_plans();
+        }
     }
 
+    /// Adds a remark to the history of the schedule plugin, about what has become of its plan.
     pub(super) fn remark(&self, text: &str) {
-        self.planner.iter().for_each(|planner| planner.remark(text.to_owned()));
+        if let Some(planner) = &self.planner {
+            planner.remark(text.to_owned());
+        }
     }
 
+    /// Records that the schedule plugin can't be called, because the target can't be listed.
     pub(super) fn record_no_input(&self) {
-        self.planner.iter().for_each(BackupPlanner::record_no_input);
+        if let Some(planner) = &self.planner {
+            planner.record_no_input();
+        }
     }
 }

@@ -1,10 +1,11 @@
-//! The `backup` thread's part in the [tail](crate::tail): it says where the backups end, and notices lost
-//! pieces.
+//! The `backup` thread's part in the [tail](crate::tail). It gives the `tail` thread its anchor, which says where the
+//! listed backups and tail segments end. It also notices holes: tail segments that the target has lost.
 
 use kuorum_base::{error, metrics, warn};
 use kuorum_policy::backup_id::BackupId;
 use kuorum_proto::kuorum::v1::BackupTail;
 use kuorum_snapshot::fault::FaultKind;
+use kuorum_state::policy::backup::ExistingBackup;
 
 use super::BackupRunner;
 use super::rereading::Finding;
@@ -17,37 +18,45 @@ use crate::tail::segments::{LogPoint, Tail};
 
 #[derive(Default)]
 pub(super) struct Tailing {
-    /// The claims when the cached listing began.
+    /// How far the members claimed to have uploaded the tail, when the cached listing began.
     claims: Option<Claims>,
     missing_end: MissingEnd,
     /// The digest of the listed target's settings.
     settings: u64,
-    /// The index after which a piece is lost.
+    /// The Raft index after which a tail segment is lost.
     hole: Option<u64>,
-    /// The pieces after the newest backup.
+    /// The number of tail segments after the newest backup.
     length: usize,
-    /// Whether one of them needs other keys than its chain.
+    /// True if one of those segments needs other keys than its chain.
     has_other_keys: bool,
-    /// The last index of a piece that a check has not found intact, until the newest chain has it.
+    /// The last Raft index of a tail segment that a check has not found intact, until the newest chain has that index.
     distrusted: Option<u64>,
-    /// True until the last listing has had its attempt of repair.
+    /// True until an increment was attempted after the last listing. Each listing allows one repair of the tail.
     may_repair: bool,
 }
 
 impl Tailing {
+    /// Records a new listing of the target with these settings. `claims` date from the start of that listing.
     pub(super) fn follow_listing(&mut self, settings: u64, claims: Option<Claims>) {
-        (self.settings, self.claims, self.may_repair) = (settings, claims, true);
+        self.settings = settings;
+        self.claims = claims;
+        self.may_repair = true;
     }
 
-    /// Whether a piece is missing: in the middle of the listed tail, or at its end.
+    /// Returns true if a tail segment is missing, in the middle of the listed tail or at its end.
     fn is_broken(&mut self, tail: &Tail<'_>, branch: u64, listed_ms: u64) -> bool {
+        // Claims about another branch or target say nothing about this tail.
         let claims =
-            self.claims.filter(|claims| (claims.anchor.branch, claims.anchor.settings) == (branch, self.settings));
-        let (own, reported) = claims.map_or((0, 0), |claims| (claims.own, claims.reported));
-        self.missing_end.is_lost(tail.end.index, reported, listed_ms) || tail.end.index < own || tail.stranded.is_some()
+            self.claims.filter(|claims| claims.anchor.branch == branch && claims.anchor.settings == self.settings);
+        let own_end = claims.map_or(0, |claims| claims.own);
+        let reported_end = claims.map_or(0, |claims| claims.reported);
+
+        let misses_reported_segment = self.missing_end.is_lost(tail.end.index, reported_end, listed_ms);
+        let misses_own_segment = tail.end.index < own_end;
+        misses_reported_segment || misses_own_segment || tail.stranded.is_some()
     }
 
-    /// Whether the last listing was of the target with these settings.
+    /// Returns true if the last listing was of the target with these settings.
     pub(super) fn is_listed(&self, settings: u64) -> bool {
         self.settings == settings
     }
@@ -60,11 +69,17 @@ impl Tailing {
         self.hole.is_some()
     }
 
+    /// Forgets a distrusted tail segment once the newest backup has its entries, or there is no backup at all.
+    fn end_distrust(&mut self, newest: Option<&ExistingBackup>) {
+        self.distrusted.take_if(|index| newest.is_none_or(|newest| newest.index >= *index));
+    }
+
     /// Leaves any further repair to the next listing, since an increment may not help.
     pub(super) fn forgo_repair(&mut self) {
         self.may_repair = false;
     }
 
+    /// Returns the facts about the tail that decide whether an increment is due.
     pub(super) fn facts(&self, deps: &Context) -> TailFacts {
         TailFacts {
             interval_ms: deps.settings.tail_interval_ms,
@@ -77,64 +92,91 @@ impl Tailing {
 }
 
 impl BackupRunner {
-    /// Tells the `tail` thread and the operators where the backups end. Call it after each listing and each backup.
+    /// Publishes where the backups and the tail end, for the `tail` thread and for operators. Reports a lost tail
+    /// segment. Call it after each listing and each backup.
     pub(super) fn publish_tail(&mut self) {
         let Self { deps, listing, tailing, state, record, keys, .. } = self;
         let base = continuity::base(&listing.backups);
         let start = base.and_then(|base| listing.object(&base.id)).map(LogPoint::at_end_of);
-        let tail = start.map(|start| listing.segments.after(listing.branch, start));
-        let listed_ms = listing.listed_ms.unwrap_or(0);
-        let broken = tail.as_ref().filter(|tail| tailing.is_broken(tail, listing.branch, listed_ms));
-        let hole = broken.map(|tail| tail.end.index);
+        let (Some(base), Some(start)) = (base, start) else {
+            self.publish_no_tail();
+            return;
+        };
+        let tail = listing.segments.after(listing.branch, start);
+        let revision = tail.segments.last().map_or(base.revision, |last| last.revision);
+
+        let is_broken = tailing.is_broken(&tail, listing.branch, listing.listed_ms.unwrap_or(0));
+        let hole = is_broken.then_some(tail.end.index);
         // A lost backup takes the base of the tail with it, and is reported by itself.
-        if let Some(tail) = broken.filter(|_| hole != tailing.hole && state.loss().is_none()) {
-            let revision = tail.segments.last().map_or(base.map_or(0, |base| base.revision), |last| last.revision);
+        if is_broken && hole != tailing.hole && state.loss().is_none() {
             metrics::get().backups().tail_failures.increment(1);
-            error!("the target has lost a piece of the backup tail", "after-revision" = revision);
-            deps.handle.tail.report_loss(format!("the target has lost the piece after revision {revision}"));
+            error!("the target has lost a segment of the backup tail", "after-revision" = revision);
+            deps.handle.tail.report_loss(format!("the target has lost the tail segment after revision {revision}"));
         }
-        (tailing.hole, tailing.length) = (hole, tail.as_ref().map_or(0, |tail| tail.segments.len()));
-        tailing.has_other_keys =
-            tail.iter().flat_map(|tail| &tail.segments).any(|segment| keys.should_replace(segment.keys));
-        tailing.distrusted.take_if(|index| listing.newest.as_ref().is_none_or(|newest| newest.index >= *index));
+
+        tailing.hole = hole;
+        tailing.length = tail.segments.len();
+        tailing.has_other_keys = tail.segments.iter().any(|segment| keys.should_replace(segment.keys));
+        tailing.end_distrust(listing.newest.as_ref());
+
         // A member that misses other backups than its peers may write to another disk, such as the one below a mount
         // point.
-        let loss = state.loss().map_or(0, |loss| crc32c::crc32c(loss.id.as_bytes()));
+        let loss_digest = state.loss().map_or(0, |loss| crc32c::crc32c(loss.id.as_bytes()));
         let newest = listing.newest.as_ref().and_then(|newest| BackupId::parse(&newest.id));
-        deps.handle.tail.set_anchor(tail.as_ref().zip(newest).map(|(tail, newest)| Anchor {
+        let anchor = newest.map(|newest| Anchor {
             newest,
             branch: listing.branch,
             settings: tailing.settings,
-            catalog: record.target.id ^ u64::from(loss),
+            catalog: record.target.id ^ u64::from(loss_digest),
             end: tail.end,
-            has_hole: hole.is_some(),
+            has_hole: is_broken,
             has_other_keys: keys.differ(),
             is_crowded: listing.segments.of_branch(listing.branch).count() >= SEGMENTS_MAX,
-        }));
-        let reach = base.zip(tail.as_ref()).map_or(ListedReach::NoBackup, |(base, tail)| ListedReach::Until {
-            revision: tail.segments.last().map_or(base.revision, |last| last.revision),
-            index: tail.end.index,
-            branch: listing.branch,
         });
-        deps.handle.set_listed_tail(tail.as_ref().and_then(summary), reach);
+        deps.handle.tail.set_anchor(anchor);
+
+        let reach = ListedReach::Until { revision, index: tail.end.index, branch: listing.branch };
+        deps.handle.set_listed_tail(summary(&tail), reach);
         self.publish_clutter();
     }
 
-    /// Has a backup replace the tail, since a check has not found this part of it intact.
+    /// Publishes that there is no tail, because the target has no backup for it to build on.
+    fn publish_no_tail(&mut self) {
+        self.tailing.hole = None;
+        self.tailing.length = 0;
+        self.tailing.has_other_keys = false;
+        self.tailing.end_distrust(self.listing.newest.as_ref());
+
+        self.deps.handle.tail.set_anchor(None);
+        self.deps.handle.set_listed_tail(None, ListedReach::NoBackup);
+        self.publish_clutter();
+    }
+
+    /// Reports a part of the tail that a check has not found intact, and makes the next increment replace the tail.
     pub(super) fn distrust_tail(&mut self, Finding { id, fault }: Finding) {
         if fault.kind == FaultKind::Corrupt {
             metrics::get().backups().tail_failures.increment(1);
-            error!("the target has corrupted a piece of the backup tail", id = id.as_str(), reason = fault.to_string());
-            self.deps.handle.tail.report_loss(format!("the target has corrupted {id}"));
+            error!(
+                "a segment of the backup tail is corrupt in the target, so a new backup replaces it",
+                id = id.as_str(),
+                reason = fault.to_string()
+            );
+            self.deps.handle.tail.report_loss(format!("{id} is corrupt in the target"));
         } else {
-            let message = "a piece of the backup tail can't be checked, so a backup replaces it";
-            warn!(message, id = id.as_str(), reason = fault.to_string());
+            warn!(
+                "a segment of the backup tail can't be checked, so a new backup replaces it",
+                id = id.as_str(),
+                reason = fault.to_string()
+            );
         }
+
         self.tailing.distrusted = self.listing.object(&id).map(|object| object.meta.raft_index);
+        // Only a new listing allows another repair.
         self.listing.list_at_ms = 0;
     }
 
-    /// After a change of target, no write counts as backed up until the new one is listed.
+    /// Withdraws the published end of the backups if the target has changed. No write counts as backed up until the new
+    /// target is listed.
     pub(super) fn leave_former_target(&self, settings: u64) {
         if self.listing.listed_ms.is_some() && settings != self.tailing.settings {
             self.deps.handle.tail.set_anchor(None);
@@ -142,24 +184,36 @@ impl BackupRunner {
         }
     }
 
+    /// Publishes why tail segments pile up in the target, if they do. Logs a warning when that begins.
     fn publish_clutter(&self) {
+        let mut reasons = Vec::new();
         let count = self.listing.segments.of_branch(self.listing.branch).count();
-        let crowded =
-            (count >= SEGMENTS_MAX).then(|| format!("the target has {count} pieces, so no more are uploaded"));
-        let refusal = self.retention.refusal.as_ref().map(|refusal| format!("old pieces can't be removed: {refusal}"));
-        let text = crowded.into_iter().chain(refusal).reduce(|all, text| format!("{all}; {text}"));
-        if let (None, Some(text)) = (self.deps.handle.tail.set_clutter(text.clone()), text) {
-            warn!("pieces of the backup tail pile up", reason = text);
+        if count >= SEGMENTS_MAX {
+            reasons.push(format!("the target has {count} tail segments, so no more are uploaded"));
+        }
+        if let Some(refusal) = &self.retention.refusal {
+            reasons.push(format!("old tail segments can't be removed: {refusal}"));
+        }
+        if reasons.is_empty() {
+            self.deps.handle.tail.set_clutter(None);
+            return;
+        }
+
+        let reason = reasons.join("; ");
+        let previous = self.deps.handle.tail.set_clutter(Some(reason.clone()));
+        if previous.is_none() {
+            warn!("segments of the backup tail pile up in the target", reason = reason);
         }
     }
 
-    /// Whether the target has pieces with entries that this member has not applied.
+    /// Returns true if the target has tail segments with entries that this member has not applied.
     pub(super) fn is_behind_segments(&self) -> bool {
         let last = self.listing.segments.last(self.listing.branch);
         last.is_some_and(|last| last.end.index > self.deps.env.raft().applied.get())
     }
 }
 
+/// Returns the size and the end of the tail, for the status. `None` if the tail has no segment.
 fn summary(tail: &Tail<'_>) -> Option<BackupTail> {
     let last = tail.segments.last()?;
     Some(BackupTail {

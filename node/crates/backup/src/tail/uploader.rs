@@ -102,7 +102,7 @@ impl Uploader {
                     warn!("the backup tail can't be uploaded", reason = failure.to_string());
                 }
                 let text = format!("a piece can't be uploaded: {failure}");
-                tail.record(order, SegmentOutcome::Failed { retry_ms: failure.retry_ms }, Some(text));
+                tail.record(order, SegmentOutcome::Failed { retry_ms: failure.retry_ms() }, Some(text));
                 false
             }
         }
